@@ -55,7 +55,7 @@ pub(super) enum Command {
     Count(CountArgs),
     /// Find key layouts that can lose or hide data
     Lint(super::lint::LintArgs),
-    /// Stream changes below a prefix, one per line
+    /// Stream changes below a prefix or to one key, one per line
     #[command(after_help = help::WATCH)]
     Watch(WatchArgs),
     /// Apply JSON ops atomically, one op per input line
@@ -118,7 +118,7 @@ pub(super) enum Command {
     /// Wait for a write to replicate or a peer to catch up
     #[command(after_help = help::WAIT)]
     Wait(WaitArgs),
-    /// Load JSON, CSV, a directory, or an export from kvdb, Consul or etcd
+    /// Load JSON, CSV, configuration files, a directory, or an export from kvdb, Consul or etcd
     #[command(after_help = help::IMPORT)]
     Import(super::import::ImportArgs),
     /// Print the keys and values below a prefix as NDJSON
@@ -566,6 +566,9 @@ pub(super) struct WatchArgs {
     /// Only keys below this prefix
     #[arg(default_value = "/")]
     pub(super) prefix: String,
+    /// Watch exactly this key instead of a prefix
+    #[arg(short, long, conflicts_with = "prefix")]
+    pub(super) key: Option<String>,
     /// Resume after this token from an earlier watch of the same node or fleet [default: now]
     #[arg(long, value_name = "TOKEN", conflicts_with = "list")]
     pub(super) from: Option<String>,
@@ -622,6 +625,8 @@ pub(super) struct MembersArgs {
 
 #[derive(Subcommand)]
 pub(super) enum MembersCommand {
+    /// List the members, as without a subcommand
+    List(ShowArgs),
     /// Add a member before starting it; several additions can be pending at once
     Add {
         /// The member's peer id

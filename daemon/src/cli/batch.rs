@@ -1,5 +1,7 @@
 //! The `batch` command.
 
+use kvdb_client::api::BatchRequest;
+
 use super::args::BatchArgs;
 use super::failure::Failure;
 use super::input::read_bounded;
@@ -14,8 +16,18 @@ pub(super) fn batch(args: &BatchArgs) -> Result<(), Failure> {
             "the ops exceed the limit of {MAX_BATCH_BODY_BYTES} bytes; split the batch"
         )));
     }
+    let ops = ops.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&ops);
+    let mut lines = Vec::new();
+    if ops.trim_ascii_start().starts_with(b"[") {
+        for op in BatchRequest::read_array(ops)?.ops {
+            serde_json::to_writer(&mut lines, &op).map_err(Failure::bad_input)?;
+            lines.push(b'\n');
+        }
+    } else {
+        lines.extend_from_slice(ops);
+    }
     let id = args.request.id();
     let options = args.write.options(Some(id.clone()));
-    let written = args.client.database()?.apply_lines(&ops, &options);
+    let written = args.client.database()?.apply_lines(&lines, &options);
     print_json(&written.map_err(|error| Failure::from(error).of_request(&id))?)
 }

@@ -9,7 +9,7 @@ use serde::Serialize;
 use super::args::ExportArgs;
 use super::failure::Failure;
 use super::list;
-use super::output::is_file;
+use super::output::{is_file, printable_json};
 use super::progress::Progress;
 use crate::encoding::Encoding;
 
@@ -101,8 +101,9 @@ fn write_siblings(
 }
 
 fn write_line(output: &mut impl Write, line: &impl Serialize) -> Result<(), Failure> {
-    serde_json::to_writer(&mut *output, line)
+    serde_json::to_vec(line)
         .map_err(std::io::Error::from)
+        .and_then(|json| output.write_all(&printable_json(&json)))
         .and_then(|()| output.write_all(b"\n"))
         .map_err(|error| Failure::output(&error))
 }

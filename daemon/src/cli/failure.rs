@@ -89,7 +89,30 @@ impl From<ClientError> for Failure {
             _ if error.retry => Exit::Retry,
             _ => Exit::BadInput,
         };
-        Self::new(exit, error)
+        Self::new(exit, with_next_step(&error))
+    }
+}
+
+/// Adds or translates the advice for someone at a shell.
+fn with_next_step(error: &ClientError) -> String {
+    let message = error.to_string();
+    match (error.code(), message.split_once("PUT /v1/databases/")) {
+        (Some(Code::DatabaseNotFound), Some((start, name))) => {
+            format!("{start}`kvdb db create {name}`")
+        }
+        (Some(Code::DatabaseExists), _) => message.replace(" or PATCH", ""),
+        (None, _) if message.contains("Connection refused") => {
+            message + "; start a node with `kvdb up`, or name a running one with --server"
+        }
+        (None, _)
+            if ["Connection reset", "protocol: "]
+                .iter()
+                .any(|it| message.contains(it)) =>
+        {
+            message
+                + "; check that --server has the node's HTTP port (7070 by default), not its peer port"
+        }
+        _ => message,
     }
 }
 

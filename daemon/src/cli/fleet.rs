@@ -8,7 +8,10 @@ use kvdb_client::{Client, Document};
 
 use super::args::{DrainArgs, MembersArgs, MembersCommand, PlacementArgs, ShowArgs};
 use super::failure::Failure;
-use super::output::{fields, is_terminal, or, print, print_json, print_json_list, print_lines};
+use super::names::Names;
+use super::output::{
+    fields, is_terminal, note, or, print, print_json, print_json_list, print_lines,
+};
 use super::progress::Progress;
 use super::table::Table;
 
@@ -18,6 +21,7 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub(super) fn members(args: &MembersArgs) -> Result<(), Failure> {
     match &args.command {
         None => list_members(&args.show),
+        Some(MembersCommand::List(show)) => list_members(show),
         Some(MembersCommand::Add { peer, server }) => {
             server.client()?.add_member(peer)?;
             print(format!("member {peer} added"))
@@ -170,6 +174,14 @@ pub(super) fn drain(args: &DrainArgs) -> Result<(), Failure> {
         args.server.one()?;
     }
     let client = args.server.client()?;
+    if !args.undo
+        && let Some(cause) = lack_of_members(&client, args.node.as_deref())
+    {
+        if args.wait.is_some() {
+            return Err(Failure::bad_input(format!("{cause}; nothing was changed")));
+        }
+        note(cause);
+    }
     let request = DrainRequest {
         draining: Some(!args.undo),
         peer_id: args.node.clone(),
@@ -183,7 +195,33 @@ pub(super) fn drain(args: &DrainArgs) -> Result<(), Failure> {
         None if args.undo => "may hold databases again",
         None => "is to hold nothing: see kvdb claims for what is left",
     };
-    print(format!("member {peer} {state}"))
+    let names = Names::fetch(&args.server);
+    print(format!("member {} {state}", names.peer(&peer)))
+}
+
+/// Why a drain cannot finish with the present members. Any other problem is left to the drain itself.
+fn lack_of_members(client: &Client, node: Option<&str>) -> Option<String> {
+    let members = client.members().ok()?;
+    let is_drained = |member: &&Member| match node {
+        Some(node) => member.peer_id == node || member.name.as_deref() == Some(node),
+        None => member.this,
+    };
+    let drained = &members.members.iter().find(is_drained)?.peer_id;
+    let others = members
+        .members
+        .iter()
+        .filter(|it| it.peer_id != *drained && !it.draining);
+    let others = others.count();
+    let stuck = client.placements().ok()?.into_iter().find(|db| {
+        usize::from(db.holders) > others && db.claims.iter().any(|it| it.peer_id == *drained)
+    })?;
+    let lower = (others > 0).then(|| format!(", or run `kvdb db holders {} {others}`", stuck.name));
+    Some(format!(
+        "the drain cannot finish: database {} needs {} holders, and {others} members would remain; add a member first{}",
+        stuck.name,
+        stuck.holders,
+        or(lower, "")
+    ))
 }
 
 /// Waits until a member has no claims. It releases a claim only after the other holders have all its data.

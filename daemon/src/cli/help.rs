@@ -73,6 +73,25 @@ pub(super) fn grouped(root: Command) -> Command {
     root.help_template(lines.join("\n"))
 }
 
+/// Points from other stores' command names to ours, where spelling would suggest the wrong one.
+pub(super) fn foreign_command(word: &str) -> Option<String> {
+    let ours = match word {
+        "set" | "write" | "add" => "put",
+        "read" | "cat" => "get",
+        "delete" | "remove" => "rm",
+        "list" | "keys" | "scan" => "ls",
+        "start" | "serve" | "server" | "agent" => "up",
+        "join" => "up --join TOKEN",
+        "txn" => "batch",
+        "health" | "info" => "status",
+        "snapshot" => "backup",
+        _ => return None,
+    };
+    Some(format!(
+        "unrecognized subcommand '{word}'; use `kvdb {ours}`"
+    ))
+}
+
 pub(super) const ROOT: &str = "\
 Examples:
   kvdb up   # then, in another terminal:
@@ -130,20 +149,21 @@ Examples, given the keys /foo, /foo/1, /foobar and /foo-1:
   kvdb ls --delimiter   # /foo /foo-1 /foo/ /foobar";
 
 pub(super) const WATCH: &str = "\
-Prints `put KEY DOT` or `delete KEY`, and `listed` at the end of a listing. Changes to one key may
-be coalesced. An expired value appears as deleted only once something else changes the key.
+Prints `put KEY DOT` or `delete KEY`, and `listed` at the end of a listing. A terminal shows the value
+instead of the dot. Changes to one key may be coalesced. An expired value appears as deleted.
 
 After a disconnection the watch resumes where it stopped. If that history is gone, it prints
 `reset` and lists all keys again: discard the earlier output.
 
 Examples:
-  kvdb watch /rack
+  kvdb watch /rack           # /rack/7, but not /rack itself
+  kvdb watch --key /rack/7
   kvdb watch /rack --list --json";
 
 pub(super) const BATCH: &str = r#"Each line is {"put": key, "value": text} or {"delete": key}, with these optional fields:
   put only   "encoding": "base64", "ttl_ms": n
   both       "if_absent": true, "if_match": dot, "seen": [dot, ...]
-If any condition fails, nothing is written and the exit code is 1.
+A JSON array of ops works too. If any condition fails, nothing is written and the exit code is 1.
 
 Example:
   kvdb batch ops.ndjson"#;
@@ -185,6 +205,8 @@ An import overwrites existing keys, reports what it skips, and is safe to repeat
 
 Examples:
   kvdb import settings.csv --dry-run
+  kvdb import .env --prefix /app
+  kvdb import config.yaml --flatten
   kvdb import ./config --prefix /config
   consul kv export | kvdb import
   etcdctl get '' --prefix -w json | kvdb import"#;

@@ -4,13 +4,13 @@ use std::io::IsTerminal as _;
 use std::path::Path;
 
 use kvdb::Key;
-use kvdb_client::Written;
+use kvdb_client::{Database, ReadOptions, Written};
 use serde::Serialize;
 
 use super::args::{GetArgs, PutArgs, RmArgs};
 use super::failure::Failure;
 use super::input::read_bounded;
-use super::output::{or, print, print_json, print_value};
+use super::output::{is_terminal, note, or, print, print_json, print_value};
 use crate::encoding::Encoding;
 use crate::limits::MAX_VALUE_BYTES;
 
@@ -36,6 +36,16 @@ pub(super) fn show(written: &Written, json: bool) -> Result<(), Failure> {
     match &written.holders {
         _ if json => print_json(written),
         None => Ok(()),
+        Some(holders) if is_terminal() => {
+            let copies = if holders.len() == 1 { "copy" } else { "copies" };
+            let fewer = (written.confirmed == Some(false)).then_some(", fewer than requested");
+            let ms = written.took_ms.unwrap_or_default();
+            print(format!(
+                "OK ({} {copies} on disk{}, {ms:.0} ms)",
+                holders.len(),
+                or(fewer, "")
+            ))
+        }
         Some(holders) => print(format!(
             "{} on disk at {} in {} ms",
             or(written.dot.as_ref(), "-"),
@@ -61,10 +71,20 @@ struct Found<'a> {
 pub(super) fn get(args: &GetArgs) -> Result<(), Failure> {
     let key = parse(&args.key)?;
     let options = args.at.apply(&args.read);
-    let found = args.client.database()?.get(&key, &options)?;
-    let found = found.ok_or_else(|| not_found(&key))?;
+    let database = args.client.database()?;
+    let found = database
+        .get(&key, &options)?
+        .ok_or_else(|| not_found(&key))?;
     if !args.json {
-        return print_value(&found.bytes);
+        print_value(&found.bytes)?;
+        if is_terminal()
+            && let Ok(count @ 2..) = database.versions(&key, &options).map(|all| all.len())
+        {
+            note(format!(
+                "this is the latest of {count} concurrent values; see `kvdb siblings` and `kvdb resolve`"
+            ));
+        }
+        return Ok(());
     }
     let (encoding, value) = Encoding::encode(&found.bytes);
     print_json(&Found {
@@ -88,6 +108,21 @@ pub(super) fn rm(args: &RmArgs) -> Result<(), Failure> {
         return Err(not_found(&key));
     }
     show(&written, args.json)
+}
+
+/// Says so if a prefix is itself a key, which it does not cover.
+pub(super) fn note_if_key(database: &Database, prefix: &str, advice: &str) {
+    let options = ReadOptions {
+        stale: true,
+        ..ReadOptions::default()
+    };
+    if let Ok(key) = Key::parse(prefix)
+        && matches!(database.get(&key, &options), Ok(Some(_)))
+    {
+        note(format!(
+            "{key} is a key, but a prefix covers only the keys below it; {advice}"
+        ));
+    }
 }
 
 pub(super) fn not_found(key: &Key) -> Failure {

@@ -8,7 +8,7 @@ use kvdb_client::{Database, End, ListOptions, Next, Record};
 
 use super::args::{ConflictsArgs, CountArgs, LsArgs, ReadArgs};
 use super::failure::Failure;
-use super::output::{is_terminal, note, or, print, printable};
+use super::output::{is_terminal, note, or, print, printable, printable_json};
 use super::table::{Size, Table, date, stamp_date};
 
 /// `kvdb ls`
@@ -25,6 +25,9 @@ pub(super) fn ls(args: &LsArgs) -> Result<(), Failure> {
     } else {
         show(&database, &options, args.json, args.null)?
     };
+    if end.count == 0 && is_terminal() {
+        super::key::note_if_key(&database, &args.prefix, "read it with `kvdb get`");
+    }
     suggest_next_page(end);
     Ok(())
 }
@@ -70,7 +73,9 @@ fn show(
     let mut output = BufWriter::new(std::io::stdout().lock());
     let end = for_each(database, options, |record, line| {
         let written = if json {
-            output.write_all(line).and_then(|()| writeln!(output))
+            output
+                .write_all(&printable_json(line))
+                .and_then(|()| writeln!(output))
         } else if null {
             write!(output, "{}\0", name(record))
         } else {

@@ -33,12 +33,14 @@ mod reload;
 mod replicas;
 mod serve;
 mod siblings;
+mod status;
 mod table;
 mod tls;
 mod token;
 mod tree;
 mod verify;
 mod watch;
+mod welcome;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -51,6 +53,13 @@ use failure::{Exit, Failure};
 
 /// Runs a command line.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
+    let args: Vec<_> = args.into_iter().collect();
+    if let Some(advice) = args
+        .get(1)
+        .and_then(|word| help::foreign_command(word.to_str()?))
+    {
+        return report(&Failure::bad_input(advice));
+    }
     let matches = help::grouped(Cli::command()).try_get_matches_from(args);
     let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
@@ -95,7 +104,7 @@ fn execute(command: Command) -> Result<(), Failure> {
         Command::History(args) => dag::history(&args),
         Command::Heads(args) => dag::heads(&args),
         Command::Conflicts(args) => list::conflicts(&args),
-        Command::Status(args) => node::status(&args),
+        Command::Status(args) => status::status(&args),
         Command::Peers(args) => node::peers(&args),
         Command::Token(command) => token::token(command),
         Command::Backup(args) => backup::backup(&args),

@@ -1,19 +1,40 @@
-//! Member names, which replace peer ids in terminal tables.
+//! The names of members and edge replicas, which replace peer ids on a terminal.
 
 use std::collections::BTreeMap;
 
 use super::args::ServerArgs;
+use super::output::is_terminal;
 
 /// Names by peer id.
 pub(super) struct Names(BTreeMap<String, String>);
 
 impl Names {
-    /// Empty on a standalone node, or if the request fails.
+    /// Empty for piped output, on a node outside a fleet, or if the requests fail.
     pub(super) fn fetch(server: &ServerArgs) -> Self {
-        let fleet = server.client().ok().and_then(|node| node.members().ok());
-        let members = fleet.iter().flat_map(|fleet| &fleet.members);
-        let named = members.filter_map(|one| Some((one.peer_id.clone(), one.name.clone()?)));
-        Self(named.collect())
+        let mut names = BTreeMap::new();
+        if is_terminal()
+            && let Ok(client) = server.client()
+            && let Ok(fleet) = client.members()
+        {
+            let replicas = client.replicas().ok();
+            let replicas = replicas.iter().flat_map(|all| &all.replicas);
+            let members = fleet.members.iter().map(|it| (&it.peer_id, &it.name));
+            let all = members.chain(replicas.map(|it| (&it.peer_id, &it.name)));
+            names.extend(all.filter_map(|(id, name)| Some((id.clone(), name.clone()?))));
+        }
+        Self(names)
+    }
+
+    /// Replaces the ids in a message, except those in addresses and commands.
+    pub(super) fn replace(&self, message: &str) -> String {
+        let mut in_command = false;
+        let words = message.split(' ').map(|word| {
+            let id = word.trim_end_matches([',', ';', ':', '.']);
+            let name = self.0.get(id).filter(|_| !in_command);
+            in_command ^= word.matches('`').count() % 2 == 1;
+            name.map_or_else(|| word.to_owned(), |name| word.replace(id, name))
+        });
+        words.collect::<Vec<_>>().join(" ")
     }
 
     /// The peer's name, or else its id.

@@ -1,5 +1,6 @@
 //! Writes results to standard output and notes to standard error.
 
+use std::borrow::Cow;
 use std::fmt::Display;
 use std::io::{IsTerminal as _, Write as _};
 use std::sync::LazyLock;
@@ -41,11 +42,27 @@ pub(super) fn escape(text: &str) -> String {
     escape_except(text, "")
 }
 
+fn is_unsafe(c: char) -> bool {
+    c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+/// As [`printable`] for compact JSON, which keeps its meaning.
+pub(super) fn printable_json(json: &[u8]) -> Cow<'_, [u8]> {
+    if !is_terminal() {
+        return json.into();
+    }
+    let escape = |c| match c {
+        c if is_unsafe(c) => format!("\\u{:04x}", u32::from(c)),
+        c => c.to_string(),
+    };
+    let text: String = String::from_utf8_lossy(json).chars().map(escape).collect();
+    text.into_bytes().into()
+}
+
 fn escape_except(text: &str, kept: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
-        let reorders = matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-        if (c.is_control() || reorders) && !kept.contains(c) {
+        if is_unsafe(c) && !kept.contains(c) {
             escaped.extend(c.escape_default());
         } else {
             escaped.push(c);
@@ -84,7 +101,7 @@ pub(super) fn print_lines(lines: impl IntoIterator<Item: Display>) -> Result<(),
 /// Prints one line of JSON with sorted fields.
 pub(super) fn print_json(document: &impl Serialize) -> Result<(), Failure> {
     let sorted = serde_json::to_value(document).map_err(Failure::bad_input)?;
-    print_bytes(format!("{sorted}\n").as_bytes())
+    print_bytes(&[&printable_json(sorted.to_string().as_bytes()), &b"\n"[..]].concat())
 }
 
 /// Prints `{"name": items}`.

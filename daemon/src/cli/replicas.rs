@@ -19,6 +19,8 @@ pub(super) struct ReplicasArgs {
 
 #[derive(Subcommand)]
 enum ReplicasCommand {
+    /// List the replicas, as without a subcommand
+    List(ShowArgs),
     /// Remove a replica permanently and disconnect it
     Remove {
         /// The replica's name or peer id
@@ -33,8 +35,10 @@ enum ReplicasCommand {
 
 /// `kvdb replicas`
 pub(super) fn replicas(args: &ReplicasArgs) -> Result<(), Failure> {
-    let Some(ReplicasCommand::Remove { peer, yes, server }) = &args.command else {
-        return list(&args.show);
+    let (peer, yes, server) = match &args.command {
+        None => return list(&args.show),
+        Some(ReplicasCommand::List(show)) => return list(show),
+        Some(ReplicasCommand::Remove { peer, yes, server }) => (peer, yes, server),
     };
     if !yes {
         return Err(Failure::bad_input(format!(

@@ -15,6 +15,7 @@ use super::args::{Cli, InitArgs, RunArgs};
 use super::failure::{Exit, Failure};
 use super::output::print_bytes;
 use super::reload::Reloader;
+use super::welcome;
 use crate::config::{DaemonConfig, Mode, Settings, default_file};
 use crate::run::{self, Daemon, StartError};
 
@@ -143,8 +144,12 @@ async fn serve(config: DaemonConfig, reloader: Reloader) -> Result<(), Failure> 
     let hangups = signal(SignalKind::hangup()).map_err(no_signals)?;
     // Joining can wait indefinitely, and is safe to interrupt.
     let may_wait = config.bootstrap.is_some();
+    let data_dir = config.base.node.data_dir.clone();
     let daemon = tokio::select! {
-        started = Box::pin(Daemon::start_with(config)) => started.map_err(|error| not_started(&error))?,
+        started = Box::pin(Daemon::start_with(config)) => started.map_err(|error| match error {
+            StartError::Http { .. } => welcome::or_already_running(not_started(&error), &data_dir),
+            _ => not_started(&error),
+        })?,
         _ = terminate.recv(), if may_wait => return Ok(()),
         _ = interrupt.recv(), if may_wait => return Ok(()),
     };
@@ -152,6 +157,7 @@ async fn serve(config: DaemonConfig, reloader: Reloader) -> Result<(), Failure> 
     tracing::info!(%url, %peer, listen = ?daemon.node().listen_addresses(), "started");
     // For scripts that wait for it; nobody may be reading.
     drop(writeln!(std::io::stdout(), "ready {url} {peer}"));
+    welcome::greet(&daemon);
     notify_systemd(NotifyState::Ready);
     tokio::select! {
         _ = terminate.recv() => {}

@@ -11,8 +11,7 @@ use super::failure::Failure;
 use super::key::{not_found, parse, show};
 use super::names::Names;
 use super::output::{is_terminal, or, print_bytes, print_json, print_lines};
-use super::table::{Size, Table, date, stamp_date};
-use crate::encoding::Encoding;
+use super::table::{Size, Table, date, preview, stamp_date};
 
 /// Characters of a value that a table shows.
 const PREVIEW_CHARS: usize = 40;
@@ -70,11 +69,6 @@ fn table(siblings: &[Sibling], client: &ClientArgs) -> Result<(), Failure> {
     ]);
     for (sibling, number) in siblings.iter().zip(1..) {
         let bytes = sibling.encoding.decode(sibling.value.clone());
-        let preview = match sibling.encoding {
-            Encoding::Base64 => "(binary)",
-            Encoding::Utf8 if sibling.value.chars().count() <= PREVIEW_CHARS => &sibling.value,
-            Encoding::Utf8 => &format!("{:.PREVIEW_CHARS$}…", sibling.value),
-        };
         table.row([
             &number,
             &sibling.dot,
@@ -82,7 +76,7 @@ fn table(siblings: &[Sibling], client: &ClientArgs) -> Result<(), Failure> {
             &names.author(sibling.author.as_deref()),
             &date(sibling.expires_ms),
             &Size(bytes.map_err(Failure::retry)?.len() as u64),
-            &preview,
+            &preview(sibling.encoding, &sibling.value, PREVIEW_CHARS),
         ])?;
     }
     table.flush()

@@ -8,6 +8,7 @@ use unicode_width::UnicodeWidthStr as _;
 
 use super::failure::Failure;
 use super::output::{escape, print_lines};
+use crate::encoding::Encoding;
 
 /// Rows that are aligned together. Columns can widen between such groups.
 const BUFFERED_ROWS: usize = 1_000;
@@ -61,6 +62,15 @@ impl<const N: usize> Table<N> {
             line.trim_end().to_owned()
         };
         self.rows.drain(..).map(line).collect()
+    }
+}
+
+/// The start of a value from a response.
+pub(super) fn preview(encoding: Encoding, value: &str, chars: usize) -> String {
+    match encoding {
+        Encoding::Base64 => "(binary)".to_owned(),
+        Encoding::Utf8 if value.chars().count() <= chars => value.to_owned(),
+        Encoding::Utf8 => format!("{value:.chars$}…"),
     }
 }
 

@@ -559,6 +559,59 @@ fn resolve_keeps_the_chosen_value_and_its_expiry() {
 }
 
 #[test]
+fn conflicts_are_counted_in_status_and_metrics() {
+    let node = TestNode::start();
+    let counts = || {
+        let metrics = node.send("GET", "/metrics", &[], b"").text();
+        let count = node.send("GET", "/v1/status", &[], b"").json()["conflicts"]["d"].take();
+        assert!(metrics.contains(&format!("kvdb_conflicts{{database=\"d\"}} {count}\n")));
+        count
+    };
+    assert_eq!(counts(), 0);
+    for key in ["a", "a", "a", "b", "b", "c"] {
+        node.db("PUT", &format!("keys/{key}?seen="), b"");
+    }
+    assert_eq!(counts(), 2);
+    let notes = String::from_utf8(node.kvdb(&["status"], b"").stderr).unwrap();
+    assert!(notes.contains("2 keys have conflicting values"), "{notes}");
+    stdout(&node, "put /a resolved");
+    stdout(&node, "rm /b");
+    assert_eq!(counts(), 0);
+}
+
+#[test]
+fn batch_takes_an_array_and_names_a_bad_field() {
+    let node = TestNode::start();
+    node.kvdb(&["batch"], b"[\n{\"put\": \"/a\", \"value\": \"x\"}\n]");
+    assert_eq!(stdout(&node, "get /a"), "x");
+    assert!(stdout(&node, "watch --key /a --list --limit 1").starts_with("put /a "));
+    for (input, cause) in [
+        (
+            r#"{"put": "/a", "value": 31337}"#,
+            r#"field "value", expected a string"#,
+        ),
+        (
+            r#"[{"put": "/a", "ttl": 31337}]"#,
+            r#"field "[0].ttl" is unknown"#,
+        ),
+    ] {
+        let (code, line) = failed(&node.kvdb(&["batch"], input.as_bytes()));
+        assert!(
+            code == 2 && line.contains(cause) && !line.contains("31337"),
+            "{line}"
+        );
+    }
+}
+
+#[test]
+fn drain_without_a_spare_member_fails_at_once() {
+    let fleet = TestNode::fleet(1);
+    let (code, line) = failed(&fleet[0].kvdb(&["drain", "--wait", "1m"], b""));
+    assert!(code == 2 && line.contains("add a member"), "{line}");
+    assert!(!stdout(&fleet[0], "members list").contains("draining"));
+}
+
+#[test]
 fn shorthands_work_and_typos_get_suggestions() {
     let node = TestNode::start();
     let address = node.url().replace("http://", "");
@@ -568,6 +621,9 @@ fn shorthands_work_and_typos_get_suggestions() {
     for (args, suggestion) in [
         (&["stauts"][..], "'status'"),
         (&["ls", "--jsno"], "'--json'"),
+        (&["set", "/a", "b"], "`kvdb put`"),
+        (&["get", "/a", "--db", "nope"], "`kvdb db create nope`"),
+        (&["import"], "the input is empty"),
     ] {
         let (code, line) = failed(&node.kvdb(args, b""));
         assert!(code == 2 && line.contains(suggestion), "{line}");
@@ -603,6 +659,8 @@ fn terminal_gets_tables_escapes_and_a_prompt() {
         assert!(terminal(line, b"").contains(r"\u{1b}"), "{line}");
     }
     assert!(terminal("ls -l", b"").contains("2.00 KiB"));
+    assert!(terminal("get /k", b"").contains("2 concurrent values"));
+    assert!(terminal("ls /k", b"").contains("/k is a key"));
     assert!(terminal("resolve /k", b"2\n").contains("Keep which value (1-2)?"));
     assert_eq!(terminal("get /k", b""), "\\u{1b}\r\n\\xff\r\n");
     assert_eq!(node.kvdb(&["get", "/k"], b"").stdout, b"\x1b\n\xff");

@@ -1,0 +1,265 @@
+//! The `status` command. A terminal gets health first; piped output has a fixed format.
+
+use std::collections::BTreeSet;
+
+use kvdb_client::api::{Directory, OpenDatabase, Status, StatusResponse};
+
+use super::args::ShowArgs;
+use super::failure::Failure;
+use super::health;
+use super::names::Names;
+use super::node::{address, peer_line, sync_state};
+use super::output::{fields, is_terminal, note, or, print, print_json, print_lines};
+use super::replicas::status_lines;
+use super::table::{Count, Size, Table, age};
+
+/// `kvdb status`
+pub(super) fn status(args: &ShowArgs) -> Result<(), Failure> {
+    let response = args.server.client()?.full_status()?;
+    if args.json {
+        print_json(&response)
+    } else if is_terminal() {
+        for_terminal(&response, &Names::fetch(&args.server))
+    } else {
+        for_pipe(&response)
+    }
+}
+
+fn for_pipe(response: &StatusResponse) -> Result<(), Failure> {
+    let status = &response.status;
+    print(format!("peer {}", status.peer_id))?;
+    print(format!("version {}", status.version))?;
+    print(format!("uptime {} s", status.uptime_seconds))?;
+    print_lines(listeners_and_stores(status))?;
+    print(format!(
+        "disk {}",
+        fields!(status.disk => live_bytes, history_bytes, engine_bytes)
+    ))?;
+    print_lines(status.replica.iter().flat_map(status_lines))?;
+    if let Some(fleet) = &status.fleet {
+        let counts =
+            fields!(fleet => members, live, databases, serving, waiting_writes, frozen, draining);
+        print(format!("fleet {counts}"))?;
+    }
+    print_lines(readiness(status, true))?;
+    print_lines(status.databases.iter().map(database_line))?;
+    print_lines(status.peers.iter().map(peer_line))?;
+    status.health.iter().for_each(health::note_problems);
+    conflicts(response).for_each(note);
+    Ok(())
+}
+
+fn for_terminal(response: &StatusResponse, names: &Names) -> Result<(), Failure> {
+    let status = &response.status;
+    let mut problems = Vec::new();
+    if let Some(health) = &status.health {
+        print(format!("health {}", health.state))?;
+        problems = health::conditions(health, health::MAX_SHOWN_PER_REASON);
+    }
+    // A condition already says why a database waits.
+    let unexplained = status
+        .health
+        .as_ref()
+        .is_none_or(|it| it.conditions.is_empty());
+    problems.extend(readiness(status, unexplained));
+    problems.extend(conflicts(response));
+    print_lines(
+        problems
+            .iter()
+            .map(|line| format!("  {}", names.replace(line))),
+    )?;
+
+    let (name, uptime) = (names.peer(&status.peer_id), age(status.uptime_seconds));
+    print("")?;
+    print(format!(
+        "node {name}, version {}, up {uptime}",
+        status.version
+    ))?;
+    if name != status.peer_id {
+        print(format!("peer {}", status.peer_id))?;
+    }
+    if let Some(fleet) = &status.fleet {
+        let flags = [
+            (fleet.draining, ", this one is draining"),
+            (fleet.frozen, ", placement is frozen"),
+        ];
+        let flags: String = flags
+            .iter()
+            .filter_map(|(set, text)| set.then_some(*text))
+            .collect();
+        print(format!(
+            "fleet {} of {} members live{flags}",
+            fleet.live, fleet.members
+        ))?;
+    }
+    print_lines(status.replica.iter().flat_map(status_lines))?;
+    print_lines(listeners_and_stores(status))?;
+    let disk = &status.disk;
+    let [live, history, engine] =
+        [disk.live_bytes, disk.history_bytes, disk.engine_bytes].map(Size);
+    print(format!(
+        "disk {live} live, {history} history, {engine} overhead"
+    ))?;
+    database_table(response, names)?;
+    peer_table(status, names)
+}
+
+fn listeners_and_stores(status: &Status) -> Vec<String> {
+    let mut lines: Vec<_> = status
+        .listen
+        .iter()
+        .map(|at| format!("listens on {at}"))
+        .collect();
+    if let Some(cause) = &status.poisoned {
+        lines.push(format!("REFUSES WRITES: {cause}"));
+    }
+    for directory in &status.directories {
+        let faults = directory_faults(directory);
+        if status.directories.len() > 1 || !faults.is_empty() {
+            let open = fields!(directory => open_databases);
+            lines.push(format!("directory {} {open}{faults}", directory.directory));
+        }
+    }
+    lines
+}
+
+/// Why a member is not ready and, if wanted, what each database waits for.
+fn readiness(status: &Status, with_databases: bool) -> Vec<String> {
+    let Some(fleet) = &status.fleet else {
+        return Vec::new();
+    };
+    let not_ready = fleet
+        .not_ready
+        .iter()
+        .flatten()
+        .map(|cause| format!("NOT READY: {cause}"));
+    let waiting = fleet.waiting.iter().flatten().filter(|_| with_databases);
+    not_ready
+        .chain(waiting.map(|it| format!("waiting {} for {}", it.name, it.cause)))
+        .collect()
+}
+
+fn conflicts(response: &StatusResponse) -> impl Iterator<Item = String> {
+    let conflicted = response.conflicts.iter().filter(|(_, count)| **count > 0);
+    conflicted.map(|(name, count)| {
+        let keys = if *count == 1 { "key has" } else { "keys have" };
+        format!("{count} {keys} conflicting values; see `kvdb conflicts --db {name}`")
+    })
+}
+
+fn directory_faults(directory: &Directory) -> String {
+    [
+        ("NOT OPENED", &directory.unavailable),
+        ("REFUSES WRITES", &directory.poisoned),
+        ("CANNOT READ", &directory.failing),
+        ("LOST WRITES", &directory.lost_writes),
+    ]
+    .iter()
+    .filter_map(|(fault, cause)| Some(format!(" {fault}: {}", cause.as_ref()?)))
+    .collect()
+}
+
+fn database_table(response: &StatusResponse, names: &Names) -> Result<(), Failure> {
+    if response.status.databases.is_empty() {
+        return Ok(());
+    }
+    let mut table = Table::new([
+        "DATABASE",
+        ">KEYS",
+        ">CONFLICTS",
+        ">DISK",
+        ">HISTORY",
+        ">UNREPLICATED",
+        ">PENDING",
+        "DIGEST",
+    ]);
+    let mut warnings = Vec::new();
+    for database in &response.status.databases {
+        match database {
+            OpenDatabase::Stats(db) => {
+                table.row([
+                    &db.name,
+                    &Count(db.keys),
+                    &or(response.conflicts.get(&db.name).copied().map(Count), "?"),
+                    // The estimate omits unflushed data, which the history still holds.
+                    &Size(db.disk_bytes.max(db.history_bytes)),
+                    &Size(db.history_bytes),
+                    &Size(db.unsafe_bytes),
+                    &db.pending_blocks,
+                    &format!("{:.16}", db.digest),
+                ])?;
+                if let Some(author) = &db.ahead_author {
+                    let author = names.peer(author);
+                    warnings.push(format!(
+                        "{}: STAMPED_AHEAD={} by {author}",
+                        db.name, db.ahead_blocks
+                    ));
+                }
+            }
+            OpenDatabase::Failing { name, failing } => {
+                warnings.push(format!("{name}: CANNOT READ: {failing}"));
+            }
+        }
+    }
+    print("")?;
+    table.flush()?;
+    print_lines(warnings)
+}
+
+fn database_line(database: &OpenDatabase) -> String {
+    match database {
+        OpenDatabase::Stats(stats) => {
+            let ahead = stats
+                .ahead_author
+                .as_ref()
+                .map(|author| format!(" STAMPED_AHEAD={} by {author}", stats.ahead_blocks));
+            let counts = fields!(stats => keys, digest, heads, replicas, revision, pending_blocks);
+            let sizes = fields!(stats => disk_bytes, history_bytes, unsafe_bytes);
+            format!("database {} {counts} {sizes}{}", stats.name, or(ahead, ""))
+        }
+        OpenDatabase::Failing { name, .. } => format!(
+            "database {name} keys= digest= heads= replicas= revision= pending_blocks= disk_bytes= history_bytes= unsafe_bytes="
+        ),
+    }
+}
+
+/// One row for each peer that is connected or should be.
+fn peer_table(status: &Status, names: &Names) -> Result<(), Failure> {
+    let links = status
+        .health
+        .as_ref()
+        .map_or(&[][..], |health| &health.peers);
+    let connected = status.peers.iter().map(|peer| &peer.peer_id);
+    let ids = connected.chain(links.iter().map(|link| &link.peer_id));
+    let peers: BTreeSet<_> = ids.map(|id| (names.peer(id), id)).collect();
+    if peers.is_empty() {
+        return Ok(());
+    }
+    let mut table = Table::new([
+        "PEER",
+        "ADDRESS",
+        ">RTT",
+        "SYNCED",
+        ">TO RECEIVE",
+        ">TO SEND",
+        ">LAG",
+        "LAST SYNC",
+    ]);
+    for (name, id) in peers {
+        let peer = status.peers.iter().find(|peer| peer.peer_id == *id);
+        let link = links.iter().find(|link| link.peer_id == *id);
+        let round_trip = peer.and_then(|peer| peer.round_trip_ms);
+        table.row([
+            &name,
+            &peer.map_or("DOWN", address),
+            &or(round_trip.map(|ms| format!("{ms:.1} ms")), "-"),
+            &or(peer.map(sync_state), "-"),
+            &or(link.map(|link| Count(link.behind_blocks)), "-"),
+            &or(link.map(|link| Count(link.ahead_blocks)), "-"),
+            &or(link.map(|link| health::elapsed(link.lag_seconds)), "-"),
+            &or(link.map(health::last_sync), "-"),
+        ])?;
+    }
+    print("")?;
+    table.flush()
+}

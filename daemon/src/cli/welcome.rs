@@ -1,0 +1,54 @@
+//! What `up` and `run` tell the person who starts a node.
+
+use std::fs::{File, TryLockError};
+use std::io::{IsTerminal as _, Write as _};
+use std::path::Path;
+use std::time::Duration;
+
+use super::failure::Failure;
+use super::output::escape;
+use crate::run::Daemon;
+
+/// A start passes through unhealthy states, which are worth a warning only if they last this long.
+const SETTLING: Duration = Duration::from_secs(15);
+
+/// Prints the next steps on a terminal, and later warns if the node has not become healthy.
+pub(super) fn greet(daemon: &Daemon) {
+    let node = daemon.node().clone();
+    if std::io::stdout().is_terminal() {
+        let url = daemon.url().replace("//0.0.0.0:", "//127.0.0.1:");
+        let server = match url.as_str() {
+            "http://127.0.0.1:7070" => String::new(),
+            other => format!(" --server {other}"),
+        };
+        let data = escape(&node.data_dir().display().to_string());
+        let mut text = format!("\n  Data      {data}\n  Console   {url}/ui\n");
+        text.extend(["  Next      kvdb put /hello world", &server, "\n"]);
+        if hoarder::join::Enrollment::exists(node.data_dir()) {
+            text.extend(["  Add nodes kvdb invite", &server, "\n"]);
+        }
+        drop(writeln!(std::io::stdout(), "{text}"));
+    }
+    tokio::spawn(async move {
+        tokio::time::sleep(SETTLING).await;
+        if let Some(first) = node.health().conditions.first() {
+            tracing::warn!(
+                reason = first.reason.as_str(),
+                "{}; see `kvdb status`",
+                first.message
+            );
+        }
+    });
+}
+
+/// Replaces a startup failure if its real cause is that the node already runs.
+pub(super) fn or_already_running(failure: Failure, data_dir: &Path) -> Failure {
+    let lock = File::open(data_dir.join("store/kvdb.lock"));
+    if lock.is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock))) {
+        return Failure::retry(format!(
+            "a node is already running in {}; see `kvdb status`, or give a second node its own --data-dir, --http-listen and --p2p-listen",
+            data_dir.display()
+        ));
+    }
+    failure
+}
