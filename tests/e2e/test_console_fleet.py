@@ -4,7 +4,7 @@ import re
 
 from playwright.sync_api import Page, expect
 
-from cluster import ADMIN_TOKEN, Cluster, Node, wait_until
+from cluster import ADMIN_TOKEN, Api, Cluster, Node, wait_until
 from console import button, draft, entries, link, region, sign_in, visit
 
 
@@ -119,3 +119,32 @@ def test_limited_token_sees_only_its_prefix_until_it_is_revoked(page: Page, clus
     button(page, "Sign out").click()
     sign_in(page, ADMIN_TOKEN)
     expect(region(page, "Health")).to_contain_text("1 of 1 member live")
+
+
+def test_overview_counts_conflicts_and_views_open_on_the_default_database(page: Page, node: Node) -> None:
+    node.json("PUT", "/v1/databases/a")
+    for value in [b'{"n": 1}', b'{"n": "<b>"}']:
+        node.put("/owner", value, seen="")
+    visit(page, node)
+    expect(region(page, "Health")).to_contain_text("1 conflict")
+    expect(region(page, "Databases").get_by_role("link", name="1", exact=True)).to_be_visible()
+    link(page, "Keys").click()
+    page.set_viewport_size({"width": 390, "height": 700})
+    entries(page).click()
+    expect(page.locator("pre").first.locator("span")).to_have_text(['"n"', '"<b>"'])
+    expect(page.locator("pre").first).to_be_in_viewport()
+
+
+def test_token_page_creates_and_revokes(page: Page, cluster: Cluster) -> None:
+    node = cluster.standalone(ADMIN_TOKEN)
+    visit(page, node, view="tokens")
+    sign_in(page, ADMIN_TOKEN)
+    button(page, "New token").click()
+    page.get_by_label("Name").fill("web")
+    page.get_by_label("Prefix").fill("/app")
+    button(page, "Create").click()
+    client = Api(node.url, page.get_by_role("alert").locator("code").inner_text())
+    assert [client.get(key).status_code for key in ["/app/k", "/other"]] == [404, 403]
+    button(page, "Revoke").click()
+    button(page.get_by_role("dialog"), "Revoke").click()
+    wait_until(lambda: client.get("/app/k").status_code == 401)

@@ -45,8 +45,9 @@ export class Shell {
     const wanted = currentRoute();
     const views = viewsFor(session);
     const view = views.find(({ id }) => id === wanted.view) ?? views[0];
-    const route = { ...wanted, view: view?.id, db: wanted.db ?? session.databases[0] };
-    const perDatabase = view?.id !== "overview";
+    const db = wanted.db ?? (session.databases.includes("default") ? "default" : session.databases[0]);
+    const route = { ...wanted, view: view?.id, db };
+    const perDatabase = view?.id !== "overview" && view?.id !== "tokens";
     render(this.#sidebar, sidebar(session, route));
     render(
       this.#heading,

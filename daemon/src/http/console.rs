@@ -62,6 +62,7 @@ const FILES: &[(&str, &str)] = embed![
     "views/overview/page.js",
     "views/sidebar.js",
     "views/sign-in.js",
+    "views/tokens.js",
 ];
 
 /// Responds if the request reads one of the console's files.
@@ -69,9 +70,11 @@ pub(super) fn serve(method: &Method, path: &str) -> Option<Response> {
     if !matches!(*method, Method::GET | Method::HEAD) {
         return None;
     }
-    let name = match path.strip_prefix("/ui")? {
+    if matches!(path, "/" | "/ui") {
         // Relative, so that a proxy can mount the node under a path.
-        "" => return Some(Redirect::temporary("ui/").into_response()),
+        return Some(Redirect::temporary("ui/").into_response());
+    }
+    let name = match path.strip_prefix("/ui")? {
         "/" => "index.html",
         rest => rest.strip_prefix('/')?,
     };

@@ -22,6 +22,10 @@ fn every_console_file_is_served_without_a_token() {
         let policy = response.header("content-security-policy").unwrap();
         assert!(policy.starts_with("default-src 'none'") && !policy.contains("unsafe"));
     }
+    assert_eq!(
+        node.send("GET", "/", &[], b"").header("location"),
+        Some("ui/")
+    );
     for (method, path) in [("GET", "/ui/../package.json"), ("PUT", "/ui/")] {
         assert_eq!(node.send(method, path, &[], b"").status, 401, "{path}");
     }

@@ -3,7 +3,7 @@
 import { getJson } from "./http.js";
 
 /**
- * @typedef {{severity: "warning" | "critical", message: string, seconds: number}} Condition
+ * @typedef {{severity: "warning" | "critical", reason: string, message: string, seconds: number}} Condition
  * @typedef {{peer_id: string, connected: boolean, behind_blocks: number, ahead_blocks: number,
  *   lag_seconds: number}} Link
  * @typedef {{state: "ok" | "warning" | "critical", conditions: Condition[], counts: Record<string, number>,
@@ -34,24 +34,22 @@ export const listReplicas = () => getList("v1/fleet/replicas", "replicas");
 /** @type {(query: Page) => Promise<Placement[]>} */
 const listPlacements = (query) => getList("v1/fleet/placement", "databases", query);
 
-/** @type {() => Promise<Connection[]>} */
-const listConnections = () => getList("v1/peers", "peers");
-
-/** @type {() => Promise<Health>} */
-const readHealth = () => getJson("v1/health");
+/** @type {() => Promise<{health: Health, peers: Connection[], conflicts: Record<string, number>}>} */
+const readStatus = () => getJson("v1/status");
 
 /**
  * @param {boolean} fleet
  * @param {Page} page
  */
 export async function readCluster(fleet, page) {
-  const [health, connections, databases, members, replicas, placements] = await Promise.all([
-    readHealth(),
-    listConnections(),
+  const [status, databases, members, replicas, placements] = await Promise.all([
+    readStatus(),
     listDatabases(page),
     fleet ? listMembers() : [],
     fleet ? listReplicas() : [],
     fleet ? listPlacements(page) : [],
   ]);
-  return { fleet, health, connections, ...databases, members, replicas, placements };
+  const { health, peers: connections } = status;
+  const conflicts = new Map(Object.entries(status.conflicts));
+  return { fleet, health, connections, conflicts, ...databases, members, replicas, placements };
 }

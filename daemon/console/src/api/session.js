@@ -29,6 +29,7 @@ export class Session {
     /** The highest folder that the token can list. */
     this.root = asFolder(grant.prefix ?? "");
     this.canRead = grant.scopes.includes("read");
+    this.isAdmin = grant.scopes.includes("admin");
     this.seesAllKeys = this.canRead && this.root === "/";
     this.seesCluster = this.seesAllKeys && !grant.database;
   }

@@ -18,9 +18,27 @@ export function valuePreview(bytes) {
   const truncated = text === null ? bytes.length > PREVIEW_BINARY_BYTES : text.length > PREVIEW_CHARACTERS;
   const shown = text?.slice(0, PREVIEW_CHARACTERS) ?? hexDump(bytes.subarray(0, PREVIEW_BINARY_BYTES));
   return [
-    shown ? h("pre", { tabindex: 0 }, shown) : muted("The value is empty."),
+    shown ? h("pre", { tabindex: 0 }, highlighted(shown)) : muted("The value is empty."),
     truncated && muted(`Showing the start of ${size(bytes.length)}. Download the value to see all of it.`),
   ];
+}
+
+/**
+ * Colors a JSON object or array, and leaves its text exactly as it is.
+ * @param {string} text
+ */
+function highlighted(text) {
+  try {
+    if (typeof JSON.parse(text) !== "object") return text;
+  } catch {
+    return text;
+  }
+  const parts = text.split(/("(?:[^"\\]|\\.)*"|[\w.+-]+)/);
+  return parts.map((part, index) => {
+    if (index % 2 === 0) return part;
+    const kind = parts[index + 1]?.trimStart().startsWith(":") ? "info" : part.startsWith('"') ? "ok" : "warning";
+    return h("span", { class: kind }, part);
+  });
 }
 
 /** @type {(version: Version, session: Session) => HTMLElement} */

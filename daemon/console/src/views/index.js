@@ -9,10 +9,11 @@ import { conflictsPage } from "./conflicts.js";
 import { dagPage } from "./dag/page.js";
 import { keysPage } from "./keys/page.js";
 import { overviewPage } from "./overview/page.js";
+import { tokensPage } from "./tokens.js";
 
 /**
  * @typedef {{session: Session, traffic: Traffic, database: Database, route: Route, signal: AbortSignal}} Context
- * @typedef {{id: string, title: string, icon: IconName, needs: "seesCluster" | "seesAllKeys" | "canRead",
+ * @typedef {{id: string, title: string, icon: IconName, needs: "seesCluster" | "seesAllKeys" | "canRead" | "isAdmin",
  *   page: (context: Context) => HTMLElement}} View
  */
 
@@ -22,6 +23,7 @@ const VIEWS = [
   { id: "keys", title: "Keys", icon: "folder", needs: "canRead", page: keysPage },
   { id: "conflicts", title: "Conflicts", icon: "conflicts", needs: "canRead", page: conflictsPage },
   { id: "dag", title: "DAG", icon: "dag", needs: "seesAllKeys", page: dagPage },
+  { id: "tokens", title: "Tokens", icon: "tokens", needs: "isAdmin", page: tokensPage },
 ];
 
 /** @param {Session} session */

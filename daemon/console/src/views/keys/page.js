@@ -39,7 +39,7 @@ export function keysPage(context) {
         : empty("No keys here", "New keys appear as they are written.");
     const previous = button("Previous", () => previousPage().catch(report));
     const contents = card("Contents", muted(`${entries.length} shown`), list, pager(route, next, previous));
-    return [h("div", { class: "split" }, contents, keyDetail(context, versions))];
+    return [h("div", { class: route.key ? "split selected" : "split" }, contents, keyDetail(context, versions))];
   }
 
   const create = () => openEditor(database, { key: folder, onSaved: (key) => goTo(context, key).catch(report) });

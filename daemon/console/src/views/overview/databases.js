@@ -17,12 +17,16 @@ export function databasesCard(cluster, session, route) {
     const state = placement
       ? placementCells(placement, cluster.members, session)
       : [unavailable ? badge("critical", unavailable) : badge("ok", "available")];
+    const count = cluster.conflicts.get(name);
+    const conflicts = count
+      ? link({ view: "conflicts", db: name }, badge("warning", integer(count)))
+      : `${count ?? NONE}`;
     return {
       key: name,
-      cells: [link({ view: "keys", db: name }, name), keys === null ? NONE : integer(keys), ...state],
+      cells: [link({ view: "keys", db: name }, name), keys === null ? NONE : integer(keys), conflicts, ...state],
     };
   });
-  const headings = ["Name", "Keys", ...(cluster.fleet ? ["Copies", "Holders", "Durability"] : ["State"])];
+  const headings = ["Name", "Keys", "Conflicts", ...(cluster.fleet ? ["Copies", "Holders", "Durability"] : ["State"])];
   return card("Databases", null, rows.length > 0 ? table(headings, rows) : noDatabases(), pager(route, cluster.next));
 }
 

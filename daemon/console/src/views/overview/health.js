@@ -8,15 +8,21 @@ import { h } from "../../lib/dom.js";
 import { duration, integer, plural } from "../../lib/format.js";
 
 const HEADLINES = { ok: "Healthy", warning: "Needs attention", critical: "Critical" };
+const PER_REASON = 2;
 
 /** @type {(cluster: Cluster, session: Session) => HTMLElement} */
-export function healthCard({ fleet, health, members, connections }, session) {
+export function healthCard({ fleet, health, members, connections, conflicts }, session) {
   const live = members.filter(({ standing }) => standing === "live").length;
   const summary = fleet
     ? `${live} of ${plural(members.length, "member")} live`
     : `${plural(connections.length, "peer")} connected`;
-  const omitted = Object.values(health.counts).reduce((sum, count) => sum + count, 0) - health.conditions.length;
-  const conditions = health.conditions.map(({ severity, message, seconds }) =>
+  // One dead member causes a condition for each of its databases.
+  const shown = health.conditions.filter(
+    ({ reason }, index, all) => all.slice(0, index).filter((other) => other.reason === reason).length < PER_REASON,
+  );
+  const omitted = Object.values(health.counts).reduce((sum, count) => sum + count, 0) - shown.length;
+  const conflicted = [...conflicts.values()].reduce((sum, count) => sum + count, 0);
+  const conditions = shown.map(({ severity, message, seconds }) =>
     h(
       "li",
       {},
@@ -33,7 +39,7 @@ export function healthCard({ fleet, health, members, connections }, session) {
       { class: "verdict", role: "status" },
       icon(health.state),
       h("h2", {}, HEADLINES[health.state]),
-      muted(summary),
+      muted(summary, conflicted > 0 && `, ${plural(conflicted, "conflict")}`),
     ),
     h("ul", {}, conditions, omitted > 0 && h("li", {}, muted(`and ${integer(omitted)} more`))),
   );
