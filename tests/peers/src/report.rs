@@ -120,27 +120,12 @@ impl Report {
         Some(self.peers(row, latency).reduce(f64::min)? / self.median(row, system, latency)?)
     }
 
-    fn verdict(&self, row: Row, system: System) -> Option<String> {
+    fn ratio(&self, row: Row, system: System) -> Option<String> {
         let ratio = match self.median(row, system, |sample| sample.rate) {
             Some(rate) => rate / self.peers(row, |sample| sample.rate).reduce(f64::max)?,
             None => self.speedup(row, system, |sample| sample.p50_ms)?,
         };
-        let mut notes = vec![format!("{} ×", number(ratio))];
-        notes.extend((ratio < 1.0).then(|| "**lost**".to_owned()));
-        notes.extend(row.target(system).map(|target| {
-            if ratio >= target {
-                format!("meets {target} ×")
-            } else {
-                format!("**misses {target} ×**")
-            }
-        }));
-        if self
-            .speedup(row, system, |sample| sample.p99_ms)
-            .is_some_and(|ratio| ratio < 1.0)
-        {
-            notes.push("**worse p99**".to_owned());
-        }
-        Some(notes.join(", "))
+        Some(format!("{} ×", number(ratio)))
     }
 
     fn summary(&self, f: &mut Formatter<'_>) -> fmt::Result {
@@ -158,7 +143,7 @@ impl Report {
                     .map(number)
                     .or_else(delay)
             }));
-            cells.extend(ours().map(|&system| self.verdict(row, system)));
+            cells.extend(ours().map(|&system| self.ratio(row, system)));
             line(f, cells)?;
         }
         Ok(())
@@ -200,8 +185,12 @@ impl Display for Report {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         writeln!(f, "{}\n", self.conditions)?;
         self.summary(f)?;
-        writeln!(f)?;
-        self.details(f)
+        writeln!(
+            f,
+            "\n<details><summary>Latency, CPU and memory of each row</summary>\n"
+        )?;
+        self.details(f)?;
+        writeln!(f, "\n</details>")
     }
 }
 

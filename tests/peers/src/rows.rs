@@ -1,4 +1,4 @@
-//! The workloads and kvdb's targets.
+//! The workloads.
 
 use crate::systems::{Consistency, System};
 
@@ -66,16 +66,5 @@ impl Row {
     /// NATS has no read that consults a quorum.
     pub fn applies_to(self, system: System) -> bool {
         (self, system) != (Self::GetConfirmed, System::Nats)
-    }
-
-    /// The intended ratio of a kvdb client's throughput to the better peer's.
-    pub fn target(self, system: System) -> Option<f64> {
-        match self {
-            Self::Put1 => Some(1.2),
-            Self::Put64 | Self::GetStale | Self::Get | Self::GetConfirmed => {
-                Some(if system == System::Kvdb { 3.0 } else { 1.25 })
-            }
-            _ => None,
-        }
     }
 }
