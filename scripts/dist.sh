@@ -34,8 +34,20 @@ stage() {
   "$binary" completions fish | put "$name/share/fish/vendor_completions.d/kvdb.fish"
   sed 's|/usr/bin/kvdb|/usr/local/bin/kvdb|' "$repo/packaging/kvdb.service" | put "$name/lib/systemd/system/kvdb.service"
   put "$name/share/doc/kvdb/examples/kvdb.toml" <"$repo/packaging/kvdb.toml"
-  cp -r --no-preserve=mode "$repo"/{*.md,LICENSE-*,docs} "$name/share/doc/kvdb"
+  cp -r --no-preserve=mode "$repo"/{*.md,LICENSE-*,docs,monitoring} "$name/share/doc/kvdb"
+  add_linked_files "$name/share/doc/kvdb"
 }
+
+# Copies the source files that the manual links to, and in turn those that they link to.
+add_linked_files() (
+  cd "$1"
+  while true; do
+    missing=$(grep -roE --include='*.md' '\]\([^):#]+' . | sed -E 's|[^/]*:\]\(||' | xargs realpath -m --relative-to=. |
+      sort -u | while read -r file; do [ -e "$file" ] || echo "$file"; done)
+    [ -n "$missing" ] || break
+    echo "$missing" | (cd "$repo" && xargs cp -r --parents --no-preserve=mode -t "$OLDPWD")
+  done
+)
 
 tarball() {
   tar --create --sort=name --owner=0 --group=0 --numeric-owner --mtime="@$SOURCE_DATE_EPOCH" "$name" |
