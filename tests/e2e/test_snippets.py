@@ -1,6 +1,7 @@
 """Lints and runs the Python and Go programs in the manual."""
 
 import re
+import runpy
 import sys
 from pathlib import Path
 
@@ -29,3 +30,19 @@ def test_snippet_prints_the_documented_output(cluster: Cluster, tmp_path: Path, 
         command = [sys.executable]
     for node in [cluster.standalone(), *cluster.fleet(1, ADMIN_TOKEN)]:
         assert run(*command, source, cwd=tmp_path, KVDB_SERVER=node.url, KVDB_TOKEN=node.token or "") == snippet("text")
+
+
+def test_python_watch_resumes_on_another_member(
+    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first, *others = cluster.fleet(3)
+    (tmp_path / "main.py").write_text(snippet("python"))
+    monkeypatch.setenv("KVDB_SERVER", ",".join(node.url for node in [first, *others]))
+    recipe = runpy.run_path(str(tmp_path / "main.py"))
+    events = recipe["watch"]("/services")
+    assert [next(events)[0], next(events)[0]] == ["reset", "listed"]
+    first.kill()
+    recipe["call"]("PUT", "/keys/services/web", data=b"up", params={"ttl_ms": 5000})
+    changes = ((kind, data["key"]) for kind, data in events if kind in ("put", "delete"))
+    assert next(changes) == ("put", "/services/web")
+    assert ("delete", "/services/web") in changes
