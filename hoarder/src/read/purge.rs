@@ -47,7 +47,7 @@ impl Fleet {
     }
 
     /// As [`Database::purge`], for every value confirmed before the call. The report lists all
-    /// members, since a former holder can have remains. The options apply to the deletes.
+    /// members, since a former holder can have remains, and the edge replicas. The options apply to the deletes.
     ///
     /// # Errors
     /// As [`Fleet::delete_prefix`]. Pending members are not an error.
@@ -177,15 +177,18 @@ impl Fleet {
             started.map_err(|error| FailureKind::CommitFailed.because(error))?;
         }
         let members = self.look(hoarder_proto::Controller::members_view).await?;
-        let members: Vec<_> = members.iter().map(|member| member.peer).collect();
+        let mut grants = self.replicas().await?;
+        grants.retain(|_, grant| grant.databases.contains(&request.database));
+        let members = members.iter().map(|member| member.peer);
+        let expected: Vec<_> = members.chain(grants.into_keys()).collect();
         let progress = async move {
             let report = database
-                .purge_status(&members, wait.min(MAX_DEADLINE))
+                .purge_status(&expected, wait.min(MAX_DEADLINE))
                 .await?;
             let nodes = report
                 .nodes
                 .into_iter()
-                .filter(move |(peer, _)| members.contains(peer));
+                .filter(move |(peer, _)| expected.contains(peer));
             Ok::<_, ReadFailure>(stream::iter(
                 nodes.map(|(peer, state)| Ok(Record::Purge(peer, state))),
             ))

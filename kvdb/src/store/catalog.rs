@@ -54,6 +54,10 @@ pub(super) fn unlink_moved(inner: &Inner, record: &DatabaseRecord) -> Result<(),
 
 fn leave(inner: &Inner, batch: &mut WriteBatch, record: &DatabaseRecord) {
     batch.delete_cf(inner.family(Family::Catalog), database_key(&record.name));
+    batch.delete_cf(
+        inner.family(Family::Catalog),
+        super::staging::last_chunk_key(record.number),
+    );
     put_remainder(inner, batch, record.number, record.row_number);
 }
 

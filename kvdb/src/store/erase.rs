@@ -5,11 +5,13 @@ use std::ops::Range;
 use std::path::PathBuf;
 
 use crdt::DatabaseId;
+use kvdb_proto::format::catalog::read_local_record;
 use kvdb_proto::format::layout::Family;
 use kvdb_proto::limits::{ERASE_PAUSE, ERASE_TRIES};
 
 use super::reclaim::{Rewrite, key_range};
 use super::removal::{FAMILIES, number_of};
+use super::staging::last_chunk_key;
 use super::{RocksStore, StoreError, files};
 
 impl RocksStore {
@@ -34,13 +36,13 @@ impl RocksStore {
         self.erase(None)
     }
 
-    /// Identifies the last snapshot chunk written for the database with this number; 0 if there
-    /// was none since the store was opened.
-    pub(crate) fn last_chunk(&self, number: u32) -> u64 {
-        // Waits for a commit that has recorded a chunk but not yet written it.
-        let _creating = self.0.creating.lock();
-        let chunks = self.0.inner.staging_area().last_chunks.lock();
-        chunks.get(&number).copied().unwrap_or(0)
+    /// Identifies the last snapshot chunk written for the database with this number; 0 if there was none.
+    pub(crate) fn last_chunk(&self, number: u32) -> Result<u64, StoreError> {
+        let key = last_chunk_key(number);
+        let read = |bytes: &[u8]| read_local_record(&key, bytes);
+        let record = self.0.inner.get(Family::Catalog, &key, read)?;
+        let sequence = record.and_then(|(_, value)| value.first_chunk().copied());
+        Ok(sequence.map_or(0, u64::from_be_bytes))
     }
 
     fn erase(&self, number: Option<u32>) -> Result<bool, StoreError> {

@@ -68,7 +68,7 @@ impl RocksStore {
         self.0
             .inner
             .staging_area()
-            .forget_database(record.number, self.path());
+            .forget(record.number, self.path());
         self.0.numbers.write().remove(&record.id);
         Ok(Some(record))
     }
@@ -86,7 +86,7 @@ impl RocksStore {
         self.0
             .inner
             .staging_area()
-            .forget_database(record.number, self.path());
+            .forget(record.number, self.path());
         let record = catalog::begin_anew(&self.0.inner, record)?;
         let mut all = self.0.numbers.write();
         all.insert(record.id, Arc::new(record.numbers()));

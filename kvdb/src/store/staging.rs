@@ -11,6 +11,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 
 use crdt::{Dot, Durability, Expiry, Key, LogEntry, Row, SnapshotWrite};
+use kvdb_proto::format::catalog::local_record_key;
 use kvdb_proto::format::layout::{self, Family, Malformed, Writer};
 use kvdb_proto::limits::{BUILD_BATCH_BYTES, BUILD_FILE_BYTES};
 use parking_lot::Mutex;
@@ -33,8 +34,6 @@ pub(super) struct StagingArea {
     built: Mutex<BTreeMap<u32, Built>>,
     /// Row numbers to be emptied once nobody reads them.
     garbage: Mutex<Vec<Arc<Numbers>>>,
-    /// The sequence number at each database's last chunk since the store was opened.
-    pub(super) last_chunks: Mutex<BTreeMap<u32, u64>>,
 }
 
 /// The rows of one database as they are built.
@@ -151,7 +150,9 @@ impl StagingArea {
                 SnapshotWrite::Chunk { index, next, bytes } => {
                     assembly.staging_chunk(number, *index, next, bytes);
                     let sequence = inner.rocks().latest_sequence_number();
-                    self.last_chunks.lock().insert(number, sequence);
+                    assembly.record.version().put(&sequence.to_be_bytes());
+                    let (catalog, key) = (inner.family(Family::Catalog), last_chunk_key(number));
+                    assembly.batch.put_cf(catalog, key, assembly.record.bytes());
                 }
                 SnapshotWrite::Build => {
                     self.forget(number, directory);
@@ -199,12 +200,6 @@ impl StagingArea {
             }
         }
         apart.flush()
-    }
-
-    /// Drops all state of a removed database.
-    pub(super) fn forget_database(&self, number: u32, directory: &Path) {
-        self.forget(number, directory);
-        self.last_chunks.lock().remove(&number);
     }
 
     /// The number under which a database's rows are being built.
@@ -317,6 +312,11 @@ impl StagingArea {
         number.is_some_and(|number| self.built.lock().contains_key(&number))
             || !self.garbage.lock().is_empty()
     }
+}
+
+/// The record of the sequence number at a database's last chunk. It outlives the chunk, whose bytes stay in the files.
+pub(super) fn last_chunk_key(number: u32) -> Vec<u8> {
+    local_record_key(&format!("last-chunk-{number}"))
 }
 
 const NOTHING_BUILT: StoreError = StoreError::NothingBuilt;

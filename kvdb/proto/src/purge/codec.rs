@@ -9,7 +9,6 @@ use sha2::{Digest as _, Sha256};
 
 use super::machine::{Phase, Purge};
 use super::{PurgeMachine, PurgeState, Request, Target};
-use crate::PeerId;
 
 const FILE_VERSION: u64 = 1;
 
@@ -92,24 +91,19 @@ impl PurgeMachine {
         for purge in self.purges.values() {
             purge.request.write(writer.array(3));
             match purge.phase {
-                Phase::Erased(Target {
-                    copy,
-                    rows,
-                    through,
-                    ..
-                }) => writer
-                    .array(3)
-                    .bytes(&copy.to_be_bytes())
-                    .uint(rows)
-                    .uint(through),
+                Phase::Erased(target) => {
+                    let chunk = Some(target.last_chunk).filter(|chunk| *chunk != 0);
+                    writer.array(3 + usize::from(chunk.is_some()));
+                    writer.bytes(&target.copy.to_be_bytes());
+                    writer.uint(target.rows).uint(target.through);
+                    chunk.into_iter().fold(&mut writer, Writer::uint)
+                }
                 Phase::Removed(_) => writer.array(1).uint(0),
                 // An unfinished target may name a revision that a power failure takes back.
                 Phase::Waiting | Phase::Staged { .. } | Phase::Due(_) => writer.array(0),
             };
-            writer.array(purge.peers.done().count());
-            for peer in purge.peers.done() {
-                writer.bytes(&peer.to_bytes());
-            }
+            // No finished peers: each may start another purge while this node is down.
+            writer.array(0);
         }
         let checksum = Sha256::digest(writer.as_slice());
         writer.raw(&checksum);
@@ -141,20 +135,22 @@ impl PurgeMachine {
 fn read_purge(reader: &mut Reader) -> Option<Purge> {
     reader.array_of("a purge", 3).ok()?;
     let mut purge = Purge::new(Request::read(reader)?);
-    purge.phase = match reader.array("a phase", 3).ok()? {
+    purge.phase = match reader.array("a phase", 4).ok()? {
         0 => Phase::Waiting,
         1 if reader.uint("a removal").ok()? == 0 => Phase::Removed(Duration::ZERO),
-        3 => Phase::Erased(Target {
+        fields @ (3 | 4) => Phase::Erased(Target {
             copy: u64::from_be_bytes(reader.bytes_of("a copy").ok()?),
             rows: reader.uint("a row number").ok()?,
-            last_chunk: 0,
             through: reader.uint("a revision").ok()?,
+            last_chunk: match fields {
+                4 => reader.uint("a chunk").ok()?,
+                _ => 0,
+            },
         }),
         _ => return None,
     };
     for _ in 0..reader.array("peers", reader.left()).ok()? {
-        let peer = reader.bytes("a peer id", reader.left()).ok()?;
-        purge.peers.insert_done(PeerId::from_bytes(&peer).ok()?);
+        reader.bytes("a peer id", reader.left()).ok()?;
     }
     Some(purge)
 }

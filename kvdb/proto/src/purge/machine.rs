@@ -31,7 +31,7 @@ pub struct StoredReplica {
     pub copy: u64,
     /// Changes when a snapshot is joined.
     pub rows: u64,
-    /// Changes when a snapshot chunk is stored, even if it is then discarded; 0 after a restart.
+    /// Changes when a snapshot chunk is stored, even if it is then discarded.
     pub last_chunk: u64,
     /// The last log revision.
     pub revision: u64,
@@ -241,11 +241,11 @@ impl PurgeMachine {
         match (stored, known) {
             (Stored::Absent { removals }, None) => self.remains.observe(*removals),
             (Stored::Absent { removals }, Some(purge)) => {
-                let state = match purge.phase {
-                    Phase::Removed(_) => return PurgeState::Done,
-                    Phase::Erased(_) => PurgeState::Done,
-                    _ => self.remains.observe(*removals),
-                };
+                if matches!(purge.phase, Phase::Removed(_)) {
+                    return PurgeState::Done;
+                }
+                // Even an erased replica may have received a snapshot chunk before it was removed.
+                let state = self.remains.observe(*removals);
                 purge.phase = match state {
                     PurgeState::Done => Phase::Removed(now),
                     _ => Phase::Waiting,

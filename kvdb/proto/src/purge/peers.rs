@@ -43,17 +43,6 @@ impl Peer {
 pub(super) struct Peers(BTreeMap<PeerId, Peer>);
 
 impl Peers {
-    pub(super) fn insert_done(&mut self, peer: PeerId) {
-        self.0.insert(peer, Peer::new(PurgeState::Done));
-    }
-
-    pub(super) fn done(&self) -> impl Iterator<Item = &PeerId> {
-        self.0
-            .iter()
-            .filter(|(_, peer)| peer.state == PurgeState::Done)
-            .map(|(id, _)| id)
-    }
-
     pub(super) fn state(&self, peer: &PeerId, connected: bool) -> PurgeState {
         match self.0.get(peer).map(|peer| peer.state) {
             Some(PurgeState::Done) => PurgeState::Done,

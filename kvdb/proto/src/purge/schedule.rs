@@ -113,7 +113,13 @@ impl PurgeScheduler {
             let state = self
                 .machine
                 .peer_state(&database, id, links.contains_key(id))?;
-            Some((*id, if *id == me { own } else { state }))
+            let state = match state {
+                _ if *id == me => own,
+                // An isolated node would not hear of a later purge.
+                _ if links.is_empty() => PurgeState::Unreachable,
+                state => state,
+            };
+            Some((*id, state))
         };
         Ok(nodes.iter().filter_map(state).collect())
     }

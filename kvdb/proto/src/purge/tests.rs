@@ -153,7 +153,10 @@ fn snapshot_discarded_between_polls_or_during_a_job_is_erased() {
     assert_eq!(erase(&mut machine), 5);
     assert_eq!(accept(&mut machine, 5, after(2)), Done);
     let mut restarted = PurgeMachine::decode(&machine.encode()).unwrap();
-    assert_eq!(accept(&mut restarted, 5, after(0)), Done);
+    assert_eq!(accept(&mut restarted, 5, after(2)), Done);
+    assert_eq!(accept(&mut restarted, 5, after(3)), Erasing);
+    let removed = Stored::Absent { removals: 1 };
+    assert_eq!(machine.accept(&request(5), &removed, LATER), Erasing);
 }
 
 #[test]
@@ -224,7 +227,10 @@ fn saved_state_is_restored_and_corruption_is_detected() {
     let bytes = machine.encode();
     let mut restored = PurgeMachine::decode(&bytes).unwrap();
     assert_eq!(accept(&mut restored, 5, replica(9)), Done);
-    assert_eq!(restored.peer_state(&DATABASE, &peer(), false), Some(Done));
+    assert_eq!(
+        restored.peer_state(&DATABASE, &peer(), false),
+        Some(Unreachable)
+    );
     for at in 0..bytes.len() {
         assert!(PurgeMachine::decode(&bytes.slice(..at)).is_none());
         let mut flipped = bytes.to_vec();

@@ -51,7 +51,7 @@ impl PurgeStore for Disk {
             };
             let replica = shard.read(|store| {
                 // Read before the view, in which that chunk is then either staged or deleted.
-                let last_chunk = store.last_chunk(record.number);
+                let last_chunk = store.last_chunk(record.number)?;
                 let view = store.snapshot(&record.id)?;
                 let mut merged = VersionVector::default();
                 for request in accepted.into_iter().chain([request]) {
