@@ -188,6 +188,7 @@ impl From<PatternError> for Problem {
         match error {
             PatternError::TooMany { limit, .. }
             | PatternError::TooLong { limit, .. }
+            | PatternError::TooCostly { limit }
             | PatternError::TooLarge { limit } => problem.with_limit(limit),
             _ => problem,
         }

@@ -73,7 +73,9 @@ async fn serve(fleet: Fleet, peer: PeerId, stream: impl AsyncRead + AsyncWrite) 
     let mut writer = BufWriter::with_capacity(BUFFER_BYTES, writer);
     let frame = timeout(FORWARD_PATIENCE, receive(&mut reader)).await?;
     let frame = frame.ok_or(io::ErrorKind::UnexpectedEof)?;
-    let request = Request::decode(frame).map_err(io::Error::other)?;
+    // Decoding compiles a listing's patterns.
+    let request = kvdb::task::spawn_blocking(|| Request::decode(frame)).await?;
+    let request = request.map_err(io::Error::other)?;
     // The requester sends nothing more, so a completed read means that it has gone.
     let mut byte = [0];
     tokio::select! {

@@ -40,6 +40,8 @@ pub const MAX_PATTERNS: usize = 16;
 pub const MAX_PATTERN_BYTES: usize = 1_024;
 /// Memory limit for one listing's compiled patterns, and separately for their cache, in bytes.
 pub const MAX_PATTERN_MEMORY: usize = 1 << 20;
+/// Most large character classes that one listing's patterns may case-fold. Each takes up to 20 ms.
+pub const MAX_PATTERN_FOLDS: usize = 16;
 /// Rows scanned between cancellation checks.
 pub const LIST_LOOK_ROWS: usize = 1_024;
 /// Most peers of earlier runs that are remembered, and dialled at the start.

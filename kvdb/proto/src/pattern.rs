@@ -2,9 +2,10 @@
 
 use crdt::Key;
 use regex::{RegexSet, RegexSetBuilder};
+use regex_syntax::ast::{self, Ast, ClassSetBinaryOp, ClassSetItem, Flag, Visitor};
 use thiserror::Error;
 
-use crate::limits::{MAX_PATTERN_BYTES, MAX_PATTERN_MEMORY, MAX_PATTERNS};
+use crate::limits::{MAX_PATTERN_BYTES, MAX_PATTERN_FOLDS, MAX_PATTERN_MEMORY, MAX_PATTERNS};
 
 /// A set of regular expressions, any of which may match anywhere in a key; anchor them with `^` and `$`. Uses `regex` crate
 /// syntax, which has no look-around or backreferences and matches in linear time.
@@ -49,6 +50,14 @@ pub enum PatternError {
         /// The limit.
         limit: usize,
     },
+    /// The patterns would take too long to compile.
+    #[error(
+        "case-insensitive regular expressions may have at most {limit} large character classes; use fewer, or omit (?i)"
+    )]
+    TooCostly {
+        /// The limit.
+        limit: usize,
+    },
     /// A pattern has invalid syntax.
     #[error("not a regular expression: {cause}")]
     Invalid {
@@ -83,6 +92,13 @@ impl Patterns {
                 limit: MAX_PATTERN_BYTES,
             });
         }
+        let folds = patterns
+            .iter()
+            .map(|pattern| Folds::count(pattern.as_ref()));
+        if folds.sum::<usize>() > MAX_PATTERN_FOLDS {
+            let limit = MAX_PATTERN_FOLDS;
+            return Err(PatternError::TooCostly { limit });
+        }
         let mut builder = RegexSetBuilder::new(&patterns);
         builder
             .size_limit(MAX_PATTERN_MEMORY)
@@ -111,6 +127,68 @@ impl Patterns {
     /// Whether any of them matches the key.
     pub fn match_key(&self, key: &Key) -> bool {
         self.0.is_match(key.as_str())
+    }
+}
+
+/// Counts how often compiling a pattern case-folds a large class, which visits every character of the class. The size limit does
+/// not bound this, because it applies afterwards.
+#[derive(Default)]
+struct Folds {
+    count: usize,
+    ignores_case: bool,
+    /// The current bracket expression has a large item, so each enclosing level is folded again.
+    large: bool,
+}
+
+impl Folds {
+    fn count(pattern: &str) -> usize {
+        // The compiler reports syntax errors.
+        let ast = ast::parse::Parser::new().parse(pattern);
+        ast.map_or(0, |ast| ast::visit(&ast, Self::default()).unwrap_or(0))
+    }
+}
+
+impl Visitor for Folds {
+    type Output = usize;
+    type Err = ();
+
+    fn finish(self) -> Result<usize, ()> {
+        Ok(if self.ignores_case { self.count } else { 0 })
+    }
+
+    fn visit_post(&mut self, ast: &Ast) -> Result<(), ()> {
+        let flags = match ast {
+            Ast::Flags(set) => Some(&set.flags),
+            Ast::Group(group) => group.flags(),
+            _ => None,
+        };
+        self.ignores_case |=
+            flags.and_then(|it| it.flag_state(Flag::CaseInsensitive)) == Some(true);
+        let large = std::mem::take(&mut self.large) || matches!(ast, Ast::ClassUnicode(_));
+        self.count += usize::from(large);
+        Ok(())
+    }
+
+    fn visit_class_set_item_post(&mut self, item: &ClassSetItem) -> Result<(), ()> {
+        let (folded, large) = match item {
+            ClassSetItem::Unicode(_) => (true, true),
+            ClassSetItem::Bracketed(class) => (self.large, class.negated),
+            ClassSetItem::Perl(_) => (false, true),
+            ClassSetItem::Ascii(class) => (false, class.negated),
+            ClassSetItem::Range(range) => {
+                let width = u32::from(range.end.c).abs_diff(range.start.c.into());
+                (false, width > 256)
+            }
+            _ => (false, false),
+        };
+        self.count += usize::from(folded);
+        self.large |= large;
+        Ok(())
+    }
+
+    fn visit_class_set_binary_op_post(&mut self, _: &ClassSetBinaryOp) -> Result<(), ()> {
+        self.count += 2 * usize::from(self.large);
+        Ok(())
     }
 }
 
@@ -161,6 +239,23 @@ mod tests {
                 "{bad}: {error}"
             );
         }
+    }
+
+    #[test]
+    fn case_folding_of_large_classes_is_limited() {
+        let many = |class: &str| class.repeat(MAX_PATTERN_FOLDS + 1);
+        let nested = format!(r"{}\S{}", many("["), many("a]"));
+        let classes = [r"\p{Any}", r"[\s\S]", r"[a-\x{10FFFF}]", "[[^a]b]"].map(many);
+        for costly in classes.iter().chain([&nested]) {
+            let error = Patterns::new([format!("(?i:{costly})")]).unwrap_err();
+            assert!(matches!(error, PatternError::TooCostly { .. }), "{costly}");
+        }
+        Patterns::new([
+            many(r"\p{Any}"),
+            many("(?i)[a-f][^/]"),
+            r"(?i)[\w-]+".into(),
+        ])
+        .unwrap();
     }
 
     #[test]
