@@ -17,6 +17,11 @@ use super::handshakes::Handshakes;
 use super::muxer::SpawnedMuxer;
 use super::options::NetworkKey;
 
+/// QUIC's receive window per stream.
+const STREAM_WINDOW_BYTES: u32 = 512 << 10;
+/// Streams that may be left unread before QUIC's connection window stops the others: a member's 512 forwarded reads, and spare.
+const STALLED_STREAMS: u32 = 640;
+
 type Stack = Boxed<(PeerId, StreamMuxerBox)>;
 
 pub(super) fn build(
@@ -44,6 +49,8 @@ pub(super) fn build(
     if key.is_none() {
         let mut config = quic::Config::new(identity);
         config.max_concurrent_stream_limit = MAX_STREAMS.into();
+        config.max_stream_data = STREAM_WINDOW_BYTES;
+        config.max_connection_data = STALLED_STREAMS * STREAM_WINDOW_BYTES;
         let quic = quic::tokio::Transport::new(config)
             .map(|(peer, connection), _| (peer, StreamMuxerBox::new(connection)));
         direct = either(quic.boxed(), direct);
