@@ -569,6 +569,13 @@ fn translate_behaviour(event: BehaviourEvent) -> Option<Event> {
                 protocol: info.protocol_version,
             }
         }
+        BehaviourEvent::HolePunching(dcutr::Event {
+            remote_peer_id: peer,
+            result: Err(error),
+        }) => {
+            tracing::info!(%peer, %error, "hole punching failed; the connection stays relayed");
+            return None;
+        }
         BehaviourEvent::Routing(event) => Event::Discovery(event),
         BehaviourEvent::Mdns(mdns::Event::Discovered(found)) => Event::from(Input::Found(found)),
         BehaviourEvent::Mdns(mdns::Event::Expired(lost)) => Event::from(Input::Lost(lost)),

@@ -7,6 +7,7 @@ use kvdb_proto::discovery::address::{is_relayed, ranked};
 use kvdb_proto::discovery::limits::{MAX_CIRCUITS, MAX_CIRCUITS_PER_PEER};
 use kvdb_proto::replication::limits::MAX_CONNECTIONS;
 use libp2p::core::transport::ListenerId;
+use libp2p::swarm::{FromSwarm, NetworkBehaviour as _, NewExternalAddrCandidate};
 use libp2p::{Multiaddr, PeerId, Swarm, relay};
 
 use super::{Behaviour, Gate, NEVER};
@@ -56,6 +57,13 @@ impl Presence {
         }
         for address in direct.iter().filter(|address| !before.contains(address)) {
             swarm.add_external_address(address.clone());
+            // Hole punching offers only candidates, and the swarm drops those that are confirmed.
+            let candidate =
+                FromSwarm::NewExternalAddrCandidate(NewExternalAddrCandidate { addr: address });
+            swarm
+                .behaviour_mut()
+                .hole_punching
+                .on_swarm_event(candidate);
         }
         let peers: Vec<PeerId> = swarm.connected_peers().copied().collect();
         swarm.behaviour_mut().identify.push(peers);
