@@ -20,9 +20,9 @@ use crate::driver::{self, receive, send};
 use crate::fleet::WeakFleet;
 use crate::limits::{FORWARD_PATIENCE, LISTING_GRACE, MAX_FORWARDED_READS, WATCH_GRACE};
 
-/// Attempts to send a request whose stream is reset. libp2p-stream queues one inbound stream and
-/// drops the next, so even a healthy member loses part of a burst.
-const MAX_SENDS: usize = 3;
+/// Attempts to send a request whose stream is reset. Members of earlier releases lose most of a burst
+/// of streams, so the later attempts are made one at a time.
+const MAX_SENDS: usize = 4;
 
 impl Fleet {
     /// As [`Fleet::drain`], for any member.
@@ -191,10 +191,12 @@ impl Fleet {
         request: &Request,
     ) -> Option<(BufReader<Stream>, Response)> {
         let mut streams = self.reads.streams.clone()?;
-        for _ in 0..MAX_SENDS {
-            let Ok(stream) = streams.open_passive(holder, PROTOCOL).await else {
-                continue;
+        for attempt in 0..MAX_SENDS {
+            let opened = match attempt {
+                0 => streams.open_concurrently(holder, PROTOCOL).await,
+                _ => streams.open_passive(holder, PROTOCOL).await.ok(),
             };
+            let Some(stream) = opened else { continue };
             let mut stream = BufReader::with_capacity(BUFFER_BYTES, stream);
             if send(&mut stream, &request.encode()).await.is_ok()
                 && let Some(frame) = receive(&mut stream).await

@@ -29,7 +29,7 @@ impl Fleet {
         ended: impl Future<Output = ()> + Send + 'static,
     ) -> Result<(), FleetError> {
         let streams = self.reads.streams.clone();
-        let incoming = streams.and_then(|mut streams| streams.accept(PROTOCOL));
+        let incoming = streams.and_then(|streams| streams.accept_queued(PROTOCOL));
         let incoming = incoming.ok_or_else(|| FleetError::Start {
             cause: "a fleet is already running on this node".to_owned(),
         })?;
@@ -37,7 +37,6 @@ impl Fleet {
         let slots = Arc::new(Semaphore::new(MAX_READERS));
         kvdb::task::spawn(async move {
             let mut incoming = Box::pin(incoming.take_until(ended));
-            // Await nothing else here: libp2p-stream drops inbound streams while one is queued.
             while let Some((peer, stream)) = incoming.next().await {
                 let Some(fleet) = fleet.upgrade() else { return };
                 let Ok(slot) = Arc::clone(&slots).try_acquire_owned() else {

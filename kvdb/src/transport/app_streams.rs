@@ -1,13 +1,15 @@
 //! Application protocol streams over the node's connections.
 
+use futures::stream::{BoxStream, poll_fn};
 use libp2p::{PeerId, Stream, StreamProtocol};
 use tokio::sync::{mpsc, oneshot};
 
 use super::handle::Command;
+use super::links::Links;
 
 /// Opens and accepts streams of protocols that this crate does not know.
 #[derive(Clone)]
-pub struct Streams(libp2p_stream::Control, mpsc::WeakSender<Command>);
+pub struct Streams(libp2p_stream::Control, mpsc::WeakSender<Command>, Links);
 
 impl std::fmt::Debug for Streams {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -19,13 +21,30 @@ impl Streams {
     pub(super) fn new(
         control: libp2p_stream::Control,
         commands: mpsc::WeakSender<Command>,
+        links: Links,
     ) -> Self {
-        Self(control, commands)
+        Self(control, commands, links)
     }
 
     /// Accepts inbound streams for a protocol; `None` if it is already registered. Streams not consumed in time are refused.
     pub fn accept(&mut self, protocol: &'static str) -> Option<libp2p_stream::IncomingStreams> {
         self.0.accept(StreamProtocol::new(protocol)).ok()
+    }
+
+    /// As [`Self::accept`], but queues a burst of streams instead of refusing it.
+    pub fn accept_queued(
+        &self,
+        protocol: &'static str,
+    ) -> Option<BoxStream<'static, (PeerId, Stream)>> {
+        let mut incoming = self.2.listen(protocol)?;
+        Some(Box::pin(poll_fn(move |context| {
+            incoming.poll_recv(context)
+        })))
+    }
+
+    /// Opens a stream without waiting for the negotiation of earlier ones. `None` if the peer is not connected or refuses it.
+    pub async fn open_concurrently(&self, peer: PeerId, protocol: &'static str) -> Option<Stream> {
+        self.2.to(peer).pop()?.open(protocol).await
     }
 
     /// Opens a stream to a peer, connecting to it first if an address is known.

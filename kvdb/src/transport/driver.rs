@@ -114,7 +114,7 @@ pub(crate) fn spawn_with<B: Backend, N: EventSource>(
         behind_at,
         ..Shared::default()
     }));
-    let streams = Streams::new(network.control(), commands.downgrade());
+    let streams = Streams::new(network.control(), commands.downgrade(), network.links());
     let (durable, _) = broadcast::channel(MAX_DURABLE_CHANGES);
     let handle = NetHandle {
         peer: me,

@@ -8,6 +8,7 @@ mod gate;
 mod handle;
 mod handshakes;
 mod health;
+mod links;
 mod muxer;
 mod options;
 pub(crate) mod purge;

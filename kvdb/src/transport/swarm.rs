@@ -31,6 +31,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::errors::{chain, explain_dial, explain_listen};
 use super::gate::{Gate, GateControl, ProbeReply};
+use super::links::Links;
 use super::options::{NetworkError, NetworkOptions};
 use super::routing::{self, Routing};
 use super::stack;
@@ -61,6 +62,7 @@ struct Behaviour {
     circuits: relay::client::Behaviour,
     hole_punching: dcutr::Behaviour,
     stream: libp2p_stream::Behaviour,
+    links: Links,
 }
 
 /// Tracks every well-formed topic: peers announce a subscription only once, and the database may be
@@ -182,6 +184,7 @@ impl Network {
             circuits,
             hole_punching: dcutr::Behaviour::new(peer),
             stream: libp2p_stream::Behaviour::new(),
+            links: Links::default(),
         };
         let config =
             libp2p::swarm::Config::with_tokio_executor().with_idle_connection_timeout(NEVER);
@@ -217,6 +220,10 @@ impl Network {
     /// For opening and accepting streams.
     pub(super) fn control(&self) -> libp2p_stream::Control {
         self.swarm.behaviour().stream.new_control()
+    }
+
+    pub(super) fn links(&self) -> Links {
+        self.swarm.behaviour().links.clone()
     }
 
     /// Waits for the next event. Cancel safe.

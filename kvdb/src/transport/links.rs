@@ -1,0 +1,205 @@
+//! Opens many streams at once on established connections, and queues the inbound ones.
+//!
+//! libp2p-stream negotiates one outbound stream per round trip, and drops an inbound stream while another is waiting.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::future::{Ready, ready};
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use kvdb_proto::discovery::limits::MAX_STREAMS;
+use libp2p::core::Endpoint;
+use libp2p::core::transport::PortUse;
+use libp2p::core::upgrade::{InboundUpgrade, ReadyUpgrade, UpgradeInfo};
+use libp2p::swarm::handler::ConnectionEvent;
+use libp2p::swarm::{
+    ConnectionDenied, ConnectionHandler, ConnectionHandlerEvent, ConnectionId, FromSwarm,
+    NetworkBehaviour, SubstreamProtocol, ToSwarm,
+};
+use libp2p::{Multiaddr, PeerId, Stream};
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, oneshot};
+
+/// Concurrent negotiations per connection; half of what a swarm accepts.
+const MAX_NEGOTIATIONS: usize = 64;
+
+type Request = (&'static str, oneshot::Sender<Stream>);
+
+/// One connection.
+#[derive(Clone)]
+pub(super) struct Link(mpsc::Sender<Request>);
+
+impl Link {
+    /// `None` if the connection closes, or the peer refuses the protocol.
+    pub(super) async fn open(&self, protocol: &'static str) -> Option<Stream> {
+        let (reply, stream) = oneshot::channel();
+        self.0.send((protocol, reply)).await.ok()?;
+        stream.await.ok()
+    }
+}
+
+/// The behaviour, and its handle.
+#[derive(Clone, Default)]
+pub(super) struct Links(Arc<Mutex<State>>);
+
+#[derive(Default)]
+struct State {
+    links: Vec<(PeerId, Link)>,
+    listeners: BTreeMap<&'static str, mpsc::Sender<(PeerId, Stream)>>,
+}
+
+impl Links {
+    /// The connections to a peer, oldest first.
+    pub(super) fn to(&self, peer: PeerId) -> Vec<Link> {
+        let state = self.0.lock();
+        let open = state
+            .links
+            .iter()
+            .filter(|(id, link)| *id == peer && !link.0.is_closed());
+        open.map(|(_, link)| link.clone()).collect()
+    }
+
+    /// `None` if the protocol has a listener.
+    pub(super) fn listen(
+        &self,
+        protocol: &'static str,
+    ) -> Option<mpsc::Receiver<(PeerId, Stream)>> {
+        let listeners = &mut self.0.lock().listeners;
+        listeners.retain(|_, listener| !listener.is_closed());
+        let (sender, incoming) = mpsc::channel(MAX_STREAMS.into());
+        (!listeners.contains_key(protocol)).then(|| {
+            listeners.insert(protocol, sender);
+            incoming
+        })
+    }
+
+    fn connected(&self, peer: PeerId) -> Handler {
+        let (sender, requests) = mpsc::channel(MAX_NEGOTIATIONS);
+        let links = &mut self.0.lock().links;
+        links.retain(|(_, link)| !link.0.is_closed());
+        links.push((peer, Link(sender)));
+        Handler {
+            peer,
+            links: self.clone(),
+            requests,
+            negotiating: 0,
+        }
+    }
+}
+
+impl NetworkBehaviour for Links {
+    type ConnectionHandler = Handler;
+    type ToSwarm = Infallible;
+
+    fn handle_established_inbound_connection(
+        &mut self,
+        _: ConnectionId,
+        peer: PeerId,
+        _: &Multiaddr,
+        _: &Multiaddr,
+    ) -> Result<Handler, ConnectionDenied> {
+        Ok(self.connected(peer))
+    }
+
+    fn handle_established_outbound_connection(
+        &mut self,
+        _: ConnectionId,
+        peer: PeerId,
+        _: &Multiaddr,
+        _: Endpoint,
+        _: PortUse,
+    ) -> Result<Handler, ConnectionDenied> {
+        Ok(self.connected(peer))
+    }
+
+    fn on_swarm_event(&mut self, _: FromSwarm<'_>) {}
+
+    fn on_connection_handler_event(&mut self, _: PeerId, _: ConnectionId, _: Infallible) {}
+
+    fn poll(&mut self, _: &mut Context<'_>) -> Poll<ToSwarm<Infallible, Infallible>> {
+        Poll::Pending
+    }
+}
+
+pub(super) struct Handler {
+    peer: PeerId,
+    links: Links,
+    requests: mpsc::Receiver<Request>,
+    negotiating: usize,
+}
+
+impl ConnectionHandler for Handler {
+    type FromBehaviour = Infallible;
+    type ToBehaviour = Infallible;
+    type InboundProtocol = Protocols;
+    type OutboundProtocol = ReadyUpgrade<&'static str>;
+    type InboundOpenInfo = ();
+    type OutboundOpenInfo = oneshot::Sender<Stream>;
+
+    fn listen_protocol(&self) -> SubstreamProtocol<Protocols> {
+        let names = self.links.0.lock().listeners.keys().copied().collect();
+        SubstreamProtocol::new(Protocols(names), ())
+    }
+
+    fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<ConnectionHandlerEvent<Self::OutboundProtocol, Self::OutboundOpenInfo, Infallible>>
+    {
+        while self.negotiating < MAX_NEGOTIATIONS
+            && let Some((name, reply)) = ready!(self.requests.poll_recv(cx))
+        {
+            if !reply.is_closed() {
+                self.negotiating += 1;
+                let protocol = SubstreamProtocol::new(ReadyUpgrade::new(name), reply);
+                return Poll::Ready(ConnectionHandlerEvent::OutboundSubstreamRequest { protocol });
+            }
+        }
+        Poll::Pending
+    }
+
+    fn on_behaviour_event(&mut self, _: Infallible) {}
+
+    fn on_connection_event(
+        &mut self,
+        event: ConnectionEvent<'_, Protocols, Self::OutboundProtocol, (), Self::OutboundOpenInfo>,
+    ) {
+        match event {
+            ConnectionEvent::FullyNegotiatedInbound(inbound) => {
+                let (name, stream) = inbound.protocol;
+                if let Some(listener) = self.links.0.lock().listeners.get(name) {
+                    drop(listener.try_send((self.peer, stream)));
+                }
+            }
+            ConnectionEvent::FullyNegotiatedOutbound(outbound) => {
+                self.negotiating -= 1;
+                drop(outbound.info.send(outbound.protocol));
+            }
+            ConnectionEvent::DialUpgradeError(_) => self.negotiating -= 1,
+            _ => {}
+        }
+    }
+}
+
+/// Accepts any of these protocols.
+pub(super) struct Protocols(Vec<&'static str>);
+
+impl UpgradeInfo for Protocols {
+    type Info = &'static str;
+    type InfoIter = Vec<&'static str>;
+
+    fn protocol_info(&self) -> Self::InfoIter {
+        self.0.clone()
+    }
+}
+
+impl InboundUpgrade<Stream> for Protocols {
+    type Output = (&'static str, Stream);
+    type Error = Infallible;
+    type Future = Ready<Result<Self::Output, Infallible>>;
+
+    fn upgrade_inbound(self, stream: Stream, name: &'static str) -> Self::Future {
+        ready(Ok((name, stream)))
+    }
+}
