@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use hoarder::Controller;
 use hoarder::read::Reader;
+use kvdb::health::Reason;
 use kvdb::{DatabaseId, DiskStats, Multiaddr, PeerStatus, ShardStatus};
 use kvdb_client::api::{self, OpenDatabase};
 
@@ -16,6 +17,8 @@ use crate::config::Scope;
 use crate::problem::{Code, Problem};
 
 const COUNT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The health conditions that fail the readiness probe.
+const UNREADY: &[Reason] = &[Reason::DiskStalled];
 
 /// Succeeds if the store accepts writes and the node has caught up.
 pub(crate) async fn check_ready(caller: &Caller) -> Result<(), Problem> {
@@ -41,6 +44,10 @@ async fn readiness(service: &Service) -> Result<(), Problem> {
     if let Some(cause) = status.poisoned {
         let detail = format!("the store refuses writes: {cause}");
         return Err(Problem::new(Code::Poisoned, detail));
+    }
+    let mut conditions = service.node.health().conditions.into_iter();
+    if let Some(condition) = conditions.find(|it| UNREADY.contains(&it.reason)) {
+        return Err(Problem::new(Code::NotReady, condition.message));
     }
     let cause = match service.member() {
         Some(member) => member.fleet.look(Controller::unready_cause).await?,

@@ -178,6 +178,10 @@ pub const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
 pub const MAX_HEALTH_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a health sample waits for the replication task.
 pub const HEALTH_TIMEOUT: Duration = Duration::from_secs(10);
+/// Duration of one write or sync after which the disk is reported as stalled.
+pub const DISK_STALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Free space below which a disk is reported as low, unless that is over a tenth of its size.
+pub const DISK_LOW_BYTES: u64 = 1 << 30;
 /// Health conditions listed and logged per reason; the rest are only counted.
 pub const MAX_LISTED_CONDITIONS: usize = 16;
 /// Time without sync progress after which the peer is asked for its version vector.

@@ -9,10 +9,11 @@ use kvdb_proto::limits::HEALTH_TIMEOUT;
 use libp2p::Multiaddr;
 use libp2p::multiaddr::Protocol;
 use tokio::sync::watch;
+use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use crate::options::NetworkOptions;
-use crate::shards::Shards;
+use crate::shards::{DiskStats, Shards};
 use crate::transport::NetHandle;
 
 /// The node's ends of the channels to its [`HealthTask`].
@@ -60,6 +61,9 @@ pub(crate) struct HealthTask {
     started: Instant,
     latest: watch::Sender<Health>,
     fleet: watch::Receiver<Option<FleetSample>>,
+    disks: watch::Sender<Vec<DiskStats>>,
+    /// Updates `disks`. It is never awaited, because a disk may hang.
+    measuring: Option<JoinHandle<()>>,
 }
 
 impl HealthTask {
@@ -78,6 +82,8 @@ impl HealthTask {
             started: crate::clock::now(),
             latest,
             fleet: fleet.subscribe(),
+            disks: watch::Sender::default(),
+            measuring: None,
         };
         task.update().await;
         let latest = task.latest.subscribe();
@@ -93,6 +99,11 @@ impl HealthTask {
                 .iter()
                 .map(|peer| peer.databases)
                 .sum();
+            if self.measuring.as_ref().is_none_or(JoinHandle::is_finished) {
+                let (shards, disks) = (Arc::clone(&self.shards), self.disks.clone());
+                let measure = move || drop(disks.send_replace(shards.disk_stats()));
+                self.measuring = Some(crate::task::spawn_blocking(measure));
+            }
             tokio::time::sleep(sample_interval(sessions)).await;
             self.update().await;
         }
@@ -107,6 +118,9 @@ impl HealthTask {
             members,
             ..Sample::default()
         };
+        for disk in self.disks.borrow().iter() {
+            disk.observe(&mut sample.findings);
+        }
         self.shards.observe(&self.options.history, &mut sample);
         if self.shards.has_unopenable(&sample) {
             let (shards, mut copy) = (Arc::clone(&self.shards), sample.clone());

@@ -4,9 +4,11 @@ use std::path::PathBuf;
 
 use kvdb_proto::engine::growth::Pressure;
 use kvdb_proto::engine::history::HistoryOptions;
-use kvdb_proto::health::{Reason, Sample, Subject};
+use kvdb_proto::health::{Findings, Reason, Sample, Subject};
 use kvdb_proto::histogram::Histogram;
-use kvdb_proto::limits::MAX_OPEN_DATABASES;
+use kvdb_proto::limits::{
+    DISK_LOW_BYTES, DISK_STALL_TIMEOUT, HEAL_PROBE_BYTES, MAX_OPEN_DATABASES,
+};
 
 use super::Shards;
 use crate::store::RocksStore;
@@ -23,6 +25,26 @@ pub struct DiskStats {
     pub total_bytes: Option<u64>,
     /// The durations of synced commits and log syncs since the store was opened.
     pub fsync: Histogram,
+}
+
+impl DiskStats {
+    /// Reports a disk without space. The preallocated log can hide that from writers for a long time.
+    pub(crate) fn observe(&self, findings: &mut Findings) {
+        let Some((free, total @ 1..)) = self.free_bytes.zip(self.total_bytes) else {
+            return;
+        };
+        let reason = if free < HEAL_PROBE_BYTES as u64 {
+            Reason::DiskFault
+        } else if free < DISK_LOW_BYTES.min(total / 10) {
+            Reason::DiskLow
+        } else {
+            return;
+        };
+        let (directory, free) = (self.directory.display(), free >> 20);
+        let message =
+            format!("the disk of {directory} has only {free} MiB left; free or add space");
+        findings.add(reason, || (Subject::location(&directory), message));
+    }
 }
 
 impl Shards {
@@ -65,6 +87,18 @@ impl Shards {
             });
             if let Some(message) = message {
                 sample.findings.add(Reason::DiskFault, || {
+                    (Subject::location(&directory), message)
+                });
+            }
+        }
+        for shard in &self.open {
+            let busy = shard.store.try_read(RocksStore::busy_for).flatten();
+            if let Some(busy) = busy.filter(|busy| *busy >= DISK_STALL_TIMEOUT) {
+                let (directory, seconds) = (shard.directory.display(), busy.as_secs());
+                let message = format!(
+                    "a write to {directory} has not returned for {seconds} s; check the disk"
+                );
+                sample.findings.add(Reason::DiskStalled, || {
                     (Subject::location(&directory), message)
                 });
             }

@@ -194,6 +194,11 @@ impl RocksStore {
         Ok(record)
     }
 
+    /// The age of the oldest write or sync in progress.
+    pub(crate) fn busy_for(&self) -> Option<std::time::Duration> {
+        self.0.inner.busy_for()
+    }
+
     /// The durations of synced commits and log syncs.
     pub(crate) fn fsync_times(&self) -> Histogram {
         self.0.inner.fsync_times.clone()

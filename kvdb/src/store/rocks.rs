@@ -3,10 +3,12 @@
 use std::ops::Range;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use crdt::{Durability, Order};
 use kvdb_proto::format::layout::{Family, Malformed};
 use kvdb_proto::histogram::Histogram;
+use parking_lot::Mutex;
 use rocksdb::{
     ColumnFamily, DBRawIteratorWithThreadMode, DBWithThreadMode, ReadOptions, SingleThreaded,
     WriteBatch, WriteOptions,
@@ -44,6 +46,8 @@ pub(super) struct Inner {
     /// The sum of the families' version numbers at the last synced write.
     versions: AtomicU64,
     pub(super) fsync_times: Histogram,
+    /// When each write and sync in progress began.
+    in_progress: Mutex<Vec<Instant>>,
 }
 
 impl Inner {
@@ -60,6 +64,7 @@ impl Inner {
             read: ReadOptions::default(),
             poison: OnceLock::new(),
             fsync_times: Histogram::default(),
+            in_progress: Mutex::default(),
             staging_area: StagingArea::default(),
         }
     }
@@ -248,6 +253,26 @@ impl Inner {
         batch: WriteBatch,
         durability: Durability,
     ) -> Result<(), StoreError> {
+        self.timed(|| self.write_untimed(batch, durability))
+    }
+
+    fn timed<T>(&self, operation: impl FnOnce() -> T) -> T {
+        let began = crate::clock::now();
+        self.in_progress.lock().push(began);
+        let result = operation();
+        let mut all = self.in_progress.lock();
+        if let Some(at) = all.iter().position(|other| *other == began) {
+            all.remove(at);
+        }
+        result
+    }
+
+    /// The age of the oldest write or sync in progress.
+    pub(super) fn busy_for(&self) -> Option<Duration> {
+        self.in_progress.lock().first().map(Instant::elapsed)
+    }
+
+    fn write_untimed(&self, batch: WriteBatch, durability: Durability) -> Result<(), StoreError> {
         self.check_poison()?;
         if durability == Durability::Sync {
             self.close_old_logs()?;
@@ -297,10 +322,10 @@ impl Inner {
                 ..Failure::of(error)
             })
         };
-        self.padding.before_sync(self.rocks.path());
+        self.timed(|| self.padding.before_sync(self.rocks.path()));
         let sequence = self.rocks.latest_sequence_number();
         let began = crate::clock::now();
-        self.rocks.flush_wal(true).map_err(failed)?;
+        self.timed(|| self.rocks.flush_wal(true)).map_err(failed)?;
         self.fsync_times.observe(began.elapsed());
         self.watermark.advance(sequence);
         Ok(())

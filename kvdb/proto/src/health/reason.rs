@@ -59,6 +59,8 @@ reasons! {
     DuplicateIdentity = "duplicate_identity", Critical, after 3 s;
     /// A data directory cannot be opened, read or written.
     DiskFault = "disk_fault", Critical, after 0 s;
+    /// A write or sync has not returned.
+    DiskStalled = "disk_stalled", Critical, after 0 s;
     /// The replication task has ended or does not respond.
     NetworkStopped = "network_stopped", Critical, after 0 s;
     /// This node should have peers, but syncs with none.
@@ -75,6 +77,8 @@ reasons! {
     Diverged = "diverged", Critical, after 0 s;
     /// Blocks are outstanding with a connected peer, and none arrive.
     SyncStalled = "sync_stalled", Critical, after 0 s;
+    /// A data directory's disk is nearly full.
+    DiskLow = "disk_low", Warning, after 0 s;
     /// A peer closes this node's connections, or does not sync with it.
     Refused = "refused", Warning, after 3 s;
     /// A handshake fails, usually because the network keys differ.
