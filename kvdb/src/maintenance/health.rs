@@ -139,6 +139,12 @@ impl HealthTask {
                 Some(network) => network.expects_peers |= expects_peers,
                 None => sample.findings.add_node(Reason::NetworkStopped, "the replication task does not respond; check the CPU load, or restart this node"),
             }
+            if let Some(peer) = net.gate.twin_witness.recent() {
+                let message = format!(
+                    "peer {peer} sees another process with this node's identity; stop the copy and run `kvdb init --new-identity` on its data directory"
+                );
+                sample.findings.add_node(Reason::DuplicateIdentity, message);
+            }
             if net.is_open_to_all()
                 && let Some(address) = &self.options.exposed
             {

@@ -19,6 +19,7 @@ mod swarm;
 #[cfg(test)]
 mod testing;
 mod throttle;
+mod twins;
 mod verifier;
 
 pub use app_streams::Streams;

@@ -3,11 +3,12 @@
 mod on_wake;
 mod presence;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt as _;
 use kvdb_proto::discovery::address::{is_quic, is_relayed};
 use kvdb_proto::discovery::limits::PING_INTERVAL;
 use kvdb_proto::discovery::{self, DiscoveryOptions, Route};
@@ -28,6 +29,7 @@ use libp2p::swarm::{ConnectionId, DialError, ListenError, NetworkBehaviour, Swar
 use libp2p::{Multiaddr, PeerId, connection_limits, dcutr, identify, mdns, ping, relay};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::OwnedSemaphorePermit;
+use tokio::task::JoinSet;
 
 use super::errors::{chain, explain_dial, explain_listen};
 use super::gate::{Gate, GateControl, ProbeReply};
@@ -36,6 +38,7 @@ use super::options::{NetworkError, NetworkOptions};
 use super::routing::{self, Routing};
 use super::stack;
 use super::throttle::Throttled;
+use super::twins;
 use on_wake::OnWake;
 use presence::{Presence, relay_service};
 
@@ -133,6 +136,10 @@ pub(super) struct Network {
     presence: Presence,
     /// One swarm event can concern both machines.
     events: VecDeque<Event>,
+    /// The checks for duplicate identities, one for each additional connection to a peer.
+    checks: JoinSet<ConnectionId>,
+    /// The connections under such a check, and whether to close them after it.
+    checked: BTreeMap<ConnectionId, bool>,
 }
 
 impl Network {
@@ -205,10 +212,13 @@ impl Network {
         }
         let presence = Presence::new(discovery.advertise.clone());
         let events = [Event::Announced(presence.announce(&mut swarm))].into();
+        twins::serve(&swarm.behaviour().links, swarm.behaviour().control());
         Ok(Self {
             swarm: OnWake::new(swarm),
             presence,
             events,
+            checks: JoinSet::new(),
+            checked: BTreeMap::new(),
         })
     }
 
@@ -232,7 +242,28 @@ impl Network {
             if let Some(event) = self.events.pop_front() {
                 return event;
             }
-            let event = std::future::poll_fn(|cx| self.swarm.poll_item(cx)).await;
+            let event = tokio::select! {
+                biased;
+                Some(Ok(id)) = self.checks.join_next() => {
+                    if self.checked.remove(&id) == Some(true) {
+                        self.swarm.close_connection(id);
+                    }
+                    continue;
+                }
+                event = std::future::poll_fn(|cx| self.swarm.poll_item(cx)) => event,
+            };
+            if let SwarmEvent::ConnectionEstablished {
+                peer_id,
+                connection_id: id,
+                num_established,
+                ..
+            } = event
+                && num_established.get() > 1
+            {
+                let check = twins::check(self.links(), peer_id);
+                self.checks.spawn(check.map(move |()| id));
+                self.checked.insert(id, false);
+            }
             if let SwarmEvent::Behaviour(BehaviourEvent::Ping(ping::Event {
                 connection,
                 result: Err(error),
@@ -346,7 +377,10 @@ impl Network {
     }
 
     pub(super) fn close_connection(&mut self, connection: ConnectionId) {
-        self.swarm.close_connection(connection);
+        match self.checked.get_mut(&connection) {
+            Some(close) => *close = true,
+            None => _ = self.swarm.close_connection(connection),
+        }
     }
 
     pub(super) fn subscribe(&mut self, topic: &str) -> Result<(), String> {

@@ -55,7 +55,7 @@ macro_rules! reasons {
 reasons! {
     /// This node was removed from its fleet.
     Removed = "removed", Critical, after 0 s;
-    /// Another process runs under this member's identity.
+    /// Another process runs under this node's identity.
     DuplicateIdentity = "duplicate_identity", Critical, after 3 s;
     /// A data directory cannot be opened, read or written.
     DiskFault = "disk_fault", Critical, after 0 s;

@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Context;
+use std::time::{Duration, Instant};
 
 use futures::task::AtomicWaker;
 use kvdb_proto::replication::access::{Gatekeeper, Policy};
@@ -12,6 +13,9 @@ use libp2p::core::transport::Boxed;
 use libp2p::{PeerId, Transport as _};
 use parking_lot::Mutex;
 use tokio::sync::watch;
+
+/// Exceeds the longest delay between two dials.
+const SIGHTING_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// A [`Gatekeeper`] that wakes the gate when it changes.
 #[derive(Debug, Default)]
@@ -22,6 +26,24 @@ pub(crate) struct GateControl {
     paused: watch::Sender<bool>,
     /// A copy of [`Policy::is_read_only`], so that writes take no lock.
     read_only: AtomicBool,
+    /// The last peer that saw another process with this node's identity.
+    pub(crate) twin_witness: Sighting,
+}
+
+/// The latest peer of some kind.
+#[derive(Debug, Default)]
+pub(crate) struct Sighting(Mutex<Option<(PeerId, Instant)>>);
+
+impl Sighting {
+    pub(in crate::transport) fn record(&self, peer: PeerId) {
+        *self.0.lock() = Some((peer, Instant::now()));
+    }
+
+    /// The peer, unless it would have dialled again by now.
+    pub(crate) fn recent(&self) -> Option<PeerId> {
+        let (peer, at) = (*self.0.lock())?;
+        (at.elapsed() < SIGHTING_TIMEOUT).then_some(peer)
+    }
 }
 
 impl GateControl {
