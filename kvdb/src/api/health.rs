@@ -1,6 +1,6 @@
 //! A node's health and disk metrics.
 
-use kvdb_proto::health::{FleetSample, Health};
+use kvdb_proto::health::{FleetSample, Health, Reason};
 use tokio::sync::watch;
 
 use super::node::Node;
@@ -26,6 +26,18 @@ impl Node {
     /// [`NodeStatus::shards`](crate::NodeStatus::shards). May block on disk I/O.
     pub fn disk_stats(&self) -> Vec<DiskStats> {
         self.inner().shards.disk_stats()
+    }
+
+    /// Replaces the problems that the program around the node adds to [`Self::health`].
+    #[doc(hidden)]
+    pub fn set_findings(&self, findings: Vec<(Reason, String)>) {
+        self.inner().health.application.send_replace(findings);
+    }
+
+    /// A node without access that has connected recently.
+    #[doc(hidden)]
+    pub fn recent_guest(&self) -> Option<libp2p::PeerId> {
+        self.inner().net()?.gate.guest.recent()
     }
 
     /// The channel through which the fleet layer contributes to [`Self::health`].

@@ -3,17 +3,18 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use futures::FutureExt as _;
 use kvdb_proto::engine::history::HistoryOptions;
 use kvdb_proto::health::{FleetSample, Health, Monitor, Reason, Sample, sample_interval};
 use kvdb_proto::limits::HEALTH_TIMEOUT;
 use libp2p::Multiaddr;
 use libp2p::multiaddr::Protocol;
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use crate::options::NetworkOptions;
 use crate::shards::{DiskStats, Shards};
+use crate::task::Blocking;
 use crate::transport::NetHandle;
 
 /// The node's ends of the channels to its [`HealthTask`].
@@ -21,6 +22,7 @@ use crate::transport::NetHandle;
 pub(crate) struct HealthHandle {
     pub(crate) latest: watch::Receiver<Health>,
     pub(crate) fleet: watch::Sender<Option<FleetSample>>,
+    pub(crate) application: watch::Sender<Vec<(Reason, String)>>,
 }
 
 /// The options that determine what is healthy.
@@ -61,9 +63,10 @@ pub(crate) struct HealthTask {
     started: Instant,
     latest: watch::Sender<Health>,
     fleet: watch::Receiver<Option<FleetSample>>,
+    application: watch::Sender<Vec<(Reason, String)>>,
     disks: watch::Sender<Vec<DiskStats>>,
     /// Updates `disks`. It is never awaited, because a disk may hang.
-    measuring: Option<JoinHandle<()>>,
+    measuring: Option<Blocking<()>>,
 }
 
 impl HealthTask {
@@ -82,12 +85,21 @@ impl HealthTask {
             started: crate::clock::now(),
             latest,
             fleet: fleet.subscribe(),
+            application: watch::Sender::default(),
             disks: watch::Sender::default(),
             measuring: None,
         };
         task.update().await;
         let latest = task.latest.subscribe();
-        (task, HealthHandle { latest, fleet })
+        let application = task.application.clone();
+        (
+            task,
+            HealthHandle {
+                latest,
+                fleet,
+                application,
+            },
+        )
     }
 
     pub(crate) async fn run(mut self) {
@@ -99,7 +111,11 @@ impl HealthTask {
                 .iter()
                 .map(|peer| peer.databases)
                 .sum();
-            if self.measuring.as_ref().is_none_or(JoinHandle::is_finished) {
+            if self
+                .measuring
+                .as_mut()
+                .is_none_or(|it| it.now_or_never().is_some())
+            {
                 let (shards, disks) = (Arc::clone(&self.shards), self.disks.clone());
                 let measure = move || drop(disks.send_replace(shards.disk_stats()));
                 self.measuring = Some(crate::task::spawn_blocking(measure));
@@ -118,6 +134,9 @@ impl HealthTask {
             members,
             ..Sample::default()
         };
+        for (reason, message) in self.application.borrow().iter() {
+            sample.findings.add_node(*reason, message);
+        }
         for disk in self.disks.borrow().iter() {
             disk.observe(&mut sample.findings);
         }

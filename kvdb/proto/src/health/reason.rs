@@ -61,6 +61,10 @@ reasons! {
     DiskFault = "disk_fault", Critical, after 0 s;
     /// A write or sync has not returned.
     DiskStalled = "disk_stalled", Critical, after 0 s;
+    /// The HTTP server's certificate has expired.
+    CertificateExpired = "certificate_expired", Critical, after 0 s;
+    /// This node has founded a fleet at an address where another fleet expects a member.
+    ForeignFleet = "foreign_fleet", Critical, after 0 s;
     /// The replication task has ended or does not respond.
     NetworkStopped = "network_stopped", Critical, after 0 s;
     /// This node should have peers, but syncs with none.
@@ -79,6 +83,12 @@ reasons! {
     SyncStalled = "sync_stalled", Critical, after 0 s;
     /// A data directory's disk is nearly full.
     DiskLow = "disk_low", Warning, after 0 s;
+    /// The HTTP server's certificate expires soon.
+    CertificateExpiring = "certificate_expiring", Warning, after 0 s;
+    /// The process has nearly reached its limit of open files.
+    DescriptorsLow = "descriptors_low", Warning, after 0 s;
+    /// Requests are refused, because a node-wide budget is used up.
+    Overloaded = "overloaded", Warning, after 0 s;
     /// A peer closes this node's connections, or does not sync with it.
     Refused = "refused", Warning, after 3 s;
     /// A handshake fails, usually because the network keys differ.

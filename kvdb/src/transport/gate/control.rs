@@ -28,6 +28,8 @@ pub(crate) struct GateControl {
     read_only: AtomicBool,
     /// The last peer that saw another process with this node's identity.
     pub(crate) twin_witness: Sighting,
+    /// The last guest that dialled this node.
+    pub(crate) guest: Sighting,
 }
 
 /// The latest peer of some kind.

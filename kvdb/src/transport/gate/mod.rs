@@ -146,6 +146,9 @@ impl<B: NetworkBehaviour> NetworkBehaviour for Gate<B> {
         remote: &Multiaddr,
     ) -> Result<THandler<Self>, ConnectionDenied> {
         let tier = self.admit(&peer)?;
+        if tier == Tier::Guest && peer != self.me {
+            self.control.guest.record(peer);
+        }
         let handler = self
             .inner
             .handle_established_inbound_connection(id, peer, local, remote)?;
