@@ -178,8 +178,9 @@ async fn roster_from_registry(node: &Node) -> Result<Option<Roster>, JoinError> 
     if registry.store(&node.peer_id()).is_none() {
         return Err(JoinError::UnknownIdentity);
     }
-    let members = registry.started_members();
-    Ok(Some(members.map(|peer| (peer, Vec::new())).collect()))
+    let mut saved = node.saved_addresses();
+    let member = |peer| (peer, saved.remove(&peer).unwrap_or_default());
+    Ok(Some(registry.started_members().map(member).collect()))
 }
 
 /// On a restart, a token only supplies its issuer's addresses.

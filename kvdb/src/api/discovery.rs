@@ -1,5 +1,7 @@
 //! A node's discovery calls.
 
+use std::collections::BTreeMap;
+
 use kvdb_proto::discovery::{DialFailure, Event};
 use libp2p::{Multiaddr, PeerId};
 
@@ -27,6 +29,12 @@ impl Node {
     pub fn dialable_addresses(&self) -> Vec<Multiaddr> {
         let net = self.inner().net();
         net.map(NetHandle::dialable_addresses).unwrap_or_default()
+    }
+
+    /// Where this node last reached its peers; after a restore, at the time of the backup. May block on disk I/O.
+    pub fn saved_addresses(&self) -> BTreeMap<PeerId, Vec<Multiaddr>> {
+        let saved = crate::maintenance::peer_addresses::saved(&self.inner().shards);
+        saved.0.into_iter().collect()
     }
 
     /// The last error of each seed and each wanted peer that is not connected.

@@ -12,11 +12,44 @@ use kvdb_proto::limits::{MAX_REMEMBERED_BYTES, REMEMBER_INTERVAL};
 use kvdb_proto::replication::access::Access;
 
 use crate::fs::write_synced;
+use crate::shards::Shards;
+use crate::store::RocksStore;
 use crate::transport::NetHandle;
 
 const FILE: &str = "peers";
 /// Limits the rate of writes while many peers connect.
 const SAVE_GAP: Duration = Duration::from_millis(250);
+
+/// The copy of the file that is part of a backup.
+const RECORD: &str = "peer-addresses";
+
+/// The saved addresses or, in a restored node that has none yet, those at the time of its backup. Blocks the thread.
+pub(crate) fn saved(shards: &Shards) -> PeerAddresses {
+    let file = load(&shards.home().join(FILE));
+    let stores = shards.all().iter().filter(|_| file.0.is_empty());
+    let mut copies =
+        stores.filter_map(|it| it.read(RocksStore::local_records).ok()?.remove(RECORD));
+    let copy = copies.next();
+    copy.map_or(file, |text| {
+        PeerAddresses::decode(&String::from_utf8_lossy(&text))
+    })
+}
+
+/// Copies the addresses into the first store, unless it has them. Blocks the thread.
+pub(super) fn copy_to_store(shards: &Shards) {
+    let addresses = saved(shards);
+    let Some(shard) = shards.all().first().filter(|_| !addresses.0.is_empty()) else {
+        return;
+    };
+    let text = addresses.encode();
+    let copied = shard.read(|store| match store.local_records()?.get(RECORD) {
+        Some(copy) if *copy == text => Ok(()),
+        _ => store.put_local_record(RECORD, text.as_bytes(), &[]),
+    });
+    if let Err(error) = copied {
+        tracing::warn!(%error, "cannot add the peers' addresses to the backup");
+    }
+}
 
 fn load(path: &Path) -> PeerAddresses {
     let mut bytes = Vec::new();

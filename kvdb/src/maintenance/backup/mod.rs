@@ -191,6 +191,7 @@ pub(crate) fn back_up(
     target.prune(usize::MAX)?;
     let manifests = target.manifests()?;
     let before = Before::of(manifests.values().next_back().and_then(Option::as_ref));
+    super::peer_addresses::copy_to_store(shards);
     let mut views = Vec::new();
     for shard in shards.all() {
         views.push((shard, View::open(shard)?));
