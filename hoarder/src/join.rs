@@ -96,7 +96,7 @@ pub enum JoinError {
     WrongRole,
     /// The data directory belongs to a fleet that does not list this node.
     #[error(
-        "this data directory has a fleet's data, but this identity never served in that fleet; restore with --keep-identity, or set fleet.members"
+        "this data directory has a fleet's data, but this identity never served in that fleet; restore with --keep-identity, set fleet.members, or run `kvdb init --new-identity` on it and join that fleet with a token"
     )]
     UnknownIdentity,
     /// The node's state could not be read or written.

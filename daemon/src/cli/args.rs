@@ -144,6 +144,9 @@ pub(super) struct InitArgs {
     /// The configuration file to write [default: kvdb.toml in the data directory]
     #[arg(long, env = "KVDB_CONFIG")]
     pub(super) config: Option<PathBuf>,
+    /// Give a copy of another node's directory its own identity, and keep its data and configuration
+    #[arg(long)]
+    pub(super) new_identity: bool,
 }
 
 #[derive(Args, Clone)]

@@ -6,8 +6,9 @@ use std::io::Write as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::CommandFactory as _;
-use hoarder::join::JoinError;
+use clap::{Args as _, CommandFactory as _, FromArgMatches as _};
+use hoarder::join::{Enrollment, JoinError};
+use kvdb::Node;
 use sd_notify::NotifyState;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -25,11 +26,51 @@ const PEERS_NICE: i32 = 15;
 
 /// `kvdb init`
 pub(super) fn init(args: &InitArgs) -> Result<(), Failure> {
+    if args.new_identity {
+        return new_identity(args);
+    }
     let made = runtime()?.block_on(run::init(&args.data_dir, args.config.as_deref()));
     let (peer, file) = made.map_err(Failure::bad_input)?;
     let file = file.display();
     let text = format!("peer {peer}\nconfiguration {file}\nnext: kvdb run --config {file}\n");
     print_bytes(text.as_bytes())
+}
+
+/// `kvdb init --new-identity`
+fn new_identity(args: &InitArgs) -> Result<(), Failure> {
+    let directory = &args.data_dir;
+    if !directory.join("store").exists() {
+        let directory = directory.display();
+        return Err(Failure::bad_input(format!(
+            "{directory} is not a data directory"
+        )));
+    }
+    // Further data directories are set in the file or the environment.
+    let line = ["run".as_ref(), "--data-dir".as_ref(), directory.as_os_str()];
+    let matches = RunArgs::augment_args(clap::Command::new("run")).try_get_matches_from(line);
+    let run = matches.and_then(|matches| RunArgs::from_arg_matches(&matches));
+    let mut run = run.map_err(Failure::bad_input)?;
+    run.config.clone_from(&args.config);
+    let mut options = configuration(run)?.base.node;
+    options.network = None;
+    let peer = runtime()?.block_on(async {
+        let open = async || {
+            Node::open(options.clone())
+                .await
+                .map_err(|error| not_started(&error.into()))
+        };
+        let old = open().await?;
+        let discarded = Enrollment::discard_identity(&old);
+        drop(old.close().await);
+        discarded.map_err(Failure::retry)?;
+        let new = open().await?;
+        drop(new.close().await);
+        Ok::<_, Failure>(new.peer_id())
+    })?;
+    print_bytes(
+        format!("peer {peer}\nnext: start the node; in a fleet, it joins as a new node\n")
+            .as_bytes(),
+    )
 }
 
 /// `kvdb up`

@@ -36,6 +36,22 @@ impl Enrollment {
         Ok(node.local_records()?.contains_key(PRIVATE))
     }
 
+    /// Makes the node's data directory, a copy of another node's, start with a new identity. It keeps the data, and a copy of a
+    /// member or replica must join again. Close the node afterwards.
+    ///
+    /// # Errors
+    /// The directory cannot be written; repeat the call.
+    pub fn discard_identity(node: &Node) -> Result<(), kvdb::BackupError> {
+        let files = [
+            files::ROSTER,
+            files::VOTE,
+            "fleet.state",
+            "fleet.disks",
+            "replica.state",
+        ];
+        kvdb::backup::discard_identity(node.data_dir(), node.peer_id(), &files)
+    }
+
     /// Loads or creates the enrollment. `None` means that the node is an edge replica called `name`; use [`Replica::start`].
     ///
     /// # Errors
@@ -72,12 +88,19 @@ impl Enrollment {
         }
         node.admit_guests(true).await;
         let stored = files::read_roster(directory)?;
-        let known = match stored.clone() {
-            None => roster_from_registry(node).await?,
-            Some(roster) if !roster.contains_key(&node.peer_id()) => {
-                return Err(JoinError::UnknownIdentity);
+        let registry = match stored {
+            None => read_registry(node).await?,
+            Some(_) => None,
+        };
+        let me = node.peer_id();
+        let known = match (stored.clone(), &registry) {
+            (Some(roster), _) if roster.contains_key(&me) => Some(roster),
+            (None, Some(registry)) if registry.store(&me).is_some() => {
+                Some(roster_of(node, registry))
             }
-            stored => stored,
+            (None, Some(registry)) => check_copy(directory, registry, &bootstrap).map(|()| None)?,
+            (None, None) => None,
+            (Some(_), _) => return Err(JoinError::UnknownIdentity),
         };
         let is_new = known.is_none();
         let mut roster = match (known, &bootstrap) {
@@ -90,6 +113,11 @@ impl Enrollment {
             (None, Bootstrap::Form(formation)) => formation::form(node, formation).await?,
             (None, Bootstrap::Join(token)) => redeem::redeem(node, token, name).await?,
         };
+        // The registries of two fleets must never merge.
+        if registry.is_some_and(|it| is_new && !roster.keys().any(|peer| it.store(peer).is_some()))
+        {
+            return Err(JoinError::UnknownIdentity);
+        }
         if let Bootstrap::Join(Token { replica: true, .. }) = bootstrap {
             Replica::enroll(directory, roster.into_iter().collect())
                 .map_err(files::error(directory))?;
@@ -171,16 +199,25 @@ async fn mark_private(node: Node) -> io::Result<()> {
 }
 
 /// For a restored backup, or a member that used a configured member list so far.
-async fn roster_from_registry(node: &Node) -> Result<Option<Roster>, JoinError> {
-    let Some(registry) = read_registry(node).await? else {
-        return Ok(None);
-    };
-    if registry.store(&node.peer_id()).is_none() {
-        return Err(JoinError::UnknownIdentity);
-    }
+fn roster_of(node: &Node, registry: &Registry) -> Roster {
     let mut saved = node.saved_addresses();
     let member = |peer| (peer, saved.remove(&peer).unwrap_or_default());
-    Ok(Some(registry.started_members().map(member).collect()))
+    registry.started_members().map(member).collect()
+}
+
+/// Checks that a member's data under a new identity is about to join the fleet that it came from.
+fn check_copy(directory: &Path, registry: &Registry, how: &Bootstrap) -> Result<(), JoinError> {
+    match how {
+        _ if !matches!(kvdb::backup::restored_from(directory), Ok(Some(_))) => {
+            Err(JoinError::UnknownIdentity)
+        }
+        Bootstrap::Found => Err(JoinError::UnknownIdentity),
+        Bootstrap::Join(token) if token.replica => Err(JoinError::WrongRole),
+        Bootstrap::Join(token) if registry.store(&token.issuer).is_none() => {
+            Err(JoinError::OtherFleet)
+        }
+        Bootstrap::Join(_) | Bootstrap::Form(_) => Ok(()),
+    }
 }
 
 /// On a restart, a token only supplies its issuer's addresses.
@@ -192,6 +229,9 @@ async fn add_issuer(node: &Node, mut roster: Roster, token: &Token) -> Result<Ro
     if token.replica {
         return Err(JoinError::WrongRole);
     }
+    tracing::info!(
+        "the token is not redeemed, because this data directory is already a member's; if it is a copy, stop this node and run `kvdb init --new-identity` on it"
+    );
     roster.insert(token.issuer, token.addresses.clone());
     Ok(roster)
 }

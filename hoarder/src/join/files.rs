@@ -13,7 +13,7 @@ use crate::driver::replace_file;
 /// The members at the time of joining. The registry has all later changes.
 pub(super) const ROSTER: &str = "fleet.roster";
 /// This node's vote on the founders.
-const VOTE: &str = "fleet.vote";
+pub(super) const VOTE: &str = "fleet.vote";
 
 pub(super) fn error(path: &Path) -> impl FnOnce(io::Error) -> JoinError + use<> {
     let path = path.to_owned();

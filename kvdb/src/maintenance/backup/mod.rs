@@ -21,7 +21,10 @@ use crate::store::STORE_FORMAT;
 
 pub use kvdb_proto::format::manifest::BACKUP_FORMAT;
 use kvdb_proto::format::manifest::{Hash, Manifest, StoredFile, StoredShard};
-pub use restore::{BackupVerified, RestoreOptions, clear_restored, restore, restored_from, verify};
+pub use restore::{
+    BackupVerified, RestoreOptions, clear_restored, discard_identity, restore, restored_from,
+    verify,
+};
 use target::{Target, failed, tail};
 
 /// Backup options.

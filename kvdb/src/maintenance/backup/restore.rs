@@ -101,13 +101,38 @@ pub fn restore(
             let to = identity::path(home);
             put_back(&target, manifest.identity, &to, &mut |_| Ok(()))?;
         }
-        let path = home.join(RESTORED);
-        fs::write(&path, format!("{}\n", manifest.peer))
-            .and_then(|()| File::open(&path)?.sync_all())
-            .map_err(failed(&path))?;
+        mark_restored(home, &manifest.peer)?;
     }
     end(directories)?;
     Ok(super::info(number, &manifest))
+}
+
+fn mark_restored(home: &Path, source: &str) -> Result<(), BackupError> {
+    let (path, line) = (home.join(RESTORED), format!("{source}\n"));
+    crate::fs::write_synced(home, &path, line.as_bytes()).map_err(failed(&path))
+}
+
+/// Turns a copy of the home directory of `source` into the equivalent of a restored backup, which gets a new identity at its
+/// next start. Also removes `files`, which belong to the old identity. Repeat an interrupted call.
+///
+/// # Errors
+/// The directory cannot be written.
+pub fn discard_identity(home: &Path, source: PeerId, files: &[&str]) -> Result<(), BackupError> {
+    // An earlier, unfinished change knows whose copies these are.
+    if restored_from(home)?.is_none() {
+        mark_restored(home, &source.to_string())?;
+    }
+    for path in files
+        .iter()
+        .map(|name| home.join(name))
+        .chain([identity::path(home)])
+    {
+        match fs::remove_file(&path).and_then(|()| File::open(home)?.sync_all()) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+            removed => removed.map_err(failed(&path))?,
+        }
+    }
+    Ok(())
 }
 
 /// The node from whose backup a home directory was restored; `None` if it was not, or after [`clear_restored`]. A fleet uses
