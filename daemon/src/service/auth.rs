@@ -11,6 +11,7 @@ use super::backend::Service;
 use super::credential::{Credential, SECRET_PREFIX, Source};
 use super::grant::{Grant, Target};
 use crate::config::Scope;
+use crate::limits::STARTUP_SYNC_GRACE;
 use crate::problem::{Code, Problem};
 
 /// The sender of a request. Operations reach the service through [`Caller::authorize`] or [`Caller::authorize_in`],
@@ -78,6 +79,55 @@ impl Caller {
             tokens.sync_for_lookup().await?;
         }
         Ok(Self::client(Arc::clone(&self.service), secret))
+    }
+
+    /// Precedes the authorization of a change to the fleet. Loads every confirmed revocation, and fails without a quorum.
+    pub(super) async fn after_sync(&self) -> Result<&Self, Problem> {
+        if self.source() != Some(Source::Fleet) {
+            return Ok(self.after_startup().await);
+        }
+        self.check_scope(Scope::Admin)?;
+        self.service.tokens.sync().await.map(|()| self)
+    }
+
+    /// Precedes the authorization of a write. A member that has just started may have missed a revocation.
+    pub(super) async fn after_first_sync(
+        &self,
+        deadline: Option<Duration>,
+    ) -> Result<&Self, Problem> {
+        let tokens = &self.service.tokens;
+        let Some(member) = self.service.member().filter(|_| !tokens.is_synced()) else {
+            return Ok(self);
+        };
+        if self.source() != Some(Source::Fleet) {
+            return Ok(Box::pin(self.after_startup()).await);
+        }
+        let synced = Box::pin(tokens.first_sync(deadline.unwrap_or(member.deadline))).await;
+        self.check_valid()?;
+        let detail = "this member has not synced its tokens since it started; start the other members, use one of them, or use a token from http.tokens";
+        synced
+            .map(|()| self)
+            .map_err(|_| Problem::new(Code::NotReady, detail))
+    }
+
+    /// Precedes the authorization of an operation that must work without a quorum. Gives a member that has just started the time
+    /// to hear of revocations from the members that it can reach.
+    pub(super) async fn after_startup(&self) -> &Self {
+        let Service {
+            tokens, started, ..
+        } = &*self.service;
+        if matches!(self.source(), Some(Source::Open | Source::Fleet)) && !tokens.is_synced() {
+            let left = STARTUP_SYNC_GRACE.saturating_sub(started.elapsed());
+            drop(tokio::time::timeout(left, tokens.first_sync(left)).await);
+        }
+        self
+    }
+
+    fn source(&self) -> Option<Source> {
+        match &self.identity {
+            Identity::Client(token) => Some(token.source),
+            _ => None,
+        }
     }
 
     /// Admits one request from a peer, unless it is not a member or all slots are taken.

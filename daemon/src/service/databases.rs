@@ -147,7 +147,10 @@ pub(crate) async fn create(
     name: &DatabaseName,
     settings: Option<api::DatabaseSettings>,
 ) -> Result<(api::DatabaseCreated, bool), Problem> {
-    let service = caller.authorize_in(Scope::Admin, name, Target::Database)?;
+    let service = caller
+        .after_sync()
+        .await?
+        .authorize_in(Scope::Admin, name, Target::Database)?;
     service.check_manages_databases()?;
     let (id, view, is_new) = if let Some(member) = service.member() {
         let (view, is_new) = create_in_fleet(member, name, settings.unwrap_or_default()).await?;
@@ -211,6 +214,8 @@ pub(crate) async fn change(
     settings: api::DatabaseSettings,
 ) -> Result<api::DatabaseChanged, Problem> {
     let fleet = caller
+        .after_sync()
+        .await?
         .authorize_in(Scope::Admin, name, Target::Database)?
         .fleet()?;
     let durability = match (settings.holders, default_durability(&settings)?) {
@@ -240,7 +245,10 @@ pub(crate) async fn drop(
     caller: &Caller,
     name: &DatabaseName,
 ) -> Result<api::DatabaseDropped, Problem> {
-    let service = caller.authorize_in(Scope::Admin, name, Target::Database)?;
+    let service = caller
+        .after_sync()
+        .await?
+        .authorize_in(Scope::Admin, name, Target::Database)?;
     service.check_manages_databases()?;
     match service.member() {
         Some(member) => member.fleet.drop_database(name).await?,

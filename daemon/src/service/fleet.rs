@@ -103,7 +103,11 @@ fn summary(stats: &FleetStats) -> api::FleetStatus {
 }
 
 pub(crate) async fn add_member(caller: &Caller, peer: PeerId) -> Result<api::MemberAdded, Problem> {
-    let fleet = caller.authorize(Scope::Admin)?.fleet()?;
+    let fleet = caller
+        .after_sync()
+        .await?
+        .authorize(Scope::Admin)?
+        .fleet()?;
     fleet.add_member(peer).await?;
     Ok(api::MemberAdded {
         added: true,
@@ -112,7 +116,7 @@ pub(crate) async fn add_member(caller: &Caller, peer: PeerId) -> Result<api::Mem
 }
 
 pub(crate) async fn forget(caller: &Caller, peer: PeerId) -> Result<api::MemberForgotten, Problem> {
-    let service = caller.authorize(Scope::Admin)?;
+    let service = caller.after_sync().await?.authorize(Scope::Admin)?;
     let fleet = service.fleet()?;
     if peer == service.id {
         let detail = "a node cannot forget itself; send the request to another member";
@@ -139,7 +143,11 @@ pub(crate) async fn drain(
 ) -> Result<api::DrainState, Problem> {
     // This is the only change that a member may request on behalf of its client.
     let forwarded = caller.is_member();
-    let service = caller.authorize(if forwarded { Scope::Read } else { Scope::Admin })?;
+    let service = caller.after_startup().await.authorize(if forwarded {
+        Scope::Read
+    } else {
+        Scope::Admin
+    })?;
     let member = service.require_member()?;
     let peer = peer.unwrap_or(service.id);
     if forwarded && peer != service.id {
@@ -255,7 +263,11 @@ pub(super) fn claim_state(state: ClaimState) -> &'static str {
 }
 
 pub(crate) async fn recovery_plan(caller: &Caller) -> Result<api::RecoveryPlan, Problem> {
-    let fleet = caller.authorize(Scope::Admin)?.fleet()?;
+    let fleet = caller
+        .after_startup()
+        .await
+        .authorize(Scope::Admin)?
+        .fleet()?;
     let plan = fleet.recovery_plan().await?;
     Ok(describe_plan(&plan, RecoveryState::Planned))
 }
@@ -265,7 +277,11 @@ pub(crate) async fn recover(
     caller: &Caller,
     forget: &BTreeSet<PeerId>,
 ) -> Result<api::RecoveryPlan, Problem> {
-    let fleet = caller.authorize(Scope::Admin)?.fleet()?;
+    let fleet = caller
+        .after_startup()
+        .await
+        .authorize(Scope::Admin)?
+        .fleet()?;
     let plan = fleet.recover(forget).await?;
     Ok(describe_plan(&plan, RecoveryState::Applied))
 }

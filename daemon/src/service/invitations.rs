@@ -26,8 +26,14 @@ pub(crate) async fn create(
     caller: &Caller,
     request: api::InviteRequest,
 ) -> Result<api::Invited, Problem> {
-    let fleet = caller.authorize(Scope::Admin)?.fleet()?;
+    let fleet = caller
+        .after_sync()
+        .await?
+        .authorize(Scope::Admin)?
+        .fleet()?;
     let token = fleet.invite(options(&request)?).await?;
+    // Without its token, the invitation admits nobody.
+    caller.check_valid()?;
     Ok(api::Invited {
         addresses: strings(&token.addresses),
         id: token.id().to_string(),
@@ -58,7 +64,11 @@ fn options(request: &api::InviteRequest) -> Result<InviteOptions, Problem> {
 }
 
 pub(crate) async fn list(caller: &Caller) -> Result<api::Invitations, Problem> {
-    let fleet = caller.authorize(Scope::Admin)?.fleet()?;
+    let fleet = caller
+        .after_sync()
+        .await?
+        .authorize(Scope::Admin)?
+        .fleet()?;
     let (all, names) = (fleet.invitations().await?, fleet.member_names().await?);
     let invitations = all.iter().map(|one| describe(one, &names)).collect();
     Ok(api::Invitations { invitations })
@@ -85,7 +95,11 @@ fn describe(invitation: &Invitation, names: &MemberNames) -> api::Invitation {
 }
 
 pub(crate) async fn revoke(caller: &Caller, id: &str) -> Result<api::InvitationRevoked, Problem> {
-    let fleet = caller.authorize(Scope::Admin)?.fleet()?;
+    let fleet = caller
+        .after_sync()
+        .await?
+        .authorize(Scope::Admin)?
+        .fleet()?;
     fleet.revoke_invitation(id.parse()?).await?;
     Ok(api::InvitationRevoked {
         id: id.to_owned(),

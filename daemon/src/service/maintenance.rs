@@ -33,12 +33,17 @@ fn with_progress<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
     stream::poll_fn(move |context| receiver.poll_recv(context)).boxed()
 }
 
-pub(crate) fn backup(
+pub(crate) async fn backup(
     caller: &Caller,
     to: PathBuf,
     keep: Option<usize>,
 ) -> Result<BoxStream<'static, BackupLine>, Problem> {
-    let node = caller.authorize(Scope::Admin)?.node.clone();
+    let node = caller
+        .after_startup()
+        .await
+        .authorize(Scope::Admin)?
+        .node
+        .clone();
     if !to.is_absolute() {
         let detail = "to= must be an absolute path on the node's machine";
         return Err(Problem::bad_request(detail));
@@ -67,6 +72,8 @@ pub(crate) async fn compact(
     options: CompactOptions,
 ) -> Result<BoxStream<'static, CompactLine>, Problem> {
     let database = caller
+        .after_startup()
+        .await
         .authorize_in(Scope::Admin, name, Target::Database)?
         .replica(name)
         .await?;
@@ -136,6 +143,8 @@ pub(crate) async fn forget_blocks(
     block: Option<BlockHash>,
 ) -> Result<api::BlocksForgotten, Problem> {
     let database = caller
+        .after_startup()
+        .await
         .authorize_in(Scope::Admin, name, Target::Database)?
         .replica(name)
         .await?;
@@ -165,6 +174,8 @@ pub(crate) async fn forget_peer(
     peer: PeerId,
 ) -> Result<api::PeerForgotten, Problem> {
     let database = caller
+        .after_startup()
+        .await
         .authorize_in(Scope::Admin, name, Target::Database)?
         .replica(name)
         .await?;

@@ -62,9 +62,8 @@ impl Write<'_> {
         &self,
         writes: Vec<Result<(Op, Option<RequestId>), Problem>>,
     ) -> Result<WriteResults, Problem> {
-        let service = self
-            .caller
-            .authorize_in(Scope::Write, &self.database, Target::NoKeys)?;
+        let caller = self.caller.after_first_sync(self.deadline).await?;
+        let service = caller.authorize_in(Scope::Write, &self.database, Target::NoKeys)?;
         let mut admitted = Vec::with_capacity(writes.len());
         let admit = |write: Result<_, Problem>| {
             let (op, request) = write?;

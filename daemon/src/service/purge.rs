@@ -19,7 +19,11 @@ pub(crate) async fn delete_prefix(
     name: &DatabaseName,
     prefix: &Prefix,
 ) -> Result<api::PrefixDeleted, Problem> {
-    let service = caller.authorize_in(Scope::Write, name, Target::Prefix(prefix))?;
+    let service = caller.after_first_sync(None).await?.authorize_in(
+        Scope::Write,
+        name,
+        Target::Prefix(prefix),
+    )?;
     let deleted = match service.member() {
         Some(member) => {
             let deleted = member.fleet.delete_prefix(name, prefix, options(member));
@@ -37,7 +41,10 @@ pub(crate) async fn purge(
     wait: Duration,
 ) -> Result<api::PurgeReport, Problem> {
     // A purge discards the history of all keys, whichever it selects.
-    let service = caller.authorize_in(Scope::Admin, name, Target::Database)?;
+    let service = caller
+        .after_sync()
+        .await?
+        .authorize_in(Scope::Admin, name, Target::Database)?;
     Ok(describe(&match service.member() {
         Some(member) => {
             let report = member.fleet.purge(name, selection, options(member), wait);

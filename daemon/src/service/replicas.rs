@@ -31,7 +31,11 @@ pub(crate) async fn list(caller: &Caller) -> Result<api::EdgeReplicas, Problem> 
 
 /// Removes the replica with this peer id or name.
 pub(crate) async fn remove(caller: &Caller, text: &str) -> Result<api::ReplicaRemoved, Problem> {
-    let fleet = caller.authorize(Scope::Admin)?.fleet()?;
+    let fleet = caller
+        .after_sync()
+        .await?
+        .authorize(Scope::Admin)?
+        .fleet()?;
     let unknown = || {
         let detail = format!("{text:?} is not a replica of this fleet; see `kvdb replicas`");
         Problem::new(Code::NoMember, detail)

@@ -39,6 +39,8 @@ pub(crate) struct TokenStore {
     /// The records behind the keyring. Locked while loading, so that an older state never replaces a newer one.
     records: Mutex<BTreeMap<Source, Records>>,
     loaded: AtomicBool,
+    /// The registry has been synced since the start.
+    synced: AtomicBool,
     lookups: Semaphore,
     requirement_saved: Once,
 }
@@ -50,6 +52,7 @@ impl TokenStore {
             keyring: Keyring::new(configured),
             changing: tokio::sync::Mutex::default(),
             loaded: fleet.is_none().into(),
+            synced: fleet.is_none().into(),
             node,
             fleet,
             records: Mutex::default(),
@@ -107,11 +110,35 @@ impl TokenStore {
 
     /// Loads every change that the fleet has confirmed.
     pub(super) async fn sync(&self) -> Result<(), Problem> {
+        self.sync_within(TOKEN_SYNC_TIMEOUT).await
+    }
+
+    async fn sync_within(&self, timeout: Duration) -> Result<(), Problem> {
         if let Some(fleet) = &self.fleet {
-            let synced = fleet.sync_access_records(TOKEN_SYNC_TIMEOUT).await;
+            let synced = fleet.sync_access_records(timeout).await;
             self.load_fleet();
             synced?;
+            self.synced.store(true, Ordering::Release);
         }
+        Ok(())
+    }
+
+    /// Whether the keyring is known to have the changes that were confirmed before this member started.
+    pub(super) fn is_synced(&self) -> bool {
+        self.synced.load(Ordering::Acquire)
+    }
+
+    /// Waits until the keyring has those changes.
+    pub(super) async fn first_sync(&self, timeout: Duration) -> Result<(), Problem> {
+        let Some(fleet) = &self.fleet else {
+            return Ok(());
+        };
+        let done = fleet.look(|fleet, _| fleet.has_synced_registry());
+        if tokio::time::timeout(timeout, done).await != Ok(Ok(true)) {
+            return self.sync_within(timeout).await;
+        }
+        self.load_fleet();
+        self.synced.store(true, Ordering::Release);
         Ok(())
     }
 

@@ -22,6 +22,7 @@ pub(crate) async fn list(caller: &Caller) -> Result<api::Tokens, Problem> {
     let (service, admin) = caller.authorize_filtered(Scope::Admin)?;
     // An isolated member still shows the tokens that it accepts.
     drop(service.tokens.sync().await);
+    admin.check_valid()?;
     let mut tokens = service.tokens.keyring.all();
     tokens.retain(|(_, token)| admin.grant.contains_limits(&token.grant));
     Ok(describe(&tokens))

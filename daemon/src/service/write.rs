@@ -36,6 +36,7 @@ impl Write<'_> {
 
     /// Writes a batch atomically.
     pub(crate) async fn batch(&self, batch: Batch) -> Result<WriteResponse, Problem> {
+        self.caller.after_first_sync(self.deadline).await?;
         let service = self.authorize(&batch)?;
         let Some(member) = service.member() else {
             return Ok(WriteResponse {

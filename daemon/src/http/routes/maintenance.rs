@@ -54,7 +54,7 @@ pub(super) fn all() -> Vec<Route> {
     responses((status = 200, body = api::BackupLine, content_type = "application/x-ndjson")))]
 async fn backup(call: Call) -> Result<Response, Problem> {
     let to = call.params.required(TO)?;
-    let lines = maintenance::backup(&call.caller, to, call.params.number(KEEP))?;
+    let lines = maintenance::backup(&call.caller, to, call.params.number(KEEP)).await?;
     Ok(ndjson(lines, Duration::ZERO))
 }
 
