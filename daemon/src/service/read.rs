@@ -137,12 +137,13 @@ impl Read<'_> {
     /// Waits until the peer has on disk all that this node has now. It is never forwarded.
     pub(crate) async fn wait_for_peer(
         &self,
-        peer: PeerId,
+        peer: &str,
         timeout: Duration,
     ) -> Result<api::Waited, Problem> {
         let service = self
             .caller
             .authorize_in(Scope::Read, &self.database, Target::Database)?;
+        let peer = super::fleet::resolve_peer(self.caller, peer).await?;
         let database = service.replica(&self.database).await?;
         if peer == service.id {
             return Err(Problem::bad_request(format!(

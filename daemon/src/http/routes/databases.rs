@@ -17,7 +17,6 @@ use crate::http::response::Reply;
 use crate::http::route::{Route, route};
 use crate::limits::{DEFAULT_WAIT_MS, MAX_HOLDERS, MAX_WAIT_MS};
 use crate::problem::Problem;
-use crate::service::fleet::resolve_peer;
 use crate::service::read::ReadResult;
 use crate::service::{ReadProblem, databases};
 
@@ -112,7 +111,6 @@ async fn wait(call: Call) -> Result<Response, ReadProblem> {
         let waited = read.wait(call.params.required(DOT)?, holders, timeout);
         return Ok(waited.await?.map(Json).into_response());
     };
-    let peer = resolve_peer(&call.caller, peer).await?;
     if holders.is_some() || call.params.text(DOT).is_some() {
         let detail =
             "peer= waits for all current writes and cannot be combined with dot= or holders=";
