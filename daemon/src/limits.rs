@@ -79,6 +79,8 @@ pub(crate) const MAX_TOKEN_LOOKUPS: usize = 64;
 pub(crate) const TOKEN_SYNC_TIMEOUT: Duration = hoarder::limits::DEFAULT_DEADLINE;
 /// Time after a member's start during which operations that need no quorum wait for the fleet's latest tokens.
 pub(crate) const STARTUP_SYNC_GRACE: Duration = Duration::from_secs(3);
+/// Shortest time between two log lines about failed authentication.
+pub(crate) const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(1);
 /// Most concurrent requests on one HTTP/2 connection.
 pub(crate) const MAX_HTTP2_STREAMS: u32 = 256;
 /// Largest sizes that the configuration takes, in MiB.

@@ -9,6 +9,7 @@ use super::args::{ShowArgs, duration};
 use super::failure::Failure;
 use super::output::{is_terminal, note, or, print, print_json};
 use super::table::{Table, date};
+use crate::limits::MAX_TOKEN_NAME_BYTES;
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
@@ -27,7 +28,7 @@ pub(super) enum TokenCommand {
     Show(ShowArgs),
     /// Revoke a token and end its watches and listings
     Revoke {
-        /// The token's name
+        /// The token's name, or its secret
         name: String,
         /// Revoke even the last token with full access; the API stays closed
         #[arg(long)]
@@ -73,7 +74,13 @@ pub(super) fn token(command: TokenCommand) -> Result<(), Failure> {
             own => print_tokens(&[own]),
         },
         TokenCommand::Revoke { name, force, show } => {
-            match show.server.client()?.revoke_token(&name, force)? {
+            let client = show.server.client()?;
+            // A secret must not appear in a path, which proxies log. It is longer than any name.
+            let name = match name.len() {
+                ..=MAX_TOKEN_NAME_BYTES => name,
+                _ => client.clone().with_token(&name).current_token()?.name,
+            };
+            match client.revoke_token(&name, force)? {
                 revoked if show.json => print_json(&revoked),
                 _ => print(format!("revoked {name}")),
             }

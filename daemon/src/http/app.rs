@@ -1,6 +1,6 @@
 //! The entry point for client requests.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -81,9 +81,19 @@ impl App {
 
     /// Handles one request. Errors are returned as problem documents.
     pub async fn answer(&self, request: Request<Body>) -> Response {
+        self.answer_from(None, request).await
+    }
+
+    pub(super) async fn answer_from(
+        &self,
+        client: Option<SocketAddr>,
+        request: Request<Body>,
+    ) -> Response {
         let (began, span) = (Instant::now(), super::trace::span(&request));
         let caller = self.identify(&request);
-        let (route, mut response) = dispatch(caller, request).instrument(span.clone()).await;
+        let (route, mut response) = dispatch(caller, request, client)
+            .instrument(span.clone())
+            .await;
         let status = response.status().as_u16();
         let took = began.elapsed();
         self.service.metrics.request(route, status, took);

@@ -1,6 +1,7 @@
 //! One client connection: its share of the server's limits, and HTTP/1.1.
 
 use std::convert::Infallible;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use axum::body::Body;
@@ -47,6 +48,7 @@ impl Shared {
 
 pub(super) struct Connection {
     pub(super) shared: Arc<Shared>,
+    pub(super) client: Option<SocketAddr>,
     stopped: watch::Receiver<bool>,
     crowded: watch::Receiver<()>,
 }
@@ -56,6 +58,7 @@ impl Connection {
         let crowded = shared.crowded.subscribe();
         Self {
             shared,
+            client: None,
             stopped,
             crowded,
         }
@@ -71,10 +74,11 @@ impl Connection {
 
     pub(super) async fn serve_http1(mut self, stream: impl AsyncRead + AsyncWrite + Unpin) {
         let Shared { app, policy, .. } = &*Arc::clone(&self.shared);
+        let client = self.client;
         let (stream, timeouts) = StallGuard::new(stream, app.service.demand.clone());
         let service = service_fn(|request: hyper::Request<hyper::body::Incoming>| async {
             *timeouts.lock() = Timeouts::DEFAULT;
-            let response = app.answer(request.map(Body::new)).await;
+            let response = app.answer_from(client, request.map(Body::new)).await;
             *timeouts.lock() = policy(response.headers());
             Ok::<_, Infallible>(response)
         });

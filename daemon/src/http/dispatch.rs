@@ -1,5 +1,6 @@
 //! Passes a request to its route, or reports that there is none.
 
+use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock};
 
 use axum::Router;
@@ -22,6 +23,7 @@ static ROUTER: LazyLock<Router> = LazyLock::new(|| routes::all().into());
 pub(super) async fn dispatch(
     caller: Result<Caller, Problem>,
     mut request: Request<Body>,
+    client: Option<SocketAddr>,
 ) -> (&'static str, Response) {
     let method = request.method().clone();
     let uri = request.uri().clone();
@@ -34,11 +36,10 @@ pub(super) async fn dispatch(
         exchange: &exchange,
         method: &method,
         uri: &uri,
+        client,
         status: None,
     };
     let Ok(response) = ROUTER.clone().oneshot(request).await;
-    audit.status = Some(response.status());
-    drop(audit);
     let endpoint = exchange.endpoint.get();
     let mut response = match (endpoint, exchange.caller()) {
         (Some(endpoint), Ok(caller)) if !response.status().is_server_error() => {
@@ -51,6 +52,8 @@ pub(super) async fn dispatch(
             Err(problem) => problem.into_response(),
         },
     };
+    audit.status = Some(response.status());
+    drop(audit);
     if method == Method::HEAD {
         *response.body_mut() = Body::empty();
     }

@@ -43,6 +43,7 @@ struct Backlog {
 
 pub(super) async fn serve(mut connection: Connection, stream: impl AsyncRead + AsyncWrite + Unpin) {
     let shared = Arc::clone(&connection.shared);
+    let client = connection.client;
     let streams = Streams {
         shared: Arc::clone(&shared),
         own_slot: Semaphore::new(1).into(),
@@ -53,7 +54,7 @@ pub(super) async fn serve(mut connection: Connection, stream: impl AsyncRead + A
     let service = service_fn(move |request: hyper::Request<Incoming>| {
         let shared = Arc::clone(&shared);
         async move {
-            let response = shared.app.answer(request.map(Body::new)).await;
+            let response = shared.app.answer_from(client, request.map(Body::new)).await;
             let backlog = BACKLOG.get();
             backlog.send_modify(|backlog| backlog.timeouts = (shared.policy)(response.headers()));
             Ok::<_, Infallible>(response.map(|body| TrackedBody {

@@ -39,7 +39,7 @@ async fn serve(peer: PeerId, stream: Stream, service: Arc<Service>, id: HeaderVa
         return;
     };
     let handler = service_fn(|request: Request<Incoming>| async {
-        let (_, mut response) = dispatch(Ok(caller.clone()), request.map(Body::new)).await;
+        let (_, mut response) = dispatch(Ok(caller.clone()), request.map(Body::new), None).await;
         response.headers_mut().insert(SERVED_BY, id.clone());
         *timeouts.lock() = Timeouts::of(response.headers());
         Ok::<_, Infallible>(response)

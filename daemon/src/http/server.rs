@@ -126,15 +126,16 @@ async fn accept(
         let accepted = tokio::select! {
             _ = stopped.wait_for(|stop| *stop) => return,
             accepted = async {
-                let (stream, _) = listener.accept().await?;
-                Ok::<_, io::Error>((shared.slot().await, stream))
+                let (stream, client) = listener.accept().await?;
+                Ok::<_, io::Error>((shared.slot().await, stream, client))
             } => accepted,
         };
         match accepted {
-            Ok((slot, stream)) => {
+            Ok((slot, stream, client)) => {
                 // Responses are written whole, so Nagle's algorithm would only delay them.
                 drop(stream.set_nodelay(true));
-                let connection = Connection::new(Arc::clone(&shared), stopped.clone());
+                let mut connection = Connection::new(Arc::clone(&shared), stopped.clone());
+                connection.client = Some(client);
                 let tls = tls.clone();
                 kvdb::task::spawn(async move {
                     match tls {

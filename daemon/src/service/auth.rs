@@ -1,17 +1,19 @@
 //! Authentication and authorization.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use kvdb::{DatabaseName, PeerId, RequestId};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::OwnedSemaphorePermit;
+use tracing::field::display;
 
 use super::backend::Service;
 use super::credential::{Credential, SECRET_PREFIX, Source};
 use super::grant::{Grant, Target};
 use crate::config::Scope;
-use crate::limits::STARTUP_SYNC_GRACE;
+use crate::limits::{REJECTION_LOG_INTERVAL, STARTUP_SYNC_GRACE};
 use crate::problem::{Code, Problem};
 
 /// The sender of a request. Operations reach the service through [`Caller::authorize`] or [`Caller::authorize_in`],
@@ -261,6 +263,28 @@ impl Caller {
             Identity::Member { .. } => Some("(member)"),
             Identity::MissingToken | Identity::UnknownToken => None,
         }
+    }
+
+    /// Whether a text may be a secret, which must stay out of logs and errors.
+    pub(crate) fn is_secret(&self, text: &str) -> bool {
+        // Short texts with these prefixes are names.
+        let generated = [SECRET_PREFIX, "kvdb1_"].map(|prefix| text.contains(prefix));
+        (generated.contains(&true) && text.len() > 32)
+            || self.service.tokens.keyring.find(text).is_some()
+    }
+
+    /// Logs that the client was refused for its token, at a bounded rate.
+    pub(crate) fn log_rejection(&self, client: Option<SocketAddr>) {
+        let failures = self.service.metrics.authentication_failures.inc() + 1;
+        let mut last = self.service.rejection_logged.lock();
+        if last.is_some_and(|at| at.elapsed() < REJECTION_LOG_INTERVAL) {
+            return;
+        }
+        *last = Some(Instant::now());
+        drop(last);
+        let cause = self.check_valid().err().map(|problem| problem.0.detail);
+        let (token, client) = (self.name(), client.map(display));
+        tracing::warn!(target: "kvdb::audit", client, token, cause, failures, "authentication failed");
     }
 
     /// Grants access without a check, for health probes.

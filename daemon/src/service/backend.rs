@@ -32,6 +32,8 @@ pub(crate) struct Service {
     pub(crate) tokens: Arc<TokenStore>,
     pub(super) started: Instant,
     pub(super) stopping: watch::Sender<bool>,
+    /// When a failed authentication was last logged.
+    pub(super) rejection_logged: Mutex<Option<Instant>>,
     member: Option<Member>,
     /// Set before the first request if this node is an edge replica, which otherwise serves like a standalone node.
     pub(crate) edge: OnceLock<hoarder::Replica>,
@@ -78,6 +80,7 @@ impl Service {
             tokens,
             started: Instant::now(),
             stopping: watch::Sender::new(false),
+            rejection_logged: Mutex::default(),
             member,
             edge: OnceLock::new(),
             handles: Mutex::default(),

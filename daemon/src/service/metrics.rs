@@ -14,6 +14,7 @@ const WRITE_BUCKETS_SECONDS: [f64; 12] = [
 
 pub(crate) struct Metrics {
     pub(crate) connections_waited: Counter,
+    pub(super) authentication_failures: Counter,
     /// How many databases have their own series.
     pub(crate) database_labels: Mutex<usize>,
     pub(super) routes: Series<&'static str, RouteMetrics>,
@@ -42,6 +43,7 @@ impl Metrics {
     pub(super) fn new() -> Self {
         Self {
             connections_waited: Counter::default(),
+            authentication_failures: Counter::default(),
             database_labels: Mutex::new(kvdb::limits::MAX_OPEN_DATABASES),
             routes: Series::default(),
             writes: WriteCounts::default(),

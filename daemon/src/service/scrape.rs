@@ -91,6 +91,11 @@ fn requests(metrics: &Metrics, out: &mut Scrape) {
         .histograms("route", latencies);
     out.metric("http_connections_waited_total", "Connections queued")
         .value(metrics.connections_waited.get());
+    out.metric(
+        "authentication_failures_total",
+        "Requests without a valid token",
+    )
+    .value(metrics.authentication_failures.get());
 }
 
 fn replication(health: &Health, out: &mut Scrape) {

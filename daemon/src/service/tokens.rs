@@ -143,7 +143,7 @@ fn make_space(
     Ok(digests(expired, new.source).take(MAX_PRUNED).collect())
 }
 
-/// Revokes every token of this name. Concurrent creations on different members can leave several.
+/// Revokes every token of this name, or the one with this secret. Concurrent creations on different members can leave several.
 pub(crate) async fn revoke(
     caller: &Caller,
     name: &str,
@@ -155,10 +155,16 @@ pub(crate) async fn revoke(
     let synced = store.sync().await;
     let _changing = store.changing.lock().await;
     admin.check_valid()?;
+    let (hash, is_secret) = (digest(name), caller.is_secret(name));
     let (revoked, kept): (Vec<_>, Vec<_>) =
-        store.keyring.all().into_iter().partition(|(_, token)| {
-            token.name == name && admin.grant.contains_limits(&token.grant)
-        });
+        store
+            .keyring
+            .all()
+            .into_iter()
+            .partition(|(digest, token)| {
+                (token.name == name || *digest == hash) && admin.grant.contains_limits(&token.grant)
+            });
+    let name = if is_secret { "(hidden)" } else { name };
     if revoked.is_empty() {
         synced?;
         let detail = format!("there is no token {name:?}; see `kvdb token list`");

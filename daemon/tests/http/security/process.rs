@@ -95,6 +95,7 @@ fn admin_requests_are_logged_with_the_token_name_and_without_secrets_or_keys() {
     let audit: Vec<_> = log
         .lines()
         .filter_map(|line| line.split("admin request ").nth(1))
+        .map(|line| line.split_once(" client=127.0.0.1:").unwrap().0)
         .collect();
     assert_eq!(
         audit,
