@@ -7,8 +7,9 @@ use kvdb::backup::{RestoreOptions, restore as restore_it, verify as verify_it};
 
 use super::args::{BackupArgs, BackupCommand, RestoreArgs};
 use super::failure::{Exit, Failure};
-use super::output::{fields, is_terminal, print};
+use super::output::{fields, is_terminal, note, print};
 use super::progress::Progress;
+use super::recover::UNDONE;
 use super::table::{Size, Table, date};
 
 /// `kvdb backup`
@@ -97,6 +98,10 @@ pub(super) fn restore(args: &RestoreArgs) -> Result<(), Failure> {
     } else {
         "a new one at the first start"
     };
+    let taken = date(Some(restored.taken_ms));
+    note(format!(
+        "unless a peer has them, this undoes the changes since {taken}, including {UNDONE}"
+    ));
     let size = amount(restored.files, restored.bytes);
     print(format!(
         "backup {} restored {size} identity: {identity}",

@@ -5,12 +5,16 @@ use kvdb_client::api::{DatabaseRecovery, RecoveryPlan, RecoveryState, Risk};
 
 use super::args::ShowArgs;
 use super::failure::Failure;
-use super::output::{fields, print, print_lines};
+use super::output::{fields, note, print, print_lines};
 
 const HELP: &str = "\
 Start every member that still has data, then run this on one of them. Without --yes it only shows the plan: the members it will
 forget, the copies it will trust, and what may be lost. Make sure that the members to forget are stopped: if they are only cut
 off from this one, they continue as a second fleet. Exit code 1 means that a database has no reachable copy.";
+
+/// What an older state of a node or fleet brings back.
+pub(super) const UNDONE: &str = "revocations of tokens and invitations, removals of members and replicas, and purges; \
+check `kvdb token list`, `invite list`, `members` and `replicas`, and repeat them";
 
 #[derive(Subcommand)]
 pub(super) enum FleetCommand {
@@ -46,9 +50,15 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<(), Failure> {
         .filter(|database| database.risk == Risk::NoCopy)
         .count()
     {
+        0 if plan.majority_lost => {
+            note(format!(
+                "recovery undoes what no kept member has heard of: {UNDONE}"
+            ));
+            Ok(())
+        }
         0 => Ok(()),
         count => Err(Failure::absent(format!(
-            "databases that stay unavailable for lack of a copy: {count}"
+            "databases that stay unavailable for lack of a copy: {count}; recovery may also undo {UNDONE}"
         ))),
     }
 }
