@@ -22,7 +22,7 @@ pub const MAX_TRACE_ID_BYTES: usize = 128;
 pub const MAX_PEER_LABELS: usize = 256;
 /// Upper bound of the setting `http.metrics_databases`.
 pub const MAX_DATABASE_LABELS: u64 = 1_000_000;
-/// Maximum open connections. At the limit, idle ones are closed; if all are busy, new ones wait. Exceeds the combined limits on
+/// Maximum open connections, if the file limit allows. At the limit, idle ones are closed; if all are busy, new ones wait. Exceeds the combined limits on
 /// watches and listings, which can stay open indefinitely.
 pub const MAX_CONNECTIONS: usize = 2_048;
 /// File descriptor limit that the process requests, for HTTP connections, peers and the store.
@@ -81,6 +81,20 @@ pub(crate) const TOKEN_SYNC_TIMEOUT: Duration = hoarder::limits::DEFAULT_DEADLIN
 pub(crate) const STARTUP_SYNC_GRACE: Duration = Duration::from_secs(3);
 /// Shortest time between two log lines about failed authentication.
 pub(crate) const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(1);
+/// Memory for request bodies and responses, in bytes.
+pub(crate) const MEMORY_BUDGET_BYTES: usize = 256 << 20;
+/// Memory that a request may use outside that budget, in bytes.
+pub(crate) const UNCHARGED_BYTES: usize = 32 << 10;
+/// Most threads that parse large bodies and compile patterns; half of the cores if that is fewer.
+pub(crate) const MAX_COMPUTE_JOBS: usize = 4;
+/// Interval between the attempts of a request that waits for a budget.
+pub(crate) const BUDGET_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Stall timeout of a response other than a listing or watch while clients wait for a connection.
+pub(crate) const CROWDED_STALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a new connection is spared when clients wait for one, so that it can send its request.
+pub(crate) const NEW_CONNECTION_GRACE: Duration = Duration::from_millis(250);
+/// How long a stalled client gets to read the error after its token has ended.
+pub(crate) const REVOKED_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Most concurrent requests on one HTTP/2 connection.
 pub(crate) const MAX_HTTP2_STREAMS: u32 = 256;
 /// Largest sizes that the configuration takes, in MiB.

@@ -21,11 +21,17 @@ pub enum Encoding {
 pub struct EncodingError;
 
 impl Encoding {
-    /// Text when the bytes are UTF-8, base64 otherwise.
+    /// Text when the bytes are UTF-8, unless they are long and JSON would have to escape many; base64 otherwise.
     pub fn encode(bytes: &[u8]) -> (Self, String) {
+        // Each of these takes six bytes in JSON.
+        let controls = bytes
+            .iter()
+            .filter(|it| matches!(it, 0..=8 | 11 | 12 | 14..=31));
         match std::str::from_utf8(bytes) {
-            Ok(text) => (Self::Utf8, text.to_owned()),
-            Err(_) => (Self::Base64, Self::base64(bytes)),
+            Ok(text) if text.len() <= 4_096 || controls.count() <= text.len() / 10 => {
+                (Self::Utf8, text.to_owned())
+            }
+            _ => (Self::Base64, Self::base64(bytes)),
         }
     }
 

@@ -1,8 +1,6 @@
-//! Reads request bodies with a size limit and a timeout.
+//! Reads request bodies with a size limit, a timeout and the node's memory budget.
 
-use std::error::Error;
-
-use axum::body::{Body, HttpBody as _, to_bytes};
+use axum::body::{Body, HttpBody as _};
 use axum::http::{Request, header};
 use bytes::Bytes;
 use futures::StreamExt as _;
@@ -11,11 +9,18 @@ use tokio::time::timeout;
 
 use crate::limits::{BODY_TIMEOUT, DISCARD_TIMEOUT, MAX_BATCH_BODY_BYTES};
 use crate::problem::{Code, Problem};
+use crate::service::Caller;
+use crate::service::budget::{Charge, Resource};
+
+/// A request's memory in multiples of its body, which is decoded and then encoded as a block.
+const BODY_COPIES: usize = 3;
 
 /// A request body that outlives the handler, so that it can be drained after an error.
 pub(super) struct Upload {
     body: Mutex<Body>,
     expects_continue: bool,
+    /// Held until the request ends.
+    memory: Mutex<Option<Charge>>,
 }
 
 impl Upload {
@@ -23,6 +28,7 @@ impl Upload {
         Self {
             body: Mutex::new(std::mem::take(request.body_mut())),
             expects_continue: request.headers().contains_key(header::EXPECT),
+            memory: Mutex::default(),
         }
     }
 
@@ -31,18 +37,46 @@ impl Upload {
     }
 
     /// Reads the body, or fails with `code` if it exceeds `limit` bytes.
-    pub(super) async fn read(&self, limit: usize, code: Code) -> Result<Bytes, Problem> {
+    pub(super) async fn read(
+        &self,
+        caller: &Caller,
+        limit: usize,
+        code: Code,
+    ) -> Result<Bytes, Problem> {
         let too_long = || {
             let detail = format!("the body exceeds the limit of {limit} bytes");
             Problem::new(code, detail).with_limit(limit)
         };
-        if self.body.lock().size_hint().lower() > limit as u64 {
-            return Err(too_long());
-        }
-        match timeout(BODY_TIMEOUT, to_bytes(self.take(), limit)).await {
-            Ok(Ok(bytes)) => Ok(bytes),
-            Ok(Err(error)) if is_length_limit(&error) => Err(too_long()),
-            Ok(Err(_)) => Err(Problem::bad_request("the request body is truncated")),
+        let declared = usize::try_from(self.body.lock().size_hint().lower());
+        let declared = declared
+            .ok()
+            .filter(|it| *it <= limit)
+            .ok_or_else(too_long)?;
+        let mut memory = caller.charge(Resource::Bytes);
+        memory.set(BODY_COPIES * declared).await?;
+        let receive = async {
+            let (mut chunks, mut bytes) =
+                (self.take().into_data_stream(), Vec::with_capacity(declared));
+            while let Some(chunk) = chunks.next().await {
+                let chunk =
+                    chunk.map_err(|_| Problem::bad_request("the request body is truncated"))?;
+                let length = bytes.len() + chunk.len();
+                if length > limit {
+                    return Err(too_long());
+                }
+                memory.set(BODY_COPIES * length.max(declared)).await?;
+                bytes.extend_from_slice(&chunk);
+            }
+            Ok(bytes.into())
+        };
+        let received = tokio::select! {
+            biased;
+            received = timeout(BODY_TIMEOUT, receive) => received,
+            problem = caller.ended() => return Err(problem),
+        };
+        *self.memory.lock() = Some(memory);
+        match received {
+            Ok(result) => result,
             Err(_) => Err(Problem::new(
                 Code::BodyTimeout,
                 format!("the body took longer than {} s", BODY_TIMEOUT.as_secs()),
@@ -68,8 +102,4 @@ impl Upload {
         };
         drop(timeout(DISCARD_TIMEOUT, drain).await);
     }
-}
-
-fn is_length_limit(error: &(dyn Error + 'static)) -> bool {
-    error.to_string().contains("length limit") || error.source().is_some_and(is_length_limit)
 }

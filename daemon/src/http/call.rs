@@ -8,6 +8,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, Uri, header};
 use bytes::Bytes;
 use kvdb::DatabaseName;
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 
 use super::body::Upload;
@@ -19,7 +20,11 @@ use crate::config::Scope;
 use crate::limits::MAX_JSON_BODY_BYTES;
 use crate::problem::{Code, Problem};
 use crate::service::Caller;
+use crate::service::budget::{Charge, Resource};
 use crate::service::grant::Target;
+
+/// Parsing a larger body on the async runtime would delay other requests.
+const MAX_INLINE_BYTES: usize = 128 << 10;
 
 /// What a route accepts.
 #[derive(Clone, Default)]
@@ -72,6 +77,8 @@ pub(super) struct Exchange {
     pub(super) body: Upload,
     /// Set once a route has matched.
     pub(super) endpoint: OnceLock<Arc<Endpoint>>,
+    /// The request's slot, unless it uses the reserve.
+    pub(super) slot: Mutex<Option<Charge>>,
     caller: Result<Caller, Problem>,
     /// Replaces a provisional caller.
     confirmed: OnceLock<Caller>,
@@ -82,6 +89,7 @@ impl Exchange {
         Self {
             body,
             endpoint: OnceLock::new(),
+            slot: Mutex::default(),
             caller,
             confirmed: OnceLock::new(),
         }
@@ -121,6 +129,13 @@ impl Exchange {
                     None => caller.authorize(scope)?,
                 };
             }
+        }
+        let is_data = endpoint.names_database() && endpoint.scope != Some(Scope::Admin);
+        if is_data || !caller.is_privileged() {
+            self.slot
+                .lock()
+                .insert(caller.charge(Resource::Requests))
+                .try_set(1)?;
         }
         Ok(caller)
     }
@@ -199,7 +214,19 @@ impl Call {
                 )));
             }
         }
-        self.exchange.body.read(limit, code).await
+        self.exchange.body.read(&self.caller, limit, code).await
+    }
+
+    /// Parses a body, within the node's CPU budget if it is large.
+    pub(super) async fn parse<T: Send + 'static>(
+        &self,
+        body: Bytes,
+        parser: impl FnOnce(&[u8]) -> Result<T, Problem> + Send + 'static,
+    ) -> Result<T, Problem> {
+        if body.len() <= MAX_INLINE_BYTES {
+            return parser(&body);
+        }
+        self.caller.compute(move || parser(&body)).await
     }
 
     /// Parses a JSON body, unless it is empty. `shape` describes a valid one in the error.

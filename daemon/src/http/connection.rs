@@ -11,10 +11,11 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::time::{Instant, sleep};
 
 use super::app::App;
-use super::stall::{StallGuard, Timeouts};
-use crate::limits::{HEAD_TIMEOUT, MAX_CONNECTIONS, MAX_HEAD_BYTES};
+use super::stall::{Stall, StallGuard, Timeouts};
+use crate::limits::{HEAD_TIMEOUT, MAX_HEAD_BYTES, NEW_CONNECTION_GRACE};
 
 /// Chooses the write timeouts from a response's headers.
 pub(super) type StallPolicy = fn(&HeaderMap) -> Timeouts;
@@ -29,6 +30,10 @@ pub(super) struct Shared {
 }
 
 impl Shared {
+    pub(super) fn stall(&self) -> Stall {
+        Stall::new(self.app.service.demand.clone(), self.crowded.clone())
+    }
+
     /// Waits for a connection slot. At the limit, idle connections are closed to free theirs.
     pub(super) async fn slot(&self) -> Option<OwnedSemaphorePermit> {
         if self.slots.available_permits() == 0 {
@@ -36,13 +41,23 @@ impl Shared {
             if times.is_power_of_two() {
                 tracing::warn!(
                     times,
-                    "reached the limit of {MAX_CONNECTIONS} HTTP connections; closing idle ones and queuing new ones"
+                    limit = self.app.service.budget.connections,
+                    "reached the limit of HTTP connections; closing idle ones and queuing new ones"
                 );
             }
-            self.crowded.send_replace(());
         }
-        // The semaphore is never closed.
-        Arc::clone(&self.slots).acquire_owned().await.ok()
+        let signal = async {
+            loop {
+                self.crowded.send_replace(());
+                sleep(NEW_CONNECTION_GRACE).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            // The semaphore is never closed.
+            slot = tokio::task::unconstrained(Arc::clone(&self.slots).acquire_owned()) => slot.ok(),
+            never = signal => never,
+        }
     }
 }
 
@@ -51,6 +66,7 @@ pub(super) struct Connection {
     pub(super) client: Option<SocketAddr>,
     stopped: watch::Receiver<bool>,
     crowded: watch::Receiver<()>,
+    accepted: Instant,
 }
 
 impl Connection {
@@ -61,25 +77,33 @@ impl Connection {
             client: None,
             stopped,
             crowded,
+            accepted: Instant::now(),
         }
     }
 
     /// Resolves when the connection must close after its current requests.
     pub(super) async fn closing(&mut self) {
+        let evicted = async {
+            while self.crowded.changed().await.is_ok()
+                && self.accepted.elapsed() < NEW_CONNECTION_GRACE
+            {}
+        };
         tokio::select! {
             _ = self.stopped.wait_for(|stop| *stop) => {}
-            _ = self.crowded.changed() => {}
+            () = evicted => {}
         }
     }
 
     pub(super) async fn serve_http1(mut self, stream: impl AsyncRead + AsyncWrite + Unpin) {
         let Shared { app, policy, .. } = &*Arc::clone(&self.shared);
         let client = self.client;
-        let (stream, timeouts) = StallGuard::new(stream, app.service.demand.clone());
+        let (stream, stall) = StallGuard::new(stream, self.shared.stall());
         let service = service_fn(|request: hyper::Request<hyper::body::Incoming>| async {
-            *timeouts.lock() = Timeouts::DEFAULT;
-            let response = app.answer_from(client, request.map(Body::new)).await;
-            *timeouts.lock() = policy(response.headers());
+            stall.lock().timeouts = Timeouts::DEFAULT;
+            let mut response = app.answer_from(client, request.map(Body::new)).await;
+            stall
+                .lock()
+                .respond(policy(response.headers()), &mut response);
             Ok::<_, Infallible>(response)
         });
         let connection = http1::Builder::new()

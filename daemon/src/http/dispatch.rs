@@ -12,7 +12,7 @@ use tower::ServiceExt as _;
 use super::audit::Audit;
 use super::body::Upload;
 use super::call::Exchange;
-use super::{console, revocation, routes};
+use super::{charged, console, revocation, routes};
 use crate::config::Scope;
 use crate::problem::{Code, Problem};
 use crate::service::Caller;
@@ -43,7 +43,14 @@ pub(super) async fn dispatch(
     let endpoint = exchange.endpoint.get();
     let mut response = match (endpoint, exchange.caller()) {
         (Some(endpoint), Ok(caller)) if !response.status().is_server_error() => {
-            revocation::enforce(caller, endpoint.scope == Some(Scope::Read), response)
+            let is_read = endpoint.scope == Some(Scope::Read);
+            let response = revocation::enforce(caller, is_read, response);
+            // A rejected request keeps its slot while its body is drained.
+            let slot = exchange
+                .slot
+                .lock()
+                .take_if(|_| response.status().is_success());
+            charged::attach(caller, is_read, slot, response)
         }
         (Some(_), _) => response,
         // An unauthorized caller must not learn which routes exist.

@@ -21,7 +21,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::connection::{Connection, Shared};
-use super::stall::Timeouts;
+use super::stall::Stall;
 use crate::limits::{HEAD_TIMEOUT, MAX_HEAD_BYTES, MAX_HTTP2_STREAMS, STREAM_CHUNK_BYTES};
 
 /// The unit in which a client's progress is measured: one frame of the default size.
@@ -35,10 +35,9 @@ tokio::task_local! {
 }
 
 /// The part of a response that hyper has taken but not sent.
-#[derive(Clone, Copy)]
 struct Backlog {
     pieces: usize,
-    timeouts: Timeouts,
+    stall: Stall,
 }
 
 pub(super) async fn serve(mut connection: Connection, stream: impl AsyncRead + AsyncWrite + Unpin) {
@@ -54,9 +53,13 @@ pub(super) async fn serve(mut connection: Connection, stream: impl AsyncRead + A
     let service = service_fn(move |request: hyper::Request<Incoming>| {
         let shared = Arc::clone(&shared);
         async move {
-            let response = shared.app.answer_from(client, request.map(Body::new)).await;
+            let mut response = shared.app.answer_from(client, request.map(Body::new)).await;
             let backlog = BACKLOG.get();
-            backlog.send_modify(|backlog| backlog.timeouts = (shared.policy)(response.headers()));
+            backlog.send_modify(|backlog| {
+                backlog
+                    .stall
+                    .respond((shared.policy)(response.headers()), &mut response)
+            });
             Ok::<_, Infallible>(response.map(|body| TrackedBody {
                 body,
                 rest: Bytes::new(),
@@ -126,7 +129,7 @@ impl Streams {
         };
         let backlog = watch::Sender::new(Backlog {
             pieces: 0,
-            timeouts: Timeouts::DEFAULT,
+            stall: self.shared.stall(),
         });
         let flushed = || async {
             drop(
@@ -142,7 +145,7 @@ impl Streams {
         };
         tokio::select! {
             () = sent => return,
-            () = self.stalled(backlog.subscribe()) => {}
+            () = Self::stalled(backlog.subscribe()) => {}
         }
         tracing::info!("closing stream: the client stopped reading");
         // Dropping the stream has reset it, unless its end was already queued. Then only closing the connection frees its buffers.
@@ -151,13 +154,15 @@ impl Streams {
         }
     }
 
-    async fn stalled(&self, mut backlog: watch::Receiver<Backlog>) {
-        let demand = &self.shared.app.service.demand;
+    async fn stalled(mut backlog: watch::Receiver<Backlog>) {
         loop {
-            let Backlog { pieces, timeouts } = *backlog.borrow_and_update();
+            let (pieces, stall) = {
+                let backlog = backlog.borrow_and_update();
+                (backlog.pieces, backlog.stall.clone())
+            };
             tokio::select! {
                 _ = backlog.changed() => {}
-                () = timeouts.expire(|kind| demand.wanted(kind)), if pieces > 0 => return,
+                () = stall.expire(), if pieces > 0 => return,
             }
         }
     }
@@ -231,6 +236,7 @@ mod tests {
     use super::*;
     use crate::config::HttpConfig;
     use crate::http::App;
+    use crate::http::stall::Timeouts;
 
     const WINDOW: u32 = 1_000;
 

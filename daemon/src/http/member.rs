@@ -11,11 +11,12 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use kvdb::{PeerId, Stream, Streams};
+use tokio::sync::watch;
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 
 use super::dispatch::dispatch;
 use super::response::SERVED_BY;
-use super::stall::{StallGuard, Timeouts};
+use super::stall::{Stall, StallGuard, Timeouts};
 use crate::legacy::PROTOCOL;
 use crate::limits::{FORWARD_HEAD_TIMEOUT, MAX_HEAD_BYTES};
 use crate::service::{Caller, Service};
@@ -34,14 +35,15 @@ pub(super) fn listen(mut streams: Streams, service: Arc<Service>, id: HeaderValu
 }
 
 async fn serve(peer: PeerId, stream: Stream, service: Arc<Service>, id: HeaderValue) {
-    let (stream, timeouts) = StallGuard::new(stream.compat(), service.demand.clone());
+    let stall = Stall::new(service.demand.clone(), watch::Sender::new(()));
+    let (stream, stall) = StallGuard::new(stream.compat(), stall);
     let Some(caller) = Caller::member(service, peer).await else {
         return;
     };
     let handler = service_fn(|request: Request<Incoming>| async {
         let (_, mut response) = dispatch(Ok(caller.clone()), request.map(Body::new), None).await;
         response.headers_mut().insert(SERVED_BY, id.clone());
-        *timeouts.lock() = Timeouts::of(response.headers());
+        stall.lock().timeouts = Timeouts::of(response.headers());
         Ok::<_, Infallible>(response)
     });
     let served = http1::Builder::new()

@@ -4,6 +4,7 @@ mod app;
 mod audit;
 mod body;
 mod call;
+mod charged;
 mod conditions;
 mod connection;
 mod console;

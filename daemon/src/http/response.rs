@@ -52,6 +52,23 @@ pub(super) fn json(document: &impl Serialize) -> Response {
     }
 }
 
+/// Streams a JSON object whose last field is a list. `empty` is that object without the items.
+pub(super) fn json_list<T: Serialize + 'static>(
+    empty: &impl Serialize,
+    items: BoxStream<'static, T>,
+) -> Response {
+    const END: &str = "]}";
+    let start = serde_json::to_string(empty).map(|text| text.trim_end_matches(END).into());
+    let items = items.enumerate().map(|(at, item)| {
+        let mut chunk = Vec::from(if at == 0 { "" } else { "," });
+        serde_json::to_writer(&mut chunk, &item).map(|()| chunk)
+    });
+    let chunks = stream::iter([start])
+        .chain(items)
+        .chain(stream::iter([Ok(END.into())]));
+    presized("application/json", Body::from_stream(chunks))
+}
+
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
         let status = StatusCode::from_u16(self.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);

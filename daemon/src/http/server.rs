@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kvdb::limits::{MAX_LIST_STREAMS, MAX_WATCHERS};
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
@@ -15,10 +14,7 @@ use super::connection::{Connection, Shared, StallPolicy};
 use super::stall::Timeouts;
 use super::tls;
 use crate::config::{DaemonConfig, TlsConfig};
-use crate::limits::{DRAIN_TIMEOUT, MAX_CONNECTIONS, MAX_FORWARDED};
-
-// Streams must never use up the connections that writes and probes need.
-const _: () = assert!(MAX_WATCHERS + MAX_LIST_STREAMS + MAX_FORWARDED < MAX_CONNECTIONS);
+use crate::limits::DRAIN_TIMEOUT;
 
 /// A running HTTP interface.
 pub struct Server {
@@ -55,7 +51,7 @@ impl Server {
     ) -> io::Result<Self> {
         let address = listener.local_addr()?;
         let (stop, stopped) = watch::channel(false);
-        let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+        let slots = Arc::new(Semaphore::new(app.service.budget.connections));
         let shared = Shared {
             app: app.clone(),
             policy,
@@ -101,12 +97,13 @@ impl Server {
         self.stop.send_replace(true);
         self.app.service.stop_watches();
         drop(self.accepting.await);
-        let all = u32::try_from(MAX_CONNECTIONS).unwrap_or(u32::MAX);
+        let connections = self.app.service.budget.connections;
+        let all = u32::try_from(connections).unwrap_or(u32::MAX);
         if tokio::time::timeout(DRAIN_TIMEOUT, self.slots.acquire_many(all))
             .await
             .is_err()
         {
-            let open = MAX_CONNECTIONS.saturating_sub(self.slots.available_permits());
+            let open = connections.saturating_sub(self.slots.available_permits());
             tracing::warn!(
                 open,
                 "aborting requests still in progress {} s after shutdown began",
@@ -157,6 +154,7 @@ async fn accept(
 
 #[cfg(test)]
 mod tests {
+    use kvdb::limits::MAX_LIST_STREAMS;
     use kvdb::{Database, Durability, Key, Node, NodeOptions};
     use tempfile::TempDir;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -206,7 +204,7 @@ mod tests {
         let address = server.address();
         let connect = || TcpStream::connect(address);
         // All slots but one are taken by requests that go on.
-        let others = u32::try_from(MAX_CONNECTIONS - 1).unwrap();
+        let others = u32::try_from(app.service.budget.connections - 1).unwrap();
         let busy = Arc::clone(&server.slots)
             .try_acquire_many_owned(others)
             .unwrap();
@@ -311,7 +309,7 @@ mod tests {
             .unwrap();
         let given_back = async {
             while node.status().watchers > 1
-                || server.slots.available_permits() < MAX_CONNECTIONS - 1
+                || server.slots.available_permits() < server.app.service.budget.connections - 1
             {
                 sleep(Duration::from_millis(10)).await;
             }

@@ -7,23 +7,25 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::http::{HeaderMap, HeaderValue, header};
+use axum::response::Response;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::time::{sleep, timeout};
+use tokio::sync::watch;
+use tokio::time::sleep;
 
 use super::hangup::HangupDetector;
 use crate::limits::{
-    ANSWER_STALL_TIMEOUT, CROWDED_STREAM_STALL_TIMEOUT, CROWDED_WATCH_STALL_TIMEOUT,
-    STREAM_STALL_TIMEOUT, WATCH_STALL_TIMEOUT,
+    ANSWER_STALL_TIMEOUT, CROWDED_STALL_TIMEOUT, CROWDED_STREAM_STALL_TIMEOUT,
+    CROWDED_WATCH_STALL_TIMEOUT, REVOKED_STALL_TIMEOUT, STREAM_STALL_TIMEOUT, WATCH_STALL_TIMEOUT,
 };
-use crate::service::{StreamDemand, StreamKind};
+use crate::service::{Caller, StreamDemand, StreamKind};
 
 /// How long a client may leave a response unread.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Timeouts {
     pub(super) usual: Duration,
-    /// Applies while another client needs this stream's slot.
+    /// Applies while another client needs this stream's slot, or this connection.
     pub(super) crowded: Duration,
     pub(super) stream: Option<StreamKind>,
 }
@@ -31,7 +33,7 @@ pub(super) struct Timeouts {
 impl Timeouts {
     pub(super) const DEFAULT: Self = Self {
         usual: ANSWER_STALL_TIMEOUT,
-        crowded: ANSWER_STALL_TIMEOUT,
+        crowded: CROWDED_STALL_TIMEOUT,
         stream: None,
     };
 
@@ -51,41 +53,74 @@ impl Timeouts {
             _ => Self::DEFAULT,
         }
     }
+}
+
+/// Decides when to give up on a client that has stopped reading its current response.
+#[derive(Clone)]
+pub(super) struct Stall {
+    pub(super) timeouts: Timeouts,
+    caller: Option<Caller>,
+    demand: StreamDemand,
+    /// Signals that a client is waiting for a connection.
+    crowded: watch::Sender<()>,
+}
+
+impl Stall {
+    pub(super) fn new(demand: StreamDemand, crowded: watch::Sender<()>) -> Self {
+        Self {
+            timeouts: Timeouts::DEFAULT,
+            caller: None,
+            demand,
+            crowded,
+        }
+    }
+
+    pub(super) fn respond(&mut self, timeouts: Timeouts, response: &mut Response) {
+        (self.timeouts, self.caller) = (timeouts, response.extensions_mut().remove());
+    }
 
     /// Resolves when a write that is blocked from now on must fail.
-    pub(super) async fn expire<F: Future>(self, slot_wanted: impl FnOnce(StreamKind) -> F) {
+    pub(super) async fn expire(self) {
         let evicted = async {
-            sleep(self.crowded).await;
-            if let Some(kind) = self.stream {
-                slot_wanted(kind).await;
+            sleep(self.timeouts.crowded).await;
+            match self.timeouts.stream {
+                Some(kind) => self.demand.wanted(kind).await,
+                None => drop(self.crowded.subscribe().changed().await),
             }
         };
-        drop(timeout(self.usual, evicted).await);
+        let revoked = async {
+            self.caller.as_ref()?.ended().await;
+            sleep(REVOKED_STALL_TIMEOUT).await;
+            Some(())
+        };
+        tokio::select! {
+            () = sleep(self.timeouts.usual) => {}
+            () = evicted => {}
+            Some(()) = revoked => {}
+        }
     }
 }
 
 /// A connection whose writes fail once they have been blocked for too long.
 pub(super) struct StallGuard<S> {
     stream: S,
-    timeouts: Arc<Mutex<Timeouts>>,
-    demand: StreamDemand,
+    stall: Arc<Mutex<Stall>>,
     hangup: HangupDetector,
     /// Runs while a write is blocked.
     stalled: Option<BoxFuture<'static, ()>>,
 }
 
 impl<S> StallGuard<S> {
-    /// Also returns the timeouts, which the caller sets for each response.
-    pub(super) fn new(stream: S, demand: StreamDemand) -> (Self, Arc<Mutex<Timeouts>>) {
-        let timeouts = Arc::new(Mutex::new(Timeouts::DEFAULT));
+    /// Also returns the policy, which the caller updates for each response.
+    pub(super) fn new(stream: S, stall: Stall) -> (Self, Arc<Mutex<Stall>>) {
+        let stall = Arc::new(Mutex::new(stall));
         let guard = Self {
             stream,
-            timeouts: Arc::clone(&timeouts),
-            demand,
+            stall: Arc::clone(&stall),
             hangup: HangupDetector::default(),
             stalled: None,
         };
-        (guard, timeouts)
+        (guard, stall)
     }
 
     fn check(
@@ -102,11 +137,10 @@ impl<S> StallGuard<S> {
     }
 
     fn blocked<T>(&mut self, context: &mut Context<'_>) -> Poll<io::Result<T>> {
-        let timeouts = *self.timeouts.lock();
-        let stalled = self.stalled.get_or_insert_with(|| {
-            let demand = self.demand.clone();
-            Box::pin(timeouts.expire(|kind| async move { demand.wanted(kind).await }))
-        });
+        let timeouts = self.stall.lock().timeouts;
+        let stalled = self
+            .stalled
+            .get_or_insert_with(|| Box::pin(self.stall.lock().clone().expire()));
         ready!(stalled.as_mut().poll(context));
         tracing::info!(?timeouts, "closing connection: the client stopped reading");
         Poll::Ready(Err(ErrorKind::TimedOut.into()))
@@ -152,7 +186,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for StallGuard<S> {
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         // hyper flushes whenever it has nothing left to write.
-        if self.timeouts.lock().stream.is_some() {
+        if self.stall.lock().timeouts.stream.is_some() {
             let Self { stream, hangup, .. } = &mut *self;
             hangup.probe(Pin::new(stream), context)?;
         }
@@ -179,6 +213,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for StallGuard<S> {
 mod tests {
     use futures::future::join;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
+    use tokio::time::timeout;
 
     use super::*;
 
@@ -187,8 +222,11 @@ mod tests {
     /// The two ends of a connection with a 16-byte buffer.
     fn connection(usual: Duration) -> (StallGuard<DuplexStream>, DuplexStream) {
         let (near, far) = duplex(16);
-        let (guard, timeouts) = StallGuard::new(near, StreamDemand::default());
-        timeouts.lock().usual = usual;
+        let (guard, stall) = StallGuard::new(
+            near,
+            Stall::new(StreamDemand::default(), watch::Sender::new(())),
+        );
+        stall.lock().timeouts.usual = usual;
         (guard, far)
     }
 
@@ -230,11 +268,18 @@ mod tests {
                 crowded,
                 stream: Some(kind),
             };
-            let expired = timeouts.expire(|kind| async move {
-                if kind != StreamKind::Watch {
-                    sleep(EVER).await;
-                }
-            });
+            let demand = StreamDemand::default();
+            let stall = Stall {
+                timeouts,
+                ..Stall::new(demand.clone(), watch::Sender::new(()))
+            };
+            let mut expired = std::pin::pin!(stall.expire());
+            assert!(
+                timeout(Duration::from_millis(20), &mut expired)
+                    .await
+                    .is_err()
+            );
+            demand.want(StreamKind::Watch);
             let expired = timeout(Duration::from_millis(50), expired).await;
             assert_eq!(expired.is_ok(), closed, "{timeouts:?}");
         }
@@ -243,7 +288,7 @@ mod tests {
     #[tokio::test]
     async fn probing_for_a_hangup_loses_no_input() {
         let (mut server, mut client) = connection(EVER);
-        server.timeouts.lock().stream = Some(StreamKind::Listing);
+        server.stall.lock().timeouts.stream = Some(StreamKind::Listing);
         client.write_all(b"GET").await.unwrap();
         drop(client);
         server.flush().await.unwrap();

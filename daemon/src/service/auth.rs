@@ -10,6 +10,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tracing::field::display;
 
 use super::backend::Service;
+use super::budget::Usage;
 use super::credential::{Credential, SECRET_PREFIX, Source};
 use super::grant::{Grant, Target};
 use crate::config::Scope;
@@ -202,6 +203,19 @@ impl Caller {
         self.limits().is_some()
     }
 
+    /// Whether the caller administers the whole node, and so may use its reserves.
+    pub(crate) fn is_privileged(&self) -> bool {
+        matches!(&self.identity, Identity::Client(token)
+            if !token.grant.is_limited() && token.grant.scopes.contains(&Scope::Admin))
+    }
+
+    pub(super) fn usage(&self) -> Option<&Usage> {
+        match &self.identity {
+            Identity::Client(token) => Some(&token.usage),
+            _ => None,
+        }
+    }
+
     /// Checks only the scope, for an operation that confines its result to the returned token's limits.
     pub(super) fn authorize_filtered(
         &self,
@@ -287,7 +301,7 @@ impl Caller {
         tracing::warn!(target: "kvdb::audit", client, token, cause, failures, "authentication failed");
     }
 
-    /// Grants access without a check, for health probes.
+    /// Grants access without a check, for health probes and accounting.
     pub(super) fn unauthenticated(&self) -> &Service {
         &self.service
     }

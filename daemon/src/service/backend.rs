@@ -4,12 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use hoarder::read::StreamDemand;
+use hoarder::read::{Reader, StreamDemand};
 use hoarder::{Fleet, FleetError, Serving};
 use kvdb::{Database, DatabaseId, DatabaseName, Node, PeerId};
+use kvdb_client::ReadOptions;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
+use super::budget::Budget;
 use super::errors::{blocking, in_database};
 use super::metrics::Metrics;
 use super::strings;
@@ -25,6 +27,7 @@ pub(crate) type Membership<'a> = Option<(Fleet, &'a FleetConfig)>;
 /// A running node, standalone or in a fleet.
 pub(crate) struct Service {
     pub(crate) metrics: Metrics,
+    pub(crate) budget: Budget,
     /// Signals that a new listing or watch needs the slot of a stalled one.
     pub(crate) demand: StreamDemand,
     pub(super) node: Node,
@@ -74,6 +77,7 @@ impl Service {
             });
         Self {
             metrics: Metrics::new(),
+            budget: Budget::new(file_limit()),
             demand: demand.unwrap_or_default(),
             id: node.peer_id(),
             node,
@@ -138,6 +142,25 @@ impl Service {
         }
     }
 
+    /// A reader of a database in either mode. The options apply in a fleet.
+    pub(super) async fn reader(
+        &self,
+        name: &DatabaseName,
+        options: &ReadOptions,
+    ) -> Result<Reader, Problem> {
+        let Some(member) = self.member() else {
+            let database = self.replica(name).await?;
+            return Ok(Reader::standalone(self.id, database, self.demand.clone()));
+        };
+        let options = hoarder::ReadOptions {
+            stale: options.stale && !options.confirmed,
+            confirmed: options.confirmed,
+            at: None,
+            deadline: options.deadline.unwrap_or(member.deadline),
+        };
+        Ok(member.fleet.reader(name, options))
+    }
+
     /// Opens a standalone database, creating it if necessary.
     pub(super) async fn open(&self, name: &DatabaseName) -> Result<Database, Problem> {
         Ok(self.cache(self.node.database(name).await?))
@@ -183,6 +206,14 @@ impl Service {
         }
         Ok(open)
     }
+}
+
+/// The process's limit on open files.
+pub(super) fn file_limit() -> usize {
+    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+    limit
+        .and_then(|it| it.try_into().ok())
+        .unwrap_or(usize::MAX)
 }
 
 impl Member {

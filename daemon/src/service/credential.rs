@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::SetOnce;
 
+use super::budget::Usage;
 use super::grant::Grant;
 use crate::problem::{Code, Problem};
 
@@ -48,6 +49,7 @@ pub(super) struct Credential {
     pub(super) created_by: Option<String>,
     /// Read without a lock, several times per request.
     pub(super) revoked: Arc<SetOnce<()>>,
+    pub(super) usage: Arc<Usage>,
 }
 
 /// An unknown field may be a limit from a later release, so it invalidates the token.
@@ -71,6 +73,7 @@ impl Credential {
             expires_ms: None,
             created_by: None,
             revoked: Arc::default(),
+            usage: Arc::default(),
         }
     }
 

@@ -3,6 +3,7 @@
 use kvdb::{BlockInfo, DagNode, HistoryItem, Key};
 use kvdb_client::api;
 
+use super::budget::Resource;
 use super::grant::Target;
 use super::read::{Read, ReadResult};
 
@@ -25,6 +26,7 @@ impl Read<'_> {
 
     pub(crate) async fn history(&self, key: &Key, limit: usize) -> ReadResult<api::KeyHistory> {
         let (service, reader) = self.open_for(Target::Key(key)).await?;
+        let _slot = self.caller.slot(Resource::Listings).await?;
         let items = self.served(service, reader.history(key, limit).await)?;
         Ok(items.map(|items| api::KeyHistory {
             changes: items.iter().filter_map(change).collect(),

@@ -58,6 +58,7 @@ impl Keyring {
                 && (&old.grant, old.expires_ms) == (&token.grant, token.expires_ms)
             {
                 token.revoked = old.revoked.clone();
+                token.usage = old.usage.clone();
                 previous.remove(&digest);
             }
             table.insert(digest, token.into());

@@ -6,6 +6,7 @@
 
 mod auth;
 mod backend;
+pub(crate) mod budget;
 mod credential;
 mod dag;
 pub(crate) mod databases;

@@ -9,6 +9,7 @@ use kvdb_client::api;
 
 use super::auth::Caller;
 use super::backend::Member;
+use super::budget::Resource;
 use super::errors::ReadProblem;
 use super::grant::Target;
 use crate::config::Scope;
@@ -24,6 +25,7 @@ pub(crate) async fn delete_prefix(
         name,
         Target::Prefix(prefix),
     )?;
+    let _slot = caller.slot(Resource::Listings).await?;
     let deleted = match service.member() {
         Some(member) => {
             let deleted = member.fleet.delete_prefix(name, prefix, options(member));

@@ -2,23 +2,27 @@
 
 use std::time::Duration;
 
-use futures::stream::{self, BoxStream, StreamExt as _};
+use futures::stream::{self, BoxStream, StreamExt, TryStreamExt as _};
 use hoarder::read::{self, FailureKind, ReadFailure, ReadStream, Reader, ReplicaStats};
-use kvdb::{After, DatabaseName, Dot, Entry, Expiry, Key, ListItem, ListOptions, PeerId};
+use kvdb::{After, DatabaseName, Dot, Entry, Expiry, Key, ListItem, ListOptions, Patterns, PeerId};
 use kvdb_client::api::{self, ListLine};
 use kvdb_client::{End, ReadOptions, encode};
 use serde::de::DeserializeOwned;
 
 use super::auth::Caller;
 use super::backend::Service;
+use super::budget::{Charge, Resource};
 use super::errors::ReadProblem;
 use super::grant::Target;
 use super::strings;
 use crate::config::Scope;
 use crate::encoding::Encoding;
 use crate::legacy;
-use crate::limits::DEFAULT_WAIT_MS;
+use crate::limits::{DEFAULT_WAIT_MS, MAX_VALUE_BYTES};
 use crate::problem::Problem;
+
+/// A listing's memory in multiples of its current value: the store reads ahead, and the value is encoded.
+const LISTING_COPIES: usize = 6;
 
 /// The result of a read, and where it came from.
 pub(crate) struct Served<T> {
@@ -68,7 +72,27 @@ pub(crate) struct Read<'a> {
     pub(crate) options: ReadOptions,
 }
 
+/// A reader, with the slot for its wait.
+pub(super) struct Admitted {
+    reader: Reader,
+    _wait: Option<Charge>,
+}
+
+impl std::ops::Deref for Admitted {
+    type Target = Reader;
+
+    fn deref(&self) -> &Reader {
+        &self.reader
+    }
+}
+
 impl Read<'_> {
+    /// Compiles the patterns of a listing.
+    pub(crate) async fn patterns(&self, texts: Vec<String>) -> Result<Patterns, Problem> {
+        let _slot = self.caller.slot(Resource::Listings).await?;
+        self.caller.compute(|| Ok(Patterns::new(texts)?)).await
+    }
+
     pub(crate) async fn get(&self, key: &Key) -> ReadResult<Option<Entry>> {
         let (service, reader) = self.open_for(Target::Key(key)).await?;
         self.served(service, reader.get(key).await)
@@ -80,26 +104,39 @@ impl Read<'_> {
         values: Values,
     ) -> ReadResult<BoxStream<'static, ListLine>> {
         let (service, reader) = self.open_for(Target::Prefix(&options.prefix)).await?;
+        let slot = self.caller.slot(Resource::Listings).await?;
+        let charges = (slot, self.caller.charge(Resource::Bytes));
         let limit = options.limit;
         // One extra item shows whether there is another page.
         options.limit = limit.map(|limit| limit.saturating_add(1));
         options.keys_only = values == Values::Omitted;
         let items = self.served(service, reader.list(options).await)?;
-        Ok(items.map(|items| list_lines(items, limit, values)))
+        Ok(items.map(|items| list_lines(charged(items, charges), limit, values)))
     }
 
-    pub(crate) async fn siblings(&self, key: &Key) -> ReadResult<api::Siblings> {
+    pub(crate) async fn siblings(&self, key: &Key) -> ReadResult<BoxStream<'static, api::Sibling>> {
         let (service, reader) = self.open_for(Target::Key(key)).await?;
+        // The values are read together, so their memory is reserved first.
+        let count = self
+            .served(service, reader.get(key).await)?
+            .value
+            .map_or(0, |entry| entry.siblings);
+        let mut memory = self.caller.charge(Resource::Bytes);
+        memory.set(count * MAX_VALUE_BYTES).await?;
         let found = reader.siblings(key).await;
         if let Some(holders) = legacy_members(&found) {
             let route = format!("/siblings?key={}", encode(key.as_str()));
             let wait = self.options.at.map_or(Duration::ZERO, |_| self.dot_wait());
-            return self.ask_legacy(service, holders, &route, wait).await;
+            let found = self.ask_legacy(service, holders, &route, wait).await?;
+            return Ok(found.map(|all: api::Siblings| stream::iter(all.siblings).boxed()));
         }
-        Ok(self.served(service, found)?.map(|found| api::Siblings {
-            key: key.as_str().to_owned(),
-            siblings: found.iter().map(sibling).collect(),
-        }))
+        let found = self.served(service, found)?;
+        memory.try_set(found.value.iter().map(|it| it.entry.value.len()).sum())?;
+        let encode = move |one| {
+            let _held_by_the_stream = &memory;
+            sibling(&one)
+        };
+        Ok(found.map(|all| stream::iter(all).map(encode).boxed()))
     }
 
     pub(crate) async fn stats(&self) -> ReadResult<api::DatabaseStats> {
@@ -120,6 +157,7 @@ impl Read<'_> {
         timeout: Duration,
     ) -> ReadResult<api::Waited> {
         let (service, reader) = self.open_for(Target::NoKeys).await?;
+        let _slot = self.caller.slot(Resource::Waits).await?;
         let found = reader.wait(dot, copies, timeout).await;
         if let Some(holders) = legacy_members(&found) {
             let copies = copies.map_or(String::new(), |count| format!("&holders={count}"));
@@ -150,6 +188,7 @@ impl Read<'_> {
                 "peer={peer} is this node itself; give the id of the peer to wait for"
             )));
         }
+        let _slot = self.caller.slot(Resource::Waits).await?;
         database.wait_for_peer(peer, timeout).await?;
         Ok(api::Waited {
             covered: true,
@@ -160,36 +199,33 @@ impl Read<'_> {
     }
 
     /// Opens the database for a read that may reveal any part of it.
-    pub(super) async fn open(&self) -> Result<(&Service, Reader), Problem> {
+    pub(super) async fn open(&self) -> Result<(&Service, Admitted), Problem> {
         self.open_for(Target::Database).await
     }
 
-    pub(super) async fn open_for(&self, target: Target<'_>) -> Result<(&Service, Reader), Problem> {
+    pub(super) async fn open_for(
+        &self,
+        target: Target<'_>,
+    ) -> Result<(&Service, Admitted), Problem> {
         let service = self
             .caller
             .authorize_in(Scope::Read, &self.database, target)?;
-        let mut reader = match service.member() {
-            Some(member) => {
-                let options = hoarder::ReadOptions {
-                    stale: self.options.stale && !self.options.confirmed,
-                    confirmed: self.options.confirmed,
-                    at: None,
-                    deadline: self.options.deadline.unwrap_or(member.deadline),
-                };
-                member.fleet.reader(&self.database, options)
-            }
-            None => {
-                let database = service.replica(&self.database).await?;
-                Reader::standalone(service.id, database, service.demand.clone())
-            }
-        };
+        let mut reader = service.reader(&self.database, &self.options).await?;
+        let mut wait = None;
         if let Some(dot) = self.options.at {
+            wait = Some(self.caller.slot(Resource::Waits).await?);
             reader = reader.at(dot, self.dot_wait());
         }
         if self.caller.is_member() {
             reader = reader.without_forwarding();
         }
-        Ok((service, reader))
+        Ok((
+            service,
+            Admitted {
+                reader,
+                _wait: wait,
+            },
+        ))
     }
 
     fn dot_wait(&self) -> Duration {
@@ -247,9 +283,28 @@ pub(super) fn legacy_members<T>(result: &Result<T, ReadFailure>) -> Option<&[Pee
     }
 }
 
+/// Holds a listing's slot, and memory for its current item.
+fn charged(
+    items: ReadStream<ListItem>,
+    charges: (Charge, Charge),
+) -> BoxStream<'static, Result<ListItem, Problem>> {
+    let next = |(mut items, (slot, mut memory)): (ReadStream<_>, (_, Charge))| async move {
+        let Some(item) = items.try_next().await? else {
+            return Ok(None);
+        };
+        let bytes = match &item {
+            ListItem::Entry(entry) => entry.value.len(),
+            ListItem::CommonPrefix(_) => 0,
+        };
+        memory.set(LISTING_COPIES * bytes).await?;
+        Ok(Some((item, (items, (slot, memory)))))
+    };
+    stream::try_unfold((items, charges), next).boxed()
+}
+
 /// Yields at most `limit` records, followed by an end or error line.
 fn list_lines(
-    items: ReadStream<ListItem>,
+    items: BoxStream<'static, Result<ListItem, Problem>>,
     limit: Option<usize>,
     values: Values,
 ) -> BoxStream<'static, ListLine> {
@@ -263,10 +318,7 @@ fn list_lines(
                 let state = (items, count + 1, Some(item.position()));
                 return Some((list_line(item, values), Some(state)));
             }
-            Some(Err(failure)) => {
-                let error = Problem::from(failure).0;
-                return Some((ListLine::Error { error }, None));
-            }
+            Some(Err(Problem(error))) => return Some((ListLine::Error { error }, None)),
         };
         let end = End { count, next };
         Some((ListLine::End { end }, None))
@@ -344,7 +396,7 @@ mod tests {
             message: "bad sector".into(),
             served_by: None,
         };
-        let items = stream::iter([Ok(prefix), Err(failure)]).boxed();
+        let items = stream::iter([Ok(prefix), Err(failure.into())]).boxed();
         let lines: Vec<_> = list_lines(items, None, Values::Auto).collect().await;
         let prefix = "/a".to_owned();
         let error = Problem::new(Code::ReadFailed, "bad sector").0;

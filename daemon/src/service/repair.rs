@@ -15,6 +15,7 @@ use serde::Serialize;
 
 use super::auth::Caller;
 use super::backend::Service;
+use super::budget::Resource;
 use super::grant::Target;
 use super::strings;
 use crate::config::Scope;
@@ -56,12 +57,9 @@ pub(crate) async fn verify(
     name: &DatabaseName,
     peer: Option<PeerId>,
 ) -> Result<api::Verified, Problem> {
-    match replica(
-        caller.authorize_in(Scope::Admin, name, Target::Database)?,
-        name,
-    )
-    .await?
-    {
+    let service = caller.authorize_in(Scope::Admin, name, Target::Database)?;
+    let _slot = caller.slot(Resource::Listings).await?;
+    match replica(service, name).await? {
         Replica::Open(database) => {
             let mut report = report(&database.verify().await?);
             if let Some(peer) = peer {

@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering::Relaxed;
 
 use hoarder::Controller;
 use hoarder::membership::Heard;
@@ -10,9 +11,11 @@ use kvdb::ShardStatus;
 use kvdb::health::{Health, PeerHealth, Reason};
 use kvdb_client::api::{DatabaseStats, OpenDatabase};
 use prometheus_client::metrics::counter::Counter;
+use strum::VariantArray as _;
 
 use super::auth::Caller;
 use super::backend::{Member, Service};
+use super::budget::{Budget, Resource};
 use super::exposition::{Scrape, Seconds};
 use super::fleet::claim_state;
 use super::metrics::{Metrics, RouteMetrics, Series};
@@ -31,6 +34,7 @@ pub(crate) async fn collect(caller: &Caller) -> Result<String, Problem> {
     let mut out = Scrape(String::new());
     node(service, &mut out);
     requests(&service.metrics, &mut out);
+    budgets(&service.budget, &mut out);
     let health = service.node.health();
     replication(&health, &mut out);
     if let Some(member) = service.member() {
@@ -96,6 +100,22 @@ fn requests(metrics: &Metrics, out: &mut Scrape) {
         "Requests without a valid token",
     )
     .value(metrics.authentication_failures.get());
+}
+
+fn budgets(budget: &Budget, out: &mut Scrape) {
+    let all = || Resource::VARIANTS.iter().copied();
+    out.metric("budget_used", "What requests hold of a node-wide budget")
+        .by(
+            "resource",
+            all().map(|it| (it, budget.usage.held.of(it).load(Relaxed))),
+        );
+    out.metric("budget_capacity", "Size of a node-wide budget")
+        .by("resource", all().map(|it| (it, budget.capacity(it))));
+    out.metric("budget_refusals_total", "Requests beyond a budget or share")
+        .by(
+            "resource",
+            all().map(|it| (it, budget.refused.of(it).get())),
+        );
 }
 
 fn replication(health: &Health, out: &mut Scrape) {

@@ -6,6 +6,7 @@ use kvdb::{Expiry, Prefix, Selection, WatchChange, WatchCursor, WatchFrom, Watch
 use kvdb_client::api::{DeletedKey, KeyRecord, Reason, WatchData};
 use tokio::sync::watch;
 
+use super::budget::{Charge, Resource};
 use super::grant::Target;
 use super::peer_text;
 use super::read::{Read, ReadResult, Values};
@@ -70,13 +71,21 @@ pub(crate) async fn open(read: &Read<'_>, watch: Watch) -> ReadResult<BoxStream<
         Some(id) if !in_fleet && !id.from_fleet => (WatchFrom::Token(id.cursor.token()), None),
         id => (watch.from, id.map(|id| id.cursor)),
     };
+    let slot = read.caller.slot(Resource::Watches).await?;
+    let mut listing = read.caller.charge(Resource::WatchListings);
+    listing
+        .set((from == WatchFrom::List && cursor.is_none()).into())
+        .await?;
     let mut opened = open(options.clone().from(from), cursor).await;
     let too_old = matches!(&opened, Err(failure) if failure.kind == FailureKind::TooOld);
     let reset = too_old && watch.reset_if_too_old;
     if reset {
         opened = open(options, None).await;
     }
-    Ok(read.served(service, opened)?.map(|updates| {
+    let opened = read.served(service, opened)?;
+    let mut forwarded = read.caller.charge(Resource::Waits);
+    forwarded.try_set(opened.by.is_some_and(|by| by != service.id).into())?;
+    Ok(opened.map(|updates| {
         let events = Events {
             updates,
             stopping: service.stopping.subscribe(),
@@ -84,6 +93,9 @@ pub(crate) async fn open(read: &Read<'_>, watch: Watch) -> ReadResult<BoxStream<
             in_fleet,
             reset,
             listed: 0,
+            _slots: [slot, forwarded],
+            listing,
+            memory: read.caller.charge(Resource::Bytes),
         };
         stream::unfold(Some(events), |events| async { events?.next().await }).boxed()
     }))
@@ -97,17 +109,25 @@ struct Events {
     /// Report the first update, which only has a position, as a reset.
     reset: bool,
     listed: u64,
+    _slots: [Charge; 2],
+    listing: Charge,
+    /// For the event that the client has yet to read.
+    memory: Charge,
 }
 
 impl Events {
     /// The next event, and the watch unless that event is its last.
     async fn next(mut self) -> Option<(Event, Option<Self>)> {
+        self.memory.release();
         let update = tokio::select! {
             update = self.updates.next() => Some(update?),
             _ = self.stopping.wait_for(|stopping| *stopping) => None,
         };
         let data = Some(match update {
-            Some(Ok(update)) => return Some((self.event(update), Some(self))),
+            Some(Ok(update)) => match self.memory.set(cost(&update.value)).await {
+                Ok(()) => return Some((self.event(update), Some(self))),
+                Err(Problem(error)) => WatchData::Error { error },
+            },
             Some(Err(failure)) => WatchData::Error {
                 error: Problem::from(failure).0,
             },
@@ -149,13 +169,24 @@ impl Events {
             WatchChange::Deleted(key) => WatchData::Delete(DeletedKey {
                 key: key.as_str().to_owned(),
             }),
-            WatchChange::Listed => WatchData::Listed { count: self.listed },
+            WatchChange::Listed => {
+                self.listing.release();
+                WatchData::Listed { count: self.listed }
+            }
             WatchChange::Reset => {
                 self.listed = 0;
                 WatchData::Reset(reason("changes were missed; list again"))
             }
         });
         Event { data, id }
+    }
+}
+
+/// The memory for an event: its encoding, and the next values that the store has ready.
+fn cost(update: &WatchUpdate) -> usize {
+    match &update.change {
+        Some(WatchChange::Put(put)) => put.value.as_ref().map_or(0, |value| 3 * value.len()),
+        _ => 0,
     }
 }
 

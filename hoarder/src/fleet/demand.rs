@@ -31,6 +31,11 @@ impl StreamDemand {
         self.signal(kind).notified().await;
     }
 
+    /// Reports that a read of this kind has found no free slot.
+    pub fn want(&self, kind: StreamKind) {
+        self.signal(kind).notify_waiters();
+    }
+
     fn signal(&self, kind: StreamKind) -> &Notify {
         match kind {
             StreamKind::Listing => &self.listings,
@@ -51,7 +56,7 @@ impl StreamDemand {
             match opened.as_ref().map_err(|failure| &failure.kind) {
                 // A watch also holds a listing slot during its initial listing.
                 Err(FailureKind::TooManyStreams(_) | FailureKind::TooManyWatchers(_)) => {
-                    self.signal(kind).notify_waiters();
+                    self.want(kind);
                 }
                 _ => return opened,
             }

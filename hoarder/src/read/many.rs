@@ -7,8 +7,8 @@ use hoarder_proto::read::{Query, Record};
 use kvdb::{Database, Entry, ListItem};
 use tokio::time::timeout;
 
+use super::replica::read_values;
 use super::{FailureKind, ReadFailure, Reader, Served};
-use crate::fleet::demand::blocking;
 use crate::limits::{MAX_DEADLINE, MAX_GET_BYTES, MAX_GET_KEYS};
 
 impl Reader {
@@ -50,7 +50,7 @@ pub(super) async fn read(database: Database, keys: Arc<[Key]>) -> Result<Vec<Rec
     if let Ok(records) = collect(&keys, |key| database.get_cached(key)) {
         return Ok(records);
     }
-    blocking(move || Ok(collect(&keys, |key| database.get(key))?)).await
+    read_values(move || Ok(collect(&keys, |key| database.get(key))?)).await
 }
 
 fn collect<E>(

@@ -9,6 +9,7 @@ use kvdb::{
     Database, Entry, HoldersError, ListItem, WaitError, WatchCursors, WatchFrom, WatchStream,
     WriteError,
 };
+use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::{
@@ -95,7 +96,18 @@ pub(super) async fn get(database: Database, key: &Key) -> Result<Option<Entry>, 
         return Ok(entry);
     }
     let key = key.clone();
-    blocking(move || Ok(database.get(&key)?)).await
+    read_values(move || Ok(database.get(&key)?)).await
+}
+
+/// Reads values from the disk. Their size is known only afterwards, so the process bounds the number of such reads.
+pub(super) async fn read_values<T: Send + 'static>(
+    read: impl FnOnce() -> Result<T, ReadFailure> + Send + 'static,
+) -> Result<T, ReadFailure> {
+    static READS: Semaphore = Semaphore::const_new(32);
+    let permit = READS.acquire().await;
+    blocking(move || Ok((read()?, permit)))
+        .await
+        .map(|(values, _)| values)
 }
 
 fn siblings(database: &Database, key: &Key, authors: bool) -> Result<Vec<Record>, ReadFailure> {

@@ -22,6 +22,9 @@ pub(super) const PROTOCOL: &str = "/kvdb/fleet-read/1";
 /// Records are sent when this buffer fills or no further record is ready.
 pub(super) const BUFFER_BYTES: usize = 64 << 10;
 
+/// The large records that this process is sending in multi-key gets, in units of [`BUFFER_BYTES`]: 64 MiB.
+static SENDING: Semaphore = Semaphore::const_new(1_024);
+
 impl Fleet {
     /// Serves the other members until `ended` resolves.
     pub(crate) fn serve_reads(
@@ -108,7 +111,18 @@ async fn respond(
     let keep_alive = Response::Record(Record::Update(WatchUpdate::default()));
     loop {
         if version != Version::V1 || response != keep_alive {
-            unless_stalled(put(writer, &response.encode(version)), request, &demand).await?;
+            let frame = response.encode(version);
+            // Listings and watches have their own limits.
+            let units = match request.query {
+                Query::GetMany(_) => u32::try_from(frame.len() / BUFFER_BYTES).unwrap_or(u32::MAX),
+                _ => 0,
+            };
+            let Ok(_memory) = SENDING.try_acquire_many(units) else {
+                let busy = "the holder is sending too many large values; retry later";
+                response = Response::Failed(FailureKind::QueueFull.because(busy));
+                continue;
+            };
+            unless_stalled(put(writer, &frame), request, &demand).await?;
         }
         if matches!(response, Response::End | Response::Failed(_)) {
             return unless_stalled(writer.flush(), request, &demand).await;

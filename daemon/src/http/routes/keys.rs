@@ -14,11 +14,10 @@ use crate::http::call::Call;
 use crate::http::conditions;
 use crate::http::params::Kind::{Number, Text};
 use crate::http::params::{Param, param, parse};
-use crate::http::response::{NDJSON, SERVED_BY, etag, json, presized, text_header};
+use crate::http::response::{NDJSON, SERVED_BY, etag, json, json_list, presized, text_header};
 use crate::http::route::{KEY, Route, route};
 use crate::limits::{MAX_BATCH_BODY_BYTES, MAX_TTL_MS, MAX_VALUE_BYTES};
 use crate::problem::{Code, Problem};
-use crate::service::blocking;
 use crate::service::read::ReadResult;
 use crate::service::write::parse_durability;
 
@@ -152,8 +151,8 @@ async fn batch(call: Call) -> Result<Response, Problem> {
         }
     };
     let body = call.body(MAX_BATCH_BODY_BYTES, Code::BodyTooLong).await?;
-    let decoded = blocking(move || {
-        let mut request = parse(&body).map_err(Problem)?;
+    let decoded = call.parse(body, move |body| {
+        let mut request = parse(body).map_err(Problem)?;
         let durability = request.durability.take();
         let ops = request.into_ops(wall_time());
         let ops = ops.map_err(Problem)?.into_iter().map(Op::from);
@@ -197,8 +196,15 @@ async fn blocks(call: Call) -> ReadResult<Json<api::RecentBlocks>> {
 /// Reads all live values of a key.
 #[utoipa::path(get, path = "/v1/databases/{db}/siblings",
     responses((status = 200, body = api::Siblings)))]
-async fn siblings(call: Call) -> ReadResult<Json<api::Siblings>> {
-    Ok(read(&call)?.siblings(&key(&call)?).await?.map(Json))
+async fn siblings(call: Call) -> ReadResult<Response> {
+    let key = key(&call)?;
+    let siblings = read(&call)?.siblings(&key).await?;
+    let key = key.as_str().to_owned();
+    let empty = api::Siblings {
+        key,
+        siblings: Vec::new(),
+    };
+    Ok(siblings.map(|siblings| json_list(&empty, siblings)))
 }
 
 fn key(call: &Call) -> Result<Key, Problem> {

@@ -12,11 +12,7 @@ use crate::http::response::json;
 use crate::http::route::{Route, route};
 use crate::limits::MAX_BATCH_BODY_BYTES;
 use crate::problem::{Code, Problem};
-use crate::service::blocking;
 use crate::service::read::ReadResult;
-
-/// Parsing a larger body on the async runtime would delay other requests.
-const MAX_INLINE_BYTES: usize = 512 << 10;
 
 pub(super) fn all() -> Vec<Route> {
     vec![
@@ -60,8 +56,5 @@ async fn parse<T: Send + 'static>(
     parser: fn(&[u8]) -> Result<T, Problem>,
 ) -> Result<T, Problem> {
     let body = call.body(MAX_BATCH_BODY_BYTES, Code::BodyTooLong).await?;
-    if body.len() <= MAX_INLINE_BYTES {
-        return parser(&body);
-    }
-    blocking(move || parser(&body)).await
+    call.parse(body, parser).await
 }

@@ -4,7 +4,7 @@ use axum::Json;
 use axum::response::sse::{self, Sse};
 use axum::response::{IntoResponse as _, Response};
 use futures::StreamExt as _;
-use kvdb::{Key, ListOptions, Order, Patterns, Prefix, WatchFrom};
+use kvdb::{Key, ListOptions, Order, Prefix, WatchFrom};
 use kvdb_client::api::{ListLine, ListPage, WatchData};
 use utoipa_axum::routes;
 
@@ -61,7 +61,7 @@ async fn list(call: Call) -> ReadResult<Response> {
 #[utoipa::path(get, path = "/v1/databases/{db}/list-page",
     responses((status = 200, body = ListPage)))]
 async fn list_page(call: Call) -> ReadResult<Json<ListPage>> {
-    let options = filtered(&call.params, ListOptions::new(prefix(&call.params)?))?;
+    let options = filtered(&call, ListOptions::new(prefix(&call.params)?)).await?;
     Ok(page::list(&read(&call)?, options, values(&call.params))
         .await?
         .map(Json))
@@ -75,12 +75,13 @@ async fn conflicts(call: Call) -> ReadResult<Response> {
 }
 
 async fn listing(call: &Call, options: ListOptions) -> ReadResult<Response> {
-    let options = filtered(&call.params, options)?;
+    let options = filtered(call, options).await?;
     let lines = read(call)?.list(options, values(&call.params)).await?;
     Ok(lines.map(|lines| ndjson(lines, STREAM_REST)))
 }
 
-fn filtered(params: &Params, mut options: ListOptions) -> Result<ListOptions, Problem> {
+async fn filtered(call: &Call, mut options: ListOptions) -> Result<ListOptions, Problem> {
+    let params = &call.params;
     options.after = params.text(AFTER).map(str::parse).transpose()?;
     options.limit = params.number(LIMIT);
     options.delimiter = params.text(DELIMITER).is_some();
@@ -88,7 +89,11 @@ fn filtered(params: &Params, mut options: ListOptions) -> Result<ListOptions, Pr
         options.order = Order::Descending;
     }
     if params.text(REGEX).is_some() {
-        options.patterns = Some(Patterns::new(params.all(REGEX))?);
+        options.patterns = Some(
+            read(call)?
+                .patterns(params.all(REGEX).map(str::to_owned).collect())
+                .await?,
+        );
     }
     Ok(options)
 }

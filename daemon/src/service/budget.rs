@@ -1,0 +1,252 @@
+//! Node-wide budgets, with a share for each token.
+//!
+//! Shares are dynamic thresholds (Choudhury and Hahne): a token may hold up to three times what remains free. One token can
+//! thus use most of an idle node, and the next still finds capacity. The last sixteenth is for unlimited admin tokens.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::time::Instant;
+
+use hoarder::limits::{MAX_FORWARDED_READS, STREAM_SLOT_WAIT};
+use kvdb::limits::{MAX_LIST_STREAMS, MAX_STORE_OPEN_FILES, MAX_WATCHERS};
+use prometheus_client::metrics::counter::Counter;
+use strum::{EnumCount, VariantArray};
+use tokio::sync::Semaphore;
+
+use super::{Caller, StreamKind, blocking};
+use crate::limits::{
+    BUDGET_POLL_INTERVAL, MAX_COMPUTE_JOBS, MAX_CONNECTIONS, MEMORY_BUDGET_BYTES, UNCHARGED_BYTES,
+};
+use crate::problem::{Code, Problem};
+
+const SHARE_OF_FREE: usize = 3;
+const RESERVE_DIVISOR: usize = 16;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display, EnumCount, VariantArray)]
+#[strum(serialize_all = "snake_case")]
+pub(crate) enum Resource {
+    /// Each occupies a connection.
+    Requests,
+    /// Waits for a write, and watches that another member serves.
+    Waits,
+    /// Listings and other scans, each of which occupies a thread.
+    Listings,
+    Watches,
+    WatchListings,
+    /// Request bodies and responses.
+    Bytes,
+}
+
+impl Resource {
+    fn capacity(self, connections: usize) -> usize {
+        match self {
+            // The other connections are for probes and admin calls.
+            Self::Requests => connections - connections / 8,
+            Self::Waits => MAX_FORWARDED_READS.min(connections / 4),
+            Self::Listings | Self::WatchListings => MAX_LIST_STREAMS.min(connections / 4),
+            Self::Watches => MAX_WATCHERS.min(connections / 2),
+            Self::Bytes => MEMORY_BUDGET_BYTES,
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct PerResource<T>([T; Resource::COUNT]);
+
+impl<T> PerResource<T> {
+    #[expect(clippy::indexing_slicing, reason = "there is one for each resource")]
+    pub(super) fn of(&self, resource: Resource) -> &T {
+        &self.0[resource as usize]
+    }
+}
+
+/// What one token, or all together, have in use.
+#[derive(Debug)]
+pub(super) struct Usage {
+    pub(super) held: PerResource<AtomicUsize>,
+    jobs: Arc<Semaphore>,
+}
+
+impl Default for Usage {
+    fn default() -> Self {
+        static CORES: std::sync::LazyLock<usize> = std::sync::LazyLock::new(|| {
+            std::thread::available_parallelism().map_or(1, usize::from)
+        });
+        let jobs = Arc::new(Semaphore::new((*CORES / 2).clamp(1, MAX_COMPUTE_JOBS)));
+        Self {
+            held: PerResource::default(),
+            jobs,
+        }
+    }
+}
+
+pub(crate) struct Budget {
+    /// The client connections that all front ends together may have open.
+    pub(crate) connections: usize,
+    pub(super) usage: Usage,
+    pub(super) refused: PerResource<Counter>,
+}
+
+impl Budget {
+    /// Leaves file descriptors for the store and for peers.
+    pub(super) fn new(file_limit: usize) -> Self {
+        let store = (file_limit / 2).min(MAX_STORE_OPEN_FILES.unsigned_abs() as usize);
+        Self {
+            connections: (file_limit - store - file_limit / 8).clamp(8, MAX_CONNECTIONS),
+            usage: Usage::default(),
+            refused: PerResource::default(),
+        }
+    }
+
+    pub(super) fn capacity(&self, resource: Resource) -> usize {
+        resource.capacity(self.connections)
+    }
+}
+
+/// An amount of a resource, which a caller holds until this is dropped.
+pub(crate) struct Charge {
+    caller: Caller,
+    resource: Resource,
+    amount: usize,
+}
+
+impl Caller {
+    /// An empty charge.
+    pub(crate) fn charge(&self, resource: Resource) -> Charge {
+        Charge {
+            caller: self.clone(),
+            resource,
+            amount: 0,
+        }
+    }
+
+    /// Takes one unit, as [`Charge::set`] does.
+    pub(super) async fn slot(&self, resource: Resource) -> Result<Charge, Problem> {
+        let mut charge = self.charge(resource);
+        charge.set(1).await.map(|()| charge)
+    }
+
+    /// Runs CPU-bound work on a few threads, in which tokens take turns.
+    pub(crate) async fn compute<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T, Problem> + Send + 'static,
+    ) -> Result<T, Problem> {
+        let mut permits = Vec::new();
+        for usage in self
+            .usage()
+            .into_iter()
+            .chain([&self.unauthenticated().budget.usage])
+        {
+            permits.push(Arc::clone(&usage.jobs).acquire_owned().await);
+        }
+        blocking(move || {
+            let _held_even_if_cancelled = permits;
+            work()
+        })
+        .await
+    }
+}
+
+impl Charge {
+    /// Changes the amount, or refuses at once.
+    pub(crate) fn try_set(&mut self, amount: usize) -> Result<(), Problem> {
+        if self.resize(amount) {
+            Ok(())
+        } else {
+            Err(self.refusal())
+        }
+    }
+
+    /// Changes the amount, after a short wait if necessary.
+    pub(crate) async fn set(&mut self, amount: usize) -> Result<(), Problem> {
+        let mut began = None;
+        while !self.resize(amount) {
+            if began.get_or_insert_with(Instant::now).elapsed() >= STREAM_SLOT_WAIT {
+                return Err(self.refusal());
+            }
+            self.caller.check_valid()?;
+            let demand = &self.caller.unauthenticated().demand;
+            match self.resource {
+                Resource::Listings => demand.want(StreamKind::Listing),
+                Resource::Watches | Resource::WatchListings => demand.want(StreamKind::Watch),
+                _ => {}
+            }
+            Box::pin(tokio::time::sleep(BUDGET_POLL_INTERVAL)).await;
+        }
+        Ok(())
+    }
+
+    pub(super) fn release(&mut self) {
+        self.resize(0);
+    }
+
+    fn resize(&mut self, amount: usize) -> bool {
+        let budget = &self.caller.unauthenticated().budget;
+        let capacity = budget.capacity(self.resource);
+        let amount = match self.resource {
+            // The connection limit bounds small buffers.
+            Resource::Bytes if amount <= UNCHARGED_BYTES => 0,
+            // Any one request fits on an idle node.
+            _ => amount.min(capacity / 2),
+        };
+        if amount == self.amount {
+            return true;
+        }
+        let own = self
+            .caller
+            .usage()
+            .map(|usage| usage.held.of(self.resource));
+        // Wraps if the charge shrinks.
+        let change = amount.wrapping_sub(self.amount);
+        let fits = |total: &usize| match own.filter(|_| !self.caller.is_privileged()) {
+            _ if amount < self.amount => true,
+            Some(own) => {
+                let free = (capacity - capacity / RESERVE_DIVISOR).saturating_sub(*total);
+                own.load(Relaxed) + change <= SHARE_OF_FREE * free
+            }
+            None => *total <= capacity,
+        };
+        let update = |total: usize| Some(total.wrapping_add(change)).filter(fits);
+        if budget
+            .usage
+            .held
+            .of(self.resource)
+            .fetch_update(Relaxed, Relaxed, update)
+            .is_err()
+        {
+            return false;
+        }
+        own.inspect(|own| _ = own.fetch_add(change, Relaxed));
+        self.amount = amount;
+        true
+    }
+
+    fn refusal(&self) -> Problem {
+        let budget = &self.caller.unauthenticated().budget;
+        budget.refused.of(self.resource).inc();
+        let (code, what) = match self.resource {
+            Resource::Requests => (Code::QueueFull, "concurrent requests"),
+            Resource::Waits => (Code::TooManyStreams, "waits and forwarded watches"),
+            Resource::Listings => (Code::TooManyStreams, "concurrent listings"),
+            Resource::WatchListings => (Code::TooManyStreams, "initial listings of watches"),
+            Resource::Watches => (Code::TooManyWatchers, "watches"),
+            Resource::Bytes => (Code::QueueFull, "bytes for request bodies and responses"),
+        };
+        let limit = budget.capacity(self.resource);
+        let share = if self.caller.is_privileged() {
+            ""
+        } else {
+            "this token's share of "
+        };
+        let detail = format!(
+            "reached {share}the node's limit of {limit} {what}; finish other requests, or retry later"
+        );
+        Problem::new(code, detail).with_limit(limit)
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.release();
+    }
+}
