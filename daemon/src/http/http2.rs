@@ -26,6 +26,10 @@ use crate::limits::{HEAD_TIMEOUT, MAX_HEAD_BYTES, MAX_HTTP2_STREAMS, STREAM_CHUN
 
 /// The unit in which a client's progress is measured: one frame of the default size.
 const PIECE_BYTES: usize = 16 << 10;
+/// The receive window of a request, which bounds what it buffers before its body is within the memory budget.
+const STREAM_WINDOW_BYTES: u32 = 256 << 10;
+/// h2 ends a connection whose unread small frames, at up to 256 bytes each, exceed half of this. A batch may have 16,384 lines.
+const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
 /// How long a reset stream or a closing connection gets to flush.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -58,7 +62,7 @@ pub(super) async fn serve(mut connection: Connection, stream: impl AsyncRead + A
             backlog.send_modify(|backlog| {
                 backlog
                     .stall
-                    .respond((shared.policy)(response.headers()), &mut response)
+                    .respond((shared.policy)(response.headers()), &mut response);
             });
             Ok::<_, Infallible>(response.map(|body| TrackedBody {
                 body,
@@ -70,6 +74,8 @@ pub(super) async fn serve(mut connection: Connection, stream: impl AsyncRead + A
     let served = http2::Builder::new(streams.clone())
         .timer(TokioTimer::new())
         .max_concurrent_streams(MAX_HTTP2_STREAMS)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_header_list_size(MAX_HEAD_BYTES.try_into().unwrap_or(u32::MAX))
         .max_send_buf_size(2 * STREAM_CHUNK_BYTES)
         .serve_connection(TokioIo::new(stream), service);
@@ -88,7 +94,7 @@ pub(super) async fn serve(mut connection: Connection, stream: impl AsyncRead + A
         }
     });
     if let Some(Err(error)) = ended.await {
-        tracing::debug!(%error, "a connection ended");
+        tracing::debug!(?error, "a connection ended");
     }
 }
 
@@ -349,6 +355,25 @@ mod tests {
         );
         drop(watches);
         assert_eq!(length(third.await).await, Some(2_000));
+    }
+
+    #[tokio::test]
+    async fn batch_in_one_frame_per_line_is_accepted() {
+        let mut rig = Rig::start().await;
+        let line = |n| Ok::<_, Infallible>(format!("{{\"delete\":\"/{n}\"}}\n"));
+        let body = Body::from_stream(futures::stream::iter((0..16_000).map(line)));
+        let request = hyper::Request::post("https://localhost/v1/databases/d/batch")
+            .header("content-type", "application/x-ndjson");
+        // The request queues behind these, so its frames stay unread.
+        let watches = (rig.get("watch").await, rig.get("watch").await);
+        let mut response = pin!(rig.client.send_request(request.body(body).unwrap()));
+        assert!(
+            timeout(Duration::from_millis(500), &mut response)
+                .await
+                .is_err()
+        );
+        drop(watches);
+        assert_eq!(response.await.unwrap().status(), 200);
     }
 
     #[tokio::test]
