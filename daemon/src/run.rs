@@ -113,6 +113,7 @@ impl Daemon {
         let zone = config.zone;
         let discovery = config.discovery;
         let bootstrap = config.bootstrap;
+        let quotas = config.quotas;
         let config = config.base;
         want_files();
         // First what others may have taken, so that nothing is made in vain.
@@ -165,6 +166,7 @@ impl Daemon {
             defaults,
         );
         app.limit_database_labels(database_labels);
+        app.service.quotas.configure(&quotas);
         app.set_tokens(&config.http, require_tokens);
         app.create_databases(config.databases.clone());
         if let Some(fleet) = fleet.as_ref().filter(|_| founds) {
@@ -187,7 +189,7 @@ impl Daemon {
         self.server.url()
     }
 
-    /// Applies the certificates and tokens of a new configuration, and ignores the rest. Streams end if their token or client
+    /// Applies the certificates, tokens and quotas of a new configuration, and ignores the rest. Streams end if their token or client
     /// certificate is no longer valid. Removing all tokens does not open the API.
     ///
     /// # Errors

@@ -1,4 +1,4 @@
-//! Reloads certificates, tokens and the log filter on SIGHUP.
+//! Reloads certificates, tokens, quotas and the log filter on SIGHUP.
 
 use std::convert::Infallible;
 
@@ -20,7 +20,7 @@ impl Reloader {
         while hangups.recv().await.is_some() {
             match self.reload(daemon).await {
                 Ok(()) => tracing::info!(
-                    "reloaded certificates, tokens and the log filter; other settings need a restart"
+                    "reloaded certificates, tokens, quotas and the log filter; other settings need a restart"
                 ),
                 Err(error) => {
                     tracing::error!(error, "cannot reload; keeping the previous settings");

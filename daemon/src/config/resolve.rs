@@ -1,6 +1,6 @@
 //! Validates [`Settings`] and converts them to the options of the node and its HTTP API.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -8,8 +8,8 @@ use std::time::Duration;
 use hoarder::join::Bootstrap;
 use kvdb::limits::MAX_SHARDS;
 use kvdb::{
-    DiscoveryOptions, Durability, HistoryOptions, NetworkKey, NetworkOptions, NodeOptions,
-    StoreOptions,
+    DatabaseName, DiscoveryOptions, Durability, HistoryOptions, NetworkKey, NetworkOptions,
+    NodeOptions, StoreOptions,
 };
 use tracing_subscriber::EnvFilter;
 
@@ -93,6 +93,7 @@ impl Settings {
             discovery: discovery(&self.p2p, &mut faults),
             warnings: warning.into_iter().collect(),
             log_format,
+            quotas: quotas(&self.store.quotas_mib, &mut faults),
             database_labels: faults.count(&self.http.metrics_databases),
             bootstrap,
             member_name: self
@@ -224,6 +225,23 @@ fn store(store: &Store, faults: &mut Faults) -> StoreOptions {
         accept_loss: store.accept_loss.given,
         ..StoreOptions::default()
     }
+}
+
+fn quotas(setting: &Setting<Vec<String>>, faults: &mut Faults) -> BTreeMap<DatabaseName, usize> {
+    let parse = |text: &str| {
+        let (name, mib) = text.split_once('=')?;
+        let mib: u32 = mib.trim().parse().ok()?;
+        let bytes = usize::try_from(u64::from(mib) << 20).ok()?;
+        Some((name.trim().parse().ok()?, bytes)).filter(|_| mib > 0)
+    };
+    let mut quotas = BTreeMap::new();
+    for text in setting.get() {
+        if parse(&text).is_none_or(|(name, bytes)| quotas.insert(name, bytes).is_some()) {
+            let problem = "must be DATABASE=MIB, such as shop=512, with a size above 0 and each database once";
+            faults.add(setting, format!("{text:?}"), problem);
+        }
+    }
+    quotas
 }
 
 fn directories(

@@ -106,6 +106,9 @@ settings! {
         /// Each has its own store, and a new database goes to the least loaded one. Add directories
         /// at any time; before removing one, move its databases with `kvdb db move`.
         directories: Vec<PathBuf>, default(Vec::new()), value_name("DIR,...");
+        /// Size limits for the keys and values of databases.
+        /// Beyond its limit, a database refuses puts. Use the same list on all nodes; SIGHUP reloads it.
+        quotas_mib: Vec<String>, default(Vec::new()), value_name("DATABASE=MIB,...");
         /// Read cache size.
         block_cache_mib: u64, default(64), range(1, MAX_SIZE_MIB);
         /// Memtable budget, shared by all databases and directories.

@@ -1,6 +1,6 @@
 //! The validated configuration that a daemon starts with.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -28,6 +28,8 @@ pub struct DaemonConfig {
     pub(crate) member_name: Option<hoarder::MemberName>,
     pub(crate) zone: Option<hoarder::Zone>,
     pub(crate) database_defaults: DatabaseDefaults,
+    /// In bytes.
+    pub(crate) quotas: BTreeMap<DatabaseName, usize>,
 }
 
 impl From<Config> for DaemonConfig {
@@ -44,6 +46,7 @@ impl From<Config> for DaemonConfig {
             member_name: None,
             zone: None,
             database_defaults: DatabaseDefaults::Configured,
+            quotas: BTreeMap::new(),
         }
     }
 }

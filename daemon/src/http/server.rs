@@ -75,7 +75,7 @@ impl Server {
         format!("{scheme}://{}", self.address)
     }
 
-    /// Applies new certificates and tokens, or nothing.
+    /// Applies new certificates, tokens and quotas, or nothing.
     pub(crate) fn reload(&self, config: &DaemonConfig) -> Result<(), String> {
         match (&self.tls, &config.tls) {
             (Some(current), Some(new)) => drop(current.send_replace(new.clone())),
@@ -84,6 +84,7 @@ impl Server {
         }
         self.app
             .set_tokens(&config.base.http, config.require_tokens);
+        self.app.service.quotas.configure(&config.quotas);
         Ok(())
     }
 

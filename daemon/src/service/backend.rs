@@ -14,6 +14,7 @@ use tokio::sync::{Semaphore, watch};
 use super::budget::Budget;
 use super::errors::{blocking, in_database};
 use super::metrics::Metrics;
+use super::quota::Quotas;
 use super::strings;
 use super::token_store::TokenStore;
 use crate::config::{DatabaseDefaults, FleetConfig, Token};
@@ -28,6 +29,7 @@ pub(crate) type Membership<'a> = Option<(Fleet, &'a FleetConfig)>;
 pub(crate) struct Service {
     pub(crate) metrics: Metrics,
     pub(crate) budget: Budget,
+    pub(crate) quotas: Quotas,
     /// Signals that a new listing or watch needs the slot of a stalled one.
     pub(crate) demand: StreamDemand,
     pub(super) node: Node,
@@ -78,6 +80,7 @@ impl Service {
         Self {
             metrics: Metrics::new(),
             budget: Budget::new(file_limit()),
+            quotas: Quotas::default(),
             demand: demand.unwrap_or_default(),
             id: node.peer_id(),
             node,

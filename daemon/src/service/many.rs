@@ -65,14 +65,17 @@ impl Write<'_> {
         let caller = self.caller.after_first_sync(self.deadline).await?;
         let service = caller.authorize_in(Scope::Write, &self.database, Target::NoKeys)?;
         let mut admitted = Vec::with_capacity(writes.len());
-        let admit = |write: Result<_, Problem>| {
-            let (op, request) = write?;
-            let batch = Batch::from(op);
-            self.authorize(&batch)?;
-            admitted.push((batch, request));
-            Ok(())
-        };
-        let verdicts: Vec<Result<(), Problem>> = writes.into_iter().map(admit).collect();
+        let mut verdicts = Vec::with_capacity(writes.len());
+        for write in writes {
+            let verdict = async {
+                let (op, request) = write?;
+                let batch = Batch::from(op);
+                self.admit(&batch).await?;
+                admitted.push((batch, request));
+                Ok::<_, Problem>(())
+            };
+            verdicts.push(verdict.await);
+        }
         let mut responses = self.each(service, admitted).await.into_iter();
         let results = verdicts.into_iter().filter_map(|verdict| match verdict {
             Ok(()) => responses.next(),

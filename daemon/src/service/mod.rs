@@ -24,6 +24,7 @@ pub(crate) mod node;
 pub(crate) mod page;
 mod peer_text;
 pub(crate) mod purge;
+mod quota;
 pub(crate) mod read;
 pub(crate) mod repair;
 pub(crate) mod replicas;

@@ -37,7 +37,11 @@ impl Write<'_> {
     /// Writes a batch atomically.
     pub(crate) async fn batch(&self, batch: Batch) -> Result<WriteResponse, Problem> {
         self.caller.after_first_sync(self.deadline).await?;
-        let service = self.authorize(&batch)?;
+        let service = self.admit(&batch).await?;
+        self.submit(service, batch).await
+    }
+
+    async fn submit(&self, service: &Service, batch: Batch) -> Result<WriteResponse, Problem> {
         let Some(member) = service.member() else {
             return Ok(WriteResponse {
                 written: self.standalone(service, batch).await?,
@@ -66,7 +70,7 @@ impl Write<'_> {
                     request,
                     ..*self
                 };
-                write.batch(batch).await.map(single)
+                write.submit(service, batch).await.map(single)
             };
             // The scheduler's budget would otherwise interrupt the submission of a large request.
             return tokio::task::unconstrained(join_all(writes.into_iter().map(write))).await;
@@ -87,10 +91,14 @@ impl Write<'_> {
         responses
     }
 
-    pub(super) fn authorize(&self, batch: &Batch) -> Result<&Service, Problem> {
+    /// Checks the caller's limits and the database's quota.
+    pub(super) async fn admit(&self, batch: &Batch) -> Result<&Service, Problem> {
         let target = Target::Ops(batch.ops());
-        self.caller
-            .authorize_in(Scope::Write, &self.database, target)
+        let service = self
+            .caller
+            .authorize_in(Scope::Write, &self.database, target)?;
+        service.check_quota(&self.database, batch).await?;
+        Ok(service)
     }
 
     async fn applied_durability(
