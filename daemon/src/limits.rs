@@ -95,6 +95,8 @@ pub(crate) const CROWDED_STALL_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) const NEW_CONNECTION_GRACE: Duration = Duration::from_millis(250);
 /// How long a stalled client gets to read the error after its token has ended.
 pub(crate) const REVOKED_STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval between the daemon's checks of its certificate, descriptors and budgets.
+pub(crate) const MONITOR_INTERVAL: Duration = Duration::from_secs(1);
 /// Most concurrent requests on one HTTP/2 connection.
 pub(crate) const MAX_HTTP2_STREAMS: u32 = 256;
 /// Largest sizes that the configuration takes, in MiB.

@@ -1,6 +1,7 @@
 //! Loads the HTTP server's certificate, key and client CAs.
 
-use std::path::Path;
+use std::ops::Range;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use kvdb_client::{read_identity, read_roots};
@@ -9,6 +10,7 @@ use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::sign::SingleCertAndKey;
+use sha2::{Digest as _, Sha256};
 
 use super::faults::Faults;
 use super::schema::Http;
@@ -19,6 +21,18 @@ type Loaded<T> = Result<T, Box<dyn std::error::Error>>;
 pub(crate) struct TlsConfig {
     pub(crate) server: Arc<ServerConfig>,
     pub(crate) clients: Arc<dyn ClientCertVerifier>,
+    /// When the server's certificate is valid, in Unix seconds.
+    pub(crate) validity: Range<i64>,
+    pub(crate) files: TlsFiles,
+    /// The [`TlsFiles::digest`] from before they were loaded.
+    pub(crate) digest: [u8; 32],
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct TlsFiles {
+    certificate: PathBuf,
+    key: PathBuf,
+    client_ca: Option<PathBuf>,
 }
 
 pub(super) fn resolve(http: &Http, faults: &mut Faults) -> Option<TlsConfig> {
@@ -34,31 +48,62 @@ pub(super) fn resolve(http: &Http, faults: &mut Faults) -> Option<TlsConfig> {
         }
         return None;
     };
-    let clients = match &http.tls_client_ca.given {
-        Some(path) => verifier(path)
-            .map_err(|error| faults.add(&http.tls_client_ca, path.display(), error))
-            .ok()?,
-        None => WebPkiClientVerifier::no_client_auth(),
+    let files = TlsFiles {
+        certificate: certificate.clone(),
+        key: key.clone(),
+        client_ca: http.tls_client_ca.given.clone(),
     };
-    load(certificate, key, clients)
-        .map_err(|error| faults.add(&http.tls_cert, certificate.display(), error))
+    let (setting, path) = match &files.client_ca {
+        Some(path) if files.verifier().is_err() => (&http.tls_client_ca, path),
+        _ => (&http.tls_cert, certificate),
+    };
+    files
+        .load()
+        .map_err(|error| faults.add(setting, path.display(), error))
         .ok()
 }
 
-fn verifier(authorities: &Path) -> Loaded<Arc<dyn ClientCertVerifier>> {
-    let roots = read_roots(authorities)?.into();
-    Ok(WebPkiClientVerifier::builder_with_provider(roots, default_provider().into()).build()?)
-}
+impl TlsFiles {
+    /// Changes when a file does.
+    pub(crate) fn digest(&self) -> [u8; 32] {
+        let paths = [&self.certificate, &self.key]
+            .into_iter()
+            .chain(&self.client_ca);
+        let contents = paths.map(|path| std::fs::read(path).unwrap_or_default());
+        contents
+            .fold(Sha256::new(), Sha256::chain_update)
+            .finalize()
+            .into()
+    }
 
-fn load(certificate: &Path, key: &Path, clients: Arc<dyn ClientCertVerifier>) -> Loaded<TlsConfig> {
-    let identity = SingleCertAndKey::from(read_identity(certificate, key)?);
-    let mut server = ServerConfig::builder_with_provider(default_provider().into())
-        .with_safe_default_protocol_versions()?
-        .with_client_cert_verifier(Arc::clone(&clients))
-        .with_cert_resolver(Arc::new(identity));
-    server.alpn_protocols = ["h2", "http/1.1", "http/1.0"].map(Vec::from).into();
-    Ok(TlsConfig {
-        server: server.into(),
-        clients,
-    })
+    fn verifier(&self) -> Loaded<Arc<dyn ClientCertVerifier>> {
+        let Some(authorities) = &self.client_ca else {
+            return Ok(WebPkiClientVerifier::no_client_auth());
+        };
+        let roots = read_roots(authorities)?.into();
+        Ok(
+            WebPkiClientVerifier::builder_with_provider(roots, default_provider().into())
+                .build()?,
+        )
+    }
+
+    pub(crate) fn load(&self) -> Loaded<TlsConfig> {
+        let (digest, clients) = (self.digest(), self.verifier()?);
+        let identity = read_identity(&self.certificate, &self.key)?;
+        let (_, certificate) = x509_parser::parse_x509_certificate(identity.end_entity_cert()?)?;
+        let validity = certificate.validity();
+        let validity = validity.not_before.timestamp()..validity.not_after.timestamp();
+        let mut server = ServerConfig::builder_with_provider(default_provider().into())
+            .with_safe_default_protocol_versions()?
+            .with_client_cert_verifier(Arc::clone(&clients))
+            .with_cert_resolver(Arc::new(SingleCertAndKey::from(identity)));
+        server.alpn_protocols = ["h2", "http/1.1", "http/1.0"].map(Vec::from).into();
+        Ok(TlsConfig {
+            server: server.into(),
+            clients,
+            validity,
+            files: self.clone(),
+            digest,
+        })
+    }
 }

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
@@ -15,6 +16,7 @@ use super::stall::Timeouts;
 use super::tls;
 use crate::config::{DaemonConfig, TlsConfig};
 use crate::limits::DRAIN_TIMEOUT;
+use crate::service::monitor;
 
 /// A running HTTP interface.
 pub struct Server {
@@ -59,7 +61,15 @@ impl Server {
             crowded: watch::Sender::new(()),
         };
         let (tls, reloaded) = tls.map(watch::channel).unzip();
-        let accepting = kvdb::task::spawn(accept(listener, shared.into(), reloaded, stopped));
+        let (service, files) = (Arc::clone(&app.service), tls.clone());
+        let accepting = kvdb::task::spawn(async move {
+            let renew = OptionFuture::from(files.map(|files| tls::renew(files, &service)));
+            tokio::select! {
+                () = accept(listener, shared.into(), reloaded, stopped) => {}
+                Some(never) = renew => match never {},
+                never = monitor::run(&service) => match never {},
+            }
+        });
         Ok(Self {
             address,
             stop,

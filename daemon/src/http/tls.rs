@@ -1,12 +1,14 @@
-//! Serves a TLS connection: the handshake, the choice of HTTP version, and the effect of a reload.
+//! Serves a TLS connection: the handshake, the choice of HTTP version, and the effect of a reload. Loads renewed files.
 
+use std::convert::Infallible;
 use std::io;
 
+use kvdb::task::spawn_blocking;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
@@ -14,8 +16,9 @@ use super::connection::Connection;
 use super::http2;
 use super::response::PROBLEM_JSON;
 use crate::config::TlsConfig;
-use crate::limits::{HEAD_TIMEOUT, MAX_BATCH_BODY_BYTES};
+use crate::limits::{HEAD_TIMEOUT, MAX_BATCH_BODY_BYTES, MONITOR_INTERVAL};
 use crate::problem::Problem;
+use crate::service::Service;
 
 /// The first byte of a TLS connection.
 const HANDSHAKE_RECORD: u8 = 22;
@@ -55,6 +58,42 @@ pub(super) async fn serve(
         biased;
         true = distrusted => tracing::info!("closing connection: the client has no trusted certificate any more"),
         () = served => {}
+    }
+}
+
+/// Loads the files again whenever they have changed, and tells the service when the certificate expires.
+pub(super) async fn renew(config: watch::Sender<TlsConfig>, service: &Service) -> Infallible {
+    let (mut seen, mut tried) = (None, None);
+    loop {
+        let current = config.borrow().clone();
+        *service.certificate.lock() = Some(current.validity);
+        sleep(MONITOR_INTERVAL).await;
+        let files = current.files.clone();
+        let digest = spawn_blocking(move || files.digest()).await.ok();
+        // A renewal replaces the files one by one, so they must first stay unchanged for an interval.
+        if std::mem::replace(&mut seen, digest) != digest
+            || [tried, Some(current.digest)].contains(&digest)
+        {
+            continue;
+        }
+        let loaded =
+            spawn_blocking(move || current.files.load().map_err(|error| error.to_string())).await;
+        match loaded.unwrap_or_else(|error| Err(error.to_string())) {
+            // SIGHUP may have named other files meanwhile.
+            Ok(new) if new.files != config.borrow().files => {}
+            Ok(new) => {
+                config.send_replace(new);
+                tried = None;
+                tracing::info!("loaded the changed TLS files");
+            }
+            Err(error) => {
+                tried = digest;
+                tracing::error!(
+                    error,
+                    "cannot load the changed TLS files; still using the old ones"
+                );
+            }
+        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! The state that operations share, and the lookup of local replicas in either mode.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -30,6 +31,8 @@ pub(crate) struct Service {
     pub(crate) metrics: Metrics,
     pub(crate) budget: Budget,
     pub(crate) quotas: Quotas,
+    /// When the server's certificate is valid, in Unix seconds.
+    pub(crate) certificate: Mutex<Option<Range<i64>>>,
     /// Signals that a new listing or watch needs the slot of a stalled one.
     pub(crate) demand: StreamDemand,
     pub(super) node: Node,
@@ -81,6 +84,7 @@ impl Service {
             metrics: Metrics::new(),
             budget: Budget::new(file_limit()),
             quotas: Quotas::default(),
+            certificate: Mutex::default(),
             demand: demand.unwrap_or_default(),
             id: node.peer_id(),
             node,

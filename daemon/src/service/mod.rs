@@ -20,6 +20,7 @@ mod keyring;
 pub(crate) mod maintenance;
 mod many;
 mod metrics;
+pub(crate) mod monitor;
 pub(crate) mod node;
 pub(crate) mod page;
 mod peer_text;

@@ -14,7 +14,7 @@ use prometheus_client::metrics::counter::Counter;
 use strum::VariantArray as _;
 
 use super::auth::Caller;
-use super::backend::{Member, Service};
+use super::backend::{Member, Service, file_limit};
 use super::budget::{Budget, Resource};
 use super::exposition::{Scrape, Seconds};
 use super::fleet::claim_state;
@@ -35,6 +35,7 @@ pub(crate) async fn collect(caller: &Caller) -> Result<String, Problem> {
     node(service, &mut out);
     requests(&service.metrics, &mut out);
     budgets(&service.budget, &mut out);
+    process(service, &mut out).await?;
     let health = service.node.health();
     replication(&health, &mut out);
     if let Some(member) = service.member() {
@@ -100,6 +101,24 @@ fn requests(metrics: &Metrics, out: &mut Scrape) {
         "Requests without a valid token",
     )
     .value(metrics.authentication_failures.get());
+}
+
+async fn process(service: &Service, out: &mut Scrape) -> Result<(), Problem> {
+    let open = super::blocking(|| Ok(super::monitor::open_files())).await?;
+    let expiry = service.certificate.lock().as_ref().map(|it| it.end.max(0));
+    out.metric("file_descriptors", "Open file descriptors, and their limit")
+        .by(
+            "kind",
+            open.map(|open| ("open", open))
+                .into_iter()
+                .chain([("limit", file_limit())]),
+        );
+    out.metric(
+        "certificate_expiry_timestamp_seconds",
+        "When a TLS certificate expires",
+    )
+    .by("listener", expiry.map(|at| ("http", at)));
+    Ok(())
 }
 
 fn budgets(budget: &Budget, out: &mut Scrape) {

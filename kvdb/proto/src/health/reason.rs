@@ -87,8 +87,8 @@ reasons! {
     CertificateExpiring = "certificate_expiring", Warning, after 0 s;
     /// The process has nearly reached its limit of open files.
     DescriptorsLow = "descriptors_low", Warning, after 0 s;
-    /// Requests are refused, because a node-wide budget is used up.
-    Overloaded = "overloaded", Warning, after 0 s;
+    /// A node-wide budget for requests is nearly used up.
+    Overloaded = "overloaded", Warning, after 3 s;
     /// A peer closes this node's connections, or does not sync with it.
     Refused = "refused", Warning, after 3 s;
     /// A handshake fails, usually because the network keys differ.

@@ -1,0 +1,82 @@
+//! Adds the daemon's own problems to the node's health.
+
+use std::convert::Infallible;
+use std::ops::Range;
+use std::sync::atomic::Ordering::Relaxed;
+
+use kvdb::health::Reason;
+use strum::VariantArray as _;
+
+use super::backend::{Service, file_limit};
+use super::budget::{Budget, Resource};
+use super::credential::unix_ms;
+use crate::limits::MONITOR_INTERVAL;
+
+/// How long before its expiry a certificate is reported, unless that is over a fifth of its lifetime.
+const EXPIRY_NOTICE_SECONDS: i64 = 14 * 24 * 3_600;
+
+type Finding = (Reason, String);
+
+pub(crate) async fn run(service: &Service) -> Infallible {
+    loop {
+        let open = kvdb::task::spawn_blocking(open_files).await.ok().flatten();
+        let validity = service.certificate.lock().clone();
+        let findings = [
+            validity.and_then(certificate),
+            open.and_then(descriptors),
+            overload(&service.budget),
+        ];
+        service
+            .node
+            .set_findings(findings.into_iter().flatten().collect());
+        tokio::time::sleep(MONITOR_INTERVAL).await;
+    }
+}
+
+/// The number of open file descriptors, if the system tells.
+pub(super) fn open_files() -> Option<usize> {
+    match std::fs::read_dir("/dev/fd") {
+        Ok(entries) => Some(entries.count()),
+        Err(error) => (rustix::io::Errno::from_io_error(&error) == Some(rustix::io::Errno::MFILE))
+            .then(file_limit),
+    }
+}
+
+fn descriptors(open: usize) -> Option<Finding> {
+    let limit = file_limit();
+    let message = || {
+        format!(
+            "{open} of {limit} file descriptors are in use; raise the limit with `ulimit -n` or LimitNOFILE"
+        )
+    };
+    (open >= limit - limit / 10).then(|| (Reason::DescriptorsLow, message()))
+}
+
+fn certificate(validity: Range<i64>) -> Option<Finding> {
+    let left = validity.end - i64::try_from(unix_ms() / 1_000).ok()?;
+    let (reason, state) = match left {
+        ..0 => (Reason::CertificateExpired, "has expired".to_owned()),
+        _ if left > EXPIRY_NOTICE_SECONDS.min((validity.end - validity.start) / 5) => return None,
+        _ => (
+            Reason::CertificateExpiring,
+            format!("expires within {} h", left / 3_600 + 1),
+        ),
+    };
+    Some((
+        reason,
+        format!(
+            "the certificate in http.tls_cert {state}; replace its files, which load by themselves"
+        ),
+    ))
+}
+
+fn overload(budget: &Budget) -> Option<Finding> {
+    let is_full =
+        |it: &&Resource| budget.usage.held.of(**it).load(Relaxed) * 10 >= budget.capacity(**it) * 9;
+    let resource = Resource::VARIANTS.iter().find(is_full)?;
+    let (capacity, connections) = (budget.capacity(*resource), budget.connections);
+    let message = format!(
+        "the budget of {capacity} {resource} is nearly used up, and the file limit allows {connections} connections; spread clients over more nodes"
+    );
+    Some((Reason::Overloaded, message))
+}
