@@ -6,7 +6,7 @@ use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use hoarder::join::{Bootstrap, Enrollment, Formation};
+use hoarder::join::{Bootstrap, Enrollment, FleetSecret, Formation};
 
 use super::faults::Faults;
 use super::resolve::HIDDEN;
@@ -41,7 +41,12 @@ impl Settings {
 }
 
 /// Returns `None` for a standalone node or a fleet with a configured member list.
-pub(super) fn resolve(settings: &Settings, mode: Mode, faults: &mut Faults) -> Option<Bootstrap> {
+pub(super) fn resolve(
+    settings: &Settings,
+    mode: Mode,
+    faults: &mut Faults,
+    warnings: &mut Vec<String>,
+) -> Option<Bootstrap> {
     let fleet = &settings.fleet;
     let joins = fleet.join.given.is_some() || fleet.join_file.given.is_some();
     let forms = has_secret(fleet) || !fleet.seeds.get().is_empty() || fleet.expect.given.is_some();
@@ -53,20 +58,34 @@ pub(super) fn resolve(settings: &Settings, mode: Mode, faults: &mut Faults) -> O
     }
     let directory = settings.node.data_dir.get();
     let enrolled = Enrollment::exists(&directory) || hoarder::Replica::is_enrolled(&directory);
-    // A token file may be deleted once it has been used.
-    let spent = enrolled
+    // A token or secret is needed only for the first start.
+    let mut later = Faults::default();
+    let unusable = if enrolled { &mut later } else { &mut *faults };
+    let requested = if joins {
+        secret(&fleet.join, &fleet.join_file, unusable).map(Bootstrap::Join)
+    } else if forms {
+        let secret = secret(&fleet.secret, &fleet.secret_file, unusable);
+        formation(fleet, secret, faults).map(Bootstrap::Form)
+    } else {
+        None
+    };
+    // Deleting a used token file is routine.
+    if let Err(error) = later.finish()
         && fleet
             .join_file
             .given
             .as_ref()
-            .is_some_and(|file| !file.exists());
-    let requested = if joins && !spent {
-        secret(&fleet.join, &fleet.join_file, faults).map(Bootstrap::Join)
-    } else if forms {
-        formation(fleet, faults).map(Bootstrap::Form)
-    } else {
-        None
-    };
+            .is_none_or(|file| file.exists())
+    {
+        let effect = if joins {
+            ""
+        } else {
+            ", so it admits no new nodes"
+        };
+        warnings.push(format!(
+            "{error}; this node has joined already and starts without it{effect}"
+        ));
+    }
     // `run` must not open a private fleet's data to any peer.
     let restarts = enrolled && settings.p2p.enabled.get();
     let applies = !listed && (mode == Mode::Up || joins || forms || restarts);
@@ -77,7 +96,7 @@ fn has_secret(fleet: &Fleet) -> bool {
     fleet.secret.given.is_some() || fleet.secret_file.given.is_some()
 }
 
-fn formation(fleet: &Fleet, faults: &mut Faults) -> Option<Formation> {
+fn formation(fleet: &Fleet, secret: Option<FleetSecret>, faults: &mut Faults) -> Option<Formation> {
     let (unset, problem) = ("(not set)", "required to form a fleet from a shared secret");
     if !has_secret(fleet) {
         faults.add(&fleet.secret, unset, problem);
@@ -88,7 +107,6 @@ fn formation(fleet: &Fleet, faults: &mut Faults) -> Option<Formation> {
     if fleet.expect.given.is_none() {
         faults.add(&fleet.expect, unset, problem);
     }
-    let secret = secret(&fleet.secret, &fleet.secret_file, faults);
     Some(Formation {
         seeds: faults.parse_all(&fleet.seeds, "not an address"),
         expect: fleet.expect.given.map(|_| faults.count(&fleet.expect))?,

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use hoarder::join::Bootstrap;
+use hoarder::join::Seed;
 use kvdb::limits::MAX_SHARDS;
 use kvdb::{
     DatabaseName, DiscoveryOptions, Durability, HistoryOptions, NetworkKey, NetworkOptions,
@@ -64,7 +64,8 @@ impl Settings {
             log::LogFormat::Text
         });
         let http = http(&self.http, &mut faults);
-        let bootstrap = bootstrap::resolve(self, mode, &mut faults);
+        let mut warnings = Vec::from_iter(warning);
+        let bootstrap = bootstrap::resolve(self, mode, &mut faults, &mut warnings);
         let fleet = fleet::resolve(self, bootstrap.is_some(), &mut faults);
         let mut node = NodeOptions {
             durability,
@@ -76,9 +77,14 @@ impl Settings {
             ..NodeOptions::new(data_dir)
         };
         // Seeds also lead a restarted member to its fleet after all addresses have changed.
-        if let (Some(Bootstrap::Form(formation)), Some(network)) = (&bootstrap, &mut node.network) {
-            let seeds = formation.seeds.iter().map(|seed| seed.0.clone());
-            network.bootstrap.extend(seeds);
+        if let Some(network) = &mut node.network {
+            let seeds = self
+                .fleet
+                .seeds
+                .get()
+                .into_iter()
+                .flat_map(|text| text.parse());
+            network.bootstrap.extend(seeds.map(|Seed(address)| address));
         }
         let config = DaemonConfig {
             tls: super::tls::resolve(&self.http, &mut faults),
@@ -91,7 +97,7 @@ impl Settings {
                 fleet,
             },
             discovery: discovery(&self.p2p, &mut faults),
-            warnings: warning.into_iter().collect(),
+            warnings,
             log_format,
             quotas: quotas(&self.store.quotas_mib, &mut faults),
             database_labels: faults.count(&self.http.metrics_databases),
