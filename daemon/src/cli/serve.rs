@@ -9,6 +9,7 @@ use std::time::Duration;
 use clap::{Args as _, CommandFactory as _, FromArgMatches as _};
 use hoarder::join::{Enrollment, JoinError};
 use kvdb::Node;
+use rustix::io::Errno;
 use sd_notify::NotifyState;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -23,6 +24,18 @@ use crate::run::{self, Daemon, StartError};
 /// Niceness added to the threads that serve peers. The benchmark's `attack-p99` row measures the effect.
 #[cfg(target_os = "linux")]
 const PEERS_NICE: i32 = 15;
+
+/// The causes of a failed start that may pass without a change to the configuration.
+const TRANSIENT: [Errno; 8] = [
+    Errno::ADDRINUSE,
+    Errno::ADDRNOTAVAIL,
+    Errno::AGAIN,
+    Errno::DQUOT,
+    Errno::MFILE,
+    Errno::NFILE,
+    Errno::NOMEM,
+    Errno::NOSPC,
+];
 
 /// `kvdb init`
 pub(super) fn init(args: &InitArgs) -> Result<(), Failure> {
@@ -235,7 +248,17 @@ fn stopped_at_once() -> Failure {
 }
 
 fn not_started(error: &StartError) -> Failure {
-    if error.is_taken() || matches!(error, StartError::Join(JoinError::Unavailable { .. })) {
+    // RocksDB and libp2p report only the text of an error number.
+    let says = |errno| {
+        let text = std::io::Error::from(errno).to_string();
+        error
+            .to_string()
+            .contains(text.split(" (").next().unwrap_or(&text))
+    };
+    if error.is_taken()
+        || matches!(error, StartError::Join(JoinError::Unavailable { .. }))
+        || TRANSIENT.into_iter().any(says)
+    {
         Failure::retry(error)
     } else {
         Failure::bad_input(error)
