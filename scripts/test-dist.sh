@@ -71,7 +71,7 @@ start_service
 await /usr/bin/kvdb put /kept value
 /usr/bin/kvdb backup /var/backups/kvdb
 sed -i '/^\[http\]/a tokens = [{ token = "0123456789abcdef", scopes = ["read"] }]' /etc/kvdb/kvdb.toml
-MAINPID=$service sh -c "$(setting ExecReload)"
+MAINPID=$service sh -ec "$(setting ExecReload)"
 await sh -c '/usr/bin/kvdb get /kept 2>&1 | grep -i token'
 stop_service
 

@@ -154,6 +154,9 @@ pub(super) struct RunArgs {
     /// The configuration file [default: kvdb.toml in the data directory, if present]
     #[arg(long, env = "KVDB_CONFIG")]
     pub(super) config: Option<PathBuf>,
+    /// Only validate the configuration
+    #[arg(long)]
+    pub(super) check: bool,
     #[command(flatten)]
     pub(super) flags: Settings,
     #[arg(skip = Mode::Run)]

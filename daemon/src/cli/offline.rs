@@ -13,6 +13,9 @@ use super::serve::configuration;
 
 /// `kvdb db move`
 pub(super) fn move_database(args: &MoveArgs) -> Result<(), Failure> {
+    if args.run.check {
+        return configuration(args.run.clone()).map(drop);
+    }
     let config = configuration(args.run.clone())?.base;
     let shown = std::io::stderr().is_terminal();
     let mut step = |at: MoveStep| {

@@ -1,13 +1,14 @@
 //! `init`, `up` and `run`.
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::ffi::OsString;
 use std::io::Write as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args as _, CommandFactory as _, FromArgMatches as _};
-use hoarder::join::{Enrollment, JoinError};
+use hoarder::join::{Bootstrap, Enrollment, JoinError};
 use kvdb::Node;
 use rustix::io::Errno;
 use sd_notify::NotifyState;
@@ -15,7 +16,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::args::{Cli, InitArgs, RunArgs};
 use super::failure::{Exit, Failure};
-use super::output::print_bytes;
+use super::output::{note, print_bytes};
 use super::reload::Reloader;
 use super::welcome;
 use crate::config::{DaemonConfig, Mode, Settings, default_file};
@@ -24,6 +25,9 @@ use crate::run::{self, Daemon, StartError};
 /// Niceness added to the threads that serve peers. The benchmark's `attack-p99` row measures the effect.
 #[cfg(target_os = "linux")]
 const PEERS_NICE: i32 = 15;
+
+/// How long a node that waits for its fleet holds up the units after it.
+const BOOT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The causes of a failed start that may pass without a change to the configuration.
 const TRANSIENT: [Errno; 8] = [
@@ -99,6 +103,10 @@ pub(super) fn up(mut args: RunArgs) -> Result<(), Failure> {
 /// `kvdb run`
 pub(super) fn run(args: RunArgs) -> Result<(), Failure> {
     let mut config = configuration(args.clone())?;
+    if args.check {
+        config.warnings.iter().for_each(note);
+        return Ok(());
+    }
     let log = crate::logging::init(&config);
     for warning in &config.warnings {
         tracing::warn!("{warning}");
@@ -199,7 +207,16 @@ async fn serve(config: DaemonConfig, reloader: Reloader) -> Result<(), Failure> 
     // Joining can wait indefinitely, and is safe to interrupt.
     let may_wait = config.bootstrap.is_some();
     let data_dir = config.base.node.data_dir.clone();
+    let forms =
+        matches!(config.bootstrap, Some(Bootstrap::Form(_))) && !Enrollment::exists(&data_dir);
+    let waiting = async {
+        tokio::time::sleep(BOOT_TIMEOUT).await;
+        notify_systemd(NotifyState::Status("waiting to join or form the fleet"));
+        notify_systemd(NotifyState::Ready);
+        std::future::pending::<Infallible>().await
+    };
     let daemon = tokio::select! {
+        never = waiting, if forms => match never {},
         started = Box::pin(Daemon::start_with(config)) => started.map_err(|error| match error {
             StartError::Http { .. } => welcome::or_already_running(not_started(&error), &data_dir),
             _ => not_started(&error),
@@ -212,6 +229,7 @@ async fn serve(config: DaemonConfig, reloader: Reloader) -> Result<(), Failure> 
     // For scripts that wait for it; nobody may be reading.
     drop(writeln!(std::io::stdout(), "ready {url} {peer}"));
     welcome::greet(&daemon);
+    notify_systemd(NotifyState::Status("serving"));
     notify_systemd(NotifyState::Ready);
     tokio::select! {
         _ = terminate.recv() => {}
