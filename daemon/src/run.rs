@@ -174,6 +174,11 @@ impl Daemon {
         }
         if let Some(replica) = &replica {
             app.service.edge.get_or_init(|| replica.clone());
+            if app.service.tokens.keyring.is_open() {
+                tracing::warn!(
+                    "the fleet's tokens do not apply to an edge replica, so every local user can use its grant; see `kvdb token create`"
+                );
+            }
         }
         let server = Server::start_with(listener, app, tls).map_err(no_http)?;
         Ok(Self {

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -65,6 +66,7 @@ impl Settings {
         });
         let http = http(&self.http, &mut faults);
         let mut warnings = Vec::from_iter(warning);
+        warnings.extend(self.exposed_secrets());
         let bootstrap = bootstrap::resolve(self, mode, &mut faults, &mut warnings);
         let fleet = fleet::resolve(self, bootstrap.is_some(), &mut faults);
         let mut node = NodeOptions {
@@ -120,6 +122,30 @@ impl Settings {
             },
         };
         faults.finish().map(|()| config)
+    }
+
+    /// Warnings about files with secrets that every local user can read.
+    fn exposed_secrets(&self) -> Vec<String> {
+        let identity = self.node.data_dir.get().join("identity.key");
+        let files = [
+            &self.http.tls_key,
+            &self.p2p.network_key_file,
+            &self.fleet.join_file,
+            &self.fleet.secret_file,
+        ];
+        let paths = files
+            .into_iter()
+            .filter_map(|file| file.given.as_ref())
+            .chain([&identity]);
+        let exposed = paths.filter(|path| path.metadata().is_ok_and(|it| it.mode() & 0o004 != 0));
+        exposed
+            .map(|path| {
+                format!(
+                    "other users can read the secret in {}; run `chmod o-r` on it",
+                    path.display()
+                )
+            })
+            .collect()
     }
 }
 

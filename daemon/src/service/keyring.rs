@@ -32,6 +32,10 @@ impl Keyring {
         self.anonymous.revoke();
     }
 
+    pub(crate) fn is_open(&self) -> bool {
+        !self.anonymous.revoked.initialized()
+    }
+
     /// Replaces the tokens from the configuration.
     pub(crate) fn configure(&self, tokens: &[Token]) {
         let named = tokens.iter().enumerate().map(|(index, token)| {
@@ -70,7 +74,7 @@ impl Keyring {
 
     /// The credential of every client, while the API is open.
     pub(super) fn anonymous(&self) -> Option<Arc<Credential>> {
-        (!self.anonymous.revoked.initialized()).then(|| Arc::clone(&self.anonymous))
+        self.is_open().then(|| Arc::clone(&self.anonymous))
     }
 
     pub(super) fn find(&self, secret: &str) -> Option<Arc<Credential>> {
