@@ -113,7 +113,7 @@ impl Daemon {
         let zone = config.zone;
         let discovery = config.discovery;
         let bootstrap = config.bootstrap;
-        let quotas = config.quotas;
+        let (quotas, anywhere) = (config.quotas, config.replace_by_name);
         let config = config.base;
         want_files();
         // First what others may have taken, so that nothing is made in vain.
@@ -129,6 +129,7 @@ impl Daemon {
         let invited = matches!(bootstrap, Some(Bootstrap::Join(_)));
         let enrollment = enroll(&node, bootstrap, member_name.clone()).await?;
         let founds = !invited && enrollment.as_ref().is_some_and(Enrollment::is_new);
+        let replacement = enrollment.as_ref().and_then(|it| it.replacement(&node));
         let mut replica = None;
         let started = match &config.fleet {
             _ if Replica::is_enrolled(&directory) => {
@@ -171,6 +172,12 @@ impl Daemon {
         app.create_databases(config.databases.clone());
         if let Some(fleet) = fleet.as_ref().filter(|_| founds) {
             await_databases(fleet, &config.databases).await;
+        }
+        if let Some((replacement, fleet)) = replacement.zip(fleet.clone()) {
+            let task = async move { drop(replacement.run(&fleet, anywhere).await) };
+            app.service
+                .replacement
+                .get_or_init(|| kvdb::task::spawn(task));
         }
         if let Some(replica) = &replica {
             app.service.edge.get_or_init(|| replica.clone());

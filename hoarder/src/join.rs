@@ -19,6 +19,7 @@ mod exchange;
 mod files;
 mod formation;
 mod redeem;
+mod replacement;
 mod seed;
 mod server;
 mod start;
@@ -33,6 +34,7 @@ pub use hoarder_proto::join::{
     FleetSecret, Invitation, InvitationId, InvitationState, InviteError, InviteOptions,
     JoinRefusal, ShortSecret, Token, TokenError,
 };
+pub use replacement::Replacement;
 pub use seed::{InvalidSeed, Seed};
 
 use crate::limits::MAX_MEMBERS;

@@ -234,7 +234,7 @@ fn identical_nodes_form_one_fleet_with_extra_and_wiped_nodes() {
     wiped.form(SECRET, &seeds);
     wiped.0.wait_ready();
     assert_eq!(wiped.run(&["get", "/a"]), "b");
-    wait_for("the expected members", || wiped.members() == (4, 5));
+    wait_for("the expected members", || wiped.members() == (4, 4));
 }
 
 #[test]

@@ -110,6 +110,7 @@ impl Settings {
                 .given
                 .as_ref()
                 .and_then(|name| faults.parse(&self.fleet.name, name, "not a member name")),
+            replace_by_name: self.fleet.replace_by_name.get(),
             zone: self
                 .fleet
                 .zone

@@ -171,6 +171,9 @@ settings! {
         /// This member's name, accepted in place of its peer id.
         /// Defaults to the host name. Members that share a name get a suffix from their peer ids.
         name: String, value_name("NAME"), example("\"node-1\"");
+        /// Member names are unique, so a node that joins by the secret replaces a dead member of its name.
+        /// Otherwise it replaces only one that also had its addresses. The old member is forgotten permanently.
+        replace_by_name: bool, default(false);
         /// This member's failure domain, such as a rack or availability zone.
         /// Each database's holders are spread over as many zones as possible.
         zone: String, value_name("ZONE"), example("\"rack-1\"");

@@ -26,6 +26,7 @@ pub struct DaemonConfig {
     pub(crate) bootstrap: Option<hoarder::join::Bootstrap>,
     /// This member's name; `None` uses the host name.
     pub(crate) member_name: Option<hoarder::MemberName>,
+    pub(crate) replace_by_name: bool,
     pub(crate) zone: Option<hoarder::Zone>,
     pub(crate) database_defaults: DatabaseDefaults,
     /// In bytes.
@@ -44,6 +45,7 @@ impl From<Config> for DaemonConfig {
             database_labels: kvdb::limits::MAX_OPEN_DATABASES,
             bootstrap: None,
             member_name: None,
+            replace_by_name: false,
             zone: None,
             database_defaults: DatabaseDefaults::Configured,
             quotas: BTreeMap::new(),

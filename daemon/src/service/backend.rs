@@ -11,6 +11,7 @@ use kvdb::{Database, DatabaseId, DatabaseName, Node, PeerId};
 use kvdb_client::ReadOptions;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
+use tokio::task::JoinHandle;
 
 use super::budget::Budget;
 use super::errors::{blocking, in_database};
@@ -45,6 +46,8 @@ pub(crate) struct Service {
     member: Option<Member>,
     /// Set before the first request if this node is an edge replica, which otherwise serves like a standalone node.
     pub(crate) edge: OnceLock<hoarder::Replica>,
+    /// Ends once this member has taken over from the one that it replaces.
+    pub(crate) replacement: OnceLock<JoinHandle<()>>,
     /// Handles of open standalone databases, which save a catalogue lookup per request.
     handles: Mutex<BTreeMap<DatabaseName, Database>>,
 }
@@ -94,6 +97,7 @@ impl Service {
             rejection_logged: Mutex::default(),
             member,
             edge: OnceLock::new(),
+            replacement: OnceLock::new(),
             handles: Mutex::default(),
         }
     }

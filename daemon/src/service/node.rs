@@ -54,6 +54,10 @@ async fn readiness(service: &Service) -> Result<(), Problem> {
         None => (!status.caught_up).then(|| "this node is catching up with its peers".to_owned()),
     };
     let cause = service.edge_status().and_then(|it| it.not_ready).or(cause);
+    let replacing = service.replacement.get().filter(|task| !task.is_finished());
+    let cause = cause.or_else(|| {
+        replacing.map(|_| "this node is taking over the databases of the member that it replaces; see `kvdb placement`".to_owned())
+    });
     cause.map_or(Ok(()), |cause| Err(Problem::new(Code::NotCaughtUp, cause)))
 }
 

@@ -7,7 +7,7 @@ use hoarder_proto::join::{FleetSecret, Roster, Token};
 use hoarder_proto::registry::{Registry, registry_id, registry_name};
 use kvdb::{Node, ReadError};
 
-use super::{Bootstrap, JoinError, files, formation, redeem};
+use super::{Bootstrap, JoinError, Replacement, files, formation, redeem, replacement};
 use crate::driver::{Imports, list_all};
 use crate::{DatabaseSettings, Fleet, FleetError, MemberName, Options, Replica};
 
@@ -110,7 +110,13 @@ impl Enrollment {
                 tracing::info!(directory = %directory.display(), "founding a private fleet; add nodes with `kvdb invite`");
                 Roster::new()
             }
-            (None, Bootstrap::Form(formation)) => formation::form(node, formation).await?,
+            (None, Bootstrap::Form(formation)) => {
+                let roster = formation::form(node, formation).await?;
+                replacement::begin(node)
+                    .await
+                    .map_err(files::error(directory))?;
+                roster
+            }
             (None, Bootstrap::Join(token)) => redeem::redeem(node, token, name).await?,
         };
         // The registries of two fleets must never merge.
@@ -141,6 +147,11 @@ impl Enrollment {
     /// Whether the node had no fleet before.
     pub fn is_new(&self) -> bool {
         self.is_new
+    }
+
+    /// `Some` if the node has joined by the fleet's secret, and may still have to replace a member.
+    pub fn replacement(&self, node: &Node) -> Option<Replacement> {
+        Replacement::load(node, &self.roster)
     }
 
     /// As [`Fleet::start`], with the enrolled members.

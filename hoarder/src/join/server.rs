@@ -85,7 +85,13 @@ impl Server {
         let view =
             fleet.look(move |fleet, _| (fleet.roster(), fleet.membership().is_member(&peer)));
         let (members, is_member) = view.await.ok()?;
-        let mut roster: Roster = members.into_iter().map(|id| (id, Vec::new())).collect();
+        // An absent member's addresses show the joiner whether it has taken that member's place.
+        let node = self.node.clone();
+        let mut saved = kvdb::task::spawn_blocking(move || node.saved_addresses())
+            .await
+            .ok()?;
+        let member = |id| (id, saved.remove(&id).unwrap_or_default());
+        let mut roster: Roster = members.into_iter().map(member).collect();
         for status in self.node.peers() {
             if let Some(addresses) = roster.get_mut(&status.peer) {
                 *addresses = status.addresses;
