@@ -11,6 +11,7 @@ use ureq::{Agent, Body, Error};
 
 use crate::database::Database;
 use crate::error::ClientError;
+use crate::fleet_id::FleetId;
 use crate::limits::{
     IDLE_TIMEOUT, MAX_LINE_BYTES, PROBE_TIMEOUT, RESPONSE_TIMEOUT, SOLE_SERVER_PROBE_TIMEOUT,
 };
@@ -26,6 +27,7 @@ pub struct Client {
     pub(crate) tls: TlsOptions,
     pub(crate) servers: Arc<[String]>,
     at: Arc<CurrentServer>,
+    pub(crate) fleet: FleetId,
     pub(crate) token: Option<Arc<str>>,
     retry_for: Duration,
 }
@@ -80,6 +82,7 @@ impl Client {
             timeouts,
             tls,
             at: Arc::new(CurrentServer::new(0, servers.len())),
+            fleet: FleetId::new(servers.len()),
             servers,
             token: None,
             retry_for: Duration::ZERO,
@@ -227,6 +230,9 @@ impl Client {
         if !call.kind.is_empty() {
             request = request.header("content-type", call.kind);
         }
+        if let Some(headers) = request.headers_mut() {
+            self.fleet.expect(headers);
+        }
         let bad = |error| {
             ClientError::bad_input(format!(
                 "the server's address or the token is malformed: {error}"
@@ -238,6 +244,7 @@ impl Client {
             self.agent.run(request.body(call.body).map_err(bad)?)
         };
         let response = sent.map_err(|error| unreached(server, &error, reads))?;
+        self.fleet.observe(&response);
         if response.status().is_success() {
             Ok(response)
         } else {

@@ -30,6 +30,7 @@ mod conflicts;
 mod database;
 pub mod encoding;
 mod error;
+mod fleet_id;
 mod invitations;
 pub mod limits;
 mod many;

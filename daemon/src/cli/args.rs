@@ -204,6 +204,7 @@ impl ServerArgs {
             format!("{scheme}{}", server.trim())
         }))?
         .with_tls(self.tls.options()?);
+        client.choose_fleet()?;
         Ok(self
             .token
             .iter()

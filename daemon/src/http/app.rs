@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use axum::body::Body;
-use axum::http::{HeaderValue, Request, header};
+use axum::http::{HeaderName, HeaderValue, Request, header};
 use axum::response::Response;
 use kvdb::{DatabaseName, Node};
 use tracing::Instrument as _;
@@ -16,6 +16,9 @@ use super::{guard, member};
 use crate::config::{DatabaseDefaults, HttpConfig};
 use crate::problem::Problem;
 use crate::service::{Caller, Membership, Service, databases};
+
+/// In a request, the id of the fleet that must serve it, or `any`. The response then has the id.
+const FLEET: HeaderName = HeaderName::from_static("kvdb-fleet");
 
 /// The HTTP API of a running node. Cloning is cheap.
 #[derive(Clone)]
@@ -90,7 +93,12 @@ impl App {
         request: Request<Body>,
     ) -> Response {
         let (began, span) = (Instant::now(), super::trace::span(&request));
-        let caller = self.identify(&request);
+        let fleet = request.headers().get(FLEET).map(|expected| {
+            self.service
+                .check_fleet(expected.to_str().ok().filter(|id| *id != "any"))
+        });
+        let fleet = fleet.transpose();
+        let caller = fleet.clone().and_then(|_| self.identify(&request));
         let (route, mut response) = dispatch(caller, request, client)
             .instrument(span.clone())
             .await;
@@ -101,6 +109,9 @@ impl App {
         let headers = response.headers_mut();
         if let Some(id) = self.member_id.as_ref().filter(|_| status < 400) {
             headers.entry(SERVED_BY).or_insert_with(|| id.clone());
+        }
+        if let Ok(Some(Some(id))) = fleet {
+            headers.insert(FLEET, text_header(id));
         }
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
         headers.insert(

@@ -13,6 +13,7 @@ pub(crate) mod databases;
 mod errors;
 mod exposition;
 pub(crate) mod fleet;
+mod fleet_id;
 pub(crate) mod grant;
 pub(crate) mod health;
 pub(crate) mod invitations;

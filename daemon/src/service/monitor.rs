@@ -17,14 +17,29 @@ const EXPIRY_NOTICE_SECONDS: i64 = 14 * 24 * 3_600;
 
 type Finding = (Reason, String);
 
+/// Also keeps trying to give a fleet its id.
 pub(crate) async fn run(service: &Service) -> Infallible {
+    // Separate, because it may wait for a quorum.
+    let identify = async {
+        while service.member().is_some() && service.check_fleet(None) == Ok(None) {
+            drop(service.create_fleet_id().await);
+            tokio::time::sleep(MONITOR_INTERVAL).await;
+        }
+    };
+    tokio::join!(identify, report(service)).1
+}
+
+async fn report(service: &Service) -> Infallible {
+    let mut unconfirmed = service.is_unconfirmed_founder().await;
     loop {
+        let founding = service.check_founding(&mut unconfirmed).await;
         let open = kvdb::task::spawn_blocking(open_files).await.ok().flatten();
         let validity = service.certificate.lock().clone();
         let findings = [
             validity.and_then(certificate),
             open.and_then(descriptors),
             overload(&service.budget),
+            founding,
         ];
         service
             .node

@@ -18,7 +18,11 @@ use crate::problem::{Code, Problem};
 
 const COUNT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The health conditions that fail the readiness probe.
-const UNREADY: &[Reason] = &[Reason::DiskStalled, Reason::CertificateExpired];
+const UNREADY: &[Reason] = &[
+    Reason::DiskStalled,
+    Reason::CertificateExpired,
+    Reason::ForeignFleet,
+];
 
 /// Succeeds if the store accepts writes and the node has caught up.
 pub(crate) async fn check_ready(caller: &Caller) -> Result<(), Problem> {

@@ -91,10 +91,14 @@ fn answer_once(response: &'static [u8]) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     std::thread::spawn(move || {
-        let (mut stream, _) = listener.accept().unwrap();
-        let mut some = [0; 4_096];
-        let _ = stream.read(&mut some).unwrap();
-        stream.write_all(response).unwrap();
+        for mut stream in listener.incoming().flatten() {
+            let mut some = [0; 4_096];
+            let _ = stream.read(&mut some).unwrap();
+            // The CLI first asks each of several servers for its fleet.
+            if !some.starts_with(b"GET /healthz") {
+                return stream.write_all(response).unwrap();
+            }
+        }
     });
     url
 }

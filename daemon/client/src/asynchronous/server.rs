@@ -20,6 +20,7 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 
 use super::response::Response;
+use crate::fleet_id::FleetId;
 use crate::limits::{CONNECT_TIMEOUT, PROBE_AFTER, PROBE_INTERVAL};
 use crate::socket::explain_handshake;
 use crate::transport::{Timeouts, judge_probe};
@@ -91,6 +92,7 @@ pub(super) struct Server {
     /// A reverse proxy may serve the node below a path.
     base: String,
     headers: HeaderMap,
+    fleet: FleetId,
     tls: Option<TlsConnector>,
     idle: Mutex<Vec<(Connection, Instant)>>,
     legacy_since: Mutex<Option<Instant>>,
@@ -130,6 +132,7 @@ impl Server {
             port,
             base: uri.path().trim_end_matches('/').to_owned(),
             headers,
+            fleet: settings.fleet.clone(),
             tls: tls.map_err(ClientError::bad_input)?.map(Into::into),
             idle: Mutex::default(),
             legacy_since: Mutex::default(),
@@ -179,6 +182,7 @@ impl Server {
                 return Err(self.unreached(&cause, call, sent));
             }
         };
+        self.fleet.observe(&response);
         let status = response.status();
         let response = Response::new(response, connection, Arc::clone(self));
         if status.is_success() {
@@ -193,6 +197,7 @@ impl Server {
         *request.method_mut() = call.method.clone();
         *request.uri_mut() = [&*self.base, &call.path].concat().try_into()?;
         *request.headers_mut() = self.headers.clone();
+        self.fleet.expect(request.headers_mut());
         if let Some((name, value)) = &call.header {
             request.headers_mut().insert(*name, value.parse()?);
         }
