@@ -217,7 +217,6 @@ impl World {
             let host = self.purges.hosts.entry(id).or_default();
             let machine = PurgeMachine::decode(&host.saved).unwrap_or_default();
             host.scheduler = Some(PurgeScheduler::new(machine));
-            host.files.values_mut().for_each(|it| it.last_chunk = 0);
             self.poll_purges(id);
             self.schedule_purge(id);
         }
