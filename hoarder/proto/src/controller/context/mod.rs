@@ -208,17 +208,17 @@ impl Context {
         } else if self.membership.is_twice(now) {
             Some((
                 Reason::DuplicateIdentity,
-                "another process runs under this node's identity; stop one of them",
+                "another process runs under this node's identity; stop the copy and run `kvdb init --new-identity` on its data directory",
             ))
         } else if self.is_isolated(now) {
             Some((
                 Reason::Isolated,
-                "no other member of the fleet is reachable; start them, or run `kvdb fleet recover` if they are lost",
+                "no other member of the fleet is reachable; start them or give one's address in p2p.bootstrap, and if this data directory is a copy of a running member's, run `kvdb init --new-identity` on it; only if they are lost for good, run `kvdb fleet recover`",
             ))
         } else if !self.local.store_checked {
             Some((
                 Reason::RegistryNotSynced,
-                "the fleet's registry has not been synced with enough members yet; start the other members, or run `kvdb fleet recover` if they are lost",
+                "the fleet's registry has not been synced with enough members yet; start the other members and check that they are reachable; only if they are lost for good, run `kvdb fleet recover`",
             ))
         } else {
             None

@@ -64,7 +64,7 @@ impl Diagnosis<'_> {
         let needed = self.0.required_holders(database);
         let cause = if copies < quorum {
             format!(
-                "a read quorum ({copies} of {quorum} copies available); start its holders, or run `kvdb fleet recover`"
+                "a read quorum ({copies} of {quorum} copies available); start its holders; only if they are lost for good, run `kvdb fleet recover`"
             )
         } else if databases.is_paused(database) {
             "free disk space on this node".to_owned()
