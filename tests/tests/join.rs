@@ -1,6 +1,8 @@
 //! `kvdb up`, `kvdb invite` and formation from a shared secret, on real processes with default settings.
 
 mod access;
+mod accidents;
+mod revocation;
 
 use std::fs;
 use std::path::PathBuf;

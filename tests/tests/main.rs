@@ -33,6 +33,7 @@ mod released;
 mod repair;
 mod replication;
 mod shards;
+mod slow_links;
 mod snapshot;
 mod space;
 mod support;

@@ -5,12 +5,12 @@ use harness::{loopback, wait_for};
 use super::{Host, join};
 
 impl Host {
-    fn has(&self, key: &str) -> bool {
+    pub(super) fn has(&self, key: &str) -> bool {
         self.output(&["get", key, "--stale"]).status.success()
     }
 
     #[track_caller]
-    fn put(&self, key: &str) {
+    pub(super) fn put(&self, key: &str) {
         wait_for("a put to succeed", || {
             self.output(&["put", key, "v"]).status.success()
         });

@@ -1,5 +1,6 @@
 //! Tokens, TLS, reloading and private fleets.
 
+mod budgets;
 mod limits;
 mod private;
 mod process;

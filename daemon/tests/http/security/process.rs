@@ -11,7 +11,7 @@ use crate::support::{command, until};
 /// A daemon that reads `kvdb.toml` in a directory.
 pub(super) struct Reloadable {
     pub(super) url: String,
-    running: Running,
+    pub(super) running: Running,
     config: PathBuf,
 }
 
@@ -108,4 +108,22 @@ fn admin_requests_are_logged_with_the_token_name_and_without_secrets_or_keys() {
     for hidden in [&root.secret, &tenant.secret, "/a/private"] {
         assert!(!log.contains(hidden), "{log}");
     }
+}
+
+#[test]
+fn secrets_in_paths_are_hidden_and_failed_authentication_is_logged() {
+    let directory = tempfile::tempdir().unwrap();
+    let node = Reloadable::start(directory.path(), "");
+    let root = User::root(&node.url);
+    let tenant = root.create_tenant();
+    let path = format!("/v1/tokens/{}", tenant.secret);
+    root.check("DELETE", &path, 200);
+    let again = root.check("DELETE", &path, 404).text();
+    tenant.check("DELETE", &path, 401);
+    let log = node.running.log();
+    assert!(
+        log.contains("authentication failed client=127.0.0.1:"),
+        "{log}"
+    );
+    assert!(!(log + &again).contains(&tenant.secret));
 }

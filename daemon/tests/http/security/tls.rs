@@ -11,7 +11,7 @@ use tempfile::TempDir;
 
 use super::process::Reloadable;
 use super::{open_stream, read_until};
-use crate::support::{TestNode, command, failed};
+use crate::support::{TestNode, command, failed, until};
 
 const SERVER: &str = "[http]\ntls_cert = 'a.pem'\ntls_key = 'a.key'\n";
 
@@ -243,4 +243,32 @@ async fn async_client_shares_the_tls_options() {
             .await;
         assert_eq!(found.is_ok(), accepted, "{ca} {identity:?}: {found:?}");
     }
+}
+
+#[test]
+fn expired_certificate_is_reported_and_its_renewal_loads_by_itself() {
+    let files = certificates();
+    let mut expired = CertificateParams::default();
+    expired.not_after = rcgen::date_time_ymd(2001, 1, 1);
+    let key = KeyPair::generate().unwrap();
+    std::fs::write(
+        files.path().join("a.pem"),
+        expired.self_signed(&key).unwrap().pem(),
+    )
+    .unwrap();
+    std::fs::write(files.path().join("a.key"), key.serialize_pem()).unwrap();
+    let node = Reloadable::start(files.path(), SERVER);
+    for (kind, message) in [
+        ("pem", "raised reason=\"certificate_expired"),
+        ("key", "still using the old"),
+    ] {
+        until(|| node.running.log(), |log| log.contains(message));
+        let [from, to] = ["b", "a"].map(|name| files.path().join(name).with_extension(kind));
+        std::fs::copy(from, to).unwrap();
+    }
+    until(
+        || node.running.log(),
+        |log| log.contains("cleared reason=\"certificate_expired"),
+    );
+    round_trip(&client(&node.url, files.path(), "b.ca", None)).unwrap();
 }

@@ -74,7 +74,6 @@ fn revocation_ends_watches_listings_and_uploads(mode: Mode) {
         assert_ends_unauthorized(stream);
     }
     assert!(read_until(unaffected, "/a/after").contains("/a/after"));
-    upload.write_all(b"x").unwrap();
     assert!(read_until(&upload, "HTTP").contains("401"));
     root.check("GET", "keys/a/late", 404);
 }
