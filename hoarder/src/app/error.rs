@@ -12,7 +12,6 @@ use crate::read::{FailureKind, ReadFailure};
 use crate::{FleetError, Refusal, RegistryError};
 
 /// A failed call. [`Error::kind`] says what to do about it.
-#[derive(Debug)]
 pub struct Error {
     kind: ErrorKind,
     cause: Box<dyn StdError + Send + Sync>,
@@ -60,6 +59,17 @@ impl Error {
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.cause.fmt(f)
+    }
+}
+
+/// Includes the message, because this is what `unwrap` and a failed `main` print.
+impl fmt::Debug for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Error")
+            .field("kind", &self.kind)
+            .field("message", &self.to_string())
+            .field("cause", &self.cause)
+            .finish()
     }
 }
 
