@@ -128,7 +128,7 @@ impl std::fmt::Debug for Change {
 }
 
 /// A change to one key. It replaces the puts in `superseded`; a put also replaces its author's earlier puts, except those in
-/// `kept`. A writer therefore has at most [`MAX_WRITER_SIBLINGS`] values at a key.
+/// `kept`. A writer therefore has at most [`MAX_WRITER_SIBLINGS`] values at a key. See [`Op::touch`] for the one exception.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Op {
     /// The key.
@@ -196,7 +196,9 @@ pub enum BlockError {
     #[error("malformed block: {0}")]
     Cbor(#[from] CborError),
     /// The format version is unsupported.
-    #[error("unsupported block format version {found}; this node supports version 1")]
+    #[error(
+        "unsupported block format version {found}; upgrade this node if its peers run a newer release"
+    )]
     Version {
         /// The version found.
         found: u64,
@@ -235,7 +237,7 @@ pub enum BlockError {
     Signature,
 }
 
-/// The rules of format version 1 beyond types and limits.
+/// The rules of the format beyond types and limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error, strum::VariantNames)]
 #[non_exhaustive]
 pub enum Rule {
@@ -266,7 +268,7 @@ pub enum Rule {
     /// Superseded dots ascend.
     #[error("superseded dots are not strictly ascending")]
     SupersededOrder,
-    /// A block has at least one op.
+    /// A block has at least one op or, from version 2, a request.
     #[error("the block has no op")]
     NoOps,
     /// An op has three items, four with an expiry, or five with kept seqs.
@@ -478,6 +480,12 @@ impl Block {
         )
     }
 
+    /// The lowest format version that can express the block.
+    #[must_use]
+    pub fn version(&self) -> u64 {
+        codec::version(&self.0.fields)
+    }
+
     /// The requests that the block applies, ascending.
     #[must_use]
     pub fn answers(&self) -> &[Answer] {
@@ -522,7 +530,7 @@ fn check(draft: &Draft, own: ReplicaId) -> Result<(), BlockError> {
     if !ascending(draft.parents.iter().map(|parent| position(&parent.dot).0)) {
         return Err(Rule::ParentOrder.into());
     }
-    if draft.ops.is_empty() {
+    if draft.ops.is_empty() && draft.answers.is_empty() {
         return Err(Rule::NoOps.into());
     }
     if !ascending(draft.ops.iter().map(|op| &op.key)) {
@@ -563,6 +571,13 @@ fn check(draft: &Draft, own: ReplicaId) -> Result<(), BlockError> {
 }
 
 fn check_kept(op: &Op, own: ReplicaId, seq: u64) -> Result<(), BlockError> {
+    if let Some(touch) = op.touch() {
+        return match touch.generation {
+            0 => Err(Rule::SeqZero.into()),
+            1..=MAX_UINT => Ok(()),
+            _ => Err(Rule::IntegerTooLarge.into()),
+        };
+    }
     count("kept seqs", op.kept.len(), MAX_WRITER_SIBLINGS - 1)?;
     for dot in op.kept.iter().map(|&seq| Dot { replica: own, seq }) {
         check_dot(&dot, own, seq)?;

@@ -61,6 +61,11 @@ impl Clock {
 
     /// The stamp of a new block.
     pub fn tick(&mut self, now: WallTime) -> Stamp {
+        self.tick_from(now, now)
+    }
+
+    /// The stamp of a block whose writes began at an earlier time.
+    pub(crate) fn tick_from(&mut self, began: WallTime, now: WallTime) -> Stamp {
         let drift = if active(Mutation::ClockUnbounded) {
             u64::MAX
         } else {
@@ -68,7 +73,7 @@ impl Clock {
         };
         let ceiling = WallTime(now.0.saturating_add(drift)).stamp();
         let next = (self.last.0.min(ceiling) + 1)
-            .max(now.stamp())
+            .max(began.min(now).stamp())
             .min(MAX_UINT);
         self.last = self.last.max(Stamp(next));
         Stamp(next)

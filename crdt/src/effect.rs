@@ -118,7 +118,8 @@ pub enum OpOutcome {
     Absent,
     /// A later op on the same key in the same batch took precedence.
     Overridden,
-    /// Another caller's put in the same group commit replaced the value at once. The dot identifies that other value.
+    /// Another caller's put in the same group commit replaced the value at once. The dot identifies that other value. For a
+    /// touch: the expiry was replaced, and the value keeps its dot.
     Replaced,
     /// The write is a retry. Its first attempt was committed with the outcome's dot.
     Repeated,

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::block::{Answer, Change, Op, RequestId};
+use crate::block::{Answer, Change, Expiry, Op, RequestId};
 use crate::clock::WallTime;
 use crate::codec::block::{ANSWER_BYTES, ANSWER_OP_BYTES, EMPTY_BLOCK_BYTES, op_bytes};
 use crate::dot::{Dot, ReplicaId};
@@ -10,12 +10,14 @@ use crate::effect::{OpOutcome, WriteRefusal};
 use crate::input::{LocalOp, LocalWrite, Token};
 use crate::key::Key;
 use crate::limits::{
-    MAX_BLOCK_BYTES, MAX_BLOCK_OPS, MAX_BLOCK_REQUESTS, MAX_OP_SUPERSEDED, MAX_WRITER_SIBLINGS,
+    MAX_BLOCK_BYTES, MAX_BLOCK_OPS, MAX_BLOCK_REQUESTS, MAX_OP_SUPERSEDED, MAX_UINT,
+    MAX_WRITER_SIBLINGS,
 };
-use crate::mutation::{Mutation, active};
+use crate::mutation::{Defect, Mutation, active};
 use crate::row::Row;
 use crate::step::Turn;
 use crate::store::View;
+use crate::touch::Touch;
 
 /// The block being gathered.
 #[derive(Debug, Default)]
@@ -25,11 +27,15 @@ pub(crate) struct Group {
     answers: BTreeMap<RequestId, Vec<Key>>,
     /// Callers waiting for this block.
     callers: Vec<Caller>,
+    /// When the latest write began, which bounds the stamp.
+    began: WallTime,
 }
 
 #[derive(Debug)]
 pub(crate) struct Caller {
     pub(crate) token: Token,
+    /// The write changes nothing that a reader sees, and gets no dot.
+    pub(crate) is_noop: bool,
     pub(crate) ops: Vec<OpOutcome>,
 }
 
@@ -72,12 +78,35 @@ pub(crate) struct Plan {
     ops: Vec<(usize, Op, Kind)>,
     outcomes: Vec<OpOutcome>,
     bytes: usize,
+    /// The request is recorded even without ops.
+    recorded: bool,
 }
 
 impl Plan {
-    /// Whether the write changes nothing.
+    /// Whether the write adds nothing to the block.
     pub(crate) fn is_empty(&self) -> bool {
-        self.ops.is_empty()
+        self.ops.is_empty() && !self.recorded
+    }
+
+    /// Applies a touch to the write's own earlier op.
+    fn touch(&mut self, index: usize, new: Option<Expiry>) -> OpOutcome {
+        let at = self
+            .ops
+            .binary_search_by_key(&index, |(index, ..)| *index)
+            .ok();
+        let Some((
+            _,
+            Op {
+                change: Change::Put { expiry, .. },
+                ..
+            },
+            _,
+        )) = at.and_then(|at| self.ops.get_mut(at))
+        else {
+            return OpOutcome::Absent;
+        };
+        *expiry = new;
+        OpOutcome::Replaced
     }
 
     pub(crate) fn into_outcomes(self) -> Vec<OpOutcome> {
@@ -92,11 +121,12 @@ pub(crate) struct Gathered {
     pub(crate) callers: Vec<Caller>,
     /// Ops at whose keys more may be alive than one op can supersede.
     pub(crate) crowded: Vec<(Key, Change)>,
+    pub(crate) began: WallTime,
 }
 
 impl Group {
     pub(crate) fn is_empty(&self) -> bool {
-        self.ops.is_empty()
+        self.callers.is_empty()
     }
 
     pub(crate) fn answers(&self, request: &RequestId) -> bool {
@@ -108,6 +138,7 @@ impl Group {
     pub(crate) fn judge<V: View>(
         &self,
         write: &LocalWrite,
+        is_attempt: bool,
         own: Option<ReplicaId>,
         view: &V,
         turn: &mut Turn,
@@ -122,15 +153,23 @@ impl Group {
         } else {
             &[]
         };
-        let last: BTreeMap<&Key, usize> = several
+        // A touch overrides only other touches.
+        let (touches, changes): (Vec<_>, Vec<_>) = several
             .iter()
             .enumerate()
+            .partition(|(_, op)| op.touches().is_some());
+        let last: BTreeMap<&Key, usize> = touches
+            .into_iter()
+            .chain(changes)
             .map(|(index, op)| (&op.key, index))
             .collect();
         let mut plan = Plan {
             ops: Vec::with_capacity(last.len().max(1)),
             outcomes: Vec::with_capacity(write.ops.len()),
             bytes: 0,
+            recorded: is_attempt
+                && write.request.is_some()
+                && !Defect::AbsentDeleteUnrecorded.is_active(),
         };
         let mut added = 0;
         for (index, op) in write.ops.iter().enumerate() {
@@ -149,14 +188,35 @@ impl Group {
                 return Ok(verdict);
             }
             if overridden {
-                plan.outcomes.push(OpOutcome::Overridden);
+                let touch = op
+                    .touches()
+                    .zip(last.get(&op.key).filter(|at| **at < index));
+                let outcome = touch.map_or(OpOutcome::Overridden, |(expiry, at)| {
+                    plan.touch(*at, expiry)
+                });
+                plan.outcomes.push(outcome);
+                continue;
+            }
+            if let Some(expiry) = op.touches() {
+                let touch = touch(&op.key, expiry, row, now);
+                plan.outcomes.push(
+                    touch
+                        .as_ref()
+                        .map_or(OpOutcome::Absent, |_| OpOutcome::Replaced),
+                );
+                plan.bytes += touch.as_ref().map_or(0, op_bytes);
+                added += usize::from(touch.is_some());
+                plan.ops
+                    .extend(touch.map(|touch| (index, touch, Kind::Seen)));
                 continue;
             }
             let Some((outcome, superseded, kind)) = decide(op, row, mine, now) else {
                 return Ok(Judged::Closes);
             };
             plan.outcomes.push(outcome);
-            if outcome != OpOutcome::Absent {
+            // A node with a slower clock still shows a value that has expired here.
+            let expired = is_attempt && mine.is_none() && !superseded.is_empty();
+            if outcome != OpOutcome::Absent || expired {
                 let kept = if kind == Kind::Seen {
                     kept(op, row, own, &superseded)
                 } else {
@@ -183,7 +243,7 @@ impl Group {
 
     /// Whether there is room for a plan that adds so many keys.
     fn fits(&self, write: &LocalWrite, mut plan: Plan, added: usize) -> Judged {
-        if plan.ops.is_empty() {
+        if plan.is_empty() {
             return Judged::Joins(plan);
         }
         if write.request.is_some() {
@@ -205,14 +265,24 @@ impl Group {
     }
 
     /// Takes a judged write in.
-    pub(crate) fn join(&mut self, plan: Plan, token: Token, request: Option<RequestId>) {
+    pub(crate) fn join(
+        &mut self,
+        plan: Plan,
+        token: Token,
+        request: Option<RequestId>,
+        began: WallTime,
+    ) {
+        self.began = self.began.max(began);
+        let is_noop = plan
+            .outcomes
+            .iter()
+            .all(|it| matches!(it, OpOutcome::Absent | OpOutcome::Overridden));
         // The sizes of overridden ops stay counted: an upper bound is enough.
         self.bytes += plan.bytes;
         if let Some(request) = request {
-            self.answers.insert(
-                request,
-                plan.ops.iter().map(|(_, op, _)| op.key.clone()).collect(),
-            );
+            let ops = plan.ops.iter().filter(|_| !is_noop);
+            self.answers
+                .insert(request, ops.map(|(_, op, _)| op.key.clone()).collect());
         }
         let caller = self.callers.len();
         for (index, op, terms) in plan.ops {
@@ -239,6 +309,7 @@ impl Group {
         }
         self.callers.push(Caller {
             token,
+            is_noop,
             ops: plan.outcomes,
         });
     }
@@ -250,6 +321,7 @@ impl Group {
             ops,
             answers,
             callers,
+            began,
             ..
         } = std::mem::take(self);
         let index: BTreeMap<&Key, u32> = ops.keys().zip(0..).collect();
@@ -275,6 +347,7 @@ impl Group {
             answers,
             callers,
             crowded,
+            began,
             ops: ops.into_values().map(|joined| joined.op).collect(),
         }
     }
@@ -284,6 +357,21 @@ impl Group {
 pub(crate) fn seen_all(row: &Row) -> Vec<Dot> {
     let forgotten = usize::from(active(Mutation::SeenForgotten) && row.siblings().len() > 1);
     row.dots().skip(forgotten).take(MAX_OP_SUPERSEDED).collect()
+}
+
+/// A touch of the unexpired values, if there are any.
+fn touch(key: &Key, expiry: Option<Expiry>, row: &Row, now: WallTime) -> Option<Op> {
+    let dots: Vec<Dot> = row
+        .visible(now)
+        .map(|it| it.dot)
+        .take(MAX_OP_SUPERSEDED)
+        .collect();
+    let generation = (dots.iter().map(|dot| row.generation(dot)).max()? + 1).min(MAX_UINT);
+    Some(Op::touching(
+        key.clone(),
+        dots,
+        Touch { generation, expiry },
+    ))
 }
 
 /// What is alive of the dots that a write names.
@@ -350,7 +438,7 @@ fn decide(
         (None, None) => row.winner(now).is_some(),
     };
     if !present {
-        return Some((OpOutcome::Absent, Vec::new(), kind));
+        return Some((OpOutcome::Absent, superseded, kind));
     }
     // Only a put of this very group is there: the tombstone would have nothing to supersede.
     (!superseded.is_empty()).then_some((OpOutcome::Deleted, superseded, kind))

@@ -50,7 +50,31 @@ pub enum KeyError {
     NotNormal,
 }
 
+/// No key in normal form starts with this character, which sorts before them.
+const BALLOTS: &str = "#ballots";
+
 impl Key {
+    /// The reserved key of a database's [ballots](crate::ballots). No prefix covers it, and users cannot name it.
+    #[doc(hidden)]
+    pub fn ballots() -> Self {
+        static KEY: std::sync::LazyLock<Key> = std::sync::LazyLock::new(|| Key(BALLOTS.into()));
+        KEY.clone()
+    }
+
+    /// Whether this is not a user's key.
+    pub fn is_reserved(&self) -> bool {
+        &*self.0 == BALLOTS
+    }
+
+    /// As [`Key::from_normal`], but also accepts the reserved key.
+    #[doc(hidden)]
+    pub fn from_stored(bytes: &[u8]) -> Result<Self, KeyError> {
+        if bytes == BALLOTS.as_bytes() {
+            return Ok(Self::ballots());
+        }
+        Self::from_normal(bytes)
+    }
+
     /// Normalises and checks a key: `a//b/` becomes `/a/b`.
     ///
     /// # Errors
@@ -177,6 +201,15 @@ pub struct KeyRange {
 }
 
 impl KeyRange {
+    /// Every row, including the reserved one.
+    #[doc(hidden)]
+    pub fn stored() -> Self {
+        Self {
+            start: BALLOTS.into(),
+            end: Prefix::root().end(),
+        }
+    }
+
     /// All keys below a prefix.
     #[must_use]
     pub fn of(prefix: &Prefix) -> Self {

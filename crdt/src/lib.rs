@@ -6,12 +6,14 @@
 #![deny(missing_docs)]
 
 mod backoff;
+pub mod ballots;
 pub mod block;
 mod claims;
 pub mod clock;
 pub mod codec;
 pub mod database;
 pub mod dot;
+mod duplicates;
 pub mod effect;
 mod group;
 pub mod heads;
@@ -29,6 +31,7 @@ pub mod snapshot;
 pub mod step;
 pub mod store;
 pub mod testing;
+mod touch;
 
 pub use backoff::Backoff;
 pub use block::{
@@ -55,3 +58,4 @@ pub use store::{
     Dropped, Durability, LogEntry, Meta, Order, Projection, ReplicaState, RequestRecord, RowWrite,
     SnapshotWrite, Staged, Store, StoredBlock, Truncation, View, VvEntry, WriteSet,
 };
+pub use touch::Touch;

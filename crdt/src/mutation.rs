@@ -131,6 +131,15 @@ mutations! {
     ListingNoFailover "fleet-listing-no-failover" "A forwarded listing waits for an unresponsive holder until it times out."
     WatchResumesFromNow "fleet-watch-resumes-from-now" "A watch that fails over skips the changes since its last event."
     CheckNeverSyncs "fleet-check-never-syncs" "A quorum check waits for a local write that is never synced."
+    ProposalNotRecovered "fleet-proposal-not-recovered" "A new decider ignores its predecessor's unfinished proposal."
+    ProposalMergedEarly "fleet-proposal-merged-early" "A decider merges its proposal without a quorum of votes."
+    DeciderNeverSuspected "fleet-decider-never-suspected" "Conditional writes wait for a decider that makes no progress."
+    LateCopyStays "late-copy-stays" "The second copy of a request stays visible."
+    AbsentDeleteUnrecorded "absent-delete-unrecorded" "A delete that finds nothing leaves no request record."
+    ClockTrusted "fleet-clock-trusted" "A member trusts its own clock against the others."
+    SuspendUnnoticed "fleet-suspend-unnoticed" "A holder keeps its leases across a suspend."
+    TouchByArrival "touch-by-arrival" "The touch that is merged last wins."
+    ExpiryUnchecked "expiry-unchecked" "A node deletes expired values without consulting other nodes."
 }
 
 #[cfg(not(feature = "mutations"))]

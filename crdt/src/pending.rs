@@ -13,6 +13,13 @@ use crate::quarantine::{QuarantineReason, Quarantined};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Source(pub u64);
 
+impl Source {
+    /// This node sealed the block outside its replica, and publishes it like a local write.
+    pub const SEALED_HERE: Self = Self(u64::MAX - 1);
+    /// The block comes from a chosen [proposal](crate::ballots), which the other holders have too.
+    pub const PROPOSAL: Self = Self(u64::MAX - 2);
+}
+
 /// Bounds of the pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PendingLimits {

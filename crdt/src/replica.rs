@@ -9,11 +9,9 @@ use crate::dot::{Author, Dot, ReplicaId, VersionVector};
 use crate::effect::{Effect, OpOutcome, WriteOutcome, WriteRefusal};
 use crate::group::{Gathered, Group, Judged, seen_all};
 use crate::heads::Heads;
-use crate::input::{Input, LocalWrite, Token};
+use crate::input::{Input, LocalOp, LocalWrite, Token};
 use crate::key::Key;
-use crate::limits::{
-    MAX_CLOCK_DRIFT_MS, MAX_OP_SUPERSEDED, MAX_UINT, MIN_NAMED_NONCE_GAP_MS, REPEATED_WITHIN_MS,
-};
+use crate::limits::{MAX_CLOCK_DRIFT_MS, MAX_OP_SUPERSEDED, MAX_UINT, MIN_NAMED_NONCE_GAP_MS};
 use crate::mutation::{Mutation, active};
 use crate::pending::{Pending, PendingLimits, Source};
 use crate::quarantine::{Conflicts, QuarantineReason, Quarantined};
@@ -63,6 +61,8 @@ pub struct Replica {
     pending: Pending,
     conflicts: Conflicts,
     ahead: (u64, Option<ReplicaId>),
+    /// Whether this replica removes the second copies of all requests, or only of those that it committed first.
+    removes_all_duplicates: bool,
 }
 
 /// Keys in one block that takes back what requests have put a second time: a megabyte of keys at most.
@@ -93,7 +93,14 @@ impl Replica {
             pending: Pending::new(limits),
             conflicts: Conflicts::default(),
             ahead: (0, None),
+            removes_all_duplicates: false,
         }
+    }
+
+    /// Sets whether this replica removes the second copy of any request, as a holder must. By default it does so only for requests
+    /// that it committed first, because other replicas may have no right to write.
+    pub fn remove_all_duplicates(&mut self, all: bool) {
+        self.removes_all_duplicates = all;
     }
 
     /// Starts a turn.
@@ -311,8 +318,10 @@ impl Replica {
         // A retried or refused write needs no row. Any other repeats the lookup and reports the error.
         drop(turn.prefetch(view, keys.take(crate::limits::MAX_BLOCK_OPS)));
         let mut group = Group::default();
-        for write in writes {
+        for mut write in writes {
             let token = write.token;
+            let began = write.ops.last().and_then(LocalOp::attempted);
+            write.ops.pop_if(|_| began.is_some());
             if let Some(request) = write.request {
                 if group.answers(&request) {
                     self.seal(&mut group, env, view, turn)?;
@@ -322,10 +331,24 @@ impl Replica {
                     continue;
                 }
             }
-            let mut judged = group.judge(&write, self.writer_id(), view, turn, env.now)?;
+            let mut judged = group.judge(
+                &write,
+                began.is_some(),
+                self.writer_id(),
+                view,
+                turn,
+                env.now,
+            )?;
             if matches!(judged, Judged::Closes) {
                 self.seal(&mut group, env, view, turn)?;
-                judged = group.judge(&write, self.writer_id(), view, turn, env.now)?;
+                judged = group.judge(
+                    &write,
+                    began.is_some(),
+                    self.writer_id(),
+                    view,
+                    turn,
+                    env.now,
+                )?;
             }
             match judged {
                 Judged::Joins(plan) if plan.is_empty() => {
@@ -335,7 +358,9 @@ impl Replica {
                     };
                     turn.effect(Effect::Written { token, outcome });
                 }
-                Judged::Joins(plan) => group.join(plan, token, write.request),
+                Judged::Joins(plan) => {
+                    group.join(plan, token, write.request, began.unwrap_or(env.now));
+                }
                 Judged::Refused(refusal) => turn.effect(Effect::Refused { token, refusal }),
                 // An empty group closes for nothing: there is no op in the way, a tombstone over an empty row is absent, a
                 // size is refused.
@@ -386,6 +411,7 @@ impl Replica {
             mut answers,
             callers,
             crowded,
+            began,
         } = group.take();
         let second = if active(Mutation::BatchTorn) && ops.len() > 1 {
             ops.pop()
@@ -397,7 +423,7 @@ impl Replica {
                 .ops
                 .retain(|op| (0_u32..).zip(&ops).any(|(at, _)| at == *op));
         }
-        let draft = self.draft(ops, answers, env);
+        let draft = self.draft(ops, answers, began, env);
         let block = match Block::seal(draft, env.signer) {
             Ok(block) => block,
             Err(error) => {
@@ -413,13 +439,13 @@ impl Replica {
         let dot = block.dot();
         self.merge_local(block, view, turn)?;
         if let Some(Ok(block)) =
-            second.map(|op| Block::seal(self.draft(vec![op], Vec::new(), env), env.signer))
+            second.map(|op| Block::seal(self.draft(vec![op], Vec::new(), env.now, env), env.signer))
         {
             self.merge_local(block, view, turn)?;
         }
         for caller in callers {
             let outcome = WriteOutcome {
-                dot: Some(dot),
+                dot: (!caller.is_noop).then_some(dot),
                 ops: caller.ops,
             };
             turn.effect(Effect::Written {
@@ -453,7 +479,7 @@ impl Replica {
                 superseded: seen_all(row),
                 kept: Vec::new(),
             };
-            let draft = self.draft(vec![op], Vec::new(), env);
+            let draft = self.draft(vec![op], Vec::new(), env.now, env);
             match Block::seal(draft, env.signer) {
                 Ok(block) => self.merge_local(block, view, turn)?,
                 // The caller's write itself is done; what is left stays as siblings, which a later write supersedes.
@@ -494,67 +520,8 @@ impl Replica {
                 return Ok(());
             }
             // One that cannot be sealed leaves a sibling, which a later write supersedes.
-            if let Ok(block) = Block::seal(self.draft(ops, Vec::new(), env), env.signer) {
+            if let Ok(block) = Block::seal(self.draft(ops, Vec::new(), env.now, env), env.signer) {
                 self.merge_local(block, view, turn)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Looks at a block that answers requests which this node has answered before: somebody asked another node again when this one
-    /// was silent. If what the request put here was deleted or replaced since, by who did not know of the second put, that one
-    /// would bring it back: it is to go as well. Whoever removed the first had not merged this block, or it would have come before
-    /// that. A put that has itself replaced something here stays, or nothing would be left of both.
-    fn note_repeated<V: View>(
-        &self,
-        block: &Block,
-        took: &BTreeSet<u32>,
-        view: &V,
-        turn: &mut Turn,
-    ) -> Result<(), V::Error> {
-        let dot = block.dot();
-        // By ops: this node's own answers to all of their requests, or nothing if one has none.
-        let mut others: BTreeMap<u32, Option<BTreeSet<Dot>>> = BTreeMap::new();
-        for answer in block.answers() {
-            let known = match turn.requests.get(&answer.request) {
-                Some(record) => Some((record.dot, record.stamp)),
-                None => view
-                    .request(&answer.request)?
-                    .map(|record| (record.dot, record.stamp)),
-            };
-            let own = |dot: &Dot| {
-                self.vv
-                    .get(&dot.replica)
-                    .is_some_and(|it| it.author.public_key == self.public_key)
-            };
-            // After a while the same id is another request.
-            let retry = |stamp: Stamp| {
-                block.stamp().unix_ms().abs_diff(stamp.unix_ms()) <= REPEATED_WITHIN_MS
-            };
-            let known = known.filter(|(other, stamp)| {
-                *other != dot && self.covers(other) && own(other) && retry(*stamp)
-            });
-            for op in &answer.ops {
-                let dots = others.entry(*op).or_insert_with(|| Some(BTreeSet::new()));
-                *dots = dots.take().zip(known).map(|(mut dots, (other, _))| {
-                    dots.insert(other);
-                    dots
-                });
-            }
-        }
-        for (at, op) in (0_u32..).zip(block.ops()) {
-            // What expires goes by itself, each in its own time.
-            if took.contains(&at) || !matches!(op.change, Change::Put { expiry: None, .. }) {
-                continue;
-            }
-            if let Some(Some(others)) = others.get(&at)
-                && turn
-                    .row(view, &op.key)?
-                    .row
-                    .dots()
-                    .all(|alive| !others.contains(&alive))
-            {
-                turn.repeated.entry(op.key.clone()).or_default().insert(dot);
             }
         }
         Ok(())
@@ -564,6 +531,7 @@ impl Replica {
         &mut self,
         ops: Vec<Op>,
         answers: Vec<crate::block::Answer>,
+        began: WallTime,
         env: &mut Env<'_>,
     ) -> Draft {
         let database = self.database;
@@ -596,7 +564,7 @@ impl Replica {
             author: writer.author,
             seq: self.seq(&writer.replica)
                 + u64::from(!(active(Mutation::SeqReused) && self.seq(&writer.replica) == 2)),
-            stamp: self.clock.tick(env.now),
+            stamp: self.clock.tick_from(began, env.now),
             parents,
             ops,
             answers,
@@ -712,10 +680,14 @@ impl Replica {
         }
         turn.prefetch(view, block.ops().iter().map(|op| &op.key))?;
         self.merge(&block, view, turn)?;
-        turn.effect(Effect::Merged {
-            revision: self.meta.revision,
-            dot,
-            source,
+        let revision = self.meta.revision;
+        turn.effect(match source {
+            Source::SEALED_HERE => Effect::Sealed { revision, block },
+            _ => Effect::Merged {
+                revision,
+                dot,
+                source,
+            },
         });
         Ok(true)
     }
@@ -929,6 +901,18 @@ impl Replica {
         for (at, op) in (0_u32..).zip(block.ops()) {
             let entry = turn.row(view, &op.key)?;
             let row = entry.change();
+            if let Some(touch) = op.touch() {
+                for dot in &op.superseded {
+                    if let Some((old, new)) =
+                        row.touch(&op.key, dot, touch, || view.value(&op.key, dot))?
+                    {
+                        self.meta.digest.remove(old);
+                        self.meta.digest.add(new);
+                    }
+                }
+                turn.touched = true;
+                continue;
+            }
             let all_dropped = row.apply(op, dot, stamp);
             if !all_dropped.is_empty() && !block.answers().is_empty() {
                 took.insert(at);
@@ -985,21 +969,24 @@ impl Replica {
             }
         }
         turn.blocks.push((self.meta.revision, block.clone()));
-        if repeated {
-            self.note_repeated(block, &took, view, turn)
-        } else {
-            Ok(())
+        if !repeated {
+            return Ok(());
         }
+        let is_own = |it: &VvEntry| it.author.public_key == self.public_key;
+        let counts = |first: &Dot| {
+            self.covers(first)
+                && (self.removes_all_duplicates || self.vv.get(&first.replica).is_some_and(is_own))
+        };
+        crate::duplicates::note(block, &took, counts, view, turn)
     }
 }
 
 fn repeated(write: &LocalWrite, record: &RequestRecord) -> Effect {
-    let ops = vec![OpOutcome::Repeated; write.ops.len()];
+    // A request without ops found nothing to delete.
+    let dot = (!record.ops.is_empty()).then_some(record.dot);
+    let ops = vec![dot.map_or(OpOutcome::Absent, |_| OpOutcome::Repeated); write.ops.len()];
     Effect::Written {
         token: write.token,
-        outcome: WriteOutcome {
-            dot: Some(record.dot),
-            ops,
-        },
+        outcome: WriteOutcome { dot, ops },
     }
 }

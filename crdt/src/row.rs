@@ -1,6 +1,6 @@
 //! Rows: the siblings at one key.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
@@ -9,7 +9,8 @@ use crate::block::{Change, Expiry, Op};
 use crate::clock::{Stamp, WallTime};
 use crate::dot::{Dot, ReplicaId, VersionVector};
 use crate::key::Key;
-use crate::mutation::{Mutation, active};
+use crate::mutation::{Defect, Mutation, active};
+use crate::touch::Touch;
 
 /// The first 16 bytes of a hash over one sibling with its key; the state digest is the sum of all checks modulo 2^128.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
@@ -88,55 +89,128 @@ impl std::fmt::Debug for Sibling {
 
 /// The siblings at one key in descending rank, winner first; empty if the key is absent.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Row(Vec<Sibling>);
+pub struct Row {
+    siblings: Vec<Sibling>,
+    /// The generations of the touched siblings.
+    generations: BTreeMap<Dot, u64>,
+}
 
 impl Row {
     /// A row of these siblings, in any order.
     #[must_use]
     pub fn new(mut siblings: Vec<Sibling>) -> Self {
         siblings.sort_unstable_by_key(|sibling| std::cmp::Reverse(sibling.rank()));
-        Self(siblings)
+        Self {
+            siblings,
+            generations: BTreeMap::new(),
+        }
+    }
+
+    /// How often a sibling was touched in sequence.
+    #[must_use]
+    pub fn generation(&self, dot: &Dot) -> u64 {
+        self.generations.get(dot).copied().unwrap_or(0)
+    }
+
+    /// Whether any sibling was touched.
+    #[must_use]
+    pub fn is_touched(&self) -> bool {
+        !self.generations.is_empty()
+    }
+
+    /// Restores the generations of touched siblings.
+    #[must_use]
+    pub fn with_generations(mut self, generations: impl IntoIterator<Item = (Dot, u64)>) -> Self {
+        self.generations.extend(
+            generations
+                .into_iter()
+                .filter(|(_, generation)| *generation > 0),
+        );
+        self
+    }
+
+    /// The siblings' values, for a store that keeps some apart.
+    pub fn values_mut(&mut self) -> impl Iterator<Item = (Dot, u32, &mut Option<Bytes>)> {
+        self.siblings
+            .iter_mut()
+            .map(|it| (it.dot, it.len, &mut it.value))
+    }
+
+    /// Applies a touch to the sibling `dot`, unless a greater one was applied, and returns its old and new check. `apart` reads a
+    /// value that is not in the row.
+    pub(crate) fn touch<E>(
+        &mut self,
+        key: &Key,
+        dot: &Dot,
+        touch: Touch,
+        apart: impl FnOnce() -> Result<Option<Bytes>, E>,
+    ) -> Result<Option<(Check, Check)>, E> {
+        let generation = self.generation(dot);
+        let Some(sibling) = self.siblings.iter_mut().find(|it| it.dot == *dot) else {
+            return Ok(None);
+        };
+        let expiry = sibling.expiry;
+        if !touch.beats(Touch { generation, expiry }) && !Defect::TouchByArrival.is_active() {
+            return Ok(None);
+        }
+        let old = sibling.check;
+        // A missing value is corruption, which verification reports.
+        if let Some(value) = sibling
+            .value
+            .clone()
+            .map_or_else(apart, |it| Ok(Some(it)))?
+        {
+            sibling.check = check(key, dot, sibling.stamp, touch.expiry, &value);
+        }
+        sibling.expiry = touch.expiry;
+        self.generations.insert(*dot, touch.generation);
+        Ok(Some((old, sibling.check)))
     }
 
     /// The siblings, winner first.
     #[must_use]
     pub fn siblings(&self) -> &[Sibling] {
-        &self.0
+        &self.siblings
     }
 
     /// The siblings, winner first.
     #[must_use]
     pub fn into_siblings(self) -> Vec<Sibling> {
-        self.0
+        self.siblings
     }
 
     /// Whether the row has no siblings.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.siblings.is_empty()
     }
 
     /// What `get` returns at this time: the greatest sibling that has not expired.
     #[must_use]
     pub fn winner(&self, now: WallTime) -> Option<&Sibling> {
-        self.0.iter().find(|sibling| !sibling.is_expired(now))
+        self.siblings
+            .iter()
+            .find(|sibling| !sibling.is_expired(now))
     }
 
     /// The siblings that reads see at this time, winner first.
     pub fn visible(&self, now: WallTime) -> impl Iterator<Item = &Sibling> {
-        self.0
+        self.siblings
             .iter()
             .filter(move |sibling| !sibling.is_expired(now))
     }
 
     /// The siblings' dots.
     pub fn dots(&self) -> impl Iterator<Item = Dot> + '_ {
-        self.0.iter().map(|sibling| sibling.dot)
+        self.siblings.iter().map(|sibling| sibling.dot)
     }
 
     /// Applies one op of the block `dot`: drops what it supersedes, adds what it puts. Returns the dropped siblings. All of
-    /// the writer's earlier blocks must have been applied.
+    /// the writer's earlier blocks must have been applied. Ignores a touch, which needs the store.
     pub fn apply(&mut self, op: &Op, dot: Dot, stamp: Stamp) -> Vec<Sibling> {
+        if op.touch().is_some() {
+            return Vec::new();
+        }
         let spared = op
             .superseded
             .first()
@@ -145,17 +219,17 @@ impl Row {
         let outlived =
             |other: &Dot| puts && other.replica == dot.replica && !op.kept.contains(&other.seq);
         let dropped = if !puts && active(Mutation::TombstoneTakesAll) {
-            std::mem::take(&mut self.0)
+            std::mem::take(&mut self.siblings)
         } else if op.superseded.len() <= 8 {
             let goes = |other: &Dot| {
                 (op.superseded.contains(other) || outlived(other)) && Some(other) != spared
             };
-            self.0
+            self.siblings
                 .extract_if(.., |sibling| goes(&sibling.dot))
                 .collect()
         } else {
             let superseded: BTreeSet<&Dot> = op.superseded.iter().collect();
-            self.0
+            self.siblings
                 .extract_if(.., |sibling| {
                     superseded.contains(&sibling.dot) || outlived(&sibling.dot)
                 })
@@ -164,9 +238,12 @@ impl Row {
         if let Change::Put { value, expiry } = &op.change {
             let sibling = Sibling::of(&op.key, dot, stamp, value.clone(), *expiry);
             let at = self
-                .0
+                .siblings
                 .partition_point(|other| other.rank() > sibling.rank());
-            self.0.insert(at, sibling);
+            self.siblings.insert(at, sibling);
+        }
+        for sibling in &dropped {
+            self.generations.remove(&sibling.dot);
         }
         dropped
     }
@@ -185,14 +262,43 @@ impl Row {
         let my_dots: BTreeSet<Dot> = mine.dots().collect();
         let their_dots: BTreeSet<Dot> = theirs.dots().collect();
         let kept = mine
-            .0
+            .siblings
             .iter()
             .filter(|sibling| their_dots.contains(&sibling.dot) || !their_vv.covers(&sibling.dot));
         let added = theirs
-            .0
+            .siblings
             .iter()
             .filter(|sibling| !my_dots.contains(&sibling.dot) && !my_vv.covers(&sibling.dot));
-        Self::new(kept.chain(added).cloned().collect())
+        let mut joined = Self::new(kept.chain(added).cloned().collect());
+        if mine.is_touched() || theirs.is_touched() {
+            joined.join_touches([mine, theirs]);
+        }
+        joined
+    }
+
+    /// Gives each sibling the greater of its touches in the two rows.
+    fn join_touches(&mut self, rows: [&Self; 2]) {
+        let mut latest: BTreeMap<Dot, (Touch, Check)> = BTreeMap::new();
+        for row in rows {
+            for Sibling {
+                dot, expiry, check, ..
+            } in &row.siblings
+            {
+                let touch = Touch {
+                    generation: row.generation(dot),
+                    expiry: *expiry,
+                };
+                if touch.generation > 0 && latest.get(dot).is_none_or(|(it, _)| touch.beats(*it)) {
+                    latest.insert(*dot, (touch, *check));
+                }
+            }
+        }
+        for sibling in &mut self.siblings {
+            if let Some((touch, check)) = latest.get(&sibling.dot) {
+                (sibling.expiry, sibling.check) = (touch.expiry, *check);
+                self.generations.insert(sibling.dot, touch.generation);
+            }
+        }
     }
 }
 

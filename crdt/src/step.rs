@@ -35,6 +35,8 @@ pub struct Turn {
     pub(crate) snapshot: Vec<SnapshotWrite>,
     /// Rows changed otherwise than by blocks.
     pub(crate) switched: bool,
+    /// An expiry changed.
+    pub(crate) touched: bool,
     pub(crate) forgotten: BTreeMap<RequestId, Stamp>,
     /// What a request has put a second time, to be superseded.
     pub(crate) repeated: BTreeMap<Key, BTreeSet<Dot>>,
@@ -65,6 +67,7 @@ impl Turn {
             floors: BTreeMap::new(),
             snapshot: Vec::new(),
             switched: false,
+            touched: false,
             forgotten: BTreeMap::new(),
             repeated: BTreeMap::new(),
             effects: Vec::new(),
@@ -200,22 +203,21 @@ impl Step {
             }
             match (entry.stored.is_empty(), entry.row.is_empty()) {
                 (true, true) => continue,
+                _ if key.is_reserved() => {}
                 (true, false) => meta.keys += 1,
                 (false, true) => meta.keys -= u64::from(!active(Mutation::KeysNotLowered)),
                 (false, false) => {}
             }
             if let (Some(now), Some(changed)) = (turn.watched, &mut changed)
+                && !key.is_reserved()
                 && entry.shows_another(now)
             {
                 changed.push(key.clone());
             }
-            let mut dropped = entry.stored;
-            dropped.retain(|sibling| entry.row.dots().all(|alive| alive != sibling.dot));
-            rows.push(RowWrite {
-                key,
-                row: entry.row,
-                dropped,
-            });
+            rows.push(RowWrite::replacing(key, entry.stored, entry.row));
+        }
+        if let Some(changed) = changed.as_mut().filter(|_| turn.touched) {
+            changed.insert(0, Key::ballots());
         }
         let writes = WriteSet {
             database,
@@ -347,6 +349,7 @@ pub struct Changes {
     pub to: u64,
     /// The block at that revision.
     pub dot: Dot,
-    /// The keys whose winner has changed, ascending. A merged sibling that loses changes none.
+    /// The keys whose winner has changed, ascending. A merged sibling that loses changes none. The
+    /// [reserved](Key::is_reserved) key stands for changed expiries.
     pub keys: Vec<Key>,
 }

@@ -250,8 +250,27 @@ pub struct RowWrite {
     /// The whole new row; delete the record when it is empty. A sibling without a value is one whose value the store
     /// already keeps apart.
     pub row: Row,
-    /// The stored siblings that this write removes.
+    /// The stored siblings that this write removes, or whose expiry it changes. The latter are still in `row` and keep their values.
     pub dropped: Vec<Dropped>,
+}
+
+impl RowWrite {
+    /// Replaces the `stored` siblings of a key with `row`.
+    pub(crate) fn replacing(key: Key, mut stored: Vec<Dropped>, row: Row) -> Self {
+        let stays = |old: &Dropped| row.siblings().iter().any(|it| Dropped::of(it) == *old);
+        stored.retain(|old| !stays(old));
+        Self {
+            key,
+            row,
+            dropped: stored,
+        }
+    }
+
+    /// The stored siblings that are gone.
+    pub fn removed(&self) -> impl Iterator<Item = &Dropped> {
+        let stays = |dot: Dot| self.row.generation(&dot) > 0;
+        self.dropped.iter().filter(move |it| !stays(it.dot))
+    }
 }
 
 /// A sibling to remove from the store.

@@ -560,3 +560,50 @@ fn drafts_beyond_a_limit_or_rule_are_not_sealed() {
         assert_eq!(refused(draft), BlockError::Rule(rule));
     }
 }
+
+#[test]
+fn blocks_of_version_2_are_stable() {
+    let touch = |generation, ms| {
+        let touch = crdt::Touch {
+            generation,
+            expiry: Expiry::at_unix_ms(ms),
+        };
+        draft(
+            2,
+            vec![],
+            vec![Op::touching(key("/k"), vec![own(1)], touch)],
+        )
+    };
+    let ballot = Op {
+        key: crdt::Key::ballots(),
+        ..put("/k", "record", vec![])
+    };
+    let answers = vec![Answer {
+        request: RequestId([9; 16]),
+        ops: vec![],
+    }];
+    let mut text = String::new();
+    for (name, draft) in [
+        ("touch", touch(1, 1_800_000_000_000)),
+        ("touch_without_expiry", touch(24, 0)),
+        ("ballot", draft(1, vec![], vec![ballot])),
+        (
+            "no_ops",
+            Draft {
+                answers,
+                ..draft(1, vec![], vec![])
+            },
+        ),
+    ] {
+        let block = Block::seal(draft, &signer()).unwrap();
+        assert_eq!(
+            Block::from_store(block.bytes().clone()).as_ref(),
+            Ok(&block)
+        );
+        writeln!(text, "{name} {}", hex(block.bytes())).unwrap();
+        let mut older = block.bytes().to_vec();
+        assert_eq!(std::mem::replace(&mut older[1], 1), 2, "{name}");
+        assert!(Block::from_store(older.into()).is_err(), "{name}");
+    }
+    keep("version2.txt", &text);
+}

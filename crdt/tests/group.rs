@@ -546,15 +546,15 @@ fn what_a_request_has_put_a_second_time_does_not_come_back_once_the_first_is_gon
                 if let Some(op) = later.clone() {
                     nodes[usize::from(silent)].batch(vec![op]);
                 }
-                // One that answered nothing does nothing.
                 nodes.push(Node::new(9));
                 let before = nodes.iter().map(|node| node.blocks().len()).sum::<usize>();
                 exchange(&mut nodes);
                 let more = nodes[0].blocks().len() - before;
                 assert!(
-                    more <= usize::from(silent) && (more > 0) == later.is_some(),
+                    (1..=nodes.len() * usize::from(silent)).contains(&more),
                     "{more}"
                 );
+                assert_eq!(nodes[0].row("/j").siblings().len(), 1);
                 assert_eq!(
                     nodes[0].get("/k"),
                     left.map(Into::into),

@@ -21,6 +21,7 @@ mod raw;
 mod refused;
 mod scripts;
 mod snapshot;
+mod touch;
 mod vectors;
 
 use crdt::testing::world;

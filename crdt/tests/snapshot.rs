@@ -126,6 +126,12 @@ fn join_all(node: &mut Node) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Joins a snapshot of another node.
+pub fn sync(node: &mut Node, other: &Node) {
+    stage_all(node, &transfer(&other.store, 200));
+    join_all(node).unwrap();
+}
+
 /// The node's state must be that of all blocks that its version vector names.
 fn check(node: &Node, all: &BTreeMap<Dot, Block>) {
     let vv = node.vv();

@@ -1,4 +1,4 @@
-//! Block encoding, format version 1: a DAG-CBOR array of ten items.
+//! Block encoding: a DAG-CBOR array of ten items.
 
 use std::ops::Range;
 
@@ -16,8 +16,8 @@ use crate::limits::{
     MAX_BLOCK_BYTES, MAX_BLOCK_OPS, MAX_BLOCK_PARENTS, MAX_BLOCK_REQUESTS, MAX_KEY_BYTES,
     MAX_OP_SUPERSEDED, MAX_VALUE_BYTES, MAX_WRITER_SIBLINGS,
 };
+use crate::touch::Touch;
 
-const VERSION: u64 = 1;
 /// One header byte of the array of ten.
 const ARRAY_HEAD: [u8; 1] = [0x8a];
 /// Tag 42, a byte string of 37: identity multibase, CID version 1, DAG-CBOR, sha2-256 of 32 bytes.
@@ -31,6 +31,12 @@ pub(crate) struct Decoded {
     pub(crate) signature: [u8; 64],
     /// Where the signed items stand.
     pub(crate) body: Range<usize>,
+}
+
+/// A block has version 2 only if it needs that: for a touch, the reserved key, or requests without ops.
+pub(crate) fn version(draft: &Draft) -> u64 {
+    let is_new = |op: &Op| op.touch().is_some() || op.key.is_reserved();
+    1 + u64::from(draft.ops.is_empty() || draft.ops.iter().any(is_new))
 }
 
 /// The order of dots in a block: the author is index 0, the others follow in the table's order.
@@ -48,7 +54,9 @@ pub(crate) fn sort(draft: &mut Draft, own: ReplicaId) {
     for op in &mut draft.ops {
         op.superseded
             .sort_unstable_by_key(|dot| index_order(dot, own));
-        op.kept.sort_unstable();
+        if op.touch().is_none() {
+            op.kept.sort_unstable();
+        }
     }
     draft.answers.sort_unstable_by_key(|answer| answer.request);
 }
@@ -64,7 +72,7 @@ pub(crate) fn encode_body(draft: &Draft, own: ReplicaId) -> Writer {
         }
     };
     let mut out = Writer::with_capacity(body_bytes(draft, table.len()));
-    out.uint(VERSION).bytes(&draft.database.0);
+    out.uint(version(draft)).bytes(&draft.database.0);
     out.array(2)
         .bytes(&draft.author.public_key)
         .uint(draft.author.nonce);
@@ -85,9 +93,10 @@ pub(crate) fn encode_body(draft: &Draft, own: ReplicaId) -> Writer {
     for op in &draft.ops {
         let expiry = match &op.change {
             Change::Put { expiry, .. } => *expiry,
-            Change::Tombstone => None,
+            Change::Tombstone => op.touch().and_then(|touch| touch.expiry),
         };
         let items = match (expiry, op.kept.len()) {
+            _ if op.touch().is_some() => 6,
             (None, 0) => 3,
             (Some(_), 0) => 4,
             _ => 5,
@@ -104,7 +113,9 @@ pub(crate) fn encode_body(draft: &Draft, own: ReplicaId) -> Writer {
         if items > 3 {
             out.uint(expiry.map_or(0, Expiry::unix_ms));
         }
-        if items > 4 {
+        if let Some(touch) = op.touch() {
+            out.array(0).uint(touch.generation);
+        } else if items > 4 {
             out.array(op.kept.len());
             for seq in &op.kept {
                 out.uint(*seq);
@@ -133,9 +144,9 @@ pub(crate) fn decode(bytes: &Bytes) -> Result<Decoded, BlockError> {
     let mut input = Reader::new(bytes.clone());
     input.literal("an array of 10 items", &ARRAY_HEAD)?;
     let start = input.offset();
-    let version = input.uint("the format version")?;
-    if version != VERSION {
-        return Err(BlockError::Version { found: version });
+    let found = input.uint("the format version")?;
+    if !(1..=2).contains(&found) {
+        return Err(BlockError::Version { found });
     }
     let database = DatabaseId(input.bytes_of("a database id of 32 bytes")?);
     input.array_of("an author of 2 items", 2)?;
@@ -148,7 +159,7 @@ pub(crate) fn decode(bytes: &Bytes) -> Result<Decoded, BlockError> {
     let seq = input.uint("a seq")?;
     let stamp = Stamp(input.uint("a stamp")?);
     let parents = read_parents(&mut input, &mut table)?;
-    let ops = read_ops(&mut input, &mut table)?;
+    let ops = read_ops(&mut input, &mut table, found)?;
     let answers = read_answers(&mut input)?;
     let body = start..input.offset();
     let signature = input.bytes_of("a signature of 64 bytes")?;
@@ -165,6 +176,11 @@ pub(crate) fn decode(bytes: &Bytes) -> Result<Decoded, BlockError> {
         ops,
         answers,
     };
+    match (found, version(&draft)) {
+        (1, 2) => return Err(Rule::NoOps.into()),
+        (2, 1) => return Err(BlockError::Version { found }),
+        _ => {}
+    }
     Ok(Decoded {
         draft,
         replica: own,
@@ -287,15 +303,22 @@ fn read_parents(input: &mut Reader, table: &mut Table) -> Result<Vec<Parent>, Bl
     Ok(parents)
 }
 
-fn read_ops(input: &mut Reader, table: &mut Table) -> Result<Vec<Op>, BlockError> {
+fn read_ops(input: &mut Reader, table: &mut Table, version: u64) -> Result<Vec<Op>, BlockError> {
     let len = input.array("a list of ops", MAX_BLOCK_OPS)?;
     // The smallest op is a list head, a key of two bytes with its head, a value and a list of dots: the bound on what
     // is reserved keeps memory within a few times the input.
     let mut ops = Vec::with_capacity(len.min(input.left() / 32 + 1));
     for index in 0..len {
-        let items = input.array("an op of 3 to 5 items", 5)?;
+        let items = match version {
+            1 => input.array("an op of 3 to 5 items", 5)?,
+            _ => input.array("an op of 3 to 6 items", 6)?,
+        };
         let key = input.text("a key", MAX_KEY_BYTES)?;
-        let key = Key::from_normal(&key).map_err(|source| BlockError::Key { op: index, source })?;
+        let key = match version {
+            1 => Key::from_normal(&key),
+            _ => Key::from_stored(&key),
+        };
+        let key = key.map_err(|source| BlockError::Key { op: index, source })?;
         let value = input.bytes_or_null("a value or null", MAX_VALUE_BYTES)?;
         let dots = input.array("a list of superseded dots", MAX_OP_SUPERSEDED)?;
         let mut superseded = Vec::with_capacity(dots.min(input.left() / 3));
@@ -306,9 +329,18 @@ fn read_ops(input: &mut Reader, table: &mut Table) -> Result<Vec<Op>, BlockError
         let expiry = match items {
             3 => None,
             4 => Some(Expiry::at_unix_ms(input.uint("an expiry")?).ok_or(Rule::ExpiryZero)?),
-            5 => Expiry::at_unix_ms(input.uint("an expiry")?),
+            5 | 6 => Expiry::at_unix_ms(input.uint("an expiry")?),
             _ => return Err(Rule::OpItems.into()),
         };
+        if items == 6 {
+            input.array_of("an empty list", 0)?;
+            let generation = input.uint("a generation")?;
+            if value.is_some() {
+                return Err(Rule::OpItems.into());
+            }
+            ops.push(Op::touching(key, superseded, Touch { generation, expiry }));
+            continue;
+        }
         let kept = if items == 5 {
             read_kept(input)?
         } else {

@@ -1,5 +1,7 @@
 //! Encoding of snapshot headers, cursors and chunks, in the same canonical CBOR as blocks.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 
@@ -128,7 +130,7 @@ pub(super) enum Items {
     Heads(Vec<(Dot, Head)>),
     Requests(Vec<(RequestId, RequestRecord)>),
     /// The siblings of the first key may continue those of the chunk before.
-    Rows(Vec<(Key, Vec<Sibling>)>),
+    Rows(Vec<(Key, Row)>),
 }
 
 /// A chunk whose hash, ordering and sibling checksums have been verified.
@@ -159,8 +161,8 @@ impl Chunk {
             return Err(SnapshotError::Hash);
         }
         if let Items::Rows(rows) = decode(database, bytes.clone())? {
-            for (key, siblings) in &rows {
-                for sibling in siblings {
+            for (key, row) in &rows {
+                for sibling in row.siblings() {
                     let value = sibling.value.as_deref().unwrap_or_default();
                     if check(key, &sibling.dot, sibling.stamp, sibling.expiry, value)
                         != sibling.check
@@ -247,10 +249,10 @@ impl Builder {
     }
 
     /// One sibling with its value: an item of its own, so that a row of any size can be cut.
-    pub(super) fn sibling(&mut self, key: &Key, sibling: &Sibling, value: &[u8]) {
+    pub(super) fn sibling(&mut self, key: &Key, sibling: &Sibling, generation: u64, value: &[u8]) {
         self.items += 1;
         self.out
-            .array(7)
+            .array(7 + usize::from(generation > 0))
             .text(key.as_str())
             .bytes(&sibling.dot.replica.0)
             .uint(sibling.dot.seq)
@@ -259,6 +261,9 @@ impl Builder {
             .uint(sibling.expiry.map_or(0, Expiry::unix_ms))
             .bytes(&sibling.check.0.to_be_bytes())
             .bytes(value);
+        if generation > 0 {
+            self.out.uint(generation);
+        }
     }
 
     /// `[part, [item, …]]`.
@@ -346,10 +351,14 @@ fn request(input: &mut Reader) -> Result<(RequestId, RequestRecord), SnapshotErr
     Ok((id, RequestRecord { dot, ops, stamp }))
 }
 
-fn rows(input: &mut Reader, count: usize) -> Result<Vec<(Key, Vec<Sibling>)>, SnapshotError> {
+fn rows(input: &mut Reader, count: usize) -> Result<Vec<(Key, Row)>, SnapshotError> {
     let mut rows: Vec<(Key, Vec<Sibling>)> = Vec::new();
+    let mut generations = BTreeMap::<Key, Vec<(Dot, u64)>>::new();
     for _ in 0..count {
-        input.array_of("a sibling", 7)?;
+        let items = input.array("a sibling", 8)?;
+        if items < 7 {
+            return Err(SnapshotError::Value { what: "a sibling" });
+        }
         let key = key(input)?;
         let (dot, stamp) = (dot(input)?, Stamp(input.uint("a stamp")?));
         let expiry = match input.uint("an expiry")? {
@@ -358,6 +367,12 @@ fn rows(input: &mut Reader, count: usize) -> Result<Vec<(Key, Vec<Sibling>)>, Sn
         };
         let check = Check(u128::from_be_bytes(input.bytes_of("a check")?));
         let value = input.bytes("a value", MAX_VALUE_BYTES)?;
+        if items == 8 {
+            generations
+                .entry(key.clone())
+                .or_default()
+                .push((dot, seq(input)?));
+        }
         let len = u32::try_from(value.len()).unwrap_or(u32::MAX);
         let sibling = Sibling {
             dot,
@@ -381,7 +396,11 @@ fn rows(input: &mut Reader, count: usize) -> Result<Vec<(Key, Vec<Sibling>)>, Sn
             _ => rows.push((key, vec![sibling])),
         }
     }
-    Ok(rows)
+    let row = |(key, siblings)| {
+        let touched = generations.remove(&key).unwrap_or_default();
+        (key, Row::new(siblings).with_generations(touched))
+    };
+    Ok(rows.into_iter().map(row).collect())
 }
 
 fn dot(input: &mut Reader) -> Result<Dot, SnapshotError> {
@@ -400,7 +419,7 @@ fn seq(input: &mut Reader) -> Result<u64, SnapshotError> {
 
 fn key(input: &mut Reader) -> Result<Key, SnapshotError> {
     let bytes = input.text("a key", MAX_KEY_BYTES)?;
-    Key::from_normal(&bytes).map_err(|_| SnapshotError::Value { what: "a key" })
+    Key::from_stored(&bytes).map_err(|_| SnapshotError::Value { what: "a key" })
 }
 
 impl Chunk {
@@ -411,10 +430,7 @@ impl Chunk {
     #[doc(hidden)]
     pub fn rows(&self, database: &DatabaseId) -> Result<Vec<(Key, Row)>, SnapshotError> {
         match decode(database, self.0.clone())? {
-            Items::Rows(rows) => Ok(rows
-                .into_iter()
-                .map(|(key, siblings)| (key, Row::new(siblings)))
-                .collect()),
+            Items::Rows(rows) => Ok(rows),
             _ => Err(SnapshotError::Value {
                 what: "the part of rows",
             }),

@@ -16,7 +16,7 @@ use crate::block::{Block, RequestId};
 use crate::database::DatabaseId;
 use crate::dot::{Dot, ReplicaId, VersionVector};
 use crate::heads::{Head, Heads};
-use crate::key::{Key, KeyRange, Prefix};
+use crate::key::{Key, KeyRange};
 use crate::limits::{MAX_CATCH_UP_BYTES, MAX_JOIN_BYTES, MAX_JOIN_ROWS, MAX_ROW_VALUE_BYTES};
 use crate::mutation::{Mutation, active};
 use crate::row::{Digest, Row, Sibling};
@@ -84,7 +84,7 @@ pub struct SnapshotJoin {
     chunk: u64,
     ended: bool,
     /// Rows of the chunk, not joined yet.
-    rows: VecDeque<(Key, Vec<Sibling>)>,
+    rows: VecDeque<(Key, Row)>,
     /// A row that the next chunk may continue.
     open: Option<Open>,
     /// Rows here up to this key are done.
@@ -113,6 +113,7 @@ enum Phase {
 struct Open {
     key: Key,
     siblings: Vec<Sibling>,
+    generations: Vec<(Dot, u64)>,
     /// Siblings whose values went to the store already.
     apart: BTreeSet<Dot>,
 }
@@ -212,7 +213,7 @@ impl SnapshotJoin {
             self.phase = Phase::Rows;
         }
         if self.phase == Phase::Rows {
-            let mut range = KeyRange::of(&Prefix::root());
+            let mut range = KeyRange::stored();
             if let Some(after) = &self.after {
                 range.start_from(std::ops::Bound::Excluded(after.as_bytes()));
             }
@@ -419,12 +420,7 @@ impl SnapshotJoin {
                     });
                 }
             }
-            let alive: BTreeSet<Dot> = joined.dots().collect();
-            let gone = built
-                .siblings()
-                .iter()
-                .filter(|sibling| !alive.contains(&sibling.dot));
-            let dropped = gone.map(Dropped::of).collect();
+            let stored = built.siblings().iter().map(Dropped::of).collect();
             built
                 .siblings()
                 .iter()
@@ -433,13 +429,11 @@ impl SnapshotJoin {
                 .siblings()
                 .iter()
                 .for_each(|sibling| self.digest.add(sibling.check));
-            self.keys += u64::from(!joined.is_empty());
-            self.keys -= u64::from(!built.is_empty());
-            rows.push(RowWrite {
-                key,
-                row: joined,
-                dropped,
-            });
+            if !key.is_reserved() {
+                self.keys += u64::from(!joined.is_empty());
+                self.keys -= u64::from(!built.is_empty());
+            }
+            rows.push(RowWrite::replacing(key, stored, joined));
         }
         if !rows.is_empty() {
             piece.writes.push(SnapshotWrite::Patch(rows));
@@ -469,7 +463,7 @@ impl<V: View, I: Iterator<Item = Result<(Key, Row), V::Error>>> Walk<'_, V, I> {
             if budget.is_spent() {
                 return Ok(false);
             }
-            let Some((key, siblings)) = self.join.rows.pop_front() else {
+            let Some((key, row)) = self.join.rows.pop_front() else {
                 budget.spend(0);
                 if self.join.load(self.view, self.piece, &mut budget)? {
                     continue;
@@ -489,27 +483,24 @@ impl<V: View, I: Iterator<Item = Result<(Key, Row), V::Error>>> Walk<'_, V, I> {
                         return Err(JoinError::Invalid(SnapshotError::Order { what: "keys" }));
                     }
                     if !self.mine_until(Some(&key), &mut budget)? {
-                        self.join.rows.push_front((key, siblings));
+                        self.join.rows.push_front((key, row));
                         return Ok(false);
                     }
-                    self.join.seen.1 += 1;
+                    self.join.seen.1 += u64::from(!key.is_reserved());
                     self.join.open = Some(Open {
                         key,
                         siblings: Vec::new(),
+                        generations: Vec::new(),
                         apart: BTreeSet::new(),
                     });
                 }
             }
-            self.extend(siblings, &mut budget)?;
+            self.extend(row, &mut budget)?;
         }
     }
 
     /// Adds siblings to the open row; long values go to the store at once.
-    fn extend(
-        &mut self,
-        siblings: Vec<Sibling>,
-        budget: &mut Budget,
-    ) -> Result<(), JoinError<V::Error>> {
+    fn extend(&mut self, row: Row, budget: &mut Budget) -> Result<(), JoinError<V::Error>> {
         let Some(open) = &mut self.join.open else {
             return Ok(());
         };
@@ -518,7 +509,11 @@ impl<V: View, I: Iterator<Item = Result<(Key, Row), V::Error>>> Walk<'_, V, I> {
             Some(Ok((key, row))) if *key == open.key => row.dots().collect(),
             _ => BTreeSet::new(),
         };
-        for mut sibling in siblings {
+        if row.is_touched() {
+            open.generations
+                .extend(row.dots().map(|dot| (dot, row.generation(&dot))));
+        }
+        for mut sibling in row.into_siblings() {
             let dot = sibling.dot;
             if !self.join.their_vv.covers(&dot) {
                 return Err(JoinError::Invalid(SnapshotError::NotCovered {
@@ -569,7 +564,7 @@ impl<V: View, I: Iterator<Item = Result<(Key, Row), V::Error>>> Walk<'_, V, I> {
         let joined = Row::join(
             &mine,
             self.vv,
-            &Row::new(open.siblings),
+            &Row::new(open.siblings).with_generations(open.generations),
             &self.join.their_vv,
         );
         self.append(open.key, joined, &open.apart, budget);
@@ -612,7 +607,7 @@ impl<V: View, I: Iterator<Item = Result<(Key, Row), V::Error>>> Walk<'_, V, I> {
         budget.spend(bytes);
         self.join.after = Some(key.clone());
         if !row.is_empty() {
-            self.join.keys += 1;
+            self.join.keys += u64::from(!key.is_reserved());
             self.rows.push((key, row));
         }
     }

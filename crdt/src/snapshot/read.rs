@@ -6,8 +6,8 @@ use thiserror::Error;
 use super::codec::Builder;
 use super::{Cursor, SnapshotHead, SnapshotId};
 use crate::dot::Dot;
-use crate::key::{Key, KeyRange, Prefix};
-use crate::row::Sibling;
+use crate::key::{Key, KeyRange};
+use crate::row::{Row, Sibling};
 use crate::store::{Order, Projection, ReplicaState, View};
 
 /// What an item takes beside key and value, at most.
@@ -157,22 +157,16 @@ fn rows<V: View>(
 ) -> Result<Option<Cursor>, SnapshotReadError<V::Error>> {
     let mut last = after.cloned();
     if let (Some(key), Some(dot)) = (after, dot) {
-        let siblings = view.row(key)?.into_siblings();
-        let from = siblings
-            .iter()
-            .position(|sibling| sibling.dot == dot)
-            .map_or(siblings.len(), |at| at + 1);
-        if let Some(cut) = row(
-            view,
-            key,
-            siblings.get(from..).unwrap_or_default(),
-            max,
-            chunk,
-        )? {
+        let found = view.row(key)?;
+        let sent = found
+            .dots()
+            .position(|it| it == dot)
+            .map_or(usize::MAX, |at| at + 1);
+        if let Some(cut) = row(view, key, &found, sent, max, chunk)? {
             return Ok(Some(Cursor::Row(key.clone(), cut)));
         }
     }
-    let mut range = KeyRange::of(&Prefix::root());
+    let mut range = KeyRange::stored();
     if let Some(after) = after {
         range.start_from(std::ops::Bound::Excluded(after.as_bytes()));
     }
@@ -185,7 +179,7 @@ fn rows<V: View>(
         if !fits {
             return Ok(Some(Cursor::Rows(last)));
         }
-        if let Some(cut) = row(view, &key, siblings, max, chunk)? {
+        if let Some(cut) = row(view, &key, &found, 0, max, chunk)? {
             return Ok(Some(Cursor::Row(key, cut)));
         }
         last = Some(key);
@@ -201,19 +195,21 @@ fn item_bytes(key: &Key, sibling: &Sibling) -> usize {
 fn row<V: View>(
     view: &V,
     key: &Key,
-    siblings: &[Sibling],
+    row: &Row,
+    sent: usize,
     max: usize,
     chunk: &mut Builder,
 ) -> Result<Option<Dot>, SnapshotReadError<V::Error>> {
     let mut last = None;
-    for sibling in siblings {
+    for sibling in row.siblings().iter().skip(sent) {
+        let generation = row.generation(&sibling.dot);
         if let Some(cut) = last
             && chunk.is_full(max, item_bytes(key, sibling))
         {
             return Ok(Some(cut));
         }
         match &sibling.value {
-            Some(value) => chunk.sibling(key, sibling, value),
+            Some(value) => chunk.sibling(key, sibling, generation, value),
             None => {
                 let dot = sibling.dot;
                 let value = view.value(key, &dot)?;
@@ -221,7 +217,7 @@ fn row<V: View>(
                     key: key.clone(),
                     dot,
                 })?;
-                chunk.sibling(key, sibling, &value);
+                chunk.sibling(key, sibling, generation, &value);
             }
         }
         last = Some(sibling.dot);

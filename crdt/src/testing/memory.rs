@@ -244,23 +244,18 @@ fn write_row(
     write: &RowWrite,
     apart_above: u32,
 ) {
-    for dropped in &write.dropped {
+    for dropped in write.removed() {
         values.remove(&(write.key.clone(), dropped.dot));
     }
     if write.row.is_empty() {
         rows.remove(&write.key);
         return;
     }
-    let mut siblings = write.row.clone().into_siblings();
-    for sibling in siblings
-        .iter_mut()
-        .filter(|sibling| sibling.len > apart_above)
-    {
-        if let Some(value) = sibling.value.take() {
-            values.insert((write.key.clone(), sibling.dot), value);
-        }
+    let mut row = write.row.clone();
+    for (dot, _, value) in row.values_mut().filter(|(_, len, _)| *len > apart_above) {
+        values.extend(value.take().map(|value| ((write.key.clone(), dot), value)));
     }
-    rows.insert(write.key.clone(), Row::new(siblings));
+    rows.insert(write.key.clone(), row);
 }
 
 /// Reads of one database in memory.
@@ -292,13 +287,11 @@ impl View for MemoryView<'_> {
             keys.reverse();
         }
         keys.into_iter().map(move |key| {
-            let mut siblings = self.row(&key)?.into_siblings();
+            let mut row = self.row(&key)?;
             if projection == Projection::Keys {
-                for sibling in &mut siblings {
-                    sibling.value = None;
-                }
+                row.values_mut().for_each(|(.., value)| *value = None);
             }
-            Ok((key, Row::new(siblings)))
+            Ok((key, row))
         })
     }
 

@@ -27,6 +27,7 @@ impl Reference {
     /// # Panics
     /// If the set is not causally closed.
     #[must_use]
+    #[expect(clippy::too_many_lines, reason = "the whole model, in one place")]
     pub fn fold<'a>(blocks: impl IntoIterator<Item = &'a Block>) -> Self {
         let set: BTreeMap<Dot, &Block> = blocks
             .into_iter()
@@ -34,6 +35,7 @@ impl Reference {
             .collect();
         let mut parents = BTreeSet::new();
         let mut superseded = BTreeSet::new();
+        let mut touches: BTreeMap<(&Key, Dot), Vec<(u64, u64)>> = BTreeMap::new();
         // What each writer has at each key, going by its own blocks. They come in their order.
         let mut own: BTreeMap<(&Key, ReplicaId), Vec<u64>> = BTreeMap::new();
         for (Dot { replica, seq }, block) in &set {
@@ -56,12 +58,20 @@ impl Reference {
                 earlier.push(*seq);
             }
             parents.extend(block.parents().iter().map(|parent| parent.dot));
-            superseded.extend(
-                block
-                    .ops()
-                    .iter()
-                    .flat_map(|op| op.superseded.iter().map(|dot| (&op.key, *dot))),
-            );
+            for op in block.ops() {
+                for named in op.superseded.iter().map(|dot| (&op.key, *dot)) {
+                    match op.touch() {
+                        Some(touch) => {
+                            let until = touch.expiry.map_or(u64::MAX, crate::Expiry::unix_ms);
+                            touches
+                                .entry(named)
+                                .or_default()
+                                .push((touch.generation, until));
+                        }
+                        None => drop(superseded.insert(named)),
+                    }
+                }
+            }
         }
         for named in parents.iter().chain(superseded.iter().map(|(_, dot)| dot)) {
             assert!(
@@ -83,14 +93,16 @@ impl Reference {
                 if superseded.contains(&(&op.key, *dot)) {
                     continue;
                 }
-                let check = check(&op.key, dot, block.stamp(), *expiry, value);
+                let touch = touches.get(&(&op.key, *dot)).and_then(|it| it.iter().max());
+                let expiry = touch.map_or(*expiry, |(_, until)| crate::Expiry::at_unix_ms(*until));
+                let check = check(&op.key, dot, block.stamp(), expiry, value);
                 digest.add(check);
                 let len = u32::try_from(value.len()).unwrap_or(u32::MAX);
                 let value = Some(value.clone());
                 let sibling = Sibling {
                     dot: *dot,
                     stamp: block.stamp(),
-                    expiry: *expiry,
+                    expiry,
                     len,
                     check,
                     value,

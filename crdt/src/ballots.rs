@@ -1,0 +1,336 @@
+//! The stored side of the Paxos variant that orders conditional writes.
+//!
+//! Promises and proposals are siblings at the reserved key [`Key::ballots`], so replication, snapshots and hand-offs carry them
+//! like any other value. A proposal contains sealed blocks, which nobody merges before a quorum has voted for it. Whoever
+//! finishes a proposal therefore merges the same blocks, and a proposal that lost changes no key.
+//!
+//! Each [`Term`] writes as a new writer: first its promise, then a proposal and the proposed blocks in turn. A term whose
+//! proposal may have lost must end, because those blocks have used up its next seqs.
+
+use bytes::{Buf as _, Bytes};
+
+use crate::limits::{MAX_UINT, MAX_VALUE_BYTES};
+use crate::mutation::Defect;
+use crate::{
+    Author, Block, BlockError, Change, Clock, DatabaseId, Dot, Draft, Effect, Env, Input, Key,
+    LocalOp, LocalWrite, Op, PendingLimits, Replica, ReplicaId, ReplicaState, Token, VersionVector,
+    View, WriteOutcome, WriteRefusal,
+};
+
+/// The payload of one record. A larger proposal takes several.
+const PART_BYTES: usize = MAX_VALUE_BYTES - 16;
+
+/// A Paxos ballot. The writer breaks ties between rounds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Ballot {
+    /// Higher than every round that the proposer knew.
+    pub round: u64,
+    /// The writer of the term.
+    pub writer: ReplicaId,
+}
+
+/// A proposer's ballot and identity. It must not be used after a restart.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Term {
+    ballot: Ballot,
+    author: Author,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Promise,
+    /// A leading part of the payload of its writer's next proposal.
+    Part,
+    Proposal,
+}
+
+const KINDS: [Kind; 3] = [Kind::Promise, Kind::Part, Kind::Proposal];
+
+/// A sibling at the reserved key: a kind byte, the round in eight bytes, and the payload.
+#[derive(Debug)]
+struct Record {
+    kind: Kind,
+    ballot: Ballot,
+    dot: Dot,
+    payload: Bytes,
+}
+
+impl Record {
+    fn decode(dot: Dot, mut payload: Bytes) -> Option<Self> {
+        let kind = *KINDS.get(usize::from(payload.try_get_u8().ok()?))?;
+        let round = payload.try_get_u64().ok().filter(|it| *it < MAX_UINT)?;
+        let writer = dot.replica;
+        Some(Self {
+            kind,
+            ballot: Ballot { round, writer },
+            dot,
+            payload,
+        })
+    }
+}
+
+/// The promises and proposals in one snapshot of a database.
+#[derive(Debug)]
+pub struct Ballots {
+    database: DatabaseId,
+    state: ReplicaState,
+    /// Ascending by ballot and seq.
+    records: Vec<Record>,
+}
+
+/// A proposal that is ready to be merged at its proposer.
+#[derive(Debug)]
+pub struct Proposal {
+    /// The blocks that store it. The last one names it.
+    pub blocks: Vec<Block>,
+    /// The result of each write if the proposal is chosen. Empty if an earlier proposal has to be finished first.
+    pub results: Vec<(Token, Result<WriteOutcome, WriteRefusal>)>,
+    /// The state that the results depend on.
+    pub merged: VersionVector,
+    /// Whether the proposal repeats an earlier one.
+    pub recovers: bool,
+}
+
+impl Ballots {
+    /// Reads the reserved row.
+    ///
+    /// # Errors
+    /// The view cannot be read.
+    pub fn read<V: View>(database: DatabaseId, view: &V) -> Result<Self, V::Error> {
+        let key = Key::ballots();
+        let mut records = Vec::new();
+        for sibling in view.row(&key)?.into_siblings() {
+            let value = match sibling.value {
+                Some(value) => Some(value),
+                None => view.value(&key, &sibling.dot)?,
+            };
+            records.extend(value.and_then(|value| Record::decode(sibling.dot, value)));
+        }
+        records.sort_by_key(|record| (record.ballot, record.dot));
+        Ok(Self {
+            database,
+            state: view.state()?,
+            records,
+        })
+    }
+
+    /// The merged blocks.
+    pub fn merged(&self) -> VersionVector {
+        self.state.merged()
+    }
+
+    /// The highest ballot, with its proposer's public key.
+    pub fn highest(&self) -> Option<(Ballot, [u8; 32])> {
+        let ballot = self.records.last()?.ballot;
+        Some((ballot, self.state.vv.get(&ballot.writer)?.author.public_key))
+    }
+
+    /// The latest record that still has a payload. Until a later proposal replaces it, it may take effect, and keeps users' values.
+    pub fn unsettled(&self) -> Option<Dot> {
+        let record = self.records.iter().rfind(|it| !it.payload.is_empty());
+        record.map(|record| record.dot)
+    }
+
+    /// The highest proposal and its blocks, unless they are all merged.
+    pub fn unfinished(&self) -> Option<(Dot, Vec<Block>)> {
+        let last = self.records.iter().rfind(|it| it.kind == Kind::Proposal)?;
+        let parts = self.records.iter().filter(|it| {
+            it.kind == Kind::Part && it.ballot == last.ballot && it.dot.seq < last.dot.seq
+        });
+        let parts: Vec<&[u8]> = parts.chain([last]).map(|it| &it.payload[..]).collect();
+        let mut payload = Bytes::from(parts.concat());
+        let mut blocks = Vec::new();
+        while payload.has_remaining() {
+            let len = usize::try_from(payload.try_get_u32().ok()?).ok()?;
+            let bytes = (len <= payload.len()).then(|| payload.split_to(len))?;
+            let block = Block::from_store(bytes).ok();
+            blocks.push(block.filter(|block| block.database() == self.database)?);
+        }
+        (!self.merged().covers(&blocks.last()?.dot())).then_some((last.dot, blocks))
+    }
+
+    /// Starts a term above `round` and every stored ballot, and returns it with the block of its promise.
+    ///
+    /// # Errors
+    /// The block cannot be sealed.
+    pub fn promise(&self, round: u64, env: &mut Env<'_>) -> Result<(Term, Block), BlockError> {
+        let author = Author {
+            public_key: env.signer.public_key(),
+            nonce: (env.random)() & MAX_UINT,
+        };
+        let ballot = Ballot {
+            round: round.max(self.records.last().map_or(0, |it| it.ballot.round)) + 1,
+            writer: author.replica(&self.database),
+        };
+        let term = Term { ballot, author };
+        let promises = self.records.iter().filter(|it| it.kind == Kind::Promise);
+        let op = term.op(Kind::Promise, &[], promises.map(|it| it.dot).collect(), []);
+        Ok((term, self.seal(&term, 1, op, env)?))
+    }
+
+    /// Judges the writes and proposes their blocks, or proposes the blocks of an unfinished proposal again. The caller must have
+    /// merged the blocks of a quorum that has the promise of `term`. Returns `None` if the term is over.
+    ///
+    /// # Errors
+    /// The view, which must be the one that was read, cannot be read.
+    pub fn propose<V: View>(
+        &self,
+        term: &Term,
+        writes: &[LocalWrite],
+        env: &mut Env<'_>,
+        view: &V,
+    ) -> Result<Option<Proposal>, V::Error> {
+        let is_highest = self.highest().is_some_and(|(it, _)| it == term.ballot);
+        if !is_highest && !crate::mutation::active(crate::Mutation::FleetAllDecide) {
+            return Ok(None);
+        }
+        let mut merged = self.merged();
+        let seq = merged.get(&term.ballot.writer);
+        let unfinished = self.unfinished();
+        let unfinished = unfinished.filter(|_| !Defect::ProposalNotRecovered.is_active());
+        let recovers = unfinished.is_some();
+        let (payload, results) = match unfinished {
+            // The chosen blocks of this term must be merged before its next seq is used.
+            Some((_, blocks)) if blocks.iter().any(|it| it.author() == term.author) => {
+                return Ok(None);
+            }
+            Some((_, blocks)) => (encode(&blocks), Vec::new()),
+            // The proposed blocks follow the parts, whose number depends on the size of those blocks.
+            None => {
+                let mut parts = 1;
+                loop {
+                    let (blocks, results) = self.judge(term, seq + parts, writes, env, view)?;
+                    let payload = encode(&blocks);
+                    let needed = payload.len().div_ceil(PART_BYTES).max(1) as u64;
+                    if needed == parts {
+                        merged.raise(term.ballot.writer, seq + parts + blocks.len() as u64);
+                        break (payload, results);
+                    }
+                    if needed < parts {
+                        return Ok(None);
+                    }
+                    parts = needed;
+                }
+            }
+        };
+        Ok(self.store(term, seq, &payload, env).map(|blocks| Proposal {
+            blocks,
+            results,
+            merged,
+            recovers,
+        }))
+    }
+
+    /// Seals the writes into the blocks after `seq` on a scratch replica, which is never committed.
+    #[expect(clippy::type_complexity, reason = "the fields of a proposal")]
+    fn judge<V: View>(
+        &self,
+        term: &Term,
+        seq: u64,
+        writes: &[LocalWrite],
+        env: &mut Env<'_>,
+        view: &V,
+    ) -> Result<(Vec<Block>, Vec<(Token, Result<WriteOutcome, WriteRefusal>)>), V::Error> {
+        const SETTLES: Token = Token(u64::MAX);
+        let mut state = self.state.clone();
+        if let Some(entry) = state.vv.get_mut(&term.ballot.writer) {
+            entry.seq = seq;
+        }
+        let mut replica = Replica::resume(self.database, state, PendingLimits::default());
+        replica.go_on((term.author, seq));
+        // The last block replaces the proposal with an empty one.
+        let settle = term.op(Kind::Proposal, &[], Vec::new(), []);
+        let settle = LocalWrite {
+            token: SETTLES,
+            request: None,
+            ops: vec![LocalOp::new(settle.key, settle.change)],
+        };
+        let writes = writes.iter().cloned().chain([settle]).collect();
+        let mut turn = replica.begin();
+        replica.handle(Input::Write(writes), env, view, &mut turn)?;
+        let (mut blocks, mut results) = (Vec::new(), Vec::new());
+        for effect in turn.effects {
+            match effect {
+                Effect::Sealed { block, .. } => blocks.push(block),
+                Effect::Written { token, outcome } => results.push((token, Ok(outcome))),
+                Effect::Refused { token, refusal } => results.push((token, Err(refusal))),
+                _ => {}
+            }
+        }
+        results.retain(|(token, _)| *token != SETTLES);
+        let only_settles =
+            |it: &Block| it.answers().is_empty() && it.ops().iter().all(|op| op.key.is_reserved());
+        if blocks.iter().all(only_settles) {
+            blocks.clear();
+        }
+        Ok((blocks, results))
+    }
+
+    /// Seals the records of a proposal. Only the last replaces earlier records, so an incomplete proposal hides nothing.
+    fn store(&self, term: &Term, last: u64, payload: &[u8], env: &Env<'_>) -> Option<Vec<Block>> {
+        let (parts, rest) =
+            payload.split_at(payload.len().saturating_sub(1) / PART_BYTES * PART_BYTES);
+        let own = self.records.iter().filter(|it| it.ballot == term.ballot);
+        let mut blocks = Vec::new();
+        let mut seq = last + 1;
+        for part in parts.chunks(PART_BYTES) {
+            let kept = own.clone().map(|it| it.dot.seq).chain(last + 1..seq);
+            let op = term.op(Kind::Part, part, Vec::new(), kept);
+            blocks.push(self.seal(term, seq, op, env).ok()?);
+            seq += 1;
+        }
+        let replaced = self.records.iter().map(|it| it.dot).collect();
+        let op = term.op(Kind::Proposal, rest, replaced, last + 1..seq);
+        blocks.push(self.seal(term, seq, op, env).ok()?);
+        Some(blocks)
+    }
+
+    fn seal(&self, term: &Term, seq: u64, op: Op, env: &Env<'_>) -> Result<Block, BlockError> {
+        let draft = Draft {
+            database: self.database,
+            author: term.author,
+            seq,
+            stamp: Clock::resume(self.state.meta.clock).tick(env.now),
+            parents: self.state.heads.parents(Some(term.ballot.writer)),
+            ops: vec![op],
+            answers: Vec::new(),
+        };
+        Block::seal(draft, env.signer)
+    }
+}
+
+impl Term {
+    /// The term's ballot.
+    pub fn ballot(&self) -> Ballot {
+        self.ballot
+    }
+
+    fn op(
+        &self,
+        kind: Kind,
+        payload: &[u8],
+        superseded: Vec<Dot>,
+        kept: impl IntoIterator<Item = u64>,
+    ) -> Op {
+        let value = [&[kind as u8][..], &self.ballot.round.to_be_bytes(), payload].concat();
+        Op {
+            key: Key::ballots(),
+            change: Change::Put {
+                value: value.into(),
+                expiry: None,
+            },
+            superseded,
+            kept: kept.into_iter().collect(),
+        }
+    }
+}
+
+/// Each block after its length in four bytes.
+fn encode(blocks: &[Block]) -> Vec<u8> {
+    let mut payload = Vec::new();
+    for bytes in blocks.iter().map(Block::bytes) {
+        payload.extend(u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_be_bytes());
+        payload.extend_from_slice(bytes);
+    }
+    payload
+}

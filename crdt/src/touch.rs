@@ -1,0 +1,97 @@
+//! Touches, which change the expiry of values, and the other additions to ops.
+//!
+//! [`Op`] and [`LocalOp`] cannot gain fields without breaking their users. The additions are therefore stored in combinations that
+//! are otherwise invalid, and only this module knows which.
+
+use crate::{Change, Dot, Expiry, Key, LocalOp, Op, ReplicaId, Terms, WallTime};
+
+/// A new expiry for the values that an op names. Of a value's touches the greatest counts: the latest, and among concurrent ones
+/// the one that keeps the value longest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Touch {
+    /// One more than that of the touches that the author had seen.
+    pub generation: u64,
+    /// `None` removes the expiry.
+    pub expiry: Option<Expiry>,
+}
+
+impl Touch {
+    /// Whether this touch wins against `other`.
+    pub fn beats(self, other: Self) -> bool {
+        let rank = |it: Self| (it.generation, it.expiry.map_or(u64::MAX, Expiry::unix_ms));
+        rank(self) > rank(other)
+    }
+}
+
+impl Op {
+    /// An op that applies a touch to the values with these dots.
+    pub fn touching(key: Key, dots: Vec<Dot>, touch: Touch) -> Self {
+        Self {
+            key,
+            change: Change::Tombstone,
+            superseded: dots,
+            kept: vec![0, touch.generation, touch.expiry.map_or(0, Expiry::unix_ms)],
+        }
+    }
+
+    /// If this is `Some`, the op deletes nothing, and `superseded` names the values that it touches.
+    pub fn touch(&self) -> Option<Touch> {
+        match (&self.change, self.kept.as_slice()) {
+            (Change::Tombstone, &[0, generation, expiry]) => Some(Touch {
+                generation,
+                expiry: Expiry::at_unix_ms(expiry),
+            }),
+            _ => None,
+        }
+    }
+}
+
+impl LocalOp {
+    /// Sets or removes the expiry of the unexpired values at a key. The outcome is
+    /// [`Replaced`](crate::OpOutcome::Replaced), or [`Absent`](crate::OpOutcome::Absent) if there are none.
+    pub fn touch(key: Key, expiry: Option<Expiry>) -> Self {
+        Self::with_number(key, expiry.map_or(0, Expiry::unix_ms))
+    }
+
+    /// The new expiry, if the op is a touch.
+    pub fn touches(&self) -> Option<Option<Expiry>> {
+        let number = self.number().filter(|_| !self.key.is_reserved());
+        number.map(Expiry::at_unix_ms)
+    }
+
+    /// Marks a write, as its last op, as an attempt of a request that other nodes may attempt too.
+    ///
+    /// The request is then recorded even if it changes nothing. Its block is stamped no later than `began`, so that it loses
+    /// against later attempts however long its commit is delayed.
+    pub fn attempt(began: WallTime) -> Self {
+        Self::with_number(Key::ballots(), began.0)
+    }
+
+    pub(crate) fn attempted(&self) -> Option<WallTime> {
+        self.key
+            .is_reserved()
+            .then(|| self.number().map(WallTime))?
+    }
+
+    /// No block has seq 0, so such a dot is free to carry a number.
+    fn with_number(key: Key, number: u64) -> Self {
+        let replica = ReplicaId(u128::from(number).to_be_bytes());
+        let terms = Terms {
+            condition: None,
+            seen: Some(vec![Dot { replica, seq: 0 }]),
+        };
+        Self {
+            terms: Some(Box::new(terms)),
+            ..Self::new(key, Change::Tombstone)
+        }
+    }
+
+    fn number(&self) -> Option<u64> {
+        match (&self.change, self.terms.as_ref()?.seen.as_deref()?) {
+            (Change::Tombstone, [Dot { replica, seq: 0 }]) => {
+                u64::try_from(u128::from_be_bytes(replica.0)).ok()
+            }
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! Touches, and attempts of a request that change nothing.
+
+use crdt::limits::MAX_ROW_VALUE_BYTES;
+use crdt::{Block, Expiry, LocalOp, OpOutcome, RequestId, WallTime};
+
+use crate::world::{Node, Rng, delete, key, outcomes, put_until};
+
+const FAR: u64 = 1 << 50;
+
+fn touch(at: &str, until: u64) -> LocalOp {
+    LocalOp::touch(key(at), Expiry::at_unix_ms(until))
+}
+
+fn expiries(node: &Node) -> Vec<Option<u64>> {
+    node.row("/k")
+        .siblings()
+        .iter()
+        .map(|it| it.expiry.map(Expiry::unix_ms))
+        .collect()
+}
+
+#[test]
+fn touch_extends_shortens_and_removes_the_expiry_and_keeps_the_value() {
+    for len in [1, MAX_ROW_VALUE_BYTES + 1] {
+        let mut node = Node::new(1);
+        let dot = node.batch(vec![put_until("/k", vec![7; len], FAR)]).dot;
+        for until in [FAR + 5, FAR - 5, 0, FAR] {
+            assert_eq!(
+                node.batch(vec![touch("/k", until)]).ops,
+                [OpOutcome::Replaced]
+            );
+            let block = node.last_block();
+            assert_eq!(
+                Block::from_store(block.bytes().clone()).as_ref(),
+                Ok(&block)
+            );
+            assert!(block.version() == 2 && block.bytes().len() < 300);
+            assert_eq!(
+                (node.row("/k").dots().next(), expiries(&node)),
+                (dot, vec![(until > 0).then_some(until)])
+            );
+            assert_eq!(node.get("/k").unwrap(), vec![7; len]);
+            node.check();
+        }
+        node.now = WallTime(FAR);
+        let outcome = node.batch(vec![touch("/k", 0)]);
+        assert_eq!((outcome.dot, outcome.ops), (None, vec![OpOutcome::Absent]));
+    }
+}
+
+#[test]
+fn touch_applies_to_an_earlier_op_of_its_batch() {
+    let mut node = Node::new(1);
+    let outcome = node.batch(vec![put_until("/k", "v", FAR), touch("/k", FAR + 1)]);
+    assert_eq!(
+        (outcome.ops, expiries(&node)),
+        (
+            vec![OpOutcome::Put, OpOutcome::Replaced],
+            vec![Some(FAR + 1)]
+        )
+    );
+    let outcome = node.batch(vec![delete("/k"), touch("/k", 0)]);
+    assert_eq!(
+        (outcome.ops, expiries(&node)),
+        (vec![OpOutcome::Deleted, OpOutcome::Absent], vec![])
+    );
+}
+
+#[test]
+fn concurrent_touch_neither_revives_a_value_nor_beats_a_newer_one() {
+    for (op, expected) in [
+        (delete("/k"), vec![]),
+        (put_until("/k", "new", FAR + 1), vec![Some(FAR + 1)]),
+    ] {
+        let (mut one, mut other) = (Node::new(1), Node::new(2));
+        one.batch(vec![put_until("/k", "old", FAR)]);
+        other.pull(&one);
+        one.batch(vec![op]);
+        other.now.0 += 1_000;
+        other.batch(vec![touch("/k", 0)]);
+        one.pull(&other);
+        other.pull(&one);
+        assert_eq!(
+            (expiries(&one), expiries(&other)),
+            (expected.clone(), expected)
+        );
+    }
+}
+
+#[test]
+fn touches_converge_through_blocks_and_snapshots() {
+    for seed in 0..100 {
+        let (mut random, mut nodes) = (Rng(seed), [1, 2, 3].map(Node::new));
+        for _ in 0..30 {
+            let (at, until) = (random.below(3), [0, FAR, FAR + 1, FAR + 2][random.below(4)]);
+            let [node, other] = nodes
+                .get_disjoint_mut([at, (at + 1 + random.below(2)) % 3])
+                .unwrap();
+            match random.below(8) {
+                0 => drop(node.batch(vec![put_until(
+                    "/k",
+                    vec![0; [1, 600][random.below(2)]],
+                    FAR,
+                )])),
+                1 | 2 => crate::snapshot::sync(node, other),
+                _ => drop(node.batch(vec![touch("/k", until)])),
+            }
+        }
+        let blocks: Vec<Block> = nodes.iter().flat_map(Node::blocks).collect();
+        let mut merged = Node::new(4);
+        merged.deliver(blocks, 1);
+        merged.check();
+        let [first, rest @ ..] = &mut nodes;
+        for other in rest {
+            crate::snapshot::sync(first, other);
+        }
+        assert_eq!(first.rows(), merged.rows(), "seed {seed}");
+        assert_eq!(first.replica.meta().digest, merged.replica.meta().digest);
+    }
+}
+
+#[test]
+fn attempt_of_a_delete_that_finds_nothing_removes_no_later_put() {
+    let mut node = Node::new(1);
+    node.batch(vec![put_until("/expired", "v", 1)]);
+    let attempt = |node: &mut Node| {
+        let ops = vec![delete("/k"), delete("/expired"), LocalOp::attempt(node.now)];
+        let outcome = outcomes(&node.group(vec![(Some(RequestId([1; 16])), ops)]))
+            .pop_first()
+            .unwrap()
+            .1;
+        assert_eq!(
+            (outcome.dot, outcome.ops),
+            (None, vec![OpOutcome::Absent; 2])
+        );
+    };
+    attempt(&mut node);
+    assert!(
+        node.row("/expired").is_empty(),
+        "a slower clock would still show it"
+    );
+    node.put("/k", "later");
+    attempt(&mut node);
+    assert_eq!(node.get("/k").unwrap(), "later");
+}
