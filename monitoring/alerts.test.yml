@@ -190,3 +190,15 @@ tests:
           - exp_labels: { instance: bad, severity: critical }
             exp_annotations:
               summary: "A disk of bad will be full within 4 hours; free or add space."
+
+  - interval: 1m
+    input_series:
+      - { series: 'kvdb_health_conditions{instance="good",reason="clock_skew",severity="warning"}', values: "0x5" }
+      - { series: 'kvdb_health_conditions{instance="bad",reason="clock_skew",severity="warning"}', values: "1x5" }
+    alert_rule_test:
+      - alertname: KvdbClockSkew
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: { instance: bad, reason: clock_skew, severity: warning }
+            exp_annotations:
+              summary: "The clock of bad differs from the other nodes'; synchronize it."

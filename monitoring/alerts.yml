@@ -17,7 +17,7 @@ groups:
           summary: "{{ $labels.instance }} reports {{ $labels.reason }}; run `kvdb status` there."
 
       - alert: KvdbNeedsAttention
-        expr: kvdb_health_conditions{severity="warning", reason!="under_replicated"} > 0
+        expr: kvdb_health_conditions{severity="warning", reason!~"under_replicated|clock_skew"} > 0
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -75,6 +75,13 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The p99 of fsync on {{ $labels.instance }} is over 500 ms; check the disk."
+
+      - alert: KvdbClockSkew
+        expr: kvdb_health_conditions{reason="clock_skew"} > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The clock of {{ $labels.instance }} differs from the other nodes'; synchronize it."
 
       - alert: KvdbDiskLow
         expr: kvdb_disk_free_bytes / kvdb_disk_total_bytes < 0.1

@@ -8,7 +8,7 @@ use crdt::{Change, Condition, Dot, Durability, Expiry, Key, LocalOp, RequestId, 
 
 use crate::clock::wall_time;
 
-/// A put or delete of one key, with optional preconditions. Add it to a [`Batch`] or convert it into one:
+/// A put, delete or touch of one key, with optional preconditions. Add it to a [`Batch`] or convert it into one:
 ///
 /// ```
 /// use kvdb::{Batch, Key, Op};
@@ -36,9 +36,20 @@ impl Op {
     /// expiry saturates at 2^63 ms after the Unix epoch.
     #[must_use]
     pub fn put_for(key: Key, value: impl Into<Bytes>, ttl: Duration) -> Self {
-        let ttl = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-        let at = wall_time().0.saturating_add(ttl).clamp(1, MAX_UINT);
-        Self::expiring(key, value.into(), Expiry::at_unix_ms(at))
+        Self::expiring(key, value.into(), expiry_after(ttl))
+    }
+
+    /// Sets the expiry of the key's values, or removes it with `None`, without rewriting them. They keep their dots, and watchers
+    /// get no event. The outcome is [`crate::OpOutcome::Replaced`], or [`crate::OpOutcome::Absent`] if the key has no value.
+    #[must_use]
+    pub fn touch_until(key: Key, expiry: Option<Expiry>) -> Self {
+        Self(LocalOp::touch(key, expiry))
+    }
+
+    /// Like [`Op::touch_until`], with a time to live as in [`Op::put_for`].
+    #[must_use]
+    pub fn touch(key: Key, ttl: Option<Duration>) -> Self {
+        Self::touch_until(key, ttl.and_then(expiry_after))
     }
 
     /// Deletes the key.
@@ -64,10 +75,14 @@ impl Op {
     }
 
     /// Replaces only the siblings with these dots (at most 4,096), so that values written since an earlier or remote read
-    /// survive. With no dots, a put adds a sibling. A delete that matches none returns [`crate::OpOutcome::Absent`].
+    /// survive. With no dots, a put adds a sibling. A delete that matches none returns [`crate::OpOutcome::Absent`]. A touch
+    /// ignores this.
     #[must_use]
     pub fn seen(mut self, dots: impl IntoIterator<Item = Dot>) -> Self {
-        self.terms().seen = Some(dots.into_iter().collect());
+        if self.0.touches().is_none() {
+            // No block has seq 0.
+            self.terms().seen = Some(dots.into_iter().filter(|dot| dot.seq > 0).collect());
+        }
         self
     }
 
@@ -83,6 +98,11 @@ impl Op {
     fn terms(&mut self) -> &mut Terms {
         self.0.terms.get_or_insert_default()
     }
+}
+
+fn expiry_after(ttl: Duration) -> Option<Expiry> {
+    let ttl = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
+    Expiry::at_unix_ms(wall_time().0.saturating_add(ttl).clamp(1, MAX_UINT))
 }
 
 /// Writes that become visible atomically on every node. Building a batch takes time linear in its ops.

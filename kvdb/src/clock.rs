@@ -1,15 +1,42 @@
-//! Clock access outside the drivers.
+//! Clock access outside the drivers, and the correction of a wrong system clock.
 
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use crdt::WallTime;
 
+static START: LazyLock<Instant> = LazyLock::new(Instant::now);
+/// The time at [`START`] by other nodes' clocks, or 0. Like the system clock that it corrects, it belongs to the whole process.
+static REFERENCE: AtomicU64 = AtomicU64::new(0);
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
 /// The time by this machine's clock. One before 1970 reads as 1970; stamps go on rising from what is stored.
-pub(crate) fn wall_time() -> WallTime {
-    let since = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or(Duration::ZERO);
-    WallTime(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
+pub(crate) fn system_time() -> WallTime {
+    WallTime(millis(
+        SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default(),
+    ))
+}
+
+/// The time by which values expire: the system clock's, unless the fleet has shown that to be wrong.
+pub fn wall_time() -> WallTime {
+    kvdb_proto::clock::correct(system_time(), reference())
+}
+
+pub(crate) fn reference() -> Option<WallTime> {
+    let at_start = Some(REFERENCE.load(Relaxed)).filter(|it| *it > 0)?;
+    Some(WallTime(at_start.saturating_add(millis(START.elapsed()))))
+}
+
+/// Sets the current time by the fleet's clocks. It then advances with the monotonic clock.
+pub fn set_reference(time: Option<WallTime>) {
+    let at_start = |time: WallTime| time.0.saturating_sub(millis(START.elapsed()));
+    REFERENCE.store(time.map_or(0, at_start), Relaxed);
 }
 
 /// The monotonic time.

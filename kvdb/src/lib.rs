@@ -24,7 +24,8 @@
 mod api;
 #[doc(hidden)]
 pub mod batch;
-mod clock;
+#[doc(hidden)]
+pub mod clock;
 mod compat;
 #[doc(hidden)]
 pub mod engine;
@@ -104,6 +105,8 @@ pub use kvdb_proto::{DatabaseStats, limits};
 pub use libp2p::identity::Keypair;
 pub use libp2p::{Multiaddr, PeerId, Stream};
 pub use maintenance::backup::{self, BackupError, BackupInfo, BackupOptions, BackupProgress};
+#[doc(hidden)]
+pub use maintenance::clocks::ExpiryCheck;
 pub use maintenance::compaction::{CompactError, CompactOptions, CompactProgress, Compacted};
 #[doc(inline)]
 pub use options::{

@@ -136,7 +136,11 @@ pub fn history_step(
             continue;
         };
         let block = Block::from_store(stored.bytes).map_err(|error| read_error(&error))?;
-        if let Some(op) = block.ops().iter().find(|op| op.key == *key) {
+        if let Some(op) = block
+            .ops()
+            .iter()
+            .find(|op| op.key == *key && op.touch().is_none())
+        {
             let info = BlockInfo::of(&block);
             items.push(match &op.change {
                 Change::Put { value, .. } => HistoryItem::Put(info, value.len()),

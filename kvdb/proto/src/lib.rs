@@ -5,6 +5,7 @@
 
 #![deny(missing_docs)]
 
+pub mod clock;
 #[cfg(test)]
 mod corpus;
 pub mod dag;

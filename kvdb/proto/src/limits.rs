@@ -216,3 +216,5 @@ pub const RECALL_TRIES: u32 = 12;
 pub const REOPEN_PAUSE: Duration = Duration::from_millis(250);
 /// Timeout for the peer to acknowledge all local blocks before a repair.
 pub const REPAIR_COVER_WAIT: Duration = Duration::from_secs(30);
+/// How far clocks may differ, in milliseconds, before a node corrects its time and reports skew.
+pub const CLOCK_TOLERANCE_MS: u64 = 5_000;

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use crdt::{
-    Block, DatabaseId, Digest, Dot, Heads, Key, KeyRange, LogEntry, Order, Prefix, Projection,
-    ReplicaId, ReplicaState, Row, Verifier, View,
+    Block, DatabaseId, Digest, Dot, Heads, Key, KeyRange, LogEntry, Order, Projection, ReplicaId,
+    ReplicaState, Row, Verifier, View,
 };
 
 use crate::limits::{MAX_DAMAGES, VERIFY_BATCH_BLOCKS, VERIFY_BATCH_BYTES};
@@ -168,13 +168,9 @@ fn is_merged(state: &ReplicaState, dot: &Dot) -> bool {
 
 fn rows<V: View>(view: &V, state: &ReplicaState, verified: &mut Verified) -> Result<(), V::Error> {
     let mut digest = Digest::default();
-    for found in view.scan(
-        KeyRange::of(&Prefix::root()),
-        Order::Ascending,
-        Projection::Rows,
-    ) {
+    for found in view.scan(KeyRange::stored(), Order::Ascending, Projection::Rows) {
         let (key, row) = found?;
-        verified.keys += 1;
+        verified.keys += u64::from(!key.is_reserved());
         self::row(view, state, &key, &row, &mut digest, verified)?;
     }
     if digest != state.meta.digest {
@@ -202,7 +198,7 @@ fn row<V: View>(
 ) -> Result<(), V::Error> {
     for sibling in row.siblings() {
         let dot = sibling.dot;
-        verified.siblings += 1;
+        verified.siblings += u64::from(!key.is_reserved());
         if !is_merged(state, &dot) {
             verified.damage(Damage::NotMerged {
                 key: key.clone(),

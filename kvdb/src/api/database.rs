@@ -112,6 +112,18 @@ impl Database {
         Ok(self.batch(Batch::new().delete(key.clone())).await?.dot)
     }
 
+    /// Gives the key's values a new time to live, or none, without rewriting them. Returns whether the key exists.
+    ///
+    /// # Errors
+    /// See [`WriteError`].
+    pub async fn touch(&self, key: &Key, ttl: Option<Duration>) -> Result<bool, WriteError> {
+        Ok(self
+            .batch(crate::Op::touch(key.clone(), ttl))
+            .await?
+            .dot
+            .is_some())
+    }
+
     /// Writes a batch or a single [`crate::Op`] in one block, which becomes visible atomically on every node.
     ///
     /// The returned dot identifies the block. It identifies an op's value only if the outcome is [`crate::OpOutcome::Put`]:

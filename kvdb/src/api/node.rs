@@ -11,6 +11,7 @@ use kvdb_proto::limits::{
     MAX_LIST_STREAMS, MAX_OPEN_DATABASES, MAX_STORE_OPEN_FILES, MAX_WATCHERS,
 };
 use kvdb_proto::replication::status::PeerStatus;
+use libp2p::identity::Keypair;
 use libp2p::{Multiaddr, PeerId};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::AbortHandle;
@@ -18,6 +19,7 @@ use tokio::task::AbortHandle;
 use crate::api::database::Database;
 use crate::error::{CloseError, DropError, OpenDatabaseError, OpenError};
 use crate::maintenance::cleanup::Cleanup;
+use crate::maintenance::clocks::Clocks;
 use crate::maintenance::compaction::Compactor;
 use crate::maintenance::health::{HealthHandle, HealthOptions, HealthTask};
 use crate::maintenance::purge::Purger;
@@ -26,7 +28,7 @@ use crate::options::{NodeConfig, NodeOptions};
 use crate::shards::{
     DatabaseInfo, EngineBackend, MergedEvents, PlaceError, ShardStatus, Shards, Stores, identity,
 };
-use crate::store::{DiskUse, RocksStore, allowed_files};
+use crate::store::{DiskUse, RocksStore, StoreOptions, allowed_files};
 use crate::transport::{DialError, NetHandle, check_advertised, spawn_with};
 
 /// A cheaply cloneable handle to a running node. [`Node::close`] shuts it down cleanly. Dropping the last node or database
@@ -37,6 +39,7 @@ pub struct Node(Arc<Inner>);
 /// What the handles of a node and its databases share.
 #[derive(Debug)]
 pub(crate) struct Inner {
+    pub(crate) clocks: Arc<Clocks>,
     peer_id: PeerId,
     home: PathBuf,
     signer: Identity,
@@ -64,6 +67,10 @@ pub(crate) struct Inner {
 }
 
 impl Inner {
+    pub(crate) fn signer(&self) -> Arc<dyn crdt::Signer + Send + Sync> {
+        Arc::clone(&self.signer.0)
+    }
+
     pub(crate) fn peer_id(&self) -> PeerId {
         self.peer_id
     }
@@ -162,20 +169,7 @@ impl Node {
         let health = HealthOptions::new(network.as_ref(), history.clone());
         let (home, stores) = (data_dir.clone(), directories.len() + 1);
         let opened = crate::task::spawn_blocking(move || {
-            let directory = |source| OpenError::Directory {
-                path: data_dir.clone(),
-                source,
-            };
-            std::fs::create_dir_all(&data_dir).map_err(directory)?;
-            let stores = Stores::open(&data_dir, &directories, &store_options)?;
-            let keypair = identity::load_or_create(&data_dir)?;
-            let signer =
-                kvdb_proto::identity::signer(&keypair).ok_or_else(|| OpenError::Identity {
-                    path: data_dir.clone(),
-                    reason: "it is not an ed25519 key".to_owned(),
-                })?;
-            let signer: Arc<dyn crdt::Signer + Send + Sync> = Arc::new(signer);
-            Ok::<_, OpenError>((stores.start(&signer)?, keypair, signer))
+            open_directory(&data_dir, &directories, &store_options)
         });
         let (shards, keypair, signer) = opened
             .await
@@ -198,7 +192,10 @@ impl Node {
             net.listening(listeners).await;
             restore_peers(net, &home).await?;
         }
+        let clocks = Arc::<Clocks>::default();
+        let comparing = Arc::clone(&clocks).run(net.clone());
         let upkeep = Cleanup {
+            clocks: Arc::clone(&clocks),
             me: peer_id,
             shards: Arc::clone(&shards),
             net: net.clone(),
@@ -212,9 +209,22 @@ impl Node {
         let lifecycle = Arc::default();
         let purger = Purger::load(Arc::clone(&shards), net.clone(), Arc::clone(&lifecycle)).await;
         let purging = Arc::clone(&purger).run();
-        let (monitor, health) = HealthTask::new(Arc::clone(&shards), net.clone(), health).await;
+        let (monitor, health) = HealthTask::new(
+            Arc::clone(&shards),
+            net.clone(),
+            health,
+            Arc::clone(&clocks),
+        )
+        .await;
         let upkeep = crate::task::spawn(async {
-            tokio::join!(upkeep.run(), heal, removal, purging, monitor.run());
+            tokio::join!(
+                upkeep.run(),
+                heal,
+                removal,
+                purging,
+                monitor.run(),
+                comparing
+            );
         })
         .abort_handle();
         let compactor = Compactor::start(Arc::clone(&shards), net.clone(), history);
@@ -228,6 +238,7 @@ impl Node {
             compactor,
             purger,
             health,
+            clocks,
             lifecycle,
             upkeep,
             gone: is_gone,
@@ -251,7 +262,7 @@ impl Node {
 
     /// The node's signer, for higher-level protocols.
     pub fn signer(&self) -> Arc<dyn crdt::Signer + Send + Sync> {
-        Arc::clone(&self.0.signer.0)
+        self.0.signer()
     }
 
     /// Streams of other protocols over this node's connections; `None` without a network.
@@ -730,4 +741,24 @@ fn warn_of_low_file_limit() {
             "open file limit is low, so the store keeps fewer files open; raise it with `ulimit -n`"
         );
     }
+}
+
+/// Opens the stores and the identity, and creates them if they are missing.
+fn open_directory(
+    data_dir: &Path,
+    directories: &[PathBuf],
+    options: &StoreOptions,
+) -> Result<(Shards, Keypair, Arc<dyn crdt::Signer + Send + Sync>), OpenError> {
+    std::fs::create_dir_all(data_dir).map_err(|source| OpenError::Directory {
+        path: data_dir.to_owned(),
+        source,
+    })?;
+    let stores = Stores::open(data_dir, directories, options)?;
+    let keypair = identity::load_or_create(data_dir)?;
+    let signer = kvdb_proto::identity::signer(&keypair).ok_or_else(|| OpenError::Identity {
+        path: data_dir.to_owned(),
+        reason: "it is not an ed25519 key".to_owned(),
+    })?;
+    let signer: Arc<dyn crdt::Signer + Send + Sync> = Arc::new(signer);
+    Ok((stores.start(&signer)?, keypair, signer))
 }

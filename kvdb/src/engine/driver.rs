@@ -66,6 +66,7 @@ struct Inner<S> {
     open: RwLock<BTreeMap<DatabaseId, Arc<Shared>>>,
     /// Watchers have come or gone since the last turn.
     watchers_changed: AtomicBool,
+    removes_all_duplicates: AtomicBool,
     threads: Mutex<Vec<JoinHandle<()>>>,
     /// Set once the compactor runs.
     history: OnceLock<HistoryLimit>,
@@ -160,6 +161,7 @@ where
             poison: Mutex::default(),
             open: RwLock::default(),
             watchers_changed: AtomicBool::new(false),
+            removes_all_duplicates: AtomicBool::new(false),
             threads: Mutex::default(),
             history: OnceLock::new(),
         });
@@ -182,6 +184,11 @@ where
         self.0
             .history
             .get_or_init(|| HistoryLimit { options, compact });
+    }
+
+    /// Switches on [`Engine::remove_all_duplicates`].
+    pub(crate) fn remove_all_duplicates(&self) {
+        self.0.removes_all_duplicates.store(true, Ordering::Relaxed);
     }
 
     /// Commits a batch of local ops.
@@ -802,6 +809,7 @@ impl<S: Store + Clone> Inner<S> {
             random: &mut random,
         };
         let poisoned = engine.poison().is_some();
+        engine.remove_all_duplicates(self.removes_all_duplicates.load(Ordering::Relaxed));
         // A plain load in nearly every turn.
         if self.watchers_changed.load(Ordering::Relaxed)
             && self.watchers_changed.swap(false, Ordering::AcqRel)

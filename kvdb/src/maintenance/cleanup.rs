@@ -21,6 +21,7 @@ pub(crate) struct Cleanup {
     pub(crate) shards: Arc<Shards>,
     pub(crate) net: Option<NetHandle>,
     pub(crate) grace: Duration,
+    pub(crate) clocks: Arc<super::clocks::Clocks>,
 }
 
 impl Cleanup {
@@ -32,6 +33,7 @@ impl Cleanup {
             match machine.next(|| self.revisions(), &network, wall_time()) {
                 CleanupAction::Sleep(pause) => tokio::time::sleep(pause).await,
                 CleanupAction::Scan(scan) => machine.scanned(self.scan(scan).await),
+                CleanupAction::Consult(database) => machine.consulted(self.consult(database).await),
                 CleanupAction::Delete(database, ops, durability) => {
                     let keys = ops.len();
                     let write = async {
@@ -58,6 +60,13 @@ impl Cleanup {
 
     fn shard(&self, database: &DatabaseId) -> Result<&Arc<Shard>, WriteError> {
         self.shards.of(database).ok_or(WriteError::Closed)
+    }
+
+    async fn consult(&self, database: DatabaseId) -> Option<crdt::WallTime> {
+        let shared = self.shards.of(&database)?.engine.shared(&database)?;
+        self.clocks
+            .consult((self.me, self.net.as_ref()), database, &shared)
+            .await
     }
 
     fn revisions(&self) -> BTreeMap<DatabaseId, u64> {

@@ -63,6 +63,7 @@ pub(crate) struct HealthTask {
     started: Instant,
     latest: watch::Sender<Health>,
     fleet: watch::Receiver<Option<FleetSample>>,
+    clocks: Arc<super::clocks::Clocks>,
     application: watch::Sender<Vec<(Reason, String)>>,
     disks: watch::Sender<Vec<DiskStats>>,
     /// Updates `disks`. It is never awaited, because a disk may hang.
@@ -75,6 +76,7 @@ impl HealthTask {
         shards: Arc<Shards>,
         net: Option<NetHandle>,
         options: HealthOptions,
+        clocks: Arc<super::clocks::Clocks>,
     ) -> (Self, HealthHandle) {
         let (fleet, latest) = (watch::Sender::default(), watch::Sender::default());
         let mut task = Self {
@@ -85,6 +87,7 @@ impl HealthTask {
             started: crate::clock::now(),
             latest,
             fleet: fleet.subscribe(),
+            clocks,
             application: watch::Sender::default(),
             disks: watch::Sender::default(),
             measuring: None,
@@ -141,6 +144,9 @@ impl HealthTask {
             disk.observe(&mut sample.findings);
         }
         self.shards.observe(&self.options.history, &mut sample);
+        if let Some(message) = self.clocks.problem() {
+            sample.findings.add_node(Reason::ClockSkew, message);
+        }
         if self.shards.has_unopenable(&sample) {
             let (shards, mut copy) = (Arc::clone(&self.shards), sample.clone());
             let read = crate::task::spawn_blocking(move || {

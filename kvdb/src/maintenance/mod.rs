@@ -2,6 +2,7 @@
 
 pub mod backup;
 pub(crate) mod cleanup;
+pub(crate) mod clocks;
 pub(crate) mod compaction;
 pub(crate) mod health;
 pub(crate) mod peer_addresses;

@@ -58,8 +58,7 @@ impl<'a> Assembly<'a> {
                 self.put(rows);
             }
             for dropped in write
-                .dropped
-                .iter()
+                .removed()
                 .filter(|dropped| layout::is_apart(dropped.len))
             {
                 self.key.value_key(number, &write.key, &dropped.dot);

@@ -75,10 +75,11 @@ fn change(set: &WriteSet) -> i64 {
             .is_none_or(|seq| dot.seq < *seq)
     };
     let change = |write: &RowWrite| {
-        let before = write.dropped.len() + write.row.dots().filter(is_old).count();
+        let before = write.removed().count() + write.row.dots().filter(is_old).count();
         i64::from(write.row.siblings().len() > 1) - i64::from(before > 1)
     };
-    set.rows.iter().map(change).sum()
+    let rows = set.rows.iter().filter(|write| !write.key.is_reserved());
+    rows.map(change).sum()
 }
 
 impl RocksStore {

@@ -17,7 +17,11 @@ pub(super) struct Migration {
 }
 
 /// All steps, one for each older format that this program can still open. None yet: this is the first format.
-pub(super) const MIGRATIONS: &[Migration] = &[];
+pub(super) const MIGRATIONS: &[Migration] = &[Migration {
+    from: 1,
+    what: "no record changes; older releases can no longer open the store",
+    run: |_| Ok(()),
+}];
 
 /// The steps from a format to this one. Nothing is touched.
 ///

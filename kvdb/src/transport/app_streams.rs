@@ -76,7 +76,7 @@ impl Streams {
     }
 
     /// As [`Self::open_passive`], with a typed error.
-    pub(super) async fn negotiate(
+    pub(crate) async fn negotiate(
         &mut self,
         peer: PeerId,
         protocol: &'static str,

@@ -200,6 +200,7 @@ pub struct Engine<S> {
     pub(super) watched: BTreeSet<DatabaseId>,
     /// Rows of a snapshot that are joined in one turn.
     pub(super) join_rows: usize,
+    removes_all_duplicates: bool,
 }
 
 impl<S: Store> Engine<S> {
@@ -219,7 +220,13 @@ impl<S: Store> Engine<S> {
             poison: None,
             watched: BTreeSet::new(),
             join_rows: MAX_JOIN_ROWS,
+            removes_all_duplicates: false,
         }
+    }
+
+    /// Applies [`Replica::remove_all_duplicates`] to every database.
+    pub fn remove_all_duplicates(&mut self, all: bool) {
+        self.removes_all_duplicates = all;
     }
 
     /// Overrides [`MAX_JOIN_ROWS`], so that tests with small stores can apply a snapshot over several turns.
@@ -601,6 +608,7 @@ impl<S: Store> Engine<S> {
         if self.frozen.contains(&database) || self.replacing.contains(&database) {
             part.refuse(&mut job, replies);
         }
+        replica.remove_all_duplicates(self.removes_all_duplicates);
         let mut turn = replica.begin();
         if self.watched.contains(&database) {
             turn = turn.watched(env.now);

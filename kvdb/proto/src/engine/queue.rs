@@ -85,7 +85,14 @@ pub fn is_received(work: &Work) -> bool {
 pub(super) fn has_request_id(work: &Work) -> bool {
     match work {
         Work::Write { request, .. } => request.is_some(),
-        Work::Blocks { blocks, .. } => blocks.iter().any(|block| !block.answers().is_empty()),
+        Work::Blocks { blocks, .. } => {
+            // Ballots sort first.
+            let is_ballot =
+                |block: &crdt::Block| block.ops().first().is_some_and(|op| op.key.is_reserved());
+            blocks
+                .iter()
+                .any(|block| !block.answers().is_empty() || is_ballot(block))
+        }
         _ => false,
     }
 }

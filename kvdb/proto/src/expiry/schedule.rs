@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use crdt::mutation::Defect;
 use crdt::{DatabaseId, Durability, Expiry, LocalOp, Stamp, View, WallTime};
 
 use super::{Due, Rest, cutoff, due, is_mine};
@@ -46,6 +47,9 @@ pub enum CleanupAction {
     Sleep(Duration),
     /// Run the scan, and pass its result to [`CleanupMachine::scanned`].
     Scan(Scan),
+    /// Find out whether other nodes still need the database's expired values, and pass the result to
+    /// [`CleanupMachine::consulted`]. They may have slower clocks, or touches that this node lacks.
+    Consult(DatabaseId),
     /// Commit the deletes, and pass the result to [`CleanupMachine::deleted`].
     Delete(DatabaseId, Vec<LocalOp>, Durability),
     /// Submit `Work::Forget`, and pass the result to [`CleanupMachine::forgot`].
@@ -68,6 +72,8 @@ pub struct Scan {
     pub responsible: bool,
     /// Request outcomes stamped earlier are due.
     pub before: Stamp,
+    /// The time by which values have expired.
+    pub now: WallTime,
     until: WallTime,
     keep: u64,
 }
@@ -114,6 +120,8 @@ struct Visit {
     database: DatabaseId,
     revision: u64,
     responsible: bool,
+    /// The time that the other nodes have confirmed; `None` until they are consulted.
+    horizon: Option<WallTime>,
     /// The unfinished work of the last scan.
     scanned: Option<Scanned>,
 }
@@ -162,6 +170,14 @@ impl CleanupMachine {
     pub fn scanned(&mut self, result: Result<Scanned, WriteError>) {
         if let Some((visit, scanned)) = self.check(result) {
             visit.scanned = Some(scanned);
+        }
+    }
+
+    /// Handles the result of [`CleanupAction::Consult`]: a time that every consulted clock has reached, and before which this node
+    /// has their touches. `None` postpones the deletes to the next pass.
+    pub fn consulted(&mut self, horizon: Option<WallTime>) {
+        if let Some(visit) = self.pass.as_mut().and_then(VecDeque::front_mut) {
+            (visit.horizon, visit.scanned) = (Some(horizon.unwrap_or_default()), None);
         }
     }
 
@@ -231,6 +247,7 @@ impl CleanupMachine {
                     &self.me,
                     copies.remove(&database).unwrap_or_default(),
                 ),
+            horizon: None,
             scanned: None,
         };
         open.into_iter().map(visit).collect()
@@ -248,20 +265,24 @@ impl CleanupMachine {
         } = self.options;
         let Some(scanned) = &mut visit.scanned else {
             let retention = u64::try_from(retention.as_millis()).unwrap_or(u64::MAX);
+            // Edge replicas never delete for the fleet. Their reads hide the values until the holders' deletes arrive.
+            let horizon = match network.access().rules.role {
+                LocalRole::Full => visit.horizon.map_or(now, |horizon| horizon.min(now)),
+                _ => WallTime(0),
+            };
             return Some(CleanupAction::Scan(Scan {
                 database: visit.database,
                 responsible: visit.responsible,
                 before: Stamp(now.0.saturating_sub(retention) << 16),
-                until: if network.access().is_read_only() {
-                    // The members would refuse the deletes. Reads hide the values until theirs arrive.
-                    WallTime(0)
-                } else {
-                    cutoff(now, grace, visit.responsible)
-                },
+                now: horizon,
+                until: cutoff(horizon, grace, visit.responsible),
                 keep: self.options.max_requests,
             }));
         };
         if !scanned.due.ops.is_empty() {
+            if visit.horizon.is_none() && !Defect::ExpiryUnchecked.is_active() {
+                return Some(CleanupAction::Consult(visit.database));
+            }
             let ops = std::mem::take(&mut scanned.due.ops);
             return Some(CleanupAction::Delete(
                 visit.database,

@@ -115,4 +115,6 @@ reasons! {
     UnderReplicated = "under_replicated", Warning, after 3 s;
     /// Any host that reaches this node can read and write its databases.
     OpenAccess = "open_access", Warning, after 0 s;
+    /// This node's clock differs from those of the other nodes.
+    ClockSkew = "clock_skew", Warning, after 3 s;
 }

@@ -36,6 +36,16 @@ impl Expirations {
         self.due
     }
 
+    /// Looks for the next expiry again, because a touch may have moved it.
+    pub(super) fn reschedule(&mut self) {
+        self.due = Some(WallTime(0));
+    }
+
+    /// Whether the reader was told that the key's first sibling has expired.
+    pub(super) fn has_reported(&self, key: &Key) -> bool {
+        self.reported.contains_key(key)
+    }
+
     /// Forgets what was reported, because the reader starts from a listing.
     pub(super) fn restart(&mut self) {
         self.due = Some(WallTime(0));

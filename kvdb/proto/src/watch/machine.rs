@@ -199,8 +199,15 @@ impl Watcher {
         }
         match recent.since(self.at.revision) {
             Some(keys) => {
-                self.keys
-                    .extend(keys.filter(|key| self.scope.covers(key)).cloned());
+                for key in keys {
+                    if self.scope.covers(key) {
+                        self.keys.insert(key.clone());
+                    } else if let Some(expirations) =
+                        self.expirations.as_mut().filter(|_| key.is_reserved())
+                    {
+                        expirations.reschedule();
+                    }
+                }
                 self.to = latest;
                 if self.keys.is_empty() {
                     self.at = latest;
@@ -231,7 +238,7 @@ impl Watcher {
     ) -> Result<Vec<(WatchEvent, Option<Expiry>)>, ReadError> {
         if self.keys.is_empty()
             && let Some(latest) = self.behind
-            && !self.gather(view, latest)?
+            && !self.gather(view, latest, now)?
         {
             self.start_over(latest);
         }
@@ -291,8 +298,23 @@ impl Watcher {
         self.reset = true;
     }
 
+    /// A touch is an event only if it ends a value, or extends one that the reader has seen expire.
+    fn is_news(&mut self, op: &crdt::Op, now: WallTime) -> bool {
+        let Some(touch) = op.touch() else { return true };
+        let revives = self.expirations.as_mut().is_some_and(|expirations| {
+            expirations.reschedule();
+            expirations.has_reported(&op.key)
+        });
+        revives || touch.expiry.is_some_and(|expiry| expiry.unix_ms() <= now.0)
+    }
+
     /// Collects keys from the log. Tells whether the log had every block.
-    fn gather<V: View>(&mut self, view: &V, latest: Position) -> Result<bool, ReadError> {
+    fn gather<V: View>(
+        &mut self,
+        view: &V,
+        latest: Position,
+        now: WallTime,
+    ) -> Result<bool, ReadError> {
         let mut bytes = 0;
         self.to = self.at;
         for entry in view.log(self.at.revision + 1) {
@@ -319,12 +341,11 @@ impl Watcher {
             })?;
             bytes += stored.bytes.len();
             let block = Block::from_store(stored.bytes).map_err(|error| read_error(&error))?;
-            let keys = block
-                .ops()
-                .iter()
-                .map(|op| &op.key)
-                .filter(|key| self.scope.covers(key));
-            self.keys.extend(keys.cloned());
+            for op in block.ops() {
+                if self.scope.covers(&op.key) && self.is_news(op, now) {
+                    self.keys.insert(op.key.clone());
+                }
+            }
             self.to = Position {
                 revision,
                 dot: Some(dot),

@@ -224,6 +224,8 @@ pub fn number_range(number: u32) -> Range<Vec<u8>> {
 
 const INLINE: u8 = 0;
 const APART: u8 = 1;
+/// Precedes the generation of a touched sibling, from format version 2.
+const TOUCHED: u8 = 0x80;
 
 /// Whether a value has a record of its own.
 pub fn is_apart(len: u32) -> bool {
@@ -245,8 +247,12 @@ impl Writer {
                 value.is_some() || is_apart(sibling.len),
                 "a row without its values was written"
             );
-            self.put(&[if value.is_some() { INLINE } else { APART }])
-                .dot(&sibling.dot)
+            let place = if value.is_some() { INLINE } else { APART };
+            match row.generation(&sibling.dot) {
+                0 => self.put(&[place]),
+                generation => self.put(&[TOUCHED]).u64(generation).put(&[place]),
+            };
+            self.dot(&sibling.dot)
                 .u64(sibling.stamp.0)
                 .u64(sibling.expiry.map_or(0, Expiry::unix_ms))
                 .u32(sibling.len)
@@ -273,24 +279,34 @@ impl Writer {
 pub fn read_row_key(bytes: &[u8]) -> Result<Key, Malformed> {
     let mut reader = Reader::key(bytes);
     reader.u32()?;
-    Key::from_normal(reader.rest()).map_err(|_| Malformed("its key is not in normal form"))
+    Key::from_stored(reader.rest()).map_err(|_| Malformed("its key is not in normal form"))
 }
 
 pub fn read_row(bytes: &[u8], projection: Projection) -> Result<Row, Malformed> {
     let mut reader = Reader::record(bytes)?;
     let mut siblings = Vec::with_capacity(1);
+    let mut generations = Vec::new();
     while !reader.is_empty() {
-        siblings.push(read_sibling(&mut reader, projection)?);
+        let (generation, place) = match reader.u8()? {
+            TOUCHED => (Some(reader.u64()?), reader.u8()?),
+            place => (None, place),
+        };
+        let sibling = read_sibling(&mut reader, place, projection)?;
+        generations.extend(generation.map(|generation| (sibling.dot, generation)));
+        siblings.push(sibling);
     }
     if siblings.is_empty() {
         Err(Malformed("the row is empty"))
     } else {
-        Ok(Row::new(siblings))
+        Ok(Row::new(siblings).with_generations(generations))
     }
 }
 
-fn read_sibling(reader: &mut Reader<'_>, projection: Projection) -> Result<Sibling, Malformed> {
-    let place = reader.u8()?;
+fn read_sibling(
+    reader: &mut Reader<'_>,
+    place: u8,
+    projection: Projection,
+) -> Result<Sibling, Malformed> {
     let dot = reader.dot()?;
     let stamp = Stamp(reader.u64()?);
     let expiry = match reader.u64()? {

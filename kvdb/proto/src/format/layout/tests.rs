@@ -107,6 +107,20 @@ fn rows() {
 }
 
 #[test]
+fn touched_sibling_starts_with_its_generation() {
+    let plain = Row::new(vec![sibling(2, 3, Some(b"xyz"))]);
+    let touched = plain.clone().with_generations(vec![(dot(2), 7)]);
+    let mut writer = Writer::default();
+    let expected = format!(
+        "01800000000000000007{}",
+        hex(&writer.row(&plain).bytes()[1..])
+    );
+    assert_eq!(hex(writer.row(&touched).bytes()), expected);
+    assert_eq!(read_row(writer.bytes(), Projection::Rows), Ok(touched));
+    lengths_are_checked(writer.bytes(), |bytes| read_row(bytes, Projection::Rows));
+}
+
+#[test]
 fn damaged_rows() {
     let mut writer = Writer::default();
     let record = writer

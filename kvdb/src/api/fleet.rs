@@ -1,0 +1,53 @@
+//! What a fleet member needs from its node beyond the public API.
+
+use crdt::{Block, Env, Source};
+use kvdb_proto::engine::types::WriteError;
+use kvdb_proto::error::{ReadError, read_error};
+
+use super::database::Database;
+use super::node::Node;
+use crate::maintenance::clocks::ExpiryCheck;
+use crate::store::{RocksView, StoreError};
+
+impl Node {
+    /// Makes the node a holder: it removes the second copy of any request, and deletes expired values only if `check` allows it.
+    #[doc(hidden)]
+    pub fn act_as_holder(&self, check: ExpiryCheck) {
+        for shard in self.inner().shards.all() {
+            shard.engine.remove_all_duplicates();
+        }
+        *self.inner().clocks.fleet.write() = Some(check.into());
+    }
+
+    /// How many milliseconds this machine's clock is ahead of the fleet's or the peers'; negative if it is behind.
+    pub fn clock_skew_ms(&self) -> i64 {
+        self.inner().clocks.ahead_ms()
+    }
+}
+
+impl Database {
+    /// Reads one snapshot, with the means to seal blocks. May block on disk I/O.
+    #[doc(hidden)]
+    pub fn with_snapshot<T>(
+        &self,
+        read: impl FnOnce(&RocksView<'_>, &mut Env<'_>) -> Result<T, StoreError>,
+    ) -> Result<T, ReadError> {
+        let (signer, mut random) = (self.node().signer(), rand::random::<u64>);
+        let mut env = Env {
+            now: crate::clock::wall_time(),
+            signer: signer.as_ref(),
+            random: &mut random,
+        };
+        self.with_view(|view| read(view, &mut env).map_err(|error| read_error(&error)))
+    }
+
+    /// Merges valid blocks of this database, without a sync.
+    #[doc(hidden)]
+    pub async fn deliver(&self, blocks: Vec<Block>, source: Source) -> Result<(), WriteError> {
+        self.shard()
+            .engine
+            .deliver(self.id(), blocks, source)
+            .await
+            .map(drop)
+    }
+}
