@@ -165,7 +165,11 @@ impl ToyEngine {
             value: Bytes::copy_from_slice(value),
             expiry: None,
         };
-        let ops = vec![LocalOp::new(Key::parse(key).unwrap(), change)];
+        self.write(id, LocalOp::new(Key::parse(key).unwrap(), change))
+    }
+
+    pub fn write(&mut self, id: DatabaseId, op: LocalOp) -> (Block, EngineEvent) {
+        let ops = vec![op];
         let (effects, news) = self.turn(
             id,
             Input::Write(vec![LocalWrite {

@@ -55,6 +55,12 @@ impl SyncMachine {
         let blocks = session.sender.next_frame();
         let (peer, database) = (session.peer, session.database);
         if !blocks.is_empty() {
+            let is_new = |bytes: &bytes::Bytes| {
+                Block::from_store(bytes.clone()).is_ok_and(|it| it.version() > 1)
+            };
+            if self.refuse_outdated(peer, || blocks.iter().any(is_new)) {
+                return false;
+            }
             let frame = Frame::Blocks { database, blocks };
             if let Some(peer) = self.peers.get_mut(&peer) {
                 peer.queued += frame.size_hint();

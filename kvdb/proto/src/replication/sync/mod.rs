@@ -209,6 +209,9 @@ pub enum DisconnectReason {
     /// The peer broke the protocol.
     #[error("the peer violated the sync protocol: {0}")]
     Misbehaved(Misbehaviour),
+    /// The peer's release cannot read this node's data.
+    #[error("a shared database uses format version 2; upgrade the older node to kvdb 0.3 or later")]
+    Outdated,
 }
 
 /// How a peer broke the protocol.

@@ -18,6 +18,9 @@ pub(super) struct RequestCounts {
     sessions: u32,
 }
 
+/// A bit of [`Hello::features`].
+const READS_FORMAT_2: u64 = 1;
+
 /// The stream with one peer.
 #[derive(Debug, Default)]
 pub(super) struct Peer {
@@ -83,7 +86,7 @@ impl SyncMachine {
             id,
             Frame::Hello(Hello {
                 version: PROTOCOL_VERSION,
-                features: 0,
+                features: READS_FORMAT_2,
                 max_frame_bytes: MAX_FRAME_BYTES as u64,
                 credit_bytes: SYNC_CREDIT_BYTES,
             }),
@@ -181,6 +184,20 @@ impl SyncMachine {
             self.misbehaved(from, Misbehaviour::NotOpen);
         }
         session
+    }
+
+    /// Asks an older peer to upgrade if the data for it `needs_format_2`, which it would take for a protocol violation.
+    pub(super) fn refuse_outdated(
+        &mut self,
+        id: PeerId,
+        needs_format_2: impl FnOnce() -> bool,
+    ) -> bool {
+        let hello = self.peers.get(&id).and_then(|peer| peer.hello);
+        let refused = hello.is_some_and(|it| it.features & READS_FORMAT_2 == 0) && needs_format_2();
+        if refused {
+            self.disconnect(id, ErrorCode::Version, DisconnectReason::Outdated);
+        }
+        refused
     }
 
     fn hello(&mut self, from: PeerId, hello: Hello) {

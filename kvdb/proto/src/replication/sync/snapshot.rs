@@ -411,6 +411,17 @@ impl SyncMachine {
         };
         (serving.next, serving.sent) = (chunk.next, serving.sent + 1);
         let ReadChunk { hash, bytes, .. } = chunk;
+        let has_new_row = || {
+            let rows =
+                Chunk::verify(&database, hash, bytes.clone()).and_then(|it| it.rows(&database));
+            rows.is_ok_and(|rows| {
+                rows.iter()
+                    .any(|(key, row)| key.is_reserved() || row.is_touched())
+            })
+        };
+        if self.refuse_outdated(peer, has_new_row) {
+            return;
+        }
         self.send_snapshot(peer, database, SnapshotFrame::Chunk { name, hash, bytes });
         self.read_next_chunk(id);
     }

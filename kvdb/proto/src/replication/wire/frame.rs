@@ -32,7 +32,7 @@ const ERROR: u64 = 8;
 pub struct Hello {
     /// The protocol version; of any other than ours the rest is not read.
     pub version: u64,
-    /// Bits of optional abilities; none yet.
+    /// Bits of optional abilities. Bit 0: the sender reads format version 2.
     pub features: u64,
     /// The largest frame that the sender takes.
     pub max_frame_bytes: u64,

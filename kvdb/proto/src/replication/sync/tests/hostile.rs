@@ -592,3 +592,34 @@ quickcheck! {
         true
     }
 }
+
+#[test]
+fn older_peer_is_asked_to_upgrade_instead_of_getting_format_version_2() {
+    let db = database("d");
+    for (features, compacted) in [(0, false), (0, true), (1, false), (1, true)] {
+        let Frame::Hello(hello) = hello() else {
+            unreachable!()
+        };
+        let mut world = against(vec![Frame::Hello(Hello { features, ..hello })]);
+        let touch = crdt::LocalOp::touch("/a".parse().unwrap(), crdt::Expiry::at_unix_ms(1 << 50));
+        let (_, news) = world.nodes[0].engine.write(db, touch);
+        world.news(0, news);
+        while world.step() {}
+        let request = if compacted {
+            world.truncate(0, db, 2);
+            Frame::Snapshot(db, crate::replication::wire::SnapshotFrame::Want(None))
+        } else {
+            Frame::HaveList {
+                database: db,
+                entries: vec![],
+                last: true,
+            }
+        };
+        let other = world.nodes[1].id;
+        world.receive(0, other, &Frame::Open(db));
+        world.receive(0, other, &request);
+        while world.step() {}
+        let expected = (features == 0).then_some((other, DisconnectReason::Outdated));
+        assert_eq!(world.nodes[0].cut, Vec::from_iter(expected), "{compacted}");
+    }
+}
