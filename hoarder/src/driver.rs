@@ -116,6 +116,7 @@ pub(crate) async fn start(
     let (started, limit) = (now(), options.max_open_databases);
     let mut controller = new_controller(&node, &state, options);
     controller.import_with(imports.settings);
+    controller.enable_format_2();
     if state.draining {
         // An empty controller has no actions yet.
         controller.handle(Input::Drain(true), Moment::ZERO);
@@ -158,10 +159,14 @@ pub(crate) async fn start(
         declined: 0,
         is_member: true,
     };
+    driver.observe_clock();
     driver.drive().await;
     driver.publish_access_records(synced);
     driver.spawn_access_tasks();
-    kvdb::task::spawn(driver.run(asked, happened));
+    kvdb::task::spawn(async {
+        Box::pin(driver.run(asked, happened)).await;
+        kvdb::clock::set_reference(None);
+    });
     Ok((commands, async move { ended.closed().await }.boxed()))
 }
 
@@ -349,8 +354,15 @@ impl Driver {
         let _ = reply.send(());
     }
 
-    async fn event(&mut self, event: Event) {
+    /// Precedes each command and event, since the machine may have been suspended before it.
+    fn observe_clock(&mut self) -> Moment {
         let now = self.now();
+        self.member.observe_clock(wall_ms(), now);
+        now
+    }
+
+    async fn event(&mut self, event: Event) {
+        let now = self.observe_clock();
         match event {
             Event::Member(event) => self.member.handle(*event, now),
             Event::Polled(peer, poll, reply) => drop(reply.send(self.polled(peer, &poll))),
@@ -372,7 +384,8 @@ impl Driver {
     }
 
     async fn handle(&mut self, event: member::Event<Database>) {
-        self.member.handle(event, self.now());
+        let now = self.observe_clock();
+        self.member.handle(event, now);
         self.drive().await;
     }
 
@@ -439,7 +452,14 @@ impl Driver {
                     events.clone(),
                 );
             }
-            Action::Commit(handle, group) => store::commit(handle, group, events.clone()),
+            Action::Commit(handle, group, began) => {
+                store::commit(handle, group, began, events.clone());
+            }
+            Action::Agree(handle, task) => store::agree(handle, task, events.clone()),
+            Action::SetTime(time) => {
+                kvdb::clock::set_reference(time.reference);
+                self.counters.knows_time.send_replace(!time.is_disputed);
+            }
             Action::Read(handle, call, payload) => {
                 store::read(handle, call, payload, events.clone());
             }

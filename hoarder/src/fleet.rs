@@ -110,6 +110,43 @@ impl Fleet {
             .map_err(|_| FleetError::NotReady)?
     }
 
+    /// Waits until all that has been read from the local copy is on a write quorum.
+    pub(crate) async fn write_back(
+        &self,
+        database: &DatabaseName,
+        timeout: Duration,
+    ) -> Result<Serving, FleetError> {
+        let freshness = Freshness::WrittenBack(timeout.min(MAX_DEADLINE));
+        self.ask_synced(|reply| Command::Locate(database.clone(), freshness, reply))
+            .await
+    }
+
+    /// Whether this member may delete a database's expired values: it knows the time, and has every confirmed touch. `None` if
+    /// the database is not the fleet's.
+    pub(crate) async fn may_expire(&self, database: crdt::DatabaseId) -> Option<bool> {
+        let known = self.look(move |it, _| {
+            (
+                it.registry().name_of(&database).map(|it| it.0.clone()),
+                it.is_time_agreed(),
+            )
+        });
+        let Ok((name, is_time_agreed)) = known.await else {
+            return Some(false);
+        };
+        let name = name?;
+        let options = ReadOptions {
+            deadline: crate::limits::BEST_EFFORT_CHECK,
+            ..ReadOptions::default()
+        };
+        Some(
+            is_time_agreed
+                && matches!(
+                    self.readable_within(&name, options, Duration::ZERO).await,
+                    Ok(Serving::Here(_))
+                ),
+        )
+    }
+
     /// Whether this member has been cut off from all others for so long that retrying a call here is pointless.
     pub(crate) async fn is_deserted(&self) -> bool {
         tokio::time::timeout(RETRY_DELAY, self.look(Controller::is_deserted)).await == Ok(Ok(true))

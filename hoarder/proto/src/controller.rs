@@ -20,15 +20,18 @@ mod status;
 
 use std::time::Duration;
 
-use crdt::mutation::{Mutation, active};
+use crdt::mutation::{Defect, Mutation, active};
 use crdt::{DatabaseId, Dot, RequestId, Signer, Verifier, VersionVector};
 use kvdb_proto::PeerId;
 
+use crate::agreement::Done;
 use crate::claims::Want;
-use crate::limits::{HOUSEKEEPING_INTERVAL, MAX_DEADLINE, MIN_LINK_TIMEOUT};
+use crate::limits::{
+    HOUSEKEEPING_INTERVAL, MAX_DEADLINE, MIN_LINK_TIMEOUT, REGISTRY_LEASE, SUSPEND_THRESHOLD,
+};
 use crate::registry::{Entries, NewSettings, Touched, is_growth_key};
 use crate::routing::{NOTHING, Origin};
-use crate::wire::{Answer, Code, Frame, Operation, Refusal, Report};
+use crate::wire::{Answer, Code, Frame, Message, Operation, Refusal, Report};
 use crate::{Moment, StoreId};
 
 use calls::{CallPath, CallState};
@@ -40,6 +43,7 @@ use liveness::Liveness;
 pub use crate::interface::{Input, Output, RecordDone, RegistryError, Start};
 pub use crate::registry::DatabaseSettings;
 pub use changes::Admission;
+pub use context::FleetTime;
 pub use options::{Options, OptionsError};
 pub use status::{DatabaseView, FleetStats, MemberView, Waiting};
 
@@ -166,15 +170,45 @@ impl Controller {
 
     /// Detects a process pause and invalidates the state that predates it. Call this before relying on readiness or liveness.
     pub fn notice_pause(&mut self, now: Moment) {
-        if now >= self.cx.last + self.cx.options.membership.dead_after
-            && !active(Mutation::FleetPauseUnnoticed)
+        self.resume(now.saturating_sub(self.cx.last), now);
+    }
+
+    /// Records the system clock. It keeps running in a suspend, so a jump counts as a pause. A large one may also be a step that
+    /// hides a longer suspend.
+    pub(crate) fn observe_clock(&mut self, wall_ms: u64, now: Moment) {
+        let jump = self.cx.clock.observe(wall_ms, now);
+        if jump > SUSPEND_THRESHOLD && !Defect::SuspendUnnoticed.is_active() {
+            self.calls.read_leases.release_all();
+            self.calls.restart_checks();
+            self.leases.revoke(now);
+            let membership = self.cx.options.membership;
+            let hidden = if jump > REGISTRY_LEASE {
+                jump.max(membership.dead_after)
+            } else {
+                jump
+            };
+            self.resume(hidden + now.saturating_sub(self.cx.last), now);
+            self.cx.review_clock(now);
+        }
+    }
+
+    pub(crate) fn task_done(&mut self, done: Done, now: Moment) -> Vec<Output> {
+        self.call_path().task_done(done, now);
+        self.cx.out.take()
+    }
+
+    fn resume(&mut self, pause: Duration, now: Moment) {
+        if pause >= self.cx.options.membership.dead_after && !active(Mutation::FleetPauseUnnoticed)
         {
-            tracing::warn!(pause = ?now.saturating_sub(self.cx.last), "this node was paused; it must catch up before it serves");
+            tracing::warn!(
+                ?pause,
+                "this node was paused; it must catch up before it serves"
+            );
             self.invalidate_readiness();
             self.cx.membership.unsettle(now);
             self.holdings().want_all();
         }
-        if now >= self.cx.last + MIN_LINK_TIMEOUT {
+        if pause >= MIN_LINK_TIMEOUT {
             self.cx.links.stalled(now);
             self.calls.restart_checks();
         }
@@ -212,7 +246,7 @@ impl Controller {
                 self.call_path().committed(call, dot, payload, now);
             }
             Input::Needless(call, merged, payload) => {
-                self.call_path().unchanged(call, &merged, payload, now);
+                self.call_path().unchanged(call, &merged, payload);
             }
             Input::Answered(call, code, payload) => {
                 self.call_path().answered(call, code, payload, now);
@@ -296,6 +330,7 @@ impl Controller {
     }
 
     fn tick(&mut self, wall_ms: u64, now: Moment) {
+        self.cx.review_clock(now);
         self.liveness.tick(&mut self.cx, wall_ms, now);
         self.last_tick = now;
         self.update_topology(now);
@@ -339,7 +374,7 @@ impl Controller {
                         self.changes.sync.want(round);
                         self.advance_registry_sync(now);
                     }
-                    Want::Destroy => self.call_path().abort_writes(&database),
+                    Want::Destroy => self.call_path().confirm(|it| it.abort_writes(&database)),
                     _ => {}
                 }
                 self.holdings().perform(database, want);
@@ -421,7 +456,7 @@ impl Controller {
             }
             Frame::Covered(answer) => {
                 self.holdings().covered(from, &answer);
-                self.call_path().covered(from, &answer);
+                self.call_path().confirm(|it| it.covered(from, &answer));
             }
             Frame::Fallen { database, store } => {
                 // This store has less than it acknowledged, so none of its data can be trusted.
@@ -442,6 +477,9 @@ impl Controller {
                 let (origin, request) = (Origin::Member(from, call), RequestId(request));
                 if deadline_ms == 0 && body == NOTHING {
                     return self.calls.calls.withdrawn(origin, database, request);
+                }
+                if let Ok(Some(message)) = Message::decode(body.clone()) {
+                    return self.call_path().message(from, database, message);
                 }
                 if epoch != cx.epoch {
                     liveness::send_view(cx, from, 0);
@@ -549,7 +587,7 @@ impl Controller {
         }
         self.call_path().settle(database);
         if from == self.cx.me {
-            self.call_path().advance_check(database, now);
+            self.call_path().synced(database, now);
         }
         // This runs twice per write, so reconcile only if something waits.
         if self.databases.is_asked(&database)
@@ -582,7 +620,8 @@ impl Controller {
                     for database in databases {
                         self.calls.refresh(&database);
                         if self.holdings().touched(database) {
-                            self.call_path().raise_waiting_writes(database);
+                            self.call_path()
+                                .confirm(|it| it.raise_waiting_writes(database));
                         }
                         self.replicas.claims_changed(&mut self.cx, database);
                     }

@@ -144,7 +144,7 @@ pub enum Input {
     Room(DatabaseId, u64),
     /// This node is shutting down.
     Leave,
-    /// A timer tick, with the wall clock in Unix milliseconds for display only.
+    /// A timer tick, with the wall clock in Unix milliseconds.
     Tick(u64),
 }
 

@@ -4,6 +4,7 @@
 
 #![deny(missing_docs)]
 
+pub mod agreement;
 pub mod barrier;
 pub mod claims;
 pub mod controller;

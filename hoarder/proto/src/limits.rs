@@ -79,6 +79,12 @@ pub const READ_LEASE_EXPIRY: Duration = Duration::from_millis(125);
 pub const WRITER_IDLE: Duration = Duration::from_secs(1);
 /// Time after which a quorum check repeats its unanswered requests.
 pub const CHECK_RETRY: Duration = Duration::from_millis(200);
+/// How much longer than a probe a conditional write waits for its decider, before another holder takes over.
+pub const DECIDER_MARGIN: Duration = Duration::from_millis(200);
+/// Time between a change to a database and the search for an abandoned proposal in it.
+pub const SURVEY_DELAY: Duration = Duration::from_secs(1);
+/// A jump of the wall clock by more than this may be a suspend, which the monotonic clock omits.
+pub const SUSPEND_THRESHOLD: Duration = Duration::from_millis(20);
 /// Longest time that a `prefer` or `attempt` write waits for its quorum check.
 pub const BEST_EFFORT_CHECK: Duration = Duration::from_secs(1);
 

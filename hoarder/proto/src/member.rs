@@ -16,6 +16,7 @@ use crdt::{DatabaseId, DatabaseName, VersionVector};
 use kvdb_proto::PeerId;
 use kvdb_proto::engine::types::WriteError;
 
+use crate::agreement::Kind;
 use crate::read::Location;
 use crate::registry::{Entries, Registry, registry_id};
 use crate::replicas::{Poll, Standing};
@@ -36,6 +37,8 @@ pub struct Member<H> {
     /// Local readers that wait for their quorum check, by token.
     readers: BTreeMap<u64, DatabaseId>,
     registry_id: DatabaseId,
+    /// Whether the last [`Action::SetTime`] was disputed.
+    is_time_disputed: bool,
 }
 
 impl Load {
@@ -91,6 +94,7 @@ impl<H: Clone> Member<H> {
             },
             readers: BTreeMap::new(),
             registry_id: registry_id(),
+            is_time_disputed: false,
         };
         for (database, found) in found {
             match found {
@@ -136,6 +140,11 @@ impl<H: Clone> Member<H> {
         current.map(|(id, _)| id).ok_or(Code::NoDatabase)
     }
 
+    /// Records the system clock, uncorrected. Call it whenever the driver wakes up, before anything else.
+    pub fn observe_clock(&mut self, wall_ms: u64, now: Moment) {
+        self.controller.observe_clock(wall_ms, now);
+    }
+
     /// Accepts an event.
     pub fn handle(&mut self, event: Event<H>, now: Moment) {
         let steps = &mut self.queue.steps;
@@ -151,6 +160,7 @@ impl<H: Clone> Member<H> {
                     Step::Maintain,
                     Step::Input(Input::Refuses(refuses)),
                     Step::Input(Input::Tick(wall_ms)),
+                    Step::SetTime,
                 ]);
             }
             Event::Changed(Some(database)) => {
@@ -178,6 +188,7 @@ impl<H: Clone> Member<H> {
             Event::Opened(database, handle) => self.copies(now).opened(database, handle),
             Event::NotOpened { database, retry } => self.copies(now).not_opened(database, retry),
             Event::Closed(database, vv) => self.copies(now).closed(database, vv),
+            Event::Agreed(done) => steps.push_back(Step::Agreed(done)),
             Event::Stored(database, vv) => self.copies(now).stored(database, vv),
             Event::Committed(database, responses) => {
                 self.copies(now).committed(database, responses);
@@ -244,6 +255,13 @@ impl<H: Clone> Member<H> {
                     (self.controller).check_read(token, database, confirmed, now + timeout, now);
                 self.perform(outputs, now);
             }
+            Freshness::WrittenBack(timeout) => {
+                self.readers.insert(token, database);
+                let outputs = self
+                    .controller
+                    .write_back_read(token, database, now + timeout);
+                self.perform(outputs, now);
+            }
         }
     }
 
@@ -290,12 +308,27 @@ impl<H: Clone> Member<H> {
             self.controller.notice_pause(now);
             self.step(step, now);
         }
+        if self.controller.is_time_disputed() != self.is_time_disputed {
+            self.set_time(now);
+        }
         std::mem::take(&mut self.queue.actions)
+    }
+
+    /// The time must be set before any read that relies on it.
+    fn set_time(&mut self, now: Moment) {
+        let time = self.controller.time(now);
+        self.is_time_disputed = time.is_disputed;
+        self.queue.actions.insert(0, Action::SetTime(time));
     }
 
     fn step(&mut self, step: Step, now: Moment) {
         match step {
             Step::Input(input) => self.input(input, now),
+            Step::Agreed(done) => {
+                let outputs = self.controller.task_done(done, now);
+                self.perform(outputs, now);
+            }
+            Step::SetTime => self.set_time(now),
             Step::Poll(database) => self.queue.actions.push(Action::Poll(database)),
             Step::Durable(database, states) => {
                 for (peer, vv) in self.copies(now).polled(database, states) {
@@ -325,6 +358,13 @@ impl<H: Clone> Member<H> {
             opens |= matches!(output, Output::Open(_) | Output::Thaw(_));
             let action = self.translate(output, now);
             self.queue.actions.extend(action);
+        }
+        for task in self.controller.take_tasks() {
+            let database = task.database;
+            match task.kind {
+                Kind::Survey => self.copies(now).run(database, Work::Agree(task)),
+                _ => self.copies(now).use_open(database, Work::Agree(task)),
+            }
         }
         // A database that does not fit is declined before much of it has arrived.
         if opens {

@@ -67,6 +67,8 @@ pub type Entries = Vec<(Key, Option<Bytes>)>;
 pub const REGISTRY_NAME: &str = "_fleet";
 /// The protocol level of this release. Level 2 adds quorum checks, registry leases and non-voting new members.
 pub const PROTOCOL_LEVEL: u64 = 2;
+/// The level of a [`Member`](crate::member::Member), which adds format version 2 and agreement on conditional writes.
+pub const FORMAT_2_LEVEL: u64 = 3;
 pub(crate) const VERSION: u64 = 1;
 
 /// [`REGISTRY_NAME`], parsed.

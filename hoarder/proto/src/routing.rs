@@ -301,6 +301,14 @@ impl Calls {
         }
     }
 
+    /// The call is in a proposal, which may be chosen even after this attempt has ended.
+    pub(crate) fn propose(&mut self, number: u64, now: Moment) {
+        if let Some(call) = self.open.get_mut(&number) {
+            (call.stage, call.unknown) = (Stage::Routed, true);
+            call.waits.get_or_insert(now + UNDERWAY_INTERVAL);
+        }
+    }
+
     pub(crate) fn check_only(&mut self, number: u64) {
         if let Some(call) = self.open.get_mut(&number) {
             call.stage = Stage::CheckOnly;
@@ -472,6 +480,14 @@ impl Call {
 
     pub(crate) fn is_conditional(&self) -> bool {
         matches!(self.operation, Operation::Write { conditional, .. } if conditional)
+    }
+
+    pub(crate) fn has_tried(&self, peer: &PeerId) -> bool {
+        self.tried.contains(peer)
+    }
+
+    pub(crate) fn is_unable(&self) -> bool {
+        self.unable
     }
 
     pub(crate) fn may_forward(&self) -> bool {

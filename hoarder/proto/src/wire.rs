@@ -1,5 +1,6 @@
 //! Wire formats in deterministic CBOR: heartbeats, `/kvdb/fleet/1` and `/kvdb/fleet-read/1`.
 
+mod agreement;
 mod call;
 mod delta;
 mod frame;
@@ -17,6 +18,7 @@ use crdt::{DatabaseId, ReplicaId, VersionVector};
 use kvdb_proto::PeerId;
 use thiserror::Error;
 
+pub(crate) use agreement::{Message, Vote};
 pub use call::{Answer, Operation};
 pub use delta::DeltaCodec;
 pub use frame::{Code, Cover, CoverAnswer, Frame, Purpose, Report, Verdict, frame_len, header};

@@ -113,6 +113,15 @@ impl Database {
         self.batch(Op::delete(key.parse()?)).await
     }
 
+    /// Gives a key a new time to live, or none, without rewriting its value. The result has no dot if the key is absent.
+    pub async fn touch(
+        &self,
+        key: &str,
+        ttl: Option<std::time::Duration>,
+    ) -> Result<Written, Error> {
+        self.batch(Op::touch(key.parse()?, ttl)).await
+    }
+
     /// Applies a [`Batch`] or one [`Op`] atomically.
     pub async fn batch(&self, batch: impl Into<Batch>) -> Result<Written, Error> {
         match self.target()? {

@@ -71,7 +71,7 @@ impl Command {
 impl Driver {
     pub(super) async fn command(&mut self, command: Command) {
         self.token += 1;
-        let (token, now) = (self.token, self.now());
+        let (token, now) = (self.token, self.observe_clock());
         let patience = crate::limits::DEFAULT_DEADLINE;
         match command {
             Command::Call(name, request, operation, patience, reply) => {

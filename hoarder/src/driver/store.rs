@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use crdt::{DatabaseId, DatabaseName, Dot, Key, Signer};
+use crdt::{DatabaseId, DatabaseName, Dot, Key, LocalOp, Signer, WallTime};
+use hoarder_proto::agreement::Task;
 use hoarder_proto::controller::Input;
 use hoarder_proto::member::{self, Commit};
 use hoarder_proto::replay;
@@ -182,16 +183,24 @@ pub(super) fn write_registry(
 }
 
 /// Commits a group of writes.
-pub(super) fn commit(database: Database, group: Vec<Commit>, events: mpsc::Sender<Event>) {
+pub(super) fn commit(
+    database: Database,
+    group: Vec<Commit>,
+    began: Option<WallTime>,
+    events: mpsc::Sender<Event>,
+) {
     report(events, async move {
         let (mut answers, mut calls, mut batches) =
             (Vec::with_capacity(group.len()), Vec::new(), Vec::new());
         for (call, request, payload) in group {
             match decode_ops(payload) {
                 Ok(ops) => {
-                    calls.push((call, replay::exclusive_keys(&ops)));
+                    // Once attempts are marked, agreement has taken the place of the check for rivals.
+                    let exclusive = began.is_none().then(|| replay::exclusive_keys(&ops));
+                    calls.push((call, exclusive.unwrap_or_default()));
                     let batch = ops
                         .into_iter()
+                        .chain(began.map(LocalOp::attempt))
                         .fold(Batch::new(), |batch, op| batch.op(op.into()));
                     // The block replicates during the local fsync, so the holders' fsyncs overlap.
                     batches.push(
@@ -221,6 +230,34 @@ pub(super) fn commit(database: Database, group: Vec<Commit>, events: mpsc::Sende
             }
         }
         member::Event::Committed(database.id(), answers)
+    });
+}
+
+/// Performs a step of agreement.
+pub(super) fn agree(database: Database, task: Task, events: mpsc::Sender<Event>) {
+    report(events, async move {
+        let (task, reader) = (Arc::new(task), database.clone());
+        let step = Arc::clone(&task);
+        let run = move || {
+            reader.with_snapshot(|view, env| step.run(view, env, |_, ops| decode_ops(ops.clone())))
+        };
+        let mut plan = kvdb::task::spawn_blocking(run)
+            .await
+            .ok()
+            .and_then(Result::ok);
+        if let Some(plan) = &mut plan {
+            // The task finds out by itself whether the blocks were merged.
+            if !plan.blocks.is_empty()
+                && let Err(error) = database.deliver(plan.blocks.clone(), plan.source).await
+            {
+                tracing::debug!(database = %database.name(), %error, "cannot store a proposal");
+            }
+            let results = plan.results.drain(..);
+            plan.responses
+                .extend(results.map(|(call, result)| answer(&database, call, result)));
+        }
+        database.sync_soon();
+        member::Event::Agreed(task.finish(plan, &database.merged()))
     });
 }
 

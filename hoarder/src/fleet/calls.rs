@@ -156,8 +156,10 @@ impl<'a> Call<'a> {
                 code == Code::Behind || (code.is_retried() && !self.fleet.is_deserted().await);
             if !retried || self.remaining() <= reserve {
                 let code = match code {
-                    // An earlier attempt may have committed, even though this one did not.
-                    code if unknown && code.is_unwritten() => Code::Broken,
+                    // An earlier attempt may have committed, unless holders have agreed on this refusal.
+                    code if unknown && code.is_unwritten() && answer.holders.is_empty() => {
+                        Code::Broken
+                    }
                     // A holder was reached, and lacked the dot.
                     code if behind && code.is_retried() => Code::Behind,
                     code => code,

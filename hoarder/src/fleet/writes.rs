@@ -3,9 +3,10 @@
 use std::pin::Pin;
 
 use bytes::Bytes;
-use crdt::{DatabaseName, Key, RequestId};
+use crdt::{Change, DatabaseName, Key, LocalOp, RequestId};
 use futures::future::{MaybeDone, join_all, maybe_done};
 use hoarder_proto::wire::{Code, Operation, decode_outcomes, encode_ops};
+use kvdb::limits::CLOCK_TOLERANCE_MS;
 use kvdb::{Batch, Op, WriteRefusal};
 use tokio::sync::oneshot;
 
@@ -13,7 +14,7 @@ use super::calls::{Call, Response, failure};
 use super::{Fleet, FleetError, Unconfirmed, WriteDone, WriteOptions};
 use crate::driver::{Command, new_request};
 use crate::limits::{MAX_CALL_BYTES, MAX_GROUP_WRITES, MAX_HOLDERS, RETRY_DELAY};
-use crate::{Durability, UnconfirmedReason};
+use crate::{Durability, Refusal, UnconfirmedReason};
 
 impl Fleet {
     /// Puts a value.
@@ -49,12 +50,10 @@ impl Fleet {
     /// with a read quorum, so it observes earlier confirmed writes.
     ///
     /// A batch without a request id gets a random one. Any holder that has the first attempt returns its outcome to a retry. If a
-    /// holder fails after committing but before replicating, a retry or failover can commit the write twice.
-    /// So can an immediate retry of a write that is `Local` or waits for fewer holders than the write quorum, because it skips the
-    /// quorum check.
+    /// retry is committed a second time, the holders remove the surplus copy as they merge it.
     ///
-    /// Only the decider evaluates conditions, and only holders that agree on the decider confirm the write. A condition is not a
-    /// lock: a partition with a different view may commit a write under the same condition.
+    /// With the database's durability, the holders agree on a batch with conditions before it takes effect. Such batches and
+    /// confirmed reads are linearizable for keys that nothing else writes.
     ///
     /// # Errors
     /// See [`FleetError`]; each variant says whether the write may exist.
@@ -71,9 +70,63 @@ impl Fleet {
         options: impl Into<WriteOptions>,
     ) -> Result<WriteDone, FleetError> {
         let options = options.into();
-        let (request, operation) = encode(&batch.into(), &options)?;
+        let batch = batch.into();
+        let (request, operation) = encode(&batch, &options)?;
         let call = Call::new(self, database, options.deadline)?;
+        self.admit(&batch, &call).await?;
         written(request, call.run(request, |_| operation.clone()).await?)
+    }
+
+    /// Refuses a touch that some member could not store, and an expiry that was computed from a wrong clock.
+    async fn admit(&self, batch: &Batch, call: &Call<'_>) -> Result<(), FleetError> {
+        let mut ops = batch.ops().iter();
+        let expires = |op: &LocalOp| {
+            matches!(
+                op.change,
+                Change::Put {
+                    expiry: Some(_),
+                    ..
+                }
+            ) || op.touches().flatten().is_some()
+        };
+        if ops.clone().any(expires) && !*self.counters.knows_time.borrow() {
+            let mut knows_time = self.counters.knows_time.subscribe();
+            let assumed = kvdb::clock::wall_time().0;
+            let known = tokio::time::timeout(call.remaining() / 2, knows_time.wait_for(|it| *it));
+            let waited = u64::try_from(call.remaining().as_millis()).unwrap_or(0) / 2;
+            let is_known = known.await.is_ok();
+            let expected =
+                assumed.saturating_sub(CLOCK_TOLERANCE_MS)..=assumed + waited + CLOCK_TOLERANCE_MS;
+            if !is_known || !expected.contains(&kvdb::clock::wall_time().0) {
+                return Err(FleetError::NotReady);
+            }
+        }
+        if !ops.any(|op| op.touches().is_some()) {
+            return Ok(());
+        }
+        let level = self.look(|it, _| (it.has_synced_registry(), it.is_upgraded_to_format_2()));
+        match call.within(level).await.ok_or(FleetError::NotReady)?? {
+            (_, true) => Ok(()),
+            (false, _) => Err(FleetError::NotReady),
+            (true, false) => Err(FleetError::Refused(Refusal::Malformed {
+                cause: "a touch needs format version 2; upgrade every member, or forget those that are gone".to_owned(),
+            })),
+        }
+    }
+
+    /// Gives the key's values a new time to live, or none; see [`Op::touch`]. The result has no dot if the key is absent.
+    ///
+    /// # Errors
+    /// As [`Fleet::batch`].
+    pub async fn touch(
+        &self,
+        database: &DatabaseName,
+        key: &Key,
+        ttl: Option<std::time::Duration>,
+        options: impl Into<WriteOptions>,
+    ) -> Result<WriteDone, FleetError> {
+        self.batch(database, Op::touch(key.clone(), ttl), options)
+            .await
     }
 
     /// Writes independent batches concurrently, in no particular order, and returns the result of each as [`Fleet::batch`] would.
@@ -105,13 +158,18 @@ impl Fleet {
             Err(error) => return vec![Err(error); batches.len()],
         };
         let mut attempts = Vec::with_capacity(batches.len());
-        let submit = |batch| {
+        let mut admitted = Vec::with_capacity(batches.len());
+        for batch in batches {
+            admitted.push(self.admit(batch, &call).await.map(|()| batch));
+        }
+        let submit = |batch: Result<&Batch, FleetError>| {
+            let batch = batch?;
             let (request, operation) = encode(batch, options)?;
             let (reply, response) = oneshot::channel();
             attempts.push((request, operation.clone(), reply));
             Ok((request, operation, maybe_done(response)))
         };
-        let mut writes: Vec<Result<_, FleetError>> = batches.iter().map(submit).collect();
+        let mut writes: Vec<Result<_, FleetError>> = admitted.into_iter().map(submit).collect();
         let command = Command::Calls(database.clone(), call.remaining(), attempts);
         let unsent = match tokio::time::timeout(call.remaining(), self.commands.send(command)).await
         {

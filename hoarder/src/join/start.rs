@@ -59,6 +59,8 @@ impl Fleet {
             );
         }
         let monitor = node.fleet_health();
+        // Until the member runs, no expired value may be deleted.
+        node.act_as_holder(Box::new(|_| std::future::ready(Some(false)).boxed()));
         let counters = Arc::new(Counters::default());
         let (me, streams) = (node.peer_id(), node.streams());
         let started = driver::start(
@@ -79,6 +81,17 @@ impl Fleet {
             reads: Arc::new(Reads::new(streams)),
         };
         kvdb::task::spawn(health::report(WeakFleet::new(&fleet), monitor));
+        let member = Arc::new(WeakFleet::new(&fleet));
+        node.act_as_holder(Box::new(move |database| {
+            let fleet = member.upgrade();
+            async move {
+                match fleet {
+                    Some(fleet) => fleet.may_expire(database).await,
+                    None => Some(false),
+                }
+            }
+            .boxed()
+        }));
         let ended = ended.shared();
         fleet.serve_reads(ended.clone())?;
         server::spawn(node, &fleet, secret, ended).await?;

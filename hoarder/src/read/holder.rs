@@ -66,13 +66,23 @@ impl Fleet {
         })
     }
 
-    /// Fails if the read was slow and this member is no longer a ready holder.
+    /// Fails if the read was slow and this member is no longer a ready holder. A confirmed read also waits until all that it may
+    /// have seen is on a write quorum.
     async fn recheck(
         &self,
         request: &Request,
         stale: bool,
         located: Instant,
     ) -> Result<(), ReadFailure> {
+        if request.confirmed
+            && request.needs_quorum_check()
+            && !matches!(request.query, Query::Watch(..))
+        {
+            return match Box::pin(self.write_back(&request.database, request.timeout)).await {
+                Ok(Serving::Here(_)) => Ok(()),
+                _ => Err(ReadFailure::not_holder(Vec::new())),
+            };
+        }
         if needs_recheck(stale, located.elapsed())
             && Box::pin(self.served(&request.database)).await?.is_none()
         {

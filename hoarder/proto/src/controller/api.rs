@@ -4,14 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use crdt::mutation::Defect;
-use crdt::{DatabaseId, DatabaseName, Key};
+use crdt::{DatabaseId, DatabaseName, Key, WallTime};
 use kvdb_proto::PeerId;
 use kvdb_proto::replication::access::AccessRules;
 
 use super::calls::forwarding_order;
 use super::changes::{self, Admission, Proposal, access, admin};
 use super::holdings::disk_space;
-use super::{Controller, Options, Output, RecordDone, RegistryError};
+use super::{Controller, FleetTime, Options, Output, RecordDone, RegistryError};
+use crate::agreement::Task;
 use crate::claims::{Holding, Readiness};
 use crate::join::Invitation;
 use crate::limits::{FAILOVER_TICK, MEMBER_TICK};
@@ -19,8 +20,9 @@ use crate::membership::Membership;
 use crate::names::{MemberName, MemberNames, Zone};
 use crate::read::{Location, Version};
 use crate::recovery::{Plan, RecoveryError};
-use crate::registry::{DatabaseSettings, NewSettings, Registry};
+use crate::registry::{DatabaseSettings, FORMAT_2_LEVEL, NewSettings, Registry};
 use crate::replicas::{ReplicaGrant, Standing};
+use crate::wire::Code;
 use crate::{Durability, Moment, StoreId};
 
 /// This member.
@@ -31,6 +33,41 @@ impl Controller {
 
     pub(crate) fn options(&self) -> &Options {
         &self.cx.options
+    }
+
+    /// Announces protocol level 3. Only a [`Member`](crate::member::Member) performs the tasks that this level needs.
+    pub fn enable_format_2(&mut self) {
+        self.cx.local.level = FORMAT_2_LEVEL;
+    }
+
+    /// Whether every member supports format version 2, which touches and linearizable conditional writes need.
+    pub fn is_upgraded_to_format_2(&self) -> bool {
+        self.cx.is_upgraded_to_format_2
+    }
+
+    /// Whether the members agree on the time, so that this one may delete expired values.
+    pub fn is_time_agreed(&self) -> bool {
+        self.cx.clock.is_agreed()
+    }
+
+    pub(crate) fn time(&self, now: Moment) -> FleetTime {
+        self.cx.clock.time(now)
+    }
+
+    pub(crate) fn is_time_disputed(&self) -> bool {
+        self.cx.clock.is_disputed()
+    }
+
+    /// The time for [`crdt::LocalOp::attempt`], if the members support it.
+    pub(crate) fn attempt_time(&self, began: Moment) -> Option<WallTime> {
+        self.cx
+            .clock
+            .at(began)
+            .filter(|_| self.cx.is_upgraded_to_format_2)
+    }
+
+    pub(crate) fn take_tasks(&mut self) -> Vec<Task> {
+        std::mem::take(&mut self.cx.out.tasks)
     }
 
     /// Records a database whose writes do not reach the disk, if there is one.
@@ -188,7 +225,7 @@ impl Controller {
         self.cx.out.take()
     }
 
-    /// The live, ready holders in routing order, with draining holders last. The first is the decider.
+    /// The live, ready holders in routing order, with draining holders last.
     #[must_use]
     pub fn serving(&self, database: &DatabaseId) -> Vec<PeerId> {
         self.view().serving(database)
@@ -318,6 +355,20 @@ impl Controller {
         let mut path = self.call_path();
         if let Some(call) = path.begin_check(token, database, confirmed, deadline) {
             path.route(call, now);
+        }
+        self.cx.out.take()
+    }
+
+    /// Replies `Done` once all that a reader of the local replica may have seen is on a write quorum.
+    pub(crate) fn write_back_read(
+        &mut self,
+        token: u64,
+        database: DatabaseId,
+        deadline: Moment,
+    ) -> Vec<Output> {
+        let mut path = self.call_path();
+        if let Some(call) = path.begin_check(token, database, true, deadline) {
+            path.write_back(call, database, Code::Done, Bytes::new());
         }
         self.cx.out.take()
     }

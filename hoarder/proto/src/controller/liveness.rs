@@ -6,12 +6,14 @@ use bytes::Bytes;
 use crdt::mutation::Defect;
 use crdt::{Signer, Verifier};
 use kvdb_proto::PeerId;
+use kvdb_proto::identity::peer_of;
 
 use super::context::{Absence, Context, Topology};
 use crate::limits::SUSPECT_AFTER;
 use crate::links::Cuts;
-use crate::membership::Action;
+use crate::membership::{Action, Heard};
 use crate::names::Zone;
+use crate::registry::FORMAT_2_LEVEL;
 use crate::wire::{Frame, Heartbeat};
 use crate::{Moment, Output};
 
@@ -73,7 +75,20 @@ impl Liveness {
     }
 
     pub(super) fn receive_heartbeat(&mut self, cx: &mut Context, heartbeat: Bytes, now: Moment) {
-        cx.membership.beat(heartbeat, self.verifier.as_mut(), now);
+        let beat = Heartbeat::decode(heartbeat.clone());
+        if cx.membership.beat(heartbeat, self.verifier.as_mut(), now) == Heard::Counted
+            && let Ok(Heartbeat {
+                member,
+                clock_ms: clock_ms @ 1..,
+                ..
+            }) = beat
+            && let Some(peer) = peer_of(&member).filter(|peer| *peer != cx.me)
+        {
+            cx.clock.sample(peer, clock_ms, now);
+            if cx.clock.is_disputed() {
+                cx.review_clock(now);
+            }
+        }
     }
 
     /// Completes an indirect probe. The signed heartbeat follows, so that an indirectly reachable
@@ -101,6 +116,7 @@ impl Liveness {
         mut zones: BTreeMap<PeerId, Zone>,
         now: Moment,
     ) -> bool {
+        cx.is_upgraded_to_format_2 = cx.local.store_checked && cx.supports(FORMAT_2_LEVEL);
         let live = cx.membership.live().clone();
         cx.dead_since.retain(|peer, _| !live.contains(peer));
         for peer in cx.membership.others().filter(|peer| !live.contains(peer)) {

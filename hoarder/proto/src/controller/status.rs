@@ -279,6 +279,9 @@ impl Controller {
         if let Some((reason, message)) = self.stall(now) {
             sample.findings.add_node(reason, message);
         }
+        if let Some(message) = self.cx.clock.problem() {
+            sample.findings.add_node(Reason::ClockSkew, message);
+        }
         sample
     }
 

@@ -19,6 +19,7 @@ use super::commits::Commits;
 use super::handle_cache::HandleCache;
 use super::interface::{Action, Commit, Source};
 use super::queue::{Queue, Step};
+use crate::agreement::Task;
 use crate::claims::Readiness;
 use crate::limits::{
     IDLE_LOOKS, OPEN_PATIENCE, READERS_PATIENCE, ROTATE_AFTER, STALL_TIMEOUT, WAKE_AGAIN,
@@ -36,6 +37,7 @@ pub(super) enum Work {
     Commit(Commit),
     Read(u64, Bytes),
     Locate(u64),
+    Agree(Task),
 }
 
 /// What a local copy is waiting for.
@@ -54,6 +56,8 @@ struct Local {
     woken: BTreeMap<PeerId, Moment>,
     /// The start of the oldest group commit that is not on disk, and its dot once committed.
     unsynced: Option<(Moment, Option<Dot>)>,
+    /// When the latest queued write passed its quorum check.
+    queued: Moment,
 }
 
 /// A request of the controller that waits for an open or a close in progress.
@@ -155,9 +159,19 @@ impl<H: Clone> Copies<'_, H> {
         }
     }
 
-    fn run(&mut self, database: DatabaseId, work: Work) {
+    pub(super) fn run(&mut self, database: DatabaseId, work: Work) {
         match work {
-            Work::Commit(commit) => self.state.commits.add(database, commit),
+            Work::Commit(commit) => {
+                self.state.local(database).queued = self.now;
+                self.state.commits.add(database, commit);
+            }
+            Work::Agree(task) => match self.state.handles.get(&database) {
+                Some(handle) => self.act(Action::Agree(handle.clone(), task)),
+                None => self
+                    .queue
+                    .steps
+                    .push_back(Step::Agreed(task.finish(None, &VersionVector::default()))),
+            },
             Work::Read(call, payload) => match self.state.handles.get(&database) {
                 Some(handle) => self.act(Action::Read(handle.clone(), call, payload)),
                 None => self.reroute(call),
@@ -200,8 +214,11 @@ impl<H: Clone> Copies<'_, H> {
         let groups = self.state.commits.begin();
         let started = !groups.is_empty();
         for (database, group) in groups {
-            if let Some(handle) = self.state.handles.get(&database) {
-                self.act(Action::Commit(handle.clone(), group));
+            if let Some(handle) = self.state.handles.get(&database).cloned() {
+                let began = self
+                    .controller
+                    .attempt_time(self.state.local(database).queued);
+                self.act(Action::Commit(handle, group, began));
                 let unsynced = &mut self.state.local(database).unsynced;
                 unsynced.get_or_insert((self.now, None));
             } else {

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use crdt::{DatabaseId, DatabaseName, RequestId, VersionVector};
+use crdt::{DatabaseId, DatabaseName, RequestId, VersionVector, WallTime};
 use kvdb_proto::PeerId;
 
-use crate::controller::{RecordDone, RegistryError};
+use crate::agreement::{Done, Task};
+use crate::controller::{FleetTime, RecordDone, RegistryError};
 use crate::registry::Entries;
 use crate::wire::{Answer, Code, Frame};
 use crate::{Input, StoreId};
@@ -48,6 +49,8 @@ pub enum Event<H> {
     Stored(DatabaseId, VersionVector),
     /// Completes [`Action::Commit`] with one `Committed`, `Needless` or `Answered` per write.
     Committed(DatabaseId, Vec<Input>),
+    /// Completes [`Action::Agree`].
+    Agreed(Done),
 }
 
 /// Something that the driver must do.
@@ -84,8 +87,12 @@ pub enum Action<H> {
         /// The database was dropped, as opposed to handed off.
         dropped: bool,
     },
-    /// Commit the writes in one engine turn, and start a background sync.
-    Commit(H, Vec<Commit>),
+    /// Commit the writes in one engine turn, and start a background sync. With a time, append [`crdt::LocalOp::attempt`] to each.
+    Commit(H, Vec<Commit>, Option<WallTime>),
+    /// Perform a step of [agreement](crate::agreement).
+    Agree(H, Task),
+    /// Use this time from now on.
+    SetTime(FleetTime),
     /// Read for this call; respond with [`Input::Answered`].
     Read(H, u64, Bytes),
     /// Start a background sync.
@@ -116,6 +123,8 @@ pub enum Freshness {
         /// How long the reader waits.
         timeout: Duration,
     },
+    /// All that the reader has read so far is on a write quorum, within this time.
+    WrittenBack(Duration),
 }
 
 /// Where a reader finds a database.

@@ -12,6 +12,7 @@ use crate::Input;
 #[derive(Debug)]
 pub(super) enum Step {
     Input(Input),
+    Agreed(crate::agreement::Done),
     Poll(DatabaseId),
     Durable(DatabaseId, Vec<(PeerId, VersionVector)>),
     ReadRegistry,
@@ -20,6 +21,7 @@ pub(super) enum Step {
     Resume(DatabaseId),
     /// The part of a tick that follows its polls.
     Maintain,
+    SetTime,
 }
 
 /// Empty between two events.

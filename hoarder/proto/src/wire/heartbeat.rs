@@ -30,7 +30,7 @@ pub struct Heartbeat {
     pub leaving: bool,
     /// The live members as it sees them.
     pub view: Epoch,
-    /// The member's wall clock in Unix milliseconds, for display only.
+    /// The member's wall clock in Unix milliseconds; 0 if it is shutting down.
     pub clock_ms: u64,
     /// The signature over all preceding fields.
     pub signature: [u8; 64],

@@ -9,7 +9,7 @@ use crdt::{
 use kvdb_proto::{Entry, WriteError};
 use thiserror::Error;
 
-use super::{WireError, fields, flag, index_of, invalid, number, one_of, open};
+use super::{WireError, fields, index_of, invalid, number, one_of, open};
 use crate::barrier::Refused;
 use crate::limits::{MAX_HOLDERS, MAX_REASON_BYTES};
 
@@ -252,17 +252,23 @@ pub(super) fn expiry(reader: &mut Reader) -> Result<Option<Expiry>, WireError> {
     }
 }
 
+/// In place of the flag for seen dots, marks a touch. Members before protocol level 3 refuse it.
+const TOUCH: u64 = 2;
+
 /// A write: `[op, …]`, an op being `[key, value or null, expiry or 0, condition, dot, seen or not, [replica, seq, …]]`.
 pub fn encode_ops(ops: &[LocalOp]) -> Bytes {
     let mut writer = Writer::default();
     writer.array(ops.len());
     for op in ops {
         writer.array(8).text(op.key.as_str());
+        let touch = op.touches();
         match &op.change {
             Change::Put { value, expiry } => {
                 writer.bytes(value).uint(expiry.map_or(0, Expiry::unix_ms))
             }
-            Change::Tombstone => writer.null().uint(0),
+            Change::Tombstone => writer
+                .null()
+                .uint(touch.flatten().map_or(0, Expiry::unix_ms)),
         };
         let terms = op.terms.as_deref();
         let (condition, dot) = match terms.and_then(|terms| terms.condition) {
@@ -272,6 +278,10 @@ pub fn encode_ops(ops: &[LocalOp]) -> Bytes {
         };
         writer.uint(condition);
         write_optional_dot(&mut writer, dot);
+        if touch.is_some() {
+            writer.uint(TOUCH).array(0);
+            continue;
+        }
         let seen = terms.and_then(|terms| terms.seen.as_ref());
         writer
             .uint(u64::from(seen.is_some()))
@@ -301,18 +311,27 @@ fn decode_op(reader: &mut Reader) -> Result<LocalOp, WireError> {
     reader.array_of("an op", 8)?;
     let key = key(reader)?;
     let value = reader.bytes_or_null("a value", MAX_VALUE_BYTES)?;
-    let change = match (value, expiry(reader)?) {
-        (Some(value), expiry) => Change::Put { value, expiry },
-        (None, None) => Change::Tombstone,
-        (None, Some(_)) => return Err(invalid("an expiry")),
-    };
+    let expiry = expiry(reader)?;
     let condition = match (reader.uint("a condition")?, optional_dot(reader)?) {
         (0, None) => None,
         (1, None) => Some(Condition::IfAbsent),
         (2, Some(dot)) => Some(Condition::IfMatch(dot)),
         _ => return Err(invalid("a condition")),
     };
-    let has_seen = flag(reader, "seen")?;
+    let kind = reader.uint("seen")?;
+    let change = match (value, expiry, kind) {
+        (Some(value), expiry, 0 | 1) => Change::Put { value, expiry },
+        (None, None, 0 | 1) => Change::Tombstone,
+        (None, expiry, TOUCH) => {
+            reader.array_of("dots seen", 0)?;
+            let mut touch = LocalOp::touch(key, expiry);
+            touch.terms.get_or_insert_default().condition = condition;
+            return Ok(touch);
+        }
+        (None, Some(_), 0 | 1) => return Err(invalid("an expiry")),
+        _ => return Err(invalid("seen")),
+    };
+    let has_seen = kind == 1;
     let items = reader.array("dots seen", 2 * MAX_OP_SUPERSEDED)?;
     if items % 2 == 1 || (!has_seen && items > 0) {
         return Err(invalid("the number of dots"));

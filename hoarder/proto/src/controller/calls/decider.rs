@@ -1,4 +1,4 @@
-//! Taking over as the holder that decides conditional writes.
+//! Conditional writes while some member is below protocol level 3. Afterwards [`super::paxos`] decides them.
 //!
 //! The first ready holder decides. On its first conditional write in a view, it asks the other holders to endorse it, and then
 //! catches up with a read quorum of those that did. An endorser no longer agrees to the previous decider's writes, so each of

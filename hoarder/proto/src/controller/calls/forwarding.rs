@@ -111,8 +111,7 @@ impl Forwarder<'_> {
 
     /// Withdraws a write from the holders that never responded to it, by repeating the call without a body.
     ///
-    /// A delete that found nothing leaves no record of its request, so its delayed first attempt would remove a later put. The
-    /// withdrawal follows on the same stream, and normally arrives while that attempt waits for its quorum check. Members of
+    /// The withdrawal follows on the same stream, and normally arrives while that attempt waits for its quorum check. Members of
     /// protocol level 1 refuse it as malformed, which is harmless.
     pub(crate) fn withdraw(&mut self, number: u64) {
         let Some(call) = self.calls.get(number).filter(|call| call.is_write()) else {
@@ -146,7 +145,9 @@ impl Forwarder<'_> {
                 conditional,
                 payload,
                 ..
-            } if *conditional || payload.len() > MAX_REROUTED_BYTES => {
+            } if (*conditional && !self.cx.is_upgraded_to_format_2)
+                || payload.len() > MAX_REROUTED_BYTES =>
+            {
                 return !self.cx.membership.live().contains(from);
             }
             Operation::Write { durability, .. } => {

@@ -1,10 +1,12 @@
 //! The life of a call: routing, quorum check, execution, barrier and response.
 //!
-//! A put passes through [`CallPath::route`], `serve`, `check` (see [`quorum`]), `execute`, [`CallPath::committed`] and
-//! [`CallPath::settle`] (see [`crate::barrier`]).
+//! A put passes through [`CallPath::route`], `serve`, `check` (see [`quorum`]), `execute` and
+//! [`confirmation`]. For a conditional write, [`paxos`] takes the place of the commit.
 
+mod confirmation;
 mod decider;
 mod forwarding;
+mod paxos;
 mod quorum;
 mod read_lease;
 mod state;
@@ -16,19 +18,20 @@ use kvdb_proto::PeerId;
 
 use super::context::{Context, Leases};
 use super::holdings::{Databases, View};
-use crate::barrier::{Agreement, Durability, Outcome, Refused, UnconfirmedReason, admit};
+use crate::agreement::{self, Done, Kind};
+use crate::barrier::{Durability, Refused, UnconfirmedReason, admit};
 use crate::claims::{Holding, Readiness};
-use crate::limits::{CHECK_RETRY, DEFAULT_DEADLINE, MAX_CALLS};
-use crate::registry::ClaimState;
-use crate::routing::{Begun, NOTHING, Origin, Route};
-use crate::wire::{
-    self, Answer, Code, Cover, CoverAnswer, Frame, Operation, Purpose, Refusal, Report,
-};
-use crate::{Moment, Output};
+use crate::limits::{DEFAULT_DEADLINE, MAX_CALLS};
+use crate::registry::FORMAT_2_LEVEL;
+use crate::routing::{Begun, Call, NOTHING, Origin, Route};
+use crate::wire::{Answer, Code, Frame, Message, Operation, Refusal, Report};
+use crate::{Input, Moment, Output};
 
+use confirmation::Confirmer;
 use forwarding::Forwarder;
+use paxos::Paxos;
 use quorum::{Need, Verdict};
-use state::{Agreeing, Committed};
+use state::Inspecting;
 
 pub(super) use forwarding::forwarding_order;
 pub(super) use state::CallState;
@@ -55,6 +58,137 @@ impl CallPath<'_> {
             databases: self.databases,
             cx: self.cx,
         }
+    }
+
+    /// Runs a step of the confirmation, and responds to the calls that it has ended.
+    pub(super) fn confirm(&mut self, step: impl FnOnce(&mut Confirmer<'_>)) {
+        let mut confirmer = Confirmer {
+            state: self.state,
+            databases: self.databases,
+            cx: self.cx,
+            ended: Vec::new(),
+        };
+        step(&mut confirmer);
+        for (call, code, answer) in confirmer.ended {
+            self.finish(call, code, answer);
+        }
+    }
+
+    /// Runs a step of the agreement, and continues the calls that it has decided or given up.
+    fn paxos<T>(&mut self, step: impl FnOnce(&mut Paxos<'_>) -> T) -> T {
+        let CallState {
+            paxos: state,
+            calls,
+            ..
+        } = &mut *self.state;
+        let result = step(&mut Paxos {
+            state,
+            calls,
+            databases: self.databases,
+            cx: self.cx,
+        });
+        let now = self.cx.last;
+        for proposal in std::mem::take(&mut self.state.paxos.chosen) {
+            for response in proposal.responses {
+                match response {
+                    Input::Committed(call, dot, payload) => self.committed(call, dot, payload, now),
+                    Input::Needless(call, _, payload) => {
+                        self.unchanged(call, &proposal.merged, payload);
+                    }
+                    Input::Answered(call, Code::Refused, payload) => {
+                        self.confirm(|it| {
+                            it.await_state(call, &proposal.merged, Some(Code::Refused), payload)
+                        });
+                    }
+                    Input::Answered(call, code, payload) => self.answered(call, code, payload, now),
+                    _ => {}
+                }
+            }
+        }
+        for (call, is_unable) in std::mem::take(&mut self.state.paxos.released) {
+            if is_unable {
+                self.state.calls.unable(call);
+            }
+            self.route(call, now);
+        }
+        result
+    }
+
+    /// Whether a call is decided by agreement. A conditional write that asks for less than the write quorum does without it while
+    /// too few holders are reachable, and is then judged by one holder's copy.
+    fn needs_agreement(&self, call: &Call) -> bool {
+        let Operation::Write {
+            conditional: true,
+            durability,
+            attempt,
+            ..
+        } = call.operation
+        else {
+            return false;
+        };
+        let database = &call.database;
+        let is_strict = matches!(
+            self.view().durability(database, durability),
+            Durability::Require(needed) if !attempt && needed >= self.databases.write_quorum(database)
+        );
+        self.cx.is_upgraded_to_format_2
+            && (is_strict
+                || self.view().reachable_holders(database) >= paxos::quorum(self.cx, database))
+    }
+
+    pub(super) fn message(&mut self, from: PeerId, database: DatabaseId, message: Message) {
+        self.paxos(|it| it.receive(from, database, message));
+    }
+
+    /// This node's disk has more blocks.
+    pub(super) fn synced(&mut self, database: DatabaseId, now: Moment) {
+        self.advance_check(database, now);
+        self.paxos(|it| it.synced(database));
+    }
+
+    pub(super) fn task_done(&mut self, done: Done, now: Moment) {
+        let Some((call, purpose)) = self.state.inspections.remove(&done.id) else {
+            return self.paxos(|it| it.done(done));
+        };
+        match (purpose, done.outcome) {
+            (Inspecting::WriteBack(code, payload), agreement::Outcome::Inspected(found)) => {
+                self.confirm(|it| it.await_state(call, &found.merged, Some(code), payload));
+            }
+            (Inspecting::Clock, agreement::Outcome::Inspected(found))
+                if found
+                    .expiry
+                    .is_none_or(|it| self.cx.clock.is_surely_before(it, now)) =>
+            {
+                self.execute(call, now);
+            }
+            _ => {
+                self.state.calls.unable(call);
+                self.route(call, now);
+            }
+        }
+    }
+
+    fn inspect(&mut self, call: u64, database: DatabaseId, purpose: Inspecting) {
+        let task = self.cx.out.task(database, Kind::Inspect);
+        self.state.inspections.insert(task, (call, purpose));
+    }
+
+    /// Ends a confirmed read once all that it may have seen is on a write quorum, so that no later read sees less.
+    pub(super) fn write_back(
+        &mut self,
+        call: u64,
+        database: DatabaseId,
+        code: Code,
+        payload: Bytes,
+    ) {
+        if matches!(
+            self.view().durability(&database, None),
+            Durability::Require(_)
+        ) && self.cx.local.level >= FORMAT_2_LEVEL
+        {
+            return self.inspect(call, database, Inspecting::WriteBack(code, payload));
+        }
+        self.finish(call, code, Answer::plain(self.cx.me, payload));
     }
 
     pub(crate) fn call(
@@ -143,7 +277,7 @@ impl CallPath<'_> {
         let Some(call) = self.state.calls.get(number) else {
             return;
         };
-        let (database, request) = (call.database, call.request);
+        let database = call.database;
         let going = self.databases.holding_is(&database, Holding::is_going);
         let readiness = if going {
             Readiness::Leaving
@@ -163,6 +297,8 @@ impl CallPath<'_> {
         // Finding the other holders costs more than all the rest.
         let (holders, decider) = if here && self.state.calls.is_plain(number) {
             (Vec::new(), None)
+        } else if call.is_conditional() && self.cx.is_upgraded_to_format_2 {
+            return self.route_conditional(number, readiness, now);
         } else {
             // A write sent into silence could never be reported as not written.
             let mut holders = forwarding_order(self.view(), &self.state.calls, &database);
@@ -170,11 +306,54 @@ impl CallPath<'_> {
             let decider = self.view().decider(&database);
             (holders, decider.filter(|peer| self.cx.is_reachable(peer)))
         };
-        match self
+        let route = self
             .state
             .calls
-            .route(number, self.cx.me, readiness, &holders, decider, now)
-        {
+            .route(number, self.cx.me, readiness, &holders, decider, now);
+        self.follow(number, route, now);
+    }
+
+    fn route_conditional(&mut self, number: u64, readiness: Readiness, now: Moment) {
+        let Some(call) = self.state.calls.get(number) else {
+            return;
+        };
+        let (database, is_local, me) = (call.database, call.may_forward(), self.cx.me);
+        let able = readiness == Readiness::Ready && !call.is_unable();
+        let previous = self.state.paxos.deciders.get(&database);
+        let decider = match self.state.paxos.deciders.choose(self.view(), call, able) {
+            _ if able && (!self.needs_agreement(call) || active(Mutation::FleetAllDecide)) => {
+                Some(me)
+            }
+            decider => decider,
+        };
+        let route = self
+            .state
+            .calls
+            .route(number, me, readiness, &[], decider, now);
+        match (route, decider) {
+            (Route::End(code), Some(decider)) if !is_local => {
+                // The response names the holder that the sender should try.
+                return self.finish(number, code, Answer::plain(decider, NOTHING));
+            }
+            (Route::Forward(peer), _) => {
+                if let Some(previous) = previous.filter(|it| *it != peer) {
+                    self.cx.send(peer, database, &Message::Suspect(previous));
+                }
+                self.state.paxos.deciders.attempt(number, peer, now);
+            }
+            (Route::Here { .. }, _) if is_local => {
+                self.state.paxos.deciders.attempt(number, me, now);
+            }
+            _ => {}
+        }
+        self.follow(number, route, now);
+    }
+
+    fn follow(&mut self, number: u64, route: Route, now: Moment) {
+        let Some(request) = self.state.calls.get(number).map(|call| call.request) else {
+            return;
+        };
+        match route {
             Route::End(code) => match self.cx.is_deserted(now).then(|| self.admit(number, now)) {
                 Some(Err(refused)) => self.refuse_write(number, refused),
                 _ => self.finish_empty(number, code),
@@ -215,7 +394,7 @@ impl CallPath<'_> {
                     let detour = reachable > 1
                         && self.view().serving(&database).len() >= usize::from(durability.needed());
                     if detour
-                        && !conditional
+                        && (!conditional || self.cx.is_upgraded_to_format_2)
                         && call.may_forward()
                         && self.state.calls.unable(number)
                     {
@@ -224,7 +403,7 @@ impl CallPath<'_> {
                     return self.hold(number, database, now);
                 }
                 if conditional
-                    && !active(Mutation::FleetAllDecide)
+                    && !self.cx.is_upgraded_to_format_2
                     && !self
                         .state
                         .deciders
@@ -304,6 +483,10 @@ impl CallPath<'_> {
         };
         let in_use = self.state.calls.uses(database);
         self.state.deciders.review(view, database, in_use);
+        self.paxos(|it| {
+            it.review(*database);
+            it.advance(*database);
+        });
     }
 
     /// Executes a call once this node has every write that was confirmed before now.
@@ -315,7 +498,7 @@ impl CallPath<'_> {
         {
             self.leases.renew(self.cx, now, now);
             self.state.checks.skipped(&database);
-            return self.execute(call, now);
+            return self.checked(call, database, now);
         }
         let deadline = self.state.calls.get(call).map_or(now, |call| call.deadline);
         let left = deadline.saturating_sub(now);
@@ -325,13 +508,22 @@ impl CallPath<'_> {
         }
     }
 
-    /// A lease covers only confirmed writes. Conditional and forwarded writes also rely on the round
+    fn checked(&mut self, call: u64, database: DatabaseId, now: Moment) {
+        if self.cx.clock.is_disputed() {
+            self.state.calls.hold(call, now);
+            return self.inspect(call, database, Inspecting::Clock);
+        }
+        self.execute(call, now);
+    }
+
+    /// A lease covers only confirmed writes. Unless agreement decides them, conditional and forwarded writes also rely on the round
     /// to find unconfirmed attempts, and to leave time for a withdrawal.
     fn use_read_lease(&mut self, call: u64, database: DatabaseId, now: Moment) -> bool {
-        let eligible =
-            self.state.calls.get(call).is_some_and(|call| {
-                !call.is_write() || (call.may_forward() && !call.is_conditional())
-            });
+        let eligible = self.state.calls.get(call).is_some_and(|call| {
+            !call.is_write()
+                || (call.may_forward() && !call.is_conditional())
+                || self.needs_agreement(call)
+        });
         if eligible {
             self.state.read_leases.renew(self.cx, database, now);
         }
@@ -354,7 +546,7 @@ impl CallPath<'_> {
         if requested {
             self.advance_check(database, now);
         }
-        requested
+        requested || self.paxos(|it| it.report(database, id, from, report))
     }
 
     pub(super) fn advance_check(&mut self, database: DatabaseId, now: Moment) {
@@ -362,7 +554,7 @@ impl CallPath<'_> {
         let ended = checks.advance(self.cx, self.databases, self.leases, calls, database, now);
         for (call, verdict) in ended {
             match verdict {
-                Verdict::Execute => self.execute(call, now),
+                Verdict::Execute => self.checked(call, database, now),
                 Verdict::NotReady => self.route(call, now),
                 Verdict::NoQuorum => {
                     self.state.calls.unable(call);
@@ -401,10 +593,18 @@ impl CallPath<'_> {
             _ if now > call.deadline => {
                 return self.finish_empty(number, Code::NotReady);
             }
+            // It has moved on to another decider.
+            _ if !call.here => return,
+            Operation::Write { payload, .. } if self.needs_agreement(call) => {
+                let write = (number, call.request, payload.clone());
+                self.state.read_leases.wrote(database, now);
+                self.state.calls.hold(number, now);
+                return self.paxos(|it| it.propose(database, write));
+            }
             // The view changed during the quorum check.
             _ if call.is_conditional()
-                && !self.state.deciders.decides(self.view(), &database)
-                && !active(Mutation::FleetAllDecide) =>
+                && !self.cx.is_upgraded_to_format_2
+                && !self.state.deciders.decides(self.view(), &database) =>
             {
                 return self.hold(number, database, now);
             }
@@ -440,253 +640,34 @@ impl CallPath<'_> {
         {
             return self.route(number, now);
         }
+        if matches!(code, Code::Done | Code::Absent)
+            && matches!(
+                call.operation,
+                Operation::Read {
+                    confirmed: true,
+                    ..
+                }
+            )
+        {
+            return self.write_back(number, call.database, code, payload);
+        }
         if code == Code::NotReady && self.state.calls.unable(number) {
             return self.route(number, now);
         }
         self.finish(number, code, Answer::plain(self.cx.me, payload));
     }
 
-    /// The write is committed; `Durable` reports when it is on disk.
     pub(crate) fn committed(&mut self, number: u64, dot: Dot, payload: Bytes, now: Moment) {
-        let Some(call) = self.state.calls.get(number) else {
-            return;
-        };
-        let (database, deadline) = (call.database, call.deadline);
-        let Operation::Write {
-            durability,
-            conditional,
-            ..
-        } = call.operation
-        else {
-            return;
-        };
-        let durability = self.view().durability(&database, durability);
-        let agreement = conditional
-            .then(|| Agreement::new(self.cx.out.random() >> 1, self.cx.epoch, self.cx.me));
-        let agreeing = agreement.as_ref().map(|agreement| {
-            let cover = Cover {
-                attempt: agreement.attempt,
-                database,
-                purpose: Purpose::Confirm,
-                vv: [(dot.replica, dot.seq)].into_iter().collect(),
-            };
-            self.request_agreement(&cover);
-            Box::new(Agreeing {
-                cover,
-                epoch: self.cx.epoch,
-                asked: now,
-            })
-        });
-        self.state.committed.insert(
-            number,
-            Committed {
-                outcomes: payload,
-                at: now,
-                agreeing,
-            },
-        );
-        self.state.calls.waits(number, now);
-        self.cx
-            .barrier
-            .wait(database, dot, number, durability, deadline, agreement);
-        // Otherwise a later acknowledgement releases the write.
-        if self
-            .cx
-            .barrier
-            .acked(&database, &self.cx.me)
-            .is_some_and(|vv| vv.covers(&dot))
-        {
-            self.settle(database);
-        }
+        self.confirm(|it| it.committed(number, dot, payload, now));
     }
 
     /// The write changed nothing, and is confirmed once the state that it saw is.
-    pub(crate) fn unchanged(
-        &mut self,
-        number: u64,
-        merged: &VersionVector,
-        payload: Bytes,
-        now: Moment,
-    ) {
-        let Some(call) = self.state.calls.get(number) else {
-            return;
-        };
-        let (database, deadline) = (call.database, call.deadline);
-        let Operation::Write { durability, .. } = call.operation else {
-            return;
-        };
-        let durability = self.view().durability(&database, durability);
-        self.state.committed.insert(
-            number,
-            Committed {
-                outcomes: payload,
-                at: now,
-                agreeing: None,
-            },
-        );
-        self.state.calls.waits(number, now);
-        let mut holders = self.view().ready_holders(&database);
-        holders.extend(self.state.read_leases.holders(self.cx, &database));
-        self.cx
-            .barrier
-            .wait_for_all(database, merged, &holders, number, durability, deadline);
-        self.settle(database);
+    pub(crate) fn unchanged(&mut self, number: u64, merged: &VersionVector, payload: Bytes) {
+        self.confirm(|it| it.await_state(number, merged, None, payload));
     }
 
-    fn request_agreement(&mut self, cover: &Cover) {
-        for peer in self.view().ready_holders(&cover.database) {
-            if peer != self.cx.me {
-                self.cx.out.send(peer, Frame::Cover(cover.clone()));
-            }
-        }
-    }
-
-    /// Repeats agreement requests for waiting conditional writes: a frame may be lost, or a holder
-    /// may have become ready.
-    fn retry_agreement(&mut self, now: Moment) {
-        let view = View {
-            cx: self.cx,
-            databases: self.databases,
-        };
-        let mut due = Vec::new();
-        for write in self
-            .state
-            .committed
-            .values_mut()
-            .flat_map(|it| &mut it.agreeing)
-        {
-            // A write of a term that has ended cannot be retried until the remaining holders have responded.
-            let current = write.epoch == view.cx.epoch
-                && self.state.deciders.decides(view, &write.cover.database);
-            let interval = if current {
-                view.cx.options.claims.ask_again
-            } else {
-                CHECK_RETRY
-            };
-            if now >= write.asked + interval {
-                write.asked = now;
-                due.push(write.cover.clone());
-            }
-        }
-        for cover in due {
-            self.request_agreement(&cover);
-        }
-    }
-
-    /// Records a holder's endorsement of this node, or its agreement to a conditional write.
-    pub(super) fn covered(&mut self, from: PeerId, answer: &CoverAnswer) {
-        self.state.deciders.endorsement(self.cx, from, answer);
-        if answer.verdict == wire::Verdict::Yes {
-            let CoverAnswer {
-                database,
-                attempt,
-                epoch,
-                decider,
-                ..
-            } = *answer;
-            self.cx
-                .barrier
-                .agreed(&database, from, attempt, epoch, decider);
-            self.settle(database);
-        }
-    }
-
-    /// This node now reports the higher W, which promises that it confirms no more default writes with the lower one.
-    pub(super) fn raise_waiting_writes(&mut self, database: DatabaseId) {
-        let is_default = |number| {
-            self.state.calls.get(number).is_some_and(|call| {
-                matches!(
-                    call.operation,
-                    Operation::Write {
-                        durability: None,
-                        ..
-                    }
-                )
-            })
-        };
-        let durability = self.view().durability(&database, None);
-        self.cx
-            .barrier
-            .raise(&database, durability.needed(), is_default);
-    }
-
-    /// Completes the writes that the acknowledgements now cover.
     pub(crate) fn settle(&mut self, database: DatabaseId) {
-        if self.cx.barrier.waiting(&database) == 0 {
-            return;
-        }
-        let holders = self.view().ready_holders(&database);
-        let required = self.state.read_leases.holders(self.cx, &database);
-        for (call, outcome) in
-            self.cx
-                .barrier
-                .settle_with(&database, &holders, self.cx.membership.live(), &required)
-        {
-            self.outcome(call, outcome);
-        }
-    }
-
-    /// Fails the writes that wait in a database that is about to be deleted.
-    pub(super) fn abort_writes(&mut self, database: &DatabaseId) {
-        for (call, outcome) in self.cx.barrier.dropped(database) {
-            self.outcome(call, outcome);
-        }
-    }
-
-    /// Whether another holder may have decided conditions while this conditional write waited. Agreement does not rule that out:
-    /// a view that returns has the same epoch as before.
-    fn may_have_rival(&self, number: u64) -> bool {
-        let Some(Committed {
-            at,
-            agreeing: Some(write),
-            ..
-        }) = self.state.committed.get(&number)
-        else {
-            return false;
-        };
-        !active(Mutation::FleetAllDecide)
-            && (self.cx.last >= *at + self.cx.options.membership.suspect_after
-                || !self
-                    .state
-                    .deciders
-                    .decides(self.view(), &write.cover.database))
-    }
-
-    fn outcome(&mut self, number: u64, outcome: Outcome) {
-        if outcome.unconfirmed.is_none()
-            && !outcome.short
-            && outcome.holders.len() > 1
-            && self.may_have_rival(number)
-        {
-            // The caller's retry passes a new quorum check, and then the check in `replay`.
-            return self.finish_empty(number, Code::Broken);
-        }
-        let payload = self
-            .state
-            .committed
-            .remove(&number)
-            .map_or(NOTHING, |write| {
-                self.state
-                    .barrier_times
-                    .observe(self.cx.last.saturating_sub(write.at));
-                write.outcomes
-            });
-        let code = if outcome.unconfirmed.is_some() {
-            Code::Unconfirmed
-        } else {
-            Code::Done
-        };
-        let answer = Answer {
-            served_by: self.cx.me,
-            stale: false,
-            dot: outcome.dot,
-            holders: outcome.holders,
-            reason: outcome
-                .unconfirmed
-                .or(outcome.short.then_some(UnconfirmedReason::Deadline)),
-            payload,
-        };
-        self.finish(number, code, answer);
+        self.confirm(|it| it.settle(database));
     }
 
     /// Handles the response to a forwarded call.
@@ -701,13 +682,27 @@ impl CallPath<'_> {
         if code == Code::Underway {
             return self.state.calls.is_underway(call, from);
         }
-        match self.state.calls.answered(call, from, code) {
-            None => {}
-            Some(true) => self.route(call, now),
-            Some(false) => match Answer::decode(body) {
-                Ok(answer) => self.finish(call, code, answer),
-                Err(_) => self.finish(call, Code::Broken, Answer::plain(from, NOTHING)),
-            },
+        let Some(reroutes) = self.state.calls.answered(call, from, code) else {
+            return;
+        };
+        let answer = Answer::decode(body);
+        if let Some(call) = self
+            .state
+            .calls
+            .get(call)
+            .filter(|call| call.is_conditional())
+            && let Ok(answer) = &answer
+            && (answer.served_by != from || !answer.holders.is_empty())
+        {
+            self.state
+                .paxos
+                .deciders
+                .follow(call.database, answer.served_by);
+        }
+        match answer {
+            _ if reroutes => self.route(call, now),
+            Ok(answer) => self.finish(call, code, answer),
+            Err(_) => self.finish(call, Code::Broken, Answer::plain(from, NOTHING)),
         }
     }
 
@@ -733,25 +728,12 @@ impl CallPath<'_> {
             self.state.calls.abandon(call);
             self.route(call, now);
         }
+        self.paxos(|it| it.tick(now));
     }
 
     /// Fails calls at their deadline and reroutes forwarded calls that timed out.
     pub(crate) fn expire(&mut self, now: Moment) {
-        // Writes may have waited for a read lease to expire.
-        for database in self.state.calls.databases().collect::<Vec<_>>() {
-            self.settle(database);
-        }
-        let (registry, this) = (&self.cx.registry, &self.cx.me);
-        let ready = |database: &DatabaseId| {
-            let claims = registry
-                .claims(database)
-                .iter()
-                .filter(|(_, claim)| claim.state == ClaimState::Ready);
-            claims.map(|(peer, _)| *peer).chain([*this]).collect()
-        };
-        for (_, call, outcome) in self.cx.barrier.expire(now, ready) {
-            self.outcome(call, outcome);
-        }
+        self.confirm(|it| it.expire(now));
         let (late, ended) = self.state.calls.late(now);
         for call in late {
             self.route(call, now);
@@ -778,7 +760,7 @@ impl CallPath<'_> {
 
     pub(super) fn housekeeping(&mut self, now: Moment) {
         self.state.read_leases.prune(now);
-        self.retry_agreement(now);
+        self.confirm(|it| it.retry_agreement(now));
         self.probe_stalled_checks(now);
     }
 
@@ -791,14 +773,27 @@ impl CallPath<'_> {
         let Some(call) = self.state.calls.get(number) else {
             return;
         };
-        // An unanswered earlier attempt may have committed, so the outcome is unknown.
-        let unknown = code.is_unwritten() && self.state.calls.was_broken(number) && call.is_write();
+        // An unanswered earlier attempt may have committed, so the outcome is unknown. A refusal that holders have agreed on has
+        // also ruled out every earlier proposal.
+        let is_agreed = !answer.holders.is_empty();
+        let unknown = code.is_unwritten()
+            && self.state.calls.was_broken(number)
+            && call.is_write()
+            && !is_agreed;
+        let decider = is_agreed.then_some(answer.served_by);
+        self.state
+            .paxos
+            .deciders
+            .finish(number, call.database, decider, self.cx.last);
         let code = if unknown { Code::Broken } else { code };
         if unknown {
             answer.payload = NOTHING;
         }
-        // A delete that found nothing leaves no request record to stop its earlier attempt, so its outcome is still open.
-        let open = code == Code::Done && answer.dot.is_none() && call.may_be_written_late();
+        // In format version 1, a delete that found nothing leaves no request record to stop its earlier attempt.
+        let open = code == Code::Done
+            && answer.dot.is_none()
+            && call.may_be_written_late()
+            && !self.cx.is_upgraded_to_format_2;
         if open {
             answer.reason = Some(UnconfirmedReason::Deadline);
         }

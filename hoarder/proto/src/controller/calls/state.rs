@@ -7,10 +7,11 @@ use crdt::DatabaseId;
 use kvdb_proto::histogram::Histogram;
 
 use super::decider::Deciders;
+use super::paxos::PaxosState;
 use super::quorum::Checks;
 use super::read_lease::ReadLeases;
 use crate::routing::Calls;
-use crate::wire::Cover;
+use crate::wire::{Code, Cover};
 use crate::{Epoch, Moment};
 
 /// The calls in progress, and the leases and terms under which they are served.
@@ -19,17 +20,31 @@ pub(crate) struct CallState {
     pub(crate) calls: Calls,
     pub(crate) checks: Checks,
     pub(crate) deciders: Deciders,
+    pub(crate) paxos: PaxosState,
     pub(crate) read_leases: ReadLeases,
     pub(crate) barrier_times: Histogram,
     /// Uncommitted writes that wait for enough holders, or for this node to take over as decider.
     pub(super) held: BTreeMap<DatabaseId, Vec<u64>>,
     pub(super) committed: BTreeMap<u64, Committed>,
+    /// The calls that wait for an inspection of the local copy, by its task.
+    pub(super) inspections: BTreeMap<u64, (u64, Inspecting)>,
+}
+
+/// Why a call waits for an inspection.
+#[derive(Debug)]
+pub(super) enum Inspecting {
+    /// A confirmed read with this result needs the state that it may have seen.
+    WriteBack(Code, Bytes),
+    /// The time is disputed, so the call proceeds only if no value can have expired.
+    Clock,
 }
 
 /// A write that awaits confirmation.
 #[derive(Debug)]
 pub(super) struct Committed {
     pub(super) outcomes: Bytes,
+    /// The code of a call that only observed the state: a read or a refused write.
+    pub(super) observed: Option<Code>,
     pub(super) at: Moment,
     pub(super) agreeing: Option<Box<Agreeing>>,
 }
@@ -49,6 +64,8 @@ impl CallState {
             calls: Calls::after(first),
             checks: Checks::default(),
             deciders: Deciders::default(),
+            paxos: PaxosState::default(),
+            inspections: BTreeMap::new(),
             read_leases: ReadLeases::new(now),
             barrier_times: Histogram::default(),
             held: BTreeMap::new(),

@@ -6,9 +6,7 @@ use kvdb_proto::PeerId;
 
 use crate::controller::context::{BackgroundWrite, Context};
 use crate::names::{MemberName, MemberNames, Zone};
-use crate::registry::{
-    PROTOCOL_LEVEL, StoreRecord, encode_number, name_key, protocol_key, store_key, zone_key,
-};
+use crate::registry::{StoreRecord, encode_number, name_key, protocol_key, store_key, zone_key};
 
 /// The labels set since the start. The others keep their values from the last run.
 #[derive(Debug, Default)]
@@ -67,7 +65,7 @@ impl Labels {
         }
         if self.recorded != Some(record) {
             entries.push((store_key(me), Some(record.encode())));
-            entries.push((protocol_key(me), Some(encode_number(PROTOCOL_LEVEL))));
+            entries.push((protocol_key(me), Some(encode_number(cx.local.level))));
         }
         if let Some(name) = &self.name
             && registry.names().get(me) != Some(name)

@@ -20,7 +20,11 @@ use crate::wire::Report;
 
 /// The registry versions that other members reported.
 #[derive(Debug, Default)]
-pub(crate) struct Leases(BTreeMap<PeerId, Lease>);
+pub(crate) struct Leases {
+    by_peer: BTreeMap<PeerId, Lease>,
+    /// Reports that were requested earlier grant no lease.
+    revoked: Moment,
+}
 
 #[derive(Debug, Default)]
 struct Lease {
@@ -61,15 +65,23 @@ impl Fence {
 
 impl Leases {
     pub(crate) fn report(&mut self, from: PeerId, asked: Moment, report: Report) {
-        let pending = &mut self.0.entry(from).or_default().pending;
+        let pending = &mut self.by_peer.entry(from).or_default().pending;
         pending.truncate(1);
         pending.push((asked, report));
+    }
+
+    /// Gives up all leases, because more time may have passed than the monotonic clock shows.
+    pub(crate) fn revoke(&mut self, now: Moment) {
+        self.revoked = now;
+        self.by_peer
+            .values_mut()
+            .for_each(|lease| lease.asked = None);
     }
 
     pub(crate) fn advance(&mut self, own: &VersionVector) {
         for Lease {
             pending, merged, ..
-        } in self.0.values_mut()
+        } in self.by_peer.values_mut()
         {
             let covered = pending.extract_if(.., |(_, report)| own.dominates(&report.vv));
             *merged = merged
@@ -81,13 +93,14 @@ impl Leases {
     }
 
     fn merged(&self, peer: &PeerId) -> Option<&(Moment, Report)> {
-        self.0.get(peer)?.merged.as_ref()
+        self.by_peer.get(peer)?.merged.as_ref()
     }
 
     /// A member on a new store may have lost registry entries, and vouches for nothing.
     fn is_valid(&self, peer: &PeerId, at: Moment) -> bool {
-        self.merged(peer)
-            .is_some_and(|(asked, report)| report.was_ready && at <= *asked + REGISTRY_LEASE)
+        self.merged(peer).is_some_and(|(asked, report)| {
+            report.was_ready && *asked >= self.revoked && at <= *asked + REGISTRY_LEASE
+        })
     }
 
     /// Whether this node knows every holder that could have acknowledged a write before `at`.
@@ -122,7 +135,7 @@ impl Leases {
     /// Renews leases that are half spent, or that end before `until`.
     pub(crate) fn renew(&mut self, cx: &mut Context, until: Moment, now: Moment) {
         let due = |peer: &PeerId| {
-            let asked = self.0.get(peer).and_then(|lease| lease.asked);
+            let asked = self.by_peer.get(peer).and_then(|lease| lease.asked);
             asked.is_none_or(|asked| {
                 now >= asked + REGISTRY_LEASE / 2 || until > asked + REGISTRY_LEASE
             })
@@ -138,7 +151,7 @@ impl Leases {
     }
 
     fn request(&mut self, cx: &mut Context, peer: PeerId, now: Moment) {
-        self.0.entry(peer).or_default().asked = Some(now);
+        self.by_peer.entry(peer).or_default().asked = Some(now);
         cx.out.request_report(peer, cx.registry_id, Rpc::Lease(now));
     }
 

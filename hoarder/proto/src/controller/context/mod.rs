@@ -1,6 +1,7 @@
 //! What every part of the controller works with: this node's knowledge of the fleet, and its outbox.
 
 mod background_write;
+mod clock;
 mod lease;
 mod outbox;
 mod registry_sync;
@@ -26,10 +27,11 @@ use crate::registry::{
     registry_id,
 };
 use crate::replicas::ReplicaGrant;
-use crate::wire::Frame;
+use crate::wire::{Frame, Message};
 use crate::{Epoch, Moment, StoreId};
 
 pub(super) use background_write::BackgroundWrite;
+pub use clock::FleetTime;
 pub(super) use lease::{Fence, Leases};
 pub(super) use outbox::{Outbox, Rpc};
 pub(super) use registry_sync::{RegistrySync, SyncProgress};
@@ -47,6 +49,8 @@ pub(crate) struct Local {
     /// The first and the latest time in the current period of refused writes.
     pub(crate) refuses: Option<(Moment, Moment)>,
     pub(crate) leaving: bool,
+    /// The protocol level that the driver supports.
+    pub(crate) level: u64,
 }
 
 impl Local {
@@ -71,6 +75,9 @@ pub(crate) struct Context {
     pub(crate) links: Links,
     pub(crate) topology: Topology,
     pub(crate) epoch: Epoch,
+    pub(crate) clock: clock::FleetClock,
+    /// Every member that has ever started supports format version 2, and with it agreement on conditional writes.
+    pub(crate) is_upgraded_to_format_2: bool,
     pub(crate) registry: Registry,
     pub(crate) registry_id: DatabaseId,
     pub(crate) registry_merged: VersionVector,
@@ -102,12 +109,15 @@ impl Context {
                 draining: false,
                 refuses: None,
                 leaving: false,
+                level: PROTOCOL_LEVEL,
             },
             last: now,
             epoch: membership.epoch(),
             membership,
             dead_since: BTreeMap::new(),
             links: Links::default(),
+            clock: clock::FleetClock::default(),
+            is_upgraded_to_format_2: false,
             topology: Topology::default(),
             registry: Registry::default(),
             registry_id: registry_id(),
@@ -238,11 +248,25 @@ impl Context {
 
     /// Whether every member that has ever started supports this release's protocol level.
     pub(crate) fn is_upgraded(&self) -> bool {
-        self.membership.others().all(|peer| {
-            self.registry
-                .protocol(&peer)
-                .is_none_or(|level| level >= PROTOCOL_LEVEL)
-        })
+        self.supports(PROTOCOL_LEVEL)
+    }
+
+    pub(crate) fn supports(&self, level: u64) -> bool {
+        let supports = |peer| self.registry.protocol(&peer).is_none_or(|it| it >= level);
+        self.local.level >= level && self.membership.others().all(supports)
+    }
+
+    pub(crate) fn send(&mut self, to: PeerId, database: DatabaseId, message: &Message) {
+        self.out.send(to, message.frame(database, self.epoch));
+    }
+
+    pub(crate) fn review_clock(&mut self, now: Moment) {
+        let (others, live) = (
+            self.membership.known() - 1,
+            self.membership.live().len().saturating_sub(1),
+        );
+        self.clock
+            .review(others, live, self.options.beat_interval, now);
     }
 
     /// Whether the peer is an edge replica.

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use crdt::DatabaseId;
 use kvdb_proto::PeerId;
 
+use crate::agreement::{Kind, Task};
 use crate::registry::Entries;
 use crate::wire::Frame;
 use crate::{Moment, Output};
@@ -39,6 +40,7 @@ pub(crate) enum Rpc {
 
 pub(crate) struct Outbox {
     outputs: Vec<Output>,
+    pub(crate) tasks: Vec<Task>,
     rpcs: BTreeMap<u64, Rpc>,
     next: u64,
     random: Box<dyn FnMut() -> u64 + Send>,
@@ -49,6 +51,7 @@ impl Outbox {
     pub(crate) fn new(first: u64, random: Box<dyn FnMut() -> u64 + Send>) -> Self {
         Self {
             outputs: Vec::new(),
+            tasks: Vec::new(),
             rpcs: BTreeMap::new(),
             next: first,
             random,
@@ -74,6 +77,13 @@ impl Outbox {
 
     pub(crate) fn send(&mut self, to: PeerId, frame: Frame) {
         self.push(Output::Send(to, frame));
+    }
+
+    /// Starts a task, and returns its id.
+    pub(crate) fn task(&mut self, database: DatabaseId, kind: Kind) -> u64 {
+        let id = self.id();
+        self.tasks.push(Task { id, database, kind });
+        id
     }
 
     /// Starts a registry write, and returns the token of its completion.

@@ -395,7 +395,10 @@ impl Holdings<'_> {
             match verdict {
                 None => left.push((peer, cover)),
                 Some(verdict) => {
-                    let decider = self.view().decider(&database);
+                    let decider = self
+                        .view()
+                        .decider(&database)
+                        .filter(|_| !self.cx.is_upgraded_to_format_2);
                     let answer = CoverAnswer {
                         attempt: cover.attempt,
                         database,

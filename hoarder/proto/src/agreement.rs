@@ -1,0 +1,202 @@
+//! The storage steps of [agreement](crdt::ballots), which both drivers perform in the same way: run the [`Task`] on a snapshot,
+//! deliver the blocks of its [`Plan`] to the engine, start a sync, and pass the [`Done`] to the member.
+
+use bytes::Bytes;
+use crdt::ballots::{Ballot, Ballots, Term};
+use crdt::{
+    Block, DatabaseId, Dot, Env, LocalOp, LocalWrite, Source, Token, VersionVector, View, WallTime,
+};
+use kvdb_proto::PeerId;
+use kvdb_proto::engine::types::{WriteError, Written};
+use kvdb_proto::identity::peer_of;
+
+use crate::Input;
+use crate::wire::{Code, Refusal, WireError};
+
+/// One step on a local copy.
+#[derive(Debug)]
+pub struct Task {
+    pub(crate) id: u64,
+    pub(crate) database: DatabaseId,
+    pub(crate) kind: Kind,
+}
+
+#[derive(Debug)]
+pub(crate) enum Kind {
+    /// Start a term above this round.
+    Promise(u64),
+    Propose(Term, Vec<(u64, crdt::RequestId, Bytes)>),
+    /// Merge the blocks of a chosen proposal.
+    Merge(Vec<Block>),
+    Inspect,
+    /// As `Inspect`, but not worth opening the database for.
+    Survey,
+}
+
+/// What a task has to write.
+#[derive(Debug)]
+pub struct Plan {
+    /// The blocks to deliver.
+    pub blocks: Vec<Block>,
+    /// Their source.
+    pub source: Source,
+    /// The results of proposed calls. The driver turns each into a response, as it does for a commit.
+    pub results: Vec<(u64, Result<Written, WriteError>)>,
+    /// Those responses.
+    pub responses: Vec<Input>,
+    outcome: Outcome,
+}
+
+/// A finished task.
+#[derive(Debug)]
+pub struct Done {
+    pub(crate) id: u64,
+    pub(crate) database: DatabaseId,
+    pub(crate) outcome: Outcome,
+}
+
+#[derive(Debug)]
+pub(crate) enum Outcome {
+    /// The blocks may or may not have been written.
+    Failed,
+    Promised(Term),
+    Proposed(Proposed),
+    /// The term is over, and nothing was written.
+    Preempted(Option<(Ballot, PeerId)>),
+    Merged,
+    Inspected(Inspection),
+}
+
+#[derive(Debug)]
+pub(crate) struct Proposed {
+    pub(crate) dot: Dot,
+    /// The state that the responses depend on.
+    pub(crate) merged: VersionVector,
+    /// It repeats an earlier proposal instead of proposing the calls.
+    pub(crate) recovers: bool,
+    pub(crate) responses: Vec<Input>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Inspection {
+    pub(crate) merged: VersionVector,
+    pub(crate) highest: Option<(Ballot, PeerId)>,
+    pub(crate) unfinished: Option<(Dot, Vec<Block>)>,
+    pub(crate) unsettled: Option<Dot>,
+    /// The earliest expiry of a stored value.
+    pub(crate) expiry: Option<crdt::Expiry>,
+}
+
+impl Task {
+    /// The database.
+    pub fn database(&self) -> DatabaseId {
+        self.database
+    }
+
+    /// Runs the task on a snapshot of its database. `decode` gives the ops in a call's payload.
+    ///
+    /// # Errors
+    /// The snapshot cannot be read.
+    pub fn run<V: View>(
+        &self,
+        view: &V,
+        env: &mut Env<'_>,
+        mut decode: impl FnMut(u64, &Bytes) -> Result<Vec<LocalOp>, WireError>,
+    ) -> Result<Plan, V::Error> {
+        let mut plan = Plan {
+            blocks: Vec::new(),
+            source: Source::SEALED_HERE,
+            results: Vec::new(),
+            responses: Vec::new(),
+            outcome: Outcome::Failed,
+        };
+        let read = || Ballots::read(self.database, view);
+        let highest = |it: &Ballots| {
+            it.highest()
+                .and_then(|(it, key)| Some((it, peer_of(&key)?)))
+        };
+        match &self.kind {
+            Kind::Promise(round) => {
+                if let Ok((term, block)) = read()?.promise(*round, env) {
+                    (plan.blocks, plan.outcome) = (vec![block], Outcome::Promised(term));
+                }
+            }
+            Kind::Propose(term, calls) => {
+                let mut writes = Vec::with_capacity(calls.len());
+                for (call, request, payload) in calls {
+                    match decode(*call, payload) {
+                        Ok(mut ops) => {
+                            ops.push(LocalOp::attempt(env.now));
+                            let (token, request) = (Token(*call), Some(*request));
+                            writes.push(LocalWrite {
+                                token,
+                                request,
+                                ops,
+                            });
+                        }
+                        Err(error) => {
+                            let refusal = Refusal::from(error).encode();
+                            plan.responses
+                                .push(Input::Answered(*call, Code::Refused, refusal));
+                        }
+                    }
+                }
+                let ballots = read()?;
+                plan.outcome = Outcome::Preempted(highest(&ballots));
+                if let Some(proposal) = ballots.propose(term, &writes, env, view)?
+                    && let Some(dot) = proposal.blocks.last().map(Block::dot)
+                {
+                    for (Token(call), result) in proposal.results {
+                        let written = result.map(|it| Written {
+                            dot: it.dot,
+                            ops: it.ops,
+                        });
+                        plan.results.push((call, written.map_err(WriteError::from)));
+                    }
+                    plan.blocks = proposal.blocks;
+                    plan.outcome = Outcome::Proposed(Proposed {
+                        dot,
+                        merged: proposal.merged,
+                        recovers: proposal.recovers,
+                        responses: Vec::new(),
+                    });
+                }
+            }
+            Kind::Merge(blocks) => {
+                plan.blocks.clone_from(blocks);
+                (plan.source, plan.outcome) = (Source::PROPOSAL, Outcome::Merged);
+            }
+            Kind::Inspect | Kind::Survey => {
+                let ballots = read()?;
+                plan.outcome = Outcome::Inspected(Inspection {
+                    merged: ballots.merged(),
+                    highest: highest(&ballots),
+                    unfinished: ballots.unfinished(),
+                    unsettled: ballots.unsettled(),
+                    expiry: view
+                        .expired(WallTime(u64::MAX))
+                        .next()
+                        .transpose()?
+                        .map(|it| it.0),
+                });
+            }
+        }
+        Ok(plan)
+    }
+
+    /// Ends the task, given the database's merged blocks after the delivery. Without a plan, it has failed.
+    pub fn finish(&self, plan: Option<Plan>, merged: &VersionVector) -> Done {
+        let is_written = |plan: &Plan| plan.blocks.iter().all(|it| merged.covers(&it.dot()));
+        let outcome = plan.filter(is_written).map_or(Outcome::Failed, |mut plan| {
+            if let Outcome::Proposed(proposed) = &mut plan.outcome {
+                proposed.responses = plan.responses;
+            }
+            plan.outcome
+        });
+        Done {
+            id: self.id,
+            database: self.database,
+            outcome,
+        }
+    }
+}

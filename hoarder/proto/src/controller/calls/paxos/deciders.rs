@@ -1,0 +1,165 @@
+//! Where conditional writes go. This affects only speed: any holder can take over at any time.
+//!
+//! Members follow the highest ballot that they have seen. A member that gets no result from its decider in time tells the next
+//! holder so, which then takes over.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crdt::DatabaseId;
+use crdt::ballots::Ballot;
+use kvdb_proto::PeerId;
+
+use crate::Moment;
+use crate::controller::holdings::View;
+use crate::limits::{DECIDER_MARGIN, FORWARD_PATIENCE, MAX_REROUTED_BYTES, MIN_LINK_TIMEOUT};
+use crate::routing::Call;
+use crate::wire::Operation;
+
+#[derive(Debug, Default)]
+struct Decider {
+    peer: Option<PeerId>,
+    ballot: Option<Ballot>,
+    suspected: bool,
+    /// A decaying maximum of the calls' latency, so that slow disks do not cause one takeover after another.
+    latency: Duration,
+}
+
+/// The decider of each database, as far as this node knows.
+#[derive(Debug, Default)]
+pub(crate) struct Deciders {
+    known: BTreeMap<DatabaseId, Decider>,
+    /// Where the calls of local callers wait, and since when.
+    attempts: BTreeMap<u64, (PeerId, Moment)>,
+}
+
+impl Deciders {
+    pub(crate) fn get(&self, database: &DatabaseId) -> Option<PeerId> {
+        self.known.get(database)?.peer
+    }
+
+    pub(super) fn ballot(&self, database: &DatabaseId) -> Option<Ballot> {
+        self.known.get(database)?.ballot
+    }
+
+    /// Follows the decider of a ballot, unless a higher one is known.
+    pub(super) fn learn(&mut self, database: DatabaseId, (ballot, peer): (Ballot, PeerId)) {
+        let known = self.known.entry(database).or_default();
+        if Some(ballot) > known.ballot {
+            (known.ballot, known.peer, known.suspected) = (Some(ballot), Some(peer), false);
+        }
+    }
+
+    /// Follows a member that has taken over, or that another holder has named.
+    pub(crate) fn follow(&mut self, database: DatabaseId, peer: PeerId) {
+        let known = self.known.entry(database).or_default();
+        known.suspected &= known.peer == Some(peer);
+        known.peer = Some(peer);
+    }
+
+    pub(super) fn suspect(&mut self, database: DatabaseId, peer: PeerId) {
+        let known = self.known.entry(database).or_default();
+        known.suspected |= *known.peer.get_or_insert(peer) == peer;
+    }
+
+    pub(super) fn remove(&mut self, database: &DatabaseId) {
+        self.known.remove(database);
+    }
+
+    /// The holder that should decide a call. `able` says whether this node can.
+    pub(crate) fn choose(&self, view: View<'_>, call: &Call, able: bool) -> Option<PeerId> {
+        let me = view.cx.me;
+        let known = self.known.get(&call.database);
+        let decider = known.and_then(|known| known.peer);
+        let is_candidate = |peer: &PeerId| {
+            let is_other = *peer != me && view.cx.is_reachable(peer) && !call.has_tried(peer);
+            is_other || (*peer == me && able)
+        };
+        if let Some(peer) = decider.filter(is_candidate)
+            && known.is_some_and(|known| !known.suspected)
+            && view.ready_holders(&call.database).contains(&peer)
+        {
+            return Some(peer);
+        }
+        if !call.may_forward() {
+            return able.then_some(me);
+        }
+        // If only the link to the decider is cut, it could not follow this node, and both would keep taking over.
+        let is_live = decider.is_some_and(|it| it != me && view.cx.membership.live().contains(&it));
+        let holders = view
+            .serving(&call.database)
+            .into_iter()
+            .filter(is_candidate);
+        holders.min_by_key(|peer| (Some(*peer) == decider, is_live && *peer == me))
+    }
+
+    pub(crate) fn attempt(&mut self, call: u64, peer: PeerId, now: Moment) {
+        if self.attempts.get(&call).is_none_or(|(at, _)| *at != peer) {
+            self.attempts.insert(call, (peer, now));
+        }
+    }
+
+    /// Ends a call. `decider` is the holder that decided it, if any did.
+    pub(crate) fn finish(
+        &mut self,
+        call: u64,
+        database: DatabaseId,
+        decider: Option<PeerId>,
+        now: Moment,
+    ) {
+        if let Some(((peer, since), known)) = self
+            .attempts
+            .remove(&call)
+            .zip(self.known.get_mut(&database))
+            && decider == Some(peer)
+        {
+            known.latency = now.saturating_sub(since).max(known.latency * 7 / 8);
+            known.suspected &= known.peer != decider;
+        }
+    }
+
+    /// The calls that have waited too long, each with the holder that it waits for.
+    pub(super) fn overdue<'a>(
+        &self,
+        view: View<'_>,
+        call: impl Fn(u64) -> Option<&'a Call>,
+    ) -> Vec<(u64, DatabaseId, PeerId)> {
+        let overdue = |(number, (peer, since)): (&u64, &(PeerId, Moment))| {
+            let call = call(*number)?;
+            let is_large = matches!(&call.operation, Operation::Write { payload, .. } if payload.len() > MAX_REROUTED_BYTES);
+            let timeout = if is_large {
+                FORWARD_PATIENCE
+            } else {
+                self.timeout(view, &call.database, peer)
+            };
+            (view.cx.last >= *since + timeout).then_some((*number, call.database, *peer))
+        };
+        self.attempts.iter().filter_map(overdue).collect()
+    }
+
+    /// Suspects a decider after a timeout, and gives the next one twice as long.
+    pub(super) fn timed_out(&mut self, view: View<'_>, database: DatabaseId, peer: PeerId) {
+        let timeout = self.timeout(view, &database, &peer);
+        let known = self.known.entry(database).or_default();
+        if !known.suspected && *known.peer.get_or_insert(peer) == peer {
+            (known.suspected, known.latency) = (true, timeout * 2 / 3);
+        }
+    }
+
+    fn timeout(&self, view: View<'_>, database: &DatabaseId, peer: &PeerId) -> Duration {
+        // A decider waits for the links to the other holders.
+        let claims = view.cx.registry.claims(database).keys();
+        let others = claims.filter(|it| **it != view.cx.me && (*peer == view.cx.me || *it == peer));
+        let link = others
+            .map(|it| view.cx.links.timeout(it))
+            .min()
+            .unwrap_or(FORWARD_PATIENCE);
+        let latency = self
+            .known
+            .get(database)
+            .map_or(Duration::ZERO, |it| it.latency);
+        // The first call of a term takes twice the round trips that a probe is given.
+        let first_call = link + link.saturating_sub(MIN_LINK_TIMEOUT);
+        (first_call + DECIDER_MARGIN).max((latency * 3).min(FORWARD_PATIENCE * 2))
+    }
+}

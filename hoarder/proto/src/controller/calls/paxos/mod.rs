@@ -1,0 +1,329 @@
+//! Conditional writes: Multi-Paxos over the promises and proposals in [`crdt::ballots`]. See `docs/design/agreement.md`.
+
+mod deciders;
+mod terms;
+mod votes;
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use crdt::mutation::{Defect, Mutation, active};
+use crdt::{DatabaseId, Dot, RequestId};
+use kvdb_proto::PeerId;
+
+use crate::Moment;
+use crate::agreement::{Done, Kind, Outcome, Proposed};
+use crate::claims::Readiness;
+use crate::controller::context::Context;
+use crate::controller::holdings::{Databases, View};
+use crate::limits::SURVEY_DELAY;
+use crate::routing::Calls;
+use crate::wire::{Message, Report};
+
+use deciders::Deciders;
+use terms::Term;
+use votes::{Configuration, Polls};
+
+/// This node's part in the agreement on each database.
+#[derive(Debug, Default)]
+pub(crate) struct PaxosState {
+    pub(super) deciders: Deciders,
+    terms: BTreeMap<DatabaseId, Term>,
+    polls: Polls,
+    /// When to look for an abandoned proposal in each database that has changed.
+    surveys: BTreeMap<DatabaseId, Moment>,
+    /// The tasks that do so.
+    surveying: BTreeMap<DatabaseId, u64>,
+    /// The proposals that the last survey found.
+    unsettled: BTreeMap<DatabaseId, Dot>,
+    /// Calls that need a new route, and whether this node is unable to decide them.
+    pub(super) released: Vec<(u64, bool)>,
+    pub(super) chosen: Vec<Proposed>,
+}
+
+/// The number of votes that decide a conditional write.
+pub(super) fn quorum(cx: &Context, database: &DatabaseId) -> usize {
+    Configuration::of(cx, database).map_or(usize::MAX, |it| it.quorum)
+}
+
+/// Agreement during one input. The caller then handles `released` and `chosen`.
+pub(super) struct Paxos<'a> {
+    pub(super) state: &'a mut PaxosState,
+    pub(super) calls: &'a mut Calls,
+    pub(super) databases: &'a Databases,
+    pub(super) cx: &'a mut Context,
+}
+
+impl Paxos<'_> {
+    fn view(&self) -> View<'_> {
+        View {
+            cx: self.cx,
+            databases: self.databases,
+        }
+    }
+
+    /// Queues a call for the next proposal, and takes over first if necessary.
+    pub(super) fn propose(&mut self, database: DatabaseId, write: (u64, RequestId, Bytes)) {
+        self.review(database);
+        match self.take_over(database) {
+            Some(term) => term.enqueue(write),
+            None => self.state.released.push((write.0, true)),
+        }
+        self.advance(database);
+    }
+
+    fn take_over(&mut self, database: DatabaseId) -> Option<&mut Term> {
+        if !self.state.terms.contains_key(&database) {
+            let configuration = self.as_decider(&database)?;
+            tracing::debug!(
+                database = self.cx.name(&database),
+                "taking over conditional writes"
+            );
+            let round = self
+                .state
+                .deciders
+                .ballot(&database)
+                .map_or(0, |it| it.round);
+            self.state.terms.insert(
+                database,
+                Term::begin(self.cx, database, configuration, round),
+            );
+            self.state.deciders.follow(database, self.cx.me);
+        }
+        self.state.terms.get_mut(&database)
+    }
+
+    fn as_decider(&self, database: &DatabaseId) -> Option<Configuration> {
+        let is_ready = self.databases.readiness(database) == Readiness::Ready;
+        Configuration::as_voter(self.view(), database).filter(|_| is_ready)
+    }
+
+    /// Ends a term whose configuration has changed, or whose decider is no longer ready.
+    pub(super) fn review(&mut self, database: DatabaseId) {
+        if let Some(term) = self.state.terms.get(&database)
+            && Some(term.configuration) != self.as_decider(&database)
+        {
+            self.resign(database, false);
+        }
+        if self.cx.registry.live(&database).is_none() {
+            self.state.deciders.remove(&database);
+        }
+        if !self.databases.has_data(&database) {
+            self.state.polls.remove(&database);
+        }
+    }
+
+    fn resign(&mut self, database: DatabaseId, is_unable: bool) {
+        let calls = self
+            .state
+            .terms
+            .remove(&database)
+            .into_iter()
+            .flat_map(Term::end);
+        self.state
+            .released
+            .extend(calls.map(|call| (call, is_unable)));
+    }
+
+    /// Does whatever the votes, the reports and this node's disk now allow.
+    pub(super) fn advance(&mut self, database: DatabaseId) {
+        self.state.polls.advance(self.cx, self.databases, database);
+        self.advance_term(database);
+    }
+
+    fn advance_term(&mut self, database: DatabaseId) {
+        let PaxosState {
+            terms,
+            polls,
+            deciders,
+            chosen,
+            ..
+        } = &mut *self.state;
+        if let Some(highest) = polls.highest(&database) {
+            deciders.learn(database, highest);
+        }
+        let Some(term) = terms.get_mut(&database) else {
+            return;
+        };
+        if term
+            .ballot()
+            .is_some_and(|own| Some(own) < deciders.ballot(&database))
+            && !active(Mutation::FleetAllDecide)
+        {
+            return self.resign(database, false);
+        }
+        chosen.extend(term.advance(self.cx, database, polls, self.calls));
+    }
+
+    /// This node's disk has more blocks.
+    pub(super) fn synced(&mut self, database: DatabaseId) {
+        if self.cx.is_upgraded_to_format_2 {
+            self.state
+                .surveys
+                .entry(database)
+                .or_insert(self.cx.last + SURVEY_DELAY);
+            self.advance(database);
+        }
+    }
+
+    pub(super) fn receive(&mut self, from: PeerId, database: DatabaseId, message: Message) {
+        if self.cx.registry.live(&database).is_none() {
+            return;
+        }
+        match message {
+            Message::Vote(vote) => {
+                self.state
+                    .deciders
+                    .learn(database, (vote.ballot, vote.decider));
+                self.state.polls.receive(self.cx, database, from, vote);
+                // The decider repeats its vote if it has missed this node's.
+                if from == vote.decider
+                    && self
+                        .state
+                        .polls
+                        .has_voted(&database, vote.dot(), &self.cx.me)
+                {
+                    self.state
+                        .polls
+                        .announce(self.cx, self.databases, database, Some(from));
+                }
+            }
+            Message::Preempted(ballot, decider) => {
+                self.state.deciders.learn(database, (ballot, decider));
+            }
+            Message::Suspect(decider) if decider == self.cx.me => {}
+            Message::Suspect(decider) => self.state.deciders.suspect(database, decider),
+        }
+        self.advance(database);
+    }
+
+    /// Passes a report to the term, and returns whether that requested it.
+    pub(super) fn report(
+        &mut self,
+        database: DatabaseId,
+        id: u64,
+        from: PeerId,
+        report: Option<&Report>,
+    ) -> bool {
+        let term = self.state.terms.get_mut(&database);
+        let requested = term.is_some_and(|term| term.report(id, from, report));
+        if requested {
+            self.advance(database);
+        }
+        requested
+    }
+
+    pub(super) fn done(
+        &mut self,
+        Done {
+            id,
+            database,
+            outcome,
+        }: Done,
+    ) {
+        if self.state.polls.awaits(&database, id) {
+            self.state
+                .polls
+                .done(self.cx, self.databases, database, outcome);
+            self.advance_term(database);
+        } else if let Some(term) = self
+            .state
+            .terms
+            .get_mut(&database)
+            .filter(|it| it.awaits(id))
+        {
+            let successor = match outcome {
+                Outcome::Preempted(Some(it)) if Some(it.0) > term.ballot() => Some(it),
+                _ => None,
+            };
+            if let Some(vote) = term.written(self.cx, outcome) {
+                self.state
+                    .polls
+                    .receive(self.cx, database, self.cx.me, vote);
+                return self.advance(database);
+            }
+            match successor {
+                Some(successor) => self.state.deciders.learn(database, successor),
+                None => self.state.deciders.suspect(database, self.cx.me),
+            }
+            self.resign(database, successor.is_none());
+        } else if self.state.surveying.get(&database) == Some(&id) {
+            self.state.surveying.remove(&database);
+            self.surveyed(database, &outcome);
+        }
+    }
+
+    /// A proposal that two surveys find has lost its decider. A new term decides it now, instead of at the next conditional write.
+    fn surveyed(&mut self, database: DatabaseId, outcome: &Outcome) {
+        let before = self.state.unsettled.remove(&database);
+        let Outcome::Inspected(found) = outcome else {
+            return;
+        };
+        if let Some(highest) = found.highest {
+            self.state.deciders.learn(database, highest);
+        }
+        let Some(dot) = found.unsettled else {
+            return;
+        };
+        self.state.unsettled.insert(database, dot);
+        self.state
+            .surveys
+            .insert(database, self.cx.last + SURVEY_DELAY);
+        if before == Some(dot)
+            && self.view().decider(&database) == Some(self.cx.me)
+            && self.view().reachable_holders(&database) >= quorum(self.cx, &database)
+            && self.state.terms.get(&database).is_none_or(Term::is_idle)
+        {
+            self.resign(database, false);
+            self.take_over(database);
+        }
+    }
+
+    /// Repeats requests, starts surveys, and moves calls away from a decider that makes no progress.
+    pub(super) fn tick(&mut self, now: Moment) {
+        let terms = self.state.terms.iter_mut();
+        let due: Vec<_> = terms
+            .filter_map(|(id, term)| term.take_retry(now).then_some(*id))
+            .collect();
+        for database in due {
+            self.state
+                .polls
+                .announce(self.cx, self.databases, database, None);
+            self.advance(database);
+        }
+        self.state.surveys.retain(|database, at| {
+            if now >= *at {
+                self.state
+                    .surveying
+                    .insert(*database, self.cx.out.task(*database, Kind::Survey));
+            }
+            now < *at
+        });
+        let view = View {
+            cx: self.cx,
+            databases: self.databases,
+        };
+        let mut overdue = self
+            .state
+            .deciders
+            .overdue(view, |number| self.calls.get(number));
+        // Another decider helps only if a quorum remains without this one.
+        overdue.retain(|(_, database, peer)| {
+            let mut others = view.ready_holders(database);
+            others.retain(|it| it != peer && view.cx.is_reachable(it));
+            others.len() >= quorum(view.cx, database) && !Defect::DeciderNeverSuspected.is_active()
+        });
+        for (_, database, peer) in &overdue {
+            self.state.deciders.timed_out(view, *database, *peer);
+        }
+        for (call, database, peer) in overdue {
+            if peer == self.cx.me {
+                self.resign(database, true);
+            }
+            self.calls.abandon(call);
+            if self.state.released.iter().all(|(it, _)| *it != call) {
+                self.state.released.push((call, peer == self.cx.me));
+            }
+        }
+    }
+}

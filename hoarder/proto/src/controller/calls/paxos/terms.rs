@@ -1,0 +1,189 @@
+//! The proposer. A term runs phase 1 once, and then one proposal at a time, each with all the calls that have queued meanwhile.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+use crdt::ballots::{self, Ballot};
+use crdt::{DatabaseId, Dot, RequestId};
+use kvdb_proto::PeerId;
+
+use super::votes::{Configuration, Polls};
+use crate::Moment;
+use crate::agreement::{Kind, Outcome, Proposed};
+use crate::controller::context::Context;
+use crate::limits::{CHECK_RETRY, MAX_GROUP_BYTES, MAX_GROUP_WRITES};
+use crate::routing::Calls;
+use crate::wire::{Report, Vote};
+
+type Write = (u64, RequestId, Bytes);
+
+/// This node's term as the decider of one database.
+#[derive(Debug)]
+pub(super) struct Term {
+    pub(super) configuration: Configuration,
+    /// `None` until the promise is written.
+    identity: Option<ballots::Term>,
+    phase: Phase,
+    queue: VecDeque<Write>,
+    /// The calls of the proposal in progress.
+    batch: Vec<Write>,
+    /// A proposal is due even without calls, to replace those of earlier terms.
+    owes_proposal: bool,
+    asked: Moment,
+}
+
+#[derive(Debug)]
+enum Phase {
+    /// This task writes the promise or a proposal.
+    Writing(u64),
+    /// Catching up with a quorum that has the promise. The reports carry the id.
+    Preparing(u64, Dot, BTreeMap<PeerId, Report>),
+    Idle,
+    Voting(Proposed),
+}
+
+impl Term {
+    /// Starts a term above `round`.
+    pub(super) fn begin(
+        cx: &mut Context,
+        database: DatabaseId,
+        configuration: Configuration,
+        round: u64,
+    ) -> Self {
+        Self {
+            configuration,
+            identity: None,
+            phase: Phase::Writing(cx.out.task(database, Kind::Promise(round))),
+            queue: VecDeque::new(),
+            batch: Vec::new(),
+            owes_proposal: true,
+            asked: cx.last,
+        }
+    }
+
+    pub(super) fn ballot(&self) -> Option<Ballot> {
+        self.identity.as_ref().map(ballots::Term::ballot)
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        matches!(self.phase, Phase::Idle)
+    }
+
+    pub(super) fn awaits(&self, task: u64) -> bool {
+        matches!(self.phase, Phase::Writing(id) if id == task)
+    }
+
+    pub(super) fn enqueue(&mut self, write: Write) {
+        self.queue.push_back(write);
+    }
+
+    /// Handles the outcome of the task that the term [awaits](Self::awaits). Returns the record to vote on, or else the term is over.
+    pub(super) fn written(&mut self, cx: &mut Context, outcome: Outcome) -> Option<Vote> {
+        let report = cx.out.id();
+        let seq = match outcome {
+            Outcome::Promised(term) => {
+                self.identity = Some(term);
+                let dot = Dot {
+                    replica: term.ballot().writer,
+                    seq: 1,
+                };
+                self.phase = Phase::Preparing(report, dot, BTreeMap::new());
+                dot.seq
+            }
+            Outcome::Proposed(proposed) => {
+                let seq = proposed.dot.seq;
+                self.phase = Phase::Voting(proposed);
+                seq
+            }
+            _ => return None,
+        };
+        self.asked = cx.last;
+        let configuration = self.configuration.id;
+        Some(Vote {
+            ballot: self.ballot()?,
+            decider: cx.me,
+            seq,
+            configuration,
+            report,
+        })
+    }
+
+    /// Records a voter's report; `false` if it responds to something else.
+    pub(super) fn report(&mut self, id: u64, from: PeerId, report: Option<&Report>) -> bool {
+        match &mut self.phase {
+            Phase::Preparing(asked, _, reports) if *asked == id => {
+                if let Some(report) = report {
+                    reports.entry(from).or_insert_with(|| report.clone());
+                }
+                true
+            }
+            _ => false,
+        }
+    }
+
+    /// Whether to repeat the request for votes now.
+    pub(super) fn take_retry(&mut self, now: Moment) -> bool {
+        let due = !self.is_idle() && now >= self.asked + CHECK_RETRY;
+        if due {
+            self.asked = now;
+        }
+        due
+    }
+
+    /// Completes the phase if it can, and starts the next proposal. Returns a proposal of calls that was chosen.
+    pub(super) fn advance(
+        &mut self,
+        cx: &mut Context,
+        database: DatabaseId,
+        polls: &Polls,
+        calls: &mut Calls,
+    ) -> Option<Proposed> {
+        let is_complete = match &self.phase {
+            Phase::Writing(_) => false,
+            Phase::Preparing(_, dot, reports) => {
+                let own = cx.own(&database);
+                let voted = |peer: &PeerId| polls.has_voted(&database, *dot, peer);
+                let merged = reports.iter().filter(|(peer, report)| {
+                    voted(peer) && report.vv.covers(dot) && own.dominates(&report.vv)
+                });
+                voted(&cx.me) && 1 + merged.count() >= self.configuration.quorum
+            }
+            Phase::Idle => true,
+            Phase::Voting(proposed) => polls.is_chosen(&database, proposed.dot),
+        };
+        let identity = self.identity.filter(|_| is_complete)?;
+        let mut chosen = None;
+        if let Phase::Voting(proposed) = std::mem::replace(&mut self.phase, Phase::Idle) {
+            self.owes_proposal = proposed.recovers;
+            if !proposed.recovers {
+                self.batch.clear();
+                chosen = Some(proposed);
+            }
+        }
+        self.batch.retain(|(call, ..)| calls.get(*call).is_some());
+        let mut bytes: usize = self.batch.iter().map(|write| write.2.len()).sum();
+        while self.batch.len() < MAX_GROUP_WRITES
+            && bytes < MAX_GROUP_BYTES
+            && let Some(write) = self.queue.pop_front()
+        {
+            if calls.get(write.0).is_some_and(|call| call.here) {
+                calls.propose(write.0, cx.last);
+                bytes += write.2.len();
+                self.batch.push(write);
+            }
+        }
+        if self.owes_proposal || !self.batch.is_empty() {
+            let propose = Kind::Propose(identity, self.batch.clone());
+            self.phase = Phase::Writing(cx.out.task(database, propose));
+        }
+        chosen
+    }
+
+    /// Ends the term, and returns its calls.
+    pub(super) fn end(self) -> impl Iterator<Item = u64> {
+        self.batch
+            .into_iter()
+            .chain(self.queue)
+            .map(|write| write.0)
+    }
+}

@@ -1,0 +1,271 @@
+//! Acceptors and learners. Each holder votes on the latest promise or proposal, and merges a proposal once a quorum has voted.
+//!
+//! Votes go to all holders, so a holder merges the blocks half a round trip before the decider does, and its acknowledgement
+//! follows its vote at once.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crdt::ballots::Ballot;
+use crdt::mutation::{Defect, Mutation, active};
+use crdt::{Block, DatabaseId, Dot};
+use kvdb_proto::PeerId;
+use sha2::{Digest as _, Sha256};
+
+use crate::agreement::{Kind, Outcome};
+use crate::claims::Readiness;
+use crate::controller::context::Context;
+use crate::controller::holdings::{Databases, View};
+use crate::registry::ClaimState;
+use crate::wire::{Frame, Message, Vote};
+
+/// The voters of a database. A term lasts no longer than its configuration.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Configuration {
+    pub(super) id: [u8; 16],
+    /// Both a read and a write quorum, so it intersects the quorums of this and of adjacent configurations.
+    pub(super) quorum: usize,
+}
+
+impl Configuration {
+    pub(super) fn of(cx: &Context, database: &DatabaseId) -> Option<Self> {
+        let live = cx.registry.live(database)?;
+        let quorum = cx
+            .read_quorum(database)
+            .max(live.settings.write_quorum().into());
+        let mut hash = Sha256::new().chain_update([live.least, live.settings.write_quorum()]);
+        let claims = cx.registry.claims(database).iter();
+        for (peer, claim) in claims.filter(|(_, claim)| claim.ever_ready) {
+            hash.update(peer.to_bytes());
+            hash.update(claim.store.0);
+            hash.update([u8::from(claim.was_ready)]);
+        }
+        Some(Self {
+            id: *hash.finalize().first_chunk()?,
+            quorum,
+        })
+    }
+
+    /// The configuration, if this node may vote in it: it still has all that it acknowledged, and the other holders know it.
+    pub(super) fn as_voter(view: View<'_>, database: &DatabaseId) -> Option<Self> {
+        let View { cx, databases } = view;
+        let claim = cx.registry.claims(database).get(&cx.me)?;
+        let votes = cx.is_upgraded_to_format_2
+            && claim.state == ClaimState::Ready
+            && claim.store == cx.local.store
+            && cx.local.store_checked
+            && !cx.is_stuck()
+            && matches!(
+                databases.readiness(database),
+                Readiness::Ready | Readiness::Stale
+            );
+        Self::of(cx, database).filter(|_| votes)
+    }
+}
+
+#[derive(Debug)]
+struct Poll {
+    vote: Vote,
+    voters: BTreeSet<PeerId>,
+    phase: Phase,
+}
+
+#[derive(Debug)]
+enum Phase {
+    /// The record is not on this disk yet.
+    Storing,
+    /// This task looks for a higher ballot.
+    Inspecting(u64),
+    /// With the proposal's blocks that are not merged.
+    Voted(Vec<Block>),
+    Merging(u64),
+    Chosen,
+    Preempted(Ballot, PeerId),
+}
+
+/// The poll on the latest record of each database.
+#[derive(Debug, Default)]
+pub(super) struct Polls(BTreeMap<DatabaseId, Poll>);
+
+impl Polls {
+    /// Records a vote. The decider opens its own polls in the same way, before it has voted.
+    pub(super) fn receive(
+        &mut self,
+        cx: &mut Context,
+        database: DatabaseId,
+        from: PeerId,
+        vote: Vote,
+    ) {
+        let position = |vote: &Vote| (vote.ballot, vote.seq);
+        let new = || Poll {
+            vote,
+            // The others vote only after the decider.
+            voters: Some(vote.decider)
+                .filter(|it| *it != cx.me)
+                .into_iter()
+                .collect(),
+            phase: Phase::Storing,
+        };
+        let poll = self.0.entry(database).or_insert_with(new);
+        if position(&vote) > position(&poll.vote)
+            || (vote != poll.vote && active(Mutation::FleetAllDecide))
+        {
+            *poll = new();
+        }
+        if from == cx.me {
+            return;
+        }
+        if poll.vote == vote {
+            poll.voters.insert(from);
+        }
+        let higher = match poll.phase {
+            Phase::Preempted(ballot, decider) => (ballot, decider),
+            _ => (poll.vote.ballot, poll.vote.decider),
+        };
+        if from == vote.decider && higher.0 > vote.ballot {
+            cx.send(from, database, &Message::Preempted(higher.0, higher.1));
+        }
+    }
+
+    /// Sends this node's vote, if it has cast one: to `peer`, or else to every holder that needs it.
+    pub(super) fn announce(
+        &self,
+        cx: &mut Context,
+        databases: &Databases,
+        database: DatabaseId,
+        peer: Option<PeerId>,
+    ) {
+        let Some(Poll { vote, .. }) = self
+            .0
+            .get(&database)
+            .filter(|it| it.voters.contains(&cx.me))
+        else {
+            return;
+        };
+        let view = View { cx, databases };
+        let mut peers = peer.map_or_else(|| view.ready_holders(&database), |it| [it].into());
+        if vote.seq == 1 && vote.decider != cx.me {
+            let (id, report) = (vote.report, view.report(&database));
+            cx.out.send(
+                vote.decider,
+                Frame::StateIs {
+                    id,
+                    database,
+                    report,
+                },
+            );
+            peers = [vote.decider].into();
+        }
+        peers.remove(&cx.me);
+        for peer in peers {
+            cx.send(peer, database, &Message::Vote(*vote));
+        }
+    }
+
+    /// Starts the task that the poll is ready for, if any.
+    pub(super) fn advance(
+        &mut self,
+        cx: &mut Context,
+        databases: &Databases,
+        database: DatabaseId,
+    ) {
+        let is_open = |poll: &&mut Poll| matches!(poll.phase, Phase::Storing | Phase::Voted(_));
+        let Some(poll) = self.0.get_mut(&database).filter(is_open) else {
+            return;
+        };
+        let Some(quorum) = poll.quorum(View { cx, databases }, &database) else {
+            return;
+        };
+        let is_chosen = poll.voters.len() >= quorum || Defect::ProposalMergedEarly.is_active();
+        let durable = cx.barrier.acked(&database, &cx.me);
+        match &mut poll.phase {
+            Phase::Storing if durable.is_some_and(|vv| vv.covers(&poll.vote.dot())) => {
+                poll.phase = Phase::Inspecting(cx.out.task(database, Kind::Inspect));
+            }
+            Phase::Voted(blocks) if is_chosen && blocks.is_empty() => poll.phase = Phase::Chosen,
+            Phase::Voted(blocks) if is_chosen => {
+                let merge = Kind::Merge(std::mem::take(blocks));
+                poll.phase = Phase::Merging(cx.out.task(database, merge));
+            }
+            _ => {}
+        }
+    }
+
+    pub(super) fn awaits(&self, database: &DatabaseId, task: u64) -> bool {
+        let phase = self.0.get(database).map(|poll| &poll.phase);
+        matches!(phase, Some(Phase::Inspecting(id) | Phase::Merging(id)) if *id == task)
+    }
+
+    /// Handles the outcome of the task that the poll [awaits](Self::awaits). After a failure, the decider's next request repeats it.
+    pub(super) fn done(
+        &mut self,
+        cx: &mut Context,
+        databases: &Databases,
+        database: DatabaseId,
+        outcome: Outcome,
+    ) {
+        let Some(poll) = self.0.get_mut(&database) else {
+            return;
+        };
+        let may_vote = poll.quorum(View { cx, databases }, &database).is_some();
+        poll.phase = Phase::Storing;
+        match outcome {
+            Outcome::Merged => poll.phase = Phase::Chosen,
+            Outcome::Inspected(found) if may_vote => match found.highest {
+                Some((ballot, decider))
+                    if ballot > poll.vote.ballot && !active(Mutation::FleetAllDecide) =>
+                {
+                    poll.phase = Phase::Preempted(ballot, decider);
+                    if poll.vote.decider != cx.me {
+                        cx.send(
+                            poll.vote.decider,
+                            database,
+                            &Message::Preempted(ballot, decider),
+                        );
+                    }
+                }
+                _ => {
+                    let blocks = found.unfinished.filter(|(dot, _)| *dot == poll.vote.dot());
+                    poll.phase = Phase::Voted(blocks.map(|it| it.1).unwrap_or_default());
+                    if poll.voters.insert(cx.me) {
+                        self.announce(cx, databases, database, None);
+                        self.advance(cx, databases, database);
+                    }
+                }
+            },
+            _ => {}
+        }
+    }
+
+    pub(super) fn has_voted(&self, database: &DatabaseId, dot: Dot, peer: &PeerId) -> bool {
+        self.0
+            .get(database)
+            .is_some_and(|it| it.vote.dot() == dot && it.voters.contains(peer))
+    }
+
+    /// Whether a quorum has voted for the record, and its blocks are merged here.
+    pub(super) fn is_chosen(&self, database: &DatabaseId, dot: Dot) -> bool {
+        self.0
+            .get(database)
+            .is_some_and(|it| it.vote.dot() == dot && matches!(it.phase, Phase::Chosen))
+    }
+
+    /// The highest ballot that the poll has met, with its decider.
+    pub(super) fn highest(&self, database: &DatabaseId) -> Option<(Ballot, PeerId)> {
+        self.0.get(database).map(|poll| match poll.phase {
+            Phase::Preempted(ballot, decider) => (ballot, decider),
+            _ => (poll.vote.ballot, poll.vote.decider),
+        })
+    }
+
+    pub(super) fn remove(&mut self, database: &DatabaseId) {
+        self.0.remove(database);
+    }
+}
+
+impl Poll {
+    /// The quorum, if this node is a voter of the poll's configuration.
+    fn quorum(&self, view: View<'_>, database: &DatabaseId) -> Option<usize> {
+        let configuration = Configuration::as_voter(view, database)?;
+        (configuration.id == self.vote.configuration).then_some(configuration.quorum)
+    }
+}
