@@ -614,8 +614,13 @@ impl Controller {
         let growth = entries.iter().filter(|(key, _)| is_growth_key(key));
         let others = entries.iter().filter(|(key, _)| !is_growth_key(key));
         for (key, value) in growth.chain(others) {
+            let credentials = self.cx.registry.access().len();
+            let touched = self.cx.registry.apply(key, value.as_ref());
+            if self.cx.registry.access().len() < credentials {
+                self.call_path().reauthorize();
+            }
             let cx = &mut self.cx;
-            match cx.registry.apply(key, value.as_ref()) {
+            match touched {
                 Touched::Databases(databases) => {
                     for database in databases {
                         self.calls.refresh(&database);

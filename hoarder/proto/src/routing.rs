@@ -286,6 +286,17 @@ impl Calls {
         }
     }
 
+    /// The writes of local callers that wait here.
+    pub(crate) fn held_writes(&self) -> Vec<u64> {
+        let is_held = |call: &Call| {
+            call.stage == Stage::Held && call.here && call.is_write() && call.may_forward()
+        };
+        self.open
+            .iter()
+            .filter_map(|(number, call)| is_held(call).then_some(*number))
+            .collect()
+    }
+
     /// Lets the call continue without a caller.
     pub(crate) fn detach(&mut self, number: u64) {
         if let Some(call) = self.open.get_mut(&number) {

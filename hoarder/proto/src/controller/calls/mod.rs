@@ -717,6 +717,13 @@ impl CallPath<'_> {
         }
     }
 
+    /// A credential was removed. Returns the waiting writes to their callers, which may no longer be authorized.
+    pub(super) fn reauthorize(&mut self) {
+        for call in self.state.calls.held_writes() {
+            self.finish_empty(call, Code::NotReady);
+        }
+    }
+
     /// Moves calls away from holders that do not respond.
     pub(super) fn fail_over(&mut self, now: Moment) {
         for database in self.state.calls.databases() {
