@@ -113,6 +113,15 @@ impl WriteOptions {
         .concat()
     }
 
+    pub(crate) fn touch_query(&self, ttl: Option<Duration>) -> String {
+        Self {
+            ttl,
+            ..self.clone()
+        }
+        .query()
+            + &parameter("no_ttl", ttl.is_none().then_some(true))
+    }
+
     /// The parameters that the writes of one `write-many` request share.
     pub(crate) fn confirmation_query(&self) -> String {
         [
@@ -352,7 +361,13 @@ impl Database {
         value: &[u8],
         options: &WriteOptions,
     ) -> Result<Written, ClientError> {
-        self.write(Method::PUT, key, "application/octet-stream", value, options)
+        self.write(
+            Method::PUT,
+            &self.write_path(key, options),
+            "application/octet-stream",
+            value,
+            options,
+        )
     }
 
     /// Deletes a key. Deleting an absent key succeeds and writes nothing.
@@ -360,7 +375,32 @@ impl Database {
     /// # Errors
     /// As [`Self::put`].
     pub fn delete(&self, key: &Key, options: &WriteOptions) -> Result<Written, ClientError> {
-        self.write(Method::DELETE, key, "", &[], options)
+        self.write(
+            Method::DELETE,
+            &self.write_path(key, options),
+            "",
+            &[],
+            options,
+        )
+    }
+
+    /// Gives a key a new time to live, or none, without rewriting its value. The result has no dot if the key is absent.
+    ///
+    /// # Errors
+    /// As [`Self::put`].
+    pub fn touch(
+        &self,
+        key: &Key,
+        ttl: Option<Duration>,
+        options: &WriteOptions,
+    ) -> Result<Written, ClientError> {
+        let path = format!(
+            "{}/{}?{}",
+            self.path,
+            key_path(key),
+            options.touch_query(ttl)
+        );
+        self.write(Method::PATCH, &path, "", &[], options)
     }
 
     /// Applies ops atomically: they become visible and durable together. The last op on a key wins.
@@ -471,19 +511,22 @@ impl Database {
         self.client.get_json(&url.with("peer", peer))
     }
 
+    fn write_path(&self, key: &Key, options: &WriteOptions) -> String {
+        format!("{}/{}?{}", self.path, key_path(key), options.query())
+    }
+
     fn write(
         &self,
         method: Method,
-        key: &Key,
+        path: &str,
         kind: &str,
         body: &[u8],
         options: &WriteOptions,
     ) -> Result<Written, ClientError> {
-        let path = format!("{}/{}?{}", self.path, key_path(key), options.query());
         let header = options.header();
         let header = header.as_ref().map(|(name, value)| (*name, value.as_str()));
         read_json(
-            self.client.send_with(method, &path, kind, header, body)?,
+            self.client.send_with(method, path, kind, header, body)?,
             false,
         )
     }

@@ -40,6 +40,8 @@ pub(super) enum Command {
     /// Print a key's value; a pipe or file gets its exact bytes
     #[command(after_help = help::GET)]
     Get(GetArgs),
+    /// Change when a key expires, without rewriting its value
+    Touch(TouchArgs),
     /// Delete a key
     #[command(visible_alias = "del")]
     Rm(RmArgs),
@@ -489,6 +491,30 @@ pub(super) struct BatchArgs {
     /// The file with the ops; `-` is standard input
     #[arg(default_value = "-")]
     pub(super) file: PathBuf,
+    #[command(flatten)]
+    pub(super) request: RequestArgs,
+    #[command(flatten)]
+    pub(super) write: WriteArgs,
+    #[command(flatten)]
+    pub(super) client: ClientArgs,
+}
+
+#[derive(Args)]
+pub(super) struct TouchArgs {
+    /// The key, a path such as /rack/7
+    pub(super) key: String,
+    /// New time to live, such as 250ms, 90s, 1h30m or 7d
+    #[arg(long, value_name = "TIME", value_parser = duration, required_unless_present = "no_ttl")]
+    pub(super) ttl: Option<Duration>,
+    /// Remove the expiry
+    #[arg(long, conflicts_with = "ttl")]
+    pub(super) no_ttl: bool,
+    /// Touch only if the current value has this dot
+    #[arg(long, value_name = "DOT")]
+    pub(super) if_match: Option<Dot>,
+    /// Print the response as JSON
+    #[arg(long)]
+    pub(super) json: bool,
     #[command(flatten)]
     pub(super) request: RequestArgs,
     #[command(flatten)]

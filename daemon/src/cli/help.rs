@@ -9,6 +9,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         &[
             "put",
             "get",
+            "touch",
             "rm",
             "purge",
             "ls",
@@ -83,6 +84,7 @@ pub(super) fn foreign_command(word: &str) -> Option<String> {
         "start" | "serve" | "server" | "agent" => "up",
         "join" => "up --join TOKEN",
         "txn" => "batch",
+        "expire" | "persist" => "touch",
         "health" | "info" => "status",
         "snapshot" => "backup",
         _ => return None,

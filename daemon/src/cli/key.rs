@@ -1,13 +1,13 @@
-//! The `put`, `get` and `rm` commands.
+//! The `put`, `get`, `touch` and `rm` commands.
 
 use std::io::IsTerminal as _;
 use std::path::Path;
 
 use kvdb::Key;
-use kvdb_client::{Database, ReadOptions, Written};
+use kvdb_client::{Condition, Database, ReadOptions, Written};
 use serde::Serialize;
 
-use super::args::{GetArgs, PutArgs, RmArgs};
+use super::args::{GetArgs, PutArgs, RmArgs, TouchArgs};
 use super::failure::Failure;
 use super::input::read_bounded;
 use super::output::{is_terminal, note, or, print, print_json, print_value};
@@ -95,6 +95,19 @@ pub(super) fn get(args: &GetArgs) -> Result<(), Failure> {
         value,
         served_by: found.served_by,
     })
+}
+
+/// `kvdb touch`
+pub(super) fn touch(args: &TouchArgs) -> Result<(), Failure> {
+    let (key, id) = (parse(&args.key)?, args.request.id());
+    let mut options = args.write.options(Some(id.clone()));
+    options.condition = args.if_match.map(Condition::IfMatch);
+    let written = args.client.database()?.touch(&key, args.ttl, &options);
+    let written = written.map_err(|error| Failure::from(error).of_request(&id))?;
+    if written.dot.is_none() {
+        return Err(not_found(&key));
+    }
+    show(&written, args.json)
 }
 
 /// `kvdb rm`

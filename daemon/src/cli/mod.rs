@@ -90,6 +90,7 @@ fn execute(command: Command) -> Result<(), Failure> {
         Command::Invite(args) => invite::invite(args),
         Command::Put(args) => key::put(&args),
         Command::Get(args) => key::get(&args),
+        Command::Touch(args) => key::touch(&args),
         Command::Rm(args) if args.recursive => purge::rm_recursive(&args),
         Command::Rm(args) => key::rm(&args),
         Command::Purge(args) => purge::purge(&args),

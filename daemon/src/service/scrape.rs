@@ -118,6 +118,11 @@ async fn process(service: &Service, out: &mut Scrape) -> Result<(), Problem> {
         "When a TLS certificate expires",
     )
     .by("listener", expiry.map(|at| ("http", at)));
+    out.metric(
+        "clock_skew_seconds",
+        "How far the clock is from the other nodes'",
+    )
+    .value(service.node.clock_skew_ms().unsigned_abs() / 1_000);
     Ok(())
 }
 

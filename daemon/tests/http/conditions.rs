@@ -56,7 +56,12 @@ fn failed_condition_returns_412_and_writes_nothing(mode: Mode) {
     let node = mode.start();
     let absent = ("if-none-match", "*");
     let first = dot(&write(&node, "PUT", "keys/a", absent, b"1"));
-    let before = digest(&node);
+    // A fleet records its agreement on a refusal, which changes the digest but no key.
+    let state = || match mode {
+        Mode::Fleet => json!(node.db("GET", "list", b"").text()),
+        Mode::Standalone => digest(&node),
+    };
+    let before = state();
     assert_eq!(
         refused(&write(&node, "PUT", "keys/a", absent, b"2")),
         first.as_str()
@@ -80,7 +85,7 @@ fn failed_condition_returns_412_and_writes_nothing(mode: Mode) {
         refused(&node.db("POST", "batch", ops.as_bytes())),
         first.as_str()
     );
-    assert_eq!(digest(&node), before, "a refused write leaves no trace");
+    assert_eq!(state(), before, "a refused write leaves no trace");
     let second = dot(&write(
         &node,
         "PUT",
@@ -566,10 +571,9 @@ fn retried_request_is_written_once(mode: Mode) {
         (&retried["dot"], &retried["ops"]),
         (&first["dot"], &json!(["repeated", "repeated"]))
     );
-    assert_eq!(
-        (node.db("GET", "keys/a", b"").body, revision(&node)),
-        (b"later".to_vec(), json!(3))
-    );
+    assert_eq!(node.db("GET", "keys/a", b"").body, b"later");
+    let history = node.db("GET", "history?key=/b", b"").json();
+    assert_eq!(history["changes"].as_array().unwrap().len(), 1);
     for bad in ["1", &"g".repeat(32), &"A".repeat(32)] {
         assert_eq!(
             node.db("PUT", &format!("keys/a?request={bad}"), b"").status,

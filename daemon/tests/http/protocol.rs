@@ -37,8 +37,11 @@ fn head_mirrors_get_and_405_lists_the_allowed_methods() {
     let head = node.send("HEAD", "/healthz", &[], b"");
     assert_eq!((head.status, head.body.len()), (200, 0));
     assert_eq!(head.header("content-length"), Some("6"));
-    for (route, allowed) in [("keys/a", "GET, HEAD, PUT, DELETE"), ("batch", "POST")] {
-        let refused = node.db("PATCH", route, b"");
+    for (method, route, allowed) in [
+        ("POST", "keys/a", "GET, HEAD, PUT, PATCH, DELETE"),
+        ("PATCH", "batch", "POST"),
+    ] {
+        let refused = node.db(method, route, b"");
         assert_eq!(
             (refused.status, refused.header("allow")),
             (405, Some(allowed))

@@ -94,6 +94,23 @@ impl AsyncDatabase {
         self.write(key, None, options).await
     }
 
+    /// Gives a key a new time to live, or none: see [`crate::Database::touch`].
+    pub async fn touch(
+        &self,
+        key: &Key,
+        ttl: Option<std::time::Duration>,
+        options: &WriteOptions,
+    ) -> Result<Written, ClientError> {
+        let call = Call {
+            reads: false,
+            method: Method::PATCH,
+            path: self.key_url(key, &options.touch_query(ttl)),
+            header: options.header(),
+            body: Bytes::new(),
+        };
+        self.router.retry(|| self.send_write(&call)).await
+    }
+
     /// Applies ops atomically, in a request of their own.
     pub async fn batch(&self, ops: &[Op], options: &WriteOptions) -> Result<Written, ClientError> {
         let batch = BatchRequest {

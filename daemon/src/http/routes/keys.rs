@@ -1,4 +1,4 @@
-//! Gets, puts, deletes, batches, siblings, history, heads and recent blocks.
+//! Gets, puts, touches, deletes, batches, siblings, history, heads and recent blocks.
 
 use axum::Json;
 use axum::http::{HeaderMap, HeaderName, StatusCode, header};
@@ -12,7 +12,7 @@ use super::options::{READ, WRITE, read, wall_time, write};
 use crate::config::Scope::{Read, Write};
 use crate::http::call::Call;
 use crate::http::conditions;
-use crate::http::params::Kind::{Number, Text};
+use crate::http::params::Kind::{Flag, Number, Text};
 use crate::http::params::{Param, param, parse};
 use crate::http::response::{NDJSON, SERVED_BY, etag, json, json_list, presized, text_header};
 use crate::http::route::{KEY, Route, route};
@@ -23,6 +23,7 @@ use crate::service::write::parse_durability;
 
 const SEEN: Param = param("seen", Text, "Comma-separated dots to replace");
 const TTL: Param = param("ttl_ms", Number(1, MAX_TTL_MS), "Time to live").or_header("kvdb-ttl-ms");
+const NO_TTL: Param = param("no_ttl", Flag, "Remove the expiry");
 const DEFAULT_CHANGES: usize = 100;
 const MAX_CHANGES: u64 = 10_000;
 const CHANGES: Param = param("limit", Number(1, MAX_CHANGES), "Changes to return");
@@ -49,6 +50,10 @@ pub(super) fn all() -> Vec<Route> {
             .with(WRITE)
             .conditional()
             .with(&[SEEN, TTL]),
+        route("touch", Write, routes!(touch))
+            .with(WRITE)
+            .conditional()
+            .with(&[TTL, NO_TTL]),
         route("delete", Write, routes!(delete))
             .with(WRITE)
             .conditional()
@@ -122,6 +127,21 @@ async fn put(call: Call) -> Result<Response, Problem> {
         None => Op::put(key, value),
     };
     write.one(constrain(op)).await.map(written)
+}
+
+/// Sets or removes the expiry of a key without rewriting its value, which keeps its `ETag`. The dot is null if the key is absent.
+#[utoipa::path(patch, path = "/v1/databases/{db}/keys/{key}", responses((status = 200, body = api::WriteResponse)))]
+async fn touch(call: Call) -> Result<Response, Problem> {
+    let ttl = call.params.millis(TTL);
+    if ttl.is_some() == call.params.flag(NO_TTL) {
+        return Err(Problem::bad_request("give either ttl_ms or no_ttl=true"));
+    }
+    let op = preconditions(&call)?(Op::touch(key(&call)?, ttl));
+    let mut response = write(&call)?.one(op).await?;
+    if let Some(op) = response.written.op.as_mut().filter(|op| *op == "replaced") {
+        "touched".clone_into(op);
+    }
+    Ok(written(response))
 }
 
 /// Deletes a key. The dot is null if the key was absent.

@@ -1,7 +1,5 @@
 //! Parameters that several routes share.
 
-use std::time::UNIX_EPOCH;
-
 use crdt::WallTime;
 use kvdb::{DatabaseName, RequestId};
 use kvdb_client::ReadOptions;
@@ -74,8 +72,7 @@ pub(super) fn write(call: &Call) -> Result<Write<'_>, Problem> {
 
 /// The time from which the TTLs in a request body count.
 pub(super) fn wall_time() -> WallTime {
-    let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
-    WallTime(now.try_into().unwrap_or(u64::MAX))
+    kvdb::clock::wall_time()
 }
 
 pub(super) fn request_id(text: &str) -> Result<RequestId, Problem> {

@@ -24,7 +24,7 @@ fn example(path: &str, operation: &Value) -> (String, &'static str) {
             name @ ("key" | "prefix") if !query.contains(&"key=/ab/k".to_owned()) => {
                 format!("{name}=/ab/k")
             }
-            "all" => "all=true".to_owned(),
+            name @ ("all" | "no_ttl") => format!("{name}=true"),
             name if name == "peer" || parameter["required"] == true => format!("{name}={peer}"),
             _ => continue,
         });
