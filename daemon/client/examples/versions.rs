@@ -24,22 +24,21 @@ use sha2::{Digest as _, Sha256};
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 const MAX_ATTEMPTS: usize = 100;
-const CONTENDED: &str = "the branch is contended or unavailable; retry";
+const CONTENDED: &str = "the branch is contended; retry";
 
 /// Each path's revision and object address; `None` marks a deletion. The greater entry wins a merge.
 pub(crate) type Tree = BTreeMap<String, (u64, Option<String>)>;
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Commit {
-    pub(crate) parents: BTreeSet<String>,
+    pub(crate) parent: Option<String>,
     pub(crate) message: String,
     pub(crate) tree: Tree,
 }
 
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Serialize, Deserialize)]
 struct Branch {
-    /// Several only after an unconfirmed update has surfaced; the next commit merges them.
-    heads: BTreeSet<String>,
+    head: Option<String>,
     /// The open staging token. All lower tokens are sealed.
     token: u64,
 }
@@ -94,8 +93,8 @@ impl Repository {
 
     pub(crate) fn create_branch(&self, name: &str, from: Option<&str>) -> Result<()> {
         from.map(|id| self.read_commit(id)).transpose()?;
-        let heads = from.into_iter().map(String::from).collect();
-        self.insert(&["branches", name], &to_vec(&Branch { heads, token: 0 })?)
+        let head = from.map(String::from);
+        self.insert(&["branches", name], &to_vec(&Branch { head, token: 0 })?)
     }
 
     pub(crate) fn create_tag(&self, name: &str, commit: &str) -> Result<()> {
@@ -103,16 +102,12 @@ impl Repository {
         self.insert(&["tags", name], commit.as_bytes())
     }
 
-    /// Fails if an unconfirmed rival has surfaced, so that a tag never moves silently.
     pub(crate) fn read_tag(&self, name: &str) -> Result<Commit> {
         let key = self.path(&["tags", name]).key()?;
-        let mut versions = self.db.versions(&key, &ReadOptions::default())?;
-        versions.dedup_by(|a, b| a.value == b.value);
-        match versions.as_slice() {
-            [] => Err(format!("no tag {name}").into()),
-            [only] => self.read_commit(str::from_utf8(&only.value)?),
-            _ => Err(format!("tag {name} is ambiguous; run `kvdb resolve {key}`").into()),
-        }
+        let value = self.db.get(&key, &ReadOptions::default())?;
+        self.read_commit(str::from_utf8(
+            &value.ok_or(format!("no tag {name}"))?.bytes,
+        )?)
     }
 
     pub(crate) fn read_commit(&self, id: &str) -> Result<Commit> {
@@ -149,23 +144,23 @@ impl Repository {
     /// Commits every change that was acknowledged before the call, and returns the commit's id.
     pub(crate) fn commit(&self, branch: &str, message: &str) -> Result<String> {
         let sealed = self.update_branch(branch, || {
-            let (mut state, seen) = self.read_branch(branch)?;
+            let (mut state, dot) = self.read_branch(branch)?;
             state.token += 1;
-            Ok((state, seen))
+            Ok((state, dot))
         })?;
         let mut id = String::new();
         self.update_branch(branch, || {
-            let (tree, Branch { heads, token }, seen) = self.working_tree(branch)?;
+            let (tree, Branch { head, token }, dot) = self.working_tree(branch)?;
             let commit = to_vec(&Commit {
-                parents: heads,
+                parent: head,
                 message: message.into(),
                 tree,
             })?;
             id = hex::encode(Sha256::digest(&commit));
             let key = self.path(&["commits", &id]).key()?;
             self.db.put(&key, &commit, &WriteOptions::default())?;
-            let heads = [id.clone()].into();
-            Ok((Branch { heads, token }, seen))
+            let head = Some(id.clone());
+            Ok((Branch { head, token }, dot))
         })?;
         let staged = self.path(&["staged", branch]);
         let open = staged.number(sealed.token).key()?;
@@ -174,58 +169,46 @@ impl Repository {
     }
 
     /// Lists staged changes before reading the head, because a commit moves them in that direction.
-    fn working_tree(&self, branch: &str) -> Result<(Tree, Branch, Vec<Dot>)> {
+    fn working_tree(&self, branch: &str) -> Result<(Tree, Branch, Dot)> {
         let mut entries = BTreeSet::new();
         for change in self.db.list(self.path(&["staged", branch]).as_str())? {
             entries.extend(from_slice::<Tree>(&change?.value)?);
         }
-        let (state, seen) = self.read_branch(branch)?;
-        for head in &state.heads {
+        let (state, dot) = self.read_branch(branch)?;
+        if let Some(head) = &state.head {
             entries.extend(self.read_commit(head)?.tree);
         }
         let mut tree = Tree::new();
         // In ascending order, so each path keeps its greatest entry.
         tree.extend(entries);
-        Ok((tree, state, seen))
+        Ok((tree, state, dot))
     }
 
-    /// Merges all siblings, because the winner may be an old, unconfirmed update.
-    fn read_branch(&self, name: &str) -> Result<(Branch, Vec<Dot>)> {
+    fn read_branch(&self, name: &str) -> Result<(Branch, Dot)> {
         let key = self.path(&["branches", name]).key()?;
-        let (mut merged, mut seen) = (Branch::default(), Vec::new());
-        for version in self.db.versions(&key, &ReadOptions::default())? {
-            let sibling: Branch = from_slice(&version.value)?;
-            merged.heads.extend(sibling.heads);
-            merged.token = merged.token.max(sibling.token);
-            seen.push(version.dot);
-        }
-        if seen.is_empty() {
-            return Err(format!("no branch {name}").into());
-        }
-        Ok((merged, seen))
+        let value = self
+            .db
+            .get(&key, &ReadOptions::default())?
+            .ok_or(format!("no branch {name}"))?;
+        Ok((from_slice(&value.bytes)?, value.dot.parse()?))
     }
 
-    /// Repeats a conditional put until one is confirmed. It replaces only the siblings that `next` merged.
+    /// Repeats a compare-and-swap until it succeeds.
     fn update_branch(
         &self,
         name: &str,
-        mut next: impl FnMut() -> Result<(Branch, Vec<Dot>)>,
+        mut next: impl FnMut() -> Result<(Branch, Dot)>,
     ) -> Result<Branch> {
         let key = self.path(&["branches", name]).key()?;
-        // An attempt that lost to a rival is never confirmed, so read again instead of resending it.
-        let db = self.db.clone().with_retries(Duration::ZERO);
         for _ in 0..MAX_ATTEMPTS {
-            let (state, seen) = next()?;
-            let condition = seen.first().copied().map(Condition::IfMatch);
+            let (state, dot) = next()?;
             let options = WriteOptions {
-                condition,
-                seen,
+                condition: Some(Condition::IfMatch(dot)),
                 ..WriteOptions::default()
             };
-            match db.put(&key, &to_vec(&state)?, &options) {
+            match self.db.put(&key, &to_vec(&state)?, &options) {
                 Ok(_) => return Ok(state),
                 Err(error) if error.code() == Some(Code::ConditionFailed) => {}
-                Err(error) if error.retry => std::thread::sleep(Duration::from_millis(200)),
                 Err(error) => return Err(error.into()),
             }
         }

@@ -126,17 +126,7 @@ impl<T: Send + 'static> Paused<T> {
         let Some((mut client, request)) = self.next.take() else {
             return;
         };
-        let address = self.server.strip_prefix("http://").unwrap();
-        let head = format!(
-            "{}host: {address}\r\nconnection: close\r\n\r\n",
-            request.head
-        );
-        let (mut server, mut response) = (TcpStream::connect(address).unwrap(), Vec::new());
-        server
-            .write_all(&[head.as_bytes(), &request.body].concat())
-            .unwrap();
-        server.read_to_end(&mut response).unwrap();
-        client.write_all(&response).unwrap();
+        client.write_all(&request.send()).unwrap();
         drop(client);
         self.accept();
     }
@@ -165,20 +155,28 @@ impl<T: Send + 'static> Paused<T> {
 }
 
 impl Request {
-    /// Applies a write as if a cut-off holder had accepted it: it is not deduplicated, its condition is not checked again,
-    /// and it becomes the winner. Does nothing for a read.
+    fn send(&self) -> Vec<u8> {
+        let address = self.server.strip_prefix("http://").unwrap();
+        let head = format!("{}host: {address}\r\nconnection: close\r\n\r\n", self.head);
+        let (mut server, mut response) = (TcpStream::connect(address).unwrap(), Vec::new());
+        server
+            .write_all(&[head.as_bytes(), &self.body].concat())
+            .unwrap();
+        server.read_to_end(&mut response).unwrap();
+        response
+    }
+
+    /// Delivers a write late. A plain one gets a new id, as if its record had expired. Does nothing for a read.
     pub(super) fn deliver_late(&self) -> Result {
         let words: Vec<_> = self.head.split(' ').collect();
         let Some((path, query)) = words[1].split_once("request=") else {
             return Ok(());
         };
-        // A put that found its key absent replaced nothing.
-        let seen = if self.head.contains("if-none-match") {
-            "&seen="
-        } else {
-            ""
-        };
-        let path = format!("{path}request={}{}{seen}", new_request(), &query[32..]);
+        if self.head.contains("\nif-") {
+            self.send();
+            return Ok(());
+        }
+        let path = format!("{path}request={}{}", new_request(), &query[32..]);
         let kind = self
             .head
             .lines()

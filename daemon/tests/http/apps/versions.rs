@@ -53,12 +53,13 @@ impl Fixture {
     }
 
     fn assert_descends(&self, head: &str, ancestor: &str) -> Result {
-        let mut level = std::collections::BTreeSet::from([head.to_owned()]);
-        while !level.contains(ancestor) {
-            assert!(!level.is_empty(), "an acknowledged commit left the history");
-            for id in std::mem::take(&mut level) {
-                level.extend(self.repo.read_commit(&id)?.parents);
-            }
+        let mut id = head.to_owned();
+        while id != ancestor {
+            id = self
+                .repo
+                .read_commit(&id)?
+                .parent
+                .expect("an acknowledged commit left the history");
         }
         Ok(())
     }
