@@ -14,6 +14,8 @@ pub struct NodeClock {
     drift_ppm: i64,
     /// When the offset was last updated.
     since: Time,
+    /// The fleet's time, and when the process learned it.
+    pub(crate) reference: Option<(WallTime, Time)>,
 }
 
 impl NodeClock {
@@ -24,12 +26,21 @@ impl NodeClock {
             offset_us: ahead_ms.saturating_mul(1_000),
             drift_ppm,
             since: Time::ZERO,
+            reference: None,
         }
     }
 
-    /// What it shows.
+    /// The time that the node uses, after any correction by its fleet.
     #[must_use]
     pub fn read(&self, now: Time) -> WallTime {
+        let reference = self
+            .reference
+            .map(|(time, at)| WallTime(time.0 + now.since(at).0 / 1_000));
+        kvdb_proto::clock::correct(self.system(now), reference)
+    }
+
+    /// What it shows.
+    pub(crate) fn system(&self, now: Time) -> WallTime {
         let us = i128::from(now.0) + i128::from(self.offset(now)) + BEGINNING_MS * 1_000;
         WallTime(u64::try_from(us / 1_000).unwrap_or(0))
     }

@@ -58,6 +58,10 @@ impl World {
         }
         node.start(self.now, self.scenario.history.join_rows, &mut random);
         let databases = node.databases.clone();
+        let is_holder = self.fleet.is_enabled() && !self.is_edge(id);
+        if let Some(process) = self.process_mut(id) {
+            process.engine.remove_all_duplicates(is_holder);
+        }
         self.observe(&Observation::Booted { node: id });
         self.count("boots");
         for database in databases {
@@ -515,6 +519,7 @@ impl World {
             return;
         };
         node.stop();
+        node.clock.reference = None;
         node.gone |= how == End::Gone;
         let disk = node.disk_mut();
         let batches = disk.history().len();

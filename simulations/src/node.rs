@@ -112,8 +112,6 @@ pub struct Process {
     pub(crate) started: Time,
     /// When the current suspend began.
     pub(crate) suspended: Option<Time>,
-    /// When the last suspend ended.
-    pub(crate) resumed: Option<Time>,
     pub(crate) busy: bool,
     pub(crate) sync_due: bool,
     /// The start of the running fsync, and the number of commits before it.
@@ -308,7 +306,7 @@ impl Node {
             events: EventBuffer::default(),
             started: now,
             suspended: None,
-            resumed: None,
+
             busy: false,
             sync_due: false,
             sync_began: None,

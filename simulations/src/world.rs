@@ -613,7 +613,6 @@ impl World {
             && let Some(since) = process.suspended.take()
         {
             process.started = process.started + self.now.since(since);
-            process.resumed = Some(self.now);
         }
         for event in std::mem::take(&mut node.stalled) {
             self.at(self.now, event);

@@ -37,7 +37,7 @@ fn member_paused_during_shutdown_restarts() {
 
 #[test]
 fn service_continues_under_any_single_fault() {
-    for fault in ["kill", "freeze", "cut", "restart"] {
+    for fault in ["kill", "freeze", "hang", "cut", "restart"] {
         check(&format!("failover-{fault}"), 0..6);
     }
 }
@@ -63,17 +63,11 @@ fn liveness_checker_reports_outages_copies_and_flapping() {
 }
 
 #[test]
-fn delayed_delete_is_unconfirmed_and_does_not_remove_a_later_put() {
+fn delayed_delete_does_not_remove_a_later_put() {
     let outcome = run(&load("failover-late-delete").unwrap(), 0, Extras::default());
     assert_eq!(outcome.violation, None);
-    // The put is confirmed, and the read finds it.
-    assert_eq!(
-        (
-            outcome.marks["script_unconfirmed"],
-            outcome.marks["script_done"]
-        ),
-        (1, 2)
-    );
+    // The delete and the put are confirmed, and the read finds the put.
+    assert_eq!(outcome.marks["script_done"], 3);
 }
 
 #[test]
@@ -103,6 +97,13 @@ cases! {
     isolated_holder_stops_reading_when_its_lease_expires "quorum-lease"
     reads_under_a_read_lease_observe_confirmed_writes "quorum-read-lease"
     deposed_decider_confirms_no_second_winner "failover-decider"
+    #[ignore = "slow"]
+    conditional_writes_are_linearizable_under_faults "agreement"
+    late_copies_stay_hidden "late-copies"
+    member_with_a_wrong_clock_destroys_nothing "wrong-clock"
+    peer_with_a_wrong_clock_destroys_nothing "wrong-clock-peer"
+    #[ignore = "slow"]
+    rolling_upgrade_switches_to_agreement "fleet-upgrade"
     read_quorum_stays_high_until_earlier_writes_have_spread "quorum-raise"
     joiner_acknowledges_only_after_readers_know_it "quorum-joiner"
     databases_grow_with_the_fleet_under_faults "growth"

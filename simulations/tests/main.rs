@@ -13,6 +13,7 @@ macro_rules! cases {
     };
 }
 
+mod agreement_model;
 mod cases;
 mod cases_wide;
 mod chaos;

@@ -33,6 +33,13 @@ impl Check for Coverage {
             .iter()
             .filter(|op| op.change == Change::Tombstone && !op.superseded.is_empty());
         self.count("deletes_merged", deletes.count() as u64);
+        let touches = merging.block.ops().iter().filter(|op| op.touch().is_some());
+        self.count("touches", touches.count() as u64);
+        let is_term = merging.block.ops().iter().any(|op| op.key.is_reserved());
+        self.count(
+            "terms_started",
+            u64::from(is_term && merging.block.dot().seq == 1),
+        );
         self.count("blocks_from_others", u64::from(!merging.local));
         let parents = merging.block.parents().len();
         self.count("merges_of_branches", u64::from(parents > 1));

@@ -20,7 +20,11 @@ impl Check for Metadata {
         for (reported, expected, what) in [
             // A switch to a snapshot's rows takes a revision like a block.
             (set.meta.revision, copy.revision(), "revision"),
-            (set.meta.keys, copy.alive.len() as u64, "number of keys"),
+            (
+                set.meta.keys,
+                copy.alive.keys().filter(|key| !key.is_reserved()).count() as u64,
+                "number of keys",
+            ),
             (set.meta.log_floor, copy.floor, "floor"),
         ] {
             if reported != expected {

@@ -5,7 +5,7 @@
 
 mod acks;
 mod agreement;
-mod anomalies;
+
 mod bans;
 mod batches;
 mod closure;
@@ -39,8 +39,8 @@ mod watch;
 use std::collections::BTreeSet;
 
 use crdt::{
-    Block, DatabaseId, Key, KeyRange, Order, Prefix, Projection, ReplicaState, Row, Store as _,
-    View as _, WallTime, WriteSet,
+    Block, DatabaseId, Key, KeyRange, Order, Projection, ReplicaState, Row, Store as _, View as _,
+    WallTime, WriteSet,
 };
 
 use crate::fleet::FleetObservation;
@@ -165,7 +165,6 @@ pub struct Checkers {
     audited: usize,
     switches: u64,
     broken: Option<&'static str>,
-    anomalies: anomalies::Anomalies,
 }
 
 impl std::fmt::Debug for Checkers {
@@ -191,7 +190,7 @@ impl Checkers {
             Box::new(unique_dots::UniqueDots::default()),
             Box::new(heads::Heads),
             Box::new(supersession::Supersession::default()),
-            Box::new(stamps::Stamps),
+            Box::new(stamps::Stamps::default()),
             Box::new(rows::Rows),
             Box::new(deleted::Deleted),
             Box::new(metadata::Metadata),
@@ -219,7 +218,6 @@ impl Checkers {
             audited: 0,
             switches: 0,
             broken: None,
-            anomalies: anomalies::Anomalies::default(),
         }
     }
 
@@ -270,7 +268,10 @@ impl Checkers {
             }
             for (_, block) in &set.blocks {
                 let new = !self.model.blocks.contains_key(&(set.database, block.dot()));
-                let local = new && block.author().public_key == world.public_key(node);
+                // The blocks of a term are sealed on a snapshot, before they are merged.
+                let local = new
+                    && block.author().public_key == world.public_key(node)
+                    && !self.model.is_term(block);
                 self.each(|check, model| {
                     let before = model.copy(node, set.database);
                     check.merging(
@@ -385,14 +386,7 @@ impl Checker for Checkers {
             }
             _ => {}
         }
-        let mut anomalies = std::mem::take(&mut self.anomalies);
-        anomalies.record(seen, world, at);
-        let verdict = self.each(|check, model| match check.seen(seen, model) {
-            Err(what) if anomalies.excuses((check.name(), &what), seen, world, at) => Ok(()),
-            verdict => verdict,
-        });
-        self.anomalies = anomalies;
-        verdict
+        self.each(|check, model| check.seen(seen, model))
     }
 
     fn finish(&mut self, world: &WorldView<'_>) -> Verdict {
@@ -402,7 +396,7 @@ impl Checker for Checkers {
 
     fn marks(&self) -> Vec<(&'static str, u64)> {
         let mut marks = vec![("snapshot_switches", self.switches)];
-        marks.extend(self.anomalies.marks.clone());
+
         marks.extend(self.checks.iter().flat_map(|check| check.marks()));
         marks
     }
@@ -491,22 +485,14 @@ fn stored_rows(
     else {
         return Ok(Vec::new());
     };
-    let whole = |(key, row): (Key, Row)| {
+    let whole = |(key, mut row): (Key, Row)| {
         // A value from a snapshot may be stored separately, where a merge would store it inline.
-        let siblings = row.into_siblings().into_iter().map(|mut sibling| {
-            if sibling.value.is_none() {
-                sibling.value = view.value(&key, &sibling.dot)?;
-            }
-            Ok(sibling)
-        });
-        let row = Row::new(siblings.collect::<Result<_, _>>()?);
+        for (dot, _, value) in row.values_mut().filter(|(.., value)| value.is_none()) {
+            *value = view.value(&key, &dot)?;
+        }
         Ok((key, row))
     };
-    let rows = view.scan(
-        KeyRange::of(&Prefix::root()),
-        Order::Ascending,
-        Projection::Rows,
-    );
+    let rows = view.scan(KeyRange::stored(), Order::Ascending, Projection::Rows);
     rows.map(|row| row.and_then(whole))
         .collect::<Result<Vec<_>, _>>()
         .map_err(|error| error.to_string())

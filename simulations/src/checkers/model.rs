@@ -54,6 +54,8 @@ pub struct Copy {
     pub unsure: BTreeSet<RequestId>,
     vv: BTreeMap<ReplicaId, u64>,
     named: FxHashSet<Dot>,
+    /// The greatest generation and expiry among the touches of each put.
+    touches: FxHashMap<(Key, Dot), (u64, u64)>,
     /// The disk batch of each block in `order`.
     batches: Vec<usize>,
 }
@@ -115,6 +117,21 @@ impl Copy {
             self.heads.insert(dot);
         }
         for op in block.ops() {
+            if let Some(touch) = op.touch() {
+                // A snapshot can bring a touch before its put.
+                let rank = (
+                    touch.generation,
+                    touch.expiry.map_or(u64::MAX, Expiry::unix_ms),
+                );
+                for dot in &op.superseded {
+                    let best = self.touches.entry((op.key.clone(), *dot)).or_default();
+                    *best = rank.max(*best);
+                    if let Some(put) = self.alive.get_mut(&op.key).and_then(|it| it.get_mut(dot)) {
+                        put.expiry = Expiry::at_unix_ms(best.1);
+                    }
+                }
+                continue;
+            }
             let puts = self
                 .alive
                 .get(&op.key)
@@ -133,9 +150,10 @@ impl Copy {
             if let Change::Put { expiry, .. } = &op.change
                 && !self.dead.contains(&(op.key.clone(), dot))
             {
+                let touch = self.touches.get(&(op.key.clone(), dot));
                 let put = Put {
                     stamp: block.stamp(),
-                    expiry: *expiry,
+                    expiry: touch.map_or(*expiry, |it| Expiry::at_unix_ms(it.1)),
                 };
                 self.alive
                     .entry(op.key.clone())
@@ -231,6 +249,23 @@ impl Model {
         self.copies
             .range((node, DatabaseId([0; 32]))..=(node, DatabaseId([255; 32])))
             .map(|((_, id), copy)| (*id, copy))
+    }
+
+    /// Whether the block's writer began with a promise.
+    #[must_use]
+    pub fn is_term(&self, block: &Block) -> bool {
+        let first = self.blocks.get(&(
+            block.database(),
+            Dot {
+                seq: 1,
+                ..block.dot()
+            },
+        ));
+        first
+            .unwrap_or(block)
+            .ops()
+            .iter()
+            .any(|op| op.key.is_reserved())
     }
 
     /// Records that a node committed a block.

@@ -6,8 +6,8 @@ use crdt::SnapshotWrite::{Seal, Switch};
 use crdt::testing::{FakeSigner, Reference};
 use crdt::{
     Answer, Author, Block, Change, DatabaseId, Dot, Draft, Durability, Heads, Key, Meta, Op,
-    OpOutcome, ReplicaId, RequestId, RequestRecord, Row, RowWrite, Stamp, Truncation, WallTime,
-    WriteSet,
+    OpOutcome, Prefix, ReplicaId, RequestId, RequestRecord, Row, RowWrite, Stamp, Truncation,
+    WallTime, WriteSet,
 };
 use kvdb_proto::engine::types::Written;
 

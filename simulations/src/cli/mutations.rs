@@ -46,8 +46,7 @@ mod switched {
     /// Where the search continues if the known scenario misses, for mutations of the engine and of the fleet.
     const ENGINE_SCENARIOS: &str = "chaos mutation-hunt calm wide gossip announced retries snapshots joins compaction \
         conditions upkeep expiry reads hostile strangers crowd";
-    const FLEET_SCENARIOS: &str =
-        "chaos-fleet situation_14 situation_05 situation_07 situation_09 situation_01 situation_04";
+    const FLEET_SCENARIOS: &str = "chaos-fleet situation_14 situation_05 situation_07 situation_09 situation_01 situation_04 agreement";
 
     /// The violation, if any, of each scenario and seed that ran without a mutation.
     type Baselines = BTreeMap<(String, u64), Option<String>>;

@@ -41,6 +41,9 @@ fn step_of(event: &Event) -> Option<&'static str> {
                 request: Some(_),
                 durability: Durability::Buffered,
                 ..
+            } | Work::Blocks {
+                source: crdt::Source::SEALED_HERE | crdt::Source::PROPOSAL,
+                ..
             }
         )
     };
@@ -88,6 +91,17 @@ impl World {
             _ => return None,
         }
         Some(true)
+    }
+
+    /// Hangs a node's fsyncs for a script.
+    pub(crate) fn hang_fsyncs(&mut self, id: NodeId, length: Time) {
+        if let Some((node, number)) = self.nodes.get_mut(id).zip(super::number_of("hung-sync")) {
+            node.stalls.fsync_hangs_until = self.now + length;
+            self.observe(&crate::observe::Observation::Fault {
+                number,
+                node: Some(id),
+            });
+        }
     }
 
     /// Stops a running process for a time, and returns whether there was one.

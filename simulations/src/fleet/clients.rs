@@ -1,9 +1,11 @@
 //! Fleet clients. Each calls any member, and retries with the same request id there or elsewhere.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
-use crdt::{Change, Condition, Expiry, Key, LocalOp, RequestId, Terms};
+use crdt::{Change, Condition, Dot, Expiry, Key, LocalOp, RequestId, Terms, WriteRefusal};
 use hoarder_proto::controller::{RecordDone, RegistryError};
-use hoarder_proto::wire::{Answer, Code, Operation};
+use hoarder_proto::wire::{Answer, Code, Operation, Refusal};
 use hoarder_proto::{Durability, Input};
 
 use super::listing::{self, Version};
@@ -28,6 +30,9 @@ const CALL_TIMEOUT: Time = Time::secs(8);
 const RETRY_PAUSE: Time = Time::ms(100);
 /// One read in this many is a `confirmed` read.
 pub(super) const CONFIRMED_EVERY: u64 = 8;
+
+/// The key that only conditional writes change.
+const CHAIN: &str = "/chain/0";
 
 /// What a client wants.
 #[derive(Debug, Clone)]
@@ -65,6 +70,8 @@ pub(crate) struct FleetClient {
     pinned: Option<Role>,
     /// The database and winner of the last read, for a later `if-match`.
     last_read: Option<(usize, Version)>,
+    /// The latest value of [`CHAIN`] that the client has seen, by database.
+    chain: BTreeMap<usize, Dot>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -154,6 +161,7 @@ impl World {
                 made: 0,
                 pinned,
                 last_read: None,
+                chain: BTreeMap::new(),
             };
             self.fleet.clients.push(client);
             let at = Time::ms(start_ms + random.below(think_ms.max(1) * 2));
@@ -195,7 +203,10 @@ impl World {
         let fresh = self.fleet.number();
         let quiet_until = self.quiet_until();
         let Directives {
-            mix, quiet_reads, ..
+            mix,
+            quiet_reads,
+            chain,
+            ..
         } = self.fleet.directives;
         let Some(client) = self.fleet.clients.get_mut(id) else {
             return;
@@ -216,6 +227,9 @@ impl World {
             client.left -= 1;
             client.made += 1;
             let mut asked = client.next(id, fresh, &spec);
+            if chain && client.random.below(2) == 0 {
+                client.use_chain(&mut asked);
+            }
             if self.skipped.contains(&(id, client.made - 1)) {
                 // A skipped call is still drawn, so that later calls do not change.
                 let wait = Time(client.random.exponential(spec.think_ms * 1_000));
@@ -229,12 +243,12 @@ impl World {
                 again: false,
             });
             let node = client.node;
-            for op in &mut asked.ops {
-                if let Change::Put { expiry, .. } = &mut op.change
-                    && op.key.as_str().starts_with("/keys/")
-                {
-                    *expiry = self.draw_expiry(node);
-                }
+            for op in asked
+                .ops
+                .iter_mut()
+                .filter(|op| op.key.as_str().starts_with("/keys/"))
+            {
+                self.draw_lifetime(node, op);
             }
             self.fleet.asked.insert(fresh, asked);
         }
@@ -247,12 +261,26 @@ impl World {
         quiet.contains(&self.now).then_some(quiet.end)
     }
 
+    /// Gives a put an expiry, or turns the op into a touch.
+    fn draw_lifetime(&mut self, node: NodeId, op: &mut LocalOp) {
+        let percent = self.fleet.directives.touch_percent;
+        if percent > 0 && op.terms.is_none() && self.random.below(100) < percent {
+            *op = LocalOp::touch(op.key.clone(), self.draw_expiry(node));
+        } else if let Change::Put { expiry, .. } = &mut op.change {
+            *expiry = self.draw_expiry(node);
+        }
+    }
+
     /// The expiry of a put through this node, by its clock.
     pub(super) fn draw_expiry(&mut self, node: NodeId) -> Option<Expiry> {
         let percent = self.fleet.directives.ttl_percent;
-        if percent == 0 || self.random.below(100) >= percent {
+        // The real API refuses a TTL while the time is disputed.
+        let is_disputed = self.fleet.members.contains(&node)
+            && self.member(node).is_none_or(|it| it.is_time_disputed);
+        if percent == 0 || self.random.below(100) >= percent || is_disputed {
             return None;
         }
+        self.check_time(node);
         Expiry::at_unix_ms(self.view().wall(node, self.now).0 + self.random.between(1, MAX_TTL_MS))
     }
 
@@ -308,7 +336,7 @@ impl World {
                 let payload = Bytes::copy_from_slice(key.as_str().as_bytes());
                 Operation::Read {
                     stale: asked.stale,
-                    confirmed: !asked.stale && asked.number.is_multiple_of(CONFIRMED_EVERY),
+                    confirmed: asked.is_confirmed_read(),
                     payload,
                 }
             }
@@ -411,7 +439,14 @@ impl World {
         let Some(client) = self.fleet.clients.get_mut(id) else {
             return;
         };
-        if asked.read.is_some() && code == Code::Done {
+        if asked
+            .read
+            .iter()
+            .chain(asked.ops.iter().map(|op| &op.key))
+            .any(|key| key.as_str() == CHAIN)
+        {
+            client.follow_chain(&asked, code, answer);
+        } else if asked.read.is_some() && code == Code::Done {
             client.last_read = listing::decode(&answer.payload)
                 .into_iter()
                 .flatten()
@@ -592,6 +627,34 @@ impl FleetClient {
         self.attempt.as_ref().is_some_and(|it| it.number > 0)
     }
 
+    /// Turns a read into a confirmed read of [`CHAIN`], and a conditional write into a compare-and-swap there.
+    fn use_chain(&mut self, asked: &mut Asked) {
+        let Ok(key) = Key::parse(CHAIN) else { return };
+        if asked.conditional {
+            let condition = self
+                .chain
+                .get(&asked.name)
+                .copied()
+                .map_or(Condition::IfAbsent, Condition::IfMatch);
+            asked.ops = vec![put_if(key, asked.number.to_string().into(), condition)];
+            asked.durability = None;
+        } else if asked.read.is_some() {
+            (asked.read, asked.stale) = (Some(key), false);
+        }
+    }
+
+    fn follow_chain(&mut self, asked: &Asked, code: Code, answer: &Answer) {
+        let seen = match (code, Refusal::decode(answer.payload.clone())) {
+            (Code::Refused, Ok(Refusal::Write(WriteRefusal::Condition { current, .. }))) => current,
+            (Code::Done, _) if asked.read.is_some() => {
+                listing::decode(&answer.payload).and_then(|it| Some(it.first()?.dot))
+            }
+            (Code::Done, _) => answer.dot,
+            _ => None,
+        };
+        self.chain.extend(seen.map(|dot| (asked.name, dot)));
+    }
+
     fn move_on(&mut self, members: usize) {
         if self.pinned.is_none() {
             self.node = self.random.index(members);
@@ -695,6 +758,13 @@ impl FleetClient {
 }
 
 impl Asked {
+    pub(crate) fn is_confirmed_read(&self) -> bool {
+        let is_chain = self.read.as_ref().is_some_and(|key| key.as_str() == CHAIN);
+        self.read.is_some()
+            && !self.stale
+            && (is_chain || self.number.is_multiple_of(CONFIRMED_EVERY))
+    }
+
     /// A summary for messages.
     #[must_use]
     pub fn text(&self) -> String {

@@ -3,12 +3,15 @@
 //! ```text
 //! quorum 2                # databases are created with require(2); by default all holders are required
 //! defaults                # databases are created with default settings, and must end up fully grown
-//! drill kill 12           # in a swarm: one fault shortly after 12 s; kill, freeze, cut or restart
+//! drill kill 12           # in a swarm: one fault shortly after 12 s; kill, freeze, hang, cut, clock or restart
 //! expect plain 0.3        # plain reads and writes succeed within 0.3 s through every member that has not failed
 //! expect conditional 2    # the same for conditional writes
 //! readers                 # every member also lists, reads siblings and watches through the typed read path
-//! mix                     # in a swarm: each seed draws its features, including the next five lines
+//! mix                     # in a swarm: each seed draws its features, including the next lines
 //! ttl 30                  # this percentage of the puts below /keys expires
+//! touch 10                # this percentage of the writes below /keys is a touch
+//! chain                   # half of the conditional writes and reads go to keys that nothing else writes
+//! outdated 2              # node 2 runs at protocol level 2 until it restarts
 //! edge 3 writable         # node 3 is an edge replica of all databases; or read-only
 //! max-open 1              # members close idle databases beyond this number
 //! quiet 20 80 reads       # from 20 s to 80 s clients only read; or do nothing
@@ -17,6 +20,8 @@
 //! expect no-copy          # no member claims a database after the clients have started
 //! expect stable           # no member changes its view or its readiness after the clients have started
 //! expect one-winner       # no two if-absent puts of a key are confirmed, even in different views
+//! expect time             # at most one clock is wrong, and no node reads, writes or deletes by it
+//! 40  hang h0 5           # its fsyncs hang for 5 s
 //! 40  require h0 1        # sets the write quorum of the first database
 //! 40  if-absent h0        # a conditional put, always of the same key; another through that member is a retry
 //! 40  invite 0 3 4        # nodes 3 and 4 race for one invitation of member 0; the loser gets another
@@ -37,11 +42,13 @@ pub(crate) enum Step {
     Require(NodeId, u8),
     IfAbsent(NodeId),
     Remove(NodeId),
+    Hang(NodeId, Time),
     Invite(NodeId, [NodeId; 2]),
 }
 
 /// The level of service that a scenario demands.
 #[derive(Debug, Clone, Copy, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent switches")]
 pub(crate) struct Expectations {
     pub(crate) plain: Option<Time>,
     pub(crate) conditional: Option<Time>,
@@ -49,6 +56,7 @@ pub(crate) struct Expectations {
     pub(crate) no_copy: bool,
     pub(crate) stable: bool,
     pub(crate) one_winner: bool,
+    pub(crate) time: bool,
 }
 
 impl Expectations {
@@ -67,6 +75,9 @@ pub(crate) struct Directives {
     pub(crate) readers: bool,
     pub(crate) defaults: bool,
     pub(crate) mix: bool,
+    pub(crate) chain: bool,
+    pub(crate) outdated: Vec<NodeId>,
+    pub(crate) touch_percent: u64,
     pub(crate) ttl_percent: u64,
     /// The edge replica, and whether it is read-only.
     pub(crate) edge: Option<(NodeId, bool)>,
@@ -101,6 +112,13 @@ impl Directives {
             ["expect", "conditional", limit] => self.expect.conditional = Some(time(limit)?),
             ["defaults"] => self.defaults = true,
             ["mix"] => self.mix = true,
+            ["chain"] => self.chain = true,
+            ["outdated", node] => self.outdated.push(node.parse().ok()?),
+            ["touch", percent] => self.touch_percent = percent.parse().ok()?,
+            ["expect", "time"] => self.expect.time = true,
+            [at, "hang", node, seconds] => self
+                .steps
+                .push((time(at)?, Step::Hang(who(node)?, time(seconds)?))),
             ["ttl", percent] => self.ttl_percent = percent.parse().ok()?,
             ["edge", node, access @ ("writable" | "read-only")] => {
                 self.edge = Some((node.parse().ok()?, *access == "read-only"));

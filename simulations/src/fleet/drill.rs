@@ -18,6 +18,10 @@ pub(crate) enum Drill {
     Cut,
     /// A process is killed or shut down, and started again.
     Restart,
+    /// A process runs, but its fsyncs hang.
+    Hang,
+    /// A wall clock jumps by an hour or a year, while its process runs or is down.
+    Clock,
 }
 
 impl Drill {
@@ -26,6 +30,8 @@ impl Drill {
             "kill" => Some(Self::Kill),
             "freeze" => Some(Self::Freeze),
             "cut" => Some(Self::Cut),
+            "hang" => Some(Self::Hang),
+            "clock" => Some(Self::Clock),
             "restart" => Some(Self::Restart),
             _ => None,
         }
@@ -56,6 +62,19 @@ impl Drill {
         let lines = match (self, random.below(3)) {
             (Self::Kill, _) => format!("{start} down {victim}"),
             (Self::Freeze, _) => format!("{start} freeze {victim} {seconds}"),
+            (Self::Hang, _) => format!("{start} hang {victim} {seconds}"),
+            (Self::Clock, kind) => {
+                let jump = random
+                    .pick(&[3_600, -3_600, 31_536_000, -31_536_000])
+                    .copied()
+                    .unwrap_or(0);
+                let restart = if kind == 0 {
+                    format!("{start} down {victim}\n{end} up {victim}\n")
+                } else {
+                    String::new()
+                };
+                format!("{restart}{start} clock {victim} {jump}")
+            }
             (Self::Cut, 0) => format!("{start} only {victim} {peer}\n{end} join {victim} {peer}"),
             (Self::Cut, _) => format!("{start} cut {victim} {peer}\n{end} join {victim} {peer}"),
             (Self::Restart, 0) => format!("{start} farewell {victim} {seconds}"),

@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use crate::maintenance::Callback;
 use bytes::Bytes;
 use crdt::testing::{FakeSigner, FakeVerifier};
 use crdt::{DatabaseId, DatabaseName};
-use hoarder_proto::controller::{Options, Start};
-use hoarder_proto::limits::MEMBER_TICK;
-use hoarder_proto::member::{self, Action, Found, Load};
+use hoarder_proto::controller::{FleetTime, Options, Start};
+use hoarder_proto::limits::{BEST_EFFORT_CHECK, MEMBER_TICK};
+use hoarder_proto::member::{self, Action, Found, Freshness, Load};
 use hoarder_proto::registry::{Registry, registry_id};
 use hoarder_proto::wire::{Answer, Frame};
 use hoarder_proto::{Controller, Input, Moment, Output, PeerId, StoreId};
@@ -145,6 +146,10 @@ impl World {
         }
     }
 
+    #[expect(
+        clippy::too_many_lines,
+        reason = "the steps of the real driver's start"
+    )]
     fn start_member(&mut self, id: NodeId, incarnation: u64) {
         let open: BTreeSet<DatabaseId> = self
             .nodes
@@ -199,6 +204,9 @@ impl World {
             random,
             now,
         );
+        if opening > 1 || !self.fleet.directives.outdated.contains(&id) {
+            controller.enable_format_2();
+        }
         if self.fleet.draining.contains(&id) {
             controller.handle(Input::Drain(true), now);
         }
@@ -235,6 +243,8 @@ impl World {
             wake_at: None,
             groups: BTreeMap::new(),
             observed: Observed::new(self.now),
+            expiry_check: None,
+            is_time_disputed: true,
             reads: super::reads::Reads::default(),
         };
         let Some(process) = self.nodes.get_mut(id).and_then(|node| node.process_mut()) else {
@@ -288,7 +298,7 @@ impl World {
 
     fn wall_ms(&self, id: NodeId) -> u64 {
         let node = self.nodes.get(id);
-        node.map_or(0, |node| node.clock.read(self.now).0) & (u64::MAX >> 1)
+        node.map_or(0, |node| node.clock.system(self.now).0) & (u64::MAX >> 1)
     }
 
     /// The controller's next deadline in the world's time.
@@ -415,7 +425,9 @@ impl World {
         call: impl FnOnce(&mut member::Member<Handle>, Moment) -> T,
     ) -> Option<T> {
         let now = self.since_start(id).duration();
+        let wall_ms = self.wall_ms(id);
         let machine = &mut self.member_mut(id)?.machine;
+        machine.observe_clock(wall_ms, now);
         machine.controller_mut().notice_pause(now);
         let result = call(machine, now);
         while let Some(Member { machine, .. }) = self.member_mut(id) {
@@ -495,7 +507,12 @@ impl World {
                 self.note_release(id, database, dropped);
                 self.destroy_database(id, database);
             }
-            Action::Commit(handle, group) => self.member_commit(id, handle, group),
+            Action::Commit(handle, group, began) => self.member_commit(id, handle, group, began),
+            Action::Agree(handle, task) => {
+                let delay = Time(5 + self.random.exponential(40));
+                self.spawn(id, delay, move |world| world.member_agree(id, handle, task));
+            }
+            Action::SetTime(time) => self.set_time(id, time),
             Action::Read(handle, call, payload) => {
                 let read = FleetEvent::Read(id, self.incarnation(id), call, *handle, payload);
                 let delay = Time(5 + self.random.exponential(20));
@@ -517,8 +534,53 @@ impl World {
                 self.fleet_answer(id, token, code, &answer);
             }
             Action::Record(token, outcome) => self.fleet_record(token, outcome),
-            Action::Located(token, source) => self.located(id, token, source),
+            Action::Located(token, source) => {
+                match self
+                    .member_mut(id)
+                    .and_then(|it| it.expiry_check.take_if(|it| it.0 == token))
+                {
+                    Some((_, then)) => {
+                        let allowed = matches!(source, member::Source::Ready(_));
+                        self.spawn(id, Time::ZERO, move |world| then.call(world, allowed));
+                    }
+                    None => self.located(id, token, source),
+                }
+            }
         }
+    }
+
+    fn set_time(&mut self, id: NodeId, time: FleetTime) {
+        if let Some(node) = self.nodes.get_mut(id) {
+            node.clock.reference = time.reference.map(|time| (time, self.now));
+        }
+        if let Some(member) = self.member_mut(id) {
+            member.is_time_disputed = time.is_disputed;
+        }
+    }
+
+    /// Tells the cleanup task whether the member knows the time and has passed a quorum check.
+    pub(crate) fn may_expire(
+        &mut self,
+        id: NodeId,
+        database: DatabaseId,
+        then: impl FnOnce(&mut Self, bool) + 'static,
+    ) {
+        let agreed = self.controller(id).filter(|it| it.is_time_agreed());
+        let Some(name) = agreed.and_then(|it| Some(it.registry().name_of(&database)?.0.clone()))
+        else {
+            return then(self, false);
+        };
+        let token = self.fleet.number();
+        if let Some(member) = self.member_mut(id) {
+            member.expiry_check = Some((token, Callback::new(then)));
+        }
+        let freshness = Freshness::Checked {
+            confirmed: false,
+            timeout: BEST_EFFORT_CHECK,
+        };
+        self.run_member(id, |member, now| {
+            member.locate(token, &name, freshness, now);
+        });
     }
 
     fn member_frame(&mut self, id: NodeId, peer: PeerId, frame: &Frame) {

@@ -62,7 +62,11 @@ pub(crate) fn draw(scenario: &mut Scenario, random: &mut Random) {
     fleet.conditional_percent *= u32::from(conditions);
     fleet.repeat_percent *= u32::from(retries);
     fleet.lost_percent *= u32::from(retries);
+    if conditions {
+        directive("chain".to_owned());
+    }
     if ttls {
+        directive("touch 10".to_owned());
         directive(format!("ttl {}", random.between(20, 90)));
     }
     if purge {

@@ -144,6 +144,9 @@ pub(crate) struct Member {
     /// The group commits in progress.
     groups: BTreeMap<DatabaseId, store::Group>,
     observed: monitor::Observed,
+    /// The cleanup task, while it waits for its quorum check.
+    expiry_check: Option<(u64, crate::maintenance::Callback<bool>)>,
+    is_time_disputed: bool,
     reads: reads::Reads,
 }
 
@@ -176,6 +179,7 @@ pub(crate) struct Fleet {
     edge: Option<Standing>,
     /// Nodes that are told to hold nothing.
     pub(crate) draining: BTreeSet<NodeId>,
+
     /// Another start of a node's identity that is about, and until when.
     pub(crate) twins: BTreeMap<NodeId, (u64, Time)>,
     /// The last probes after healing: databases and nodes whose write has not been confirmed yet, and its number.

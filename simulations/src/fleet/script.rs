@@ -279,6 +279,10 @@ impl World {
                     self.after(Time::secs(1), Event::Script(self.script.acts.len() + index));
                 }
             }
+            Step::Hang(node, length) => {
+                let node = self.meant(node);
+                self.hang_fsyncs(node, length);
+            }
             Step::Remove(node) => {
                 let Ok(key) = Key::parse("/kept/script") else {
                     return;

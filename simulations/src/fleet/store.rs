@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use crdt::{
     Change, DatabaseId, Durability, Key, KeyRange, LocalOp, Order, Prefix, Projection, RequestId,
-    Store as _, VersionVector, View as _,
+    Store as _, VersionVector, View as _, WallTime,
 };
+use hoarder_proto::agreement::Task;
 use hoarder_proto::member::{self, Commit};
 use hoarder_proto::registry::registry_id;
 use hoarder_proto::wire::Code;
@@ -131,7 +132,13 @@ impl World {
     }
 
     /// Submits a group of writes for one engine turn.
-    pub(super) fn member_commit(&mut self, id: NodeId, handle: Handle, group: Vec<Commit>) {
+    pub(super) fn member_commit(
+        &mut self,
+        id: NodeId,
+        handle: Handle,
+        group: Vec<Commit>,
+        began: Option<WallTime>,
+    ) {
         let database = *handle;
         let Some(process) = self.nodes.get_mut(id).and_then(|node| node.process_mut()) else {
             return;
@@ -157,7 +164,10 @@ impl World {
             };
             let question =
                 self.question(database, request, asked.ops.clone(), Durability::Buffered);
-            let work = self.member_write(id, &question);
+            let mut work = self.member_write(id, &question);
+            if let Work::Write { ops, .. } = &mut work {
+                ops.extend(began.map(LocalOp::attempt));
+            }
             self.submit(
                 id,
                 work,
@@ -172,6 +182,65 @@ impl World {
             process.busy = was_busy;
         }
         self.lobby(id, self.incarnation(id));
+    }
+
+    /// Performs a step of agreement.
+    pub(super) fn member_agree(&mut self, id: NodeId, handle: Handle, task: Task) {
+        let (database, mut random) = (*handle, self.random.split());
+        let mut numbers = BTreeMap::new();
+        let mut plan = self.nodes.get(id).and_then(|node| {
+            let engine = &node.process()?.engine;
+            engine.replica(&database)?;
+            let mut env = crdt::Env {
+                now: node.clock.read(self.now),
+                signer: &node.author,
+                random: &mut || random.next(),
+            };
+            let decode = |call, payload: &Bytes| {
+                let number = payload.as_ref().try_into().map_or(0, u64::from_be_bytes);
+                numbers.insert(call, number);
+                Ok(self
+                    .fleet
+                    .asked
+                    .get(&number)
+                    .map(|it| it.ops.clone())
+                    .unwrap_or_default())
+            };
+            task.run(&engine.store().view(&database).ok()?, &mut env, decode)
+                .ok()
+        });
+        let mut delivery = None;
+        if let Some(plan) = &mut plan {
+            for (call, result) in std::mem::take(&mut plan.results) {
+                let number = numbers.get(&call).copied().unwrap_or(0);
+                let question = self.question(
+                    database,
+                    super::request(number),
+                    Vec::new(),
+                    Durability::Buffered,
+                );
+                plan.responses.push(match result {
+                    Ok(written) => self.written(id, (call, number), &question, &written),
+                    Err(error) => member::failed_commit(call, &error),
+                });
+            }
+            let (blocks, source) = (plan.blocks.clone(), plan.source);
+            delivery = (!blocks.is_empty()).then_some(Work::Blocks {
+                database,
+                blocks,
+                source,
+            });
+        }
+        let finish = move |world: &mut Self| {
+            let merged = world.stored(id, &handle).unwrap_or_default();
+            drop(handle);
+            world.sync_soon(id);
+            world.member_event(id, member::Event::Agreed(task.finish(plan, &merged)));
+        };
+        match delivery {
+            Some(work) => self.submit_then(id, work, |world, _| finish(world)),
+            None => finish(self),
+        }
     }
 
     fn write_ended(&mut self, id: NodeId, database: DatabaseId, response: Input) -> Option<()> {
@@ -213,6 +282,9 @@ impl World {
         let Some(key) = key.filter(|_| open) else {
             return self.fleet_input(id, said(Code::NotReady, Bytes::new()));
         };
+        if self.member(id).is_some_and(|it| !it.is_time_disputed) {
+            self.check_time(id);
+        }
         let Some(versions) = self.versions(id, &database, &key) else {
             return self.fleet_input(id, said(Code::NotReady, Bytes::new()));
         };
@@ -343,7 +415,10 @@ impl World {
         self.fleet
             .dots
             .insert((id, dot, number), (database, durability));
-        replay::is_replay(&written.ops)
+        let is_upgraded = self
+            .controller(id)
+            .is_some_and(hoarder_proto::Controller::is_upgraded_to_format_2);
+        (replay::is_replay(&written.ops) && !is_upgraded)
             .then(|| self.check_replay(id, call, dot, question))
             .flatten()
             .unwrap_or(Input::Committed(call, dot, payload))

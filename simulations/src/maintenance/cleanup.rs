@@ -1,15 +1,19 @@
 //! Drives [`CleanupMachine`].
 
-use crdt::{RequestId, Store as _, View as _, WallTime};
+use crate::clock::NodeClock;
+use crdt::{LocalOp, RequestId, Store as _, View as _, WallTime};
 use kvdb_proto::WriteError;
 use kvdb_proto::engine::machine::{Reply, Work};
 use kvdb_proto::expiry::{CleanupAction, CleanupMachine, CleanupOptions, Scan, Scanned};
+use kvdb_proto::limits::CLOCK_TOLERANCE_MS;
 
 use super::Network;
 use crate::observe::{NodeId, Observation};
 use crate::script::SCRIPT_CLIENT;
 use crate::time::Time;
 use crate::world::World;
+
+const WRONG_CLOCK: &str = "a wrong clock destroys nothing";
 
 impl World {
     pub(super) fn start_cleanup(&mut self, id: NodeId) {
@@ -41,8 +45,22 @@ impl World {
                 machine.scanned(self.scan(id, &scan).ok_or(WriteError::Closed));
                 self.clean_up(id, machine);
             }
+            CleanupAction::Consult(database) => {
+                let finish = move |world: &mut Self, horizon| {
+                    machine.consulted(horizon);
+                    world.clean_up(id, machine);
+                };
+                if self.fleet.is_enabled() {
+                    self.may_expire(id, database, move |world, allowed| {
+                        finish(world, allowed.then_some(now));
+                    });
+                } else {
+                    finish(self, self.consult_peers(id, database));
+                }
+            }
             CleanupAction::Delete(database, ops, durability) => {
                 self.count("expired_deleted");
+                self.check_expired(id, database, &ops);
                 self.observe(&Observation::Asked {
                     client: SCRIPT_CLIENT,
                     node: id,
@@ -88,22 +106,76 @@ impl World {
         }
     }
 
+    /// With `expect time`, fails unless the node's time is right.
+    pub(crate) fn check_time(&mut self, id: NodeId) {
+        let (used, right) = (
+            self.view().wall(id, self.now),
+            NodeClock::new(0, 0).read(self.now),
+        );
+        if self.fleet.directives.expect.time && self.process(id).is_some() {
+            self.count("times_checked");
+            if used.0.abs_diff(right.0) > CLOCK_TOLERANCE_MS {
+                self.note_violation(
+                    WRONG_CLOCK,
+                    Err(format!(
+                        "n{id} uses the time {} ms at {} ms",
+                        used.0, right.0
+                    )),
+                );
+            }
+        }
+    }
+
+    /// With `expect time`, fails unless the values that a node deletes have really expired.
+    fn check_expired(&mut self, id: NodeId, database: crdt::DatabaseId, ops: &[LocalOp]) {
+        if !self.fleet.directives.expect.time {
+            return;
+        }
+        self.count("times_checked");
+        let right = NodeClock::new(0, 0).read(self.now);
+        let is_live = |op: &&LocalOp| {
+            let row = self
+                .process(id)
+                .and_then(|it| it.engine.store().view(&database).ok()?.row(&op.key).ok());
+            let named = op
+                .terms
+                .as_ref()
+                .and_then(|it| it.seen.as_deref())
+                .unwrap_or_default();
+            row.is_some_and(|row| row.visible(right).any(|it| named.contains(&it.dot)))
+        };
+        if let Some(op) = ops.iter().find(is_live) {
+            self.note_violation(
+                WRONG_CLOCK,
+                Err(format!("n{id} deletes a live value at {}", op.key)),
+            );
+        }
+    }
+
+    /// Reads the connected peers' clocks, in place of the clock protocol.
+    fn consult_peers(&self, id: NodeId, database: crdt::DatabaseId) -> Option<WallTime> {
+        let process = self.process(id)?;
+        let (own, mut horizon) = (
+            process.engine.replica(&database)?.vv(),
+            self.view().wall(id, self.now),
+        );
+        for (peer, vv) in process.machine.durable(&database) {
+            horizon = horizon.min(self.view().wall(self.node_of(&peer)?, self.now));
+            own.dominates(&vv).then_some(())?;
+        }
+        Some(horizon)
+    }
+
     fn scan(&mut self, id: NodeId, scan: &Scan) -> Option<Scanned> {
         let process = self.process(id)?;
         process.engine.replica(&scan.database)?;
         let view = process.engine.store().view(&scan.database).ok()?;
         let scanned = scan.run(&view, view.state().ok()?.meta.requests).ok()?;
-        // Nothing ever expires for a read-only replica, which must not delete.
-        let read_only = process.machine.access().is_read_only();
         self.observe(&Observation::Tidies {
             node: id,
             database: scan.database,
             ops: &scanned.due.ops,
-            now: if read_only {
-                WallTime(0)
-            } else {
-                self.view().wall(id, self.now)
-            },
+            now: scan.now,
             mine: scan.responsible,
             keep: (scan.before, self.scenario.upkeep.keep_requests),
         });

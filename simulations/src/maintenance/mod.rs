@@ -21,6 +21,10 @@ pub struct Callback<T>(Box<Step<T>>);
 type Step<T> = dyn FnOnce(&mut World, T);
 
 impl<T> Callback<T> {
+    pub(crate) fn new(step: impl FnOnce(&mut World, T) + 'static) -> Self {
+        Self(Box::new(step))
+    }
+
     pub(crate) fn call(self, world: &mut World, argument: T) {
         (self.0)(world, argument);
     }
@@ -74,7 +78,7 @@ impl World {
         }
     }
 
-    fn submit_then(
+    pub(crate) fn submit_then(
         &mut self,
         id: NodeId,
         work: Work,

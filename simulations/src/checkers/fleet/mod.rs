@@ -1,5 +1,6 @@
 //! Fleet checkers.
 
+mod chain;
 mod claims;
 mod copies;
 mod ledger;
@@ -23,7 +24,10 @@ use ledger::{Ledger, synced};
 
 pub(super) fn all(scenario: &Scenario) -> Vec<Box<dyn Check>> {
     vec![
-        Box::new(recency::Recency::default()),
+        Box::new(recency::Recency::new(
+            Directives::of(&scenario.script).outdated.is_empty(),
+        )),
+        Box::new(chain::Chain::default()),
         Box::new(liveness::Liveness::new(scenario)),
         Box::new(Confirmations::default()),
         Box::new(claims::Claims::new(scenario.fleet.members)),

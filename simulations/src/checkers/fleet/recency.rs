@@ -1,7 +1,7 @@
 //! A default call that starts after a write was confirmed observes that write, through any member.
 //!
-//! Feeds what simulated clients see to one [`Register`] per key. The mark `recency_duplicates` counts the second copies of
-//! requests that appear after an overwrite.
+//! Feeds what simulated clients see to one [`Register`] per key. Late copies of a request must stay hidden, unless the fleet has
+//! an outdated member; the mark `recency_duplicates` counts those that show.
 
 pub mod register;
 
@@ -36,6 +36,7 @@ fn check_siblings(
 /// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Recency {
+    hides_late_copies: bool,
     position: Position,
     /// The database and start of each call, by its number.
     calls: BTreeMap<(u64, RequestId), (DatabaseId, Position)>,
@@ -47,6 +48,13 @@ pub(super) struct Recency {
 }
 
 impl Recency {
+    pub(super) fn new(hides_late_copies: bool) -> Self {
+        Self {
+            hides_late_copies,
+            ..Self::default()
+        }
+    }
+
     fn request(&mut self, database: DatabaseId, asked: &Asked) {
         let started = self.position;
         let first = self
@@ -56,8 +64,14 @@ impl Recency {
         self.calls
             .insert((asked.number, asked.request), (database, *first));
         // The last operation of a batch on a key is the one that counts.
-        let changes: BTreeMap<&Key, &Change> =
-            asked.ops.iter().map(|op| (&op.key, &op.change)).collect();
+        let (touches, others): (Vec<_>, Vec<_>) =
+            asked.ops.iter().partition(|op| op.touches().is_some());
+        let changes: BTreeMap<&Key, &Change> = touches
+            .iter()
+            .chain(&others)
+            .map(|op| (&op.key, &op.change))
+            .collect();
+        // A touch counts as a delete that is never confirmed, since it may end the value at any time.
         for (key, change) in changes {
             let mut write = Write {
                 number: asked.number,
@@ -67,7 +81,8 @@ impl Recency {
             if let Change::Put { value, expiry } = change {
                 write.value = Some(value.clone());
                 // Positions are not times, so this checker cannot tell an early expiry from a timely one.
-                write.expires = expiry.map(|_| started);
+                let is_touched = touches.iter().any(|op| op.key == *key);
+                write.expires = (expiry.is_some() || is_touched).then_some(started);
             }
             let register = self
                 .registers
@@ -139,6 +154,13 @@ impl Recency {
                 .collect();
             duplicates += check_siblings(register, &siblings, observer)
                 .map_err(|what| format!("{what} at {key}"))?;
+            if self.hides_late_copies {
+                for Version { dot, value, .. } in &siblings {
+                    register
+                        .check_not_late(*dot, value, observer)
+                        .map_err(|what| format!("{what} at {key}"))?;
+                }
+            }
             conflicts += u64::from(siblings.len() > 1);
         }
         self.mark(
@@ -161,7 +183,7 @@ impl Recency {
         observer: Observer,
         dot: Option<Dot>,
     ) -> Verdict {
-        for op in &asked.ops {
+        for op in asked.ops.iter().filter(|op| op.touches().is_none()) {
             let evidence = match op.terms.as_ref().and_then(|terms| terms.condition) {
                 Some(Condition::IfAbsent) => Some(("recency_if_absent", None)),
                 Some(Condition::IfMatch(winner)) => Some(("recency_if_match", Some(winner))),

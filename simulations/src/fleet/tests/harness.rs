@@ -567,6 +567,10 @@ impl Harness {
         self.world.nodes[node].peer
     }
 
+    pub(super) fn node_of(&self, peer: PeerId) -> NodeId {
+        self.world.node_of(&peer).unwrap()
+    }
+
     pub(super) fn store(&self, node: NodeId) -> StoreId {
         self.world.nodes[node].disk().state().unwrap().0
     }

@@ -45,6 +45,8 @@ pub(crate) struct Interceptor {
     pub(super) delayed_closes: Option<(NodeId, Vec<member::Event<Handle>>)>,
     /// Two processes with one identity. Heartbeats reach both, and other frames either.
     pub(super) twins: Option<[NodeId; 2]>,
+    /// A node that stops after its next quorum check: it is frozen for 3 s, or else cut off.
+    pub(super) stop_at_commit: Option<(NodeId, bool)>,
     closed: BTreeSet<(NodeId, DatabaseId)>,
     withheld: Vec<(NodeId, Work, Sender)>,
 }
@@ -83,6 +85,20 @@ impl World {
             return false;
         };
         let full = faults.full.contains(&id);
+        if let Some((_, is_frozen)) = faults
+            .stop_at_commit
+            .take_if(|it| it.0 == id && matches!(action, Action::Commit(..)))
+        {
+            let number = crate::faults::number_of("pause").unwrap();
+            self.observe(&crate::observe::Observation::Fault { number, node: None });
+            if is_frozen {
+                self.pause(id, Time::secs(3));
+            } else {
+                (0..self.nodes.len()).for_each(|to| self.cut_path(id, to, true));
+                (0..self.nodes.len()).for_each(|from| self.cut_path(from, id, true));
+            }
+            return false;
+        }
         match action {
             Action::Reply(token, code, answer) => {
                 faults.replies.insert(*token, (*code, answer.clone()));
@@ -100,7 +116,7 @@ impl World {
                 self.input_soon(id, Input::RegistryWritten(*token, None));
                 return true;
             }
-            Action::Commit(handle, group) => {
+            Action::Commit(handle, group, _) => {
                 assert!(
                     !faults.closed.contains(&(id, **handle)),
                     "n{id} writes to a closed database"

@@ -1,5 +1,6 @@
 //! Fleet cases that control a simulated world step by step, with every checker enabled.
 
+mod agreement;
 mod confirmation;
 mod databases;
 mod disk_loss;

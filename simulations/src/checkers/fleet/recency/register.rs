@@ -7,8 +7,8 @@
 //! - **No lost put.** A put confirmed before the call started is present, unless it may have expired, or a delete or a put
 //!   that is present or expired may have followed it.
 //!
-//! A request that fails over can commit on two holders. The client learns one dot, and the second rule applies to that one.
-//! The other copy is a concurrent write.
+//! - **No late copy.** A request that fails over can commit on two holders. The second rule applies to both copies, and a
+//!   confirmed delete that found nothing removes no later put.
 
 use std::collections::BTreeMap;
 
@@ -53,10 +53,9 @@ impl Write {
         deletes.or(self.expires).is_some_and(|at| at <= position)
     }
 
-    /// Whether this write cannot have replaced `other`. A delete that found nothing leaves no record of its request, so
-    /// another attempt can still take effect.
+    /// Whether this write cannot have replaced `other`.
     fn precedes(&self, other: &Self) -> bool {
-        self.confirmed_before(other.started) && (self.dot().is_some() || !self.retried)
+        self.confirmed_before(other.started)
     }
 }
 
@@ -123,6 +122,24 @@ impl Register {
     ) -> Result<&Write, Anomaly> {
         self.check_winner(Some(dot), observer)?;
         self.put_of(value)
+    }
+
+    /// Checks that a value is not a copy, under any dot, of a put that was replaced.
+    pub fn check_not_late(
+        &self,
+        dot: Dot,
+        value: &[u8],
+        observer: Observer,
+    ) -> Result<(), Anomaly> {
+        let write = self.put_of(value)?;
+        self.successor(write, observer.start)
+            .map_or(Ok(()), |later| {
+                Err(Anomaly::Obsolete {
+                    write: write.number,
+                    dot,
+                    by: later.number,
+                })
+            })
     }
 
     /// `present` holds the puts whose values the observer saw.
