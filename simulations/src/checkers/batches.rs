@@ -20,56 +20,58 @@ impl Check for Batches {
     }
 
     fn seen(&mut self, seen: &Observation<'_>, model: &Model) -> Verdict {
-        match seen {
-            Observation::Asked { ops, .. } => {
-                for op in *ops {
-                    if let Change::Put { value, .. } = &op.change {
-                        self.values
-                            .entry(op.key.clone())
-                            .or_default()
-                            .insert(value.clone());
-                    }
+        let asked: &[_] = match seen {
+            Observation::Asked { ops, .. } => ops,
+            // A proposal can be finished by another member than the one that judged its writes.
+            Observation::Fleet(crate::fleet::FleetObservation::Asked { asked, .. }) => &asked.ops,
+            _ => &[],
+        };
+        for op in asked {
+            if let Change::Put { value, .. } = &op.change {
+                self.values
+                    .entry(op.key.clone())
+                    .or_default()
+                    .insert(value.clone());
+            }
+        }
+        if let Observation::Answered {
+            database,
+            ops,
+            answer: Ok(written),
+            ..
+        } = seen
+        {
+            let Some(dot) = written.dot else {
+                return Ok(());
+            };
+            let Some(block) = model.blocks.get(&(*database, dot)) else {
+                return Ok(());
+            };
+            for (asked, outcome) in ops.iter().zip(&written.ops) {
+                if matches!(outcome, OpOutcome::Put | OpOutcome::Deleted)
+                    && !block.ops().iter().any(|op| op.key == asked.key)
+                {
+                    return Err(format!(
+                        "a batch was committed as {dot}, which has no op for {}",
+                        asked.key
+                    ));
                 }
             }
-            Observation::Answered {
-                database,
-                ops,
-                answer: Ok(written),
-                ..
-            } => {
-                let Some(dot) = written.dot else {
-                    return Ok(());
+            for op in block.ops().iter().filter(|op| !op.key.is_reserved()) {
+                let Change::Put { value, .. } = &op.change else {
+                    continue;
                 };
-                let Some(block) = model.blocks.get(&(*database, dot)) else {
-                    return Ok(());
-                };
-                for (asked, outcome) in ops.iter().zip(&written.ops) {
-                    if matches!(outcome, OpOutcome::Put | OpOutcome::Deleted)
-                        && !block.ops().iter().any(|op| op.key == asked.key)
-                    {
-                        return Err(format!(
-                            "a batch was committed as {dot}, which has no op for {}",
-                            asked.key
-                        ));
-                    }
-                }
-                for op in block.ops() {
-                    let Change::Put { value, .. } = &op.change else {
-                        continue;
-                    };
-                    if !self
-                        .values
-                        .get(&op.key)
-                        .is_some_and(|values| values.contains(value))
-                    {
-                        return Err(format!(
-                            "{dot} puts a value at {} that no client wrote",
-                            op.key
-                        ));
-                    }
+                if !self
+                    .values
+                    .get(&op.key)
+                    .is_some_and(|values| values.contains(value))
+                {
+                    return Err(format!(
+                        "{dot} puts a value at {} that no client wrote",
+                        op.key
+                    ));
                 }
             }
-            _ => {}
         }
         Ok(())
     }

@@ -3,13 +3,22 @@
 use crdt::limits::MAX_CLOCK_DRIFT_MS;
 
 use super::{Check, Merging, Model, Verdict, needs};
+use crate::observe::Observation;
 
-#[derive(Debug)]
-pub(super) struct Stamps;
+#[derive(Debug, Default)]
+pub(super) struct Stamps {
+    /// A fleet stamps a request with the time of its quorum check.
+    is_fleet: bool,
+}
 
 impl Check for Stamps {
     fn name(&self) -> &'static str {
         "stamps"
+    }
+
+    fn seen(&mut self, seen: &Observation<'_>, _: &Model) -> Verdict {
+        self.is_fleet |= matches!(seen, Observation::Fleet(_));
+        Ok(())
     }
 
     fn merging(&mut self, merging: &Merging<'_>, model: &Model) -> Verdict {
@@ -26,7 +35,7 @@ impl Check for Stamps {
                 wall.0
             ));
         }
-        if stamp < wall.0 << 16 {
+        if stamp < wall.0 << 16 && (!self.is_fleet || block.answers().is_empty()) {
             return Err(format!(
                 "{dot} of n{node} is stamped {} ms, before its clock of {} ms",
                 stamp >> 16,

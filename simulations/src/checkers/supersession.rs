@@ -3,41 +3,39 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::limits::MAX_OP_SUPERSEDED;
-use crdt::{Answer, Block, Change, DatabaseId, Dot, Key, Op};
+use crdt::{Block, Change, DatabaseId, Dot, Key, Op};
 
 use super::{Check, Copy, Merging, Model, Verdict};
 use crate::observe::{NodeId, Observation};
 
-/// Whether an op only removes duplicates of requests whose first value is gone.
-fn removes_duplicates(
-    op: &Op,
-    had: &BTreeSet<Dot>,
-    before: &Copy,
-    model: &Model,
-    database: DatabaseId,
-) -> bool {
-    let again = |dot: &Dot| {
-        let first = |answer: &Answer| {
-            before
-                .answers
-                .get(&answer.request)
-                .filter(|first| *first != dot)
-        };
-        let answers = model
+/// Whether an op only removes values that another merged block has put for the same request.
+fn removes_duplicates(op: &Op, before: &Copy, model: &Model, database: DatabaseId) -> bool {
+    let answers = |dot: &Dot| {
+        model
             .blocks
             .get(&(database, *dot))
             .map(Block::answers)
-            .unwrap_or_default();
-        answers
-            .iter()
-            .filter_map(first)
-            .any(|first| !had.contains(first))
+            .unwrap_or_default()
     };
-    op.change == Change::Tombstone && !op.superseded.is_empty() && op.superseded.iter().all(again)
+    let is_surplus = |dot: &Dot| {
+        let shares_request = |other: &Dot| {
+            answers(other)
+                .iter()
+                .any(|it| answers(dot).iter().any(|own| own.request == it.request))
+        };
+        before
+            .order
+            .iter()
+            .any(|other| other != dot && shares_request(other))
+    };
+    op.change == Change::Tombstone
+        && !op.superseded.is_empty()
+        && op.superseded.iter().all(is_surplus)
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Supersession {
+    is_fleet: bool,
     /// The number of pending puts of each key.
     open: BTreeMap<(NodeId, Key), u64>,
     /// The seen dots of the submitted writes of each key.
@@ -54,11 +52,10 @@ impl Check for Supersession {
         if !merging.local {
             return Ok(());
         }
-        for op in block.ops() {
+        for op in block.ops().iter().filter(|op| op.touch().is_none()) {
             let named: BTreeSet<Dot> = op.superseded.iter().copied().collect();
             let had: BTreeSet<Dot> = before.row(&op.key).into_iter().collect();
-            if block.answers().is_empty()
-                && removes_duplicates(op, &had, before, model, block.database())
+            if block.answers().is_empty() && removes_duplicates(op, before, model, block.database())
             {
                 continue;
             }
@@ -89,13 +86,14 @@ impl Check for Supersession {
                 }
                 continue;
             }
-            // A delete may have found a put of the same group.
+            // A delete may have found a put of the same group. In a fleet, it also removes expired values.
             let alone = self
                 .open
                 .get(&(node, op.key.clone()))
                 .is_none_or(|open| *open == 0);
             if op.change == Change::Tombstone
                 && alone
+                && !self.is_fleet
                 && before.winner(&op.key, merging.wall).is_none()
             {
                 return Err(format!(
@@ -124,12 +122,13 @@ impl Check for Supersession {
     }
 
     fn seen(&mut self, seen: &Observation<'_>, _: &Model) -> Verdict {
+        self.is_fleet |= matches!(seen, Observation::Fleet(_));
         let (node, ops, asked) = match seen {
             Observation::Asked { node, ops, .. } => (*node, *ops, true),
             Observation::Answered { node, ops, .. } => (*node, *ops, false),
             _ => return Ok(()),
         };
-        for op in ops.iter().filter(|_| asked) {
+        for op in ops.iter().filter(|op| asked && op.touches().is_none()) {
             if let Some(seen) = op.terms.as_ref().and_then(|terms| terms.seen.as_ref()) {
                 self.named
                     .entry((node, op.key.clone()))

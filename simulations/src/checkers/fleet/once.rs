@@ -77,8 +77,19 @@ impl Check for Once {
                 let copy = model.copy(*node, *database);
                 let first = copy.answers.get(&asked.request);
                 // If one snapshot brings two outcomes, the node keeps its sender's choice, which the model cannot know.
-                let one_of_them = copy.unsure.contains(&asked.request)
-                    && answers(model, *database, dot, &asked.request);
+                let is_unsure = copy.unsure.contains(&asked.request);
+                // A conditional write that does without a quorum can be committed elsewhere while its proposal awaits votes.
+                let is_proposed = |dot: &Dot| {
+                    model
+                        .blocks
+                        .get(&(*database, *dot))
+                        .is_some_and(|it| model.is_term(it))
+                };
+                let is_overtaken = asked.durability.is_some()
+                    && is_proposed(dot)
+                    && first.is_some_and(|it| !is_proposed(it));
+                let one_of_them =
+                    (is_unsure || is_overtaken) && answers(model, *database, dot, &asked.request);
                 if !one_of_them
                     && (first.is_some_and(|first| first != dot) || (first.is_none() && *done))
                 {
