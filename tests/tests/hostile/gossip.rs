@@ -290,7 +290,11 @@ async fn gossip_flood_meets_backpressure() {
         let mut peer = GossipPeer::new(&arena.target).await;
         let mut author = BlockWriter::new(peer.adversary.seed, arena.target.database);
         let (began, mut taken) = (Instant::now(), 0);
-        while began.elapsed() < Duration::from_secs(3) {
+        // A busy machine needs longer to exceed the burst.
+        let is_paused = || arena.victim.counter("gossip_paused") > 0;
+        while began.elapsed() < Duration::from_secs(3)
+            || (!is_paused() && began.elapsed() < TIMEOUT)
+        {
             taken += usize::from(
                 peer.publish(&message(author.next("/flood", &[b'f'; 1_000]).bytes()))
                     .await,
@@ -298,7 +302,7 @@ async fn gossip_flood_meets_backpressure() {
         }
         // A burst of 100, then 200 per second, plus one flow-control window.
         assert!(
-            taken < 2_000,
+            taken < 1_400 + usize::try_from(began.elapsed().as_millis() / 5).unwrap(),
             "{taken} blocks were read within {:?}",
             began.elapsed()
         );
