@@ -189,7 +189,8 @@ impl<'a> KeyHistory<'a> {
         Ok(())
     }
 
-    /// Every call shows a request with the dot of its first confirmation, or else of its first appearance.
+    /// Every call shows a request with the dot of its first confirmation, or else of its first appearance. After a failed attempt,
+    /// a plain write may have a second dot until it is confirmed, and in the responses to its retries.
     pub(crate) fn check_once(&self, call: &Call) -> Result<(), Anomaly> {
         if matches!(call.outcome, Outcome::Rejected(_) | Outcome::Written(None))
             && self.write(call).and_then(Write::dot).is_some()
@@ -203,6 +204,20 @@ impl<'a> KeyHistory<'a> {
                 .values()
                 .find(|write| write.number == request)
                 .and_then(Write::dot);
+            let mut attempts = self.calls.iter().filter(|it| it.request == request);
+            let is_settled = self
+                .register
+                .0
+                .values()
+                .any(|write| write.number == request && write.confirmed_before(call.start));
+            if (!is_settled || matches!(call.op, Op::Event) || call.request == request)
+                && attempts.any(|it| {
+                    !matches!(it.op, Op::Swap(..))
+                        && (it.failed() || self.history.overlaps_outage(it))
+                })
+            {
+                continue;
+            }
             let mut effects = self.calls.iter().flat_map(|call| self.effects(call));
             let first = || {
                 effects

@@ -1,6 +1,5 @@
-//! The anomalies that kvdb has today. A run reports them, and fails for them only with `--strict`.
-//!
-//! This is the only such list. Each entry requires evidence of its cause; remove it once that cause is fixed.
+//! The anomalies of releases before format version 2, which a fleet keeps until its last member is upgraded. Only a run with
+//! `--upgrade-from` tolerates them, and only with evidence of their cause.
 
 use simulations::checkers::register::Anomaly::{Invented, Lost};
 

@@ -49,7 +49,7 @@ struct Args {
     /// Start the nodes with this older binary, and upgrade them one at a time
     #[arg(long)]
     upgrade_from: Option<PathBuf>,
-    /// Also fail for known anomalies
+    /// With --upgrade-from, also fail for the known anomalies of older releases
     #[arg(long)]
     strict: bool,
     /// Directory for the histories, logs and drawings of failed runs
@@ -106,7 +106,10 @@ fn run_and_report(args: &Args) -> (History, bool) {
     let keys = check::by_key(&history);
     for key in &keys {
         for violation in key.violations() {
-            let cause = known::explain(key, &violation);
+            let cause = args
+                .upgrade_from
+                .as_ref()
+                .and_then(|_| known::explain(key, &violation));
             cause.inspect(|cause| *known.entry(*cause).or_default() += 1);
             if args.strict || cause.is_none() {
                 failures.push((key, violation));

@@ -8,6 +8,7 @@ mod expiry;
 mod faults;
 mod forward;
 mod growth;
+mod guarantees;
 mod handoff;
 mod open_limit;
 mod operator;
