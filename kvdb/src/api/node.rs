@@ -209,13 +209,8 @@ impl Node {
         let lifecycle = Arc::default();
         let purger = Purger::load(Arc::clone(&shards), net.clone(), Arc::clone(&lifecycle)).await;
         let purging = Arc::clone(&purger).run();
-        let (monitor, health) = HealthTask::new(
-            Arc::clone(&shards),
-            net.clone(),
-            health,
-            Arc::clone(&clocks),
-        )
-        .await;
+        let health = HealthTask::new(shards.clone(), net.clone(), health, clocks.clone());
+        let (monitor, health) = health.await;
         let upkeep = crate::task::spawn(async {
             tokio::join!(
                 upkeep.run(),

@@ -97,7 +97,7 @@ impl CallPath<'_> {
                     }
                     Input::Answered(call, Code::Refused, payload) => {
                         self.confirm(|it| {
-                            it.await_state(call, &proposal.merged, Some(Code::Refused), payload)
+                            it.await_state(call, &proposal.merged, Some(Code::Refused), payload);
                         });
                     }
                     Input::Answered(call, code, payload) => self.answered(call, code, payload, now),
