@@ -1,9 +1,10 @@
 //! Announces this node's addresses and holds its relay reservations.
 
 use std::collections::HashMap;
+use std::net::IpAddr;
 use std::time::Duration;
 
-use kvdb_proto::discovery::address::{is_relayed, ranked};
+use kvdb_proto::discovery::address::{ip, is_relayed, ranked};
 use kvdb_proto::discovery::limits::{MAX_CIRCUITS, MAX_CIRCUITS_PER_PEER};
 use kvdb_proto::replication::limits::MAX_CONNECTIONS;
 use libp2p::core::transport::ListenerId;
@@ -57,6 +58,9 @@ impl Presence {
         }
         for address in direct.iter().filter(|address| !before.contains(address)) {
             swarm.add_external_address(address.clone());
+            if self.advertise.is_empty() && !is_global(address) {
+                continue;
+            }
             // Hole punching offers only candidates, and the swarm drops those that are confirmed.
             let candidate =
                 FromSwarm::NewExternalAddrCandidate(NewExternalAddrCandidate { addr: address });
@@ -78,4 +82,12 @@ impl Presence {
     pub(super) fn listener_closed(&mut self, listener: ListenerId) -> Option<PeerId> {
         self.reservations.remove(&listener)
     }
+}
+
+/// A peer behind another NAT may have the same private address. It would reach itself there first, which fails the whole attempt.
+fn is_global(address: &Multiaddr) -> bool {
+    ip(address).is_some_and(|ip| match ip {
+        IpAddr::V4(ip) => !ip.is_private() && !ip.is_loopback(),
+        IpAddr::V6(ip) => !ip.is_unique_local() && !ip.is_loopback(),
+    })
 }
