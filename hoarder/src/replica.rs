@@ -34,6 +34,10 @@ pub struct Replica {
     waiters: watch::Sender<()>,
 }
 
+// Released as unwind safe. A panic cannot leave the shared handles half updated.
+impl std::panic::UnwindSafe for Replica {}
+impl std::panic::RefUnwindSafe for Replica {}
+
 /// The state of a [`Replica`].
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]

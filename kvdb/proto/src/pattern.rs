@@ -50,6 +50,12 @@ pub enum PatternError {
         /// The limit.
         limit: usize,
     },
+    /// A pattern has invalid syntax.
+    #[error("not a regular expression: {cause}")]
+    Invalid {
+        /// What is wrong, and where.
+        cause: String,
+    },
     /// The patterns would take too long to compile.
     #[error(
         "case-insensitive regular expressions may have at most {limit} large character classes; use fewer, or omit (?i)"
@@ -57,12 +63,6 @@ pub enum PatternError {
     TooCostly {
         /// The limit.
         limit: usize,
-    },
-    /// A pattern has invalid syntax.
-    #[error("not a regular expression: {cause}")]
-    Invalid {
-        /// What is wrong, and where.
-        cause: String,
     },
 }
 

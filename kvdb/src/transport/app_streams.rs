@@ -11,6 +11,10 @@ use super::links::Links;
 #[derive(Clone)]
 pub struct Streams(libp2p_stream::Control, mpsc::WeakSender<Command>, Links);
 
+// Released as unwind safe. A panic cannot leave the shared handles half updated.
+impl std::panic::UnwindSafe for Streams {}
+impl std::panic::RefUnwindSafe for Streams {}
+
 impl std::fmt::Debug for Streams {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Streams")

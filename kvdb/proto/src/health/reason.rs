@@ -24,7 +24,7 @@ impl Severity {
 macro_rules! reasons {
     ($(#[$doc:meta] $variant:ident = $name:literal, $severity:ident, after $grace:literal s;)+) => {
         /// The kind of a [`Condition`](super::Condition). Critical reasons sort first.
-        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         #[non_exhaustive]
         pub enum Reason {
             $(#[$doc] $variant,)+
@@ -52,6 +52,20 @@ macro_rules! reasons {
     };
 }
 
+impl Ord for Reason {
+    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
+        let by_severity = other.severity().cmp(&self.severity());
+        by_severity.then((*self as usize).cmp(&(*other as usize)))
+    }
+}
+
+impl PartialOrd for Reason {
+    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+// Add new reasons last, because programs can cast them to numbers.
 reasons! {
     /// This node was removed from its fleet.
     Removed = "removed", Critical, after 0 s;
@@ -59,12 +73,6 @@ reasons! {
     DuplicateIdentity = "duplicate_identity", Critical, after 3 s;
     /// A data directory cannot be opened, read or written.
     DiskFault = "disk_fault", Critical, after 0 s;
-    /// A write or sync has not returned.
-    DiskStalled = "disk_stalled", Critical, after 0 s;
-    /// The HTTP server's certificate has expired.
-    CertificateExpired = "certificate_expired", Critical, after 0 s;
-    /// This node has founded a fleet at an address where another fleet expects a member.
-    ForeignFleet = "foreign_fleet", Critical, after 0 s;
     /// The replication task has ended or does not respond.
     NetworkStopped = "network_stopped", Critical, after 0 s;
     /// This node should have peers, but syncs with none.
@@ -81,14 +89,6 @@ reasons! {
     Diverged = "diverged", Critical, after 0 s;
     /// Blocks are outstanding with a connected peer, and none arrive.
     SyncStalled = "sync_stalled", Critical, after 0 s;
-    /// A data directory's disk is nearly full.
-    DiskLow = "disk_low", Warning, after 0 s;
-    /// The HTTP server's certificate expires soon.
-    CertificateExpiring = "certificate_expiring", Warning, after 0 s;
-    /// The process has nearly reached its limit of open files.
-    DescriptorsLow = "descriptors_low", Warning, after 0 s;
-    /// A node-wide budget for requests is nearly used up.
-    Overloaded = "overloaded", Warning, after 3 s;
     /// A peer closes this node's connections, or does not sync with it.
     Refused = "refused", Warning, after 3 s;
     /// A handshake fails, usually because the network keys differ.
@@ -117,4 +117,18 @@ reasons! {
     OpenAccess = "open_access", Warning, after 0 s;
     /// This node's clock differs from those of the other nodes.
     ClockSkew = "clock_skew", Warning, after 3 s;
+    /// A write or sync has not returned.
+    DiskStalled = "disk_stalled", Critical, after 0 s;
+    /// The HTTP server's certificate has expired.
+    CertificateExpired = "certificate_expired", Critical, after 0 s;
+    /// This node has founded a fleet at an address where another fleet expects a member.
+    ForeignFleet = "foreign_fleet", Critical, after 0 s;
+    /// A data directory's disk is nearly full.
+    DiskLow = "disk_low", Warning, after 0 s;
+    /// The HTTP server's certificate expires soon.
+    CertificateExpiring = "certificate_expiring", Warning, after 0 s;
+    /// The process has nearly reached its limit of open files.
+    DescriptorsLow = "descriptors_low", Warning, after 0 s;
+    /// A node-wide budget for requests is nearly used up.
+    Overloaded = "overloaded", Warning, after 3 s;
 }
