@@ -1,8 +1,8 @@
 //! The stored side of the Paxos variant that orders conditional writes.
 //!
 //! Promises and proposals are siblings at the reserved key [`Key::ballots`], so replication, snapshots and hand-offs carry them
-//! like any other value. A proposal contains sealed blocks, which nobody merges before a quorum has voted for it. Whoever
-//! finishes a proposal therefore merges the same blocks, and a proposal that lost changes no key.
+//! like any other value. A proposal contains sealed blocks, which no replica merges before a quorum has voted for it. A later
+//! decider that finishes it therefore merges the same blocks, and a proposal that lost changes no key.
 //!
 //! Each [`Term`] writes as a new writer: first its promise, then a proposal and the proposed blocks in turn. A term whose
 //! proposal may have lost must end, because those blocks have used up its next seqs.
