@@ -6,6 +6,7 @@ use crate::block::{Block, BlockHash, Change, Draft, Op, RequestId};
 use crate::clock::{Clock, Stamp, WallTime};
 use crate::database::DatabaseId;
 use crate::dot::{Author, Dot, ReplicaId, VersionVector};
+use crate::duplicates::Duplicates;
 use crate::effect::{Effect, OpOutcome, WriteOutcome, WriteRefusal};
 use crate::group::{Gathered, Group, Judged, seen_all};
 use crate::heads::Heads;
@@ -63,6 +64,7 @@ pub struct Replica {
     ahead: (u64, Option<ReplicaId>),
     /// Whether this replica removes the second copies of all requests, or only of those that it committed first.
     removes_all_duplicates: bool,
+    duplicates: Duplicates,
 }
 
 /// Keys in one block that takes back what requests have put a second time: a megabyte of keys at most.
@@ -94,6 +96,7 @@ impl Replica {
             conflicts: Conflicts::default(),
             ahead: (0, None),
             removes_all_duplicates: false,
+            duplicates: Duplicates::default(),
         }
     }
 
@@ -331,25 +334,15 @@ impl Replica {
                     continue;
                 }
             }
-            let mut judged = group.judge(
-                &write,
-                began.is_some(),
-                self.writer_id(),
-                view,
-                turn,
-                env.now,
-            )?;
-            if matches!(judged, Judged::Closes) {
-                self.seal(&mut group, env, view, turn)?;
-                judged = group.judge(
-                    &write,
-                    began.is_some(),
-                    self.writer_id(),
-                    view,
-                    turn,
-                    env.now,
-                )?;
-            }
+            let judged = loop {
+                let own = self.writer_id();
+                match group.judge(&write, began.is_some(), own, view, turn, env.now)? {
+                    Judged::Closes if !group.is_empty() => {
+                        self.seal(&mut group, env, view, turn)?
+                    }
+                    judged => break judged,
+                }
+            };
             match judged {
                 Judged::Joins(plan) if plan.is_empty() => {
                     let outcome = WriteOutcome {
@@ -488,7 +481,7 @@ impl Replica {
         }
     }
 
-    /// Supersedes what requests have put a second time.
+    /// Deletes the surplus values of repeated requests.
     fn take_back<V: View>(
         &mut self,
         env: &mut Env<'_>,
@@ -717,6 +710,35 @@ impl Replica {
             self.drain(Dot { replica, seq: 0 }, view, turn)?;
         }
         Ok(())
+    }
+
+    /// Removes the surplus values of requests that were committed both here and in a snapshot, given
+    /// [the snapshot's records of them](crate::snapshot::SnapshotJoin::into_duplicates). Call it in the first turn after the switch.
+    ///
+    /// # Errors
+    /// When the view cannot read; the replica and the turn must then be dropped.
+    pub fn remove_duplicates<V: View>(
+        &mut self,
+        theirs: &BTreeMap<RequestId, RequestRecord>,
+        env: &mut Env<'_>,
+        view: &V,
+        turn: &mut Turn,
+    ) -> Result<(), V::Error> {
+        (self.now, self.public_key) = (env.now, env.signer.public_key());
+        let mut dots = BTreeSet::new();
+        for request in theirs.keys() {
+            dots.extend(
+                view.request(request)?
+                    .map(|it| it.dot)
+                    .filter(|it| self.guards(it)),
+            );
+        }
+        for dot in dots {
+            if let Some(Ok(block)) = view.block(&dot)?.map(|it| Block::from_store(it.bytes)) {
+                self.duplicates.joined(&block, theirs, view, turn)?;
+            }
+        }
+        self.take_back(env, view, turn)
     }
 
     /// Adds snapshot writes that leave the replica's visible state unchanged.
@@ -969,15 +991,21 @@ impl Replica {
             }
         }
         turn.blocks.push((self.meta.revision, block.clone()));
+        self.duplicates.superseded(block, turn);
         if !repeated {
             return Ok(());
         }
+        let mut duplicates = std::mem::take(&mut self.duplicates);
+        let result = duplicates.merged(block, &took, |it| self.guards(it), view, turn);
+        self.duplicates = duplicates;
+        result
+    }
+
+    /// Whether this replica removes other copies of the requests in a block.
+    fn guards(&self, first: &Dot) -> bool {
         let is_own = |it: &VvEntry| it.author.public_key == self.public_key;
-        let counts = |first: &Dot| {
-            self.covers(first)
-                && (self.removes_all_duplicates || self.vv.get(&first.replica).is_some_and(is_own))
-        };
-        crate::duplicates::note(block, &took, counts, view, turn)
+        self.covers(first)
+            && (self.removes_all_duplicates || self.vv.get(&first.replica).is_some_and(is_own))
     }
 }
 

@@ -24,6 +24,9 @@ use crate::store::{
     Dropped, Order, Projection, RequestRecord, RowWrite, SnapshotWrite, View, VvEntry, seqs,
 };
 
+/// Bounds the memory of a join. Only requests in flight during a failover are committed twice, which are far fewer.
+const MAX_DUPLICATES: usize = 16_384;
+
 /// Why a staged snapshot cannot be joined.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum JoinError<E: std::error::Error> {
@@ -98,6 +101,8 @@ pub struct SnapshotJoin {
     base: u64,
     /// Most rows of a piece.
     most_rows: usize,
+    /// The snapshot's records of requests that a block which it lacks has committed here.
+    duplicates: BTreeMap<RequestId, RequestRecord>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -171,6 +176,7 @@ impl SnapshotJoin {
             keys: 0,
             base: revision,
             most_rows: MAX_JOIN_ROWS,
+            duplicates: BTreeMap::new(),
         })
     }
 
@@ -179,6 +185,14 @@ impl SnapshotJoin {
     pub fn in_pieces_of(mut self, rows: usize) -> Self {
         self.most_rows = rows;
         self
+    }
+
+    /// The snapshot's records of the requests that were committed on both sides, each unknown to the other. `vv` is the local
+    /// version vector before the switch.
+    #[must_use]
+    pub fn into_duplicates(mut self, vv: &VersionVector) -> BTreeMap<RequestId, RequestRecord> {
+        self.duplicates.retain(|_, theirs| !vv.covers(&theirs.dot));
+        self.duplicates
     }
 
     /// The revision after which the log must be retained until the join ends.
@@ -358,9 +372,17 @@ impl SnapshotJoin {
                             dot: record.dot,
                         }));
                     }
-                    if view.request(&request)?.is_none() && !active(Mutation::SnapshotRequestsLost)
-                    {
-                        piece.requests.push((request, record));
+                    match view.request(&request)? {
+                        None if !active(Mutation::SnapshotRequestsLost) => {
+                            piece.requests.push((request, record))
+                        }
+                        Some(mine)
+                            if !self.their_vv.covers(&mine.dot)
+                                && self.duplicates.len() < MAX_DUPLICATES =>
+                        {
+                            self.duplicates.insert(request, record);
+                        }
+                        _ => {}
                     }
                 }
             }

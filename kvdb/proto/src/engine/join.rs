@@ -1,7 +1,12 @@
 //! Applies staged snapshots incrementally between turns, so that writes are not blocked.
 
+use std::collections::BTreeMap;
+
 use crdt::snapshot::{JoinError, SnapshotJoin};
-use crdt::{Committed, DatabaseId, Durability, SnapshotWrite, Step, Store, View};
+use crdt::{
+    Committed, DatabaseId, Durability, Effect, Env, RequestId, RequestRecord, SnapshotWrite, Step,
+    Store, View,
+};
 
 use super::machine::{Advance, Engine, TurnEnv, TurnOutcome};
 use super::types::{SnapshotOutcome, WriteError};
@@ -47,7 +52,7 @@ impl<S: Store> Engine<S> {
     }
 
     /// One piece of one join, in a commit of its own.
-    pub(super) fn join_piece(&mut self, env: &TurnEnv<'_>, outcome: &mut TurnOutcome) {
+    pub(super) fn join_piece(&mut self, env: &mut TurnEnv<'_>, outcome: &mut TurnOutcome) {
         let Some((database, join)) = self.joins.pop_first() else {
             return;
         };
@@ -85,7 +90,7 @@ impl<S: Store> Engine<S> {
         &mut self,
         database: DatabaseId,
         join: Option<SnapshotJoin>,
-        env: &TurnEnv<'_>,
+        env: &mut TurnEnv<'_>,
         outcome: &mut TurnOutcome,
     ) -> Result<Option<SnapshotJoin>, JoinFailure> {
         let invalid = |cause| JoinFailure::Rejected(SnapshotOutcome::Invalid { cause });
@@ -144,17 +149,32 @@ impl<S: Store> Engine<S> {
             self.advanced(step, outcome);
         }
         outcome.durable = self.all_synced();
-        self.released(database, env, outcome);
+        self.released(database, &join.into_duplicates(&vv), env, outcome);
         Ok(None)
     }
 
-    fn advanced(&mut self, step: Committed, outcome: &mut TurnOutcome) {
+    fn advanced(&mut self, mut step: Committed, outcome: &mut TurnOutcome) {
         self.note_unsynced(step.database, &step.vv);
-        outcome.advanced.push(Advance::of(step, Vec::new()));
+        let sealed = step
+            .effects
+            .drain(..)
+            .filter_map(|effect| match effect {
+                Effect::Sealed { block, .. } => Some(block),
+                _ => None,
+            })
+            .collect();
+        outcome.advanced.push(Advance::of(step, sealed));
     }
 
-    /// What waited for blocks that the snapshot brought, in a commit of its own. If it fails, sync brings them again.
-    fn released(&mut self, database: DatabaseId, env: &TurnEnv<'_>, outcome: &mut TurnOutcome) {
+    /// Merges the blocks that waited for the snapshot and removes duplicates, in a commit of its own. If it fails, sync brings the
+    /// blocks again.
+    fn released(
+        &mut self,
+        database: DatabaseId,
+        duplicates: &BTreeMap<RequestId, RequestRecord>,
+        env: &mut TurnEnv<'_>,
+        outcome: &mut TurnOutcome,
+    ) {
         let watched = self.watched.contains(&database);
         let Some(replica) = self.open.get_mut(&database) else {
             return;
@@ -163,10 +183,15 @@ impl<S: Store> Engine<S> {
         if watched {
             turn = turn.watched(env.now);
         }
-        let released = self
-            .store
-            .view(&database)
-            .and_then(|view| replica.release(&view, &mut turn));
+        let mut env = Env {
+            now: env.now,
+            signer: env.signer,
+            random: &mut *env.random,
+        };
+        let released = self.store.view(&database).and_then(|view| {
+            replica.release(&view, &mut turn)?;
+            replica.remove_duplicates(duplicates, &mut env, &view, &mut turn)
+        });
         if released.is_err() {
             return self.read_anew(database);
         }

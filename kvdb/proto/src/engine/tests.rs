@@ -421,6 +421,68 @@ fn a_snapshot_that_comes_to_nothing_does_not_end_a_freeze() {
     ));
 }
 
+/// A holder that has committed request 1, a put of `/k`.
+fn holder_with_request(seed: u8) -> (Rig, Vec<Block>) {
+    let mut rig = Rig::new(seed);
+    rig.engine.remove_all_duplicates(true);
+    let blocks = sealed(rig.turn(vec![request(1, "first")]));
+    (rig, blocks)
+}
+
+fn request(id: u8, value: &str) -> Work {
+    let mut work = put("one", "/k", value, Durability::Buffered);
+    if let Work::Write { request, .. } = &mut work {
+        *request = Some(RequestId([id; 16]));
+    }
+    work
+}
+
+fn siblings(rig: &Rig) -> Vec<Bytes> {
+    let view = rig.engine.store().inner.view(&database("one")).unwrap();
+    let row = view.row(&Key::parse("/k").unwrap()).unwrap();
+    row.into_siblings()
+        .into_iter()
+        .filter_map(|it| it.value)
+        .collect()
+}
+
+#[test]
+fn second_copy_of_a_request_is_removed_in_the_turn_that_joins_its_snapshot() {
+    for replaced_at in [None, Some(0), Some(1)] {
+        let mut rigs = [1, 2].map(|seed| holder_with_request(seed).0);
+        if let Some(at) = replaced_at {
+            rigs[at].turn(vec![request(2, "second")]);
+        }
+        let [mut rig, sender] = rigs;
+        rig.stage("one", &sender);
+        while rig.engine.joining() {
+            rig.turn(Vec::new());
+        }
+        assert_eq!(siblings(&rig), [replaced_at.map_or("first", |_| "second")]);
+    }
+}
+
+#[test]
+fn write_that_replaces_either_copy_of_a_request_replaces_both() {
+    let deliver = |blocks| {
+        vec![Work::Blocks {
+            database: database("one"),
+            blocks,
+            source: Source(1),
+        }]
+    };
+    // In one of the two orders, the late holder's own copy has the higher rank.
+    for (late, confirming) in [(1, 2), (2, 1)] {
+        let (mut late, _) = holder_with_request(late);
+        let (mut confirming, first) = holder_with_request(confirming);
+        let second = sealed(confirming.turn(vec![request(2, "second")]));
+        late.turn(deliver(first));
+        assert_eq!(siblings(&late), ["first"]);
+        late.turn(deliver(second));
+        assert_eq!(siblings(&late), ["second"]);
+    }
+}
+
 #[test]
 fn history_that_came_since_a_join_began_stays_until_it_has_ended() {
     let (mut author, mut rig) = (Rig::new(2), Rig::new(1));
