@@ -1,14 +1,18 @@
 //! A new block's stamp is above those of all that it builds on, but no more than the drift ahead of its author's clock.
 
+use std::collections::BTreeMap;
+
 use crdt::limits::MAX_CLOCK_DRIFT_MS;
+use crdt::{DatabaseId, WallTime};
 
 use super::{Check, Merging, Model, Verdict, needs};
-use crate::observe::Observation;
+use crate::fleet::FleetObservation;
+use crate::observe::{NodeId, Observation};
 
 #[derive(Debug, Default)]
 pub(super) struct Stamps {
-    /// A fleet stamps a request with the time of its quorum check.
-    is_fleet: bool,
+    /// When each holder's latest group commit passed its quorum check. Its requests may be stamped with that time.
+    attempts: BTreeMap<(NodeId, DatabaseId), WallTime>,
 }
 
 impl Check for Stamps {
@@ -17,7 +21,14 @@ impl Check for Stamps {
     }
 
     fn seen(&mut self, seen: &Observation<'_>, _: &Model) -> Verdict {
-        self.is_fleet |= matches!(seen, Observation::Fleet(_));
+        if let Observation::Fleet(FleetObservation::Attempts {
+            node,
+            database,
+            began,
+        }) = seen
+        {
+            self.attempts.insert((*node, *database), *began);
+        }
         Ok(())
     }
 
@@ -35,7 +46,11 @@ impl Check for Stamps {
                 wall.0
             ));
         }
-        if stamp < wall.0 << 16 && (!self.is_fleet || block.answers().is_empty()) {
+        let began = self
+            .attempts
+            .get(&(node, block.database()))
+            .filter(|_| !block.answers().is_empty());
+        if stamp < began.map_or(wall, |it| wall.min(*it)).0 << 16 {
             return Err(format!(
                 "{dot} of n{node} is stamped {} ms, before its clock of {} ms",
                 stamp >> 16,

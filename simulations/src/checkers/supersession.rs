@@ -86,14 +86,15 @@ impl Check for Supersession {
                 }
                 continue;
             }
-            // A delete may have found a put of the same group. In a fleet, it also removes expired values.
+            // A delete may have found a put of the same group. A request in a fleet also removes expired values.
             let alone = self
                 .open
                 .get(&(node, op.key.clone()))
                 .is_none_or(|open| *open == 0);
+            let removes_expired = self.is_fleet && !block.answers().is_empty() && !had.is_empty();
             if op.change == Change::Tombstone
                 && alone
-                && !self.is_fleet
+                && !removes_expired
                 && before.winner(&op.key, merging.wall).is_none()
             {
                 return Err(format!(

@@ -141,6 +141,15 @@ pub enum FleetObservation<'a> {
         /// The new write quorum.
         quorum: u8,
     },
+    /// A holder submits a group of writes to its engine.
+    Attempts {
+        /// The holder.
+        node: NodeId,
+        /// The database.
+        database: DatabaseId,
+        /// When the latest of them passed its quorum check.
+        began: crdt::WallTime,
+    },
 }
 
 impl FleetObservation<'_> {
@@ -241,6 +250,10 @@ impl FleetObservation<'_> {
             Self::Quorum { database, quorum } => {
                 (None, format!("{database} is set to require({quorum})"))
             }
+            Self::Attempts { node, began, .. } => (
+                Some(*node),
+                format!("commits writes checked at {} ms", began.0),
+            ),
             Self::Drops { database } => (None, format!("drop of {database} requested")),
         }
     }

@@ -152,6 +152,13 @@ impl World {
             };
             member.groups.insert(database, group);
         }
+        if let Some(began) = began {
+            self.observe_fleet(&FleetObservation::Attempts {
+                node: id,
+                database,
+                began,
+            });
+        }
         if group.len() > 1 {
             self.count("fleet_groups");
         }
