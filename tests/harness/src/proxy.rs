@@ -50,6 +50,14 @@ impl Links {
         links
     }
 
+    /// Puts a proxy that adds `delay` in each direction before each of these ports, and returns the proxies' ports.
+    pub fn before(ports: &[u16], delay: Duration) -> (Self, Vec<u16>) {
+        let mut links = Self::new(1);
+        links.delay(0, 0, delay);
+        let ports = ports.iter().map(|port| links.proxy(0, 0, *port)).collect();
+        (links, ports)
+    }
+
     fn new(size: usize) -> Self {
         let row = |_| (0..size).map(|_| Arc::default()).collect();
         Self {

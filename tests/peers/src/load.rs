@@ -10,13 +10,13 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::processes::{cpu_seconds, resident_mib};
-use crate::rows::{CALLERS, Mix, Row, SMALL};
+use crate::rows::{BATCH, CALLERS, Mix, Row, SMALL};
 use crate::systems::{Client, Cluster, Consistency, WATCHED_KEY};
 use crate::{Args, data};
 
 const WARM_UP: Duration = Duration::from_millis(300);
-/// Lets every replica apply the preloaded keys before stale reads begin.
-const SETTLE: Duration = Duration::from_millis(500);
+/// Lets every replica apply the preloaded keys and become idle before reads begin.
+const SETTLE: Duration = Duration::from_millis(1_500);
 const WATCH_INTERVAL: Duration = Duration::from_millis(2);
 const FAILOVER_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -66,20 +66,29 @@ pub async fn measure(cluster: &mut Cluster, row: Row, args: &Args) -> Result<Sam
             _ => failover(cluster, leader, &follower).await,
         };
     };
-    if !matches!(mix, Mix::Put) && cluster.preloaded.insert(size) {
+    if matches!(mix, Mix::Get(_) | Mix::Zipf) && cluster.preloaded.insert(size) {
         preload(&*clients[0], size).await?;
     }
-    if !args.spread {
+    if args.leader {
         clients.truncate(1);
     }
-    let clients: Vec<_> = clients.into_iter().cycle().take(callers).collect();
+    // A single caller uses each node in turn.
+    let callers: Vec<Vec<_>> = match callers {
+        1 => vec![clients],
+        _ => clients
+            .into_iter()
+            .cycle()
+            .take(callers)
+            .map(|it| vec![it])
+            .collect(),
+    };
     let pids: Vec<_> = cluster
         .nodes
         .iter()
         .map(harness::Node::pid)
         .chain(args.pids.clone())
         .collect();
-    throughput(&clients, mix, size, args.duration, &pids).await
+    throughput(&callers, mix, size, args.duration, &pids).await
 }
 
 async fn preload(client: &dyn Client, size: usize) -> Result<()> {
@@ -100,7 +109,7 @@ async fn get(client: &dyn Client, id: u64, size: usize, level: Consistency) -> R
 }
 
 async fn throughput(
-    clients: &[Arc<dyn Client>],
+    callers: &[Vec<Arc<dyn Client>>],
     mix: Mix,
     size: usize,
     duration: Duration,
@@ -108,9 +117,9 @@ async fn throughput(
 ) -> Result<Sample> {
     let run = |duration| {
         let end = Instant::now() + duration;
-        let callers = clients
+        let callers = callers
             .iter()
-            .map(|client| call_until(Arc::clone(client), mix, size, end));
+            .map(|clients| call_until(clients.clone(), mix, size, end));
         callers.collect::<JoinSet<_>>().join_all()
     };
     let cpu = || anyhow::Ok((cpu_seconds(pids)?, cpu_seconds(&[std::process::id()])?));
@@ -123,7 +132,7 @@ async fn throughput(
     for tally in &mut tallies {
         latencies.append(&mut tally.latencies);
         if let Some(id) = tally.last_key
-            && let Err(error) = get(&*clients[0], id, size, Consistency::Default).await
+            && let Err(error) = get(&*callers[0][0], id, size, Consistency::Default).await
         {
             tally.failed(error);
         }
@@ -160,27 +169,47 @@ impl Tally {
     }
 }
 
-async fn call_until(client: Arc<dyn Client>, mix: Mix, size: usize, end: Instant) -> Tally {
-    let mut tally = Tally::default();
-    let mut now = Instant::now();
-    while now < end {
-        let (id, read) = match mix {
-            Mix::Put => (rand::random(), None),
-            Mix::Get(level) => (rand::random_range(data::preloaded(size)), Some(level)),
-            Mix::Zipf => (
-                data::zipfian(),
-                rand::random_bool(0.5).then_some(Consistency::Default),
-            ),
-        };
-        let result = match read {
-            Some(level) => get(&*client, id, size, level).await,
-            None => put(&*client, id, size)
+/// Makes one call, and returns a key that it wrote.
+async fn call(client: &dyn Client, mix: Mix, size: usize) -> Result<Option<u64>> {
+    let entry = |id| (data::key(id), data::value(id, size));
+    let id = match mix {
+        Mix::Get(_) => rand::random_range(data::preloaded(size)),
+        Mix::Zipf => data::zipfian(),
+        _ => rand::random(),
+    };
+    match mix {
+        Mix::Get(level) => return get(client, id, size, level).await.map(|()| None),
+        Mix::Zipf if rand::random() => {
+            return get(client, id, size, Consistency::Default)
                 .await
-                .inspect(|()| tally.last_key = Some(id)),
-        };
+                .map(|()| None);
+        }
+        Mix::Put | Mix::Zipf => put(client, id, size).await?,
+        Mix::Create => client.create(data::key(id), data::value(id, size)).await?,
+        Mix::Batch => {
+            let ids = std::iter::repeat_with(rand::random)
+                .take(BATCH - 1)
+                .chain([id]);
+            let entries = ids.map(entry).collect();
+            client.batch(entries).await?;
+        }
+    }
+    Ok(Some(id))
+}
+
+async fn call_until(clients: Vec<Arc<dyn Client>>, mix: Mix, size: usize, end: Instant) -> Tally {
+    let mut tally = Tally::default();
+    let (mut now, mut calls) = (Instant::now(), 0);
+    // Whole turns give each node the same weight.
+    while now < end || calls % clients.len() != 0 {
+        let result = call(&*clients[calls % clients.len()], mix, size).await;
+        calls += 1;
         let started = std::mem::replace(&mut now, Instant::now());
         match result {
-            Ok(()) => tally.latencies.push(now - started),
+            Ok(key) => {
+                tally.last_key = key.or(tally.last_key);
+                tally.latencies.push(now - started);
+            }
             Err(error) => tally.failed(error),
         }
     }

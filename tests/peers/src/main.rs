@@ -52,9 +52,12 @@ struct Args {
     /// Threads of the load generator
     #[arg(long, default_value_t = 1, value_parser = value_parser!(u8).range(1..))]
     threads: u8,
-    /// Spread the callers over all nodes instead of using the leader or first holder
+    /// Call only the leader or first holder, instead of all nodes
     #[arg(long)]
-    spread: bool,
+    leader: bool,
+    /// The default
+    #[arg(long = "spread", hide = true, conflicts_with = "leader")]
+    _spread: bool,
     /// Parent of the servers' data directories; must be on a real disk
     #[arg(long, default_value = "/var/tmp")]
     dir: PathBuf,
@@ -90,7 +93,7 @@ fn main() -> Result<()> {
     if args.rows.is_empty() {
         args.rows.extend(Row::value_variants());
         args.rows
-            .retain(|row| args.fleet.is_empty() || *row != Row::Failover);
+            .retain(|row| args.fleet.is_empty() || *row < Row::Failover);
     }
     args.rows.sort();
     args.rows.dedup();
@@ -114,13 +117,21 @@ async fn run(args: &Args) -> Result<()> {
     let mut report = Report::new(args)?;
     let mut order = args.systems.clone();
     for round in 1..=args.rounds {
-        for &system in &order {
+        for (is_wan, &system) in [false, true]
+            .into_iter()
+            .flat_map(|it| std::iter::repeat(it).zip(&order))
+        {
+            let applies = |row: &&Row| row.applies_to(system) && row.is_wan() == is_wan;
+            let rows: Vec<Row> = args.rows.iter().filter(applies).copied().collect();
+            if rows.is_empty() {
+                continue;
+            }
             let name = system.name();
             let mut cluster = system
-                .start(args)
+                .start(args, is_wan)
                 .await
                 .with_context(|| format!("cannot start {name}"))?;
-            for &row in args.rows.iter().filter(|row| row.applies_to(system)) {
+            for row in rows {
                 let label = format!("round {round}, {name}, {}", row.title());
                 let sample = load::measure(&mut cluster, row, args);
                 let sample = tokio::time::timeout(2 * args.duration + ROW_TIMEOUT, sample).await;

@@ -56,10 +56,12 @@ impl Report {
             std::thread::available_parallelism()?,
             model.unwrap_or(std::env::consts::ARCH)
         ));
-        parts.extend(
-            args.spread
-                .then(|| "callers spread over all nodes".to_owned()),
-        );
+        let callers = if args.leader {
+            "callers at the leader"
+        } else {
+            "callers spread over all nodes"
+        };
+        parts.push(callers.to_owned());
         Ok(Self {
             rows: args.rows.clone(),
             systems: args.systems.iter().copied().collect(),

@@ -5,6 +5,8 @@ use crate::systems::{Consistency, System};
 pub const CALLERS: usize = 64;
 pub const SMALL: usize = 100;
 pub const LARGE: usize = 4_096;
+/// Puts in a batch.
+pub const BATCH: usize = 16;
 
 /// In running order. Reads come first, so that every system serves them from the same data.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
@@ -18,7 +20,11 @@ pub enum Row {
     Zipf,
     Put64,
     Put4k,
+    Conditional,
+    Batch,
     Failover,
+    WanGet,
+    WanPut,
 }
 
 /// What each caller repeats.
@@ -26,6 +32,10 @@ pub enum Row {
 pub enum Mix {
     /// Puts of new keys.
     Put,
+    /// Puts of new keys, on condition that they are absent.
+    Create,
+    /// Atomic batches of puts of new keys.
+    Batch,
     /// Gets of uniformly chosen keys.
     Get(Consistency),
     /// Equal shares of overwrites and default gets, with Zipfian keys.
@@ -44,7 +54,11 @@ impl Row {
             Self::Zipf => "Mixed, Zipfian",
             Self::Put64 => "Put",
             Self::Put4k => "Put, 4 KiB",
+            Self::Conditional => "Put if absent",
+            Self::Batch => "Batch of 16 puts",
             Self::Failover => "Failover pause",
+            Self::WanGet => "Get, one caller, 100 ms WAN",
+            Self::WanPut => "Put, one caller, 100 ms WAN",
         }
     }
 
@@ -55,7 +69,10 @@ impl Row {
             Self::Get => (Mix::Get(Consistency::Default), CALLERS, SMALL),
             Self::GetConfirmed => (Mix::Get(Consistency::Confirmed), CALLERS, SMALL),
             Self::Get4k => (Mix::Get(Consistency::Stale), CALLERS, LARGE),
-            Self::Put1 => (Mix::Put, 1, SMALL),
+            Self::Put1 | Self::WanPut => (Mix::Put, 1, SMALL),
+            Self::WanGet => (Mix::Get(Consistency::Default), 1, SMALL),
+            Self::Conditional => (Mix::Create, CALLERS, SMALL),
+            Self::Batch => (Mix::Batch, CALLERS, SMALL),
             Self::Zipf => (Mix::Zipf, CALLERS, SMALL),
             Self::Put64 => (Mix::Put, CALLERS, SMALL),
             Self::Put4k => (Mix::Put, CALLERS, LARGE),
@@ -63,8 +80,13 @@ impl Row {
         })
     }
 
-    /// NATS has no read that consults a quorum.
+    /// Whether the row runs on a cluster whose nodes are far apart.
+    pub fn is_wan(self) -> bool {
+        matches!(self, Self::WanGet | Self::WanPut)
+    }
+
+    /// NATS KV has no read that consults a quorum, and no batch.
     pub fn applies_to(self, system: System) -> bool {
-        (self, system) != (Self::GetConfirmed, System::Nats)
+        system != System::Nats || !matches!(self, Self::GetConfirmed | Self::Batch)
     }
 }

@@ -2,27 +2,27 @@
 
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
-use etcd_client::GetOptions;
+use etcd_client::{Compare, CompareOp, GetOptions, Txn, TxnOp};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use harness::Node;
 
 use super::{Client, Consistency, Reply, Values, WATCHED_KEY};
 use crate::processes::until;
 
-pub async fn start(nodes: &mut [Node]) -> Result<Vec<Arc<dyn Client>>> {
-    let peer_url = |node: &Node| format!("http://127.0.0.1:{}", node.peer);
-    let members = nodes
+pub async fn start(nodes: &mut [Node], ports: &[u16]) -> Result<Vec<Arc<dyn Client>>> {
+    let peer_url = |port: u16| format!("http://127.0.0.1:{port}");
+    let members = ports
         .iter()
-        .map(|node| format!("n{}={}", node.peer, peer_url(node)));
+        .map(|port| format!("n{port}={}", peer_url(*port)));
     let members = members.collect::<Vec<_>>().join(",");
-    for node in nodes.iter_mut() {
-        let (name, url, peer) = (node.peer, node.url(), peer_url(node));
+    for (node, &name) in nodes.iter_mut().zip(ports) {
+        let (url, peer, advertised) = (node.url(), peer_url(node.peer), peer_url(name));
         let flags = format!(
             "--name n{name} --log-level error --data-dir data --initial-cluster {members} \
          --listen-client-urls {url} --advertise-client-urls {url} \
-         --listen-peer-urls {peer} --initial-advertise-peer-urls {peer}"
+         --listen-peer-urls {peer} --initial-advertise-peer-urls {advertised}"
         );
         node.spawn_command(&mut node.cli(&flags.split(' ').collect::<Vec<_>>()));
     }
@@ -43,6 +43,28 @@ impl Client for Etcd {
             self.0.kv_client().put(key, value, None).await?;
             Ok(())
         })
+    }
+
+    fn create(&self, key: String, value: Bytes) -> Reply<'_, ()> {
+        Box::pin(async move {
+            let absent = Compare::create_revision(key.clone(), CompareOp::Equal, 0);
+            let txn = Txn::new()
+                .when([absent])
+                .and_then([TxnOp::put(key, value, None)]);
+            ensure!(
+                self.0.kv_client().txn(txn).await?.succeeded(),
+                "the key exists"
+            );
+            Ok(())
+        })
+    }
+
+    fn batch(&self, entries: Vec<(String, Bytes)>) -> Reply<'_, ()> {
+        let puts = entries
+            .into_iter()
+            .map(|(key, value)| TxnOp::put(key, value, None));
+        let txn = Txn::new().and_then(puts.collect::<Vec<_>>());
+        Box::pin(async move { Ok(self.0.kv_client().txn(txn).await.map(drop)?) })
     }
 
     fn get(&self, key: String, level: Consistency) -> Reply<'_, Option<Bytes>> {

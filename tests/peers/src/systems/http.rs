@@ -4,8 +4,11 @@ use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use hyper::client::conn::http1::{SendRequest, handshake};
+use hyper::http::request::Builder;
 use hyper::{Method, Request};
 use hyper_util::rt::TokioIo;
+use kvdb_client::api::BatchOp;
+use kvdb_client::encoding::Encoding;
 use tokio::net::TcpStream;
 use tokio::sync::Mutex;
 
@@ -43,12 +46,15 @@ impl Http {
         Ok(connection)
     }
 
-    async fn send(&self, method: Method, target: &str, body: Bytes) -> Result<Bytes> {
-        let request = Request::builder()
+    fn request(&self, method: Method, target: &str) -> Builder {
+        Request::builder()
             .method(method)
-            .uri(format!("/v1/databases/{DATABASE}/keys{target}"))
+            .uri(format!("/v1/databases/{DATABASE}{target}"))
             .header("host", &self.address)
-            .body(Full::new(body))?;
+    }
+
+    async fn send(&self, request: Builder, body: Bytes) -> Result<Bytes> {
+        let request = request.body(Full::new(body))?;
         let mut connection = self.connection().await?;
         let (head, body) = connection.send_request(request).await?.into_parts();
         let body = body.collect().await?.to_bytes();
@@ -60,16 +66,42 @@ impl Http {
 
 impl Client for Http {
     fn put(&self, key: String, value: Bytes) -> Reply<'_, ()> {
-        Box::pin(async move { self.send(Method::PUT, &key, value).await.map(drop) })
+        let request = self.request(Method::PUT, &format!("/keys{key}"));
+        Box::pin(async move { self.send(request, value).await.map(drop) })
+    }
+
+    fn create(&self, key: String, value: Bytes) -> Reply<'_, ()> {
+        let request = self
+            .request(Method::PUT, &format!("/keys{key}"))
+            .header("if-none-match", "*");
+        Box::pin(async move { self.send(request, value).await.map(drop) })
+    }
+
+    fn batch(&self, entries: Vec<(String, Bytes)>) -> Reply<'_, ()> {
+        let request = self
+            .request(Method::POST, "/batch")
+            .header("content-type", "application/x-ndjson");
+        Box::pin(async move {
+            let mut body = Vec::new();
+            for (key, value) in entries {
+                let (encoding, value) = Encoding::encode(&value);
+                let op = BatchOp {
+                    put: Some(key),
+                    encoding: Some(encoding),
+                    value: Some(value),
+                    ..BatchOp::default()
+                };
+                serde_json::to_writer(&mut body, &op)?;
+                body.push(b'\n');
+            }
+            self.send(request, body.into()).await.map(drop)
+        })
     }
 
     fn get(&self, key: String, level: Consistency) -> Reply<'_, Option<Bytes>> {
-        let target = key + &read_options(level).query().replacen('&', "?", 1);
-        Box::pin(async move {
-            self.send(Method::GET, &target, Bytes::new())
-                .await
-                .map(Some)
-        })
+        let query = read_options(level).query().replacen('&', "?", 1);
+        let request = self.request(Method::GET, &format!("/keys{key}{query}"));
+        Box::pin(async move { self.send(request, Bytes::new()).await.map(Some) })
     }
 
     fn watch(&self) -> Reply<'_, Values> {

@@ -7,7 +7,9 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use harness::{Fleet, Node};
 use kvdb_client::api::DatabaseSettings;
-use kvdb_client::{AsyncClient, AsyncDatabase, ReadOptions, Record, WriteOptions};
+use kvdb_client::{
+    AsyncClient, AsyncDatabase, Condition, Op, ReadOptions, Record, WriteOptions, Written,
+};
 
 use super::http::Http;
 use super::{Client, Consistency, DATABASE, Reply, System, Values, WATCHED_PREFIX};
@@ -16,13 +18,24 @@ use crate::processes::until;
 
 pub async fn start(
     nodes: &mut Vec<Node>,
+    ports: &[u16],
     args: &Args,
     system: System,
 ) -> Result<Vec<Arc<dyn Client>>> {
     let mut urls = args.fleet.clone();
     if !nodes.is_empty() {
         *nodes = Fleet::of(std::mem::take(nodes)).nodes;
-        nodes.iter_mut().for_each(Node::spawn);
+        for (node, &own) in nodes.iter_mut().zip(ports) {
+            if own != node.peer {
+                // Members must find no route around the proxies.
+                let others: Vec<u16> = ports.iter().copied().filter(|it| *it != own).collect();
+                node.bootstrap(&others)
+                    .set("KVDB_P2P_DISCOVERY", "false")
+                    .set("KVDB_P2P_RELAY", "false")
+                    .set("KVDB_P2P_ADVERTISE", harness::loopback(own));
+            }
+            node.spawn();
+        }
         urls = nodes.iter().map(Node::url).collect();
     }
     let name = DATABASE.parse()?;
@@ -65,19 +78,37 @@ pub fn read_options(level: Consistency) -> ReadOptions {
     }
 }
 
+impl Kvdb {
+    async fn write(&self, key: String, value: Bytes, condition: Option<Condition>) -> Result<()> {
+        let options = WriteOptions {
+            condition,
+            ..WriteOptions::default()
+        };
+        confirmed(&self.database.put(&key.parse()?, &value, &options).await?)
+    }
+}
+
+fn confirmed(written: &Written) -> Result<()> {
+    let holders = written.holders.as_ref().map_or(0, Vec::len);
+    ensure!(holders >= 2, "the write is on fewer than two disks");
+    Ok(())
+}
+
 impl Client for Kvdb {
     fn put(&self, key: String, value: Bytes) -> Reply<'_, ()> {
-        Box::pin(async move {
-            let written = self
-                .database
-                .put(&key.parse()?, &value, &WriteOptions::default())
-                .await?;
-            ensure!(
-                written.holders.is_some_and(|holders| holders.len() >= 2),
-                "the write is on fewer than two disks"
-            );
-            Ok(())
-        })
+        Box::pin(self.write(key, value, None))
+    }
+
+    fn create(&self, key: String, value: Bytes) -> Reply<'_, ()> {
+        Box::pin(self.write(key, value, Some(Condition::IfAbsent)))
+    }
+
+    fn batch(&self, entries: Vec<(String, Bytes)>) -> Reply<'_, ()> {
+        let put = |(key, value): (String, Bytes)| Ok(Op::Put(key.parse()?, value.into()));
+        let ops: Result<Vec<Op>> = entries.into_iter().map(put).collect();
+        Box::pin(
+            async move { confirmed(&self.database.batch(&ops?, &WriteOptions::default()).await?) },
+        )
     }
 
     fn get(&self, key: String, level: Consistency) -> Reply<'_, Option<Bytes>> {

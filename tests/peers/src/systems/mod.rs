@@ -8,17 +8,20 @@ mod nats;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
-use harness::Node;
+use harness::{Links, Node};
 
 use crate::Args;
 use crate::processes::{nodes, until};
 
 const DATABASE: &str = "bench-peers";
+/// Half of the round trip in the WAN rows.
+const WAN_DELAY: Duration = Duration::from_millis(50);
 const WATCHED_PREFIX: &str = "/watched";
 pub const WATCHED_KEY: &str = "/watched/key";
 
@@ -46,6 +49,14 @@ pub trait Client: Send + Sync {
     /// Succeeds once two of the three nodes have the value on disk.
     fn put(&self, key: String, value: Bytes) -> Reply<'_, ()>;
 
+    /// As `put`, but fails unless the key is absent.
+    fn create(&self, key: String, value: Bytes) -> Reply<'_, ()>;
+
+    /// Puts all entries atomically.
+    fn batch(&self, _: Vec<(String, Bytes)>) -> Reply<'_, ()> {
+        Box::pin(async { bail!("the system has no batches") })
+    }
+
     fn get(&self, key: String, level: Consistency) -> Reply<'_, Option<Bytes>>;
 
     /// The values that are put at [`WATCHED_KEY`] from now on.
@@ -67,6 +78,8 @@ pub struct Cluster {
     pub nodes: Vec<Node>,
     /// The value sizes whose keys have been loaded.
     pub preloaded: BTreeSet<usize>,
+    /// The proxies between the nodes of a WAN cluster.
+    _links: Option<Links>,
 }
 
 impl Cluster {
@@ -111,16 +124,27 @@ impl System {
     }
 
     /// Starts a cluster and waits until every node accepts writes.
-    pub async fn start(self, args: &Args) -> Result<Cluster> {
+    pub async fn start(self, args: &Args, is_wan: bool) -> Result<Cluster> {
         let mut nodes = match self.program(args) {
             Some(program) => nodes(program, &args.dir)?,
             None => Vec::new(),
         };
+        // The port at which the other nodes reach each node.
+        let mut ports: Vec<u16> = nodes.iter().map(|node| node.peer).collect();
+        let mut links = None;
+        if is_wan {
+            ensure!(
+                args.fleet.is_empty(),
+                "the WAN rows cannot be used with --fleet"
+            );
+            let (proxies, proxied) = Links::before(&ports, WAN_DELAY);
+            (links, ports) = (Some(proxies), proxied);
+        }
         let clients = match self {
-            Self::Kvdb | Self::KvdbHttp => kvdb::start(&mut nodes, args, self).await?,
+            Self::Kvdb | Self::KvdbHttp => kvdb::start(&mut nodes, &ports, args, self).await?,
             _ if !args.fleet.is_empty() => bail!("--fleet measures only kvdb"),
-            Self::Etcd => etcd::start(&mut nodes).await?,
-            Self::Nats => nats::start(&mut nodes).await?,
+            Self::Etcd => etcd::start(&mut nodes, &ports).await?,
+            Self::Nats => nats::start(&mut nodes, &ports).await?,
         };
         for client in &clients {
             until(&mut nodes, async || {
@@ -132,6 +156,7 @@ impl System {
             clients,
             nodes,
             preloaded: BTreeSet::new(),
+            _links: links,
         })
     }
 }

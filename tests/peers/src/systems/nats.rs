@@ -11,19 +11,20 @@ use harness::Node;
 use super::{Client, Consistency, DATABASE, Reply, Values, WATCHED_KEY};
 use crate::processes::{NODES, until};
 
-pub async fn start(nodes: &mut [Node]) -> Result<Vec<Arc<dyn Client>>> {
+pub async fn start(nodes: &mut [Node], ports: &[u16]) -> Result<Vec<Arc<dyn Client>>> {
     let address = |port| format!("127.0.0.1:{port}");
     let addresses: Vec<_> = nodes.iter().map(|node| address(node.http)).collect();
-    let routes: Vec<_> = nodes
+    let routes: Vec<_> = ports
         .iter()
-        .map(|node| format!("nats://{}", address(node.peer)))
+        .map(|port| format!("nats://{}", address(*port)))
         .collect();
     for (number, node) in nodes.iter_mut().enumerate() {
         let (listen, peer) = (address(node.http), address(node.peer));
+        let advertised = address(ports[number]);
         let config = format!(
             "server_name: n{number}\nlisten: {listen:?}\n\
              jetstream {{ store_dir: 'data', sync_interval: always }}\n\
-             cluster {{ name: bench, listen: {peer:?}, routes: {routes:?} }}\n"
+             cluster {{ name: bench, listen: {peer:?}, advertise: {advertised:?}, routes: {routes:?} }}\n"
         );
         std::fs::write(node.path("conf"), config)?;
         node.spawn_command(&mut node.cli(&["--config", "conf"]));
@@ -63,6 +64,10 @@ impl Client for Nats {
             self.store.put(key, value).await?;
             Ok(())
         })
+    }
+
+    fn create(&self, key: String, value: Bytes) -> Reply<'_, ()> {
+        Box::pin(async move { Ok(self.store.create(key, value).await.map(drop)?) })
     }
 
     fn get(&self, key: String, level: Consistency) -> Reply<'_, Option<Bytes>> {
