@@ -15,6 +15,8 @@ use crate::observe::{NodeId, Observation, WorldView};
 #[derive(Debug, Default)]
 pub(super) struct Once {
     outcomes: BTreeMap<RequestId, Dot>,
+    /// The engines that have responded to each request with each dot.
+    committers: BTreeMap<(RequestId, Dot), BTreeSet<NodeId>>,
     /// The registry on each node's disk, until the first fault.
     registries: BTreeMap<NodeId, Registry>,
     /// Requests that may have skipped the quorum check.
@@ -59,6 +61,19 @@ impl Check for Once {
     fn seen(&mut self, seen: &Observation<'_>, model: &Model) -> Verdict {
         match seen {
             Observation::Fault { .. } | Observation::Ended { .. } => self.faults = true,
+            Observation::Answered {
+                node,
+                request,
+                answer: Ok(written),
+                ..
+            } => {
+                if let Some(dot) = written.dot {
+                    self.committers
+                        .entry((*request, dot))
+                        .or_default()
+                        .insert(*node);
+                }
+            }
             Observation::Fleet(FleetObservation::Asked {
                 database, asked, ..
             }) => {
@@ -88,8 +103,12 @@ impl Check for Once {
                 let is_overtaken = asked.durability.is_some()
                     && is_proposed(dot)
                     && first.is_some_and(|it| !is_proposed(it));
-                let one_of_them =
-                    (is_unsure || is_overtaken) && answers(model, *database, dot, &asked.request);
+                // A delegated write gets the first outcome of the holder that committed it.
+                let committers = self.committers.get(&(asked.request, *dot));
+                let is_delegated =
+                    committers.is_some_and(|it| it.iter().any(|by| by != node)) && first.is_some();
+                let one_of_them = (is_unsure || is_overtaken || is_delegated)
+                    && answers(model, *database, dot, &asked.request);
                 if !one_of_them
                     && (first.is_some_and(|first| first != dot) || (first.is_none() && *done))
                 {
