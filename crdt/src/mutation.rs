@@ -140,6 +140,8 @@ mutations! {
     SuspendUnnoticed "fleet-suspend-unnoticed" "A holder keeps its leases across a suspend."
     TouchByArrival "touch-by-arrival" "The touch that is merged last wins."
     ExpiryUnchecked "expiry-unchecked" "A node deletes expired values without consulting other nodes."
+    DelegationUnchecked "fleet-delegation-unchecked" "A holder commits delegated writes before it has caught up with their sender."
+    LongLeasePromisedShort "fleet-long-lease-promised-short" "The grantor of a long read lease keeps its promise only as long as for a short one."
 }
 
 #[cfg(not(feature = "mutations"))]

@@ -96,6 +96,8 @@ cases! {
     lagging_holder_confirms_no_second_if_absent_put "quorum-two-winners"
     isolated_holder_stops_reading_when_its_lease_expires "quorum-lease"
     reads_under_a_read_lease_observe_confirmed_writes "quorum-read-lease"
+    reads_under_a_long_read_lease_observe_confirmed_writes "quorum-wan"
+    delegated_writes_observe_confirmed_writes_and_take_effect_once "delegation"
     deposed_decider_confirms_no_second_winner "failover-decider"
     #[ignore = "slow"]
     conditional_writes_are_linearizable_under_faults "agreement"

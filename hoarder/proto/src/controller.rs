@@ -31,9 +31,10 @@ use crate::limits::{
 };
 use crate::registry::{Entries, NewSettings, Touched, is_growth_key};
 use crate::routing::{NOTHING, Origin};
-use crate::wire::{Answer, Code, Frame, Message, Operation, Refusal, Report};
+use crate::wire::{Answer, Code, Delegation, Frame, Message, Operation, Refusal, Report};
 use crate::{Moment, StoreId};
 
+pub(crate) use calls::Batch;
 use calls::{CallPath, CallState};
 use changes::{Admissions, Changes, Labels, Learners, Proposal, Recovery, admin};
 use context::{Context, Leases, Outbox, Rpc};
@@ -156,7 +157,11 @@ impl Controller {
                         | Frame::Reply { .. }
                 )
         );
-        self.dispatch(input, now);
+        match self.calls.committer.stored(&input) {
+            Some(true) => self.call_path().advance_committer(),
+            Some(false) => {}
+            None => self.dispatch(input, now),
+        }
         if !plain {
             self.cx.membership.refresh(now);
             self.update_topology(now);
@@ -194,6 +199,11 @@ impl Controller {
 
     pub(crate) fn task_done(&mut self, done: Done, now: Moment) -> Vec<Output> {
         self.call_path().task_done(done, now);
+        self.cx.out.take()
+    }
+
+    pub(crate) fn send_batch(&mut self, batch: Batch, now: Moment) -> Vec<Output> {
+        self.call_path().send_batch(batch, now);
         self.cx.out.take()
     }
 
@@ -404,6 +414,19 @@ impl Controller {
         if !cx.membership.is_member(&from) || from == cx.me {
             return;
         }
+        // The reports of a delegation respond to nothing, so they say nothing about the link to their sender.
+        if let Frame::StateIs {
+            id,
+            database,
+            report,
+        } = &frame
+            && self
+                .calls
+                .committer
+                .report(from, *id, database, report.as_ref())
+        {
+            return self.call_path().advance_committer();
+        }
         liveness::observe_link(cx, from, &frame, now);
         match frame {
             Frame::Beat(heartbeat) => self.liveness.receive_heartbeat(cx, heartbeat, now),
@@ -481,6 +504,14 @@ impl Controller {
                 if let Ok(Some(message)) = Message::decode(body.clone()) {
                     return self.call_path().message(from, database, message);
                 }
+                if let Ok(Some(message)) = Delegation::decode(body.clone()) {
+                    if let Some((database, vv)) =
+                        self.call_path().delegation(from, database, message, now)
+                    {
+                        self.durable(database, from, &vv, now);
+                    }
+                    return;
+                }
                 if epoch != cx.epoch {
                     liveness::send_view(cx, from, 0);
                 }
@@ -539,6 +570,7 @@ impl Controller {
         match rpc {
             Rpc::Lease(asked) if database == cx.registry_id => {
                 if let Some(report) = report {
+                    cx.links.measured(from, now.saturating_sub(asked));
                     self.leases.report(from, asked, report);
                     self.advance_leases(now);
                 }
@@ -604,6 +636,7 @@ impl Controller {
         for database in self.calls.calls.databases().collect::<Vec<_>>() {
             self.call_path().advance_check(database, now);
         }
+        self.call_path().advance_committer();
         for database in &self.databases.fenced {
             self.cx.reconcile.want(*database);
         }

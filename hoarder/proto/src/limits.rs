@@ -71,10 +71,22 @@ pub const MAX_REROUTED_BYTES: usize = 256 << 10;
 pub const REGISTRY_LEASE: Duration = Duration::from_secs(1);
 /// How long to wait for another member's lease to expire, allowing for clock rates that differ by 20 %.
 pub const LEASE_EXPIRY: Duration = Duration::from_millis(1_200);
-/// How long a read lease lasts, from its request.
+/// How long the shortest read lease lasts, from its request.
 pub const READ_LEASE: Duration = Duration::from_millis(100);
 /// How long the grantor honours it, allowing for clock rates that differ by 20 %.
 pub const READ_LEASE_EXPIRY: Duration = Duration::from_millis(125);
+/// How often a slow link can double the length of a read lease.
+pub(crate) const MAX_LEASE_DOUBLINGS: u32 = 3;
+/// How long after its last use a lengthened read lease is still renewed.
+pub(crate) const READ_LEASE_LINGER: Duration = Duration::from_secs(10);
+/// The round trip from which a holder delegates its commits. On faster links the quorum check costs about as much as an fsync.
+pub(crate) const DISTANT_LINK: Duration = Duration::from_millis(2);
+/// Unconfirmed writes at one holder from which a database counts as busy.
+pub(crate) const BUSY_WRITES: usize = 4;
+/// How long it then stays busy.
+pub(crate) const BUSY_PERIOD: Duration = Duration::from_millis(100);
+/// How long a holder gets no delegated writes after it refused some or timed out.
+pub(crate) const DELEGATION_BACKOFF: Duration = Duration::from_secs(5);
 /// A holder grants no read lease for this long after it served a write.
 pub const WRITER_IDLE: Duration = Duration::from_secs(1);
 /// Time after which a quorum check repeats its unanswered requests.

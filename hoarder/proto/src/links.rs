@@ -15,6 +15,8 @@ use crate::membership::MembershipOptions;
 
 /// Round trips remembered per link. The shortest counts, so a stall does not slow the next failover.
 const SAMPLES: usize = 8;
+/// Samples for which the shortest stands for the link's length. Load delays most of them, but not all.
+const DISTANCE_SAMPLES: usize = 256;
 /// The timeout, in round trips.
 const ROUND_TRIPS: u32 = 4;
 /// Relayed probes after which a link between two other members counts as cut.
@@ -35,6 +37,8 @@ struct Link {
     probed: Option<Moment>,
     relayed: Option<Moment>,
     round_trips: VecDeque<Duration>,
+    /// The shortest round trip, and the number of samples since.
+    shortest: Option<(Duration, usize)>,
 }
 
 impl Link {
@@ -64,6 +68,12 @@ impl Links {
 
     pub(crate) fn timeout(&self, peer: &PeerId) -> Duration {
         self.0.get(peer).map_or(PROBE_INTERVAL, Link::timeout)
+    }
+
+    /// The round trip without queueing delay, once a few have been measured.
+    pub(crate) fn round_trip(&self, peer: &PeerId) -> Option<Duration> {
+        let link = self.0.get(peer).filter(|it| it.round_trips.len() >= 3)?;
+        link.shortest.map(|it| it.0)
     }
 
     /// The members whose timeout is running.
@@ -109,9 +119,19 @@ impl Links {
     }
 
     pub(crate) fn measured(&mut self, peer: PeerId, round_trip: Duration) {
-        let round_trips = &mut self.0.entry(peer).or_default().round_trips;
+        let Link {
+            round_trips,
+            shortest,
+            ..
+        } = self.0.entry(peer).or_default();
         round_trips.truncate(SAMPLES - 1);
         round_trips.push_front(round_trip);
+        *shortest = match *shortest {
+            Some((time, age)) if time < round_trip && age < DISTANCE_SAMPLES => {
+                Some((time, age + 1))
+            }
+            _ => round_trips.iter().min().map(|time| (*time, 0)),
+        };
     }
 
     pub(crate) fn closed(&mut self, peer: PeerId) {

@@ -125,7 +125,7 @@ impl<H: Clone> Member<H> {
 
     /// Whether writes wait for [`Self::flush`], so that more could share their group commit.
     pub fn is_filling(&self) -> bool {
-        self.copies.commits.is_filling()
+        self.copies.commits.is_filling() || self.controller.has_batches()
     }
 
     /// The database that calls for a name go to.
@@ -294,10 +294,22 @@ impl<H: Clone> Member<H> {
         standing
     }
 
-    /// Starts a group commit for each database that has writes queued and none in progress. Returns
-    /// whether there was one.
+    /// Starts a group commit for each database that has writes queued and none in progress, and sends the writes
+    /// that other holders commit. Returns whether there were any.
     pub fn flush(&mut self, now: Moment) -> bool {
-        self.is_filling() && self.copies(now).flush()
+        let batches = self.controller.take_batches();
+        let delegates = !batches.is_empty();
+        for batch in batches {
+            // A report must include all that this node has acknowledged, which bypasses the controller.
+            let steps = &mut self.queue.steps;
+            steps.extend(batch.is_distant.then_some(Step::Poll(self.registry_id)));
+            steps.extend([
+                Step::Poll(batch.database),
+                Step::Wake(batch.database),
+                Step::Delegate(batch),
+            ]);
+        }
+        (self.copies.commits.is_filling() && self.copies(now).flush()) || delegates
     }
 
     /// The next actions, to be performed in order before the next call. Empty when the member is idle.
@@ -326,6 +338,10 @@ impl<H: Clone> Member<H> {
             Step::Input(input) => self.input(input, now),
             Step::Agreed(done) => {
                 let outputs = self.controller.task_done(done, now);
+                self.perform(outputs, now);
+            }
+            Step::Delegate(batch) => {
+                let outputs = self.controller.send_batch(batch, now);
                 self.perform(outputs, now);
             }
             Step::SetTime => self.set_time(now),

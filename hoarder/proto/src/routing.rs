@@ -60,6 +60,8 @@ pub struct Call {
     pub here: bool,
     /// It could not be carried out here.
     unable: bool,
+    /// The holder that was asked to commit it for this node.
+    pub(crate) delegate: Option<PeerId>,
     /// It waits here for other holders: when to report that to the members that forwarded it.
     waits: Option<Moment>,
     stage: Stage,
@@ -154,6 +156,7 @@ impl Calls {
             unknown: false,
             here: false,
             unable: false,
+            delegate: None,
             waits: None,
             stage: Stage::Routed,
         };
@@ -312,12 +315,33 @@ impl Calls {
         }
     }
 
-    /// The call is in a proposal, which may be chosen even after this attempt has ended.
+    /// The call is in a proposal or a delegation, which may take effect even after this attempt has ended.
     pub(crate) fn propose(&mut self, number: u64, now: Moment) {
         if let Some(call) = self.open.get_mut(&number) {
             (call.stage, call.unknown) = (Stage::Routed, true);
             call.waits.get_or_insert(now + UNDERWAY_INTERVAL);
         }
+    }
+
+    /// The call waits here to be delegated.
+    pub(crate) fn delegate(&mut self, number: u64, to: PeerId) {
+        if let Some(call) = self.open.get_mut(&number) {
+            (call.stage, call.delegate) = (Stage::Held, Some(to));
+        }
+    }
+
+    /// The outcome of the delegated attempt, which was the first, is known.
+    pub(crate) fn resolved(&mut self, number: u64) {
+        if let Some(call) = self.open.get_mut(&number) {
+            call.unknown = false;
+        }
+    }
+
+    /// Takes consecutive numbers for writes that are not calls of this node, and returns the first.
+    pub(crate) fn reserve(&mut self, count: usize) -> u64 {
+        let first = self.next + 1;
+        self.next += count as u64;
+        first
     }
 
     pub(crate) fn check_only(&mut self, number: u64) {

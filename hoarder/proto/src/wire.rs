@@ -2,6 +2,7 @@
 
 mod agreement;
 mod call;
+mod delegation;
 mod delta;
 mod frame;
 #[cfg(any(test, feature = "fuzzing"))]
@@ -20,6 +21,7 @@ use thiserror::Error;
 
 pub(crate) use agreement::{Message, Vote};
 pub use call::{Answer, Operation};
+pub(crate) use delegation::{Delegation, WriteVerdict};
 pub use delta::DeltaCodec;
 pub use frame::{Code, Cover, CoverAnswer, Frame, Purpose, Report, Verdict, frame_len, header};
 #[cfg(any(test, feature = "fuzzing"))]

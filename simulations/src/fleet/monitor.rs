@@ -161,7 +161,7 @@ impl World {
         }
     }
 
-    /// Reports the outcome of a write that this holder committed, as opposed to one that it relays.
+    /// Reports the outcome of a write that this holder committed or delegated, as opposed to one that it relays.
     pub(super) fn served(&mut self, id: NodeId, code: Code, answer: &Answer) {
         let mine = self.peer_of(id) == Some(answer.served_by);
         let (true, Code::Done | Code::Unconfirmed, Some(dot)) = (mine, code, answer.dot) else {
@@ -170,9 +170,17 @@ impl World {
         let Ok(number) = answer.payload.as_ref().try_into().map(u64::from_be_bytes) else {
             return;
         };
-        let Some((database, durability)) = self.fleet.dots.get(&(id, dot, number)).copied() else {
+        let committed = |by: NodeId| self.fleet.dots.get(&(by, dot, number)).copied();
+        let delegated = || {
+            let (database, _) = (0..self.nodes.len()).find_map(committed)?;
+            Some((database, self.waited_for(id, &database, number)))
+        };
+        let Some((database, durability)) = committed(id).or_else(delegated) else {
             return;
         };
+        if committed(id).is_none() {
+            self.count("writes_delegated");
+        }
         let Some(asked) = self.fleet.asked.get(&number).cloned() else {
             return;
         };

@@ -70,6 +70,15 @@ impl Controller {
         std::mem::take(&mut self.cx.out.tasks)
     }
 
+    /// Whether writes wait to be delegated.
+    pub(crate) fn has_batches(&self) -> bool {
+        self.calls.delegator.has_due()
+    }
+
+    pub(crate) fn take_batches(&mut self) -> Vec<super::Batch> {
+        self.calls.delegator.take_due()
+    }
+
     /// Records a database whose writes do not reach the disk, if there is one.
     pub(crate) fn writes_stalled(&mut self, database: Option<DatabaseId>) {
         self.stalled_writes = database;
@@ -114,6 +123,7 @@ impl Controller {
             && self.liveness.next_heartbeat <= self.cx.last;
         let busy = announces_drain
             || !self.calls.calls.is_empty()
+            || self.calls.read_leases.is_lingering(self.cx.last)
             || self.cx.links.awaited().next().is_some()
             || self.cx.membership.awaits_verdict();
         self.cx

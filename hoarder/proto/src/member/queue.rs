@@ -22,6 +22,8 @@ pub(super) enum Step {
     /// The part of a tick that follows its polls.
     Maintain,
     SetTime,
+    /// Sends delegated writes, with the durable state that the preceding polls have brought up to date.
+    Delegate(crate::controller::Batch),
 }
 
 /// Empty between two events.

@@ -3,11 +3,10 @@
 use bytes::Bytes;
 use crdt::ballots::Ballot;
 use crdt::codec::cbor::Writer;
-use crdt::{DatabaseId, Dot, ReplicaId};
+use crdt::{Dot, ReplicaId};
 use kvdb_proto::PeerId;
 
-use super::{Frame, WireError, fields, open, peer};
-use crate::Epoch;
+use super::{WireError, fields, open, peer};
 
 /// The sender has a promise or proposal on disk, and had no higher ballot when it checked afterwards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,7 +40,7 @@ pub(crate) enum Message {
 }
 
 impl Message {
-    pub(crate) fn frame(&self, database: DatabaseId, epoch: Epoch) -> Frame {
+    pub(crate) fn encode(&self) -> Bytes {
         let mut out = Writer::with_capacity(128);
         let term = |out: &mut Writer, ballot: &Ballot, decider: &PeerId| {
             out.bytes(&decider.to_bytes())
@@ -58,15 +57,7 @@ impl Message {
             Self::Preempted(ballot, decider) => term(out.array(4).uint(3), ballot, decider),
             Self::Suspect(decider) => _ = out.array(2).uint(4).bytes(&decider.to_bytes()),
         }
-        let body = out.into_bytes();
-        Frame::Call {
-            call: 0,
-            epoch,
-            deadline_ms: 0,
-            request: [0; 16],
-            database,
-            body,
-        }
+        out.into_bytes()
     }
 
     /// `None` for the body of a read or write.

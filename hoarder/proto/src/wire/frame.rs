@@ -107,7 +107,7 @@ pub enum Code {
 }
 
 impl Code {
-    const ALL: [Self; 11] = [
+    pub(super) const ALL: [Self; 11] = [
         Self::Done,
         Self::Unconfirmed,
         Self::Absent,

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use crdt::Key;
 
 use super::{
-    Answer, Frame, Get, Heartbeat, Operation, Refusal, decode_entry, decode_ops, decode_outcomes,
-    encode_entry, encode_ops, encode_outcomes, frame_len, header,
+    Answer, Delegation, Frame, Get, Heartbeat, Message, Operation, Refusal, decode_entry,
+    decode_ops, decode_outcomes, encode_entry, encode_ops, encode_outcomes, frame_len, header,
 };
 use crate::read::{Request, Response, Version};
 
@@ -22,8 +22,23 @@ pub fn read_any(data: &[u8]) -> usize {
     ];
     let entry =
         Key::parse("/k").map(|key| decode_entry(&key, bytes()).map(|entry| encode_entry(&entry)));
+    let bodies = [
+        Message::decode(bytes())
+            .ok()
+            .flatten()
+            .map(|it| it.encode()),
+        Delegation::decode(bytes())
+            .ok()
+            .flatten()
+            .map(|it| it.encode()),
+    ];
     let mut accepted = 0;
-    for encoded in canonical.into_iter().chain(entry).flatten() {
+    for encoded in canonical
+        .into_iter()
+        .chain(entry)
+        .flatten()
+        .chain(bodies.into_iter().flatten())
+    {
         assert_eq!(encoded, data, "one value has two encodings");
         assert_eq!(header(&encoded).and_then(frame_len), Ok(data.len()));
         accepted += 1;

@@ -15,14 +15,23 @@ fn counter() -> Key {
 
 impl Harness {
     fn with_quorum_of_two(seed: u64) -> (Self, DatabaseId) {
-        let mut fleet = Self::running(seed, 3);
+        // The links are so short that no holder delegates its commits.
+        let mut fleet = Self::with_latency(seed, 3, 3, 200);
+        (0..3).for_each(|node| fleet.start(node));
+        fleet.run(15 * SECOND);
         let (db, _) = fleet.create_with_quorum(0, "a", 3, 2);
         fleet.until_ready(db, 3, 60);
         fleet.run(3 * SECOND);
         (fleet, db)
     }
 
-    fn send(&mut self, node: NodeId, db: DatabaseId, request: u64, op: LocalOp) -> Token {
+    pub(super) fn send(
+        &mut self,
+        node: NodeId,
+        db: DatabaseId,
+        request: u64,
+        op: LocalOp,
+    ) -> Token {
         let conditional = op.terms.as_ref().is_some_and(|it| it.condition.is_some());
         self.write(
             node,
@@ -58,7 +67,7 @@ impl Harness {
         panic!("the call never succeeds");
     }
 
-    fn values(&self, node: NodeId, db: DatabaseId, key: &Key) -> Vec<Dot> {
+    pub(super) fn values(&self, node: NodeId, db: DatabaseId, key: &Key) -> Vec<Dot> {
         let view = self.world.nodes[node].disk().contents().view(&db).unwrap();
         view.row(key).unwrap().dots().collect()
     }

@@ -118,10 +118,20 @@ impl Harness {
 
     /// As [`Self::stopped`], but the members after the founders have yet to be added.
     pub(super) fn with_founders(seed: u64, founders: usize, members: usize) -> Self {
+        Self::with_latency(seed, founders, members, 500)
+    }
+
+    /// As [`Self::with_founders`], with links that take at least this long each way.
+    pub(super) fn with_latency(
+        seed: u64,
+        founders: usize,
+        members: usize,
+        latency_min_us: u64,
+    ) -> Self {
         let mut scenario = Scenario {
             nodes: members + 1,
-            latency_min_us: 500,
-            latency_mean_us: 1_000,
+            latency_min_us,
+            latency_mean_us: (2 * latency_min_us).min(1_000),
             ..Scenario::default()
         };
         scenario.faults.gap_ms = 0;

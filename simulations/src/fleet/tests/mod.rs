@@ -20,5 +20,6 @@ mod random_faults;
 mod reads;
 mod recovery;
 mod replicas;
+mod round_trips;
 
 pub(crate) use interceptor::Interceptor;

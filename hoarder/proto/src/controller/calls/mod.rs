@@ -1,10 +1,13 @@
 //! The life of a call: routing, quorum check, execution, barrier and response.
 //!
 //! A put passes through [`CallPath::route`], `serve`, `check` (see [`quorum`]), `execute` and
-//! [`confirmation`]. For a conditional write, [`paxos`] takes the place of the commit.
+//! [`confirmation`]. For a conditional write, [`paxos`] takes the place of the commit. For a plain one,
+//! another holder may perform the check and the commit (see [`delegator`]).
 
+mod committer;
 mod confirmation;
 mod decider;
+mod delegator;
 mod forwarding;
 mod paxos;
 mod quorum;
@@ -21,10 +24,10 @@ use super::holdings::{Databases, View};
 use crate::agreement::{self, Done, Kind};
 use crate::barrier::{Durability, Refused, UnconfirmedReason, admit};
 use crate::claims::{Holding, Readiness};
-use crate::limits::{DEFAULT_DEADLINE, MAX_CALLS};
+use crate::limits::{DEFAULT_DEADLINE, MAX_CALLS, MAX_REROUTED_BYTES};
 use crate::registry::FORMAT_2_LEVEL;
 use crate::routing::{Begun, Call, NOTHING, Origin, Route};
-use crate::wire::{Answer, Code, Frame, Message, Operation, Refusal, Report};
+use crate::wire::{Answer, Code, Delegation, Frame, Message, Operation, Refusal, Report};
 use crate::{Input, Moment, Output};
 
 use confirmation::Confirmer;
@@ -33,6 +36,7 @@ use paxos::Paxos;
 use quorum::{Need, Verdict};
 use state::Inspecting;
 
+pub(crate) use delegator::Batch;
 pub(super) use forwarding::forwarding_order;
 pub(super) use state::CallState;
 
@@ -144,6 +148,138 @@ impl CallPath<'_> {
     pub(super) fn synced(&mut self, database: DatabaseId, now: Moment) {
         self.advance_check(database, now);
         self.paxos(|it| it.synced(database));
+        self.advance_committer();
+    }
+
+    pub(super) fn advance_committer(&mut self) {
+        self.state
+            .committer
+            .advance(self.cx, self.databases, self.leases);
+    }
+
+    /// Queues a write for another holder, if that can take the place of its quorum check. Only the first attempt is delegated.
+    fn delegate(&mut self, number: u64, database: DatabaseId, now: Moment) -> bool {
+        let is_eligible = |call: &Call| {
+            let Operation::Write {
+                durability,
+                conditional: false,
+                payload,
+                ..
+            } = &call.operation
+            else {
+                return false;
+            };
+            call.may_forward()
+                && call.delegate.is_none()
+                && payload.len() <= MAX_REROUTED_BYTES
+                && self.view().durability(&database, *durability).needed() > 1
+        };
+        if !self.cx.is_upgraded_to_format_2
+            || self.cx.clock.is_disputed()
+            || self.cx.read_quorum(&database) > 2
+            || self.state.calls.was_broken(number)
+            || !self.state.calls.get(number).is_some_and(is_eligible)
+        {
+            return false;
+        }
+        // The write waits for the holders of read leases anyway, and the decider needs one.
+        let (leased, decider) = (
+            self.state.read_leases.holders(self.cx, &database),
+            self.state.paxos.deciders.get(&database),
+        );
+        let rank = |peer: &PeerId, is_distant| {
+            (is_distant && leased.contains(peer), Some(*peer) == decider)
+        };
+        let view = View {
+            cx: self.cx,
+            databases: self.databases,
+        };
+        let has_lease = self.leases.covers(
+            self.cx,
+            &database,
+            self.databases.write_quorum(&database),
+            now,
+        );
+        let Some(to) = self
+            .state
+            .delegator
+            .offer(view, (number, database), has_lease, rank)
+        else {
+            return false;
+        };
+        self.leases.renew(self.cx, now, now);
+        self.state.read_leases.wrote(database, Some(to), now);
+        self.state.calls.delegate(number, to);
+        true
+    }
+
+    pub(super) fn send_batch(&mut self, batch: Batch, now: Moment) {
+        let reports = [batch.database, self.cx.registry_id].map(|it| self.view().report(&it));
+        for call in self
+            .state
+            .delegator
+            .send(self.cx, &mut self.state.calls, batch, reports)
+        {
+            self.route(call, now);
+        }
+    }
+
+    /// Handles a message about delegated writes. Returns what a response shows to be on the sender's disk.
+    pub(super) fn delegation(
+        &mut self,
+        from: PeerId,
+        database: DatabaseId,
+        message: Delegation,
+        now: Moment,
+    ) -> Option<(DatabaseId, VersionVector)> {
+        let (id, mut durable, verdicts) = match message {
+            Delegation::Request {
+                id,
+                expires,
+                writes,
+            } => {
+                let CallState {
+                    committer, calls, ..
+                } = &mut *self.state;
+                committer.request(self.cx, calls, (from, id, database), expires, writes);
+                return None;
+            }
+            Delegation::Response {
+                id,
+                durable,
+                verdicts,
+            } => (id, durable, verdicts),
+        };
+        let (batch, report) = self.state.delegator.responded(from, id)?;
+        durable.merge(&report);
+        let acknowledged = (!verdicts.is_empty()).then(|| (batch.database, durable.clone()));
+        let refused = std::iter::repeat((Code::NotReady, None, NOTHING));
+        for (call, (code, dot, payload)) in batch
+            .calls
+            .into_iter()
+            .zip(verdicts.into_iter().chain(refused))
+        {
+            if code != Code::Broken {
+                self.state.calls.resolved(call);
+            }
+            match (code, dot) {
+                (Code::Done, Some(dot)) => self.committed(call, dot, payload, now),
+                (Code::Done, None) => self.unchanged(call, &durable, payload),
+                (Code::Refused, _) => self.answered(call, code, payload, now),
+                _ => {
+                    for call in self
+                        .state
+                        .delegator
+                        .avoid(from, now)
+                        .into_iter()
+                        .chain([call])
+                    {
+                        self.route(call, now);
+                    }
+                }
+            }
+        }
+        acknowledged
     }
 
     pub(super) fn task_done(&mut self, done: Done, now: Moment) {
@@ -500,6 +636,9 @@ impl CallPath<'_> {
             self.state.checks.skipped(&database);
             return self.checked(call, database, now);
         }
+        if need == Need::Required && self.delegate(call, database, now) {
+            return;
+        }
         let deadline = self.state.calls.get(call).map_or(now, |call| call.deadline);
         let left = deadline.saturating_sub(now);
         self.state.calls.hold(call, now);
@@ -525,7 +664,14 @@ impl CallPath<'_> {
                 || self.needs_agreement(call)
         });
         if eligible {
-            self.state.read_leases.renew(self.cx, database, now);
+            let is_plain_write = self
+                .state
+                .calls
+                .get(call)
+                .is_some_and(|it| it.is_write() && !it.is_conditional());
+            self.state
+                .read_leases
+                .renew(self.cx, database, is_plain_write, now);
         }
         eligible && self.state.read_leases.is_held(self.cx, &database, now)
     }
@@ -597,7 +743,7 @@ impl CallPath<'_> {
             _ if !call.here => return,
             Operation::Write { payload, .. } if self.needs_agreement(call) => {
                 let write = (number, call.request, payload.clone());
-                self.state.read_leases.wrote(database, now);
+                self.state.read_leases.wrote(database, None, now);
                 self.state.calls.hold(number, now);
                 return self.paxos(|it| it.propose(database, write));
             }
@@ -610,7 +756,7 @@ impl CallPath<'_> {
             }
             Operation::Read { payload, .. } => Output::Read(number, database, payload.clone()),
             Operation::Write { payload, .. } => {
-                self.state.read_leases.wrote(database, now);
+                self.state.read_leases.wrote(database, None, now);
                 Output::Commit(number, database, call.request, payload.clone())
             }
         };
@@ -712,7 +858,8 @@ impl CallPath<'_> {
         if self.cx.membership.is_member(peer) {
             self.state.read_leases.release_all();
         }
-        for call in self.state.calls.lost(peer) {
+        let delegated = self.state.delegator.abandon(Some(peer), now);
+        for call in self.state.calls.lost(peer).into_iter().chain(delegated) {
             self.route(call, now);
         }
     }
@@ -735,6 +882,11 @@ impl CallPath<'_> {
             self.state.calls.abandon(call);
             self.route(call, now);
         }
+        for call in self.state.delegator.abandon(None, now) {
+            self.route(call, now);
+        }
+        self.advance_committer();
+        self.state.read_leases.keep_alive(self.cx, self.leases, now);
         self.paxos(|it| it.tick(now));
     }
 

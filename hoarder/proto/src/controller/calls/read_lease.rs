@@ -4,20 +4,28 @@
 //! [`READ_LEASE`], to confirm no write that the requester has not acknowledged. A holder that has
 //! merged such a report from every other claimant therefore has every confirmed write. A grantor
 //! that begins to serve writes stops renewing, so a failed lease holder delays it only once.
+//!
+//! On slow links a lease is doubled until it lasts eight round trips, and is renewed between calls.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use crdt::DatabaseId;
 use crdt::mutation::Defect;
 use kvdb_proto::PeerId;
 
 use crate::Moment;
-use crate::controller::context::Context;
-use crate::limits::{READ_LEASE, READ_LEASE_EXPIRY, WRITER_IDLE};
+use crate::controller::context::{Context, Leases};
+use crate::limits::{
+    MAX_LEASE_DOUBLINGS, READ_LEASE, READ_LEASE_EXPIRY, READ_LEASE_LINGER, WRITER_IDLE,
+};
 use crate::wire::{Frame, Report};
 
 /// Set in the id of a `State` frame that requests a lease. Ordinary ids never reach it.
 const REQUEST: u64 = 3 << 61;
+
+/// Takes its place for a longer lease, whose doublings are in the two bits above [`GRANTED`].
+const LONG_REQUEST: u64 = 2 << 61;
 
 /// Added to the id of the response to grant it. A member without leases only echoes the id.
 const GRANTED: u64 = 1;
@@ -28,7 +36,8 @@ pub(crate) struct ReadLeases {
     held: BTreeMap<DatabaseId, Held>,
     /// When each promise of this node ends.
     promised: BTreeMap<DatabaseId, BTreeMap<PeerId, Moment>>,
-    last_write: BTreeMap<DatabaseId, Moment>,
+    /// When this node last served a write, by the holder that it delegated the commit to.
+    last_write: BTreeMap<(DatabaseId, Option<PeerId>), Moment>,
     /// When any promise of the previous process has ended.
     inherited_until: Moment,
 }
@@ -42,18 +51,78 @@ struct Held {
     grants: BTreeMap<PeerId, (Moment, Report)>,
 }
 
+/// The length of the lease that an id requests, in units of the shortest. `None` for any other id.
+fn factor(id: u64) -> Option<u32> {
+    match id & REQUEST {
+        REQUEST => Some(1),
+        LONG_REQUEST => Some(1 << (id >> 1 & 3)),
+        _ => None,
+    }
+}
+
+fn length(id: u64) -> Duration {
+    READ_LEASE * factor(id).unwrap_or(1)
+}
+
+/// How often the links to a database's claimants double its lease.
+fn doublings(cx: &Context, database: &DatabaseId) -> u32 {
+    let claimants = cx.registry.claims(database).keys();
+    let longest = claimants.filter_map(|peer| cx.links.round_trip(peer)).max();
+    let wanted = longest
+        .filter(|_| cx.is_upgraded_to_format_2)
+        .unwrap_or_default()
+        * 8;
+    (0..MAX_LEASE_DOUBLINGS)
+        .find(|it| READ_LEASE * (1 << it) >= wanted)
+        .unwrap_or(MAX_LEASE_DOUBLINGS)
+}
+
+impl Held {
+    fn is_lingering(&self, now: Moment) -> bool {
+        self.request.is_some_and(|(id, _)| length(id) > READ_LEASE)
+            && self
+                .last_call
+                .is_some_and(|at| now < at + READ_LEASE_LINGER)
+    }
+
+    /// Requests a lease unless the last request is recent, and returns whether it did.
+    fn ask(&mut self, cx: &mut Context, database: DatabaseId, doublings: u32, now: Moment) -> bool {
+        if self
+            .request
+            .is_some_and(|(id, at)| now < at + length(id) / 2)
+        {
+            return false;
+        }
+        let tag = if doublings > 0 { LONG_REQUEST } else { REQUEST };
+        let id = tag | (cx.out.id() << 6 >> 3) | u64::from(doublings) << 1;
+        self.request = Some((id, now));
+        let others = cx
+            .registry
+            .claims(&database)
+            .keys()
+            .filter(|peer| **peer != cx.me);
+        if others.clone().all(|peer| cx.links.is_responsive(peer)) {
+            for peer in others {
+                cx.out.send(*peer, Frame::State { id, database });
+            }
+        }
+        true
+    }
+}
+
 impl ReadLeases {
     pub(crate) fn new(now: Moment) -> Self {
         Self {
             held: BTreeMap::new(),
             promised: BTreeMap::new(),
             last_write: BTreeMap::new(),
-            inherited_until: now + READ_LEASE_EXPIRY,
+            inherited_until: now + READ_LEASE_EXPIRY * (1 << MAX_LEASE_DOUBLINGS),
         }
     }
 
-    pub(crate) fn wrote(&mut self, database: DatabaseId, now: Moment) {
-        self.last_write.insert(database, now);
+    /// A write that `delegate` commits waits for that holder anyway, so it may keep its lease.
+    pub(crate) fn wrote(&mut self, database: DatabaseId, delegate: Option<PeerId>, now: Moment) {
+        self.last_write.insert((database, delegate), now);
     }
 
     /// Gives up a lease, including grants in flight, because the holders changed.
@@ -77,13 +146,15 @@ impl ReadLeases {
             && let Some((request, at)) = held.request
             && id == request | GRANTED
         {
-            held.grants.insert(from, (at + READ_LEASE, report.clone()));
+            held.grants
+                .insert(from, (at + length(request), report.clone()));
         }
     }
 
     pub(crate) fn prune(&mut self, now: Moment) {
-        self.held
-            .retain(|_, held| held.last_call.is_some_and(|at| now < at + READ_LEASE));
+        self.held.retain(|_, held| {
+            held.is_lingering(now) || held.last_call.is_some_and(|at| now < at + READ_LEASE)
+        });
         self.promised
             .retain(|_, ends| ends.values().any(|end| now < *end));
         self.last_write.retain(|_, at| now < *at + WRITER_IDLE);
@@ -109,25 +180,37 @@ impl ReadLeases {
             })
     }
 
-    /// Counts a call, and requests a lease if calls are frequent enough to use it.
-    pub(crate) fn renew(&mut self, cx: &mut Context, database: DatabaseId, now: Moment) {
-        let id = REQUEST | (cx.out.id() << 4 >> 3);
-        let held = self.held.entry(database).or_default();
-        let recent = |at: Moment| now < at + READ_LEASE / 2;
-        if !held.last_call.replace(now).is_some_and(recent)
-            || held.request.is_some_and(|(_, at)| recent(at))
-        {
+    /// Counts a call, and requests a lease if later calls may use it. Plain writes request no long lease: they can be delegated, and
+    /// it would make other holders' writes wait for this node.
+    pub(crate) fn renew(
+        &mut self,
+        cx: &mut Context,
+        database: DatabaseId,
+        is_plain_write: bool,
+        now: Moment,
+    ) {
+        let doublings = doublings(cx, &database);
+        if doublings > 0 && is_plain_write {
             return;
         }
-        held.request = Some((id, now));
-        let others = cx
-            .registry
-            .claims(&database)
-            .keys()
-            .filter(|peer| **peer != cx.me);
-        if others.clone().all(|peer| cx.links.is_responsive(peer)) {
-            for peer in others {
-                cx.out.send(*peer, Frame::State { id, database });
+        let held = self.held.entry(database).or_default();
+        let previous = held.last_call.replace(now);
+        if doublings > 0 || previous.is_some_and(|at| now < at + READ_LEASE / 2) {
+            held.ask(cx, database, doublings, now);
+        }
+    }
+
+    /// Whether [`Self::keep_alive`] has leases to renew.
+    pub(crate) fn is_lingering(&self, now: Moment) -> bool {
+        self.held.values().any(|held| held.is_lingering(now))
+    }
+
+    /// Renews the long leases that were used recently, together with the registry lease.
+    pub(crate) fn keep_alive(&mut self, cx: &mut Context, leases: &mut Leases, now: Moment) {
+        for (database, held) in self.held.iter_mut().filter(|(_, it)| it.is_lingering(now)) {
+            let doublings = doublings(cx, database);
+            if held.ask(cx, *database, doublings, now) {
+                leases.renew(cx, now + READ_LEASE * (1 << doublings), now);
             }
         }
     }
@@ -141,20 +224,34 @@ impl ReadLeases {
         id: u64,
         now: Moment,
     ) -> u64 {
-        if id & REQUEST != REQUEST
-            || self
-                .last_write
-                .get(&database)
-                .is_some_and(|at| now < *at + WRITER_IDLE)
-            || cx.barrier.waiting(&database) > 0
-            || !cx.registry.claims(&database).contains_key(&to)
+        let Some(factor) = factor(id) else {
+            return id;
+        };
+        let writes = self
+            .last_write
+            .range((database, None)..)
+            .take_while(|(it, _)| it.0 == database);
+        let delegates: Vec<_> = writes
+            .filter(|(_, at)| now < **at + WRITER_IDLE)
+            .map(|(it, _)| it.1)
+            .collect();
+        let is_idle = delegates.is_empty() && cx.barrier.waiting(&database) == 0;
+        if !(is_idle || delegates == [Some(to)]) || !cx.registry.claims(&database).contains_key(&to)
         {
             return id;
         }
-        self.promised
+        let factor = if Defect::LongLeasePromisedShort.is_active() {
+            1
+        } else {
+            factor
+        };
+        let end = self
+            .promised
             .entry(database)
             .or_default()
-            .insert(to, now + READ_LEASE_EXPIRY);
+            .entry(to)
+            .or_default();
+        *end = (now + READ_LEASE_EXPIRY * factor).max(*end);
         id | GRANTED
     }
 

@@ -6,7 +6,9 @@ use bytes::Bytes;
 use crdt::DatabaseId;
 use kvdb_proto::histogram::Histogram;
 
+use super::committer::Committer;
 use super::decider::Deciders;
+use super::delegator::Delegator;
 use super::paxos::PaxosState;
 use super::quorum::Checks;
 use super::read_lease::ReadLeases;
@@ -20,6 +22,8 @@ pub(crate) struct CallState {
     pub(crate) calls: Calls,
     pub(crate) checks: Checks,
     pub(crate) deciders: Deciders,
+    pub(crate) delegator: Delegator,
+    pub(crate) committer: Committer,
     pub(crate) paxos: PaxosState,
     pub(crate) read_leases: ReadLeases,
     pub(crate) barrier_times: Histogram,
@@ -64,6 +68,8 @@ impl CallState {
             calls: Calls::after(first),
             checks: Checks::default(),
             deciders: Deciders::default(),
+            delegator: Delegator::default(),
+            committer: Committer::default(),
             paxos: PaxosState::default(),
             inspections: BTreeMap::new(),
             read_leases: ReadLeases::new(now),

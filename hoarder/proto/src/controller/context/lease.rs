@@ -97,7 +97,7 @@ impl Leases {
     }
 
     /// A member on a new store may have lost registry entries, and vouches for nothing.
-    fn is_valid(&self, peer: &PeerId, at: Moment) -> bool {
+    pub(crate) fn is_valid(&self, peer: &PeerId, at: Moment) -> bool {
         self.merged(peer).is_some_and(|(asked, report)| {
             report.was_ready && *asked >= self.revoked && at <= *asked + REGISTRY_LEASE
         })

@@ -257,7 +257,23 @@ impl Context {
     }
 
     pub(crate) fn send(&mut self, to: PeerId, database: DatabaseId, message: &Message) {
-        self.out.send(to, message.frame(database, self.epoch));
+        self.send_body(to, database, message.encode());
+    }
+
+    /// Sends a message of protocol level 3, in a `Call` frame that expects no reply.
+    pub(crate) fn send_body(&mut self, to: PeerId, database: DatabaseId, body: bytes::Bytes) {
+        let (call, epoch, deadline_ms, request) = (0, self.epoch, 0, [0; 16]);
+        self.out.send(
+            to,
+            Frame::Call {
+                call,
+                epoch,
+                deadline_ms,
+                request,
+                database,
+                body,
+            },
+        );
     }
 
     pub(crate) fn review_clock(&mut self, now: Moment) {

@@ -1,0 +1,211 @@
+//! Delegated commits, at the holder that performs them. It confirms nothing; that is left to the [sender](super::delegator).
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use crdt::mutation::Defect;
+use crdt::{DatabaseId, RequestId, VersionVector, WallTime};
+use kvdb_proto::PeerId;
+
+use crate::claims::{Readiness, is_enough};
+use crate::controller::context::{Context, Leases};
+use crate::controller::holdings::Databases;
+use crate::limits::{DEFAULT_DEADLINE, MAX_CALLS};
+use crate::routing::Calls;
+use crate::wire::{Code, Delegation, Report, WriteVerdict};
+use crate::{Input, Moment, Output};
+
+#[derive(Debug)]
+struct Job {
+    from: PeerId,
+    id: u64,
+    database: DatabaseId,
+    count: usize,
+    arrived: Moment,
+    report: Option<Report>,
+    phase: Phase,
+}
+
+#[derive(Debug)]
+enum Phase {
+    /// Waits for the sender's reports, and until this node has all that they name.
+    Checking {
+        writes: Vec<(RequestId, Bytes)>,
+        expires: WallTime,
+        registry: Option<Report>,
+    },
+    /// Waits for the store's verdicts, and until what they depend on is on disk.
+    Committing(BTreeMap<u64, WriteVerdict>, VersionVector),
+}
+
+/// The batches that other holders have delegated to this node, by the call number of their first write.
+#[derive(Debug, Default)]
+pub(crate) struct Committer(BTreeMap<u64, Job>);
+
+impl Committer {
+    pub(super) fn request(
+        &mut self,
+        cx: &mut Context,
+        calls: &mut Calls,
+        (from, id, database): (PeerId, u64, DatabaseId),
+        expires: WallTime,
+        writes: Vec<(RequestId, Bytes)>,
+    ) {
+        let count = writes.len();
+        let phase = Phase::Checking {
+            writes,
+            expires,
+            registry: None,
+        };
+        let job = Job {
+            from,
+            id,
+            database,
+            count,
+            arrived: cx.last,
+            report: None,
+            phase,
+        };
+        if count == 0 || self.0.values().map(|it| it.count).sum::<usize>() >= MAX_CALLS {
+            return job.respond(cx, Vec::new());
+        }
+        self.0.insert(calls.reserve(count), job);
+    }
+
+    /// Records a sender's report; `false` if it belongs to no batch.
+    pub(crate) fn report(
+        &mut self,
+        from: PeerId,
+        id: u64,
+        database: &DatabaseId,
+        report: Option<&Report>,
+    ) -> bool {
+        let Some(job) = self
+            .0
+            .values_mut()
+            .find(|it| (it.id, it.from) == (id, from))
+        else {
+            return false;
+        };
+        match &mut job.phase {
+            Phase::Checking { .. } if *database == job.database => job.report = report.cloned(),
+            Phase::Checking { registry, .. } => *registry = report.cloned(),
+            Phase::Committing(..) => {}
+        }
+        true
+    }
+
+    /// Records the store's response to a delegated write, and returns whether it was the last of its batch. `None` for any other input.
+    pub(crate) fn stored(&mut self, input: &Input) -> Option<bool> {
+        let (call, verdict, state) = match input {
+            Input::Committed(call, dot, payload) => (call, (Code::Done, Some(*dot), payload), None),
+            Input::Needless(call, merged, payload) => {
+                (call, (Code::Done, None, payload), Some(merged))
+            }
+            Input::Answered(call, code, payload) => (call, (*code, None, payload), None),
+            _ => return None,
+        };
+        let (first, job) = self.0.range_mut(..=call).next_back()?;
+        let (Phase::Committing(verdicts, needed), true) =
+            (&mut job.phase, call - first < job.count as u64)
+        else {
+            return None;
+        };
+        let (code, dot, payload) = verdict;
+        if let Some(dot) = dot {
+            needed.raise(dot.replica, dot.seq);
+        }
+        if let Some(state) = state {
+            needed.merge(state);
+        }
+        verdicts.insert(*call, (code, dot, payload.clone()));
+        Some(verdicts.len() == job.count)
+    }
+
+    /// Commits, refuses or completes each batch that is ready for it.
+    pub(crate) fn advance(&mut self, cx: &mut Context, databases: &Databases, leases: &mut Leases) {
+        let now = cx.last;
+        self.0.retain(|first, job| {
+            let is_checked = job.is_checked(cx, databases, leases);
+            match &mut job.phase {
+                Phase::Checking {
+                    writes,
+                    expires,
+                    registry,
+                } => {
+                    // A sender with an older registry may have missed the revocation of its caller's token.
+                    let is_behind = |it: &Report| !it.vv.dominates(&cx.own(&cx.registry_id));
+                    let may_commit = cx.is_member()
+                        && cx.is_upgraded_to_format_2
+                        && databases.readiness(&job.database) == Readiness::Ready
+                        && !databases.holding_is(&job.database, crate::claims::Holding::is_going)
+                        && !registry.as_ref().is_some_and(is_behind)
+                        && !cx.clock.is_disputed()
+                        && cx.clock.at(now).is_some_and(|time| time <= *expires)
+                        && now < job.arrived + cx.links.timeout(&job.from) / 2;
+                    if !may_commit {
+                        job.respond(cx, Vec::new());
+                        return false;
+                    }
+                    leases.renew(cx, now, now);
+                    if is_checked {
+                        for (call, (request, payload)) in (*first..).zip(writes.drain(..)) {
+                            cx.out
+                                .push(Output::Commit(call, job.database, request, payload));
+                        }
+                        job.phase = Phase::Committing(BTreeMap::new(), VersionVector::default());
+                    }
+                    true
+                }
+                Phase::Committing(verdicts, needed) => {
+                    if verdicts.len() < job.count || !cx.own(&job.database).dominates(needed) {
+                        return now < job.arrived + DEFAULT_DEADLINE;
+                    }
+                    let verdicts = std::mem::take(verdicts).into_values().collect();
+                    job.respond(cx, verdicts);
+                    false
+                }
+            }
+        });
+    }
+}
+
+impl Job {
+    /// The quorum check, with the reports that the sender took after the calls had begun.
+    fn is_checked(&self, cx: &Context, databases: &Databases, leases: &Leases) -> bool {
+        let (Phase::Checking { registry, .. }, Some(report), Some(live)) =
+            (&self.phase, &self.report, cx.registry.live(&self.database))
+        else {
+            return false;
+        };
+        let knows_registry = registry
+            .as_ref()
+            .is_some_and(|it| it.was_ready && cx.own(&cx.registry_id).dominates(&it.vv));
+        let vouches = |peer: &PeerId| {
+            (*peer == self.from && knows_registry) || leases.is_valid(peer, cx.last)
+        };
+        let reports = [(self.from, Some(report.clone()))].into();
+        let (claims, own) = (cx.registry.claims(&self.database), cx.own(&self.database));
+        (is_enough(claims, &cx.me, true, live.least, &reports, &own)
+            || Defect::DelegationUnchecked.is_active())
+            && Leases::can_grant(
+                cx,
+                &self.database,
+                databases.write_quorum(&self.database),
+                vouches,
+            )
+    }
+
+    fn respond(&self, cx: &mut Context, verdicts: Vec<WriteVerdict>) {
+        let report = self.report.as_ref().filter(|_| !verdicts.is_empty());
+        let durable = report
+            .map(|it| cx.own(&self.database).beyond(&it.vv))
+            .unwrap_or_default();
+        let response = Delegation::Response {
+            id: self.id,
+            durable,
+            verdicts,
+        };
+        cx.send_body(self.from, self.database, response.encode());
+    }
+}

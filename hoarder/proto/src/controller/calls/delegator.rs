@@ -1,0 +1,257 @@
+//! Delegated commits, at the holder that took the call. See `docs/design/fleet.md`.
+//!
+//! Instead of asking another holder for its report and then committing, this node sends that holder its own report and the
+//! writes. The two are a read quorum, so the other commits at once, and this node confirms when the block is on both disks.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crdt::{DatabaseId, VersionVector, WallTime};
+use kvdb_proto::PeerId;
+
+use crate::Moment;
+use crate::controller::context::Context;
+use crate::controller::holdings::View;
+use crate::limits::{
+    BUSY_PERIOD, BUSY_WRITES, DELEGATION_BACKOFF, DISTANT_LINK, MAX_GROUP_BYTES, MAX_GROUP_WRITES,
+};
+use crate::routing::Calls;
+use crate::wire::{Delegation, Frame, Operation, Report};
+
+/// Writes that go to one holder together.
+#[derive(Debug)]
+pub(crate) struct Batch {
+    pub(crate) database: DatabaseId,
+    /// A registry lease would cost that holder a round trip, so it gets this node's registry report too.
+    pub(crate) is_distant: bool,
+    pub(super) to: PeerId,
+    pub(super) calls: Vec<u64>,
+}
+
+#[derive(Debug)]
+struct Sent {
+    batch: Batch,
+    report: VersionVector,
+    timeout: Moment,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Delegator {
+    queued: BTreeMap<(DatabaseId, PeerId), Batch>,
+    sent: BTreeMap<u64, Sent>,
+    /// Until when each database counts as busy.
+    busy: BTreeMap<DatabaseId, Moment>,
+    /// Holders that refused or timed out, and until when they get no writes.
+    avoided: BTreeMap<PeerId, Moment>,
+}
+
+impl Delegator {
+    /// Queues a write if delegating it pays, and returns the holder that will commit it. That is the nearest one if the link is
+    /// slow. Under load, nearby holders all choose the same one, whose groups are then larger. `rank` chooses among holders that are
+    /// equally near, and learns whether they are distant.
+    pub(super) fn offer(
+        &mut self,
+        view: View<'_>,
+        (call, database): (u64, DatabaseId),
+        has_registry_lease: bool,
+        rank: impl Fn(&PeerId, bool) -> (bool, bool),
+    ) -> Option<PeerId> {
+        let (cx, now) = (view.cx, view.cx.last);
+        let batches = self
+            .queued
+            .values()
+            .chain(self.sent.values().map(|it| &it.batch));
+        let pending: usize = batches
+            .filter(|it| it.database == database)
+            .map(|it| it.calls.len())
+            .sum();
+        if pending + cx.barrier.waiting(&database) >= BUSY_WRITES {
+            self.busy.insert(database, now + BUSY_PERIOD);
+        }
+        let distance = |peer: &PeerId| {
+            let is_avoided = self.avoided.get(peer).is_some_and(|until| now < *until);
+            cx.links
+                .round_trip(peer)
+                .filter(|_| !is_avoided && cx.is_reachable(peer))
+        };
+        let nearest = view
+            .ready_holders(&database)
+            .iter()
+            .filter_map(distance)
+            .min()?;
+        let is_distant = nearest >= DISTANT_LINK;
+        let is_busy = self.busy.get(&database).is_some_and(|until| now < *until);
+        // The caller was authorized by this node's registry, which either the lease or the other holder must show to be current.
+        if !(is_distant || (is_busy && has_registry_lease)) {
+            return None;
+        }
+        let is_near = |peer: &PeerId| {
+            (*peer == cx.me && !is_distant)
+                || distance(peer).is_some_and(|it| it <= nearest * 5 / 4 + DISTANT_LINK)
+        };
+        let near = view.serving(&database).into_iter().filter(is_near);
+        let to = near
+            .min_by_key(|it| Reverse(rank(it, is_distant)))
+            .filter(|it| *it != cx.me)?;
+        let new = || Batch {
+            database,
+            is_distant,
+            to,
+            calls: Vec::new(),
+        };
+        self.queued
+            .entry((database, to))
+            .or_insert_with(new)
+            .calls
+            .push(call);
+        Some(to)
+    }
+
+    /// On a fast link, writes wait for the batch in flight, so that they share the next.
+    fn is_due(sent: &BTreeMap<u64, Sent>, batch: &Batch) -> bool {
+        batch.is_distant
+            || !sent
+                .values()
+                .any(|it| (it.batch.database, it.batch.to) == (batch.database, batch.to))
+    }
+
+    pub(crate) fn has_due(&self) -> bool {
+        self.queued.values().any(|it| Self::is_due(&self.sent, it))
+    }
+
+    pub(crate) fn take_due(&mut self) -> Vec<Batch> {
+        let keys = self
+            .queued
+            .iter()
+            .filter(|(_, it)| Self::is_due(&self.sent, it));
+        let keys: Vec<_> = keys.map(|(key, _)| *key).collect();
+        keys.iter()
+            .filter_map(|key| self.queued.remove(key))
+            .collect()
+    }
+
+    /// Sends a batch, or returns its calls if this node has no report. The controller must have learned the durable state since
+    /// they arrived.
+    pub(super) fn send(
+        &mut self,
+        cx: &mut Context,
+        calls: &mut Calls,
+        mut batch: Batch,
+        reports: [Option<Report>; 2],
+    ) -> Vec<u64> {
+        let ([Some(report), registry], Some(time)) = (reports, cx.clock.at(cx.last)) else {
+            return batch.calls;
+        };
+        // The holder begins in the first half of the timeout or not at all, so a later attempt has the higher stamp.
+        let timeout = cx.links.timeout(&batch.to);
+        let expires = WallTime(time.0.saturating_add(millis(timeout / 2)));
+        let mut waiting = std::mem::take(&mut batch.calls).into_iter().peekable();
+        while waiting.peek().is_some() {
+            let (mut numbers, mut writes, mut bytes) = (Vec::new(), Vec::new(), 0);
+            while writes.len() < MAX_GROUP_WRITES
+                && bytes < MAX_GROUP_BYTES
+                && let Some(number) = waiting.next()
+            {
+                if let Some(call) = calls.get(number)
+                    && let Operation::Write { payload, .. } = &call.operation
+                {
+                    bytes += payload.len();
+                    writes.push((call.request, payload.clone()));
+                    numbers.push(number);
+                    calls.propose(number, cx.last);
+                }
+            }
+            if writes.is_empty() {
+                break;
+            }
+            let id = cx.out.id();
+            cx.send_body(
+                batch.to,
+                batch.database,
+                Delegation::Request {
+                    id,
+                    expires,
+                    writes,
+                }
+                .encode(),
+            );
+            let registry = registry
+                .clone()
+                .filter(|_| batch.is_distant)
+                .map(|it| (cx.registry_id, it));
+            for (database, report) in registry
+                .into_iter()
+                .chain([(batch.database, report.clone())])
+            {
+                let report = Some(report);
+                cx.out.send(
+                    batch.to,
+                    Frame::StateIs {
+                        id,
+                        database,
+                        report,
+                    },
+                );
+            }
+            let (batch, report) = (
+                Batch {
+                    calls: numbers,
+                    ..batch
+                },
+                report.vv.clone(),
+            );
+            self.sent.insert(
+                id,
+                Sent {
+                    batch,
+                    report,
+                    timeout: cx.last + timeout,
+                },
+            );
+        }
+        Vec::new()
+    }
+
+    /// Ends the batch that a response names, and returns it with the report that it was sent with.
+    pub(super) fn responded(&mut self, from: PeerId, id: u64) -> Option<(Batch, VersionVector)> {
+        self.sent.get(&id).filter(|it| it.batch.to == from)?;
+        self.sent.remove(&id).map(|it| (it.batch, it.report))
+    }
+
+    /// Stops delegating to a holder for a while, and returns the calls that were queued for it.
+    pub(super) fn avoid(&mut self, peer: PeerId, now: Moment) -> Vec<u64> {
+        self.avoided.insert(peer, now + DELEGATION_BACKOFF);
+        let mut calls = Vec::new();
+        self.queued.retain(|_, batch| {
+            if batch.to == peer {
+                calls.append(&mut batch.calls);
+            }
+            batch.to != peer
+        });
+        calls
+    }
+
+    /// Returns the calls of the batches that have timed out, and of those for a holder that has disconnected.
+    pub(super) fn abandon(&mut self, disconnected: Option<&PeerId>, now: Moment) -> Vec<u64> {
+        self.busy.retain(|_, until| now < *until);
+        let is_lost = |it: &Sent| now >= it.timeout || Some(&it.batch.to) == disconnected;
+        let lost: Vec<u64> = self
+            .sent
+            .iter()
+            .filter_map(|(id, it)| is_lost(it).then_some(*id))
+            .collect();
+        let mut calls = Vec::new();
+        for id in lost {
+            if let Some(Sent { batch, .. }) = self.sent.remove(&id) {
+                calls.extend(batch.calls);
+                calls.extend(self.avoid(batch.to, now));
+            }
+        }
+        calls
+    }
+}
+
+fn millis(time: Duration) -> u64 {
+    crate::barrier::left(time, Duration::ZERO)
+}
