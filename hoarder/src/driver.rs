@@ -86,8 +86,6 @@ pub(crate) struct Counters {
     /// Cached default durabilities, cleared whenever the registry changes.
     pub(crate) durabilities: parking_lot::RwLock<BTreeMap<crdt::DatabaseName, crate::Durability>>,
     pub(crate) access: tokio::sync::watch::Sender<AccessRecords>,
-    /// When an access record was last removed.
-    pub(crate) revoked: parking_lot::Mutex<Option<std::time::Instant>>,
     /// Whether the time is known well enough to compute an expiry.
     pub(crate) knows_time: tokio::sync::watch::Sender<bool>,
 }

@@ -33,6 +33,7 @@ use tokio::sync::{mpsc, oneshot};
 use crate::driver::{Command, Counters};
 
 use crate::limits::{ANSWER_GRACE, DEFAULT_DEADLINE, MAX_DEADLINE, RETRY_DELAY};
+pub(crate) use access::Guard;
 use reads::Reads;
 
 pub use crate::driver::new_request;
@@ -61,6 +62,7 @@ pub struct Fleet {
     pub(crate) counters: Arc<Counters>,
     pub(crate) me: PeerId,
     pub(crate) reads: Arc<Reads>,
+    pub(crate) guard: Guard,
 }
 
 impl Fleet {
@@ -306,6 +308,7 @@ impl WeakFleet {
             reads: self.reads.upgrade()?,
             counters: Arc::clone(&self.counters),
             me: self.me,
+            guard: Guard::default(),
         })
     }
 }
@@ -328,6 +331,7 @@ mod tests {
                 counters: Arc::default(),
                 me: PeerId::random(),
                 reads: Arc::new(Reads::new(None)),
+                guard: Guard::default(),
             };
             (fleet, received)
         }
@@ -368,7 +372,7 @@ mod tests {
         let holders = tokio::spawn(async move {
             let mut code = Code::Behind;
             while let Some(command) = asked.recv().await {
-                let Command::Call(_, _, Operation::Read { payload, .. }, left, reply) = command
+                let Command::Call(_, _, Operation::Read { payload, .. }, left, _, reply) = command
                 else {
                     continue;
                 };

@@ -4,12 +4,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use hoarder::Fleet;
 use kvdb::{DatabaseName, PeerId, RequestId};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::OwnedSemaphorePermit;
 use tracing::field::display;
 
-use super::backend::Service;
+use super::backend::{Member, Service};
 use super::budget::Usage;
 use super::credential::{Credential, SECRET_PREFIX, Source};
 use super::grant::{Grant, Target};
@@ -124,6 +125,15 @@ impl Caller {
             drop(tokio::time::timeout(left, tokens.first_sync(left)).await);
         }
         self
+    }
+
+    /// The fleet, for writes that are authorized again before every attempt, against the latest registry.
+    pub(super) fn guard(&self, member: &Member) -> Fleet {
+        let caller = self.clone();
+        member.fleet.guarded(move || {
+            caller.service.tokens.load_fleet();
+            caller.check_valid().is_ok()
+        })
     }
 
     fn source(&self) -> Option<Source> {

@@ -164,7 +164,6 @@ impl Charge {
             if began.get_or_insert_with(Instant::now).elapsed() >= STREAM_SLOT_WAIT {
                 return Err(self.refusal());
             }
-            self.caller.check_valid()?;
             let demand = &self.caller.unauthenticated().demand;
             match self.resource {
                 Resource::Listings => demand.want(StreamKind::Listing),
@@ -172,6 +171,7 @@ impl Charge {
                 _ => {}
             }
             Box::pin(tokio::time::sleep(BUDGET_POLL_INTERVAL)).await;
+            self.caller.check_valid()?;
         }
         Ok(())
     }

@@ -76,6 +76,8 @@ impl Write<'_> {
             };
             verdicts.push(verdict.await);
         }
+        // A later write may have waited for its quota.
+        caller.check_valid()?;
         let mut responses = self.each(service, admitted).await.into_iter();
         let results = verdicts.into_iter().filter_map(|verdict| match verdict {
             Ok(()) => responses.next(),

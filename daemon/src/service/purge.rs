@@ -28,7 +28,8 @@ pub(crate) async fn delete_prefix(
     let _slot = caller.slot(Resource::Listings).await?;
     let deleted = match service.member() {
         Some(member) => {
-            let deleted = member.fleet.delete_prefix(name, prefix, options(member));
+            let fleet = caller.guard(member);
+            let deleted = fleet.delete_prefix(name, prefix, options(member));
             deleted.await.map_err(|error| fleet_problem(name, error))?
         }
         None => service.replica(name).await?.delete_prefix(prefix).await?,
@@ -49,7 +50,8 @@ pub(crate) async fn purge(
         .authorize_in(Scope::Admin, name, Target::Database)?;
     Ok(describe(&match service.member() {
         Some(member) => {
-            let report = member.fleet.purge(name, selection, options(member), wait);
+            let fleet = caller.guard(member);
+            let report = fleet.purge(name, selection, options(member), wait);
             report.await.map_err(|error| fleet_problem(name, error))?
         }
         None => service.replica(name).await?.purge(selection, wait).await?,

@@ -218,7 +218,7 @@ impl TokenStore {
         records.map(drop)
     }
 
-    fn load_fleet(&self) {
+    pub(super) fn load_fleet(&self) {
         let Some(fleet) = &self.fleet else { return };
         let mut known = self.records.lock();
         let view = fleet.access_records().borrow().clone();

@@ -14,6 +14,7 @@ use tokio::sync::oneshot;
 
 use super::{Driver, recovery};
 use crate::error::FleetError;
+use crate::fleet::Guard;
 use crate::types::{Placement, Serving};
 
 type RegistryReply = oneshot::Sender<Result<RecordDone, RegistryError>>;
@@ -28,10 +29,11 @@ pub(crate) enum Command {
         RequestId,
         Operation,
         Duration,
+        Guard,
         oneshot::Sender<(Code, Answer)>,
     ),
     /// Calls that share a database and a timeout, and so can share a group commit.
-    Calls(DatabaseName, Duration, Vec<Attempt>),
+    Calls(DatabaseName, Duration, Guard, Vec<Attempt>),
     Locate(
         DatabaseName,
         Freshness,
@@ -74,11 +76,13 @@ impl Driver {
         let (token, now) = (self.token, self.observe_clock());
         let patience = crate::limits::DEFAULT_DEADLINE;
         match command {
-            Command::Call(name, request, operation, patience, reply) => {
-                self.call(&name, patience, [(request, operation, reply)])
+            Command::Call(name, request, operation, patience, guard, reply) => {
+                self.call(&name, patience, &guard, [(request, operation, reply)])
                     .await;
             }
-            Command::Calls(name, timeout, attempts) => self.call(&name, timeout, attempts).await,
+            Command::Calls(name, timeout, guard, attempts) => {
+                self.call(&name, timeout, &guard, attempts).await;
+            }
             Command::Locate(name, freshness, reply) => {
                 self.readers.insert(token, reply);
                 self.member.locate(token, &name, freshness, now);
@@ -172,11 +176,13 @@ impl Driver {
         &mut self,
         name: &DatabaseName,
         timeout: Duration,
+        guard: &Guard,
         attempts: impl IntoIterator<Item = Attempt>,
     ) {
         let database = self.member.resolve(name);
         for (request, operation, reply) in attempts {
-            match database {
+            let allowed = guard.allows().then_some(()).ok_or(Code::NotReady);
+            match allowed.and(database) {
                 Ok(database) => {
                     self.token += 1;
                     self.callers.insert(self.token, reply);

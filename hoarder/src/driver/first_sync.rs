@@ -42,11 +42,6 @@ impl Driver {
 
     pub(super) fn publish_access_records(&self, loaded: bool) {
         let (access, registry) = (&self.counters.access, self.controller().registry());
-        let is_removed = |name| !registry.access().contains_key(name);
-        let records = std::sync::Arc::clone(&access.borrow().records);
-        if !std::sync::Arc::ptr_eq(&records, registry.access()) && records.keys().any(is_removed) {
-            *self.counters.revoked.lock() = Some(super::now());
-        }
         access.send_if_modified(|view| view.update(registry, loaded));
     }
 }

@@ -1,5 +1,7 @@
 //! Access records: small values, such as hashed API tokens, that every member keeps in memory.
 
+use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,7 +12,36 @@ use super::{AccessRecords, Fleet, FleetError};
 use crate::driver::Command;
 use crate::limits::DEFAULT_DEADLINE;
 
+/// Decides whether a handle's caller is still authorized.
+#[derive(Clone, Default)]
+pub(crate) struct Guard(Option<Arc<dyn Fn() -> bool + Send + Sync>>);
+
+impl Guard {
+    pub(crate) fn allows(&self) -> bool {
+        self.0.as_ref().is_none_or(|allows| allows())
+    }
+}
+
+impl fmt::Debug for Guard {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Guard").finish_non_exhaustive()
+    }
+}
+
 impl Fleet {
+    /// A handle that calls `allows` before every attempt of a write, and ends the write if it returns false: with
+    /// [`FleetError::NotReady`], unless an earlier attempt may have committed.
+    ///
+    /// The member's own task makes the call, so [`Self::access_records`] cannot change between the check and the attempt.
+    /// `allows` must not block.
+    #[must_use]
+    pub fn guarded(&self, allows: impl Fn() -> bool + Send + Sync + 'static) -> Self {
+        Self {
+            guard: Guard(Some(Arc::new(allows))),
+            ..self.clone()
+        }
+    }
+
     /// Follows the access records. The value is up to date when one of the calls below returns.
     #[must_use]
     pub fn access_records(&self) -> watch::Receiver<AccessRecords> {

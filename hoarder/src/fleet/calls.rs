@@ -125,15 +125,10 @@ impl<'a> Call<'a> {
             Operation::Write { .. } => FleetError::Unknown { request },
             Operation::Read { .. } => FleetError::NotReady,
         };
-        let command = |reply| Command::Call(self.database.clone(), request, operation, left, reply);
+        let (database, guard) = (self.database.clone(), self.fleet.guard.clone());
+        let command = |reply| Command::Call(database, request, operation, left, guard, reply);
         let response = self.fleet.ask_or(silent.clone(), command);
         self.within(response).await.ok_or(silent)?
-    }
-
-    /// Whether the caller must be authorized again. Short waits are exempt, so that a revocation fails no write in a healthy fleet.
-    fn has_outlived_a_credential(&self) -> bool {
-        let revoked = *self.fleet.counters.revoked.lock();
-        revoked.is_some_and(|at| at > self.began + 2 * RETRY_DELAY)
     }
 
     async fn retry(
@@ -160,11 +155,7 @@ impl<'a> Call<'a> {
             behind |= code == Code::Behind;
             let retried =
                 code == Code::Behind || (code.is_retried() && !self.fleet.is_deserted().await);
-            let retried = retried && self.remaining() > reserve;
-            if retried {
-                tokio::time::sleep(RETRY_DELAY).await;
-            }
-            if !retried || (write && self.has_outlived_a_credential()) {
+            if !retried || self.remaining() <= reserve || !self.fleet.guard.allows() {
                 let code = match code {
                     // An earlier attempt may have committed, unless holders have agreed on this refusal.
                     code if unknown && code.is_unwritten() && answer.holders.is_empty() => {
@@ -176,6 +167,7 @@ impl<'a> Call<'a> {
                 };
                 return Ok((code, answer, self.began.elapsed()));
             }
+            tokio::time::sleep(RETRY_DELAY).await;
             (code, answer) = self.attempt(request, &operation).await?;
         }
     }

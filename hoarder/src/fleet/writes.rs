@@ -170,7 +170,12 @@ impl Fleet {
             Ok((request, operation, maybe_done(response)))
         };
         let mut writes: Vec<Result<_, FleetError>> = admitted.into_iter().map(submit).collect();
-        let command = Command::Calls(database.clone(), call.remaining(), attempts);
+        let command = Command::Calls(
+            database.clone(),
+            call.remaining(),
+            self.guard.clone(),
+            attempts,
+        );
         let unsent = match tokio::time::timeout(call.remaining(), self.commands.send(command)).await
         {
             Ok(sent) => sent.err().map(|_| FleetError::Closed),
@@ -283,7 +288,7 @@ mod tests {
     async fn grouped_writes_fail_and_retry_independently() {
         let (fleet, mut commands) = Fleet::detached();
         let driver = tokio::spawn(async move {
-            let Some(Command::Calls(_, _, attempts)) = commands.recv().await else {
+            let Some(Command::Calls(.., attempts)) = commands.recv().await else {
                 panic!("the writes were not submitted together")
             };
             let attempts: Vec<_> = attempts.into_iter().map(|(.., reply)| reply).collect();
@@ -293,7 +298,7 @@ mod tests {
             drop(lost);
             // The slow write ends only after the other's retry.
             loop {
-                if let Command::Call(_, request, _, _, reply) = commands.recv().await.unwrap() {
+                if let Command::Call(_, request, .., reply) = commands.recv().await.unwrap() {
                     assert_eq!(request, RequestId([3; 16]));
                     reply.send(response(Code::Done)).unwrap();
                     return slow.send(response(Code::Unconfirmed)).unwrap();
