@@ -51,7 +51,8 @@ impl Write<'_> {
         let began = Instant::now();
         let (request, batch) = self.for_fleet(batch, self.request);
         let options = self.fleet_options(member);
-        let outcome = member.fleet.batch(&self.database, batch, options).await;
+        let fleet = self.caller.guard(member);
+        let outcome = fleet.batch(&self.database, batch, options).await;
         self.fleet_response(service, member, (request, began), outcome)
             .await
     }
@@ -79,10 +80,8 @@ impl Write<'_> {
         let identify = |(batch, request)| self.for_fleet(batch, request);
         let (requests, batches): (Vec<_>, Vec<_>) = writes.into_iter().map(identify).unzip();
         let options = self.fleet_options(member);
-        let outcomes = member
-            .fleet
-            .batches(&self.database, &batches, options)
-            .await;
+        let fleet = self.caller.guard(member);
+        let outcomes = fleet.batches(&self.database, &batches, options).await;
         let mut responses = Vec::with_capacity(outcomes.len());
         for (request, outcome) in requests.into_iter().zip(outcomes) {
             let response = self.fleet_response(service, member, (request, began), outcome);
@@ -98,7 +97,8 @@ impl Write<'_> {
             .caller
             .authorize_in(Scope::Write, &self.database, target)?;
         service.check_quota(&self.database, batch).await?;
-        Ok(service)
+        // Measuring the database may have taken long.
+        self.caller.check_valid().map(|()| service)
     }
 
     async fn applied_durability(

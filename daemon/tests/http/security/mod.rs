@@ -4,6 +4,7 @@ mod budgets;
 mod limits;
 mod private;
 mod process;
+mod revocation;
 mod tls;
 mod tokens;
 

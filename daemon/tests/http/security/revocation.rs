@@ -1,0 +1,77 @@
+//! Writes that wait at a member which has missed a revocation.
+
+use std::thread;
+
+use harness::{Fleet, Links, wait_for, wait_ok};
+use serde_json::json;
+
+use super::User;
+
+/// A fleet of three with the key `/a/kept`, its root token, and the holders of `d`.
+fn start(holders: usize) -> (Fleet, Links, User, Vec<usize>) {
+    let mut fleet = Fleet::new(env!("CARGO_BIN_EXE_kvdb"), 3)
+        .with("KVDB_DATABASES", "d")
+        .with("KVDB_FLEET_HOLDERS", holders.to_string())
+        .with("KVDB_FLEET_DEADLINE_MS", "60000")
+        .with("KVDB_FLEET_DEAD_MS", "300000");
+    let links = Links::install(&mut fleet);
+    fleet.start();
+    let holders = fleet.wait_converged("d");
+    let first = &fleet[holders[0]];
+    wait_ok("a put", || {
+        first.request("PUT", "/v1/databases/d/keys/a/kept", "")
+    });
+    let root = User::root(&first.url());
+    (fleet, links, root, holders)
+}
+
+/// Sends requests to a member that is cut off while `tenant` is revoked, and returns their statuses after it has reconnected.
+fn send_after_revocation<const N: usize>(
+    (links, member): (&Links, usize),
+    root: &User,
+    requests: [(&User, &str, &str); N],
+) -> [u16; N] {
+    let observer = root.at(&requests[0].0.url);
+    for (user, ..) in requests {
+        wait_for("the token", || {
+            user.send("GET", "/v1/token", "").json()["source"] == "fleet"
+        });
+    }
+    links.isolate(member);
+    root.check("DELETE", "/v1/tokens/tenant", 200);
+    // Until its lease on the registry ends, the member has no reason to ask.
+    thread::sleep(hoarder::limits::REGISTRY_LEASE);
+    thread::scope(|scope| {
+        let sent =
+            requests.map(|(user, method, path)| scope.spawn(move || user.send(method, path, "")));
+        let waiting = format!("kvdb_budget_used{{resource=\"requests\"}} {}\n", N);
+        wait_for("the requests to wait", || {
+            observer
+                .check("GET", "/metrics", 200)
+                .text()
+                .contains(&waiting)
+        });
+        links.heal();
+        sent.map(|request| request.join().unwrap().status)
+    })
+}
+
+#[test]
+#[ignore = "slow"]
+fn revocation_ends_only_the_waiting_writes_of_its_token() {
+    let (fleet, links, root, holders) = start(3);
+    let url = fleet[holders[2]].url();
+    let tenant = root.create_tenant().at(&url);
+    let other = root
+        .create("other", &json!({ "scopes": ["write"] }))
+        .at(&url);
+    let requests = [
+        (&tenant, "PUT", "keys/a/late"),
+        (&tenant, "POST", "delete-prefix?prefix=/a"),
+        (&other, "PUT", "keys/b"),
+    ];
+    let statuses = send_after_revocation((&links, holders[2]), &root, requests);
+    assert_eq!(statuses, [503, 503, 200]);
+    root.check("GET", "keys/a/late", 404);
+    root.check("GET", "keys/a/kept", 200);
+}
