@@ -43,7 +43,7 @@ pub const WATCH_STALL_TIMEOUT: Duration = Duration::from_secs(600);
 pub const CROWDED_STREAM_STALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// Stall timeout of a watch while others are rejected for lack of slots.
 pub const CROWDED_WATCH_STALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a stream may be idle after its client has closed the sending side of the connection.
+/// How long a stream or a pending read may be idle after its client has closed the sending side of the connection.
 pub(crate) const HALF_CLOSED_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Stall timeout of all other responses.
 pub const ANSWER_STALL_TIMEOUT: Duration = Duration::from_secs(60);

@@ -20,6 +20,12 @@ use crate::limits::{HEAD_TIMEOUT, MAX_HEAD_BYTES, NEW_CONNECTION_GRACE};
 /// Chooses the write timeouts from a response's headers.
 pub(super) type StallPolicy = fn(&HeaderMap) -> Timeouts;
 
+/// Whether a request changes nothing, so that it can be cancelled at any point.
+pub(super) fn is_read<B>(request: &hyper::Request<B>) -> bool {
+    let mut segments = request.uri().path().split('/');
+    request.method().is_safe() || (segments.nth(4) == Some("get-many") && segments.next().is_none())
+}
+
 /// What the connections of a server share.
 pub(super) struct Shared {
     pub(super) app: App,
@@ -99,7 +105,7 @@ impl Connection {
         let client = self.client;
         let (stream, stall) = StallGuard::new(stream, self.shared.stall());
         let service = service_fn(|request: hyper::Request<hyper::body::Incoming>| async {
-            stall.lock().timeouts = Timeouts::DEFAULT;
+            stall.lock().begin(is_read(&request));
             let mut response = app.answer_from(client, request.map(Body::new)).await;
             stall
                 .lock()

@@ -39,7 +39,12 @@ pub(super) async fn dispatch(
         client,
         status: None,
     };
-    let Ok(response) = ROUTER.clone().oneshot(request).await;
+    let Ok(response) = tokio::select! {
+        biased;
+        response = ROUTER.clone().oneshot(request) => response,
+        // Only a parameter makes a read wait for long.
+        Some(problem) = revocation::of_read(&exchange), if uri.query().is_some() => Ok(problem.into_response()),
+    };
     let endpoint = exchange.endpoint.get();
     let mut response = match (endpoint, exchange.caller()) {
         (Some(endpoint), Ok(caller)) if !response.status().is_server_error() => {

@@ -1,24 +1,23 @@
-//! Detects clients that disconnect from an idle stream.
+//! Detects clients that disconnect from an idle stream or a waiting read.
 //!
 //! A client may close its sending side and still expect a response, so the server does not abort on
 //! end of input. A full close looks the same until a write fails, which would let an idle watch keep
-//! its slot. A stream therefore ends once the input has ended and nothing was sent for a while.
+//! its slot. A stream therefore ends once the input has ended and nothing was sent for a while. A read that has
+//! yet to respond cannot be resumed, so it ends only if another client also needs its slot.
 
 use std::io::{self, ErrorKind};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, ReadBuf};
-use tokio::time::{Sleep, sleep};
-
-use crate::limits::HALF_CLOSED_IDLE_TIMEOUT;
 
 #[derive(Default)]
 pub(super) struct HangupDetector {
     /// The first byte of the next request, if probing consumed it.
     pub(super) peeked: Option<u8>,
     /// Runs from the end of input or the last write after it.
-    idle: Option<Pin<Box<Sleep>>>,
+    idle: Option<BoxFuture<'static, ()>>,
 }
 
 impl HangupDetector {
@@ -26,11 +25,12 @@ impl HangupDetector {
         self.idle = None;
     }
 
-    /// Fails if the client is gone; otherwise arranges a wakeup for when that may change.
+    /// Fails once the input has ended and `timeout` has passed; otherwise arranges a wakeup for when that may change.
     pub(super) fn probe(
         &mut self,
         input: Pin<&mut impl AsyncRead>,
         context: &mut Context<'_>,
+        timeout: impl FnOnce() -> BoxFuture<'static, ()>,
     ) -> io::Result<()> {
         let mut byte = [0];
         let mut byte = ReadBuf::new(&mut byte);
@@ -43,10 +43,7 @@ impl HangupDetector {
             context.waker().wake_by_ref();
             return Ok(());
         }
-        let idle = self
-            .idle
-            .get_or_insert_with(|| Box::pin(sleep(HALF_CLOSED_IDLE_TIMEOUT)));
-        match idle.as_mut().poll(context) {
+        match self.idle.get_or_insert_with(timeout).as_mut().poll(context) {
             Poll::Ready(()) => Err(ErrorKind::ConnectionAborted.into()),
             Poll::Pending => Ok(()),
         }

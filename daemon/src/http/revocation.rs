@@ -4,9 +4,19 @@ use axum::body::Body;
 use axum::response::{IntoResponse as _, Response};
 use futures::{StreamExt as _, stream};
 
+use super::call::Exchange;
 use super::stall::Timeouts;
+use crate::config::Scope;
 use crate::problem::Problem;
 use crate::service::{Caller, StreamKind};
+
+/// Resolves when the token of a routed read ends. Other requests must run to their end.
+pub(super) async fn of_read(exchange: &Exchange) -> Option<Problem> {
+    let is_read = exchange.endpoint.get()?.scope == Some(Scope::Read);
+    let caller = exchange.caller().ok();
+    let caller = caller.filter(|caller| is_read && !caller.is_provisional())?;
+    Some(caller.ended().await)
+}
 
 /// Ends a stream with an error record when the token ends. A read, which may have waited long, is checked once more.
 pub(super) fn enforce(caller: &Caller, is_read: bool, response: Response) -> Response {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::Response;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, FutureExt as _};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
@@ -17,7 +17,8 @@ use tokio::time::sleep;
 use super::hangup::HangupDetector;
 use crate::limits::{
     ANSWER_STALL_TIMEOUT, CROWDED_STALL_TIMEOUT, CROWDED_STREAM_STALL_TIMEOUT,
-    CROWDED_WATCH_STALL_TIMEOUT, REVOKED_STALL_TIMEOUT, STREAM_STALL_TIMEOUT, WATCH_STALL_TIMEOUT,
+    CROWDED_WATCH_STALL_TIMEOUT, HALF_CLOSED_IDLE_TIMEOUT, REVOKED_STALL_TIMEOUT,
+    STREAM_STALL_TIMEOUT, WATCH_STALL_TIMEOUT,
 };
 use crate::service::{Caller, StreamDemand, StreamKind};
 
@@ -59,6 +60,8 @@ impl Timeouts {
 #[derive(Clone)]
 pub(super) struct Stall {
     pub(super) timeouts: Timeouts,
+    /// The current request changes nothing and has no response yet.
+    is_pending_read: bool,
     caller: Option<Caller>,
     demand: StreamDemand,
     /// Signals that a client is waiting for a connection.
@@ -69,14 +72,33 @@ impl Stall {
     pub(super) fn new(demand: StreamDemand, crowded: watch::Sender<()>) -> Self {
         Self {
             timeouts: Timeouts::DEFAULT,
+            is_pending_read: false,
             caller: None,
             demand,
             crowded,
         }
     }
 
+    pub(super) fn begin(&mut self, is_read: bool) {
+        (self.timeouts, self.is_pending_read) = (Timeouts::DEFAULT, is_read);
+    }
+
     pub(super) fn respond(&mut self, timeouts: Timeouts, response: &mut Response) {
         (self.timeouts, self.caller) = (timeouts, response.extensions_mut().remove());
+        self.is_pending_read = false;
+    }
+
+    /// Resolves when a client whose input has ended counts as gone.
+    async fn abandoned(self) {
+        sleep(HALF_CLOSED_IDLE_TIMEOUT).await;
+        if self.is_pending_read {
+            let mut crowded = self.crowded.subscribe();
+            tokio::select! {
+                () = self.demand.wanted(StreamKind::Listing) => {}
+                () = self.demand.wanted(StreamKind::Watch) => {}
+                _ = crowded.changed() => {}
+            }
+        }
     }
 
     /// Resolves when a write that is blocked from now on must fail.
@@ -186,10 +208,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for StallGuard<S> {
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         // hyper flushes whenever it has nothing left to write.
-        if self.stall.lock().timeouts.stream.is_some() {
-            let Self { stream, hangup, .. } = &mut *self;
-            hangup.probe(Pin::new(stream), context)?;
+        let Self {
+            stream,
+            hangup,
+            stall,
+            ..
+        } = &mut *self;
+        let stall = stall.lock();
+        if stall.is_pending_read || stall.timeouts.stream.is_some() {
+            let timeout = || stall.clone().abandoned().boxed();
+            hangup.probe(Pin::new(&mut *stream), context, timeout)?;
         }
+        drop(stall);
         // TLS buffers writes, so a flush or shutdown can block too.
         let flushed = Pin::new(&mut self.stream).poll_flush(context);
         if flushed.is_ready() {

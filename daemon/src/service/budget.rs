@@ -167,7 +167,9 @@ impl Charge {
             let demand = &self.caller.unauthenticated().demand;
             match self.resource {
                 Resource::Listings => demand.want(StreamKind::Listing),
-                Resource::Watches | Resource::WatchListings => demand.want(StreamKind::Watch),
+                Resource::Watches | Resource::WatchListings | Resource::Waits => {
+                    demand.want(StreamKind::Watch);
+                }
                 _ => {}
             }
             Box::pin(tokio::time::sleep(BUDGET_POLL_INTERVAL)).await;
