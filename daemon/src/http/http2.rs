@@ -3,7 +3,6 @@
 //! Each concurrent request after a connection's first takes a connection slot. A client can stall one response through flow
 //! control while the socket stays writable, so write timeouts follow each response's buffers instead of the socket.
 
-use std::convert::Infallible;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -11,16 +10,17 @@ use std::time::Duration;
 
 use axum::body::{Body, HttpBody};
 use bytes::Bytes;
-use hyper::body::{Frame, Incoming};
+use hyper::body::{Frame, Incoming, SizeHint};
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Semaphore, watch};
+use tokio::task::JoinError;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::connection::{Connection, Shared};
+use super::connection::{Connection, Shared, is_read};
 use super::stall::Stall;
 use crate::limits::{HEAD_TIMEOUT, MAX_HEAD_BYTES, MAX_HTTP2_STREAMS, STREAM_CHUNK_BYTES};
 
@@ -57,14 +57,21 @@ pub(super) async fn serve(mut connection: Connection, stream: impl AsyncRead + A
     let service = service_fn(move |request: hyper::Request<Incoming>| {
         let shared = Arc::clone(&shared);
         async move {
-            let mut response = shared.app.answer_from(client, request.map(Body::new)).await;
+            let request = request.map(|body| Body::new(RequestBody(body)));
+            let mut response = if is_read(&request) {
+                shared.app.answer_from(client, request).await
+            } else {
+                // A reset drops this future but does not stop a write, which must keep its share of the budgets.
+                let app = shared.app.clone();
+                tokio::spawn(async move { app.answer_from(client, request).await }).await?
+            };
             let backlog = BACKLOG.get();
             backlog.send_modify(|backlog| {
                 backlog
                     .stall
                     .respond((shared.policy)(response.headers()), &mut response);
             });
-            Ok::<_, Infallible>(response.map(|body| TrackedBody {
+            Ok::<_, JoinError>(response.map(|body| TrackedBody {
                 body,
                 rest: Bytes::new(),
                 backlog,
@@ -184,6 +191,28 @@ impl Streams {
     }
 }
 
+/// A request's body. hyper reports a reset with `NO_ERROR` as its end, which would store a part of a value.
+struct RequestBody(Incoming);
+
+impl HttpBody for RequestBody {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        Poll::Ready(match ready!(Pin::new(&mut self.0).poll_frame(context)) {
+            None if !self.0.is_end_stream() => Some(Err(axum::Error::new("the stream was reset"))),
+            frame => frame.map(|frame| frame.map_err(axum::Error::new)),
+        })
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.0.size_hint()
+    }
+}
+
 /// Splits a body into pieces that count in the backlog until hyper drops them.
 struct TrackedBody {
     body: Body,
@@ -234,6 +263,8 @@ impl Drop for Piece {
 
 #[cfg(test)]
 mod tests {
+    use std::convert::Infallible;
+
     use hyper::client::conn::http2::{Builder, SendRequest};
     use hyper_util::rt::TokioExecutor;
     use kvdb::{Key, Node, NodeOptions};
