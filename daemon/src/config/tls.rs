@@ -7,6 +7,8 @@ use std::sync::Arc;
 use kvdb_client::{read_identity, read_roots};
 use rustls::ServerConfig;
 use rustls::crypto::aws_lc_rs::default_provider;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::sign::SingleCertAndKey;
@@ -23,6 +25,8 @@ pub(crate) struct TlsConfig {
     pub(crate) clients: Arc<dyn ClientCertVerifier>,
     /// When the server's certificate is valid, in Unix seconds.
     pub(crate) validity: Range<i64>,
+    /// The same for the client CA that expires first.
+    pub(crate) client_ca_validity: Option<Range<i64>>,
     pub(crate) files: TlsFiles,
     /// The [`TlsFiles::digest`] from before they were loaded.
     pub(crate) digest: [u8; 32],
@@ -90,9 +94,14 @@ impl TlsFiles {
     pub(crate) fn load(&self) -> Loaded<TlsConfig> {
         let (digest, clients) = (self.digest(), self.verifier()?);
         let identity = read_identity(&self.certificate, &self.key)?;
-        let (_, certificate) = x509_parser::parse_x509_certificate(identity.end_entity_cert()?)?;
-        let validity = certificate.validity();
-        let validity = validity.not_before.timestamp()..validity.not_after.timestamp();
+        let validity = validity_of(identity.end_entity_cert()?)?;
+        let mut authorities = Vec::new();
+        if let Some(path) = &self.client_ca {
+            for authority in CertificateDer::pem_slice_iter(&std::fs::read(path)?) {
+                // rustls trusts a CA whatever its dates, even unreadable ones.
+                authorities.extend(validity_of(&authority?));
+            }
+        }
         let mut server = ServerConfig::builder_with_provider(default_provider().into())
             .with_safe_default_protocol_versions()?
             .with_client_cert_verifier(Arc::clone(&clients))
@@ -102,8 +111,15 @@ impl TlsFiles {
             server: server.into(),
             clients,
             validity,
+            client_ca_validity: authorities.into_iter().min_by_key(|it| it.end),
             files: self.clone(),
             digest,
         })
     }
+}
+
+fn validity_of(certificate: &CertificateDer<'_>) -> Loaded<Range<i64>> {
+    let (_, certificate) = x509_parser::parse_x509_certificate(certificate)?;
+    let validity = certificate.validity();
+    Ok(validity.not_before.timestamp()..validity.not_after.timestamp())
 }

@@ -61,12 +61,13 @@ pub(super) async fn serve(
     }
 }
 
-/// Loads the files again whenever they have changed, and tells the service when the certificate expires.
+/// Loads the files again whenever they have changed, and tells the service when the certificates expire.
 pub(super) async fn renew(config: watch::Sender<TlsConfig>, service: &Service) -> Infallible {
     let (mut seen, mut tried) = (None, None);
     loop {
         let current = config.borrow().clone();
         *service.certificate.lock() = Some(current.validity);
+        *service.client_ca.lock() = current.client_ca_validity;
         sleep(MONITOR_INTERVAL).await;
         let files = current.files.clone();
         let digest = spawn_blocking(move || files.digest()).await.ok();

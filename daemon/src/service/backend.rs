@@ -34,6 +34,8 @@ pub(crate) struct Service {
     pub(crate) quotas: Quotas,
     /// When the server's certificate is valid, in Unix seconds.
     pub(crate) certificate: Mutex<Option<Range<i64>>>,
+    /// The same for the client CA that expires first.
+    pub(crate) client_ca: Mutex<Option<Range<i64>>>,
     /// Signals that a new listing or watch needs the slot of a stalled one.
     pub(crate) demand: StreamDemand,
     pub(super) node: Node,
@@ -88,6 +90,7 @@ impl Service {
             budget: Budget::new(file_limit()),
             quotas: Quotas::default(),
             certificate: Mutex::default(),
+            client_ca: Mutex::default(),
             demand: demand.unwrap_or_default(),
             id: node.peer_id(),
             node,

@@ -35,8 +35,12 @@ async fn report(service: &Service) -> Infallible {
         let founding = service.check_founding(&mut unconfirmed).await;
         let open = kvdb::task::spawn_blocking(open_files).await.ok().flatten();
         let validity = service.certificate.lock().clone();
+        let authority = service.client_ca.lock().clone();
         let findings = [
-            validity.and_then(certificate),
+            // A node has one condition for each reason.
+            validity
+                .and_then(certificate)
+                .or_else(|| client_ca(authority?)),
             open.and_then(descriptors),
             overload(&service.budget),
             founding,
@@ -67,22 +71,34 @@ fn descriptors(open: usize) -> Option<Finding> {
     (open >= limit - limit / 10).then(|| (Reason::DescriptorsLow, message()))
 }
 
-fn certificate(validity: Range<i64>) -> Option<Finding> {
+/// The reason and a description, if a certificate has expired or soon will.
+fn expiry(validity: Range<i64>) -> Option<Finding> {
     let left = validity.end - i64::try_from(unix_ms() / 1_000).ok()?;
-    let (reason, state) = match left {
+    Some(match left {
         ..0 => (Reason::CertificateExpired, "has expired".to_owned()),
         _ if left > EXPIRY_NOTICE_SECONDS.min((validity.end - validity.start) / 5) => return None,
         _ => (
             Reason::CertificateExpiring,
             format!("expires within {} h", left / 3_600 + 1),
         ),
-    };
-    Some((
-        reason,
-        format!(
-            "the certificate in http.tls_cert {state}; replace its files, which load by themselves"
-        ),
-    ))
+    })
+}
+
+fn certificate(validity: Range<i64>) -> Option<Finding> {
+    let (reason, state) = expiry(validity)?;
+    let message = format!(
+        "the certificate in http.tls_cert {state}; replace its files, which load by themselves"
+    );
+    Some((reason, message))
+}
+
+/// Only ever a warning, because the node keeps serving the clients of an expired CA.
+fn client_ca(validity: Range<i64>) -> Option<Finding> {
+    let (_, state) = expiry(validity)?;
+    let message = format!(
+        "a CA in http.tls_client_ca {state}, and stays trusted while it is in the file; renew or remove it"
+    );
+    Some((Reason::CertificateExpiring, message))
 }
 
 fn overload(budget: &Budget) -> Option<Finding> {

@@ -118,6 +118,12 @@ async fn process(service: &Service, out: &mut Scrape) -> Result<(), Problem> {
         "When a TLS certificate expires",
     )
     .by("listener", expiry.map(|at| ("http", at)));
+    let expiry = service.client_ca.lock().as_ref().map(|it| it.end.max(0));
+    out.metric(
+        "client_ca_expiry_timestamp_seconds",
+        "When the first client CA expires",
+    )
+    .by("listener", expiry.map(|at| ("http", at)));
     out.metric(
         "clock_skew_seconds",
         "How far the clock is from the other nodes'",

@@ -195,21 +195,25 @@ fn incomplete_or_invalid_tls_settings_prevent_startup() {
     }
 }
 
-#[tokio::test]
-async fn alpn_selects_http2() {
-    let files = certificates();
-    let node = Reloadable::start(files.path(), SERVER);
+fn http2_config(files: &Path) -> Arc<rustls::ClientConfig> {
     let provider = rustls::crypto::aws_lc_rs::default_provider();
     let mut config = rustls::ClientConfig::builder_with_provider(provider.into())
         .with_safe_default_protocol_versions()
         .unwrap()
-        .with_root_certificates(read_roots(&files.path().join("a.ca")).unwrap())
+        .with_root_certificates(read_roots(&files.join("a.ca")).unwrap())
         .with_no_client_auth();
     config.alpn_protocols = vec![b"http/1.1".into(), b"h2".into()];
+    config.into()
+}
+
+#[tokio::test]
+async fn alpn_selects_http2() {
+    let files = certificates();
+    let node = Reloadable::start(files.path(), SERVER);
     let tcp = tokio::net::TcpStream::connect(&node.url["https://".len()..])
         .await
         .unwrap();
-    let tls = tokio_rustls::TlsConnector::from(Arc::new(config))
+    let tls = tokio_rustls::TlsConnector::from(http2_config(files.path()))
         .connect("127.0.0.1".try_into().unwrap(), tcp);
     let handshake = hyper::client::conn::http2::handshake(
         TokioExecutor::new(),
@@ -271,4 +275,104 @@ fn expired_certificate_is_reported_and_its_renewal_loads_by_itself() {
         |log| log.contains("cleared reason=\"certificate_expired"),
     );
     round_trip(&client(&node.url, files.path(), "b.ca", None)).unwrap();
+}
+
+#[test]
+fn expired_client_ca_is_reported_and_leaves_the_node_ready() {
+    let files = certificates();
+    let mut expired = CertificateParams::default();
+    expired.not_after = rcgen::date_time_ymd(2001, 1, 1);
+    let expired = expired.self_signed(&KeyPair::generate().unwrap()).unwrap();
+    let current = std::fs::read_to_string(files.path().join("b.ca")).unwrap();
+    std::fs::write(files.path().join("b.ca"), current.clone() + &expired.pem()).unwrap();
+    let node = Reloadable::start(files.path(), &format!("{SERVER}tls_client_ca = 'b.ca'"));
+    let logged = |text| until(|| node.running.log(), |log| log.contains(text));
+    logged("a CA in http.tls_client_ca has expired");
+    let client = client(&node.url, files.path(), "a.ca", Some("b"));
+    assert_eq!(text(&client, "/readyz"), "ready\n");
+    assert!(
+        text(&client, "/metrics")
+            .contains("client_ca_expiry_timestamp_seconds{listener=\"http\"} 978307200\n")
+    );
+    std::fs::write(files.path().join("b.ca"), current).unwrap();
+    logged("cleared reason=\"certificate_expiring");
+}
+
+fn text(client: &Client, path: &str) -> String {
+    let response = client.send(Method::GET, path, "", &[]).unwrap();
+    String::from_utf8(read_body(response, true).unwrap()).unwrap()
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn http2_reset_stores_no_partial_value_and_frees_no_memory_of_a_running_write() {
+    use std::io::{Read as _, Write as _};
+
+    use harness::disk::{Disk, Field};
+
+    const END_STREAM: u8 = 1;
+    let files = certificates();
+    let mut node = harness::Node::new(env!("CARGO_BIN_EXE_kvdb"));
+    let disk = Disk::under(&mut node);
+    node.set("KVDB_HTTP_TLS_CERT", files.path().join("a.pem"))
+        .set("KVDB_HTTP_TLS_KEY", files.path().join("a.key"))
+        .set("KVDB_FLEET_SINGLE", "true")
+        .set("KVDB_FLEET_DEADLINE_MS", "60000")
+        .set("KVDB_DATABASES", "d")
+        .spawn();
+    let client = client(
+        &node.url().replace("http", "https"),
+        files.path(),
+        "a.ca",
+        None,
+    );
+    harness::wait_for("a write", || round_trip(&client));
+    let wait_metric = |line: &str| until(|| text(&client, "/metrics"), |all| all.contains(line));
+    let session =
+        rustls::ClientConnection::new(http2_config(files.path()), "127.0.0.1".try_into().unwrap());
+    let socket = std::net::TcpStream::connect(("127.0.0.1", node.http)).unwrap();
+    let mut tls = rustls::StreamOwned::new(session.unwrap(), socket);
+    let frame = |kind: u8, flags: u8, stream: u8, payload: &[u8]| {
+        [
+            &payload.len().to_be_bytes()[size_of::<usize>() - 3..],
+            &[kind, flags, 0, 0, 0, stream],
+            payload,
+        ]
+        .concat()
+    };
+    // HPACK literals for :method, :scheme, :path and :authority.
+    let head = b"\x02\x03PUT\x87\x04\x16/v1/databases/d/keys/k\x01\x09localhost";
+    let put = |stream, flags| {
+        [
+            frame(1, 4, stream, head),
+            frame(0, flags, stream, &[7; 16_000]),
+        ]
+        .concat()
+    };
+    let reset = |stream, code| frame(3, 0, stream, &[0, 0, 0, code]);
+    let charged = "kvdb_budget_used{resource=\"bytes\"} 48000\n";
+
+    let preface = [
+        b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".into(),
+        frame(4, 0, 0, &[]),
+        put(1, 0),
+    ];
+    tls.write_all(&preface.concat()).unwrap();
+    wait_metric(charged);
+    tls.write_all(&reset(1, 0)).unwrap();
+    wait_metric("kvdb_budget_used{resource=\"requests\"} 0\n");
+    assert!(!text(&client, "/v1/databases/d/list?keys_only=true").contains("\"/k\""));
+
+    disk.set(Field::SyncNs, 600_000_000_000);
+    tls.write_all(&put(3, END_STREAM)).unwrap();
+    wait_metric(charged);
+    // The reply to the ping shows that the reset has arrived.
+    tls.write_all(&[reset(3, 8), frame(6, 0, 0, b"ping~~~~")].concat())
+        .unwrap();
+    let (mut received, mut byte) = (Vec::new(), [0]);
+    while !received.ends_with(b"ping~~~~") {
+        tls.read_exact(&mut byte).unwrap();
+        received.extend(byte);
+    }
+    assert!(text(&client, "/metrics").contains(charged));
 }
