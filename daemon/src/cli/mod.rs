@@ -10,6 +10,7 @@ mod compact;
 mod dag;
 mod database;
 mod export;
+mod exposed;
 mod failure;
 mod fleet;
 mod health;

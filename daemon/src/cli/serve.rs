@@ -103,6 +103,7 @@ pub(super) fn up(mut args: RunArgs) -> Result<(), Failure> {
 /// `kvdb run`
 pub(super) fn run(args: RunArgs) -> Result<(), Failure> {
     let mut config = configuration(args.clone())?;
+    config.warnings.extend(super::exposed::secrets_in_flags());
     if args.check {
         config.warnings.iter().for_each(note);
         return Ok(());

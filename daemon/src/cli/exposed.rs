@@ -1,0 +1,27 @@
+//! Warns of secrets on a node's command line, which stay in `ps` for as long as it runs.
+
+/// Each flag that takes a secret, and what to use instead.
+const SECRET_FLAGS: [(&str, &str); 5] = [
+    ("--join", "--fleet-join-file or KVDB_FLEET_JOIN"),
+    ("--fleet-join", "--fleet-join-file or KVDB_FLEET_JOIN"),
+    ("--fleet-secret", "--fleet-secret-file or KVDB_FLEET_SECRET"),
+    (
+        "--p2p-network-key",
+        "--p2p-network-key-file or KVDB_P2P_NETWORK_KEY",
+    ),
+    (
+        "--http-tokens",
+        "the configuration file or KVDB_HTTP_TOKENS",
+    ),
+];
+
+pub(super) fn secrets_in_flags() -> impl Iterator<Item = String> {
+    std::env::args_os().filter_map(|argument| {
+        let argument = argument.to_string_lossy();
+        let name = argument.split('=').next()?;
+        let (flag, instead) = SECRET_FLAGS.iter().find(|(flag, _)| *flag == name)?;
+        Some(format!(
+            "other users can see the secret of {flag} in `ps`; use {instead}"
+        ))
+    })
+}
