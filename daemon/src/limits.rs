@@ -85,7 +85,7 @@ pub(crate) const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) const MEMORY_BUDGET_BYTES: usize = 256 << 20;
 /// Memory that a request may use outside that budget, in bytes.
 pub(crate) const UNCHARGED_BYTES: usize = 32 << 10;
-/// Most threads that parse large bodies and compile patterns; half of the cores if that is fewer.
+/// Most threads that parse large bodies and compile patterns, and most that verify databases; half of the cores if that is fewer.
 pub(crate) const MAX_COMPUTE_JOBS: usize = 4;
 /// Interval between the attempts of a request that waits for a budget.
 pub(crate) const BUDGET_POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -11,7 +11,7 @@ use hoarder::limits::{MAX_FORWARDED_READS, STREAM_SLOT_WAIT};
 use kvdb::limits::{MAX_LIST_STREAMS, MAX_STORE_OPEN_FILES, MAX_WATCHERS};
 use prometheus_client::metrics::counter::Counter;
 use strum::{EnumCount, VariantArray};
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::{Caller, StreamKind, blocking};
 use crate::limits::{
@@ -65,6 +65,8 @@ impl<T> PerResource<T> {
 pub(super) struct Usage {
     pub(super) held: PerResource<AtomicUsize>,
     jobs: Arc<Semaphore>,
+    /// Apart from the jobs, which are short.
+    scans: Arc<Semaphore>,
 }
 
 impl Default for Usage {
@@ -72,10 +74,11 @@ impl Default for Usage {
         static CORES: std::sync::LazyLock<usize> = std::sync::LazyLock::new(|| {
             std::thread::available_parallelism().map_or(1, usize::from)
         });
-        let jobs = Arc::new(Semaphore::new((*CORES / 2).clamp(1, MAX_COMPUTE_JOBS)));
+        let threads = || Arc::new(Semaphore::new((*CORES / 2).clamp(1, MAX_COMPUTE_JOBS)));
         Self {
             held: PerResource::default(),
-            jobs,
+            jobs: threads(),
+            scans: threads(),
         }
     }
 }
@@ -131,19 +134,37 @@ impl Caller {
         &self,
         work: impl FnOnce() -> Result<T, Problem> + Send + 'static,
     ) -> Result<T, Problem> {
-        let mut permits = Vec::new();
-        for usage in self
-            .usage()
-            .into_iter()
-            .chain([&self.unauthenticated().budget.usage])
-        {
-            permits.push(Arc::clone(&usage.jobs).acquire_owned().await);
-        }
+        let turn = self.turn(|usage| &usage.jobs).await;
         blocking(move || {
-            let _held_even_if_cancelled = permits;
+            let _held_even_if_cancelled = turn;
             work()
         })
         .await
+    }
+
+    /// Runs a scan that cannot be paused or cancelled, with a listing's slot. A few run at once, and tokens take turns.
+    pub(super) async fn scan<T: Send + 'static>(
+        &self,
+        scan: impl Future<Output = T> + Send + 'static,
+    ) -> Result<T, Problem> {
+        let slot = self.slot(Resource::Listings).await?;
+        let turn = self.turn(|usage| &usage.scans).await;
+        self.check_valid()?;
+        let task = tokio::spawn(async move {
+            let _held_even_if_cancelled = (slot, turn);
+            scan.await
+        });
+        task.await
+            .map_err(|error| Problem::new(Code::Internal, error.to_string()))
+    }
+
+    /// Queues at the token and then at the node, so that a token's backlog does not delay the others.
+    async fn turn(&self, threads: fn(&Usage) -> &Arc<Semaphore>) -> Vec<OwnedSemaphorePermit> {
+        let (mut permits, node) = (Vec::new(), &self.unauthenticated().budget.usage);
+        for usage in self.usage().into_iter().chain([node]) {
+            permits.extend(Arc::clone(threads(usage)).acquire_owned().await);
+        }
+        permits
     }
 }
 

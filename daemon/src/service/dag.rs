@@ -18,6 +18,7 @@ impl Read<'_> {
 
     pub(crate) async fn recent_blocks(&self, limit: u8) -> ReadResult<api::RecentBlocks> {
         let (service, reader) = self.open().await?;
+        let _slot = self.caller.slot(Resource::Listings).await?;
         let nodes = self.served(service, reader.recent_blocks(limit).await)?;
         Ok(nodes.map(|nodes| api::RecentBlocks {
             blocks: nodes.iter().map(dag_node).collect(),

@@ -48,6 +48,7 @@ pub(crate) async fn purge(
         .after_sync()
         .await?
         .authorize_in(Scope::Admin, name, Target::Database)?;
+    let _slot = caller.slot(Resource::Listings).await?;
     Ok(describe(&match service.member() {
         Some(member) => {
             let fleet = caller.guard(member);

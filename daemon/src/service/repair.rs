@@ -58,11 +58,13 @@ pub(crate) async fn verify(
     peer: Option<PeerId>,
 ) -> Result<api::Verified, Problem> {
     let service = caller.authorize_in(Scope::Admin, name, Target::Database)?;
-    let _slot = caller.slot(Resource::Listings).await?;
     match replica(service, name).await? {
         Replica::Open(database) => {
-            let mut report = report(&database.verify().await?);
+            let scanned = database.clone();
+            let verified = caller.scan(async move { scanned.verify().await });
+            let mut report = report(&verified.await??);
             if let Some(peer) = peer {
+                let _slot = caller.slot(Resource::Listings).await?;
                 report.compared = Some(comparison(&database.compare(peer).await?));
             }
             Ok(report)
