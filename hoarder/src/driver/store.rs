@@ -15,7 +15,7 @@ use kvdb::{
     Batch, Database, DropError, ListItem, ListOptions, Node, OpenDatabaseError, Prefix, ReadError,
     WaitError, WriteError, Written,
 };
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 use tokio::task::JoinHandle;
 
 use super::Event;
@@ -292,6 +292,21 @@ fn answer(database: &Database, call: u64, written: Result<Written, WriteError>) 
     }
 }
 
+/// The values that this process has read for calls and not yet sent: 128 MiB. Smaller ones are bounded by the number of calls.
+static LARGE_VALUES: Semaphore = Semaphore::const_new(4_096);
+const VALUE_UNIT_BYTES: usize = 32 << 10;
+
+struct Charged {
+    payload: Bytes,
+    _memory: SemaphorePermit<'static>,
+}
+
+impl AsRef<[u8]> for Charged {
+    fn as_ref(&self) -> &[u8] {
+        &self.payload
+    }
+}
+
 pub(super) fn read(database: Database, call: u64, payload: Bytes, events: mpsc::Sender<Event>) {
     report(events, async move {
         let said = |code, payload: Bytes| Input::Answered(call, code, payload);
@@ -308,16 +323,27 @@ pub(super) fn read(database: Database, call: u64, payload: Bytes, events: mpsc::
                 Err(_) => return said(Code::NotReady, Bytes::new()),
             }
         }
-        let found = match database.get_cached(&get.key) {
-            Ok(entry) => Ok(Ok(entry)),
-            Err(kvdb::NotCached) => {
-                kvdb::task::spawn_blocking(move || database.get(&get.key)).await
-            }
+        let payload = match crate::read::get(database, &get.key).await {
+            Ok(Some(entry)) => encode_entry(&entry),
+            Ok(None) => return said(Code::Absent, Bytes::new()),
+            Err(_) => return said(Code::NotReady, Bytes::new()),
         };
-        match found {
-            Ok(Ok(Some(entry))) => said(Code::Done, encode_entry(&entry)),
-            Ok(Ok(None)) => said(Code::Absent, Bytes::new()),
-            _ => said(Code::NotReady, Bytes::new()),
+        let units = u32::try_from(payload.len() / VALUE_UNIT_BYTES).unwrap_or(u32::MAX);
+        if units == 0 {
+            return said(Code::Done, payload);
+        }
+        match LARGE_VALUES.try_acquire_many(units) {
+            Ok(memory) => said(
+                Code::Done,
+                Bytes::from_owner(Charged {
+                    payload,
+                    _memory: memory,
+                }),
+            ),
+            Err(_) => {
+                let cause = "the holder is sending too many large values; retry later".to_owned();
+                said(Code::Refused, Refusal::Busy { cause }.encode())
+            }
         }
     });
 }

@@ -3,9 +3,11 @@
 use std::time::{Duration, Instant};
 
 use crdt::Key;
-use futures::stream::{self, StreamExt as _};
+use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use hoarder_proto::read::{Query, Record, Request, Version, needs_recheck};
-use kvdb::{Database, Entry, WatchCursors};
+use kvdb::{Database, Entry, ListItem, WatchCursors};
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
 
 use super::{FailureKind, Opened, ReadFailure, ReadStream, Served, replica};
 use crate::limits::WATCH_REPLICATION_TIMEOUT;
@@ -28,6 +30,16 @@ impl Fleet {
             let progress = Box::pin(self.purge_here(database, request, start, wait)).await?;
             return Ok(served(progress, stale));
         }
+        if matches!(request.query, Query::Get(_) | Query::GetMany(_)) {
+            let demand = &self.reads.demand;
+            let read = || async {
+                let records = replica::open(database.clone(), request, demand, None, None);
+                records.await?.try_collect::<Vec<_>>().await
+            };
+            let bytes = |records: &Vec<_>| records.iter().map(value_bytes).sum();
+            let records = self.read_and_recheck(request, stale, read, bytes).await?;
+            return Ok(served(stream::iter(records).map(Ok).boxed(), stale));
+        }
         let located = driver::now();
         let is_watch = matches!(request.query, Query::Watch(..));
         let cursors = is_watch.then(|| cursors(&database, request));
@@ -40,7 +52,9 @@ impl Fleet {
         )
         .await;
         let mut records = opened.map_err(redirect_if_closed)?;
-        self.recheck(request, stale, located).await?;
+        if must_recheck(request, stale, located) {
+            Box::pin(self.recheck(request)).await?;
+        }
         if is_watch && !request.allows_stale() {
             records = until(records, self.cut_off(&request.database));
         }
@@ -54,11 +68,9 @@ impl Fleet {
         key: &Key,
     ) -> Result<Served<Option<Entry>>, ReadFailure> {
         let (database, stale) = self.checked_replica(request).await?;
-        let located = driver::now();
-        let value = replica::get(database, key)
-            .await
-            .map_err(redirect_if_closed)?;
-        self.recheck(request, stale, located).await?;
+        let read = || replica::get(database.clone(), key);
+        let bytes = |entry: &Option<Entry>| entry.as_ref().map_or(0, |it| it.value.len());
+        let value = self.read_and_recheck(request, stale, read, bytes).await?;
         Ok(Served {
             value,
             served_by: self.me,
@@ -66,29 +78,50 @@ impl Fleet {
         })
     }
 
-    /// Fails if the read was slow and this member is no longer a ready holder. A confirmed read also waits until all that it may
-    /// have seen is on a write quorum.
-    async fn recheck(
+    /// Reads values whose size is known only afterwards. A limited number of large results may wait for their recheck; the
+    /// others are dropped, and read again in their turn.
+    async fn read_and_recheck<T, F: Future<Output = Result<T, ReadFailure>>>(
         &self,
         request: &Request,
         stale: bool,
-        located: Instant,
-    ) -> Result<(), ReadFailure> {
-        if request.confirmed
-            && request.needs_quorum_check()
-            && !matches!(request.query, Query::Watch(..))
-        {
-            return match Box::pin(self.write_back(&request.database, request.timeout)).await {
-                Ok(Serving::Here(_)) => Ok(()),
-                _ => Err(ReadFailure::not_holder(Vec::new())),
-            };
+        read: impl Fn() -> F,
+        bytes: fn(&T) -> usize,
+    ) -> Result<T, ReadFailure> {
+        static LARGE_RESULTS: Semaphore = Semaphore::const_new(32);
+        const SMALL_BYTES: usize = 32 << 10;
+        let located = driver::now();
+        let mut values = read().await.map_err(redirect_if_closed)?;
+        if !must_recheck(request, stale, located) {
+            return Ok(values);
         }
-        if needs_recheck(stale, located.elapsed())
-            && Box::pin(self.served(&request.database)).await?.is_none()
-        {
-            return Err(ReadFailure::not_holder(Vec::new()));
+        let mut permit = None;
+        if bytes(&values) > SMALL_BYTES {
+            permit = LARGE_RESULTS.try_acquire().ok();
+            if permit.is_none() {
+                drop(values);
+                let turn = Box::pin(timeout(request.timeout, LARGE_RESULTS.acquire())).await;
+                let busy = "the holder is reading too many large values; retry later";
+                permit = turn.map_err(|_| FailureKind::QueueFull.because(busy))?.ok();
+                values = read().await.map_err(redirect_if_closed)?;
+            }
         }
-        Ok(())
+        Box::pin(self.recheck(request)).await?;
+        drop(permit);
+        Ok(values)
+    }
+
+    /// Fails if this member is no longer a ready holder. A confirmed read also waits until all that it may have seen is on a
+    /// write quorum.
+    async fn recheck(&self, request: &Request) -> Result<(), ReadFailure> {
+        let serves = if writes_back(request) {
+            let written = self.write_back(&request.database, request.timeout).await;
+            matches!(written, Ok(Serving::Here(_)))
+        } else {
+            self.served(&request.database).await?.is_some()
+        };
+        serves
+            .then_some(())
+            .ok_or(ReadFailure::not_holder(Vec::new()))
     }
 
     /// The local replica after any quorum check, and whether it is stale.
@@ -110,6 +143,22 @@ impl Fleet {
             Err(FleetError::NotReady) => Err(ReadFailure::not_holder(Vec::new())),
             Err(error) => Err(error.into()),
         }
+    }
+}
+
+fn writes_back(request: &Request) -> bool {
+    request.confirmed && request.needs_quorum_check() && !matches!(request.query, Query::Watch(..))
+}
+
+/// Whether a read is confirmed, or was so slow that its replica may have fallen behind.
+fn must_recheck(request: &Request, stale: bool, located: Instant) -> bool {
+    writes_back(request) || needs_recheck(stale, located.elapsed())
+}
+
+fn value_bytes(record: &Record) -> usize {
+    match record {
+        Record::Item(ListItem::Entry(entry)) => entry.value.len(),
+        _ => 0,
     }
 }
 

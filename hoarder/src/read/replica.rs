@@ -91,7 +91,7 @@ pub(super) async fn open(
 }
 
 /// Reads a key, on a blocking thread unless it is cached.
-pub(super) async fn get(database: Database, key: &Key) -> Result<Option<Entry>, ReadFailure> {
+pub(crate) async fn get(database: Database, key: &Key) -> Result<Option<Entry>, ReadFailure> {
     if let Ok(entry) = database.get_cached(key) {
         return Ok(entry);
     }
