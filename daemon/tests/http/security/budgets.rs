@@ -1,130 +1,27 @@
 //! Budgets, shares and quotas.
 
-use std::io::Write as _;
-use std::net::TcpStream;
+use std::io::Read as _;
+use std::net::{Shutdown, TcpStream};
 
-use harness::{Node, scale, wait_for};
-use serde_json::json;
+use harness::{Fleet, Node, http, wait_for, wait_ok};
 
 use super::process::Reloadable;
 use super::{User, open_stream};
 use crate::support::{Mode, in_both_modes, until};
 
-const MIB: usize = 1 << 20;
+pub(super) const MIB: usize = 1 << 20;
 
-/// Sends as much of a request as the server takes on each of many connections, and reads nothing.
-fn flood(user: &User, count: usize, line: &str, body: &str, withheld: usize) -> Vec<TcpStream> {
-    let (method, path) = line.split_once(' ').unwrap();
-    let (secret, length) = (&user.secret, body.len() + withheld);
-    let request = format!(
-        "{method} /v1/databases/d/{path} HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {secret}\r\ncontent-length: {length}\r\n\r\n{body}"
-    );
-    let mut clients = Vec::new();
-    for _ in 0..count {
-        let mut socket = TcpStream::connect(&user.url["http://".len()..]).unwrap();
-        socket.set_nonblocking(true).unwrap();
-        let sent = socket.write(request.as_bytes()).unwrap_or(0);
-        clients.push((socket, sent));
-    }
-    for _ in 0..100 {
-        for (socket, sent) in &mut clients {
-            *sent += socket.write(&request.as_bytes()[*sent..]).unwrap_or(0);
-        }
-    }
-    clients.into_iter().map(|(socket, _)| socket).collect()
-}
-
-#[test]
-#[cfg(target_os = "linux")]
-fn one_token_cannot_exhaust_the_node() {
-    let (files, many) = scale((1_024, 450), (4_096, 2_100));
+/// A stopped node with the database `d` and a limit on open files.
+pub(super) fn with_file_limit(files: usize) -> Node {
     let mut node = Node::new(env!("CARGO_BIN_EXE_kvdb"));
     node.launcher = ["sh", "-c", &format!("ulimit -n {files}; exec \"$@\""), "-"]
         .map(String::from)
         .into();
-    node.set("KVDB_DATABASES", "d").start();
-    let root = User::root(&node.url());
-    let other = root.create("other", &json!({ "scopes": ["read", "write"] }));
-    let (zeros, text) = ("\0".repeat(MIB), "x".repeat(MIB));
-    for n in 0..24 {
-        assert_eq!(root.send("PUT", "keys/a/s?seen=", &zeros).status, 200);
-        assert_eq!(root.send("PUT", &format!("keys/a/{n}"), &text).status, 200);
-    }
-    let dot = root.check("PUT", "keys/b", 200).json()["dot"].take();
-    let unknown = format!("{}9999", dot.as_str().unwrap());
-    let costly = format!(
-        "GET list?prefix=/a&regex=(?i){}",
-        "%5Cp%7BAny%7D".repeat(16)
-    );
-    let padded = format!(
-        "{{\"ops\":[{{\"delete\":\"/a/x\",\"seen\":[{}\"\"]}}]}}",
-        "\"\",".repeat(MIB)
-    );
-    let (wait, upload) = (
-        format!("GET wait?dot={unknown}&timeout_ms=60000"),
-        text.repeat(7),
-    );
-    let refusals = |resource: &str| {
-        let series = format!("kvdb_budget_refusals_total{{resource=\"{resource}\"}}");
-        let metrics = root.check("GET", "/metrics", 200).text();
-        metrics
-            .lines()
-            .find(|line| line.starts_with(&series))
-            .map(str::to_owned)
-    };
-    // Socket buffers may take the responses of a flood that names no budget.
-    for (count, line, body, withheld, budget) in [
-        (many, "GET siblings?key=/a/s", "", 0, "bytes"),
-        (many, "GET list?prefix=/a", "", 0, "listings"),
-        (many, "GET watch?prefix=/a&from=list", "", 0, ""),
-        (many, "GET watch?prefix=/a", "", 0, "watches"),
-        (many, "GET keys/a/0", "", 0, ""),
-        (many, "GET history?key=/a/s", "", 0, ""),
-        (
-            many,
-            "POST get-many",
-            r#"{"keys": ["/a/s", "/a/0"]}"#,
-            0,
-            "",
-        ),
-        (many, "PUT keys/a/slow", "x", 1, "requests"),
-        (many / 3, "POST get-many", &upload, 1, "bytes"),
-        (many / 100, "POST batch", &padded, 0, ""),
-        (many / 100, &costly, "", 0, ""),
-        (many, &wait, "", 0, "waits"),
-    ] {
-        let before = refusals(budget);
-        let unread = flood(&root.create_tenant(), count, line, body, withheld);
-        wait_for("a refusal", || {
-            budget.is_empty() || refusals(budget) != before
-        });
-        assert_eq!(node.get("/healthz").unwrap().status, 200, "{line}");
-        assert_eq!(
-            other.send("PUT", "keys/c/large", &text).status,
-            200,
-            "{line}"
-        );
-        for path in [
-            "keys/c/large",
-            "siblings?key=/b",
-            "list?prefix=/c&regex=l",
-            "/metrics",
-        ] {
-            other.check("GET", path, 200);
-        }
-        drop(open_stream(&other.client(), "watch?prefix=/c&from=list"));
-        root.check("DELETE", "/v1/tokens/tenant", 200);
-        let peak = harness::memory(node.pid(), "VmHWM");
-        assert!(peak < 1 << 30, "{line}: {peak} bytes");
-        drop(unread);
-        if !line.contains("wait") {
-            wait_idle(&root);
-        }
-    }
-    assert!(!node.log().contains("Too many open files"));
+    node.set("KVDB_DATABASES", "d");
+    node
 }
 
-fn wait_idle(root: &User) {
+pub(super) fn wait_idle(root: &User) {
     wait_for("the budgets to be released", || {
         let metrics = root.check("GET", "/metrics", 200).text();
         let used = metrics
@@ -133,6 +30,42 @@ fn wait_idle(root: &User) {
         let used: Vec<_> = used.map(|line| line.ends_with(" 0")).collect();
         (used == [true; 6]).then_some(()).ok_or(used)
     });
+}
+
+#[test]
+fn waits_end_when_their_token_does_or_their_client_has_left_and_another_needs_the_slot() {
+    let mut node = with_file_limit(256);
+    node.start();
+    let root = User::root(&node.url());
+    let dot = root.check("PUT", "keys/k", 200).json()["dot"].take();
+    let known = format!("wait?dot={}", dot.as_str().unwrap());
+    let hold = |user: &User, count: usize| {
+        let path = format!("/v1/databases/d/{known}9999&timeout_ms=60000");
+        let header = format!("authorization: Bearer {}\r\n", user.secret);
+        let open = |_| http::stream(&user.url, &path, &header).unwrap();
+        let sockets: Vec<_> = (0..count).map(open).collect();
+        let used = format!("kvdb_budget_used{{resource=\"waits\"}} {count}\n");
+        wait_for(&used, || {
+            root.check("GET", "/metrics", 200).text().contains(&used)
+        });
+        sockets
+    };
+    let response = |mut socket: &TcpStream| {
+        let mut text = String::new();
+        socket.read_to_string(&mut text).unwrap();
+        text
+    };
+    let revoked = hold(&root.create_tenant(), 1);
+    root.check("DELETE", "/v1/tokens/tenant", 200);
+    wait_idle(&root);
+    assert!(response(&revoked[0]).contains("unauthorized"));
+
+    let abandoned = hold(&root, 24);
+    root.check("GET", &known, 429);
+    // The server cannot tell this from a close.
+    abandoned[0].shutdown(Shutdown::Write).unwrap();
+    until(|| root.send("GET", &known, ""), |it| it.status == 200);
+    assert_eq!(response(&abandoned[0]), "");
 }
 
 in_both_modes!(revocation_frees_a_stalled_listing);
@@ -168,4 +101,27 @@ fn quota_counts_siblings_and_admits_deletes() {
     let results = user.send("POST", "write-many", writes).json()["results"].take();
     assert_eq!(results[0]["error"]["code"], "disk_full");
     until(put, |response| response.status == 200);
+}
+
+#[test]
+fn quota_holds_through_every_member_of_a_fleet() {
+    let mut fleet = Fleet::new(env!("CARGO_BIN_EXE_kvdb"), 3)
+        .with("KVDB_DATABASES", "d")
+        .with("KVDB_FLEET_HOLDERS", "2")
+        .with("KVDB_STORE_QUOTAS_MIB", "d=1");
+    fleet.start();
+    fleet.wait_converged("d");
+    let put = |n: usize| {
+        let path = format!("/v1/databases/d/keys/k/{n}");
+        let put = || fleet[n % 3].request("PUT", &path, [0; 20_000]).unwrap();
+        until(put, |it| [200, 507].contains(&it.status)).status
+    };
+    let accepted = (0..90).filter(|n| put(*n) == 200).count();
+    // Each member may exceed the quota by a sixteenth.
+    assert!((52..=52 * 19 / 16).contains(&accepted), "{accepted}");
+    assert_eq!([0, 1, 2].map(put), [507; 3]);
+    wait_ok("the deletion", || {
+        fleet[0].request("POST", "/v1/databases/d/delete-prefix?prefix=/k", "")
+    });
+    wait_for("space", || [0, 1, 2].map(put) == [200; 3]);
 }

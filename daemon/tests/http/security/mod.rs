@@ -1,6 +1,8 @@
 //! Tokens, TLS, reloading and private fleets.
 
 mod budgets;
+#[cfg(target_os = "linux")]
+mod floods;
 mod limits;
 mod private;
 mod process;
