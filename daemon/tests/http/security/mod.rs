@@ -4,6 +4,7 @@ mod budgets;
 #[cfg(target_os = "linux")]
 mod floods;
 mod limits;
+mod operations;
 mod private;
 mod process;
 mod revocation;
