@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 use std::sync::Mutex;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
@@ -10,6 +10,7 @@ use std::time::Duration;
 use harness::{Fleet, Node, scale, wait_for, wait_ok};
 use rustix::process::{Pid, Resource, Signal, getrlimit, kill_process, setrlimit};
 use serde_json::{Value, json};
+use socket2::{Domain, Socket, Type};
 
 use super::budgets::{MIB, wait_idle, with_file_limit};
 use super::{ALL_SCOPES, User};
@@ -191,7 +192,14 @@ impl Flood {
 
 /// Sends as much of a request as the server takes on each of many connections, and reads nothing.
 fn send_many(url: &str, count: usize, request: &[u8]) -> Vec<TcpStream> {
-    let connect = || TcpStream::connect(&url["http://".len()..]).unwrap();
+    let address: SocketAddr = url["http://".len()..].parse().unwrap();
+    let connect = || {
+        let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+        // With loopback's large segments, the kernel would buffer gigabytes in the node's place.
+        socket.set_tcp_mss(1_400).unwrap();
+        socket.connect(&address.into()).unwrap();
+        TcpStream::from(socket)
+    };
     // The first is complete, so that the route has real work even if all others stall.
     let mut clients = vec![(connect(), request.len())];
     clients[0].0.write_all(request).unwrap();
@@ -201,9 +209,13 @@ fn send_many(url: &str, count: usize, request: &[u8]) -> Vec<TcpStream> {
         let sent = socket.write(request).unwrap_or(0);
         clients.push((socket, sent));
     }
-    for _ in 0..100 {
+    let mut progress = 1;
+    while std::mem::take(&mut progress) > 0 {
+        std::thread::sleep(Duration::from_millis(10));
         for (socket, sent) in clients.iter_mut().filter(|it| it.1 < request.len()) {
-            *sent += socket.write(&request[*sent..]).unwrap_or(0);
+            let written = socket.write(&request[*sent..]).unwrap_or(0);
+            *sent += written;
+            progress += written;
         }
     }
     clients.into_iter().map(|(socket, _)| socket).collect()
@@ -302,6 +314,7 @@ fn flood_under_the_cap(target: Target) {
 fn start_fleet(nodes: Vec<Node>) -> Vec<Node> {
     let mut fleet = Fleet::of(nodes)
         .with("KVDB_DATABASES", "d,e")
+        .with("KVDB_FLEET_DEADLINE_MS", "60000")
         .with("KVDB_FLEET_HOLDERS", "1")
         .with("KVDB_FLEET_QUIET_MS", "500");
     fleet.start();
