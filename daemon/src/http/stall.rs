@@ -177,6 +177,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for StallGuard<S> {
     ) -> Poll<io::Result<()>> {
         if let Some(byte) = self.hangup.peeked.take_if(|_| buffer.remaining() > 0) {
             buffer.put_slice(&[byte]);
+            // Otherwise probes and reads would alternate, and take a body one byte at a time.
+            let _pending = Pin::new(&mut self.stream).poll_read(context, buffer)?;
             return Poll::Ready(Ok(()));
         }
         Pin::new(&mut self.stream).poll_read(context, buffer)
