@@ -3,6 +3,7 @@
 use kvdb::{Batch, Entry, Expiry, Key, Op, RequestId};
 use kvdb_client::api::{FoundValue, GetResult, GetResults, WriteResult, WriteResults};
 
+use super::budget::Resource;
 use super::grant::Target;
 use super::read::{Read, ReadResult};
 use super::write::Write;
@@ -23,6 +24,9 @@ impl Read<'_> {
         let keys: Vec<_> = keys.iter().map(admit).collect();
         let admitted: Vec<_> = keys.iter().flatten().cloned().collect();
         let found = self.served(service, reader.get_many(&admitted).await)?;
+        // Refuses a response that cannot fit before the cost of encoding it.
+        let bytes = found.value.iter().flatten().map(|it| it.value.len()).sum();
+        self.caller.charge(Resource::Bytes).try_set(bytes)?;
         Ok(found.map(|entries| {
             let mut entries = entries.into_iter();
             let results = keys.into_iter().map_while(|key| match key {
