@@ -113,7 +113,7 @@ fn quota_holds_through_every_member_of_a_fleet() {
     fleet.wait_converged("d");
     let put = |n: usize| {
         let path = format!("/v1/databases/d/keys/k/{n}");
-        let put = || fleet[n % 3].request("PUT", &path, [0; 20_000]).unwrap();
+        let put = || fleet[n % 3].request("PUT", &path, vec![0; 20_000]).unwrap();
         until(put, |it| [200, 507].contains(&it.status)).status
     };
     let accepted = (0..90).filter(|n| put(*n) == 200).count();

@@ -171,10 +171,10 @@ impl Flood {
             "<seen>" => {
                 json!({ "ops": [{ "delete": "/x", "seen": vec![""; 2 * MIB] }] }).to_string()
             }
-            "<batch>" => json!({ "ops": Value::from_iter(puts(16_384, 200)) }).to_string(),
+            "<batch>" => json!({ "ops": puts(16_384, 200).collect::<Value>() }).to_string(),
             "<writes>" => {
                 let writes = puts(256, 32_000).map(|op| json!({ "op": op }));
-                json!({ "writes": Value::from_iter(writes) }).to_string()
+                json!({ "writes": writes.collect::<Value>() }).to_string()
             }
             literal => literal.to_owned(),
         }

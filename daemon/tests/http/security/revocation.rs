@@ -44,7 +44,7 @@ fn send_after_revocation<const N: usize>(
     thread::scope(|scope| {
         let sent =
             requests.map(|(user, method, path)| scope.spawn(move || user.send(method, path, "")));
-        let waiting = format!("kvdb_budget_used{{resource=\"requests\"}} {}\n", N);
+        let waiting = format!("kvdb_budget_used{{resource=\"requests\"}} {N}\n");
         wait_for("the requests to wait", || {
             observer
                 .check("GET", "/metrics", 200)
