@@ -200,7 +200,21 @@ impl Database {
             }));
         }
         // The value is kept apart: read both from one snapshot, so that no write comes between.
-        Ok(self.siblings(key)?.into_iter().next())
+        self.with_view(|view| {
+            let row = view.row(key).map_err(|error| read_error(&error))?;
+            let Some(winner) = row.winner(now) else {
+                return Ok(None);
+            };
+            Ok(Some(Entry {
+                key: key.clone(),
+                value: kvdb_proto::list::value(view, key, winner)?,
+                len: winner.len,
+                dot: winner.dot,
+                stamp: winner.stamp,
+                expiry: winner.expiry,
+                siblings: row.visible(now).count(),
+            }))
+        })
     }
 
     /// As [`Self::get`], but never waits for the disk, so an async task can call it directly.
