@@ -635,6 +635,9 @@ impl Controller {
         self.leases.advance(&self.cx.own(&self.cx.registry_id));
         for database in self.calls.calls.databases().collect::<Vec<_>>() {
             self.call_path().advance_check(database, now);
+            if self.calls.holds_writes(&database) {
+                self.cx.reconcile.want(database);
+            }
         }
         self.call_path().advance_committer();
         for database in &self.databases.fenced {

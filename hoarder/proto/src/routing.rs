@@ -292,7 +292,10 @@ impl Calls {
     /// The writes of local callers that wait here.
     pub(crate) fn held_writes(&self) -> Vec<u64> {
         let is_held = |call: &Call| {
-            call.stage == Stage::Held && call.here && call.is_write() && call.may_forward()
+            call.stage == Stage::Held
+                && call.sent.is_none()
+                && call.is_write()
+                && call.may_forward()
         };
         self.open
             .iter()

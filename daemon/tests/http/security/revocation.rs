@@ -75,3 +75,24 @@ fn revocation_ends_only_the_waiting_writes_of_its_token() {
     root.check("GET", "keys/a/late", 404);
     root.check("GET", "keys/a/kept", 200);
 }
+
+#[test]
+#[ignore = "slow"]
+fn member_that_missed_a_revocation_forwards_no_write() {
+    let (fleet, links, root, holders) = start(2);
+    let outsider = fleet.members().find(|it| !holders.contains(it)).unwrap();
+    let url = fleet[outsider].url();
+    let tenant = root.create_tenant().at(&url);
+    let other = root
+        .create("other", &json!({ "scopes": ["write"] }))
+        .at(&url);
+    let requests = [
+        (&tenant, "PUT", "keys/a/late"),
+        (&tenant, "DELETE", "keys/a/kept?durability=local"),
+        (&other, "PUT", "keys/b"),
+    ];
+    let statuses = send_after_revocation((&links, outsider), &root, requests);
+    assert_eq!(statuses, [503, 503, 200]);
+    root.check("GET", "keys/a/late", 404);
+    root.check("GET", "keys/a/kept", 200);
+}

@@ -433,6 +433,9 @@ impl CallPath<'_> {
         // Finding the other holders costs more than all the rest.
         let (holders, decider) = if here && self.state.calls.is_plain(number) {
             (Vec::new(), None)
+        } else if self.may_miss_revocation(call, now) {
+            self.leases.renew(self.cx, now, now);
+            return self.hold(number, database, now);
         } else if call.is_conditional() && self.cx.is_upgraded_to_format_2 {
             return self.route_conditional(number, readiness, now);
         } else {
@@ -447,6 +450,21 @@ impl CallPath<'_> {
             .calls
             .route(number, self.cx.me, readiness, &holders, decider, now);
         self.follow(number, route, now);
+    }
+
+    /// Whether a local write must wait for a registry lease before it is forwarded, since the holder cannot check its credential.
+    /// A member that reaches too few others for a lease does not wait.
+    fn may_miss_revocation(&self, call: &Call, now: Moment) -> bool {
+        let (cx, database) = (&*self.cx, &call.database);
+        if !call.is_write() || !call.may_forward() || cx.registry.access().is_empty() {
+            return false;
+        }
+        let quorum = cx
+            .registry
+            .live(database)
+            .map_or(1, |live| live.settings.write_quorum());
+        !self.leases.covers(cx, database, quorum, now)
+            && Leases::can_grant(cx, database, quorum, |peer| cx.is_reachable(peer))
     }
 
     fn route_conditional(&mut self, number: u64, readiness: Readiness, now: Moment) {
@@ -494,7 +512,12 @@ impl CallPath<'_> {
                 Some(Err(refused)) => self.refuse_write(number, refused),
                 _ => self.finish_empty(number, code),
             },
-            Route::Forward(peer) => self.forwarder().forward(number, peer, request, now),
+            Route::Forward(peer) => {
+                if !self.cx.registry.access().is_empty() {
+                    self.leases.renew(self.cx, now, now);
+                }
+                self.forwarder().forward(number, peer, request, now);
+            }
             Route::Here { stale } => self.serve(number, stale, now),
         }
     }
