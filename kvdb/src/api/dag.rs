@@ -6,6 +6,7 @@ use kvdb_proto::dag::{self, BlockInfo, DagNode, HistoryItem};
 use kvdb_proto::error::{ReadError, read_error};
 
 use crate::api::database::Database;
+use crate::api::pacer::Pacer;
 
 impl Database {
     /// The merged blocks that no other block builds on, latest first. Several heads come from concurrent writers.
@@ -39,7 +40,13 @@ impl Database {
                 if last == 0 {
                     return Ok::<_, ReadError>(None);
                 }
-                let step = move || database.with_view(|view| dag::history_step(view, &key, last));
+                let step = move || {
+                    let pacer = Pacer::default();
+                    pacer.pause(|| true);
+                    let step = database.with_view(|view| dag::history_step(view, &key, last));
+                    pacer.pause(|| matches!(step, Ok((_, 1..))) && !database.is_closed());
+                    step
+                };
                 let step = crate::task::spawn_blocking(step).await;
                 let (items, next) = step.map_err(|error| read_error(&error))??;
                 Ok(Some((stream::iter(items.into_iter().map(Ok)), next)))

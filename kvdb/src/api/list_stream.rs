@@ -14,6 +14,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
 use crate::api::database::Database;
+use crate::api::pacer::Pacer;
 use crate::clock::wall_time;
 use crate::engine::shared::Shared;
 use crate::store::{RocksStore, RocksView};
@@ -55,11 +56,13 @@ impl ListStream {
             let mut chunk = Vec::with_capacity(LIST_CHUNK_ITEMS);
             let mut bytes = 0;
             let mut read_on = true;
+            let pacer = Pacer::default();
             let mut take = |item: ListItem| {
                 bytes += item.bytes();
                 chunk.push(item);
                 if chunk.len() >= LIST_CHUNK_ITEMS || bytes >= LIST_CHUNK_BYTES {
                     bytes = 0;
+                    pacer.rest();
                     let full = Chunk::Items(std::mem::replace(
                         &mut chunk,
                         Vec::with_capacity(LIST_CHUNK_ITEMS),
@@ -85,9 +88,10 @@ impl ListStream {
                         let _ = opened.send(position(&view)?);
                     }
                     walk(&view, &options, wall_time(), &mut take, &|| {
-                        !sender.is_closed() && !is_recalled()
+                        pacer.pause(|| !sender.is_closed() && !is_recalled())
                     })
                 });
+            drop(pacer);
             let recalled = is_recalled();
             // Before anything is said to a reader that may not listen for long.
             drop(store);
