@@ -19,6 +19,9 @@ use crate::step::Turn;
 use crate::store::View;
 use crate::touch::Touch;
 
+/// Every replica reads and hashes touched values, so this fraction of their size counts toward the size of a block.
+const TOUCHED_BYTES_DIVISOR: usize = 16;
+
 /// The block being gathered.
 #[derive(Debug, Default)]
 pub(crate) struct Group {
@@ -204,7 +207,8 @@ impl Group {
                         .as_ref()
                         .map_or(OpOutcome::Absent, |_| OpOutcome::Replaced),
                 );
-                plan.bytes += touch.as_ref().map_or(0, op_bytes);
+                let hashed: usize = row.visible(now).map(|it| it.len as usize).sum();
+                plan.bytes += touch.as_ref().map_or(0, op_bytes) + hashed / TOUCHED_BYTES_DIVISOR;
                 added += usize::from(touch.is_some());
                 plan.ops
                     .extend(touch.map(|touch| (index, touch, Kind::Seen)));

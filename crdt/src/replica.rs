@@ -21,6 +21,7 @@ use crate::sign::Signer;
 use crate::snapshot::Joined;
 use crate::step::{Step, Turn};
 use crate::store::{Meta, ReplicaState, RequestRecord, SnapshotWrite, View, VvEntry, seqs};
+use crate::touch::ValueHashes;
 
 /// The replica's external dependencies: time, the node's key and randomness.
 pub struct Env<'a> {
@@ -65,6 +66,7 @@ pub struct Replica {
     /// Whether this replica removes the second copies of all requests, or only of those that it committed first.
     removes_all_duplicates: bool,
     duplicates: Duplicates,
+    hashes: ValueHashes,
 }
 
 /// Keys in one block that takes back what requests have put a second time: a megabyte of keys at most.
@@ -97,6 +99,7 @@ impl Replica {
             ahead: (0, None),
             removes_all_duplicates: false,
             duplicates: Duplicates::default(),
+            hashes: ValueHashes::default(),
         }
     }
 
@@ -802,6 +805,8 @@ impl Replica {
         let mut turn = self.begin();
         self.heads = joined.heads;
         self.writer = None;
+        // The snapshot may have other values under the same dots.
+        self.hashes = ValueHashes::default();
         self.floors = seqs(&joined.vv);
         turn.floors = self.floors.iter().collect();
         turn.vv = joined.vv.clone();
@@ -926,7 +931,7 @@ impl Replica {
             if let Some(touch) = op.touch() {
                 for dot in &op.superseded {
                     if let Some((old, new)) =
-                        row.touch(&op.key, dot, touch, || view.value(&op.key, dot))?
+                        row.touch(&op.key, dot, touch, |it| self.hashes.get(&op.key, it, view))?
                     {
                         self.meta.digest.remove(old);
                         self.meta.digest.add(new);

@@ -136,14 +136,14 @@ impl Row {
             .map(|it| (it.dot, it.len, &mut it.value))
     }
 
-    /// Applies a touch to the sibling `dot`, unless a greater one was applied, and returns its old and new check. `apart` reads a
-    /// value that is not in the row.
+    /// Applies a touch to the sibling `dot`, unless a greater one was applied, and returns its old and new check. `hash` finds the
+    /// hash of its value.
     pub(crate) fn touch<E>(
         &mut self,
         key: &Key,
         dot: &Dot,
         touch: Touch,
-        apart: impl FnOnce() -> Result<Option<Bytes>, E>,
+        hash: impl FnOnce(&Sibling) -> Result<Option<[u8; 32]>, E>,
     ) -> Result<Option<(Check, Check)>, E> {
         let generation = self.generation(dot);
         let Some(sibling) = self.siblings.iter_mut().find(|it| it.dot == *dot) else {
@@ -155,12 +155,8 @@ impl Row {
         }
         let old = sibling.check;
         // A missing value is corruption, which verification reports.
-        if let Some(value) = sibling
-            .value
-            .clone()
-            .map_or_else(apart, |it| Ok(Some(it)))?
-        {
-            sibling.check = check(key, dot, sibling.stamp, touch.expiry, &value);
+        if let Some(value) = hash(sibling)? {
+            sibling.check = check_of_hash(key, dot, sibling.stamp, touch.expiry, value);
         }
         sibling.expiry = touch.expiry;
         self.generations.insert(*dot, touch.generation);
@@ -327,6 +323,16 @@ impl std::fmt::Display for Digest {
 /// The check of one sibling, recomputed from its value.
 #[must_use]
 pub fn check(key: &Key, dot: &Dot, stamp: Stamp, expiry: Option<Expiry>, value: &[u8]) -> Check {
+    check_of_hash(key, dot, stamp, expiry, Sha256::digest(value).into())
+}
+
+fn check_of_hash(
+    key: &Key,
+    dot: &Dot,
+    stamp: Stamp,
+    expiry: Option<Expiry>,
+    value: [u8; 32],
+) -> Check {
     // A key has at most 1,024 bytes.
     let key_len = u16::try_from(key.as_bytes().len()).unwrap_or(u16::MAX);
     let hash = Sha256::new()
@@ -337,7 +343,7 @@ pub fn check(key: &Key, dot: &Dot, stamp: Stamp, expiry: Option<Expiry>, value: 
         .chain_update(dot.seq.to_be_bytes())
         .chain_update(stamp.0.to_be_bytes())
         .chain_update(expiry.map_or(0, Expiry::unix_ms).to_be_bytes())
-        .chain_update(Sha256::digest(value))
+        .chain_update(value)
         .finalize();
     let mut first = [0; 16];
     first.copy_from_slice(hash.split_at(16).0);

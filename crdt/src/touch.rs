@@ -3,7 +3,46 @@
 //! [`Op`] and [`LocalOp`] cannot gain fields without breaking their users. The additions are therefore stored in combinations that
 //! are otherwise invalid, and only this module knows which.
 
-use crate::{Change, Dot, Expiry, Key, LocalOp, Op, ReplicaId, Terms, WallTime};
+use std::collections::BTreeMap;
+
+use sha2::{Digest as _, Sha256};
+
+use crate::{Change, Dot, Expiry, Key, LocalOp, Op, ReplicaId, Sibling, Terms, View, WallTime};
+
+/// Values from this size on are worth remembering the hash of.
+const MIN_REMEMBERED_BYTES: u32 = 16 << 10;
+const MAX_REMEMBERED: usize = 1_024;
+
+/// The hashes of recently touched large values. A sibling's check covers both its expiry and its value, so each touch needs one.
+#[derive(Debug, Default)]
+pub(crate) struct ValueHashes(BTreeMap<(Dot, Key), [u8; 32]>);
+
+impl ValueHashes {
+    /// `None` if the value is missing.
+    pub(crate) fn get<V: View>(
+        &mut self,
+        key: &Key,
+        sibling: &Sibling,
+        view: &V,
+    ) -> Result<Option<[u8; 32]>, V::Error> {
+        let id = (sibling.dot, key.clone());
+        if let Some(hash) = self.0.get(&id) {
+            return Ok(Some(*hash));
+        }
+        let value = match &sibling.value {
+            Some(value) => Some(value.clone()),
+            None => view.value(key, &sibling.dot)?,
+        };
+        let hash = value.map(|it| Sha256::digest(it).into());
+        if let Some(hash) = hash.filter(|_| sibling.len >= MIN_REMEMBERED_BYTES) {
+            if self.0.len() >= MAX_REMEMBERED {
+                self.0.clear();
+            }
+            self.0.insert(id, hash);
+        }
+        Ok(hash)
+    }
+}
 
 /// A new expiry for the values that an op names. Of a value's touches the greatest counts: the latest, and among concurrent ones
 /// the one that keeps the value longest.

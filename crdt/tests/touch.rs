@@ -21,7 +21,7 @@ fn expiries(node: &Node) -> Vec<Option<u64>> {
 
 #[test]
 fn touch_extends_shortens_and_removes_the_expiry_and_keeps_the_value() {
-    for len in [1, MAX_ROW_VALUE_BYTES + 1] {
+    for len in [1, MAX_ROW_VALUE_BYTES + 1, 1 << 16] {
         let mut node = Node::new(1);
         let dot = node.batch(vec![put_until("/k", vec![7; len], FAR)]).dot;
         for until in [FAR + 5, FAR - 5, 0, FAR] {
@@ -142,4 +142,23 @@ fn attempt_of_a_delete_that_finds_nothing_removes_no_later_put() {
     node.put("/k", "later");
     attempt(&mut node);
     assert_eq!(node.get("/k").unwrap(), "later");
+}
+
+#[test]
+fn batch_that_touches_too_many_bytes_is_refused() {
+    let (mut node, value) = (Node::new(1), bytes::Bytes::from(vec![7; 1 << 20]));
+    let keys: Vec<String> = (0..64).map(|n| format!("/{n}")).collect();
+    for at in &keys {
+        node.put(at, value.clone());
+    }
+    let touches: Vec<_> = keys.iter().map(|at| touch(at, FAR)).collect();
+    let effects = node.group(vec![(None, touches.clone())]);
+    assert!(matches!(
+        effects[..],
+        [crdt::Effect::Refused {
+            refusal: crdt::WriteRefusal::BatchTooLarge { .. },
+            ..
+        }]
+    ));
+    assert!(node.batch(touches[..60].to_vec()).dot.is_some());
 }
