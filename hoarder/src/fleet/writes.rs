@@ -69,9 +69,33 @@ impl Fleet {
         batch: impl Into<Batch>,
         options: impl Into<WriteOptions>,
     ) -> Result<WriteDone, FleetError> {
-        let options = options.into();
-        let batch = batch.into();
-        let (request, operation) = encode(&batch, &options)?;
+        self.write(database, batch.into(), options.into(), false)
+            .await
+    }
+
+    /// As [`Fleet::batch`], but the holders agree on the batch even if it has no conditions. It is then never concurrent with a
+    /// conditional write or another ordered batch, and cannot become a sibling of one.
+    ///
+    /// # Errors
+    /// As [`Fleet::batch`].
+    pub async fn ordered_batch(
+        &self,
+        database: &DatabaseName,
+        batch: impl Into<Batch>,
+        options: impl Into<WriteOptions>,
+    ) -> Result<WriteDone, FleetError> {
+        self.write(database, batch.into(), options.into(), true)
+            .await
+    }
+
+    async fn write(
+        &self,
+        database: &DatabaseName,
+        batch: Batch,
+        options: WriteOptions,
+        ordered: bool,
+    ) -> Result<WriteDone, FleetError> {
+        let (request, operation) = encode(&batch, &options, ordered)?;
         let call = Call::new(self, database, options.deadline)?;
         self.admit(&batch, &call).await?;
         written(request, call.run(request, |_| operation.clone()).await?)
@@ -164,7 +188,7 @@ impl Fleet {
         }
         let submit = |batch: Result<&Batch, FleetError>| {
             let batch = batch?;
-            let (request, operation) = encode(batch, options)?;
+            let (request, operation) = encode(batch, options, false)?;
             let (reply, response) = oneshot::channel();
             attempts.push((request, operation.clone(), reply));
             Ok((request, operation, maybe_done(response)))
@@ -211,7 +235,11 @@ impl Fleet {
     }
 }
 
-fn encode(batch: &Batch, options: &WriteOptions) -> Result<(RequestId, Operation), FleetError> {
+fn encode(
+    batch: &Batch,
+    options: &WriteOptions,
+    ordered: bool,
+) -> Result<(RequestId, Operation), FleetError> {
     if let Some(refusal) = WriteRefusal::of(batch.ops()) {
         return Err(FleetError::Refused(refusal.into()));
     }
@@ -221,11 +249,12 @@ fn encode(batch: &Batch, options: &WriteOptions) -> Result<(RequestId, Operation
         let refusal = WriteRefusal::BatchTooLarge { bytes };
         return Err(FleetError::Refused(refusal.into()));
     }
-    let conditional = batch
-        .ops()
-        .iter()
-        .filter_map(|op| op.terms.as_ref())
-        .any(|terms| terms.condition.is_some());
+    let conditional = ordered
+        || batch
+            .ops()
+            .iter()
+            .filter_map(|op| op.terms.as_ref())
+            .any(|terms| terms.condition.is_some());
     if let Some(needed) = options.durability.map(Durability::needed)
         && !(1..=MAX_HOLDERS).contains(&needed)
     {
