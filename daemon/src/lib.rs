@@ -8,6 +8,7 @@ mod legacy;
 pub mod limits;
 pub mod logging;
 pub mod problem;
+mod redis;
 pub mod run;
 mod service;
 pub mod testing;

@@ -1,10 +1,12 @@
-//! Ordered startup and shutdown of a node and its HTTP server.
+//! Ordered startup and shutdown of a node and its front ends.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use hoarder::join::{Bootstrap, Enrollment, JoinError};
 use hoarder::{DatabaseSettings, Fleet, FleetError, MemberName, Replica, Zone};
 use kvdb::limits::MAX_OPEN_DATABASES;
@@ -16,10 +18,12 @@ use kvdb::{
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use thiserror::Error;
 use tokio::net::TcpListener;
+use tokio::sync::watch;
 
 use crate::config::{self, Config, DaemonConfig, DatabaseDefaults, FleetConfig, default_file};
 use crate::http::{App, Server};
 use crate::limits::{FLEET_GOOD_BYE, WANTED_FILES};
+use crate::redis;
 
 /// The longest wait for the configured databases of a new fleet.
 const FOUNDING_TIMEOUT: Duration = Duration::from_secs(10);
@@ -31,6 +35,7 @@ pub struct Daemon {
     fleet: Option<Fleet>,
     replica: Option<Replica>,
     server: Server,
+    redis: Option<redis::Server>,
 }
 
 /// A startup failure. Nothing was modified unless the store's error says otherwise.
@@ -76,13 +81,23 @@ pub enum StartError {
         /// The underlying error.
         source: OpenDatabaseError,
     },
+    /// The Redis address cannot be bound.
+    #[error("cannot listen on {address}: {source}; choose another redis.listen")]
+    Redis {
+        /// The address.
+        address: SocketAddr,
+        /// The underlying error.
+        source: std::io::Error,
+    },
 }
 
 impl StartError {
     /// Whether another process holds a required resource. Other startup errors persist until their cause is fixed.
     pub fn is_taken(&self) -> bool {
         match self {
-            Self::Http { source, .. } => source.kind() == ErrorKind::AddrInUse,
+            Self::Http { source, .. } | Self::Redis { source, .. } => {
+                source.kind() == ErrorKind::AddrInUse
+            }
             Self::Open(
                 OpenError::Store(StoreOpenError::Locked { .. })
                 | OpenError::Network(NetworkError::PortTaken { .. }),
@@ -114,12 +129,16 @@ impl Daemon {
         let discovery = config.discovery;
         let bootstrap = config.bootstrap;
         let (quotas, anywhere) = (config.quotas, config.replace_by_name);
+        let redis = config.redis;
         let config = config.base;
         want_files();
         // First what others may have taken, so that nothing is made in vain.
         let address = config.http.listen;
         let no_http = |source| StartError::Http { address, source };
         let listener = TcpListener::bind(address).await.map_err(no_http)?;
+        let redis = OptionFuture::from(redis.map(bind_redis))
+            .await
+            .transpose()?;
         let directory = config.node.data_dir.clone();
         let mut options = config.node.discovery(discovery);
         // A node that has yet to join needs its network first.
@@ -191,18 +210,29 @@ impl Daemon {
                 );
             }
         }
+        let service = Arc::clone(&app.service);
         let server = Server::start_with(listener, app, tls).map_err(no_http)?;
+        let redis = redis.map(|listener| {
+            let tls = server.tls.as_ref().map(watch::Sender::subscribe);
+            listener.serve(service, Arc::clone(&server.slots), tls)
+        });
         Ok(Self {
             node,
             fleet,
             replica,
             server,
+            redis,
         })
     }
 
     /// The HTTP interface's URL.
     pub fn url(&self) -> String {
         self.server.url()
+    }
+
+    /// The address at which the daemon serves the Redis protocol, if it does.
+    pub fn redis_address(&self) -> Option<SocketAddr> {
+        self.redis.as_ref().map(|server| server.address)
     }
 
     /// Applies the certificates, tokens and quotas of a new configuration, and ignores the rest. Streams end if their token or client
@@ -238,6 +268,8 @@ impl Daemon {
     /// # Errors
     /// When the node's last sync failed.
     pub async fn stop(self) -> Result<(), CloseError> {
+        // The HTTP server waits for all connection slots, including those of Redis clients.
+        drop(self.redis);
         self.server.stop().await;
         if let Some(fleet) = &self.fleet {
             // The others need not find out by themselves.
@@ -248,6 +280,12 @@ impl Daemon {
         }
         self.node.close().await
     }
+}
+
+async fn bind_redis(config: config::RedisConfig) -> Result<redis::Listener, StartError> {
+    let address = config.listen;
+    let bound = redis::Listener::bind(config).await;
+    bound.map_err(|source| StartError::Redis { address, source })
 }
 
 /// Every connection is a file, and many systems let a process have a thousand unless it asks for more.

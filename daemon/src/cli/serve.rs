@@ -219,14 +219,15 @@ async fn serve(config: DaemonConfig, reloader: Reloader) -> Result<(), Failure> 
     let daemon = tokio::select! {
         never = waiting, if forms => match never {},
         started = Box::pin(Daemon::start_with(config)) => started.map_err(|error| match error {
-            StartError::Http { .. } => welcome::or_already_running(not_started(&error), &data_dir),
+            StartError::Http { .. } | StartError::Redis { .. } => welcome::or_already_running(not_started(&error), &data_dir),
             _ => not_started(&error),
         })?,
         _ = terminate.recv(), if may_wait => return Ok(()),
         _ = interrupt.recv(), if may_wait => return Ok(()),
     };
     let (url, peer) = (daemon.url(), daemon.node().peer_id());
-    tracing::info!(%url, %peer, listen = ?daemon.node().listen_addresses(), "started");
+    let redis = daemon.redis_address().map(tracing::field::display);
+    tracing::info!(%url, redis, %peer, listen = ?daemon.node().listen_addresses(), "started");
     // For scripts that wait for it; nobody may be reading.
     drop(writeln!(std::io::stdout(), "ready {url} {peer}"));
     welcome::greet(&daemon);

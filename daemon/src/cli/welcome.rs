@@ -23,6 +23,11 @@ pub(super) fn greet(daemon: &Daemon) {
         };
         let data = escape(&node.data_dir().display().to_string());
         let mut text = format!("\n  Data      {data}\n  Console   {url}/ui\n");
+        text.extend(
+            daemon
+                .redis_address()
+                .map(|address| format!("  Redis     {address}\n")),
+        );
         text.extend(["  Next      kvdb put /hello world", &server, "\n"]);
         if hoarder::join::Enrollment::exists(node.data_dir()) {
             text.extend(["  Add nodes kvdb invite", &server, "\n"]);

@@ -91,6 +91,7 @@ impl Settings {
         let config = DaemonConfig {
             tls: super::tls::resolve(&self.http, &mut faults),
             require_tokens: self.http.require_tokens.get(),
+            redis: super::redis::resolve(self, &mut faults),
             base: Config {
                 node,
                 databases: databases.into_iter().collect(),
@@ -183,11 +184,21 @@ fn http(http: &Http, faults: &mut Faults) -> HttpConfig {
         }
         tokens.push(Token { secret, scopes });
     }
-    if tokens.is_empty() && !http.require_tokens.get() && !listen.ip().is_loopback() {
-        let problem = "an address other than loopback needs http.tokens, or http.require_tokens for stored tokens";
-        faults.add(&http.listen, listen, problem);
-    }
+    check_exposure(http, &http.listen, listen, faults);
     HttpConfig { listen, tokens }
+}
+
+/// Only local clients may use a front end without tokens.
+pub(super) fn check_exposure(
+    http: &Http,
+    setting: &Setting<String>,
+    listen: SocketAddr,
+    faults: &mut Faults,
+) {
+    if http.tokens.get().is_empty() && !http.require_tokens.get() && !listen.ip().is_loopback() {
+        let problem = "an address other than loopback needs http.tokens, or http.require_tokens for stored tokens";
+        faults.add(setting, listen, problem);
+    }
 }
 
 fn network(p2p: &P2p, fleet: Option<&FleetConfig>, faults: &mut Faults) -> Option<NetworkOptions> {

@@ -64,6 +64,18 @@ settings! {
         tls_client_ca: PathBuf, value_name("FILE"), example(r#""clients.pem""#);
     }
 
+    redis: Redis = "redis." {
+        /// Address at which to serve a subset of the Redis protocol; off if unset.
+        /// It uses the tokens and TLS files of the HTTP API. A non-loopback address requires tokens.
+        listen: String, value_name("IP:PORT"), example(r#""127.0.0.1:6379""#);
+        /// The databases that Redis clients select as 0, 1 and so on.
+        /// Use the same list on all nodes.
+        databases: Vec<String>, default(vec!["default".into()]), value_name("NAME,...");
+        /// Allow INCR, SET NX and similar commands on a standalone peer or edge replica.
+        /// They see only this node's copy there, so two nodes can both take a lock or lose an increment.
+        local_conditions: bool, default(false);
+    }
+
     p2p: P2p = "p2p." {
         /// Enable replication.
         enabled: bool, default(true);

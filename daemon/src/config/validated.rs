@@ -18,6 +18,7 @@ pub struct DaemonConfig {
     pub discovery: kvdb::DiscoveryOptions,
     pub(crate) tls: Option<super::TlsConfig>,
     pub(crate) require_tokens: bool,
+    pub(crate) redis: Option<super::RedisConfig>,
     /// Doubtful settings, to be logged at startup.
     pub warnings: Vec<String>,
     pub(crate) log_format: super::LogFormat,
@@ -40,6 +41,7 @@ impl From<Config> for DaemonConfig {
             discovery: kvdb::DiscoveryOptions::default(),
             tls: None,
             require_tokens: false,
+            redis: None,
             warnings: Vec::new(),
             log_format: super::LogFormat::default(),
             database_labels: kvdb::limits::MAX_OPEN_DATABASES,

@@ -20,7 +20,7 @@ mod route;
 mod routes;
 mod server;
 mod stall;
-mod tls;
+pub(crate) mod tls;
 mod trace;
 
 pub use app::App;

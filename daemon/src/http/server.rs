@@ -24,8 +24,8 @@ pub struct Server {
     stop: watch::Sender<bool>,
     accepting: JoinHandle<()>,
     app: App,
-    slots: Arc<Semaphore>,
-    tls: Option<watch::Sender<TlsConfig>>,
+    pub(crate) slots: Arc<Semaphore>,
+    pub(crate) tls: Option<watch::Sender<TlsConfig>>,
 }
 
 impl Server {

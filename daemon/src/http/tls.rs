@@ -127,7 +127,7 @@ async fn handshake(
     Err(error)
 }
 
-fn trusts(config: &TlsConfig, chain: &[CertificateDer<'_>]) -> bool {
+pub(crate) fn trusts(config: &TlsConfig, chain: &[CertificateDer<'_>]) -> bool {
     !config.clients.client_auth_mandatory()
         || chain.split_first().is_some_and(|(own, intermediates)| {
             config

@@ -27,13 +27,17 @@ pub(crate) mod page;
 mod peer_text;
 pub(crate) mod purge;
 mod quota;
+mod reach;
 pub(crate) mod read;
 pub(crate) mod repair;
 pub(crate) mod replicas;
 pub(crate) mod scrape;
+pub(crate) mod snapshot;
 mod token_store;
 pub(crate) mod tokens;
+mod transaction;
 pub(crate) mod watch;
+pub(crate) mod workspace;
 pub(crate) mod write;
 
 pub(crate) use auth::Caller;

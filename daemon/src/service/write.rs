@@ -38,10 +38,28 @@ impl Write<'_> {
     pub(crate) async fn batch(&self, batch: Batch) -> Result<WriteResponse, Problem> {
         self.caller.after_first_sync(self.deadline).await?;
         let service = self.admit(&batch).await?;
-        self.submit(service, batch).await
+        self.submit(service, batch, false).await
     }
 
-    async fn submit(&self, service: &Service, batch: Batch) -> Result<WriteResponse, Problem> {
+    /// As [`Self::batch`], but a fleet orders it with the conditional writes. Succeeds only if the write is confirmed.
+    pub(crate) async fn ordered(&self, batch: Batch) -> Result<Written, Problem> {
+        self.caller.after_first_sync(self.deadline).await?;
+        let service = self.admit(&batch).await?;
+        let written = self.submit(service, batch, true).await?.written;
+        if written.confirmed == Some(false) {
+            let detail =
+                "too few holders have the write; it is committed and will keep replicating";
+            return Err(Problem::new(Code::Unconfirmed, detail));
+        }
+        Ok(written)
+    }
+
+    async fn submit(
+        &self,
+        service: &Service,
+        batch: Batch,
+        ordered: bool,
+    ) -> Result<WriteResponse, Problem> {
         let Some(member) = service.member() else {
             return Ok(WriteResponse {
                 written: self.standalone(service, batch).await?,
@@ -52,7 +70,11 @@ impl Write<'_> {
         let (request, batch) = self.for_fleet(batch, self.request);
         let options = self.fleet_options(member);
         let fleet = self.caller.guard(member);
-        let outcome = fleet.batch(&self.database, batch, options).await;
+        let outcome = if ordered {
+            fleet.ordered_batch(&self.database, batch, options).await
+        } else {
+            fleet.batch(&self.database, batch, options).await
+        };
         self.fleet_response(service, member, (request, began), outcome)
             .await
     }
@@ -71,7 +93,7 @@ impl Write<'_> {
                     request,
                     ..*self
                 };
-                write.submit(service, batch).await.map(single)
+                write.submit(service, batch, false).await.map(single)
             };
             // The scheduler's budget would otherwise interrupt the submission of a large request.
             return tokio::task::unconstrained(join_all(writes.into_iter().map(write))).await;

@@ -30,6 +30,7 @@ mod peers;
 mod process;
 mod protocol;
 mod purge;
+mod redis;
 mod security;
 mod support;
 mod watch;

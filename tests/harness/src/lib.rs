@@ -18,6 +18,7 @@ pub mod http;
 mod node;
 mod process;
 mod proxy;
+pub mod redis;
 mod wait;
 
 pub use demo::{key_path, wait_equal};

@@ -1,0 +1,226 @@
+//! Keys, pipelines, scans, notifications and limits on one node.
+
+use std::collections::BTreeSet;
+
+use harness::redis::{Connection, encode};
+use harness::wait_for;
+
+use super::{alone, assert_refused, cli, node};
+
+#[test]
+fn keys_are_shared_with_http_and_survive_a_kill() {
+    let mut node = alone(&[]);
+    let mut client = Connection::to(&node);
+    let commands =
+        "SET sess:1 a EX 3600; MSET a/b 1 a//b 2 /a/b 3 a/b/ 4; INCR a/b; INCR a/b; GET a//b";
+    assert_eq!(client.ask(commands), "+OK; +OK; :2; :3; 2");
+    assert_eq!(client.ask("INCR a/b"), ":4");
+    cli(&node, "put /from/cli hello");
+    node.kill();
+    node.start();
+    assert_eq!(cli(&node, "get /sess:1"), "a");
+    let listing = node
+        .json("/v1/databases/default/list-page")
+        .unwrap()
+        .to_string();
+    assert!(
+        listing.contains("/a/%/b") && !listing.contains("guard"),
+        "{listing}"
+    );
+    let mut client = Connection::to(&node);
+    let commands = "MGET from/cli a/b /a/b a/b/ a; PERSIST sess:1; TTL sess:1; DBSIZE";
+    assert_eq!(client.ask(commands), "[hello 4 3 4 nil]; :1; :-1; :6");
+    assert_eq!(
+        node.metric(r#"kvdb_http_requests_total{route="redis_mget",status="200"}"#),
+        1
+    );
+    node.stop();
+    assert!(client.is_closed());
+}
+
+#[test]
+fn unsupported_commands_and_limits_are_named_and_abort_a_transaction() {
+    let node = alone(&[]);
+    let mut client = Connection::to(&node);
+    for (command, error) in [
+        ("LPUSH l 1", "-ERR unknown command 'LPUSH': unsupported"),
+        ("WATCH k", "-ERR unknown command 'WATCH': unsupported"),
+        ("SCAN 0", "-ERR 'scan' is unsupported inside MULTI"),
+        (
+            &format!("SET {} v", "k".repeat(1_024)),
+            "-ERR the key has 1025 bytes",
+        ),
+        (
+            &format!("SET k {}", "v".repeat((1 << 20) + 1)),
+            "-ERR the value has 1048577 bytes",
+        ),
+    ] {
+        assert_eq!(client.ask("MULTI; SET k v"), "+OK; +QUEUED");
+        assert_refused(&mut client, command, error);
+        assert_refused(&mut client, "EXEC", "-EXECABORT");
+        assert_eq!(client.ask("EXISTS k"), ":0");
+    }
+    for (command, error) in [
+        (
+            "CLIENT TRACKING ON",
+            "-ERR unknown command 'CLIENT TRACKING': unsupported",
+        ),
+        ("SUBSCRIBE news", "-ERR unsupported channel 'news'"),
+        (
+            "SUBSCRIBE __keyevent@0__:expired",
+            "-ERR unsupported channel",
+        ),
+        ("PSUBSCRIBE __key*__:expired", "-ERR unsupported channel"),
+        ("SELECT 1", "-ERR DB index is out of range"),
+        ("SCAN 7", "-ERR invalid cursor"),
+        (
+            "SET k v EX 9999999999",
+            "-ERR invalid expire time in 'set' command: the limit",
+        ),
+    ] {
+        assert_refused(&mut client, command, error);
+    }
+    let longest = "k".repeat(1_023);
+    for (command, reply) in [("INCR", ":1"), ("INCR", ":2"), ("GET", "2")] {
+        assert_eq!(client.ask(&format!("{command} {longest}")), reply);
+    }
+    client
+        .send(b"SET before 1\r\n*2\r\n$3\r\nGET\r\n$9999999\r\n")
+        .unwrap();
+    assert_eq!(client.receive().unwrap(), "+OK");
+    assert!(
+        client
+            .receive()
+            .unwrap()
+            .contains("exceeds the limit of 8388608 bytes")
+    );
+    assert!(client.is_closed());
+}
+
+#[test]
+fn pipeline_larger_than_the_socket_buffers_is_answered_in_order() {
+    let node = alone(&[]);
+    let mut client = Connection::to(&node);
+    let values: Vec<_> = (0..400).map(|n| n.to_string().repeat(20_000)).collect();
+    let pair = |value: &String| [encode(["SET", "k", value]), encode(["GET", "k"])].concat();
+    client
+        .send(&values.iter().flat_map(pair).collect::<Vec<_>>())
+        .unwrap();
+    for value in &values {
+        assert_eq!(client.receive().unwrap(), "+OK");
+        assert!(client.receive().unwrap() == *value);
+    }
+    let many = " k".repeat(1_000);
+    assert_eq!(client.ask(&format!("EXISTS{many}")), ":1000");
+}
+
+#[test]
+fn full_database_refuses_only_the_puts_of_a_pipeline() {
+    let node = alone(&[("KVDB_STORE_QUOTAS_MIB", "default=1")]);
+    let mut client = Connection::to(&node);
+    let value = "v".repeat(1 << 20);
+    assert_eq!(
+        client.ask(&format!("SET small 1; SET large {value}")),
+        "+OK; +OK"
+    );
+    let refused = wait_for("the quota", || {
+        Some(client.ask("SET more 1; DEL small")).filter(|it| it.starts_with("-OOM"))
+    });
+    assert!(
+        refused.ends_with("; :1") || refused.ends_with("; :0"),
+        "{refused}"
+    );
+}
+
+#[test]
+fn scan_returns_every_key_once_across_connections() {
+    let node = alone(&[]);
+    let keys: BTreeSet<_> = (0..1_000).map(|n| format!("user:{n}")).collect();
+    let pairs: Vec<_> = keys.iter().map(|key| format!("{key} v")).collect();
+    let others = format!("MSET user 1 user; 1 user:x/1 1 user9 1 {}", pairs.join(" "));
+    assert_eq!(Connection::to(&node).call(&others).unwrap(), "+OK");
+    let (mut cursor, mut found, mut pages) = ("0".to_owned(), Vec::new(), 0);
+    while pages == 0 || cursor != "0" {
+        let reply = Connection::to(&node).ask(&format!("SCAN {cursor} MATCH user:[0-9]* COUNT 10"));
+        let mut words = reply
+            .split(['[', ']', ' '])
+            .filter(|it| !it.is_empty())
+            .map(str::to_owned);
+        cursor = words.next().unwrap();
+        found.extend(words);
+        pages += 1;
+    }
+    assert!(pages > 1 && found.iter().eq(&keys), "{found:?}");
+    assert_eq!(
+        Connection::to(&node)
+            .ask("KEYS user:10?; FLUSHDB; DBSIZE")
+            .matches("user:")
+            .count(),
+        10
+    );
+    assert_eq!(Connection::to(&node).ask("KEYS *"), "[]");
+}
+
+#[test]
+fn subscribers_hear_of_writes_deletes_and_expiries_in_each_database() {
+    let node = alone(&[
+        ("KVDB_DATABASES", "default,b"),
+        ("KVDB_REDIS_DATABASES", "default,b"),
+    ]);
+    let [mut writer, mut subscriber] = [(); 2].map(|()| Connection::to(&node));
+    assert_eq!(
+        subscriber.ask("PSUBSCRIBE __keyspace*:app*"),
+        "[psubscribe __keyspace*:app* :1]"
+    );
+    assert_eq!(
+        subscriber.ask("SUBSCRIBE __keyevent@1__:del"),
+        "[subscribe __keyevent@1__:del :2]"
+    );
+    assert_refused(&mut subscriber, "GET a", "-ERR Can't execute 'get'");
+    let mut expect = |commands, messages: &[&str]| {
+        assert!(!writer.ask(commands).contains('-'));
+        for message in messages {
+            assert_eq!(
+                subscriber
+                    .receive()
+                    .unwrap()
+                    .replace("pmessage __keyspace*:app* ", ""),
+                *message
+            );
+        }
+    };
+    expect(
+        "SET other 1; SET app//x 1",
+        &["[__keyspace@0__:app//x set]"],
+    );
+    expect("DEL app//x", &["[__keyspace@0__:app//x del]"]);
+    expect("SELECT 1; SET app 1", &["[__keyspace@1__:app set]"]);
+    expect(
+        "PEXPIRE app 50",
+        &[
+            "[__keyspace@1__:app del]",
+            "[message __keyevent@1__:del app]",
+        ],
+    );
+    assert_eq!(
+        subscriber.ask("PUNSUBSCRIBE; UNSUBSCRIBE; GET other"),
+        "[punsubscribe __keyspace*:app* :1]; [unsubscribe __keyevent@1__:del :0]; 1"
+    );
+}
+
+#[test]
+fn standalone_peer_needs_a_setting_for_conditions() {
+    let mut node = node();
+    node.start();
+    let mut client = Connection::to(&node);
+    for command in ["INCR n", "SET n 1 NX", "GETDEL n"] {
+        assert!(client.ask(command).ends_with("set redis.local_conditions"));
+    }
+    assert_eq!(client.ask("SET n 1; EXPIRE n 100; DEL n m"), "+OK; :1; :1");
+    node.stop();
+    node.set("KVDB_REDIS_LOCAL_CONDITIONS", "true").start();
+    assert_eq!(
+        Connection::to(&node).ask("SET n 1 NX; SET n 5 NX; INCR n"),
+        "+OK; nil; :2"
+    );
+}

@@ -1,0 +1,197 @@
+//! Concurrent clients at different members, failures, and edge replicas.
+
+use std::collections::BTreeSet;
+use std::sync::Barrier;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::thread::scope;
+
+use harness::redis::Connection;
+use harness::{Fleet, Node, wait_for};
+
+use super::{assert_refused, cli, node};
+
+/// With four members, one does not hold the database.
+fn fleet(size: usize) -> Fleet {
+    let mut fleet = Fleet::of((0..size).map(|_| node()).collect());
+    fleet.start();
+    fleet.wait_holders("default", |holders| holders.len() == size.min(3));
+    for node in &fleet.nodes {
+        wait_for("a write", || {
+            Connection::to(node).ask("SET ready 1 PX 1") == "+OK"
+        });
+    }
+    fleet
+}
+
+/// Runs a client for each item, all at once.
+fn at_once<T: Send>(
+    nodes: &[&Node],
+    client: impl Fn(usize, &mut Connection, &Barrier) -> T + Sync,
+) -> Vec<T> {
+    let (barrier, client) = (&Barrier::new(nodes.len()), &client);
+    scope(|scope| {
+        let spawn =
+            |(at, mut connection)| scope.spawn(move || client(at, &mut connection, barrier));
+        let threads: Vec<_> = nodes
+            .iter()
+            .map(|node| Connection::to(node))
+            .enumerate()
+            .map(spawn)
+            .collect();
+        threads
+            .into_iter()
+            .map(|thread| thread.join().unwrap())
+            .collect()
+    })
+}
+
+#[test]
+fn concurrent_commands_through_all_members_are_exact() {
+    let fleet = fleet(4);
+    let twice: Vec<_> = fleet.nodes.iter().chain(&fleet.nodes).collect();
+    let counts = at_once(&twice, |_, client, _| {
+        (0..15).map(|_| client.ask("INCR n")).collect::<Vec<_>>()
+    });
+    let expected: BTreeSet<_> = (1..=120).map(|n| format!(":{n}")).collect();
+    assert_eq!(
+        counts.concat().into_iter().collect::<BTreeSet<_>>(),
+        expected
+    );
+
+    let mut reader = Connection::to(&fleet[0]);
+    for round in 0..20 {
+        assert_eq!(
+            reader
+                .ask("MSET mixed 1 limit 1 kept old; DEL lock")
+                .matches('-')
+                .count(),
+            0
+        );
+        let replies = at_once(&twice, |at, client, barrier| {
+            let commands = [
+                "SET mixed 100",
+                "INCR mixed",
+                "INCR limit",
+                "EXPIRE limit 3600",
+                "SET kept new KEEPTTL",
+                "EXPIRE kept 3600",
+            ];
+            barrier.wait();
+            let first = client.ask(commands.get((at + round) % twice.len()).unwrap_or(&"PING"));
+            (first, client.ask(&format!("SET lock {at} NX")))
+        });
+        let winners: Vec<_> = (0..twice.len())
+            .filter(|at| replies[*at].1 == "+OK")
+            .collect();
+        assert_eq!(
+            winners,
+            [reader.ask("GET lock").parse::<usize>().unwrap()],
+            "{replies:?}"
+        );
+        let set_came_first = replies.iter().any(|reply| reply.0 == ":101");
+        let mixed = if set_came_first { 101 } else { 100 };
+        let state = reader.ask("MGET mixed limit kept; PERSIST limit; PERSIST kept");
+        assert_eq!(state, format!("[{mixed} 2 new]; :1; :1"), "{replies:?}");
+    }
+}
+
+#[test]
+fn readers_never_see_half_of_a_transaction() {
+    let fleet = fleet(4);
+    // More keys than one read takes.
+    let fillers: Vec<_> = (0..300).map(|n| format!("m{n}")).collect();
+    let read = format!("MGET a z {}", fillers.join(" "));
+    let done = AtomicBool::new(false);
+    assert_eq!(Connection::to(&fleet[0]).ask("MSET a 0 z 0"), "+OK");
+    let nodes: Vec<_> = fleet.nodes.iter().chain(&fleet.nodes[..2]).collect();
+    let seen = at_once(&nodes, |at, client, _| {
+        let mut seen = Vec::new();
+        while !done.load(SeqCst) && (at < 4 || seen.len() < 30) {
+            let reply = client.ask(if at < 4 {
+                &read
+            } else {
+                "MULTI; INCR a; INCR z; EXEC"
+            });
+            seen.push(reply.rsplit('[').next().unwrap().replace(']', ""));
+        }
+        done.fetch_or(at >= 4, SeqCst);
+        seen
+    });
+    for reply in seen.concat() {
+        let words: Vec<_> = reply.split(' ').collect();
+        assert_eq!(words[0], words[1], "{reply:.100}");
+    }
+    assert!(seen[..4].iter().all(|replies| !replies.is_empty()));
+}
+
+#[test]
+fn write_without_a_quorum_is_an_error_and_confirmed_ones_survive() {
+    let mut fleet = fleet(3);
+    let [decider, second, third] = fleet.wait_converged("default")[..] else {
+        panic!("three holders")
+    };
+    let [mut client, mut subscriber] = [(); 2].map(|()| Connection::to(&fleet[third]));
+    assert_eq!(
+        subscriber.ask("SUBSCRIBE __keyspace@0__:k"),
+        "[subscribe __keyspace@0__:k :1]"
+    );
+    assert_eq!(client.ask("INCR n; EXPIRE n 3600"), ":1; :1");
+    fleet[decider].kill();
+    assert_eq!(client.ask("INCR n; SET k 1"), ":2; +OK");
+    assert_eq!(
+        subscriber.receive().unwrap(),
+        "[message __keyspace@0__:k set]"
+    );
+    fleet[second].kill();
+    let reply = client.ask("SET lost 1");
+    assert!(
+        reply.starts_with("-UNCONFIRMED") || reply.starts_with("-TRYAGAIN"),
+        "{reply}"
+    );
+    fleet[third].kill();
+    fleet[decider].spawn();
+    fleet[second].start();
+    wait_for("the counter", || {
+        Connection::to(&fleet[second]).ask("GET n") == "2"
+    });
+    assert_eq!(Connection::to(&fleet[second]).ask("PERSIST n"), ":1");
+}
+
+#[test]
+fn logout_at_an_offline_replica_outlasts_a_refresh_in_the_fleet() {
+    let mut member = node();
+    member.spawn_command(&mut member.server(&["up"]));
+    member.wait_ready();
+    assert_eq!(Connection::to(&member).ask("SET session 42 EX 3600"), "+OK");
+    let [mut edge, mut read_only] = ["", " --read-only"].map(|flag| {
+        let token = cli(&member, &format!("invite --replica default{flag}"));
+        let mut edge = node();
+        edge.spawn_command(&mut edge.server(&["up", "--join", token.trim()]));
+        edge.wait_ready();
+        wait_for("the session", || {
+            Connection::to(&edge).ask("GET session") == "42"
+        });
+        edge
+    });
+    assert_refused(&mut Connection::to(&read_only), "SET a 1", "-READONLY");
+    assert_refused(
+        &mut Connection::to(&edge),
+        "INCR a",
+        "-ERR this 'incr' would see only",
+    );
+    read_only.kill();
+
+    member.kill();
+    assert_eq!(
+        Connection::to(&edge).ask("DEL session; SET synced 1"),
+        ":1; +OK"
+    );
+    edge.kill();
+    member.spawn_command(&mut member.server(&["up"]));
+    member.wait_ready();
+    let mut client = Connection::to(&member);
+    assert_eq!(client.ask("EXPIRE session 7200"), ":1");
+    edge.spawn_command(&mut edge.server(&["up"]));
+    wait_for("the replica's writes", || client.ask("GET synced") == "1");
+    assert_eq!(client.ask("GET session"), "nil");
+}
