@@ -1,4 +1,4 @@
-//! Flat combining: concurrent jobs on one key run together, so that a node's clients of a hot counter share one transaction
+//! Flat combining: concurrent jobs on the same keys run together, so that a node's clients of a hot counter share one transaction
 //! instead of failing each other's.
 
 use std::collections::HashMap;

@@ -118,9 +118,11 @@ impl Command {
 }
 
 /// The keys whose stored state matters to a sequence of commands.
-pub(super) fn reads(commands: &[Command]) -> BTreeSet<Key> {
+pub(super) fn reads<'a>(
+    commands: impl IntoIterator<Item = &'a Command, IntoIter: DoubleEndedIterator>,
+) -> BTreeSet<Key> {
     let mut reads = BTreeSet::new();
-    for command in commands.iter().rev() {
+    for command in commands.into_iter().rev() {
         for key in command.keys() {
             if command.is_blind() {
                 reads.remove(key);

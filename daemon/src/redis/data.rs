@@ -1,6 +1,8 @@
 //! Runs commands on keys through the service.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use kvdb::{DatabaseName, Key, Op};
 use kvdb_client::ReadOptions;
@@ -18,9 +20,17 @@ use crate::service::snapshot::Found;
 use crate::service::workspace::Workspace;
 use crate::service::write::Write;
 
-/// By token name, database and key. A job runs with another connection's token, so both must have the same one.
-pub(super) type HotKeys =
-    Combiner<(Option<String>, DatabaseName, Key), Vec<Command>, Result<Replies, Problem>>;
+pub(super) type HotKeys = Combiner<Lane, Vec<Command>, Result<Replies, Problem>>;
+
+/// What transactions must have in common to be combined.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(super) struct Lane {
+    /// They all run as the first one's caller.
+    token: Option<String>,
+    database: DatabaseName,
+    keys: BTreeSet<Key>,
+    timeout: Option<Duration>,
+}
 
 /// A reply for each command.
 pub(super) struct Replies {
@@ -94,11 +104,12 @@ impl<'a> Keyspace<'a> {
         Ok(Replies::new(replies, found))
     }
 
-    /// Runs the commands as one transaction.
+    /// Runs the commands as one transaction. `timeout` shortens its retries after conflicts.
     pub(super) async fn atomically(
         self,
         commands: &[Command],
         hot: &HotKeys,
+        timeout: Option<Duration>,
     ) -> Result<Replies, Problem> {
         if let [Command::Delete(keys)] = commands
             && let [key] = keys.as_slice()
@@ -111,52 +122,41 @@ impl<'a> Keyspace<'a> {
                 _values: None,
             });
         }
-        let reads = command::reads(commands);
         if !commands.iter().any(Command::writes) {
+            let reads = command::reads(commands);
             let found = self.read().snapshot(&reads).await?;
-            let replies = eval_all(
-                commands,
-                &mut Workspace::new(reads.iter().zip(&found.entries)),
-            );
-            return Ok(Replies::new(replies, found));
+            let mut space = Workspace::new(reads.iter().zip(&found.entries));
+            return Ok(Replies::new(eval_all(commands, &mut space), found));
         }
-        let is_only = |key: &&Key| {
-            commands
-                .iter()
-                .flat_map(Command::keys)
-                .all(|other| other == *key)
-        };
-        let Some(key) = reads.first().filter(is_only) else {
-            let reads = Vec::from_iter(reads);
+        if commands.iter().all(Command::is_blind) {
             let (replies, found) = self
                 .write()
-                .transact(&reads, |space| eval_all(commands, space))
+                .transact(&[], timeout, |space| eval_all(commands, space))
                 .await?;
             return Ok(Replies::new(replies, found));
+        }
+        let lane = Lane {
+            token: self.caller.name().map(str::to_owned),
+            database: self.database.clone(),
+            keys: commands.iter().flat_map(Command::keys).cloned().collect(),
+            timeout,
         };
-        let lane = (
-            self.caller.name().map(str::to_owned),
-            self.database.clone(),
-            key.clone(),
-        );
         let result = hot
-            .run(lane, commands.to_vec(), |jobs| self.combined(key, jobs))
+            .run(lane, commands.to_vec(), |jobs| self.combined(jobs, timeout))
             .await;
-        result.unwrap_or_else(|| {
-            Err(Problem::new(
-                Code::NoAnswer,
-                "the transaction was interrupted",
-            ))
-        })
+        let interrupted = || Problem::new(Code::NoAnswer, "the transaction was interrupted");
+        result.ok_or_else(interrupted)?
     }
 
-    async fn combined(self, key: &Key, jobs: Vec<Vec<Command>>) -> Vec<Result<Replies, Problem>> {
-        let body = |space: &mut Workspace| {
-            jobs.iter()
-                .map(|job| eval_all(job, space))
-                .collect::<Vec<_>>()
-        };
-        match self.write().transact(std::slice::from_ref(key), body).await {
+    async fn combined(
+        self,
+        jobs: Vec<Vec<Command>>,
+        timeout: Option<Duration>,
+    ) -> Vec<Result<Replies, Problem>> {
+        let reads = Vec::from_iter(command::reads(jobs.iter().flatten()));
+        let body =
+            |space: &mut Workspace| Vec::from_iter(jobs.iter().map(|job| eval_all(job, space)));
+        match self.write().transact(&reads, timeout, body).await {
             Ok((all, found)) => {
                 let found = Arc::new(found);
                 all.into_iter()

@@ -14,6 +14,8 @@ pub(super) const BUFFER_BYTES: usize = 8 << 10;
 pub(super) const MAX_RUN_COMMANDS: usize = 256;
 /// Size of those commands, in bytes.
 pub(super) const MAX_RUN_BYTES: usize = 1 << 20;
+/// How long those commands retry conflicts together, before they run one by one.
+pub(super) const RUN_CONFLICT_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long a new connection is spared when others wait to authenticate.
 pub(super) const AUTHENTICATION_GRACE: Duration = Duration::from_secs(1);
 /// Idle time after which TCP checks that a client still exists.

@@ -12,7 +12,7 @@ use super::client::Client;
 use super::command::Command;
 use super::data::{Keyspace, Replies};
 use super::errors::{self, not_an_integer, syntax};
-use super::limits::{MAX_COMMAND_BYTES, MAX_RUN_BYTES, MAX_RUN_COMMANDS};
+use super::limits::{MAX_COMMAND_BYTES, MAX_RUN_BYTES, MAX_RUN_COMMANDS, RUN_CONFLICT_TIMEOUT};
 use super::notify::{self, Subscriptions};
 use super::parse::parse;
 use super::reply::{Error, Protocol, Reply};
@@ -326,9 +326,12 @@ impl Session {
 
     async fn execute(&mut self, commands: &[Command]) -> Result<Replies, Failure> {
         let space = keyspace(&self.client, self.selected)?;
+        let timeout = (commands.len() > 1).then_some(RUN_CONFLICT_TIMEOUT);
         Ok(match commands.first() {
             Some(Command::Inspect(..)) => space.inspect(commands).await?,
-            _ => Box::pin(space.atomically(commands, &self.client.shared.hot_keys)).await?,
+            _ => {
+                Box::pin(space.atomically(commands, &self.client.shared.hot_keys, timeout)).await?
+            }
         })
     }
 
@@ -433,7 +436,7 @@ impl Session {
             Some(Transaction::Open(queue)) => {
                 let space = keyspace(&self.client, self.selected)?;
                 Ok(space
-                    .atomically(&queue.commands, &self.client.shared.hot_keys)
+                    .atomically(&queue.commands, &self.client.shared.hot_keys, None)
                     .await?)
             }
         }
@@ -461,7 +464,7 @@ impl From<Problem> for Failure {
         let is_specific = problem.outcome == Outcome::NotWritten
             && matches!(
                 problem.code,
-                Code::BatchTooLarge | Code::DiskFull | Code::HistoryFull
+                Code::ConditionFailed | Code::BatchTooLarge | Code::DiskFull | Code::HistoryFull
             );
         Self {
             reply: Reply::Error(problem.into()),

@@ -16,28 +16,32 @@ use crate::problem::{Code, Outcome, Problem};
 
 /// Removes the guard of a transaction that never finished.
 const GUARD_TTL: Duration = Duration::from_secs(60);
-/// Attempts to put a guard before it is taken from another transaction, whose node may be dead. Waiting makes members take turns.
-const GUARD_ATTEMPTS: usize = 16;
+/// A transaction waits for another's guard, so that members take turns. It replaces one that has stood for this many attempts and
+/// this long, since that node may be dead.
+const STALE_GUARD: (usize, Duration) = (4, Duration::from_millis(250));
 /// Upper bound of the random delay after a conflict.
 const MAX_BACKOFF: Duration = Duration::from_millis(20);
 
 impl Write<'_> {
     /// Runs `body` on the current values of `reads`, and commits its changes atomically. A result without changes is validated in
     /// the same way, so every result is linearizable in a fleet. Also returns the values, which hold their memory budget.
+    ///
+    /// Conflicts are retried for `timeout`, by default the node's deadline, and then reported as [`Code::ConditionFailed`].
     pub(crate) async fn transact<T>(
         &self,
         reads: &[Key],
+        timeout: Option<Duration>,
         body: impl Fn(&mut Workspace) -> T,
     ) -> Result<(T, Found), Problem> {
         let member = self.caller.unauthenticated().member();
-        let timeout = member.map_or(DEFAULT_DEADLINE, |member| member.deadline);
+        let timeout = timeout.unwrap_or(member.map_or(DEFAULT_DEADLINE, |member| member.deadline));
         let read = Read {
             caller: self.caller,
             database: self.database.clone(),
             options: ReadOptions::default(),
         };
-        let (began, mut guards) = (Instant::now(), Guards::new());
-        while began.elapsed() < timeout {
+        let (end, mut guards) = (Instant::now() + timeout, Guards::new());
+        loop {
             let attempt = Instant::now();
             let found = read.each(reads).await?;
             let mut workspace = Workspace::new(reads.iter().zip(&found.entries));
@@ -45,56 +49,83 @@ impl Write<'_> {
             let mut missing = workspace.needed_guards();
             missing.retain(|key| !guards.contains_key(key));
             if !missing.is_empty() {
-                guards.extend(Box::pin(self.put_guards(missing)).await?);
+                let Some(put) = Box::pin(self.put_guards(missing, end)).await? else {
+                    break;
+                };
+                guards.extend(put);
                 continue;
             }
             match self.ordered(workspace.into_batch(&guards)).await {
                 Err(problem) if problem.code == Code::ConditionFailed => {}
                 outcome => return outcome.map(|_| (result, found)),
             }
-            if !guards.is_empty() {
-                let keys: Vec<_> = guards.keys().cloned().collect();
-                let standing = read.each(&keys).await?.entries;
-                let mut dots = standing.iter().map(|entry| Some(entry.as_ref()?.dot));
-                guards.retain(|_, dot| dots.next() == Some(Some(*dot)));
+            if Instant::now() >= end {
+                break;
             }
-            tokio::time::sleep(attempt.elapsed().min(MAX_BACKOFF).mul_f64(rand::random())).await;
+            let keys: Vec<_> = guards.keys().cloned().collect();
+            let standing = read.each(&keys).await?.entries;
+            let mut dots = standing.iter().map(|entry| Some(entry.as_ref()?.dot));
+            guards.retain(|_, dot| dots.next() == Some(Some(*dot)));
+            back_off(attempt).await;
+        }
+        if !guards.is_empty() {
+            let removals = guards
+                .into_iter()
+                .map(|(key, dot)| Op::delete(key).seen([dot]));
+            drop(Box::pin(self.ordered(removals.fold(Batch::new(), Batch::op))).await);
         }
         let detail = format!(
-            "other writes kept changing the keys for {} ms; nothing was written, so retry",
+            "other writes kept changing the keys for {} ms",
             timeout.as_millis()
         );
-        Err(Problem::new(Code::QueueFull, detail))
+        let mut problem = Problem::new(Code::ConditionFailed, detail);
+        problem.retry = true;
+        Err(problem)
     }
 
-    async fn put_guards(&self, keys: BTreeSet<Key>) -> Result<Guards, Problem> {
-        let mut attempts = 0;
+    /// `None` if others held one of them until the end.
+    async fn put_guards(
+        &self,
+        keys: BTreeSet<Key>,
+        end: Instant,
+    ) -> Result<Option<Guards>, Problem> {
+        let (mut blocker, mut attempts, mut since) = (None, 0, Instant::now());
         loop {
-            attempts += 1;
-            let ops =
-                keys.iter().map(
-                    |key| match Op::put_for(key.clone(), Bytes::new(), GUARD_TTL) {
-                        op if attempts < GUARD_ATTEMPTS => op.if_absent(),
-                        op => op,
-                    },
-                );
-            match self.ordered(ops.fold(Batch::new(), Batch::op)).await {
+            let attempt = Instant::now();
+            let is_stale = attempts >= STALE_GUARD.0 && since.elapsed() >= STALE_GUARD.1;
+            let puts = keys
+                .iter()
+                .map(|key| Op::put_for(key.clone(), Bytes::new(), GUARD_TTL));
+            let puts = puts.map(|op| if is_stale { op } else { op.if_absent() });
+            let Problem(problem) = match self.ordered(puts.fold(Batch::new(), Batch::op)).await {
                 Ok(written) => {
                     let dot = written.dot.and_then(|dot| dot.parse().ok());
-                    return Ok(keys
-                        .into_iter()
-                        .filter_map(|key| Some((key, dot?)))
-                        .collect());
+                    let dot =
+                        dot.ok_or_else(|| Problem::new(Code::Internal, "a put has no dot"))?;
+                    return Ok(Some(keys.into_iter().map(|key| (key, dot)).collect()));
                 }
-                Err(problem) if problem.code == Code::ConditionFailed => {}
+                Err(problem) if problem.code == Code::ConditionFailed => problem,
                 Err(problem) if problem.outcome == Outcome::NotWritten => return Err(problem),
-                // Only the guard may exist.
+                // Only a guard may exist.
                 Err(_) => {
-                    let detail =
-                        "the holders did not respond in time; nothing was written, so retry";
-                    return Err(Problem::new(Code::NotReady, detail));
+                    return Err(Problem::new(
+                        Code::NotReady,
+                        "the holders did not respond in time",
+                    ));
                 }
+            };
+            if Instant::now() >= end {
+                return Ok(None);
             }
+            if problem.current != blocker {
+                (blocker, attempts, since) = (problem.current, 0, Instant::now());
+            }
+            attempts += 1;
+            back_off(attempt).await;
         }
     }
+}
+
+async fn back_off(attempt: Instant) {
+    tokio::time::sleep(attempt.elapsed().min(MAX_BACKOFF).mul_f64(rand::random())).await;
 }

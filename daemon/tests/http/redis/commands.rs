@@ -123,12 +123,11 @@ fn full_database_refuses_only_the_puts_of_a_pipeline() {
         client.ask(&format!("SET small 1; SET large {value}")),
         "+OK; +OK"
     );
-    let refused = wait_for("the quota", || {
-        Some(client.ask("SET more 1; DEL small")).filter(|it| it.starts_with("-OOM"))
-    });
+    wait_for("the quota", || client.ask("SET more 1").starts_with("-OOM"));
+    let replies = client.ask("SET more 1; DEL small");
     assert!(
-        refused.ends_with("; :1") || refused.ends_with("; :0"),
-        "{refused}"
+        replies.starts_with("-OOM") && replies.ends_with("; :1"),
+        "{replies}"
     );
 }
 
