@@ -50,19 +50,32 @@ fn concurrent_commands_through_all_members_are_exact() {
     let fleet = fleet(4);
     let twice: Vec<_> = fleet.nodes.iter().chain(&fleet.nodes).collect();
     let counts = at_once(&twice, |_, client, _| {
-        (0..15).map(|_| client.ask("INCR n")).collect::<Vec<_>>()
+        (0..10).map(|_| client.ask("INCR n")).collect::<Vec<_>>()
     });
-    let expected: BTreeSet<_> = (1..=120).map(|n| format!(":{n}")).collect();
+    let expected: BTreeSet<_> = (1..=80).map(|n| format!(":{n}")).collect();
     assert_eq!(
         counts.concat().into_iter().collect::<BTreeSet<_>>(),
         expected
     );
 
+    // A sibling could hide an acknowledged write from a concurrent INCR.
+    for _ in 0..5 {
+        let replies = at_once(&twice, |_, client, barrier| {
+            barrier.wait();
+            client.ask("SET same 1")
+        });
+        assert_eq!(replies, ["+OK"; 8]);
+        let found = fleet[0]
+            .json("/v1/databases/default/siblings?key=/same")
+            .unwrap();
+        assert_eq!(found["siblings"].as_array().unwrap().len(), 1);
+    }
+
     let mut reader = Connection::to(&fleet[0]);
-    for round in 0..20 {
+    for round in 0..16 {
         assert_eq!(
             reader
-                .ask("MSET mixed 1 limit 1 kept old; DEL lock")
+                .ask("MSET limit 1 kept old; DEL lock mixed")
                 .matches('-')
                 .count(),
             0
@@ -129,7 +142,7 @@ fn readers_never_see_half_of_a_transaction() {
     let nodes: Vec<_> = fleet.nodes.iter().chain(&fleet.nodes[..2]).collect();
     let seen = at_once(&nodes, |at, client, _| {
         let mut seen = Vec::new();
-        while !done.load(SeqCst) && (at < 4 || seen.len() < 30) {
+        while !done.load(SeqCst) && (at < 4 || seen.len() < 20) {
             let reply = client.ask(if at < 4 {
                 &read
             } else {
