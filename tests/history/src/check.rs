@@ -6,8 +6,8 @@ use crdt::{Dot, RequestId};
 use simulations::checkers::register::{self, Observer, Register, Write};
 use thiserror::Error;
 
-use crate::linearizable;
 use crate::record::{Call, History, Op, Outcome, Time, Version};
+use crate::{linearizable, redis};
 
 /// Expiry times are rounded to milliseconds and follow the wall clock, which may slew.
 const EXPIRY_TOLERANCE: Time = 50_000;
@@ -106,6 +106,9 @@ fn writes(calls: &[&Call]) -> Register {
 
 impl<'a> KeyHistory<'a> {
     pub(crate) fn violations(&self) -> Vec<Violation<'a>> {
+        if self.calls[0].key.contains(redis::KEYS) {
+            return self.redis_violations();
+        }
         let mut found = Vec::new();
         for call in &self.calls {
             let checks = [
@@ -138,6 +141,19 @@ impl<'a> KeyHistory<'a> {
         found.extend(self.divergence());
         let failure = linearizable::first_failure(self, |_| true);
         found.extend(failure.map(|call| (call, Anomaly::NotLinearizable)));
+        found
+    }
+
+    /// Redis replies have no dots, so the checks of versions do not apply.
+    fn redis_violations(&self) -> Vec<Violation<'a>> {
+        let failed = self
+            .calls
+            .iter()
+            .filter(|call| call.failed() && !self.history.overlaps_outage(call));
+        let mut found: Vec<_> = failed.map(|call| (*call, Anomaly::Unavailable)).collect();
+        found.extend(self.divergence());
+        found
+            .extend(redis::first_failure(&self.calls).map(|call| (call, Anomaly::NotLinearizable)));
         found
     }
 

@@ -31,7 +31,7 @@ pub(crate) fn svg(key: &KeyHistory<'_>, (culprit, anomaly): &Violation<'_>) -> S
         let color = match call.outcome {
             _ if call == *culprit => "#d11",
             _ if involved.contains(&call.request) => "#c60",
-            Outcome::Written(_) => "#16b",
+            Outcome::Written(_) | Outcome::Replied(_) => "#16b",
             Outcome::Saw(_) | Outcome::Rejected(_) => "#444",
             Outcome::Failed(_) | Outcome::Unknown(_) => "#999",
         };

@@ -13,6 +13,7 @@ mod known;
 mod linearizable;
 mod plan;
 mod record;
+mod redis;
 mod run;
 #[cfg(test)]
 mod tests;

@@ -30,6 +30,7 @@ pub(crate) enum Feature {
     Cut,
     Delay,
     PowerLoss,
+    Redis,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -73,11 +74,15 @@ impl Plan {
         };
         let mut random = StdRng::seed_from_u64(args.seed);
         let mut features = Feature::value_variants().to_vec();
-        features.retain(|_| random.random_bool(0.6));
+        // Older releases have no Redis front end.
+        features.retain(|feature| match feature {
+            Feature::Redis => args.seed % 2 == 1 && args.upgrade_from.is_none(),
+            _ => random.random_bool(0.6),
+        });
         if !args.features.is_empty() {
             features.clone_from(&args.features);
         }
-        if ![Plain, Ttl, Counters]
+        if ![Plain, Ttl, Counters, Feature::Redis]
             .iter()
             .any(|writes| features.contains(writes))
         {

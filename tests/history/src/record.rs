@@ -34,6 +34,16 @@ pub(crate) enum Op {
     Event,
     /// The watch forgot this key, and lists again.
     Reset,
+    Redis(Command),
+}
+
+/// Redis commands on a key whose values are integers.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) enum Command {
+    Incr,
+    Set(u64),
+    SetNx(u64),
+    GetDel,
 }
 
 impl Op {
@@ -54,6 +64,8 @@ pub(crate) enum Outcome {
     Saw(Vec<Version>),
     /// The condition failed, because the key has this version.
     Rejected(Option<Dot>),
+    /// A Redis reply; `None` is nil, and `OK` is 1.
+    Replied(Option<u64>),
     Failed(String),
     /// The call failed, but may have written.
     Unknown(String),
@@ -97,6 +109,7 @@ impl fmt::Display for Call {
             Op::ExpiringPut(value, ttl) => write!(f, " {value} for {}", seconds(*ttl))?,
             Op::Swap(None, value) => write!(f, " absent to {value}")?,
             Op::Swap(Some(from), value) => write!(f, " {} to {value}", version(from))?,
+            Op::Redis(command) => write!(f, " {command:?}")?,
             _ => {}
         }
         let outcome = match &self.outcome {
@@ -105,6 +118,7 @@ impl fmt::Display for Call {
             Outcome::Saw(versions) if versions.is_empty() => "absent".into(),
             Outcome::Saw(versions) => versions.iter().map(version).collect::<Vec<_>>().join(", "),
             Outcome::Rejected(current) => format!("412 ({})", dot(current)),
+            Outcome::Replied(reply) => reply.map_or("nil".into(), |it| it.to_string()),
             Outcome::Failed(error) => format!("failed: {error}"),
             Outcome::Unknown(error) => format!("unknown: {error}"),
         };

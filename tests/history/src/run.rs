@@ -42,6 +42,9 @@ pub(crate) fn run(args: &Args, plan: Plan) -> (History, Vec<String>) {
         nodes,
         ids: Vec::new(),
     };
+    if plan.has(Feature::Redis) {
+        fleet.nodes.iter_mut().for_each(harness::redis::enable);
+    }
     let links =
         (plan.has(Feature::Cut) || plan.has(Feature::Delay)).then(|| Links::install(&mut fleet));
     let disks = fleet
@@ -133,8 +136,12 @@ impl Run<'_> {
                     Arc::clone(&self.workload),
                     self.args.seed.rotate_left(8) ^ self.clients.len() as u64,
                 );
-                self.clients
-                    .push(spawn(move || workload.run_client(node, seed)));
+                let redis = plan
+                    .has(Feature::Redis)
+                    .then(|| harness::redis::address(&self.fleet[node]));
+                self.clients.push(spawn(move || {
+                    workload.run_client(node, redis.as_deref(), seed)
+                }));
             }
             if plan.has(Feature::Watches) {
                 let workload = Arc::clone(&self.workload);

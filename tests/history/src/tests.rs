@@ -4,7 +4,7 @@ use clap::{Parser as _, ValueEnum as _};
 use crdt::{Dot, ReplicaId};
 
 use crate::plan::{Fault, Feature, Plan, Step};
-use crate::record::{Call, History, Op, Outage, Outcome};
+use crate::record::{Call, Command, History, Op, Outage, Outcome};
 use crate::{Args, check, draw, known, run_and_report};
 
 /// Parses calls of the form `START-END OP ARGUMENTS`, in milliseconds. Request N writes the value N with the dot N, and its
@@ -164,6 +164,61 @@ fn watches_must_move_forward_and_add_up() {
     );
 }
 
+/// Parses `START-END COMMAND REPLY`, where the reply is a number, `nil`, `?` if it is unknown, or `!` if the call failed.
+fn redis_is_linearizable(text: &str) -> bool {
+    let parse = |line: &str| {
+        let words: Vec<_> = line.split([' ', '-']).collect();
+        let number = |at: usize| words[at].parse::<u64>().unwrap();
+        let command = match words[2] {
+            "incr" => Command::Incr,
+            "set" => Command::Set(number(3)),
+            "setnx" => Command::SetNx(number(3)),
+            _ => Command::GetDel,
+        };
+        let outcome = match words[words.len() - 1] {
+            "?" => Outcome::Unknown(String::new()),
+            "!" => Outcome::Failed(String::new()),
+            reply => Outcome::Replied(reply.parse().ok()),
+        };
+        let (key, op) = ("/0/redis/0".into(), Op::Redis(command));
+        Call {
+            request: 0,
+            node: 0,
+            key,
+            op,
+            outcome,
+            start: number(0),
+            end: number(1),
+        }
+    };
+    let history = History {
+        calls: text.split("; ").map(parse).collect(),
+        ..History::default()
+    };
+    let violations = check::by_key(&history)[0].violations();
+    violations
+        .iter()
+        .all(|it| it.1 != check::Anomaly::NotLinearizable)
+}
+
+#[test]
+fn redis_commands_must_be_linearizable() {
+    for (history, is_correct) in [
+        ("1-4 incr 2; 2-5 incr 1; 6-7 getdel 2; 8-9 setnx 50 1", true),
+        ("1-4 incr 1; 2-5 incr 1", false),
+        ("1-2 incr 2; 3-4 incr 1", false),
+        ("1-4 setnx 50 1; 2-5 setnx 60 1", false),
+        ("1-2 setnx 50 nil", false),
+        ("1-4 set 50 1; 2-5 incr 1; 6-7 getdel 1", false),
+        ("1-2 incr ?; 3-4 incr 1; 5-6 incr 3", true),
+        ("1-2 incr ?; 3-4 incr 1; 5-6 incr 2", true),
+        ("1-2 incr ?; 3-4 incr 3", false),
+        ("1-2 incr !; 3-4 incr 2", false),
+    ] {
+        assert_eq!(redis_is_linearizable(history), is_correct, "{history}");
+    }
+}
+
 #[test]
 fn calls_must_succeed_without_a_fault() {
     assert_reports(
@@ -213,4 +268,6 @@ fn fleet_keeps_its_promises_under_all_features_and_faults() {
         )
     };
     assert!(history.calls.iter().any(swapped));
+    let incremented = |call: &Call| call.op == Op::Redis(Command::Incr) && !call.failed();
+    assert!(history.calls.iter().any(incremented));
 }

@@ -17,6 +17,7 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use crate::plan::{Feature, Plan};
 use crate::record::{Call, History, Op, Outcome, SECOND, Time, Version};
+use crate::redis;
 
 /// Clients move to new keys after this many writes. That keeps each key's history short, and limits how long a write with an
 /// unknown outcome can excuse a lost one.
@@ -93,10 +94,15 @@ impl Workload {
     }
 
     /// Calls one node until the run stops. Retries go to any member.
-    pub(crate) fn run_client(&self, node: usize, seed: u64) {
+    pub(crate) fn run_client(&self, node: usize, redis: Option<&str>, seed: u64) {
         let mut random = StdRng::seed_from_u64(seed);
         let own = database([&self.urls.read()[node]]);
-        let mut choices = vec![Feature::Plain, Feature::Ttl, Feature::Counters];
+        let mut choices = vec![
+            Feature::Plain,
+            Feature::Ttl,
+            Feature::Counters,
+            Feature::Redis,
+        ];
         choices.retain(|feature| self.plan.has(*feature));
         while !self.stopped.load(SeqCst) {
             sleep(Duration::from_millis(random.random_range(0..100)));
@@ -121,6 +127,14 @@ impl Workload {
                             &Op::EdgePut(value),
                             &mut random,
                         );
+                    }
+                    continue;
+                }
+                (Feature::Redis, _) => {
+                    if let Some(address) = redis.filter(|_| writes) {
+                        let (command, start) = (redis::choose(request, &mut random), self.now());
+                        let outcome = redis::send(address, &key, command);
+                        self.record((request, node, &key), Op::Redis(command), outcome, start);
                     }
                     continue;
                 }
