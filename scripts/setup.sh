@@ -35,6 +35,9 @@ if [ "${1:-}" = --ci ]; then
   has chromium || packages+=(chromium)
   has go || packages+=(golang-go)
   has nginx || has /usr/sbin/nginx || packages+=(nginx-light)
+  has haproxy || has /usr/sbin/haproxy || packages+=(haproxy)
+  # Contains the server too, without starting it as a service.
+  has redis-benchmark || packages+=(redis-tools)
   has npm || packages+=(npm)
   python3 -c 'import ensurepip' 2>/dev/null || packages+=(python3-venv)
   has ip || packages+=(iproute2)
@@ -42,7 +45,7 @@ if [ "${1:-}" = --ci ]; then
   has dpkg-shlibdeps || packages+=(dpkg-dev)
   has systemd-analyze || packages+=(systemd)
   has ps || packages+=(procps)
-  for tool in adduser jq socat; do has $tool || packages+=("$tool"); done
+  for tool in adduser jq openssl socat; do has $tool || packages+=("$tool"); done
   has mkfs.ext4 || packages+=(e2fsprogs)
   has shellcheck || packages+=(shellcheck)
   has promtool || packages+=(prometheus)
@@ -85,10 +88,13 @@ install_test_tools() {
     tests/e2e/.venv/bin/pip install --quiet --no-compile --disable-pip-version-check -r tests/e2e/requirements.txt
     cp tests/e2e/{,.venv/}requirements.txt
   fi
-  if ! cmp -s daemon/console/{,node_modules/}package-lock.json; then
-    npm --prefix daemon/console ci --no-audit --no-fund
-    cp daemon/console/{,node_modules/}package-lock.json
-  fi
+  local project
+  for project in daemon/console tests/e2e/redis_clients; do
+    if ! cmp -s "$project"/{,node_modules/}package-lock.json; then
+      npm --prefix "$project" ci --no-audit --no-fund
+      cp "$project"/{,node_modules/}package-lock.json
+    fi
+  done
 }
 
 if [ "${#packages[@]}" -gt 0 ]; then install_packages; fi

@@ -6,7 +6,8 @@ import shutil
 import socket
 import subprocess
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -35,6 +36,25 @@ def wait_until(condition: Callable[[], object]) -> None:
     while not condition():
         assert time.monotonic() < deadline, f"the condition is still false after {TIMEOUT} s"
         time.sleep(0.1)
+
+
+def is_listening(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+@contextmanager
+def server(
+    port: int, *command: str | Path, executable: str | None = None, **variables: str
+) -> Iterator[subprocess.Popen[bytes]]:
+    """Runs a program that listens on the port."""
+    with subprocess.Popen(command, executable=executable, env=ENVIRONMENT | variables) as process:
+        try:
+            wait_until(lambda: process.poll() is not None or is_listening(port))
+            assert process.poll() is None, f"{command[0]} exited"
+            yield process
+        finally:
+            process.kill()
 
 
 def run(*command: str | Path, cwd: Path | None = None, **variables: str) -> str:
@@ -86,6 +106,9 @@ class Node(Api):
         self.directory = directory
         self.address = f"/ip4/127.0.0.1/tcp/{free_port()}"
         self.flags = ["--data-dir", str(directory), "--http-listen", listen, "--p2p-listen", self.address]
+        self.redis_port = free_port()
+        self.flags += ["--redis-listen", f"127.0.0.1:{self.redis_port}"]
+        self.redis_url = f"redis://{f':{token}@' if token else ''}127.0.0.1:{self.redis_port}"
         self.process: subprocess.Popen[bytes] | None = None
 
     def init(self) -> str:
@@ -100,6 +123,9 @@ class Node(Api):
         assert self.process.stdout
         assert select.select([self.process.stdout], [], [], TIMEOUT)[0], "the node did not start"
         assert self.process.stdout.readline().startswith(b"ready "), "the node exited"
+
+    def is_ready(self) -> bool:
+        return self.request("GET", "/readyz").ok
 
     def kill(self) -> None:
         if self.process:
