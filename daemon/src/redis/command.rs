@@ -6,6 +6,7 @@ use bytes::Bytes;
 use kvdb::Key;
 
 use super::reply::Reply;
+use crate::service::read::Values;
 
 #[derive(Debug, Clone)]
 pub(super) enum Command {
@@ -132,4 +133,20 @@ pub(super) fn reads<'a>(
         }
     }
     reads
+}
+
+/// Whether the commands need the stored values. Without them, they are not subject to the limit on a reply.
+pub(super) fn values<'a>(commands: impl IntoIterator<Item = &'a Command>) -> Values {
+    let needs_none = |it: &Command| {
+        it.is_blind()
+            || matches!(
+                it,
+                Command::Delete(_) | Command::Exists(_) | Command::Expire(..)
+            )
+    };
+    if commands.into_iter().all(needs_none) {
+        Values::Omitted
+    } else {
+        Values::Auto
+    }
 }

@@ -15,7 +15,7 @@ use crate::config::Scope;
 use crate::problem::{Code, Problem};
 use crate::service::Caller;
 use crate::service::grant::Target;
-use crate::service::read::Read;
+use crate::service::read::{Read, Values};
 use crate::service::snapshot::Found;
 use crate::service::workspace::Workspace;
 use crate::service::write::Write;
@@ -94,7 +94,7 @@ impl<'a> Keyspace<'a> {
     /// Runs reads of one key each, in order.
     pub(super) async fn inspect(self, commands: &[Command]) -> Result<Replies, Problem> {
         let keys: Vec<_> = commands.iter().flat_map(Command::keys).cloned().collect();
-        let found = self.read().each(&keys).await?;
+        let found = self.read().each(&keys, Values::Auto).await?;
         let reply = |(command, read)| eval(command, &mut Workspace::new([read]));
         let replies = commands
             .iter()
@@ -124,14 +124,19 @@ impl<'a> Keyspace<'a> {
         }
         if !commands.iter().any(Command::writes) {
             let reads = command::reads(commands);
-            let found = self.read().snapshot(&reads).await?;
+            let found = self
+                .read()
+                .snapshot(&reads, command::values(commands))
+                .await?;
             let mut space = Workspace::new(reads.iter().zip(&found.entries));
             return Ok(Replies::new(eval_all(commands, &mut space), found));
         }
         if commands.iter().all(Command::is_blind) {
             let (replies, found) = self
                 .write()
-                .transact(&[], timeout, |space| eval_all(commands, space))
+                .transact((&[], Values::Omitted), timeout, |space| {
+                    eval_all(commands, space)
+                })
                 .await?;
             return Ok(Replies::new(replies, found));
         }
@@ -154,9 +159,10 @@ impl<'a> Keyspace<'a> {
         timeout: Option<Duration>,
     ) -> Vec<Result<Replies, Problem>> {
         let reads = Vec::from_iter(command::reads(jobs.iter().flatten()));
+        let values = command::values(jobs.iter().flatten());
         let body =
             |space: &mut Workspace| Vec::from_iter(jobs.iter().map(|job| eval_all(job, space)));
-        match self.write().transact(&reads, timeout, body).await {
+        match self.write().transact((&reads, values), timeout, body).await {
             Ok((all, found)) => {
                 let found = Arc::new(found);
                 all.into_iter()

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use bytes::Bytes;
 use futures::TryStreamExt as _;
 use kvdb::{After, Entry, Key, ListItem, ListOptions, Prefix};
 
 use super::budget::{Charge, Resource};
 use super::grant::Target;
-use super::read::Read;
+use super::read::{Read, Values};
 use crate::config::Scope;
 use crate::problem::{Code, Problem};
 
@@ -19,6 +20,7 @@ const MAX_COLLECTS: usize = 5;
 /// An entry for each key, and the memory that they take.
 pub(crate) struct Found {
     pub(crate) entries: Vec<Option<Entry>>,
+    values: Values,
     bytes: usize,
     memory: Charge,
 }
@@ -28,7 +30,10 @@ impl Found {
         &mut self,
         entries: impl IntoIterator<Item = Option<Entry>>,
     ) -> Result<(), Problem> {
-        for entry in entries {
+        for mut entry in entries {
+            if let (Some(entry), Values::Omitted) = (&mut entry, self.values) {
+                entry.value = Bytes::new();
+            }
             self.bytes += entry.as_ref().map_or(0, |entry| entry.value.len());
             self.entries.push(entry);
         }
@@ -48,8 +53,8 @@ impl Found {
 
 impl Read<'_> {
     /// Reads the keys in the given order.
-    pub(crate) async fn each(&self, keys: &[Key]) -> Result<Found, Problem> {
-        let mut found = self.nothing();
+    pub(crate) async fn each(&self, keys: &[Key], values: Values) -> Result<Found, Problem> {
+        let mut found = self.nothing(values);
         for key in keys {
             self.caller
                 .authorize_in(Scope::Read, &self.database, Target::Key(key))?;
@@ -66,23 +71,27 @@ impl Read<'_> {
 
     /// Reads the keys, in ascending order, as they all were at one moment. Two equal reads in a row are such a snapshot, because
     /// a dot never returns.
-    pub(crate) async fn snapshot(&self, keys: &BTreeSet<Key>) -> Result<Found, Problem> {
+    pub(crate) async fn snapshot(
+        &self,
+        keys: &BTreeSet<Key>,
+        values: Values,
+    ) -> Result<Found, Problem> {
         let sorted: Vec<_> = keys.iter().cloned().collect();
         let mut previous = None;
         for _ in 0..MAX_COLLECTS {
-            let found = self.each(&sorted).await?;
+            let found = self.each(&sorted, values).await?;
             let versions = Some(found.versions());
             if keys.len() <= 1 || versions == previous {
                 return Ok(found);
             }
             previous = versions;
         }
-        Box::pin(self.pick_from_listing(&sorted)).await
+        Box::pin(self.pick_from_listing(&sorted, values)).await
     }
 
     /// A listing is a snapshot however busy the keys are, but also reads the keys between them.
-    async fn pick_from_listing(&self, sorted: &[Key]) -> Result<Found, Problem> {
-        let mut found = self.nothing();
+    async fn pick_from_listing(&self, sorted: &[Key], values: Values) -> Result<Found, Problem> {
+        let mut found = self.nothing(values);
         let (Some(first), Some(last)) = (sorted.first(), sorted.last()) else {
             return Ok(found);
         };
@@ -117,9 +126,10 @@ impl Read<'_> {
         Ok(found)
     }
 
-    fn nothing(&self) -> Found {
+    fn nothing(&self, values: Values) -> Found {
         Found {
             entries: Vec::new(),
+            values,
             bytes: 0,
             memory: self.caller.charge(Resource::Bytes),
         }

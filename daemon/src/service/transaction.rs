@@ -8,7 +8,7 @@ use hoarder::limits::DEFAULT_DEADLINE;
 use kvdb::{Batch, Key, Op};
 use kvdb_client::ReadOptions;
 
-use super::read::Read;
+use super::read::{Read, Values};
 use super::snapshot::Found;
 use super::workspace::{Guards, Workspace};
 use super::write::Write;
@@ -29,7 +29,7 @@ impl Write<'_> {
     /// Conflicts are retried for `timeout`, by default the node's deadline, and then reported as [`Code::ConditionFailed`].
     pub(crate) async fn transact<T>(
         &self,
-        reads: &[Key],
+        (reads, values): (&[Key], Values),
         timeout: Option<Duration>,
         body: impl Fn(&mut Workspace) -> T,
     ) -> Result<(T, Found), Problem> {
@@ -43,7 +43,7 @@ impl Write<'_> {
         let (end, mut guards) = (Instant::now() + timeout, Guards::new());
         loop {
             let attempt = Instant::now();
-            let found = read.each(reads).await?;
+            let found = read.each(reads, values).await?;
             let mut workspace = Workspace::new(reads.iter().zip(&found.entries));
             let result = body(&mut workspace);
             let mut missing = workspace.needed_guards();
@@ -63,7 +63,7 @@ impl Write<'_> {
                 break;
             }
             let keys: Vec<_> = guards.keys().cloned().collect();
-            let standing = read.each(&keys).await?.entries;
+            let standing = read.each(&keys, Values::Omitted).await?.entries;
             let mut dots = standing.iter().map(|entry| Some(entry.as_ref()?.dot));
             guards.retain(|_, dot| dots.next() == Some(Some(*dot)));
             back_off(attempt).await;

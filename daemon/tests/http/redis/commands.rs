@@ -80,6 +80,8 @@ fn unsupported_commands_and_limits_are_named_and_abort_a_transaction() {
     ] {
         assert_refused(&mut client, command, error);
     }
+    let nested = client.ask("MULTI; MULTI; EXEC");
+    assert_eq!(nested, "+OK; -ERR MULTI calls can not be nested; []");
     let longest = "k".repeat(1_023);
     for (command, reply) in [("INCR", ":1"), ("INCR", ":2"), ("GET", "2")] {
         assert_eq!(client.ask(&format!("{command} {longest}")), reply);
@@ -110,8 +112,27 @@ fn pipeline_larger_than_the_socket_buffers_is_answered_in_order() {
         assert_eq!(client.receive().unwrap(), "+OK");
         assert!(client.receive().unwrap() == *value);
     }
-    let many = " k".repeat(1_000);
-    assert_eq!(client.ask(&format!("EXISTS{many}")), ":1000");
+}
+
+#[test]
+fn reply_limit_applies_only_to_commands_that_return_the_values() {
+    let node = alone(&[]);
+    let mut client = Connection::to(&node);
+    let (keys, value) = (
+        Vec::from_iter((0..33).map(|n| format!("k{n}"))),
+        "v".repeat(1 << 20),
+    );
+    for key in &keys {
+        assert_eq!(client.call(&format!("SET {key} {value}")).unwrap(), "+OK");
+    }
+    let all = keys.join(" ");
+    assert_refused(
+        &mut client,
+        &format!("MGET {all}"),
+        "-ERR the values have more than 33554432 bytes",
+    );
+    assert!(client.ask(&format!("GET {}", keys.join("; GET "))) == [&*value; 33].join("; "));
+    assert_eq!(client.ask(&format!("EXISTS {all}; DEL {all}")), ":33; :33");
 }
 
 #[test]
