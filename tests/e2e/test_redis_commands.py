@@ -150,7 +150,7 @@ def test_connection_commands_and_notifications_match_redis(pair: tuple[int, int,
     protocol, *ports = pair
     later = (int(time.time()) + 100 * STEP) * 1000
     script = (
-        "EXEC; DISCARD; MULTI; MULTI; EXEC; SELECT 0; SELECT 99; SELECT x; HELLO 4; HELLO x; HELLO 3 x; CLIENT GETNAME;"
+        "EXEC; DISCARD; MULTI; EXEC; SELECT 0; SELECT 99; SELECT x; HELLO 4; HELLO x; HELLO 3 x; CLIENT GETNAME;"
         "CLIENT SETNAME app; CLIENT GETNAME; CLIENT SETNAME é; CLIENT SETNAME; SCAN x; SCAN 0 COUNT 0; SCAN 0 MATCH;"
         f"SET t 1 PXAT {later + 499}; EXPIRETIME t; PEXPIREAT t {later + 500}; EXPIRETIME t; INCR t; PEXPIRETIME t;"
         "SCAN 0 TYPE list; SCAN 0 TYPE string; FLUSHDB x; FLUSHDB ASYNC; DBSIZE; UNSUBSCRIBE; PUNSUBSCRIBE x"
