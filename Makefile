@@ -7,14 +7,14 @@ DIST := cargo build --profile dist --locked
 SIM := $(TARGET)/release/simulations
 # Rows of `make bench`, separated by commas; empty for all.
 ROWS ?=
-# A kvdb binary for `make dist` and `make test-dist`; empty to build one.
+# A kvdb binary for `make dist`, `make test-dist` and `make bench-redis`; empty to build one.
 BINARY ?=
 PEERS := --manifest-path tests/peers/Cargo.toml
 PEERS_TARGET := $(TARGET)/peers
-# Flags of `make history` and `make bench-peers`.
+# Flags of `make history`, `make bench-peers` and `make bench-redis`.
 ARGS ?=
 
-.PHONY: help setup demo demo-stop test test-full test-e2e dist test-dist test-git sim-build sim sim-fresh mutation-seeds history check check-quick compat bench bench-peers
+.PHONY: help setup demo demo-stop test test-full test-e2e dist test-dist test-git sim-build sim sim-fresh mutation-seeds history check check-quick compat bench bench-peers bench-redis
 
 help: ## show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "make %-14s %s\n", $$1, $$2}' Makefile
@@ -34,7 +34,7 @@ test: setup ## run the quick tests
 test-full: test ## also run the slow tests and fault injection (needs Linux and root)
 	$(TEST) --tests -- --ignored
 
-test-e2e: setup ## test with Chromium, nginx, Schemathesis, Python and Go (needs Linux and root; installs them)
+test-e2e: setup ## test with Chromium, nginx, Schemathesis, Python, Go and Redis clients (needs Linux and root; installs them)
 	scripts/setup.sh --ci
 	$(TEST) --no-run --test http
 	KVDB_TEST_BINARY=$(TARGET)/debug/kvdb tests/e2e/.venv/bin/pytest tests/e2e
@@ -89,8 +89,10 @@ check-quick: setup ## check formatting, lints, rustdoc and the wasm build of crd
 	else echo 'skipped: crdt for wasm32-unknown-unknown (rustup target add wasm32-unknown-unknown)'; fi
 	@if command -v shellcheck >/dev/null; then shellcheck scripts/* packaging/debian/p* .ci/run; \
 	else echo 'skipped: shellcheck is not installed'; fi
-	@if [ -d daemon/console/node_modules ]; then npm --prefix daemon/console run check; \
-	else echo 'skipped: tsc and Biome (scripts/setup.sh --ci)'; fi
+	@for project in daemon/console tests/e2e/redis_clients; do \
+	  if [ -d $$project/node_modules ]; then npm --prefix $$project run check || exit 1; \
+	  else echo "skipped: tsc and Biome in $$project (scripts/setup.sh --ci)"; fi; \
+	done
 	@if [ -d tests/e2e/.venv ]; then cd tests/e2e && .venv/bin/ruff format --check && .venv/bin/ruff check && .venv/bin/mypy .; \
 	else echo 'skipped: Ruff and mypy (scripts/setup.sh --ci)'; fi
 
@@ -107,3 +109,8 @@ bench-peers: ## benchmark against etcd and NATS KV (needs Linux and Go; see ARGS
 	$(DIST) --bin kvdb
 	cargo build --release --locked $(PEERS) --target-dir $(PEERS_TARGET)
 	scripts/bench-peers.sh $(PEERS_TARGET)/release/bench-peers --kvdb $(TARGET)/dist/kvdb $(or $(ARGS),--page docs/benchmarks.md)
+
+bench-redis: ## compare a fleet with Redis under redis-benchmark (needs Linux and root; see ARGS=--help)
+	scripts/setup.sh --ci
+	$(if $(BINARY),,$(DIST) --bin kvdb)
+	KVDB_TEST_BINARY="$(or $(BINARY),$(TARGET)/dist/kvdb)" tests/e2e/.venv/bin/python tests/e2e/bench_redis.py $(ARGS)
