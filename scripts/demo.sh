@@ -4,6 +4,7 @@
 # KVDB_DEMO_DIR        where data, logs and process ids go (.demo)
 # KVDB_DEMO_HTTP_PORT  port of node 1's HTTP; nodes 2 and 3 take the next two (7101)
 # KVDB_DEMO_PEER_PORT  port of node 1 for peers; likewise (7201)
+# KVDB_DEMO_REDIS_PORT port of node 1 for Redis clients; likewise (7301)
 # KVDB_DEMO_BINARY     absolute path of a kvdb binary to run instead of building one
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -11,6 +12,7 @@ cd "$(dirname "$0")/.."
 readonly DIR="${KVDB_DEMO_DIR:-$PWD/.demo}"
 readonly HTTP_PORT="${KVDB_DEMO_HTTP_PORT:-7101}"
 readonly PEER_PORT="${KVDB_DEMO_PEER_PORT:-7201}"
+readonly REDIS_PORT="${KVDB_DEMO_REDIS_PORT:-7301}"
 readonly DATABASE=debian
 readonly NODES="1 2 3"
 readonly READY_SECONDS=60 EQUAL_SECONDS=90
@@ -32,6 +34,7 @@ die() { printf '\ndemo: %s\n' "$*" >&2; exit 1; }
 
 http_port() { echo $((HTTP_PORT + $1 - 1)); }
 peer_port() { echo $((PEER_PORT + $1 - 1)); }
+redis_port() { echo $((REDIS_PORT + $1 - 1)); }
 kvdb_at() { KVDB_SERVER="http://127.0.0.1:$(http_port "$1")" KVDB_DB="$DATABASE" "$KVDB" "${@:2}"; }
 
 # --- processes --------------------------------------------------------------------------------------------------------
@@ -61,6 +64,7 @@ start_node() {
   local node=$1
   nohup "$KVDB" up --data-dir "$DIR/node-$node" --databases '' --fleet-name "node-$node" \
     --http-listen "127.0.0.1:$(http_port "$node")" --p2p-listen "/ip4/127.0.0.1/tcp/$(peer_port "$node")" \
+    --redis-listen "127.0.0.1:$(redis_port "$node")" --redis-databases "$DATABASE" \
     "${@:2}" </dev/null >>"$DIR/node-$node.log" 2>&1 &
   echo $! >"$DIR/node-$node.pid"
   disown
@@ -191,9 +195,9 @@ prepare() {
     if pid_of "$node" >/dev/null; then
       die "a demo is already running (node $node, $DIR); stop it with: make demo-stop"
     fi
-    for port in "$(http_port "$node")" "$(peer_port "$node")"; do
+    for port in "$(http_port "$node")" "$(peer_port "$node")" "$(redis_port "$node")"; do
       if port_is_taken "$port"; then
-        die "port $port is in use by another program; choose others with KVDB_DEMO_HTTP_PORT and KVDB_DEMO_PEER_PORT"
+        die "port $port is in use by another program; choose others with KVDB_DEMO_HTTP_PORT, KVDB_DEMO_PEER_PORT and KVDB_DEMO_REDIS_PORT"
       fi
     done
   done
@@ -347,6 +351,7 @@ farewell() {
    kvdb claims
    kvdb status
    curl http://127.0.0.1:$(http_port 2)/v1/databases/$DATABASE/keys/greetings/hello
+   redis-cli -p $(redis_port 2) get greetings/hello
 
    make demo-stop
 EOF
