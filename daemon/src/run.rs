@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::OptionFuture;
 use hoarder::join::{Bootstrap, Enrollment, JoinError};
 use hoarder::{DatabaseSettings, Fleet, FleetError, MemberName, Replica, Zone};
 use kvdb::limits::MAX_OPEN_DATABASES;
@@ -136,9 +135,7 @@ impl Daemon {
         let address = config.http.listen;
         let no_http = |source| StartError::Http { address, source };
         let listener = TcpListener::bind(address).await.map_err(no_http)?;
-        let redis = OptionFuture::from(redis.map(bind_redis))
-            .await
-            .transpose()?;
+        let redis = bind_redis(redis).await?;
         let directory = config.node.data_dir.clone();
         let mut options = config.node.discovery(discovery);
         // A node that has yet to join needs its network first.
@@ -282,10 +279,17 @@ impl Daemon {
     }
 }
 
-async fn bind_redis(config: config::RedisConfig) -> Result<redis::Listener, StartError> {
+async fn bind_redis(
+    config: Option<config::RedisConfig>,
+) -> Result<Option<redis::Listener>, StartError> {
+    let Some(config) = config else {
+        return Ok(None);
+    };
     let address = config.listen;
     let bound = redis::Listener::bind(config).await;
-    bound.map_err(|source| StartError::Redis { address, source })
+    bound
+        .map(Some)
+        .map_err(|source| StartError::Redis { address, source })
 }
 
 /// Every connection is a file, and many systems let a process have a thousand unless it asks for more.

@@ -160,8 +160,9 @@ impl<'a> Keyspace<'a> {
     ) -> Vec<Result<Replies, Problem>> {
         let reads = Vec::from_iter(command::reads(jobs.iter().flatten()));
         let values = command::values(jobs.iter().flatten());
-        let body =
-            |space: &mut Workspace| Vec::from_iter(jobs.iter().map(|job| eval_all(job, space)));
+        let body = |space: &mut Workspace| -> Vec<_> {
+            jobs.iter().map(|job| eval_all(job, space)).collect()
+        };
         match self.write().transact((&reads, values), timeout, body).await {
             Ok((all, found)) => {
                 let found = Arc::new(found);

@@ -167,10 +167,10 @@ impl<'a> Arguments<'a> {
                 (b"XX", Some(set)) if set.must_exist != Some(false) => set.must_exist = Some(true),
                 (b"GET", Some(set)) => set.returns = Returns::OldValue,
                 (b"KEEPTTL", Some(_)) | (b"PERSIST", None) if is_compatible => {
-                    expiry = Some((word, None))
+                    expiry = Some((word, None));
                 }
                 (b"EX" | b"PX" | b"EXAT" | b"PXAT", _) if is_compatible => {
-                    expiry = Some((word, Some(self.word()?)))
+                    expiry = Some((word, Some(self.word()?)));
                 }
                 _ => return Err(syntax()),
             }

@@ -108,7 +108,7 @@ impl Wire {
                 }
                 self.read_ahead = true;
             }
-            std::future::pending().await
+            std::future::pending::<()>().await;
         };
         tokio::select! {
             biased;

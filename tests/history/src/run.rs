@@ -140,7 +140,7 @@ impl Run<'_> {
                     .has(Feature::Redis)
                     .then(|| harness::redis::address(&self.fleet[node]));
                 self.clients.push(spawn(move || {
-                    workload.run_client(node, redis.as_deref(), seed)
+                    workload.run_client(node, redis.as_deref(), seed);
                 }));
             }
             if plan.has(Feature::Watches) {

@@ -119,7 +119,7 @@ fn reply_limit_applies_only_to_commands_that_return_the_values() {
     let node = alone(&[]);
     let mut client = Connection::to(&node);
     let (keys, value) = (
-        Vec::from_iter((0..33).map(|n| format!("k{n}"))),
+        (0..33).map(|n| format!("k{n}")).collect::<Vec<_>>(),
         "v".repeat(1 << 20),
     );
     for key in &keys {
