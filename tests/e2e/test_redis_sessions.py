@@ -4,7 +4,7 @@ import re
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from threading import Event
 
@@ -63,9 +63,10 @@ class Browser:
     def browse(self, site: str, stop: Event) -> None:
         """A request that was under way at the killed member may fail, but none may find the user logged out."""
         while not stop.wait(0.02):
-            response = self.get(f"{site}/refresh")
-            assert response.status_code == 500 or response.text == self.name
-            self.visits += response.ok
+            with suppress(requests.ConnectionError, requests.exceptions.ChunkedEncodingError):
+                response = self.get(f"{site}/refresh")
+                assert response.status_code == 500 or response.text == self.name
+                self.visits += response.ok
 
 
 def test_users_stay_logged_in_while_each_member_is_killed(cluster: Cluster, tmp_path: Path) -> None:
