@@ -19,8 +19,8 @@ use crate::service::grant::Target;
 use crate::service::read::Values;
 use crate::service::watch::{self, Event, Watch};
 
-/// A watch does not say which command made a change, nor whether a key was deleted or has expired.
-const EVENTS: [&str; 2] = ["set", "del"];
+/// A watch does not say which command made a change.
+const EVENTS: [&str; 3] = ["set", "del", "expired"];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
@@ -54,8 +54,6 @@ fn concerns(kind: Kind, name: &[u8], number: usize) -> bool {
     );
     match kind {
         Kind::Channel => name.starts_with(&keys) || events.any(|channel| channel == name),
-        // Such a pattern could match a key's name, but is meant for an event that never comes.
-        Kind::Pattern if name.ends_with(b"__:expired") => false,
         Kind::Pattern => {
             glob::can_start_with(name, &keys) || events.any(|channel| glob::matches(name, &channel))
         }
@@ -167,11 +165,14 @@ impl Subscriptions {
         })
         .await;
         self.turn = number + 1;
+        let is_expired = event.as_ref().is_some_and(|it| it.is_expired);
         match event.map(|event| event.data) {
             Some(Some(WatchData::Put(record))) => Ok(self.messages(number, &record.key, "set")),
-            Some(Some(WatchData::Delete(deleted))) => {
-                Ok(self.messages(number, &deleted.key, "del"))
-            }
+            Some(Some(WatchData::Delete(deleted))) => Ok(self.messages(
+                number,
+                &deleted.key,
+                if is_expired { "expired" } else { "del" },
+            )),
             Some(None | Some(WatchData::Listed { .. })) => Ok(Vec::new()),
             Some(Some(WatchData::Error { error })) => Err(Problem(error)),
             _ => Err(Problem::new(
@@ -222,7 +223,7 @@ fn sources<'a>(
     name: &[u8],
 ) -> Result<Vec<(usize, &'a DatabaseName)>, Error> {
     let mut refusal = Error::new(format!(
-        "ERR unsupported channel '{}': kvdb publishes only __keyspace@N__:KEY, __keyevent@N__:set and __keyevent@N__:del, which includes expiries",
+        "ERR unsupported channel '{}': kvdb publishes only __keyspace@N__:KEY, and __keyevent@N__:set, del and expired",
         errors::quote(name)
     ));
     let mut sources = Vec::new();

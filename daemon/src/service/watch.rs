@@ -27,6 +27,8 @@ pub(crate) struct Event {
     pub(crate) data: Option<WatchData>,
     /// The position to resume from. An empty id invalidates the previous one.
     pub(crate) id: Option<String>,
+    /// A deletion was caused by the expiry of the value.
+    pub(crate) is_expired: bool,
 }
 
 /// `<token>` on a standalone node and `<cursor>@<member>` in a fleet. Members that predate cursors
@@ -135,7 +137,14 @@ impl Events {
                 end: reason("the node stops"),
             },
         });
-        Some((Event { data, id: None }, None))
+        Some((
+            Event {
+                data,
+                id: None,
+                is_expired: false,
+            },
+            None,
+        ))
     }
 
     fn event(&mut self, served: Served<WatchUpdate>) -> Event {
@@ -150,6 +159,8 @@ impl Events {
             Some(cursor) => Some(cursor.to_string()),
             None => (update.change == Some(WatchChange::Reset)).then(String::new),
         };
+        let is_expired =
+            update.expiry.is_some() && matches!(update.change, Some(WatchChange::Deleted(_)));
         let data = update.change.map(|change| match change {
             WatchChange::Put(put) => {
                 self.listed += 1;
@@ -178,7 +189,11 @@ impl Events {
                 WatchData::Reset(reason("changes were missed; list again"))
             }
         });
-        Event { data, id }
+        Event {
+            data,
+            id,
+            is_expired,
+        }
     }
 }
 

@@ -221,7 +221,7 @@ pub struct ReplicaStats {
 pub struct WatchUpdate {
     /// The event; `None` if the update only reports the position.
     pub change: Option<WatchChange>,
-    /// When the value of a put expires.
+    /// When the value of a put expires, or when a deleted one has expired.
     pub expiry: Option<Expiry>,
     /// The position to resume from. `None` during a listing, and after a reset that lost it.
     pub cursor: Option<WatchCursor>,

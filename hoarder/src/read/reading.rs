@@ -55,7 +55,8 @@ impl Reading<WatchEvent> {
         self.source.value.token
     }
 
-    /// The expiry of the put that the stream yielded last. Holders that are not upgraded omit it.
+    /// The expiry of the put that the stream yielded last, or the one that caused the last deletion. Holders
+    /// that are not upgraded omit it.
     #[must_use]
     pub fn expiry(&self) -> Option<Expiry> {
         self.source.value.expiry

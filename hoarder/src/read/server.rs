@@ -94,6 +94,11 @@ async fn respond(
 ) -> io::Result<()> {
     let version = request.version;
     let demand = fleet.stream_demand();
+    let reports_expiries = matches!(request.query, Query::Watch(..))
+        && fleet
+            .look(|it, _| it.is_upgraded_to_format_2())
+            .await
+            .unwrap_or(false);
     let opened = fleet.open_here(request, None).await;
     // A long read must not keep the member running after its last handle is dropped.
     drop(fleet);
@@ -110,6 +115,13 @@ async fn respond(
     // Version 1 cannot express an update with neither a change nor a position.
     let keep_alive = Response::Record(Record::Update(WatchUpdate::default()));
     loop {
+        // Members before protocol level 3 cannot decode the cause of a deletion.
+        if let Response::Record(Record::Update(update)) = &mut response
+            && matches!(update.change, Some(kvdb::WatchChange::Deleted(_)))
+            && !reports_expiries
+        {
+            update.expiry = None;
+        }
         if version != Version::V1 || response != keep_alive {
             let frame = response.encode(version);
             // Listings and watches have their own limits.

@@ -131,7 +131,7 @@ async fn watch(call: Call) -> ReadResult<Response> {
     Ok(events.map(|events| (UNBUFFERED, Sse::new(events.map(render))).into_response()))
 }
 
-fn render(Event { data, id }: Event) -> Result<sse::Event, serde_json::Error> {
+fn render(Event { data, id, .. }: Event) -> Result<sse::Event, serde_json::Error> {
     let event = sse::Event::default();
     let event = match data {
         Some(data) => event.event(kind(&data)).data(serde_json::to_string(&data)?),

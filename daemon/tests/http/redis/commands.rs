@@ -66,11 +66,7 @@ fn unsupported_commands_and_limits_are_named_and_abort_a_transaction() {
             "-ERR unknown command 'CLIENT TRACKING': unsupported",
         ),
         ("SUBSCRIBE news", "-ERR unsupported channel 'news'"),
-        (
-            "SUBSCRIBE __keyevent@0__:expired",
-            "-ERR unsupported channel",
-        ),
-        ("PSUBSCRIBE __key*__:expired", "-ERR unsupported channel"),
+        ("SUBSCRIBE __keyevent@0__:lpush", "-ERR unsupported channel"),
         ("SELECT 1", "-ERR DB index is out of range"),
         ("SCAN 7", "-ERR invalid cursor"),
         (
@@ -215,8 +211,10 @@ fn subscribers_hear_of_writes_deletes_and_expiries_in_each_database() {
     );
     expect("DEL app//x", &["[__keyspace@0__:app//x del]"]);
     expect("SELECT 1; SET app 1", &["[__keyspace@1__:app set]"]);
+    expect("PEXPIRE app 50", &["[__keyspace@1__:app expired]"]);
+    expect("SET app 2 EX 3600", &["[__keyspace@1__:app set]"]);
     expect(
-        "PEXPIRE app 50",
+        "DEL app",
         &[
             "[__keyspace@1__:app del]",
             "[message __keyevent@1__:del app]",

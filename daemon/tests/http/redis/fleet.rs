@@ -231,3 +231,21 @@ fn logout_at_an_offline_replica_outlasts_a_refresh_in_the_fleet() {
     wait_for("the replica's writes", || client.ask("GET synced") == "1");
     assert_eq!(client.ask("GET session"), "nil");
 }
+
+#[test]
+fn every_member_reports_an_expiry() {
+    let fleet = fleet(4);
+    let mut subscribers: Vec<_> = fleet.nodes.iter().map(Connection::to).collect();
+    for subscriber in &mut subscribers {
+        subscriber.ask("SUBSCRIBE __keyspace@0__:k");
+    }
+    for (command, event) in [("SET k 1", "set"), ("PEXPIRE k 2000", "expired")] {
+        Connection::to(&fleet[0]).ask(command);
+        for subscriber in &mut subscribers {
+            assert_eq!(
+                subscriber.receive().unwrap(),
+                format!("[message __keyspace@0__:k {event}]")
+            );
+        }
+    }
+}

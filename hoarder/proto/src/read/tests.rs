@@ -318,6 +318,10 @@ fn responses_round_trip() {
         )]),
         Record::Purge(member(1), PurgeState::Blocked),
         Record::Update(expiring_put()),
+        Record::Update(WatchUpdate {
+            change: Some(WatchChange::Deleted(key())),
+            ..expiring_put()
+        }),
         Record::Update(WatchUpdate::default()),
         Record::Update(update(WatchChange::Deleted(key()), Some(cursor()))),
         Record::Update(update(WatchChange::Listed, Some(cursor()))),

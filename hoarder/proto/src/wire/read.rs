@@ -250,7 +250,7 @@ impl Response {
             (1, 1) => Self::End,
             (2, 2) => Self::Record(Record::Item(ListItem::CommonPrefix(prefix(reader)?))),
             (3, 9) => Self::Record(Record::Item(ListItem::Entry(entry(reader)?))),
-            (4 | 5 | 9, 2) | (6, 3) | (7, 9) | (10, 10) => {
+            (4 | 5 | 9, 2) | (6, 3) | (7, 9) | (10, 10) | (25, 4) => {
                 Self::Record(Record::Update(update(reader, kind)?))
             }
             (8, 3) => Self::Failed(failure(reader, Version::V1)?),
@@ -275,7 +275,7 @@ impl Response {
             (20, 1) => Self::Record(Record::History(HistoryItem::Gap)),
             (21, 1) => Self::Record(Record::Absent),
             (24, 10) => Self::Record(Record::Block(dag_node(reader)?)),
-            (..=21 | 24, _) => return Err(invalid("the number of fields")),
+            (..=21 | 24 | 25, _) => return Err(invalid("the number of fields")),
             _ => return Err(WireError::UnknownKind { kind }),
         };
         body.finish()?;
@@ -338,9 +338,12 @@ fn write_update(writer: &mut Writer, update: &WatchUpdate, version: Version) {
         None => writer.array(2).uint(9).text(&position),
         Some(WatchChange::Listed) => writer.array(2).uint(4).text(&position),
         Some(WatchChange::Reset) => writer.array(2).uint(5).text(&position),
-        Some(WatchChange::Deleted(key)) => {
-            writer.array(3).uint(6).text(&position).text(key.as_str())
+        Some(WatchChange::Deleted(key)) => match expiry {
+            Some(expiry) => writer.array(4).uint(25).uint(expiry.unix_ms()),
+            None => writer.array(3).uint(6),
         }
+        .text(&position)
+        .text(key.as_str()),
         Some(WatchChange::Put(put)) => {
             match expiry {
                 Some(expiry) => writer.array(10).uint(10).uint(expiry.unix_ms()),
@@ -359,12 +362,16 @@ fn write_update(writer: &mut Writer, update: &WatchUpdate, version: Version) {
 
 fn update(reader: &mut Reader, kind: u64) -> Result<WatchUpdate, WireError> {
     Ok(WatchUpdate {
-        expiry: if kind == 10 { expiry(reader)? } else { None },
+        expiry: if matches!(kind, 10 | 25) {
+            expiry(reader)?
+        } else {
+            None
+        },
         cursor: cursor(reader)?,
         change: match kind {
             4 => Some(WatchChange::Listed),
             5 => Some(WatchChange::Reset),
-            6 => Some(WatchChange::Deleted(key(reader)?)),
+            6 | 25 => Some(WatchChange::Deleted(key(reader)?)),
             7 | 10 => Some(WatchChange::Put(WatchPut {
                 key: key(reader)?,
                 dot: dot(reader)?,

@@ -227,7 +227,7 @@ impl Watcher {
         Ok(events.into_iter().map(|(event, _)| event).collect())
     }
 
-    /// As [`Watcher::read`], with the expiry of each put.
+    /// As [`Watcher::read`], with the expiry of each put, and of the value that a deletion reports as expired.
     ///
     /// # Errors
     /// As [`Watcher::read`].
@@ -279,7 +279,10 @@ impl Watcher {
                 bytes += value.len();
             }
             let token = self.token();
-            let expiry = row.winner(now).and_then(|winner| winner.expiry);
+            let expiry = row
+                .winner(now)
+                .or(row.siblings().first())
+                .and_then(|it| it.expiry);
             events.push((WatchEvent { change, token }, expiry));
         }
         self.in_round = !self.keys.is_empty();

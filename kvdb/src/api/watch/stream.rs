@@ -63,7 +63,7 @@ pub struct WatchStream {
     _place: OwnedSemaphorePermit,
 }
 
-/// An event, and its expiry if it is a put.
+/// An event, and the expiry of its value.
 type Pending = (WatchEvent, Option<Expiry>);
 
 enum Phase {
@@ -247,7 +247,8 @@ impl WatchStream {
         here.or(self.token)
     }
 
-    /// When the value of the last event expires. `None` unless that event was a put with a time to live.
+    /// When the value of the last event expires. `None` unless that event was a put with a time to live, or a deletion
+    /// that was caused by the expiry.
     pub fn expiry(&self) -> Option<Expiry> {
         self.expiry
     }
