@@ -74,13 +74,21 @@ impl Duplicates {
         Ok(())
     }
 
-    /// A request that replaces or deletes a removed copy means the one that stayed, which its author had not seen.
+    /// A request that replaces or deletes a removed copy means the one that stayed, which its author had not seen. That does not
+    /// hold for a repeated request: the copy that stayed may have replaced its first copy, and both would be lost.
     pub(crate) fn superseded(&self, block: &Block, turn: &mut Turn) {
         if self.removed.is_empty() {
             return;
         }
-        let requested = block.answers().iter().flat_map(|answer| &answer.ops);
-        let ops = requested.filter_map(|at| block.ops().get(usize::try_from(*at).ok()?));
+        let is_first = |it: &RequestRecord| it.dot == block.dot();
+        let firsts = block
+            .answers()
+            .iter()
+            .filter(|it| turn.requests.get(&it.request).is_some_and(is_first));
+        let requested: Vec<&u32> = firsts.flat_map(|answer| &answer.ops).collect();
+        let ops = requested
+            .into_iter()
+            .filter_map(|at| block.ops().get(usize::try_from(*at).ok()?));
         for op in ops.filter(|op| op.touch().is_none() && !op.superseded.is_empty()) {
             for (key, removed, stayed) in &self.removed {
                 if op.superseded.contains(removed) && *key == op.key {
