@@ -33,7 +33,7 @@ use tokio::sync::{mpsc, oneshot};
 use crate::driver::{Command, Counters};
 
 use crate::limits::{ANSWER_GRACE, DEFAULT_DEADLINE, MAX_DEADLINE, RETRY_DELAY};
-pub(crate) use access::Guard;
+use crate::types::Guard;
 use reads::Reads;
 
 pub use crate::driver::new_request;

@@ -1,6 +1,7 @@
 //! The options and results of fleet calls.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -152,5 +153,21 @@ impl AccessRecords {
         self.records = Arc::clone(registry.access());
         self.loaded |= loaded;
         changed
+    }
+}
+
+/// Decides whether a handle's caller is still authorized.
+#[derive(Clone, Default)]
+pub(crate) struct Guard(pub(crate) Option<Arc<dyn Fn() -> bool + Send + Sync>>);
+
+impl Guard {
+    pub(crate) fn allows(&self) -> bool {
+        self.0.as_ref().is_none_or(|allows| allows())
+    }
+}
+
+impl fmt::Debug for Guard {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Guard").finish_non_exhaustive()
     }
 }

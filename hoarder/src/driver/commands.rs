@@ -14,8 +14,8 @@ use tokio::sync::oneshot;
 
 use super::{Driver, recovery};
 use crate::error::FleetError;
-use crate::fleet::Guard;
-use crate::types::{Placement, Serving};
+
+use crate::types::{Guard, Placement, Serving};
 
 type RegistryReply = oneshot::Sender<Result<RecordDone, RegistryError>>;
 

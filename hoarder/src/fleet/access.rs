@@ -1,6 +1,5 @@
 //! Access records: small values, such as hashed API tokens, that every member keeps in memory.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,22 +10,7 @@ use tokio::sync::watch;
 use super::{AccessRecords, Fleet, FleetError};
 use crate::driver::Command;
 use crate::limits::DEFAULT_DEADLINE;
-
-/// Decides whether a handle's caller is still authorized.
-#[derive(Clone, Default)]
-pub(crate) struct Guard(Option<Arc<dyn Fn() -> bool + Send + Sync>>);
-
-impl Guard {
-    pub(crate) fn allows(&self) -> bool {
-        self.0.as_ref().is_none_or(|allows| allows())
-    }
-}
-
-impl fmt::Debug for Guard {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Guard").finish_non_exhaustive()
-    }
-}
+use crate::types::Guard;
 
 impl Fleet {
     /// A handle that calls `allows` before every attempt of a write, and ends the write if it returns false: with

@@ -79,7 +79,7 @@ impl Fleet {
             counters,
             me,
             reads: Arc::new(Reads::new(streams)),
-            guard: crate::fleet::Guard::default(),
+            guard: crate::types::Guard::default(),
         };
         kvdb::task::spawn(health::report(WeakFleet::new(&fleet), monitor));
         let member = Arc::new(WeakFleet::new(&fleet));
