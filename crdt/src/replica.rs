@@ -341,7 +341,7 @@ impl Replica {
                 let own = self.writer_id();
                 match group.judge(&write, began.is_some(), own, view, turn, env.now)? {
                     Judged::Closes if !group.is_empty() => {
-                        self.seal(&mut group, env, view, turn)?
+                        self.seal(&mut group, env, view, turn)?;
                     }
                     judged => break judged,
                 }

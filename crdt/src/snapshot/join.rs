@@ -374,7 +374,7 @@ impl SnapshotJoin {
                     }
                     match view.request(&request)? {
                         None if !active(Mutation::SnapshotRequestsLost) => {
-                            piece.requests.push((request, record))
+                            piece.requests.push((request, record));
                         }
                         Some(mine)
                             if !self.their_vv.covers(&mine.dot)
