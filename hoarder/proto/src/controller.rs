@@ -409,24 +409,14 @@ impl Controller {
     }
 
     fn frame(&mut self, from: PeerId, frame: Frame, now: Moment) {
-        let cx = &mut self.cx;
         // A forgotten member may still be connected.
-        if !cx.membership.is_member(&from) || from == cx.me {
+        if !self.cx.membership.is_member(&from) || from == self.cx.me {
             return;
         }
-        // The reports of a delegation respond to nothing, so they say nothing about the link to their sender.
-        if let Frame::StateIs {
-            id,
-            database,
-            report,
-        } = &frame
-            && self
-                .calls
-                .committer
-                .report(from, *id, database, report.as_ref())
-        {
-            return self.call_path().advance_committer();
+        if self.take_delegation(from, &frame, now) {
+            return;
         }
+        let cx = &mut self.cx;
         liveness::observe_link(cx, from, &frame, now);
         match frame {
             Frame::Beat(heartbeat) => self.liveness.receive_heartbeat(cx, heartbeat, now),
@@ -504,14 +494,6 @@ impl Controller {
                 if let Ok(Some(message)) = Message::decode(body.clone()) {
                     return self.call_path().message(from, database, message);
                 }
-                if let Ok(Some(message)) = Delegation::decode(body.clone()) {
-                    if let Some((database, vv)) =
-                        self.call_path().delegation(from, database, message, now)
-                    {
-                        self.durable(database, from, &vv, now);
-                    }
-                    return;
-                }
                 if epoch != cx.epoch {
                     liveness::send_view(cx, from, 0);
                 }
@@ -529,6 +511,35 @@ impl Controller {
                 self.call_path().replied(from, call, code, body, now);
             }
         }
+    }
+
+    /// Handles a frame if it belongs to a delegated commit. Its reports respond to nothing, so they say nothing about the link.
+    fn take_delegation(&mut self, from: PeerId, frame: &Frame, now: Moment) -> bool {
+        match frame {
+            Frame::StateIs {
+                id,
+                database,
+                report,
+            } if self
+                .calls
+                .committer
+                .report(from, *id, database, report.as_ref()) =>
+            {
+                self.call_path().advance_committer();
+            }
+            Frame::Call { database, body, .. } => {
+                let Ok(Some(message)) = Delegation::decode(body.clone()) else {
+                    return false;
+                };
+                if let Some((database, vv)) =
+                    self.call_path().delegation(from, *database, message, now)
+                {
+                    self.durable(database, from, &vv, now);
+                }
+            }
+            _ => return false,
+        }
+        true
     }
 
     /// Records that a member is alive. After a restart it may have less data than before, and has missed what was sent.
