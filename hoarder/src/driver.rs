@@ -49,7 +49,7 @@ use migration::Failure;
 use registry_reader::RegistryReader;
 use state::State;
 pub(crate) use state::replace_file;
-pub(crate) use store::list_all;
+pub(crate) use store::{VALUE_READS, list_all};
 
 /// Maximum commands or events handled before the other sources are polled.
 const BURST: usize = 256;

@@ -31,7 +31,7 @@ pub use crate::fleet::demand::{StreamDemand, StreamKind};
 pub use crate::fleet::reads::ForwardingStats;
 pub use hoarder_proto::read::{FailureKind, ReadFailure, ReplicaStats, Sibling, WatchUpdate};
 pub use purge::DeleteFailure;
-pub(crate) use replica::get;
+
 use watch::Failover;
 
 /// A listing or watch. An error is the last item, and means that the stream is incomplete.

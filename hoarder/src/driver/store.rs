@@ -292,6 +292,9 @@ fn answer(database: &Database, call: u64, written: Result<Written, WriteError>) 
     }
 }
 
+/// The size of a value is known only after it is read, so the process bounds the number of reads from the disk.
+pub(crate) static VALUE_READS: Semaphore = Semaphore::const_new(32);
+
 /// The values that this process has read for calls and not yet sent: 128 MiB. Smaller ones are bounded by the number of calls.
 static LARGE_VALUES: Semaphore = Semaphore::const_new(4_096);
 const VALUE_UNIT_BYTES: usize = 32 << 10;
@@ -323,10 +326,18 @@ pub(super) fn read(database: Database, call: u64, payload: Bytes, events: mpsc::
                 Err(_) => return said(Code::NotReady, Bytes::new()),
             }
         }
-        let payload = match crate::read::get(database, &get.key).await {
-            Ok(Some(entry)) => encode_entry(&entry),
-            Ok(None) => return said(Code::Absent, Bytes::new()),
-            Err(_) => return said(Code::NotReady, Bytes::new()),
+        let found = match database.get_cached(&get.key) {
+            Ok(entry) => Some(entry),
+            Err(kvdb::NotCached) => {
+                let _permit = VALUE_READS.acquire().await;
+                let read = kvdb::task::spawn_blocking(move || database.get(&get.key));
+                read.await.ok().and_then(Result::ok)
+            }
+        };
+        let payload = match found {
+            Some(Some(entry)) => encode_entry(&entry),
+            Some(None) => return said(Code::Absent, Bytes::new()),
+            None => return said(Code::NotReady, Bytes::new()),
         };
         let units = u32::try_from(payload.len() / VALUE_UNIT_BYTES).unwrap_or(u32::MAX);
         if units == 0 {

@@ -9,7 +9,7 @@ use kvdb::{
     Database, Entry, HoldersError, ListItem, WaitError, WatchCursors, WatchFrom, WatchStream,
     WriteError,
 };
-use tokio::sync::Semaphore;
+
 use tokio::time::timeout;
 
 use super::{
@@ -91,7 +91,7 @@ pub(super) async fn open(
 }
 
 /// Reads a key, on a blocking thread unless it is cached.
-pub(crate) async fn get(database: Database, key: &Key) -> Result<Option<Entry>, ReadFailure> {
+pub(super) async fn get(database: Database, key: &Key) -> Result<Option<Entry>, ReadFailure> {
     if let Ok(entry) = database.get_cached(key) {
         return Ok(entry);
     }
@@ -99,12 +99,11 @@ pub(crate) async fn get(database: Database, key: &Key) -> Result<Option<Entry>, 
     read_values(move || Ok(database.get(&key)?)).await
 }
 
-/// Reads values from the disk. Their size is known only afterwards, so the process bounds the number of such reads.
+/// Reads values from the disk.
 pub(super) async fn read_values<T: Send + 'static>(
     read: impl FnOnce() -> Result<T, ReadFailure> + Send + 'static,
 ) -> Result<T, ReadFailure> {
-    static READS: Semaphore = Semaphore::const_new(32);
-    let permit = READS.acquire().await;
+    let permit = crate::driver::VALUE_READS.acquire().await;
     blocking(move || Ok((read()?, permit)))
         .await
         .map(|(values, _)| values)
