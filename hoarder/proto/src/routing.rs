@@ -62,6 +62,8 @@ pub struct Call {
     unable: bool,
     /// The holder that was asked to commit it for this node.
     pub(crate) delegate: Option<PeerId>,
+    /// A credential was removed during its current attempt, so only its caller may start another.
+    pub(crate) needs_authorization: bool,
     /// It waits here for other holders: when to report that to the members that forwarded it.
     waits: Option<Moment>,
     stage: Stage,
@@ -157,6 +159,7 @@ impl Calls {
             here: false,
             unable: false,
             delegate: None,
+            needs_authorization: false,
             waits: None,
             stage: Stage::Routed,
         };
@@ -289,18 +292,16 @@ impl Calls {
         }
     }
 
-    /// The writes of local callers that wait here.
-    pub(crate) fn held_writes(&self) -> Vec<u64> {
-        let is_held = |call: &Call| {
-            call.stage == Stage::Held
-                && call.sent.is_none()
-                && call.is_write()
-                && call.may_forward()
-        };
-        self.open
-            .iter()
-            .filter_map(|(number, call)| is_held(call).then_some(*number))
-            .collect()
+    /// Marks the writes of local callers after a credential was removed, and returns those that wait here.
+    pub(crate) fn deauthorize(&mut self) -> Vec<u64> {
+        let mut held = Vec::new();
+        for (number, call) in &mut self.open {
+            if call.is_write() && call.may_forward() {
+                call.needs_authorization = true;
+                held.extend((call.stage == Stage::Held && call.sent.is_none()).then_some(*number));
+            }
+        }
+        held
     }
 
     /// Lets the call continue without a caller.

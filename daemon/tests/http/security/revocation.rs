@@ -1,6 +1,7 @@
 //! Writes that wait at a member which has missed a revocation.
 
 use std::thread;
+use std::time::Duration;
 
 use harness::{Fleet, Links, wait_for, wait_ok};
 use serde_json::json;
@@ -8,13 +9,16 @@ use serde_json::json;
 use super::User;
 
 /// A fleet of three with the key `/a/kept`, its root token, and the holders of `d`.
-fn start(holders: usize) -> (Fleet, Links, User, Vec<usize>) {
+fn start(holders: usize, delay: Duration) -> (Fleet, Links, User, Vec<usize>) {
     let mut fleet = Fleet::new(env!("CARGO_BIN_EXE_kvdb"), 3)
         .with("KVDB_DATABASES", "d")
         .with("KVDB_FLEET_HOLDERS", holders.to_string())
         .with("KVDB_FLEET_DEADLINE_MS", "60000")
         .with("KVDB_FLEET_DEAD_MS", "300000");
     let links = Links::install(&mut fleet);
+    for from in fleet.members() {
+        fleet.members().for_each(|to| links.delay(from, to, delay));
+    }
     fleet.start();
     let holders = fleet.wait_converged("d");
     let first = &fleet[holders[0]];
@@ -59,7 +63,26 @@ fn send_after_revocation<const N: usize>(
 #[test]
 #[ignore = "slow"]
 fn revocation_ends_only_the_waiting_writes_of_its_token() {
-    let (fleet, links, root, holders) = start(3);
+    revoke_while_a_holder_is_cut_off(Duration::ZERO);
+}
+
+#[test]
+#[ignore = "slow"]
+fn refused_delegation_is_not_retried_after_a_revocation() {
+    revoke_while_a_holder_is_cut_off(Duration::from_millis(20));
+}
+
+fn revoke_while_a_holder_is_cut_off(delay: Duration) {
+    let (fleet, links, root, holders) = start(3, delay);
+    // The holder measures its links while it serves calls.
+    for _ in 0..5 {
+        wait_for("a put", || {
+            root.at(&fleet[holders[2]].url())
+                .send("PUT", "keys/b", "")
+                .status
+                == 200
+        });
+    }
     let url = fleet[holders[2]].url();
     let tenant = root.create_tenant().at(&url);
     let other = root
@@ -79,7 +102,7 @@ fn revocation_ends_only_the_waiting_writes_of_its_token() {
 #[test]
 #[ignore = "slow"]
 fn member_that_missed_a_revocation_forwards_no_write() {
-    let (fleet, links, root, holders) = start(2);
+    let (fleet, links, root, holders) = start(2, Duration::ZERO);
     let outsider = fleet.members().find(|it| !holders.contains(it)).unwrap();
     let url = fleet[outsider].url();
     let tenant = root.create_tenant().at(&url);

@@ -413,6 +413,9 @@ impl CallPath<'_> {
         let Some(call) = self.state.calls.get(number) else {
             return;
         };
+        if call.needs_authorization {
+            return self.finish_empty(number, Code::NotReady);
+        }
         let database = call.database;
         let going = self.databases.holding_is(&database, Holding::is_going);
         let readiness = if going {
@@ -889,7 +892,7 @@ impl CallPath<'_> {
 
     /// A credential was removed. Returns the waiting writes to their callers, which may no longer be authorized.
     pub(super) fn reauthorize(&mut self) {
-        for call in self.state.calls.held_writes() {
+        for call in self.state.calls.deauthorize() {
             self.finish_empty(call, Code::NotReady);
         }
     }
