@@ -27,7 +27,7 @@ const RESERVE_DIVISOR: usize = 16;
 pub(crate) enum Resource {
     /// Each occupies a connection.
     Requests,
-    /// Waits for a write, and watches that another member serves.
+    /// Waits for a write, and watches and multi-key gets that another member serves.
     Waits,
     /// Listings and other scans, each of which occupies a thread.
     Listings,

@@ -23,6 +23,7 @@ impl Read<'_> {
         };
         let keys: Vec<_> = keys.iter().map(admit).collect();
         let admitted: Vec<_> = keys.iter().flatten().cloned().collect();
+        let _slot = self.forwarding_slot(service).await?;
         let found = self.served(service, reader.get_many(&admitted).await)?;
         // Refuses a response that cannot fit before the cost of encoding it.
         let bytes = found.value.iter().flatten().map(|it| it.value.len()).sum();

@@ -228,6 +228,17 @@ impl Read<'_> {
         ))
     }
 
+    /// Takes the caller's share of the streams to other members, if this member has no copy to read several keys from.
+    pub(super) async fn forwarding_slot(
+        &self,
+        service: &Service,
+    ) -> Result<Option<Charge>, Problem> {
+        if service.member().is_none() || service.node.has_database(&self.database).unwrap_or(true) {
+            return Ok(None);
+        }
+        self.caller.slot(Resource::Waits).await.map(Some)
+    }
+
     fn dot_wait(&self) -> Duration {
         let default = Duration::from_millis(DEFAULT_WAIT_MS);
         self.options.wait.unwrap_or(default)

@@ -61,6 +61,7 @@ impl Read<'_> {
         }
         while let Some(rest @ [_, ..]) = keys.get(found.entries.len()..) {
             let (service, reader) = self.open_for(Target::NoKeys).await?;
+            let _slot = self.forwarding_slot(service).await?;
             let read = self.served(service, reader.get_many(rest).await);
             found
                 .add(read.map_err(|failure| *failure.problem)?.value)
