@@ -37,6 +37,10 @@ pub enum Route {
 
 /// A call in progress.
 #[derive(Debug, Clone)]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "independent facts about its attempts"
+)]
 pub struct Call {
     /// The waiting callers. Identical attempts with the same request id share one call.
     pub origins: Vec<Origin>,
