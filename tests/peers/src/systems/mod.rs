@@ -137,8 +137,8 @@ impl System {
                 args.fleet.is_empty(),
                 "the WAN rows cannot be used with --fleet"
             );
-            let (proxies, proxied) = Links::before(&ports, WAN_DELAY);
-            (links, ports) = (Some(proxies), proxied);
+            let (proxies, fronts) = Links::before(&ports, WAN_DELAY);
+            (links, ports) = (Some(proxies), fronts);
         }
         let clients = match self {
             Self::Kvdb | Self::KvdbHttp => kvdb::start(&mut nodes, &ports, args, self).await?,
