@@ -9,8 +9,25 @@ use thiserror::Error;
 use crate::limits::MAX_DATABASE_NAME_BYTES;
 
 /// The identity of a database on every node: a hash of its name and generation.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct DatabaseId(pub [u8; 32]);
+
+/// The order of the bytes, without the call to `memcmp` that would dominate map lookups.
+impl Ord for DatabaseId {
+    #[inline]
+    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
+        let [ours, theirs] = [self, other].map(|id| id.0.as_chunks::<8>().0.iter());
+        let number = |chunk: &[u8; 8]| u64::from_be_bytes(*chunk);
+        ours.map(number).cmp(theirs.map(number))
+    }
+}
+
+impl PartialOrd for DatabaseId {
+    #[inline]
+    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
+        Some(self.cmp(other))
+    }
+}
 
 impl DatabaseId {
     /// The id of the database with this name in this generation (0 if it was never dropped).
