@@ -4,6 +4,7 @@
 //! | Part | State |
 //! | --- | --- |
 //! | `context` | Membership, the registry, acknowledgements, registry leases, the outbox |
+//! | `ring` | Which members of a large fleet exchange heartbeats |
 //! | `liveness` | Heartbeats and probes |
 //! | `holdings` | This node's claims, hand-offs and evictions |
 //! | `calls` | Reads and writes, from routing to confirmation |
@@ -16,6 +17,7 @@ mod context;
 mod holdings;
 mod liveness;
 mod options;
+mod ring;
 mod status;
 
 use std::time::Duration;
@@ -186,6 +188,7 @@ impl Controller {
             self.calls.read_leases.release_all();
             self.calls.restart_checks();
             self.leases.revoke(now);
+            self.liveness.ring.doubt(&mut self.cx, now);
             let membership = self.cx.options.membership;
             let hidden = if jump > REGISTRY_LEASE {
                 jump.max(membership.dead_after)
@@ -420,10 +423,7 @@ impl Controller {
         liveness::observe_link(cx, from, &frame, now);
         match frame {
             Frame::Beat(heartbeat) => self.liveness.receive_heartbeat(cx, heartbeat, now),
-            Frame::Probe { id } => {
-                let (member, boot) = (cx.me, cx.local.boot);
-                cx.out.send(from, Frame::Alive { id, member, boot });
-            }
+            Frame::Probe { id } => self.liveness.respond_to_probe(cx, from, id, now),
             Frame::Alive { id, member, boot } => match cx.out.end_rpc(id) {
                 Some(Rpc::Probe(sent)) => {
                     if member == from {

@@ -49,6 +49,12 @@ pub const DEAD_AFTER: Duration = Duration::from_secs(6);
 pub const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of members that relay an indirect probe.
 pub const PROBE_HELPERS: usize = 3;
+/// Members that get every heartbeat of a member in a large fleet.
+pub(crate) const WATCHERS: usize = 3;
+/// Live members from which a fleet is large.
+pub(crate) const LARGE_FLEET: usize = 8;
+/// In a large fleet, an unwatched member is probed after this many heartbeat intervals per member.
+pub(crate) const RECHECK_BEATS_PER_MEMBER: u32 = 4;
 /// How long placement waits after startup, a pause, or a period with fewer than half of the members live. The wait ends early
 /// once all members are present.
 pub const SETTLE_WINDOW: Duration = Duration::from_secs(8);
@@ -201,7 +207,7 @@ pub const MAX_DATABASES: usize = 100_000;
 /// Upper bound of every duration option.
 pub const MAX_OPTION_TIME: Duration = Duration::from_secs(365 * 24 * 3_600);
 /// Maximum number of frames queued per member. Excess frames are dropped, which is safe because requests are retried.
-pub const MAX_WAITING_FRAMES: usize = 1_024;
+pub const MAX_WAITING_FRAMES: usize = 16_384;
 /// Maximum bytes queued per member; enough for the largest frame.
 pub const MAX_WAITING_FRAME_BYTES: usize = 16 << 20;
 

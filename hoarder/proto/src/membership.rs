@@ -98,7 +98,10 @@ pub enum MemberState {
 struct Boot {
     id: u64,
     counter: u64,
+    /// When the process was last heard, or presumed to be alive.
     heard: Moment,
+    /// When it was last heard.
+    proven: Moment,
     confirmed: bool,
     /// The start of the current unbroken run of heartbeats.
     since: Moment,
@@ -294,8 +297,7 @@ impl Membership {
         if !boot.confirmed || !goes_on {
             return Heard::Unconfirmed;
         }
-        boot.heard = now;
-        boot.expires = None;
+        boot.prove(now);
         self.heard_any = now;
         Heard::Counted
     }
@@ -307,8 +309,7 @@ impl Membership {
         };
         let boot = member.boot(boot, now);
         let first_confirmation = !std::mem::replace(&mut boot.confirmed, true);
-        boot.heard = now;
-        boot.expires = None;
+        boot.prove(now);
         // A new process after a closed connection is a restart, not a duplicate identity.
         for expires in member
             .boots
@@ -332,6 +333,26 @@ impl Membership {
             boot.expires.get_or_insert(
                 now + link_timeout.max(self.options.dead_after / DISCONNECTED_DIVISOR),
             );
+        }
+    }
+
+    /// Treats a live member as heard, if it was really heard after `since`. Returns whether it did.
+    pub(crate) fn presume(&mut self, peer: &PeerId, since: Moment, now: Moment) -> bool {
+        let dead_after = self.options.dead_after;
+        let Some(member) = self.members.get_mut(peer) else {
+            return false;
+        };
+        let current = member.current(dead_after, now);
+        let id = current
+            .filter(|boot| boot.proven > since && boot.expires.is_none() && boot.beat.is_some())
+            .map(|boot| boot.id);
+        id.map(|id| member.boot(id, now).heard = now).is_some()
+    }
+
+    /// Withdraws what was presumed of the time after `since`.
+    pub(crate) fn doubt(&mut self, since: Moment) {
+        for boot in self.members.values_mut().flat_map(|it| &mut it.boots) {
+            boot.heard = boot.heard.min(since).max(boot.proven);
         }
     }
 
@@ -510,7 +531,7 @@ impl Membership {
         };
         if !earlier
             .iter()
-            .any(|boot| boot.heard >= last.since + self.options.suspect_after)
+            .any(|boot| boot.proven >= last.since + self.options.suspect_after)
         {
             return Vec::new();
         }
@@ -649,6 +670,12 @@ fn has_share(share: fn(usize) -> usize, members: impl Iterator<Item = bool>) -> 
     such >= share(known)
 }
 
+impl Boot {
+    fn prove(&mut self, now: Moment) {
+        (self.heard, self.proven, self.expires) = (now, now, None);
+    }
+}
+
 impl Member {
     fn boot(&mut self, id: u64, now: Moment) -> &mut Boot {
         let at = self
@@ -664,6 +691,7 @@ impl Member {
                     id,
                     counter: 0,
                     heard,
+                    proven: heard,
                     confirmed: false,
                     since: now,
                     last_beat: now,

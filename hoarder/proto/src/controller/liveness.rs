@@ -9,6 +9,7 @@ use kvdb_proto::PeerId;
 use kvdb_proto::identity::peer_of;
 
 use super::context::{Absence, Context, Topology};
+use super::ring::Ring;
 use crate::limits::SUSPECT_AFTER;
 use crate::links::Cuts;
 use crate::membership::{Action, Heard};
@@ -22,6 +23,7 @@ pub(super) struct Liveness {
     beats: u64,
     /// The latest signed heartbeat.
     pub(super) heartbeat: Option<Bytes>,
+    pub(super) ring: Ring,
     cuts: Cuts,
     signer: Box<dyn Signer + Send>,
     verifier: Box<dyn Verifier + Send>,
@@ -37,6 +39,7 @@ impl Liveness {
             next_heartbeat: now,
             beats: 0,
             heartbeat: None,
+            ring: Ring::default(),
             cuts: Cuts::default(),
             signer,
             verifier,
@@ -49,6 +52,7 @@ impl Liveness {
             self.send_heartbeat(cx, wall_ms, now);
             probe_unresponsive(cx, now);
         }
+        self.ring.tick(cx, now);
         for action in cx.membership.tick(cx.out.random(), now) {
             cx.probe(action, now);
         }
@@ -69,9 +73,15 @@ impl Liveness {
             clock_ms: wall_ms,
             signature: [0; 64],
         };
+        let recipients = self.ring.recipients(cx, &beat, now);
         let beat = beat.signed(self.signer.as_ref()).encode();
         self.heartbeat = Some(beat.clone());
-        cx.out.push(Output::Publish(beat));
+        let Some(recipients) = recipients else {
+            return cx.out.push(Output::Publish(beat));
+        };
+        for peer in recipients {
+            cx.out.send(peer, Frame::Beat(beat.clone()));
+        }
     }
 
     pub(super) fn receive_heartbeat(&mut self, cx: &mut Context, heartbeat: Bytes, now: Moment) {
@@ -89,6 +99,18 @@ impl Liveness {
                 cx.review_clock(now);
             }
         }
+    }
+
+    pub(super) fn respond_to_probe(
+        &mut self,
+        cx: &mut Context,
+        from: PeerId,
+        id: u64,
+        now: Moment,
+    ) {
+        self.ring.probed(cx, from, id, now);
+        let (member, boot) = (cx.me, cx.local.boot);
+        cx.out.send(from, Frame::Alive { id, member, boot });
     }
 
     /// Completes an indirect probe. The signed heartbeat follows, so that an indirectly reachable

@@ -65,6 +65,13 @@ impl FleetClock {
         self.has_jumped = false;
     }
 
+    /// Renews the sample of a member that reports only steps of its clock.
+    pub(crate) fn keep(&mut self, peer: &PeerId, now: Moment) {
+        if let Some((at, _)) = self.samples.get_mut(peer) {
+            *at = now;
+        }
+    }
+
     /// Decides on the time, given the number of other members and how many of them are live.
     pub(crate) fn review(&mut self, others: usize, live: usize, interval: Duration, now: Moment) {
         let Some(own) = self.own else { return };

@@ -1,0 +1,117 @@
+//! Failure detection in a large fleet, with a constant number of messages per member.
+//!
+//! The live members form a ring in the order of their ids. Each sends its heartbeats to its successors, watches its
+//! predecessors, and presumes that the others are alive. A watcher that misses a heartbeat sends an alarm to all members, which
+//! then probe every member as if it had been silent for as long. Each side of a partition has such a watcher.
+
+use std::collections::BTreeSet;
+
+use kvdb_proto::PeerId;
+
+use super::context::Context;
+use crate::Moment;
+use crate::limits::{LARGE_FLEET, RECHECK_BEATS_PER_MEMBER, WATCHERS};
+use crate::wire::{Frame, Heartbeat};
+
+/// The id of a probe that is an alarm. No request has it.
+const ALARM: u64 = 0;
+/// A change of a member's clock offset that all members must learn of.
+const CLOCK_STEP_MS: u128 = 1_000;
+
+#[derive(Debug, Default)]
+pub(super) struct Ring {
+    /// A member is presumed alive only if it was heard after this time.
+    doubted: Moment,
+    next_alarm: Moment,
+    /// Members that have sent a probe since the last heartbeat, and may have missed a change.
+    probers: BTreeSet<PeerId>,
+    /// The draining and stuck flags and the clock offset, as of their last change.
+    state: Option<([bool; 2], i128)>,
+    broadcast_until: Moment,
+}
+
+/// The other live members in ring order, from this member's successor to its predecessor.
+fn others(cx: &Context) -> impl DoubleEndedIterator<Item = PeerId> {
+    let live = cx.membership.live();
+    let all = live.range(cx.me..).chain(live.range(..cx.me));
+    all.copied().filter(|peer| *peer != cx.me)
+}
+
+/// Older members expect every heartbeat and raise no alarms.
+fn is_sparse(cx: &Context) -> bool {
+    cx.is_upgraded_to_format_2 && cx.membership.live().len() >= LARGE_FLEET
+}
+
+/// The silence of a predecessor that raises an alarm. Ticks can delay a heartbeat by half an interval.
+fn alarm_after(cx: &Context) -> Moment {
+    (cx.options.beat_interval * 2).min(cx.options.membership.suspect_after)
+}
+
+impl Ring {
+    /// The recipients of this member's next heartbeat; `None` for all members.
+    pub(super) fn recipients(
+        &mut self,
+        cx: &Context,
+        beat: &Heartbeat,
+        now: Moment,
+    ) -> Option<BTreeSet<PeerId>> {
+        let flags = [beat.draining, beat.stuck];
+        let offset = i128::from(beat.clock_ms) - now.as_millis().cast_signed();
+        let is_unchanged = self
+            .state
+            .is_some_and(|old| old.0 == flags && old.1.abs_diff(offset) < CLOCK_STEP_MS);
+        if !is_unchanged || cx.membership.is_twice(now) {
+            self.state = Some((flags, offset));
+            self.broadcast_until = now + cx.options.membership.suspect_after;
+        }
+        let mut recipients = std::mem::take(&mut self.probers);
+        recipients.extend(others(cx).take(WATCHERS));
+        (is_sparse(cx) && now >= self.broadcast_until && !beat.leaving).then_some(recipients)
+    }
+
+    pub(super) fn probed(&mut self, cx: &mut Context, from: PeerId, id: u64, now: Moment) {
+        if id == ALARM {
+            self.doubt(cx, now);
+        } else {
+            self.probers.insert(from);
+        }
+    }
+
+    /// Presumes nothing of a member until it is heard again.
+    pub(super) fn doubt(&mut self, cx: &mut Context, now: Moment) {
+        self.doubted = now;
+        let silence = alarm_after(cx) + cx.options.beat_interval / 2;
+        let silence = silence.min(cx.options.membership.suspect_after);
+        cx.membership.doubt(now.saturating_sub(silence));
+    }
+
+    pub(super) fn tick(&mut self, cx: &mut Context, now: Moment) {
+        // The others may have a larger ring than this member, and rely on its alarms.
+        if !cx.is_upgraded_to_format_2 || cx.membership.known() < LARGE_FLEET {
+            return;
+        }
+        let ring: Vec<PeerId> = others(cx).collect();
+        let (unwatched, watched) = ring.split_at(ring.len().saturating_sub(WATCHERS));
+        let is_silent = |peer| now >= cx.membership.last_heard(peer).0 + alarm_after(cx);
+        if now >= self.next_alarm && watched.iter().any(is_silent) {
+            self.next_alarm = now + cx.options.beat_interval;
+            self.doubt(cx, now);
+            for peer in &ring {
+                cx.out.send(*peer, Frame::Probe { id: ALARM });
+            }
+        }
+        if !is_sparse(cx) {
+            return;
+        }
+        // Occasional probes find cut links, and failures whose alarms were lost.
+        let beats = u32::try_from(ring.len()).unwrap_or(0) * RECHECK_BEATS_PER_MEMBER;
+        let since = now.saturating_sub(cx.options.beat_interval * beats);
+        for peer in unwatched {
+            if cx.links.is_responsive(peer)
+                && cx.membership.presume(peer, since.max(self.doubted), now)
+            {
+                cx.clock.keep(peer, now);
+            }
+        }
+    }
+}
