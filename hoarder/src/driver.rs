@@ -38,7 +38,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 
 use crate::error::FleetError;
-use crate::limits::{MEMBER_TICK, RETRY_DELAY};
+use crate::limits::{MAX_OPEN, MEMBER_TICK, RETRY_DELAY};
 use crate::types::{AccessRecords, Serving};
 
 pub(crate) use commands::Command;
@@ -240,8 +240,12 @@ async fn load(
     registry: &Registry,
     mut slots: usize,
 ) -> Result<Vec<(DatabaseId, Found<Database>)>, Failure> {
-    let mut all = Vec::new();
-    for info in node.databases()? {
+    let (mut all, stored) = (Vec::new(), node.databases()?);
+    if stored.len() > slots.max(MAX_OPEN) {
+        // An arbitrary selection would only delay the start.
+        slots = 0;
+    }
+    for info in stored {
         let found = match Load::of(&info.id, &info.name, &node.peer_id(), registry, slots > 0) {
             Load::Skip => continue,
             Load::Report => Ok(Found::Closed(None)),

@@ -23,7 +23,7 @@ use crate::replicas::{Poll, Standing};
 use crate::wire::{Code, Frame, Refusal};
 use crate::{Controller, Input, Moment, Output};
 
-use copies::{Copies, CopyState, Work};
+use copies::{Copies, CopyState, WAKE, Work};
 use queue::{Queue, Step};
 
 pub use interface::{Action, Commit, Event, Found, Freshness, Load, Source};
@@ -198,20 +198,29 @@ impl<H: Clone> Member<H> {
 
     fn receive(&mut self, input: Input, now: Moment) {
         match &input {
-            // Acknowledgements bypass the controller, and a report older than them would look like
-            // a rollback. Either side may also have blocks that the other lacks.
-            Input::Frame(_, Frame::State { database, .. }) => {
-                let steps = [Step::Poll(*database), Step::Wake(*database)];
-                self.queue.steps.extend(steps);
+            Input::Frame(_, Frame::State { id, database }) => {
+                // Acknowledgements bypass the controller, and a report older than them would look like a rollback.
+                if *database == self.registry_id || !self.copies.handles.is_closed(database) {
+                    self.queue.steps.push_back(Step::Poll(*database));
+                }
+                // An older member does not ask separately when it finds that the copies differ.
+                if *id == WAKE || !self.controller.is_upgraded_to_format_2() {
+                    self.queue.steps.push_back(Step::Wake(*database));
+                }
             }
             Input::Frame(
-                _,
+                from,
                 Frame::StateIs {
                     database,
                     report: Some(report),
-                    ..
+                    id,
                 },
-            ) => self.copies(now).sync_up_to(*database, &report.vv),
+            ) => {
+                self.copies(now).sync_up_to(*database, &report.vv);
+                if *id != WAKE {
+                    self.copies(now).reported(*database, *from, &report.vv);
+                }
+            }
             Input::Frame(_, Frame::Cover(cover)) => {
                 self.copies(now).sync_up_to(cover.database, &cover.vv);
             }

@@ -30,6 +30,8 @@ use crate::{Controller, Input, Moment};
 
 /// Quiet databases polled per tick. Changes are also notified, so they cost little.
 const POLL_SLICE: usize = 8;
+/// The id of a state request that asks a member to open the database.
+pub(super) const WAKE: u64 = 0;
 
 /// Work that needs an open database.
 #[derive(Debug)]
@@ -69,6 +71,19 @@ enum Ending {
 }
 
 impl Local {
+    /// Asks a member to open the database, unless it was asked recently.
+    fn wake<H>(&mut self, peer: PeerId, database: DatabaseId, queue: &mut Queue<H>, now: Moment) {
+        if self
+            .woken
+            .get(&peer)
+            .is_none_or(|at| now >= *at + WAKE_AGAIN)
+        {
+            self.woken.insert(peer, now);
+            let request = Frame::State { id: WAKE, database };
+            queue.actions.push(Action::Send(peer, request));
+        }
+    }
+
     /// Whether a copy that a member has just asked for still has to sync with a peer.
     fn is_catching_up(&self, me: &PeerId, now: Moment) -> bool {
         let has_all = |own: &VersionVector| self.durable.values().all(|vv| own.dominates(vv));
@@ -313,11 +328,24 @@ impl<H: Clone> Copies<'_, H> {
         for (peer, _) in self.controller.lacking(&database).filter(|(_, live)| *live) {
             // The next tick repeats the request if it is lost.
             local.lagging = true;
-            if !local.durable.contains_key(&peer) && !local.woken.contains_key(&peer) {
-                local.woken.insert(peer, self.now);
-                let request = Frame::State { id: 0, database };
-                self.queue.actions.push(Action::Send(peer, request));
+            if !local.durable.contains_key(&peer) {
+                local.wake(peer, database, self.queue, self.now);
             }
+        }
+    }
+
+    /// Opens both copies if a member's differs from the local one.
+    pub(super) fn reported(&mut self, database: DatabaseId, from: PeerId, remote: &VersionVector) {
+        if self.state.durable(&database, &self.controller.me()) == Some(remote)
+            || !self.may_open(&database)
+        {
+            return;
+        }
+        let is_open = self.state.handles.get(&database).is_some();
+        let local = self.state.local(database);
+        if !(is_open && local.durable.contains_key(&from)) {
+            local.wake(from, database, self.queue, self.now);
+            self.summon(database);
         }
     }
 
@@ -550,7 +578,13 @@ impl<H: Clone> Copies<'_, H> {
             }
         }
         for database in self.controller.unready() {
-            if self.may_open(&database) {
+            // A former holder compares its closed copy first, since most have not changed.
+            let compares = self.controller.readiness(&database) == Readiness::Stale
+                && self
+                    .state
+                    .durable(&database, &self.controller.me())
+                    .is_some();
+            if !compares && self.may_open(&database) {
                 self.state.handles.want(database);
             }
         }

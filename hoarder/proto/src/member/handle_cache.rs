@@ -106,6 +106,10 @@ impl<H> HandleCache<H> {
         self.opening.contains(database) || self.closing.contains(database)
     }
 
+    pub(super) fn is_closed(&self, database: &DatabaseId) -> bool {
+        !self.open.contains_key(database) && !self.is_changing(database)
+    }
+
     /// Whether the database is queued or being opened.
     pub(super) fn is_wanted(&self, database: &DatabaseId) -> bool {
         self.opening.contains(database) || self.queued.contains(database)
