@@ -8,6 +8,9 @@ use crdt::DatabaseId;
 use crate::Moment;
 use crate::limits::{RECONCILE_BATCH, RECONCILE_INTERVAL};
 
+/// Databases per second in the slow round. It is only a backstop, since every change enqueues those that it affects.
+const MAX_ROUND_SHARE: usize = 32;
+
 /// One node's reconciliation queue. Reconciling depends only on current state, so repeating it is harmless.
 #[derive(Debug, Default)]
 pub struct Reconcile {
@@ -42,8 +45,8 @@ impl Reconcile {
         self.queue.is_empty()
     }
 
-    /// Enqueues the next slice of all databases, so that each is reconciled once per [`RECONCILE_INTERVAL`]. Call about once a
-    /// second.
+    /// Enqueues the next slice of all databases, so that each is reconciled once per [`RECONCILE_INTERVAL`], or less often if
+    /// there are thousands. Call about once a second.
     pub fn round(&mut self, all: &BTreeSet<DatabaseId>, now: Moment) {
         self.round_over(
             all.len(),
@@ -65,7 +68,7 @@ impl Reconcile {
         let calls = usize::try_from(RECONCILE_INTERVAL.as_secs())
             .unwrap_or(1)
             .max(1);
-        let share = count.div_ceil(calls);
+        let share = count.div_ceil(calls).min(MAX_ROUND_SHARE);
         let start = self.cursor.map_or(Bound::Unbounded, Bound::Excluded);
         let some: Vec<DatabaseId> = from(start).take(share).collect();
         self.cursor = if some.len() < share {

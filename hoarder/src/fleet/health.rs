@@ -2,15 +2,21 @@
 
 use std::time::Duration;
 
+use crdt::VersionVector;
+use kvdb::PeerId;
 use kvdb_proto::health::{FleetSample, sample_interval};
 use tokio::sync::watch;
 
 use super::{Fleet, FleetError, WeakFleet};
 
+/// The inputs of the last scan of the databases, if it found no problem.
+type Clean = Option<(VersionVector, Vec<PeerId>)>;
+
 /// Publishes samples until the member stops.
 pub(crate) async fn report(fleet: WeakFleet, monitor: watch::Sender<Option<FleetSample>>) {
+    let mut clean = None;
     while let Some(fleet) = fleet.upgrade() {
-        let Ok((sample, pause)) = observe(fleet).await else {
+        let Ok((sample, pause)) = observe(fleet, &mut clean).await else {
             break;
         };
         monitor.send_replace(Some(sample));
@@ -19,15 +25,19 @@ pub(crate) async fn report(fleet: WeakFleet, monitor: watch::Sender<Option<Fleet
     monitor.send_replace(None);
 }
 
-async fn observe(fleet: Fleet) -> Result<(FleetSample, Duration), FleetError> {
+async fn observe(fleet: Fleet, clean: &mut Clean) -> Result<(FleetSample, Duration), FleetError> {
     let members = fleet.look(|controller, now| {
         (
             controller.observe_members(now),
             controller.registry().count(),
+            controller.database_health_inputs(),
         )
     });
-    let (mut sample, databases) = members.await?;
-    let mut after = None;
+    let (mut sample, databases, inputs) = members.await?;
+    if inputs.is_some() && inputs == *clean {
+        return Ok((sample, sample_interval(0)));
+    }
+    let (mut after, before) = (None, sample.findings.count());
     loop {
         let page = fleet.look(move |controller, now| {
             (
@@ -37,6 +47,7 @@ async fn observe(fleet: Fleet) -> Result<(FleetSample, Duration), FleetError> {
         });
         (after, sample) = page.await?;
         if after.is_none() {
+            *clean = inputs.filter(|_| sample.findings.count() == before);
             return Ok((sample, sample_interval(databases)));
         }
     }

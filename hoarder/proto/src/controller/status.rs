@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crdt::{DatabaseId, DatabaseName};
+use crdt::{DatabaseId, DatabaseName, VersionVector};
 use kvdb_proto::PeerId;
 use kvdb_proto::health::{FleetSample, MemberSample, Reason, Subject};
 use kvdb_proto::histogram::Histogram;
@@ -283,6 +283,16 @@ impl Controller {
             sample.findings.add_node(Reason::ClockSkew, message);
         }
         sample
+    }
+
+    /// What [`Self::observe_databases`] depends on: while this stays equal, so do its findings. `None` while databases move.
+    pub fn database_health_inputs(&self) -> Option<(VersionVector, Vec<PeerId>)> {
+        let candidates = self.cx.topology.candidates.keys().copied();
+        let reachable = candidates.filter(|peer| self.cx.is_reachable(peer));
+        let is_steady = self.databases.unsettled.is_empty()
+            && self.cx.reconcile.is_empty()
+            && self.cx.topology.candidates.len() == self.cx.membership.live().len();
+        is_steady.then(|| (self.cx.registry_mark(), reachable.collect()))
     }
 
     /// Adds one page of databases to a sample, so that calls do not wait for a scan of all of

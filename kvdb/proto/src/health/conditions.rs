@@ -84,6 +84,11 @@ impl Findings {
         self.add(reason, || (Subject::default(), message.into()));
     }
 
+    /// The number of problems, listed or not.
+    pub fn count(&self) -> usize {
+        self.counts.values().sum()
+    }
+
     /// The message of the most urgent problem with one of these reasons.
     pub(super) fn first_of(&self, reasons: &[Reason]) -> Option<&str> {
         let found = self
