@@ -89,7 +89,7 @@ mutations! {
     OwnForgotten "own-forgotten" "A write with seen dots drops its writer's other values."
     UpkeepTakesAll "upkeep-takes-all" "Expiry also deletes unexpired siblings."
     ForgottenEarly "forgotten-early" "Request outcomes are discarded too early."
-    AnnouncementIgnored "announcement-ignored" "An announcement of unknown blocks starts no sync."
+    AnnouncementIgnored "announcement-ignored" "Neither an announcement nor a missing acknowledgement starts a sync."
     FleetOneLess "fleet-one-less" "A write is confirmed with one acknowledgement too few."
     FleetUnreadyCounts "fleet-unready-counts" "A holder that is still joining counts for the confirmation."
     FleetServesAtOnce "fleet-serves-at-once" "A joiner is ready before it has caught up."

@@ -85,7 +85,7 @@ pub const GOSSIP_BLOCKS_PER_SECOND: u64 = 50;
 pub const GOSSIP_BYTES_PER_SECOND: u64 = 1 << 20;
 /// Shortest time between two announcements of one database: 5 each second.
 pub const MIN_ANNOUNCE_GAP: Duration = Duration::from_millis(200);
-/// Interval for announcing received blocks while some peers have no live feed.
+#[doc(hidden)]
 pub const RELAY_ANNOUNCE_GAP: Duration = Duration::from_secs(1);
 /// Publishers of announcements that are remembered per database.
 pub const MAX_PUBLISHERS_PER_DATABASE: usize = 1_024;
@@ -235,3 +235,11 @@ pub const SYNC_GAP_PER_WRITER: Duration = Duration::from_micros(200);
 pub const ACK_DELAY: Duration = Duration::from_millis(5);
 /// How long a relayed block waits for the peer to acknowledge a copy from another source.
 pub const RELAY_DELAY: Duration = Duration::from_millis(25);
+/// A database with more peers than this is wide: most peers get each block from its author, and acknowledge it late.
+pub(crate) const WIDE_PEERS: usize = 2 * MAX_FEEDS_PER_DATABASE;
+/// In a wide database, the time between acknowledgements that no write or relay waits for.
+pub(crate) const WIDE_ACK_DELAY: Duration = Duration::from_secs(2);
+/// How long a session that has relayed a block keeps the short delays.
+pub(crate) const RELAY_MEMORY: Duration = Duration::from_secs(5);
+/// Databases whose gossip a fleet member joins. It feeds the few holders of the others directly.
+pub(crate) const MAX_MEMBER_TOPICS: usize = 64;

@@ -21,7 +21,7 @@ use super::limits::{
     GOSSIP_BLOCK_COST, GOSSIP_COST, GOSSIP_COST_PER_PEER, GOSSIP_COST_PER_PEER_PER_SECOND,
     GOSSIP_COST_PER_SECOND, MAX_ANNOUNCE_INTERVALS, MAX_BOOTS_PER_PUBLISHER, MAX_GOSSIP_AHEAD,
     MAX_GOSSIP_BLOCK_BYTES, MAX_GOSSIP_PAUSE, MAX_PUBLISHERS_PER_DATABASE, MAX_SYNC_GAP,
-    MIN_ANNOUNCE_GAP, RELAY_ANNOUNCE_GAP,
+    MIN_ANNOUNCE_GAP, WIDE_PEERS,
 };
 use super::local::Locals;
 use super::wire::{Announce, Message, WireError};
@@ -29,6 +29,11 @@ use crate::engine::types::Progress;
 use crate::identity::peer_of;
 use liveness::Liveness;
 use rate::Rate;
+
+/// Announcements of one busy database that a node gets per interval, however many peers it has.
+const ANNOUNCERS_PER_INTERVAL: usize = 4;
+/// The expected number of a wide author's neighbours that forward its block.
+const FORWARDERS: u64 = 4;
 
 /// The topic of a database.
 #[must_use]
@@ -248,9 +253,11 @@ impl GossipMachine {
             }
             Input::Connected(peer) => self.liveness.connected(peer),
             Input::Disconnected(peer) => self.liveness.disconnected(&peer),
+            Input::Subscribed(_, database) if !self.topics.contains_key(&database) => {}
             Input::Subscribed(peer, database) => {
                 self.liveness.subscribed(peer, database, now);
-                self.mark_active(database, now);
+                // The subscriber assumes this interval until it is told another.
+                self.mark_active(database, self.options.interval, now);
             }
             Input::Unsubscribed(peer, database) => self.liveness.unsubscribed(&peer, &database),
             Input::Tick => self.tick(locals, now),
@@ -307,24 +314,46 @@ impl GossipMachine {
         interval * (700 + thousandth) / 1_000
     }
 
-    /// The announcement interval, which grows with idle time so that unused databases cost little.
-    fn interval(&self, active_at: Moment, now: Moment) -> Duration {
-        let longest = (self.options.interval * MAX_ANNOUNCE_INTERVALS).min(MAX_SYNC_GAP);
-        now.saturating_sub(active_at)
-            .min(longest)
+    /// The announcement interval of a busy database. It grows with the subscribers, so that each gets a constant rate.
+    fn shortest_interval(&self, database: DatabaseId) -> Duration {
+        let shares = self.subscribers(&database).count() / ANNOUNCERS_PER_INTERVAL;
+        let shares = u32::try_from(shares).unwrap_or(u32::MAX);
+        (self.options.interval * shares.clamp(1, MAX_ANNOUNCE_INTERVALS))
+            .min(MAX_SYNC_GAP)
             .max(self.options.interval)
     }
 
-    /// Returns to the shortest announcement interval after a change or a new subscriber.
-    fn mark_active(&mut self, database: DatabaseId, now: Moment) {
+    /// The announcement interval, which grows with idle time so that unused databases cost little.
+    fn interval(&self, database: DatabaseId, active_at: Moment, now: Moment) -> Duration {
+        let longest = (self.options.interval * MAX_ANNOUNCE_INTERVALS).min(MAX_SYNC_GAP);
+        now.saturating_sub(active_at)
+            .min(longest)
+            .max(self.shortest_interval(database))
+    }
+
+    /// Announces within `interval` after a change or a new subscriber.
+    fn mark_active(&mut self, database: DatabaseId, interval: Duration, now: Moment) {
         let Some(topic) = self.topics.get_mut(&database) else {
             return;
         };
         topic.active_at = now;
-        if topic.announce_at > now + self.options.interval * 13 / 10 {
-            let at = now + self.jittered(self.options.interval);
+        if topic.announce_at > now + interval * 13 / 10 {
+            let at = now + self.jittered(interval);
             self.announce_at(database, at);
         }
+    }
+
+    /// Whether to forward a valid block. Most neighbours of an author with many subscribers have it already, so a few suffice.
+    pub(crate) fn forwards(&mut self, database: &DatabaseId, author: &PeerId) -> bool {
+        let subscribers = self.subscribers(database).count();
+        subscribers <= WIDE_PEERS
+            || !self.liveness.is_connected(author)
+            || (self.random)() % (subscribers as u64) < FORWARDERS
+    }
+
+    /// The number of databases whose gossip this node has joined.
+    pub(crate) fn topics(&self) -> usize {
+        self.topics.len()
     }
 
     fn advanced(&mut self, database: DatabaseId, progress: &Progress, fed: bool, now: Moment) {
@@ -343,22 +372,17 @@ impl GossipMachine {
                 unsent = true;
             }
         }
-        // Received blocks are not republished, but must be announced to peers without a live feed:
-        // in a star, only the hub reaches the spokes.
-        let gap = if unsent {
-            MIN_ANNOUNCE_GAP
-        } else {
-            RELAY_ANNOUNCE_GAP
-        };
         if progress.vv.is_empty() {
             return;
         }
-        if !fed {
-            let allowed = topic.announced_at.map_or(now, |at| now.max(at + gap));
+        if unsent && !fed {
+            let allowed = topic
+                .announced_at
+                .map_or(now, |at| now.max(at + MIN_ANNOUNCE_GAP));
             let at = topic.announce_at.min(allowed);
             self.announce_at(database, at);
         }
-        self.mark_active(database, now);
+        self.mark_active(database, self.shortest_interval(database), now);
     }
 
     fn tick(&mut self, locals: &Locals, now: Moment) {
@@ -377,7 +401,7 @@ impl GossipMachine {
         let Some(topic) = self.topics.get(&database) else {
             return;
         };
-        let interval = self.interval(topic.active_at, now);
+        let interval = self.interval(database, topic.active_at, now);
         let next = now + self.jittered(interval);
         self.announce_at(database, next);
         let Some(topic) = self.topics.get_mut(&database) else {

@@ -1,13 +1,19 @@
 //! Routes engine events to gossip and sync, and translates their outputs.
 
 use super::*;
-use crate::replication::limits::{LAST_WORDS, MAX_GOSSIP_DELIVERIES, MAX_REMEMBERED_PEERS};
+use crate::replication::access::Access;
+use crate::replication::limits::{
+    LAST_WORDS, MAX_GOSSIP_DELIVERIES, MAX_MEMBER_TOPICS, MAX_REMEMBERED_PEERS,
+};
 use crate::replication::sync::{DisconnectReason, Report};
 
 impl<R> NetMachine<R> {
     pub(super) fn engine_event(&mut self, event: EngineEvent) {
         let (database, input) = match &event {
             EngineEvent::Snapshot(..) => return self.sync(sync::Input::News(event)),
+            EngineEvent::Opened(database, _) if self.skips_gossip(database) => {
+                return self.sync(sync::Input::News(event));
+            }
             EngineEvent::Opened(database, _) => {
                 self.topics.insert(gossip::topic(database), *database);
                 (*database, gossip::Input::Opened(*database))
@@ -47,6 +53,14 @@ impl<R> NetMachine<R> {
                 self.gossip(gossip::Input::Subscribed(peer, database));
             }
         }
+    }
+
+    /// Subscriptions and announcements would be most of the cost of a member's idle databases.
+    fn skips_gossip(&self, database: &DatabaseId) -> bool {
+        let rules = &self.access().rules;
+        self.gossip.topics() >= MAX_MEMBER_TOPICS
+            && !rules.reserved.contains(database)
+            && rules.peers.values().any(|access| *access == Access::Member)
     }
 
     pub(super) fn gossip_delivered(
@@ -240,8 +254,17 @@ impl<R> NetMachine<R> {
     }
 
     fn gossip_outputs(&mut self, outputs: Vec<gossip::Output>, message: Option<PeerId>) {
+        // An announcement describes its publisher, so only the publisher's neighbours can act on it.
+        let forwards = outputs.iter().any(|output| {
+            matches!(output, gossip::Output::Deliver { database, author, .. } if self.gossip.forwards(database, author))
+        });
         for output in outputs {
-            self.gossip_output(output, message);
+            if output == gossip::Output::Verdict(Verdict::Accept) && !forwards {
+                self.count("gossip_accepted");
+                self.out.push(Output::Verdict(Verdict::Ignore));
+            } else {
+                self.gossip_output(output, message);
+            }
         }
     }
 
@@ -320,6 +343,7 @@ impl<R> NetMachine<R> {
             return;
         }
         self.gossip_deliveries += 1;
+        self.sync.await_block(author, database, block.dot());
         self.out.push(Output::DeliverGossip {
             database,
             from,

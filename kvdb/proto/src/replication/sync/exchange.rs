@@ -48,7 +48,7 @@ impl SyncMachine {
     }
 
     /// Schedules a request for `at`, or later if the backoff requires it.
-    fn schedule_round(&mut self, id: SessionId, at: Moment) {
+    pub(super) fn schedule_round(&mut self, id: SessionId, at: Moment) {
         let Some(session) = self.sessions.get_mut(&id) else {
             return;
         };

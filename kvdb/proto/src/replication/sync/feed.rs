@@ -5,8 +5,14 @@ use super::{
     Block, DatabaseId, Delivery, Dot, Frame, Local, LogChunk, Misbehaviour, Mutation, Output,
     PeerId, ReplicaId, Report, SessionId, SyncMachine, active,
 };
-use crate::replication::limits::{MAX_CREDIT_DELAY, MAX_FRAME_ENTRIES, PEER_QUEUE_BYTES};
+use crate::replication::limits::{
+    MAX_CREDIT_DELAY, MAX_FRAME_ENTRIES, MAX_SYNC_DELAY, PEER_QUEUE_BYTES,
+};
 use crate::replication::pop_due;
+
+fn author(block: &Block) -> Option<PeerId> {
+    crate::identity::peer_of(&block.author().public_key)
+}
 
 impl SyncMachine {
     /// Adds the session to its peer's round robin.
@@ -98,12 +104,20 @@ impl SyncMachine {
             return;
         };
         let Some(chunk) = chunk else {
-            return session.sender.fail_read();
+            session.sender.fail_read();
+            return self.schedule_round(id, self.now + MAX_SYNC_DELAY);
         };
         let revision = self
             .locals
             .get(&session.database)
             .map_or(0, Local::revision);
+        let me = self.me;
+        let is_relayed = |(_, _, bytes): &(_, _, bytes::Bytes)| {
+            Block::from_store(bytes.clone()).is_ok_and(|it| author(&it) != Some(me))
+        };
+        if session.sender.relay.is_wide && chunk.blocks.iter().any(is_relayed) {
+            session.sender.relay.relayed(self.now);
+        }
         session.sender.finish_read(chunk, revision);
         self.make_ready(id);
     }
@@ -130,8 +144,11 @@ impl SyncMachine {
         let Some(local) = self.locals.get(&session.database) else {
             return;
         };
+        if !durable.is_empty() {
+            session.sender.relay.acknowledged(self.now);
+        }
         for (replica, seq) in durable {
-            if session.sender.is_live() && session.sender.assumed.get(replica) < *seq {
+            if session.sender.knows_peer() && session.sender.assumed.get(replica) < *seq {
                 session.sender.relay.saw_other_source();
             }
             if session.durable.raise(*replica, *seq, local) {
@@ -183,6 +200,18 @@ impl SyncMachine {
                 .lets_in(&self.locals, from, database, &block.dot(), self.now)
         });
         session.receiver.deferred_blocks += came - blocks.len();
+        if session.sender.relay.is_wide {
+            for run in blocks.chunk_by(|a, b| a.dot().replica == b.dot().replica) {
+                if let Some(last) = run.last()
+                    && let Some(author) = author(last).filter(|author| *author != from)
+                {
+                    self.await_block(author, database, last.dot());
+                    if let Some(session) = self.sessions.get_mut(&id) {
+                        session.ack.relayed(self.now);
+                    }
+                }
+            }
+        }
         self.out.push(Output::Deliver {
             session: id,
             database,
@@ -190,6 +219,17 @@ impl SyncMachine {
             blocks,
             bytes,
         });
+    }
+
+    /// A block has arrived outside its author's session. The author gets its acknowledgement at once all the same.
+    pub(crate) fn await_block(&mut self, author: PeerId, database: DatabaseId, dot: Dot) {
+        let is_new = |local: &Local| !local.durable().covers(&dot);
+        if self.locals.get(&database).is_some_and(is_new)
+            && let Some(id) = self.session_id(&author, &database)
+            && let Some(session) = self.sessions.get_mut(&id)
+        {
+            session.ack.received(dot);
+        }
     }
 
     pub(super) fn delivered(&mut self, id: SessionId, bytes: u64, delivery: Option<Delivery>) {
@@ -251,7 +291,12 @@ impl SyncMachine {
         if !durable.is_empty()
             && let Some(session) = self.sessions.get_mut(&id)
             && let Some(local) = self.locals.get(&session.database)
-            && session.ack.add(durable, local.durable(), self.now)
+            && session.ack.add(
+                durable,
+                local.durable(),
+                session.sender.relay.is_wide,
+                self.now,
+            )
         {
             self.send_ack(id);
         }
@@ -308,12 +353,17 @@ impl SyncMachine {
                 continue;
             };
             session.flush_at = None;
-            let relays = session.sender.relay_overdue(self.now);
+            let (relays, is_live) = (session.sender.relay_overdue(self.now), session.sender.live);
             if session.ack.due().is_some_and(|due| due <= self.now) {
                 self.send_ack(id);
             }
-            if relays {
+            if relays && is_live {
                 self.make_ready(id);
+            } else if relays
+                && !self.access.is_read_only()
+                && !active(Mutation::AnnouncementIgnored)
+            {
+                self.schedule_round(id, self.now);
             }
             self.schedule_flush(id);
         }

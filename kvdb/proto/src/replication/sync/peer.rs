@@ -6,7 +6,7 @@ use super::*;
 use crate::replication::access::LocalRole;
 use crate::replication::limits::{
     FIRST_QUESTION_WAIT, MAX_FEEDS_PER_DATABASE, MAX_FRAME_BYTES, MAX_SESSIONS_PER_SECOND,
-    MAX_STRANGE_DATABASES, MAX_SYNC_CREDIT_BYTES,
+    MAX_STRANGE_DATABASES, MAX_SYNC_CREDIT_BYTES, WIDE_PEERS,
 };
 use crate::replication::wire::Hello;
 
@@ -432,11 +432,19 @@ impl SyncMachine {
 
     /// Chooses the live feeds: the peers nearest to this one, and all sessions of edge replicas, which have no gossip.
     fn rank(&mut self, database: DatabaseId) {
-        let mut feeds = 0;
-        for id in self.ranked_sessions(&database) {
+        let (mut feeds, ranked) = (0, self.ranked_sessions(&database));
+        let gossips = |id: &&SessionId| {
+            let session = self.sessions.get(*id);
+            session.is_some_and(|it| self.access.may_gossip(&it.peer, &database))
+        };
+        let is_wide = self.access.rules.role == LocalRole::Full
+            && ranked.iter().filter(gossips).count() > WIDE_PEERS;
+        for id in ranked {
             let Some(session) = self.sessions.get_mut(&id) else {
                 continue;
             };
+            session.sender.relay.is_wide =
+                is_wide && self.access.may_gossip(&session.peer, &database);
             let live = match self.access.rules.role {
                 LocalRole::Full if self.access.may_gossip(&session.peer, &database) => {
                     feeds += 1;
@@ -446,6 +454,10 @@ impl SyncMachine {
                 LocalRole::ReadOnlyReplica => false,
             };
             if std::mem::replace(&mut session.sender.live, live) != live {
+                // A feed that ends in the middle of the log leaves the rest to a round.
+                if !live && !session.sender.at_end() {
+                    self.schedule_round(id, self.now);
+                }
                 self.make_ready(id);
             }
         }

@@ -1,17 +1,26 @@
 //! Lazy push, as in Plumtree. In a mesh, a peer gets each block from its author, so relaying it
 //! only doubles the work. Once a peer is seen to have another source, relayed blocks wait for
 //! [`RELAY_DELAY`]; if the peer still lacks one then, relaying becomes immediate again.
+//!
+//! A peer without a live feed gets an anti-entropy round instead, if it does not acknowledge a block in time.
 
 use std::collections::VecDeque;
 
 use crdt::{ReplicaId, VersionVector};
 
 use crate::replication::Moment;
-use crate::replication::limits::RELAY_DELAY;
+use crate::replication::limits::{RELAY_DELAY, RELAY_MEMORY, SYNC_QUIET, WIDE_ACK_DELAY};
 
 #[derive(Debug, Default)]
 pub(super) struct Relay {
     lazy: bool,
+    /// The database is wide, so the peer may acknowledge late.
+    pub(super) is_wide: bool,
+    /// When the peer may send its next late acknowledgement.
+    next_ack: Moment,
+    /// The peer has needed a relay, and acknowledges promptly until then.
+    prompt_until: Moment,
+
     /// In log order; bounded by the commits that fit into the delay.
     deferred: VecDeque<Deferred>,
 }
@@ -28,21 +37,39 @@ impl Relay {
         self.lazy = true;
     }
 
+    pub(super) fn acknowledged(&mut self, now: Moment) {
+        self.next_ack = now + WIDE_ACK_DELAY;
+    }
+
+    /// Records that the peer has blocks from the log coming.
+    pub(super) fn relayed(&mut self, now: Moment) {
+        self.prompt_until = now + RELAY_MEMORY;
+    }
+
     /// Defers the blocks from `revision` on, unless relaying is immediate.
     pub(super) fn defer(
         &mut self,
         revision: u64,
         entries: &[(ReplicaId, u64)],
+        is_live: bool,
         now: Moment,
     ) -> bool {
-        if self.lazy {
-            self.deferred.push_back(Deferred {
-                due: now + RELAY_DELAY,
-                revision,
-                entries: entries.to_vec(),
-            });
+        if is_live && !self.lazy {
+            return false;
         }
-        self.lazy
+        let due = if self.is_wide && self.lazy && now >= self.prompt_until {
+            self.next_ack.max(now) + SYNC_QUIET
+        } else if is_live {
+            now + RELAY_DELAY
+        } else {
+            now + SYNC_QUIET
+        };
+        self.deferred.push_back(Deferred {
+            due,
+            revision,
+            entries: entries.to_vec(),
+        });
+        true
     }
 
     pub(super) fn due(&self) -> Option<Moment> {

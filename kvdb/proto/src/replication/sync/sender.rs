@@ -140,8 +140,9 @@ impl Sender {
         let all_local = !sealed.is_empty()
             && !progress.sealed_overflow
             && next + sealed.len() as u64 == progress.revision + 1;
+        let may_defer = all_remote || !self.live;
         if !progress.vv.iter().any(is_missing)
-            || (self.live && all_remote && self.relay.defer(at, &progress.vv, now))
+            || (may_defer && self.relay.defer(at, &progress.vv, self.live, now))
         {
             return;
         }
