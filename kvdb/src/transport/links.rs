@@ -28,7 +28,7 @@ type Request = (&'static str, oneshot::Sender<Stream>);
 
 /// One connection.
 #[derive(Clone)]
-pub(super) struct Link(mpsc::Sender<Request>);
+pub(super) struct Link(mpsc::Sender<Request>, pub(super) ConnectionId);
 
 impl Link {
     /// `None` if the connection closes, or the peer refuses the protocol.
@@ -74,11 +74,11 @@ impl Links {
         })
     }
 
-    fn connected(&self, peer: PeerId) -> Handler {
+    fn connected(&self, peer: PeerId, id: ConnectionId) -> Handler {
         let (sender, requests) = mpsc::channel(MAX_NEGOTIATIONS);
         let links = &mut self.0.lock().links;
         links.retain(|(_, link)| !link.0.is_closed());
-        links.push((peer, Link(sender)));
+        links.push((peer, Link(sender, id)));
         Handler {
             peer,
             links: self.clone(),
@@ -94,23 +94,23 @@ impl NetworkBehaviour for Links {
 
     fn handle_established_inbound_connection(
         &mut self,
-        _: ConnectionId,
+        id: ConnectionId,
         peer: PeerId,
         _: &Multiaddr,
         _: &Multiaddr,
     ) -> Result<Handler, ConnectionDenied> {
-        Ok(self.connected(peer))
+        Ok(self.connected(peer, id))
     }
 
     fn handle_established_outbound_connection(
         &mut self,
-        _: ConnectionId,
+        id: ConnectionId,
         peer: PeerId,
         _: &Multiaddr,
         _: Endpoint,
         _: PortUse,
     ) -> Result<Handler, ConnectionDenied> {
-        Ok(self.connected(peer))
+        Ok(self.connected(peer, id))
     }
 
     fn on_swarm_event(&mut self, _: FromSwarm<'_>) {}

@@ -11,6 +11,7 @@ mod health;
 mod links;
 mod muxer;
 mod options;
+mod ping;
 pub(crate) mod purge;
 mod routing;
 mod stack;

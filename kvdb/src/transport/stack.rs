@@ -104,8 +104,14 @@ fn resolving(inner: Stack) -> io::Result<Stack> {
 #[cfg(target_os = "linux")]
 fn with_user_timeout(socket: tcp::tokio::TcpStream) -> tcp::tokio::TcpStream {
     let timeout = kvdb_proto::discovery::limits::UNACKNOWLEDGED_TIMEOUT;
-    if let Err(error) = socket2::SockRef::from(&socket.0).set_tcp_user_timeout(Some(timeout)) {
-        tracing::debug!(%error, "cannot set TCP_USER_TIMEOUT");
+    // Pings are too rare for this at a node with many connections.
+    let keepalive = socket2::TcpKeepalive::new()
+        .with_time(timeout / 2)
+        .with_interval(timeout / 10);
+    let options = socket2::SockRef::from(&socket.0);
+    let result = options.set_tcp_user_timeout(Some(timeout));
+    if let Err(error) = result.and_then(|()| options.set_tcp_keepalive(&keepalive)) {
+        tracing::debug!(%error, "cannot set the TCP timeouts");
     }
     socket
 }

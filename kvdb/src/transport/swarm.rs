@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt as _;
 use kvdb_proto::discovery::address::{is_quic, is_relayed};
-use kvdb_proto::discovery::limits::PING_INTERVAL;
+
 use kvdb_proto::discovery::{self, DiscoveryOptions, Route};
 use kvdb_proto::replication::limits::{
     GOSSIP_FRAME_BYTES, MAX_CONNECTIONS, MAX_CONNECTIONS_PER_PEER, MAX_GOSSIP_FRAME_MESSAGES,
@@ -26,7 +26,7 @@ use libp2p::identity::Keypair;
 use libp2p::swarm::behaviour::toggle::Toggle;
 use libp2p::swarm::dial_opts::{DialOpts, PeerCondition};
 use libp2p::swarm::{ConnectionId, DialError, ListenError, NetworkBehaviour, Swarm, SwarmEvent};
-use libp2p::{Multiaddr, PeerId, connection_limits, dcutr, identify, mdns, ping, relay};
+use libp2p::{Multiaddr, PeerId, connection_limits, dcutr, identify, mdns, relay};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::JoinSet;
@@ -35,6 +35,7 @@ use super::errors::{chain, explain_dial, explain_listen};
 use super::gate::{Gate, GateControl, ProbeReply};
 use super::links::Links;
 use super::options::{NetworkError, NetworkOptions};
+use super::ping::{Pinger, Pong};
 use super::routing::{self, Routing};
 use super::stack;
 use super::throttle::Throttled;
@@ -44,8 +45,8 @@ use presence::{Presence, relay_service};
 
 /// The protocol family, for identify.
 const FAMILY: &str = "kvdb/1";
-/// Long, because a ping queues behind data on a slow link.
-const PING_TIMEOUT: Duration = Duration::from_secs(30);
+/// Gossipsub passes over all topics and peers at this interval.
+const MESH_UPKEEP: Duration = Duration::from_secs(5);
 /// How long message ids are kept for deduplication.
 const DUPLICATE_CACHE: Duration = Duration::from_secs(120);
 // An honest node is never above the limit of its peers.
@@ -59,7 +60,7 @@ struct Behaviour {
     gossipsub: Throttled<gossipsub::Behaviour<gossipsub::IdentityTransform, Filter>>,
     identify: identify::Behaviour,
     mdns: Toggle<mdns::tokio::Behaviour>,
-    ping: ping::Behaviour,
+
     routing: Toggle<Routing>,
     relay: Toggle<relay::Behaviour>,
     circuits: relay::client::Behaviour,
@@ -134,6 +135,7 @@ impl From<Input<OwnedSemaphorePermit>> for Event {
 pub(super) struct Network {
     swarm: OnWake<Swarm<Gate<Behaviour>>>,
     presence: Presence,
+    pinger: Pinger,
     /// One swarm event can concern both machines.
     events: VecDeque<Event>,
     /// The checks for duplicate identities, one for each additional connection to a peer.
@@ -181,11 +183,6 @@ impl Network {
             gossipsub: Throttled::new(gossipsub().map_err(setup)?),
             identify: identify::Behaviour::new(about_us),
             mdns: Toggle::from(mdns),
-            ping: ping::Behaviour::new(
-                ping::Config::new()
-                    .with_interval(PING_INTERVAL)
-                    .with_timeout(PING_TIMEOUT),
-            ),
             routing: discovery.enabled.then(|| Routing::new(peer)).into(),
             relay: relays.then(|| relay_service(peer)).into(),
             circuits,
@@ -214,6 +211,7 @@ impl Network {
         let events = [Event::Announced(presence.announce(&mut swarm))].into();
         twins::serve(&swarm.behaviour().links, swarm.behaviour().control());
         Ok(Self {
+            pinger: Pinger::new(&swarm.behaviour().links),
             swarm: OnWake::new(swarm),
             presence,
             events,
@@ -250,35 +248,54 @@ impl Network {
                     }
                     continue;
                 }
+                Some(pong) = self.pinger.pongs.recv() => {
+                    self.pong(pong);
+                    continue;
+                }
                 event = std::future::poll_fn(|cx| self.swarm.poll_item(cx)) => event,
             };
-            if let SwarmEvent::ConnectionEstablished {
-                peer_id,
-                connection_id: id,
-                num_established,
-                ..
-            } = event
-                && num_established.get() > 1
-            {
-                let check = twins::check(self.links(), peer_id);
-                self.checks.spawn(check.map(move |()| id));
-                self.checked.insert(id, false);
-            }
-            if let SwarmEvent::Behaviour(BehaviourEvent::Ping(ping::Event {
-                connection,
-                result: Err(error),
-                ..
-            })) = &event
-            {
-                // TCP does not notice a process that hangs.
-                tracing::info!(%error, "ping failed; closing the connection");
-                self.swarm.close_connection(*connection);
-                continue;
-            }
+            self.track_connections(&event);
             self.track_presence(&event);
             self.events
                 .extend(for_discovery(&event).map(Event::Discovery));
             self.events.extend(translate(event));
+        }
+    }
+
+    fn track_connections(&mut self, event: &SwarmEvent<BehaviourEvent>) {
+        match *event {
+            SwarmEvent::ConnectionEstablished {
+                peer_id,
+                connection_id: id,
+                num_established,
+                ..
+            } => {
+                let mut links = self.links().to(peer_id).into_iter();
+                if let Some(link) = links.find(|link| link.1 == id) {
+                    self.pinger.connected(peer_id, id, link);
+                }
+                if num_established.get() > 1 {
+                    let check = twins::check(self.links(), peer_id);
+                    self.checks.spawn(check.map(move |()| id));
+                    self.checked.insert(id, false);
+                }
+            }
+            SwarmEvent::ConnectionClosed {
+                peer_id,
+                connection_id,
+                ..
+            } => self.pinger.closed(peer_id, connection_id),
+            _ => {}
+        }
+    }
+
+    fn pong(&mut self, (peer, connection, time): Pong) {
+        if let Some(time) = time {
+            let pong = Event::Discovery(discovery::Event::Pong(peer, connection));
+            self.events.extend([pong, Input::Ping(peer, time).into()]);
+        } else if self.swarm.close_connection(connection) {
+            // TCP does not notice a process that hangs.
+            tracing::info!(%peer, "ping failed; closing the connection");
         }
     }
 
@@ -454,6 +471,7 @@ fn gossipsub() -> Result<gossipsub::Behaviour<gossipsub::IdentityTransform, Filt
         .mesh_n(6)
         .mesh_n_high(12)
         .mesh_outbound_min(1)
+        .heartbeat_interval(MESH_UPKEEP)
         .heartbeat_initial_delay(Duration::from_millis(200))
         .build()
         .map_err(|error| error.to_string())?;
@@ -502,9 +520,6 @@ fn for_discovery(event: &SwarmEvent<BehaviourEvent>) -> Option<discovery::Event>
             error,
             ..
         } => Event::DialFailed(*connection_id, explain_dial(error)),
-        SwarmEvent::Behaviour(BehaviourEvent::Ping(ping)) if ping.result.is_ok() => {
-            Event::Pong(ping.peer, ping.connection)
-        }
         SwarmEvent::Behaviour(BehaviourEvent::Identify(identify::Event::Received {
             peer_id,
             info,
@@ -620,11 +635,6 @@ fn translate_behaviour(event: BehaviourEvent) -> Option<Event> {
         BehaviourEvent::Routing(event) => Event::Discovery(event),
         BehaviourEvent::Mdns(mdns::Event::Discovered(found)) => Event::from(Input::Found(found)),
         BehaviourEvent::Mdns(mdns::Event::Expired(lost)) => Event::from(Input::Lost(lost)),
-        BehaviourEvent::Ping(ping::Event {
-            peer,
-            result: Ok(time),
-            ..
-        }) => Event::from(Input::Ping(peer, time)),
         _ => return None,
     })
 }

@@ -32,8 +32,12 @@ pub const MAX_CIRCUITS: usize = 1_024;
 pub const MAX_CIRCUITS_PER_PEER: usize = 256;
 /// Streams per connection: forwarded reads in both directions, circuits and the node's own protocols.
 pub const MAX_STREAMS: u16 = 2_048;
-/// Interval between pings on a connection.
+/// Interval between pings on a connection, at a node with few connections.
 pub const PING_INTERVAL: Duration = Duration::from_secs(2);
+/// The interval grows with the number of connections, up to this.
+pub const MAX_PING_INTERVAL: Duration = Duration::from_secs(20);
+/// A connection is closed when its last response to a ping is this old. Long, because a ping queues behind data on a slow link.
+pub const PING_TIMEOUT: Duration = Duration::from_secs(45);
 /// When a peer connects again, its older connections must answer a ping within this time.
 pub const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(4);
 /// A TCP connection fails when sent data stays unacknowledged for this long. Equals QUIC's idle timeout.

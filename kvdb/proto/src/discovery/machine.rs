@@ -25,12 +25,17 @@ const REDIAL: Backoff = Backoff::new(REMEMBERED_REDIAL, MAX_REDIAL);
 /// Between attempts to replace a relayed connection with a direct one.
 const UPGRADE: Backoff = Backoff::new(Moment::from_secs(5), Moment::from_secs(60));
 const REFRESH: Backoff = Backoff::new(Moment::from_millis(500), Moment::from_secs(300));
+const SLOW_REFRESH: Backoff = Backoff::new(Moment::from_secs(300), Moment::from_secs(300));
 /// The larger peer id waits this long before it dials, so that a pair rarely opens two connections.
 const YIELD: Moment = Moment::from_millis(80);
 /// Head start of the seeds over saved and kept peers, which are often the same nodes.
 const SEEDS_FIRST: Moment = Moment::from_millis(200);
 const RESERVE_AGAIN: Moment = Moment::from_secs(5);
 const SEARCH_GAP: Moment = Moment::from_millis(200);
+/// Between lookups of missing peers. One lookup finds up to 20 of them, and costs as many requests.
+const LOOKUP_GAP: Moment = Moment::from_millis(50);
+/// In a large network, a missing peer has this long to connect by itself before every node looks it up.
+const LOOKUP_DELAY: Moment = Moment::from_secs(2);
 /// With fewer peers than this, a refresh finds the whole network and provider records add nothing.
 const SMALL_NETWORK: usize = 8;
 
@@ -61,6 +66,8 @@ struct Peer {
     kept: bool,
     saved: bool,
     dialer: Dialer,
+    /// When to look the peer up, if it is still missing.
+    lookup: Option<Moment>,
     session: Option<Session>,
 }
 
@@ -94,8 +101,11 @@ pub struct Discovery {
     seeds: Seeds,
     refresh: Backoff,
     next_refresh: Moment,
+    /// The number of routers at the last refresh.
+    refreshed_with: usize,
     searches: BTreeSet<DatabaseId>,
     next_search: Moment,
+    next_lookup: Moment,
     wake: Option<Moment>,
     out: Vec<Action>,
 }
@@ -111,8 +121,10 @@ impl Discovery {
             seeds: Seeds::new(dns_seeds),
             refresh: REFRESH,
             next_refresh: Moment::ZERO,
+            refreshed_with: 0,
             searches: BTreeSet::new(),
             next_search: Moment::ZERO,
+            next_lookup: Moment::ZERO,
             wake: Some(Moment::ZERO),
             out: Vec::new(),
         }
@@ -189,6 +201,7 @@ impl Discovery {
         self.seeds.poll(timer, &mut self.out);
         self.check_connections(timer);
         self.dial(node, timer);
+        self.look_up(timer);
         self.reserve(timer);
         self.search(node, timer);
         self.prune(node, timer);
@@ -314,7 +327,7 @@ impl Discovery {
             // Only connected peers are in the table, so lookups return current addresses.
             self.out.push(Action::SetRoute(id, Vec::new()));
             if self.routers() < SMALL_NETWORK {
-                self.refresh.reset();
+                self.refresh = REFRESH;
                 self.next_refresh = self.next_refresh.min(now + self.refresh.delay());
             }
         }
@@ -419,7 +432,7 @@ impl Discovery {
     }
 
     fn dial(&mut self, node: &dyn Replication, timer: &mut Timer) {
-        let can_look_up = self.routers() > 0;
+        let routers = self.routers();
         let mut pending: usize = self.peers.values().map(|peer| peer.dialer.pending()).sum();
         let peers = self.peers.iter_mut();
         let mut peers: Vec<_> = peers.filter(|(_, peer)| !peer.is_direct()).collect();
@@ -439,8 +452,9 @@ impl Discovery {
                 };
                 dialer.start(first_attempt(self.me, *id, timer.now));
                 dialer.back_off(backoff, timer.now);
-                if can_look_up && !relayed {
-                    self.out.push(Action::Lookup(*id));
+                if routers > 0 && !relayed {
+                    let delay = LOOKUP_DELAY * u32::from(routers >= SMALL_NETWORK);
+                    peer.lookup.get_or_insert(timer.now + delay);
                 }
                 if !dialer.is_active() {
                     let cause =
@@ -466,6 +480,24 @@ impl Discovery {
                 } else {
                     timer.now + REDIAL.delay()
                 });
+            }
+        }
+    }
+
+    fn look_up(&mut self, timer: &mut Timer) {
+        let peers = self.peers.iter_mut();
+        let mut waiting: Vec<_> = peers.filter(|(_, peer)| peer.lookup.is_some()).collect();
+        waiting.sort_by_key(|(_, peer)| peer.lookup);
+        for (id, peer) in waiting {
+            if peer.session.is_some() || !peer.is_wanted() {
+                peer.lookup = None;
+            } else if peer
+                .lookup
+                .take_if(|at| timer.is_due(self.next_lookup.max(*at)))
+                .is_some()
+            {
+                self.next_lookup = timer.now + LOOKUP_GAP;
+                self.out.push(Action::Lookup(*id));
             }
         }
     }
@@ -502,6 +534,12 @@ impl Discovery {
         });
         let by_database = routers >= SMALL_NETWORK && strangers;
         if routers > 0 && timer.is_due(self.next_refresh) {
+            // In a large network, quick refreshes end once they find nothing, since each costs dozens of requests.
+            if std::mem::replace(&mut self.refreshed_with, routers) == routers
+                && routers >= SMALL_NETWORK
+            {
+                self.refresh = SLOW_REFRESH;
+            }
             self.out.push(Action::Refresh);
             self.next_refresh = timer.now + self.refresh.next_delay();
             timer.wake_at(self.next_refresh);

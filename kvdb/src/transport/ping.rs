@@ -1,0 +1,146 @@
+//! libp2p's ping protocol, at a rate that does not grow with the number of connections.
+//!
+//! libp2p-ping has one fixed interval, but a peer's older connections must answer within seconds when it connects again.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::{AsyncReadExt as _, AsyncWriteExt as _};
+use kvdb_proto::discovery::limits::{MAX_PING_INTERVAL, PING_INTERVAL, PING_TIMEOUT};
+use libp2p::swarm::ConnectionId;
+use libp2p::{PeerId, Stream};
+use tokio::sync::{mpsc, watch};
+use tokio::task::{JoinHandle, JoinSet};
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::links::{Link, Links};
+
+const PROTOCOL: &str = "/ipfs/ping/1.0.0";
+/// Connections that are pinged in each [`PING_INTERVAL`].
+const PINGS_PER_INTERVAL: u32 = 3;
+/// Inbound streams served per peer: one for each connection that it may have.
+const STREAMS_PER_PEER: usize = 4;
+
+/// A round-trip time, or `None` if the connection has stopped responding.
+pub(super) type Pong = (PeerId, ConnectionId, Option<Duration>);
+
+/// Pings every connection. Dropping it ends all tasks.
+pub(super) struct Pinger {
+    /// Each connection's interval. Its task ends when the sender is dropped.
+    intervals: BTreeMap<(PeerId, ConnectionId), watch::Sender<Duration>>,
+    sender: mpsc::Sender<Pong>,
+    pub(super) pongs: mpsc::Receiver<Pong>,
+    _server: JoinSet<()>,
+}
+
+impl Pinger {
+    pub(super) fn new(links: &Links) -> Self {
+        let (sender, pongs) = mpsc::channel(64);
+        let mut server = JoinSet::new();
+        if let Some(incoming) = links.listen(PROTOCOL) {
+            server.spawn(serve(incoming));
+        }
+        Self {
+            intervals: BTreeMap::new(),
+            sender,
+            pongs,
+            _server: server,
+        }
+    }
+
+    pub(super) fn connected(&mut self, peer: PeerId, id: ConnectionId, link: Link) {
+        let (interval, receiver) = watch::channel(PING_INTERVAL);
+        self.intervals.insert((peer, id), interval);
+        self.update_intervals();
+        crate::task::spawn(run(link, (peer, id), receiver, self.sender.clone()));
+    }
+
+    pub(super) fn closed(&mut self, peer: PeerId, id: ConnectionId) {
+        self.intervals.remove(&(peer, id));
+        self.update_intervals();
+    }
+
+    /// A connection whose interval shrinks to the minimum is pinged at once.
+    fn update_intervals(&self) {
+        let count = u32::try_from(self.intervals.len()).unwrap_or(u32::MAX);
+        let usual =
+            (PING_INTERVAL * (count / PINGS_PER_INTERVAL)).clamp(PING_INTERVAL, MAX_PING_INTERVAL);
+        let all: Vec<_> = self.intervals.iter().collect();
+        for same_peer in all.chunk_by(|(a, _), (b, _)| a.0 == b.0) {
+            let new = if same_peer.len() > 1 {
+                PING_INTERVAL
+            } else {
+                usual
+            };
+            for (_, interval) in same_peer {
+                interval.send_if_modified(|old| {
+                    std::mem::replace(old, new) > new && new == PING_INTERVAL
+                });
+            }
+        }
+    }
+}
+
+async fn run(
+    link: Link,
+    (peer, id): (PeerId, ConnectionId),
+    mut interval: watch::Receiver<Duration>,
+    pongs: mpsc::Sender<Pong>,
+) {
+    let (mut stream, mut answered) = (None, Instant::now());
+    loop {
+        // The floor spares the connections of a node that was paused itself.
+        let deadline = (answered + PING_TIMEOUT).max(Instant::now() + MAX_PING_INTERVAL);
+        let time = timeout_at(deadline, ping(&link, &mut stream)).await;
+        let time = time.ok().flatten();
+        if time.is_some() {
+            answered = Instant::now();
+        }
+        if time.is_some() || answered.elapsed() >= PING_TIMEOUT {
+            // Fails only if the network has ended.
+            let _ = pongs.send((peer, id, time)).await;
+        }
+        let pause = *interval.borrow();
+        if let Ok(Err(_)) = timeout(pause, interval.changed()).await {
+            return;
+        }
+    }
+}
+
+/// Keeps the stream only if the peer has responded.
+async fn ping(link: &Link, kept: &mut Option<Stream>) -> Option<Duration> {
+    let mut stream = match kept.take() {
+        Some(stream) => stream,
+        None => link.open(PROTOCOL).await?,
+    };
+    let (payload, mut echo) = (rand::random::<[u8; 32]>(), [0; 32]);
+    stream.write_all(&payload).await.ok()?;
+    stream.flush().await.ok()?;
+    let sent = Instant::now();
+    stream.read_exact(&mut echo).await.ok()?;
+    (echo == payload).then(|| {
+        *kept = Some(stream);
+        sent.elapsed()
+    })
+}
+
+async fn serve(mut incoming: mpsc::Receiver<(PeerId, Stream)>) {
+    let mut tasks: Vec<(PeerId, JoinHandle<Option<()>>)> = Vec::new();
+    while let Some((peer, stream)) = incoming.recv().await {
+        tasks.retain(|(_, task)| !task.is_finished());
+        let same_peer = tasks.iter().rev().filter(|(other, _)| *other == peer);
+        same_peer
+            .skip(STREAMS_PER_PEER - 1)
+            .for_each(|(_, task)| task.abort());
+        tasks.push((peer, tokio::spawn(echo(stream))));
+    }
+}
+
+async fn echo(mut stream: Stream) -> Option<()> {
+    let mut payload = [0; 32];
+    loop {
+        stream.read_exact(&mut payload).await.ok()?;
+        stream.write_all(&payload).await.ok()?;
+        stream.flush().await.ok()?;
+    }
+}
