@@ -106,7 +106,7 @@ impl Check for Once {
                 // A delegated write gets the first outcome of the holder that committed it.
                 let committers = self.committers.get(&(asked.request, *dot));
                 let is_delegated =
-                    committers.is_some_and(|it| it.iter().any(|by| by != node)) && first.is_some();
+                    committers.is_some_and(|it| !it.contains(node)) && first.is_some();
                 let one_of_them = (is_unsure || is_overtaken || is_delegated)
                     && answers(model, *database, dot, &asked.request);
                 if !one_of_them
