@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use crdt::RequestId;
+use kvdb_proto::replication::wire::Message;
 
 use super::plot::as_f64;
 use super::report::Samples;
@@ -55,10 +56,14 @@ impl Checker for Measure {
             Observation::Sent { blocks, .. } => {
                 totals.sent_bytes += blocks.iter().map(|block| block.len() as u64).sum::<u64>();
             }
-            // A published message reaches every other node.
-            Observation::Published { message, .. } => {
-                totals.sent_bytes +=
-                    message.len() as u64 * (world.nodes() as u64).saturating_sub(1);
+            // A published block reaches every other node, and an announcement only the neighbours.
+            Observation::Published { node, message, .. } => {
+                let process = world.nodes.get(*node).and_then(|it| it.process());
+                let reached = match Message::decode(message.to_vec().into()) {
+                    Ok(Message::Announce(_)) => process.map_or(0, |it| it.subscribed.len()),
+                    _ => world.nodes().saturating_sub(1),
+                };
+                totals.sent_bytes += (message.len() * reached) as u64;
             }
             Observation::Committed { node, writes, .. } => {
                 for set in *writes {
