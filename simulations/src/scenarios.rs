@@ -18,7 +18,7 @@ built_in! {
     "quorum-wan" "delegation" "agreement-cuts" "late-retries" "touches" "quorum-suspend"
     "failover-hang" "agreement" "late-copies" "wrong-clock" "wrong-clock-peer" "fleet-upgrade"
     "quorum-recency" "quorum-changes" "quorum-two-winners" "quorum-lease" "quorum-read-lease" "quorum-raise" "quorum-joiner" "failover-decider"
-    "growth" "growth-override" "mixed" "mixed-calm"
+    "fleet-large" "mesh" "growth" "growth-override" "mixed" "mixed-calm"
     "c06" "c08" "c10" "d01" "d02" "d05" "d06" "d13"
     "d14" "d18" "d19" "d20" "d22" "g05" "g06" "m01"
     "m06" "m07" "m08" "m09" "m10" "r01" "r09" "r18"

@@ -1,4 +1,4 @@
-//! The command line: `run`, `replay`, `shrink`, `report`, `scale`, `mutations`, `scenarios`, `faults`.
+//! The command line: `run`, `replay`, `shrink`, `report`, `scale`, `scale-fleet`,  `mutations`, `scenarios`, `faults`.
 
 pub mod args;
 mod mutations;
@@ -6,6 +6,7 @@ mod progress;
 mod replay;
 mod run;
 mod scale;
+mod scale_fleet;
 mod shrink;
 
 use std::path::Path;
@@ -38,6 +39,7 @@ pub fn main() -> ExitCode {
         Command::Shrink(args) => shrink::shrink(&args),
         Command::Report(args) => run::report(&args),
         Command::Scale(args) => scale::scale(&args),
+        Command::ScaleFleet(args) => scale_fleet::run(&args),
         Command::Mutations(args) => mutations::mutations(&args),
         Command::Scenarios => {
             for scenario in scenarios::all() {

@@ -292,7 +292,7 @@ fn balance(
 }
 
 /// The peak resident memory; 0 if the system does not report it.
-fn memory_mib() -> u64 {
+pub(super) fn memory_mib() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status
         .lines()

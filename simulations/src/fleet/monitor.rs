@@ -133,6 +133,11 @@ impl World {
         let Some(node) = self.nodes.get(id) else {
             return;
         };
+        // Scanning thousands of databases after every step would be most of a large run.
+        let stride = node.disk().databases().len() as u64 / 64 + 1;
+        if !was_paused && !self.events().is_multiple_of(stride) {
+            return;
+        }
         let now: Vec<(DatabaseId, Time)> = node
             .disk()
             .databases()

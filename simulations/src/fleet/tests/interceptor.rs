@@ -29,6 +29,10 @@ pub(crate) struct Interceptor {
     pub(super) records: BTreeMap<u64, RegistryResult>,
     /// Responses to [`STATE_REQUEST`].
     pub(super) reports: Vec<Option<Report>>,
+    /// Fleet frames sent, heartbeats included.
+    pub(super) frames: u64,
+    /// Databases opened.
+    pub(super) opened: u64,
     /// The percentage of heartbeats and fleet frames that are dropped.
     pub(super) loss: u64,
     /// Nodes that merge no blocks from peers.
@@ -105,7 +109,10 @@ impl World {
             }
             Action::Record(token, result) => _ = faults.records.insert(*token, *result),
             Action::Close(handle) => _ = faults.closed.insert((id, **handle)),
-            Action::Open(database, ..) => _ = faults.closed.remove(&(id, *database)),
+            Action::Open(database, ..) => {
+                faults.opened += 1;
+                faults.closed.remove(&(id, *database));
+            }
             Action::WriteRegistry(token, _)
                 if full || faults.failing_registry.contains_key(&id) =>
             {
@@ -150,9 +157,10 @@ impl World {
 
     /// Returns whether the frame was dropped or rerouted.
     pub(crate) fn intercept_frame(&mut self, from: NodeId, to: NodeId, bytes: &Bytes) -> bool {
-        let Some(faults) = &self.fleet.interceptor else {
+        let Some(faults) = &mut self.fleet.interceptor else {
             return false;
         };
+        faults.frames += 1;
         if self.random.below(100) < faults.loss {
             return true;
         }

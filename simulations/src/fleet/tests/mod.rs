@@ -11,6 +11,7 @@ mod handoff;
 mod harness;
 mod interceptor;
 mod labels;
+mod large;
 mod local_copies;
 mod membership;
 mod pauses;
