@@ -1,4 +1,4 @@
-//! The cost of confirmed writes, forwarded reads and idle databases in a fleet.
+//! The cost of confirmed writes and forwarded reads in a fleet.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -6,13 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use futures::StreamExt as _;
 use harness::disk::{Disk, Field};
 use harness::embedded::name as named;
 use harness::embedded::{Member, close, wait_holders};
-use harness::{cpu_seconds, wait_for};
+use harness::wait_for;
 use hoarder::controller::Options;
-use hoarder::{DatabaseSettings, Durability, Fleet, ReadOptions, WriteOptions};
+use hoarder::{Durability, Fleet, ReadOptions, WriteOptions};
 use kvdb::DatabaseName;
 use kvdb_client::{Durability as OnDisk, WriteOptions as WriteTerms};
 use tempfile::TempDir;
@@ -26,15 +25,11 @@ use crate::rows::{Scale, compare, runtime, temp, value};
 /// The number of puts before the sides alternate.
 const IN_TURN: usize = 20;
 
-/// The timeout for creating the idle databases. 10,000 take minutes on a slow machine.
-const MAKING: Duration = Duration::from_secs(900);
-
 /// A fleet in this process, connected over loopback.
 async fn fleet(size: usize) -> Vec<Member> {
     let mut options = Options::default();
     options.membership.settle_window = Duration::from_secs(1);
-    // The rate at which databases move is not measured.
-    options.max_joining = 256;
+
     let open = async |dir: &TempDir| ours::open_node(dir.path(), true).await;
     Member::fleet(size, options, open).await
 }
@@ -309,79 +304,4 @@ pub(crate) fn routed(scale: &Scale, report: &mut Report) {
     report.add("routed", routed - local, "ms more", Bound::AtMost(1.0));
     report.add("routed.ours", routed, "ms p50", Bound::None);
     report.add("routed.local", local, "ms p50", Bound::None);
-}
-
-/// Creates a database with two holders. Returns whether it was ready in time.
-async fn make_idle(fleet: &Fleet, number: usize, began: Instant) -> bool {
-    let name = named(&format!("idle-{number}"));
-    let late = || began.elapsed() > MAKING;
-    let settings = DatabaseSettings {
-        holders: 2,
-        ..DatabaseSettings::default()
-    };
-    // If the response is lost, the placement shows that the database exists.
-    while !late()
-        && fleet.create(&name, settings).await.is_err()
-        && fleet.placement(&name).await.is_err()
-    {
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    loop {
-        if fleet
-            .placement(&name)
-            .await
-            .is_ok_and(|placement| placement.ready.len() == 2)
-        {
-            return true;
-        }
-        if late() {
-            return false;
-        }
-        tokio::time::sleep(Duration::from_millis(500)).await;
-    }
-}
-
-/// The CPU that a member spends on idle databases.
-pub(crate) fn idle_databases(scale: &Scale, report: &mut Report) {
-    let runtime = runtime();
-    let (databases, seconds) = (scale.databases, scale.idle);
-    let (spent, made) = runtime.block_on(async {
-        let members = fleet(2).await;
-        let began = Instant::now();
-        let first = members.first().expect("a member").fleet.clone();
-        create(&members, &named("bench"), 2).await;
-        let made = (1..databases).map(|number| make_idle(&first, number, began));
-        let made = futures::stream::iter(made)
-            .buffer_unordered(256)
-            .filter(|made| std::future::ready(*made))
-            .count()
-            .await
-            + 1;
-        eprintln!(
-            "  idle-databases: made {made} of {databases} in {:.0} s",
-            began.elapsed().as_secs_f64()
-        );
-        // Lets pending work finish and announcements back off.
-        tokio::time::sleep(scale.settled).await;
-        let (start, before) = (Instant::now(), cpu_seconds(std::process::id()));
-        tokio::time::sleep(seconds).await;
-        let spent = (cpu_seconds(std::process::id()) - before) / start.elapsed().as_secs_f64();
-        let count = f64::from(u32::try_from(members.len()).unwrap_or(u32::MAX));
-        close(&members).await;
-        (spent / count, made)
-    });
-    report.add(
-        "idle-databases",
-        spent * 100.0,
-        "% core",
-        Bound::AtMost(1.0),
-    );
-    // The result above is valid only if all databases were created.
-    let number = |count: usize| f64::from(u32::try_from(count).unwrap_or(u32::MAX));
-    report.add(
-        "idle-databases.made",
-        number(made),
-        "",
-        Bound::AtLeast(number(databases)),
-    );
 }

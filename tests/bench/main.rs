@@ -20,6 +20,7 @@ mod probe;
 mod quorum;
 mod report;
 mod rows;
+mod scale;
 mod writers;
 
 /// Workloads that the tests share with the benchmark.

@@ -9,7 +9,7 @@ use rand::{Rng as _, SeedableRng as _};
 use tempfile::TempDir;
 
 use crate::report::{Bound, Report, median, quantile};
-use crate::{bare, busy, failover, fleet, memory, ours, probe, quorum, writers};
+use crate::{bare, busy, failover, fleet, memory, ours, probe, quorum, scale, writers};
 
 pub(crate) struct Row {
     pub name: &'static str,
@@ -135,7 +135,15 @@ pub(crate) const ROWS: &[Row] = &[
     },
     Row {
         name: "idle-databases",
-        measure: fleet::idle_databases,
+        measure: scale::databases,
+    },
+    Row {
+        name: "many-members",
+        measure: scale::members,
+    },
+    Row {
+        name: "many-peers",
+        measure: scale::peers,
     },
     Row {
         name: "health-busy",
@@ -157,7 +165,9 @@ pub(crate) struct Scale {
     pub latencies: usize,
     pub databases: usize,
     pub idle: Duration,
-    /// How long databases must be unused to count as idle.
+    /// The size of a large cluster.
+    pub nodes: usize,
+    /// How long a node must be unused to count as idle.
     pub settled: Duration,
     /// How long clients put during an attack.
     pub seconds: u64,
@@ -180,7 +190,8 @@ impl Scale {
             latencies: 1_000,
             databases: 10_000,
             idle: Duration::from_secs(60),
-            settled: Duration::from_secs(300),
+            nodes: 40,
+            settled: Duration::from_secs(20),
             seconds: 10,
             listed: 1_000_000,
             failover_keys: 2_000_000,
@@ -199,6 +210,7 @@ impl Scale {
             latencies: 20,
             databases: 20,
             idle: Duration::from_secs(1),
+            nodes: 5,
             settled: Duration::ZERO,
             seconds: 1,
             listed: 2_000,
