@@ -318,7 +318,7 @@ impl SyncMachine {
                 .receiver
                 .received_at
                 .is_none_or(|at| at + SYNC_QUIET <= self.now)
-                && (session.sender.is_drained() || self.access.is_read_only());
+                && (session.sender.is_drained() || session.sender.awaits_round());
             if quiet || due + MAX_SYNC_DELAY <= self.now {
                 self.start_round(id);
             } else {
