@@ -377,6 +377,15 @@ impl Calls {
         }
     }
 
+    /// Lets a database's conditional writes go to a holder again, whatever it responded before.
+    pub(crate) fn forget_attempts(&mut self, database: &DatabaseId, peer: &PeerId) {
+        for call in self.open.values_mut() {
+            if call.database == *database && call.is_conditional() {
+                call.tried.remove(peer);
+            }
+        }
+    }
+
     /// The forwarder no longer wants the call. It ends unless it has reached the store or another attempt waits for it.
     pub(crate) fn withdrawn(&mut self, origin: Origin, database: DatabaseId, request: RequestId) {
         if let Some(&number) = self.by_request.get(&(database, request))

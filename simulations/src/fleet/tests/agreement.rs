@@ -268,3 +268,29 @@ fn confirmed_read_waits_until_a_write_quorum_has_what_it_saw() {
     fleet.result(|it| it.read(0, db, Read::Confirmed));
     assert!((1..3).any(|node| fleet.vv(node, db) == fleet.vv(0, db)));
 }
+
+#[test]
+fn surviving_holders_do_not_keep_preempting_each_other() {
+    let conditional = || Write {
+        conditional: true,
+        ..Write::default()
+    };
+    for seed in seeds(12) {
+        let mut fleet = Harness::running(seed, 3);
+        let (db, _) = fleet.create_with_quorum(0, "a", 3, 2);
+        fleet.until_placed(db, 90);
+        let decider = fleet.node_of(fleet.controller(0).serving(&db)[0]);
+        let survivors: Vec<_> = fleet.members().filter(|it| *it != decider).collect();
+        let token = fleet.write(decider, db, conditional());
+        fleet.await_done(token, 5);
+        fleet.crash(decider);
+        let mut tokens = Vec::new();
+        for _ in 0..20 {
+            for node in &survivors {
+                tokens.push(fleet.write(*node, db, conditional()));
+            }
+            fleet.run(1 + seed % 4);
+        }
+        fleet.until(1, |it| tokens.iter().all(|token| it.code(*token).is_some()));
+    }
+}

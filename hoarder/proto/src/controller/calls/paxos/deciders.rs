@@ -13,7 +13,7 @@ use kvdb_proto::PeerId;
 use crate::Moment;
 use crate::controller::holdings::View;
 use crate::limits::{DECIDER_MARGIN, FORWARD_PATIENCE, MAX_REROUTED_BYTES, MIN_LINK_TIMEOUT};
-use crate::routing::Call;
+use crate::routing::{Call, Calls};
 use crate::wire::Operation;
 
 #[derive(Debug, Default)]
@@ -42,11 +42,18 @@ impl Deciders {
         self.known.get(database)?.ballot
     }
 
-    /// Follows the decider of a ballot, unless a higher one is known.
-    pub(super) fn learn(&mut self, database: DatabaseId, (ballot, peer): (Ballot, PeerId)) {
+    /// Follows the decider of a ballot, unless a higher one is known. Calls that it refused earlier may go there again, or else
+    /// they would make this node take over in turn.
+    pub(super) fn learn(
+        &mut self,
+        calls: &mut Calls,
+        database: DatabaseId,
+        (ballot, peer): (Ballot, PeerId),
+    ) {
         let known = self.known.entry(database).or_default();
         if Some(ballot) > known.ballot {
             (known.ballot, known.peer, known.suspected) = (Some(ballot), Some(peer), false);
+            calls.forget_attempts(&database, &peer);
         }
     }
 

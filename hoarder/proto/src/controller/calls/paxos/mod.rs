@@ -65,6 +65,15 @@ impl Paxos<'_> {
     /// Queues a call for the next proposal, and takes over first if necessary.
     pub(super) fn propose(&mut self, database: DatabaseId, write: (u64, RequestId, Bytes)) {
         self.review(database);
+        // Another holder may have taken over during the call's quorum check.
+        let is_elsewhere =
+            |call| self.state.deciders.choose(self.view(), call, true) != Some(self.cx.me);
+        if !self.state.terms.contains_key(&database)
+            && self.calls.get(write.0).is_some_and(is_elsewhere)
+            && !active(Mutation::FleetAllDecide)
+        {
+            return self.state.released.push((write.0, false));
+        }
         match self.take_over(database) {
             Some(term) => term.enqueue(write),
             None => self.state.released.push((write.0, true)),
@@ -140,7 +149,7 @@ impl Paxos<'_> {
             ..
         } = &mut *self.state;
         if let Some(highest) = polls.highest(&database) {
-            deciders.learn(database, highest);
+            deciders.learn(self.calls, database, highest);
         }
         let Some(term) = terms.get_mut(&database) else {
             return;
@@ -174,7 +183,7 @@ impl Paxos<'_> {
             Message::Vote(vote) => {
                 self.state
                     .deciders
-                    .learn(database, (vote.ballot, vote.decider));
+                    .learn(self.calls, database, (vote.ballot, vote.decider));
                 self.state.polls.receive(self.cx, database, from, vote);
                 // The decider repeats its vote if it has missed this node's.
                 if from == vote.decider
@@ -189,7 +198,9 @@ impl Paxos<'_> {
                 }
             }
             Message::Preempted(ballot, decider) => {
-                self.state.deciders.learn(database, (ballot, decider));
+                self.state
+                    .deciders
+                    .learn(self.calls, database, (ballot, decider));
             }
             Message::Suspect(decider) if decider == self.cx.me => {}
             Message::Suspect(decider) => self.state.deciders.suspect(database, decider),
@@ -243,7 +254,7 @@ impl Paxos<'_> {
                 return self.advance(database);
             }
             match successor {
-                Some(successor) => self.state.deciders.learn(database, successor),
+                Some(successor) => self.state.deciders.learn(self.calls, database, successor),
                 None => self.state.deciders.suspect(database, self.cx.me),
             }
             self.resign(database, successor.is_none());
@@ -260,7 +271,7 @@ impl Paxos<'_> {
             return;
         };
         if let Some(highest) = found.highest {
-            self.state.deciders.learn(database, highest);
+            self.state.deciders.learn(self.calls, database, highest);
         }
         let Some(dot) = found.unsettled else {
             return;
