@@ -36,6 +36,8 @@ const SEARCH_GAP: Moment = Moment::from_millis(200);
 const LOOKUP_GAP: Moment = Moment::from_millis(50);
 /// In a large network, a missing peer has this long to connect by itself before every node looks it up.
 const LOOKUP_DELAY: Moment = Moment::from_secs(2);
+/// How long a node counts as just started.
+const STARTUP: Moment = Moment::from_secs(15);
 /// With fewer peers than this, a refresh finds the whole network and provider records add nothing.
 const SMALL_NETWORK: usize = 8;
 
@@ -453,7 +455,9 @@ impl Discovery {
                 dialer.start(first_attempt(self.me, *id, timer.now));
                 dialer.back_off(backoff, timer.now);
                 if routers > 0 && !relayed {
-                    let delay = LOOKUP_DELAY * u32::from(routers >= SMALL_NETWORK);
+                    // A node that has just started is itself the one that must connect.
+                    let waits = routers >= SMALL_NETWORK && timer.now >= STARTUP;
+                    let delay = LOOKUP_DELAY * u32::from(waits);
                     peer.lookup.get_or_insert(timer.now + delay);
                 }
                 if !dialer.is_active() {
