@@ -15,6 +15,7 @@ fn invariants_hold_under_random_faults() {
         ("upkeep", 0..1),
         ("joins", 0..1),
         ("strangers", 0..2),
+        ("announced", 0..2),
     ] {
         let scenario = load(name).unwrap();
         for seed in seeds {

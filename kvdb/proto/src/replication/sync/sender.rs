@@ -96,12 +96,12 @@ impl Sender {
             || (self.at_end() && self.queue.is_empty() && self.window.in_flight() == 0)
     }
 
-        /// Whether nothing is sent until the next round, whatever the peer lacks.
+    /// Whether nothing is sent until the next round, whatever the peer lacks.
     pub(super) fn awaits_round(&self) -> bool {
         !self.live && !self.catching_up && self.window.in_flight() == 0
     }
 
-/// Restarts from the peer's reported version vector plus the blocks still in flight.
+    /// Restarts from the peer's reported version vector plus the blocks still in flight.
     pub(super) fn restart(&mut self, theirs: VersionVector, local: &Local, now: Moment) {
         self.assumed = theirs;
         for dot in self.window.dots() {
