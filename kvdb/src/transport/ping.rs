@@ -1,4 +1,4 @@
-//! libp2p's ping protocol, at a rate that does not grow with the number of connections.
+//! libp2p's ping protocol, with an interval that grows with the number of connections.
 //!
 //! libp2p-ping has one fixed interval, but a peer's older connections must answer within seconds when it connects again.
 

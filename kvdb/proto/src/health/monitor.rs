@@ -29,7 +29,9 @@ const ISOLATION_CAUSES: &[Reason] = &[
 
 /// The pause after a sample that visited this many replicas, which keeps its share of CPU small.
 pub fn sample_interval(replicas: usize) -> Duration {
-    Duration::from_millis(5 * replicas as u64).clamp(HEALTH_INTERVAL, MAX_HEALTH_INTERVAL)
+    const MILLIS_PER_REPLICA: u64 = 5;
+    Duration::from_millis(MILLIS_PER_REPLICA * replicas as u64)
+        .clamp(HEALTH_INTERVAL, MAX_HEALTH_INTERVAL)
 }
 
 /// The health state machine of one node.

@@ -256,7 +256,7 @@ impl GossipMachine {
             Input::Subscribed(_, database) if !self.topics.contains_key(&database) => {}
             Input::Subscribed(peer, database) => {
                 self.liveness.subscribed(peer, database, now);
-                // The subscriber assumes this interval until it is told another.
+                // The subscriber assumes this interval until the first announcement.
                 self.mark_active(database, self.options.interval, now);
             }
             Input::Unsubscribed(peer, database) => self.liveness.unsubscribed(&peer, &database),
