@@ -30,7 +30,7 @@ pub use eviction::Eviction;
 use joining::Joining;
 pub use joining::is_enough;
 pub(crate) use joining::read_quorum;
-use leaving::Leaving;
+use leaving::{Leaving, Probe};
 
 /// Timeouts of the claim protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -186,8 +186,8 @@ pub struct Holding {
     caught_up: Option<Moment>,
     /// At the last step, this node's claim was ready on its current store.
     was_ready: bool,
-    /// The hand-off starts once no call is executing here.
-    going: bool,
+    /// A ready holder's check that the other holders respond, which precedes its hand-off.
+    probe: Option<Box<Probe>>,
 }
 
 impl Holding {
@@ -205,7 +205,7 @@ impl Holding {
             gathering_since: None,
             caught_up: None,
             was_ready: false,
-            going: false,
+            probe: None,
         }
     }
 
@@ -236,7 +236,12 @@ impl Holding {
     /// Whether only running calls delay the hand-off. New calls must then go to other holders, or the hand-off would starve.
     #[must_use]
     pub fn is_going(&self) -> bool {
-        self.going && matches!(self.phase, Phase::Ready)
+        self.probe.as_deref().is_some_and(Probe::has_passed)
+    }
+
+    /// Whether the holding occupies a hand-off slot.
+    pub(crate) fn is_handing_off(&self) -> bool {
+        self.probe.is_some() || self.readiness() == Readiness::Leaving
     }
 
     /// Whether the node is joining.
@@ -315,6 +320,8 @@ impl Holding {
     pub fn covered(&mut self, from: PeerId, answer: &CoverAnswer) {
         if let Phase::Leaving(leaving) = &mut self.phase {
             leaving.answered(from, answer);
+        } else if let Some(probe) = &mut self.probe {
+            probe.answered(from, answer);
         }
     }
 
@@ -364,13 +371,15 @@ impl Holding {
 
     /// One pass; whether the phase has changed.
     fn pass(&mut self, context: &Context<'_>, own: Option<&Claim>, wants: &mut Vec<Want>) -> bool {
+        // Only a serving holder that still wants to leave keeps its probe.
+        let probe = self.probe.take();
         if context.settings.is_none() {
             return self.dropped(own, wants);
         }
         match &mut self.phase {
             Phase::Idle => self.idle(context, own, wants),
             Phase::Joining(_) => self.join(context, own, wants),
-            Phase::Ready => self.serve(context, own, wants),
+            Phase::Ready => self.serve(context, own, probe, wants),
             Phase::Leaving(_) => self.leave(context, own, wants),
             // Retry a failed registry write, but do not repeat one in progress.
             Phase::Unclaiming | Phase::Withdrawing if own.is_some() => {
@@ -426,14 +435,11 @@ impl Holding {
             return context.may_join;
         }
         let taken_over = ready_others(context).len() >= usize::from(context.holders);
-        self.open && served && taken_over && self.begin_leaving(context, wants)
-    }
-
-    /// Starts the hand-off; `false` if no slot is free.
-    fn begin_leaving(&mut self, context: &Context<'_>, wants: &mut Vec<Want>) -> bool {
+        if !(self.open && served && taken_over) {
+            return false;
+        }
         if context.may_leave {
-            wants.push(Want::Freeze);
-            self.phase = Phase::Leaving(Leaving::new(context.now));
+            self.begin_leaving(context, wants);
         } else {
             wants.push(Want::RoomToLeave);
         }
@@ -448,6 +454,7 @@ impl Holding {
 
     fn begin_joining(&mut self) {
         self.phase = Phase::Joining(Joining::Claiming);
+        self.probe = None;
         self.ask_anew();
     }
 
@@ -459,7 +466,13 @@ impl Holding {
         self.generation += 1;
     }
 
-    fn serve(&mut self, context: &Context<'_>, own: Option<&Claim>, wants: &mut Vec<Want>) -> bool {
+    fn serve(
+        &mut self,
+        context: &Context<'_>,
+        own: Option<&Claim>,
+        probe: Option<Box<Probe>>,
+        wants: &mut Vec<Want>,
+    ) -> bool {
         let standing = own
             .is_some_and(|claim| claim.state == ClaimState::Ready && claim.store == context.store);
         if !standing || !context.healthy {
@@ -471,10 +484,10 @@ impl Holding {
             }
             return true;
         }
-        let quiet = self.is_quiet(context);
-        let next = quiet && context.may_move && is_next_to_leave(context);
-        self.going = next && context.may_leave;
-        next && !context.in_use && self.begin_leaving(context, wants)
+        self.is_quiet(context)
+            && context.may_move
+            && is_next_to_leave(context)
+            && self.prepare_to_leave(context, probe, wants)
     }
 }
 

@@ -11,17 +11,42 @@ use crate::limits::MAX_LEAVE_ATTEMPTS;
 use crate::registry::{Claim, ClaimState};
 use crate::wire::{Cover, CoverAnswer, Purpose, Verdict};
 
-/// An attempt to let go.
+/// A trial of the hand-off, while the holder still serves.
+///
+/// A leaving holder no longer votes, yet its claim still raises the quorum. If another holder were frozen or its disk hung, the
+/// hand-off could not finish and conditional writes would stall until it was abandoned.
+#[derive(Debug)]
+pub(super) struct Probe {
+    started: Moment,
+    cover: Cover,
+    asked: Option<Moment>,
+    yes: BTreeSet<PeerId>,
+    passed: bool,
+}
+
+impl Probe {
+    pub(super) fn has_passed(&self) -> bool {
+        self.passed
+    }
+
+    pub(super) fn answered(&mut self, from: PeerId, answer: &CoverAnswer) {
+        if answer.attempt == self.cover.attempt && answer.verdict == Verdict::Yes {
+            self.yes.insert(from);
+        }
+    }
+}
+
+/// A hand-off in progress.
 #[derive(Debug)]
 pub(super) struct Leaving {
-    /// When it began, or will be tried anew.
+    /// When the current attempt began.
     started: Moment,
     /// A random id that matches responses to this attempt.
     attempt: Option<u64>,
     asked: Moment,
     attempts: u32,
     yes: BTreeSet<PeerId>,
-    /// Members that let go themselves.
+    /// Members that are handing off too.
     going_too: BTreeSet<PeerId>,
 }
 
@@ -54,6 +79,67 @@ impl Leaving {
 }
 
 impl Holding {
+    /// Probes the other holders, then starts the hand-off once no call is executing here. Returns whether it has started.
+    pub(super) fn prepare_to_leave(
+        &mut self,
+        context: &Context<'_>,
+        probe: Option<Box<Probe>>,
+        wants: &mut Vec<Want>,
+    ) -> bool {
+        if probe.is_none() && !context.may_leave {
+            wants.push(Want::RoomToLeave);
+            return false;
+        }
+        let mut probe = probe.unwrap_or_else(|| {
+            Box::new(Probe {
+                started: context.now,
+                cover: self.cover(context, context.random),
+                asked: None,
+                yes: BTreeSet::new(),
+                passed: false,
+            })
+        });
+        let (yes, missing): (Vec<_>, Vec<_>) = ready_others(context)
+            .into_iter()
+            .partition(|peer| probe.yes.contains(peer));
+        probe.passed = yes.len() >= usize::from(context.holders);
+        if probe.passed && !context.in_use {
+            self.begin_leaving(context, wants);
+            return true;
+        }
+        if !probe.passed {
+            if context.now >= probe.started + context.options.leave_attempt {
+                // Free the slot, and wait for another quiet time.
+                self.undesired = Some(context.now);
+                return false;
+            }
+            if probe
+                .asked
+                .is_none_or(|at| context.now >= at + context.options.ask_again)
+            {
+                probe.asked = Some(context.now);
+                wants.push(Want::Cover(missing, probe.cover.clone()));
+            }
+        }
+        self.probe = Some(probe);
+        false
+    }
+
+    pub(super) fn begin_leaving(&mut self, context: &Context<'_>, wants: &mut Vec<Want>) {
+        wants.push(Want::Freeze);
+        self.phase = Phase::Leaving(Leaving::new(context.now));
+    }
+
+    /// A request to confirm everything that is on this node's disk.
+    fn cover(&self, context: &Context<'_>, attempt: u64) -> Cover {
+        Cover {
+            attempt,
+            database: self.database,
+            purpose: Purpose::HandOver,
+            vv: context.durable.clone(),
+        }
+    }
+
     /// One step of a hand-off; returns whether the phase changed.
     pub(super) fn leave(
         &mut self,
@@ -116,13 +202,7 @@ impl Holding {
                 .into_iter()
                 .filter(|peer| !leaving.yes.contains(peer))
                 .collect();
-            let cover = Cover {
-                attempt,
-                database: self.database,
-                purpose: Purpose::HandOver,
-                vv: context.durable.clone(),
-            };
-            wants.push(Want::Cover(missing, cover));
+            wants.push(Want::Cover(missing, self.cover(context, attempt)));
         }
         false
     }
@@ -153,7 +233,7 @@ mod tests {
     use crate::{Durability, StoreId};
 
     #[test]
-    fn whoever_lets_go_in_vain_joins_again_after_so_many_attempts() {
+    fn unanswered_hand_off_is_abandoned_after_the_attempt_limit() {
         let (me, other, store) = (PeerId::random(), PeerId::random(), StoreId([1; 16]));
         let settings = Settings {
             holders: 1,

@@ -157,3 +157,30 @@ fn leaving_holder_never_reports_a_smaller_version_vector() {
     let mut reports = fleet.recorded().reports.iter().flatten();
     assert_eq!(reports.find(|report| !report.vv.dominates(&had)), None);
 }
+
+#[test]
+fn surplus_holder_keeps_voting_while_another_holder_stores_nothing() {
+    let mut fleet = Harness::running(1, 5);
+    // The creator keeps a fourth copy for the quiet time if placement does not select it.
+    let db = (0..)
+        .find_map(|number| {
+            let (db, _) = fleet.create_with_quorum(0, &format!("a{number}"), 3, 2);
+            fleet.run(8 * SECOND);
+            (fleet.ready(db).len() == 4).then_some(db)
+        })
+        .unwrap();
+    let serving = fleet.controller(0).serving(&db);
+    let (decider, slow) = (fleet.node_of(serving[0]), fleet.node_of(serving[1]));
+    fleet.faults().lagging.insert(slow);
+    for _ in 0..60 {
+        let write = Write {
+            conditional: true,
+            ..Write::default()
+        };
+        let token = fleet.write(decider, db, write);
+        fleet.await_done(token, 1);
+        fleet.run(SECOND);
+    }
+    fleet.faults().lagging.clear();
+    fleet.until(60, |fleet| !fleet.has_copy(0, db));
+}

@@ -178,7 +178,7 @@ impl Databases {
     pub(crate) fn index(&mut self, id: DatabaseId, desired: bool, blocks_calls: bool) {
         let is = |test: fn(&Database) -> bool| self.all.get(&id).is_some_and(test);
         let joining = is(|database| database.holding.is_joining());
-        let leaving = is(|database| database.holding.readiness() == Readiness::Leaving);
+        let leaving = is(|database| database.holding.is_handing_off());
         let copied = is(|database| {
             database
                 .admission
