@@ -16,9 +16,12 @@ pub struct DatabaseId(pub [u8; 32]);
 impl Ord for DatabaseId {
     #[inline]
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        let [ours, theirs] = [self, other].map(|id| id.0.as_chunks::<8>().0.iter());
-        let number = |chunk: &[u8; 8]| u64::from_be_bytes(*chunk);
-        ours.map(number).cmp(theirs.map(number))
+        // The first bytes almost always decide, without a call to `memcmp`.
+        let head = |id: &Self| id.0.first_chunk().map_or(0, |it| u64::from_be_bytes(*it));
+        match head(self).cmp(&head(other)) {
+            std::cmp::Ordering::Equal => self.0.cmp(&other.0),
+            order => order,
+        }
     }
 }
 
