@@ -28,6 +28,7 @@ pub(super) type Pong = (PeerId, ConnectionId, Option<Duration>);
 pub(super) struct Pinger {
     /// Each connection's interval. Its task ends when the sender is dropped.
     intervals: BTreeMap<(PeerId, ConnectionId), watch::Sender<Duration>>,
+    started: Instant,
     sender: mpsc::Sender<Pong>,
     pub(super) pongs: mpsc::Receiver<Pong>,
     _server: JoinSet<()>,
@@ -42,6 +43,7 @@ impl Pinger {
         }
         Self {
             intervals: BTreeMap::new(),
+            started: Instant::now(),
             sender,
             pongs,
             _server: server,
@@ -52,7 +54,13 @@ impl Pinger {
         let (interval, receiver) = watch::channel(PING_INTERVAL);
         self.intervals.insert((peer, id), interval);
         self.update_intervals();
-        crate::task::spawn(run(link, (peer, id), receiver, self.sender.clone()));
+        crate::task::spawn(run(
+            link,
+            (peer, id),
+            self.started,
+            receiver,
+            self.sender.clone(),
+        ));
     }
 
     pub(super) fn closed(&mut self, peer: PeerId, id: ConnectionId) {
@@ -84,6 +92,7 @@ impl Pinger {
 async fn run(
     link: Link,
     (peer, id): (PeerId, ConnectionId),
+    started: Instant,
     mut interval: watch::Receiver<Duration>,
     pongs: mpsc::Sender<Pong>,
 ) {
@@ -100,11 +109,17 @@ async fn run(
             // Fails only if the network has ended.
             let _ = pongs.send((peer, id, time)).await;
         }
-        let pause = *interval.borrow();
+        let pause = until_next_round(started.elapsed(), *interval.borrow());
         if let Ok(Err(_)) = timeout(pause, interval.changed()).await {
             return;
         }
     }
+}
+
+/// All connections are pinged together, so that an idle node wakes up once for them.
+fn until_next_round(elapsed: Duration, interval: Duration) -> Duration {
+    let phase = elapsed.as_millis() % interval.as_millis().max(1);
+    interval.saturating_sub(Duration::from_millis(phase.try_into().unwrap_or(0)))
 }
 
 /// Keeps the stream only if the peer has responded.
