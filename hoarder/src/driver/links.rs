@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use crdt::Backoff;
 use futures::io::{
     AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader, BufWriter,
 };
@@ -28,8 +29,8 @@ const FLEET: &str = "/kvdb/fleet/1";
 const FLEET_WITH_DELTAS: &str = "/kvdb/fleet/2";
 /// A stream that accepts no frame for this long is reopened.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause after a stream could not be opened.
-const REOPEN: Duration = Duration::from_millis(250);
+/// Between attempts to open a stream.
+const REOPEN: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(100));
 
 /// Counts dropped outbound frames. Requesters retry.
 #[derive(Debug, Default)]
@@ -106,15 +107,18 @@ pub(super) struct Links {
 impl Links {
     /// Accepts members' streams. Outbound streams open on demand.
     pub(super) fn start(
-        mut streams: Streams,
+        streams: Streams,
         members: BTreeSet<PeerId>,
         events: mpsc::Sender<Event>,
         lost: &Arc<DroppedFrames>,
     ) -> Option<Self> {
         let ended = events.clone();
         let mut incoming = Box::pin(
-            futures::stream::select(streams.accept(FLEET_WITH_DELTAS)?, streams.accept(FLEET)?)
-                .take_until(async move { ended.closed().await }),
+            futures::stream::select(
+                streams.accept_queued(FLEET_WITH_DELTAS)?,
+                streams.accept_queued(FLEET)?,
+            )
+            .take_until(async move { ended.closed().await }),
         );
         let allowed = Arc::new(RwLock::new(members.clone()));
         let known = Arc::clone(&allowed);
@@ -232,15 +236,20 @@ struct Outbound {
 }
 
 impl Outbound {
-    async fn open(streams: &mut Streams, peer: PeerId) -> Result<Self, String> {
-        let (stream, codec) = match streams.open_passive(peer, FLEET_WITH_DELTAS).await {
-            Ok(stream) => (stream, Some(DeltaCodec::default())),
-            Err(_) => (streams.open_passive(peer, FLEET).await?, None),
-        };
-        Ok(Self {
-            stream: BufWriter::new(stream),
-            codec,
-        })
+    /// Waits for discovery to connect the member.
+    async fn open(streams: &Streams, peer: PeerId) -> Self {
+        let mut backoff = REOPEN;
+        loop {
+            for protocol in [FLEET_WITH_DELTAS, FLEET] {
+                if let Some(stream) = streams.open_concurrently(peer, protocol).await {
+                    return Self {
+                        stream: BufWriter::new(stream),
+                        codec: (protocol == FLEET_WITH_DELTAS).then(DeltaCodec::default),
+                    };
+                }
+            }
+            tokio::time::sleep(backoff.next_delay()).await;
+        }
     }
 
     async fn send(&mut self, payload: Payload, flush: bool) -> io::Result<()> {
@@ -261,7 +270,7 @@ impl Outbound {
 
 async fn write(
     peer: PeerId,
-    mut streams: Streams,
+    streams: Streams,
     mut frames: mpsc::Receiver<Waiting>,
     lost: Arc<DroppedFrames>,
 ) {
@@ -274,16 +283,11 @@ async fn write(
             continue;
         }
         if stream.is_none() {
-            match timeout(WRITE_TIMEOUT, Outbound::open(&mut streams, peer)).await {
-                Ok(Ok(opened)) => stream = Some(opened),
-                _ => {
-                    lost.unreached();
-                    tokio::time::sleep(REOPEN).await;
-                    continue;
-                }
-            }
+            let left = WRITE_TIMEOUT.saturating_sub(since.elapsed());
+            stream = timeout(left, Outbound::open(&streams, peer)).await.ok();
         }
         let Some(open) = stream.as_mut() else {
+            lost.unreached();
             continue;
         };
         if open.send(frame, frames.is_empty()).await.is_err() {
