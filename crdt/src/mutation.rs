@@ -98,7 +98,7 @@ mutations! {
     FleetReleasesAlone "fleet-releases-alone" "A holder deletes its copy without any hand-off confirmation."
     FleetYesToAll "fleet-yes-to-all" "A holder confirms a hand-off of blocks that it lacks."
     FleetAllDecide "fleet-all-decide" "Every ready holder decides conditional writes."
-    FleetStaleServes "fleet-stale-serves" "A stale holder serves all calls."
+    FleetStaleServes "fleet-stale-serves" "A stale holder serves all unconditional calls."
     FleetImageUnnoticed "fleet-image-unnoticed" "A rolled-back store goes undetected."
     FleetStoreIgnored "fleet-store-ignored" "A member's report counts even if its store changed."
     FleetSettlesAtOnce "fleet-settles-at-once" "A member claims databases without waiting for the settle window."

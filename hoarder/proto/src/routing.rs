@@ -235,7 +235,7 @@ impl Calls {
             }
             _ if readiness == Readiness::Stale
                 && !call.unable
-                && (lenient || active(Mutation::FleetStaleServes)) =>
+                && (lenient || (!conditional && active(Mutation::FleetStaleServes))) =>
             {
                 Route::Here { stale: true }
             }
