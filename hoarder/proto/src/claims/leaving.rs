@@ -30,7 +30,9 @@ impl Probe {
     }
 
     pub(super) fn answered(&mut self, from: PeerId, answer: &CoverAnswer) {
-        if answer.attempt == self.cover.attempt && answer.verdict == Verdict::Yes {
+        let is_current =
+            answer.attempt == self.cover.attempt || active(Mutation::FleetReleasesUnasked);
+        if is_current && answer.verdict == Verdict::Yes {
             self.yes.insert(from);
         }
     }
