@@ -46,6 +46,8 @@ const BURST: usize = 64;
 const STATUS_PAUSE: Moment = Moment::from_millis(100);
 const STATUS_PAUSE_PER_DATABASE: Moment = Moment::from_millis(1);
 const MAX_STATUS_PAUSE: Moment = Moment::from_secs(2);
+/// Pings and gossip never stop and change little, so their updates wait this many intervals.
+const ROUTINE_STATUS_PAUSES: u32 = 10;
 
 /// The result of a spawned task.
 #[derive(Debug)]
@@ -308,8 +310,12 @@ impl<B: Backend> Driver<B> {
     }
 
     fn touch_status(&mut self) {
-        let at = self.now() + self.status_pause;
-        self.status_due.get_or_insert(at);
+        self.publish_status_within(self.status_pause);
+    }
+
+    fn publish_status_within(&mut self, pause: Moment) {
+        let at = self.now() + pause;
+        self.status_due = Some(self.status_due.map_or(at, |due| due.min(at)));
     }
 
     fn publish_status(&mut self) {
@@ -642,7 +648,13 @@ impl<B: Backend> Driver<B> {
     }
 
     fn network_event(&mut self, event: Event) {
-        self.touch_status();
+        let is_routine = match &event {
+            Event::Gossip { .. } | Event::Discovery(DiscoveryEvent::Pong(..)) => true,
+            Event::Input(input) => matches!(**input, Input::Ping(..)),
+            _ => false,
+        };
+        let pauses = if is_routine { ROUTINE_STATUS_PAUSES } else { 1 };
+        self.publish_status_within(self.status_pause * pauses);
         match event {
             Event::Discovery(event) => self.discover(event),
             Event::Announced(addresses) => self.shared.lock().announced = addresses,
