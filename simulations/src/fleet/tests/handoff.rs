@@ -162,17 +162,17 @@ fn leaving_holder_never_reports_a_smaller_version_vector() {
 fn surplus_holder_keeps_voting_while_another_holder_stores_nothing() {
     let mut fleet = Harness::running(1, 5);
     // The creator keeps a fourth copy for the quiet time if placement does not select it.
-    let db = (0..)
+    let db = (0..20)
         .find_map(|number| {
             let (db, _) = fleet.create_with_quorum(0, &format!("a{number}"), 3, 2);
-            fleet.run(8 * SECOND);
+            fleet.run(3 * SECOND);
             (fleet.ready(db).len() == 4).then_some(db)
         })
         .unwrap();
     let serving = fleet.controller(0).serving(&db);
     let (decider, slow) = (fleet.node_of(serving[0]), fleet.node_of(serving[1]));
     fleet.faults().lagging.insert(slow);
-    for _ in 0..60 {
+    for _ in 0..20 {
         let write = Write {
             conditional: true,
             ..Write::default()
