@@ -5,6 +5,7 @@ use crdt::DatabaseId;
 use super::view::View;
 use crate::Moment;
 use crate::claims::{Holding, Readiness};
+use crate::limits::MAX_OPEN;
 use crate::registry::{Claim, ClaimState, Origin};
 
 pub(crate) struct Diagnosis<'a>(pub(crate) View<'a>);
@@ -107,6 +108,12 @@ impl Diagnosis<'_> {
     pub(crate) fn log_readiness(&self, id: DatabaseId, now: Moment) {
         let View { cx, databases } = self.0;
         let readiness = databases.readiness(&id);
+        // A restart would log two lines for each of thousands of databases. Health conditions report those that stay behind.
+        if databases.all.len() > MAX_OPEN
+            && matches!(readiness, Readiness::Ready | Readiness::Stale)
+        {
+            return tracing::debug!(database = cx.name(&id), ?readiness, "readiness changed");
+        }
 
         let waiting;
         let (event, reason) = match readiness {

@@ -30,7 +30,7 @@ pub(crate) fn evict(
     now: Moment,
 ) {
     let grace = cx.options.claims.dead_claim_grace;
-    let serving = View { cx, databases }.serving(&database);
+
     let Some(live) = cx.registry.live(&database) else {
         return;
     };
@@ -43,6 +43,11 @@ pub(crate) fn evict(
         .collect();
     let holders = databases.holders_of(&database);
     let raise = awaits_raise(cx, databases, &database);
+    if gone.is_empty() && !raise {
+        databases.entry(database).eviction = None;
+        return;
+    }
+    let serving = View { cx, databases }.serving(&database);
     // A whole write quorum that is away may have the only copies of a write. Only `forget` gives those up.
     let away = claims.iter().filter(|(peer, claim)| {
         claim.was_ready && cx.membership.is_member(peer) && !cx.membership.live().contains(peer)
@@ -53,7 +58,7 @@ pub(crate) fn evict(
     let able = serving.first() == Some(&cx.me)
         && serving.len() >= usize::from(holders)
         && cx.may_move(now);
-    if !able || !safe || (gone.is_empty() && !raise) {
+    if !able || !safe {
         databases.entry(database).eviction = None;
         return;
     }
