@@ -40,7 +40,7 @@ pub(crate) use calls::Batch;
 use calls::{CallPath, CallState};
 use changes::{Admissions, Changes, Labels, Learners, Proposal, Recovery, admin};
 use context::{Context, Leases, Outbox, Rpc};
-use holdings::{Databases, Growth, Holdings, Replicas, View, disk_space, eviction};
+use holdings::{Databases, Growth, Holdings, Replicas, Requests, View, disk_space, eviction};
 use liveness::Liveness;
 
 pub use crate::interface::{Input, Output, RecordDone, RegistryError, Start};
@@ -58,6 +58,7 @@ pub struct Controller {
     databases: Databases,
     growth: Growth,
     replicas: Replicas,
+    requests: Requests,
     calls: CallState,
     changes: Changes,
     admissions: Admissions,
@@ -104,6 +105,7 @@ impl Controller {
             databases,
             growth: Growth::default(),
             replicas: Replicas::default(),
+            requests: Requests::default(),
             calls: CallState::new(first, now),
             changes: Changes::default(),
             admissions: Admissions::default(),
@@ -127,6 +129,7 @@ impl Controller {
         Holdings {
             databases: &mut self.databases,
             leases: &mut self.leases,
+            requests: &mut self.requests,
             cx: &mut self.cx,
         }
     }
@@ -596,7 +599,8 @@ impl Controller {
                 }
             }
             Rpc::Holding(asked, generation) if asked == database => {
-                self.holdings().report(database, generation, from, report);
+                self.holdings()
+                    .report(database, generation, (from, id), report);
             }
             Rpc::Eviction(asked, attempt) if asked == database => {
                 if let Some(eviction) = self.databases.eviction_mut(&database)

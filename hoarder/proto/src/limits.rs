@@ -65,6 +65,8 @@ pub const MAX_BOOTS_PER_MEMBER: usize = 32;
 pub const MEMBER_TICK: Duration = Duration::from_millis(500);
 /// Time between ticks while calls or probes are outstanding.
 pub const FAILOVER_TICK: Duration = Duration::from_millis(50);
+/// Time between ticks while many databases wait to be reconciled.
+pub(crate) const BACKLOG_TICK: Duration = Duration::from_millis(1);
 /// Shortest time between two passes over the databases that are joining or leaving.
 pub const HOUSEKEEPING_INTERVAL: Duration = Duration::from_millis(200);
 /// Time between probes of a member that calls depend on.

@@ -39,6 +39,11 @@ impl Reconcile {
         taken
     }
 
+    /// Whether a full batch is waiting.
+    pub(crate) fn has_backlog(&self) -> bool {
+        self.queue.len() >= RECONCILE_BATCH
+    }
+
     /// Whether the queue is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {

@@ -15,7 +15,7 @@ use super::{Controller, FleetTime, Options, Output, RecordDone, RegistryError};
 use crate::agreement::Task;
 use crate::claims::{Holding, Readiness};
 use crate::join::Invitation;
-use crate::limits::{FAILOVER_TICK, MEMBER_TICK};
+use crate::limits::{BACKLOG_TICK, FAILOVER_TICK, MEMBER_TICK};
 use crate::membership::Membership;
 use crate::names::{MemberName, MemberNames, Zone};
 use crate::read::{Location, Version};
@@ -131,6 +131,12 @@ impl Controller {
             .wake()
             .into_iter()
             .chain(busy.then(|| self.last_tick + FAILOVER_TICK))
+            .chain(
+                self.cx
+                    .reconcile
+                    .has_backlog()
+                    .then(|| self.last_tick + BACKLOG_TICK),
+            )
             .min()
     }
 

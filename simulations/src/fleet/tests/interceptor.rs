@@ -9,6 +9,7 @@ use hoarder_proto::controller::{RecordDone, RegistryError};
 use hoarder_proto::member::{self, Action};
 use hoarder_proto::registry::registry_id;
 use hoarder_proto::wire::{Answer, Code, Frame, Report};
+use kvdb_proto::PeerId;
 use kvdb_proto::engine::machine::Work;
 
 use crate::fleet::{FleetEvent, Handle};
@@ -33,6 +34,9 @@ pub(crate) struct Interceptor {
     pub(super) frames: u64,
     /// Databases opened.
     pub(super) opened: u64,
+    /// The most state requests that node 0 has had outstanding at one member.
+    pub(super) most_unanswered: usize,
+    unanswered: BTreeMap<PeerId, BTreeSet<u64>>,
     /// The percentage of heartbeats and fleet frames that are dropped.
     pub(super) loss: u64,
     /// Nodes that merge no blocks from peers.
@@ -59,6 +63,7 @@ impl Interceptor {
     pub(super) fn process_ended(&mut self, id: NodeId) {
         self.closed.retain(|(node, _)| *node != id);
         self.withheld.retain(|(node, ..)| *node != id);
+        self.unanswered.clear();
     }
 }
 
@@ -74,6 +79,11 @@ impl World {
         match (&mut event, &mut faults.delayed_closes) {
             (member::Event::Tick { refuses, .. }, _) => *refuses |= faults.full.contains(&id),
             (member::Event::Input(Input::Room(_, free)), _) => *free = self.free_blocks(id),
+            (member::Event::Input(Input::Frame(from, Frame::StateIs { id: request, .. })), _)
+                if id == 0 =>
+            {
+                faults.unanswered.entry(*from).or_default().remove(request);
+            }
             (member::Event::Closed(..), Some((node, delayed))) if *node == id => {
                 delayed.push(event);
                 return None;
@@ -139,8 +149,13 @@ impl World {
                 }
                 return full;
             }
-            Action::Send(_, frame) => {
+            Action::Send(to, frame) => {
                 assert_eq!(Frame::decode(frame.encode()).as_ref(), Ok(frame));
+                if let (0, Frame::State { id: request, .. }) = (id, frame) {
+                    let unanswered = faults.unanswered.entry(*to).or_default();
+                    unanswered.insert(*request);
+                    faults.most_unanswered = faults.most_unanswered.max(unanswered.len());
+                }
                 if let Frame::StateIs {
                     id: STATE_REQUEST,
                     report,

@@ -124,3 +124,26 @@ fn databases_without_gossip_replicate_and_catch_up() {
     fleet.reconnect();
     fleet.until(10, |it| it.has_writes(2, last, &[missed]));
 }
+
+#[test]
+fn restarted_member_paces_its_catch_up_requests() {
+    const DATABASES: usize = 350;
+    let mut fleet = Harness::stopped(1, 3);
+    fleet.world.fleet.options.max_open_databases = 8;
+    (0..3).for_each(|node| fleet.start(node));
+    fleet.run(15 * SECOND);
+    let create = |number| {
+        let (database, _) = fleet.create_with_quorum(0, &format!("d{number}"), 3, 2);
+        fleet.run(20);
+        database
+    };
+    let databases: Vec<_> = (0..DATABASES).map(create).collect();
+    let all_ready = |it: &Harness, node| databases.iter().all(|id| it.is_ready(node, *id));
+    fleet.until(600, |it| it.members().all(|node| all_ready(it, node)));
+    fleet.crash(0);
+    fleet.faults().most_unanswered = 0;
+    fleet.start(0);
+    fleet.until(5, |it| all_ready(it, 0));
+    let most = fleet.recorded().most_unanswered;
+    assert!((100..300).contains(&most), "{most} requests");
+}

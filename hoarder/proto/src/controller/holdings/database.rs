@@ -1,13 +1,14 @@
 //! The controller's state for each database, and the indexes that bound and schedule work on them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 
 use crdt::{DatabaseId, VersionVector};
 use kvdb_proto::PeerId;
 
 use crate::claims::{Eviction, Holding, Readiness};
 use crate::controller::context::{Context, Fence};
-use crate::limits::DEFAULT_HOLDERS;
+use crate::limits::{DEFAULT_HOLDERS, RECONCILE_BATCH};
 use crate::registry::{Claim, Settings};
 use crate::wire::Cover;
 use crate::{Moment, Output};
@@ -111,6 +112,8 @@ pub(crate) struct Databases {
     pub(crate) fenced: BTreeSet<DatabaseId>,
     /// Reconciled on every tick and acknowledgement.
     pub(crate) unsettled: BTreeSet<DatabaseId>,
+    /// The last one that [`Self::next_unsettled`] returned, if more follow.
+    scheduled: Option<DatabaseId>,
     /// Queued for a free slot.
     pub(crate) to_join: BTreeSet<DatabaseId>,
     pub(crate) to_leave: BTreeSet<DatabaseId>,
@@ -172,6 +175,15 @@ impl Databases {
 
     pub(crate) fn leaves(&self) -> usize {
         self.leaving.len()
+    }
+
+    /// The unsettled databases to reconcile on this tick.
+    pub(super) fn next_unsettled(&mut self) -> Vec<DatabaseId> {
+        let start = self.scheduled.map_or(Bound::Unbounded, Bound::Excluded);
+        let following = self.unsettled.range((start, Bound::Unbounded));
+        let next: Vec<_> = following.take(RECONCILE_BATCH).copied().collect();
+        self.scheduled = next.get(RECONCILE_BATCH - 1).copied();
+        next
     }
 
     /// Updates the indexes after an entry changed or was removed.

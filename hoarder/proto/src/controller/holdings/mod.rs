@@ -5,6 +5,7 @@ mod diagnosis;
 pub(super) mod disk_space;
 pub(super) mod eviction;
 mod growth;
+mod requests;
 mod rollback;
 mod view;
 
@@ -14,7 +15,7 @@ use crdt::mutation::{Mutation, active};
 use crdt::{DatabaseId, VersionVector};
 use kvdb_proto::PeerId;
 
-use super::context::{Context, Fence, Leases, Rpc, SyncProgress};
+use super::context::{Context, Fence, Leases, SyncProgress};
 use crate::claims::{self, Holding, Readiness, Want};
 use crate::limits::MAX_WAITING_QUESTIONS;
 use crate::registry::{Claim, ClaimState, Settings, claim_key};
@@ -26,6 +27,7 @@ use database::{ClaimWrite, Merging, Sizes};
 pub(super) use database::Databases;
 pub(super) use diagnosis::Diagnosis;
 pub(super) use growth::Growth;
+pub(super) use requests::Requests;
 pub(super) use rollback::Replicas;
 pub(super) use view::View;
 
@@ -33,6 +35,7 @@ pub(super) use view::View;
 pub(super) struct Holdings<'a> {
     pub(super) databases: &'a mut Databases,
     pub(super) leases: &'a mut Leases,
+    pub(super) requests: &'a mut Requests,
     pub(super) cx: &'a mut Context,
 }
 
@@ -188,15 +191,10 @@ impl Holdings<'_> {
             Want::Claim(claim) => self.write_claim(database, Some(claim)),
             Want::Unclaim => self.write_claim(database, None),
             Want::Ask(peers) => {
-                let generation = self
-                    .databases
-                    .holding(&database)
-                    .map_or(0, Holding::generation);
                 for peer in peers {
-                    self.cx
-                        .out
-                        .request_report(peer, database, Rpc::Holding(database, generation));
+                    self.requests.enqueue(peer, database);
                 }
+                self.requests.send(self.cx, self.databases);
             }
             Want::Cover(peers, cover) => {
                 for peer in peers {
@@ -343,9 +341,11 @@ impl Holdings<'_> {
         &mut self,
         database: DatabaseId,
         generation: u64,
-        from: PeerId,
+        (from, id): (PeerId, u64),
         report: Option<Report>,
     ) {
+        self.requests.answered(&from, id);
+        self.requests.send(self.cx, self.databases);
         if let Some(holding) = self.databases.holding_mut(&database)
             && holding.generation() == generation
         {
@@ -455,10 +455,13 @@ impl Holdings<'_> {
         }
     }
 
-    /// Schedules the unsettled databases, and the next few others.
+    /// Schedules the unsettled databases, in turn if there are very many, and the next few others.
     pub(super) fn schedule(&mut self, now: Moment) {
-        for database in &self.databases.unsettled {
-            self.cx.reconcile.want(*database);
+        self.requests
+            .expire(now.saturating_sub(self.cx.options.claims.ask_again));
+        self.requests.send(self.cx, self.databases);
+        for database in self.databases.next_unsettled() {
+            self.cx.reconcile.want(database);
         }
         let all = &self.databases.all;
         let from = |start| all.range((start, Bound::Unbounded)).map(|(id, _)| *id);
