@@ -36,8 +36,6 @@ pub enum Command {
     Scenarios,
     /// List the faults, by number and name
     Faults,
-    /// Measure how a large fleet restores the databases of a lost member
-    ScaleFleet(ScaleFleetArgs),
 }
 
 /// The scenario argument.
@@ -155,19 +153,19 @@ pub struct ScaleArgs {
     pub out: Option<PathBuf>,
 }
 
-/// Options of `scale-fleet`.
-#[derive(Debug, Args)]
-#[non_exhaustive]
-pub struct ScaleFleetArgs {
+/// Measure how a large fleet restores the databases of a lost member
+#[derive(Debug, Parser)]
+#[command(name = "scale-fleet")]
+pub(super) struct ScaleFleetArgs {
     /// Members, of which one is lost
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(4..=256))]
-    pub members: u64,
+    pub(super) members: u64,
     /// Databases, each with three holders
     #[arg(long, default_value_t = 40, value_parser = clap::value_parser!(u64).range(1..=100_000))]
-    pub databases: u64,
+    pub(super) databases: u64,
     /// The seed
     #[arg(long, default_value_t = 1)]
-    pub seed: u64,
+    pub(super) seed: u64,
 }
 
 /// Options of `mutations`.

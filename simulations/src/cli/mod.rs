@@ -1,4 +1,4 @@
-//! The command line: `run`, `replay`, `shrink`, `report`, `scale`, `scale-fleet`,  `mutations`, `scenarios`, `faults`.
+//! The command line: `run`, `replay`, `shrink`, `report`, `scale`, `scale-fleet`, `mutations`, `scenarios`, `faults`.
 
 pub mod args;
 mod mutations;
@@ -12,12 +12,12 @@ mod shrink;
 use std::path::Path;
 use std::process::ExitCode;
 
-use clap::Parser as _;
+use clap::{CommandFactory as _, FromArgMatches as _};
 
 use crate::faults::FAULTS;
 use crate::scenario::Scenario;
 use crate::scenarios;
-use args::{Cli, Command};
+use args::{Cli, Command, ScaleFleetArgs};
 
 /// Why a command failed.
 #[derive(Debug, thiserror::Error)]
@@ -33,13 +33,34 @@ pub enum Failure {
 /// Runs the command that the process arguments name.
 #[must_use]
 pub fn main() -> ExitCode {
-    let ended = match Cli::parse().command {
+    // `Command` is public and exhaustive, so it cannot gain a variant.
+    let matches = Cli::command()
+        .subcommand(ScaleFleetArgs::command())
+        .get_matches();
+    let ended = match matches.subcommand() {
+        Some(("scale-fleet", it)) => {
+            ScaleFleetArgs::from_arg_matches(it).map(|args| scale_fleet::run(&args))
+        }
+        _ => Cli::from_arg_matches(&matches).map(|cli| execute(cli.command)),
+    };
+    let Err(failure) = ended.unwrap_or_else(|error| error.exit()) else {
+        return ExitCode::SUCCESS;
+    };
+    eprintln!("{failure}");
+    ExitCode::from(match failure {
+        Failure::Found(_) => 1,
+        Failure::Input(_) => 2,
+    })
+}
+
+fn execute(command: Command) -> Result<(), Failure> {
+    match command {
         Command::Run(args) => run::run(&args),
         Command::Replay(args) => replay::replay(&args),
         Command::Shrink(args) => shrink::shrink(&args),
         Command::Report(args) => run::report(&args),
         Command::Scale(args) => scale::scale(&args),
-        Command::ScaleFleet(args) => scale_fleet::run(&args),
+
         Command::Mutations(args) => mutations::mutations(&args),
         Command::Scenarios => {
             for scenario in scenarios::all() {
@@ -53,15 +74,7 @@ pub fn main() -> ExitCode {
             }
             Ok(())
         }
-    };
-    let Err(failure) = ended else {
-        return ExitCode::SUCCESS;
-    };
-    eprintln!("{failure}");
-    ExitCode::from(match failure {
-        Failure::Found(_) => 1,
-        Failure::Input(_) => 2,
-    })
+    }
 }
 
 fn scenario(which: &args::Which) -> Result<Scenario, Failure> {
