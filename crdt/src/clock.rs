@@ -64,7 +64,7 @@ impl Clock {
         self.tick_from(now, now)
     }
 
-    /// The stamp of a block whose writes began at an earlier time.
+    /// The stamp of a block whose writes began at this time, by a clock that may differ from the local one.
     pub(crate) fn tick_from(&mut self, began: WallTime, now: WallTime) -> Stamp {
         let drift = if active(Mutation::ClockUnbounded) {
             u64::MAX
@@ -73,7 +73,7 @@ impl Clock {
         };
         let ceiling = WallTime(now.0.saturating_add(drift)).stamp();
         let next = (self.last.0.min(ceiling) + 1)
-            .max(began.min(now).stamp())
+            .max(began.stamp().min(ceiling))
             .min(MAX_UINT);
         self.last = self.last.max(Stamp(next));
         Stamp(next)

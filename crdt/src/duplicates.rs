@@ -1,165 +1,327 @@
-//! Two copies of one request are one write.
+//! Removes the surplus copies of a request that was committed at several nodes.
 //!
-//! A request that is retried at another node can be committed twice. The replica that merges the second copy deletes the surplus
-//! value in the same commit, so its readers never see it. An ordinary tombstone does that, which keeps merging independent of
-//! request records.
+//! **The rule.** Of a request's copies, the one with the highest rank (stamp, then dot) counts, and the others are surplus. A
+//! write that replaces or deletes any copy also means the one that counts, but a put must outrank it.
 //!
-//! If the first copy's value was replaced or deleted, the second is surplus. If both are alive, the one with the lower stamp is:
-//! that attempt began earlier, so its caller has given up on it. All replicas choose the same, so they never delete both.
+//! A value is thus removed only for a write that outranks it, or for a client's delete. Ranks have no cycles, so replicas that
+//! know different blocks never remove all values of a key between them. `crdt/tests/retries.rs` is the model.
+//!
+//! An ordinary tombstone removes a copy, in the commit that finds it. Merging therefore never depends on request records.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::limits::REPEATED_WITHIN_MS;
 use crate::mutation::Defect;
-use crate::row::check;
-use crate::{Block, Change, Dot, Key, Op, RequestId, RequestRecord, Row, Sibling, Turn, View};
+use crate::{
+    Answer, Block, Change, Dot, Key, Op, RequestId, RequestRecord, Sibling, Stamp, Turn, View,
+};
 
-/// Removed copies that a replica remembers. It needs one only until the writes that raced with its removal have arrived.
-const MAX_REMOVED: usize = 1_024;
+/// Keys with a [`Trace`]. Beyond this, the older half is evicted.
+const MAX_TRACES: usize = 16_384;
+/// Aliases per key. Only writes that raced with a retry become aliases.
+const MAX_ALIASES: usize = 256;
 
-/// Finds the surplus values of requests, and adds them to `turn.repeated`.
+/// How much of the log one input searches for the writes that superseded an alias.
+const MAX_REPLAYED_BLOCKS: usize = 4_096;
+const MAX_REPLAYED_BYTES: u64 = 16 << 20;
+
+/// The order of blocks that also picks the winner among siblings.
+pub(crate) type Rank = (Stamp, Dot);
+
+/// The other copy of a request that a block applies.
+#[derive(Debug)]
+pub(crate) struct Twin<'a> {
+    /// The request's ops in the block.
+    pub(crate) ops: &'a [u32],
+    pub(crate) record: RequestRecord,
+}
+
+impl<'a> Twin<'a> {
+    /// `None` if the record is the block's own, or so far from it in time that the id names another request.
+    pub(crate) fn of(block: &Block, ops: &'a [u32], record: RequestRecord) -> Option<Self> {
+        let apart = block.stamp().unix_ms().abs_diff(record.stamp.unix_ms());
+        (record.dot != block.dot() && apart <= REPEATED_WITHIN_MS).then_some(Self { ops, record })
+    }
+
+    /// The twins of a block among a snapshot's records.
+    pub(crate) fn among(
+        block: &'a Block,
+        records: &BTreeMap<RequestId, RequestRecord>,
+    ) -> Vec<Self> {
+        let twin = |it: &'a Answer| Self::of(block, &it.ops, records.get(&it.request)?.clone());
+        block.answers().iter().filter_map(twin).collect()
+    }
+}
+
+/// What a key's row no longer shows of its copies. It matters until the writes that raced with the retry have arrived.
+#[derive(Debug, Default)]
+struct Trace {
+    /// A put, and a copy that counts: a write that supersedes the put also means the copy.
+    aliases: BTreeSet<(Dot, Rank)>,
+    /// A delete whose request has a higher copy, and which therefore removes no put that outranks it.
+    surplus_delete: Option<Rank>,
+    age: u64,
+}
+
+/// Finds surplus values, and adds them to `turn.repeated`.
 #[derive(Debug, Default)]
 pub(crate) struct Duplicates {
-    /// The key of each recently removed copy, its dot, and the dot of the copy that stayed.
-    removed: VecDeque<(Key, Dot, Dot)>,
+    traces: BTreeMap<Key, Trace>,
+    created: u64,
+    /// Aliases that were superseded before they became aliases.
+    unresolved: BTreeSet<Dot>,
+}
+
+fn rank_of(block: &Block) -> Rank {
+    (block.stamp(), block.dot())
+}
+
+impl RequestRecord {
+    pub(crate) fn rank(&self) -> Rank {
+        (self.stamp, self.dot)
+    }
 }
 
 impl Duplicates {
-    /// Inspects a merged block that repeats a request. `took` has the ops that replaced a value, and `counts` selects the first
-    /// copies that this replica is responsible for.
+    /// Applies the rule to a block that was just merged. `replaced` has the values that its ops superseded, if it has twins.
     pub(crate) fn merged<V: View>(
         &mut self,
         block: &Block,
-        took: &BTreeSet<u32>,
-        counts: impl Fn(&Dot) -> bool,
+        twins: &[Twin<'_>],
+        replaced: &BTreeMap<u32, Vec<Rank>>,
         view: &V,
         turn: &mut Turn,
     ) -> Result<(), V::Error> {
-        let mut firsts = BTreeMap::new();
-        for answer in block.answers() {
-            let record = match turn.requests.get(&answer.request) {
-                Some(record) => Some(record.clone()),
-                None => view.request(&answer.request)?,
-            };
-            let first = record.filter(|it| counts(&it.dot));
-            firsts.extend(first.map(|it| (answer.request, it)));
+        if twins.is_empty() && self.traces.is_empty() {
+            return Ok(());
         }
-        for (at, op, others) in repeated_ops(block, &firsts) {
-            let row = &turn.row(view, &op.key)?.row;
-            let copies = copies(op, row);
-            let surplus = surplus(&copies, block.dot(), &others, took.contains(&at));
-            self.remove(&op.key, surplus, &copies, turn);
+        let (rank, by_op) = (rank_of(block), twins_by_op(twins));
+        for (at, op) in puts(block) {
+            if let Some(others) = by_op.get(&at) {
+                let replaced = replaced.get(&at).map_or(&[][..], Vec::as_slice);
+                self.compare(&op.key, rank, others, replaced, view, turn)?;
+            }
+        }
+        self.follow_aliases(block, twins, turn);
+        // A delete that found nothing has no op, so only the lower copy shows its keys.
+        let mut lower: BTreeMap<Rank, Vec<u32>> = BTreeMap::new();
+        for Twin { record, .. } in twins.iter().filter(|it| it.record.rank() < rank) {
+            lower.entry(record.rank()).or_default().extend(&record.ops);
+        }
+        for (rank, ops) in lower {
+            let block = turn.block(view, &rank.1)?;
+            let op = |at: u32| block.as_ref()?.ops().get(usize::try_from(at).ok()?);
+            for op in ops.into_iter().filter_map(op).filter(|op| is_delete(op)) {
+                self.trace(&op.key).surplus_delete = Some(rank);
+            }
         }
         Ok(())
     }
 
-    /// Inspects a local block after a snapshot has brought `theirs`, other copies of its requests.
+    /// Applies the rule to a local block whose twins came in a snapshot, which shows no blocks and no earlier rows.
     pub(crate) fn joined<V: View>(
         &mut self,
         block: &Block,
-        theirs: &BTreeMap<RequestId, RequestRecord>,
+        twins: &[Twin<'_>],
         view: &V,
         turn: &mut Turn,
     ) -> Result<(), V::Error> {
-        for (_, op, others) in repeated_ops(block, theirs) {
-            let copies = copies(op, &turn.row(view, &op.key)?.row);
-            // Neither side had seen the other's copy, so one that is gone was replaced or deleted.
-            let surplus = if copies.contains(&block.dot()) {
-                surplus(&copies, block.dot(), &others, false)
-            } else {
-                copies.iter().find(|it| others.contains(it)).copied()
+        let (rank, by_op) = (rank_of(block), twins_by_op(twins));
+        let mut stamps = BTreeMap::new();
+        for (at, op) in puts(block) {
+            let Some(others) = by_op.get(&at) else {
+                continue;
             };
-            self.remove(&op.key, surplus, &copies, turn);
+            if let Some(top) = others.iter().max().filter(|top| **top > rank) {
+                self.yield_to(&op.key, rank.1, *top, turn);
+                self.unresolved.insert(rank.1);
+                continue;
+            }
+            let mut replaced = Vec::new();
+            for dot in &op.superseded {
+                let stamp = match stamps.entry(*dot) {
+                    Entry::Occupied(known) => *known.get(),
+                    Entry::Vacant(new) => *new.insert(turn.block(view, dot)?.map(|it| it.stamp())),
+                };
+                // A discarded block is assumed to have had the highest stamp possible.
+                let highest = Stamp(block.stamp().0.saturating_sub(1));
+                replaced.push((stamp.unwrap_or(highest), *dot));
+            }
+            self.compare(&op.key, rank, others, &replaced, view, turn)?;
         }
         Ok(())
     }
 
-    /// A request that replaces or deletes a removed copy means the one that stayed, which its author had not seen. That does not
-    /// hold for a repeated request: the copy that stayed may have replaced its first copy, and both would be lost.
-    pub(crate) fn superseded(&self, block: &Block, turn: &mut Turn) {
-        if self.removed.is_empty() {
-            return;
+    /// Compares the put `copy` with the `others` of its requests. Requests that share an op were concurrent, so each may stand for it.
+    fn compare<V: View>(
+        &mut self,
+        key: &Key,
+        copy: Rank,
+        others: &[Rank],
+        replaced: &[Rank],
+        view: &V,
+        turn: &mut Turn,
+    ) -> Result<(), V::Error> {
+        let siblings = turn.row(view, key)?.row.siblings().iter();
+        let rank = |it: &Sibling| (it.stamp, it.dot);
+        let mut alive: Vec<Rank> = siblings.map(rank).filter(|it| *it != copy).collect();
+        if let Some(removed) = turn.repeated.get(key) {
+            alive.retain(|(_, dot)| !removed.contains(dot));
         }
-        let is_first = |it: &RequestRecord| it.dot == block.dot();
-        let firsts = block
-            .answers()
-            .iter()
-            .filter(|it| turn.requests.get(&it.request).is_some_and(is_first));
-        let requested: Vec<&u32> = firsts.flat_map(|answer| &answer.ops).collect();
-        let ops = requested
-            .into_iter()
-            .filter_map(|at| block.ops().get(usize::try_from(*at).ok()?));
-        for op in ops.filter(|op| op.touch().is_none() && !op.superseded.is_empty()) {
-            for (key, removed, stayed) in &self.removed {
-                if op.superseded.contains(removed) && *key == op.key {
-                    turn.repeated
-                        .entry(key.clone())
-                        .or_default()
-                        .insert(*stayed);
+        let top = others.iter().fold(copy, |top, other| top.max(*other));
+        if top != copy {
+            self.yield_to(key, copy.1, top, turn);
+        }
+        for lower in others.iter().filter(|it| **it < copy) {
+            if alive.contains(lower) {
+                self.yield_to(key, lower.1, top, turn);
+                continue;
+            }
+            // The lower copy was superseded. Stamps rise along such a chain, so it ends in a delete or in a value above it.
+            let deleted = self.traces.get(key).and_then(|it| it.surplus_delete);
+            let successors = alive.iter().chain(replaced).chain(&deleted);
+            let between: Vec<Rank> = successors
+                .filter(|it| (lower..&copy).contains(it))
+                .copied()
+                .collect();
+            if between.is_empty() || alive.iter().any(|it| *it > copy) {
+                remove(key, copy.1, turn);
+            } else {
+                self.unresolved.insert(lower.1);
+            }
+            for (_, dot) in between.into_iter().chain([*lower]) {
+                self.alias(key, dot, copy);
+            }
+        }
+        Ok(())
+    }
+
+    /// Follows new aliases through the blocks that were merged after them, as far as the log still has those.
+    pub(crate) fn replay<V: View>(&mut self, view: &V, turn: &mut Turn) -> Result<(), V::Error> {
+        if self.unresolved.is_empty() {
+            return Ok(());
+        }
+        let mut first = None;
+        for dot in std::mem::take(&mut self.unresolved) {
+            let revision = view.block(&dot)?.map(|it| it.revision);
+            first = first.into_iter().chain(revision).min();
+        }
+        let (mut blocks, mut bytes) = (Vec::new(), 0);
+        let log = first.into_iter().flat_map(|first| view.log(first));
+        for entry in log.take(MAX_REPLAYED_BLOCKS) {
+            let entry = entry?;
+            bytes += u64::from(entry.bytes);
+            if bytes > MAX_REPLAYED_BYTES {
+                break;
+            }
+            blocks.extend(turn.block(view, &entry.dot)?);
+        }
+        blocks.extend(turn.blocks.iter().map(|(_, block)| block.clone()));
+        blocks.retain(|it| it.ops().iter().any(|op| self.traces.contains_key(&op.key)));
+        for block in &blocks {
+            let mut twins = Vec::new();
+            for answer in block.answers() {
+                let record = turn.request(view, &answer.request)?;
+                twins.extend(record.and_then(|it| Twin::of(block, &answer.ops, it)));
+            }
+            self.follow_aliases(block, &twins, turn);
+        }
+        Ok(())
+    }
+
+    /// Extends a block's puts and deletes to the copies whose aliases they supersede.
+    fn follow_aliases(&mut self, block: &Block, twins: &[Twin<'_>], turn: &mut Turn) {
+        let rank = rank_of(block);
+        let higher = twins.iter().filter(|it| it.record.rank() > rank);
+        let surplus: BTreeSet<&u32> = higher.flat_map(|it| it.ops).collect();
+        for (at, op) in (0..).zip(block.ops()) {
+            if is_delete(op) && surplus.contains(&at) {
+                self.trace(&op.key).surplus_delete = Some(rank);
+                continue;
+            }
+            let Some(trace) = self.traces.get_mut(&op.key) else {
+                continue;
+            };
+            // Expiry and this module delete without a request.
+            if is_delete(op) && is_requested(block, at) {
+                trace.surplus_delete = None;
+            } else if !is_put(op) {
+                continue;
+            }
+            let aliases = trace.aliases.iter();
+            let meant = aliases.filter(|(alias, _)| op.superseded.contains(alias));
+            for copy in meant.map(|(_, copy)| *copy).collect::<BTreeSet<_>>() {
+                if is_put(op) && rank <= copy {
+                    self.alias(&op.key, rank.1, copy);
+                } else {
+                    remove(&op.key, copy.1, turn);
                 }
             }
         }
     }
 
-    fn remove(&mut self, key: &Key, surplus: Option<Dot>, copies: &[Dot], turn: &mut Turn) {
-        let Some(dot) = surplus.filter(|_| !Defect::LateCopyStays.is_active()) else {
-            return;
-        };
+    /// Removes a surplus copy, which becomes an alias of the copy that counts.
+    fn yield_to(&mut self, key: &Key, surplus: Dot, top: Rank, turn: &mut Turn) {
+        remove(key, surplus, turn);
+        self.alias(key, surplus, top);
+    }
+
+    /// Makes a put, and the aliases that it has itself, aliases of `copy`.
+    fn alias(&mut self, key: &Key, put: Dot, copy: Rank) {
+        let aliases = &mut self.trace(key).aliases;
+        let inherited = aliases.iter().filter(|(_, of)| of.1 == put);
+        let inherited: Vec<_> = inherited.map(|(alias, _)| (*alias, copy)).collect();
+        aliases.extend(inherited.into_iter().chain([(put, copy)]));
+        while aliases.len() > MAX_ALIASES
+            && let Some(oldest) = aliases.iter().min_by_key(|(_, copy)| *copy).copied()
+        {
+            aliases.remove(&oldest);
+        }
+    }
+
+    fn trace(&mut self, key: &Key) -> &mut Trace {
+        self.created += 1;
+        if self.traces.len() >= MAX_TRACES {
+            let mut ages: Vec<u64> = self.traces.values().map(|it| it.age).collect();
+            let median = *ages.select_nth_unstable(MAX_TRACES / 2).1;
+            self.traces.retain(|_, it| it.age >= median);
+        }
+        let trace = self.traces.entry(key.clone()).or_default();
+        trace.age = self.created;
+        trace
+    }
+}
+
+fn remove(key: &Key, dot: Dot, turn: &mut Turn) {
+    if !Defect::LateCopyStays.is_active() {
         turn.repeated.entry(key.clone()).or_default().insert(dot);
-        if let Some(stayed) = copies.first().filter(|it| **it != dot) {
-            self.removed.truncate(MAX_REMOVED - 1);
-            self.removed.push_front((key.clone(), dot, *stayed));
-        }
     }
 }
 
-/// The puts of a block whose requests all have another copy among `records`, with their indexes and the dots of those copies.
-fn repeated_ops<'a>(
-    block: &'a Block,
-    records: &BTreeMap<RequestId, RequestRecord>,
-) -> impl Iterator<Item = (u32, &'a Op, BTreeSet<Dot>)> + use<'a> {
-    let mut others: BTreeMap<u32, Option<BTreeSet<Dot>>> = BTreeMap::new();
-    for answer in block.answers() {
-        // After a while the same id is another request.
-        let other = records.get(&answer.request).filter(|it| {
-            it.dot != block.dot()
-                && block.stamp().unix_ms().abs_diff(it.stamp.unix_ms()) <= REPEATED_WITHIN_MS
-        });
-        for op in &answer.ops {
-            let dots = others.entry(*op).or_insert_with(|| Some(BTreeSet::new()));
-            *dots = dots.take().zip(other).map(|(mut dots, other)| {
-                dots.insert(other.dot);
-                dots
-            });
+fn twins_by_op(twins: &[Twin<'_>]) -> BTreeMap<u32, Vec<Rank>> {
+    let mut by_op: BTreeMap<u32, Vec<Rank>> = BTreeMap::new();
+    for twin in twins {
+        for at in twin.ops {
+            by_op.entry(*at).or_default().push(twin.record.rank());
         }
     }
-    let puts = (0..)
-        .zip(block.ops())
-        .filter(|(_, op)| op.change != Change::Tombstone);
-    puts.filter_map(move |(at, op)| Some((at, op, others.remove(&at)??)))
+    by_op
 }
 
-/// The siblings with the value of a put, winner first. A block has one value for a key, which may be that of another request.
-fn copies(op: &Op, row: &Row) -> Vec<Dot> {
-    let is_copy = |it: &&Sibling| match &op.change {
-        Change::Put { value, .. } => {
-            it.check == check(&op.key, &it.dot, it.stamp, it.expiry, value)
-        }
-        Change::Tombstone => false,
-    };
-    row.siblings()
-        .iter()
-        .filter(is_copy)
-        .map(|it| it.dot)
-        .collect()
+fn puts(block: &Block) -> impl Iterator<Item = (u32, &Op)> {
+    (0..).zip(block.ops()).filter(|(_, op)| is_put(op))
 }
 
-fn surplus(copies: &[Dot], dot: Dot, firsts: &BTreeSet<Dot>, took: bool) -> Option<Dot> {
-    if copies.first() != Some(&dot) {
-        return Some(dot);
-    }
-    // Another replica may delete any other copy in favour of this one. A put that has replaced a value stays too, or nothing would
-    // be left of both.
-    let first = copies.iter().find(|it| firsts.contains(it)).copied();
-    first.or((copies.len() == 1 && !took).then_some(dot))
+fn is_put(op: &Op) -> bool {
+    matches!(op.change, Change::Put { .. })
+}
+
+fn is_delete(op: &Op) -> bool {
+    !is_put(op) && op.touch().is_none()
+}
+
+fn is_requested(block: &Block, op: u32) -> bool {
+    let mut answers = block.answers().iter();
+    answers.any(|it| it.ops.binary_search(&op).is_ok())
 }

@@ -54,6 +54,14 @@ struct Joined {
     index: usize,
 }
 
+impl Joined {
+    /// A surplus copy is removed for all writes that share its op. Only requests with the same kind of change can stand for each other.
+    fn may_share(&self, op: &LocalOp, asked: bool) -> bool {
+        let is_put = |change: &Change| *change != Change::Tombstone;
+        self.asked == asked && (!asked || is_put(&self.op.change) == is_put(&op.change))
+    }
+}
+
 /// What an op's terms ask of the group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
@@ -129,11 +137,24 @@ pub(crate) struct Gathered {
 
 impl Group {
     pub(crate) fn is_empty(&self) -> bool {
-        self.callers.is_empty()
+        self.callers.is_empty() && self.answers.is_empty()
     }
 
     pub(crate) fn answers(&self, request: &RequestId) -> bool {
         self.answers.contains_key(request)
+    }
+
+    /// Whether the block has capacity for [`Self::record`].
+    pub(crate) fn fits_record(&self) -> bool {
+        self.answers.len() < MAX_BLOCK_REQUESTS
+            && EMPTY_BLOCK_BYTES + self.bytes + ANSWER_BYTES <= MAX_BLOCK_BYTES
+    }
+
+    /// Adds a record that has no ops and no caller.
+    pub(crate) fn record(&mut self, id: RequestId, began: WallTime) {
+        self.began = self.began.max(began);
+        self.bytes += ANSWER_BYTES;
+        self.answers.insert(id, Vec::new());
     }
 
     /// Judges a write against the rows and what earlier writes of the group leave of them. The group is to be sealed by the
@@ -183,8 +204,7 @@ impl Group {
             }
             let row = &turn.row(view, &op.key)?.row;
             let mine = self.ops.get(&op.key);
-            // What a request has put may be taken back by its name, and so must not be anybody else's besides.
-            if mine.is_some_and(|mine| mine.asked != write.request.is_some()) {
+            if mine.is_some_and(|mine| !mine.may_share(op, write.request.is_some())) {
                 return Ok(Judged::Closes);
             }
             if let Some(verdict) = in_the_way(op, row, mine, now) {
@@ -402,7 +422,7 @@ fn in_the_way(op: &LocalOp, row: &Row, mine: Option<&Joined>, now: WallTime) -> 
     if mine.is_some_and(|mine| mine.terms != Kind::Plain || op.terms.is_some()) {
         return Some(Judged::Closes);
     }
-    let condition = op.terms.as_ref()?.condition?;
+    let condition = op.condition()?;
     let current = row.winner(now).map(|winner| winner.dot);
     let refused = || {
         Judged::Refused(WriteRefusal::Condition {

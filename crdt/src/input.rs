@@ -27,7 +27,8 @@ pub enum Input {
         /// Maximum number of blocks to discard in this turn.
         limit: usize,
     },
-    /// Discard request outcomes, oldest first: those stamped before `before`, and any in excess of `keep`.
+    /// Discard request outcomes, oldest first: those stamped before `before`, and any in excess of `keep`. A fleet's holder
+    /// takes the excess from behind the oldest 65,536, which an absent holder may still need.
     Forget {
         /// Returned in the resulting effect.
         token: Token,
@@ -49,7 +50,7 @@ pub struct Token(pub u64);
 pub struct LocalWrite {
     /// Returned in the resulting effect.
     pub token: Token,
-    /// The caller's id of this write: the first outcome is returned to every retry.
+    /// The caller's id of this write: a retry gets the recorded outcome.
     pub request: Option<RequestId>,
     /// The ops; the last one on a key counts.
     pub ops: Vec<LocalOp>,
@@ -75,6 +76,10 @@ impl LocalOp {
             change,
             terms: None,
         }
+    }
+
+    pub(crate) fn condition(&self) -> Option<Condition> {
+        self.terms.as_ref()?.condition
     }
 }
 

@@ -24,6 +24,7 @@ pub mod limits;
 pub mod mutation;
 mod pending;
 pub mod quarantine;
+mod records;
 mod replica;
 pub mod row;
 pub mod sign;
@@ -32,6 +33,12 @@ pub mod step;
 pub mod store;
 pub mod testing;
 mod touch;
+
+/// Internals that kvdb's other crates use. They are no part of the API, and may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::records::{PINNED_REQUESTS, refusal_id};
+}
 
 pub use backoff::Backoff;
 pub use block::{

@@ -61,7 +61,7 @@ mutations! {
     SeqReused "seq-reused" "A writer assigns its second seq twice."
     BatchTorn "batch-torn" "A batch becomes two blocks."
     RequestForgotten "request-forgotten" "The outcome of a request is not recorded."
-    RequestReplaced "request-replaced" "A request's later outcome replaces its first."
+    RequestReplaced "request-replaced" "A request's record names the copy that was merged last."
     PendingUnchecked "pending-unchecked" "A pending block is merged without checking its other dependencies."
     PendingKept "pending-kept" "A pending block is never released."
     LogSkips "log-skips" "The log skips a revision."
@@ -142,6 +142,8 @@ mutations! {
     ExpiryUnchecked "expiry-unchecked" "A node deletes expired values without consulting other nodes."
     DelegationUnchecked "fleet-delegation-unchecked" "A holder commits delegated writes before it has caught up with their sender."
     LongLeasePromisedShort "fleet-long-lease-promised-short" "The grantor of a long read lease keeps its promise only as long as for a short one."
+    RefusalUnrecorded "refusal-unrecorded" "A failed condition leaves no request record."
+    RecordsUnheld "records-unheld" "Request records are discarded although a holder is absent."
 }
 
 #[cfg(not(feature = "mutations"))]

@@ -3,19 +3,20 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::block::{Block, BlockHash, Change, Draft, Op, RequestId};
-use crate::clock::{Clock, Stamp, WallTime};
+use crate::clock::{Clock, WallTime};
 use crate::database::DatabaseId;
 use crate::dot::{Author, Dot, ReplicaId, VersionVector};
-use crate::duplicates::Duplicates;
+use crate::duplicates::{Duplicates, Twin};
 use crate::effect::{Effect, OpOutcome, WriteOutcome, WriteRefusal};
 use crate::group::{Gathered, Group, Judged, seen_all};
 use crate::heads::Heads;
 use crate::input::{Input, LocalOp, LocalWrite, Token};
 use crate::key::Key;
 use crate::limits::{MAX_CLOCK_DRIFT_MS, MAX_OP_SUPERSEDED, MAX_UINT, MIN_NAMED_NONCE_GAP_MS};
-use crate::mutation::{Mutation, active};
+use crate::mutation::{Defect, Mutation, active};
 use crate::pending::{Pending, PendingLimits, Source};
 use crate::quarantine::{Conflicts, QuarantineReason, Quarantined};
+use crate::records::{PINNED_REQUESTS, Records, refusal_id};
 use crate::row::Row;
 use crate::sign::Signer;
 use crate::snapshot::Joined;
@@ -63,7 +64,7 @@ pub struct Replica {
     pending: Pending,
     conflicts: Conflicts,
     ahead: (u64, Option<ReplicaId>),
-    /// Whether this replica removes the second copies of all requests, or only of those that it committed first.
+    /// Whether this replica removes the second copies of all requests, or only of those that it committed itself.
     removes_all_duplicates: bool,
     duplicates: Duplicates,
     hashes: ValueHashes,
@@ -104,7 +105,7 @@ impl Replica {
     }
 
     /// Sets whether this replica removes the second copy of any request, as a holder must. By default it does so only for requests
-    /// that it committed first, because other replicas may have no right to write.
+    /// that it committed itself, because other replicas may have no right to write.
     pub fn remove_all_duplicates(&mut self, all: bool) {
         self.removes_all_duplicates = all;
     }
@@ -148,7 +149,13 @@ impl Replica {
                 before,
                 keep,
                 limit,
-            } => return self.forget(token, before, keep, limit, view, turn),
+            } => {
+                let pins = self.removes_all_duplicates && keep >= PINNED_REQUESTS;
+                let kept = (keep, if pins { PINNED_REQUESTS } else { 0 });
+                let requests = self.records(view, turn).forget(before, kept, limit)?;
+                turn.effect(Effect::Forgotten { token, requests });
+                return Ok(());
+            }
             Input::Truncate {
                 token,
                 through,
@@ -287,30 +294,13 @@ impl Replica {
         Ok(())
     }
 
-    /// Forgets requests from the oldest on. By their stamps, which are the same on every node; a stamp from the future keeps
-    /// its record until the number of all says no.
-    fn forget<V: View>(
-        &mut self,
-        token: Token,
-        before: Stamp,
-        keep: u64,
-        limit: usize,
-        view: &V,
-        turn: &mut Turn,
-    ) -> Result<(), V::Error> {
-        let mut requests = 0;
-        for oldest in view.oldest_requests().take(limit) {
-            let (stamp, request) = oldest?;
-            if stamp >= before && self.meta.requests <= keep && !active(Mutation::ForgottenEarly) {
-                break;
-            }
-            if turn.forgotten.insert(request, stamp).is_none() {
-                requests += 1;
-                self.meta.requests = self.meta.requests.saturating_sub(1);
-            }
+    fn records<'a, V>(&'a mut self, view: &'a V, turn: &'a mut Turn) -> Records<'a, V> {
+        Records {
+            view,
+            turn,
+            merged: &self.merged,
+            count: &mut self.meta.requests,
         }
-        turn.effect(Effect::Forgotten { token, requests });
-        Ok(())
     }
 
     fn write<V: View>(
@@ -337,6 +327,21 @@ impl Replica {
                     continue;
                 }
             }
+            // Only a fleet's attempts can be overtaken by their own refusal.
+            let attempt = write.request.zip(began);
+            let refusal =
+                attempt.and_then(|(id, began)| Some((refusal_id(id, &write.ops)?, began)));
+            if let Some((id, _)) = refusal {
+                if group.answers(&id) {
+                    self.seal(&mut group, env, view, turn)?;
+                }
+                if turn.request(view, &id)?.is_some()
+                    && let Some(refusal) = refuse_again(&write, env.now, view, turn)?
+                {
+                    turn.effect(Effect::Refused { token, refusal });
+                    continue;
+                }
+            }
             let judged = loop {
                 let own = self.writer_id();
                 match group.judge(&write, began.is_some(), own, view, turn, env.now)? {
@@ -357,7 +362,20 @@ impl Replica {
                 Judged::Joins(plan) => {
                     group.join(plan, token, write.request, began.unwrap_or(env.now));
                 }
-                Judged::Refused(refusal) => turn.effect(Effect::Refused { token, refusal }),
+                Judged::Refused(reason) => {
+                    if let (WriteRefusal::Condition { .. }, Some((id, began))) = (&reason, refusal)
+                        && !Defect::RefusalUnrecorded.is_active()
+                    {
+                        if !group.fits_record() {
+                            self.seal(&mut group, env, view, turn)?;
+                        }
+                        group.record(id, began);
+                    }
+                    turn.effect(Effect::Refused {
+                        token,
+                        refusal: reason,
+                    });
+                }
                 // An empty group closes for nothing: there is no op in the way, a tombstone over an empty row is absent, a
                 // size is refused.
                 Judged::Closes => unreachable!("a write closed an empty group"),
@@ -375,10 +393,7 @@ impl Replica {
         view: &V,
         turn: &Turn,
     ) -> Result<Option<Effect>, V::Error> {
-        let known = turn.requests.get(&request).cloned();
-        let Some(record) =
-            known.map_or_else(|| view.request(&request), |record| Ok(Some(record)))?
-        else {
+        let Some(record) = turn.request(view, &request)? else {
             return Ok(None);
         };
         if self.covers(&record.dot) {
@@ -491,6 +506,7 @@ impl Replica {
         view: &V,
         turn: &mut Turn,
     ) -> Result<(), V::Error> {
+        self.duplicates.replay(view, turn)?;
         while !turn.repeated.is_empty() {
             let mut ops = Vec::new();
             while ops.len() < MAX_TAKEN_BACK
@@ -728,17 +744,15 @@ impl Replica {
         turn: &mut Turn,
     ) -> Result<(), V::Error> {
         (self.now, self.public_key) = (env.now, env.signer.public_key());
-        let mut dots = BTreeSet::new();
-        for request in theirs.keys() {
-            dots.extend(
-                view.request(request)?
-                    .map(|it| it.dot)
-                    .filter(|it| self.guards(it)),
-            );
+        let mut mine = BTreeSet::new();
+        for (request, record) in theirs {
+            let previous = self.records(view, turn).offer(*request, record.clone())?;
+            mine.extend(previous.map(|it| it.rank()).filter(|it| self.guards(&it.1)));
         }
-        for dot in dots {
-            if let Some(Ok(block)) = view.block(&dot)?.map(|it| Block::from_store(it.bytes)) {
-                self.duplicates.joined(&block, theirs, view, turn)?;
+        for (_, dot) in mine {
+            if let Some(block) = turn.block(view, &dot)? {
+                let twins = Twin::among(&block, theirs);
+                self.duplicates.joined(&block, &twins, view, turn)?;
             }
         }
         self.take_back(env, view, turn)
@@ -923,8 +937,11 @@ impl Replica {
 
     fn merge<V: View>(&mut self, block: &Block, view: &V, turn: &mut Turn) -> Result<(), V::Error> {
         let (dot, stamp) = (block.dot(), block.stamp());
-        // Ops that replaced or deleted something.
-        let mut took = BTreeSet::new();
+        let mut twins = self.records(view, turn).merge(block)?;
+        twins.retain(|it| {
+            self.guards(&it.record.dot) || block.author().public_key == self.public_key
+        });
+        let mut replaced = BTreeMap::new();
         for (at, op) in (0_u32..).zip(block.ops()) {
             let entry = turn.row(view, &op.key)?;
             let row = entry.change();
@@ -941,8 +958,9 @@ impl Replica {
                 continue;
             }
             let all_dropped = row.apply(op, dot, stamp);
-            if !all_dropped.is_empty() && !block.answers().is_empty() {
-                took.insert(at);
+            if !twins.is_empty() {
+                let ranks = all_dropped.iter().map(|it| (it.stamp, it.dot));
+                replaced.insert(at, ranks.collect());
             }
             for dropped in all_dropped {
                 if !active(Mutation::DigestNotLowered) {
@@ -972,46 +990,39 @@ impl Replica {
         self.vv.insert(dot.replica, entry);
         self.heads.merge(block);
         turn.vv.insert(dot.replica, entry);
-        let mut repeated = false;
-        for answer in block.answers() {
-            // A retry that was answered elsewhere too does not change the outcome that was given here.
-            let stored = view.request(&answer.request)?;
-            let merged = stored
-                .as_ref()
-                .is_some_and(|record| self.covers(&record.dot));
-            let known = turn.requests.contains_key(&answer.request) || merged;
-            repeated |= known;
-            if (!known || active(Mutation::RequestReplaced)) && !active(Mutation::RequestForgotten)
-            {
-                let record = RequestRecord {
-                    dot,
-                    ops: answer.ops.clone(),
-                    stamp,
-                };
-                let new = turn.requests.insert(answer.request, record).is_none();
-                let replaced = stored.is_some_and(|stale| {
-                    turn.forgotten.insert(answer.request, stale.stamp).is_none()
-                });
-                self.meta.requests += u64::from(new && !replaced);
-            }
-        }
         turn.blocks.push((self.meta.revision, block.clone()));
-        self.duplicates.superseded(block, turn);
-        if !repeated {
-            return Ok(());
-        }
-        let mut duplicates = std::mem::take(&mut self.duplicates);
-        let result = duplicates.merged(block, &took, |it| self.guards(it), view, turn);
-        self.duplicates = duplicates;
-        result
+        self.duplicates.merged(block, &twins, &replaced, view, turn)
     }
 
     /// Whether this replica removes other copies of the requests in a block.
-    fn guards(&self, first: &Dot) -> bool {
+    fn guards(&self, copy: &Dot) -> bool {
         let is_own = |it: &VvEntry| it.author.public_key == self.public_key;
-        self.covers(first)
-            && (self.removes_all_duplicates || self.vv.get(&first.replica).is_some_and(is_own))
+        self.removes_all_duplicates || self.vv.get(&copy.replica).is_some_and(is_own)
     }
+}
+
+/// The response to a request that was refused before. It names a condition that fails now, if there is one.
+fn refuse_again<V: View>(
+    write: &LocalWrite,
+    now: WallTime,
+    view: &V,
+    turn: &mut Turn,
+) -> Result<Option<WriteRefusal>, V::Error> {
+    let mut first = None;
+    for (key, condition) in write
+        .ops
+        .iter()
+        .filter_map(|op| Some((&op.key, op.condition()?)))
+    {
+        let current = turn.row(view, key)?.row.winner(now).map(|it| it.dot);
+        let key = key.clone();
+        let refusal = WriteRefusal::Condition { key, current };
+        if !condition.holds(current) {
+            return Ok(Some(refusal));
+        }
+        first.get_or_insert(refusal);
+    }
+    Ok(first)
 }
 
 fn repeated(write: &LocalWrite, record: &RequestRecord) -> Effect {

@@ -108,6 +108,27 @@ impl Turn {
         Ok(())
     }
 
+    /// A request's record as this turn leaves it so far.
+    pub(crate) fn request<V: View>(
+        &self,
+        view: &V,
+        request: &RequestId,
+    ) -> Result<Option<RequestRecord>, V::Error> {
+        match self.requests.get(request) {
+            Some(record) => Ok(Some(record.clone())),
+            None => view.request(request),
+        }
+    }
+
+    /// A merged block, unless it was discarded or came in a snapshot.
+    pub(crate) fn block<V: View>(&self, view: &V, dot: &Dot) -> Result<Option<Block>, V::Error> {
+        if let Some((_, block)) = self.blocks.iter().rfind(|(_, it)| it.dot() == *dot) {
+            return Ok(Some(block.clone()));
+        }
+        let stored = view.block(dot)?;
+        Ok(stored.and_then(|it| Block::from_store(it.bytes).ok()))
+    }
+
     /// Writes a row as it is, for a mutation.
     pub(crate) fn show(&mut self, key: &Key, row: &Row) {
         let row = TurnRow {

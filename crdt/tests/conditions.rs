@@ -565,3 +565,38 @@ fn a_group_decides_as_its_writes_would_one_by_one() {
     }
     QuickCheck::new().tests(300).quickcheck(law as fn(Vec<Ask>));
 }
+
+#[test]
+fn a_refused_attempt_stays_refused_at_every_node() {
+    let attempt = |node: &mut Node, id: u8, condition| {
+        let terms = Some(Box::new(crdt::Terms {
+            condition: Some(condition),
+            seen: None,
+        }));
+        let op = crdt::LocalOp {
+            terms,
+            ..put("/lock", "rival")
+        };
+        let ops = vec![op, crdt::LocalOp::attempt(node.now)];
+        let effects = node.group(vec![(Some(crdt::RequestId([id; 16])), ops)]);
+        !crate::world::outcomes(&effects).is_empty()
+    };
+    let (mut one, mut two) = (Node::new(1), Node::new(2));
+    one.put("/lock", "owner");
+    assert!(!attempt(&mut one, 7, crdt::Condition::IfAbsent));
+    one.delete("/lock");
+    two.pull(&one);
+    for node in [&mut one, &mut two] {
+        assert!(!attempt(node, 7, crdt::Condition::IfAbsent));
+        assert_eq!(node.get("/lock"), None);
+    }
+    assert!(
+        attempt(&mut one, 8, crdt::Condition::IfAbsent),
+        "another id"
+    );
+    let dot = two.put("/lock", "owner");
+    assert!(
+        attempt(&mut two, 7, crdt::Condition::IfMatch(dot)),
+        "another condition"
+    );
+}

@@ -19,6 +19,7 @@ mod laws;
 mod merge;
 mod raw;
 mod refused;
+mod retries;
 mod scripts;
 mod snapshot;
 mod touch;

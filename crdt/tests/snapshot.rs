@@ -9,10 +9,10 @@ use crdt::limits::{MAX_CHUNK_ITEMS, MAX_ROW_VALUE_BYTES, MAX_SNAPSHOT_REPLICAS};
 use crdt::snapshot::{
     Chunk, JoinError, Joined, SnapshotError, SnapshotJoin, chunk_hash, read_piece, snapshot_head,
 };
-use crdt::testing::{MemoryStore, Reference};
+use crdt::testing::{FakeSigner, MemoryStore, Reference};
 use crdt::{
-    Block, Cursor, Dot, Durability, Effect, RequestId, SnapshotHead, SnapshotId, SnapshotWrite,
-    Step, Store, VersionVector, View,
+    Block, Cursor, Dot, Durability, Effect, Env, RequestId, SnapshotHead, SnapshotId,
+    SnapshotWrite, Step, Store, VersionVector, View,
 };
 use quickcheck::quickcheck;
 
@@ -130,6 +130,25 @@ fn join_all(node: &mut Node) -> Result<(), Failure> {
 pub fn sync(node: &mut Node, other: &Node) {
     stage_all(node, &transfer(&other.store, 200));
     join_all(node).unwrap();
+}
+
+/// Joins a snapshot as the engine does, removing the surplus copies of requests.
+pub fn sync_requests(node: &mut Node, other: &Node) {
+    stage_all(node, &transfer(&other.store, 4_096));
+    let (mut under_way, before) = (join(node).unwrap(), node.vv());
+    while !piece(node, &mut under_way).unwrap() {}
+    let mut env = Env {
+        now: node.now,
+        signer: &FakeSigner([200; 32]),
+        random: &mut || 1,
+    };
+    let (view, mut turn) = (node.store.view(&database()).unwrap(), node.replica.begin());
+    let theirs = under_way.into_duplicates(&before);
+    node.replica
+        .remove_duplicates(&theirs, &mut env, &view, &mut turn)
+        .unwrap();
+    let step = node.replica.finish(turn);
+    Step::commit_all(vec![step], &mut node.store, Durability::Buffered).unwrap();
 }
 
 /// The node's state must be that of all blocks that its version vector names.

@@ -101,7 +101,7 @@ pub struct SnapshotJoin {
     base: u64,
     /// Most rows of a piece.
     most_rows: usize,
-    /// The snapshot's records of requests that a block which it lacks has committed here.
+    /// The snapshot's records of requests that have another copy here, unless the sender has already preferred this one.
     duplicates: BTreeMap<RequestId, RequestRecord>,
 }
 
@@ -187,7 +187,7 @@ impl SnapshotJoin {
         self
     }
 
-    /// The snapshot's records of the requests that were committed on both sides, each unknown to the other. `vv` is the local
+    /// The snapshot's records of copies that are new here, of requests that have another copy here. `vv` is the local
     /// version vector before the switch.
     #[must_use]
     pub fn into_duplicates(mut self, vv: &VersionVector) -> BTreeMap<RequestId, RequestRecord> {
@@ -377,7 +377,8 @@ impl SnapshotJoin {
                             piece.requests.push((request, record));
                         }
                         Some(mine)
-                            if !self.their_vv.covers(&mine.dot)
+                            if (!self.their_vv.covers(&mine.dot)
+                                || mine.rank() < record.rank())
                                 && self.duplicates.len() < MAX_DUPLICATES =>
                         {
                             self.duplicates.insert(request, record);

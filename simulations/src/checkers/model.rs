@@ -48,16 +48,24 @@ pub struct Copy {
     pub dead: FxHashSet<(Key, Dot)>,
     /// Merged blocks that no merged block names as a parent.
     pub heads: BTreeSet<Dot>,
-    /// The first block that applied each request whose outcome is retained.
+    /// The highest block that applied each request whose outcome is retained.
     pub answers: BTreeMap<RequestId, Dot>,
-    /// Requests whose outcome depends on a snapshot's sender, because it had several or may have discarded them.
+    /// Requests whose outcome depends on a snapshot's sender, because there are several or it may have discarded them.
     pub unsure: BTreeSet<RequestId>,
     vv: BTreeMap<ReplicaId, u64>,
     named: FxHashSet<Dot>,
+    /// The stamps of `answers`.
+    answer_stamps: FxHashMap<RequestId, Stamp>,
     /// The greatest generation and expiry among the touches of each put.
     touches: FxHashMap<(Key, Dot), (u64, u64)>,
     /// The disk batch of each block in `order`.
     batches: Vec<usize>,
+}
+
+/// The requests whose records a write set deletes without a replacement.
+fn discarded(set: &WriteSet) -> impl Iterator<Item = &RequestId> {
+    let requests = set.forgotten.iter().map(|(request, _)| request);
+    requests.filter(|request| set.requests.iter().all(|(written, _)| written != *request))
 }
 
 impl Copy {
@@ -73,8 +81,9 @@ impl Copy {
         self.switched_at = self.revision();
         let mut new: BTreeSet<RequestId> = BTreeSet::new();
         for answer in brought.iter().flat_map(|block| block.answers()) {
-            if !self.answers.contains_key(&answer.request)
-                && (!new.insert(answer.request) || forgotten.contains(&answer.request))
+            if self.answers.contains_key(&answer.request)
+                || !new.insert(answer.request)
+                || forgotten.contains(&answer.request)
             {
                 self.unsure.insert(answer.request);
             }
@@ -91,7 +100,7 @@ impl Copy {
             .entries
             .last()
             .map_or(self.floor, |entry| entry.revision);
-        for (request, _) in &set.forgotten {
+        for request in discarded(set) {
             self.answers.remove(request);
         }
     }
@@ -165,7 +174,12 @@ impl Copy {
             }
         }
         for answer in block.answers() {
-            self.answers.entry(answer.request).or_insert(dot);
+            let stamp = self.answer_stamps.entry(answer.request).or_default();
+            let known = self.answers.get(&answer.request);
+            if known.is_none_or(|known| (*stamp, *known) < (block.stamp(), dot)) {
+                *stamp = block.stamp();
+                self.answers.insert(answer.request, dot);
+            }
         }
     }
 
@@ -316,8 +330,7 @@ impl Model {
 
     /// Drops history and outcomes of requests from a node's copy.
     pub fn trim(&mut self, node: NodeId, set: &WriteSet) {
-        self.forgotten
-            .extend(set.forgotten.iter().map(|(request, _)| *request));
+        self.forgotten.extend(discarded(set));
         if let Some(copy) = self.copies.get_mut(&(node, set.database)) {
             copy.trim(set);
         }

@@ -1,0 +1,112 @@
+//! Request records: the outcome of each request, which retries receive.
+//!
+//! A record names the highest merged copy of its request, so it does not depend on the order of arrival.
+
+use sha2::{Digest as _, Sha256};
+
+use crate::duplicates::Twin;
+use crate::mutation::{Mutation, active};
+use crate::{
+    Block, Condition, LocalOp, RequestId, RequestRecord, Stamp, Turn, VersionVector, View,
+};
+
+/// How many records a holder keeps from the moment that another holder fell behind, however many follow. The requests that the
+/// other holder may have committed too are among the first.
+pub const PINNED_REQUESTS: u64 = 1 << 16;
+
+/// The id under which the refusal of a request is recorded; `None` without a condition.
+///
+/// It differs from the request's own id, because a node of release 0.3.0 takes every record of that for a success. It covers the
+/// conditions, so that a caller may try the same id with others.
+#[must_use]
+pub fn refusal_id(request: RequestId, ops: &[LocalOp]) -> Option<RequestId> {
+    let conditions = ops.iter().filter_map(|op| Some((&op.key, op.condition()?)));
+    let mut conditions = conditions.peekable();
+    conditions.peek()?;
+    let mut hash = Sha256::new_with_prefix(b"kvdb/refusal/1").chain_update(request.0);
+    for (key, condition) in conditions {
+        let (replica, seq) = match condition {
+            Condition::IfAbsent => ([0; 16], 0),
+            Condition::IfMatch(dot) => (dot.replica.0, dot.seq),
+        };
+        // Keys contain no NUL.
+        for part in [key.as_bytes(), &[0], &replica, &seq.to_be_bytes()] {
+            hash.update(part);
+        }
+    }
+    hash.finalize().first_chunk().copied().map(RequestId)
+}
+
+/// The records of one database, as a turn leaves them so far.
+pub(crate) struct Records<'a, V> {
+    pub(crate) view: &'a V,
+    pub(crate) turn: &'a mut Turn,
+    pub(crate) merged: &'a VersionVector,
+    /// [`crate::Meta::requests`].
+    pub(crate) count: &'a mut u64,
+}
+
+impl<V: View> Records<'_, V> {
+    /// Records the requests of a block that is being merged, and returns their other copies.
+    pub(crate) fn merge<'b>(&mut self, block: &'b Block) -> Result<Vec<Twin<'b>>, V::Error> {
+        let mut twins = Vec::new();
+        for answer in block.answers() {
+            let record = RequestRecord {
+                dot: block.dot(),
+                ops: answer.ops.clone(),
+                stamp: block.stamp(),
+            };
+            let other = self.offer(answer.request, record)?;
+            twins.extend(other.and_then(|it| Twin::of(block, &answer.ops, it)));
+        }
+        Ok(twins)
+    }
+
+    /// Stores a record unless a higher copy is known, and returns the previous record.
+    pub(crate) fn offer(
+        &mut self,
+        request: RequestId,
+        record: RequestRecord,
+    ) -> Result<Option<RequestRecord>, V::Error> {
+        let stored = self.view.request(&request)?;
+        let previous = self.turn.requests.get(&request).or(stored.as_ref());
+        // A snapshot that was abandoned leaves records of blocks that are not merged.
+        let previous = previous.filter(|it| self.merged.covers(&it.dot)).cloned();
+        let counts = previous.as_ref().is_none_or(|it| it.rank() < record.rank());
+        if (counts || active(Mutation::RequestReplaced)) && !active(Mutation::RequestForgotten) {
+            let is_new = self.turn.requests.insert(request, record).is_none();
+            let replaces =
+                stored.is_some_and(|it| self.turn.forgotten.insert(request, it.stamp).is_none());
+            *self.count += u64::from(is_new && !replaces);
+        }
+        Ok(previous)
+    }
+
+    /// Discards up to `limit` records, oldest first: those stamped before `before`, and any in excess of `keep`. The oldest
+    /// `pinned` of the others stay. Returns the number discarded.
+    pub(crate) fn forget(
+        &mut self,
+        before: Stamp,
+        (keep, mut pinned): (u64, u64),
+        mut limit: usize,
+    ) -> Result<usize, V::Error> {
+        let mut discarded = 0;
+        for oldest in self.view.oldest_requests() {
+            let (stamp, request) = oldest?;
+            let is_recent = stamp >= before && !active(Mutation::ForgottenEarly);
+            if limit == 0 || (is_recent && *self.count <= keep) {
+                break;
+            }
+            if is_recent && pinned > 0 {
+                pinned -= 1;
+                continue;
+            }
+            limit -= 1;
+            if self.turn.forgotten.insert(request, stamp).is_none() {
+                discarded += 1;
+                *self.count = self.count.saturating_sub(1);
+            }
+        }
+        Ok(discarded)
+    }
+}

@@ -1,0 +1,412 @@
+//! An exhaustive model of retried requests on one key, against the real merge code.
+//!
+//! A [`History`] has holders that commit requests without seeing each other, in every selection, order and grouping, and with
+//! every order of stamps. Observers then merge its blocks in every order, directly, through each other and by snapshot.
+//!
+//! 1. All observers' removals together leave a value, unless a client deleted one.
+//! 2. A request that was confirmed and then replaced or deleted is hidden at every observer that has the later write.
+//! 3. Observers converge, on one copy of each request and on its record.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use crdt::testing::Reference;
+use crdt::{
+    Block, Change, Dot, Expiry, Input, LocalOp, RequestId, Stamp, Store as _, Token, View as _,
+    WallTime,
+};
+
+use crate::snapshot::sync_requests;
+use crate::world::{Node, database, delete, key, put, sealed};
+
+const KEY: &str = "/k";
+const START: u64 = 1_000_000;
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Kind {
+    Put,
+    Delete,
+    Touch,
+}
+use Kind::{Delete, Put, Touch};
+
+/// The groups that one holder commits. A request is an index into the history's kinds.
+type Plan = Vec<Vec<u8>>;
+
+#[derive(Debug)]
+struct History<'a> {
+    kinds: &'a [Kind],
+    plans: &'a [&'a Plan],
+    /// The holder of each commit, in the order of the stamps.
+    schedule: &'a [usize],
+    has_value: bool,
+}
+
+fn id(request: u8) -> RequestId {
+    RequestId([request; 16])
+}
+
+fn holder(number: u8) -> Node {
+    let mut node = Node::new(number);
+    node.replica.remove_all_duplicates(true);
+    node.now = WallTime(START + 1_000);
+    node
+}
+
+/// Every sequence of groups in which each of `requests` occurs at most once, except the empty one.
+fn plans(requests: u8) -> Vec<Plan> {
+    let mut all = vec![Plan::new()];
+    let mut next = 0;
+    while let Some(plan) = all.get(next).cloned() {
+        next += 1;
+        for request in (0..requests).filter(|it| !plan.concat().contains(it)) {
+            all.push([plan.clone(), vec![vec![request]]].concat());
+            let mut grouped = plan.clone();
+            if let Some(last) = grouped.last_mut() {
+                last.push(request);
+                all.push(grouped);
+            }
+        }
+    }
+    all.split_off(1)
+}
+
+/// Every sequence that contains each index as often as `counts` says.
+fn interleavings(counts: &[usize]) -> Vec<Vec<usize>> {
+    let mut all = Vec::new();
+    for at in (0..counts.len()).filter(|at| counts[*at] > 0) {
+        let mut rest = counts.to_vec();
+        rest[at] -= 1;
+        all.extend(
+            interleavings(&rest)
+                .into_iter()
+                .map(|it| [vec![at], it].concat()),
+        );
+    }
+    if all.is_empty() {
+        all.push(Vec::new());
+    }
+    all
+}
+
+/// The blocks of one history, and what its observers have removed.
+struct Check<'a> {
+    history: &'a History<'a>,
+    base: Vec<Block>,
+    chains: Vec<Vec<Block>>,
+    /// A value, and the blocks of the writes that began after it was confirmed.
+    obsolete: Vec<(Bytes, Vec<Dot>)>,
+    removed: BTreeSet<Dot>,
+}
+
+impl<'a> Check<'a> {
+    fn new(history: &'a History<'a>) -> Self {
+        let mut first = Node::new(9);
+        if history.has_value {
+            first.put(KEY, "base");
+        }
+        let mut holders: Vec<Node> = (1..).zip(history.plans).map(|(n, _)| holder(n)).collect();
+        let mut chains = vec![Vec::new(); holders.len()];
+        let mut groups: Vec<_> = history.plans.iter().map(|it| it.iter()).collect();
+        for (step, &at) in (1..).zip(history.schedule) {
+            let now = WallTime(START + step);
+            let write = |&request: &u8| {
+                let op = match history.kinds[usize::from(request)] {
+                    Put => put(KEY, vec![request]),
+                    Delete => delete(KEY),
+                    Touch => LocalOp::touch(key(KEY), Expiry::at_unix_ms(2 * START)),
+                };
+                (Some(id(request)), vec![op, LocalOp::attempt(now)])
+            };
+            holders[at].pull(&first);
+            let writes = groups[at].next().unwrap().iter().map(write).collect();
+            chains[at].extend(sealed(&holders[at].group(writes)));
+        }
+        let mut check = Self {
+            history,
+            base: first.blocks(),
+            chains,
+            obsolete: Vec::new(),
+            removed: BTreeSet::new(),
+        };
+        for (request, _) in (0..).zip(history.kinds).filter(|(_, it)| **it == Put) {
+            let later = (0..).zip(history.kinds).filter(|(_, it)| **it != Touch);
+            let later = later.filter(|(later, _)| check.may_be_confirmed_before(request, *later));
+            let dots = later.flat_map(|(later, _)| check.copies(later));
+            let dots = dots
+                .filter(|it| !it.ops().is_empty())
+                .map(Block::dot)
+                .collect();
+            check.obsolete.push((vec![request].into(), dots));
+        }
+        check
+    }
+
+    fn copies(&self, request: u8) -> impl Iterator<Item = &Block> {
+        let blocks = self.chains.iter().flatten();
+        blocks.filter(move |it| it.answers().iter().any(|it| it.request == id(request)))
+    }
+
+    /// A later write passes a quorum check that shows the request, and begins after all of its attempts that commit.
+    fn may_be_confirmed_before(&self, request: u8, later: u8) -> bool {
+        let sees = |plan: &&Plan| {
+            let group = |wanted: u8| plan.iter().position(|it| it.contains(&wanted));
+            group(later).is_none_or(|later| group(request).is_some_and(|it| it < later))
+        };
+        let stamps = |request| self.copies(request).map(Block::stamp);
+        self.history.plans.iter().all(sees) && stamps(request).max() < stamps(later).min()
+    }
+
+    fn observer(&self, number: u8) -> Node {
+        let mut node = holder(number);
+        node.deliver(self.base.clone(), 1);
+        node
+    }
+
+    fn deliver(&mut self, node: &mut Node, blocks: &[Block]) {
+        let effects = node.deliver(blocks.to_vec(), 1);
+        self.note(&sealed(&effects));
+        self.shows_nothing_obsolete(node);
+    }
+
+    fn note(&mut self, removals: &[Block]) {
+        let ops = removals.iter().flat_map(Block::ops);
+        self.removed.extend(ops.flat_map(|op| &op.superseded));
+    }
+
+    fn shows_nothing_obsolete(&self, node: &Node) {
+        let row = node.row(KEY);
+        // A surplus delete cuts the chain from a copy to later puts. Those win, but the copy can stay as their sibling.
+        let deletes = (0..).zip(self.history.kinds).filter(|it| *it.1 == Delete);
+        let is_cut = deletes.into_iter().any(|it| self.copies(it.0).count() > 1);
+        let hidden = if is_cut {
+            row.siblings().len().saturating_sub(1)
+        } else {
+            0
+        };
+        let shown = &row.siblings()[..row.siblings().len() - hidden];
+        for (value, later) in &self.obsolete {
+            let shows = shown.iter().any(|it| it.value.as_ref() == Some(value));
+            let is_replaced = later.iter().any(|it| node.replica.covers(it));
+            assert!(
+                !(shows && is_replaced),
+                "{value:?} returns in {:?}",
+                self.history
+            );
+        }
+    }
+
+    /// Merges the blocks one at a time, and in one turn.
+    fn every_order_of_arrival(&mut self) {
+        let lengths: Vec<usize> = self.chains.iter().map(Vec::len).collect();
+        let mut ends = Vec::new();
+        for order in interleavings(&lengths) {
+            let mut chains: Vec<_> = self.chains.iter().map(|it| it.iter()).collect();
+            let blocks: Vec<Block> = order
+                .iter()
+                .map(|at| chains[*at].next().unwrap().clone())
+                .collect();
+            let mut node = self.observer(10 + u8::from(!ends.is_empty()));
+            for block in blocks.chunks(1) {
+                self.deliver(&mut node, block);
+            }
+            self.has_one_copy_of_each(&node);
+            if ends.is_empty() {
+                self.deliver(&mut self.observer(12), &blocks);
+            }
+            ends.truncate(1);
+            ends.push(node);
+        }
+        let [one, other] = ends.as_mut_slice() else {
+            panic!("two holders have at least two orders")
+        };
+        self.deliver(one, &other.blocks());
+        self.deliver(other, &one.blocks());
+        assert_eq!(one.check(), other.check(), "{:?}", self.history);
+    }
+
+    fn has_one_copy_of_each(&self, node: &Node) {
+        let (row, view) = (node.row(KEY), node.store.view(&database()).unwrap());
+        for (request, _) in (0..).zip(self.history.kinds) {
+            let top = self.copies(request).max_by_key(|it| (it.stamp(), it.dot()));
+            let record = view.request(&id(request)).unwrap();
+            assert_eq!(
+                record.map(|it| it.dot),
+                top.map(Block::dot),
+                "{:?}",
+                self.history
+            );
+            let copies = row
+                .siblings()
+                .iter()
+                .filter(|it| it.value.as_deref() == Some(&[request]));
+            assert!(copies.count() <= 1, "{request} twice in {:?}", self.history);
+        }
+    }
+
+    /// A holder has part of one chain, and catches up with a holder that has less of it and part of another.
+    fn every_relay(&mut self, mine: &[Block], theirs: &[Block]) {
+        for own in 1..=mine.len() {
+            for (shared, other) in (0..own).flat_map(|it| (1..=theirs.len()).map(move |n| (it, n)))
+            {
+                let mut sender = self.observer(13);
+                sender.deliver([&theirs[..other], &mine[..shared]].concat(), 1);
+                // The last local block replaced a value that the sender may have preferred to the successor of its own copy.
+                let may_be_a_cycle = own > 1 && mine[own - 2].stamp() > theirs[0].stamp();
+                for by_snapshot in [false, true] {
+                    let mut node = self.observer(14);
+                    node.deliver(mine[..own].to_vec(), 1);
+                    if by_snapshot {
+                        sync_requests(&mut node, &sender);
+                        self.note(&node.blocks()[self.base.len() + own..]);
+                        if !may_be_a_cycle {
+                            self.shows_nothing_obsolete(&node);
+                        }
+                    } else {
+                        self.deliver(&mut node, &sender.blocks());
+                    }
+                    let rest = [&theirs[other..], &mine[own..]].concat();
+                    if by_snapshot && (shared > 0 || own < mine.len() || may_be_a_cycle) {
+                        // A snapshot shows no history, so its sender has to follow up the copies that it removed or that come later.
+                        let mut sender = self.observer(13);
+                        sender.deliver([&theirs[..other], &mine[..shared]].concat(), 1);
+                        self.deliver(&mut sender, &[mine, theirs].concat());
+                        self.deliver(&mut node, &sender.blocks());
+                    }
+                    self.deliver(&mut node, &rest);
+                }
+            }
+        }
+    }
+
+    fn keeps_a_value(&self) {
+        let blocks = || self.chains.iter().flatten();
+        let is_written = |dot: &Dot| blocks().any(|it| it.dot() == *dot);
+        let is_deleted = blocks().flat_map(Block::ops).any(|op| {
+            op.change == Change::Tombstone
+                && op.touch().is_none()
+                && op.superseded.iter().any(is_written)
+        });
+        let merged = Reference::fold(self.base.iter().chain(blocks()));
+        if let Some(siblings) = merged.rows.get(&key(KEY)).filter(|_| !is_deleted) {
+            let stays = siblings.iter().any(|it| !self.removed.contains(&it.dot));
+            assert!(stays, "the key is lost in {:?}", self.history);
+        }
+    }
+}
+
+/// Checks every history with these plans, and returns their number.
+fn check(kinds: &[Kind], plans: &[&Plan]) -> usize {
+    let schedules = interleavings(&plans.iter().map(|it| it.len()).collect::<Vec<_>>());
+    for (schedule, has_value) in schedules.iter().flat_map(|it| [(it, false), (it, true)]) {
+        let history = History {
+            kinds,
+            plans,
+            schedule,
+            has_value,
+        };
+        let mut check = Check::new(&history);
+        check.every_order_of_arrival();
+        let chains = check.chains.clone();
+        for (at, mine) in chains.iter().enumerate() {
+            check.every_relay(mine, &chains[(at + 1) % chains.len()]);
+        }
+        check.keeps_a_value();
+    }
+    2 * schedules.len()
+}
+
+/// Checks every choice of plans for two holders, or for three.
+fn check_all(kinds: &[Kind], holders: usize) -> usize {
+    let plans = plans(u8::try_from(kinds.len()).unwrap());
+    let mut histories = 0;
+    for (at, one) in plans.iter().enumerate() {
+        for (at, two) in plans.iter().enumerate().skip(at) {
+            histories += match holders {
+                2 => check(kinds, &[one, two]),
+                _ => plans[at..]
+                    .iter()
+                    .map(|it| check(kinds, &[one, two, it]))
+                    .sum(),
+            };
+        }
+    }
+    histories
+}
+
+#[test]
+fn two_requests_at_two_holders() {
+    for other in [Put, Delete, Touch] {
+        assert_eq!(check_all(&[Put, other], 2), 124);
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn two_requests_at_three_holders() {
+    for other in [Put, Delete, Touch] {
+        assert!(check_all(&[Put, other], 3) > 1_000);
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn three_requests_at_two_holders() {
+    let others = [Delete, Put, Touch];
+    for (at, second) in others.iter().enumerate() {
+        for third in &others[at..] {
+            assert!(check_all(&[Put, *second, *third], 2) > 1_000);
+        }
+    }
+}
+
+/// No observer of two holders can tell this from a late copy of a value that was replaced.
+#[test]
+fn three_requests_in_a_cycle_leave_a_value() {
+    let plans = [0, 1, 2].map(|first| vec![vec![first], vec![(first + 1) % 3]]);
+    assert_eq!(check(&[Put; 3], &plans.each_ref()), 180);
+}
+
+#[test]
+fn a_surplus_delete_spares_the_put_that_followed_its_retry() {
+    let plans = [&vec![vec![0], vec![1]], &vec![vec![1], vec![0]]];
+    for has_value in [false, true] {
+        let history = History {
+            kinds: &[Put, Delete],
+            plans: &plans,
+            schedule: &[0, 0, 1, 1],
+            has_value,
+        };
+        let check = Check::new(&history);
+        for order in [[0, 1], [1, 0]] {
+            let mut node = check.observer(10);
+            node.deliver(order.map(|at| check.chains[at].clone()).concat(), 1);
+            assert_eq!(node.get(KEY), Some(vec![0].into()), "{order:?}");
+        }
+    }
+}
+
+#[test]
+fn a_holder_discards_excess_records_from_behind_the_pinned_ones() {
+    let pinned = crdt::internal::PINNED_REQUESTS;
+    let id = |number: u64| RequestId(u128::from(number).to_be_bytes());
+    let mut node = holder(1);
+    let write = |number| {
+        (
+            Some(id(number)),
+            vec![delete(KEY), LocalOp::attempt(node.now)],
+        )
+    };
+    let writes = (0..pinned + 3).map(write).collect();
+    node.group(writes);
+    node.turn(vec![Input::Forget {
+        token: Token(0),
+        before: Stamp(0),
+        keep: pinned + 1,
+        limit: 10,
+    }]);
+    let view = node.store.view(&database()).unwrap();
+    let kept = [0, pinned - 1, pinned, pinned + 1, pinned + 2];
+    let kept = kept.map(|it| view.request(&id(it)).unwrap().is_some());
+    assert_eq!(kept, [true, true, false, false, true]);
+}
