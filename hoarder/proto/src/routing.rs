@@ -70,6 +70,8 @@ pub struct Call {
     pub(crate) needs_authorization: bool,
     /// It waits here for other holders: when to report that to the members that forwarded it.
     waits: Option<Moment>,
+    /// When its latest quorum check here began.
+    pub(crate) check_began: Option<Moment>,
     stage: Stage,
 }
 
@@ -165,6 +167,7 @@ impl Calls {
             delegate: None,
             needs_authorization: false,
             waits: None,
+            check_began: None,
             stage: Stage::Routed,
         };
         self.open.insert(self.next, Box::new(call));
@@ -277,6 +280,12 @@ impl Calls {
     pub fn waits(&mut self, number: u64, now: Moment) {
         if let Some(call) = self.open.get_mut(&number) {
             call.waits = Some(now + UNDERWAY_INTERVAL);
+        }
+    }
+
+    pub(crate) fn check_begins(&mut self, number: u64, now: Moment) {
+        if let Some(call) = self.open.get_mut(&number) {
+            call.check_began = Some(now);
         }
     }
 

@@ -62,8 +62,13 @@ impl Controller {
     pub(crate) fn attempt_time(&self, began: Moment) -> Option<WallTime> {
         self.cx
             .clock
-            .at(began)
+            .median_at(began)
             .filter(|_| self.cx.is_upgraded_to_format_2)
+    }
+
+    /// When a call's quorum check began. A write that begins after the call's request is confirmed elsewhere begins after that.
+    pub(crate) fn check_began(&self, call: u64) -> Option<Moment> {
+        self.calls.calls.get(call)?.check_began
     }
 
     pub(crate) fn take_tasks(&mut self) -> Vec<Task> {

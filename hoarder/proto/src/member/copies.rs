@@ -58,8 +58,8 @@ struct Local {
     woken: BTreeMap<PeerId, Moment>,
     /// The start of the oldest group commit that is not on disk, and its dot once committed.
     unsynced: Option<(Moment, Option<Dot>)>,
-    /// When the latest queued write passed its quorum check.
-    queued: Moment,
+    /// When the latest queued write began its quorum check.
+    began: Moment,
 }
 
 /// A request of the controller that waits for an open or a close in progress.
@@ -177,7 +177,9 @@ impl<H: Clone> Copies<'_, H> {
     pub(super) fn run(&mut self, database: DatabaseId, work: Work) {
         match work {
             Work::Commit(commit) => {
-                self.state.local(database).queued = self.now;
+                let began = self.controller.check_began(commit.0).unwrap_or(self.now);
+                let latest = &mut self.state.local(database).began;
+                *latest = began.max(*latest);
                 self.state.commits.add(database, commit);
             }
             Work::Agree(task) => match self.state.handles.get(&database) {
@@ -232,7 +234,7 @@ impl<H: Clone> Copies<'_, H> {
             if let Some(handle) = self.state.handles.get(&database).cloned() {
                 let began = self
                     .controller
-                    .attempt_time(self.state.local(database).queued);
+                    .attempt_time(self.state.local(database).began);
                 self.act(Action::Commit(handle, group, began));
                 let unsynced = &mut self.state.local(database).unsynced;
                 unsynced.get_or_insert((self.now, None));

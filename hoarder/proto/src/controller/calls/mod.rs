@@ -16,7 +16,7 @@ mod state;
 
 use bytes::Bytes;
 use crdt::mutation::{Defect, Mutation, active};
-use crdt::{DatabaseId, Dot, RequestId, VersionVector};
+use crdt::{DatabaseId, Dot, RequestId, VersionVector, WriteRefusal};
 use kvdb_proto::PeerId;
 
 use super::context::{Context, Leases};
@@ -653,6 +653,7 @@ impl CallPath<'_> {
 
     /// Executes a call once this node has every write that was confirmed before now.
     fn check(&mut self, call: u64, database: DatabaseId, need: Need, now: Moment) {
+        self.state.calls.check_begins(call, now);
         let write_quorum = self.databases.write_quorum(&database);
         if need != Need::Unleased
             && (self.cx.read_quorum(&database) == 1 || self.use_read_lease(call, database, now))
@@ -958,13 +959,17 @@ impl CallPath<'_> {
         let Some(call) = self.state.calls.get(number) else {
             return;
         };
-        // An unanswered earlier attempt may have committed, so the outcome is unknown. A refusal that holders have agreed on has
-        // also ruled out every earlier proposal.
+        // An unanswered earlier attempt may have committed, so the outcome is unknown. A refusal that holders have agreed on rules
+        // out every earlier proposal. Only a failed condition is recorded, and so also rules out attempts that are still in transit.
         let is_agreed = !answer.holders.is_empty();
+        let is_recorded = || {
+            let refusal = Refusal::decode(answer.payload.clone());
+            matches!(refusal, Ok(Refusal::Write(WriteRefusal::Condition { .. })))
+        };
         let unknown = code.is_unwritten()
             && self.state.calls.was_broken(number)
             && call.is_write()
-            && !is_agreed;
+            && !(is_agreed && (call.abandoned().next().is_none() || is_recorded()));
         let decider = is_agreed.then_some(answer.served_by);
         self.state
             .paxos

@@ -34,6 +34,8 @@ pub(crate) struct FleetClock {
     own: Option<i128>,
     samples: BTreeMap<PeerId, (Moment, i128)>,
     agreed: Option<i128>,
+    /// The median itself, while it is within the tolerance of `agreed`.
+    median: Option<i128>,
     behind_since: Option<Moment>,
     /// The own clock has jumped forward, and no heartbeat has shown yet whether this node was suspended.
     has_jumped: bool,
@@ -77,6 +79,7 @@ impl FleetClock {
         let Some(own) = self.own else { return };
         if others == 0 || Defect::ClockTrusted.is_active() {
             (self.agreed, self.has_jumped, self.is_disputed) = (Some(own), false, false);
+            self.median = None;
             return;
         }
         self.samples
@@ -89,6 +92,7 @@ impl FleetClock {
             [earlier, later] if earlier.abs_diff(later) > u128::from(MAX_CLOCK_DRIFT_MS) => None,
             _ => all.get((all.len() - 1) / 2).copied(),
         };
+        let exact = median;
         let median = median.map(|median| if is_near(own, median) { own } else { median });
         let seems_behind = |it: &i128| {
             *it != own
@@ -102,6 +106,7 @@ impl FleetClock {
         if self.behind_since.is_none_or(|since| now >= since + DISSENT) {
             self.agreed = median.or(self.agreed);
         }
+        self.median = exact.filter(|it| self.agreed.is_some_and(|agreed| is_near(*it, agreed)));
         self.is_disputed = match self.agreed {
             Some(agreed) => {
                 self.has_jumped
@@ -157,6 +162,14 @@ impl FleetClock {
     pub(crate) fn at(&self, moment: Moment) -> Option<WallTime> {
         let own = wall(self.own?, moment);
         Some(kvdb_proto::clock::correct(own, self.time(moment).reference))
+    }
+
+    /// As [`Self::at`], but also corrects errors within the tolerance, so that different members' readings can be compared.
+    pub(crate) fn median_at(&self, moment: Moment) -> Option<WallTime> {
+        let median = self.median.filter(|_| !self.is_disputed);
+        median
+            .map(|it| wall(it, moment))
+            .or_else(|| self.at(moment))
     }
 
     /// What is wrong with the clocks, if anything.
