@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crdt::DatabaseId;
-use kvdb_proto::expiry::{CleanupAction, CleanupMachine, CleanupOptions, Scan, Scanned};
+use kvdb_proto::expiry::{CleanupAction, CleanupMachine, CleanupOptions, Scan, Scanned, internal};
 use kvdb_proto::{ReadError, WriteError};
 use libp2p::PeerId;
 
@@ -80,10 +80,17 @@ impl Cleanup {
 
     async fn scan(&self, scan: Scan) -> Result<Scanned, WriteError> {
         let shard = Arc::clone(self.shard(&scan.database)?);
+        let known = match &self.net {
+            // A stopped network must not pass for a node without peers.
+            Some(net) => net.try_holders(scan.database).await,
+            None => Some(BTreeMap::new()),
+        };
+        let known = known.ok_or(WriteError::Closed)?;
+        let peers = internal::awaited(&scan.database, known, &Network(self.net.as_ref()));
         let read = move || {
             shard.read(|store| {
                 let view = store.snapshot(&scan.database)?;
-                scan.run(&view, view.requests()?)
+                internal::scan(&scan, &view, view.requests()?, &peers)
             })
         };
         super::blocking(read).await.map_err(|error| match error {

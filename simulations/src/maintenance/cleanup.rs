@@ -1,10 +1,11 @@
 //! Drives [`CleanupMachine`].
 
 use crate::clock::NodeClock;
+use crdt::mutation::{Mutation, active};
 use crdt::{LocalOp, RequestId, Store as _, View as _, WallTime};
 use kvdb_proto::WriteError;
 use kvdb_proto::engine::machine::{Reply, Work};
-use kvdb_proto::expiry::{CleanupAction, CleanupMachine, CleanupOptions, Scan, Scanned};
+use kvdb_proto::expiry::{CleanupAction, CleanupMachine, CleanupOptions, Scan, Scanned, internal};
 use kvdb_proto::limits::CLOCK_TOLERANCE_MS;
 
 use super::Network;
@@ -89,6 +90,8 @@ impl World {
                 keep,
                 limit,
             } => {
+                // The exact limit alone would mask this mutation of the replica.
+                let limit = limit + usize::from(active(Mutation::ForgottenEarly));
                 let work = Work::Forget {
                     database,
                     before,
@@ -170,7 +173,9 @@ impl World {
         let process = self.process(id)?;
         process.engine.replica(&scan.database)?;
         let view = process.engine.store().view(&scan.database).ok()?;
-        let scanned = scan.run(&view, view.state().ok()?.meta.requests).ok()?;
+        let known = process.machine.holders(&scan.database);
+        let peers = internal::awaited(&scan.database, known, &Network(process, self.now));
+        let scanned = internal::scan(scan, &view, view.state().ok()?.meta.requests, &peers).ok()?;
         self.observe(&Observation::Tidies {
             node: id,
             database: scan.database,

@@ -4,6 +4,7 @@
 //! until one node writes an ordinary tombstone. Tombstones name the values they delete and are idempotent, so concurrent
 //! deletion by two nodes is harmless.
 
+mod requests;
 mod schedule;
 
 use std::collections::BTreeSet;
@@ -18,6 +19,13 @@ use sha2::{Digest as _, Sha256};
 use crate::limits::{EXPIRY_PATIENCE, UPKEEP_DOTS, UPKEEP_KEYS};
 
 pub use schedule::{CleanupAction, CleanupMachine, CleanupOptions, Scan, Scanned};
+
+/// Internals that kvdb's other crates use. They are no part of the API, and may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use super::requests::awaited;
+    pub use super::schedule::scan;
+}
 
 /// Whether this node is responsible for deleting a database's expired values. One of the connected nodes that have it open
 /// is chosen per database, which spreads the work. Nodes with different peer sets may both be chosen.

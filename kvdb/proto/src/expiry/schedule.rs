@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use crdt::mutation::Defect;
-use crdt::{DatabaseId, Durability, Expiry, LocalOp, Stamp, View, WallTime};
+use crdt::{DatabaseId, Durability, Expiry, LocalOp, Stamp, VersionVector, View, WallTime};
 
-use super::{Due, Rest, cutoff, due, is_mine};
+use super::{Due, Rest, cutoff, due, is_mine, requests};
 use crate::limits::{
     MAX_REQUESTS, REQUEST_RETENTION, UPKEEP_INTERVAL, UPKEEP_PAUSE, UPKEEP_REQUESTS,
 };
@@ -47,7 +47,7 @@ pub enum CleanupAction {
     Sleep(Duration),
     /// Run the scan, and pass its result to [`CleanupMachine::scanned`].
     Scan(Scan),
-    /// Find out whether other nodes still need the database's expired values, and pass the result to
+    /// Find out whether other nodes still need the database's expired values and old request outcomes, and pass the result to
     /// [`CleanupMachine::consulted`]. They may have slower clocks, or touches that this node lacks.
     Consult(DatabaseId),
     /// Commit the deletes, and pass the result to [`CleanupMachine::deleted`].
@@ -74,8 +74,8 @@ pub struct Scan {
     pub before: Stamp,
     /// The time by which values have expired.
     pub now: WallTime,
-    until: WallTime,
-    keep: u64,
+    pub(super) until: WallTime,
+    pub(super) keep: u64,
 }
 
 /// The result of a [`Scan`].
@@ -90,28 +90,33 @@ pub struct Scanned {
 }
 
 impl Scan {
-    /// Scans a snapshot of the database, which retains this many request outcomes.
+    /// Scans a snapshot of a database without peers, which retains this many request outcomes.
     ///
     /// # Errors
     /// The view cannot be read.
     pub fn run<V: View>(&self, view: &V, requests: u64) -> Result<Scanned, V::Error> {
-        let oldest = view.oldest_requests().next().transpose()?;
-        let oldest_request = oldest.map(|(stamp, _)| stamp);
-        let first = view.expired(WallTime(u64::MAX)).next().transpose()?;
-        let forget =
-            requests > self.keep || oldest_request.is_some_and(|stamp| stamp < self.before);
-        Ok(Scanned {
-            due: due(view, self.until)?,
-            forget: forget.then_some(CleanupAction::Forget {
-                database: self.database,
-                before: self.before,
-                keep: self.keep,
-                limit: UPKEEP_REQUESTS,
-            }),
-            first_expiry: first.map(|(expiry, _)| expiry),
-            oldest_request,
-        })
+        scan(self, view, requests, &[])
     }
+}
+
+/// As [`Scan::run`], given the progress of the [`awaited`](super::internal::awaited) peers.
+///
+/// # Errors
+/// The view cannot be read.
+pub fn scan<V: View>(
+    scan: &Scan,
+    view: &V,
+    requests: u64,
+    peers: &[VersionVector],
+) -> Result<Scanned, V::Error> {
+    let oldest = view.oldest_requests().next().transpose()?;
+    let first = view.expired(WallTime(u64::MAX)).next().transpose()?;
+    Ok(Scanned {
+        due: due(view, scan.until)?,
+        forget: requests::due(scan, view, requests, peers)?,
+        first_expiry: first.map(|(expiry, _)| expiry),
+        oldest_request: oldest.map(|(stamp, _)| stamp),
+    })
 }
 
 /// A database in the current pass.
@@ -263,26 +268,27 @@ impl CleanupMachine {
         let CleanupOptions {
             grace, retention, ..
         } = self.options;
+        let is_full = network.access().rules.role == LocalRole::Full;
         let Some(scanned) = &mut visit.scanned else {
             let retention = u64::try_from(retention.as_millis()).unwrap_or(u64::MAX);
             // Edge replicas never delete for the fleet. Their reads hide the values until the holders' deletes arrive.
-            let horizon = match network.access().rules.role {
-                LocalRole::Full => visit.horizon.map_or(now, |horizon| horizon.min(now)),
-                _ => WallTime(0),
-            };
+            let confirmed = visit.horizon.map_or(now, |horizon| horizon.min(now));
+            let horizon = if is_full { confirmed } else { WallTime(0) };
             return Some(CleanupAction::Scan(Scan {
                 database: visit.database,
                 responsible: visit.responsible,
-                before: Stamp(now.0.saturating_sub(retention) << 16),
+                before: Stamp(confirmed.0.saturating_sub(retention) << 16),
                 now: horizon,
                 until: cutoff(horizon, grace, visit.responsible),
                 keep: self.options.max_requests,
             }));
         };
+        // Nothing is discarded by a clock that no other node has confirmed.
+        let discards = !scanned.due.ops.is_empty() || (is_full && scanned.forget.is_some());
+        if discards && visit.horizon.is_none() && !Defect::ExpiryUnchecked.is_active() {
+            return Some(CleanupAction::Consult(visit.database));
+        }
         if !scanned.due.ops.is_empty() {
-            if visit.horizon.is_none() && !Defect::ExpiryUnchecked.is_active() {
-                return Some(CleanupAction::Consult(visit.database));
-            }
             let ops = std::mem::take(&mut scanned.due.ops);
             return Some(CleanupAction::Delete(
                 visit.database,

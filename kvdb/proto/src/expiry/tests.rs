@@ -3,14 +3,16 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use crdt::internal::PINNED_REQUESTS;
 use crdt::limits::MAX_WRITER_SIBLINGS;
 use crdt::testing::{FakeSigner, MemoryStore};
 use crdt::{
     DatabaseName, Durability, Effect, Env, Expiry, Input, LocalWrite, OpOutcome, PendingLimits,
-    Replica, Row, Step, Store, Token,
+    Replica, RequestId, Row, Step, Store, Token, VersionVector,
 };
 
 use super::*;
+use crate::limits::MAX_REQUESTS;
 
 fn peer(seed: u8) -> PeerId {
     crate::identity::peer_of(&crdt::Signer::public_key(&crdt::Ed25519Signer::from_seed(
@@ -251,4 +253,51 @@ fn a_database_rests_until_something_is_due_or_it_is_written_to() {
     assert!(!rest.goes_on(8, WallTime(0)), "it was written to");
     assert!(!Rest::new(7, (None, minute), (request, hour)).goes_on(7, WallTime(5_600_000)));
     assert!(Rest::new(7, (None, minute), (None, hour)).goes_on(7, WallTime(1 << 60)));
+}
+
+/// The `limit` and `keep` of the next discard, on a node with this many request records that are all old enough.
+fn next_discard(
+    records: u64,
+    peer: impl FnOnce(VersionVector) -> VersionVector,
+) -> Option<(usize, u64)> {
+    let mut node = crdt::testing::world::Node::new(1);
+    let write = |number: u64| {
+        let ops = vec![
+            crdt::testing::world::delete("/k"),
+            LocalOp::attempt(node.now),
+        ];
+        (Some(RequestId(u128::from(number).to_be_bytes())), ops)
+    };
+    let writes = (0..records).map(write).collect();
+    node.group(writes);
+    let scan = Scan {
+        database: crdt::testing::world::database(),
+        responsible: true,
+        before: Stamp(u64::MAX),
+        now: node.now,
+        until: WallTime(0),
+        keep: MAX_REQUESTS,
+    };
+    let view = node.store.view(&scan.database).unwrap();
+    match requests::due(&scan, &view, records, &[peer(node.vv())]).unwrap()? {
+        CleanupAction::Forget { limit, keep, .. } => Some((limit, keep)),
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn request_records_stay_until_no_peer_can_have_another_copy() {
+    assert_eq!(next_discard(3, |all| all), Some((3, MAX_REQUESTS)));
+    assert_eq!(next_discard(3, |_| VersionVector::default()), None);
+    let ahead = |mut all: VersionVector| {
+        all.raise(crdt::ReplicaId([9; 16]), 1);
+        all
+    };
+    assert_eq!(next_discard(3, ahead), None);
+}
+
+#[test]
+fn an_absent_peer_holds_back_a_bounded_number_of_records() {
+    let next = next_discard(PINNED_REQUESTS + 5, |_| VersionVector::default());
+    assert_eq!(next, Some((5, PINNED_REQUESTS)));
 }

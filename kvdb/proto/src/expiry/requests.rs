@@ -1,0 +1,90 @@
+//! Decides which request records may be discarded.
+//!
+//! A record is *settled* once every peer has its block and this node has every peer's blocks. No second copy of the request can
+//! then arrive. Only settled records go by age or number, with one bound: from the first unsettled one, [`PINNED_REQUESTS`] stay.
+//! A peer can only have committed requests from around the time that it fell behind.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crdt::internal::PINNED_REQUESTS;
+use crdt::mutation::Defect;
+use crdt::{DatabaseId, Stamp, VersionVector, View};
+
+use super::{CleanupAction, Scan};
+use crate::PeerId;
+use crate::limits::UPKEEP_REQUESTS;
+use crate::replication::status::NetworkView;
+
+/// A peer that stays connected this long without opening a database on which it lags has handed it off.
+const REOPEN_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The progress of those `known` peers of a database that may have a second copy of a request.
+pub fn awaited(
+    database: &DatabaseId,
+    mut known: BTreeMap<PeerId, VersionVector>,
+    network: &impl NetworkView,
+) -> Vec<VersionVector> {
+    let access = network.access();
+    known.retain(|peer, _| access.counts_as_copy(peer));
+    for peer in network.peers() {
+        let has_it = peer.databases.iter().any(|it| it.database == *database);
+        if !has_it && peer.connected_for >= REOPEN_TIMEOUT {
+            known.remove(&peer.peer);
+        }
+    }
+    known.into_values().collect()
+}
+
+/// The next records to discard, of the `requests` that the database has.
+pub(super) fn due<V: View>(
+    scan: &Scan,
+    view: &V,
+    requests: u64,
+    peers: &[VersionVector],
+) -> Result<Option<CleanupAction>, V::Error> {
+    let excess = requests.saturating_sub(scan.keep);
+    let forget = |before, keep, limit| {
+        (limit > 0).then_some(CleanupAction::Forget {
+            database: scan.database,
+            before,
+            keep,
+            limit,
+        })
+    };
+    let due_after = |skipped: u64| {
+        let skipped = usize::try_from(skipped).unwrap_or(usize::MAX);
+        let oldest = view.oldest_requests().skip(skipped).take(UPKEEP_REQUESTS);
+        let is_due = move |stamp: Stamp, at: u64| stamp < scan.before || at < excess;
+        oldest
+            .zip(0..)
+            .take_while(move |(it, at)| it.as_ref().map_or(true, |it| is_due(it.0, *at)))
+            .map(|(it, _)| it)
+    };
+    let mut oldest = due_after(0).peekable();
+    if oldest.peek().is_none() {
+        return Ok(None);
+    }
+    let merged = view.state()?.merged();
+    let (mut settled, mut before) = (0, Stamp(0));
+    for found in oldest {
+        let (stamp, request) = found?;
+        let dot = view.request(&request)?.map(|it| it.dot);
+        let has_it = |peer: &VersionVector| dot.is_none_or(|it| peer.covers(&it));
+        let is_settled = peers.iter().all(|it| has_it(it) && merged.dominates(it));
+        if !is_settled && !Defect::RecordsUnheld.is_active() {
+            break;
+        }
+        (settled, before) = (settled + 1, Stamp(stamp.0.saturating_add(1)));
+    }
+    if settled > 0 {
+        return Ok(forget(before, scan.keep, settled));
+    }
+    let pinned = PINNED_REQUESTS.min(scan.keep);
+    let unpinned = due_after(pinned).try_fold(0, |count, it| it.map(|_| count + 1))?;
+    Ok(forget(
+        Stamp(0),
+        requests.saturating_sub(unpinned as u64),
+        unpinned,
+    ))
+}
