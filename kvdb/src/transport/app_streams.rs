@@ -1,11 +1,16 @@
 //! Application protocol streams over the node's connections.
 
+use std::time::Duration;
+
 use futures::stream::{BoxStream, poll_fn};
 use libp2p::{PeerId, Stream, StreamProtocol};
 use tokio::sync::{mpsc, oneshot};
 
 use super::handle::Command;
 use super::links::Links;
+
+/// The timeout of each attempt to open a stream.
+const OPEN_TIMEOUTS_SECONDS: [u64; 3] = [3, 9, 27];
 
 /// Opens and accepts streams of protocols that this crate does not know.
 #[derive(Clone)]
@@ -85,8 +90,13 @@ impl Streams {
         peer: PeerId,
         protocol: &'static str,
     ) -> Result<Stream, libp2p_stream::OpenStreamError> {
-        self.0
-            .open_stream(peer, StreamProtocol::new(protocol))
-            .await
+        // libp2p-stream never answers a request that it receives while it sets up a connection to the peer.
+        for seconds in OPEN_TIMEOUTS_SECONDS {
+            let open = self.0.open_stream(peer, StreamProtocol::new(protocol));
+            if let Ok(result) = tokio::time::timeout(Duration::from_secs(seconds), open).await {
+                return result;
+            }
+        }
+        Err(std::io::Error::from(std::io::ErrorKind::TimedOut).into())
     }
 }
