@@ -1,6 +1,6 @@
-//! A request is applied once on one node, and every retry gets the first outcome that the node knows.
+//! A request is applied once on one node, and every retry gets the highest copy that the node knows.
 
-use crdt::{DatabaseId, Store as _, View as _};
+use crdt::{DatabaseId, Dot, Store as _, View as _};
 
 use super::{Check, Merging, Model, Verdict};
 use crate::observe::{NodeId, Observation, WorldView};
@@ -38,10 +38,23 @@ impl Check for Idempotency {
             return Ok(());
         };
         let copy = model.copy(*node, *database);
+        // The same commit may have merged a higher copy after the response was decided.
+        let was_recorded = |dot: Dot, first: &Dot| {
+            let block = |dot| model.blocks.get(&(*database, dot));
+            block(dot).zip(block(*first)).is_some_and(|(lower, top)| {
+                copy.covers(&dot)
+                    && (lower.stamp(), dot) < (top.stamp(), *first)
+                    && lower.answers().iter().any(|it| it.request == *request)
+            })
+        };
         match (written.dot, copy.answers.get(request)) {
-            (Some(dot), Some(first)) if dot != *first && !copy.unsure.contains(request) => Err(
-                format!("n{node} returns {dot} for a request whose first outcome was {first}"),
-            ),
+            (Some(dot), Some(first))
+                if dot != *first && !copy.unsure.contains(request) && !was_recorded(dot, first) =>
+            {
+                Err(format!(
+                    "n{node} returns {dot} for a request whose recorded outcome is {first}"
+                ))
+            }
             _ => Ok(()),
         }
     }
