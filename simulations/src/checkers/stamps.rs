@@ -11,7 +11,7 @@ use crate::observe::{NodeId, Observation};
 
 #[derive(Debug, Default)]
 pub(super) struct Stamps {
-    /// When each holder's latest group commit passed its quorum check. Its requests may be stamped with that time.
+    /// When each holder's latest group commit began its quorum check. Its requests may be stamped with that time.
     attempts: BTreeMap<(NodeId, DatabaseId), WallTime>,
 }
 

@@ -9,6 +9,7 @@ mod once;
 mod reads;
 mod ready;
 pub(super) mod recency;
+mod refusals;
 mod releases;
 #[cfg(test)]
 mod tests;
@@ -23,18 +24,20 @@ use crate::scenario::Scenario;
 use ledger::{Ledger, synced};
 
 pub(super) fn all(scenario: &Scenario) -> Vec<Box<dyn Check>> {
+    let directives = Directives::of(&scenario.script);
+    let is_upgraded = directives.outdated.is_empty();
     vec![
-        Box::new(recency::Recency::new(
-            Directives::of(&scenario.script).outdated.is_empty(),
-        )),
+        Box::new(recency::Recency::new(is_upgraded)),
         Box::new(chain::Chain::default()),
         Box::new(liveness::Liveness::new(scenario)),
         Box::new(Confirmations::default()),
         Box::new(claims::Claims::new(scenario.fleet.members)),
-        Box::new(once::Once::default()),
+        Box::new(once::Once::new(is_upgraded)),
         Box::new(winner::Winner::new(
-            Directives::of(&scenario.script).expect.one_winner,
+            directives.expect.one_winner,
+            is_upgraded,
         )),
+        Box::new(refusals::Refusals::new(is_upgraded)),
     ]
 }
 

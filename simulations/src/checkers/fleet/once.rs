@@ -1,8 +1,11 @@
-//! A holder that knows a request's outcome responds to retries with it. Without faults, each request has one outcome, unless
-//! it skips the quorum check: the retry of a local write, or of one below the write quorum, can overtake its block.
+//! A holder that knows a request's outcome responds to retries with it. A request has one outcome, with two exceptions:
+//!
+//! - It skips the quorum check: the retry of a local write, or of one below the write quorum, can overtake its block.
+//! - After a fault, it reached two engines without agreement.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crdt::internal::refusal_id;
 use crdt::{DatabaseId, Dot, RequestId, WriteSet};
 use hoarder_proto::Durability;
 use hoarder_proto::registry::{Registry, registry_id};
@@ -15,17 +18,35 @@ use crate::observe::{NodeId, Observation, WorldView};
 #[derive(Debug, Default)]
 pub(super) struct Once {
     outcomes: BTreeMap<RequestId, Dot>,
-    /// The engines that have responded to each request with each dot.
-    committers: BTreeMap<(RequestId, Dot), BTreeSet<NodeId>>,
+    /// The outcomes that engines have responded with.
+    committed: BTreeSet<(RequestId, Dot)>,
     /// The registry on each node's disk, until the first fault.
     registries: BTreeMap<NodeId, Registry>,
     /// Requests that may have skipped the quorum check.
     exempt: BTreeSet<RequestId>,
+    /// The database of each request's first attempt.
+    databases: BTreeMap<RequestId, DatabaseId>,
     faults: bool,
+    is_upgraded: bool,
+    /// How often engines were asked to commit each request. Proposals are not counted.
+    submissions: BTreeMap<RequestId, u64>,
+    /// Conditional writes that may do without agreement, and may be in a proposal too.
+    proposed: BTreeSet<RequestId>,
 }
 
 impl Once {
+    pub(super) fn new(is_upgraded: bool) -> Self {
+        Self {
+            is_upgraded,
+            ..Self::default()
+        }
+    }
+
     fn note_exemption(&mut self, database: &DatabaseId, asked: &Asked) {
+        if asked.conditional && (!self.is_upgraded || asked.durability.is_some()) {
+            self.proposed.insert(asked.request);
+            self.proposed.extend(refusal_id(asked.request, &asked.ops));
+        }
         let Some(durability) = asked.durability else {
             return;
         };
@@ -34,11 +55,14 @@ impl Once {
             || known.any(|live| durability.needed() < live.settings.write_quorum())
         {
             self.exempt.insert(asked.request);
+            self.exempt.extend(refusal_id(asked.request, &asked.ops));
         }
     }
 
     fn may_repeat(&self, request: &RequestId) -> bool {
-        self.faults || self.exempt.contains(request)
+        let is_retried = self.submissions.get(request).is_some_and(|it| *it > 1);
+        self.exempt.contains(request)
+            || (self.faults && (is_retried || self.proposed.contains(request)))
     }
 }
 
@@ -61,23 +85,26 @@ impl Check for Once {
     fn seen(&mut self, seen: &Observation<'_>, model: &Model) -> Verdict {
         match seen {
             Observation::Fault { .. } | Observation::Ended { .. } => self.faults = true,
+            Observation::Asked { request, .. } => {
+                *self.submissions.entry(*request).or_default() += 1;
+            }
             Observation::Answered {
-                node,
                 request,
                 answer: Ok(written),
                 ..
             } => {
-                if let Some(dot) = written.dot {
-                    self.committers
-                        .entry((*request, dot))
-                        .or_default()
-                        .insert(*node);
-                }
+                self.committed
+                    .extend(written.dot.map(|dot| (*request, dot)));
             }
             Observation::Fleet(FleetObservation::Asked {
                 database, asked, ..
             }) => {
                 self.note_exemption(database, asked);
+                // A database that was dropped and created again has none of the records.
+                if self.databases.entry(asked.request).or_insert(*database) != database {
+                    self.exempt.insert(asked.request);
+                    self.exempt.extend(refusal_id(asked.request, &asked.ops));
+                }
             }
             Observation::Fleet(FleetObservation::Served {
                 node,
@@ -103,11 +130,10 @@ impl Check for Once {
                 let is_overtaken = asked.durability.is_some()
                     && is_proposed(dot)
                     && first.is_some_and(|it| !is_proposed(it));
-                // A delegated write gets the first outcome of the holder that committed it.
-                let committers = self.committers.get(&(asked.request, *dot));
-                let is_delegated =
-                    committers.is_some_and(|it| !it.contains(node)) && first.is_some();
-                let one_of_them = (is_unsure || is_overtaken || is_delegated)
+                // The response has the outcome of the commit, here or at a delegate. A higher copy may have arrived since.
+                let was_outcome =
+                    self.committed.contains(&(asked.request, *dot)) && first.is_some();
+                let one_of_them = (is_unsure || is_overtaken || was_outcome)
                     && answers(model, *database, dot, &asked.request);
                 if !one_of_them
                     && (first.is_some_and(|first| first != dot) || (first.is_none() && *done))

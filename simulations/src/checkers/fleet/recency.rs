@@ -1,7 +1,7 @@
 //! A default call that starts after a write was confirmed observes that write, through any member.
 //!
-//! Feeds what simulated clients see to one [`Register`] per key. Late copies of a request must stay hidden, unless the fleet has
-//! an outdated member; the mark `recency_duplicates` counts those that show.
+//! Feeds what simulated clients see to one [`Register`] per key. Late copies of a request must stay hidden, unless it began
+//! while a member was outdated; the mark `recency_duplicates` counts those that show.
 
 pub mod register;
 
@@ -36,7 +36,8 @@ fn check_siblings(
 /// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Recency {
-    hides_late_copies: bool,
+    /// Since when no member is outdated.
+    upgraded: Option<Position>,
     position: Position,
     /// The database and start of each call, by its number.
     calls: BTreeMap<(u64, RequestId), (DatabaseId, Position)>,
@@ -48,9 +49,9 @@ pub(super) struct Recency {
 }
 
 impl Recency {
-    pub(super) fn new(hides_late_copies: bool) -> Self {
+    pub(super) fn new(is_upgraded: bool) -> Self {
         Self {
-            hides_late_copies,
+            upgraded: is_upgraded.then_some(0),
             ..Self::default()
         }
     }
@@ -154,8 +155,9 @@ impl Recency {
                 .collect();
             duplicates += check_siblings(register, &siblings, observer)
                 .map_err(|what| format!("{what} at {key}"))?;
-            if self.hides_late_copies {
-                for Version { dot, value, .. } in &siblings {
+            for Version { dot, value, .. } in &siblings {
+                let started = register.put_of(value).ok().map(|it| it.started);
+                if self.upgraded.is_some() && started >= self.upgraded {
                     register
                         .check_not_late(*dot, value, observer)
                         .map_err(|what| format!("{what} at {key}"))?;
@@ -253,6 +255,8 @@ impl Check for Recency {
                 self.response(asked, *code, answer)
                     .map_err(|what| format!("{} through n{node} {what}", asked.text()))?;
             }
+            // Holders mark attempts only once every member is upgraded.
+            FleetObservation::Attempts { .. } => _ = self.upgraded.get_or_insert(self.position),
             FleetObservation::Drops { database } => drop(self.dropped.insert(*database)),
             _ => {}
         }

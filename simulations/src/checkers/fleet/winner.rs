@@ -1,4 +1,4 @@
-//! At most one if-absent put of a key succeeds among holders with the same view.
+//! At most one if-absent put of a key succeeds. After a fault, that holds across views only for puts that agreement decides.
 
 use std::collections::BTreeMap;
 
@@ -9,8 +9,8 @@ use super::super::{Check, Model, Verdict};
 use crate::fleet::FleetObservation;
 use crate::observe::Observation;
 
-/// A winning write's block, request and view.
-type Won = (Dot, RequestId, Epoch);
+/// A winning write's block, request and view, and whether it needed agreement.
+type Won = (Dot, RequestId, Epoch, bool);
 
 /// Nothing is ever deleted below `/once`.
 #[derive(Debug, Default)]
@@ -19,12 +19,14 @@ pub(super) struct Winner {
     faults: bool,
     /// The rule also holds across views, which needs write quorums that intersect.
     across_views: bool,
+    is_upgraded: bool,
 }
 
 impl Winner {
-    pub(super) fn new(across_views: bool) -> Self {
+    pub(super) fn new(across_views: bool, is_upgraded: bool) -> Self {
         Self {
             across_views,
+            is_upgraded,
             ..Self::default()
         }
     }
@@ -50,24 +52,28 @@ impl Check for Winner {
             }) if asked.conditional
                 && matches!(durability, hoarder_proto::Durability::Require(2..)) =>
             {
+                let is_agreed = self.is_upgraded && asked.durability.is_none();
                 for op in asked
                     .ops
                     .iter()
                     .filter(|op| op.key.as_str().starts_with("/once/"))
                 {
                     let won = self.won.entry((*database, op.key.clone())).or_default();
-                    let other = won.iter().find(|(other, request, seen)| {
+                    let other = won.iter().find(|(other, request, seen, was_agreed)| {
                         other != dot
                             && *request != asked.request
-                            && (seen == epoch || !self.faults || self.across_views)
+                            && (seen == epoch
+                                || !self.faults
+                                || self.across_views
+                                || (is_agreed && *was_agreed))
                     });
-                    if let Some((other, _, _)) = other {
+                    if let Some((other, ..)) = other {
                         return Err(format!(
                             "n{node} lets {dot} win at {}, where {other} has won already",
                             op.key
                         ));
                     }
-                    won.push((*dot, asked.request, *epoch));
+                    won.push((*dot, asked.request, *epoch, is_agreed));
                 }
             }
             _ => {}
