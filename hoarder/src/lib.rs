@@ -34,6 +34,12 @@ pub mod read;
 mod replica;
 mod types;
 
+/// What the other crates of this workspace need. No part of the API: any release may change it.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::read::snapshot::list_keys;
+}
+
 pub use app::{Builder, Change, Database, Error, ErrorKind, Kvdb, Stream};
 #[doc(inline)]
 pub use fleet::{ReadOptions, WriteOptions};

@@ -11,8 +11,10 @@ pub(crate) mod reading;
 mod remote;
 mod replica;
 mod server;
+pub(crate) mod snapshot;
 mod watch;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use crdt::{DatabaseName, Dot, Key, Prefix};
@@ -39,6 +41,17 @@ pub type ReadStream<T> = BoxStream<'static, Result<T, ReadFailure>>;
 
 /// The result of opening a read.
 type Opened = Result<Served<ReadStream<Record>>, ReadFailure>;
+
+/// Narrows a query to some of the keys that it covers.
+#[derive(Debug, Clone)]
+enum Only {
+    /// The query as it is.
+    All,
+    /// A watch of the local replica reports this key; another holder reports the whole prefix.
+    Key(Key),
+    /// A listing has these keys, on any holder.
+    Keys(Arc<[Key]>),
+}
 
 /// A result and the node that produced it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -309,7 +322,7 @@ impl Reader {
         options: WatchOptions,
         resume: Option<WatchCursor>,
     ) -> Result<Served<ReadStream<Served<WatchUpdate>>>, ReadFailure> {
-        self.open_watch(options, resume, None).await
+        self.open_watch(options, resume, Only::All).await
     }
 
     /// As [`Self::watch`], for exactly one key. `options.prefix` is ignored. On a member that does not hold the database, this
@@ -322,14 +335,15 @@ impl Reader {
     ) -> Result<Served<ReadStream<Served<WatchUpdate>>>, ReadFailure> {
         let (parent, _) = key.as_str().rsplit_once('/').unwrap_or_default();
         options.prefix = Prefix::parse(parent).unwrap_or_default();
-        self.open_watch(options, resume, Some(key)).await
+        self.open_watch(options, resume, Only::Key(key.clone()))
+            .await
     }
 
     async fn open_watch(
         &self,
         options: WatchOptions,
         resume: Option<WatchCursor>,
-        only: Option<&Key>,
+        only: Only,
     ) -> Result<Served<ReadStream<Served<WatchUpdate>>>, ReadFailure> {
         if let Source::AnyHolder(fleet) = &self.source {
             let resume = WatchResume::new(options, resume, true);
@@ -340,11 +354,11 @@ impl Reader {
                 resume,
                 WATCH_FAILOVER_TIMEOUT,
                 MAX_FORWARDED_READS,
-                only.cloned(),
+                only,
             )
             .await;
         }
-        let updates = self.open_narrowed(Query::Watch(options, resume), only);
+        let updates = self.open_narrowed(Query::Watch(options, resume), &only);
         let updates = updates.await?.updates();
         let source = updates.with(());
         Ok(updates.map(|updates| updates.map_ok(move |update| source.with(update)).boxed()))
@@ -362,16 +376,16 @@ impl Reader {
     }
 
     async fn open(&self, query: Query) -> Opened {
-        self.open_narrowed(query, None).await
+        self.open_narrowed(query, &Only::All).await
     }
 
-    async fn open_narrowed(&self, query: Query, only: Option<&Key>) -> Opened {
+    async fn open_narrowed(&self, query: Query, only: &Only) -> Opened {
         let request = self.request(query);
         match &self.source {
             Source::AnyHolder(fleet) => fleet.open_read(request, MAX_FORWARDED_READS).await,
             Source::ThisMember(fleet) => fleet.open_here(&request, only).await,
             Source::Standalone(node, database, demand) => Ok(Served {
-                value: replica::open(database.clone(), &request, demand, None, only.cloned())
+                value: replica::open(database.clone(), &request, demand, None, only.clone())
                     .await?,
                 served_by: *node,
                 stale: false,

@@ -50,6 +50,13 @@ pub mod health {
     pub use kvdb_proto::histogram::Histogram;
 }
 
+/// What the other crates of this workspace need. No part of the API: any release may change it.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::api::selection::SelectedKeys;
+    pub use crate::transport::lacks_protocol;
+}
+
 pub use api::claims::ClaimError;
 pub use api::database::Database;
 pub use api::holders::{HoldersError, KnownPeer};

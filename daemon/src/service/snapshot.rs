@@ -3,19 +3,21 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use futures::TryStreamExt as _;
+use futures::{StreamExt as _, TryStreamExt as _};
+use hoarder::internal::list_keys;
+use hoarder::limits::DEFAULT_DEADLINE;
+use hoarder::read::ReadStream;
 use kvdb::{After, Entry, Key, ListItem, ListOptions, Prefix};
+use tokio::time::timeout;
 
 use super::budget::{Charge, Resource};
 use super::grant::Target;
-use super::read::{Read, Values};
+use super::read::{Read, Values, legacy_members};
 use crate::config::Scope;
 use crate::problem::{Code, Problem};
 
 /// Most bytes of values in one result.
 const MAX_BYTES: usize = 32 << 20;
-/// Reads of all keys before a snapshot is taken from a listing instead.
-const MAX_COLLECTS: usize = 5;
 
 /// An entry for each key, and the memory that they take.
 pub(crate) struct Found {
@@ -45,9 +47,29 @@ impl Found {
         self.memory.set(self.bytes).await
     }
 
-    fn versions(&self) -> Vec<impl PartialEq + use<>> {
-        let version = |entry: &Option<Entry>| entry.as_ref().map(|it| (it.dot, it.expiry));
-        self.entries.iter().map(version).collect()
+    /// Adds an entry for each of the keys, from a listing in their order.
+    async fn pick(&mut self, sorted: &[Key], items: ReadStream<ListItem>) -> Result<(), Problem> {
+        let (mut items, mut next) = (items.fuse(), None);
+        for key in sorted {
+            let seek = async {
+                while next.as_ref().is_none_or(|entry: &Entry| entry.key < *key) {
+                    match items.try_next().await? {
+                        Some(ListItem::Entry(entry)) => next = Some(entry),
+                        Some(ListItem::CommonPrefix(_)) => {}
+                        None => break,
+                    }
+                }
+                Ok::<_, Problem>(())
+            };
+            timeout(DEFAULT_DEADLINE, seek).await.map_err(|_| {
+                let detail = format!(
+                    "the holder did not reach the next key within {DEFAULT_DEADLINE:?}; retry"
+                );
+                Problem::new(Code::NotReady, detail)
+            })??;
+            self.add([next.take_if(|entry| entry.key == *key)]).await?;
+        }
+        Ok(())
     }
 }
 
@@ -55,10 +77,7 @@ impl Read<'_> {
     /// Reads the keys in the given order.
     pub(crate) async fn each(&self, keys: &[Key], values: Values) -> Result<Found, Problem> {
         let mut found = self.nothing(values);
-        for key in keys {
-            self.caller
-                .authorize_in(Scope::Read, &self.database, Target::Key(key))?;
-        }
+        self.authorize(keys)?;
         while let Some(rest @ [_, ..]) = keys.get(found.entries.len()..) {
             let (service, reader) = self.open_for(Target::NoKeys).await?;
             let _slot = self.forwarding_slot(service).await?;
@@ -70,27 +89,46 @@ impl Read<'_> {
         Ok(found)
     }
 
-    /// Reads the keys, in ascending order, as they all were at one moment. Two equal reads in a row are such a snapshot, because
-    /// a dot never returns.
+    /// Reads the keys, in ascending order, as they all were at one moment.
     pub(crate) async fn snapshot(
         &self,
         keys: &BTreeSet<Key>,
         values: Values,
     ) -> Result<Found, Problem> {
         let sorted: Vec<_> = keys.iter().cloned().collect();
-        let mut previous = None;
-        for _ in 0..MAX_COLLECTS {
-            let found = self.each(&sorted, values).await?;
-            let versions = Some(found.versions());
-            if keys.len() <= 1 || versions == previous {
-                return Ok(found);
-            }
-            previous = versions;
+        match self.try_snapshot(&sorted, values).await? {
+            Some(found) => Ok(found),
+            None => Box::pin(self.pick_from_listing(&sorted, values)).await,
         }
-        Box::pin(self.pick_from_listing(&sorted, values)).await
     }
 
-    /// A listing is a snapshot however busy the keys are, but also reads the keys between them.
+    /// Reads ascending keys from one snapshot at a holder. `None` if the read must be forwarded, and either all holders run
+    /// 0.3.0 or older or the keys exceed the size of a request.
+    pub(super) async fn try_snapshot(
+        &self,
+        sorted: &[Key],
+        values: Values,
+    ) -> Result<Option<Found>, Problem> {
+        if sorted.len() <= 1 {
+            return self.each(sorted, values).await.map(Some);
+        }
+        self.authorize(sorted)?;
+        let (service, reader) = self.open_for(Target::NoKeys).await?;
+        let _slot = self.forwarding_slot(service).await?;
+        let listing = Box::pin(list_keys(&reader, sorted.into(), values == Values::Omitted)).await;
+        if legacy_members(&listing).is_some() {
+            return Ok(None);
+        }
+        let items = self
+            .served(service, listing)
+            .map_err(|failure| *failure.problem)?;
+        let mut found = self.nothing(values);
+        found.pick(sorted, items.value).await?;
+        Ok(Some(found))
+    }
+
+    /// Every release can list a snapshot, but that also reads the keys in between. The keys are already authorized, and the
+    /// result reveals no others.
     async fn pick_from_listing(&self, sorted: &[Key], values: Values) -> Result<Found, Problem> {
         let mut found = self.nothing(values);
         let (Some(first), Some(last)) = (sorted.first(), sorted.last()) else {
@@ -104,27 +142,23 @@ impl Read<'_> {
             .into_iter()
             .find(|parent| parent.covers(last))
             .unwrap_or_default();
-        let (service, reader) = self.open_for(Target::Prefix(&prefix)).await?;
+        let (service, reader) = self.open_for(Target::NoKeys).await?;
         let _slot = self.caller.slot(Resource::Listings).await?;
-        let listing = reader
-            .list(ListOptions::new(prefix).after(just_before(first.as_str())))
-            .await;
-        let mut items = self
-            .served(service, listing)
-            .map_err(|failure| *failure.problem)?
-            .value;
-        let mut next = items.try_next().await?;
-        for key in sorted {
-            while matches!(&next, Some(ListItem::Entry(entry)) if entry.key < *key) {
-                next = items.try_next().await?;
-            }
-            let entry = match &next {
-                Some(ListItem::Entry(entry)) if entry.key == *key => Some(entry.clone()),
-                _ => None,
-            };
-            found.add([entry]).await?;
-        }
+        let mut options = ListOptions::new(prefix).after(just_before(first.as_str()));
+        options.keys_only = values == Values::Omitted;
+        let items = self
+            .served(service, reader.list(options).await)
+            .map_err(|failure| *failure.problem)?;
+        found.pick(sorted, items.value).await?;
         Ok(found)
+    }
+
+    fn authorize(&self, keys: &[Key]) -> Result<(), Problem> {
+        for key in keys {
+            self.caller
+                .authorize_in(Scope::Read, &self.database, Target::Key(key))?;
+        }
+        Ok(())
     }
 
     fn nothing(&self, values: Values) -> Found {

@@ -23,8 +23,8 @@ const STALE_GUARD: (usize, Duration) = (4, Duration::from_millis(250));
 const MAX_BACKOFF: Duration = Duration::from_millis(20);
 
 impl Write<'_> {
-    /// Runs `body` on the current values of `reads`, and commits its changes atomically. A result without changes is validated in
-    /// the same way, so every result is linearizable in a fleet. Also returns the values, which hold their memory budget.
+    /// Runs `body` on the current values of `reads`, which ascend, and commits its changes atomically. A result without changes is
+    /// validated in the same way, so every result is linearizable in a fleet. Also returns the values, which hold their memory budget.
     ///
     /// Conflicts are retried for `timeout`, by default the node's deadline, and then reported as [`Code::ConditionFailed`].
     pub(crate) async fn transact<T>(
@@ -43,7 +43,11 @@ impl Write<'_> {
         let (end, mut guards) = (Instant::now() + timeout, Guards::new());
         loop {
             let attempt = Instant::now();
-            let found = read.each(reads, values).await?;
+            let found = match read.try_snapshot(reads, values).await? {
+                Some(found) => found,
+                // The commit's conditions reject values that did not exist together.
+                None => read.each(reads, values).await?,
+            };
             let mut workspace = Workspace::new(reads.iter().zip(&found.entries));
             let result = body(&mut workspace);
             let mut missing = workspace.needed_guards();

@@ -26,6 +26,12 @@ pub mod replicas;
 pub mod routing;
 pub mod wire;
 
+/// What the other crates of this workspace need. No part of the API: any release may change it.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::wire::selection::{decode_keys, encode_keys};
+}
+
 #[cfg(test)]
 mod testing;
 

@@ -10,6 +10,7 @@ mod fuzzing;
 mod heartbeat;
 mod payload;
 mod read;
+pub(crate) mod selection;
 #[cfg(test)]
 mod tests;
 

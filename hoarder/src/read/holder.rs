@@ -9,13 +9,13 @@ use kvdb::{Database, Entry, ListItem, WatchCursors};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::{FailureKind, Opened, ReadFailure, ReadStream, Served, replica};
+use super::{FailureKind, Only, Opened, ReadFailure, ReadStream, Served, replica};
 use crate::limits::WATCH_REPLICATION_TIMEOUT;
 use crate::{Fleet, FleetError, ReadOptions, Serving, driver};
 
 impl Fleet {
     /// Fails with [`FailureKind::NotHolder`] whenever the requester should try elsewhere.
-    pub(super) async fn open_here(&self, request: &Request, only: Option<&Key>) -> Opened {
+    pub(super) async fn open_here(&self, request: &Request, only: &Only) -> Opened {
         let served = |value, stale| Served {
             value,
             served_by: self.me,
@@ -33,7 +33,7 @@ impl Fleet {
         if matches!(request.query, Query::Get(_) | Query::GetMany(_)) {
             let demand = &self.reads.demand;
             let read = || async {
-                let records = replica::open(database.clone(), request, demand, None, None);
+                let records = replica::open(database.clone(), request, demand, None, Only::All);
                 records.await?.try_collect::<Vec<_>>().await
             };
             let bytes = |records: &Vec<_>| records.iter().map(value_bytes).sum();
@@ -43,14 +43,8 @@ impl Fleet {
         let located = driver::now();
         let is_watch = matches!(request.query, Query::Watch(..));
         let cursors = is_watch.then(|| cursors(&database, request));
-        let opened = replica::open(
-            database,
-            request,
-            &self.reads.demand,
-            cursors,
-            only.cloned(),
-        )
-        .await;
+        let opened =
+            replica::open(database, request, &self.reads.demand, cursors, only.clone()).await;
         let mut records = opened.map_err(redirect_if_closed)?;
         if must_recheck(request, stale, located) {
             Box::pin(self.recheck(request)).await?;

@@ -12,7 +12,7 @@ use kvdb::{
 };
 use tokio::time::timeout;
 
-use super::{Failover, ReadStream, Served};
+use super::{Failover, Only, ReadStream, Served};
 use crate::limits::{ANSWER_GRACE, MAX_DEADLINE, MAX_READINGS};
 use crate::{Fleet, FleetError, ReadOptions};
 
@@ -154,8 +154,15 @@ impl Fleet {
     ) -> Result<Reading<WatchEvent>, FleetError> {
         let resume = WatchResume::new(watch, None, false);
         let request = self.reader(database, options).request(resume.query());
-        let opened =
-            Failover::open(self, request, resume, options.deadline, MAX_READINGS, None).await;
+        let opened = Failover::open(
+            self,
+            request,
+            resume,
+            options.deadline,
+            MAX_READINGS,
+            Only::All,
+        )
+        .await;
         let opened = opened.map_err(|failure| FleetError::of_read(failure, options.at))?;
         let mut state = WatchState::default();
         let source = opened.with(state);

@@ -3,10 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::io::BufReader;
+use futures::io::{AsyncWriteExt as _, BufReader};
 use futures::stream::{self, StreamExt as _};
+use hoarder_proto::internal::encode_keys;
 use hoarder_proto::read::{HolderSearch, Query, Record, Request, Response, Step, Version};
 use hoarder_proto::registry::registry_name;
+use kvdb::internal::lacks_protocol;
 use kvdb::limits::MAX_WATCHERS;
 use kvdb::net::Stream;
 use kvdb::{PeerId, WatchFrom};
@@ -14,9 +16,9 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time;
 
 use super::server::{BUFFER_BYTES, PROTOCOL};
-use super::{FailureKind, Opened, ReadFailure, Served, WatchUpdate};
+use super::{FailureKind, Only, Opened, ReadFailure, Served, WatchUpdate, snapshot};
 use crate::Fleet;
-use crate::driver::{self, receive, send};
+use crate::driver::{self, put, receive};
 use crate::fleet::WeakFleet;
 use crate::limits::{FORWARD_PATIENCE, LISTING_GRACE, MAX_FORWARDED_READS, WATCH_GRACE};
 
@@ -40,7 +42,7 @@ impl Fleet {
         let request = Request::new(registry_name(), Query::Drain(draining));
         let abandon = time::sleep(FORWARD_PATIENCE);
         match self
-            .open_at(peer, request, MAX_FORWARDED_READS, abandon)
+            .open_at(peer, request, &Only::All, MAX_FORWARDED_READS, abandon)
             .await
         {
             Err(failure) if failure.kind == FailureKind::NotReady => {
@@ -54,15 +56,15 @@ impl Fleet {
 
     /// Opens a read on any holder. It is forwarded only while fewer than `limit` others are.
     pub(crate) async fn open_read(&self, request: Request, limit: usize) -> Opened {
-        self.open_narrowed(request, limit, None).await
+        self.open_narrowed(request, limit, &Only::All).await
     }
 
-    /// As [`Self::open_read`]. A watch of the local replica reports `only` that key; another holder reports the whole prefix.
+    /// As [`Self::open_read`], for `only` some keys.
     pub(super) async fn open_narrowed(
         &self,
         request: Request,
         limit: usize,
-        only: Option<&kvdb::Key>,
+        only: &Only,
     ) -> Opened {
         let started = driver::now();
         let mut search = HolderSearch::new(self.me, request, Duration::ZERO);
@@ -85,7 +87,7 @@ impl Fleet {
                 } => {
                     let abandon =
                         time::timeout(timeout, self.failover_due(holder, search.holders()));
-                    Some(Box::pin(self.open_at(holder, request, limit, abandon)).await)
+                    Some(Box::pin(self.open_at(holder, request, only, limit, abandon)).await)
                 }
                 Step::Sleep(delay) => {
                     time::sleep(delay).await;
@@ -106,13 +108,14 @@ impl Fleet {
         &self,
         holder: PeerId,
         request: Request,
+        only: &Only,
         limit: usize,
         abandon: impl Future,
     ) -> Opened {
         let slot = self.forwarding_slot(limit)?;
         let opened = tokio::select! {
             biased;
-            opened = self.exchange(holder, request, slot) => opened,
+            opened = self.exchange(holder, request, only, slot) => opened,
             _ = abandon => None,
         };
         let mut stats = self.reads.stats.lock();
@@ -143,6 +146,7 @@ impl Fleet {
         &self,
         holder: PeerId,
         request: Request,
+        only: &Only,
         slot: OwnedSemaphorePermit,
     ) -> Option<Opened> {
         let member =
@@ -156,7 +160,11 @@ impl Fleet {
             Query::Watch(options, _) if version == Version::V1 => Some(options.from),
             _ => None,
         };
-        let (stream, stale) = match self.send_request(holder, &request).await? {
+        let sent = match self.send_request(holder, &request, only).await? {
+            Ok(sent) => sent,
+            Err(unsupported) => return Some(Err(unsupported)),
+        };
+        let (stream, stale) = match sent {
             (stream, Response::Started { stale }) => (stream, stale),
             (_, Response::Failed(mut failure)) => {
                 if v1_watch.is_some() && matches!(failure.kind, FailureKind::TooManyStreams(_)) {
@@ -185,23 +193,47 @@ impl Fleet {
         }))
     }
 
+    /// Fails with [`FailureKind::Legacy`] if the holder cannot take a request that is narrowed to these keys.
     async fn send_request(
         &self,
         holder: PeerId,
         request: &Request,
-    ) -> Option<(BufReader<Stream>, Response)> {
+        only: &Only,
+    ) -> Option<Result<(BufReader<Stream>, Response), ReadFailure>> {
+        let (protocol, keys) = match only {
+            Only::Keys(keys) => {
+                let Some(keys) = encode_keys(keys) else {
+                    let cause = "the keys do not fit in one request; read fewer at once";
+                    return Some(Err(FailureKind::Legacy(vec![holder]).because(cause)));
+                };
+                (snapshot::PROTOCOL, Some(keys))
+            }
+            _ => (PROTOCOL, None),
+        };
         let mut streams = self.reads.streams.clone()?;
         for attempt in 0..MAX_SENDS {
             let opened = match attempt {
-                0 => streams.open_concurrently(holder, PROTOCOL).await,
-                _ => streams.open_passive(holder, PROTOCOL).await.ok(),
+                0 => streams.open_concurrently(holder, protocol).await,
+                _ => streams.open_passive(holder, protocol).await.ok(),
             };
-            let Some(stream) = opened else { continue };
+            let Some(stream) = opened else {
+                if keys.is_some() && lacks_protocol(&mut streams, holder, protocol).await {
+                    return Some(Err(ReadFailure::legacy(holder)));
+                }
+                continue;
+            };
             let mut stream = BufReader::with_capacity(BUFFER_BYTES, stream);
-            if send(&mut stream, &request.encode()).await.is_ok()
+            let written = async {
+                put(&mut stream, &request.encode()).await?;
+                if let Some(keys) = &keys {
+                    put(&mut stream, keys).await?;
+                }
+                stream.flush().await
+            };
+            if written.await.is_ok()
                 && let Some(frame) = receive(&mut stream).await
             {
-                return Some((stream, Response::decode(frame).ok()?));
+                return Some(Ok((stream, Response::decode(frame).ok()?)));
             }
         }
         None

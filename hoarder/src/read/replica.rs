@@ -5,6 +5,7 @@ use std::time::Duration;
 use crdt::{Dot, Key};
 use futures::stream::{self, StreamExt as _};
 use hoarder_proto::read::{Query, Record, Request};
+use kvdb::internal::SelectedKeys;
 use kvdb::{
     Database, Entry, HoldersError, ListItem, WaitError, WatchCursors, WatchFrom, WatchStream,
     WriteError,
@@ -13,26 +14,31 @@ use kvdb::{
 use tokio::time::timeout;
 
 use super::{
-    FailureKind, ReadFailure, ReadStream, ReplicaStats, Sibling, StreamDemand, StreamKind,
+    FailureKind, Only, ReadFailure, ReadStream, ReplicaStats, Sibling, StreamDemand, StreamKind,
     WatchUpdate,
 };
 use crate::fleet::demand::blocking;
 use crate::limits::{MAX_DEADLINE, WATCH_CATCH_UP, WATCH_POSITION_INTERVAL};
 
 /// Waits for `request.at` and runs the query. With `cursors`, a watch accepts any replica's token
-/// and reports portable positions. With `only`, it reports that key instead of its prefix.
+/// and reports portable positions. `only` narrows a watch or a listing.
 pub(super) async fn open(
     database: Database,
     request: &Request,
     demand: &StreamDemand,
     cursors: Option<WatchCursors>,
-    only: Option<Key>,
+    only: Only,
 ) -> Result<ReadStream<Record>, ReadFailure> {
     if let Some(dot) = request.at {
         wait(&database, dot, None, request.wait).await?;
     }
     let records = match request.query.clone() {
         Query::List(options) => {
+            if let Only::Keys(keys) = only {
+                let keys_only = options.keys_only;
+                let selected = SelectedKeys { keys, keys_only };
+                return super::snapshot::open(database, selected, request.timeout).await;
+            }
             let open = move || Ok(database.list_stream(options)?);
             let items = demand
                 .open(StreamKind::Listing, request.timeout, open)
@@ -48,8 +54,8 @@ pub(super) async fn open(
                 options.from = WatchFrom::Token(database.translate(&cursor, catch_up).await?);
             }
             let open = move || match &only {
-                Some(key) => Ok(database.watch_key(key, options)?),
-                None => Ok(database.watch(options)?),
+                Only::Key(key) => Ok(database.watch_key(key, options)?),
+                _ => Ok(database.watch(options)?),
             };
             let events = demand
                 .open(StreamKind::Watch, request.timeout, open)

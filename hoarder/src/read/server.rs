@@ -2,19 +2,23 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufWriter};
+use futures::stream::select;
 use futures::{FutureExt as _, StreamExt as _};
+use hoarder_proto::internal::decode_keys;
 use hoarder_proto::read::{Query, Record, Request, Response, Version};
 use kvdb::PeerId;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
-use super::{FailureKind, Served, StreamDemand, StreamKind, WatchUpdate};
+use super::{FailureKind, Only, Served, StreamDemand, StreamKind, WatchUpdate, snapshot};
 use crate::driver::{put, receive, send};
 use crate::fleet::WeakFleet;
 use crate::limits::{
-    CONTENDED_LISTING_STALL, CONTENDED_WATCH_STALL, FORWARD_PATIENCE, MAX_READERS, READER_PAUSE,
+    CONTENDED_LISTING_STALL, CONTENDED_WATCH_STALL, FORWARD_PATIENCE, MAX_DEADLINE, MAX_READERS,
+    READER_PAUSE,
 };
 use crate::{Fleet, FleetError};
 
@@ -32,7 +36,13 @@ impl Fleet {
         ended: impl Future<Output = ()> + Send + 'static,
     ) -> Result<(), FleetError> {
         let streams = self.reads.streams.clone();
-        let incoming = streams.and_then(|streams| streams.accept_queued(PROTOCOL));
+        let incoming = streams.and_then(|streams| {
+            let accept = |protocol| {
+                let incoming = streams.accept_queued(protocol)?;
+                Some(incoming.map(move |(peer, stream)| (protocol, peer, stream)))
+            };
+            Some(select(accept(PROTOCOL)?, accept(snapshot::PROTOCOL)?))
+        });
         let incoming = incoming.ok_or_else(|| FleetError::Start {
             cause: "a fleet is already running on this node".to_owned(),
         })?;
@@ -40,7 +50,7 @@ impl Fleet {
         let slots = Arc::new(Semaphore::new(MAX_READERS));
         kvdb::task::spawn(async move {
             let mut incoming = Box::pin(incoming.take_until(ended));
-            while let Some((peer, stream)) = incoming.next().await {
+            while let Some((protocol, peer, stream)) = incoming.next().await {
                 let Some(fleet) = fleet.upgrade() else { return };
                 let Ok(slot) = Arc::clone(&slots).try_acquire_owned() else {
                     fleet.reads.stats.lock().overloaded += 1;
@@ -48,7 +58,7 @@ impl Fleet {
                     continue;
                 };
                 kvdb::task::spawn(async move {
-                    if let Err(error) = serve(fleet, peer, stream).await {
+                    if let Err(error) = serve(fleet, protocol, peer, stream).await {
                         tracing::debug!(%peer, %error, "a member's read was interrupted");
                     }
                     drop(slot);
@@ -64,7 +74,12 @@ impl Fleet {
     }
 }
 
-async fn serve(fleet: Fleet, peer: PeerId, stream: impl AsyncRead + AsyncWrite) -> io::Result<()> {
+async fn serve(
+    fleet: Fleet,
+    protocol: &str,
+    peer: PeerId,
+    stream: impl AsyncRead + AsyncWrite,
+) -> io::Result<()> {
     if !fleet.has_member(peer).await.map_err(io::Error::other)? {
         fleet.reads.stats.lock().non_member += 1;
         tracing::warn!(%peer, "rejecting a read from a non-member");
@@ -78,10 +93,19 @@ async fn serve(fleet: Fleet, peer: PeerId, stream: impl AsyncRead + AsyncWrite) 
     // Decoding compiles a listing's patterns.
     let request = kvdb::task::spawn_blocking(|| Request::decode(frame)).await?;
     let request = request.map_err(io::Error::other)?;
+    let (only, limit) = if protocol == snapshot::PROTOCOL {
+        let frame = timeout(FORWARD_PATIENCE, receive(&mut reader)).await?;
+        let frame = frame.ok_or(io::ErrorKind::UnexpectedEof)?;
+        let keys = decode_keys(frame).map_err(io::Error::other)?;
+        // Its requester reads without pausing, so one that has stalled must release the snapshot.
+        (Only::Keys(keys), MAX_DEADLINE)
+    } else {
+        (Only::All, Duration::MAX)
+    };
     // The requester sends nothing more, so a completed read means that it has gone.
     let mut byte = [0];
     tokio::select! {
-        sent = respond(fleet, &request, &mut writer) => sent?,
+        sent = timeout(limit, respond(fleet, &request, &only, &mut writer)) => sent??,
         _ = reader.read(&mut byte) => return Ok(()),
     }
     writer.close().await
@@ -90,6 +114,7 @@ async fn serve(fleet: Fleet, peer: PeerId, stream: impl AsyncRead + AsyncWrite) 
 async fn respond(
     fleet: Fleet,
     request: &Request,
+    only: &Only,
     writer: &mut (impl AsyncWrite + Unpin),
 ) -> io::Result<()> {
     let version = request.version;
@@ -99,7 +124,7 @@ async fn respond(
             .look(|it, _| it.is_upgraded_to_format_2())
             .await
             .unwrap_or(false);
-    let opened = fleet.open_here(request, None).await;
+    let opened = fleet.open_here(request, only).await;
     // A long read must not keep the member running after its last handle is dropped.
     drop(fleet);
     let (mut response, mut records) = match opened {

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use futures::stream::{self, StreamExt as _};
 use hoarder_proto::read::{Request, WatchResume};
-use kvdb::{Key, WatchChange};
+use kvdb::WatchChange;
 
-use super::{FailureKind, ReadFailure, ReadStream, Served, WatchUpdate};
+use super::{FailureKind, Only, ReadFailure, ReadStream, Served, WatchUpdate};
 use crate::fleet::WeakFleet;
 use crate::limits::{RETRY_DELAY, WATCH_POSITION_INTERVAL};
 use crate::{Fleet, FleetError, driver};
@@ -15,8 +15,8 @@ pub(crate) struct Failover {
     fleet: WeakFleet,
     request: Request,
     limit: usize,
-    /// The one key to report, which lies below the request's prefix.
-    only: Option<Key>,
+    /// A key to report lies below the request's prefix.
+    only: Only,
     resume: WatchResume,
     current: Served<ReadStream<WatchUpdate>>,
 }
@@ -29,9 +29,9 @@ impl Failover {
         resume: WatchResume,
         timeout: Duration,
         limit: usize,
-        only: Option<Key>,
+        only: Only,
     ) -> Result<Served<ReadStream<Served<WatchUpdate>>>, ReadFailure> {
-        let current = fleet.open_narrowed(request.clone(), limit, only.as_ref());
+        let current = fleet.open_narrowed(request.clone(), limit, &only);
         let current = current.await?.updates();
         let source = current.with(());
         let watch = Self {
@@ -60,7 +60,7 @@ impl Failover {
                 Some(WatchChange::Deleted(key)) => key,
                 _ => return Ok(update),
             };
-            if self.only.as_ref().is_none_or(|only| only == key) {
+            if !matches!(&self.only, Only::Key(only) if only != key) {
                 return Ok(update);
             }
             if started.elapsed() >= WATCH_POSITION_INTERVAL {
@@ -104,7 +104,7 @@ impl Failover {
         let fleet = self.fleet.upgrade().ok_or(FleetError::Closed)?;
         loop {
             self.request.query = self.resume.query();
-            let opened = fleet.open_narrowed(self.request.clone(), self.limit, self.only.as_ref());
+            let opened = fleet.open_narrowed(self.request.clone(), self.limit, &self.only);
             match opened.await {
                 Err(failure)
                     if failure.kind == FailureKind::TooOld && self.resume.is_resumable() =>

@@ -15,6 +15,7 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
 use crate::api::database::Database;
 use crate::api::pacer::Pacer;
+use crate::api::selection::SelectedKeys;
 use crate::clock::wall_time;
 use crate::engine::shared::Shared;
 use crate::store::{RocksStore, RocksView};
@@ -39,17 +40,29 @@ enum Chunk {
     End(Result<(), ReadError>),
 }
 
+/// What a stream reads.
+pub(crate) enum Scan {
+    Range(ListOptions),
+    Keys(SelectedKeys),
+}
+
+impl From<ListOptions> for Scan {
+    fn from(options: ListOptions) -> Self {
+        Self::Range(options)
+    }
+}
+
 impl ListStream {
     /// `opened` is told where in the log the listing's snapshot stands.
     pub(crate) fn start(
         store: RocksStore,
         (database, shared): (DatabaseId, Arc<Shared>),
-        options: ListOptions,
+        scan: impl Into<Scan>,
         place: OwnedSemaphorePermit,
         opened: Option<oneshot::Sender<Position>>,
     ) -> Self {
         let (sender, chunks) = mpsc::channel(2);
-        let runtime = Handle::current();
+        let (scan, runtime) = (scan.into(), Handle::current());
         crate::task::spawn_blocking(move || {
             let recalls = store.recalls();
             let is_recalled = || recalls.has_changed().unwrap_or(true);
@@ -87,9 +100,13 @@ impl ListStream {
                         // Whoever waits for it may have gone.
                         let _ = opened.send(position(&view)?);
                     }
-                    walk(&view, &options, wall_time(), &mut take, &|| {
-                        pacer.pause(|| !sender.is_closed() && !is_recalled())
-                    })
+                    let wanted = || pacer.pause(|| !sender.is_closed() && !is_recalled());
+                    match &scan {
+                        Scan::Range(options) => {
+                            walk(&view, options, wall_time(), &mut take, &wanted)
+                        }
+                        Scan::Keys(keys) => keys.walk(&view, &mut take),
+                    }
                 });
             drop(pacer);
             let recalled = is_recalled();

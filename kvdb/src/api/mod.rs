@@ -16,4 +16,5 @@ pub(crate) mod node;
 mod pacer;
 pub(crate) mod purge;
 pub(crate) mod repair;
+pub(crate) mod selection;
 pub(crate) mod watch;

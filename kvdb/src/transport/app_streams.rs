@@ -100,3 +100,11 @@ impl Streams {
         Err(std::io::Error::from(std::io::ErrorKind::TimedOut).into())
     }
 }
+
+/// Whether a peer responds that it does not speak the protocol. False if it is unreachable.
+pub async fn lacks_protocol(streams: &mut Streams, peer: PeerId, protocol: &'static str) -> bool {
+    matches!(
+        streams.negotiate(peer, protocol).await,
+        Err(libp2p_stream::OpenStreamError::UnsupportedProtocol(_))
+    )
+}

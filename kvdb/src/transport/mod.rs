@@ -23,7 +23,7 @@ mod throttle;
 mod twins;
 mod verifier;
 
-pub use app_streams::Streams;
+pub use app_streams::{Streams, lacks_protocol};
 pub use driver::spawn;
 pub(crate) use driver::spawn_with;
 pub use event_source::EventSource;

@@ -1,0 +1,92 @@
+//! Reads selected keys from one snapshot.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use crdt::{Key, View as _};
+use kvdb_proto::error::{ReadError, read_error};
+use kvdb_proto::list::{Entry, ListItem, value};
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::database::Database;
+use super::list_stream::{ListStream, Scan};
+use crate::clock::wall_time;
+use crate::store::RocksView;
+
+/// Keys to read as of one moment. The result has an item for each key that exists, in the order of `keys`.
+#[derive(Debug, Clone)]
+pub struct SelectedKeys {
+    /// The keys.
+    pub keys: Arc<[Key]>,
+    /// Omits values.
+    pub keys_only: bool,
+}
+
+impl SelectedKeys {
+    /// The whole result, or `None` if it exceeds `max_bytes`. May block on disk I/O.
+    ///
+    /// # Errors
+    /// As [`Database::get`].
+    pub fn read(
+        &self,
+        database: &Database,
+        max_bytes: usize,
+    ) -> Result<Option<Vec<ListItem>>, ReadError> {
+        let (mut items, mut bytes) = (Vec::new(), 0);
+        let mut take = |item: ListItem| {
+            bytes += item.bytes();
+            items.push(item);
+            bytes <= max_bytes
+        };
+        database.with_view(|view| self.walk(view, &mut take))?;
+        Ok((bytes <= max_bytes).then_some(items))
+    }
+
+    /// A result of any size, as a stream that keeps `slot` until it is dropped. Must be called within a tokio runtime.
+    ///
+    /// # Errors
+    /// The database is closed.
+    pub fn stream(
+        self,
+        database: Database,
+        slot: OwnedSemaphorePermit,
+    ) -> Result<ListStream, ReadError> {
+        let store = database.read(|store| Ok(store.clone()))?;
+        let source = (database.id(), Arc::clone(database.shared()));
+        let mut stream = ListStream::start(store, source, Scan::Keys(self), slot, None);
+        stream.database = Some(database);
+        Ok(stream)
+    }
+
+    /// Stops when `take` returns false. Expiry is judged by one time for all keys.
+    pub(super) fn walk(
+        &self,
+        view: &RocksView<'_>,
+        take: &mut impl FnMut(ListItem) -> bool,
+    ) -> Result<(), ReadError> {
+        let now = wall_time();
+        for key in self.keys.iter() {
+            let row = view.row(key).map_err(|error| read_error(&error))?;
+            let Some(winner) = row.winner(now) else {
+                continue;
+            };
+            let entry = Entry {
+                key: key.clone(),
+                value: if self.keys_only {
+                    Bytes::new()
+                } else {
+                    value(view, key, winner)?
+                },
+                len: winner.len,
+                dot: winner.dot,
+                stamp: winner.stamp,
+                expiry: winner.expiry,
+                siblings: row.visible(now).count(),
+            };
+            if !take(ListItem::Entry(entry)) {
+                break;
+            }
+        }
+        Ok(())
+    }
+}
