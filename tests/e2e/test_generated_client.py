@@ -4,6 +4,7 @@ import importlib
 import io
 import json
 import os
+import re
 import sys
 from pathlib import Path
 from typing import Any
@@ -35,5 +36,14 @@ def test_generated_client_puts_gets_lists_and_deletes(
     first = call("list_page", "default", prefix="/rack", limit=1)
     second = call("list_page", "default", prefix="/rack", after=first.next_)
     assert ([record.key for record in first.keys + second.keys], second.next_) == (["/rack/7", "/rack/8 é?"], None)
+    models = importlib.import_module("generated.models")
+    found, absent, invalid = call("get_many", "default", body=models.GetMany(["/rack/7", "/none", "/.."])).results
+    assert (found.found.value, type(absent), invalid.error.status) == ("/wA=", models.GetResultAbsent, 400)
+    writes = models.WriteMany([models.SingleWrite(models.BatchOp(put="/k", value="v"))])
+    assert call("write_many", "default", body=writes).results[0].written.dot
     assert call("delete", "default", "rack/7").dot
     assert call("status").conflicts["default"] == 0
+    # The generator leaves out a model that it cannot build, but keeps the imports of it.
+    for model in (tmp_path / "generated/models").glob("*.py"):
+        for name in re.findall(r"from \.\.models\.(\w+) import", model.read_text()):
+            assert model.with_stem(name).exists(), f"{model.name} needs {name}"

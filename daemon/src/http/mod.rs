@@ -22,6 +22,7 @@ mod server;
 mod stall;
 pub(crate) mod tls;
 mod trace;
+mod variants;
 
 pub use app::App;
 pub use server::Server;

@@ -120,6 +120,7 @@ pub(super) fn build(declared: impl IntoIterator<Item = Route>) -> OpenApiRouter 
     let bearer = SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer));
     let components = router.get_openapi_mut().components.get_or_insert_default();
     components.add_security_scheme(SECURITY_SCHEME, bearer);
+    super::variants::name_all(components);
     router
 }
 

@@ -44,6 +44,23 @@ fn document_is_self_contained_and_describes_every_operation() {
 }
 
 #[test]
+fn every_variant_of_an_enum_has_its_own_named_schema() {
+    let document = TestNode::start()
+        .send("GET", "/openapi.json", &[], b"")
+        .json();
+    let schemas = document["components"]["schemas"].as_object().unwrap();
+    for (name, schema) in schemas {
+        let variants = schema["oneOf"].as_array().map_or(&[][..], Vec::as_slice);
+        let names: BTreeSet<_> = variants
+            .iter()
+            .filter_map(|it| it["$ref"].as_str())
+            .collect();
+        assert_eq!(names.len(), variants.len(), "{name}: {schema}");
+    }
+    assert_eq!(schemas["GetResultAbsent"]["required"][0], "absent");
+}
+
+#[test]
 fn every_operation_needs_exactly_its_documented_scope() {
     let scopes = ["read", "write", "admin"];
     let tokens = scopes
