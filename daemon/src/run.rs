@@ -128,7 +128,7 @@ impl Daemon {
         let discovery = config.discovery;
         let bootstrap = config.bootstrap;
         let (quotas, anywhere) = (config.quotas, config.replace_by_name);
-        let redis = config.redis;
+        let (redis, origins) = (config.redis, config.allowed_origins);
         let config = config.base;
         want_files();
         // First what others may have taken, so that nothing is made in vain.
@@ -182,7 +182,8 @@ impl Daemon {
             &config.http,
             fleet.clone().zip(config.fleet.as_ref()),
             defaults,
-        );
+        )
+        .allow_origins(origins);
         app.limit_database_labels(database_labels);
         app.service.quotas.configure(&quotas);
         app.set_tokens(&config.http, require_tokens);

@@ -26,6 +26,7 @@ use crate::limits::MIN_TOKEN_BYTES;
 
 /// Replaces a secret in an error.
 pub(super) const HIDDEN: &str = "(hidden)";
+const WANTED_ORIGIN: &str = "must be an origin such as https://app.example.com";
 
 impl Settings {
     /// Applies defaults and validates the result.
@@ -90,6 +91,7 @@ impl Settings {
         }
         let config = DaemonConfig {
             tls: super::tls::resolve(&self.http, &mut faults),
+            allowed_origins: faults.parse_all(&self.http.allowed_origins, WANTED_ORIGIN),
             require_tokens: self.http.require_tokens.get(),
             redis: super::redis::resolve(self, &mut faults),
             base: Config {

@@ -54,6 +54,10 @@ settings! {
         /// Refuse clients without a token even if http.tokens is empty.
         /// Allows a non-loopback address with only the tokens from `kvdb token create`.
         require_tokens: bool, default(false);
+        /// Origins whose web pages may call the API (CORS).
+        /// Each is a scheme, a host and an optional port. The pages still need a token; if the API has
+        /// no tokens, they get full access.
+        allowed_origins: Vec<String>, default(Vec::new()), value_name("ORIGIN,...");
         /// PEM file with the server's certificate chain; enables HTTPS and HTTP/2.
         /// SIGHUP reloads the TLS files, the tokens and the log filter.
         tls_cert: PathBuf, value_name("FILE"), example(r#""server.pem""#);

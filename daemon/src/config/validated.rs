@@ -18,6 +18,7 @@ pub struct DaemonConfig {
     pub discovery: kvdb::DiscoveryOptions,
     pub(crate) tls: Option<super::TlsConfig>,
     pub(crate) require_tokens: bool,
+    pub(crate) allowed_origins: Vec<super::Origin>,
     pub(crate) redis: Option<super::RedisConfig>,
     /// Doubtful settings, to be logged at startup.
     pub warnings: Vec<String>,
@@ -41,6 +42,7 @@ impl From<Config> for DaemonConfig {
             discovery: kvdb::DiscoveryOptions::default(),
             tls: None,
             require_tokens: false,
+            allowed_origins: Vec::new(),
             redis: None,
             warnings: Vec::new(),
             log_format: super::LogFormat::default(),

@@ -12,8 +12,8 @@ use tracing::Instrument as _;
 
 use super::dispatch::dispatch;
 use super::response::{SERVED_BY, text_header};
-use super::{guard, member};
-use crate::config::{DatabaseDefaults, HttpConfig};
+use super::{cors, guard, member};
+use crate::config::{DatabaseDefaults, HttpConfig, Origin};
 use crate::problem::Problem;
 use crate::service::{Caller, Membership, Service, databases};
 
@@ -27,6 +27,7 @@ pub struct App {
     /// The listening address, which an open API accepts as `Host`.
     address: IpAddr,
     member_id: Option<HeaderValue>,
+    allowed_origins: Arc<[Origin]>,
 }
 
 impl App {
@@ -51,7 +52,14 @@ impl App {
             service,
             address: http.listen.ip(),
             member_id,
+            allowed_origins: Arc::default(),
         }
+    }
+
+    /// Lets the web pages of these origins call the API.
+    pub(crate) fn allow_origins(mut self, origins: Vec<Origin>) -> Self {
+        self.allowed_origins = origins.into();
+        self
     }
 
     /// Creates missing databases as soon as the fleet is ready. Does nothing on a standalone node.
@@ -73,11 +81,14 @@ impl App {
         }
     }
 
-    fn identify(&self, request: &Request<Body>) -> Result<Caller, Problem> {
+    fn identify(&self, request: &Request<Body>, is_listed: bool) -> Result<Caller, Problem> {
         let token = guard::bearer_token(request.headers());
         let caller = Caller::client(Arc::clone(&self.service), token);
         if caller.is_anonymous() {
-            guard::check_source(self.address, request.headers(), request.uri())?;
+            guard::check_host(self.address, request.headers(), request.uri())?;
+            if !is_listed {
+                guard::check_origin(self.address, request.headers())?;
+            }
         }
         Ok(caller)
     }
@@ -98,10 +109,18 @@ impl App {
                 .check_fleet(expected.to_str().ok().filter(|id| *id != "any"))
         });
         let fleet = fleet.transpose();
-        let caller = fleet.clone().and_then(|_| self.identify(&request));
-        let (route, mut response) = dispatch(caller, request, client)
-            .instrument(span.clone())
-            .await;
+        let origin = cors::listed_origin(&self.allowed_origins, request.headers());
+        let caller = fleet
+            .clone()
+            .and_then(|_| self.identify(&request, origin.is_some()));
+        let (route, mut response) =
+            if origin.is_some() && caller.is_ok() && cors::is_preflight(&request) {
+                ("preflight", cors::preflight())
+            } else {
+                dispatch(caller, request, client)
+                    .instrument(span.clone())
+                    .await
+            };
         let status = response.status().as_u16();
         let took = began.elapsed();
         self.service.metrics.request(route, status, took);
@@ -112,6 +131,9 @@ impl App {
         }
         if let Ok(Some(Some(id))) = fleet {
             headers.insert(FLEET, text_header(id));
+        }
+        if let Some(origin) = origin {
+            cors::share(origin, headers);
         }
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
         headers.insert(

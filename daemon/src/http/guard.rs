@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use axum::http::uri::Authority;
-use axum::http::{HeaderMap, Uri, header};
+use axum::http::{HeaderMap, HeaderName, Uri, header};
 
 use crate::problem::{Code, Problem};
 
@@ -13,20 +13,27 @@ pub(super) fn bearer_token(headers: &HeaderMap) -> Option<&str> {
     scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
 }
 
-/// Rejects DNS rebinding and cross-origin requests, by which a web page could reach a local node.
-pub(super) fn check_source(listen: IpAddr, headers: &HeaderMap, uri: &Uri) -> Result<(), Problem> {
-    let values = |name| {
-        let values = headers.get_all(name).iter();
-        values.map(|value| value.to_str().unwrap_or("?"))
-    };
-    let mut hosts = values(header::HOST).chain(uri.authority().map(Authority::as_str));
+fn values(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
+    let values = headers.get_all(name).iter();
+    values.map(|value| value.to_str().unwrap_or("?"))
+}
+
+/// Rejects DNS rebinding, by which a web page could reach a local node.
+pub(super) fn check_host(listen: IpAddr, headers: &HeaderMap, uri: &Uri) -> Result<(), Problem> {
+    let mut hosts = values(headers, header::HOST).chain(uri.authority().map(Authority::as_str));
     if !hosts.all(|host| is_local(listen, host)) {
         let detail = "Host must be localhost, 127.0.0.1 or [::1] unless the API requires tokens";
         return Err(Problem::new(Code::HostRefused, detail));
     }
-    let mut origins = values(header::ORIGIN).map(|origin| origin.split_once("://"));
+    Ok(())
+}
+
+/// Rejects the requests of web pages from other machines.
+pub(super) fn check_origin(listen: IpAddr, headers: &HeaderMap) -> Result<(), Problem> {
+    let mut origins = values(headers, header::ORIGIN).map(|origin| origin.split_once("://"));
     if !origins.all(|origin| origin.is_some_and(|(_, host)| is_local(listen, host))) {
-        let detail = "Origin must be this machine unless the API requires tokens";
+        let detail =
+            "Origin must be this machine or in http.allowed_origins unless the API requires tokens";
         return Err(Problem::new(Code::OriginRefused, detail));
     }
     Ok(())
@@ -57,7 +64,8 @@ mod tests {
     #[test]
     fn foreign_hosts_and_origins_are_rejected() {
         let code = |pairs: &[(&str, &str)]| {
-            check_source(LISTEN, &headers(pairs), &"/v1/status".parse().unwrap())
+            check_host(LISTEN, &headers(pairs), &"/v1/status".parse().unwrap())
+                .and_then(|()| check_origin(LISTEN, &headers(pairs)))
                 .err()
                 .map(|problem| problem.code)
         };
@@ -88,7 +96,7 @@ mod tests {
             assert_eq!(found, refused.then_some(Code::OriginRefused), "{origin}");
         }
         let absolute = "http://evil.example/v1/status".parse().unwrap();
-        assert!(check_source(LISTEN, &HeaderMap::new(), &absolute).is_err());
+        assert!(check_host(LISTEN, &HeaderMap::new(), &absolute).is_err());
     }
 
     #[test]

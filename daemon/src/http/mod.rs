@@ -8,6 +8,7 @@ mod charged;
 mod conditions;
 mod connection;
 mod console;
+mod cors;
 mod dispatch;
 mod guard;
 mod hangup;

@@ -5,6 +5,7 @@ mod budgets;
 mod floods;
 mod limits;
 mod operations;
+mod origins;
 mod private;
 mod process;
 mod revocation;
