@@ -5,7 +5,7 @@ use std::io::Read;
 use std::rc::Rc;
 
 use crdt::limits::MAX_KEY_BYTES;
-use saphyr_parser::{Event, Parser, ScalarStyle, ScanError, Span, StrInput};
+use granit_parser::{ErrorKind, Event, Parser, ScalarStyle, ScanError, Span, StrInput};
 
 use crate::collector::{Collector, Record, Stop};
 use crate::scanner::Scanner;
@@ -21,9 +21,13 @@ const NOT_NESTED: &str = "expected an object or array to flatten";
 
 fn check_depth(depth: usize, position: &Position) -> Result<(), ImportError> {
     if depth > MAX_DEPTH {
-        return Err(position.error(format!("the nesting exceeds {MAX_DEPTH} levels")));
+        return Err(too_deep(position));
     }
     Ok(())
+}
+
+fn too_deep(position: &Position) -> ImportError {
+    position.error(format!("the nesting exceeds {MAX_DEPTH} levels"))
 }
 
 /// A longer path is invalid anyway, so it is cut to keep deep nesting cheap.
@@ -103,74 +107,91 @@ struct Yaml<'a, 'b, 'c> {
 
 pub(crate) fn read_yaml(text: &str, out: &mut Collector<'_>) -> Result<(), Stop> {
     out.report.format = Some(Format::Yaml);
+    // Where the specification and libyaml differ, the tools that wrote and read the file follow libyaml.
+    let options = granit_parser::options! {
+        strict_indentation: false,
+        block_scalar_eof_without_line_feed: true,
+    };
     let mut yaml = Yaml {
-        parser: Parser::new_from_str(text),
+        parser: Parser::new_from_str_with_options(text, options),
         anchors: BTreeMap::new(),
         size: (0, 0),
         out,
     };
-    loop {
-        match yaml.event()? {
-            (Event::StreamEnd, _) => return Ok(()),
-            (Event::DocumentStart(_), _) => match yaml.node(0)? {
-                Some((Node::Scalar(text), line)) if !text.is_empty() => {
-                    return Err(Position::Line(line).error(NOT_NESTED).into());
-                }
-                None | Some((Node::Scalar(_), _)) => {}
-                Some((root, line)) => {
-                    // Checked first, so that an oversized document writes nothing.
-                    yaml.measure(&root, line, 0)?;
-                    yaml.flatten(&root, "", line)?;
-                }
-            },
-            _ => {}
+    while let Some((event, _)) = yaml.event()? {
+        if !matches!(event, Event::DocumentStart { .. }) {
+            continue;
+        }
+        match yaml.node(0)? {
+            Some((Node::Scalar(text), line)) if !text.is_empty() => {
+                return Err(Position::Line(line).error(NOT_NESTED).into());
+            }
+            None | Some((Node::Scalar(_), _)) => {}
+            Some((root, line)) => {
+                // Checked first, so that an oversized document writes nothing.
+                yaml.measure(&root, line, 0)?;
+                yaml.flatten(&root, "", line)?;
+            }
         }
     }
+    Ok(())
 }
 
 impl<'a> Yaml<'a, '_, '_> {
-    fn event(&mut self) -> Result<(Event<'a>, Span), ImportError> {
+    fn event(&mut self) -> Result<Option<(Event<'a>, Span)>, ImportError> {
         let invalid = |error: ScanError| {
-            Position::Line(error.marker().line() as u64)
-                .error(format!("invalid YAML: {}", error.info()))
+            let position = Position::Line(error.marker().line() as u64);
+            match error.kind() {
+                // The parser looks ahead, so its own limit can come first.
+                ErrorKind::RecursionLimitExceeded => too_deep(&position),
+                _ => position.error(format!("invalid YAML: {}", error.info())),
+            }
         };
-        let end = Ok((Event::StreamEnd, Span::default()));
-        self.parser.next_event().unwrap_or(end).map_err(invalid)
+        self.parser.next_event().transpose().map_err(invalid)
     }
 
     /// Reads a node and its line, or the end of the enclosing collection.
     fn node(&mut self, depth: usize) -> Result<Option<(Node, u64)>, ImportError> {
-        let (event, span) = self.event()?;
+        let Some((event, span)) = self.event()? else {
+            return Ok(None);
+        };
         let line = span.start.line() as u64;
         let position = Position::Line(line);
         check_depth(depth, &position)?;
         self.grow(1, 0, line)?;
         let (node, anchor, tag) = match event {
-            Event::Alias(anchor) => {
+            Event::Alias { anchor_id, .. } => {
                 let recursive = || position.error("the alias refers to its own parent");
                 (
-                    self.anchors.get(&anchor).ok_or_else(recursive)?.clone(),
+                    self.anchors.get(&anchor_id).ok_or_else(recursive)?.clone(),
                     0,
                     None,
                 )
             }
-            // The parser spells a missing value as `~`.
-            Event::Scalar(_, ScalarStyle::Plain, anchor, tag) if span.is_empty() => {
-                (Node::Scalar("".into()), anchor, tag)
+            Event::Scalar {
+                value,
+                style,
+                anchor_id,
+                tag,
+                ..
+            } => {
+                // The parser spells a missing value as `~`.
+                let is_missing = matches!(style, ScalarStyle::Plain { .. }) && span.is_empty();
+                let text = if is_missing { "" } else { &value };
+                (Node::Scalar(text.into()), anchor_id, tag)
             }
-            Event::Scalar(text, _, anchor, tag) => (Node::Scalar(text.into()), anchor, tag),
-            Event::MappingStart(anchor, tag) => (self.mapping(depth)?, anchor, tag),
-            Event::SequenceStart(anchor, tag) => {
+            Event::MappingStart { anchor_id, tag, .. } => (self.mapping(depth)?, anchor_id, tag),
+            Event::SequenceStart { anchor_id, tag, .. } => {
                 let mut children = Vec::new();
                 while let Some((node, line)) = self.node(depth + 1)? {
                     let name = children.len().to_string().into();
                     children.push(Child { name, line, node });
                 }
-                (Node::Sequence(children.into()), anchor, tag)
+                (Node::Sequence(children.into()), anchor_id, tag)
             }
             _ => return Ok(None),
         };
-        if tag.is_some_and(|tag| !tag.is_yaml_core_schema() || tag.suffix == "binary") {
+        if tag.is_some_and(|tag| !tag.is_yaml_core_schema()) {
             self.out.report.note(
                 &position,
                 "YAML tag ignored; its value is stored as written",
@@ -185,12 +206,14 @@ impl<'a> Yaml<'a, '_, '_> {
     /// Applies `<<` merges, which yield to the mapping's own keys and to earlier merges.
     fn mapping(&mut self, depth: usize) -> Result<Node, ImportError> {
         let (mut children, mut merged) = (Vec::new(), Vec::new());
-        while let Some((name, line)) = self.node(depth + 1)? {
+        while let is_merge = self.is_at_merge_key()
+            && let Some((name, line)) = self.node(depth + 1)?
+        {
             let invalid = |cause| Err(Position::Line(line).error(cause));
             let (Node::Scalar(name), Some((node, _))) = (name, self.node(depth + 1)?) else {
                 return invalid("a key must be a scalar");
             };
-            if &*name != "<<" {
+            if !is_merge {
                 children.push(Child { name, line, node });
                 continue;
             }
@@ -213,6 +236,14 @@ impl<'a> Yaml<'a, '_, '_> {
                 .filter(|it| names.insert(Rc::clone(&it.name))),
         );
         Ok(Node::Mapping(children.into()))
+    }
+
+    /// A quoted `"<<"` is an ordinary key.
+    fn is_at_merge_key(&mut self) -> bool {
+        let next = self.parser.peek().and_then(Result::ok);
+        next.is_some_and(|(event, _)| {
+            matches!(event.scalar(), Some(("<<", ScalarStyle::Plain { .. })))
+        })
     }
 
     fn grow(&mut self, nodes: usize, bytes: usize, line: u64) -> Result<(), ImportError> {

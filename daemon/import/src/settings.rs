@@ -3,30 +3,20 @@
 //! The `dotenvy` crate would expand variables from the importer's own environment, and `java-properties` rejects surrogate pairs.
 
 use crate::collector::{Collector, Record, Stop};
-use crate::{Format, Position};
+use crate::{Format, ImportError, Position};
 
-/// A line number, and the name and value that start there.
-type Setting = (u64, Result<(String, String), &'static str>);
+/// A line number, and the name and value that start there. `None` is a name without a value.
+type Setting = (u64, Result<Option<(String, String)>, &'static str>);
 
 const BLANK: [char; 3] = [' ', '\t', '\x0c'];
 
-/// `text` has only LF line ends. Without a format, both must give the same result, or only one may be valid.
+/// `text` has only LF line ends.
 pub(crate) fn read(
     text: &str,
     format: Option<Format>,
     out: &mut Collector<'_>,
 ) -> Result<(), Stop> {
-    let format = match format {
-        Some(format) => format,
-        None if env(text).any(|(_, setting)| setting.is_err()) => Format::Properties,
-        None => {
-            if let Some(((line, _), _)) = env(text).zip(properties(text)).find(|(a, b)| a != b) {
-                let cause = "this line means different things in .env and .properties files; pass --format env or --format properties";
-                return Err(Position::Line(line).error(cause).into());
-            }
-            Format::Env
-        }
-    };
+    let format = format.map_or_else(|| detect(text), Ok)?;
     out.report.format = Some(format);
     let settings: &mut dyn Iterator<Item = Setting> = match format {
         Format::Env => &mut env(text),
@@ -34,7 +24,10 @@ pub(crate) fn read(
     };
     for (line, setting) in settings {
         let position = Position::Line(line);
-        if let Ok((name, value)) = &setting {
+        if setting == Ok(None) {
+            out.report.note(&position, "name without a value skipped");
+        }
+        if let Ok(Some((name, value))) = &setting {
             let is_quoted = value.len() > 1 && value.starts_with('"') && value.ends_with('"');
             let doubts = [
                 (
@@ -54,10 +47,51 @@ pub(crate) fn read(
                 out.report.note(&position, doubt);
             }
         }
-        let record = setting.map(|(key, value)| Some(Record::new(key, value.into())));
+        let record = setting.map(|it| it.map(|(key, value)| Record::new(key, value.into())));
         out.push(&position, record.map_err(str::to_owned))?;
     }
     Ok(())
+}
+
+/// Almost any text is valid as properties, so an error in a `.env` file is no evidence. Each line must mean the same in both
+/// formats, unless it is a `!` comment or a plain `name: value`.
+fn detect(text: &str) -> Result<Format, ImportError> {
+    let mut format = Format::Env;
+    for (line, number) in text.split('\n').zip(1..) {
+        let as_env = env(line).next().map(|(_, setting)| setting);
+        let as_properties = properties(line).next().map(|(_, setting)| setting);
+        match (as_env, as_properties) {
+            (a, b) if a == b => {}
+            (Some(Err(_)), None) => format = Format::Properties,
+            (Some(Err(_)), Some(Ok(Some((name, value))))) if is_plain_pair(line, &name, &value) => {
+                format = Format::Properties;
+            }
+            _ => {
+                let cause = "this line means different things in .env and .properties files; pass --format env or --format properties";
+                return Err(Position::Line(number).error(cause));
+            }
+        }
+    }
+    Ok(format)
+}
+
+/// Whether the line is `name: value`, without the quotes or comment that the `.env` dialects with colons would remove.
+fn is_plain_pair(line: &str, name: &str, value: &str) -> bool {
+    let parts = line.split_once(':').map(|(a, b)| (a.trim(), b.trim()));
+    parts == Some((name, value)) && !value.starts_with(['"', '\'']) && !value.contains('#')
+}
+
+/// The text before a comment.
+fn uncommented(text: &str) -> &str {
+    let mut comments = text.match_indices('#').map(|(at, _)| text.split_at(at).0);
+    comments
+        .find(|before| before.ends_with(BLANK))
+        .unwrap_or(text)
+}
+
+/// Whether only blanks or a comment remain.
+fn is_end(rest: &str) -> bool {
+    matches!(rest.trim_start().chars().next(), None | Some('#'))
 }
 
 fn env(text: &str) -> impl Iterator<Item = Setting> {
@@ -75,18 +109,21 @@ fn env(text: &str) -> impl Iterator<Item = Setting> {
 fn env_setting<'a>(
     line: &'a str,
     more: &mut dyn Iterator<Item = &'a str>,
-) -> Result<(String, String), &'static str> {
+) -> Result<Option<(String, String)>, &'static str> {
     const EXPECTED: &str = "expected NAME=value";
+    let is_name = |name: &str| name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
+    // Compose takes the value of such a name from its own environment.
+    if matches!(words(uncommented(line))[..], [name] | ["export", name] if is_name(name)) {
+        return Ok(None);
+    }
     let (name, rest) = line.split_once('=').ok_or(EXPECTED)?;
-    let name = match name.split_whitespace().take(3).collect::<Vec<_>>()[..] {
+    let name = match words(name)[..] {
         [name] | ["export", name] if !name.contains([':', '\\', '"', '\'', '!']) => name.to_owned(),
         _ => return Err(EXPECTED),
     };
     let mut chars = rest.trim_start().chars();
     let Some(quote @ ('"' | '\'')) = chars.next() else {
-        let mut comments = rest.match_indices('#').map(|(at, _)| rest.split_at(at).0);
-        let value = comments.find(|before| before.ends_with(BLANK));
-        return Ok((name, value.unwrap_or(rest).trim().to_owned()));
+        return Ok(Some((name, uncommented(rest).trim().to_owned())));
     };
     let mut value = String::new();
     loop {
@@ -103,13 +140,27 @@ fn env_setting<'a>(
                 Some(c @ ('"' | '\\' | '$')) => value.push(c),
                 other => value.extend(['\\'].into_iter().chain(other)),
             },
+            // In a shell, `'C:\'` ends with the backslash. Where that reading fails, it is an escape, as in python-dotenv.
+            Some('\\')
+                if chars
+                    .as_str()
+                    .strip_prefix(quote)
+                    .is_some_and(|rest| !is_end(rest)) =>
+            {
+                value.extend(chars.next());
+            }
             Some(c) => value.push(c),
         }
     }
-    match chars.as_str().trim_start().chars().next() {
-        None | Some('#') => Ok((name, value)),
-        Some(_) => Err("unexpected text after the closing quote"),
+    if !is_end(chars.as_str()) {
+        return Err("unexpected text after the closing quote");
     }
+    Ok(Some((name, value)))
+}
+
+/// Up to three words, which is enough to tell `NAME` and `export NAME` from other text.
+fn words(text: &str) -> Vec<&str> {
+    text.split_whitespace().take(3).collect()
 }
 
 /// Follows `java.util.Properties.load`.
@@ -142,7 +193,9 @@ fn properties(text: &str) -> impl Iterator<Item = Setting> {
         let setting = unescape(name).zip(unescape(value));
         Some((
             number,
-            setting.ok_or("invalid \\u escape; write a backslash as \\\\"),
+            setting
+                .map(Some)
+                .ok_or("invalid \\u escape; write a backslash as \\\\"),
         ))
     })
 }

@@ -282,7 +282,7 @@ fn import_file(name: &str, input: &str) -> Vec<String> {
 #[test]
 fn env_files_follow_shell_quoting_without_expansion() {
     let input =
-        "# x\nexport A=1 # x\nB = a#b\nC='\\n #'\nD=\"1\\n\\\"\r\n2\" # x\nE=${A}\nF=\nG\nH='x";
+        "# x\nexport A=1 # x\nB = a#b\nC='\\n #'\nD=\"1\\n\\\"\r\n2\" # x\nE=${A}\nF=\nG g\nH='x";
     let expected = [
         "/A=1",
         "/B=a#b",
@@ -311,7 +311,63 @@ fn properties_follow_java() {
         "error: line 8: invalid \\u escape; write a backslash as \\\\",
     ];
     assert_eq!(import_file("x.properties", input), expected);
-    assert_eq!(import(input), expected);
+    assert_eq!(import("! x\na=1\nb: x y\n"), ["/a=1", "/b=x y"]);
+}
+
+#[test]
+fn env_file_without_a_telling_name_is_never_read_as_properties() {
+    for (input, line) in [
+        ("HOST=db # primary\nPASS='s3cret'\nDEBUG\n", 1),
+        ("export A=1\nexport B=2\nunset C\n", 1),
+        ("A=1\nunset C\n", 2),
+        ("A=1\nDEBUG\n", 2),
+        ("A=1\nB='open\n", 2),
+        ("A=1\nB: 'x'\n", 2),
+        ("A: 1\nB=x # y\n", 2),
+    ] {
+        let error = format!("error: line {line}: this line means different things");
+        for lines in [import(input), import_file("settings.sh", input)] {
+            assert!(
+                lines.len() == 1 && lines[0].starts_with(&error),
+                "{input}: {lines:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn env_files_may_have_bare_names_and_escaped_single_quotes() {
+    assert_eq!(
+        import_file(".env", "DEBUG\nA='it\\'s'\nB='C:\\' # x\nexport A # a=b\n"),
+        [
+            "/A=it's",
+            "/B=C:\\",
+            "line 1: name without a value skipped (and 1 more)"
+        ]
+    );
+}
+
+#[test]
+fn yaml_is_read_as_compose_and_pyyaml_read_it() {
+    let cases: &[(&str, &[&str])] = &[
+        (
+            "check:\n  test: [\n    \"CMD\",\n    \"true\",\n  ]\n",
+            &["/check/test/0=CMD", "/check/test/1=true"],
+        ),
+        ("a:\n  b: {\n  'c': 'x\n  y'\n  }\n", &["/a/b/c=x y"]),
+        ("\"<<\": {a: 1}\nb: <<\n", &["/<</a=1", "/b=<<"]),
+        ("a: |\n  x\nb: |\n  y", &["/a=x\n", "/b=y"]),
+        (
+            "a: &a\nb: *a\nc: !!str\nd: ''\n",
+            &["/a=", "/b=", "/c=", "/d="],
+        ),
+    ];
+    for (input, expected) in cases {
+        assert_eq!(
+            import_with(input, |options| options.flatten = true),
+            *expected
+        );
+    }
 }
 
 #[test]
