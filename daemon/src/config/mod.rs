@@ -1,6 +1,7 @@
 //! Configuration: [`Settings`] from the file, environment and flags resolve to a validated [`DaemonConfig`].
 
 mod bootstrap;
+mod chain;
 mod compat;
 mod faults;
 mod fleet;

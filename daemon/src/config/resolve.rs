@@ -90,7 +90,7 @@ impl Settings {
             network.bootstrap.extend(seeds.map(|Seed(address)| address));
         }
         let config = DaemonConfig {
-            tls: super::tls::resolve(&self.http, &mut faults),
+            tls: super::tls::resolve(&self.http, &mut faults, &mut warnings),
             allowed_origins: faults.parse_all(&self.http.allowed_origins, WANTED_ORIGIN),
             require_tokens: self.http.require_tokens.get(),
             redis: super::redis::resolve(self, &mut faults),

@@ -14,6 +14,7 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::sign::SingleCertAndKey;
 use sha2::{Digest as _, Sha256};
 
+use super::chain::{Certificate, Chain};
 use super::faults::Faults;
 use super::schema::Http;
 
@@ -23,9 +24,8 @@ type Loaded<T> = Result<T, Box<dyn std::error::Error>>;
 pub(crate) struct TlsConfig {
     pub(crate) server: Arc<ServerConfig>,
     pub(crate) clients: Arc<dyn ClientCertVerifier>,
-    /// When the server's certificate is valid, in Unix seconds.
-    pub(crate) validity: Range<i64>,
-    /// The same for the client CA that expires first.
+    pub(crate) chain: Chain,
+    /// When the client CA that expires first is valid, in Unix seconds.
     pub(crate) client_ca_validity: Option<Range<i64>>,
     pub(crate) files: TlsFiles,
     /// The [`TlsFiles::digest`] from before they were loaded.
@@ -39,7 +39,11 @@ pub(crate) struct TlsFiles {
     client_ca: Option<PathBuf>,
 }
 
-pub(super) fn resolve(http: &Http, faults: &mut Faults) -> Option<TlsConfig> {
+pub(super) fn resolve(
+    http: &Http,
+    faults: &mut Faults,
+    warnings: &mut Vec<String>,
+) -> Option<TlsConfig> {
     let (Some(certificate), Some(key)) = (&http.tls_cert.given, &http.tls_key.given) else {
         for setting in [&http.tls_cert, &http.tls_key, &http.tls_client_ca] {
             if let Some(path) = &setting.given {
@@ -61,10 +65,13 @@ pub(super) fn resolve(http: &Http, faults: &mut Faults) -> Option<TlsConfig> {
         Some(path) if files.verifier().is_err() => (&http.tls_client_ca, path),
         _ => (&http.tls_cert, certificate),
     };
-    files
-        .load()
+    let loaded = files.load();
+    let config = loaded
         .map_err(|error| faults.add(setting, path.display(), error))
-        .ok()
+        .ok()?;
+    // Not a fault, because a node that clients reject still replicates.
+    warnings.extend(config.chain.defect());
+    Some(config)
 }
 
 impl TlsFiles {
@@ -94,12 +101,14 @@ impl TlsFiles {
     pub(crate) fn load(&self) -> Loaded<TlsConfig> {
         let (digest, clients) = (self.digest(), self.verifier()?);
         let identity = read_identity(&self.certificate, &self.key)?;
-        let validity = validity_of(identity.end_entity_cert()?)?;
+        let own = identity.end_entity_cert()?.clone().into_owned();
+        let others = identity.cert.iter().skip(1).flat_map(Certificate::parse);
+        let chain = Chain::new(Certificate::parse(&own)?, others.collect());
         let mut authorities = Vec::new();
         if let Some(path) = &self.client_ca {
             for authority in CertificateDer::pem_slice_iter(&std::fs::read(path)?) {
                 // rustls trusts a CA whatever its dates, even unreadable ones.
-                authorities.extend(validity_of(&authority?));
+                authorities.extend(Certificate::parse(&authority?).map(|it| it.validity));
             }
         }
         let mut server = ServerConfig::builder_with_provider(default_provider().into())
@@ -110,16 +119,10 @@ impl TlsFiles {
         Ok(TlsConfig {
             server: server.into(),
             clients,
-            validity,
+            chain,
             client_ca_validity: authorities.into_iter().min_by_key(|it| it.end),
             files: self.clone(),
             digest,
         })
     }
-}
-
-fn validity_of(certificate: &CertificateDer<'_>) -> Loaded<Range<i64>> {
-    let (_, certificate) = x509_parser::parse_x509_certificate(certificate)?;
-    let validity = certificate.validity();
-    Ok(validity.not_before.timestamp()..validity.not_after.timestamp())
 }

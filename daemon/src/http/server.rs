@@ -88,7 +88,10 @@ impl Server {
     /// Applies new certificates, tokens and quotas, or nothing.
     pub(crate) fn reload(&self, config: &DaemonConfig) -> Result<(), String> {
         match (&self.tls, &config.tls) {
-            (Some(current), Some(new)) => drop(current.send_replace(new.clone())),
+            (Some(current), Some(new)) => {
+                new.chain.check_replaces(&current.borrow().chain)?;
+                current.send_replace(new.clone());
+            }
             (None, None) => {}
             _ => return Err("turning TLS on or off needs a restart".to_owned()),
         }

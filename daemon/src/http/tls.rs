@@ -19,6 +19,7 @@ use crate::config::TlsConfig;
 use crate::limits::{HEAD_TIMEOUT, MAX_BATCH_BODY_BYTES, MONITOR_INTERVAL};
 use crate::problem::Problem;
 use crate::service::Service;
+use crate::service::certificates::Certificates;
 
 /// The first byte of a TLS connection.
 const HANDSHAKE_RECORD: u8 = 22;
@@ -61,41 +62,59 @@ pub(super) async fn serve(
     }
 }
 
-/// Loads the files again whenever they have changed, and tells the service when the certificates expire.
+/// Loads the files again whenever they have changed, and tells the service about the state of the certificates.
 pub(super) async fn renew(config: watch::Sender<TlsConfig>, service: &Service) -> Infallible {
-    let (mut seen, mut tried) = (None, None);
+    let (mut seen, mut refusal) = (None, None);
     loop {
         let current = config.borrow().clone();
-        *service.certificate.lock() = Some(current.validity);
-        *service.client_ca.lock() = current.client_ca_validity;
+        *service.certificates.lock() = Certificates {
+            own: Some(current.chain.validity()),
+            intermediate: current.chain.intermediate_validity(),
+            client_ca: current.client_ca_validity.clone(),
+            defect: current.chain.defect(),
+            refusal: refusal.clone(),
+        };
         sleep(MONITOR_INTERVAL).await;
-        let files = current.files.clone();
+        let (files, loaded) = {
+            let current = config.borrow();
+            (current.files.clone(), current.digest)
+        };
         let digest = spawn_blocking(move || files.digest()).await.ok();
         // A renewal replaces the files one by one, so they must first stay unchanged for an interval.
-        if std::mem::replace(&mut seen, digest) != digest
-            || [tried, Some(current.digest)].contains(&digest)
-        {
+        if std::mem::replace(&mut seen, digest) != digest {
             continue;
         }
-        let loaded =
-            spawn_blocking(move || current.files.load().map_err(|error| error.to_string())).await;
-        match loaded.unwrap_or_else(|error| Err(error.to_string())) {
-            // SIGHUP may have named other files meanwhile.
-            Ok(new) if new.files != config.borrow().files => {}
-            Ok(new) => {
-                config.send_replace(new);
-                tried = None;
-                tracing::info!("loaded the changed TLS files");
-            }
-            Err(error) => {
-                tried = digest;
-                tracing::error!(
-                    error,
-                    "cannot load the changed TLS files; still using the old ones"
-                );
-            }
+        if digest == Some(loaded) {
+            refusal = None;
+            continue;
         }
+        // Refused files are tried again, because time can make them valid, or the old ones invalid.
+        let error = replace(&config).await.err();
+        if let Some(error) = error.as_ref().filter(|_| error != refusal) {
+            tracing::error!(
+                error,
+                "cannot load the changed TLS files; still using the old ones"
+            );
+        }
+        refusal = error;
     }
+}
+
+async fn replace(config: &watch::Sender<TlsConfig>) -> Result<(), String> {
+    let current = config.borrow().clone();
+    let load = move || {
+        let new = current.files.load().map_err(|error| error.to_string())?;
+        new.chain.check_replaces(&current.chain).map(|()| new)
+    };
+    let new = spawn_blocking(load)
+        .await
+        .map_err(|error| error.to_string())??;
+    // SIGHUP may have named other files meanwhile.
+    if new.files == config.borrow().files {
+        config.send_replace(new);
+        tracing::info!("loaded the changed TLS files");
+    }
+    Ok(())
 }
 
 async fn handshake(

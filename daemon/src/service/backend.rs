@@ -1,7 +1,6 @@
 //! The state that operations share, and the lookup of local replicas in either mode.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -14,6 +13,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 
 use super::budget::Budget;
+use super::certificates::Certificates;
 use super::errors::{blocking, in_database};
 use super::metrics::Metrics;
 use super::quota::Quotas;
@@ -32,10 +32,7 @@ pub(crate) struct Service {
     pub(crate) metrics: Metrics,
     pub(crate) budget: Budget,
     pub(crate) quotas: Quotas,
-    /// When the server's certificate is valid, in Unix seconds.
-    pub(crate) certificate: Mutex<Option<Range<i64>>>,
-    /// The same for the client CA that expires first.
-    pub(crate) client_ca: Mutex<Option<Range<i64>>>,
+    pub(crate) certificates: Mutex<Certificates>,
     /// Signals that a new listing or watch needs the slot of a stalled one.
     pub(crate) demand: StreamDemand,
     pub(super) node: Node,
@@ -89,8 +86,7 @@ impl Service {
             metrics: Metrics::new(),
             budget: Budget::new(file_limit()),
             quotas: Quotas::default(),
-            certificate: Mutex::default(),
-            client_ca: Mutex::default(),
+            certificates: Mutex::default(),
             demand: demand.unwrap_or_default(),
             id: node.peer_id(),
             node,

@@ -7,6 +7,7 @@
 mod auth;
 mod backend;
 pub(crate) mod budget;
+pub(crate) mod certificates;
 mod credential;
 mod dag;
 pub(crate) mod databases;

@@ -1,7 +1,6 @@
 //! Adds the daemon's own problems to the node's health.
 
 use std::convert::Infallible;
-use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
 
 use kvdb::health::Reason;
@@ -9,13 +8,9 @@ use strum::VariantArray as _;
 
 use super::backend::{Service, file_limit};
 use super::budget::{Budget, Resource};
-use super::credential::unix_ms;
 use crate::limits::MONITOR_INTERVAL;
 
-/// How long before its expiry a certificate is reported, unless that is over a fifth of its lifetime.
-const EXPIRY_NOTICE_SECONDS: i64 = 14 * 24 * 3_600;
-
-type Finding = (Reason, String);
+pub(super) type Finding = (Reason, String);
 
 /// Also keeps trying to give a fleet its id.
 pub(crate) async fn run(service: &Service) -> Infallible {
@@ -34,13 +29,11 @@ async fn report(service: &Service) -> Infallible {
     loop {
         let founding = service.check_founding(&mut unconfirmed).await;
         let open = kvdb::task::spawn_blocking(open_files).await.ok().flatten();
-        let validity = service.certificate.lock().clone();
-        let authority = service.client_ca.lock().clone();
+        let certificates = service.certificates.lock().clone();
+        // A node has one condition for each reason.
         let findings = [
-            // A node has one condition for each reason.
-            validity
-                .and_then(certificate)
-                .or_else(|| client_ca(authority?)),
+            certificates.expired(),
+            certificates.warning(),
             open.and_then(descriptors),
             overload(&service.budget),
             founding,
@@ -69,36 +62,6 @@ fn descriptors(open: usize) -> Option<Finding> {
         )
     };
     (open >= limit - limit / 10).then(|| (Reason::DescriptorsLow, message()))
-}
-
-/// The reason and a description, if a certificate has expired or soon will.
-fn expiry(validity: Range<i64>) -> Option<Finding> {
-    let left = validity.end - i64::try_from(unix_ms() / 1_000).ok()?;
-    Some(match left {
-        ..0 => (Reason::CertificateExpired, "has expired".to_owned()),
-        _ if left > EXPIRY_NOTICE_SECONDS.min((validity.end - validity.start) / 5) => return None,
-        _ => (
-            Reason::CertificateExpiring,
-            format!("expires within {} h", left / 3_600 + 1),
-        ),
-    })
-}
-
-fn certificate(validity: Range<i64>) -> Option<Finding> {
-    let (reason, state) = expiry(validity)?;
-    let message = format!(
-        "the certificate in http.tls_cert {state}; replace its files, which load by themselves"
-    );
-    Some((reason, message))
-}
-
-/// Only ever a warning, because the node keeps serving the clients of an expired CA.
-fn client_ca(validity: Range<i64>) -> Option<Finding> {
-    let (_, state) = expiry(validity)?;
-    let message = format!(
-        "a CA in http.tls_client_ca {state}, and stays trusted while it is in the file; renew or remove it"
-    );
-    Some((Reason::CertificateExpiring, message))
 }
 
 fn overload(budget: &Budget) -> Option<Finding> {

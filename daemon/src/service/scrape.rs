@@ -105,7 +105,8 @@ fn requests(metrics: &Metrics, out: &mut Scrape) {
 
 async fn process(service: &Service, out: &mut Scrape) -> Result<(), Problem> {
     let open = super::blocking(|| Ok(super::monitor::open_files())).await?;
-    let expiry = service.certificate.lock().as_ref().map(|it| it.end.max(0));
+    let certificates = service.certificates.lock().clone();
+    let expiry = certificates.chain_expiry().map(|at| at.max(0));
     out.metric("file_descriptors", "Open file descriptors, and their limit")
         .by(
             "kind",
@@ -118,7 +119,7 @@ async fn process(service: &Service, out: &mut Scrape) -> Result<(), Problem> {
         "When a TLS certificate expires",
     )
     .by("listener", expiry.map(|at| ("http", at)));
-    let expiry = service.client_ca.lock().as_ref().map(|it| it.end.max(0));
+    let expiry = certificates.client_ca.map(|it| it.end.max(0));
     out.metric(
         "client_ca_expiry_timestamp_seconds",
         "When the first client CA expires",

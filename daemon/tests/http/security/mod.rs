@@ -8,6 +8,7 @@ mod operations;
 mod origins;
 mod private;
 mod process;
+mod renewal;
 mod revocation;
 mod tls;
 mod tokens;
