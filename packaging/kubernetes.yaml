@@ -36,9 +36,10 @@ metadata:
 spec:
   serviceName: kvdb-peers
   replicas: 3
-  # No node is ready before a quorum runs. Updates still go one pod at a time.
+  # No node is ready before a quorum runs.
   podManagementPolicy: Parallel
-  minReadySeconds: 10
+  # With that policy, a rolling update would stop a pod while another is down. Evict the pods instead.
+  updateStrategy: {type: OnDelete}
   selector:
     matchLabels: {app.kubernetes.io/name: kvdb}
   template:
