@@ -202,3 +202,18 @@ tests:
           - exp_labels: { instance: bad, reason: clock_skew, severity: warning }
             exp_annotations:
               summary: "The clock of bad differs from the other nodes'; synchronize it."
+
+  - interval: 1m
+    input_series:
+      - { series: 'kvdb_quota_used_bytes{instance="a",database="good"}', values: "89x10" }
+      - { series: 'kvdb_quota_limit_bytes{instance="a",database="good"}', values: "100x10" }
+      - { series: 'kvdb_quota_used_bytes{instance="a",database="bad"}', values: "91x10" }
+      - { series: 'kvdb_quota_limit_bytes{instance="a",database="bad"}', values: "100x10" }
+    alert_rule_test:
+      - { alertname: KvdbQuotaLow, eval_time: 4m }
+      - alertname: KvdbQuotaLow
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { instance: a, database: bad, severity: warning }
+            exp_annotations:
+              summary: "bad uses over 90% of its quota on a; delete keys, or raise store.quotas_mib."

@@ -83,6 +83,13 @@ groups:
         annotations:
           summary: "The clock of {{ $labels.instance }} differs from the other nodes'; synchronize it."
 
+      - alert: KvdbQuotaLow
+        expr: kvdb_quota_used_bytes / kvdb_quota_limit_bytes >= 0.9
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.database }} uses over 90% of its quota on {{ $labels.instance }}; delete keys, or raise store.quotas_mib."
+
       - alert: KvdbDiskLow
         expr: kvdb_disk_free_bytes / kvdb_disk_total_bytes < 0.1
         for: 5m

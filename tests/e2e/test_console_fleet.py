@@ -148,3 +148,13 @@ def test_token_page_creates_and_revokes(page: Page, cluster: Cluster) -> None:
     button(page, "Revoke").click()
     button(page.get_by_role("dialog"), "Revoke").click()
     wait_until(lambda: client.get("/app/k").status_code == 401)
+
+
+def test_overview_shows_quotas(page: Page, cluster: Cluster) -> None:
+    node = cluster.add()
+    node.flags += ["--single", "--store-quotas-mib", "default=1,shpo=1"]
+    node.start()
+    wait_until(lambda: node.request("PUT", "keys/k", data=bytes(950_000)).ok)
+    visit(page, node)
+    expect(region(page, "Quotas").get_by_role("row", name="default")).to_contain_text("90%")
+    expect(region(page, "Quotas").get_by_role("row", name="shpo")).to_contain_text("no such database")

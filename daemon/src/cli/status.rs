@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use kvdb_client::api::{Directory, OpenDatabase, Status, StatusResponse};
+use kvdb_client::api::{Directory, OpenDatabase, Quota, Status, StatusResponse};
 
 use super::args::ShowArgs;
 use super::failure::Failure;
@@ -46,6 +46,7 @@ fn for_pipe(response: &StatusResponse) -> Result<(), Failure> {
     print_lines(status.peers.iter().map(peer_line))?;
     status.health.iter().for_each(health::note_problems);
     conflicts(response).for_each(note);
+    unused_quotas(response).for_each(note);
     Ok(())
 }
 
@@ -63,6 +64,7 @@ fn for_terminal(response: &StatusResponse, names: &Names) -> Result<(), Failure>
         .is_none_or(|it| it.conditions.is_empty());
     problems.extend(readiness(status, unexplained));
     problems.extend(conflicts(response));
+    problems.extend(unused_quotas(response));
     print_lines(
         problems
             .iter()
@@ -101,6 +103,7 @@ fn for_terminal(response: &StatusResponse, names: &Names) -> Result<(), Failure>
         "disk {live} live, {history} history, {engine} overhead"
     ))?;
     database_table(response, names)?;
+    quota_table(&response.quotas)?;
     peer_table(status, names)
 }
 
@@ -145,6 +148,30 @@ fn conflicts(response: &StatusResponse) -> impl Iterator<Item = String> {
         let keys = if *count == 1 { "key has" } else { "keys have" };
         format!("{count} {keys} conflicting values; see `kvdb conflicts --db {name}`")
     })
+}
+
+fn unused_quotas(response: &StatusResponse) -> impl Iterator<Item = String> {
+    let unused = response.quotas.iter().filter(|quota| quota.missing);
+    unused.map(|Quota { database, .. }| {
+        format!("store.quotas_mib names {database}, but there is no such database")
+    })
+}
+
+fn quota_table(quotas: &[Quota]) -> Result<(), Failure> {
+    if quotas.is_empty() {
+        return Ok(());
+    }
+    let mut table = Table::new(["QUOTA", ">USED", ">LIMIT", ">REFUSED WRITES"]);
+    for quota in quotas {
+        table.row([
+            &quota.database,
+            &or(quota.used_bytes.map(Size), "-"),
+            &Size(quota.limit_bytes),
+            &Count(quota.refusals),
+        ])?;
+    }
+    print("")?;
+    table.flush()
 }
 
 fn directory_faults(directory: &Directory) -> String {

@@ -60,6 +60,7 @@ const FILES: &[(&str, &str)] = embed![
     "views/overview/links.js",
     "views/overview/nodes.js",
     "views/overview/page.js",
+    "views/overview/quotas.js",
     "views/sidebar.js",
     "views/sign-in.js",
     "views/tokens.js",

@@ -4,10 +4,12 @@ use std::convert::Infallible;
 use std::sync::atomic::Ordering::Relaxed;
 
 use kvdb::health::Reason;
+use kvdb_client::api;
 use strum::VariantArray as _;
 
 use super::backend::{Service, file_limit};
 use super::budget::{Budget, Resource};
+use super::quota;
 use crate::limits::MONITOR_INTERVAL;
 
 pub(super) type Finding = (Reason, String);
@@ -21,7 +23,7 @@ pub(crate) async fn run(service: &Service) -> Infallible {
             tokio::time::sleep(MONITOR_INTERVAL).await;
         }
     };
-    tokio::join!(identify, report(service)).1
+    tokio::join!(identify, quota::usage::run(service), report(service)).2
 }
 
 async fn report(service: &Service) -> Infallible {
@@ -36,6 +38,7 @@ async fn report(service: &Service) -> Infallible {
             certificates.warning(),
             open.and_then(descriptors),
             overload(&service.budget),
+            quotas(&service.quotas.report()),
             founding,
         ];
         service
@@ -73,4 +76,22 @@ fn overload(budget: &Budget) -> Option<Finding> {
         "the budget of {capacity} {resource} is nearly used up, and the file limit allows {connections} connections; spread clients over more nodes"
     );
     Some((Reason::Overloaded, message))
+}
+
+/// A full quota is refused as `disk_full`, so its warning is `disk_low`.
+fn quotas(quotas: &[api::Quota]) -> Option<Finding> {
+    let percent = |it: &api::Quota| (it.used_bytes? * 100).checked_div(it.limit_bytes);
+    let low = quotas.iter().filter_map(|it| Some((percent(it)?, it)));
+    let low = low.filter(|(percent, _)| *percent >= 90);
+    let (percent, fullest) = low.clone().max_by_key(|(percent, _)| *percent)?;
+    let others = match low.count() {
+        1 => String::new(),
+        count => format!(", the most of {count} that are nearly full"),
+    };
+    let message = format!(
+        "database {} uses {percent}% of its quota of {} MiB{others}; delete keys, or raise store.quotas_mib",
+        fullest.database,
+        fullest.limit_bytes >> 20
+    );
+    Some((Reason::DiskLow, message))
 }

@@ -105,10 +105,12 @@ pub(crate) async fn status(caller: &Caller) -> Result<api::Status, Problem> {
     })
 }
 
-/// As [`status`], with the conflict counts.
+/// As [`status`], with the conflict counts and quotas.
 pub(crate) async fn full_status(caller: &Caller) -> Result<api::StatusResponse, Problem> {
     let mut response = api::StatusResponse::from(status(caller).await?);
-    response.conflicts = conflicts(caller.authorize(Scope::Read)?).await?;
+    let service = caller.authorize(Scope::Read)?;
+    response.conflicts = conflicts(service).await?;
+    response.quotas = service.quotas.report();
     Ok(response)
 }
 

@@ -9,7 +9,7 @@ use hoarder::membership::Heard;
 use hoarder::registry::{ClaimState, REGISTRY_NAME};
 use kvdb::ShardStatus;
 use kvdb::health::{Health, PeerHealth, Reason};
-use kvdb_client::api::{DatabaseStats, OpenDatabase};
+use kvdb_client::api::{DatabaseStats, OpenDatabase, Quota};
 use prometheus_client::metrics::counter::Counter;
 use strum::VariantArray as _;
 
@@ -35,6 +35,7 @@ pub(crate) async fn collect(caller: &Caller) -> Result<String, Problem> {
     node(service, &mut out);
     requests(&service.metrics, &mut out);
     budgets(&service.budget, &mut out);
+    quotas(&service.quotas.report(), &mut out);
     process(service, &mut out).await?;
     let health = service.node.health();
     replication(&health, &mut out);
@@ -147,6 +148,20 @@ fn budgets(budget: &Budget, out: &mut Scrape) {
             "resource",
             all().map(|it| (it, budget.refused.of(it).get())),
         );
+}
+
+fn quotas(quotas: &[Quota], out: &mut Scrape) {
+    let each = |value: fn(&Quota) -> Option<u64>| {
+        quotas
+            .iter()
+            .filter_map(move |it| Some((&it.database, value(it)?)))
+    };
+    out.metric("quota_limit_bytes", "Size limit of a database")
+        .by("database", each(|quota| Some(quota.limit_bytes)));
+    out.metric("quota_used_bytes", "Size that counts against the limit")
+        .by("database", each(|quota| quota.used_bytes));
+    out.metric("quota_refusals_total", "Writes refused by the limit")
+        .by("database", each(|quota| Some(quota.refusals)));
 }
 
 fn replication(health: &Health, out: &mut Scrape) {

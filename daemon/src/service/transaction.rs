@@ -61,6 +61,12 @@ impl Write<'_> {
             }
             match self.ordered(workspace.into_batch(&guards)).await {
                 Err(problem) if problem.code == Code::ConditionFailed => {}
+                Err(problem)
+                    if problem.code == Code::DiskFull && problem.outcome == Outcome::NotWritten =>
+                {
+                    self.remove_guards(guards).await;
+                    return Err(problem);
+                }
                 outcome => return outcome.map(|_| (result, found)),
             }
             if Instant::now() >= end {
@@ -72,12 +78,7 @@ impl Write<'_> {
             guards.retain(|_, dot| dots.next() == Some(Some(*dot)));
             back_off(attempt).await;
         }
-        if !guards.is_empty() {
-            let removals = guards
-                .into_iter()
-                .map(|(key, dot)| Op::delete(key).seen([dot]));
-            drop(Box::pin(self.ordered(removals.fold(Batch::new(), Batch::op))).await);
-        }
+        self.remove_guards(guards).await;
         let detail = format!(
             "other writes kept changing the keys for {} ms",
             timeout.as_millis()
@@ -85,6 +86,15 @@ impl Write<'_> {
         let mut problem = Problem::new(Code::ConditionFailed, detail);
         problem.retry = true;
         Err(problem)
+    }
+
+    async fn remove_guards(&self, guards: Guards) {
+        if !guards.is_empty() {
+            let removals = guards
+                .into_iter()
+                .map(|(key, dot)| Op::delete(key).seen([dot]));
+            drop(Box::pin(self.ordered_guards(removals.fold(Batch::new(), Batch::op))).await);
+        }
     }
 
     /// `None` if others held one of them until the end.
@@ -101,7 +111,10 @@ impl Write<'_> {
                 .iter()
                 .map(|key| Op::put_for(key.clone(), Bytes::new(), GUARD_TTL));
             let puts = puts.map(|op| if is_stale { op } else { op.if_absent() });
-            let Problem(problem) = match self.ordered(puts.fold(Batch::new(), Batch::op)).await {
+            let Problem(problem) = match self
+                .ordered_guards(puts.fold(Batch::new(), Batch::op))
+                .await
+            {
                 Ok(written) => {
                     let dot = written.dot.and_then(|dot| dot.parse().ok());
                     let dot =

@@ -135,6 +135,10 @@ impl Workspace {
     }
 }
 
+pub(super) fn is_guard(key: &Key) -> bool {
+    key.as_str().ends_with(GUARD_SUFFIX)
+}
+
 /// Keys that are too long for the suffix share a guard.
 fn guard(key: &Key) -> Key {
     let mut text = key.as_str().to_owned();

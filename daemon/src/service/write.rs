@@ -45,6 +45,20 @@ impl Write<'_> {
     pub(crate) async fn ordered(&self, batch: Batch) -> Result<Written, Problem> {
         self.caller.after_first_sync(self.deadline).await?;
         let service = self.admit(&batch).await?;
+        self.submit_ordered(service, batch).await
+    }
+
+    /// As [`Self::ordered`], for a transaction's guards. They are temporary, so the quota does not apply.
+    pub(super) async fn ordered_guards(&self, guards: Batch) -> Result<Written, Problem> {
+        self.caller.after_first_sync(self.deadline).await?;
+        let target = Target::Ops(guards.ops());
+        let service = self
+            .caller
+            .authorize_in(Scope::Write, &self.database, target)?;
+        self.submit_ordered(service, guards).await
+    }
+
+    async fn submit_ordered(&self, service: &Service, batch: Batch) -> Result<Written, Problem> {
         let written = self.submit(service, batch, true).await?.written;
         if written.confirmed == Some(false) {
             let detail =

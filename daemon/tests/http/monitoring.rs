@@ -49,7 +49,11 @@ fn value(metrics: &str, series: &str) -> f64 {
 
 #[test]
 fn rules_and_dashboard_select_series_that_a_node_exports() {
-    let metrics = member_metrics();
+    let dir = tempfile::tempdir().unwrap();
+    let env = [("KVDB_DATABASES", "d"), ("KVDB_STORE_QUOTAS_MIB", "d=1")];
+    let limited = run(&["--data-dir", dir.path().to_str().unwrap()], &env);
+    let scrape = || send(&limited.url, "GET", "/metrics", &[], b"").text();
+    let metrics = member_metrics() + &until(scrape, |text| text.contains("kvdb_quota_used_bytes{"));
     let selector = Regex::new(r"(kvdb_\w+)(\{[^}]*\}|)").unwrap();
     let matcher = Regex::new(r#"(\w+)(=~|!~|!=|=)("[^"]*")"#).unwrap();
     for text in dashboard_queries().into_iter().chain([read("alerts.yml")]) {

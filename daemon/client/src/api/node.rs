@@ -41,14 +41,34 @@ pub struct StatusResponse {
     /// The number of keys with several siblings in each open database, except those that are still being counted.
     #[serde(default)]
     pub conflicts: BTreeMap<String, u64>,
+    /// The quotas that this node enforces.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub quotas: Vec<Quota>,
     #[serde(flatten)]
     pub status: Status,
 }
 
+/// The size limit of a database.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct Quota {
+    pub database: String,
+    pub limit_bytes: u64,
+    /// No database has this name.
+    pub missing: bool,
+    /// The writes that this node has refused since it got this limit.
+    pub refusals: u64,
+    /// Null unless this node has an open copy and has measured it.
+    pub used_bytes: Option<u64>,
+}
+
 impl From<Status> for StatusResponse {
     fn from(status: Status) -> Self {
-        let conflicts = BTreeMap::new();
-        Self { conflicts, status }
+        Self {
+            conflicts: BTreeMap::new(),
+            quotas: Vec::new(),
+            status,
+        }
     }
 }
 

@@ -13,6 +13,8 @@ import { getJson } from "./http.js";
  * @typedef {{peer_id: string, name: string | null, read_only: boolean}} Replica
  * @typedef {{name: string, keys: number | null, unavailable?: string | null}} DatabaseSummary
  * @typedef {{name: string, holders: number, durability: string, claims: {peer_id: string, state: string}[]}} Placement
+ * @typedef {{database: string, limit_bytes: number, used_bytes: number | null, refusals: number,
+ *   missing: boolean}} Quota
  * @typedef {{after?: string, limit: number}} Page
  * @typedef {Awaited<ReturnType<typeof readCluster>>} Cluster
  */
@@ -34,7 +36,8 @@ export const listReplicas = () => getList("v1/fleet/replicas", "replicas");
 /** @type {(query: Page) => Promise<Placement[]>} */
 const listPlacements = (query) => getList("v1/fleet/placement", "databases", query);
 
-/** @type {() => Promise<{health: Health, peers: Connection[], conflicts: Record<string, number>}>} */
+/** @type {() => Promise<{health: Health, peers: Connection[], conflicts: Record<string, number>,
+ *   quotas?: Quota[]}>} */
 const readStatus = () => getJson("v1/status");
 
 /**
@@ -49,7 +52,7 @@ export async function readCluster(fleet, page) {
     fleet ? listReplicas() : [],
     fleet ? listPlacements(page) : [],
   ]);
-  const { health, peers: connections } = status;
+  const { health, peers: connections, quotas = [] } = status;
   const conflicts = new Map(Object.entries(status.conflicts));
-  return { fleet, health, connections, conflicts, ...databases, members, replicas, placements };
+  return { fleet, health, connections, conflicts, quotas, ...databases, members, replicas, placements };
 }

@@ -141,11 +141,32 @@ fn full_database_refuses_only_the_puts_of_a_pipeline() {
         "+OK; +OK"
     );
     wait_for("the quota", || client.ask("SET more 1").starts_with("-OOM"));
-    let replies = client.ask("SET more 1; DEL small");
+    let replies = client.ask("SET more larger-than-small; DEL small");
     assert!(
         replies.starts_with("-OOM") && replies.ends_with("; :1"),
         "{replies}"
     );
+}
+
+#[test]
+fn full_database_accepts_commands_that_do_not_grow_it() {
+    let node = alone(&[
+        ("KVDB_STORE_QUOTAS_MIB", "default=1"),
+        ("KVDB_REDIS_LOCAL_CONDITIONS", "true"),
+    ]);
+    let mut client = Connection::to(&node);
+    let value = "v".repeat(1 << 20);
+    assert_eq!(client.ask("SET n 8 EX 600"), "+OK");
+    assert_eq!(client.ask(&format!("SET large {value}")), "+OK");
+    for (command, reply) in [
+        ("EXPIRE n 900 GT", ":1"),
+        ("INCR n", ":9"),
+        ("PERSIST n", ":1"),
+    ] {
+        assert_eq!(client.ask(command), reply, "{command}");
+    }
+    assert_refused(&mut client, "INCR n", "-OOM");
+    assert!(!cli(&node, "ls /").contains("guard"));
 }
 
 #[test]

@@ -4,10 +4,11 @@ use std::io::Read as _;
 use std::net::{Shutdown, TcpStream};
 
 use harness::{Fleet, Node, http, wait_for, wait_ok};
+use serde_json::{Value, json};
 
 use super::process::Reloadable;
 use super::{User, open_stream};
-use crate::support::{Mode, in_both_modes, until};
+use crate::support::{Mode, in_both_modes, kvdb, until};
 
 pub(super) const MIB: usize = 1 << 20;
 
@@ -104,6 +105,81 @@ fn quota_counts_siblings_and_admits_deletes() {
 }
 
 #[test]
+fn full_database_accepts_exactly_the_writes_that_do_not_grow_it() {
+    let directory = tempfile::tempdir().unwrap();
+    let node = Reloadable::start(directory.path(), "store.quotas_mib = ['d=1']");
+    let user = User::new(&node.url, "");
+    let put = |path: &str, length| {
+        user.send("PUT", &format!("keys/{path}"), &"x".repeat(length))
+            .status
+    };
+    let batch = |ops: Value| {
+        user.send("POST", "batch", &json!({ "ops": ops }).to_string())
+            .status
+    };
+    for (key, length) in [("a", 100), ("b", 100), ("c", 100), ("large", 1 << 20)] {
+        assert_eq!(put(key, length), 200);
+    }
+    assert_eq!(put("new", 0), 507);
+    assert_eq!(put("a", 101), 507);
+    assert_eq!(put("a?seen=", 1), 507, "a sibling replaces nothing");
+    assert_eq!(put("a?ttl_ms=600000", 100), 200);
+    assert_eq!(put("a", 1), 200);
+
+    let new = |length| json!({"put": "/n", "value": "x".repeat(length)});
+    let delete = json!({"delete": "/b"});
+    assert_eq!(batch(json!([delete, delete, new(101)])), 507);
+    assert_eq!(
+        batch(json!([delete, {"delete": "/b", "seen": []}, new(1)])),
+        507
+    );
+    assert_eq!(batch(json!([delete, {"delete": "/c"}, new(200)])), 200);
+    assert_eq!(put("new", 0), 507);
+}
+
+#[test]
+fn quota_usage_and_a_misspelt_database_are_reported() {
+    let directory = tempfile::tempdir().unwrap();
+    let node = Reloadable::start(directory.path(), "store.quotas_mib = ['d=1', 'shpo=1']");
+    let user = User::new(&node.url, "");
+    let put = |key: &str, length| {
+        user.send("PUT", &format!("keys/{key}"), &"x".repeat(length))
+            .status
+    };
+    let status = || user.send("GET", "/v1/status", "").json();
+    let is_warned = |status: &Value| status["health"].to_string().contains("90% of its quota");
+    assert_eq!((put("k", 950_000), put("l", 200_000)), (200, 507));
+    assert_eq!(
+        until(status, |it| is_warned(it)
+            && it["quotas"][1]["missing"] == true)["quotas"],
+        json!([
+            {"database": "d", "limit_bytes": 1 << 20, "missing": false, "refusals": 1, "used_bytes": 950_066},
+            {"database": "shpo", "limit_bytes": 1 << 20, "missing": true, "refusals": 0, "used_bytes": null},
+        ])
+    );
+    let metrics = user.send("GET", "/metrics", "").text();
+    for (name, value) in [
+        ("used_bytes", 950_066),
+        ("limit_bytes", 1 << 20),
+        ("refusals_total", 1),
+    ] {
+        let sample = format!("kvdb_quota_{name}{{database=\"d\"}} {value}\n");
+        assert!(metrics.contains(&sample), "{sample}");
+    }
+    let notes = String::from_utf8(kvdb(&node.url, &["status"], b"").stderr).unwrap();
+    assert!(
+        notes.contains("names shpo") && notes.contains("90%"),
+        "{notes}"
+    );
+
+    user.check("DELETE", "keys/k", 200);
+    until(status, |it| {
+        it["quotas"][0]["used_bytes"] == 0 && !is_warned(it)
+    });
+    assert_eq!(node.running.log().matches("does not exist").count(), 1);
+}
+
+#[test]
 fn quota_holds_through_every_member_of_a_fleet() {
     let mut fleet = Fleet::new(env!("CARGO_BIN_EXE_kvdb"), 3)
         .with("KVDB_DATABASES", "d")
@@ -119,9 +195,15 @@ fn quota_holds_through_every_member_of_a_fleet() {
     let accepted = (0..90).filter(|n| put(*n) == 200).count();
     // Each member may exceed the quota by a sixteenth.
     assert!((52..=52 * 19 / 16).contains(&accepted), "{accepted}");
-    assert_eq!([0, 1, 2].map(put), [507; 3]);
+    assert_eq!([90, 91, 92].map(put), [507; 3]);
+    assert_eq!([0, 1, 2].map(put), [200; 3], "these replace values");
+    wait_for("the usage at both holders", || {
+        let status = |n: usize| fleet[n].get("/v1/status").unwrap().json();
+        let used = [0, 1, 2].map(|n| status(n)["quotas"][0]["used_bytes"].as_u64());
+        used.iter().filter(|used| **used >= Some(1 << 20)).count() >= 2
+    });
     wait_ok("the deletion", || {
         fleet[0].request("POST", "/v1/databases/d/delete-prefix?prefix=/k", "")
     });
-    wait_for("space", || [0, 1, 2].map(put) == [200; 3]);
+    wait_for("space", || [90, 91, 92].map(put) == [200; 3]);
 }

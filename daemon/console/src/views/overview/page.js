@@ -9,6 +9,7 @@ import { duration, rounded } from "../../lib/format.js";
 import { databasesCard } from "./databases.js";
 import { healthCard } from "./health.js";
 import { nodesCard } from "./nodes.js";
+import { quotasCard } from "./quotas.js";
 
 const PAGE_DATABASES = 25;
 
@@ -23,6 +24,7 @@ export function overviewPage({ session, traffic, route, signal }) {
       nodesCard(cluster, session),
       h("div", { class: "columns" }, throughput, latency),
       databasesCard(cluster, session, route),
+      cluster.quotas.length > 0 && quotasCard(cluster.quotas),
     ];
   });
 }
