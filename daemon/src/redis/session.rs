@@ -108,16 +108,13 @@ impl Session {
 
     pub(super) async fn greet(&mut self) -> Result<(), End> {
         self.client.greet().await?;
-        self.charge_backlog_to_caller();
+        self.attach_caller();
         Ok(())
     }
 
-    fn charge_backlog_to_caller(&mut self) {
-        self.wire.backlog = self
-            .client
-            .login
-            .as_ref()
-            .map(|login| login.caller.charge(Resource::Bytes));
+    fn attach_caller(&mut self) {
+        let login = self.client.login.as_ref();
+        self.wire.set_caller(login.map(|login| &login.caller));
     }
 
     /// Charges the token for what the connection holds, with a command of this size.
@@ -411,7 +408,7 @@ impl Session {
             .await
             .unwrap_or_else(|error| vec![Reply::Error(error)]);
         if matches!(control, Control::Auth | Control::Hello) {
-            self.charge_backlog_to_caller();
+            self.attach_caller();
         }
         self.reply(spec.route, began, &replies).await
     }

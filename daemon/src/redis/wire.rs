@@ -4,12 +4,13 @@ use std::io;
 
 use bytes::BytesMut;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::limits::{BUFFER_BYTES, MAX_BACKLOG_BYTES, MAX_COMMAND_BYTES};
 use super::reply::{Protocol, Reply};
-use crate::limits::{ANSWER_STALL_TIMEOUT, DISCARD_TIMEOUT};
-use crate::service::budget::Charge;
+use crate::limits::{ANSWER_STALL_TIMEOUT, DISCARD_TIMEOUT, REVOKED_STALL_TIMEOUT};
+use crate::service::Caller;
+use crate::service::budget::{Charge, Resource};
 
 pub(super) struct Wire {
     reader: Box<dyn AsyncRead + Send + Unpin>,
@@ -20,7 +21,10 @@ pub(super) struct Wire {
     output: BytesMut,
     pub(super) protocol: Protocol,
     /// For input that arrives while replies wait. Without it, nothing is read meanwhile.
-    pub(super) backlog: Option<Charge>,
+    backlog: Option<Charge>,
+    caller: Option<Caller>,
+    /// When blocked writes fail, once the caller's token has ended.
+    cutoff: Option<Instant>,
 }
 
 impl Wire {
@@ -34,7 +38,18 @@ impl Wire {
             output: BytesMut::new(),
             protocol: Protocol::Resp2,
             backlog: None,
+            caller: None,
+            cutoff: None,
         }
+    }
+
+    /// Charges the backlog to a caller, and stops waiting for the client to read once that caller's token has ended.
+    pub(super) fn set_caller(&mut self, caller: Option<&Caller>) {
+        self.backlog = caller.map(|caller| caller.charge(Resource::Bytes));
+        self.cutoff = self
+            .cutoff
+            .filter(|_| caller.is_some_and(|it| it.check_valid().is_err()));
+        self.caller = caller.cloned();
     }
 
     /// Reads more input. Returns `false` at its end. Cancel safe.
@@ -110,9 +125,18 @@ impl Wire {
             }
             std::future::pending::<()>().await;
         };
+        let revoked = async {
+            let problem = self.caller.as_ref()?.ended().await;
+            let cutoff = self
+                .cutoff
+                .get_or_insert_with(|| Instant::now() + REVOKED_STALL_TIMEOUT);
+            sleep_until(*cutoff).await;
+            Some(problem)
+        };
         tokio::select! {
             biased;
             written = timeout(ANSWER_STALL_TIMEOUT, write) => written??,
+            Some(problem) = revoked => return Err(io::Error::other(problem.0.detail)),
             () = read => {}
         }
         self.output.clear();

@@ -1,5 +1,10 @@
 //! Tokens, the loopback rule, budgets, and requests from web pages.
 
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+use std::time::{Duration, Instant};
+
+use daemon::limits::ANSWER_STALL_TIMEOUT;
 use harness::redis::{self, Connection};
 use harness::{Node, output, stdout, wait_for};
 
@@ -137,6 +142,47 @@ fn token_is_confined_to_its_scopes_database_and_prefix_until_it_is_revoked() {
     for mut client in [tenant, subscriber] {
         assert!(client.receive().unwrap().starts_with("-NOAUTH") && client.is_closed());
     }
+}
+
+#[test]
+fn revocation_closes_a_connection_that_does_not_read() {
+    let node = guarded();
+    let keys: Vec<_> = (0..24).map(|n| n.to_string()).collect();
+    let (mut root, value) = (login(&node, ADMIN), "v".repeat(1 << 20));
+    for key in &keys {
+        assert_eq!(root.ask(&format!("SET {key} {value}")), "+OK");
+    }
+    drop(root);
+    let token = format!("Bearer {ADMIN}");
+    let holds_reply = || {
+        let headers = [("authorization", &*token)];
+        let metrics = crate::support::send(&node.url(), "GET", "/metrics", &headers, b"").text();
+        let used = metrics
+            .lines()
+            .find_map(|line| line.strip_prefix("kvdb_budget_used{resource=\"bytes\"} "));
+        used.unwrap().parse::<usize>().unwrap() >= 24 << 20
+    };
+    let mut stalled = TcpStream::connect(redis::address(&node)).unwrap();
+    let secret = admin(&node, "token create app --scope read");
+    stalled
+        .write_all(&redis::encode(["AUTH", secret.trim()]))
+        .unwrap();
+    stalled
+        .write_all(&redis::encode(["MGET".to_owned()].iter().chain(&keys)))
+        .unwrap();
+    // The start of the reply shows that the command has run.
+    stalled.read_exact(&mut [0; 100]).unwrap();
+    assert!(holds_reply());
+    let revoked = Instant::now();
+    admin(&node, "token revoke app");
+    wait_for("the reply to be dropped", || !holds_reply());
+    assert!(
+        revoked.elapsed() < ANSWER_STALL_TIMEOUT - Duration::from_secs(10),
+        "only the ordinary timeout closed it"
+    );
+    let mut rest = Vec::new();
+    drop(stalled.read_to_end(&mut rest));
+    assert!(rest.len() < 23 << 20, "{}", rest.len());
 }
 
 #[test]
