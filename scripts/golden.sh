@@ -12,9 +12,11 @@
 #   fleet/tokens/NAME            the secrets of the tokens `root`, `hosts` (reads /hosts in `demo`) and `revoked`
 #   fleet/token.json             `kvdb token list`
 #
+# `demo` and `quorum` have data of format version 2: touched values, and in the fleet also ballots and a block without ops.
+#
 # The fixtures contain private keys and tokens. Never use them outside tests.
 # KVDB_GOLDEN_PORT is the first of the ten loopback ports used (7300); the test expects the default.
-# Release 0.1.0 has no invitations, tokens or replicas; its fixtures come from this script as of release 0.2.0.
+# Older binaries lack commands that this script uses; their fixtures come from the script as of the following release.
 set -euo pipefail
 
 die() { printf 'golden: %s\n' "$*" >&2; exit 1; }
@@ -57,9 +59,22 @@ start_node() {
   retry grep -q '^ready ' "$WORK/node-$node.log"
 }
 
+dot_of() { at "$1" export --siblings | grep -F "{\"key\":\"$2\"" | sed 's/.*"dot":"\([^"]*\)".*/\1/'; }
+
 fill() {
   local node=$1 n
   local -x KVDB_DB=$2
+  at "$node" put /touched/extended 'in 99 years' --ttl 1h
+  # A fleet refuses touches until all members are known to support format version 2, which agreement needs too.
+  retry at "$node" touch /touched/extended --ttl 36135d
+  at "$node" put /touched/twice 'never expires'
+  at "$node" touch /touched/twice --ttl 1h
+  at "$node" touch /touched/twice --no-ttl
+  for n in swapped deleted; do at "$node" put "/conditional/$n" first --if-absent; done
+  at "$node" put /conditional/swapped second --if-match "$(dot_of "$node" /conditional/swapped)"
+  at "$node" rm /conditional/deleted --if-match "$(dot_of "$node" /conditional/deleted)"
+  at "$node" put /requested once --request 01010101010101010101010101010101
+  at "$node" rm /absent --request 02020202020202020202020202020202 2>&1 || [ $? -eq 1 ]
   for n in {10..29}; do at "$node" put "/hosts/$n" "$KVDB_DB host $n"; done
   for n in {10..14}; do at "$node" rm "/hosts/$n"; done
   at "$node" put /hosts/10 'deleted and written again'
@@ -73,6 +88,7 @@ fill() {
   for n in 1 2; do printf '{"put":"/siblings","value":"%s","seen":[]}\n' "$n" | at "$node" batch; done
   # 40 kB: stored in a blob file, and too large for gossip.
   printf '0123456789%.0s' {1..4000} | at "$node" put /large -
+  at "$node" touch /large --ttl 36135d
 } >/dev/null
 
 export_databases() {
