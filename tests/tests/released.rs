@@ -5,9 +5,13 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Output;
 
+use crdt::ballots::Ballots;
+use crdt::{Key, RequestId, Row, View as _};
 use harness::{Node, wait_for};
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
+
+use crate::support::open_store;
 
 /// The CLI's exit code for "nothing was written, try again".
 const RETRY: i32 = 3;
@@ -33,7 +37,12 @@ const V0_2: Release = Release {
     default_holders: 3,
     invited: true,
 };
-const RELEASES: [Release; 2] = [V0_1, V0_2];
+const V0_3: Release = Release {
+    commit: "a216ce64",
+    ..V0_2
+};
+const RELEASES: [Release; 3] = [V0_1, V0_2, V0_3];
+const INVITED: [Release; 2] = [V0_2, V0_3];
 
 fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
@@ -269,21 +278,23 @@ fn fleet_directories_keep_their_contents_and_settings_and_accept_writes() {
 
 #[test]
 fn invited_fleet_keeps_its_tokens() {
-    let expected: Value = serde_json::from_str(&V0_2.read("fleet/token.json")).unwrap();
-    let nodes = V0_2.fleet();
-    for node in &nodes {
-        assert_eq!(document(node, &["token", "list"]), expected);
-        assert_eq!(node.get("/v1/databases").unwrap().status, 401);
-        V0_2.use_token(node, "hosts");
-        let value = cli(node, &["get", "/hosts/15", "--db", "demo"]);
-        assert_eq!(value, "overwritten");
-        for (token, key, reason) in [
-            ("hosts", "/lock", "limited to keys below /hosts"),
-            ("revoked", "/hosts/15", "unknown"),
-        ] {
-            V0_2.use_token(node, token);
-            let refused = try_cli(node, &["get", key, "--db", "demo"]);
-            assert!(format!("{refused:?}").contains(reason), "{refused:?}");
+    for release in INVITED {
+        let expected: Value = serde_json::from_str(&release.read("fleet/token.json")).unwrap();
+        let nodes = release.fleet();
+        for node in &nodes {
+            assert_eq!(document(node, &["token", "list"]), expected);
+            assert_eq!(node.get("/v1/databases").unwrap().status, 401);
+            release.use_token(node, "hosts");
+            let value = cli(node, &["get", "/hosts/15", "--db", "demo"]);
+            assert_eq!(value, "overwritten");
+            for (token, key, reason) in [
+                ("hosts", "/lock", "limited to keys below /hosts"),
+                ("revoked", "/hosts/15", "unknown"),
+            ] {
+                release.use_token(node, token);
+                let refused = try_cli(node, &["get", key, "--db", "demo"]);
+                assert!(format!("{refused:?}").contains(reason), "{refused:?}");
+            }
         }
     }
 }
@@ -291,19 +302,54 @@ fn invited_fleet_keeps_its_tokens() {
 #[test]
 fn edge_replica_keeps_its_grant_and_syncs_its_offline_write() {
     const ABSENT: i32 = 1;
-    let nodes = V0_2.fleet();
-    let mut replica = V0_2.node("fleet/replica", "data");
-    relocate(&replica, nodes.each_ref().map(|node| node.peer));
-    replica.start();
-    assert_databases(&replica, &["demo"]);
-    let read = |node, key| cli_until(node, &["get", key, "--db", "demo"], &[ABSENT, RETRY]);
-    assert_eq!(read(&nodes[1], "/offline"), "unsynced");
-    cli(&nodes[1], &["rm", "/offline", "--db", "demo"]);
-    V0_2.assert_contents(&nodes[1], "fleet/expected", &["demo"]);
-    cli(&nodes[1], &["put", "/new", "upgraded", "--db", "demo"]);
-    assert_eq!(read(&replica, "/new"), "upgraded");
-    assert_writable(&replica, "demo");
-    stop_and_verify(&mut replica);
+    for release in INVITED {
+        let nodes = release.fleet();
+        let mut replica = release.node("fleet/replica", "data");
+        relocate(&replica, nodes.each_ref().map(|node| node.peer));
+        replica.start();
+        assert_databases(&replica, &["demo"]);
+        let read = |node, key| cli_until(node, &["get", key, "--db", "demo"], &[ABSENT, RETRY]);
+        assert_eq!(read(&nodes[1], "/offline"), "unsynced");
+        cli(&nodes[1], &["rm", "/offline", "--db", "demo"]);
+        release.assert_contents(&nodes[1], "fleet/expected", &["demo"]);
+        cli(&nodes[1], &["put", "/new", "upgraded", "--db", "demo"]);
+        assert_eq!(read(&replica, "/new"), "upgraded");
+        assert_writable(&replica, "demo");
+        stop_and_verify(&mut replica);
+    }
+}
+
+/// Reads the stores without a node, which would discard the request records as too old.
+#[test]
+fn stores_keep_their_touches_ballots_and_request_records() {
+    for number in 1..=3 {
+        let node = V0_3.node(&format!("fleet/node-{number}"), "data");
+        let store = open_store(&node.path("data"));
+        for name in ["demo", "quorum"] {
+            let database = store.open_database(&name.parse().unwrap()).unwrap().id;
+            let view = store.snapshot(&database).unwrap();
+            let row = |key| view.row(&Key::parse(key).unwrap()).unwrap();
+            let dot = |row: &Row| row.siblings()[0].dot;
+            let generations = ["/touched/extended", "/touched/twice", "/large", "/lock"]
+                .map(row)
+                .map(|row| row.generation(&dot(&row)));
+            assert_eq!(generations, [1, 2, 1, 0]);
+
+            let ballots = Ballots::read(database, &view).unwrap();
+            assert_eq!(
+                ballots.highest().unwrap().0.writer,
+                dot(&row("/lock")).replica
+            );
+            assert!(ballots.unfinished().is_none());
+
+            let request = |byte| view.request(&RequestId([byte; 16])).unwrap().unwrap();
+            assert_eq!(
+                (request(1).dot, request(1).ops),
+                (dot(&row("/requested")), vec![0])
+            );
+            assert!(request(2).ops.is_empty(), "a delete that found nothing");
+        }
+    }
 }
 
 #[test]
