@@ -9,6 +9,7 @@
     reason = "a test fails by panicking"
 )]
 
+mod clock;
 mod demo;
 pub mod disk;
 #[cfg(feature = "embedded")]
@@ -21,6 +22,7 @@ mod proxy;
 pub mod redis;
 mod wait;
 
+pub use clock::Clock;
 pub use demo::{key_path, wait_equal};
 pub use fleet::{Fleet, strings};
 pub use node::{Node, program};

@@ -1,45 +1,15 @@
 //! Compare-and-swap, late copies, wrong clocks and touches on real processes with default timeouts.
 
-use std::fs::File;
-use std::os::unix::fs::FileExt as _;
 use std::thread;
 use std::time::{Duration, SystemTime};
 
 use harness::disk::{Disk, Field};
 use harness::http::{self, Response};
-use harness::{Links, Node, compile_c, key_path, wait_for, wait_ok};
+use harness::{Clock, Links, Node, key_path, wait_for, wait_ok};
 
 use super::DemoFleet;
 
 const YEAR_MS: i64 = 365 * 24 * 3_600_000;
-
-/// The control file of `tests/c/clock.c`.
-struct Clock(File);
-
-impl Clock {
-    fn of(node: &mut Node) -> Self {
-        let library = compile_c(
-            "faulty-clock",
-            include_str!("../../c/clock.c"),
-            &["-shared", "-fPIC"],
-        );
-        let control = node.path("clock");
-        std::fs::write(&control, [0; 16]).unwrap();
-        node.set("LD_PRELOAD", library)
-            .set("FAULTY_CLOCK_CONTROL", &control);
-        Self(File::options().write(true).open(control).unwrap())
-    }
-
-    fn set_ahead(&self, ms: i64) {
-        self.0.write_all_at(&ms.to_ne_bytes(), 0).unwrap();
-    }
-
-    fn hide(&self, pause: Duration) {
-        self.0
-            .write_all_at(&i64::try_from(pause.as_millis()).unwrap().to_ne_bytes(), 8)
-            .unwrap();
-    }
-}
 
 fn started(mut fleet: DemoFleet) -> DemoFleet {
     fleet.spawn_all();

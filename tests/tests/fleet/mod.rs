@@ -10,6 +10,7 @@ mod forward;
 mod growth;
 mod guarantees;
 mod handoff;
+mod late_copies;
 mod open_limit;
 mod operator;
 mod outsiders;
@@ -18,7 +19,9 @@ mod purge;
 mod quorums;
 mod readers;
 mod recovery;
+mod refusals;
 mod restarts;
+mod snapshots;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;

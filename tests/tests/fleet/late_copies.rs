@@ -1,0 +1,172 @@
+//! A request that two holders have committed: regrouped, hours later, and under a wrong clock.
+
+use std::io::{BufRead as _, BufReader};
+use std::net::TcpStream;
+use std::thread::sleep;
+use std::time::Duration;
+
+use harness::{Clock, Links, Node, http, key_path, wait_for, wait_ok};
+use serde_json::{Value, json};
+
+use super::DemoFleet;
+
+const THREE_HOURS_MS: i64 = 3 * 3_600_000;
+/// A node forgets old requests in its cleanup pass, which nothing reports. It runs every 5 s.
+const CLEANUP_PASS: Duration = Duration::from_secs(7);
+
+fn three_members() -> (DemoFleet, Links, Vec<Clock>) {
+    let mut fleet = DemoFleet::with_defaults(3);
+    let links = Links::install(&mut fleet);
+    let clocks = fleet.nodes.iter_mut().map(Clock::of).collect();
+    fleet.spawn_all();
+    fleet.wait_settled(3);
+    fleet[0].confirm("/ready", "", "?durability=require(3)");
+    (fleet, links, clocks)
+}
+
+/// A put for `write-many`.
+fn put(key: &str, value: &str, request: usize) -> Value {
+    json!({ "op": { "put": key, "value": value }, "request": format!("{request:032}") })
+}
+
+/// Repeats the writes until `accept` holds for every result.
+fn write_many(node: &Node, writes: &[Value], query: &str, accept: fn(&Value) -> bool) {
+    let path = format!("/v1/databases/demo/write-many{query}");
+    let body = json!({ "writes": writes }).to_string();
+    wait_for("the results of the writes", || {
+        let response = node.request("POST", &path, &body).unwrap();
+        let results = response.json()["results"].take();
+        let accepted = results.as_array().is_some_and(|it| it.iter().all(accept));
+        accepted.then_some(()).ok_or(response)
+    });
+}
+
+/// Without the quorum check, an isolated holder commits as it would just before a cut.
+fn commit_alone(node: &Node, writes: &[Value]) {
+    write_many(node, writes, "?attempt=true&deadline_ms=1500", |result| {
+        result["error"]["code"] == "unconfirmed"
+    });
+}
+
+fn confirm(node: &Node, writes: &[Value]) {
+    write_many(node, writes, "", |result| result["written"].is_object());
+}
+
+/// Returns once every member has what each has committed, including the deletes with which it reacted to the others' blocks.
+fn exchange_everything(fleet: &DemoFleet) {
+    for node in fleet.nodes.iter().chain(&fleet.nodes) {
+        node.confirm("/exchanged", "", "?durability=require(3)");
+    }
+    fleet.wait_converged("demo");
+}
+
+#[test]
+#[ignore = "slow"]
+fn key_keeps_a_confirmed_value_when_retries_are_regrouped() {
+    let (fleet, links, _clocks) = three_members();
+    let keys: Vec<_> = (0..50).map(|n| format!("/k{n}")).collect();
+    let both = |(n, key): (usize, &String)| [put(key, "x", 2 * n + 1), put(key, "y", 2 * n + 2)];
+    let mut writes: Vec<_> = keys.iter().enumerate().flat_map(both).collect();
+    links.isolate(0);
+    commit_alone(&fleet[0], &writes);
+    writes.reverse();
+    confirm(&fleet[1], &writes);
+    links.heal();
+    exchange_everything(&fleet);
+    for at in fleet.members() {
+        let all = fleet.all(at);
+        let is_kept = |key: &&String| all.get(*key).is_some_and(|it| it == "x" || it == "y");
+        assert_eq!(keys.iter().filter(is_kept).count(), keys.len(), "{all:?}");
+    }
+}
+
+/// A watch that starts with a listing, and has sent its head.
+fn watch(node: &Node) -> BufReader<TcpStream> {
+    wait_for("a watch", || {
+        let socket = http::stream(&node.url(), "/v1/databases/demo/watch?from=list", "").ok()?;
+        let (mut watch, mut status) = (BufReader::new(socket), String::new());
+        watch.read_line(&mut status).ok()?;
+        status.contains(" 200 ").then_some(watch)
+    })
+}
+
+/// Member 0 commits a put and is cut off. The others confirm the retry and a delete, and meet it again three hours later.
+fn deleted_value_stays_deleted(is_running: bool) {
+    let (mut fleet, links, clocks) = three_members();
+    let writes = [put("/deleted", "obsolete", 1)];
+    links.isolate(0);
+    commit_alone(&fleet[0], &writes);
+    confirm(&fleet[1], &writes);
+    wait_ok("a delete", || {
+        fleet[1].request("DELETE", &key_path("/deleted"), "")
+    });
+
+    fleet.nodes.iter_mut().for_each(Node::kill);
+    for clock in &clocks {
+        clock.set_ahead(THREE_HOURS_MS);
+    }
+    let started = &mut fleet.nodes[usize::from(!is_running)..];
+    started.iter_mut().for_each(Node::spawn);
+    started.iter_mut().for_each(Node::wait_up);
+    fleet[1].confirm("/later", "", "");
+    sleep(CLEANUP_PASS);
+    let mut watches = vec![watch(&fleet[1]), watch(&fleet[2])];
+    links.heal();
+    if !is_running {
+        fleet[0].spawn();
+    }
+
+    let assert_absent = |node: &Node| {
+        let read = wait_for("a read", || {
+            node.read("/deleted").filter(|read| read.status < 500)
+        });
+        assert_eq!(read.status, 404, "{read:?}");
+    };
+    fleet.nodes.iter().for_each(assert_absent);
+    watches.push(watch(&fleet[0]));
+    exchange_everything(&fleet);
+    fleet.nodes.iter().for_each(assert_absent);
+    fleet[1].confirm("/end", "", "");
+    for (watch, at) in watches.into_iter().zip([1, 2, 0]) {
+        let mut events = watch.lines().map(Result::unwrap);
+        let found = events.find(|event| event.contains("obsolete") || event.contains("/end"));
+        // A watch may also end, when an overloaded machine makes its holder seem cut off.
+        assert!(
+            found.as_ref().is_none_or(|event| event.contains("/end")),
+            "member {at}: {found:?}"
+        );
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn deleted_value_stays_deleted_after_a_partition_of_three_hours() {
+    deleted_value_stays_deleted(true);
+}
+
+#[test]
+#[ignore = "slow"]
+fn deleted_value_stays_deleted_after_an_outage_of_three_hours() {
+    deleted_value_stays_deleted(false);
+}
+
+#[test]
+#[ignore = "slow"]
+fn member_whose_clock_is_hours_ahead_applies_no_request_again() {
+    let (mut fleet, links, clocks) = three_members();
+    let request = format!("?request={:032}", 1);
+    fleet[0].confirm("/k", "first", &request);
+    fleet[0].confirm("/k", "second", "?durability=require(3)");
+    fleet[0].kill();
+    links.isolate(0);
+    clocks[0].set_ahead(THREE_HOURS_MS);
+    fleet[0].spawn();
+    fleet[0].wait_up();
+    sleep(CLEANUP_PASS);
+    links.heal();
+    fleet.wait_settled(3);
+    fleet[0].confirm("/k", "first", &request);
+    for at in fleet.members() {
+        assert_eq!(fleet.value(at, "/k"), "second");
+    }
+}
