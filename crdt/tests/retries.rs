@@ -186,10 +186,10 @@ impl<'a> Check<'a> {
         };
         let shown = &row.siblings()[..row.siblings().len() - hidden];
         for (value, later) in &self.obsolete {
-            let shows = shown.iter().any(|it| it.value.as_ref() == Some(value));
+            let returns = shown.iter().any(|it| it.value.as_ref() == Some(value));
             let is_replaced = later.iter().any(|it| node.replica.covers(it));
             assert!(
-                !(shows && is_replaced),
+                !(returns && is_replaced),
                 "{value:?} returns in {:?}",
                 self.history
             );

@@ -324,7 +324,7 @@ fn edge_replica_keeps_its_grant_and_syncs_its_offline_write() {
 fn stores_keep_their_touches_ballots_and_request_records() {
     for number in 1..=3 {
         let node = V0_3.node(&format!("fleet/node-{number}"), "data");
-        let store = open_store(&node.path("data"));
+        let store = open_store(node.path("data"));
         for name in ["demo", "quorum"] {
             let database = store.open_database(&name.parse().unwrap()).unwrap().id;
             let view = store.snapshot(&database).unwrap();

@@ -54,7 +54,7 @@ fn reads_find_a_value_that_transactions_move_between_two_keys() {
             }
         });
         let reads = reads.iter().cycle().take(75);
-        let replies = scope.spawn(|| Vec::from_iter(reads.map(|read| ask(&mut reader, read))));
+        let replies = scope.spawn(|| reads.map(|read| ask(&mut reader, read)).collect::<Vec<_>>());
         let replies = replies.join();
         done.store(true, SeqCst);
         replies.unwrap()

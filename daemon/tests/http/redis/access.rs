@@ -177,7 +177,7 @@ fn revocation_closes_a_connection_that_does_not_read() {
     admin(&node, "token revoke app");
     wait_for("the reply to be dropped", || !holds_reply());
     assert!(
-        revoked.elapsed() < ANSWER_STALL_TIMEOUT - Duration::from_secs(10),
+        revoked.elapsed() + Duration::from_secs(10) < ANSWER_STALL_TIMEOUT,
         "only the ordinary timeout closed it"
     );
     let mut rest = Vec::new();

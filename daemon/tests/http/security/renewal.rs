@@ -101,7 +101,7 @@ fn chain_that_clients_reject_is_reported_and_does_not_replace_a_valid_one() {
 
     // This one becomes valid while it is installed. Clients ignore the expired certificate, which is not on its path.
     let soon = |it: &mut CertificateParams| {
-        it.not_before = (SystemTime::now() + Duration::from_secs(4)).into()
+        it.not_before = (SystemTime::now() + Duration::from_secs(4)).into();
     };
     install(directory, &server(&other, &[&expired, &other, &root], soon));
     until(health, |report| !report.contains("certificate_"));
