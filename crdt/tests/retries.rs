@@ -352,9 +352,14 @@ fn two_requests_at_three_holders() {
 #[test]
 #[ignore = "slow"]
 fn three_requests_at_two_holders() {
+    // Each combination takes minutes.
+    let is_full = std::env::var_os("KVDB_TEST_FULL").is_some();
     let others = [Delete, Put, Touch];
     for (at, second) in others.iter().enumerate() {
-        for third in &others[at..] {
+        for third in others[at..]
+            .iter()
+            .filter(|it| is_full || (at, **it) == (0, Put))
+        {
             assert!(check_all(&[Put, *second, *third], 2) > 1_000);
         }
     }
