@@ -93,13 +93,6 @@ fn watch(node: &Node) -> BufReader<TcpStream> {
 /// Member 0 commits a put and is cut off. The others confirm the retry and a delete, and meet it again three hours later.
 fn deleted_value_stays_deleted(is_running: bool) {
     let (mut fleet, links, clocks) = three_members();
-    // A member saves a new peer within seconds: two of them for the registry, and two for the database.
-    for node in &fleet.nodes {
-        wait_for("the peer progress file", || {
-            let saved = std::fs::read_to_string(node.path("data/holders")).ok()?;
-            (saved.matches(" 12D3KooW").count() >= 4).then_some(())
-        });
-    }
     let writes = [put("/deleted", "obsolete", 1)];
     links.isolate(0);
     commit_alone(&fleet[0], &writes);
@@ -109,6 +102,10 @@ fn deleted_value_stays_deleted(is_running: bool) {
     });
 
     fleet.nodes.iter_mut().for_each(Node::kill);
+    // As after a crash before the members have saved their peers.
+    for node in &fleet.nodes {
+        std::fs::remove_file(node.path("data/holders")).ok();
+    }
     for clock in &clocks {
         clock.set_ahead(THREE_HOURS_MS);
     }

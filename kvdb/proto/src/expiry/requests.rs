@@ -19,10 +19,12 @@ use crate::replication::status::NetworkView;
 /// A peer that stays connected this long without opening a database on which it lags has handed it off.
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The progress of those `known` peers of a database that may have a second copy of a request.
+/// The progress of the peers that may have a second copy of a request: the database's `claimants` in a fleet, even if this node
+/// has never met them, and the `known` peers that have not handed it off.
 pub fn awaited(
     database: &DatabaseId,
     mut known: BTreeMap<PeerId, VersionVector>,
+    claimants: &[PeerId],
     network: &impl NetworkView,
 ) -> Vec<VersionVector> {
     let access = network.access();
@@ -32,6 +34,9 @@ pub fn awaited(
         if !has_it && peer.connected_for >= REOPEN_TIMEOUT {
             known.remove(&peer.peer);
         }
+    }
+    for claimant in claimants {
+        known.entry(*claimant).or_default();
     }
     known.into_values().collect()
 }
