@@ -1,0 +1,35 @@
+"""Clients for kvdb: `Client` blocks, and `AsyncClient` is for asyncio.
+
+with kvdb.Client("http://127.0.0.1:7070") as db:
+    db.put("/rack/7", "up")
+"""
+
+from ._async import AsyncClient
+from ._blocking import Client, Lease, LocalMap, Registration, Watch
+from ._errors import ConditionFailed, Error, LeaseLost, MaybeWritten, Outcome
+from ._lease import AsyncLease, AsyncRegistration
+from ._model import Delete, Entry, Event, Put, Written
+from ._watch import AsyncLocalMap, AsyncWatch
+
+__all__ = [
+    "AsyncClient",
+    "AsyncLease",
+    "AsyncLocalMap",
+    "AsyncRegistration",
+    "AsyncWatch",
+    "Client",
+    "ConditionFailed",
+    "Delete",
+    "Entry",
+    "Error",
+    "Event",
+    "Lease",
+    "LeaseLost",
+    "LocalMap",
+    "MaybeWritten",
+    "Outcome",
+    "Put",
+    "Registration",
+    "Watch",
+    "Written",
+]

@@ -1,0 +1,96 @@
+"""The asyncio client."""
+
+import asyncio
+import math
+import secrets
+import ssl
+from collections.abc import Sequence
+from time import monotonic
+from typing import Self
+
+from ._errors import Error
+from ._keys import Keys
+from ._lease import AsyncLease, AsyncRegistration
+from ._model import MAX_TTL, Duration, Value, checked_key, seconds, to_bytes
+from ._transport import Transport, backoff
+from ._watch import AsyncLocalMap, AsyncWatch
+
+MIN_LEASE_TTL = 1
+# Attempts that begin further apart are not certain to take effect only once.
+MAX_RETRY_FOR = 3600
+
+
+class AsyncClient(Keys):
+    """A client of one database, for one event loop. Connections open on first use.
+
+    A write that is cancelled may still take effect. Give it a `request` id to be able to repeat it.
+
+    Args:
+        servers: URLs of members of one fleet, as a sequence or separated by commas.
+        database: The name of the database.
+        token: A bearer token.
+        tls: Certificate authorities and a client certificate for `https` servers; by default the system's authorities.
+        retry_for: How long a call starts new attempts after temporary failures. With 0, it tries each server once.
+    """
+
+    def __init__(
+        self,
+        servers: str | Sequence[str],
+        *,
+        database: str = "default",
+        token: str | None = None,
+        tls: ssl.SSLContext | None = None,
+        retry_for: Duration = 10,
+    ) -> None:
+        super().__init__(Transport(servers, database, token, tls, seconds("retry_for", retry_for, 0, MAX_RETRY_FOR)))
+
+    async def watch(self, prefix: str = "/", *, start: str = "list", exact: bool = False) -> AsyncWatch:
+        """Watches the keys below a prefix, or with `exact` the one key of that name.
+
+        `start` is `list` to begin with a listing, `now`, or the cursor of an event. A resumed watch may repeat events.
+        """
+        return await AsyncWatch(self._transport, {"key" if exact else "prefix": checked_key(prefix)}, start)._open()
+
+    async def local_map(self, prefix: str = "/") -> AsyncLocalMap:
+        """Lists a prefix into memory, and keeps that copy current."""
+        return await AsyncLocalMap(self, checked_key(prefix))._open()
+
+    async def try_lock(self, key: str, ttl: Duration) -> AsyncLease | None:
+        """Takes a lock, or returns None if it is taken. If the owner dies, the lock is free after `ttl`.
+
+        In a fleet, the database's durability must be `require(k)`. Other nodes exclude only their own clients.
+        """
+        ttl = seconds("ttl", ttl, MIN_LEASE_TTL, MAX_TTL)
+        try:
+            return await AsyncLease._acquire(self, key, secrets.token_hex(16).encode(), ttl, exclusive=True)
+        except Error as error:
+            # Even if an unanswered attempt takes the key later, nothing renews it, so it expires.
+            if error.code == "condition_failed":
+                return None
+            raise
+
+    async def lock(self, key: str, ttl: Duration, *, wait: Duration | None = None) -> AsyncLease:
+        """Waits for a lock, in no order among waiters. Raises `TimeoutError` if it is still taken after `wait`."""
+        give_up = math.inf if wait is None else monotonic() + seconds("wait", wait, 0, math.inf)
+        pauses = backoff(0.02, 1)
+        while True:
+            if lease := await self.try_lock(key, ttl):
+                return lease
+            if monotonic() >= give_up:
+                raise TimeoutError(f"the lock {key} is still taken")
+            await asyncio.sleep(min(next(pauses), give_up - monotonic()))
+
+    async def register(self, key: str, value: Value, ttl: Duration) -> AsyncRegistration:
+        """Puts a key, replacing any value, and keeps it alive. Give each instance of a service its own key."""
+        value, ttl = to_bytes(value), seconds("ttl", ttl, MIN_LEASE_TTL, MAX_TTL)
+        return AsyncRegistration(await AsyncLease._acquire(self, key, value, ttl, exclusive=False), value)
+
+    async def close(self) -> None:
+        """Ends all calls, watches and renewals. The keys of unreleased leases remain until they expire."""
+        await self._transport.close()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()

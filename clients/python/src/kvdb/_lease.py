@@ -1,0 +1,200 @@
+"""Leases that renew themselves, and registrations built on them."""
+
+import asyncio
+import logging
+import time
+from typing import NamedTuple, Self
+
+from ._errors import ConditionFailed, Error, LeaseLost, MaybeWritten
+from ._keys import Keys, condition, new_request, parse_written
+from ._model import Delete, ttl_ms
+from ._transport import Call, backoff, stop
+
+# The part of the TTL by which an owner gives up early, for clock error and for its own reaction.
+MARGIN = 0.2
+# Timers stop while the machine is suspended, so none is longer than this.
+LONGEST_TIMER = 1
+RELEASED = "it was released"
+log = logging.getLogger("kvdb")
+
+
+class Instant(NamedTuple):
+    """A reading of both clocks: the monotonic one stops during a suspend, and the wall clock can be set back."""
+
+    monotonic: float
+    wall: float
+
+    @classmethod
+    def now(cls) -> Self:
+        return cls(time.monotonic(), time.time())
+
+    def elapsed(self) -> float:
+        return max(time.monotonic() - self.monotonic, time.time() - self.wall)
+
+
+class AsyncLease:
+    """Ownership of a key, which is renewed every third of its TTL. A lost lease stays lost.
+
+    Leaving a `with` block releases it, and raises `LeaseLost` if it did not last. Renewals run on the client's event loop,
+    so code that blocks the loop can lose the lease.
+    """
+
+    def __init__(self, keys: Keys, key: str, dot: str, ttl: float, sent: Instant) -> None:
+        self.key = key
+        self.dot = dot
+        self._keys = keys
+        self._ttl = ttl
+        # The lifetime on the server began no earlier than this.
+        self._sent = sent
+        self._reason: str | None = None
+        self._ended = asyncio.Event()
+        self._task = keys._transport.spawn(self._renew())
+        self._task.add_done_callback(lambda _: self._end("the client was closed"))
+        self._timer = asyncio.get_running_loop().call_later(0, self._check)
+
+    @classmethod
+    async def _acquire(cls, keys: Keys, key: str, value: bytes, ttl: float, exclusive: bool) -> Self:
+        sent = Instant.now()
+        written = await keys.put(key, value, ttl=ttl, if_absent=exclusive)
+        if (dot := written.dot) is None:
+            raise Error(f"the put of {key} returned no dot; check that the server is a kvdb node")
+        # With any other durability, each side of a partition would grant the lock.
+        if exclusive and written.durability and not written.durability.startswith("require("):
+            message = f"a lock needs a database with the durability require(k), not {written.durability}"
+            raise MaybeWritten(f"{message}; {key} was written and will expire", None, "written")
+        # Retries have used up much of the lifetime, which counts from the first attempt.
+        if sent.elapsed() > ttl / 3:
+            sent = Instant.now()
+            try:
+                await keys.touch(key, ttl, if_match=dot)
+            except Error as error:
+                if error.code == "condition_failed":
+                    raise ConditionFailed(f"{key} expired while it was acquired", error.code) from None
+                message = f"{key} was written and will expire, but cannot be renewed: {error}"
+                raise MaybeWritten(message, error.code, "written", error.retry) from error
+        lease = cls(keys, key, dot, ttl, sent)
+        if not lease.held:
+            lease._check()
+            raise MaybeWritten(f"acquiring {key} took longer than its ttl of {ttl} s allows", None, "written", True)
+        return lease
+
+    @property
+    def held(self) -> bool:
+        """Whether the lease is certain to be valid now. This reads the clock, so it is right even after a pause."""
+        if self._reason is None and self._remaining() <= 0:
+            self._reason = "no renewal succeeded in time"
+        return self._reason is None
+
+    @property
+    def fence(self) -> Delete:
+        """An op that changes nothing, and makes its batch fail unless the key still belongs to this lease."""
+        return Delete(self.key, if_match=self.dot, seen=())
+
+    async def wait_lost(self) -> None:
+        """Returns once the lease is released or may be lost: before it expires, even if a request hangs."""
+        await self._ended.wait()
+
+    async def release(self) -> None:
+        """Stops renewing, and deletes the key unless it has passed to another owner."""
+        self._end(RELEASED)
+        try:
+            await self._keys.delete(self.key, if_match=self.dot)
+        except Error as error:
+            if error.code != "condition_failed":
+                raise
+
+    def _remaining(self) -> float:
+        return self._ttl * (1 - MARGIN) - self._sent.elapsed()
+
+    def _check(self) -> None:
+        """Ends the lease at its deadline, whatever the renewal is waiting for."""
+        if self.held:
+            self._timer = asyncio.get_running_loop().call_later(min(self._remaining(), LONGEST_TIMER), self._check)
+        else:
+            self._end("no renewal succeeded in time")
+
+    def _end(self, reason: str) -> None:
+        if self.held:
+            self._reason = reason
+        self._ended.set()
+        self._timer.cancel()
+        self._task.cancel()
+
+    async def _renew(self) -> None:
+        while True:
+            if (delay := self._ttl / 3 - self._sent.elapsed()) > 0:
+                await asyncio.sleep(min(delay, LONGEST_TIMER))
+                continue
+            sent = Instant.now()
+            if refusal := await self._touch():
+                return self._end(refusal)
+            if not self.held:
+                return None
+            self._sent = sent
+
+    async def _touch(self) -> str | None:
+        """Repeats one renewal until it has a result, and returns the reason if it failed."""
+        # With a new id for each attempt, a delayed one could shorten the lifetime that a later one has set.
+        params = {"key": self.key, "ttl_ms": ttl_ms(self._ttl), "request": new_request()}
+        # A member that is cut off from its fleet must leave time to try another. Other nodes reject a deadline.
+        if self._keys._transport.has_other_members:
+            params["deadline_ms"] = ttl_ms(min(max(self._ttl / 6, 0.5), 10))
+        call, pauses = Call("PATCH", "keys", params, condition(self.dot), urgent=True), backoff(0.02, 1)
+        while self.held:
+            try:
+                written = await self._keys._transport.fetch(call, parse_written)
+                return None if written.dot else "its key is absent"
+            except Error as error:
+                if not error.retry:
+                    return str(error)
+            await asyncio.sleep(next(pauses))
+        return self._reason
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, failure: type[BaseException] | None, *_: object) -> None:
+        held = self.held or self._reason == RELEASED
+        try:
+            await self.release()
+        except Error as error:
+            log.warning("cannot release %s, which will expire: %s", self.key, error)
+        if not held and failure is None:
+            raise LeaseLost(f"the lease on {self.key} was lost: {self._reason}")
+
+
+class AsyncRegistration:
+    """A key that exists while this process lives. It is put again after every loss, however long the outage."""
+
+    def __init__(self, lease: AsyncLease, value: bytes) -> None:
+        self._lease = lease
+        self._task = lease._keys._transport.spawn(self._keep(value))
+
+    @property
+    def registered(self) -> bool:
+        """Whether the key's lease is held. The logger `kvdb` reports why it is not."""
+        return self._lease.held
+
+    async def _keep(self, value: bytes) -> None:
+        while True:
+            old = self._lease
+            await old.wait_lost()
+            log.warning("the registration %s was lost: %s", old.key, old._reason)
+            for pause in backoff(0.1, min(old._ttl / 3, 5)):
+                try:
+                    self._lease = await AsyncLease._acquire(old._keys, old.key, value, old._ttl, exclusive=False)
+                    break
+                except Error as error:
+                    log.warning("the registration %s is still lost, and keeps trying: %s", old.key, error)
+                await asyncio.sleep(pause)
+
+    async def close(self) -> None:
+        """Stops renewing, and deletes the key unless another writer has replaced it."""
+        await stop(self._task)
+        await self._lease.release()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()

@@ -1,0 +1,150 @@
+"""Arguments and results, and their form in JSON."""
+
+import base64
+import math
+import re
+from collections.abc import Sequence
+from dataclasses import KW_ONLY, dataclass
+from datetime import timedelta
+from typing import Any, Literal
+
+Duration = float | timedelta
+"""A number counts seconds."""
+Value = bytes | str
+"""Text is stored as UTF-8."""
+
+MAX_TTL = 100 * 365 * 86_400
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """A value. `dot` identifies its write in conditions, and `expires_ms` is Unix time by the server's clock.
+
+    `author` is the peer id of the node that wrote it. Only `siblings` and `resolve` report it.
+    """
+
+    key: str
+    value: bytes
+    dot: str
+    expires_ms: int | None
+    author: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Written:
+    """A successful write.
+
+    `dot` is None if it changed nothing. `confirmed` is False if a `prefer(k)` write reached fewer holders. `durability`
+    is the level that a fleet applied, and None elsewhere.
+    """
+
+    dot: str | None
+    confirmed: bool
+    durability: str | None
+
+
+@dataclass(frozen=True, slots=True)
+class Event:
+    """A notification from a watch.
+
+    `listed` ends a listing. After `reset`, discard what earlier events built: a new listing follows.
+    A `put` omits a value over 64 KiB. `cursor` resumes a watch after this event, and is None within a listing.
+    """
+
+    kind: Literal["put", "delete", "listed", "reset"]
+    key: str = ""
+    value: bytes | None = None
+    dot: str | None = None
+    expires_ms: int | None = None
+    cursor: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Put:
+    """A put in a batch. The options are those of `put`."""
+
+    key: str
+    value: Value
+    _: KW_ONLY
+    ttl: Duration | None = None
+    if_absent: bool = False
+    if_match: str | None = None
+    seen: Sequence[str] | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Delete:
+    """A delete in a batch. The options are those of `delete`."""
+
+    key: str
+    _: KW_ONLY
+    if_match: str | None = None
+    seen: Sequence[str] | None = None
+
+
+def seconds(name: str, duration: Duration, least: float, most: float) -> float:
+    if isinstance(duration, timedelta):
+        duration = duration.total_seconds()
+    if isinstance(duration, bool) or not isinstance(duration, int | float):
+        raise TypeError(f"{name} must be a number of seconds or a timedelta, not {type(duration).__name__}")
+    if not least <= duration <= most:
+        raise ValueError(f"{name} must be between {least} and {most} seconds, not {duration}")
+    return duration
+
+
+def ttl_ms(ttl: Duration | None) -> int | None:
+    return None if ttl is None else math.ceil(seconds("ttl", ttl, 0.001, MAX_TTL) * 1000)
+
+
+def to_bytes(value: Value) -> bytes:
+    if isinstance(value, str):
+        return value.encode()
+    if not isinstance(value, bytes | bytearray | memoryview):
+        raise TypeError(f"a value must be bytes or str, not {type(value).__name__}")
+    return bytes(value)
+
+
+def checked_key(key: str) -> str:
+    if not isinstance(key, str):
+        raise TypeError(f"a key or prefix must be str, not {type(key).__name__}")
+    return key
+
+
+def checked_dot(dot: str) -> str:
+    if not isinstance(dot, str) or not re.fullmatch("[0-9a-f]+-[0-9]+", dot):
+        raise ValueError(f"{dot!r} is not a dot; pass the dot of an entry or of a write")
+    return dot
+
+
+def checked_dots(dots: Sequence[str]) -> list[str]:
+    if isinstance(dots, str):
+        raise TypeError("seen must be a sequence of dots, not one str")
+    return [checked_dot(dot) for dot in dots]
+
+
+def encode_op(op: Put | Delete) -> dict[str, Any]:
+    fields: dict[str, Any]
+    if isinstance(op, Put):
+        if op.if_absent and op.if_match is not None:
+            raise ValueError("if_absent and if_match are mutually exclusive")
+        value = base64.b64encode(to_bytes(op.value)).decode()
+        fields = {"put": checked_key(op.key), "value": value, "encoding": "base64", "if_absent": op.if_absent}
+        fields["ttl_ms"] = ttl_ms(op.ttl)
+    elif isinstance(op, Delete):
+        fields = {"delete": checked_key(op.key)}
+    else:
+        raise TypeError(f"an op must be Put or Delete, not {type(op).__name__}")
+    if op.if_match is not None:
+        fields["if_match"] = checked_dot(op.if_match)
+    if op.seen is not None:
+        fields["seen"] = checked_dots(op.seen)
+    return fields
+
+
+def decode_value(record: Any) -> bytes:
+    text: str = record["value"]
+    return base64.b64decode(text) if record["encoding"] == "base64" else text.encode()
+
+
+def decode_entry(key: str, record: Any) -> Entry:
+    return Entry(key, decode_value(record), record["dot"], record.get("expires_ms"), record.get("author"))
