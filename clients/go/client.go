@@ -1,0 +1,124 @@
+// Package kvdb is a client for the kvdb key-value store.
+//
+// A [Client] fails over between the members of a fleet and retries each write under one request id. Every error is an
+// [*Error], which says whether the write may exist.
+package kvdb
+
+import (
+	"context"
+	"crypto/tls"
+	"net"
+	"net/http"
+	"net/url"
+	"regexp"
+	"strconv"
+	"strings"
+	"sync/atomic"
+	"time"
+)
+
+// Config describes how to reach a database.
+type Config struct {
+	// Servers are the URLs of members of one fleet, such as http://127.0.0.1:7070.
+	Servers []string
+	// Database is the name of the database; "default" if empty.
+	Database string
+	// Token is a bearer token.
+	Token string
+	// TLS sets certificate authorities and a client certificate; by default the system's authorities.
+	TLS *tls.Config
+	// RetryFor is how long a call starts new attempts after temporary failures; 10 s if zero.
+	RetryFor time.Duration
+	// NoRetry makes a call try each server only once.
+	NoRetry bool
+}
+
+// Client is a client of one database. It is safe for concurrent use.
+type Client struct {
+	servers  []*server
+	current  atomic.Int32
+	fleet    atomic.Pointer[string]
+	base     string
+	token    string
+	retryFor time.Duration
+	http     *http.Transport
+	// life ends when the client is closed.
+	life  context.Context
+	close context.CancelCauseFunc
+}
+
+var (
+	databasePattern = regexp.MustCompile(`^[A-Za-z0-9_-][A-Za-z0-9._-]{0,127}$`)
+	tokenPattern    = regexp.MustCompile(`^[!-~]*$`)
+)
+
+// New checks the configuration and returns a client. Connections open on first use.
+func New(config Config) (*Client, error) {
+	if config.Database == "" {
+		config.Database = "default"
+	}
+	switch {
+	case len(config.Servers) == 0:
+		return nil, invalid("no server given; pass a URL such as http://127.0.0.1:7070")
+	case !databasePattern.MatchString(config.Database):
+		return nil, invalid("the database name %q must be 1 to 128 of A-Z a-z 0-9 . _ -, without a leading dot", config.Database)
+	case !tokenPattern.MatchString(config.Token):
+		return nil, invalid("the token must be printable ASCII without spaces or line breaks")
+	// Attempts that begin further apart are not certain to take effect only once.
+	case config.RetryFor < 0 || config.RetryFor > time.Hour:
+		return nil, invalid("RetryFor must be between 0 and 1h, not %v", config.RetryFor)
+	case config.NoRetry && config.RetryFor != 0:
+		return nil, invalid("NoRetry and RetryFor are mutually exclusive")
+	case !config.NoRetry && config.RetryFor == 0:
+		config.RetryFor = 10 * time.Second
+	}
+	c := &Client{
+		base:     "/v1/databases/" + config.Database + "/",
+		token:    config.Token,
+		retryFor: config.RetryFor,
+		// No Proxy: web proxies from the environment are not meant for database traffic.
+		http: &http.Transport{
+			DialContext:         (&net.Dialer{Timeout: connectTimeout}).DialContext,
+			TLSClientConfig:     config.TLS.Clone(),
+			TLSHandshakeTimeout: connectTimeout,
+			MaxIdleConnsPerHost: 64,
+			// A server closes idle connections after 30 s.
+			IdleConnTimeout: 20 * time.Second,
+		},
+	}
+	for _, text := range config.Servers {
+		text = strings.TrimRight(strings.TrimSpace(text), "/")
+		parsed, err := url.Parse(text)
+		if err == nil && parsed.User != nil {
+			return nil, invalid("a server's URL cannot contain credentials; pass a token")
+		}
+		if err != nil || (parsed.Scheme != "http" && parsed.Scheme != "https") || parsed.Host == "" || strings.ContainsAny(text, "?#") {
+			return nil, invalid("the server %q must be a URL such as http://127.0.0.1:7070", text)
+		}
+		if _, err := strconv.ParseUint("0"+parsed.Port(), 10, 16); err != nil {
+			return nil, invalid("the port of the server %q is out of range", text)
+		}
+		c.servers = append(c.servers, &server{url: text, client: c, waiting: map[*waiter]struct{}{}})
+	}
+	c.life, c.close = context.WithCancelCause(context.Background())
+	return c, nil
+}
+
+// Close ends all calls, watches and renewals. The keys of unreleased leases remain until they expire.
+func (c *Client) Close() {
+	c.close(ErrClosed)
+	c.http.CloseIdleConnections()
+}
+
+// bind returns a context that also ends when the client is closed.
+func (c *Client) bind(parent context.Context) (context.Context, context.CancelCauseFunc) {
+	ctx, cancel := context.WithCancelCause(parent)
+	if c.life.Err() != nil {
+		cancel(ErrClosed)
+	}
+	stop := context.AfterFunc(c.life, func() { cancel(ErrClosed) })
+	return ctx, func(cause error) {
+		stop()
+		cancel(cause)
+	}
+}

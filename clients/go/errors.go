@@ -1,0 +1,130 @@
+package kvdb
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+)
+
+// Outcome says whether the write of a failed call exists.
+type Outcome string
+
+// The outcomes of a failed call.
+const (
+	NotWritten   Outcome = "not_written"
+	MaybeWritten Outcome = "maybe_written"
+	// Written means that the call failed after the write, for example because it is on too few disks so far.
+	Written Outcome = "written"
+)
+
+// Targets for [errors.Is].
+var (
+	// ErrNotFound means that the key is absent.
+	ErrNotFound = errors.New("key not found")
+	// ErrConditionFailed means that the condition did not hold, and that no attempt of the call was written.
+	ErrConditionFailed = errors.New("condition failed")
+	// ErrMaybeWritten means that the outcome is not [NotWritten].
+	ErrMaybeWritten = errors.New("the write may exist")
+	// ErrLeaseLost means that a lease may have passed to another owner.
+	ErrLeaseLost = errors.New("lease lost")
+	// ErrClosed means that the client, watch, map, lease or registration was closed.
+	ErrClosed = errors.New("closed")
+)
+
+// Error is a failed call.
+type Error struct {
+	// Code is the server's error code, such as "unauthorized"; empty if it sent none.
+	Code string
+	// Outcome says whether the call's write exists.
+	Outcome Outcome
+	// Retry says whether the same call may succeed later.
+	Retry bool
+	// Request is the request id of a write. Repeating the write with it takes effect at most once.
+	Request string
+
+	cause error
+}
+
+func (e *Error) Error() string {
+	if e.cause == nil {
+		return "kvdb: " + e.Code
+	}
+	return "kvdb: " + e.cause.Error()
+}
+
+// Unwrap returns the cause, which can be the error of a context or of the network.
+func (e *Error) Unwrap() error { return e.cause }
+
+// Is matches [ErrNotFound], [ErrConditionFailed] and [ErrMaybeWritten].
+func (e *Error) Is(target error) bool {
+	switch target {
+	case ErrNotFound:
+		return e.Code == "key_not_found"
+	case ErrConditionFailed:
+		return e.Code == "condition_failed" && e.Outcome == NotWritten
+	case ErrMaybeWritten:
+		return e.Outcome != NotWritten
+	}
+	return false
+}
+
+// invalid returns an error that a retry would repeat.
+func invalid(format string, args ...any) *Error {
+	return &Error{Outcome: NotWritten, cause: fmt.Errorf(format, args...)}
+}
+
+func temporary(outcome Outcome, format string, args ...any) *Error {
+	return &Error{Outcome: outcome, Retry: true, cause: fmt.Errorf(format, args...)}
+}
+
+// ended returns the error for a context that is done.
+func ended(ctx context.Context) *Error {
+	return &Error{Outcome: NotWritten, cause: context.Cause(ctx)}
+}
+
+func asError(err error) *Error {
+	var known *Error
+	if errors.As(err, &known) {
+		return known
+	}
+	return &Error{Outcome: NotWritten, cause: err}
+}
+
+type problem struct {
+	Status       int
+	Code, Detail string
+	Outcome      Outcome
+	Retry        bool
+}
+
+func refused(server string, status int, body []byte) *Error {
+	var p problem
+	switch {
+	case json.Unmarshal(body, &p) == nil && p.Code != "" && p.Outcome != "":
+		retry := p.Retry || (p.Status >= 500 && p.Status != http.StatusNotImplemented)
+		return &Error{Code: p.Code, Outcome: p.Outcome, Retry: retry, cause: errors.New(p.Detail)}
+	case status == 413 || status == 414 || status == 431:
+		return invalid("%s rejected the request with status %d; raise the proxy's size limit", server, status)
+	}
+	outcome := NotWritten
+	if status >= 500 {
+		// A proxy may have forwarded the request before it failed.
+		outcome = MaybeWritten
+	}
+	return temporary(outcome, "unexpected status %d from %s; check that it is a kvdb node", status, server)
+}
+
+// final returns the error of a call, given that of its last attempt and whether any attempt may have been written.
+func final(last Error, request string, unknown bool) *Error {
+	last.Request = request
+	if request == "" {
+		last.Outcome = NotWritten
+	} else if unknown && last.Outcome != Written {
+		// A refusal says nothing about an earlier attempt that is still in transit.
+		last.Outcome = MaybeWritten
+		last.cause = fmt.Errorf("%w; request %s may have been written", last.cause, request)
+	}
+	return &last
+}

@@ -1,0 +1,115 @@
+package kvdb
+
+import (
+	"context"
+	"errors"
+	"maps"
+	"sync"
+	"time"
+)
+
+// LocalMap holds the values below a prefix, by their full keys. During an outage it keeps its last contents.
+// Once it is closed or has failed for good, reads return an error. Callers must not modify the values.
+type LocalMap struct {
+	client *Client
+	ctx    context.Context
+	stop   context.CancelCauseFunc
+	listed chan struct{}
+
+	mutex sync.RWMutex
+	// values is nil until the first listing is complete.
+	values map[string][]byte
+}
+
+// LocalMap lists a prefix into memory, and keeps that copy current until the context ends or the map is closed.
+func (c *Client) LocalMap(ctx context.Context, prefix string) (*LocalMap, error) {
+	m := &LocalMap{client: c, listed: make(chan struct{})}
+	m.ctx, m.stop = c.bind(ctx)
+	go func() {
+		for {
+			if err := m.follow(prefix); m.values == nil || !asError(err).Retry || !sleep(m.ctx, time.Second) {
+				m.stop(err)
+				return
+			}
+		}
+	}()
+	select {
+	case <-m.listed:
+		return m, nil
+	case <-m.ctx.Done():
+		return nil, m.err()
+	}
+}
+
+// Get returns the value of a key, such as /a/b, or [ErrNotFound].
+func (m *LocalMap) Get(key string) ([]byte, error) {
+	if err := m.err(); err != nil {
+		return nil, err
+	}
+	m.mutex.RLock()
+	defer m.mutex.RUnlock()
+	if value, found := m.values[key]; found {
+		return value, nil
+	}
+	return nil, invalid("%w: %s", ErrNotFound, key)
+}
+
+// Snapshot returns a copy that does not change.
+func (m *LocalMap) Snapshot() (map[string][]byte, error) {
+	if err := m.err(); err != nil {
+		return nil, err
+	}
+	m.mutex.RLock()
+	defer m.mutex.RUnlock()
+	return maps.Clone(m.values), nil
+}
+
+// Close stops the map's watch.
+func (m *LocalMap) Close() { m.stop(ErrClosed) }
+
+func (m *LocalMap) err() error {
+	switch {
+	case m.client.life.Err() != nil:
+		return ended(m.client.life)
+	case m.ctx.Err() != nil:
+		return asError(context.Cause(m.ctx))
+	}
+	return nil
+}
+
+func (m *LocalMap) follow(prefix string) error {
+	watch, err := m.client.Watch(m.ctx, prefix)
+	if err != nil {
+		return err
+	}
+	defer watch.Close()
+	// Readers see a listing only once it is complete.
+	values := map[string][]byte{}
+	for event := range watch.Events() {
+		if event.Kind == EventPut && event.Value == nil {
+			entry, err := m.client.Get(m.ctx, event.Key, At(event.Dot))
+			if errors.Is(err, ErrNotFound) {
+				event.Kind = EventDelete
+			} else if err != nil {
+				return err
+			}
+			event.Value = entry.Value
+		}
+		m.mutex.Lock()
+		switch event.Kind {
+		case EventPut:
+			values[event.Key] = event.Value
+		case EventDelete:
+			delete(values, event.Key)
+		case EventReset:
+			values = map[string][]byte{}
+		case EventListed:
+			if m.values == nil {
+				close(m.listed)
+			}
+			m.values = values
+		}
+		m.mutex.Unlock()
+	}
+	return watch.Err()
+}

@@ -1,0 +1,132 @@
+package kvdb
+
+import (
+	"net/url"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+)
+
+const maxTTL = 100 * 365 * 24 * time.Hour
+
+var (
+	dotPattern     = regexp.MustCompile(`^[0-9a-f]+-[0-9]+$`)
+	requestPattern = regexp.MustCompile(`^[0-9a-f]{32}$`)
+)
+
+// Option modifies a call or an op. One that does not apply there is an error.
+// Every read takes [Stale], [Confirmed], [At] and [Deadline], and every write [Request], [Durability] and [Deadline].
+type Option struct {
+	name, value string
+	err         error
+}
+
+// The names of the options that every read and every write takes.
+const (
+	readOptions  = "stale confirmed at deadline_ms "
+	writeOptions = "request durability deadline_ms "
+)
+
+// TTL gives a put a time to live.
+func TTL(ttl time.Duration) Option { return duration("ttl_ms", "TTL", ttl, time.Millisecond, maxTTL) }
+
+// IfAbsent makes a put succeed only if the key has no value.
+func IfAbsent() Option { return Option{name: "if_absent", value: "true"} }
+
+// IfMatch makes a write succeed only if the key's winning value has this dot.
+func IfMatch(dot string) Option { return dots("if_match", dot) }
+
+// Seen makes a put or delete replace only the values with these dots. Others remain as siblings.
+func Seen(replaced ...string) Option { return dots("seen", replaced...) }
+
+// Request sets the id of a write, 32 hex digits, in place of a new one.
+// An error's outcome covers only the attempts of its own call.
+func Request(id string) Option {
+	if !requestPattern.MatchString(id) {
+		return Option{err: invalid("the request id %q must be 32 lowercase hex digits", id)}
+	}
+	return Option{name: "request", value: id}
+}
+
+// Durability overrides the database's durability for a write, as in "require(3)" or "local".
+func Durability(level string) Option { return Option{name: "durability", value: level} }
+
+// Deadline limits how long a member of a fleet works on each attempt. The context limits the whole call.
+func Deadline(limit time.Duration) Option {
+	return duration("deadline_ms", "Deadline", limit, 100*time.Millisecond, time.Minute)
+}
+
+// Stale reads one holder's copy, without a quorum check.
+func Stale() Option { return Option{name: "stale", value: "true"} }
+
+// Confirmed reads only what is on a write quorum.
+func Confirmed() Option { return Option{name: "confirmed", value: "true"} }
+
+// At makes a read wait for the write with this dot.
+func At(dot string) Option { return dots("at", dot) }
+
+// After starts a listing after this key.
+func After(key string) Option { return Option{name: "after", value: key} }
+
+// Reverse lists in descending order.
+func Reverse() Option { return Option{name: "reverse", value: "true"} }
+
+// From resumes a watch after the event with this cursor. With "now", the watch starts without a listing.
+func From(cursor string) Option { return Option{name: "from", value: cursor} }
+
+// Exact watches one key in place of the keys below it.
+func Exact() Option { return Option{name: "exact", value: "true"} }
+
+func duration(name, label string, value, least, most time.Duration) Option {
+	if value < least || value > most {
+		return Option{err: invalid("the %s must be between %v and %v, not %v", label, least, most, value)}
+	}
+	return Option{name: name, value: strconv.FormatInt((value + time.Millisecond - 1).Milliseconds(), 10)}
+}
+
+func dots(name string, dots ...string) Option {
+	for _, dot := range dots {
+		if !dotPattern.MatchString(dot) {
+			return Option{err: invalid("%q is not a dot; pass the dot of an entry or of a write", dot)}
+		}
+	}
+	return Option{name: name, value: strings.Join(dots, ",")}
+}
+
+// constructor returns the name of the function that creates an option.
+func constructor(name string) string {
+	switch name {
+	case "":
+		return "Option{}"
+	case "ttl_ms":
+		return "TTL"
+	}
+	words := strings.Split(strings.TrimSuffix(name, "_ms"), "_")
+	for index, word := range words {
+		words[index] = strings.ToUpper(word[:1]) + word[1:]
+	}
+	return strings.Join(words, "")
+}
+
+// collect checks the options against the allowed names, which spaces separate.
+func collect(options []Option, allowed string) (url.Values, error) {
+	params, names := url.Values{}, strings.Fields(allowed)
+	for _, option := range options {
+		if option.err != nil {
+			return nil, option.err
+		}
+		if !slices.Contains(names, option.name) {
+			for index, name := range names {
+				names[index] = constructor(name)
+			}
+			return nil, invalid("the option %s does not apply here; these do: %s", constructor(option.name), strings.Join(names, ", "))
+		}
+		params.Set(option.name, option.value)
+	}
+	if params.Has("if_absent") && params.Has("if_match") {
+		return nil, invalid("IfAbsent and IfMatch are mutually exclusive")
+	}
+	return params, nil
+}
