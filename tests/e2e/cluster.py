@@ -150,14 +150,14 @@ class Cluster:
         node.start()
         return node
 
-    def fleet(self, size: int, token: str | None = None) -> list[Node]:
+    def fleet(self, size: int, token: str | None = None, launcher: Sequence[str | Path] = (BINARY,)) -> list[Node]:
         """Returns once every member holds the default database."""
         nodes = [self.add(token) for _ in range(size)]
         members = ",".join(node.init() for node in nodes)
         for node in nodes:
             others = ",".join(other.address for other in nodes if other is not node)
             node.flags += ["--fleet-members", members, "--fleet-name", node.directory.name, "--p2p-bootstrap", others]
-            node.start()
+            node.start(launcher)
 
         def is_ready(node: Node) -> bool:
             placement = node.request("GET", "/v1/fleet/placement/default").json()

@@ -1,4 +1,4 @@
-"""Fixtures for nodes and the browser."""
+"""Fixtures for nodes, the installed clients and the browser."""
 
 from collections.abc import Iterator
 from contextlib import closing
@@ -9,6 +9,7 @@ import pytest
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 from cluster import TIMEOUT, Cluster, Node, program
+from conformance.packages import Packages
 
 # Playwright itself turns off background networking, updates and sync.
 CHROMIUM_FLAGS = ["--disable-gpu", "--disable-quic", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]
@@ -23,6 +24,12 @@ def cluster() -> Iterator[Cluster]:
 @pytest.fixture
 def node(cluster: Cluster) -> Node:
     return cluster.standalone()
+
+
+@pytest.fixture(scope="session")
+def packages() -> Iterator[Packages]:
+    with TemporaryDirectory(prefix="kvdb-clients-") as directory:
+        yield Packages(Path(directory))
 
 
 @pytest.fixture(scope="session")

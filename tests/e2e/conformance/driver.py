@@ -1,0 +1,132 @@
+"""Runs a client library in a driver process.
+
+To add a language, write a driver and list it in `commands`. A driver reads one JSON request per line from stdin, and writes
+`{"ok": RESULT}` or `{"error": {kind, code, outcome, retry, request, message}}` before it reads the next. `kind` is the class that
+the library's users would test for: `condition_failed`, `maybe_written` or `other`.
+
+A request has an `op`, and `on` names the object to call. A result with a `handle` is a new object. Every `value` is in base64.
+
+| Object | op and fields | Result |
+| --- | --- | --- |
+| | connect: servers database token retry_ms ca cert cert_key | {handle} |
+| | reset | Closes all clients |
+| client | get, siblings: key READ | ENTRY or null; [ENTRY] |
+| | list: key after reverse READ | [ENTRY] |
+| | put: key value ttl_ms if_absent if_match seen WRITE | {dot, confirmed} |
+| | delete: key if_match seen WRITE; touch: key ttl_ms if_match WRITE | Whether the key had a value |
+| | batch: ops WRITE; an op is a put, a delete, or {op: fence, on} | {dot, confirmed} |
+| | update: key value ttl_ms | Appends the value: {value} |
+| | resolve: key | Concatenates the sorted siblings: {value}, or null |
+| | put_all: keys | Puts each key as its own value, concurrently |
+| | cancelled_get: key wait_ms | Whether a get finished before it was cancelled |
+| | watch: key start exact; local_map: key; register: key value ttl_ms | {handle} |
+| | try_lock: key ttl_ms; lock: key ttl_ms wait_ms | {handle, dot}, or null if it is taken |
+| watch | next | {kind, key, value, dot, expires_ms, cursor}, or null at the end |
+| map | snapshot | [{key, value}] |
+| lease | held; wait_lost: until_ms; release | Whether it is held; whether the owner was told by that Unix time |
+| registration | held | Whether it is registered |
+| all but a lease | close | |
+
+READ is `stale confirmed at deadline_ms`, WRITE is `request durability deadline_ms`, and ENTRY is
+`{key, value, dot, expires_ms, author}`. A field that has no value is null.
+"""
+
+import base64
+import json
+import select
+import shutil
+import subprocess
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+from cluster import ENVIRONMENT, TIMEOUT
+from conformance.packages import Packages
+
+LANGUAGES = ["python", "asyncio", "go"]
+
+
+def commands(packages: Packages) -> dict[str, Sequence[str | Path]]:
+    sources = Path(__file__).parent
+    script = shutil.copy(sources / "python_driver.py", packages.directory)
+    with ThreadPoolExecutor() as threads:
+        go = threads.submit(packages.build_go, "driver", (sources / "go/main.go").read_text())
+        python: list[str | Path] = [packages.python, "-I", script]
+    return {
+        "python": [*python, "Client"],
+        "asyncio": [*python, "AsyncClient"],
+        "go": [go.result()],
+    }
+
+
+class CallError(Exception):
+    """An error that the library returned."""
+
+    def __init__(self, error: dict[str, Any]) -> None:
+        super().__init__(error)
+        self.kind: str = error["kind"]
+        self.code: str | None = error["code"]
+        self.outcome: str = error["outcome"]
+        self.retry: bool = error["retry"]
+        self.request: str | None = error["request"]
+        self.message: str = error["message"]
+
+
+class Driver:
+    """A driver process. It is replaced if a call hangs, so that later cases still run."""
+
+    def __init__(self, language: str, command: Sequence[str | Path]) -> None:
+        self.language = language
+        self._command = command
+        self.process = self._start()
+
+    def _start(self) -> subprocess.Popen[bytes]:
+        return subprocess.Popen(self._command, env=ENVIRONMENT, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+
+    def call(self, op: str, **fields: Any) -> Any:
+        assert self.process.stdin
+        assert self.process.stdout
+        request = json.dumps({"op": op, **fields}, default=lambda value: base64.b64encode(value).decode())
+        self.process.stdin.write(request.encode() + b"\n")
+        self.process.stdin.flush()
+        line = self.process.stdout.readline() if select.select([self.process.stdout], [], [], TIMEOUT)[0] else b""
+        if not line:
+            self.kill()
+            self.process = self._start()
+            raise AssertionError(f"the {self.language} driver exited or hung in {request[:200]}")
+        response = json.loads(line, object_hook=self._decode)
+        if "error" in response:
+            raise CallError(response["error"])
+        return response["ok"]
+
+    def _decode(self, fields: dict[str, Any]) -> Any:
+        if "handle" in fields:
+            return Remote(self, fields["handle"], fields.get("dot"))
+        if fields.get("value") is not None:
+            fields["value"] = base64.b64decode(fields["value"])
+        return fields
+
+    def kill(self) -> None:
+        self.process.kill()
+        self.process.communicate()
+
+
+class Remote:
+    """An object in a driver: a client, watch, map, lease or registration."""
+
+    def __init__(self, driver: Driver, handle: int, dot: str | None) -> None:
+        self.driver = driver
+        self.handle = handle
+        self.dot = dot
+
+    def __call__(self, op: str, key: str | None = None, value: bytes | None = None, **fields: Any) -> Any:
+        given = {name: field for name, field in {"key": key, "value": value, **fields}.items() if field is not None}
+        return self.driver.call(op, on=self.handle, **given)
+
+    def fails(self, op: str, key: str | None = None, value: bytes | None = None, **fields: Any) -> CallError:
+        try:
+            result = self(op, key, value, **fields)
+        except CallError as error:
+            return error
+        raise AssertionError(f"{op} in {self.driver.language} returned {result} instead of an error")

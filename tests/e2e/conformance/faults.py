@@ -1,0 +1,152 @@
+"""A fleet that cases share and inject faults into, and a proxy that loses responses."""
+
+import os
+import signal
+import socket
+import subprocess
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Literal
+from urllib.parse import parse_qs, urlsplit
+
+import requests
+
+from cluster import ADMIN_TOKEN, BINARY, TIMEOUT, Api, Cluster, Node, wait_until
+
+# The file limit sets a node's budgets, so a low one lets a few hundred connections overload it.
+FILE_LIMIT = 1024
+LAUNCHER = ["sh", "-c", f'ulimit -n {FILE_LIMIT} && exec "$0" "$@"', str(BINARY)]
+
+Fault = Literal["kill", "freeze"]
+# A function runs before the write is forwarded.
+Action = Literal["forward", "lose_response", "bad_gateway", "hang"] | Callable[[], object]
+
+
+@contextmanager
+def frozen(*processes: subprocess.Popen[bytes]) -> Iterator[None]:
+    try:
+        for process in processes:
+            process.send_signal(signal.SIGSTOP)
+            os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+        yield
+    finally:
+        for process in processes:
+            process.send_signal(signal.SIGCONT)
+
+
+class Fleet:
+    """Three members, and a token for the clients."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.nodes = cluster.fleet(3, ADMIN_TOKEN, LAUNCHER)
+        self.urls = [node.url for node in self.nodes]
+        # Faults hit the first two members, so cases inspect the fleet through the last.
+        self.admin = self.nodes[-1]
+        self.token = self.create_token("clients")
+
+    def create_token(self, name: str, **limits: object) -> str:
+        return str(self.admin.json("POST", f"/v1/tokens/{name}", json={"scopes": ["read", "write"]} | limits)["secret"])
+
+    def wait_until_ready(self) -> None:
+        probe = {"key": "/ready", "durability": "require(3)", "deadline_ms": "2000"}
+        wait_until(lambda: all(node.request("PUT", "keys", params=probe).ok for node in self.nodes))
+
+    @contextmanager
+    def fault(self, fault: Fault, *nodes: Node) -> Iterator[None]:
+        """The fleet is whole again after the block."""
+        try:
+            if fault == "freeze":
+                with frozen(*(node.process for node in nodes if node.process)):
+                    yield
+            else:
+                for node in nodes:
+                    node.kill()
+                yield
+        finally:
+            for node in nodes:
+                if not node.process:
+                    node.start(LAUNCHER)
+            self.wait_until_ready()
+
+    @contextmanager
+    def overloaded(self, node: Node) -> Iterator[None]:
+        """Uses up the token's share of the node's requests, with puts whose bodies never arrive."""
+        # A restart ends the requests of earlier cases, which would otherwise free slots at any time.
+        with self.fault("kill", node):
+            pass
+        address = urlsplit(node.url)
+        head = f"PUT /v1/databases/default/keys/slow HTTP/1.1\r\nhost: {address.netloc}\r\ncontent-length: 1\r\n"
+        head += f"authorization: Bearer {self.token}\r\n\r\n"
+        with ExitStack() as connections:
+
+            def add_load() -> bool:
+                refused = Api(node.url, self.token).get("/ready").status_code == 429
+                # Also once more at the end, because the get itself may have taken the last slot from a put.
+                for _ in range(40):
+                    connection = socket.create_connection((address.hostname, address.port), TIMEOUT)
+                    connections.enter_context(connection).sendall(head.encode())
+                return refused
+
+            wait_until(add_load)
+            yield
+
+
+class Proxy(ThreadingHTTPServer):
+    """Forwards calls, but no watches, to a node. It always responds to probes, so clients take it for alive."""
+
+    def __init__(self, node: Node, *script: Action, then: Action = "forward") -> None:
+        super().__init__(("127.0.0.1", 0), ProxyHandler)
+        self.url = f"http://127.0.0.1:{self.server_port}"
+        self.node = node
+        self.script = list(script)
+        """What to do with the next writes."""
+        self.then = then
+        self.writes: list[tuple[str, int]] = []
+        """The request id of each forwarded write, and the node's status."""
+        self.closed = threading.Event()
+        threading.Thread(target=self.serve_forever, args=[0.02], daemon=True).start()
+
+    def server_close(self) -> None:
+        self.closed.set()
+        self.shutdown()
+        super().server_close()
+
+
+class ProxyHandler(BaseHTTPRequestHandler):
+    server: Proxy
+
+    def forward(self) -> None:
+        proxy, body = self.server, self.rfile.read(int(self.headers.get("content-length", 0)))
+        if self.path == "/healthz":
+            return self.respond(200, {}, b"")
+        is_write = self.command != "GET"
+        action = "forward" if not is_write else proxy.script.pop(0) if proxy.script else proxy.then
+        if callable(action):
+            action()
+            action = "forward"
+        if action == "hang":
+            proxy.closed.wait()
+            return None
+        headers = {name: value for name, value in self.headers.items() if name.lower() != "host"}
+        response = requests.request(
+            self.command, proxy.node.url + self.path, headers=headers, data=body, timeout=TIMEOUT
+        )
+        if is_write:
+            proxy.writes.append((parse_qs(urlsplit(self.path).query)["request"][0], response.status_code))
+        if action == "forward":
+            own = {name: value for name, value in response.headers.items() if name.startswith("kvdb-")}
+            self.respond(response.status_code, own, response.content)
+        elif action == "bad_gateway":
+            self.respond(502, {}, b"<html>Bad Gateway</html>")
+        return None
+
+    do_GET = do_PUT = do_POST = do_PATCH = do_DELETE = forward
+
+    def respond(self, status: int, headers: dict[str, str], body: bytes) -> None:
+        self.send_response_only(status)
+        for name, value in (headers | {"content-length": str(len(body))}).items():
+            self.send_header(name, value)
+        self.end_headers()
+        self.wfile.write(body)

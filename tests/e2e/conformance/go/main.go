@@ -1,0 +1,346 @@
+// The driver of the Go client; see driver.py.
+package main
+
+import (
+	"bytes"
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/json"
+	"errors"
+	"io"
+	"os"
+	"slices"
+	"time"
+
+	kvdb "kvdb.invalid/kvdb.git/clients/go"
+)
+
+type object = map[string]any
+
+type request struct {
+	Op, Key                               string
+	On                                    int
+	Value                                 []byte
+	Ops                                   []request
+	Keys, Servers, Seen                   []string
+	Database, Token, CA, Cert             string
+	At, After, Start, Request, Durability *string
+	Stale, Confirmed, Reverse, Exact      bool
+
+	CertKey  string  `json:"cert_key"`
+	IfAbsent bool    `json:"if_absent"`
+	IfMatch  *string `json:"if_match"`
+	Retry    int64   `json:"retry_ms"`
+	Until    int64   `json:"until_ms"`
+	TTL      *int64  `json:"ttl_ms"`
+	Deadline *int64  `json:"deadline_ms"`
+	Wait     *int64  `json:"wait_ms"`
+}
+
+var (
+	ctx     = context.Background()
+	objects []any
+)
+
+func must[T any](value T, err error) T {
+	if err != nil {
+		panic(err)
+	}
+	return value
+}
+
+func ms(count int64) time.Duration { return time.Duration(count) * time.Millisecond }
+
+func orNull(text string) any {
+	if text == "" {
+		return nil
+	}
+	return text
+}
+
+func keep(created any, err error) (any, error) {
+	if err != nil {
+		return nil, err
+	}
+	objects = append(objects, created)
+	result := object{"handle": len(objects) - 1}
+	if lease, ok := created.(*kvdb.Lease); ok {
+		result["dot"] = lease.Dot()
+	}
+	return result, nil
+}
+
+func entry(e kvdb.Entry) object {
+	result := object{"key": e.Key, "value": e.Value, "dot": orNull(e.Dot), "author": orNull(e.Author), "expires_ms": nil}
+	if !e.Expires.IsZero() {
+		result["expires_ms"] = e.Expires.UnixMilli()
+	}
+	return result
+}
+
+func written(result kvdb.Result, err error) (any, error) {
+	return object{"dot": orNull(result.Dot), "confirmed": result.Confirmed}, err
+}
+
+func (r request) options() (options []kvdb.Option) {
+	flag := func(set bool, option kvdb.Option) {
+		if set {
+			options = append(options, option)
+		}
+	}
+	text := func(value *string, option func(string) kvdb.Option) {
+		if value != nil {
+			options = append(options, option(*value))
+		}
+	}
+	duration := func(value *int64, option func(time.Duration) kvdb.Option) {
+		if value != nil {
+			options = append(options, option(ms(*value)))
+		}
+	}
+	flag(r.Stale, kvdb.Stale())
+	flag(r.Confirmed, kvdb.Confirmed())
+	flag(r.Reverse, kvdb.Reverse())
+	flag(r.Exact, kvdb.Exact())
+	flag(r.IfAbsent, kvdb.IfAbsent())
+	flag(r.Seen != nil, kvdb.Seen(r.Seen...))
+	text(r.At, kvdb.At)
+	text(r.After, kvdb.After)
+	text(r.Start, kvdb.From)
+	text(r.Request, kvdb.Request)
+	text(r.Durability, kvdb.Durability)
+	text(r.IfMatch, kvdb.IfMatch)
+	duration(r.TTL, kvdb.TTL)
+	duration(r.Deadline, kvdb.Deadline)
+	return options
+}
+
+func (r request) connect() (*kvdb.Client, error) {
+	config := kvdb.Config{Servers: r.Servers, Database: r.Database, Token: r.Token, RetryFor: ms(r.Retry), NoRetry: r.Retry == 0}
+	if r.CA != "" {
+		config.TLS = &tls.Config{RootCAs: x509.NewCertPool()}
+		config.TLS.RootCAs.AppendCertsFromPEM(must(os.ReadFile(r.CA)))
+	}
+	if r.Cert != "" {
+		config.TLS.Certificates = []tls.Certificate{must(tls.LoadX509KeyPair(r.Cert, r.CertKey))}
+	}
+	return kvdb.New(config)
+}
+
+func (r request) execute() (any, error) {
+	switch r.Op {
+	case "connect":
+		return keep(r.connect())
+	case "reset":
+		for _, each := range objects {
+			if db, ok := each.(*kvdb.Client); ok {
+				db.Close()
+			}
+		}
+		objects = nil
+		return nil, nil
+	case "close":
+		if registration, ok := objects[r.On].(*kvdb.Registration); ok {
+			return nil, registration.Close(ctx)
+		}
+		objects[r.On].(interface{ Close() }).Close()
+		return nil, nil
+	}
+	switch on := objects[r.On].(type) {
+	case *kvdb.Watch:
+		event, open := <-on.Events()
+		if open {
+			result := entry(event.Entry)
+			result["kind"], result["cursor"] = event.Kind, orNull(event.Cursor)
+			return result, nil
+		}
+		if errors.Is(on.Err(), kvdb.ErrClosed) {
+			return nil, nil
+		}
+		return nil, on.Err()
+	case *kvdb.LocalMap:
+		values, err := on.Snapshot()
+		entries := []object{}
+		for key := range values {
+			// A key can be deleted between the two calls.
+			if value, err := on.Get(key); err == nil {
+				entries = append(entries, object{"key": key, "value": value})
+			}
+		}
+		return entries, err
+	case *kvdb.Registration:
+		return on.Err() == nil, nil
+	case *kvdb.Lease:
+		return r.onLease(on)
+	}
+	return r.onClient(objects[r.On].(*kvdb.Client))
+}
+
+func (r request) onLease(lease *kvdb.Lease) (any, error) {
+	switch r.Op {
+	case "held":
+		return lease.Held(), nil
+	case "release":
+		return nil, lease.Release(ctx)
+	case "wait_lost":
+		select {
+		case <-lease.Context().Done():
+		case <-time.After(time.Until(time.UnixMilli(r.Until))):
+		}
+		return lease.Context().Err() != nil, nil
+	}
+	panic(r.Op)
+}
+
+func (r request) onClient(db *kvdb.Client) (any, error) {
+	ctx := ctx
+	if r.Wait != nil {
+		limited, cancel := context.WithTimeout(ctx, ms(*r.Wait))
+		defer cancel()
+		ctx = limited
+	}
+	switch r.Op {
+	case "get":
+		found, err := db.Get(ctx, r.Key, r.options()...)
+		if errors.Is(err, kvdb.ErrNotFound) {
+			return nil, nil
+		}
+		return entry(found), err
+	case "cancelled_get":
+		_, err := db.Get(ctx, r.Key)
+		if errors.Is(err, context.DeadlineExceeded) {
+			return false, nil
+		}
+		return true, err
+	case "siblings":
+		siblings, err := db.Siblings(ctx, r.Key, r.options()...)
+		entries := []object{}
+		for _, sibling := range siblings {
+			entries = append(entries, entry(sibling))
+		}
+		return entries, err
+	case "list":
+		entries := []object{}
+		for found, err := range db.List(ctx, r.Key, r.options()...) {
+			if err != nil {
+				return nil, err
+			}
+			entries = append(entries, entry(found))
+		}
+		return entries, nil
+	case "put":
+		return written(db.Put(ctx, r.Key, r.Value, r.options()...))
+	case "put_all":
+		results := make(chan error)
+		for _, key := range r.Keys {
+			go func() {
+				_, err := db.Put(ctx, key, []byte(key))
+				results <- err
+			}()
+		}
+		var err error
+		for range r.Keys {
+			err = errors.Join(err, <-results)
+		}
+		return nil, err
+	case "delete":
+		return db.Delete(ctx, r.Key, r.options()...)
+	case "touch":
+		if r.TTL == nil {
+			return db.Persist(ctx, r.Key, r.options()...)
+		}
+		ttl := ms(*r.TTL)
+		r.TTL = nil
+		return db.Touch(ctx, r.Key, ttl, r.options()...)
+	case "batch":
+		var ops []kvdb.Op
+		for _, op := range r.Ops {
+			switch op.Op {
+			case "put":
+				ops = append(ops, kvdb.PutOp(op.Key, op.Value, op.options()...))
+			case "delete":
+				ops = append(ops, kvdb.DeleteOp(op.Key, op.options()...))
+			case "fence":
+				ops = append(ops, objects[op.On].(*kvdb.Lease).Fence())
+			}
+		}
+		return written(db.Batch(ctx, ops, r.options()...))
+	case "update":
+		value, err := db.Update(ctx, r.Key, func(old *kvdb.Entry) ([]byte, error) {
+			if old == nil {
+				return r.Value, nil
+			}
+			return slices.Concat(old.Value, r.Value), nil
+		}, r.options()...)
+		return object{"value": value}, err
+	case "resolve":
+		value, resolved, err := db.Resolve(ctx, r.Key, func(siblings []kvdb.Entry) ([]byte, error) {
+			var values [][]byte
+			for _, sibling := range siblings {
+				values = append(values, sibling.Value)
+			}
+			slices.SortFunc(values, bytes.Compare)
+			return slices.Concat(values...), nil
+		})
+		if !resolved {
+			return nil, err
+		}
+		return object{"value": value}, err
+	case "watch":
+		return keep(db.Watch(ctx, r.Key, r.options()...))
+	case "local_map":
+		return keep(db.LocalMap(ctx, r.Key))
+	case "register":
+		return keep(db.Register(ctx, r.Key, r.Value, ms(*r.TTL)))
+	case "try_lock", "lock":
+		take, taken := db.Lock, context.DeadlineExceeded
+		if r.Op == "try_lock" {
+			take, taken = db.TryLock, kvdb.ErrConditionFailed
+		}
+		lease, err := take(ctx, r.Key, ms(*r.TTL))
+		if errors.Is(err, taken) {
+			return nil, nil
+		}
+		return keep(lease, err)
+	}
+	panic(r.Op)
+}
+
+func describe(err error) object {
+	var known *kvdb.Error
+	if !errors.As(err, &known) {
+		panic(err)
+	}
+	kind := "other"
+	if errors.Is(err, kvdb.ErrConditionFailed) {
+		kind = "condition_failed"
+	} else if errors.Is(err, kvdb.ErrMaybeWritten) {
+		kind = "maybe_written"
+	}
+	return object{
+		"kind": kind, "code": orNull(known.Code), "outcome": known.Outcome,
+		"retry": known.Retry, "request": orNull(known.Request), "message": known.Error(),
+	}
+}
+
+func main() {
+	input, output := json.NewDecoder(os.Stdin), json.NewEncoder(os.Stdout)
+	input.DisallowUnknownFields()
+	for {
+		var next request
+		if err := input.Decode(&next); err == io.EOF {
+			return
+		} else if err != nil {
+			panic(err)
+		}
+		result, err := next.execute()
+		response := object{"ok": result}
+		if err != nil {
+			response = object{"error": describe(err)}
+		}
+		if err := output.Encode(response); err != nil {
+			panic(err)
+		}
+	}
+}

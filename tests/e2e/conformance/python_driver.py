@@ -1,0 +1,144 @@
+"""The driver of both Python clients; see driver.py. Its argument is the name of the class."""
+
+import asyncio
+import base64
+import dataclasses
+import inspect
+import json
+import ssl
+import sys
+import time
+from collections.abc import Awaitable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import kvdb
+
+BLOCKING = sys.argv[1] == "Client"
+objects: list[Any] = []
+
+
+async def done(result: Any) -> Any:
+    return await result if inspect.isawaitable(result) else result
+
+
+async def finishes(work: Awaitable[object], seconds: float) -> bool:
+    try:
+        async with asyncio.timeout(seconds):
+            await work
+    except TimeoutError:
+        return False
+    return True
+
+
+def keep(new: Any) -> dict[str, Any] | None:
+    if new is None:
+        return None
+    objects.append(new)
+    return {"handle": len(objects) - 1, "dot": getattr(new, "dot", None)}
+
+
+def arguments(request: dict[str, Any]) -> dict[str, Any]:
+    """Converts the fields of a request to keyword arguments."""
+    converted: dict[str, Any] = {}
+    for name, field in request.items():
+        if name.endswith("_ms"):
+            converted[name.removesuffix("_ms")] = field / 1000
+        elif name not in ("op", "on"):
+            converted[name] = base64.b64decode(field) if name == "value" else field
+    return converted
+
+
+def connect(
+    retry: float, ca: str | None = None, cert: str | None = None, cert_key: str | None = None, **options: Any
+) -> Any:
+    tls = ssl.create_default_context(cafile=ca) if ca else None
+    if tls and cert:
+        tls.load_cert_chain(cert, cert_key)
+    return (kvdb.Client if BLOCKING else kvdb.AsyncClient)(tls=tls, retry_for=retry, **options)
+
+
+def batch_op(op: dict[str, Any]) -> Any:
+    if op["op"] == "fence":
+        return objects[op["on"]].fence
+    return (kvdb.Put if op["op"] == "put" else kvdb.Delete)(**arguments(op))
+
+
+def concatenate(siblings: Sequence[kvdb.Entry]) -> bytes:
+    return b"".join(sorted(sibling.value for sibling in siblings))
+
+
+async def execute(op: str, on: Any, given: dict[str, Any]) -> Any:
+    match op:
+        case "connect":
+            return keep(connect(**given))
+        case "reset":
+            for client in objects:
+                if isinstance(client, kvdb.Client | kvdb.AsyncClient):
+                    await done(client.close())
+            objects.clear()
+        case "get" | "siblings" | "put" | "delete" | "release" | "close":
+            return await done(getattr(on, op)(**given))
+        case "touch":
+            return await done(on.touch(**{"ttl": None, **given}))
+        case "list":
+            entries = on.list(given.pop("key"), **given)
+            return list(entries) if BLOCKING else [entry async for entry in entries]
+        case "batch":
+            return await done(on.batch(map(batch_op, given.pop("ops")), **given))
+        case "update":
+            suffix = given.pop("value")
+            return {"value": await done(on.update(change=lambda old: (old or b"") + suffix, **given))}
+        case "resolve":
+            merged = await done(on.resolve(merge=concatenate, **given))
+            return None if merged is None else {"value": merged}
+        case "put_all" if BLOCKING:
+            with ThreadPoolExecutor(64) as threads:
+                list(threads.map(on.put, given["keys"], given["keys"]))
+        case "put_all":
+            await asyncio.gather(*(on.put(key, key) for key in given["keys"]))
+        case "cancelled_get":
+            return await finishes(on.get(given["key"]), given["wait"])
+        case "watch" | "local_map" | "register" | "try_lock" | "lock":
+            try:
+                return keep(await done(getattr(on, op)(given.pop("key"), **given)))
+            except TimeoutError:
+                return None
+        case "next":
+            return next(on, None) if BLOCKING else await anext(on, None)
+        case "snapshot":
+            return [{"key": key, "value": value} for key, value in on.items()]
+        case "held":
+            return on.held if isinstance(on, kvdb.Lease | kvdb.AsyncLease) else on.registered
+        case "wait_lost":
+            seconds = max(given["until"] - time.time(), 0.001)
+            if not BLOCKING:
+                return await finishes(on.wait_lost(), seconds)
+            return on.wait_lost(seconds)
+        case _:
+            raise NotImplementedError(op)
+    return None
+
+
+def describe(error: Exception) -> dict[str, Any]:
+    known = error if isinstance(error, kvdb.Error) else kvdb.Error(str(error))
+    kind = {kvdb.ConditionFailed: "condition_failed", kvdb.MaybeWritten: "maybe_written", kvdb.Error: "other"}
+    return {"kind": kind[type(known)], "message": str(known), **vars(known)}
+
+
+def encode(result: Any) -> Any:
+    return base64.b64encode(result).decode() if isinstance(result, bytes) else dataclasses.asdict(result)
+
+
+async def main() -> None:
+    while line := await asyncio.to_thread(sys.stdin.buffer.readline):
+        request = json.loads(line)
+        try:
+            on = objects[request["on"]] if "on" in request else None
+            response = {"ok": await execute(request["op"], on, arguments(request))}
+        except (kvdb.Error, ValueError) as error:
+            response = {"error": describe(error)}
+        print(json.dumps(response, default=encode), flush=True)
+
+
+asyncio.run(main())

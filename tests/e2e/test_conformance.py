@@ -1,0 +1,647 @@
+"""The same cases for every client library, against one real fleet.
+
+Each case runs in all languages at once, on separate keys unless they compete, so that the suite pays for each fault only once.
+"""
+
+import operator
+import secrets
+import socket
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import pytest
+
+from cluster import ADMIN_TOKEN, ROOT, TIMEOUT, Cluster, program, run, wait_until
+from conformance.driver import LANGUAGES, CallError, Driver, Remote, commands
+from conformance.faults import Fault, Fleet, Proxy, frozen
+from conformance.packages import Packages
+
+HOUR_MS = 3_600_000
+RETRY_MS = TIMEOUT * 1000 * 3 // 4
+# A watch omits a value over 64 KiB.
+LARGE = bytes(range(256)) * 300
+
+
+@dataclass
+class User:
+    """One language's part of a case."""
+
+    driver: Driver
+    fleet: Fleet
+    prefix: str
+
+    def connect(self, servers: Sequence[str] | None = None, **options: Any) -> Remote:
+        defaults = {"token": self.fleet.token, "retry_ms": RETRY_MS}
+        db: Remote = self.driver.call(
+            "connect", servers=self.fleet.urls if servers is None else servers, **defaults | options
+        )
+        return db
+
+    def key(self, name: str = "key") -> str:
+        return f"{self.prefix}/{name}"
+
+    def stored(self, name: str = "key") -> bytes | None:
+        """Reads a key without the library."""
+        response = self.fleet.admin.get(self.key(name))
+        assert response.status_code in (200, 404), response.text
+        return response.content if response.ok else None
+
+    def expires_ms(self, name: str = "key") -> int:
+        response = self.fleet.admin.get(self.key(name))
+        assert response.ok, response.text
+        return int(response.headers["kvdb-expires-ms"])
+
+
+@pytest.fixture(scope="module")
+def fleet() -> Iterator[Fleet]:
+    with TemporaryDirectory(prefix="kvdb-e2e-") as directory, closing(Cluster(Path(directory))) as cluster:
+        yield Fleet(cluster)
+
+
+@pytest.fixture(scope="module")
+def drivers(packages: Packages) -> Iterator[list[Driver]]:
+    drivers = [Driver(language, command) for language, command in commands(packages).items()]
+    yield drivers
+    for driver in drivers:
+        driver.kill()
+
+
+@pytest.fixture
+def users(drivers: list[Driver], fleet: Fleet) -> Iterator[list[User]]:
+    yield [User(driver, fleet, f"/{driver.language}-{secrets.token_hex(4)}") for driver in drivers]
+    for driver in drivers:
+        driver.call("reset")
+
+
+@pytest.fixture(params=LANGUAGES)
+def user(users: list[User], request: pytest.FixtureRequest) -> User:
+    """For cases without a fault, which run in one language at a time."""
+    (user,) = [user for user in users if user.driver.language == request.param]
+    return user
+
+
+@contextmanager
+def meanwhile(users: Sequence[User], work: Callable[[User], object]) -> Iterator[None]:
+    """Runs the work in every language during the block, and then waits for it."""
+
+    def labelled(user: User) -> None:
+        try:
+            work(user)
+        except Exception as error:
+            error.add_note(f"in {user.driver.language}")
+            raise
+
+    with ThreadPoolExecutor(len(users)) as threads:
+        results = threads.map(labelled, users)
+        yield
+        list(results)
+
+
+def in_steps(users: Sequence[User], case: Callable[[User], Iterator[None]]) -> Callable[[], None]:
+    """Returns a function that runs the case in every language, up to its next `yield` or its end."""
+    runs = {user.prefix: case(user) for user in users}
+
+    def step() -> None:
+        with meanwhile(users, lambda user: next(runs[user.prefix], None)):
+            pass
+
+    return step
+
+
+def now_ms() -> int:
+    return time.time_ns() // 1_000_000
+
+
+def values(entries: list[dict[str, Any]]) -> dict[str, bytes]:
+    return {entry["key"]: entry["value"] for entry in entries}
+
+
+def put_op(key: str, value: bytes, **options: Any) -> dict[str, Any]:
+    return {"op": "put", "key": key, "value": value, **options}
+
+
+def fence_op(lease: Remote) -> dict[str, Any]:
+    return {"op": "fence", "on": lease.handle}
+
+
+def read_until(watch: Remote, kind: str, key: str = "") -> list[dict[str, Any]]:
+    events = [watch("next")]
+    while (events[-1]["kind"], events[-1]["key"]) != (kind, key):
+        events.append(watch("next"))
+    return events
+
+
+def assert_resumes(watch: Remote, expected: dict[str, tuple[str, bytes | None]]) -> None:
+    """Reads until each key's latest event has the expected kind and value, which must not take a new listing."""
+    latest: dict[str, tuple[str, bytes | None]] = {}
+    while not latest.items() >= expected.items():
+        event = watch("next")
+        assert event["kind"] in ("put", "delete"), event
+        latest[event["key"]] = event["kind"], event["value"]
+
+
+def assert_refused(error: CallError, code: str | None) -> None:
+    kind = "condition_failed" if code == "condition_failed" else "other"
+    assert (error.kind, error.code, error.outcome, error.retry) == (kind, code, "not_written", False), error
+
+
+# Keys
+
+
+def test_keys_and_values_round_trip(user: User) -> None:
+    db = user.connect()
+    for name, value in {"a b+c%2F?&#=é": b"\xff\x00\r\n", "empty": b"", "largest": b"\x80" * (1 << 20)}.items():
+        key = user.key(name)
+        assert db("get", key) is None
+        written = db("put", key, value)
+        assert (written["confirmed"], user.stored(name)) == (True, value)
+        entry = {"key": key, "value": value, "dot": written["dot"], "expires_ms": None, "author": None}
+        assert db("get", key) == db("get", key, confirmed=True, deadline_ms=30_000) == entry
+        assert db("get", key, stale=True, at=written["dot"]) == entry
+        assert db("list", user.prefix) == [entry]
+        assert (db("delete", key), db("delete", key), user.stored(name)) == (True, False, None)
+
+
+def test_conditions_guard_puts_deletes_and_touches(user: User) -> None:
+    db, key = user.connect(), user.key()
+    old = db("put", key, b"1", if_absent=True)["dot"]
+    new = db("put", key, b"2", if_match=old)["dot"]
+    assert_refused(db.fails("put", key, b"3", if_absent=True), "condition_failed")
+    assert_refused(db.fails("put", key, b"3", if_match=old), "condition_failed")
+    assert_refused(db.fails("touch", key, ttl_ms=1, if_match=old), "condition_failed")
+    assert_refused(db.fails("delete", key, if_match=old), "condition_failed")
+    assert user.stored() == b"2"
+    assert db("delete", key, if_match=new)
+
+
+def test_touch_changes_only_the_expiry(user: User) -> None:
+    db, key, start = user.connect(), user.key(), now_ms()
+    assert not db("touch", key, ttl_ms=HOUR_MS)
+    dot = db("put", key, b"v", ttl_ms=HOUR_MS)["dot"]
+    assert db("get", key)["expires_ms"] == pytest.approx(start + HOUR_MS, abs=HOUR_MS / 10)
+    assert db("touch", key, ttl_ms=2 * HOUR_MS)
+    assert db("list", user.prefix)[0]["expires_ms"] == pytest.approx(start + 2 * HOUR_MS, abs=HOUR_MS / 10)
+    assert db("touch", key)
+    assert db("get", key) == {"key": key, "value": b"v", "dot": dot, "expires_ms": None, "author": None}
+
+
+def test_batch_is_atomic(user: User) -> None:
+    db, a, b = user.connect(), user.key("a"), user.key("b")
+    dot = db("put", a, b"old")["dot"]
+    ops = [put_op(b, b"\xff", ttl_ms=HOUR_MS, if_absent=True), {"op": "delete", "key": a, "if_match": dot}]
+    assert_refused(db.fails("batch", ops=[ops[0], put_op(a, b"new", if_absent=True)]), "condition_failed")
+    assert values(db("list", user.prefix)) == {a: b"old"}
+    dot = db("batch", ops=ops)["dot"]
+    assert db("list", user.prefix) == [
+        {"key": b, "value": b"\xff", "dot": dot, "expires_ms": user.expires_ms("b"), "author": None}
+    ]
+
+
+def test_list_crosses_pages_in_both_directions(user: User) -> None:
+    db, keys = user.connect(), [user.key(f"{index:04}") for index in range(1100)]
+    db("batch", ops=[put_op(key, key.encode()) for key in [*keys, user.prefix, user.prefix + "x/key"]])
+    assert [entry["value"].decode() for entry in db("list", user.prefix)] == keys
+    assert [entry["key"] for entry in db("list", user.prefix, reverse=True, after=keys[-1])] == keys[-2::-1]
+
+
+def test_update_keeps_siblings_and_resolve_merges_them(user: User) -> None:
+    db, key = user.connect(), user.key()
+    assert (db("siblings", key), db("resolve", key)) == ([], None)
+    assert db("update", key, b"a") == {"value": b"a"}
+    db("put", key, b"b", seen=[])
+    winner, loser = db("siblings", key)
+    assert (winner["value"], {winner["value"], loser["value"]}) == (user.stored(), {b"a", b"b"})
+    members = user.fleet.admin.json("GET", "/v1/fleet/members")["members"]
+    assert winner["author"] in [member["peer_id"] for member in members]
+    db("update", key, b"!")
+    merged = b"".join(sorted([winner["value"] + b"!", loser["value"]]))
+    assert db("resolve", key) == {"value": merged}
+    assert ([entry["value"] for entry in db("siblings", key)], db("resolve", key)) == ([merged], None)
+
+
+def test_update_never_drops_an_expiry(user: User) -> None:
+    db, key = user.connect(), user.key()
+    db("put", key, b"a", ttl_ms=HOUR_MS)
+    assert "expires" in db.fails("update", key, b"b").message
+    assert db("update", key, b"c", ttl_ms=3 * HOUR_MS) == {"value": b"ac"}
+    assert user.expires_ms() > now_ms() + 2 * HOUR_MS
+
+
+def test_update_starts_over_when_another_write_comes_first(user: User) -> None:
+    admin, key = user.fleet.admin, user.key()
+    with Proxy(admin, lambda: admin.put(key, b"created"), lambda: admin.put(key, b"changed")) as proxy:
+        assert user.connect([proxy.url])("update", key, b"!") == {"value": b"changed!"}
+    assert user.stored() == b"changed!"
+
+
+def test_bad_input_is_named_and_not_retried(user: User) -> None:
+    db, key = user.connect(), user.key()
+    assert_refused(db.fails("put", "/a/../b", b""), "bad_key")
+    assert_refused(db.fails("put", key, bytes((1 << 20) + 1)), "value_too_long")
+    assert_refused(db.fails("put", key, b"", durability="often"), "bad_request")
+    assert_refused(db.fails("watch", key, start="yesterday"), "bad_request")
+    assert_refused(user.connect(database="missing").fails("get", key), "database_not_found")
+    for message, error in {
+        "ttl must be": db.fails("put", key, b"", ttl_ms=0),
+        "not a dot": db.fails("delete", key, if_match="*"),
+        "mutually exclusive": db.fails("batch", ops=[put_op(key, b"", if_absent=True, if_match="a-1")]),
+        "32 lowercase hex": db.fails("put", key, b"", request="1"),
+        "ttl": db.fails("lock", key, ttl_ms=30),
+    }.items():
+        assert_refused(error, None)
+        assert message in error.message.lower()
+    for servers in [[], ["127.0.0.1:1"], ["http://127.0.0.1:99999"], ["http://user:secret@127.0.0.1:1"]]:
+        with pytest.raises(CallError, match="server"):
+            user.connect(servers)
+    assert user.stored() is None
+
+
+# Security
+
+
+def test_token_limits_apply_and_revocation_ends_a_watch(user: User) -> None:
+    name, key = user.prefix[1:], user.key()
+    db = user.connect(token=user.fleet.create_token(name, database="default", prefix=user.prefix))
+    assert_refused(user.connect(token="").fails("get", key), "unauthorized")
+    assert_refused(db.fails("put", "/elsewhere", b""), "forbidden")
+    watch = db("watch", user.prefix, start="now")
+    assert db("try_lock", key, ttl_ms=HOUR_MS)
+    read_until(watch, "put", key)
+    user.fleet.admin.json("DELETE", f"/v1/tokens/{name}")
+    with pytest.raises(CallError) as raised:
+        read_until(watch, "delete", key)
+    assert_refused(raised.value, "unauthorized")
+
+
+def test_tls_verifies_both_sides(users: list[User], cluster: Cluster, tmp_path: Path) -> None:
+    def certificate(name: str, *options: str) -> tuple[str, str]:
+        cert, key = f"{tmp_path}/{name}.pem", f"{tmp_path}/{name}.key"
+        command = ["req", "-x509", "-noenc", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256"]
+        run(program("openssl"), *command, "-subj", f"/CN={name}", "-out", cert, "-keyout", key, *options)
+        return cert, key
+
+    ca, ca_key = certificate("ca", "-addext", "keyUsage=critical,keyCertSign")
+    signed = ["-CA", ca, "-CAkey", ca_key, "-addext", "basicConstraints=CA:FALSE"]
+    server_cert, server_key = certificate("server", *signed, "-addext", "subjectAltName=IP:127.0.0.1")
+    cert, cert_key = certificate("client", *signed)
+    node = cluster.add(ADMIN_TOKEN)
+    node.flags += ["--single", "--http-tls-cert", server_cert, "--http-tls-key", server_key, "--http-tls-client-ca", ca]
+    node.start()
+    url, trusted = node.url.replace("http:", "https:"), {"ca": ca, "cert": cert, "cert_key": cert_key}
+
+    def case(user: User) -> None:
+        db = user.connect([url], token=ADMIN_TOKEN, **trusted)
+        wait_until(lambda: is_created(db))
+        db("put", user.key(), b"secret")
+        assert db("watch", user.prefix)("next")["value"] == b"secret"
+        error = user.connect([url], token=ADMIN_TOKEN, retry_ms=0).fails("put", user.key(), b"")
+        assert (error.outcome, "certificate" in error.message) == ("not_written", True), error
+        user.connect([url], token=ADMIN_TOKEN, retry_ms=0, ca=ca).fails("put", user.key(), b"")
+        assert db("get", user.key())["value"] == b"secret"
+
+    def is_created(db: Remote) -> bool:
+        try:
+            return db("get", "/absent") is None
+        except CallError as error:
+            if error.code != "database_not_found":
+                raise
+            return False
+
+    with meanwhile(users, case):
+        pass
+
+
+# Retries and outcomes
+
+
+def test_lost_responses_are_retried_under_one_request_id(user: User) -> None:
+    first, second, _ = user.fleet.nodes
+    with Proxy(first, then="lose_response") as broken, Proxy(second, "bad_gateway") as flaky:
+        db = user.connect([broken.url, flaky.url])
+        assert db("update", user.key(), b"once") == {"value": b"once"}
+        assert len(broken.writes + flaky.writes) >= 3
+        (request,) = {request for request, _ in broken.writes + flaky.writes}
+        assert db("update", user.key(), b"!") == {"value": b"once!"}
+        assert flaky.writes[-1][0] != request
+    assert user.stored() == b"once!"
+
+
+def test_unanswered_write_is_maybe_written_and_can_be_repeated(user: User) -> None:
+    db, key = user.connect(), user.key()
+    with Proxy(user.fleet.admin, then="lose_response") as proxy, socket.socket() as unreachable:
+        unreachable.bind(("127.0.0.1", 0))
+        dead = f"http://127.0.0.1:{unreachable.getsockname()[1]}"
+        error = user.connect([dead], retry_ms=0).fails("put", key, b"never")
+        assert (error.kind, error.outcome, error.retry) == ("other", "not_written", True)
+        # The last attempt was certainly not written, but the first may have been.
+        error = user.connect([proxy.url, dead], retry_ms=0).fails("put", key, b"first", if_absent=True)
+        assert (error.kind, error.outcome, error.retry) == ("maybe_written", "maybe_written", True)
+        wait_until(lambda: proxy.writes)
+        assert proxy.writes == [(error.request, 200)]
+    dot = db("put", key, b"first", if_absent=True, request=error.request)["dot"]
+    db("put", key, b"second", if_match=dot)
+    assert db("put", key, b"first", if_absent=True, request=error.request)["dot"] == dot
+    assert user.stored() == b"second"
+
+
+def test_outcomes_are_true_without_enough_holders(users: list[User], fleet: Fleet) -> None:
+    def case(user: User) -> Iterator[None]:
+        db = user.connect([fleet.admin.url], retry_ms=0)
+        options = {"durability": "require(3)", "deadline_ms": 1000}
+        errors = {"one": db.fails("put", user.key("one"), b"v", **options)}
+        # The member has either refused the write at once, or waited in vain for the third copy.
+        assert (errors["one"].code == "unconfirmed") == (errors["one"].outcome == "written")
+        assert not user.connect([fleet.admin.url])("put", user.key(), b"", **options | prefer)["confirmed"]
+        yield
+        errors["two"] = db.fails("put", user.key("two"), b"v", deadline_ms=300)
+        error = db.fails("get", user.key(), confirmed=True, deadline_ms=300)
+        assert (error.kind, error.outcome, error.retry, error.request) == ("other", "not_written", True, None)
+        yield
+        for name, error in errors.items():
+            assert (error.retry, error.kind == "maybe_written") == (True, error.outcome != "not_written")
+            possible: dict[str, list[bytes | None]] = {
+                "written": [b"v"],
+                "not_written": [None],
+                "maybe_written": [b"v", None],
+            }
+            assert user.stored(name) in possible[error.outcome]
+            user.connect()("put", user.key(name), b"v", request=error.request)
+            assert user.stored(name) == b"v"
+
+    prefer = {"durability": "prefer(3)"}
+    step = in_steps(users, case)
+    first, second, _ = fleet.nodes
+    assert second.process
+    with fleet.fault("freeze", first):
+        step()
+        with frozen(second.process):
+            step()
+    step()
+
+
+def test_overload_is_reported_waited_out_or_avoided(users: list[User], fleet: Fleet) -> None:
+    def refused(user: User) -> None:
+        error = user.connect(fleet.urls[:1], retry_ms=0).fails("put", user.key(), b"refused")
+        assert (error.code, error.outcome, error.retry) == ("queue_full", "not_written", True)
+        user.connect()("put", user.key("elsewhere"), b"v")
+
+    def patient(user: User) -> None:
+        user.connect([proxies[user.prefix].url])("put", user.key(), b"v", if_absent=True)
+
+    with ExitStack() as stack, ExitStack() as overload:
+        proxies = {user.prefix: stack.enter_context(Proxy(fleet.nodes[0])) for user in users}
+        overload.enter_context(fleet.overloaded(fleet.nodes[0]))
+        with meanwhile(users, refused):
+            pass
+        with meanwhile(users, patient), overload:
+            wait_until(lambda: all(len(proxy.writes) >= 3 for proxy in proxies.values()))
+    for user in users:
+        requests, statuses = zip(*proxies[user.prefix].writes, strict=True)
+        assert (len(set(requests)), statuses[0], statuses[-1], user.stored()) == (1, 429, 200, b"v")
+
+
+def test_burst_of_concurrent_calls_is_written_completely(users: list[User]) -> None:
+    def case(user: User) -> None:
+        db, keys = user.connect(), [user.key(str(index)) for index in range(150)]
+        db("put_all", keys=keys)
+        assert values(db("list", user.prefix)) == {key: key.encode() for key in keys}
+
+    with meanwhile(users, case):
+        pass
+
+
+# Watches and failover
+
+
+def test_watch_lists_follows_and_resumes_from_a_cursor(user: User) -> None:
+    db, a, b = user.connect(), user.key("a"), user.key("b")
+    dot = db("put", a, b"\xff", ttl_ms=HOUR_MS)["dot"]
+    watch, exact = db("watch", user.prefix), db("watch", b, start="now", exact=True)
+    first, listed = read_until(watch, "listed")[-2:]
+    expected = {"kind": "put", "key": a, "value": b"\xff", "dot": dot, "expires_ms": user.expires_ms("a")}
+    assert first.items() >= (expected | {"cursor": None}).items()
+    db("delete", a)
+    db("put", b, LARGE)
+    resumed = user.connect(user.fleet.urls[::-1])("watch", user.prefix, start=listed["cursor"])
+    for stream in [watch, resumed]:
+        assert_resumes(stream, {a: ("delete", None), b: ("put", None)})
+    assert exact("next")["key"] == b
+    exact("close")
+    assert exact("next") is None
+
+
+def test_local_map_follows_changes_and_expiry(user: User) -> None:
+    db, (a, b, c, d) = user.connect(), map(user.key, "abcd")
+    db("batch", ops=[put_op(a, b""), put_op(b, LARGE), put_op(c, b"c")])
+    local = db("local_map", user.prefix)
+    assert values(local("snapshot")) == {a: b"", b: LARGE, c: b"c"}
+    db("batch", ops=[put_op(a, LARGE), {"op": "delete", "key": b}, put_op(d, b"d")])
+    db("touch", c, ttl_ms=1)
+    wait_until(lambda: values(local("snapshot")) == {a: LARGE, d: b"d"})
+    local("close")
+    assert "closed" in local.fails("snapshot").message
+
+
+def test_watch_and_map_start_over_when_their_history_is_gone(users: list[User], fleet: Fleet) -> None:
+    def create(name: str) -> None:
+        fleet.admin.json("PUT", path)
+        wait_until(lambda: all(node.request("PUT", f"{path}/keys/{name}", data=b"v").ok for node in fleet.nodes))
+
+    def case(user: User) -> Iterator[None]:
+        db = user.connect(database="recreated")
+        watch, local = db("watch", "/"), db("local_map", "/")
+        cursor = read_until(watch, "listed")[-1]["cursor"]
+        assert values(local("snapshot")) == {"/old": b"v"}
+        yield
+        for stream in [watch, db("watch", "/", start=cursor)]:
+            read_until(stream, "reset")
+            assert {event["key"] for event in read_until(stream, "listed") if event["kind"] == "put"} == {"/new"}
+        wait_until(lambda: values(local("snapshot")) == {"/new": b"v"})
+
+    path, step = "/v1/databases/recreated", in_steps(users, case)
+    create("old")
+    step()
+    # A client that reconnected between the two calls would rightly fail for good.
+    with frozen(*(user.driver.process for user in users)):
+        fleet.admin.json("DELETE", path)
+        create("new")
+    step()
+
+
+@pytest.mark.parametrize("fault", ["kill", "freeze"])
+def test_calls_watches_and_maps_move_to_another_member(users: list[User], fleet: Fleet, fault: Fault) -> None:
+    def case(user: User) -> Iterator[None]:
+        # Separate clients, so that each has to find out for itself.
+        writer, reader, impatient, watcher, mapper = (user.connect() for _ in range(5))
+        writer("put", user.key("old"), b"v", durability="require(3)")
+        assert reader("get", user.key("old"))
+        watch, local = watcher("watch", user.prefix), mapper("local_map", user.prefix)
+        read_until(watch, "listed")
+        yield
+        writer("put", user.key("new"), b"v", if_absent=True)
+        assert writer("delete", user.key("old"))
+        assert reader("get", user.key("new"))["value"] == b"v"
+        # A blocking call cannot be cancelled.
+        if user.driver.language != "python":
+            wait_until(lambda: impatient("cancelled_get", user.key("new"), wait_ms=400))
+        assert_resumes(watch, {user.key("new"): ("put", b"v"), user.key("old"): ("delete", None)})
+        wait_until(lambda: values(local("snapshot")) == {user.key("new"): b"v"})
+
+    step = in_steps(users, case)
+    step()
+    # A cursor is valid at another member only if that has every write that the watch saw.
+    fleet.wait_until_ready()
+    with fleet.fault(fault, fleet.nodes[0]):
+        step()
+
+
+# Leases
+
+
+def test_lock_excludes_others_until_it_is_released(user: User) -> None:
+    db, key = user.connect(), user.key("lock")
+    lease = db("lock", key, ttl_ms=HOUR_MS)
+    assert (db("try_lock", key, ttl_ms=HOUR_MS), db("lock", key, ttl_ms=HOUR_MS, wait_ms=200)) == (None, None)
+    db("batch", ops=[fence_op(lease), put_op(user.key(), b"first")])
+    assert (lease("held"), lease("wait_lost", until_ms=0), db("get", key)["dot"]) == (True, False, lease.dot)
+    lease("release")
+    assert (lease("held"), lease("wait_lost", until_ms=now_ms() + RETRY_MS)) == (False, True)
+    assert_refused(db.fails("batch", ops=[fence_op(lease), put_op(user.key(), b"late")]), "condition_failed")
+    assert (user.stored(), user.stored("lock")) == (b"first", None)
+
+
+def test_lock_refuses_a_database_that_writes_without_a_quorum(users: list[User], fleet: Fleet) -> None:
+    for name, durability in {"local": "local", "prefer": "prefer(2)"}.items():
+        fleet.admin.json("PUT", f"/v1/databases/{name}", json={"holders": 3, "durability": durability})
+        for user in users:
+            error = user.connect(database=name).fails("lock", user.key(), ttl_ms=HOUR_MS)
+            assert (f"require(k), not {durability}" in error.message, error.retry) == (True, False), error
+        fleet.admin.json("DELETE", f"/v1/databases/{name}")
+
+
+def test_lock_never_has_two_owners_while_members_fail(users: list[User], fleet: Fleet) -> None:
+    lock, counter, finished = users[0].key("lock"), users[0].key(), threading.Event()
+    owner = threading.Lock()
+    turns: list[str] = []
+
+    def compete(user: User) -> None:
+        first = users.index(user) % 3
+        db = user.connect(fleet.urls[first:] + fleet.urls[:first])
+        while not finished.is_set() or user.prefix not in turns:
+            lease = db("lock", lock, ttl_ms=HOUR_MS)
+            assert owner.acquire(blocking=False), "two owners"
+            count = int((db("get", counter) or {"value": b"0"})["value"])
+            assert count == len(turns)
+            db("batch", ops=[fence_op(lease), put_op(counter, b"%d" % (count + 1))])
+            turns.append(user.prefix)
+            owner.release()
+            lease("release")
+
+    def take_turns() -> None:
+        target = len(turns) + 6
+        wait_until(lambda: len(turns) >= target)
+
+    with meanwhile(users, compete):
+        try:
+            take_turns()
+            with fleet.fault("freeze", fleet.nodes[0]):
+                take_turns()
+            with fleet.fault("kill", fleet.nodes[1]):
+                take_turns()
+        finally:
+            finished.set()
+    assert users[0].stored() == b"%d" % len(turns)
+
+
+def test_leases_outlast_failed_members_and_a_cut_off_owner_is_told_and_fenced(users: list[User], fleet: Fleet) -> None:
+    """One case for both kinds of owner, because most of its time is spent waiting for renewals and expiry."""
+
+    def case(user: User) -> Iterator[None]:
+        def assert_renewed() -> None:
+            wait_until(lambda: all(map(operator.gt, map(user.expires_ms, names), expiries)))
+            expiries[:] = map(user.expires_ms, names)
+            assert [lease("held") for lease in kept] == [True, True]
+            assert [db("get", user.key(name))["dot"] for name in names] == dots
+
+        db, names, proxy = user.connect(), ["lock", "service"], proxies[user.prefix]
+        # Each renewal starts after 7 s, and has until 16.8 s.
+        kept = [db("lock", user.key("lock"), ttl_ms=21_000), db("register", user.key("service"), b"", ttl_ms=21_000)]
+        dots, expiries = [db("get", user.key(name))["dot"] for name in names], list(map(user.expires_ms, names))
+        cut_off = user.connect([proxy.url])("lock", user.key("lost"), ttl_ms=10_000)
+        proxy.then = "hang"
+        expires = user.expires_ms("lost")
+        yield
+        # The owner is due to be told 2 s before the expiry. On a slow machine, a renewal may still have got through.
+        assert cut_off("wait_lost", until_ms=expires - 200) or user.expires_ms("lost") > expires
+        assert_renewed()
+        yield
+        assert_renewed()
+        successor = db("lock", user.key("lost"), ttl_ms=HOUR_MS)
+        assert not cut_off("held")
+        assert_refused(db.fails("batch", ops=[fence_op(cut_off), put_op(user.key(), b"late")]), "condition_failed")
+        proxy.then = "forward"
+        cut_off("release")
+        assert user.stored() is None
+        db("batch", ops=[fence_op(successor), put_op(user.key(), b"successor")])
+
+    with ExitStack() as stack:
+        proxies = {user.prefix: stack.enter_context(Proxy(fleet.admin)) for user in users}
+        step = in_steps(users, case)
+        step()
+        with fleet.fault("freeze", fleet.nodes[0]):
+            step()
+        with fleet.fault("kill", fleet.nodes[1]):
+            step()
+
+
+def test_paused_process_loses_its_lock_but_registers_again(users: list[User]) -> None:
+    def case(user: User) -> Iterator[None]:
+        db = user.connect()
+        service = db("register", user.key("service"), b"address", ttl_ms=5000)
+        lease = db("lock", user.key("lock"), ttl_ms=5000)
+        yield
+        assert not lease("held")
+        assert lease("wait_lost", until_ms=now_ms() + RETRY_MS)
+        wait_until(lambda: service("held") and user.stored("service") == b"address")
+        assert user.stored("lock") is None
+        # The next renewal finds the key gone.
+        db("delete", user.key("service"))
+        wait_until(lambda: user.stored("service") == b"address")
+
+    step = in_steps(users, case)
+    step()
+    with frozen(*(user.driver.process for user in users)):
+        wait_until(lambda: all(user.stored(name) is None for user in users for name in ["lock", "service"]))
+    step()
+
+
+def test_closing_a_registration_deletes_only_its_own_value(user: User) -> None:
+    db, key = user.connect(), user.key()
+    old, new = db("register", key, b"old", ttl_ms=HOUR_MS), db("register", key, b"new", ttl_ms=HOUR_MS)
+    old("close")
+    assert (old("held"), new("held"), user.stored()) == (False, True, b"new")
+    new("close")
+    assert user.stored() is None
+
+
+def test_closing_a_client_ends_everything_but_leaves_its_keys(user: User) -> None:
+    db = user.connect()
+    watch, local = db("watch", user.key("none"), start="now"), db("local_map", user.prefix)
+    lease, service = db("lock", user.key(), ttl_ms=HOUR_MS), db("register", user.key("service"), b"", ttl_ms=HOUR_MS)
+    db("close")
+    assert (watch("next"), lease("held"), service("held")) == (None, False, False)
+    for error in [local.fails("snapshot"), db.fails("put", user.key(), b"")]:
+        assert_refused(error, None)
+        assert "closed" in error.message
+    assert user.stored()
+
+
+def test_go_package_passes_its_own_tests(packages: Packages) -> None:
+    assert packages.go("test", "-count=1", "-vet=off", cwd=ROOT / "clients/go").splitlines()[-1].startswith("ok")
