@@ -634,7 +634,7 @@ pub fn read_expiry(key: &[u8], record: &[u8]) -> Result<(Expiry, Key), Malformed
     key.u32()?;
     let expiry = Expiry::at_unix_ms(key.u64()?).ok_or(Malformed("an expiry is out of range"))?;
     let key =
-        Key::from_normal(key.rest()).map_err(|_| Malformed("its key is not in normal form"))?;
+        Key::from_stored(key.rest()).map_err(|_| Malformed("its key is not in normal form"))?;
     Ok((expiry, key))
 }
 
