@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use crdt::Key;
 
+use super::selection::{decode_keys, encode_keys};
 use super::{
     Answer, Delegation, Frame, Get, Heartbeat, Message, Operation, Refusal, decode_entry,
     decode_ops, decode_outcomes, encode_entry, encode_ops, encode_outcomes, frame_len, header,
@@ -49,6 +50,7 @@ pub fn read_any(data: &[u8]) -> usize {
         Refusal::decode(bytes()).map(|refusal| assert!(Refusal::decode(refusal.encode()).is_ok())),
         Request::decode(bytes())
             .map(|request| assert_eq!(Request::decode(request.encode()), Ok(request))),
+        decode_keys(bytes()).map(|keys| assert!(encode_keys(&keys).is_none_or(|it| it == data))),
         Response::decode(bytes()).map(check_response),
     ];
     accepted + lenient.into_iter().flatten().count() + crate::join::read_any(data)

@@ -34,3 +34,21 @@ pub fn decode_keys(bytes: Bytes) -> Result<Arc<[Key]>, WireError> {
     reader.finish()?;
     Ok(keys)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_round_trip_up_to_the_limits() {
+        let [short, long] = [1, 1_000].map(|len| Key::parse(&format!("/{}", "k".repeat(len))));
+        let (short, long) = (short.unwrap(), long.unwrap());
+        for keys in [vec![short.clone(); MAX_KEYS], vec![long.clone(); 4_000]] {
+            let body = encode_keys(&keys).unwrap();
+            assert!(decode_keys(body.slice(..body.len() - 1)).is_err());
+            assert!(*decode_keys(body).unwrap() == *keys);
+        }
+        assert_eq!(encode_keys(&vec![short; MAX_KEYS + 1]), None);
+        assert_eq!(encode_keys(&vec![long; 5_000]), None);
+    }
+}

@@ -7,6 +7,9 @@
 )]
 
 pub mod catalog;
+#[cfg(any(test, feature = "fuzzing"))]
+#[doc(hidden)]
+pub mod internal;
 pub mod layout;
 pub mod manifest;
 pub mod peer_addresses;
