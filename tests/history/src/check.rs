@@ -7,12 +7,12 @@ use simulations::checkers::register::{self, Observer, Register, Write};
 use thiserror::Error;
 
 use crate::record::{Call, History, Op, Outcome, Time, Version};
-use crate::{linearizable, redis};
+use crate::{contended, impatient, linearizable, redis, transactions};
 
 /// Expiry times are rounded to milliseconds and follow the wall clock, which may slew.
 const EXPIRY_TOLERANCE: Time = 50_000;
 
-#[derive(Debug, Clone, PartialEq, Error)]
+#[derive(Debug, Clone, PartialEq, Error, strum::IntoStaticStr)]
 pub(crate) enum Anomaly {
     #[error(transparent)]
     Recency(#[from] register::Anomaly),
@@ -22,6 +22,10 @@ pub(crate) enum Anomaly {
     AppliedTwice(u64),
     #[error("does not repeat the outcome of its confirmed attempt")]
     RetryEvaluated,
+    #[error("sees #{0}, which was refused")]
+    Refused(u64),
+    #[error("sees half of a transaction")]
+    Torn,
     #[error("sees #{0} after its TTL")]
     LateExpiry(u64),
     #[error("goes back to #{0}")]
@@ -33,11 +37,23 @@ pub(crate) enum Anomaly {
 }
 
 impl Anomaly {
+    /// Groups the violations in a summary.
+    pub(crate) fn kind(&self) -> &'static str {
+        match self {
+            Self::Recency(register::Anomaly::Invented(_)) => "Invented",
+            Self::Recency(register::Anomaly::Obsolete { .. }) => "Obsolete",
+            Self::Recency(register::Anomaly::Lost(_)) => "Lost",
+            other => other.into(),
+        }
+    }
+
     /// The requests that the message names.
     pub(crate) fn requests(&self) -> Vec<u64> {
         match *self {
             Self::Recency(register::Anomaly::Obsolete { write, by, .. }) => vec![write, by],
-            Self::Recency(register::Anomaly::Lost(put)) | Self::AppliedTwice(put) => vec![put],
+            Self::Recency(register::Anomaly::Lost(put))
+            | Self::AppliedTwice(put)
+            | Self::Refused(put) => vec![put],
             _ => Vec::new(),
         }
     }
@@ -75,7 +91,9 @@ fn writes(calls: &[&Call]) -> Register {
     for call in calls {
         let expires = match call.op {
             Op::ExpiringPut(_, ttl) => Some(call.start + ttl - EXPIRY_TOLERANCE),
-            Op::Put(_) | Op::EdgePut(_) | Op::Swap(..) | Op::Delete | Op::Purge => None,
+            Op::Put(_) | Op::EdgePut(_) | Op::Swap(..) | Op::Delete | Op::Unlock(_) | Op::Purge => {
+                None
+            }
             _ => continue,
         };
         let confirmed = match call.outcome {
@@ -98,6 +116,8 @@ fn writes(calls: &[&Call]) -> Register {
             expires,
             ..Write::default()
         });
+        // Attempts may overlap, so the first to end need not be the first that began.
+        write.started = write.started.min(call.start);
         // Only the final listings read the keys of an edge replica, so its acknowledgement can stand for a confirmation.
         write.confirmed = write.confirmed.or(confirmed);
     }
@@ -106,9 +126,32 @@ fn writes(calls: &[&Call]) -> Register {
 
 impl<'a> KeyHistory<'a> {
     pub(crate) fn violations(&self) -> Vec<Violation<'a>> {
-        if self.calls[0].key.contains(redis::KEYS) {
-            return self.redis_violations();
-        }
+        let key = &self.calls[0].key;
+        let is_impatient =
+            key.contains(impatient::BURST_KEYS) || key.contains(impatient::LOCK_KEYS);
+        let mut found = if is_impatient {
+            contended::violations(self)
+        } else if key.starts_with(transactions::KEYS) {
+            let torn = transactions::torn_reads(&self.calls).into_iter();
+            torn.map(|call| (call, Anomaly::Torn)).collect()
+        } else if key.contains(redis::KEYS) {
+            // Redis replies have no dots, so the checks of versions do not apply.
+            let failure = redis::first_failure(&self.calls);
+            Vec::from_iter(failure.map(|call| (call, Anomaly::NotLinearizable)))
+        } else {
+            self.version_violations()
+        };
+        let is_unavailable = |call: &&&Call| {
+            let gave_up = is_impatient && call.end - call.start >= impatient::DEADLINE / 2;
+            call.failed() && !gave_up && !self.history.overlaps_outage(call)
+        };
+        let failed = self.calls.iter().filter(is_unavailable);
+        found.extend(failed.map(|call| (*call, Anomaly::Unavailable)));
+        found.extend(self.divergence());
+        found
+    }
+
+    fn version_violations(&self) -> Vec<Violation<'a>> {
         let mut found = Vec::new();
         for call in &self.calls {
             let checks = [
@@ -122,9 +165,6 @@ impl<'a> KeyHistory<'a> {
                     .filter_map(Result::err)
                     .map(|anomaly| (*call, anomaly)),
             );
-            if call.failed() && !self.history.overlaps_outage(call) {
-                found.push((call, Anomaly::Unavailable));
-            }
         }
         for node in &self.history.watches {
             let events: Vec<_> = self.events(*node).collect();
@@ -138,22 +178,8 @@ impl<'a> KeyHistory<'a> {
                 }
             }
         }
-        found.extend(self.divergence());
         let failure = linearizable::first_failure(self, |_| true);
         found.extend(failure.map(|call| (call, Anomaly::NotLinearizable)));
-        found
-    }
-
-    /// Redis replies have no dots, so the checks of versions do not apply.
-    fn redis_violations(&self) -> Vec<Violation<'a>> {
-        let failed = self
-            .calls
-            .iter()
-            .filter(|call| call.failed() && !self.history.overlaps_outage(call));
-        let mut found: Vec<_> = failed.map(|call| (*call, Anomaly::Unavailable)).collect();
-        found.extend(self.divergence());
-        found
-            .extend(redis::first_failure(&self.calls).map(|call| (call, Anomaly::NotLinearizable)));
         found
     }
 
@@ -176,17 +202,17 @@ impl<'a> KeyHistory<'a> {
         }
     }
 
+    pub(crate) fn observer(&self, call: &Call) -> Observer {
+        Observer {
+            request: id(call),
+            // A retry can return the outcome of its first attempt.
+            start: self.write(call).map_or(call.start, |write| write.started),
+            end: call.end,
+        }
+    }
+
     fn check_recency(&self, call: &Call) -> Result<(), Anomaly> {
-        // A retry can return the outcome of its first attempt.
-        let start = self.write(call).map_or(call.start, |write| write.started);
-        let (register, observer) = (
-            &self.register,
-            Observer {
-                request: id(call),
-                start,
-                end: call.end,
-            },
-        );
+        let (register, observer) = (&self.register, self.observer(call));
         match (&call.op, &call.outcome) {
             (Op::Event | Op::Reset, _) => {}
             (_, Outcome::Saw(versions)) => {
@@ -265,7 +291,7 @@ impl<'a> KeyHistory<'a> {
         Ok(())
     }
 
-    fn events(&self, node: usize) -> impl Iterator<Item = &'a Call> {
+    pub(crate) fn events(&self, node: usize) -> impl Iterator<Item = &'a Call> {
         let calls = self.calls.iter().copied();
         calls.filter(move |call| {
             call.node == node && matches!(call.op, Op::Event | Op::Reset) && !call.failed()

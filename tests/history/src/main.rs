@@ -8,7 +8,9 @@
 )]
 
 mod check;
+mod contended;
 mod draw;
+mod impatient;
 mod known;
 mod linearizable;
 mod plan;
@@ -17,6 +19,7 @@ mod redis;
 mod run;
 #[cfg(test)]
 mod tests;
+mod transactions;
 mod workload;
 
 use std::collections::BTreeMap;
@@ -128,6 +131,13 @@ fn run_and_report(args: &Args) -> (History, bool) {
         "{calls} calls and events, {exempt} during faults, {failed} failed; {} violations",
         failures.len()
     );
+    let mut kinds = BTreeMap::<&str, usize>::new();
+    for (_, (_, anomaly)) in &failures {
+        *kinds.entry(anomaly.kind()).or_default() += 1;
+    }
+    for (kind, count) in kinds {
+        println!("{count:>6} {kind}");
+    }
     for (cause, count) in known {
         println!("known anomaly, seen by {count} calls: {cause}");
     }

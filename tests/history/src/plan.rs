@@ -31,6 +31,23 @@ pub(crate) enum Feature {
     Delay,
     PowerLoss,
     Redis,
+    Bursts,
+    Locks,
+    Transactions,
+    OneWay,
+    Lag,
+    LongPartition,
+}
+
+impl Feature {
+    /// The workloads that have a client of their own at each member.
+    pub(crate) const CONTENDERS: [Self; 3] = [Self::Bursts, Self::Locks, Self::Transactions];
+
+    /// Whether the feature provokes anomalies of releases up to 0.3.0 that no check can tell from new ones.
+    pub(crate) fn needs_current_release(self) -> bool {
+        Self::CONTENDERS.contains(&self)
+            || matches!(self, Self::OneWay | Self::Lag | Self::LongPartition)
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -42,6 +59,15 @@ pub(crate) enum Fault {
     Isolate(usize),
     /// Delays one direction of a link.
     Delay(usize, usize, Duration),
+    /// Cuts all links from a node, which still receives.
+    Mute(usize),
+    /// Delays all links from a node.
+    Lag(usize, Duration),
+    /// A node's links slow down and then fail for three hours, which it spends running or not.
+    LongPartition {
+        node: usize,
+        is_running: bool,
+    },
     PowerLoss(usize),
     /// All nodes lose power at once.
     Blackout,
@@ -70,26 +96,14 @@ pub(crate) struct Plan {
 impl Plan {
     pub(crate) fn new(args: &Args) -> Self {
         use Feature::{
-            Counters, Cut, Delay, Edge, Freeze, Growth, Kill, Plain, PowerLoss, Quiet, Ttl,
+            Cut, Delay, Edge, Freeze, Growth, Kill, Lag, LongPartition, OneWay, PowerLoss, Quiet,
         };
         let mut random = StdRng::seed_from_u64(args.seed);
-        let mut features = Feature::value_variants().to_vec();
-        // Older releases have no Redis front end.
-        features.retain(|feature| match feature {
-            Feature::Redis => args.seed % 2 == 1 && args.upgrade_from.is_none(),
-            _ => random.random_bool(0.6),
-        });
-        if !args.features.is_empty() {
-            features.clone_from(&args.features);
-        }
-        if ![Plain, Ttl, Counters, Feature::Redis]
-            .iter()
-            .any(|writes| features.contains(writes))
-        {
-            features.push(Plain);
-        }
+        let features = select_features(args, &mut random);
         let has = |feature| features.contains(&feature);
-        let members = random.random_range(3..=4);
+        // Contenders need members that hold nothing.
+        let contends = Feature::CONTENDERS.into_iter().any(has);
+        let members = random.random_range(3..=4) + usize::from(contends);
         let nodes = members + usize::from(has(Edge));
         let pause = |random: &mut StdRng| Duration::from_millis(random.random_range(500..8_000));
 
@@ -100,10 +114,19 @@ impl Plan {
         let (mut rounds, mut kinds) = (Vec::new(), Vec::new());
         while !left.is_zero() {
             if kinds.is_empty() {
-                kinds = [Kill, Freeze, Cut, Delay, PowerLoss]
-                    .into_iter()
-                    .filter(|kind| has(*kind))
-                    .collect();
+                kinds = [
+                    Kill,
+                    Freeze,
+                    Cut,
+                    Delay,
+                    PowerLoss,
+                    OneWay,
+                    Lag,
+                    LongPartition,
+                ]
+                .into_iter()
+                .filter(|kind| has(*kind))
+                .collect();
                 kinds.shuffle(&mut random);
             }
             let node = random.random_range(0..nodes);
@@ -114,10 +137,20 @@ impl Plan {
                 (Cut, true) => Fault::Cut(node, other),
                 (Cut, false) => Fault::Isolate(node),
                 (Delay, _) => Fault::Delay(node, other, pause(&mut random) / 3),
+                (OneWay, _) => Fault::Mute(node),
+                (Lag, _) => Fault::Lag(
+                    node,
+                    Duration::from_millis(random.random_range(1_500..4_000)),
+                ),
+                (LongPartition, is_running) => Fault::LongPartition { node, is_running },
                 (_, true) => Fault::PowerLoss(node),
                 (_, false) => Fault::Blackout,
             });
-            let (outage, calm) = (pause(&mut random), pause(&mut random));
+            let (mut outage, calm) = (pause(&mut random), pause(&mut random));
+            if let Some(Fault::Lag(_, delay)) = fault {
+                // Healing delivers all bytes at once, and with them the withdrawals of the delayed calls.
+                outage = outage.max(2 * delay);
+            }
             left = left.saturating_sub(calm + fault.map_or(Duration::ZERO, |_| outage));
             rounds.push([
                 fault.map(|fault| Step::Inject(fault, outage)),
@@ -150,4 +183,27 @@ impl Plan {
     pub(crate) fn has(&self, feature: Feature) -> bool {
         self.features.contains(&feature)
     }
+}
+
+fn select_features(args: &Args, random: &mut StdRng) -> Vec<Feature> {
+    use Feature::{Counters, Plain, Redis, Ttl};
+    let mut features = Feature::value_variants().to_vec();
+    // A generator of their own, so that these features leave the schedules of the others as they are.
+    let mut own = StdRng::seed_from_u64(!args.seed);
+    features.retain(|feature| match feature {
+        // Older releases have no Redis front end.
+        Redis => args.seed % 2 == 1 && args.upgrade_from.is_none(),
+        _ if feature.needs_current_release() => own.random_bool(0.6) && args.upgrade_from.is_none(),
+        _ => random.random_bool(0.6),
+    });
+    if !args.features.is_empty() {
+        features.clone_from(&args.features);
+    }
+    let mut writers = [Plain, Ttl, Counters, Redis]
+        .into_iter()
+        .chain(Feature::CONTENDERS);
+    if !writers.any(|writes| features.contains(&writes)) {
+        features.push(Plain);
+    }
+    features
 }

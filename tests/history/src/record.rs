@@ -1,4 +1,4 @@
-//! What the clients saw. Times are microseconds since the start of the run.
+//! What the clients saw. Times are microseconds since the start of the run, including the hours that it skips.
 
 use std::fmt;
 use std::ops::Range;
@@ -25,6 +25,8 @@ pub(crate) enum Op {
     /// A put that only an edge replica acknowledges.
     EdgePut(String),
     Delete,
+    /// A conditional delete of this version.
+    Unlock(Version),
     Purge,
     Get,
     ConfirmedGet,
@@ -35,6 +37,10 @@ pub(crate) enum Op {
     /// The watch forgot this key, and lists again.
     Reset,
     Redis(Command),
+    /// A transaction that moves a value to the last of two keys, or else to the first.
+    Move(bool),
+    /// Reads both keys at once. The reply is the number of values.
+    Count,
 }
 
 /// Redis commands on a key whose values are integers.
@@ -109,6 +115,7 @@ impl fmt::Display for Call {
             Op::ExpiringPut(value, ttl) => write!(f, " {value} for {}", seconds(*ttl))?,
             Op::Swap(None, value) => write!(f, " absent to {value}")?,
             Op::Swap(Some(from), value) => write!(f, " {} to {value}", version(from))?,
+            Op::Unlock(owner) => write!(f, " {}", version(owner))?,
             Op::Redis(command) => write!(f, " {command:?}")?,
             _ => {}
         }

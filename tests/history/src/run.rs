@@ -7,7 +7,7 @@ use std::thread::{JoinHandle, sleep, spawn};
 use std::time::{Duration, Instant};
 
 use harness::disk::Disk;
-use harness::{Fleet, Links, Node, wait_for};
+use harness::{Clock, Fleet, Links, Node, wait_for};
 use kvdb_client::api::InviteRequest;
 use kvdb_client::{Client, ClientError, Condition, Key, WriteOptions};
 
@@ -24,6 +24,15 @@ const RECOVERY_MARGIN: Time = 2 * SECOND;
 const CONVERGENCE: Duration = Duration::from_secs(60);
 /// Each poll costs several requests to every node.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// Longer than nodes keep a request for its age alone.
+const LONG_PARTITION: Time = 3 * 3_600 * SECOND;
+/// A link that is about to fail has this delay, for less than twice as long. Its node then completes quorum checks, but the writes
+/// that it commits never leave it. Over a link that stayed slow, it would delegate them.
+const FADING: (Duration, Duration) = (Duration::from_millis(400), Duration::from_millis(750));
+/// The clients complete their writes at the other members within this time.
+const FAILOVER: Duration = Duration::from_secs(4);
+/// Every node has run its cleanup, which forgets old requests, this long after its start.
+const CLEANUP_PASS: Duration = Duration::from_secs(7);
 
 struct Run<'a> {
     args: &'a Args,
@@ -31,6 +40,7 @@ struct Run<'a> {
     fleet: Fleet,
     links: Option<Links>,
     disks: Vec<Disk>,
+    clocks: Vec<Clock>,
     clients: Vec<JoinHandle<()>>,
 }
 
@@ -42,16 +52,29 @@ pub(crate) fn run(args: &Args, plan: Plan) -> (History, Vec<String>) {
         nodes,
         ids: Vec::new(),
     };
-    if plan.has(Feature::Redis) {
+    if plan.has(Feature::Redis) || plan.has(Feature::Transactions) {
         fleet.nodes.iter_mut().for_each(harness::redis::enable);
     }
-    let links =
-        (plan.has(Feature::Cut) || plan.has(Feature::Delay)).then(|| Links::install(&mut fleet));
+    let link_faults = [
+        Feature::Cut,
+        Feature::Delay,
+        Feature::OneWay,
+        Feature::Lag,
+        Feature::LongPartition,
+    ];
+    let has_links = link_faults.into_iter().any(|fault| plan.has(fault));
+    let links = has_links.then(|| Links::install(&mut fleet));
     let disks = fleet
         .nodes
         .iter_mut()
         .filter(|_| plan.has(Feature::PowerLoss))
         .map(Disk::under)
+        .collect();
+    let clocks = fleet
+        .nodes
+        .iter_mut()
+        .filter(|_| plan.has(Feature::LongPartition))
+        .map(Clock::of)
         .collect();
     let workload = Arc::new(Workload::new(plan));
     let mut run = Run {
@@ -60,6 +83,7 @@ pub(crate) fn run(args: &Args, plan: Plan) -> (History, Vec<String>) {
         fleet,
         links,
         disks,
+        clocks,
         clients: Vec::new(),
     };
     for step in &workload.plan.steps {
@@ -143,6 +167,18 @@ impl Run<'_> {
                     workload.run_client(node, redis.as_deref(), seed);
                 }));
             }
+            for kind in Feature::CONTENDERS
+                .into_iter()
+                .filter(|kind| plan.has(*kind) && node < plan.members)
+            {
+                let workload = Arc::clone(&self.workload);
+                let seed = self.args.seed.rotate_left(8) ^ self.clients.len() as u64;
+                let redis = (kind == Feature::Transactions)
+                    .then(|| harness::redis::address(&self.fleet[node]));
+                self.clients.push(spawn(move || {
+                    workload.run_contender(kind, node, redis.as_deref(), seed);
+                }));
+            }
             if plan.has(Feature::Watches) {
                 let workload = Arc::clone(&self.workload);
                 workload.history.lock().watches.push(node);
@@ -162,6 +198,9 @@ impl Run<'_> {
             }
             Fault::Isolate(node) => links().isolate(node),
             Fault::Delay(from, to, delay) => links().delay(from, to, delay),
+            Fault::Mute(node) => self.fleet.members().for_each(|to| links().cut(node, to)),
+            Fault::Lag(node, delay) => self.lag(node, delay),
+            Fault::LongPartition { node, is_running } => self.partition_for_hours(node, is_running),
             Fault::PowerLoss(node) => self.disks[node].cut_power(&mut self.fleet[node]),
             Fault::Blackout => {
                 self.fleet.nodes.iter().for_each(Node::freeze);
@@ -189,6 +228,29 @@ impl Run<'_> {
             .lock()
             .outages
             .push(Outage { label, start, end });
+    }
+
+    fn lag(&self, node: usize, delay: Duration) {
+        for to in self.fleet.members() {
+            self.links.as_ref().unwrap().delay(node, to, delay);
+        }
+    }
+
+    /// Hours pass by a restart of all nodes with their clocks moved forward.
+    fn partition_for_hours(&mut self, node: usize, is_running: bool) {
+        self.lag(node, FADING.0);
+        sleep(FADING.1);
+        self.links.as_ref().unwrap().isolate(node);
+        sleep(FAILOVER);
+        self.fleet.nodes.iter_mut().for_each(Node::kill);
+        let ahead = self.workload.skip(LONG_PARTITION) / 1_000;
+        for at in self.fleet.members() {
+            self.clocks[at].set_ahead(ahead.try_into().unwrap());
+            if at != node || is_running {
+                self.spawn(at, &["up"]);
+            }
+        }
+        sleep(CLEANUP_PASS);
     }
 
     /// Waits until every member sees all others and the same ready holders, and every node evaluates a condition.

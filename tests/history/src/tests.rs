@@ -219,6 +219,65 @@ fn redis_commands_must_be_linearizable() {
     }
 }
 
+/// As [`assert_reports`], at a key of impatient clients. Each line names the kinds of all violations.
+#[track_caller]
+fn assert_contended(cases: &str) {
+    for (calls, expected) in cases.lines().map(|case| case.split_once("=>").unwrap()) {
+        let mut history = parse(calls.trim());
+        for call in &mut history.calls {
+            call.key = "/0/bursts/0".into();
+        }
+        let violations = check::by_key(&history)[0].violations();
+        let kinds: Vec<_> = violations.iter().map(|it| it.1.kind()).collect();
+        assert_eq!(kinds.join(" "), expected.trim(), "{calls}");
+    }
+}
+
+#[test]
+fn contended_key_becomes_absent_only_by_a_delete() {
+    assert_contended(
+        "1-3 put 1; 2-4 put 2; 1-5 put 1'; 6-7 get 1' =>
+         1-3 put 1; 2-4 put 2; 5-6 get => Lost
+         1-3 put 1; 2-4 delete 2; 5-6 get =>
+         1-3 put 1; 2-4 put 2; 5-5 event 1; 6-6 event => Lost
+         1-3 put 1; 5-5 event 1; 6-6 event; 7-8 delete 2 => Lost",
+    );
+}
+
+#[test]
+fn replaced_or_deleted_value_never_returns_under_any_dot() {
+    assert_contended(
+        "1-2 put 1; 3-4 put 2; 5-6 get 1' => Obsolete
+         1-2 put 1; 3-4 delete 2; 5-6 get 1' => Obsolete
+         1-2 put 1; 3-4 put 2; 5-5 event 2; 6-6 event 1' => WatchWentBack
+         1-2 put 1; 3-4 delete 2; 5-5 event 1; 6-6 event; 7-7 event 1' => WatchWentBack
+         1-4 put 1; 2-3 delete 2; 5-5 event 1; 6-6 event; 7-7 event 1' =>",
+    );
+}
+
+#[test]
+fn refusal_is_final() {
+    assert_contended(
+        "0-9 fault; 1-2 swap 1 x; 3-4 swap 2 x ?; 6-7 delete 3; 8-9 get 2 =>
+         0-9 fault; 1-2 swap 1 x; 3-4 swap 2 x ?; 4-5 swap 2 x !1; 6-7 delete 3; 8-9 get 2 => Refused
+         0-9 fault; 1-2 put 1 !; 3-3 event 1 => Refused
+         1-2 swap 1 x; 3-4 swap 2 x => Lost",
+    );
+}
+
+#[test]
+fn reads_must_see_whole_transactions() {
+    for (start, count, is_torn) in [(5, 1, false), (5, 0, true), (1, 0, false), (1, 2, true)] {
+        let mut history = parse(&format!("1-2 get; {start}-6 get"));
+        for (call, op) in history.calls.iter_mut().zip([Op::Move(true), Op::Count]) {
+            (call.key, call.op) = ("/transactions".into(), op);
+            call.outcome = Outcome::Replied(Some(count));
+        }
+        let violations = check::by_key(&history)[0].violations();
+        assert_eq!(violations.len(), usize::from(is_torn), "{start} {count}");
+    }
+}
+
 #[test]
 fn calls_must_succeed_without_a_fault() {
     assert_reports(
@@ -249,10 +308,10 @@ fn printed_flags_repeat_the_plan() {
 #[test]
 #[ignore = "takes over a minute"]
 #[cfg(target_os = "linux")]
-fn fleet_keeps_its_promises_under_all_features_and_faults() {
+fn fleet_keeps_its_promises_under_all_basic_features_and_faults() {
     let features = Feature::value_variants()
         .iter()
-        .filter(|feature| **feature != Feature::Quiet);
+        .filter(|feature| **feature != Feature::Quiet && !feature.needs_current_release());
     let features: Vec<_> = features.map(ToString::to_string).collect();
     let args = args(&format!(
         "--seed 1 --seconds 35 --features {}",

@@ -15,14 +15,15 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 
+use crate::impatient::Impatient;
 use crate::plan::{Feature, Plan};
 use crate::record::{Call, History, Op, Outcome, SECOND, Time, Version};
-use crate::redis;
+use crate::{redis, transactions};
 
 /// Clients move to new keys after this many writes. That keeps each key's history short, and limits how long a write with an
 /// unknown outcome can excuse a lost one.
 const WRITES_PER_GENERATION: u64 = 100;
-const MAX_ATTEMPTS: usize = 5;
+pub(crate) const MAX_ATTEMPTS: usize = 5;
 
 /// The state that all clients share.
 pub(crate) struct Workload {
@@ -32,7 +33,10 @@ pub(crate) struct Workload {
     pub urls: RwLock<Vec<String>>,
     pub quiet: AtomicBool,
     pub stopped: AtomicBool,
+    /// Clients hold this during each request, so that none has attempts on both sides of a skip.
+    requesting: RwLock<()>,
     began: Instant,
+    skipped: AtomicU64,
     requests: AtomicU64,
     writes: AtomicU64,
 }
@@ -58,14 +62,22 @@ impl Workload {
             urls: RwLock::default(),
             quiet: false.into(),
             stopped: false.into(),
+            requesting: RwLock::default(),
             began: Instant::now(),
+            skipped: 0.into(),
             requests: 1.into(),
             writes: 0.into(),
         }
     }
 
     pub(crate) fn now(&self) -> Time {
-        self.began.elapsed().as_micros().try_into().unwrap()
+        Time::try_from(self.began.elapsed().as_micros()).unwrap() + self.skipped.load(SeqCst)
+    }
+
+    /// Moves the time forward once all requests have ended, and returns the total so far.
+    pub(crate) fn skip(&self, time: Time) -> Time {
+        let _no_requests = self.requesting.write();
+        self.skipped.fetch_add(time, SeqCst) + time
     }
 
     pub(crate) fn request(&self) -> u64 {
@@ -73,7 +85,7 @@ impl Workload {
     }
 
     /// Ends a call.
-    fn record(
+    pub(crate) fn record(
         &self,
         (request, node, key): (u64, usize, &str),
         op: Op,
@@ -104,8 +116,9 @@ impl Workload {
             Feature::Redis,
         ];
         choices.retain(|feature| self.plan.has(*feature));
-        while !self.stopped.load(SeqCst) {
+        while !self.stopped.load(SeqCst) && !choices.is_empty() {
             sleep(Duration::from_millis(random.random_range(0..100)));
+            let _requesting = self.requesting.read();
             let writes = !self.quiet.load(SeqCst) && random.random();
             let generation = self.writes.fetch_add(writes.into(), SeqCst) / WRITES_PER_GENERATION;
             let (kind, request) = (*choices.choose(&mut random).unwrap(), self.request());
@@ -163,6 +176,51 @@ impl Workload {
             };
             self.call(&own, (request, node, &key), &op, &mut random);
         }
+    }
+
+    /// Runs one of [`Feature::CONTENDERS`] at a member until the run stops.
+    pub(crate) fn run_contender(&self, kind: Feature, node: usize, redis: Option<&str>, seed: u64) {
+        let mut client = Impatient {
+            workload: self,
+            node,
+            random: StdRng::seed_from_u64(seed),
+        };
+        let (moves, mut forward) = (kind == Feature::Transactions && node == 0, false);
+        while !self.stopped.load(SeqCst) {
+            let pause = client.random.random_range(0..if moves { 10 } else { 400 });
+            sleep(Duration::from_millis(pause));
+            let _requesting = self.requesting.read();
+            match kind {
+                _ if self.quiet.load(SeqCst) => {}
+                Feature::Bursts => client.burst(),
+                Feature::Locks => client.lock(),
+                _ => {
+                    forward = !forward;
+                    let op = if moves { Op::Move(forward) } else { Op::Count };
+                    let (call, start) = ((self.request(), node, transactions::KEYS), self.now());
+                    let outcome = transactions::send(redis.unwrap(), &op);
+                    self.record(call, op, outcome, start);
+                }
+            }
+        }
+    }
+
+    /// One read with a deadline.
+    pub(crate) fn read(&self, node: usize, key: &str, op: &Op, deadline: Time) -> Outcome {
+        let options = ReadOptions {
+            deadline: Some(Duration::from_micros(deadline)),
+            ..ReadOptions::default()
+        };
+        let (own, start) = (database([&self.urls.read()[node]]), self.now());
+        let outcome = fetch(&own, &Key::parse(key).unwrap(), op, &options);
+        let outcome = outcome.unwrap_or_else(|error| failure(&error));
+        self.record(
+            (self.request(), node, key),
+            op.clone(),
+            outcome.clone(),
+            start,
+        );
+        outcome
     }
 
     /// Sends a request. With `retries`, it repeats a write that failed, and now and then one that succeeded.
@@ -250,7 +308,6 @@ fn send(database: &Database, key: &Key, op: &Op, id: &str) -> Result<Outcome, Cl
         request: Some(id.into()),
         ..WriteOptions::default()
     };
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let written = match op {
         Op::Put(value) | Op::EdgePut(value) => database.put(key, value.as_bytes(), &write)?,
         Op::ExpiringPut(value, ttl) => {
@@ -270,26 +327,31 @@ fn send(database: &Database, key: &Key, op: &Op, id: &str) -> Result<Outcome, Cl
                 .purge(key, Duration::ZERO)
                 .map(|_| Outcome::Written(None));
         }
-        Op::Siblings => {
-            let versions = database.versions(key, &read)?.into_iter();
-            return Ok(Outcome::Saw(
-                versions
-                    .map(|found| (found.dot, text(&found.value)))
-                    .collect(),
-            ));
-        }
-        _ => {
-            let value = database.get(key, &read)?.into_iter();
-            return Ok(Outcome::Saw(
-                value
-                    .map(|found| (found.dot.parse().unwrap(), text(&found.bytes)))
-                    .collect(),
-            ));
-        }
+        _ => return fetch(database, key, op, &read),
     };
     Ok(Outcome::Written(
         written.dot.map(|dot| dot.parse().unwrap()),
     ))
+}
+
+fn fetch(
+    database: &Database,
+    key: &Key,
+    op: &Op,
+    read: &ReadOptions,
+) -> Result<Outcome, ClientError> {
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    Ok(Outcome::Saw(if *op == Op::Siblings {
+        let versions = database.versions(key, read)?.into_iter();
+        versions
+            .map(|found| (found.dot, text(&found.value)))
+            .collect()
+    } else {
+        let value = database.get(key, read)?.into_iter();
+        value
+            .map(|found| (found.dot.parse().unwrap(), text(&found.bytes)))
+            .collect()
+    }))
 }
 
 fn failure(error: &ClientError) -> Outcome {
