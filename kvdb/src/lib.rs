@@ -53,9 +53,7 @@ pub mod health {
 /// What the other crates of this workspace need. No part of the API: any release may change it.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::api::fleet::await_claimants;
     pub use crate::api::selection::SelectedKeys;
-    pub use crate::maintenance::cleanup::ClaimantsQuery;
     pub use crate::transport::lacks_protocol;
 }
 

@@ -30,14 +30,6 @@ pub mod wire;
 #[doc(hidden)]
 pub mod internal {
     pub use crate::wire::selection::{decode_keys, encode_keys};
-
-    /// The other members with a claim on a database, ready or not.
-    pub fn other_claimants(
-        controller: &crate::Controller,
-        database: &crdt::DatabaseId,
-    ) -> Vec<crate::PeerId> {
-        controller.other_claimants(database)
-    }
 }
 
 #[cfg(test)]

@@ -4,7 +4,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures::FutureExt as _;
-use hoarder_proto::{Controller, internal};
 use kvdb::Node;
 
 use super::{FleetSecret, server};
@@ -84,13 +83,6 @@ impl Fleet {
         };
         kvdb::task::spawn(health::report(WeakFleet::new(&fleet), monitor));
         let member = Arc::new(WeakFleet::new(&fleet));
-        let asked = Arc::clone(&member);
-        let claimants = move |database| {
-            let fleet = asked.upgrade();
-            let query = move |it: &Controller, _| internal::other_claimants(it, &database);
-            async move { fleet?.look(query).await.ok() }.boxed()
-        };
-        kvdb::internal::await_claimants(&node, Box::new(claimants));
         node.act_as_holder(Box::new(move |database| {
             let fleet = member.upgrade();
             async move {

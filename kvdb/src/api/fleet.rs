@@ -6,7 +6,6 @@ use kvdb_proto::error::{ReadError, read_error};
 
 use super::database::Database;
 use super::node::Node;
-use crate::maintenance::cleanup::ClaimantsQuery;
 use crate::maintenance::clocks::ExpiryCheck;
 use crate::store::{RocksView, StoreError};
 
@@ -24,11 +23,6 @@ impl Node {
     pub fn clock_skew_ms(&self) -> i64 {
         self.inner().clocks.ahead_ms()
     }
-}
-
-/// Makes the node keep its request records for the members that `query` returns.
-pub fn await_claimants(node: &Node, query: ClaimantsQuery) {
-    *node.inner().claimants.0.write() = Some(query);
 }
 
 impl Database {

@@ -6,7 +6,7 @@ mod conflicts;
 mod dag;
 pub(crate) mod database;
 mod discovery;
-pub(crate) mod fleet;
+mod fleet;
 mod health;
 pub(crate) mod holders;
 pub(crate) mod list_stream;

@@ -18,7 +18,7 @@ use tokio::task::AbortHandle;
 
 use crate::api::database::Database;
 use crate::error::{CloseError, DropError, OpenDatabaseError, OpenError};
-use crate::maintenance::cleanup::{Claimants, Cleanup};
+use crate::maintenance::cleanup::Cleanup;
 use crate::maintenance::clocks::Clocks;
 use crate::maintenance::compaction::Compactor;
 use crate::maintenance::health::{HealthHandle, HealthOptions, HealthTask};
@@ -40,7 +40,6 @@ pub struct Node(Arc<Inner>);
 #[derive(Debug)]
 pub(crate) struct Inner {
     pub(crate) clocks: Arc<Clocks>,
-    pub(crate) claimants: Arc<Claimants>,
     peer_id: PeerId,
     home: PathBuf,
     signer: Identity,
@@ -195,9 +194,7 @@ impl Node {
         }
         let clocks = Arc::<Clocks>::default();
         let comparing = Arc::clone(&clocks).run(net.clone());
-        let claimants = Arc::default();
         let upkeep = Cleanup {
-            claimants: Arc::clone(&claimants),
             clocks: Arc::clone(&clocks),
             me: peer_id,
             shards: Arc::clone(&shards),
@@ -237,7 +234,6 @@ impl Node {
             purger,
             health,
             clocks,
-            claimants,
             lifecycle,
             upkeep,
             gone: is_gone,

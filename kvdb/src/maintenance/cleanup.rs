@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crdt::DatabaseId;
-use futures::future::BoxFuture;
 use kvdb_proto::expiry::{CleanupAction, CleanupMachine, CleanupOptions, Scan, Scanned, internal};
 use kvdb_proto::{ReadError, WriteError};
 use libp2p::PeerId;
@@ -15,30 +14,6 @@ use crate::clock::wall_time;
 use crate::shards::{Shard, Shards};
 use crate::transport::NetHandle;
 
-/// Asks the fleet for the other members that have a claim on a database. `None` means that the fleet has stopped.
-pub type ClaimantsQuery =
-    Box<dyn Fn(DatabaseId) -> BoxFuture<'static, Option<Vec<PeerId>>> + Send + Sync>;
-
-/// Set once the node is a member of a fleet.
-#[derive(Default)]
-pub(crate) struct Claimants(pub(crate) parking_lot::RwLock<Option<ClaimantsQuery>>);
-
-impl std::fmt::Debug for Claimants {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Claimants")
-    }
-}
-
-impl Claimants {
-    async fn of(&self, database: DatabaseId) -> Option<Vec<PeerId>> {
-        let query = self.0.read().as_ref().map(|query| query(database));
-        match query {
-            Some(query) => query.await,
-            None => Some(Vec::new()),
-        }
-    }
-}
-
 /// Holds parts of a node and not the node itself, so that it does not keep the node alive.
 #[derive(Debug, Clone)]
 pub(crate) struct Cleanup {
@@ -47,7 +22,6 @@ pub(crate) struct Cleanup {
     pub(crate) net: Option<NetHandle>,
     pub(crate) grace: Duration,
     pub(crate) clocks: Arc<super::clocks::Clocks>,
-    pub(crate) claimants: Arc<Claimants>,
 }
 
 impl Cleanup {
@@ -112,10 +86,7 @@ impl Cleanup {
             None => Some(BTreeMap::new()),
         };
         let known = known.ok_or(WriteError::Closed)?;
-        let claimants = self.claimants.of(scan.database).await;
-        let claimants = claimants.ok_or(WriteError::Closed)?;
-        let network = Network(self.net.as_ref());
-        let peers = internal::awaited(&scan.database, known, &claimants, &network);
+        let peers = internal::awaited(&scan.database, known, &Network(self.net.as_ref()));
         let read = move || {
             shard.read(|store| {
                 let view = store.snapshot(&scan.database)?;

@@ -174,11 +174,7 @@ impl World {
         process.engine.replica(&scan.database)?;
         let view = process.engine.store().view(&scan.database).ok()?;
         let known = process.machine.holders(&scan.database);
-        let claimants = self.controller(id).map_or_else(Vec::new, |it| {
-            hoarder_proto::internal::other_claimants(it, &scan.database)
-        });
-        let network = Network(process, self.now);
-        let peers = internal::awaited(&scan.database, known, &claimants, &network);
+        let peers = internal::awaited(&scan.database, known, &Network(process, self.now));
         let scanned = internal::scan(scan, &view, view.state().ok()?.meta.requests, &peers).ok()?;
         self.observe(&Observation::Tidies {
             node: id,

@@ -403,13 +403,6 @@ impl Controller {
         }
     }
 
-    pub(crate) fn other_claimants(&self, database: &DatabaseId) -> Vec<PeerId> {
-        let claimants = self.cx.registry.claims(database).keys().copied();
-        claimants
-            .filter(|peer| *peer != self.cx.me && self.cx.membership.is_member(peer))
-            .collect()
-    }
-
     /// The other members with ready claims, in forwarding order.
     pub fn other_holders(&self, database: &DatabaseId) -> Vec<PeerId> {
         let mut holders = forwarding_order(self.view(), &self.calls.calls, database);

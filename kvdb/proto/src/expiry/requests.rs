@@ -1,42 +1,43 @@
 //! Decides which request records may be discarded.
 //!
 //! A record is *settled* once every peer has its block and this node has every peer's blocks. No second copy of the request can
-//! then arrive. Only settled records go by age or number, with one bound: from the first unsettled one, [`PINNED_REQUESTS`] stay.
-//! A peer can only have committed requests from around the time that it fell behind.
+//! then arrive. Only settled records go by age. The limit on their number holds for all, but spares the first 65,536 unsettled ones:
+//! a peer can only have committed requests from around the time that it fell behind.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crdt::internal::PINNED_REQUESTS;
 use crdt::mutation::Defect;
 use crdt::{DatabaseId, Stamp, VersionVector, View};
 
 use super::{CleanupAction, Scan};
 use crate::PeerId;
 use crate::limits::UPKEEP_REQUESTS;
+use crate::replication::access::{Access, LocalRole};
 use crate::replication::status::NetworkView;
 
 /// A peer that stays connected this long without opening a database on which it lags has handed it off.
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The progress of the peers that may have a second copy of a request: the database's `claimants` in a fleet, even if this node
-/// has never met them, and the `known` peers that have not handed it off.
+/// The progress of the peers that may have a second copy of a request: those `known` to have the database, and every member of the
+/// fleet, which may have held it before this node did.
 pub fn awaited(
     database: &DatabaseId,
     mut known: BTreeMap<PeerId, VersionVector>,
-    claimants: &[PeerId],
     network: &impl NetworkView,
 ) -> Vec<VersionVector> {
     let access = network.access();
     known.retain(|peer, _| access.counts_as_copy(peer));
+    for (peer, right) in &access.rules.peers {
+        if *right == Access::Member && access.rules.role == LocalRole::Full {
+            known.entry(*peer).or_default();
+        }
+    }
     for peer in network.peers() {
         let has_it = peer.databases.iter().any(|it| it.database == *database);
         if !has_it && peer.connected_for >= REOPEN_TIMEOUT {
             known.remove(&peer.peer);
         }
-    }
-    for claimant in claimants {
-        known.entry(*claimant).or_default();
     }
     known.into_values().collect()
 }
@@ -49,24 +50,19 @@ pub(super) fn due<V: View>(
     peers: &[VersionVector],
 ) -> Result<Option<CleanupAction>, V::Error> {
     let excess = requests.saturating_sub(scan.keep);
-    let forget = |before, keep, limit| {
+    let forget = |before, limit| {
         (limit > 0).then_some(CleanupAction::Forget {
             database: scan.database,
             before,
-            keep,
+            keep: scan.keep,
             limit,
         })
     };
-    let due_after = |skipped: u64| {
-        let skipped = usize::try_from(skipped).unwrap_or(usize::MAX);
-        let oldest = view.oldest_requests().skip(skipped).take(UPKEEP_REQUESTS);
-        let is_due = move |stamp: Stamp, at: u64| stamp < scan.before || at < excess;
-        oldest
-            .zip(0..)
-            .take_while(move |(it, at)| it.as_ref().map_or(true, |it| is_due(it.0, *at)))
-            .map(|(it, _)| it)
-    };
-    let mut oldest = due_after(0).peekable();
+    let is_due = |stamp: Stamp, at: u64| stamp < scan.before || at < excess;
+    let mut oldest = (view.oldest_requests().take(UPKEEP_REQUESTS).zip(0..))
+        .take_while(|(it, at)| it.as_ref().map_or(true, |it| is_due(it.0, *at)))
+        .map(|(it, _)| it)
+        .peekable();
     if oldest.peek().is_none() {
         return Ok(None);
     }
@@ -83,13 +79,8 @@ pub(super) fn due<V: View>(
         (settled, before) = (settled + 1, Stamp(stamp.0.saturating_add(1)));
     }
     if settled > 0 {
-        return Ok(forget(before, scan.keep, settled));
+        return Ok(forget(before, settled));
     }
-    let pinned = PINNED_REQUESTS.min(scan.keep);
-    let unpinned = due_after(pinned).try_fold(0, |count, it| it.map(|_| count + 1))?;
-    Ok(forget(
-        Stamp(0),
-        requests.saturating_sub(unpinned as u64),
-        unpinned,
-    ))
+    let excess = usize::try_from(excess).unwrap_or(usize::MAX);
+    Ok(forget(Stamp(0), excess.min(UPKEEP_REQUESTS)))
 }

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use crdt::internal::PINNED_REQUESTS;
 use crdt::limits::MAX_WRITER_SIBLINGS;
 use crdt::testing::{FakeSigner, MemoryStore};
 use crdt::{
@@ -255,9 +254,9 @@ fn a_database_rests_until_something_is_due_or_it_is_written_to() {
     assert!(Rest::new(7, (None, minute), (None, hour)).goes_on(7, WallTime(1 << 60)));
 }
 
-/// The `limit` and `keep` of the next discard, on a node with this many request records that are all old enough.
+/// The `limit` and `keep` of the next discard, on a node with this many request records and this limit. The records are all old enough.
 fn next_discard(
-    records: u64,
+    (records, keep): (u64, u64),
     peer: impl FnOnce(VersionVector) -> VersionVector,
 ) -> Option<(usize, u64)> {
     let mut node = crdt::testing::world::Node::new(1);
@@ -276,7 +275,7 @@ fn next_discard(
         before: Stamp(u64::MAX),
         now: node.now,
         until: WallTime(0),
-        keep: MAX_REQUESTS,
+        keep,
     };
     let view = node.store.view(&scan.database).unwrap();
     match requests::due(&scan, &view, records, &[peer(node.vv())]).unwrap()? {
@@ -287,17 +286,23 @@ fn next_discard(
 
 #[test]
 fn request_records_stay_until_no_peer_can_have_another_copy() {
-    assert_eq!(next_discard(3, |all| all), Some((3, MAX_REQUESTS)));
-    assert_eq!(next_discard(3, |_| VersionVector::default()), None);
+    assert_eq!(
+        next_discard((3, MAX_REQUESTS), |all| all),
+        Some((3, MAX_REQUESTS))
+    );
+    assert_eq!(
+        next_discard((3, MAX_REQUESTS), |_| VersionVector::default()),
+        None
+    );
     let ahead = |mut all: VersionVector| {
         all.raise(crdt::ReplicaId([9; 16]), 1);
         all
     };
-    assert_eq!(next_discard(3, ahead), None);
+    assert_eq!(next_discard((3, MAX_REQUESTS), ahead), None);
 }
 
 #[test]
 fn an_absent_peer_holds_back_a_bounded_number_of_records() {
-    let next = next_discard(PINNED_REQUESTS + 5, |_| VersionVector::default());
-    assert_eq!(next, Some((5, PINNED_REQUESTS)));
+    let next = next_discard((25, 20), |_| VersionVector::default());
+    assert_eq!(next, Some((5, 20)));
 }
