@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crdt::limits::MAX_CLOCK_DRIFT_MS;
-use crdt::{DatabaseId, WallTime};
+use crdt::{Change, DatabaseId, Key, Op, WallTime};
 
 use super::{Check, Merging, Model, Verdict, needs};
 use crate::fleet::FleetObservation;
@@ -50,7 +50,10 @@ impl Check for Stamps {
             .attempts
             .get(&(node, block.database()))
             .filter(|_| !block.answers().is_empty());
-        if stamp < began.map_or(wall, |it| wall.min(*it)).0 << 16 {
+        // Ballots and a holder's own deletes take no time from its clock.
+        let is_value = |op: &Op| op.change != Change::Tombstone && op.key != Key::ballots();
+        let is_timed = !block.answers().is_empty() || block.ops().iter().any(is_value);
+        if is_timed && stamp < began.map_or(wall, |it| wall.min(*it)).0 << 16 {
             return Err(format!(
                 "{dot} of n{node} is stamped {} ms, before its clock of {} ms",
                 stamp >> 16,
