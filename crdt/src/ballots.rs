@@ -290,7 +290,7 @@ impl Ballots {
             database: self.database,
             author: term.author,
             seq,
-            stamp: Clock::resume(self.state.meta.clock).tick(env.now),
+            stamp: Clock::resume(self.state.meta.clock).tick_from(crate::clock::UNTIMED, env.now),
             parents: self.state.heads.parents(Some(term.ballot.writer)),
             ops: vec![op],
             answers: Vec::new(),

@@ -85,6 +85,10 @@ impl Clock {
     }
 }
 
+/// The time of a holder's block that no client asked for, whose stamp just follows the last. A clock that is ahead would otherwise
+/// advance every holder's stamps, which would no longer show the order of the writes until the right time caught up.
+pub(crate) const UNTIMED: WallTime = WallTime(0);
+
 #[cfg(test)]
 mod tests {
     use super::*;

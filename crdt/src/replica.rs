@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::block::{Block, BlockHash, Change, Draft, Op, RequestId};
+use crate::clock::UNTIMED;
 use crate::clock::{Clock, WallTime};
 use crate::database::DatabaseId;
 use crate::dot::{Author, Dot, ReplicaId, VersionVector};
@@ -360,7 +361,8 @@ impl Replica {
                     turn.effect(Effect::Written { token, outcome });
                 }
                 Judged::Joins(plan) => {
-                    group.join(plan, token, write.request, began.unwrap_or(env.now));
+                    let began = began.unwrap_or_else(|| self.time_of(&write, env.now));
+                    group.join(plan, token, write.request, began);
                 }
                 Judged::Refused(reason) => {
                     if let (WriteRefusal::Condition { .. }, Some((id, began))) = (&reason, refusal)
@@ -532,11 +534,35 @@ impl Replica {
                 return Ok(());
             }
             // One that cannot be sealed leaves a sibling, which a later write supersedes.
-            if let Ok(block) = Block::seal(self.draft(ops, Vec::new(), env.now, env), env.signer) {
+            let draft = self.draft(ops, Vec::new(), self.upkeep_time(env.now), env);
+            if let Ok(block) = Block::seal(draft, env.signer) {
                 self.merge_local(block, view, turn)?;
             }
         }
         Ok(())
+    }
+
+    /// The time for the stamp of a write that is no attempt.
+    fn time_of(&self, write: &LocalWrite, now: WallTime) -> WallTime {
+        let removes_chosen = |op: &LocalOp| {
+            op.change == Change::Tombstone && op.terms.as_ref().is_some_and(|it| it.seen.is_some())
+        };
+        if write.ops.iter().all(|op| op.key.is_reserved()) {
+            UNTIMED
+        } else if write.request.is_none() && write.ops.iter().all(removes_chosen) {
+            self.upkeep_time(now)
+        } else {
+            now
+        }
+    }
+
+    /// The time for the stamp of a block that removes expired values or surplus copies.
+    fn upkeep_time(&self, now: WallTime) -> WallTime {
+        if self.removes_all_duplicates {
+            UNTIMED
+        } else {
+            now
+        }
     }
 
     fn draft(

@@ -19,6 +19,8 @@ pub struct Task {
     pub(crate) id: u64,
     pub(crate) database: DatabaseId,
     pub(crate) kind: Kind,
+    /// The time for the stamps of proposed writes, which the members' median clock gives.
+    pub(crate) began: Option<WallTime>,
 }
 
 #[derive(Debug)]
@@ -126,7 +128,7 @@ impl Task {
                 for (call, request, payload) in calls {
                     match decode(*call, payload) {
                         Ok(mut ops) => {
-                            ops.push(LocalOp::attempt(env.now));
+                            ops.push(LocalOp::attempt(self.began.unwrap_or(env.now)));
                             let (token, request) = (Token(*call), Some(*request));
                             writes.push(LocalWrite {
                                 token,

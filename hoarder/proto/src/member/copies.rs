@@ -183,7 +183,10 @@ impl<H: Clone> Copies<'_, H> {
                 self.state.commits.add(database, commit);
             }
             Work::Agree(task) => match self.state.handles.get(&database) {
-                Some(handle) => self.act(Action::Agree(handle.clone(), task)),
+                Some(handle) => {
+                    let began = self.controller.attempt_time(self.now);
+                    self.act(Action::Agree(handle.clone(), Task { began, ..task }));
+                }
                 None => self
                     .queue
                     .steps

@@ -82,7 +82,12 @@ impl Outbox {
     /// Starts a task, and returns its id.
     pub(crate) fn task(&mut self, database: DatabaseId, kind: Kind) -> u64 {
         let id = self.id();
-        self.tasks.push(Task { id, database, kind });
+        self.tasks.push(Task {
+            id,
+            database,
+            kind,
+            began: None,
+        });
         id
     }
 
