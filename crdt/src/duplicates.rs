@@ -1,10 +1,11 @@
 //! Removes the surplus copies of a request that was committed at several nodes.
 //!
 //! **The rule.** Of a request's copies, the one with the highest rank (stamp, then dot) counts, and the others are surplus. A
-//! write that replaces or deletes any copy also means the one that counts, but a put must outrank it.
+//! write that replaces or deletes any copy also means the one that counts, if it outranks that copy or is a delete that the copy
+//! has not seen. The copy may have seen any write that was itself retried.
 //!
-//! A value is thus removed only for a write that outranks it, or for a client's delete. Ranks have no cycles, so replicas that
-//! know different blocks never remove all values of a key between them. `crdt/tests/retries.rs` is the model.
+//! Ranks have no cycles, so replicas that know different blocks never remove all values of a key between them.
+//! `crdt/tests/retries.rs` is the model.
 //!
 //! An ordinary tombstone removes a copy, in the commit that finds it. Merging therefore never depends on request records.
 
@@ -13,14 +14,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::limits::REPEATED_WITHIN_MS;
 use crate::mutation::Defect;
+use crate::row::check;
 use crate::{
     Answer, Block, Change, Dot, Key, Op, RequestId, RequestRecord, Sibling, Stamp, Turn, View,
 };
 
 /// Keys with a [`Trace`]. Beyond this, the older half is evicted.
 const MAX_TRACES: usize = 16_384;
-/// Aliases per key. Only writes that raced with a retry become aliases.
-const MAX_ALIASES: usize = 256;
+/// Entries in each set of a [`Trace`]. Only retries and the writes that raced with them add entries.
+const MAX_TRACED: usize = 256;
 
 /// How much of the log one input searches for the writes that superseded an alias.
 const MAX_REPLAYED_BLOCKS: usize = 4_096;
@@ -59,8 +61,10 @@ impl<'a> Twin<'a> {
 struct Trace {
     /// A put, and a copy that counts: a write that supersedes the put also means the copy.
     aliases: BTreeSet<(Dot, Rank)>,
-    /// A delete whose request has a higher copy, and which therefore removes no put that outranks it.
-    surplus_delete: Option<Rank>,
+    /// The blocks whose write to the key has another copy.
+    retried: BTreeSet<Rank>,
+    /// Copies that count, and that lost an alias to a retried write. Their aliases prove nothing, so rank alone decides.
+    orphans: BTreeSet<Rank>,
     age: u64,
 }
 
@@ -71,6 +75,16 @@ pub(crate) struct Duplicates {
     created: u64,
     /// Aliases that were superseded before they became aliases.
     unresolved: BTreeSet<Dot>,
+    /// Copies that count, but whose lower copy is gone without a successor. They go too, unless the log shows them to be orphans.
+    doubtful: Vec<(Key, Rank)>,
+}
+
+/// Evicts the lowest rank from a full set.
+fn insert_bounded(ranks: &mut BTreeSet<Rank>, rank: Rank) {
+    ranks.insert(rank);
+    if ranks.len() > MAX_TRACED {
+        ranks.pop_first();
+    }
 }
 
 fn rank_of(block: &Block) -> Rank {
@@ -101,19 +115,25 @@ impl Duplicates {
             if let Some(others) = by_op.get(&at) {
                 let replaced = replaced.get(&at).map_or(&[][..], Vec::as_slice);
                 self.compare(&op.key, rank, others, replaced, view, turn)?;
+                if Defect::CopiesByValue.is_active() && replaced.is_empty() {
+                    remove_unless_repeated(op, block.dot(), view, turn)?;
+                }
             }
         }
         self.follow_aliases(block, twins, turn);
-        // A delete that found nothing has no op, so only the lower copy shows its keys.
-        let mut lower: BTreeMap<Rank, Vec<u32>> = BTreeMap::new();
-        for Twin { record, .. } in twins.iter().filter(|it| it.record.rank() < rank) {
-            lower.entry(record.rank()).or_default().extend(&record.ops);
+        // A delete that found nothing has no op, so the keys are taken from both copies.
+        let mut copies: BTreeMap<Dot, Vec<u32>> = BTreeMap::new();
+        for Twin { ops, record } in twins {
+            copies.entry(block.dot()).or_default().extend(*ops);
+            copies.entry(record.dot).or_default().extend(&record.ops);
         }
-        for (rank, ops) in lower {
-            let block = turn.block(view, &rank.1)?;
-            let op = |at: u32| block.as_ref()?.ops().get(usize::try_from(at).ok()?);
-            for op in ops.into_iter().filter_map(op).filter(|op| is_delete(op)) {
-                self.trace(&op.key).surplus_delete = Some(rank);
+        for (dot, ops) in copies {
+            let Some(copy) = turn.block(view, &dot)? else {
+                continue;
+            };
+            let op = |at: u32| copy.ops().get(usize::try_from(at).ok()?);
+            for op in ops.into_iter().filter_map(op) {
+                insert_bounded(&mut self.trace(&op.key).retried, rank_of(&copy));
             }
         }
         Ok(())
@@ -179,20 +199,24 @@ impl Duplicates {
                 continue;
             }
             // The lower copy was superseded. Stamps rise along such a chain, so it ends in a delete or in a value above it.
-            let deleted = self.traces.get(key).and_then(|it| it.surplus_delete);
-            let successors = alive.iter().chain(replaced).chain(&deleted);
+            let successors = alive.iter().chain(replaced);
             let between: Vec<Rank> = successors
                 .filter(|it| (lower..&copy).contains(it))
                 .copied()
                 .collect();
-            if between.is_empty() || alive.iter().any(|it| *it > copy) {
-                remove(key, copy.1, turn);
-            } else {
-                self.unresolved.insert(lower.1);
+            if between.is_empty() {
+                self.doubtful.push((key.clone(), copy));
+                let trace = self.trace(key);
+                if trace.retried.contains(lower) {
+                    insert_bounded(&mut trace.orphans, copy);
+                }
             }
             for (_, dot) in between.into_iter().chain([*lower]) {
                 self.alias(key, dot, copy);
             }
+            let aliases = self.traces.get(key).into_iter().flat_map(|it| &it.aliases);
+            let earlier = aliases.filter(|(_, of)| of == lower).map(|(dot, _)| *dot);
+            self.unresolved.extend(earlier.chain([lower.1]));
         }
         Ok(())
     }
@@ -202,19 +226,22 @@ impl Duplicates {
         if self.unresolved.is_empty() {
             return Ok(());
         }
-        let mut first = None;
+        let (mut first, mut is_complete) = (None, true);
         for dot in std::mem::take(&mut self.unresolved) {
             let revision = view.block(&dot)?.map(|it| it.revision);
+            is_complete &= revision.is_some() || turn.blocks.iter().any(|it| it.1.dot() == dot);
             first = first.into_iter().chain(revision).min();
         }
         let (mut blocks, mut bytes) = (Vec::new(), 0);
-        let log = first.into_iter().flat_map(|first| view.log(first));
-        for entry in log.take(MAX_REPLAYED_BLOCKS) {
+        for entry in first.into_iter().flat_map(|first| view.log(first)) {
             let entry = entry?;
             bytes += u64::from(entry.bytes);
-            if bytes > MAX_REPLAYED_BYTES {
+            if bytes > MAX_REPLAYED_BYTES || blocks.len() == MAX_REPLAYED_BLOCKS {
+                is_complete = false;
                 break;
             }
+            // A snapshot brings writes without their blocks.
+            is_complete &= entry.names_block();
             blocks.extend(turn.block(view, &entry.dot)?);
         }
         blocks.extend(turn.blocks.iter().map(|(_, block)| block.clone()));
@@ -227,35 +254,45 @@ impl Duplicates {
             }
             self.follow_aliases(block, &twins, turn);
         }
+        for (key, copy) in std::mem::take(&mut self.doubtful) {
+            let is_orphan = |trace: &Trace| trace.orphans.contains(&copy);
+            if !(is_complete && self.traces.get(&key).is_some_and(is_orphan)) {
+                remove(&key, copy.1, turn);
+            }
+        }
         Ok(())
     }
 
     /// Extends a block's puts and deletes to the copies whose aliases they supersede.
     fn follow_aliases(&mut self, block: &Block, twins: &[Twin<'_>], turn: &mut Turn) {
         let rank = rank_of(block);
-        let higher = twins.iter().filter(|it| it.record.rank() > rank);
-        let surplus: BTreeSet<&u32> = higher.flat_map(|it| it.ops).collect();
+        let with_twins: BTreeSet<&u32> = twins.iter().flat_map(|it| it.ops).collect();
         for (at, op) in (0..).zip(block.ops()) {
-            if is_delete(op) && surplus.contains(&at) {
-                self.trace(&op.key).surplus_delete = Some(rank);
-                continue;
-            }
-            let Some(trace) = self.traces.get_mut(&op.key) else {
+            let Some(trace) = self.traces.get(&op.key) else {
                 continue;
             };
             // Expiry and this module delete without a request.
-            if is_delete(op) && is_requested(block, at) {
-                trace.surplus_delete = None;
-            } else if !is_put(op) {
+            if !(is_put(op) || is_delete(op) && is_requested(block, at)) {
                 continue;
             }
+            let is_retried = with_twins.contains(&at) || trace.retried.contains(&rank);
             let aliases = trace.aliases.iter();
-            let meant = aliases.filter(|(alias, _)| op.superseded.contains(alias));
-            for copy in meant.map(|(_, copy)| *copy).collect::<BTreeSet<_>>() {
-                if is_put(op) && rank <= copy {
-                    self.alias(&op.key, rank.1, copy);
-                } else {
+            let named = aliases.filter(|(alias, _)| op.superseded.contains(alias));
+            let meant = named
+                .map(|(_, copy)| copy)
+                .chain(trace.orphans.range(..rank));
+            let is_unseen = |copy| is_delete(op) && !is_retried && !trace.orphans.contains(copy);
+            let meant = meant.map(|copy| (*copy, rank > *copy || is_unseen(copy)));
+            for (copy, removes) in meant.collect::<BTreeMap<_, _>>() {
+                if removes {
                     remove(&op.key, copy.1, turn);
+                    continue;
+                }
+                if is_put(op) {
+                    self.alias(&op.key, rank.1, copy);
+                }
+                if is_retried && rank != copy {
+                    insert_bounded(&mut self.trace(&op.key).orphans, copy);
                 }
             }
         }
@@ -269,11 +306,16 @@ impl Duplicates {
 
     /// Makes a put, and the aliases that it has itself, aliases of `copy`.
     fn alias(&mut self, key: &Key, put: Dot, copy: Rank) {
-        let aliases = &mut self.trace(key).aliases;
+        let Trace {
+            aliases, orphans, ..
+        } = self.trace(key);
+        if orphans.iter().any(|it| it.1 == put) {
+            insert_bounded(orphans, copy);
+        }
         let inherited = aliases.iter().filter(|(_, of)| of.1 == put);
         let inherited: Vec<_> = inherited.map(|(alias, _)| (*alias, copy)).collect();
         aliases.extend(inherited.into_iter().chain([(put, copy)]));
-        while aliases.len() > MAX_ALIASES
+        while aliases.len() > MAX_TRACED
             && let Some(oldest) = aliases.iter().min_by_key(|(_, copy)| *copy).copied()
         {
             aliases.remove(&oldest);
@@ -297,6 +339,24 @@ fn remove(key: &Key, dot: Dot, turn: &mut Turn) {
     if !Defect::LateCopyStays.is_active() {
         turn.repeated.entry(key.clone()).or_default().insert(dot);
     }
+}
+
+/// The rule of release 0.3.0, which lost keys whose retries were regrouped. Only a mutation uses it.
+fn remove_unless_repeated<V: View>(
+    op: &Op,
+    dot: Dot,
+    view: &V,
+    turn: &mut Turn,
+) -> Result<(), V::Error> {
+    let Change::Put { value, .. } = &op.change else {
+        return Ok(());
+    };
+    let is_equal = |it: &Sibling| it.check == check(&op.key, &it.dot, it.stamp, it.expiry, value);
+    let siblings = turn.row(view, &op.key)?.row.siblings();
+    if !siblings.iter().any(|it| it.dot != dot && is_equal(it)) {
+        remove(&op.key, dot, turn);
+    }
+    Ok(())
 }
 
 fn twins_by_op(twins: &[Twin<'_>]) -> BTreeMap<u32, Vec<Rank>> {

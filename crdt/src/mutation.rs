@@ -144,6 +144,7 @@ mutations! {
     LongLeasePromisedShort "fleet-long-lease-promised-short" "The grantor of a long read lease keeps its promise only as long as for a short one."
     RefusalUnrecorded "refusal-unrecorded" "A failed condition leaves no request record."
     RecordsUnheld "records-unheld" "Request records are discarded although a holder is absent."
+    CopiesByValue "copies-by-value" "The second copy of a request is removed if no sibling has its value."
 }
 
 #[cfg(not(feature = "mutations"))]

@@ -3,7 +3,8 @@
 //! A [`History`] has holders that commit requests without seeing each other, in every selection, order and grouping, and with
 //! every order of stamps. Observers then merge its blocks in every order, directly, through each other and by snapshot.
 //!
-//! 1. All observers' removals together leave a value, unless a client deleted one.
+//! 1. All observers' removals together leave a value, unless a client deleted one. The copy that counts goes only for a write that
+//!    outranks it, or for a delete that it has not seen.
 //! 2. A request that was confirmed and then replaced or deleted is hidden at every observer that has the later write.
 //! 3. Observers converge, on one copy of each request and on its record.
 
@@ -279,6 +280,34 @@ impl<'a> Check<'a> {
         }
     }
 
+    fn removes_only_for_a_later_write(&self) {
+        let rank = |it: &Block| (it.stamp(), it.dot());
+        let requests = |kind| {
+            (0..)
+                .zip(self.history.kinds)
+                .filter(move |it| *it.1 == kind)
+        };
+        for (request, _) in requests(Put) {
+            let top = self.copies(request).max_by_key(|it| rank(it));
+            let Some(top) = top.filter(|it| self.removed.contains(&it.dot())) else {
+                continue;
+            };
+            let writes = requests(Put).chain(requests(Delete));
+            let is_outranked = writes
+                .flat_map(|(write, _)| self.copies(write))
+                .any(|it| rank(it) > rank(top));
+            let is_seen = |it: &Block| it.dot().replica == top.dot().replica;
+            let is_deleted = requests(Delete).any(|(delete, _)| {
+                self.copies(delete).next().is_some() && !self.copies(delete).any(is_seen)
+            });
+            assert!(
+                is_outranked || is_deleted,
+                "{request} is removed in {:?}",
+                self.history
+            );
+        }
+    }
+
     fn keeps_a_value(&self) {
         let blocks = || self.chains.iter().flatten();
         let is_written = |dot: &Dot| blocks().any(|it| it.dot() == *dot);
@@ -307,6 +336,8 @@ fn check(kinds: &[Kind], plans: &[&Plan]) -> usize {
         };
         let mut check = Check::new(&history);
         check.every_order_of_arrival();
+        // A snapshot shows no history, so this is checked before the relays.
+        check.removes_only_for_a_later_write();
         let chains = check.chains.clone();
         for (at, mine) in chains.iter().enumerate() {
             check.every_relay(mine, &chains[(at + 1) % chains.len()]);
@@ -316,28 +347,27 @@ fn check(kinds: &[Kind], plans: &[&Plan]) -> usize {
     2 * schedules.len()
 }
 
-/// Checks every choice of plans for two holders, or for three.
-fn check_all(kinds: &[Kind], holders: usize) -> usize {
+/// Checks every choice of plans for two holders, or for three. Without `KVDB_TEST_FULL`, it checks one choice in `sample`.
+fn check_all(kinds: &[Kind], holders: usize, sample: usize) -> usize {
     let plans = plans(u8::try_from(kinds.len()).unwrap());
-    let mut histories = 0;
+    let mut choices = Vec::new();
     for (at, one) in plans.iter().enumerate() {
         for (at, two) in plans.iter().enumerate().skip(at) {
-            histories += match holders {
-                2 => check(kinds, &[one, two]),
-                _ => plans[at..]
-                    .iter()
-                    .map(|it| check(kinds, &[one, two, it]))
-                    .sum(),
-            };
+            match holders {
+                2 => choices.push(vec![one, two]),
+                _ => choices.extend(plans[at..].iter().map(|three| vec![one, two, three])),
+            }
         }
     }
-    histories
+    let is_full = std::env::var_os("KVDB_TEST_FULL").is_some();
+    let chosen = choices.iter().step_by(if is_full { 1 } else { sample });
+    chosen.map(|plans| check(kinds, plans)).sum()
 }
 
 #[test]
 fn two_requests_at_two_holders() {
     for other in [Put, Delete, Touch] {
-        assert_eq!(check_all(&[Put, other], 2), 124);
+        assert_eq!(check_all(&[Put, other], 2, 1), 124);
     }
 }
 
@@ -345,22 +375,17 @@ fn two_requests_at_two_holders() {
 #[ignore = "slow"]
 fn two_requests_at_three_holders() {
     for other in [Put, Delete, Touch] {
-        assert!(check_all(&[Put, other], 3) > 1_000);
+        assert!(check_all(&[Put, other], 3, 6) > 100);
     }
 }
 
 #[test]
 #[ignore = "slow"]
 fn three_requests_at_two_holders() {
-    // Each combination takes minutes.
-    let is_full = std::env::var_os("KVDB_TEST_FULL").is_some();
-    let others = [Delete, Put, Touch];
+    let others = [Put, Delete, Touch];
     for (at, second) in others.iter().enumerate() {
-        for third in others[at..]
-            .iter()
-            .filter(|it| is_full || (at, **it) == (0, Put))
-        {
-            assert!(check_all(&[Put, *second, *third], 2) > 1_000);
+        for third in &others[at..] {
+            assert!(check_all(&[Put, *second, *third], 2, 101) > 50);
         }
     }
 }
@@ -372,22 +397,35 @@ fn three_requests_in_a_cycle_leave_a_value() {
     assert_eq!(check(&[Put; 3], &plans.each_ref()), 180);
 }
 
+/// The first holder is cut off. The second confirms the retries in another order, and put 0 last.
 #[test]
-fn a_surplus_delete_spares_the_put_that_followed_its_retry() {
-    let plans = [&vec![vec![0], vec![1]], &vec![vec![1], vec![0]]];
-    for has_value in [false, true] {
+fn a_put_survives_the_deletes_that_it_has_seen() {
+    let cases: [(&[Kind], &[u8], &[u8]); 3] = [
+        (&[Put, Delete], &[0, 1], &[1, 0]),
+        (&[Put, Put, Delete], &[0, 1], &[1, 2, 0]),
+        (&[Put, Delete, Delete], &[1, 0, 2], &[2, 1, 0]),
+    ];
+    for (kinds, first, second) in cases {
+        let plans = [first, second].map(|it| it.iter().map(|it| vec![*it]).collect::<Plan>());
         let history = History {
-            kinds: &[Put, Delete],
-            plans: &plans,
-            schedule: &[0, 0, 1, 1],
-            has_value,
+            kinds,
+            plans: &plans.each_ref(),
+            schedule: &[vec![0; first.len()], vec![1; second.len()]].concat(),
+            has_value: true,
         };
-        let check = Check::new(&history);
-        for order in [[0, 1], [1, 0]] {
-            let mut node = check.observer(10);
-            node.deliver(order.map(|at| check.chains[at].clone()).concat(), 1);
-            assert_eq!(node.get(KEY), Some(vec![0].into()), "{order:?}");
+        let blocks = Check::new(&history);
+        for (order, restarts) in [([0, 1], false), ([0, 1], true), ([1, 0], false)] {
+            let mut node = blocks.observer(10);
+            for block in order.map(|at| blocks.chains[at].clone()).concat() {
+                node.deliver(vec![block], 1);
+                if restarts {
+                    node.reopen();
+                    node.replica.remove_all_duplicates(true);
+                }
+            }
+            assert_eq!(node.get(KEY), Some(vec![0].into()), "{history:?}");
         }
+        check(kinds, &plans.each_ref());
     }
 }
 

@@ -29,6 +29,10 @@ fn put(key: &str, value: &str, request: usize) -> Value {
     json!({ "op": { "put": key, "value": value }, "request": format!("{request:032}") })
 }
 
+fn delete(key: &str, request: usize) -> Value {
+    json!({ "op": { "delete": key }, "request": format!("{request:032}") })
+}
+
 /// Repeats the writes until `accept` holds for every result.
 fn write_many(node: &Node, writes: &[Value], query: &str, accept: fn(&Value) -> bool) {
     let path = format!("/v1/databases/demo/write-many{query}");
@@ -77,6 +81,64 @@ fn key_keeps_a_confirmed_value_when_retries_are_regrouped() {
         let all = fleet.all(at);
         let is_kept = |key: &&String| all.get(*key).is_some_and(|it| it == "x" || it == "y");
         assert_eq!(keys.iter().filter(is_kept).count(), keys.len(), "{all:?}");
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn retried_put_survives_the_deletes_that_were_confirmed_before_it() {
+    let (fleet, links, _clocks) = three_members();
+    fleet[0].confirm("/b", "base", "?durability=require(3)");
+    let (last_a, other_a) = (put("/a", "last", 1), put("/a", "other", 2));
+    let (last_b, before_b, after_b) = (put("/b", "last", 3), delete("/b", 4), delete("/b", 5));
+    links.isolate(0);
+    commit_alone(&fleet[0], &[last_a.clone(), before_b.clone()]);
+    commit_alone(&fleet[0], &[other_a.clone(), last_b.clone()]);
+    commit_alone(&fleet[0], std::slice::from_ref(&after_b));
+    confirm(&fleet[1], &[other_a, after_b]);
+    confirm(&fleet[1], &[delete("/a", 6), before_b]);
+    confirm(&fleet[1], &[last_a, last_b]);
+    links.heal();
+    exchange_everything(&fleet);
+    for at in fleet.members() {
+        assert_eq!(["/a", "/b"].map(|key| fleet.value(at, key)), ["last"; 2]);
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn replaced_value_stays_replaced_when_the_decider_has_a_fast_clock() {
+    let (fleet, links, clocks) = three_members();
+    let lock = |node: &Node, key: &str| {
+        let path = key_path(key);
+        wait_ok("a conditional put", || {
+            http::request(
+                &node.url(),
+                "PUT",
+                &format!("{path}?request={:032}", key.len()),
+                &[("if-none-match", "*")],
+                b"",
+            )
+        })
+    };
+    let decider = fleet.index_of(lock(&fleet[0], "/first").header("kvdb-served-by").unwrap());
+    let (cut_off, other) = ((decider + 1) % 3, (decider + 2) % 3);
+    clocks[decider].set_ahead(4_500);
+    lock(&fleet[decider], "/second");
+    fleet[cut_off].confirm("/seen", "", "?durability=require(3)");
+    links.isolate(cut_off);
+    // Each block raises the counter in the stamps, which alone orders them while they are ahead of the clock.
+    for _ in 0..10 {
+        fleet[cut_off].confirm("/filler", "", "?durability=local");
+    }
+    let writes = [put("/k", "old", 1)];
+    commit_alone(&fleet[cut_off], &writes);
+    confirm(&fleet[other], &writes);
+    confirm(&fleet[other], &[put("/k", "new", 2)]);
+    links.heal();
+    exchange_everything(&fleet);
+    for at in fleet.members() {
+        assert_eq!(fleet.value(at, "/k"), "new");
     }
 }
 
