@@ -66,6 +66,8 @@ pub(crate) struct FleetClient {
     attempt: Option<Attempt>,
     attempts: u64,
     made: u64,
+    /// The number of the first key that the clients currently use.
+    first_key: u64,
     /// A pinned client makes one kind of default call through one member, until the faults end.
     pinned: Option<Role>,
     /// The database and winner of the last read, for a later `if-match`.
@@ -159,6 +161,7 @@ impl World {
                 attempt: None,
                 attempts: 0,
                 made: 0,
+                first_key: 0,
                 pinned,
                 last_read: None,
                 chain: BTreeMap::new(),
@@ -206,6 +209,7 @@ impl World {
             mix,
             quiet_reads,
             chain,
+            move_keys_ms,
             ..
         } = self.fleet.directives;
         let Some(client) = self.fleet.clients.get_mut(id) else {
@@ -226,6 +230,7 @@ impl World {
             }
             client.left -= 1;
             client.made += 1;
+            client.first_key = now.0.checked_div(Time::ms(move_keys_ms).0).unwrap_or(0) * spec.keys;
             let mut asked = client.next(id, fresh, &spec);
             if chain && client.random.below(2) == 0 {
                 client.use_chain(&mut asked);
@@ -721,7 +726,8 @@ impl FleetClient {
         } else {
             "keys"
         };
-        Key::parse(&format!("/{below}/{}", self.random.below(spec.keys.max(1)))).ok()
+        let number = self.first_key + self.random.below(spec.keys.max(1));
+        Key::parse(&format!("/{below}/{number}")).ok()
     }
 
     fn op(&mut self, id: usize, at: u64, conditional: bool, spec: &FleetSpec) -> Option<LocalOp> {

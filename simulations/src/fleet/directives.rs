@@ -8,6 +8,7 @@
 //! expect conditional 2    # the same for conditional writes
 //! readers                 # every member also lists, reads siblings and watches through the typed read path
 //! mix                     # in a swarm: each seed draws its features, including the next lines
+//! move-keys 400           # all clients move to new keys every 400 ms
 //! ttl 30                  # this percentage of the puts below /keys expires
 //! touch 10                # this percentage of the writes below /keys is a touch
 //! chain                   # half of the conditional writes and reads go to keys that nothing else writes
@@ -77,6 +78,8 @@ pub(crate) struct Directives {
     pub(crate) mix: bool,
     pub(crate) chain: bool,
     pub(crate) outdated: Vec<NodeId>,
+    /// All clients move to new keys this often, so that no later write hides a lost value. 0 means never.
+    pub(crate) move_keys_ms: u64,
     pub(crate) touch_percent: u64,
     pub(crate) ttl_percent: u64,
     /// The edge replica, and whether it is read-only.
@@ -114,6 +117,7 @@ impl Directives {
             ["mix"] => self.mix = true,
             ["chain"] => self.chain = true,
             ["outdated", node] => self.outdated.push(node.parse().ok()?),
+            ["move-keys", ms] => self.move_keys_ms = ms.parse().ok()?,
             ["touch", percent] => self.touch_percent = percent.parse().ok()?,
             ["expect", "time"] => self.expect.time = true,
             [at, "hang", node, seconds] => self
