@@ -109,30 +109,31 @@ fn retried_put_survives_the_deletes_that_were_confirmed_before_it() {
 #[ignore = "slow"]
 fn replaced_value_stays_replaced_when_the_decider_has_a_fast_clock() {
     let (fleet, links, clocks) = three_members();
-    let lock = |node: &Node, key: &str| {
-        let path = key_path(key);
-        wait_ok("a conditional put", || {
-            http::request(
-                &node.url(),
-                "PUT",
-                &format!("{path}?request={:032}", key.len()),
-                &[("if-none-match", "*")],
-                b"",
-            )
-        })
+    let lock = |at: usize, request: usize| {
+        let path = format!("{}{request}?request={request:032}", key_path("/lock"));
+        let (url, condition) = (fleet[at].url(), [("if-none-match", "*")]);
+        let put = || http::request(&url, "PUT", &path, &condition, b"");
+        let response = wait_ok("a conditional put", put);
+        fleet.index_of(response.header("kvdb-served-by").unwrap())
     };
-    let decider = fleet.index_of(lock(&fleet[0], "/first").header("kvdb-served-by").unwrap());
+    // The decider can still change while the fleet is new.
+    lock(0, 3);
+    sleep(Duration::from_secs(2));
+    let decider = lock(0, 4);
     let (cut_off, other) = ((decider + 1) % 3, (decider + 2) % 3);
     clocks[decider].set_ahead(4_500);
-    lock(&fleet[decider], "/second");
+    lock(decider, 5);
+    // A later block of the decider would hide the fault by advancing the stamps again.
+    sleep(Duration::from_millis(1_200));
     fleet[cut_off].confirm("/seen", "", "?durability=require(3)");
     links.isolate(cut_off);
-    // Each block raises the counter in the stamps, which alone orders them while they are ahead of the clock.
-    for _ in 0..10 {
-        fleet[cut_off].confirm("/filler", "", "?durability=local");
-    }
+    // Each of these needs a block, and so raises the counter that alone orders stamps while they are ahead of the clock.
+    let fillers = (10..20).flat_map(|n| [put("/filler", "", 2 * n), delete("/filler", 2 * n + 1)]);
     let writes = [put("/k", "old", 1)];
-    commit_alone(&fleet[cut_off], &writes);
+    commit_alone(
+        &fleet[cut_off],
+        &fillers.chain(writes.clone()).collect::<Vec<_>>(),
+    );
     confirm(&fleet[other], &writes);
     confirm(&fleet[other], &[put("/k", "new", 2)]);
     links.heal();
