@@ -9,12 +9,14 @@ SIM := $(TARGET)/release/simulations
 ROWS ?=
 # A kvdb binary for `make dist`, `make test-dist` and `make bench-redis`; empty to build one.
 BINARY ?=
+# Releases of `make compat`: commits or `latest`; empty for all.
+RELEASES ?=
 PEERS := --manifest-path tests/peers/Cargo.toml
 PEERS_TARGET := $(TARGET)/peers
 # Flags of `make history`, `make bench-peers` and `make bench-redis`.
 ARGS ?=
 
-.PHONY: help setup demo demo-stop test test-full test-e2e dist test-dist test-git sim-build sim sim-fresh mutation-seeds history check check-quick compat bench bench-peers bench-redis
+.PHONY: help setup demo demo-stop test test-full test-e2e dist test-dist test-git sim-build sim sim-fresh mutation-seeds history check check-quick compat api-list bench bench-peers bench-redis
 
 help: ## show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "make %-14s %s\n", $$1, $$2}' Makefile
@@ -87,7 +89,7 @@ check-quick: setup ## check formatting, lints, rustdoc and the wasm build of crd
 	  echo 'cargo build -p crdt --target wasm32-unknown-unknown'; \
 	  cargo build --release -p crdt --locked --target wasm32-unknown-unknown; \
 	else echo 'skipped: crdt for wasm32-unknown-unknown (rustup target add wasm32-unknown-unknown)'; fi
-	@if command -v shellcheck >/dev/null; then shellcheck scripts/* packaging/debian/p* .ci/run; \
+	@if command -v shellcheck >/dev/null; then shellcheck scripts/* packaging/debian/p* clients/check .ci/run; \
 	else echo 'skipped: shellcheck is not installed'; fi
 	@for project in daemon/console tests/e2e/redis_clients; do \
 	  if [ -d $$project/node_modules ]; then npm --prefix $$project run check || exit 1; \
@@ -95,10 +97,14 @@ check-quick: setup ## check formatting, lints, rustdoc and the wasm build of crd
 	done
 	@if [ -d tests/e2e/.venv ]; then cd tests/e2e && .venv/bin/ruff format --check && .venv/bin/ruff check && .venv/bin/mypy .; \
 	else echo 'skipped: Ruff and mypy (scripts/setup.sh --ci)'; fi
+	@if [ -d tests/e2e/.venv ]; then clients/check; else echo 'skipped: the Python and Go clients (scripts/setup.sh --ci)'; fi
 
-compat: setup ## check the public API and a rolling upgrade against every release (needs cargo-semver-checks)
-	scripts/compat.sh api
-	scripts/compat.sh upgrade
+compat: setup ## check the public API and a rolling upgrade against every release (select with RELEASES=latest)
+	scripts/compat.sh api $(RELEASES)
+	scripts/compat.sh upgrade $(RELEASES)
+
+api-list: setup ## update the list of public items, in tests/compat/api.txt
+	scripts/compat.sh list
 
 bench: setup ## benchmark against plain RocksDB and measure failover (select with ROWS=get,list); writes bench-report.json
 	$(DIST) --bin bench --bin kvdb

@@ -1,16 +1,19 @@
 #!/usr/bin/env bash
-# Checks this checkout against every release, or those whose commits are given as further arguments.
+# Checks this checkout against every release, or those given as further arguments: commits, or `latest`.
 #
-#   compat.sh api       the library crates' public API has only grown (needs cargo-semver-checks)
+#   compat.sh api       the library crates' public API has only grown, and equals the list in tests/compat/api.txt
+#   compat.sh list      updates that list
 #   compat.sh upgrade   a running fleet of the release is upgraded under writes and loses no confirmed write
 #
 # KVDB_OLD_BINARY names the only `kvdb` to upgrade from; without it the binaries are built from git.
 # A release is built in the usual target directory with this checkout's dev profile, so that it shares RocksDB and most other
-# dependencies. Its binary and API description are cached there under compat/.
+# dependencies. Its binary and API description are cached there under compat/, as is cargo-semver-checks.
 set -euo pipefail
 
-RELEASES=(d7badaa 98b8e6a)
-[ $# -le 1 ] || RELEASES=("${@:2}")
+RELEASES=(d7badaa 98b8e6a a216ce64)
+if [ "${2:-}" = latest ]; then RELEASES=("${RELEASES[-1]}"); elif [ $# -gt 1 ]; then RELEASES=("${@:2}"); fi
+# Must read the rustdoc JSON of the toolchain.
+readonly SEMVER_CHECKS=0.48.0
 readonly CRATES=(crdt kvdb_proto kvdb hoarder_proto hoarder kvdb_client kvdb_import daemon simulations)
 ROOT=$(cd "$(dirname "$0")/.." && pwd)
 CARGO_TARGET_DIR=$(realpath -m "${CARGO_TARGET_DIR:-$ROOT/target}")
@@ -31,6 +34,8 @@ extract_release() {
   git -C "$ROOT" archive "$release" | tar -x -m -C "$source"
   # A distinct version keeps the release's artifacts apart from this checkout's.
   sed -i -e "s/^\(version = \".*\)\"/\1+$release\"/" -e '/^\[profile/,$d' "$source/Cargo.toml"
+  # The same features keep the dependencies shared.
+  sed -i "s/^serde = .*/$(grep '^serde = ' "$ROOT/Cargo.toml")/" "$source/Cargo.toml"
   sed -n '/^\[profile/,$p' "$ROOT/Cargo.toml" >>"$source/Cargo.toml"
   cargo_in "$source" update --workspace --quiet
 }
@@ -53,12 +58,23 @@ describe_api() {
   mv "$2.partial" "$2"
 }
 
-api() {
-  local release baseline file crate failed=()
-  cargo semver-checks --version ||
-    die 'cargo-semver-checks is not installed; run: cargo install --locked cargo-semver-checks'
+# Describes this checkout in $WORK/api, and lists its public items in $WORK/api.txt.
+describe_checkout() {
+  local crate
   cargo_in "$ROOT" build --workspace --locked --bin inline-api
   describe_api "$ROOT" "$WORK/api"
+  for crate in "${CRATES[@]}"; do
+    "$CARGO_TARGET_DIR/debug/inline-api" --list "$CARGO_TARGET_DIR/doc/$crate.json"
+  done >"$WORK/api.txt"
+}
+
+api() {
+  local release baseline file crate failed=() tools=$CACHE/cargo-semver-checks-$SEMVER_CHECKS
+  [ -x "$tools/bin/cargo-semver-checks" ] ||
+    cargo install --locked --root "$tools" --target-dir "$WORK/tools" "cargo-semver-checks@$SEMVER_CHECKS"
+  describe_checkout
+  diff -u "$ROOT/tests/compat/api.txt" "$WORK/api.txt" ||
+    die 'the public items differ from the list; move internals to an "internal" module, or run: make api-list'
   for release in "${RELEASES[@]}"; do
     # The JSON format depends on the toolchain.
     baseline="$CACHE/$release/inlined-api-$(cargo --version | cut -d' ' -f2)"
@@ -69,8 +85,8 @@ api() {
     for file in "$baseline"/*.json; do
       crate=$(basename "$file" .json)
       echo "compat: checking $crate against $release"
-      cargo semver-checks --release-type minor --baseline-rustdoc "$file" --current-rustdoc "$WORK/api/$crate.json" ||
-        failed+=("$crate ($release)")
+      "$tools/bin/cargo-semver-checks" semver-checks --release-type minor \
+        --baseline-rustdoc "$file" --current-rustdoc "$WORK/api/$crate.json" || failed+=("$crate ($release)")
     done
   done
   [ "${#failed[@]}" -eq 0 ] || die "the API check failed for: ${failed[*]}; see the findings above"
@@ -106,6 +122,10 @@ upgrade() {
 
 case "${1:-}" in
   api) api ;;
+  list)
+    describe_checkout
+    cp "$WORK/api.txt" "$ROOT/tests/compat/api.txt"
+    ;;
   upgrade) upgrade ;;
-  *) die 'usage: compat.sh api | upgrade [COMMIT...]' ;;
+  *) die 'usage: compat.sh api | list | upgrade [latest | COMMIT...]' ;;
 esac

@@ -1,7 +1,10 @@
 //! Prepares a crate's rustdoc JSON for cargo-semver-checks: `inline-api CRATE.json [DEPENDENCY.json…]`.
 //!
 //! That tool regards hidden items and re-exports from other crates as removed, although programs
-//! can use both. This program unhides the former and inlines the latter, so that they are checked.
+//! can use both. This program unhides the former and inlines the latter, so that they are checked. It removes
+//! the `internal` modules, which are no part of the API. `inline-api --list CRATE.json` prints the public items instead.
+
+mod list;
 
 use std::collections::HashMap;
 use std::error::Error;
@@ -72,6 +75,18 @@ impl Crate {
         }
     }
 
+    fn item(&self, id: &Value) -> Option<&Value> {
+        self.index.get(&id.as_u64()?)
+    }
+
+    fn remove_internals(&mut self) {
+        for item in self.index.values_mut() {
+            if item["name"] == "internal" && item["inner"].get("module").is_some() {
+                item["visibility"] = "crate".into();
+            }
+        }
+    }
+
     fn unhide(&mut self) {
         for item in self.index.values_mut() {
             if let Some(Value::Array(attributes)) = item.get_mut("attrs") {
@@ -99,13 +114,22 @@ fn renumber(value: &mut Value, is_id: bool, new_id: &impl Fn(u64) -> u64) {
 }
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let mut files = std::env::args().skip(1);
+    let mut files = std::env::args().skip(1).peekable();
+    let lists = files.next_if_eq("--list").is_some();
     let first = files
         .next()
-        .ok_or("usage: inline-api CRATE.json [DEPENDENCY.json...]")?;
+        .ok_or("usage: inline-api [--list] CRATE.json [DEPENDENCY.json...]")?;
     let mut api = Crate::read(&first)?;
     for file in files {
         api.inline(Crate::read(&file)?);
+    }
+    api.remove_internals();
+    if lists {
+        let mut out = std::io::stdout().lock();
+        for line in list::public_items(&api) {
+            writeln!(out, "{line}")?;
+        }
+        return Ok(());
     }
     api.unhide();
     Ok(std::io::stdout().write_all(&serde_json::to_vec(&api)?)?)
