@@ -33,7 +33,9 @@ fn parts(mut data: &[u8]) -> impl Iterator<Item = Bytes> {
 /// Merges the parts that are blocks, ignoring signatures, then touches a key. Returns how many blocks were merged.
 pub fn merge_blocks(data: &[u8]) -> usize {
     let mut node = Node::new(1);
-    for block in parts(data).filter_map(|part| Block::from_store(part).ok()) {
+    let blocks = parts(data).filter_map(|part| Block::from_store(part).ok());
+    // The engine sorts blocks by database.
+    for block in blocks.filter(|it| it.database() == database()) {
         node.deliver(vec![block], 1);
     }
     let merged = node.blocks().len();
