@@ -177,17 +177,11 @@ impl<'a> Check<'a> {
 
     fn shows_nothing_obsolete(&self, node: &Node) {
         let row = node.row(KEY);
-        // A surplus delete cuts the chain from a copy to later puts. Those win, but the copy can stay as their sibling.
-        let deletes = (0..).zip(self.history.kinds).filter(|it| *it.1 == Delete);
-        let is_cut = deletes.into_iter().any(|it| self.copies(it.0).count() > 1);
-        let hidden = if is_cut {
-            row.siblings().len().saturating_sub(1)
-        } else {
-            0
-        };
-        let shown = &row.siblings()[..row.siblings().len() - hidden];
         for (value, later) in &self.obsolete {
-            let returns = shown.iter().any(|it| it.value.as_ref() == Some(value));
+            let returns = row
+                .siblings()
+                .iter()
+                .any(|it| it.value.as_ref() == Some(value));
             let is_replaced = later.iter().any(|it| node.replica.covers(it));
             assert!(
                 !(returns && is_replaced),
@@ -427,6 +421,65 @@ fn a_put_survives_the_deletes_that_it_has_seen() {
         }
         check(kinds, &plans.each_ref());
     }
+}
+
+/// The values that remain in every order of arrival. Each holder commits its requests one at a time.
+fn remaining(
+    kinds: &[Kind],
+    holders: &[&[u8]],
+    schedule: &[usize],
+    discards: bool,
+) -> BTreeSet<Bytes> {
+    let plans: Vec<Plan> = holders
+        .iter()
+        .map(|it| it.chunks(1).map(Vec::from).collect())
+        .collect();
+    let history = History {
+        kinds,
+        plans: &plans.iter().collect::<Vec<_>>(),
+        schedule,
+        has_value: false,
+    };
+    let check = Check::new(&history);
+    let mut values = BTreeSet::new();
+    for order in interleavings(&check.chains.iter().map(Vec::len).collect::<Vec<_>>()) {
+        let mut node = check.observer(10);
+        let mut chains: Vec<_> = check.chains.iter().map(|it| it.iter()).collect();
+        for at in order {
+            node.deliver(Vec::from_iter(chains[at].next().cloned()), 1);
+            if discards {
+                node.turn(vec![Input::Truncate {
+                    token: Token(0),
+                    through: u64::MAX,
+                    limit: usize::MAX,
+                }]);
+            }
+        }
+        values.extend(
+            node.row(KEY)
+                .siblings()
+                .iter()
+                .flat_map(|it| it.value.clone()),
+        );
+    }
+    values
+}
+
+#[test]
+fn a_delete_removes_a_higher_copy_that_has_not_seen_it() {
+    assert!(remaining(&[Put, Delete], &[&[0, 1], &[0]], &[0, 0, 1], false).is_empty());
+}
+
+#[test]
+fn a_delete_removes_all_late_copies_when_history_is_gone() {
+    assert!(remaining(&[Put, Delete], &[&[0, 1], &[0], &[0]], &[0, 1, 2, 0], true).is_empty());
+}
+
+#[test]
+fn a_put_after_a_retried_delete_replaces_all_copies() {
+    let holders: [&[u8]; 3] = [&[0, 1, 2], &[1, 0], &[0]];
+    let values = remaining(&[Put, Delete, Put], &holders, &[0, 0, 1, 1, 2, 0], false);
+    assert_eq!(values, [vec![2].into()].into());
 }
 
 #[test]
