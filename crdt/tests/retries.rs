@@ -459,7 +459,7 @@ fn remaining(
             node.row(KEY)
                 .siblings()
                 .iter()
-                .flat_map(|it| it.value.clone()),
+                .filter_map(|it| it.value.clone()),
         );
     }
     values
