@@ -19,6 +19,8 @@ pub(super) struct GossipPeer {
     pub(super) adversary: Adversary,
     stream: Stream,
     topic: String,
+    /// How long a write waits for the victim to read.
+    timeout: Duration,
 }
 
 /// A protobuf field of bytes.
@@ -56,6 +58,7 @@ impl GossipPeer {
             adversary,
             stream,
             topic: topic(&target.database),
+            timeout: Duration::from_secs(5),
         };
         let name = this.topic.clone();
         this.rpc(&subscription(&name)).await;
@@ -68,7 +71,7 @@ impl GossipPeer {
         let write = async {
             self.stream.write_all(&bytes).await.is_ok() && self.stream.flush().await.is_ok()
         };
-        tokio::time::timeout(Duration::from_secs(5), write)
+        tokio::time::timeout(self.timeout, write)
             .await
             .unwrap_or(false)
     }
@@ -188,6 +191,8 @@ async fn replayed_announcements_get_no_honest_peer_banned() {
         };
         // Each has a new counter and claims a different state.
         let mut peer = GossipPeer::new(&arena.target).await;
+        // Backpressure is no refusal, however long it lasts on a busy machine.
+        peer.timeout = TIMEOUT;
         for counter in 1..3_000 {
             assert!(
                 peer.publish(&announce(counter)).await,
