@@ -24,6 +24,8 @@ use crate::problem::{Code, Problem};
 pub(crate) struct Caller {
     service: Arc<Service>,
     identity: Identity,
+    /// The API is open here, but the client has a stored token's secret. The fleet's first token may still be on its way.
+    has_unchecked_secret: bool,
 }
 
 #[derive(Clone)]
@@ -38,18 +40,29 @@ enum Identity {
     },
 }
 
+/// Whether a secret has the form of a stored token's.
+fn is_stored(secret: Option<&str>) -> bool {
+    secret.is_some_and(|secret| secret.starts_with(SECRET_PREFIX))
+}
+
 impl Caller {
     /// Identifies a client by its token. A bad token is reported when an operation needs a scope.
     pub(crate) fn client(service: Arc<Service>, secret: Option<&str>) -> Self {
         let keyring = &service.tokens.keyring;
-        let identity = match (keyring.anonymous(), secret) {
+        let anonymous = keyring.anonymous();
+        let has_unchecked_secret = anonymous.is_some() && is_stored(secret);
+        let identity = match (anonymous, secret) {
             (Some(anonymous), _) => Identity::Client(anonymous),
             (None, Some(secret)) => keyring
                 .find(secret)
                 .map_or(Identity::UnknownToken, Identity::Client),
             (None, None) => Identity::MissingToken,
         };
-        Self { service, identity }
+        Self {
+            service,
+            identity,
+            has_unchecked_secret,
+        }
     }
 
     /// Whether the client got in only because the API is open.
@@ -60,6 +73,7 @@ impl Caller {
     /// Whether the fleet's registry may change the verdict: the token may be new, or this member may be.
     pub(crate) fn is_provisional(&self) -> bool {
         matches!(self.identity, Identity::UnknownToken)
+            || self.has_unchecked_secret
             || (self.is_anonymous() && !self.service.tokens.is_loaded())
     }
 
@@ -79,10 +93,17 @@ impl Caller {
             tokens
                 .wait_until_loaded(deadline.unwrap_or(member.deadline))
                 .await?;
-        } else if secret.is_some_and(|secret| secret.starts_with(SECRET_PREFIX)) {
+            if is_stored(secret) {
+                // An open API serves the client also without a quorum.
+                drop(tokio::time::timeout(STARTUP_SYNC_GRACE, tokens.sync_for_lookup()).await);
+            }
+        } else if is_stored(secret) {
             tokens.sync_for_lookup().await?;
         }
-        Ok(Self::client(Arc::clone(&self.service), secret))
+        Ok(Self {
+            has_unchecked_secret: false,
+            ..Self::client(Arc::clone(&self.service), secret)
+        })
     }
 
     /// Precedes the authorization of a change to the fleet. Loads every confirmed revocation, and fails without a quorum.
@@ -160,7 +181,11 @@ impl Caller {
         }
         member.legacy.stats().accepted += 1;
         let identity = Identity::Member { _slot: slot.into() };
-        Some(Self { service, identity })
+        Some(Self {
+            service,
+            identity,
+            has_unchecked_secret: false,
+        })
     }
 
     pub(crate) fn is_member(&self) -> bool {

@@ -139,3 +139,21 @@ fn member_with_a_wrong_network_key_names_it_and_the_fleet_serves() {
     let response = fleet[holders[1]].confirm("/a", "1", "");
     assert!(holders_of(&response).len() >= 2, "{response:?}");
 }
+
+#[test]
+#[ignore = "slow"]
+fn first_token_works_at_a_member_that_has_not_received_it() {
+    let mut fleet = DemoFleet::with_defaults(3);
+    let links = harness::Links::install(&mut fleet);
+    fleet.spawn_all();
+    fleet.wait_settled(3);
+    for from in [0, 1] {
+        links.delay(from, 2, Duration::from_millis(200));
+    }
+    let root = r#"{"scopes": ["read", "write", "admin"], "require_tokens": true}"#;
+    let root = fleet[0].request("POST", "/v1/tokens/root", root).unwrap();
+    let bearer = format!("Bearer {}", root.json()["secret"].as_str().unwrap());
+    let (headers, body) = ([("authorization", &*bearer)], br#"{"scopes": ["read"]}"#);
+    let second = harness::http::request(&fleet[2].url(), "POST", "/v1/tokens/two", &headers, body);
+    assert_eq!(second.as_ref().unwrap().status, 200, "{second:?}");
+}
