@@ -90,8 +90,14 @@ pub(crate) async fn settled(members: &[Member], name: &DatabaseName) -> BTreeSet
     let set = |peers: &[PeerId]| peers.iter().copied().collect::<BTreeSet<PeerId>>();
     let mut holders = BTreeSet::new();
     for member in members {
-        eventually("the member list", async || {
-            member.fleet.members().await.unwrap().len() == members.len()
+        // A member is live once it responds to a probe, but takes part in placement only from its first heartbeat.
+        eventually("every member's heartbeat", async || {
+            let counts = member.fleet.look(|fleet, now| {
+                let (all, live) = (fleet.membership(), fleet.membership().live());
+                let heard = live.iter().filter_map(|peer| all.last_beat(peer, now));
+                (live.len(), heard.count() + 1)
+            });
+            counts.await.unwrap() == (members.len(), members.len())
         })
         .await;
         let right = |placement: &Placement| set(&placement.ready) == set(&placement.desired);
