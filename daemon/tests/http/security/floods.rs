@@ -143,6 +143,17 @@ impl Flood {
         }
     }
 
+    /// The floods of one target. Costly ones take turns among their targets, unless all tests run at full size.
+    fn against(target: Target) -> impl Iterator<Item = Self> {
+        let all = [Target::Standalone, Target::Holder, Target::NonHolder];
+        let selected = Self::all().enumerate().filter(move |(number, flood)| {
+            let targets = all.into_iter().filter(|it| flood.applies_to(*it));
+            let has_turn = !flood.is_costly() || targets.cycle().nth(*number) == Some(target);
+            flood.applies_to(target) && scale(has_turn, true)
+        });
+        selected.map(|(_, flood)| flood)
+    }
+
     /// Whether it has large bodies, reads large values, or should exhaust a budget.
     fn is_costly(&self) -> bool {
         let reads = [
@@ -366,7 +377,7 @@ fn flood_every_route(node: &Node, target: Target) {
             .find(|line| line.starts_with(&series))
             .map(str::to_owned)
     };
-    for flood in Flood::all().filter(|flood| flood.applies_to(target)) {
+    for flood in Flood::against(target) {
         let Flood {
             method, expected, ..
         } = flood;
