@@ -10,6 +10,7 @@ mod conflicts;
 mod directory;
 mod erase;
 mod error;
+mod expiry_gaps;
 mod export;
 mod files;
 mod lifecycle;
@@ -393,6 +394,7 @@ impl Store for RocksStore {
                 done.inspect_err(|_| inner.staging_area().forget(numbers.number, self.path()))?;
             }
             assembly.set(set, **numbers);
+            inner.expiry_gaps.before_write(set, numbers.rows);
         }
         let write = || {
             let write = || inner.write(assembly.batch, durability);
@@ -400,6 +402,9 @@ impl Store for RocksStore {
         };
         if switches.is_empty() {
             write()?;
+            for (set, numbers) in writes.iter().zip(&numbers) {
+                inner.expiry_gaps.after_write(inner, set, numbers);
+            }
         } else {
             // Whoever begins to read sees all of the old state or all of the new one.
             let mut current = self.0.numbers.write();

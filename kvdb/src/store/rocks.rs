@@ -15,6 +15,7 @@ use rocksdb::{
 };
 
 use super::error::{Failure, FailureKind, Locate as _, StoreError};
+use super::expiry_gaps::ExpiryGaps;
 use super::staging::StagingArea;
 use super::wal_padding::WalPadding;
 use super::watermark::WatermarkFile;
@@ -39,6 +40,7 @@ pub(super) struct Inner {
     cache_only: ReadOptions,
     poison: OnceLock<Failure>,
     staging_area: StagingArea,
+    pub(super) expiry_gaps: ExpiryGaps,
     watermark: WatermarkFile,
     padding: WalPadding,
     /// The sequence number after recovery.
@@ -66,6 +68,7 @@ impl Inner {
             fsync_times: Histogram::default(),
             in_progress: Mutex::default(),
             staging_area: StagingArea::default(),
+            expiry_gaps: ExpiryGaps::default(),
         }
     }
 
@@ -214,6 +217,7 @@ impl Inner {
             family,
             order,
             decode,
+            started: false,
             done: empty,
         }
     }
@@ -376,6 +380,7 @@ pub(super) struct Scan<'a, F> {
     family: Family,
     order: Order,
     decode: F,
+    started: bool,
     done: bool,
 }
 
@@ -389,19 +394,20 @@ where
         if self.done {
             return None;
         }
+        // Not after the previous record: the step may cross many tombstones, and the caller may want no more.
+        if std::mem::replace(&mut self.started, true) {
+            match self.order {
+                Order::Ascending => self.cursor.next(),
+                Order::Descending => self.cursor.prev(),
+            }
+        }
         let Some((key, value)) = self.cursor.item() else {
             self.done = true;
             // Not valid is the end of the range only when the status says so.
             return self.cursor.status().err().map(|error| Err(error.into()));
         };
         match (self.decode)(key, value) {
-            Ok(item) => {
-                match self.order {
-                    Order::Ascending => self.cursor.next(),
-                    Order::Descending => self.cursor.prev(),
-                }
-                Some(Ok(item))
-            }
+            Ok(item) => Some(Ok(item)),
             Err(error) => {
                 self.done = true;
                 Some(Err(error.at(self.family, key)))

@@ -1,5 +1,6 @@
 //! Reads of one database.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -10,6 +11,7 @@ use crdt::{
     WallTime,
 };
 use kvdb_proto::engine::types::LogChunk;
+use kvdb_proto::expiry::internal::{Gaps, IndexBound};
 use kvdb_proto::format::layout::{self, Family, Malformed, StateRecord, Writer};
 
 use super::catalog::Numbers;
@@ -24,6 +26,8 @@ pub struct RocksView<'a> {
     inner: &'a Inner,
     numbers: Arc<Numbers>,
     snapshot: Option<Snapshot<'a>>,
+    /// Only with a snapshot, because a later commit may fill a gap.
+    gaps: Option<Arc<Gaps>>,
 }
 
 impl<'a> RocksView<'a> {
@@ -32,14 +36,17 @@ impl<'a> RocksView<'a> {
             inner,
             numbers,
             snapshot: None,
+            gaps: None,
         }
     }
 
     pub(super) fn pinned(inner: &'a Inner, numbers: Arc<Numbers>) -> Self {
+        let (snapshot, gaps) = inner.expiry_gaps.pin(inner, numbers.rows);
         Self {
             inner,
             numbers,
-            snapshot: Some(inner.rocks().snapshot()),
+            snapshot: Some(snapshot),
+            gaps,
         }
     }
 
@@ -78,12 +85,42 @@ impl<'a> RocksView<'a> {
     fn records<T>(
         &self,
         family: Family,
-        range: std::ops::Range<Vec<u8>>,
+        range: Range<Vec<u8>>,
         order: Order,
         decode: impl FnMut(&[u8], &[u8]) -> Result<T, Malformed>,
     ) -> impl Iterator<Item = Result<T, StoreError>> {
         self.inner
             .scan_at(self.snapshot.as_ref(), family, range, order, decode)
+    }
+
+    /// A range of the expiry index. Ends after the first error.
+    fn expiries(
+        &self,
+        range: Range<IndexBound>,
+        order: Order,
+    ) -> impl Iterator<Item = Result<(Expiry, Key), StoreError>> {
+        let mut parts = match &self.gaps {
+            Some(gaps) => gaps.occupied(range),
+            None => vec![range],
+        };
+        if order == Descending {
+            parts.reverse();
+        }
+        let entries = parts.into_iter().flat_map(move |part| {
+            let range = part.start.encode(self.numbers.rows)..part.end.encode(self.numbers.rows);
+            self.records(Family::Expiries, range, order, layout::read_expiry)
+        });
+        let mut failed = false;
+        entries.take_while(move |entry| !std::mem::replace(&mut failed, entry.is_err()))
+    }
+
+    /// The range between the index entries on both sides of a bound.
+    pub(super) fn gap_around(&self, bound: IndexBound) -> Result<Range<IndexBound>, StoreError> {
+        let nearest = |range, order| self.expiries(range, order).next().transpose();
+        let previous = nearest(IndexBound::MIN..bound.clone(), Descending)?;
+        let next = nearest(bound..IndexBound::MAX, Ascending)?;
+        let start = previous.map_or(IndexBound::MIN, |it| IndexBound::around(it).end);
+        Ok(start..next.map_or(IndexBound::MAX, |it| IndexBound::around(it).start))
     }
 
     /// The log revision at which a block that is still kept was merged. `None` when it is not merged, or at or below the
@@ -269,14 +306,8 @@ impl View for RocksView<'_> {
     }
 
     fn expired(&self, until: WallTime) -> impl Iterator<Item = Result<(Expiry, Key), StoreError>> {
-        let mut range = layout::number_range(self.numbers.rows);
-        // The first key that is later; no expiry reaches the greatest int.
-        range.end = [
-            self.numbers.rows.to_be_bytes().as_slice(),
-            &until.0.saturating_add(1).to_be_bytes(),
-        ]
-        .concat();
-        self.records(Family::Expiries, range, Ascending, layout::read_expiry)
+        let end = IndexBound::before(until.0.saturating_add(1), None);
+        self.expiries(IndexBound::MIN..end, Ascending)
     }
 
     fn expiring_from(
@@ -284,10 +315,7 @@ impl View for RocksView<'_> {
         time: WallTime,
         key: Option<Key>,
     ) -> impl Iterator<Item = Result<(Expiry, Key), StoreError>> {
-        let mut range = layout::number_range(self.numbers.rows);
-        range.start.extend(time.0.to_be_bytes());
-        range.start.extend(key.iter().flat_map(Key::as_bytes));
-        self.records(Family::Expiries, range, Ascending, layout::read_expiry)
+        self.expiries(IndexBound::before(time.0, key)..IndexBound::MAX, Ascending)
     }
 
     fn block_hash(&self, dot: &Dot) -> Result<Option<BlockHash>, StoreError> {

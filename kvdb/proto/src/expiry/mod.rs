@@ -4,6 +4,7 @@
 //! until one node writes an ordinary tombstone. Tombstones name the values they delete and are idempotent, so concurrent
 //! deletion by two nodes is harmless.
 
+mod gaps;
 mod requests;
 mod schedule;
 
@@ -23,6 +24,7 @@ pub use schedule::{CleanupAction, CleanupMachine, CleanupOptions, Scan, Scanned}
 /// Internals that kvdb's other crates use. They are no part of the API, and may change in any release.
 #[doc(hidden)]
 pub mod internal {
+    pub use super::gaps::{Gaps, IndexBound};
     pub use super::requests::awaited;
     pub use super::schedule::scan;
 }

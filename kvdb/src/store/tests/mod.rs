@@ -3,6 +3,7 @@
 mod building;
 mod contract;
 mod damage;
+mod expiry;
 mod lost_files;
 mod migrate;
 mod open;

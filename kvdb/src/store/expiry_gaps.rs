@@ -1,0 +1,77 @@
+//! Keeps the [`Gaps`] of each expiry index true at every moment: a commit splits them before its write, and extends them after it.
+//!
+//! A random sample of the deleted entries triggers a survey of their surroundings. Any long run of tombstones therefore becomes a
+//! gap, and the survey that finds it is the last scan to step through it.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use crdt::WriteSet;
+use kvdb_proto::expiry::internal::{Gaps, IndexBound};
+use parking_lot::RwLock;
+
+use super::RocksView;
+use super::catalog::Numbers;
+use super::rocks::{Inner, Snapshot};
+
+/// The mean number of deleted entries per survey, and so about the number of tombstones that a seek steps through.
+const DELETES_PER_SURVEY: u32 = 64;
+
+/// By row number, so that a snapshot's rows start without gaps.
+#[derive(Debug, Default)]
+pub(super) struct ExpiryGaps(RwLock<BTreeMap<u32, Index>>);
+
+#[derive(Debug)]
+struct Index {
+    /// Dangles once the rows are replaced or removed.
+    rows: Weak<Numbers>,
+    gaps: Arc<Gaps>,
+}
+
+impl ExpiryGaps {
+    /// A snapshot, and the gaps that are true for it.
+    pub(super) fn pin<'a>(&self, inner: &'a Inner, rows: u32) -> (Snapshot<'a>, Option<Arc<Gaps>>) {
+        let all = self.0.read();
+        let gaps = all.get(&rows).map(|index| Arc::clone(&index.gaps));
+        (inner.rocks().snapshot(), gaps)
+    }
+
+    pub(super) fn before_write(&self, set: &WriteSet, rows: u32) {
+        let added = set.rows.iter().flat_map(|write| {
+            let siblings = write.row.siblings().iter();
+            siblings.filter_map(|it| Some((it.expiry?, &write.key)))
+        });
+        let mut added = added.peekable();
+        if added.peek().is_some()
+            && let Some(index) = self.0.write().get_mut(&rows)
+        {
+            let gaps = Arc::make_mut(&mut index.gaps);
+            added.for_each(|(expiry, key)| gaps.occupy(expiry, key.clone()));
+        }
+    }
+
+    /// No other commit of the database may run meanwhile.
+    pub(super) fn after_write(&self, inner: &Inner, set: &WriteSet, numbers: &Arc<Numbers>) {
+        let deleted = set.rows.iter().flat_map(|write| {
+            let dropped = write.dropped.iter();
+            dropped.filter_map(|it| Some((it.expiry?, &write.key)))
+        });
+        for (expiry, key) in deleted.filter(|_| rand::random_ratio(1, DELETES_PER_SURVEY)) {
+            let bound = IndexBound::before(expiry.unix_ms(), Some(key.clone()));
+            let view = RocksView::pinned(inner, Arc::clone(numbers));
+            // The commit has succeeded. The index's next reader reports the error.
+            let Ok(gap) = view.gap_around(bound) else {
+                return;
+            };
+            let mut all = self.0.write();
+            if !all.contains_key(&numbers.rows) {
+                all.retain(|_, index| index.rows.strong_count() > 0);
+            }
+            let index = all.entry(numbers.rows).or_insert_with(|| Index {
+                rows: Arc::downgrade(numbers),
+                gaps: Arc::default(),
+            });
+            Arc::make_mut(&mut index.gaps).insert(gap);
+        }
+    }
+}
