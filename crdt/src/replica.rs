@@ -980,7 +980,6 @@ impl Replica {
                         self.meta.digest.add(new);
                     }
                 }
-                turn.touched = true;
                 continue;
             }
             let all_dropped = row.apply(op, dot, stamp);

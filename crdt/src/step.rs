@@ -3,7 +3,7 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::block::{Block, RequestId};
+use crate::block::{Block, Expiry, RequestId};
 use crate::clock::{Stamp, WallTime};
 use crate::database::DatabaseId;
 use crate::dot::{Dot, ReplicaId};
@@ -35,8 +35,6 @@ pub struct Turn {
     pub(crate) snapshot: Vec<SnapshotWrite>,
     /// Rows changed otherwise than by blocks.
     pub(crate) switched: bool,
-    /// An expiry changed.
-    pub(crate) touched: bool,
     pub(crate) forgotten: BTreeMap<RequestId, Stamp>,
     /// What a request has put a second time, to be superseded.
     pub(crate) repeated: BTreeMap<Key, BTreeSet<Dot>>,
@@ -67,7 +65,6 @@ impl Turn {
             floors: BTreeMap::new(),
             snapshot: Vec::new(),
             switched: false,
-            touched: false,
             forgotten: BTreeMap::new(),
             repeated: BTreeMap::new(),
             effects: Vec::new(),
@@ -199,8 +196,29 @@ impl TurnRow {
         if active(Mutation::WatchedDeleteMissed) && self.row.is_empty() {
             return false;
         }
-        self.stored.first().map(|sibling| sibling.dot) != self.row.dots().next()
-            || self.winner != self.row.winner(now).map(|sibling| sibling.dot)
+        // A watcher that has yet to report an expiry still shows one of the expired siblings above the winner.
+        let winner = self.row.winner(now).map(|sibling| sibling.dot);
+        let is_above = |dot: &Dot| Some(*dot) != winner;
+        let stored = self.stored.iter().map(|sibling| sibling.dot);
+        self.winner != winner
+            || !stored
+                .take_while(is_above)
+                .eq(self.row.dots().take_while(is_above))
+            || self
+                .shortened()
+                .is_some_and(|expiry| expiry.unix_ms() <= now.0)
+    }
+
+    /// The earliest expiry among the stored siblings that now expire sooner.
+    fn shortened(&self) -> Option<Expiry> {
+        let siblings = self.row.siblings().iter();
+        let touched = siblings.filter(|it| self.row.generation(&it.dot) > 0);
+        let shortened = touched.filter_map(|new| {
+            let old = self.stored.iter().find(|old| old.dot == new.dot)?;
+            new.expiry
+                .filter(|new| old.expiry.is_none_or(|old| *new < old))
+        });
+        shortened.min()
     }
 }
 
@@ -218,6 +236,7 @@ impl Step {
     pub(crate) fn new(database: DatabaseId, turn: Turn, heads: &Heads, mut meta: Meta) -> Self {
         let mut rows = Vec::with_capacity(turn.rows.len());
         let mut changed = turn.watched.map(|_| Vec::new());
+        let mut shortened = false;
         for (key, entry) in turn.rows {
             if !entry.changed {
                 continue;
@@ -231,13 +250,16 @@ impl Step {
             }
             if let (Some(now), Some(changed)) = (turn.watched, &mut changed)
                 && !key.is_reserved()
-                && entry.shows_another(now)
             {
-                changed.push(key.clone());
+                if entry.shows_another(now) {
+                    changed.push(key.clone());
+                } else {
+                    shortened |= entry.shortened().is_some();
+                }
             }
             rows.push(RowWrite::replacing(key, entry.stored, entry.row));
         }
-        if let Some(changed) = changed.as_mut().filter(|_| turn.touched) {
+        if let Some(changed) = changed.as_mut().filter(|_| shortened) {
             changed.insert(0, Key::ballots());
         }
         let writes = WriteSet {
@@ -371,6 +393,6 @@ pub struct Changes {
     /// The block at that revision.
     pub dot: Dot,
     /// The keys whose winner has changed, ascending. A merged sibling that loses changes none. The
-    /// [reserved](Key::is_reserved) key stands for changed expiries.
+    /// [reserved](Key::is_reserved) key stands for values that now expire sooner.
     pub keys: Vec<Key>,
 }

@@ -54,6 +54,7 @@ pub mod health {
 #[doc(hidden)]
 pub mod internal {
     pub use crate::api::selection::SelectedKeys;
+    pub use crate::api::watch::{QuorumCheck, ServedWatch};
     pub use crate::transport::lacks_protocol;
 }
 

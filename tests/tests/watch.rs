@@ -438,3 +438,26 @@ async fn watches_report_expiry_without_a_tombstone() {
     assert_eq!(next(&mut resumed).await.change, deleted);
     assert_eq!(follower.changes().unwrap(), [deleted]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn served_watch_queues_for_its_listing() {
+    let dir = TempDir::new().unwrap();
+    let (_node, db) = open_demo(buffered(&dir)).await;
+    let served = kvdb::internal::ServedWatch {
+        on_queued: Some(std::sync::Arc::new(|| ())),
+        ..Default::default()
+    };
+    let open = |_| {
+        served
+            .clone()
+            .open(&db, all().from(WatchFrom::List))
+            .unwrap()
+    };
+    let mut watches: Vec<_> = (0..=kvdb::limits::MAX_LIST_STREAMS).map(open).collect();
+    let mut last = watches.pop().unwrap();
+    put(&db, "/k", "v").await;
+    assert!(futures::poll!(last.next()).is_pending());
+    watches.pop();
+    assert_eq!(as_put(&next(&mut last).await).0, "/k");
+    assert_eq!(next(&mut last).await.change, WatchChange::Listed);
+}

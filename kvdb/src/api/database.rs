@@ -11,13 +11,13 @@ use crdt::{
 use kvdb_proto::DatabaseStats;
 use kvdb_proto::engine::types::{WriteError, Written};
 use kvdb_proto::error::{ReadError, read_error};
-use kvdb_proto::limits::{MAX_LIST_STREAMS, MAX_PAGE_BYTES, MAX_PAGE_ITEMS};
+use kvdb_proto::limits::{MAX_PAGE_BYTES, MAX_PAGE_ITEMS};
 use kvdb_proto::list::{Entry, ListItem, ListOptions, Page, visible, walk};
 use kvdb_proto::watch::Position;
 use libp2p::PeerId;
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
-use crate::api::list_stream::ListStream;
+use crate::api::list_stream::{ListStream, Scan, try_slot};
 use crate::api::node;
 use crate::batch::Batch;
 use crate::clock::wall_time;
@@ -318,30 +318,19 @@ impl Database {
     /// # Errors
     /// When the database is closed, or too many streams are open on this node.
     pub fn list_stream(&self, options: ListOptions) -> Result<ListStream, ReadError> {
-        self.list_from(options, None)
+        self.list_from(options.into(), try_slot(&self.0.node.streams)?, None)
     }
 
     /// As [`Database::list_stream`]; tells where in the log its snapshot stands.
     pub(crate) fn list_from(
         &self,
-        options: ListOptions,
+        scan: Scan,
+        place: OwnedSemaphorePermit,
         opened: Option<oneshot::Sender<Position>>,
     ) -> Result<ListStream, ReadError> {
         let store = self.read(|store| Ok(store.clone()))?;
-        // However many watches begin with a listing and do not read it, there is room for others.
-        let places = if opened.is_some() {
-            &self.0.node.watch_streams
-        } else {
-            &self.0.node.streams
-        };
-        let place =
-            Arc::clone(places)
-                .try_acquire_owned()
-                .map_err(|_| ReadError::TooManyStreams {
-                    limit: MAX_LIST_STREAMS,
-                })?;
         let shared = Arc::clone(&self.0.shared);
-        let mut stream = ListStream::start(store, (self.0.id, shared), options, place, opened);
+        let mut stream = ListStream::start(store, (self.0.id, shared), scan, place, opened);
         stream.database = Some(self.clone());
         Ok(stream)
     }

@@ -4,14 +4,14 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use crdt::{DatabaseId, View as _};
+use crdt::{DatabaseId, View as _, WallTime};
 use futures::Stream;
 use kvdb_proto::error::{ReadError, read_error};
-use kvdb_proto::limits::{LIST_CHUNK_BYTES, LIST_CHUNK_ITEMS};
+use kvdb_proto::limits::{LIST_CHUNK_BYTES, LIST_CHUNK_ITEMS, MAX_LIST_STREAMS};
 use kvdb_proto::list::{ListItem, ListOptions, walk};
 use kvdb_proto::watch::{Position, VvSum};
 use tokio::runtime::Handle;
-use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use crate::api::database::Database;
 use crate::api::pacer::Pacer;
@@ -43,6 +43,8 @@ enum Chunk {
 /// What a stream reads.
 pub(crate) enum Scan {
     Range(ListOptions),
+    /// Hides only the values that had expired by this time.
+    RangeAt(ListOptions, WallTime),
     Keys(SelectedKeys),
 }
 
@@ -105,6 +107,9 @@ impl ListStream {
                         Scan::Range(options) => {
                             walk(&view, options, wall_time(), &mut take, &wanted)
                         }
+                        Scan::RangeAt(options, time) => {
+                            walk(&view, options, *time, &mut take, &wanted)
+                        }
                         Scan::Keys(keys) => keys.walk(&view, &mut take),
                     }
                 });
@@ -130,6 +135,14 @@ impl ListStream {
             database: None,
         }
     }
+}
+
+/// Takes one of these listing slots without waiting.
+pub(super) fn try_slot(slots: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, ReadError> {
+    let slot = Arc::clone(slots).try_acquire_owned();
+    slot.map_err(|_| ReadError::TooManyStreams {
+        limit: MAX_LIST_STREAMS,
+    })
 }
 
 /// Where the snapshot stands in the log.

@@ -66,6 +66,8 @@ struct Inner<S> {
     open: RwLock<BTreeMap<DatabaseId, Arc<Shared>>>,
     /// Watchers have come or gone since the last turn.
     watchers_changed: AtomicBool,
+    /// The time of the turn in progress.
+    turn_time: Mutex<Option<crdt::WallTime>>,
     removes_all_duplicates: AtomicBool,
     threads: Mutex<Vec<JoinHandle<()>>>,
     /// Set once the compactor runs.
@@ -161,6 +163,7 @@ where
             poison: Mutex::default(),
             open: RwLock::default(),
             watchers_changed: AtomicBool::new(false),
+            turn_time: Mutex::default(),
             removes_all_duplicates: AtomicBool::new(false),
             threads: Mutex::default(),
             history: OnceLock::new(),
@@ -468,6 +471,13 @@ where
     /// Has the next turn look which databases are watched. Of a turn under way now watchers hear through the log.
     pub(crate) fn watchers_changed(&self) {
         self.0.watchers_changed.store(true, Ordering::Release);
+    }
+
+    /// The time by which watchers judge expiry. It stands still during a turn, so a touch is either in a view opened after this
+    /// call, or its turn finds the same values expired and reports their revival.
+    pub(crate) fn watch_time(&self) -> crdt::WallTime {
+        let turn = self.0.turn_time.lock();
+        turn.unwrap_or_else(wall_time)
     }
 
     /// An open database as readers see it.
@@ -803,8 +813,9 @@ impl<S: Store + Clone> Inner<S> {
     /// Commits work without publishing the outcome.
     fn run_turn(&self, engine: &mut Engine<S>, works: Vec<Work>) -> TurnOutcome {
         let mut random = rand::random::<u64>;
+        let now = *self.turn_time.lock().insert(wall_time());
         let mut env = TurnEnv {
-            now: wall_time(),
+            now,
             signer: self.signer.as_ref(),
             random: &mut random,
         };
@@ -825,6 +836,7 @@ impl<S: Store + Clone> Inner<S> {
         }
         let began = Instant::now();
         let outcome = engine.turn(works, &mut env);
+        *self.turn_time.lock() = None;
         self.slow
             .store(began.elapsed() >= SLOW_TURN, Ordering::Relaxed);
         if !poisoned && let Some(cause) = engine.poison() {

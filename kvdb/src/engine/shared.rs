@@ -1,16 +1,17 @@
 //! Database state that readers can access without calling the engine.
 
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crdt::{Changes, DatabaseName, Dot, Meta, ReplicaId, VersionVector};
 use kvdb_proto::engine::growth::{Growth, Pressure};
 use kvdb_proto::engine::history::{Ages, CheckSchedule, HistoryOptions, Peak};
 use kvdb_proto::error::ReadError;
-use kvdb_proto::watch::{Recent, VvSum};
+use kvdb_proto::watch::internal::{Idle, Ticket};
+use kvdb_proto::watch::{Recent, VvSum, WatchToken, Watcher};
 use parking_lot::{Mutex, MutexGuard, RwLock};
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
 /// The figures of one open database after its last turn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -53,6 +54,34 @@ struct State {
     stats: ReplicaStats,
     /// For watchers; empty while there are none.
     recent: Recent,
+    /// Dropping a sender wakes its watcher.
+    idle: Idle<oneshot::Sender<()>>,
+}
+
+/// A watcher's entry among the idle ones.
+#[derive(Debug)]
+pub(crate) struct Parked {
+    shared: Arc<Shared>,
+    ticket: Ticket,
+}
+
+impl Parked {
+    /// Moves the watcher past the commits that did not affect it.
+    pub(crate) fn catch_up(&self, watcher: &mut Watcher) {
+        let current = self.shared.current.read();
+        current.idle.catch_up(self.ticket, watcher, &current.recent);
+    }
+
+    pub(crate) fn token(&self, watcher: &Watcher) -> Option<WatchToken> {
+        let current = self.shared.current.read();
+        current.idle.token(self.ticket, watcher, &current.recent)
+    }
+}
+
+impl Drop for Parked {
+    fn drop(&mut self) {
+        self.shared.current.write().idle.remove(self.ticket);
+    }
 }
 
 /// What is known of the history beyond the log.
@@ -90,6 +119,7 @@ impl Shared {
             vv,
             sum,
             recent: Recent::new(stats.meta.revision, sum),
+            idle: Idle::default(),
             stats,
         });
         Self {
@@ -117,10 +147,14 @@ impl Shared {
             current.sum = current.sum.raised(replica, before, before.max(*seq));
             current.vv.raise(*replica, *seq);
         }
-        let sum = current.sum;
-        current.recent.advance(stats.meta.revision, sum, changes);
+        let State {
+            idle, recent, sum, ..
+        } = &mut *current;
+        let woken = idle.commit(recent, stats.meta.revision, changes.as_ref());
+        recent.advance(stats.meta.revision, *sum, changes);
         current.stats = stats;
         drop(current);
+        drop(woken);
         self.signal();
     }
 
@@ -129,10 +163,14 @@ impl Shared {
     pub(crate) fn reset(&self, vv: VersionVector, stats: ReplicaStats) {
         let mut current = self.current.write();
         current.sum = VvSum::of(&vv);
-        let sum = current.sum;
-        current.recent.reset(stats.meta.revision, sum);
+        let State {
+            idle, recent, sum, ..
+        } = &mut *current;
+        let woken = idle.wake_all(recent);
+        recent.reset(stats.meta.revision, *sum);
         (current.vv, current.stats) = (vv, stats);
         drop(current);
+        drop(woken);
         self.signal();
     }
 
@@ -174,9 +212,19 @@ impl Shared {
         look(&self.current.read().recent)
     }
 
-    /// Resolves on each change after the call, and on the close.
-    pub(crate) fn changes(&self) -> watch::Receiver<u64> {
-        self.changed.subscribe()
+    /// Parks a watcher, unless it has changes to read or the database is closed. The receiver resolves on a commit that affects
+    /// the watcher, and on the close.
+    pub(crate) fn park(
+        self: &Arc<Self>,
+        watcher: &mut Watcher,
+    ) -> Option<(Parked, oneshot::Receiver<()>)> {
+        let (waker, woken) = oneshot::channel();
+        let State { idle, recent, .. } = &mut *self.current.write();
+        if self.is_closed() {
+            return None;
+        }
+        let (ticket, shared) = (idle.park(watcher, recent, waker)?, Arc::clone(self));
+        Some((Parked { shared, ticket }, woken))
     }
 
     fn signal(&self) {
@@ -185,6 +233,11 @@ impl Shared {
 
     pub(crate) fn close(&self) {
         self.closed.store(true, Ordering::Release);
+        let woken = {
+            let State { idle, recent, .. } = &mut *self.current.write();
+            idle.wake_all(recent)
+        };
+        drop(woken);
         self.signal();
     }
 

@@ -1,7 +1,7 @@
 //! A watcher's cursor in the expiry index.
 //!
 //! Values expire by the reader's clock, without a write, so the log cannot announce them. Each watcher scans the index when its
-//! next entry is due. Unwatched databases cost nothing.
+//! next entry is due. A renewal only makes that scan find nothing, so watchers need not hear of it. Unwatched databases cost nothing.
 
 use std::collections::BTreeMap;
 
@@ -9,6 +9,9 @@ use crdt::{Dot, Expiry, Key, Row, View, WallTime};
 
 use crate::limits::{MAX_WATCH_EXPIRED_BYTES, MAX_WATCH_KEYS, WATCH_EXPIRY_INTERVAL_MS};
 use crate::purge::Selection;
+
+/// Minimum milliseconds from a scan to one that only looks for shortened lifetimes.
+const RESCAN_INTERVAL_MS: u64 = 500;
 
 #[derive(Debug)]
 pub(super) struct Expirations {
@@ -36,14 +39,23 @@ impl Expirations {
         self.due
     }
 
-    /// Looks for the next expiry again, because a touch may have moved it.
+    /// Looks for the next expiry again soon, because a touch has shortened a lifetime.
     pub(super) fn reschedule(&mut self) {
-        self.due = Some(WallTime(0));
+        self.due = self.rescan().or(self.due);
     }
 
-    /// Whether the reader was told that the key's first sibling has expired.
-    pub(super) fn has_reported(&self, key: &Key) -> bool {
-        self.reported.contains_key(key)
+    /// The time to which [`Self::reschedule`] would advance the next scan, if at all.
+    pub(super) fn rescan(&self) -> Option<WallTime> {
+        let (WallTime(scanned), _) = self.cursor;
+        let soon = WallTime(scanned.saturating_add(RESCAN_INTERVAL_MS));
+        self.due.is_none_or(|due| soon < due).then_some(soon)
+    }
+
+    /// Whether a scan is due. One that is pending also is if the clock was set back behind the last scan.
+    pub(super) fn is_due(&self, now: WallTime) -> bool {
+        let (WallTime(unscanned), _) = self.cursor;
+        self.due
+            .is_some_and(|due| due <= now || now.0.saturating_add(1) < unscanned)
     }
 
     /// Forgets what was reported, because the reader starts from a listing.
@@ -61,11 +73,12 @@ impl Expirations {
         now: WallTime,
     ) -> Result<Vec<Key>, V::Error> {
         let mut keys = Vec::new();
-        if self.due.take_if(|due| *due <= now).is_none() {
+        if !self.is_due(now) {
             return Ok(keys);
         }
+        self.due = None;
         let end = (WallTime(now.0.saturating_add(1)), None);
-        let (time, key) = std::mem::replace(&mut self.cursor, end);
+        let (time, key) = std::mem::replace(&mut self.cursor, end.clone()).min(end);
         for (scanned, entry) in view.expiring_from(time, key).enumerate() {
             let (expiry, key) = entry?;
             let time = WallTime(expiry.unix_ms());

@@ -39,6 +39,8 @@ pub struct Watcher {
     /// Log resets that were reported.
     resets: u64,
     reset: bool,
+    /// [`Recent::shortenings`] at the last look.
+    shortenings: u64,
     /// Some of `keys` have been reported. No more are added until all are, so that the position advances.
     in_round: bool,
     expirations: Option<Expirations>,
@@ -61,6 +63,7 @@ impl Watcher {
             seen: None,
             resets,
             reset: false,
+            shortenings: recent.shortenings(),
             in_round: false,
             expirations: None,
         }
@@ -89,7 +92,7 @@ impl Watcher {
     /// Whether the deadline has passed.
     #[must_use]
     pub fn is_due(&self, now: WallTime) -> bool {
-        self.deadline().is_some_and(|deadline| deadline <= now)
+        self.expirations.as_ref().is_some_and(|it| it.is_due(now))
     }
 
     /// Whether the token is valid: the log has its block at the same revision with the same predecessors, and all delivered
@@ -142,13 +145,14 @@ impl Watcher {
         Ok(reached == latest.revision)
     }
 
-    /// Resumes from the token, with one event for each key changed since.
+    /// Resumes from the token, with one event for each key changed or touched since.
     #[must_use]
     pub fn resume(prefix: Prefix, keys_only: bool, token: WatchToken, recent: &Recent) -> Self {
         let mut watcher = Self::new(prefix, keys_only, token.at, recent);
         watcher.seen = token.seen;
-        // The reader may hold a value from another replica that never won here. `Recent` omits such keys; the log has them.
-        watcher.behind = token.seen.map(|_| watcher.latest);
+        // At another replica, the reader may have seen a value that never won here, or an expiry that a touch prevented here.
+        // `Recent` omits such keys; the log has them.
+        watcher.behind = Some(watcher.latest).filter(|it| it.revision > token.at.revision);
         watcher
     }
 
@@ -161,10 +165,36 @@ impl Watcher {
     /// The token to resume from here, if there can be one.
     #[must_use]
     pub fn token(&self) -> Option<WatchToken> {
-        let seen = self
-            .seen
-            .filter(|(revision, _)| *revision > self.at.revision);
-        self.at.token().map(|token| WatchToken { seen, ..token })
+        self.token_at(self.at)
+    }
+
+    /// The token after [`Self::skip_to`].
+    pub(super) fn token_at(&self, to: Position) -> Option<WatchToken> {
+        let at = if to.revision > self.at.revision {
+            to
+        } else {
+            self.at
+        };
+        let seen = self.seen.filter(|(revision, _)| *revision > at.revision);
+        at.token().map(|token| WatchToken { seen, ..token })
+    }
+
+    /// Skips commits that changed no key in the scope. Nothing may be pending.
+    pub(super) fn skip_to(&mut self, to: Position) {
+        if to.revision > self.at.revision {
+            (self.at, self.to) = (to, to);
+        }
+    }
+
+    pub(super) fn scope(&self) -> &Selection {
+        &self.scope
+    }
+
+    /// Whether a shortened lifetime would advance the deadline.
+    pub(super) fn awaits_shortening(&self) -> bool {
+        self.expirations
+            .as_ref()
+            .is_some_and(|it| it.rescan().is_some())
     }
 
     /// Whether values are left out.
@@ -189,6 +219,11 @@ impl Watcher {
             self.resets = recent.resets();
             self.start_over(recent.latest());
         }
+        if std::mem::replace(&mut self.shortenings, recent.shortenings()) != recent.shortenings()
+            && let Some(expirations) = &mut self.expirations
+        {
+            expirations.reschedule();
+        }
         if self.reset || self.behind.is_some() || !self.keys.is_empty() {
             return true;
         }
@@ -199,15 +234,8 @@ impl Watcher {
         }
         match recent.since(self.at.revision) {
             Some(keys) => {
-                for key in keys {
-                    if self.scope.covers(key) {
-                        self.keys.insert(key.clone());
-                    } else if let Some(expirations) =
-                        self.expirations.as_mut().filter(|_| key.is_reserved())
-                    {
-                        expirations.reschedule();
-                    }
-                }
+                self.keys
+                    .extend(keys.filter(|key| self.scope.covers(key)).cloned());
                 self.to = latest;
                 if self.keys.is_empty() {
                     self.at = latest;
@@ -236,9 +264,18 @@ impl Watcher {
         view: &V,
         now: WallTime,
     ) -> Result<Vec<(WatchEvent, Option<Expiry>)>, ReadError> {
+        Ok(self.next_events(view, now, now)?.events)
+    }
+
+    fn next_events<V: View>(
+        &mut self,
+        view: &V,
+        now: WallTime,
+        checked: WallTime,
+    ) -> Result<Events, ReadError> {
         if self.keys.is_empty()
             && let Some(latest) = self.behind
-            && !self.gather(view, latest, now)?
+            && !self.gather(view, latest)?
         {
             self.start_over(latest);
         }
@@ -247,7 +284,10 @@ impl Watcher {
                 change: WatchChange::Reset,
                 token: self.at.token(),
             };
-            return Ok(vec![(event, None)]);
+            return Ok(Events {
+                events: vec![(event, None)],
+                needs_check: false,
+            });
         }
         if !self.in_round
             && let Some(expirations) = &mut self.expirations
@@ -260,12 +300,17 @@ impl Watcher {
             self.seen = Some(end_of(view, self.latest)?);
         }
         let mut events = Vec::new();
-        let mut bytes = 0;
+        let (mut bytes, mut needs_check) = (0, false);
         while events.len() < MAX_WATCH_BATCH_EVENTS && bytes < MAX_WATCH_BATCH_BYTES {
             let Some(key) = self.keys.pop_first() else {
                 break;
             };
             let row = view.row(&key).map_err(|error| read_error(&error))?;
+            if row.winner(checked).is_some_and(|it| it.is_expired(now)) {
+                self.keys.insert(key);
+                needs_check = true;
+                break;
+            }
             if let Some(expirations) = &mut self.expirations
                 && !expirations.report(&key, &row, now)
             {
@@ -292,7 +337,10 @@ impl Watcher {
                 last.token = self.token();
             }
         }
-        Ok(events)
+        Ok(Events {
+            events,
+            needs_check,
+        })
     }
 
     /// From here on, after telling that something was missed.
@@ -301,23 +349,8 @@ impl Watcher {
         self.reset = true;
     }
 
-    /// A touch is an event only if it ends a value, or extends one that the reader has seen expire.
-    fn is_news(&mut self, op: &crdt::Op, now: WallTime) -> bool {
-        let Some(touch) = op.touch() else { return true };
-        let revives = self.expirations.as_mut().is_some_and(|expirations| {
-            expirations.reschedule();
-            expirations.has_reported(&op.key)
-        });
-        revives || touch.expiry.is_some_and(|expiry| expiry.unix_ms() <= now.0)
-    }
-
     /// Collects keys from the log. Tells whether the log had every block.
-    fn gather<V: View>(
-        &mut self,
-        view: &V,
-        latest: Position,
-        now: WallTime,
-    ) -> Result<bool, ReadError> {
+    fn gather<V: View>(&mut self, view: &V, latest: Position) -> Result<bool, ReadError> {
         let mut bytes = 0;
         self.to = self.at;
         for entry in view.log(self.at.revision + 1) {
@@ -344,8 +377,9 @@ impl Watcher {
             })?;
             bytes += stored.bytes.len();
             let block = Block::from_store(stored.bytes).map_err(|error| read_error(&error))?;
+            // Touches count too: the log does not say whether one revived a value that the reader has seen expire.
             for op in block.ops() {
-                if self.scope.covers(&op.key) && self.is_news(op, now) {
+                if self.scope.covers(&op.key) {
                     self.keys.insert(op.key.clone());
                 }
             }
@@ -391,6 +425,29 @@ impl Watcher {
             key,
         }))
     }
+}
+
+/// The result of [`read_checked`].
+#[derive(Debug)]
+pub struct Events {
+    /// As from [`Watcher::read_with_expiry`].
+    pub events: Vec<(WatchEvent, Option<Expiry>)>,
+    /// The next event depends on an expiry that no check has covered.
+    pub needs_check: bool,
+}
+
+/// As [`Watcher::read_with_expiry`], for a replica that may lack the touches confirmed after `checked`. Stops at a value that
+/// expired later. The driver then runs a quorum check, and reads with its start as both times, which always makes progress.
+///
+/// # Errors
+/// As [`Watcher::read`].
+pub fn read_checked<V: View>(
+    watcher: &mut Watcher,
+    view: &V,
+    now: WallTime,
+    checked: WallTime,
+) -> Result<Events, ReadError> {
+    watcher.next_events(view, now, checked)
 }
 
 /// Where the log of a view ends that was opened after `latest` was looked at. After a switch the sum is not known: a token

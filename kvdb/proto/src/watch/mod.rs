@@ -1,12 +1,13 @@
 //! Watches: events for keys under a prefix whose winning value, as returned by `get`, has changed.
 //!
-//! The engine keeps a bounded buffer of changed keys per watched database ([`Recent`]) and no per-watcher state. A
+//! The engine keeps a bounded buffer of changed keys per watched database ([`Recent`]), and wakes the watchers of those keys. A
 //! [`Watcher`] tracks a log position, falls back to the log when it is behind the buffer, and reads values from the store
 //! when it emits events. A slow or stalled reader therefore delays neither writers nor other readers.
 
 mod cursor;
 mod event;
 mod expirations;
+mod idle;
 mod machine;
 mod recent;
 #[cfg(test)]
@@ -22,6 +23,13 @@ pub use recent::Recent;
 #[cfg(any(test, feature = "fuzzing"))]
 pub use token::read_any;
 pub use token::{Position, VvSum, WatchToken, WatchTokenError};
+
+/// Internals that kvdb's other crates use. They are no part of the API, and may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use super::idle::{Idle, Ticket};
+    pub use super::machine::{Events, read_checked};
+}
 
 use crate::error::ReadError;
 use crate::limits::MAX_WATCHERS;

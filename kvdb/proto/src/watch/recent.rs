@@ -17,10 +17,13 @@ pub struct Recent {
     /// Everything after this revision, up to `end`, is remembered.
     base: u64,
     end: Position,
+    /// Only those that changed a key, so that renewals displace nothing.
     turns: VecDeque<Changes>,
     bytes: usize,
     /// How often the log was reset.
     resets: u64,
+    /// The number of turns that shortened a lifetime.
+    shortenings: u64,
 }
 
 impl Recent {
@@ -43,7 +46,7 @@ impl Recent {
     /// Records a completed turn. `changes` is absent if the database was not watched.
     pub fn advance(&mut self, revision: u64, sum: VvSum, changes: Option<Changes>) {
         (self.latest, self.sum) = (self.latest.max(revision), sum);
-        let Some(changes) = changes else { return };
+        let Some(mut changes) = changes else { return };
         if changes.from != self.end.revision {
             // Turns between were not watched.
             self.forget(changes.from);
@@ -53,6 +56,13 @@ impl Recent {
             dot: Some(changes.dot),
             sum,
         };
+        if changes.keys.first().is_some_and(Key::is_reserved) {
+            changes.keys.remove(0);
+            self.shortenings += 1;
+        }
+        if changes.keys.is_empty() {
+            return;
+        }
         self.bytes += cost(&changes);
         self.turns.push_back(changes);
         while self.bytes > MAX_RECENT_BYTES {
@@ -110,6 +120,10 @@ impl Recent {
         self.resets
     }
 
+    pub(super) fn shortenings(&self) -> u64 {
+        self.shortenings
+    }
+
     /// The keys changed after a revision; `None` when the memory does not reach so far, and in the middle of a turn: a key that was
     /// put and deleted in one turn is not among its keys, and whoever stands between the two has it.
     pub(super) fn since(&self, revision: u64) -> Option<impl Iterator<Item = &Key>> {
@@ -119,7 +133,7 @@ impl Recent {
             .rev()
             .take_while(|turn| turn.to > revision)
             .last();
-        let between = first.is_none_or(|turn| turn.from == revision);
+        let between = first.is_none_or(|turn| turn.from >= revision);
         let whole = revision >= self.base && self.end.revision == self.latest && between;
         whole.then(|| {
             self.turns

@@ -14,6 +14,7 @@ use crate::engine::machine::{Engine, Reply, TurnEnv, TurnOutcome, Work};
 use crate::limits::{MAX_RECENT_BYTES, MAX_WATCH_BATCH_EVENTS};
 
 mod expiry;
+mod renewals;
 
 const NOW: WallTime = WallTime(1_000_000);
 
@@ -23,6 +24,8 @@ struct Node {
     signer: Ed25519Signer,
     nonce: u64,
     recent: Recent,
+    idle: internal::Idle<usize>,
+    woken: Vec<usize>,
     now: WallTime,
 }
 
@@ -48,6 +51,8 @@ impl Node {
             signer,
             nonce: 0,
             recent: Recent::new(0, VvSum::default()),
+            idle: internal::Idle::default(),
+            woken: Vec::new(),
             now: NOW,
         };
         node.turn(vec![Work::Open(id())]);
@@ -69,6 +74,9 @@ impl Node {
         let outcome = self.engine.turn(works, env);
         for advance in &outcome.advanced {
             let sum = VvSum::of(&self.engine.replica(&id()).unwrap().vv());
+            let (revision, changes) = (advance.meta.revision, advance.changes.as_ref());
+            self.woken
+                .extend(self.idle.commit(&self.recent, revision, changes));
             self.recent
                 .advance(advance.meta.revision, sum, advance.changes.clone());
         }

@@ -7,7 +7,6 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::stream::Watching;
 use crate::api::database::Database;
-use crate::clock::wall_time;
 
 /// A polled watch that returns the changes since the previous poll. It has no event queue.
 #[derive(Debug)]
@@ -25,7 +24,7 @@ impl Database {
     /// As [`Database::watch`].
     pub fn follow(&self, prefix: Prefix) -> Result<Follower, WatchError> {
         let (watching, place) = self.begin_watching()?;
-        let now = wall_time();
+        let now = self.watch_time();
         let mut watcher = self
             .shared()
             .recent(|recent| Watcher::new(prefix, false, recent.latest(), recent))
@@ -45,7 +44,8 @@ impl Follower {
     /// Whether changes or expirations may be pending. Performs no I/O.
     pub fn has_changes(&mut self) -> bool {
         let watcher = &mut self.watcher;
-        self.database.shared().recent(|recent| watcher.look(recent)) || watcher.is_due(wall_time())
+        self.database.shared().recent(|recent| watcher.look(recent))
+            || watcher.is_due(self.database.watch_time())
     }
 
     /// Returns the current state of each key changed before the call, or [`WatchChange::Reset`] if the caller must list
@@ -56,10 +56,8 @@ impl Follower {
     pub fn changes(&mut self) -> Result<Vec<WatchChange>, ReadError> {
         let mut changes = Vec::new();
         while self.has_changes() {
-            let watcher = &mut self.watcher;
-            let events = self
-                .database
-                .with_view(|view| watcher.read(view, wall_time()))?;
+            let (watcher, now) = (&mut self.watcher, self.database.watch_time());
+            let events = self.database.with_view(|view| watcher.read(view, now))?;
             changes.extend(events.into_iter().map(|event| event.change));
         }
         Ok(changes)

@@ -2,8 +2,10 @@
 
 mod follower;
 mod portable;
+mod served;
 mod stream;
 
 pub use follower::Follower;
 pub use portable::WatchCursors;
+pub use served::{QuorumCheck, ServedWatch};
 pub use stream::WatchStream;

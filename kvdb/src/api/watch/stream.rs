@@ -12,18 +12,26 @@ use futures::Stream;
 use kvdb_proto::error::{ReadError, read_error};
 use kvdb_proto::limits::{MAX_WATCH_SLEEP, MAX_WATCH_VALUE_BYTES, MAX_WATCHERS};
 use kvdb_proto::list::{Entry, ListItem, ListOptions, visible};
+use kvdb_proto::watch::internal::{Events, read_checked};
 use kvdb_proto::watch::{
     Position, WatchChange, WatchError, WatchEvent, WatchFrom, WatchOptions, WatchPut, WatchToken,
     Watcher,
 };
-use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
 
+use super::{QuorumCheck, ServedWatch};
 use crate::api::database::Database;
-use crate::api::list_stream::{ListStream, position};
-use crate::clock::wall_time;
+use crate::api::list_stream::{ListStream, Scan, position, try_slot};
 use crate::engine::EngineHandle;
-use crate::engine::shared::Shared;
+use crate::engine::shared::{Parked, Shared};
 use crate::store::RocksStore;
+
+/// Keeps a watcher from spinning while a slow turn holds its time just before a deadline.
+const MIN_SLEEP: Duration = Duration::from_millis(10);
+/// Time between the calls of [`ServedWatch::on_queued`].
+const QUEUED_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A stream of watch events that runs until the database is closed.
 ///
@@ -58,6 +66,7 @@ pub struct WatchStream {
     ready: VecDeque<Pending>,
     expiry: Option<Expiry>,
     phase: Phase,
+    check: Option<QuorumCheck>,
     token: Option<WatchToken>,
     _watching: Watching,
     _place: OwnedSemaphorePermit,
@@ -66,14 +75,20 @@ pub struct WatchStream {
 /// An event, and the expiry of its value.
 type Pending = (WatchEvent, Option<Expiry>);
 
+type Wait<T> = Pin<Box<dyn Future<Output = T> + Send + Sync>>;
+
 enum Phase {
+    /// The listing waits for a slot. Yields the next phase.
+    Queued(Wait<Result<Phase, ReadError>>),
     /// The listing's snapshot is being opened.
     Opening(oneshot::Receiver<Position>, ListStream),
     Listing(Position, ListStream),
     /// To look whether there is something to tell.
     Look,
-    Reading(crate::task::Blocking<(Watcher, Result<Vec<Pending>, ReadError>)>),
-    Waiting(Pin<Box<dyn Future<Output = ()> + Send + Sync>>),
+    Reading(crate::task::Blocking<(Watcher, Result<Events, ReadError>)>),
+    /// The next event waits for a quorum check, which began at this time.
+    Checking(WallTime, JoinHandle<bool>),
+    Waiting(Parked, Wait<()>),
     Ended,
 }
 
@@ -115,7 +130,7 @@ impl Database {
     /// [`WatchError::TooOld`] when the token is no longer good, [`WatchError::TooManyWatchers`] beyond
     /// [`MAX_WATCHERS`], and when the database is closed or cannot be read.
     pub fn watch(&self, options: WatchOptions) -> Result<WatchStream, WatchError> {
-        self.open_watch(options, None)
+        self.open_watch(options, ServedWatch::default())
     }
 
     /// As [`Database::watch`], for exactly one key. [`WatchOptions::prefix`] is ignored.
@@ -123,13 +138,17 @@ impl Database {
     /// # Errors
     /// As [`Database::watch`].
     pub fn watch_key(&self, key: &Key, options: WatchOptions) -> Result<WatchStream, WatchError> {
-        self.open_watch(options, Some(key))
+        let served = ServedWatch {
+            key: Some(key.clone()),
+            ..ServedWatch::default()
+        };
+        self.open_watch(options, served)
     }
 
-    fn open_watch(
+    pub(super) fn open_watch(
         &self,
         options: WatchOptions,
-        key: Option<&Key>,
+        served: ServedWatch,
     ) -> Result<WatchStream, WatchError> {
         let (watching, place) = self.begin_watching()?;
         let WatchOptions {
@@ -137,6 +156,12 @@ impl Database {
             from,
             keys_only,
         } = options;
+        let ServedWatch {
+            key,
+            check,
+            on_queued,
+        } = served;
+        let now = self.watch_time();
         // Asked first, so that the view is at least as new.
         let latest = self.shared().recent(kvdb_proto::watch::Recent::latest);
         let new = |at| {
@@ -146,7 +171,7 @@ impl Database {
         let since = match from {
             // A token has no time, so every expired value without a tombstone may have been missed.
             WatchFrom::Token(_) => WallTime(0),
-            WatchFrom::Now | WatchFrom::List => wall_time(),
+            WatchFrom::Now | WatchFrom::List => check.as_ref().map_or(now, |it| it.began.min(now)),
         };
         let (mut watcher, phase) = match from {
             WatchFrom::Now => (new(self.named(latest)?), Phase::Look),
@@ -162,11 +187,15 @@ impl Database {
             WatchFrom::List => {
                 let mut list = ListOptions::new(prefix.clone());
                 list.keys_only = keys_only;
-                let (opened, at) = oneshot::channel();
-                (
-                    new(latest),
-                    Phase::Opening(at, self.list_from(list, Some(opened))?),
-                )
+                let scan = Scan::RangeAt(list, since);
+                // Watches have their own slots, so that those that stall block no plain listing.
+                let phase = match (try_slot(&self.node().watch_streams), on_queued) {
+                    (Err(_), Some(on_queued)) => {
+                        Phase::Queued(Box::pin(self.clone().queue_listing(scan, on_queued)))
+                    }
+                    (slot, _) => self.begin_listing(scan, slot?)?,
+                };
+                (new(latest), phase)
             }
         };
         let token = if matches!(from, WatchFrom::List) {
@@ -174,7 +203,7 @@ impl Database {
         } else {
             watcher.token()
         };
-        if let Some(key) = key {
+        if let Some(key) = &key {
             watcher = watcher.only(key.clone());
         }
         let mut stream = WatchStream {
@@ -183,14 +212,15 @@ impl Database {
             ready: VecDeque::new(),
             expiry: None,
             phase,
+            check,
             token,
             _watching: watching,
             _place: place,
         };
-        if let (Some(key), WatchFrom::List) = (key, from) {
+        if let (Some(key), WatchFrom::List) = (&key, from) {
             let (at, entries) = self.with_view(|view| {
                 let row = view.row(key).map_err(|error| read_error(&error))?;
-                Ok((position(view)?, visible(view, key, &row, wall_time())?))
+                Ok((position(view)?, visible(view, key, &row, since)?))
             })?;
             if let Some(winner) = entries.into_iter().next() {
                 stream.listed(winner);
@@ -198,6 +228,34 @@ impl Database {
             stream.end_listing(at);
         }
         Ok(stream)
+    }
+
+    /// Waits for a listing slot in order of arrival. [`MAX_WATCHERS`] bounds the queue.
+    async fn queue_listing(
+        self,
+        scan: Scan,
+        on_queued: Arc<dyn Fn() + Send + Sync>,
+    ) -> Result<Phase, ReadError> {
+        let mut slot = std::pin::pin!(Arc::clone(&self.node().watch_streams).acquire_owned());
+        loop {
+            on_queued();
+            if let Ok(slot) = timeout(QUEUED_INTERVAL, &mut slot).await {
+                return self.begin_listing(scan, slot.map_err(|_| ReadError::Closed)?);
+            }
+        }
+    }
+
+    fn begin_listing(&self, scan: Scan, slot: OwnedSemaphorePermit) -> Result<Phase, ReadError> {
+        let (opened, at) = oneshot::channel();
+        Ok(Phase::Opening(
+            at,
+            self.list_from(scan, slot, Some(opened))?,
+        ))
+    }
+
+    /// See [`EngineHandle::watch_time`].
+    pub(super) fn watch_time(&self) -> WallTime {
+        self.shard().engine.watch_time()
     }
 
     /// From now on the engine remembers what changes.
@@ -238,12 +296,12 @@ impl Database {
 impl WatchStream {
     /// The current resume token. It also advances on changes outside the prefix.
     pub fn token(&self) -> Option<WatchToken> {
-        let told = self.ready.is_empty() && matches!(self.phase, Phase::Look | Phase::Waiting(_));
-        let here = self
-            .watcher
-            .as_ref()
-            .filter(|_| told)
-            .and_then(Watcher::token);
+        let watcher = self.watcher.as_ref().filter(|_| self.ready.is_empty());
+        let here = watcher.and_then(|watcher| match &self.phase {
+            Phase::Look => watcher.token(),
+            Phase::Waiting(parked, _) => parked.token(watcher),
+            _ => None,
+        });
         here.or(self.token)
     }
 
@@ -294,33 +352,43 @@ impl WatchStream {
         self.phase = Phase::Look;
     }
 
+    /// Starts a read or a wait. Stays in [`Phase::Look`] if a commit or the close intervenes.
     fn look(&mut self) {
+        let Some(watcher) = &mut self.watcher else {
+            return self.phase = Phase::Ended;
+        };
+        let (shared, now) = (self.database.shared(), self.database.watch_time());
+        if shared.recent(|recent| watcher.look(recent)) || watcher.is_due(now) {
+            return self.read(now);
+        }
+        let Some((parked, woken)) = shared.park(watcher) else {
+            return;
+        };
+        let sleep = watcher.deadline().map(|deadline| {
+            Duration::from_millis(deadline.0.saturating_sub(now.0))
+                .clamp(MIN_SLEEP, MAX_WATCH_SLEEP)
+        });
+        let wait = async move {
+            match sleep {
+                Some(sleep) => _ = timeout(sleep, woken).await,
+                None => _ = woken.await,
+            }
+        };
+        self.phase = Phase::Waiting(parked, Box::pin(wait));
+    }
+
+    fn read(&mut self, now: WallTime) {
         let Some(mut watcher) = self.watcher.take() else {
             return self.phase = Phase::Ended;
         };
-        let mut changed: watch::Receiver<u64> = self.database.shared().changes();
-        // A close just before the subscription sends no further signal.
-        if self.database.is_closed() {
-            self.watcher = Some(watcher);
-            return;
-        }
-        let now = wall_time();
-        if !self.database.shared().recent(|recent| watcher.look(recent)) && !watcher.is_due(now) {
-            let sleep = watcher
-                .deadline()
-                .map(|deadline| Duration::from_millis(deadline.0 - now.0).min(MAX_WATCH_SLEEP));
-            self.watcher = Some(watcher);
-            self.phase = Phase::Waiting(Box::pin(async move {
-                match sleep {
-                    Some(sleep) => _ = tokio::time::timeout(sleep, changed.changed()).await,
-                    None => _ = changed.changed().await,
-                }
-            }));
-            return;
-        }
+        let checked = self.check.as_mut().map_or(now, |check| {
+            // After the clock was set back, a past check must not cover the future.
+            check.began = check.began.min(now);
+            check.began
+        });
         let database = self.database.clone();
         self.phase = Phase::Reading(crate::task::spawn_blocking(move || {
-            let events = database.with_view(|view| watcher.read_with_expiry(view, wall_time()));
+            let events = database.with_view(|view| read_checked(&mut watcher, view, now, checked));
             (watcher, events)
         }));
     }
@@ -347,16 +415,38 @@ impl Stream for WatchStream {
                     return this.fail(gone);
                 }
                 Phase::Look => this.look(),
-                Phase::Waiting(changed) => {
-                    std::task::ready!(changed.as_mut().poll(context));
+                Phase::Queued(queued) => match std::task::ready!(queued.as_mut().poll(context)) {
+                    Ok(phase) => this.phase = phase,
+                    Err(error) => return this.fail(error),
+                },
+                Phase::Waiting(parked, woken) => {
+                    std::task::ready!(woken.as_mut().poll(context));
+                    if let Some(watcher) = &mut this.watcher {
+                        parked.catch_up(watcher);
+                    }
                     this.phase = Phase::Look;
+                }
+                Phase::Checking(began, running) => {
+                    let (began, passed) =
+                        (*began, std::task::ready!(Pin::new(running).poll(context)));
+                    if let (Ok(true), Some(check)) = (passed, &mut this.check) {
+                        check.began = began;
+                        this.read(began);
+                    } else {
+                        this.phase = Phase::Ended;
+                    }
                 }
                 Phase::Reading(reading) => match std::task::ready!(Pin::new(reading).poll(context))
                 {
-                    Ok((watcher, Ok(events))) => {
+                    Ok((watcher, Ok(read))) => {
                         this.watcher = Some(watcher);
-                        this.ready = events.into();
-                        this.phase = Phase::Look;
+                        this.ready = read.events.into();
+                        this.phase = match this.check.as_ref().filter(|_| read.needs_check) {
+                            Some(check) => {
+                                Phase::Checking(this.database.watch_time(), (check.start)())
+                            }
+                            None => Phase::Look,
+                        };
                     }
                     Ok((_, Err(error))) => return this.fail(error),
                     Err(error) => return this.fail(read_error(&error)),
@@ -403,7 +493,7 @@ mod tests {
         // Completes the first expiry scan, after which the watcher is idle.
         let watcher = watch.watcher.as_mut().unwrap();
         database
-            .with_view(|view| watcher.read(view, wall_time()))
+            .with_view(|view| watcher.read(view, database.watch_time()))
             .unwrap();
 
         // The close falls between the check in `poll_next` and the subscription.

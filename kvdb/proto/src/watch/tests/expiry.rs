@@ -4,7 +4,11 @@ use super::*;
 use crate::limits::{MAX_WATCH_KEYS, WATCH_EXPIRY_INTERVAL_MS};
 
 impl Node {
-    fn put_for(&mut self, keys: impl IntoIterator<Item = impl AsRef<str>>, ms: u64) -> Vec<Block> {
+    pub(super) fn put_for(
+        &mut self,
+        keys: impl IntoIterator<Item = impl AsRef<str>>,
+        ms: u64,
+    ) -> Vec<Block> {
         let change = Change::Put {
             value: "x".into(),
             expiry: Expiry::at_unix_ms(self.now.0 + ms),

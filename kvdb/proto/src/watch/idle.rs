@@ -1,0 +1,159 @@
+//! A database's idle watchers, indexed by scope, so that a commit costs nothing for those that it does not affect.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crdt::{Changes, Key};
+
+use super::{Position, Recent, WatchToken, Watcher};
+use crate::purge::Selection;
+
+/// Names a parked watcher.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Ticket(u64);
+
+#[derive(Debug)]
+struct Parked<W> {
+    scope: Selection,
+    phase: Phase<W>,
+}
+
+#[derive(Debug)]
+enum Phase<W> {
+    Asleep(W),
+    /// No commit up to this position affected the watcher.
+    Woken(Position),
+}
+
+/// Watchers that have nothing to report, each with a waker `W`. It must see every commit before [`Recent`] does.
+#[derive(Debug)]
+pub struct Idle<W> {
+    parked: BTreeMap<Ticket, Parked<W>>,
+    /// The sleeping watchers by [`path`].
+    by_path: BTreeMap<String, BTreeSet<Ticket>>,
+    /// The sleeping watchers whose deadline depends on shortened lifetimes.
+    by_deadline: BTreeSet<Ticket>,
+    issued: u64,
+}
+
+impl<W> Default for Idle<W> {
+    fn default() -> Self {
+        Self {
+            parked: BTreeMap::new(),
+            by_path: BTreeMap::new(),
+            by_deadline: BTreeSet::new(),
+            issued: 0,
+        }
+    }
+}
+
+/// A key, or a prefix with a trailing slash.
+fn path(scope: &Selection) -> String {
+    match scope {
+        Selection::Key(key) => key.as_str().to_owned(),
+        Selection::Prefix(prefix) => format!("{}/", prefix.as_str().trim_end_matches('/')),
+    }
+}
+
+/// The paths of all scopes that cover a key.
+fn paths(key: &Key) -> impl Iterator<Item = &str> {
+    let text = key.as_str();
+    let prefixes = text
+        .match_indices('/')
+        .filter_map(|(at, _)| text.get(..=at));
+    prefixes.chain([text])
+}
+
+impl<W> Idle<W> {
+    /// Parks a watcher, unless [`Watcher::look`] finds changes.
+    pub fn park(&mut self, watcher: &mut Watcher, recent: &Recent, waker: W) -> Option<Ticket> {
+        if watcher.look(recent) {
+            return None;
+        }
+        self.issued += 1;
+        let (ticket, scope) = (Ticket(self.issued), watcher.scope().clone());
+        self.by_path.entry(path(&scope)).or_default().insert(ticket);
+        if watcher.awaits_shortening() {
+            self.by_deadline.insert(ticket);
+        }
+        let phase = Phase::Asleep(waker);
+        self.parked.insert(ticket, Parked { scope, phase });
+        Some(ticket)
+    }
+
+    /// Moves a parked watcher past the commits that did not affect it.
+    pub fn catch_up(&self, ticket: Ticket, watcher: &mut Watcher, recent: &Recent) {
+        if let Some(to) = self.unaffected(ticket, recent) {
+            watcher.skip_to(to);
+        }
+    }
+
+    /// The token that the watcher would have after [`Self::catch_up`].
+    pub fn token(&self, ticket: Ticket, watcher: &Watcher, recent: &Recent) -> Option<WatchToken> {
+        watcher.token_at(self.unaffected(ticket, recent)?)
+    }
+
+    /// Forgets a parked watcher.
+    pub fn remove(&mut self, ticket: Ticket) {
+        if let Some(parked) = self.parked.remove(&ticket) {
+            self.unindex(ticket, &path(&parked.scope));
+        }
+    }
+
+    /// Returns the wakers of the watchers that a commit up to `revision` affects.
+    pub fn commit(&mut self, recent: &Recent, revision: u64, changes: Option<&Changes>) -> Vec<W> {
+        let before = recent.latest().revision;
+        if self.by_path.is_empty() || revision <= before {
+            return Vec::new();
+        }
+        let Some(changes) = changes.filter(|it| (it.from, it.to) == (before, revision)) else {
+            return self.wake_all(recent);
+        };
+        let mut affected = BTreeSet::new();
+        for key in &changes.keys {
+            if key.is_reserved() {
+                affected.append(&mut self.by_deadline);
+            } else {
+                let tickets = paths(key).filter_map(|path| self.by_path.remove(path));
+                affected.extend(tickets.flatten());
+            }
+        }
+        self.wake(affected, recent)
+    }
+
+    /// Returns all wakers, before a reset or a close.
+    pub fn wake_all(&mut self, recent: &Recent) -> Vec<W> {
+        let asleep = std::mem::take(&mut self.by_path).into_values().flatten();
+        self.wake(asleep.collect(), recent)
+    }
+
+    fn wake(&mut self, asleep: BTreeSet<Ticket>, recent: &Recent) -> Vec<W> {
+        let wake = |ticket| {
+            let parked = self.parked.get_mut(&ticket)?;
+            let path = path(&parked.scope);
+            let phase = std::mem::replace(&mut parked.phase, Phase::Woken(recent.latest()));
+            self.unindex(ticket, &path);
+            match phase {
+                Phase::Asleep(waker) => Some(waker),
+                Phase::Woken(_) => None,
+            }
+        };
+        asleep.into_iter().filter_map(wake).collect()
+    }
+
+    fn unaffected(&self, ticket: Ticket, recent: &Recent) -> Option<Position> {
+        Some(match self.parked.get(&ticket)?.phase {
+            Phase::Asleep(_) => recent.latest(),
+            Phase::Woken(position) => position,
+        })
+    }
+
+    fn unindex(&mut self, ticket: Ticket, path: &str) {
+        self.by_deadline.remove(&ticket);
+        if let Some(tickets) = self.by_path.get_mut(path) {
+            tickets.remove(&ticket);
+            if tickets.is_empty() {
+                self.by_path.remove(path);
+            }
+        }
+    }
+}
