@@ -87,6 +87,8 @@ pub(crate) const MEMORY_BUDGET_BYTES: usize = 256 << 20;
 pub(crate) const UNCHARGED_BYTES: usize = 32 << 10;
 /// Most threads that parse large bodies and compile patterns, and most that verify databases; half of the cores if that is fewer.
 pub(crate) const MAX_COMPUTE_JOBS: usize = 4;
+/// Longest wait of a watch for the initial listings ahead of it. Shorter than the response timeouts of clients and proxies.
+pub(crate) const WATCH_QUEUE_TIMEOUT: Duration = Duration::from_secs(45);
 /// Interval between the attempts of a request that waits for a budget.
 pub(crate) const BUDGET_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Stall timeout of a response other than a listing or watch while clients wait for a connection.

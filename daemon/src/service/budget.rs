@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use hoarder::limits::{MAX_FORWARDED_READS, STREAM_SLOT_WAIT};
 use kvdb::limits::{MAX_LIST_STREAMS, MAX_STORE_OPEN_FILES, MAX_WATCHERS};
@@ -16,6 +16,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::{Caller, StreamKind, blocking};
 use crate::limits::{
     BUDGET_POLL_INTERVAL, MAX_COMPUTE_JOBS, MAX_CONNECTIONS, MEMORY_BUDGET_BYTES, UNCHARGED_BYTES,
+    WATCH_QUEUE_TIMEOUT,
 };
 use crate::problem::{Code, Problem};
 
@@ -38,6 +39,15 @@ pub(crate) enum Resource {
 }
 
 impl Resource {
+    /// How long a request waits for its share.
+    fn timeout(self) -> Duration {
+        match self {
+            // Clients that start together take turns. Each already has one of the `Watches`, which bounds the queue.
+            Self::WatchListings => WATCH_QUEUE_TIMEOUT,
+            _ => STREAM_SLOT_WAIT,
+        }
+    }
+
     fn capacity(self, connections: usize) -> usize {
         match self {
             // The other connections are for probes and admin calls.
@@ -178,11 +188,11 @@ impl Charge {
         }
     }
 
-    /// Changes the amount, after a short wait if necessary.
+    /// Changes the amount, after a wait if necessary.
     pub(crate) async fn set(&mut self, amount: usize) -> Result<(), Problem> {
         let mut began = None;
         while !self.resize(amount) {
-            if began.get_or_insert_with(Instant::now).elapsed() >= STREAM_SLOT_WAIT {
+            if began.get_or_insert_with(Instant::now).elapsed() >= self.resource.timeout() {
                 return Err(self.refusal());
             }
             let demand = &self.caller.unauthenticated().demand;
