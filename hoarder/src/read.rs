@@ -385,7 +385,7 @@ impl Reader {
             Source::AnyHolder(fleet) => fleet.open_read(request, MAX_FORWARDED_READS).await,
             Source::ThisMember(fleet) => fleet.open_here(&request, only).await,
             Source::Standalone(node, database, demand) => Ok(Served {
-                value: replica::open(database.clone(), &request, demand, None, only.clone())
+                value: replica::open(database.clone(), &request, demand, None, None, only.clone())
                     .await?,
                 served_by: *node,
                 stale: false,

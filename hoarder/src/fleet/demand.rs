@@ -54,7 +54,6 @@ impl StreamDemand {
         loop {
             let opened = blocking(open.clone()).await;
             match opened.as_ref().map_err(|failure| &failure.kind) {
-                // A watch also holds a listing slot during its initial listing.
                 Err(FailureKind::TooManyStreams(_) | FailureKind::TooManyWatchers(_)) => {
                     self.want(kind);
                 }

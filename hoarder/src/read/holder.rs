@@ -25,6 +25,9 @@ impl Fleet {
             self.drain(draining).await?;
             return Ok(served(stream::empty().boxed(), false));
         }
+        let is_watch = matches!(request.query, Query::Watch(..));
+        let check =
+            (is_watch && !request.allows_stale()).then(|| self.watch_check(&request.database));
         let (database, stale) = self.checked_replica(request).await?;
         if let Query::Purge { start, wait } = request.query {
             let progress = Box::pin(self.purge_here(database, request, start, wait)).await?;
@@ -33,7 +36,8 @@ impl Fleet {
         if matches!(request.query, Query::Get(_) | Query::GetMany(_)) {
             let demand = &self.reads.demand;
             let read = || async {
-                let records = replica::open(database.clone(), request, demand, None, Only::All);
+                let records =
+                    replica::open(database.clone(), request, demand, None, None, Only::All);
                 records.await?.try_collect::<Vec<_>>().await
             };
             let bytes = |records: &Vec<_>| records.iter().map(value_bytes).sum();
@@ -41,10 +45,16 @@ impl Fleet {
             return Ok(served(stream::iter(records).map(Ok).boxed(), stale));
         }
         let located = driver::now();
-        let is_watch = matches!(request.query, Query::Watch(..));
         let cursors = is_watch.then(|| cursors(&database, request));
-        let opened =
-            replica::open(database, request, &self.reads.demand, cursors, only.clone()).await;
+        let opened = replica::open(
+            database,
+            request,
+            &self.reads.demand,
+            cursors,
+            check,
+            only.clone(),
+        )
+        .await;
         let mut records = opened.map_err(redirect_if_closed)?;
         if must_recheck(request, stale, located) {
             Box::pin(self.recheck(request)).await?;
@@ -175,7 +185,7 @@ fn cursors(database: &Database, request: &Request) -> WatchCursors {
     WatchCursors::new(database.clone(), delay)
 }
 
-/// Fails a watch once its replica is cut off, since it would otherwise just fall silent.
+/// Fails a watch once its replica is cut off, since it would otherwise just fall silent, or has failed a quorum check.
 fn until(
     records: ReadStream<Record>,
     cut_off: impl Future<Output = ()> + Send + 'static,

@@ -1,14 +1,17 @@
 //! Failure detection for reads in progress.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use crdt::DatabaseName;
 use kvdb::PeerId;
+use kvdb::internal::QuorumCheck;
 use tokio::time::sleep;
 
 use crate::fleet::{Fleet, ReadOptions, Serving, WeakFleet};
 use crate::limits::{
     LINK_PROBE_INTERVAL, STREAM_PROBE_INTERVAL, WATCH_CHECK_FAILURES, WATCH_CHECK_INTERVAL,
+    WATCH_FAILOVER_TIMEOUT,
 };
 
 impl WeakFleet {
@@ -79,17 +82,35 @@ impl Fleet {
         }
     }
 
+    /// The check that precedes a watch's expiry events. Call this before the check that opens the watch, which counts as the first.
+    pub(super) fn watch_check(&self, database: &DatabaseName) -> QuorumCheck {
+        let (fleet, database) = (WeakFleet::new(self), database.clone());
+        let start = move || {
+            let (fleet, database) = (fleet.upgrade(), database.clone());
+            tokio::spawn(async move {
+                let Some(fleet) = fleet else { return false };
+                fleet.catches_up(&database, WATCH_FAILOVER_TIMEOUT).await
+            })
+        };
+        QuorumCheck {
+            began: kvdb::clock::wall_time(),
+            start: Arc::new(start),
+        }
+    }
+
     async fn receives_writes(&self, database: &DatabaseName) -> bool {
         let name = database.clone();
         let replicating = self.run(move |fleet, now| match fleet.registry().current(&name) {
             Some((id, _)) => fleet.is_replicating(&id, now),
             None => (false, Vec::new()),
         });
-        if replicating.await == Ok(true) {
-            return true;
-        }
+        replicating.await == Ok(true) || self.catches_up(database, WATCH_CHECK_INTERVAL).await
+    }
+
+    /// Whether the local replica passes a quorum check in time.
+    async fn catches_up(&self, database: &DatabaseName, deadline: Duration) -> bool {
         let options = ReadOptions {
-            deadline: WATCH_CHECK_INTERVAL,
+            deadline,
             ..ReadOptions::default()
         };
         matches!(self.readable(database, options).await, Ok(Serving::Here(_)))

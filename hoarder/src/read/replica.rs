@@ -1,11 +1,12 @@
 //! Executes a query on a local replica.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use crdt::{Dot, Key};
 use futures::stream::{self, StreamExt as _};
 use hoarder_proto::read::{Query, Record, Request};
-use kvdb::internal::SelectedKeys;
+use kvdb::internal::{QuorumCheck, SelectedKeys, ServedWatch};
 use kvdb::{
     Database, Entry, HoldersError, ListItem, WaitError, WatchCursors, WatchFrom, WatchStream,
     WriteError,
@@ -21,12 +22,13 @@ use crate::fleet::demand::blocking;
 use crate::limits::{MAX_DEADLINE, WATCH_CATCH_UP, WATCH_POSITION_INTERVAL};
 
 /// Waits for `request.at` and runs the query. With `cursors`, a watch accepts any replica's token
-/// and reports portable positions. `only` narrows a watch or a listing.
+/// and reports portable positions. With `check`, it reports only checked expiries. `only` narrows a watch or a listing.
 pub(super) async fn open(
     database: Database,
     request: &Request,
     demand: &StreamDemand,
     cursors: Option<WatchCursors>,
+    check: Option<QuorumCheck>,
     only: Only,
 ) -> Result<ReadStream<Record>, ReadFailure> {
     if let Some(dot) = request.at {
@@ -53,10 +55,16 @@ pub(super) async fn open(
                 let catch_up = WATCH_CATCH_UP.min(request.timeout);
                 options.from = WatchFrom::Token(database.translate(&cursor, catch_up).await?);
             }
-            let open = move || match &only {
-                Only::Key(key) => Ok(database.watch_key(key, options)?),
-                _ => Ok(database.watch(options)?),
+            let queued = demand.clone();
+            let watch = ServedWatch {
+                key: match only {
+                    Only::Key(key) => Some(key),
+                    _ => None,
+                },
+                check,
+                on_queued: Some(Arc::new(move || queued.want(StreamKind::Watch))),
             };
+            let open = move || Ok(watch.open(&database, options)?);
             let events = demand
                 .open(StreamKind::Watch, request.timeout, open)
                 .await?;

@@ -22,6 +22,7 @@ mod recovery;
 mod refusals;
 mod restarts;
 mod snapshots;
+mod watchers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
