@@ -14,6 +14,7 @@ mod busy;
 mod child;
 mod failover;
 mod fleet;
+mod leases;
 mod memory;
 mod ours;
 mod probe;

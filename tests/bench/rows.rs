@@ -9,7 +9,7 @@ use rand::{Rng as _, SeedableRng as _};
 use tempfile::TempDir;
 
 use crate::report::{Bound, Report, median, quantile};
-use crate::{bare, busy, failover, fleet, memory, ours, probe, quorum, scale, writers};
+use crate::{bare, busy, failover, fleet, leases, memory, ours, probe, quorum, scale, writers};
 
 pub(crate) struct Row {
     pub name: &'static str,
@@ -120,6 +120,10 @@ pub(crate) const ROWS: &[Row] = &[
     Row {
         name: "writers",
         measure: writers::cost,
+    },
+    Row {
+        name: "leases",
+        measure: leases::renewals,
     },
     Row {
         name: "first-write",
