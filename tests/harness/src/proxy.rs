@@ -1,7 +1,9 @@
 //! TCP proxies that cut and delay the links between members.
 
+use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
+use std::path::PathBuf;
 use std::sync::{Arc, Condvar, Mutex, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -17,6 +19,8 @@ pub struct Links {
     directions: Vec<Vec<Arc<Direction>>>,
     /// Each proxy accepts connections while its sender is alive.
     proxies: Vec<(u16, mpsc::Sender<()>)>,
+    /// The members' working directories, if connections are attributed by process.
+    homes: Vec<PathBuf>,
 }
 
 #[derive(Default)]
@@ -35,7 +39,20 @@ impl Links {
     /// Routes all traffic between the members of a stopped fleet through proxies. Turns discovery and relays off, so that
     /// no member finds another route.
     pub fn install(fleet: &mut Fleet) -> Self {
+        Self::route(fleet, Vec::new())
+    }
+
+    /// As [`Self::install`], for nodes that join by invitation and so learn of each other's proxies. A connection belongs to the
+    /// process that opened it, whichever proxy it uses. Needs Linux.
+    pub fn install_by_process(fleet: &mut Fleet) -> Self {
+        let homes = fleet.nodes.iter().map(|it| it.dir.path().canonicalize());
+        let homes = homes.map(Result::unwrap).collect();
+        Self::route(fleet, homes)
+    }
+
+    fn route(fleet: &mut Fleet, homes: Vec<PathBuf>) -> Self {
         let mut links = Self::new(fleet.nodes.len());
+        links.homes = homes;
         for from in fleet.members() {
             let others = fleet.members().filter(|to| *to != from);
             let ports: Vec<_> = others
@@ -63,6 +80,7 @@ impl Links {
         Self {
             directions: (0..size).map(row).collect(),
             proxies: Vec::new(),
+            homes: Vec::new(),
         }
     }
 
@@ -97,21 +115,41 @@ impl Links {
         let port = listener.local_addr().unwrap().port();
         let (alive, dropped) = mpsc::channel();
         self.proxies.push((port, alive));
-        let out = Arc::clone(&self.directions[from][to]);
-        let back = Arc::clone(&self.directions[to][from]);
+        let (directions, homes) = (self.directions.clone(), self.homes.clone());
         thread::spawn(move || {
             for client in listener.incoming().flatten() {
                 if dropped.try_recv() == Err(mpsc::TryRecvError::Disconnected) {
                     return;
                 }
                 if let Ok(server) = TcpStream::connect(("127.0.0.1", target)) {
-                    forward(&client, &server, Arc::clone(&out));
-                    forward(&server, &client, Arc::clone(&back));
+                    let from = dialer(&client, &homes).unwrap_or(from);
+                    forward(&client, &server, Arc::clone(&directions[from][to]));
+                    forward(&server, &client, Arc::clone(&directions[to][from]));
                 }
             }
         });
         port
     }
+}
+
+/// The index of the working directory of the process that opened a connection.
+fn dialer(client: &TcpStream, homes: &[PathBuf]) -> Option<usize> {
+    homes.first()?;
+    let ends = [client.peer_addr().ok()?, client.local_addr().ok()?];
+    let [source, target] = ends.map(|end| format!(":{:04X}", end.port()));
+    let sockets = fs::read_to_string("/proc/net/tcp").ok()?;
+    let socket = sockets.lines().find_map(|line| {
+        let fields: Vec<_> = line.split_whitespace().collect();
+        let matches = fields[1].ends_with(&source) && fields[2].ends_with(&target);
+        matches.then(|| PathBuf::from(format!("socket:[{}]", fields[9])))
+    })?;
+    fs::read_dir("/proc").ok()?.flatten().find_map(|process| {
+        let home = fs::read_link(process.path().join("cwd")).ok()?;
+        let member = homes.iter().position(|it| *it == home)?;
+        let mut files = fs::read_dir(process.path().join("fd")).ok()?.flatten();
+        let owns = files.any(|file| fs::read_link(file.path()).is_ok_and(|it| it == socket));
+        owns.then_some(member)
+    })
 }
 
 impl Drop for Links {
