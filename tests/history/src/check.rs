@@ -7,7 +7,7 @@ use simulations::checkers::register::{self, Observer, Register, Write};
 use thiserror::Error;
 
 use crate::record::{Call, History, Op, Outcome, Time, Version};
-use crate::{contended, impatient, linearizable, redis, transactions};
+use crate::{contended, impatient, leases, linearizable, redis, transactions};
 
 /// Expiry times are rounded to milliseconds and follow the wall clock, which may slew.
 const EXPIRY_TOLERANCE: Time = 50_000;
@@ -28,6 +28,10 @@ pub(crate) enum Anomaly {
     Torn,
     #[error("sees #{0} after its TTL")]
     LateExpiry(u64),
+    #[error("gets a lock that #{0} still holds")]
+    TwoOwners(u64),
+    #[error("misses the value of #{0} before its TTL has passed")]
+    EarlyExpiry(u64),
     #[error("goes back to #{0}")]
     WatchWentBack(u64),
     #[error("differs from the final state of {0}")]
@@ -53,6 +57,8 @@ impl Anomaly {
             Self::Recency(register::Anomaly::Obsolete { write, by, .. }) => vec![write, by],
             Self::Recency(register::Anomaly::Lost(put))
             | Self::AppliedTwice(put)
+            | Self::TwoOwners(put)
+            | Self::EarlyExpiry(put)
             | Self::Refused(put) => vec![put],
             _ => Vec::new(),
         }
@@ -127,9 +133,12 @@ fn writes(calls: &[&Call]) -> Register {
 impl<'a> KeyHistory<'a> {
     pub(crate) fn violations(&self) -> Vec<Violation<'a>> {
         let key = &self.calls[0].key;
+        let is_lease = key.starts_with(leases::KEYS);
         let is_impatient =
-            key.contains(impatient::BURST_KEYS) || key.contains(impatient::LOCK_KEYS);
-        let mut found = if is_impatient {
+            is_lease || key.contains(impatient::BURST_KEYS) || key.contains(impatient::LOCK_KEYS);
+        let mut found = if is_lease {
+            leases::violations(&self.calls)
+        } else if is_impatient {
             contended::violations(self)
         } else if key.starts_with(transactions::KEYS) {
             let torn = transactions::torn_reads(&self.calls).into_iter();

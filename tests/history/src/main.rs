@@ -12,6 +12,7 @@ mod contended;
 mod draw;
 mod impatient;
 mod known;
+mod leases;
 mod linearizable;
 mod plan;
 mod record;

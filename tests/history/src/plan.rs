@@ -4,13 +4,18 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use rand::rngs::StdRng;
-use rand::seq::SliceRandom as _;
+use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{RngExt as _, SeedableRng as _};
 
 use crate::Args;
 
 /// Long enough for the members to delete expired values, which they do 60 to 70 s after the expiry.
 const QUIET: Duration = Duration::from_secs(85);
+/// The delay before members delete an expired value, in runs with an offline edge replica.
+pub(crate) const SHORT_GRACE: Duration = Duration::from_secs(2);
+const LEASE: Duration = Duration::from_micros(crate::leases::TTL);
+/// From 20 s to a year, in milliseconds.
+const LARGE_SKEWS: [i64; 4] = [20_000, 50_000, 3_600_000, 365 * 86_400_000];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, strum::Display)]
 #[strum(serialize_all = "kebab-case")]
@@ -37,16 +42,45 @@ pub(crate) enum Feature {
     OneWay,
     Lag,
     LongPartition,
+    Leases,
+    SmallSkew,
+    LargeSkew,
+    Suspend,
+    OfflineEdge,
 }
 
 impl Feature {
     /// The workloads that have a client of their own at each member.
-    pub(crate) const CONTENDERS: [Self; 3] = [Self::Bursts, Self::Locks, Self::Transactions];
+    pub(crate) const CONTENDERS: [Self; 4] =
+        [Self::Bursts, Self::Locks, Self::Transactions, Self::Leases];
+    /// The faults that a schedule draws from.
+    const FAULTS: [Self; 12] = [
+        Self::Kill,
+        Self::Freeze,
+        Self::Cut,
+        Self::Delay,
+        Self::PowerLoss,
+        Self::OneWay,
+        Self::Lag,
+        Self::LongPartition,
+        Self::SmallSkew,
+        Self::LargeSkew,
+        Self::Suspend,
+        Self::OfflineEdge,
+    ];
+    /// The faults that change a node's clocks.
+    pub(crate) const CLOCK_FAULTS: [Self; 4] = [
+        Self::LongPartition,
+        Self::SmallSkew,
+        Self::LargeSkew,
+        Self::Suspend,
+    ];
 
     /// Whether the feature provokes anomalies of releases up to 0.3.0 that no check can tell from new ones.
     pub(crate) fn needs_current_release(self) -> bool {
         Self::CONTENDERS.contains(&self)
-            || matches!(self, Self::OneWay | Self::Lag | Self::LongPartition)
+            || Self::CLOCK_FAULTS.contains(&self)
+            || matches!(self, Self::OneWay | Self::Lag | Self::OfflineEdge)
     }
 }
 
@@ -72,6 +106,12 @@ pub(crate) enum Fault {
     /// All nodes lose power at once.
     Blackout,
     Upgrade(usize),
+    /// A node's wall clock is this many milliseconds ahead.
+    Skew(usize, i64),
+    /// A freeze that the node's monotonic clock does not count.
+    Suspend(usize),
+    /// The edge replica renews a session while it is cut off.
+    OfflineEdge,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -96,7 +136,8 @@ pub(crate) struct Plan {
 impl Plan {
     pub(crate) fn new(args: &Args) -> Self {
         use Feature::{
-            Cut, Delay, Edge, Freeze, Growth, Kill, Lag, LongPartition, OneWay, PowerLoss, Quiet,
+            Cut, Delay, Edge, Freeze, Growth, Kill, Lag, LargeSkew, LongPartition, OfflineEdge,
+            OneWay, Quiet, SmallSkew, Suspend,
         };
         let mut random = StdRng::seed_from_u64(args.seed);
         let features = select_features(args, &mut random);
@@ -104,7 +145,7 @@ impl Plan {
         // Contenders need members that hold nothing.
         let contends = Feature::CONTENDERS.into_iter().any(has);
         let members = random.random_range(3..=4) + usize::from(contends);
-        let nodes = members + usize::from(has(Edge));
+        let nodes = members + usize::from(has(Edge) || has(OfflineEdge));
         let pause = |random: &mut StdRng| Duration::from_millis(random.random_range(500..8_000));
 
         let mut left = Duration::from_secs(args.seconds);
@@ -114,23 +155,15 @@ impl Plan {
         let (mut rounds, mut kinds) = (Vec::new(), Vec::new());
         while !left.is_zero() {
             if kinds.is_empty() {
-                kinds = [
-                    Kill,
-                    Freeze,
-                    Cut,
-                    Delay,
-                    PowerLoss,
-                    OneWay,
-                    Lag,
-                    LongPartition,
-                ]
-                .into_iter()
-                .filter(|kind| has(*kind))
-                .collect();
+                kinds = Feature::FAULTS
+                    .into_iter()
+                    .filter(|kind| has(*kind))
+                    .collect();
                 kinds.shuffle(&mut random);
             }
             let node = random.random_range(0..nodes);
             let other = (node + random.random_range(1..nodes)) % nodes;
+            let skew = |ahead: bool, ms: i64| Fault::Skew(node, if ahead { ms } else { -ms });
             let fault = kinds.pop().map(|kind| match (kind, random.random()) {
                 (Kill, _) => Fault::Kill(node),
                 (Freeze, _) => Fault::Freeze(node),
@@ -143,13 +176,21 @@ impl Plan {
                     Duration::from_millis(random.random_range(1_500..4_000)),
                 ),
                 (LongPartition, is_running) => Fault::LongPartition { node, is_running },
+                (SmallSkew, ahead) => skew(ahead, random.random_range(1_000..=4_000)),
+                (LargeSkew, ahead) => skew(ahead, *LARGE_SKEWS.choose(&mut random).unwrap()),
+                (Suspend, _) => Fault::Suspend(node),
+                (OfflineEdge, _) => Fault::OfflineEdge,
                 (_, true) => Fault::PowerLoss(node),
                 (_, false) => Fault::Blackout,
             });
             let (mut outage, calm) = (pause(&mut random), pause(&mut random));
-            if let Some(Fault::Lag(_, delay)) = fault {
+            match fault {
                 // Healing delivers all bytes at once, and with them the withdrawals of the delayed calls.
-                outage = outage.max(2 * delay);
+                Some(Fault::Lag(_, delay)) => outage = outage.max(2 * delay),
+                Some(Fault::Skew(..)) => outage += LEASE,
+                // The members delete the session meanwhile.
+                Some(Fault::OfflineEdge) => outage += LEASE + 3 * SHORT_GRACE,
+                _ => {}
             }
             left = left.saturating_sub(calm + fault.map_or(Duration::ZERO, |_| outage));
             rounds.push([

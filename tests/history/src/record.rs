@@ -27,6 +27,10 @@ pub(crate) enum Op {
     Delete,
     /// A conditional delete of this version.
     Unlock(Version),
+    /// Takes a lock or opens a session, with a TTL.
+    Acquire(String, Time),
+    /// A touch that gives this version a new TTL.
+    Renew(Version, Time),
     Purge,
     Get,
     ConfirmedGet,
@@ -57,6 +61,7 @@ impl Op {
         match self {
             Self::Put(value)
             | Self::ExpiringPut(value, _)
+            | Self::Acquire(value, _)
             | Self::EdgePut(value)
             | Self::Swap(_, value) => Some(value),
             _ => None,
@@ -112,7 +117,10 @@ impl fmt::Display for Call {
         write!(f, "#{request} n{node} {} {}", self.key, self.op)?;
         match &self.op {
             Op::Put(value) | Op::EdgePut(value) => write!(f, " {value}")?,
-            Op::ExpiringPut(value, ttl) => write!(f, " {value} for {}", seconds(*ttl))?,
+            Op::Renew(held, ttl) => write!(f, " {} for {}", version(held), seconds(*ttl))?,
+            Op::ExpiringPut(value, ttl) | Op::Acquire(value, ttl) => {
+                write!(f, " {value} for {}", seconds(*ttl))?
+            }
             Op::Swap(None, value) => write!(f, " absent to {value}")?,
             Op::Swap(Some(from), value) => write!(f, " {} to {value}", version(from))?,
             Op::Unlock(owner) => write!(f, " {}", version(owner))?,

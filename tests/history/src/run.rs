@@ -11,11 +11,11 @@ use harness::{Clock, Fleet, Links, Node, wait_for};
 use kvdb_client::api::InviteRequest;
 use kvdb_client::{Client, ClientError, Condition, Key, WriteOptions};
 
-use crate::Args;
 use crate::check::by_key;
-use crate::plan::{Fault, Feature, Plan, Step};
+use crate::plan::{Fault, Feature, Plan, SHORT_GRACE, Step};
 use crate::record::{Call, History, Op, Outage, Outcome, SECOND, Time};
 use crate::workload::{Workload, database, version};
+use crate::{Args, leases};
 
 const CLIENTS_PER_MEMBER: usize = 2;
 /// Calls may still fail for this long after every member has served one again: a watch reconnects once a second.
@@ -40,7 +40,8 @@ struct Run<'a> {
     fleet: Fleet,
     links: Option<Links>,
     disks: Vec<Disk>,
-    clocks: Vec<Clock>,
+    /// Each with the time that its node has spent suspended.
+    clocks: Vec<(Clock, Duration)>,
     clients: Vec<JoinHandle<()>>,
 }
 
@@ -55,15 +56,22 @@ pub(crate) fn run(args: &Args, plan: Plan) -> (History, Vec<String>) {
     if plan.has(Feature::Redis) || plan.has(Feature::Transactions) {
         fleet.nodes.iter_mut().for_each(harness::redis::enable);
     }
+    if plan.has(Feature::OfflineEdge) {
+        fleet = fleet.with(
+            "KVDB_EXPIRY_GRACE_SECONDS",
+            SHORT_GRACE.as_secs().to_string(),
+        );
+    }
     let link_faults = [
         Feature::Cut,
         Feature::Delay,
         Feature::OneWay,
         Feature::Lag,
         Feature::LongPartition,
+        Feature::OfflineEdge,
     ];
     let has_links = link_faults.into_iter().any(|fault| plan.has(fault));
-    let links = has_links.then(|| Links::install(&mut fleet));
+    let links = has_links.then(|| Links::install_by_process(&mut fleet));
     let disks = fleet
         .nodes
         .iter_mut()
@@ -73,8 +81,8 @@ pub(crate) fn run(args: &Args, plan: Plan) -> (History, Vec<String>) {
     let clocks = fleet
         .nodes
         .iter_mut()
-        .filter(|_| plan.has(Feature::LongPartition))
-        .map(Clock::of)
+        .filter(|_| Feature::CLOCK_FAULTS.iter().any(|it| plan.has(*it)))
+        .map(|node| (Clock::of(node), Duration::ZERO))
         .collect();
     let workload = Arc::new(Workload::new(plan));
     let mut run = Run {
@@ -187,11 +195,17 @@ impl Run<'_> {
         }
     }
 
-    fn inject(&mut self, fault: Fault, time: Duration) {
+    fn inject(&mut self, fault: Fault, mut time: Duration) {
         let (start, links) = (self.workload.now(), || self.links.as_ref().unwrap());
         match fault {
             Fault::Kill(node) => self.fleet[node].kill(),
             Fault::Freeze(node) => self.fleet[node].freeze(),
+            Fault::Skew(node, ms) => self.set_clock(node, ms),
+            Fault::Suspend(node) => self.suspend(node, std::mem::take(&mut time)),
+            Fault::OfflineEdge => {
+                let disconnect = || links().isolate(self.workload.plan.members);
+                leases::keep_session(&self.workload, std::mem::take(&mut time), disconnect);
+            }
             Fault::Cut(one, other) => {
                 links().cut(one, other);
                 links().cut(other, one);
@@ -213,6 +227,9 @@ impl Run<'_> {
             }
         }
         sleep(time);
+        if let Fault::Skew(node, _) = fault {
+            self.set_clock(node, 0);
+        }
         self.links.iter().for_each(Links::heal);
         for node in self.fleet.members() {
             if self.fleet[node].is_running() {
@@ -230,6 +247,22 @@ impl Run<'_> {
             .push(Outage { label, start, end });
     }
 
+    /// Sets a node's wall clock this far ahead of the run's time.
+    fn set_clock(&self, node: usize, error_ms: i64) {
+        let skipped = i64::try_from(self.workload.skipped() / 1_000).unwrap();
+        self.clocks[node].0.set_ahead(skipped + error_ms);
+    }
+
+    /// Leaves the node frozen.
+    fn suspend(&mut self, node: usize, time: Duration) {
+        self.fleet[node].freeze();
+        // The signal takes a moment, and the monotonic clock must not step back.
+        sleep(POLL_INTERVAL + time);
+        let (clock, suspended) = &mut self.clocks[node];
+        *suspended += time;
+        clock.hide(*suspended);
+    }
+
     fn lag(&self, node: usize, delay: Duration) {
         for to in self.fleet.members() {
             self.links.as_ref().unwrap().delay(node, to, delay);
@@ -243,9 +276,9 @@ impl Run<'_> {
         self.links.as_ref().unwrap().isolate(node);
         sleep(FAILOVER);
         self.fleet.nodes.iter_mut().for_each(Node::kill);
-        let ahead = self.workload.skip(LONG_PARTITION) / 1_000;
+        self.workload.skip(LONG_PARTITION);
         for at in self.fleet.members() {
-            self.clocks[at].set_ahead(ahead.try_into().unwrap());
+            self.set_clock(at, 0);
             if at != node || is_running {
                 self.spawn(at, &["up"]);
             }

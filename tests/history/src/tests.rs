@@ -45,6 +45,8 @@ fn parse(text: &str) -> History {
             "put" => Op::Put(value()),
             "ttl" => Op::ExpiringPut(value(), time(4)),
             "swap" => Op::Swap(version(words[4]), value()),
+            "acquire" => Op::Acquire(value(), time(4)),
+            "renew" => Op::Renew(version(words[5]).unwrap(), time(4)),
             "delete" => Op::Delete,
             "get" => Op::Get,
             "confirmed" => Op::ConfirmedGet,
@@ -56,7 +58,10 @@ fn parse(text: &str) -> History {
         history
             .watches
             .extend((op == Op::Event && history.watches.is_empty()).then_some(0));
-        let writes = matches!(words[2], "put" | "ttl" | "swap" | "delete");
+        let writes = matches!(
+            words[2],
+            "put" | "ttl" | "swap" | "delete" | "acquire" | "renew"
+        );
         let outcome = match words[words.len() - 1].split_at(1) {
             ("?", "") => Outcome::Unknown(String::new()),
             ("?", _) => Outcome::Unknown("the holders disagree on the decider".into()),
@@ -69,7 +74,12 @@ fn parse(text: &str) -> History {
         history.calls.push(Call {
             request,
             node: 0,
-            key: "/k".into(),
+            key: if text.contains("acquire") {
+                "/leases/k"
+            } else {
+                "/k"
+            }
+            .into(),
             op,
             outcome,
             start,
@@ -114,6 +124,21 @@ fn reads_must_observe_confirmed_writes() {
          0-9 fault; 1-2 delete; 3-4 put 1; 5-6 get => #1 [a late copy
          3-9 fault; 1-2 delete; 3-4 put 1; 5-6 get => #1 [FAILS
          0-9 fault; 1-2 put 1; 3-4 put 2; 5-6 get 1' => #2 [a late copy",
+    );
+}
+
+#[test]
+fn grants_must_be_exclusive_and_last_their_time() {
+    assert_reports(
+        "1-2 acquire 1 5000; 3-4 acquire 2 5000 !1; 4800-4900 acquire 3 5000 =>
+         1-2 acquire 1 5000; 4000-4001 acquire 2 5000 => that #1 still holds [FAILS
+         1-3 acquire 1 5000; 2-4 acquire 2 5000 => that #1 still holds [FAILS
+         1-7000 acquire 1 5000; 6000-6001 acquire 2 5000 =>
+         1-2 acquire 1 5000; 3000-3001 renew 2 5000 1; 7000-7001 acquire 3 5000 => that #2 still holds [FAILS
+         1-2 acquire 1 5000; 3000-3001 renew 2 5000 1 !x => value of #1 before its TTL has passed [FAILS
+         1-2 acquire 1 5000; 3000-6000 renew 2 5000 1 !x =>
+         1-3 acquire 1 5000; 2-4 get; 5-6 get 1 =>
+         1-2 acquire 1 5000; 3-4 renew 2 90000 1; 9000-9001 list => value of #2 before its TTL has passed [FAILS",
     );
 }
 

@@ -18,7 +18,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use crate::impatient::Impatient;
 use crate::plan::{Feature, Plan};
 use crate::record::{Call, History, Op, Outcome, SECOND, Time, Version};
-use crate::{redis, transactions};
+use crate::{leases, redis, transactions};
 
 /// Clients move to new keys after this many writes. That keeps each key's history short, and limits how long a write with an
 /// unknown outcome can excuse a lost one.
@@ -71,13 +71,17 @@ impl Workload {
     }
 
     pub(crate) fn now(&self) -> Time {
-        Time::try_from(self.began.elapsed().as_micros()).unwrap() + self.skipped.load(SeqCst)
+        Time::try_from(self.began.elapsed().as_micros()).unwrap() + self.skipped()
     }
 
-    /// Moves the time forward once all requests have ended, and returns the total so far.
-    pub(crate) fn skip(&self, time: Time) -> Time {
+    pub(crate) fn skipped(&self) -> Time {
+        self.skipped.load(SeqCst)
+    }
+
+    /// Moves the time forward once all requests have ended.
+    pub(crate) fn skip(&self, time: Time) {
         let _no_requests = self.requesting.write();
-        self.skipped.fetch_add(time, SeqCst) + time
+        self.skipped.fetch_add(time, SeqCst);
     }
 
     pub(crate) fn request(&self) -> u64 {
@@ -185,6 +189,7 @@ impl Workload {
             node,
             random: StdRng::seed_from_u64(seed),
         };
+        let mut contender = leases::Contender::default();
         let (moves, mut forward) = (kind == Feature::Transactions && node == 0, false);
         while !self.stopped.load(SeqCst) {
             let pause = client.random.random_range(0..if moves { 10 } else { 400 });
@@ -194,6 +199,7 @@ impl Workload {
                 _ if self.quiet.load(SeqCst) => {}
                 Feature::Bursts => client.burst(),
                 Feature::Locks => client.lock(),
+                Feature::Leases => contender.step(self, node, &mut client.random),
                 _ => {
                     forward = !forward;
                     let op = if moves { Op::Move(forward) } else { Op::Count };
@@ -354,7 +360,7 @@ fn fetch(
     }))
 }
 
-fn failure(error: &ClientError) -> Outcome {
+pub(crate) fn failure(error: &ClientError) -> Outcome {
     match &error.problem {
         Some(problem) if problem.code == Code::ConditionFailed => {
             let current = problem.current.as_ref().and_then(|dot| dot.as_str());
