@@ -11,10 +11,12 @@ use bytes::{Buf as _, Bytes};
 
 use crate::limits::{MAX_UINT, MAX_VALUE_BYTES};
 use crate::mutation::Defect;
+use crate::replica::handle_writes;
+use crate::write::Write;
 use crate::{
-    Author, Block, BlockError, Change, Clock, DatabaseId, Dot, Draft, Effect, Env, Input, Key,
-    LocalOp, LocalWrite, Op, PendingLimits, Replica, ReplicaId, ReplicaState, Token, VersionVector,
-    View, WriteOutcome, WriteRefusal,
+    Author, Block, BlockError, Change, Clock, DatabaseId, Dot, Draft, Effect, Env, Key, LocalOp,
+    LocalWrite, Op, PendingLimits, Replica, ReplicaId, ReplicaState, Token, VersionVector, View,
+    WriteOutcome, WriteRefusal,
 };
 
 /// The payload of one record. A larger proposal takes several.
@@ -180,6 +182,17 @@ impl Ballots {
         env: &mut Env<'_>,
         view: &V,
     ) -> Result<Option<Proposal>, V::Error> {
+        let writes: Vec<_> = writes.iter().cloned().map(Write::with_token).collect();
+        self.propose_writes(term, &writes, env, view)
+    }
+
+    pub(crate) fn propose_writes<V: View>(
+        &self,
+        term: &Term,
+        writes: &[(Token, Write)],
+        env: &mut Env<'_>,
+        view: &V,
+    ) -> Result<Option<Proposal>, V::Error> {
         let is_highest = self.highest().is_some_and(|(it, _)| it == term.ballot);
         if !is_highest && !crate::mutation::active(crate::Mutation::FleetAllDecide) {
             return Ok(None);
@@ -227,7 +240,7 @@ impl Ballots {
         &self,
         term: &Term,
         seq: u64,
-        writes: &[LocalWrite],
+        writes: &[(Token, Write)],
         env: &mut Env<'_>,
         view: &V,
     ) -> Result<(Vec<Block>, Vec<(Token, Result<WriteOutcome, WriteRefusal>)>), V::Error> {
@@ -240,14 +253,10 @@ impl Ballots {
         replica.go_on((term.author, seq));
         // The last block replaces the proposal with an empty one.
         let settle = term.op(Kind::Proposal, &[], Vec::new(), []);
-        let settle = LocalWrite {
-            token: SETTLES,
-            request: None,
-            ops: vec![LocalOp::new(settle.key, settle.change)],
-        };
-        let writes = writes.iter().cloned().chain([settle]).collect();
+        let settle = Write::from_local(vec![LocalOp::new(settle.key, settle.change)], None);
+        let writes = writes.iter().cloned().chain([(SETTLES, settle)]).collect();
         let mut turn = replica.begin();
-        replica.handle(Input::Write(writes), env, view, &mut turn)?;
+        handle_writes(&mut replica, writes, env, view, &mut turn)?;
         let (mut blocks, mut results) = (Vec::new(), Vec::new());
         for effect in turn.effects {
             match effect {

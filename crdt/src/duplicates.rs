@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::limits::REPEATED_WITHIN_MS;
 use crate::mutation::Defect;
 use crate::row::check;
+use crate::touch::Kind;
 use crate::{
     Answer, Block, Change, Dot, Key, Op, RequestId, RequestRecord, Sibling, Stamp, Turn, View,
 };
@@ -374,11 +375,11 @@ fn puts(block: &Block) -> impl Iterator<Item = (u32, &Op)> {
 }
 
 fn is_put(op: &Op) -> bool {
-    matches!(op.change, Change::Put { .. })
+    op.kind() == Kind::Put
 }
 
 fn is_delete(op: &Op) -> bool {
-    !is_put(op) && op.touch().is_none()
+    op.kind() == Kind::Delete
 }
 
 fn is_requested(block: &Block, op: u32) -> bool {

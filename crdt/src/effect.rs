@@ -2,7 +2,7 @@
 
 use thiserror::Error;
 
-use crate::block::{Block, BlockError, BlockHash, Change};
+use crate::block::{Block, BlockError, BlockHash};
 use crate::dot::Dot;
 use crate::input::{LocalOp, Token};
 use crate::key::Key;
@@ -10,6 +10,7 @@ use crate::limits::{
     MAX_BLOCK_BYTES, MAX_BLOCK_OPS, MAX_OP_SUPERSEDED, MAX_VALUE_BYTES, MAX_WRITER_SIBLINGS,
 };
 use crate::pending::Source;
+use crate::write::Write;
 
 /// One effect of a committed step.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -186,20 +187,7 @@ impl WriteRefusal {
     /// Checks a batch against the limits that do not depend on stored rows.
     #[must_use]
     pub fn of(ops: &[LocalOp]) -> Option<Self> {
-        if ops.len() > MAX_BLOCK_OPS {
-            return Some(Self::TooManyOps { ops: ops.len() });
-        }
-        ops.iter().find_map(|op| {
-            let bytes = match &op.change {
-                Change::Put { value, .. } => value.len(),
-                Change::Tombstone => 0,
-            };
-            if bytes > MAX_VALUE_BYTES {
-                return Some(Self::ValueTooLarge { bytes });
-            }
-            let dots = op.terms.as_ref()?.seen.as_ref()?.len();
-            (dots > MAX_OP_SUPERSEDED).then_some(Self::TooManySeen { dots })
-        })
+        Write::from_local(ops.to_vec(), None).exceeded_limit()
     }
 }
 

@@ -7,17 +7,18 @@ use crate::clock::WallTime;
 use crate::codec::block::{ANSWER_BYTES, ANSWER_OP_BYTES, EMPTY_BLOCK_BYTES, op_bytes};
 use crate::dot::{Dot, ReplicaId};
 use crate::effect::{OpOutcome, WriteRefusal};
-use crate::input::{LocalOp, LocalWrite, Token};
+use crate::input::Token;
 use crate::key::Key;
 use crate::limits::{
     MAX_BLOCK_BYTES, MAX_BLOCK_OPS, MAX_BLOCK_REQUESTS, MAX_OP_SUPERSEDED, MAX_UINT,
     MAX_WRITER_SIBLINGS,
 };
 use crate::mutation::{Defect, Mutation, active};
-use crate::row::Row;
+use crate::row::{Row, Sibling};
 use crate::step::Turn;
 use crate::store::View;
 use crate::touch::Touch;
+use crate::write::{Action, Origin, Write, WriteOp};
 
 /// Every replica reads and hashes touched values, so this fraction of their size counts toward the size of a block.
 const TOUCHED_BYTES_DIVISOR: usize = 16;
@@ -56,9 +57,9 @@ struct Joined {
 
 impl Joined {
     /// A surplus copy is removed for all writes that share its op. Only requests with the same kind of change can stand for each other.
-    fn may_share(&self, op: &LocalOp, asked: bool) -> bool {
-        let is_put = |change: &Change| *change != Change::Tombstone;
-        self.asked == asked && (!asked || is_put(&self.op.change) == is_put(&op.change))
+    fn may_share(&self, op: &WriteOp, asked: bool) -> bool {
+        let is_put = matches!(self.op.change, Change::Put { .. });
+        self.asked == asked && (!asked || is_put == op.action.value().is_some())
     }
 }
 
@@ -161,14 +162,13 @@ impl Group {
     /// writer `own`; `None` if that has not written anything yet.
     pub(crate) fn judge<V: View>(
         &self,
-        write: &LocalWrite,
-        is_attempt: bool,
+        write: &Write,
         own: Option<ReplicaId>,
         view: &V,
         turn: &mut Turn,
         now: WallTime,
     ) -> Result<Judged, V::Error> {
-        if let Some(refusal) = WriteRefusal::of(&write.ops) {
+        if let Some(refusal) = write.exceeded_limit() {
             return Ok(Judged::Refused(refusal));
         }
         // Where each key stands last; a single op, the common write, needs no such list.
@@ -181,7 +181,7 @@ impl Group {
         let (touches, changes): (Vec<_>, Vec<_>) = several
             .iter()
             .enumerate()
-            .partition(|(_, op)| op.touches().is_some());
+            .partition(|(_, op)| matches!(op.action, Action::Touch(_)));
         let last: BTreeMap<&Key, usize> = touches
             .into_iter()
             .chain(changes)
@@ -191,14 +191,14 @@ impl Group {
             ops: Vec::with_capacity(last.len().max(1)),
             outcomes: Vec::with_capacity(write.ops.len()),
             bytes: 0,
-            recorded: is_attempt
+            recorded: write.began().is_some()
                 && write.request.is_some()
                 && !Defect::AbsentDeleteUnrecorded.is_active(),
         };
         let mut added = 0;
         for (index, op) in write.ops.iter().enumerate() {
             let overridden = last.get(&op.key).is_some_and(|at| *at != index);
-            if overridden && op.terms.is_none() {
+            if overridden && op.is_blind() {
                 plan.outcomes.push(OpOutcome::Overridden);
                 continue;
             }
@@ -211,17 +211,17 @@ impl Group {
                 return Ok(verdict);
             }
             if overridden {
-                let touch = op
-                    .touches()
-                    .zip(last.get(&op.key).filter(|at| **at < index));
-                let outcome = touch.map_or(OpOutcome::Overridden, |(expiry, at)| {
-                    plan.touch(*at, expiry)
-                });
+                let outcome = match (&op.action, last.get(&op.key)) {
+                    (Action::Touch(new), Some(at)) if *at < index => {
+                        plan.touch(*at, new.expiry(now))
+                    }
+                    _ => OpOutcome::Overridden,
+                };
                 plan.outcomes.push(outcome);
                 continue;
             }
-            if let Some(expiry) = op.touches() {
-                let touch = touch(&op.key, expiry, row, now);
+            if let Action::Touch(lifetime) = op.action {
+                let touch = touch(&op.key, lifetime.expiry(now), row, now);
                 plan.outcomes.push(
                     touch
                         .as_ref()
@@ -238,8 +238,8 @@ impl Group {
                 return Ok(Judged::Closes);
             };
             plan.outcomes.push(outcome);
-            // A node with a slower clock still shows a value that has expired here.
-            let expired = is_attempt && mine.is_none() && !superseded.is_empty();
+            // In a fleet, a replica's touch could still revive a value that has expired here.
+            let expired = write.origin != Origin::Local && mine.is_none() && !superseded.is_empty();
             if outcome != OpOutcome::Absent || expired {
                 let kept = if kind == Kind::Seen {
                     kept(op, row, own, &superseded)
@@ -253,7 +253,7 @@ impl Group {
                 }
                 let op = Op {
                     key: op.key.clone(),
-                    change: op.change.clone(),
+                    change: change(op, row, &superseded, now),
                     superseded,
                     kept,
                 };
@@ -266,7 +266,7 @@ impl Group {
     }
 
     /// Whether there is room for a plan that adds so many keys.
-    fn fits(&self, write: &LocalWrite, mut plan: Plan, added: usize) -> Judged {
+    fn fits(&self, write: &Write, mut plan: Plan, added: usize) -> Judged {
         if plan.is_empty() {
             return Judged::Joins(plan);
         }
@@ -303,7 +303,7 @@ impl Group {
             .all(|it| matches!(it, OpOutcome::Absent | OpOutcome::Overridden));
         // The sizes of overridden ops stay counted: an upper bound is enough.
         self.bytes += plan.bytes;
-        if let Some(request) = request {
+        if let Some(request) = request.filter(|_| plan.recorded || !is_noop) {
             let ops = plan.ops.iter().filter(|_| !is_noop);
             self.answers
                 .insert(request, ops.map(|(_, op, _)| op.key.clone()).collect());
@@ -383,6 +383,25 @@ pub(crate) fn seen_all(row: &Row) -> Vec<Dot> {
     row.dots().skip(forgotten).take(MAX_OP_SUPERSEDED).collect()
 }
 
+/// The change of a put or delete that supersedes these siblings.
+fn change(op: &WriteOp, row: &Row, superseded: &[Dot], now: WallTime) -> Change {
+    let (value, expiry) = match &op.action {
+        Action::Put(value, lifetime) => (value.clone(), lifetime.expiry(now)),
+        Action::Update(value) => {
+            let counts = |it: &&Sibling| op.seen.is_some() || !it.is_expired(now);
+            let replaced = row
+                .siblings()
+                .iter()
+                .filter(counts)
+                .filter(|it| superseded.contains(&it.dot));
+            let longest = replaced.max_by_key(|it| it.expiry.map_or(u64::MAX, Expiry::unix_ms));
+            (value.clone(), longest.and_then(|it| it.expiry))
+        }
+        Action::Touch(_) | Action::Delete => return Change::Tombstone,
+    };
+    Change::Put { value, expiry }
+}
+
 /// A touch of the unexpired values, if there are any.
 fn touch(key: &Key, expiry: Option<Expiry>, row: &Row, now: WallTime) -> Option<Op> {
     let dots: Vec<Dot> = row
@@ -408,8 +427,8 @@ fn seen_among(row: &Row, named: &[Dot]) -> Vec<Dot> {
 }
 
 /// The writer's own values that a put is to stand beside.
-fn kept(op: &LocalOp, row: &Row, own: Option<ReplicaId>, superseded: &[Dot]) -> Vec<u64> {
-    if op.change == Change::Tombstone || active(Mutation::OwnForgotten) {
+fn kept(op: &WriteOp, row: &Row, own: Option<ReplicaId>, superseded: &[Dot]) -> Vec<u64> {
+    if op.action == Action::Delete || active(Mutation::OwnForgotten) {
         return Vec::new();
     }
     let stays = |dot: &Dot| Some(dot.replica) == own && !superseded.contains(dot);
@@ -417,39 +436,32 @@ fn kept(op: &LocalOp, row: &Row, own: Option<ReplicaId>, superseded: &[Dot]) -> 
 }
 
 /// What keeps an op from being decided together with the group, or at all.
-fn in_the_way(op: &LocalOp, row: &Row, mine: Option<&Joined>, now: WallTime) -> Option<Judged> {
+fn in_the_way(op: &WriteOp, row: &Row, mine: Option<&Joined>, now: WallTime) -> Option<Judged> {
     // The dot of what the group has at this key is not known before it is sealed.
-    if mine.is_some_and(|mine| mine.terms != Kind::Plain || op.terms.is_some()) {
+    if mine.is_some_and(|mine| mine.terms != Kind::Plain || !op.is_blind()) {
         return Some(Judged::Closes);
     }
-    let condition = op.condition()?;
-    let current = row.winner(now).map(|winner| winner.dot);
-    let refused = || {
-        Judged::Refused(WriteRefusal::Condition {
-            key: op.key.clone(),
-            current,
-        })
-    };
-    (!condition.holds(current) && !active(Mutation::ConditionIgnored)).then(refused)
+    let fails = !op.applies(row, now) && !active(Mutation::ConditionIgnored);
+    fails.then(|| Judged::Refused(op.refusal(row, now)))
 }
 
 /// What an op does and what it supersedes; `None` when that is for the next block to say.
 fn decide(
-    op: &LocalOp,
+    op: &WriteOp,
     row: &Row,
     mine: Option<&Joined>,
     now: WallTime,
 ) -> Option<(OpOutcome, Vec<Dot>, Kind)> {
-    let seen = op.terms.as_ref().and_then(|terms| terms.seen.as_deref());
+    let seen = op.seen.as_deref();
     let superseded = seen
         .filter(|_| !active(Mutation::SeenIgnored))
         .map_or_else(|| seen_all(row), |dots| seen_among(row, dots));
-    let kind = match (&op.terms, seen) {
-        (None, _) => Kind::Plain,
-        (Some(_), None) => Kind::Conditional,
-        (Some(_), Some(_)) => Kind::Seen,
+    let kind = match seen {
+        Some(_) => Kind::Seen,
+        None if op.is_blind() => Kind::Plain,
+        None => Kind::Conditional,
     };
-    if matches!(op.change, Change::Put { .. }) {
+    if op.action.value().is_some() {
         return Some((OpOutcome::Put, superseded, kind));
     }
     let present = match (seen, mine.map(|joined| &joined.op.change)) {

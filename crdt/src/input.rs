@@ -77,10 +77,6 @@ impl LocalOp {
             terms: None,
         }
     }
-
-    pub(crate) fn condition(&self) -> Option<Condition> {
-        self.terms.as_ref()?.condition
-    }
 }
 
 /// An op's precondition and the siblings that it replaces.

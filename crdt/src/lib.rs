@@ -33,11 +33,31 @@ pub mod step;
 pub mod store;
 pub mod testing;
 mod touch;
+mod write;
 
 /// Internals that kvdb's other crates use. They are no part of the API, and may change in any release.
 #[doc(hidden)]
 pub mod internal {
     pub use crate::records::{PINNED_REQUESTS, refusal_id};
+    pub use crate::replica::handle_writes;
+    pub use crate::write::{Action, IfExpiry, Lifetime, Origin, Write, WriteOp};
+
+    use crate::ballots::{Ballots, Proposal, Term};
+    use crate::{Env, Token, View};
+
+    /// As [`Ballots::propose`].
+    ///
+    /// # Errors
+    /// The view cannot be read.
+    pub fn propose<V: View>(
+        ballots: &Ballots,
+        term: &Term,
+        writes: &[(Token, Write)],
+        env: &mut Env<'_>,
+        view: &V,
+    ) -> Result<Option<Proposal>, V::Error> {
+        ballots.propose_writes(term, writes, env, view)
+    }
 }
 
 pub use backoff::Backoff;

@@ -6,9 +6,8 @@ use sha2::{Digest as _, Sha256};
 
 use crate::duplicates::Twin;
 use crate::mutation::{Mutation, active};
-use crate::{
-    Block, Condition, LocalOp, RequestId, RequestRecord, Stamp, Turn, VersionVector, View,
-};
+use crate::write::{IfExpiry, WriteOp};
+use crate::{Block, Condition, Expiry, RequestId, RequestRecord, Stamp, Turn, VersionVector, View};
 
 /// How many records a holder keeps from the moment that another holder fell behind, however many follow. The requests that the
 /// other holder may have committed too are among the first.
@@ -19,19 +18,22 @@ pub const PINNED_REQUESTS: u64 = 1 << 16;
 /// It differs from the request's own id, because a node of release 0.3.0 takes every record of that for a success. It covers the
 /// conditions, so that a caller may try the same id with others.
 #[must_use]
-pub fn refusal_id(request: RequestId, ops: &[LocalOp]) -> Option<RequestId> {
-    let conditions = ops.iter().filter_map(|op| Some((&op.key, op.condition()?)));
-    let mut conditions = conditions.peekable();
-    conditions.peek()?;
+pub fn refusal_id(request: RequestId, ops: &[WriteOp]) -> Option<RequestId> {
+    let mut conditional = ops.iter().filter(|op| op.is_conditional()).peekable();
+    conditional.peek()?;
     let mut hash = Sha256::new_with_prefix(b"kvdb/refusal/1").chain_update(request.0);
-    for (key, condition) in conditions {
-        let (replica, seq) = match condition {
-            Condition::IfAbsent => ([0; 16], 0),
-            Condition::IfMatch(dot) => (dot.replica.0, dot.seq),
+    for op in conditional {
+        let (replica, seq) = match op.condition {
+            None | Some(Condition::IfAbsent) => ([0; 16], 0),
+            Some(Condition::IfMatch(dot)) => (dot.replica.0, dot.seq),
         };
         // Keys contain no NUL.
-        for part in [key.as_bytes(), &[0], &replica, &seq.to_be_bytes()] {
+        for part in [op.key.as_bytes(), &[0], &replica, &seq.to_be_bytes()] {
             hash.update(part);
+        }
+        if let Some(IfExpiry(expiry)) = op.if_expiry {
+            hash.update([0]);
+            hash.update(expiry.map_or(0, Expiry::unix_ms).to_be_bytes());
         }
     }
     hash.finalize().first_chunk().copied().map(RequestId)

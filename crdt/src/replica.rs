@@ -11,7 +11,7 @@ use crate::duplicates::{Duplicates, Twin};
 use crate::effect::{Effect, OpOutcome, WriteOutcome, WriteRefusal};
 use crate::group::{Gathered, Group, Judged, seen_all};
 use crate::heads::Heads;
-use crate::input::{Input, LocalOp, LocalWrite, Token};
+use crate::input::{Input, Token};
 use crate::key::Key;
 use crate::limits::{MAX_CLOCK_DRIFT_MS, MAX_OP_SUPERSEDED, MAX_UINT, MIN_NAMED_NONCE_GAP_MS};
 use crate::mutation::{Defect, Mutation, active};
@@ -23,7 +23,8 @@ use crate::sign::Signer;
 use crate::snapshot::Joined;
 use crate::step::{Step, Turn};
 use crate::store::{Meta, ReplicaState, RequestRecord, SnapshotWrite, View, VvEntry, seqs};
-use crate::touch::ValueHashes;
+use crate::touch::{Kind, ValueHashes};
+use crate::write::{Action, Write, WriteOp};
 
 /// The replica's external dependencies: time, the node's key and randomness.
 pub struct Env<'a> {
@@ -139,7 +140,10 @@ impl Replica {
     ) -> Result<(), V::Error> {
         (self.now, self.public_key) = (env.now, env.signer.public_key());
         match input {
-            Input::Write(writes) => self.write(writes, env, view, turn)?,
+            Input::Write(writes) => {
+                let writes = writes.into_iter().map(Write::with_token).collect();
+                self.write(writes, env, view, turn)?;
+            }
             Input::Blocks { blocks, source } => {
                 blocks
                     .into_iter()
@@ -306,24 +310,22 @@ impl Replica {
 
     fn write<V: View>(
         &mut self,
-        writes: Vec<LocalWrite>,
+        writes: Vec<(Token, Write)>,
         env: &mut Env<'_>,
         view: &V,
         turn: &mut Turn,
     ) -> Result<(), V::Error> {
-        let keys = writes.iter().flat_map(|write| &write.ops).map(|op| &op.key);
+        let keys = writes.iter().flat_map(|it| &it.1.ops).map(|op| &op.key);
         // A retried or refused write needs no row. Any other repeats the lookup and reports the error.
         drop(turn.prefetch(view, keys.take(crate::limits::MAX_BLOCK_OPS)));
         let mut group = Group::default();
-        for mut write in writes {
-            let token = write.token;
-            let began = write.ops.last().and_then(LocalOp::attempted);
-            write.ops.pop_if(|_| began.is_some());
+        for (token, write) in writes {
+            let began = write.began();
             if let Some(request) = write.request {
                 if group.answers(&request) {
                     self.seal(&mut group, env, view, turn)?;
                 }
-                if let Some(effect) = self.answered(&write, request, view, turn)? {
+                if let Some(effect) = self.answered(token, &write, request, view, turn)? {
                     turn.effect(effect);
                     continue;
                 }
@@ -345,7 +347,7 @@ impl Replica {
             }
             let judged = loop {
                 let own = self.writer_id();
-                match group.judge(&write, began.is_some(), own, view, turn, env.now)? {
+                match group.judge(&write, own, view, turn, env.now)? {
                     Judged::Closes if !group.is_empty() => {
                         self.seal(&mut group, env, view, turn)?;
                     }
@@ -390,7 +392,8 @@ impl Replica {
     /// are merged: such a one is no answer yet, and none at all once that snapshot has been given up.
     fn answered<V: View>(
         &self,
-        write: &LocalWrite,
+        token: Token,
+        write: &Write,
         request: RequestId,
         view: &V,
         turn: &Turn,
@@ -399,11 +402,11 @@ impl Replica {
             return Ok(None);
         };
         if self.covers(&record.dot) {
-            return Ok(Some(repeated(write, &record)));
+            return Ok(Some(repeated(token, write, &record)));
         }
         let arriving = WriteRefusal::Arriving { dot: record.dot };
         Ok(view.staged()?.map(|_| Effect::Refused {
-            token: write.token,
+            token,
             refusal: arriving,
         }))
     }
@@ -543,10 +546,8 @@ impl Replica {
     }
 
     /// The time for the stamp of a write that is no attempt.
-    fn time_of(&self, write: &LocalWrite, now: WallTime) -> WallTime {
-        let removes_chosen = |op: &LocalOp| {
-            op.change == Change::Tombstone && op.terms.as_ref().is_some_and(|it| it.seen.is_some())
-        };
+    fn time_of(&self, write: &Write, now: WallTime) -> WallTime {
+        let removes_chosen = |op: &WriteOp| op.action == Action::Delete && op.seen.is_some();
         if write.ops.iter().all(|op| op.key.is_reserved()) {
             UNTIMED
         } else if write.request.is_none() && write.ops.iter().all(removes_chosen) {
@@ -971,7 +972,7 @@ impl Replica {
         for (at, op) in (0_u32..).zip(block.ops()) {
             let entry = turn.row(view, &op.key)?;
             let row = entry.change();
-            if let Some(touch) = op.touch() {
+            if let Kind::Touch(touch) = op.kind() {
                 for dot in &op.superseded {
                     if let Some((old, new)) =
                         row.touch(&op.key, dot, touch, |it| self.hashes.get(&op.key, it, view))?
@@ -1026,23 +1027,34 @@ impl Replica {
     }
 }
 
+/// As [`Replica::handle`] for [`Input::Write`].
+///
+/// # Errors
+/// The view cannot be read; the replica and the turn must then be dropped.
+pub fn handle_writes<V: View>(
+    replica: &mut Replica,
+    writes: Vec<(Token, Write)>,
+    env: &mut Env<'_>,
+    view: &V,
+    turn: &mut Turn,
+) -> Result<(), V::Error> {
+    (replica.now, replica.public_key) = (env.now, env.signer.public_key());
+    replica.write(writes, env, view, turn)?;
+    replica.take_back(env, view, turn)
+}
+
 /// The response to a request that was refused before. It names a condition that fails now, if there is one.
 fn refuse_again<V: View>(
-    write: &LocalWrite,
+    write: &Write,
     now: WallTime,
     view: &V,
     turn: &mut Turn,
 ) -> Result<Option<WriteRefusal>, V::Error> {
     let mut first = None;
-    for (key, condition) in write
-        .ops
-        .iter()
-        .filter_map(|op| Some((&op.key, op.condition()?)))
-    {
-        let current = turn.row(view, key)?.row.winner(now).map(|it| it.dot);
-        let key = key.clone();
-        let refusal = WriteRefusal::Condition { key, current };
-        if !condition.holds(current) {
+    for op in write.ops.iter().filter(|op| op.is_conditional()) {
+        let row = &turn.row(view, &op.key)?.row;
+        let refusal = op.refusal(row, now);
+        if !op.applies(row, now) {
             return Ok(Some(refusal));
         }
         first.get_or_insert(refusal);
@@ -1050,12 +1062,12 @@ fn refuse_again<V: View>(
     Ok(first)
 }
 
-fn repeated(write: &LocalWrite, record: &RequestRecord) -> Effect {
+fn repeated(token: Token, write: &Write, record: &RequestRecord) -> Effect {
     // A request without ops found nothing to delete.
     let dot = (!record.ops.is_empty()).then_some(record.dot);
     let ops = vec![dot.map_or(OpOutcome::Absent, |_| OpOutcome::Repeated); write.ops.len()];
     Effect::Written {
-        token: write.token,
+        token,
         outcome: WriteOutcome { dot, ops },
     }
 }

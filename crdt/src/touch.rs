@@ -1,7 +1,7 @@
-//! Touches, which change the expiry of values, and the other additions to ops.
+//! Touches, which change the expiry of values.
 //!
-//! [`Op`] and [`LocalOp`] cannot gain fields without breaking their users. The additions are therefore stored in combinations that
-//! are otherwise invalid, and only this module knows which.
+//! The released [`Op`] and [`LocalOp`] have no variant for them, and store them in combinations that are otherwise invalid. Only
+//! this module knows which: other code matches on [`Kind`], or works with [`crate::write`].
 
 use std::collections::BTreeMap;
 
@@ -62,7 +62,22 @@ impl Touch {
     }
 }
 
+/// What an op in a block does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Put,
+    Delete,
+    Touch(Touch),
+}
+
 impl Op {
+    pub(crate) fn kind(&self) -> Kind {
+        match self.change {
+            Change::Put { .. } => Kind::Put,
+            Change::Tombstone => self.touch().map_or(Kind::Delete, Kind::Touch),
+        }
+    }
+
     /// An op that applies a touch to the values with these dots.
     pub fn touching(key: Key, dots: Vec<Dot>, touch: Touch) -> Self {
         Self {

@@ -4,17 +4,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use crdt::internal::{Write, handle_writes};
 use crdt::limits::MAX_JOIN_ROWS;
 use crdt::mutation::{Mutation, active};
 use crdt::snapshot::{Purpose, SnapshotJoin};
 use crdt::{
     Author, Block, BlockHash, Changes, Committed, DatabaseId, Dot, Durability, Effect, Env, Input,
-    LocalOp, LocalWrite, Meta, PendingLimits, Replica, ReplicaId, RequestId, Signer, SnapshotWrite,
-    Source, Stamp, Step, Store, Token, Turn, VersionVector, View, WallTime,
+    LocalOp, Meta, PendingLimits, Replica, ReplicaId, RequestId, Signer, SnapshotWrite, Source,
+    Stamp, Step, Store, Token, Turn, VersionVector, View, WallTime,
 };
 
+use super::internal::Task;
 use super::join::Staging;
-use super::queue::has_request_id;
 use super::types::{Delivery, SnapshotOutcome, Truncated, WriteError, Written};
 use crate::limits::MAX_WRITERS_KEPT;
 
@@ -331,13 +332,17 @@ impl<S: Store> Engine<S> {
 
     /// Runs all work in one commit. With no work, applies part of any staged snapshot.
     pub fn turn(&mut self, works: Vec<Work>, env: &mut TurnEnv<'_>) -> TurnOutcome {
+        self.run(works.into_iter().map(Task::Work).collect(), env)
+    }
+
+    pub(super) fn run(&mut self, works: Vec<Task>, env: &mut TurnEnv<'_>) -> TurnOutcome {
         let mut outcome = TurnOutcome::default();
         if works.is_empty() {
             self.join_piece(env, &mut outcome);
             outcome.owes_sync = self.owes_sync;
             return outcome;
         }
-        if works.iter().any(has_request_id) {
+        if works.iter().any(Task::has_request_id) {
             self.awaited_commit = self.commits + 1;
         }
         let mut replies: Vec<Option<Reply>> = Vec::new();
@@ -409,29 +414,33 @@ impl<S: Store> Engine<S> {
     /// Groups work by database. Opens and freezes take effect immediately.
     fn sort(
         &mut self,
-        works: Vec<Work>,
+        works: Vec<Task>,
         outcome: &mut TurnOutcome,
         replies: &mut [Option<Reply>],
     ) -> Agenda {
         let mut jobs: BTreeMap<DatabaseId, Job> = BTreeMap::new();
         let mut syncs = Vec::new();
         let mut closing = Vec::new();
-        for (index, work) in works.into_iter().enumerate() {
+        for (index, task) in works.into_iter().enumerate() {
+            let mut add = |database, write, durability| {
+                let job = jobs.entry(database).or_default();
+                job.sync |= durability == Durability::Sync;
+                job.writes.push((Token(index as u64), write));
+            };
+            let work = match task {
+                Task::Work(work) => work,
+                Task::Write(database, write, durability) => {
+                    add(database, write, durability);
+                    continue;
+                }
+            };
             match work {
                 Work::Write {
                     database,
                     ops,
                     request,
                     durability,
-                } => {
-                    let job = jobs.entry(database).or_default();
-                    job.sync |= durability == Durability::Sync;
-                    job.writes.push(LocalWrite {
-                        token: Token(index as u64),
-                        request,
-                        ops,
-                    });
-                }
+                } => add(database, Write::from_local(ops, request), durability),
                 Work::Blocks {
                     database,
                     blocks,
@@ -761,7 +770,7 @@ struct Agenda {
 /// One database's work of a turn.
 #[derive(Debug, Default)]
 struct Job {
-    writes: Vec<LocalWrite>,
+    writes: Vec<(Token, Write)>,
     deliveries: Vec<Incoming>,
     stages: Vec<(usize, SnapshotWrite)>,
     /// Token, last revision, most blocks.
@@ -790,11 +799,7 @@ struct Part {
 
 impl Part {
     fn of(job: &Job) -> Self {
-        let writes = job
-            .writes
-            .iter()
-            .map(|write| index_of(write.token))
-            .collect();
+        let writes = job.writes.iter().map(|write| index_of(write.0)).collect();
         let truncations = job
             .truncations
             .iter()
@@ -834,7 +839,7 @@ impl Part {
             random: &mut *env.random,
         };
         if !job.writes.is_empty() {
-            replica.handle(Input::Write(job.writes), &mut env, view, turn)?;
+            handle_writes(replica, job.writes, &mut env, view, turn)?;
         }
         for (incoming, (_, effects)) in job.deliveries.into_iter().zip(&mut self.deliveries) {
             let Incoming { blocks, source, .. } = incoming;

@@ -3,6 +3,8 @@
 pub mod events;
 pub mod growth;
 pub mod history;
+#[doc(hidden)]
+pub mod internal;
 mod join;
 pub mod machine;
 pub mod queue;

@@ -2,8 +2,10 @@
 
 use std::collections::VecDeque;
 
-use crdt::{Change, LocalOp, SnapshotWrite};
+use bytes::Bytes;
+use crdt::{Change, Dot, Key, LocalOp, SnapshotWrite};
 
+use super::internal::Task;
 use super::machine::Work;
 use crate::limits::{
     MAX_INBOX_BYTES, MAX_RECEIVED_INBOX_BYTES, MAX_TURN_BYTES, MAX_TURN_RECEIVED_BYTES,
@@ -14,8 +16,8 @@ use crate::limits::{
 /// turn takes some received work. Neither starves, and a flood of blocks delays a local write by one short turn.
 #[derive(Debug)]
 pub struct WorkQueue<T> {
-    own: VecDeque<(Work, usize, T)>,
-    received: VecDeque<(Work, usize, T)>,
+    own: VecDeque<(Task, usize, T)>,
+    received: VecDeque<(Task, usize, T)>,
 }
 
 impl<T> Default for WorkQueue<T> {
@@ -30,7 +32,11 @@ impl<T> Default for WorkQueue<T> {
 impl<T> WorkQueue<T> {
     /// Enqueues work of the given size; see [`work_bytes`].
     pub fn push(&mut self, work: Work, bytes: usize, sender: T) {
-        let queue = if is_received(&work) {
+        self.push_task(work.into(), bytes, sender);
+    }
+
+    pub(super) fn push_task(&mut self, work: Task, bytes: usize, sender: T) {
+        let queue = if work.is_received() {
             &mut self.received
         } else {
             &mut self.own
@@ -51,6 +57,15 @@ impl<T> WorkQueue<T> {
 
     /// The next turn's work, within the limits of a turn.
     pub fn take(&mut self) -> (Vec<Work>, Vec<T>) {
+        let (tasks, senders) = self.take_tasks();
+        let work = |(task, sender)| match task {
+            Task::Work(work) => Some((work, sender)),
+            Task::Write(..) => None,
+        };
+        tasks.into_iter().zip(senders).filter_map(work).unzip()
+    }
+
+    pub(super) fn take_tasks(&mut self) -> (Vec<Task>, Vec<T>) {
         let room = (self.own.len() + self.received.len()).min(MAX_TURN_WORKS);
         let (mut works, mut senders) = (Vec::with_capacity(room), Vec::with_capacity(room));
         for (queue, limit) in [
@@ -65,7 +80,7 @@ impl<T> WorkQueue<T> {
                 bytes += size;
                 count += 1;
                 // A turn opens first and closes last: what comes after a close belongs to the next.
-                let last = matches!(work, Work::Close(_));
+                let last = matches!(work, Task::Work(Work::Close(_)));
                 works.push(work);
                 senders.push(sender);
                 if last {
@@ -109,7 +124,7 @@ pub fn inbox_room(received: bool) -> usize {
 /// The bytes of a piece of work.
 pub fn work_bytes(work: &Work) -> usize {
     match work {
-        Work::Write { ops, .. } => ops.iter().map(op_bytes).sum(),
+        Work::Write { ops, .. } => ops.iter().map(local_op_bytes).sum(),
         Work::Blocks { blocks, .. } => blocks.iter().map(|block| block.bytes().len()).sum(),
         Work::Stage {
             write: SnapshotWrite::Chunk { bytes, .. },
@@ -131,17 +146,17 @@ pub fn inbox_cost(bytes: usize) -> usize {
     (bytes + WORK_OVERHEAD_BYTES).min(MAX_RECEIVED_INBOX_BYTES)
 }
 
-fn op_bytes(op: &LocalOp) -> usize {
+fn local_op_bytes(op: &LocalOp) -> usize {
     let value = match &op.change {
-        Change::Put { value, .. } => value.len(),
-        Change::Tombstone => 0,
+        Change::Put { value, .. } => Some(value),
+        Change::Tombstone => None,
     };
-    let seen = op
-        .terms
-        .as_ref()
-        .and_then(|terms| terms.seen.as_ref())
-        .map_or(0, |dots| size_of_val(dots.as_slice()));
-    op.key.as_bytes().len() + value + seen + 64
+    let seen = op.terms.as_ref().and_then(|terms| terms.seen.as_deref());
+    op_bytes(&op.key, value, seen)
+}
+
+pub(super) fn op_bytes(key: &Key, value: Option<&Bytes>, seen: Option<&[Dot]>) -> usize {
+    key.as_bytes().len() + value.map_or(0, Bytes::len) + seen.map_or(0, size_of_val) + 64
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crdt::internal::refusal_id;
+use crdt::internal::{self, Write};
 use crdt::{DatabaseId, Dot, RequestId, WriteSet};
 use hoarder_proto::Durability;
 use hoarder_proto::registry::{Registry, registry_id};
@@ -14,6 +14,10 @@ use hoarder_proto::wire::Code;
 use super::super::{Check, Model, Verdict};
 use crate::fleet::{Asked, FleetObservation};
 use crate::observe::{NodeId, Observation, WorldView};
+
+fn refusal_id(request: RequestId, ops: &[crdt::LocalOp]) -> Option<RequestId> {
+    internal::refusal_id(request, &Write::from_local(ops.to_vec(), None).ops)
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Once {
