@@ -2,7 +2,7 @@
 //!
 //! **The rule.** Of a request's copies, the one with the highest rank (stamp, then dot) counts, and the others are surplus. A
 //! write that replaces or deletes any copy also means the one that counts, if it outranks that copy or is a delete that the copy
-//! has not seen. The copy may have seen any write that was itself retried.
+//! has not seen. The copy may have seen any write that was itself retried. A touch of any copy also means the one that counts.
 //!
 //! Ranks have no cycles, so replicas that know different blocks never remove all values of a key between them.
 //! `crdt/tests/retries.rs` is the model.
@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::limits::REPEATED_WITHIN_MS;
 use crate::mutation::Defect;
 use crate::row::check;
-use crate::touch::Kind;
+use crate::touch::{Kind, Touch};
 use crate::{
     Answer, Block, Change, Dot, Key, Op, RequestId, RequestRecord, Sibling, Stamp, Turn, View,
 };
@@ -66,6 +66,8 @@ struct Trace {
     retried: BTreeSet<Rank>,
     /// Copies that count, and that lost an alias to a retried write. Their aliases prove nothing, so rank alone decides.
     orphans: BTreeSet<Rank>,
+    /// Surplus copies, each with a higher one.
+    surplus: BTreeMap<Dot, Dot>,
     age: u64,
 }
 
@@ -78,6 +80,8 @@ pub(crate) struct Duplicates {
     unresolved: BTreeSet<Dot>,
     /// Copies that count, but whose lower copy is gone without a successor. They go too, unless the log shows them to be orphans.
     doubtful: Vec<(Key, Rank)>,
+    /// Touches of surplus copies.
+    touches: Vec<(Key, Dot, Touch)>,
 }
 
 /// Evicts the lowest rank from a full set.
@@ -155,7 +159,7 @@ impl Duplicates {
                 continue;
             };
             if let Some(top) = others.iter().max().filter(|top| **top > rank) {
-                self.yield_to(&op.key, rank.1, *top, turn);
+                self.yield_to(&op.key, rank.1, *top, view, turn)?;
                 self.unresolved.insert(rank.1);
                 continue;
             }
@@ -192,11 +196,11 @@ impl Duplicates {
         }
         let top = others.iter().fold(copy, |top, other| top.max(*other));
         if top != copy {
-            self.yield_to(key, copy.1, top, turn);
+            self.yield_to(key, copy.1, top, view, turn)?;
         }
         for lower in others.iter().filter(|it| **it < copy) {
             if alive.contains(lower) {
-                self.yield_to(key, lower.1, top, turn);
+                self.yield_to(key, lower.1, top, view, turn)?;
                 continue;
             }
             // The lower copy was superseded. Stamps rise along such a chain, so it ends in a delete or in a value above it.
@@ -272,6 +276,14 @@ impl Duplicates {
             let Some(trace) = self.traces.get(&op.key) else {
                 continue;
             };
+            if let Kind::Touch(touch) = op.kind() {
+                let copies = op
+                    .superseded
+                    .iter()
+                    .filter(|it| trace.surplus.contains_key(it));
+                self.touches
+                    .extend(copies.map(|it| (op.key.clone(), *it, touch)));
+            }
             // Expiry and this module delete without a request.
             if !(is_put(op) || is_delete(op) && is_requested(block, at)) {
                 continue;
@@ -300,9 +312,49 @@ impl Duplicates {
     }
 
     /// Removes a surplus copy, which becomes an alias of the copy that counts.
-    fn yield_to(&mut self, key: &Key, surplus: Dot, top: Rank, turn: &mut Turn) {
+    fn yield_to<V: View>(
+        &mut self,
+        key: &Key,
+        surplus: Dot,
+        top: Rank,
+        view: &V,
+        turn: &mut Turn,
+    ) -> Result<(), V::Error> {
+        let touch = turn
+            .row(view, key)?
+            .row
+            .touch_of(&surplus)
+            .filter(|it| it.generation > 0);
+        self.touches
+            .extend(touch.map(|it| (key.clone(), surplus, it)));
         remove(key, surplus, turn);
         self.alias(key, surplus, top);
+        let copies = &mut self.trace(key).surplus;
+        if copies.len() >= MAX_TRACED {
+            copies.pop_first();
+        }
+        copies.insert(surplus, top.1);
+        Ok(())
+    }
+
+    /// The next op that gives the touch of a surplus copy to the copy that counts. Merge it before asking again.
+    pub(crate) fn next_touch<V: View>(
+        &mut self,
+        view: &V,
+        turn: &mut Turn,
+    ) -> Result<Option<Op>, V::Error> {
+        while let Some((key, surplus, touch)) = self.touches.pop() {
+            let higher = |dot: &Dot| self.traces.get(&key)?.surplus.get(dot).copied();
+            let top = std::iter::successors(higher(&surplus), higher)
+                .take(MAX_TRACED)
+                .last();
+            let row = &turn.row(view, &key)?.row;
+            if let Some(top) = top.filter(|top| row.touch_of(top).is_some_and(|it| touch.beats(it)))
+            {
+                return Ok(Some(Op::touching(key, vec![top], touch)));
+            }
+        }
+        Ok(None)
     }
 
     /// Makes a put, and the aliases that it has itself, aliases of `copy`.

@@ -512,6 +512,12 @@ impl Replica {
         turn: &mut Turn,
     ) -> Result<(), V::Error> {
         self.duplicates.replay(view, turn)?;
+        while let Some(touch) = self.duplicates.next_touch(view, turn)? {
+            let draft = self.draft(vec![touch], Vec::new(), self.upkeep_time(env.now), env);
+            if let Ok(block) = Block::seal(draft, env.signer) {
+                self.merge_local(block, view, turn)?;
+            }
+        }
         while !turn.repeated.is_empty() {
             let mut ops = Vec::new();
             while ops.len() < MAX_TAKEN_BACK

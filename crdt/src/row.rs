@@ -112,6 +112,13 @@ impl Row {
         self.generations.get(dot).copied().unwrap_or(0)
     }
 
+    /// A sibling's expiry and generation.
+    pub(crate) fn touch_of(&self, dot: &Dot) -> Option<Touch> {
+        let expiry = self.siblings.iter().find(|it| it.dot == *dot)?.expiry;
+        let generation = self.generation(dot);
+        Some(Touch { generation, expiry })
+    }
+
     /// Whether any sibling was touched.
     #[must_use]
     pub fn is_touched(&self) -> bool {

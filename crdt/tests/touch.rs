@@ -162,3 +162,31 @@ fn batch_that_touches_too_many_bytes_is_refused() {
     ));
     assert!(node.batch(touches[..60].to_vec()).dot.is_some());
 }
+
+#[test]
+fn touch_of_a_surplus_copy_passes_to_the_copy_that_counts() {
+    for arrives_late in [false, true] {
+        let [mut lower, mut higher, mut third] = [1, 2, 3].map(Node::new);
+        higher.now = WallTime(lower.now.0 + 3_000);
+        for node in [&mut lower, &mut higher] {
+            node.group(vec![(
+                Some(RequestId([1; 16])),
+                vec![put_until("/k", "v", FAR)],
+            )]);
+        }
+        third.pull(&lower);
+        third.batch(vec![touch("/k", 0)]);
+        for from in if arrives_late {
+            [&higher, &third]
+        } else {
+            [&third, &higher]
+        } {
+            lower.pull(from);
+        }
+        higher.pull(&third);
+        for node in [&lower, &higher] {
+            assert_eq!(expiries(node), [None]);
+            node.check();
+        }
+    }
+}
