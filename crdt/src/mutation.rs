@@ -145,6 +145,8 @@ mutations! {
     RefusalUnrecorded "refusal-unrecorded" "A failed condition leaves no request record."
     RecordsUnheld "records-unheld" "Request records are discarded although a holder is absent."
     CopiesByValue "copies-by-value" "The second copy of a request is removed if no sibling has its value."
+    SmallSkewKept "fleet-small-skew-kept" "A member uses its own clock if that is within 5 s of the fleet's time."
+    ReplicasUnawaited "expiry-replicas-unawaited" "A holder deletes expired values while an edge replica is offline."
 }
 
 #[cfg(not(feature = "mutations"))]

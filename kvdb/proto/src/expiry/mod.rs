@@ -5,6 +5,7 @@
 //! deletion by two nodes is harmless.
 
 mod gaps;
+mod replicas;
 mod requests;
 mod schedule;
 
@@ -25,8 +26,9 @@ pub use schedule::{CleanupAction, CleanupMachine, CleanupOptions, Scan, Scanned}
 #[doc(hidden)]
 pub mod internal {
     pub use super::gaps::{Gaps, IndexBound};
+    pub use super::replicas::writable_replicas;
     pub use super::requests::awaited;
-    pub use super::schedule::scan;
+    pub use super::schedule::{replicas_consulted, scan};
 }
 
 /// Whether this node is responsible for deleting a database's expired values. One of the connected nodes that have it open

@@ -6,6 +6,7 @@ use std::time::Duration;
 use crdt::mutation::Defect;
 use crdt::{DatabaseId, Durability, Expiry, LocalOp, Stamp, VersionVector, View, WallTime};
 
+use super::replicas::ReplicaProgress;
 use super::{Due, Rest, cutoff, due, is_mine, requests};
 use crate::limits::{
     MAX_REQUESTS, REQUEST_RETENTION, UPKEEP_INTERVAL, UPKEEP_PAUSE, UPKEEP_REQUESTS,
@@ -119,6 +120,15 @@ pub fn scan<V: View>(
     })
 }
 
+/// Completes [`CleanupAction::Consult`] for the [writable replicas](super::internal::writable_replicas). Each has its current time
+/// if it responds and this node has all its blocks.
+pub fn replicas_consulted(machine: &mut CleanupMachine, replicas: Vec<(PeerId, Option<WallTime>)>) {
+    if let Some(visit) = machine.pass.as_mut().and_then(VecDeque::front_mut) {
+        let now = visit.horizon.unwrap_or_default();
+        visit.released = machine.replicas.update(visit.database, replicas, now);
+    }
+}
+
 /// A database in the current pass.
 #[derive(Debug)]
 struct Visit {
@@ -127,6 +137,8 @@ struct Visit {
     responsible: bool,
     /// The time that the other nodes have confirmed; `None` until they are consulted.
     horizon: Option<WallTime>,
+    /// Values that expired later are kept for edge replicas.
+    released: WallTime,
     /// The unfinished work of the last scan.
     scanned: Option<Scanned>,
 }
@@ -139,6 +151,7 @@ pub struct CleanupMachine {
     /// The rest of the current pass, or `None` between passes.
     pass: Option<VecDeque<Visit>>,
     idle: BTreeMap<DatabaseId, Rest>,
+    replicas: ReplicaProgress,
 }
 
 impl CleanupMachine {
@@ -149,6 +162,7 @@ impl CleanupMachine {
             options,
             pass: Some(VecDeque::new()),
             idle: BTreeMap::new(),
+            replicas: ReplicaProgress::default(),
         }
     }
 
@@ -226,6 +240,7 @@ impl CleanupMachine {
         network: &impl NetworkView,
         now: WallTime,
     ) -> VecDeque<Visit> {
+        self.replicas.retain(|database| open.contains_key(database));
         self.idle.retain(|database, rest| {
             open.get(database)
                 .is_some_and(|revision| rest.goes_on(*revision, now))
@@ -253,6 +268,7 @@ impl CleanupMachine {
                     copies.remove(&database).unwrap_or_default(),
                 ),
             horizon: None,
+            released: WallTime(u64::MAX),
             scanned: None,
         };
         open.into_iter().map(visit).collect()
@@ -273,7 +289,11 @@ impl CleanupMachine {
             let retention = u64::try_from(retention.as_millis()).unwrap_or(u64::MAX);
             // Edge replicas never delete for the fleet. Their reads hide the values until the holders' deletes arrive.
             let confirmed = visit.horizon.map_or(now, |horizon| horizon.min(now));
-            let horizon = if is_full { confirmed } else { WallTime(0) };
+            let horizon = if is_full {
+                confirmed.min(visit.released)
+            } else {
+                WallTime(0)
+            };
             return Some(CleanupAction::Scan(Scan {
                 database: visit.database,
                 responsible: visit.responsible,

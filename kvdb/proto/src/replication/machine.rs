@@ -613,6 +613,14 @@ impl<R> NetMachine<R> {
         peers.chain(own).collect()
     }
 
+    pub(crate) fn durable_of(
+        &self,
+        peer: &PeerId,
+        database: &DatabaseId,
+    ) -> Option<&VersionVector> {
+        self.sync.durable(peer, database)
+    }
+
     /// The known peers' durable version vectors; see [`SyncMachine::holders`].
     #[must_use]
     pub fn holders(&self, database: &DatabaseId) -> BTreeMap<PeerId, VersionVector> {

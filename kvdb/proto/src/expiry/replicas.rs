@@ -1,0 +1,104 @@
+//! Keeps expired values for edge replicas, which may have touched them while offline.
+//!
+//! **The rule.** A holder deletes an expired value only once it has what every writable replica wrote until that expiry. The value
+//! is hidden meanwhile, and any put or delete of its key replaces it, so a late touch revives only a value that nobody replaced.
+
+use std::collections::BTreeMap;
+
+use crdt::mutation::Defect;
+use crdt::{DatabaseId, VersionVector, WallTime};
+
+use crate::PeerId;
+use crate::replication::machine::NetMachine;
+
+/// The longest time that an expired value is kept for a replica: 30 days.
+const MAX_HOLD_MS: u64 = 30 * 86_400_000;
+
+/// The replicas that may touch a database's values, with the version vectors of those that are syncing it.
+pub fn writable_replicas<R>(
+    net: &NetMachine<R>,
+    database: DatabaseId,
+) -> Vec<(PeerId, Option<VersionVector>)> {
+    let replicas = net.access().replicas_of(database);
+    let writable = replicas.filter(|peer| net.access().may_write(peer, &database));
+    writable
+        .map(|peer| (peer, net.durable_of(&peer, &database).cloned()))
+        .collect()
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct Progress {
+    /// This node has what the replica wrote until this time.
+    merged: WallTime,
+    /// The replica's time at the last contact. Its version vector may have been older, so this counts from the next contact.
+    reported: WallTime,
+}
+
+/// How far this node has caught up with each replica. A restart forgets it, which only delays deletions.
+#[derive(Debug, Default)]
+pub(super) struct ReplicaProgress(BTreeMap<DatabaseId, BTreeMap<PeerId, Progress>>);
+
+impl ReplicaProgress {
+    /// Records the time of each writable replica of a database; `None` if it did not respond, or has blocks that this node lacks.
+    /// Returns the time until which expired values may be deleted.
+    pub(super) fn update(
+        &mut self,
+        database: DatabaseId,
+        replicas: Vec<(PeerId, Option<WallTime>)>,
+        now: WallTime,
+    ) -> WallTime {
+        let (old, mut horizon) = (self.0.remove(&database).unwrap_or_default(), now);
+        for (peer, time) in replicas {
+            let mut progress = old.get(&peer).copied().unwrap_or_default();
+            let previous =
+                std::mem::replace(&mut progress.reported, time.unwrap_or_default().min(now));
+            progress.merged = progress.merged.max(previous.min(progress.reported));
+            horizon = horizon.min(progress.merged);
+            self.0.entry(database).or_default().insert(peer, progress);
+        }
+        let hold = if Defect::ReplicasUnawaited.is_active() {
+            0
+        } else {
+            MAX_HOLD_MS
+        };
+        horizon.max(WallTime(now.0.saturating_sub(hold)))
+    }
+
+    pub(super) fn retain(&mut self, is_open: impl Fn(&DatabaseId) -> bool) {
+        self.0.retain(|database, _| is_open(database));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn deletion_waits_for_every_replica_up_to_the_limit() {
+        let (mut progress, peers) = (
+            ReplicaProgress::default(),
+            [PeerId::random(), PeerId::random()],
+        );
+        let mut horizon = |now, online: &[bool]| {
+            let now = WallTime(now);
+            let times = online.iter().map(|it| it.then_some(now));
+            progress
+                .update(
+                    DatabaseId([0; 32]),
+                    peers.into_iter().zip(times).collect(),
+                    now,
+                )
+                .0
+        };
+        assert_eq!(horizon(10, &[true, false]), 0);
+        assert_eq!(horizon(20, &[true, false]), 0);
+        assert_eq!(horizon(30, &[false, true]), 0);
+        assert_eq!(
+            horizon(40, &[false, true]),
+            10,
+            "they need not be online together"
+        );
+        assert_eq!(horizon(MAX_HOLD_MS + 50, &[false, true]), 50);
+        assert_eq!(horizon(MAX_HOLD_MS + 60, &[]), MAX_HOLD_MS + 60);
+    }
+}
