@@ -86,8 +86,7 @@ pub(crate) struct Counters {
     /// Cached default durabilities, cleared whenever the registry changes.
     pub(crate) durabilities: parking_lot::RwLock<BTreeMap<crdt::DatabaseName, crate::Durability>>,
     pub(crate) access: tokio::sync::watch::Sender<AccessRecords>,
-    /// Whether the time is known well enough to compute an expiry.
-    pub(crate) knows_time: tokio::sync::watch::Sender<bool>,
+    pub(crate) clock: kvdb::internal::Clock,
 }
 
 /// Starts the driver. Returns its command queue and a future that resolves when it ends.
@@ -118,7 +117,7 @@ pub(crate) async fn start(
     let (started, limit) = (now(), options.max_open_databases);
     let mut controller = new_controller(&node, &state, options);
     controller.import_with(imports.settings);
-    controller.enable_format_2();
+    hoarder_proto::internal::enable_expiry_level(&mut controller);
     if state.draining {
         // An empty controller has no actions yet.
         controller.handle(Input::Drain(true), Moment::ZERO);
@@ -161,14 +160,12 @@ pub(crate) async fn start(
         declined: 0,
         is_member: true,
     };
+    driver.counters.clock.doubt(None);
     driver.observe_clock();
     driver.drive().await;
     driver.publish_access_records(synced);
     driver.spawn_access_tasks();
-    kvdb::task::spawn(async {
-        Box::pin(driver.run(asked, happened)).await;
-        kvdb::clock::set_reference(None);
-    });
+    kvdb::task::spawn(Box::pin(driver.run(asked, happened)));
     Ok((commands, async move { ended.closed().await }.boxed()))
 }
 
@@ -398,12 +395,13 @@ impl Driver {
     /// Performs the member's actions until it is idle.
     async fn drive(&mut self) {
         loop {
-            let actions = self.member.poll(self.now());
+            let polled = self.now();
+            let actions = self.member.poll(polled);
             if actions.is_empty() {
                 break;
             }
             for action in actions {
-                self.perform(action).await;
+                self.perform(action, polled).await;
             }
         }
         let (open, closed) = self.member.open_databases();
@@ -411,7 +409,18 @@ impl Driver {
         self.counters.closed.store(closed, Relaxed);
     }
 
-    async fn perform(&mut self, action: Action<Database>) {
+    /// Gives the node the time as of `polled`. The process may have been paused since.
+    fn set_time(&self, time: hoarder_proto::controller::FleetTime, polled: Moment) {
+        let late = u64::try_from(self.now().saturating_sub(polled).as_millis()).unwrap_or(0);
+        let current = time.reference.map(|it| crdt::WallTime(it.0 + late));
+        if time.is_disputed {
+            self.counters.clock.doubt(current);
+        } else {
+            self.counters.clock.set(current);
+        }
+    }
+
+    async fn perform(&mut self, action: Action<Database>, polled: Moment) {
         let (node, events) = (&self.node, &self.events);
         match action {
             Action::Publish(heartbeat) => self.links.all(&Frame::Beat(heartbeat)),
@@ -462,10 +471,7 @@ impl Driver {
                 store::commit(handle, group, began, events.clone());
             }
             Action::Agree(handle, task) => store::agree(handle, task, events.clone()),
-            Action::SetTime(time) => {
-                kvdb::clock::set_reference(time.reference);
-                self.counters.knows_time.send_replace(!time.is_disputed);
-            }
+            Action::SetTime(time) => self.set_time(time, polled),
             Action::Read(handle, call, payload) => {
                 store::read(handle, call, payload, events.clone());
             }

@@ -13,6 +13,7 @@ mod calls;
 pub(crate) mod demand;
 pub(crate) mod health;
 mod invitations;
+mod older_members;
 pub(crate) mod reads;
 mod recovery;
 mod replicas;

@@ -38,6 +38,7 @@ mod types;
 #[doc(hidden)]
 pub mod internal {
     pub use crate::read::snapshot::list_keys;
+    pub use hoarder_proto::internal::has_expiry_level;
 }
 
 pub use app::{Builder, Change, Database, Error, ErrorKind, Kvdb, Stream};

@@ -1,10 +1,11 @@
 //! Builders for write operations and atomic batches.
 
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use bytes::Bytes;
-use crdt::limits::MAX_UINT;
-use crdt::{Change, Condition, Dot, Durability, Expiry, Key, LocalOp, RequestId, Terms};
+use crdt::internal::{Action, IfExpiry, Lifetime, Write, WriteOp};
+use crdt::{Condition, Dot, Durability, Expiry, Key, LocalOp, RequestId};
 
 use crate::clock::wall_time;
 
@@ -17,52 +18,59 @@ use crate::clock::wall_time;
 /// # Ok::<(), kvdb::KeyError>(())
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Op(LocalOp);
+pub struct Op(WriteOp);
 
 impl Op {
     /// Puts a value.
     #[must_use]
     pub fn put(key: Key, value: impl Into<Bytes>) -> Self {
-        Self::expiring(key, value.into(), None)
+        Self::new(key, Action::Put(value.into(), Lifetime::Forever))
     }
 
-    /// Puts a value with an expiry time. Each reader hides it from that time by its own clock; it is deleted later.
+    /// Puts a value with an expiry time. It is hidden from that time on, and deleted later.
     #[must_use]
     pub fn put_until(key: Key, value: impl Into<Bytes>, expiry: Expiry) -> Self {
-        Self::expiring(key, value.into(), Some(expiry))
+        Self::new(key, Action::Put(value.into(), Lifetime::Until(expiry)))
     }
 
-    /// Like [`Op::put_until`], with a time to live in whole milliseconds on the local clock. Zero expires immediately. The
-    /// expiry saturates at 2^63 ms after the Unix epoch.
+    /// Like [`Op::put_until`], with a time to live in whole milliseconds from when a node accepts the write. Zero expires
+    /// immediately. The expiry saturates at 2^63 ms after the Unix epoch.
     #[must_use]
     pub fn put_for(key: Key, value: impl Into<Bytes>, ttl: Duration) -> Self {
-        Self::expiring(key, value.into(), expiry_after(ttl))
+        Self::new(key, Action::Put(value.into(), lifetime(ttl)))
+    }
+
+    /// Puts a value that keeps the current expiry: the latest among the unexpired values that it replaces. If there are none, it does
+    /// not expire.
+    #[must_use]
+    pub fn put_keeping_expiry(key: Key, value: impl Into<Bytes>) -> Self {
+        Self::new(key, Action::Update(value.into()))
     }
 
     /// Sets the expiry of the key's values, or removes it with `None`, without rewriting them. They keep their dots, and watchers
     /// get no event. The outcome is [`crate::OpOutcome::Replaced`], or [`crate::OpOutcome::Absent`] if the key has no value.
     #[must_use]
     pub fn touch_until(key: Key, expiry: Option<Expiry>) -> Self {
-        Self(LocalOp::touch(key, expiry))
+        Self::new(key, Action::Touch(expiry.into()))
     }
 
     /// Like [`Op::touch_until`], with a time to live as in [`Op::put_for`].
     #[must_use]
     pub fn touch(key: Key, ttl: Option<Duration>) -> Self {
-        Self::touch_until(key, ttl.and_then(expiry_after))
+        Self::new(key, Action::Touch(ttl.map_or(Lifetime::Forever, lifetime)))
     }
 
     /// Deletes the key.
     #[must_use]
     pub fn delete(key: Key) -> Self {
-        Self(LocalOp::new(key, Change::Tombstone))
+        Self::new(key, Action::Delete)
     }
 
-    /// Requires that [`crate::Database::get`] finds no value on this node before the write; otherwise the whole batch fails
-    /// with [`crate::WriteRefusal::Condition`]. Overrides [`Op::if_match`].
+    /// Requires that the key has no value; otherwise the whole batch fails with [`crate::WriteRefusal::Condition`]. Overrides
+    /// [`Op::if_match`].
     ///
-    /// The check covers local and already replicated writes. It is not a distributed lock: a node that has not received this
-    /// write may accept the same precondition.
+    /// In a fleet, the holders agree on the outcome. A standalone node or edge replica checks its own copy, so a node that has not
+    /// received this write may accept the same precondition.
     #[must_use]
     pub fn if_absent(self) -> Self {
         self.condition(Condition::IfAbsent)
@@ -74,35 +82,37 @@ impl Op {
         self.condition(Condition::IfMatch(dot))
     }
 
+    /// Requires that the key has a value with this expiry, or with none. Together with [`Op::if_match`], this also detects a touch.
+    #[must_use]
+    pub fn if_expiry(mut self, expiry: Option<Expiry>) -> Self {
+        self.0.if_expiry = Some(IfExpiry(expiry));
+        self
+    }
+
     /// Replaces only the siblings with these dots (at most 4,096), so that values written since an earlier or remote read
     /// survive. With no dots, a put adds a sibling. A delete that matches none returns [`crate::OpOutcome::Absent`]. A touch
     /// ignores this.
     #[must_use]
     pub fn seen(mut self, dots: impl IntoIterator<Item = Dot>) -> Self {
-        if self.0.touches().is_none() {
+        if !matches!(self.0.action, Action::Touch(_)) {
             // No block has seq 0.
-            self.terms().seen = Some(dots.into_iter().filter(|dot| dot.seq > 0).collect());
+            self.0.seen = Some(dots.into_iter().filter(|dot| dot.seq > 0).collect());
         }
         self
     }
 
-    fn expiring(key: Key, value: Bytes, expiry: Option<Expiry>) -> Self {
-        Self(LocalOp::new(key, Change::Put { value, expiry }))
+    fn new(key: Key, action: Action) -> Self {
+        Self(WriteOp::new(key, action))
     }
 
     fn condition(mut self, condition: Condition) -> Self {
-        self.terms().condition = Some(condition);
+        self.0.condition = Some(condition);
         self
-    }
-
-    fn terms(&mut self) -> &mut Terms {
-        self.0.terms.get_or_insert_default()
     }
 }
 
-fn expiry_after(ttl: Duration) -> Option<Expiry> {
-    let ttl = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-    Expiry::at_unix_ms(wall_time().0.saturating_add(ttl).clamp(1, MAX_UINT))
+fn lifetime(ttl: Duration) -> Lifetime {
+    Lifetime::For(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX))
 }
 
 /// Writes that become visible atomically on every node. Building a batch takes time linear in its ops.
@@ -114,9 +124,10 @@ fn expiry_after(ttl: Duration) -> Option<Expiry> {
 /// ```
 #[derive(Debug, Clone, Default)]
 pub struct Batch {
-    pub(crate) ops: Vec<LocalOp>,
+    pub(crate) write: Write,
     pub(crate) durability: Option<Durability>,
-    pub(crate) request: Option<RequestId>,
+    /// The result of [`Self::ops`].
+    local_ops: OnceLock<Vec<LocalOp>>,
 }
 
 impl Batch {
@@ -140,7 +151,8 @@ impl Batch {
     /// Adds an op. All preconditions must hold in the state before the batch; ops do not see each other's effects.
     #[must_use]
     pub fn op(mut self, op: Op) -> Self {
-        self.ops.push(op.0);
+        self.write.push(op.0);
+        self.local_ops.take();
         self
     }
 
@@ -157,36 +169,42 @@ impl Batch {
     /// A batch that was rejected or had nothing to write leaves no record, so its retry is evaluated again.
     #[must_use]
     pub fn request(mut self, request: RequestId) -> Self {
-        self.request = Some(request);
+        self.write.request = Some(request);
         self
     }
 
-    /// The ops, in order.
+    /// The ops, in order, with times to live counted from the first call. They show neither a kept expiry nor [`Op::if_expiry`].
     #[must_use]
     pub fn ops(&self) -> &[LocalOp] {
-        &self.ops
+        let convert = |op: &WriteOp| op.to_local(wall_time());
+        self.local_ops
+            .get_or_init(|| self.write.ops.iter().map(convert).collect())
     }
 
     /// The id given by [`Batch::request`].
     #[must_use]
     pub fn request_id(&self) -> Option<RequestId> {
-        self.request
+        self.write.request
+    }
+
+    pub(crate) fn sets_expiry(&self) -> bool {
+        self.write.ops.iter().any(|op| op.action.sets_expiry())
     }
 
     /// The number of ops.
     pub fn len(&self) -> usize {
-        self.ops.len()
+        self.write.ops.len()
     }
 
     /// Whether there is no op.
     pub fn is_empty(&self) -> bool {
-        self.ops.is_empty()
+        self.write.ops.is_empty()
     }
 }
 
 impl From<LocalOp> for Op {
     fn from(op: LocalOp) -> Self {
-        Self(op)
+        Self(op.into())
     }
 }
 
@@ -194,4 +212,22 @@ impl From<Op> for Batch {
     fn from(op: Op) -> Self {
         Self::new().op(op)
     }
+}
+
+/// A batch's contents.
+pub fn write_of(batch: &Batch) -> &Write {
+    &batch.write
+}
+
+/// A batch with these contents.
+pub fn batch_of(write: Write) -> Batch {
+    Batch {
+        write,
+        ..Batch::new()
+    }
+}
+
+/// An op with these contents.
+pub fn op_of(op: WriteOp) -> Op {
+    Op(op)
 }

@@ -1,4 +1,6 @@
-//! Clock access outside the drivers, and the correction of a wrong system clock.
+//! Clock access outside the drivers.
+
+pub(crate) mod node;
 
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -6,8 +8,10 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use crdt::WallTime;
 
+pub(crate) use node::Clock;
+
 static START: LazyLock<Instant> = LazyLock::new(Instant::now);
-/// The time at [`START`] by other nodes' clocks, or 0. Like the system clock that it corrects, it belongs to the whole process.
+/// The time at [`START`] according to [`set_reference`], or 0.
 static REFERENCE: AtomicU64 = AtomicU64::new(0);
 
 fn millis(duration: Duration) -> u64 {
@@ -23,17 +27,17 @@ pub(crate) fn system_time() -> WallTime {
     ))
 }
 
-/// The time by which values expire: the system clock's, unless the fleet has shown that to be wrong.
+/// The system clock's time, unless [`set_reference`] corrects it. A node in a fleet has its own: [`Node::time`](crate::Node::time).
 pub fn wall_time() -> WallTime {
     kvdb_proto::clock::correct(system_time(), reference())
 }
 
-pub(crate) fn reference() -> Option<WallTime> {
+fn reference() -> Option<WallTime> {
     let at_start = Some(REFERENCE.load(Relaxed)).filter(|it| *it > 0)?;
     Some(WallTime(at_start.saturating_add(millis(START.elapsed()))))
 }
 
-/// Sets the current time by the fleet's clocks. It then advances with the monotonic clock.
+/// Corrects the system clock for the whole process, if it is over 5 s from this time. The time then advances with the monotonic clock.
 pub fn set_reference(time: Option<WallTime>) {
     let at_start = |time: WallTime| time.0.saturating_sub(millis(START.elapsed()));
     REFERENCE.store(time.map_or(0, at_start), Relaxed);

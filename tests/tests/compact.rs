@@ -278,6 +278,8 @@ async fn absent_peer_fills_the_history_until_it_returns_or_is_forgotten() {
             matches!(refused, WriteError::HistoryFull { limit: 100_000, .. }),
             "{refused}"
         );
+        let touched = db.batch(kvdb::Op::touch(key("/k"), None)).await;
+        assert!(matches!(touched, Err(WriteError::HistoryFull { .. })));
         assert!(db.delete(&key("/k")).await.unwrap().is_some());
     }
     eventually("the disconnect", async || a.peers().is_empty()).await;

@@ -3,9 +3,8 @@
 
 use bytes::Bytes;
 use crdt::ballots::{Ballot, Ballots, Term};
-use crdt::{
-    Block, DatabaseId, Dot, Env, LocalOp, LocalWrite, Source, Token, VersionVector, View, WallTime,
-};
+use crdt::internal::{Origin, Write, WriteOp, propose};
+use crdt::{Block, DatabaseId, Dot, Env, LocalOp, Source, Token, VersionVector, View, WallTime};
 use kvdb_proto::PeerId;
 use kvdb_proto::engine::types::{WriteError, Written};
 use kvdb_proto::identity::peer_of;
@@ -19,7 +18,7 @@ pub struct Task {
     pub(crate) id: u64,
     pub(crate) database: DatabaseId,
     pub(crate) kind: Kind,
-    /// The time for the stamps of proposed writes, which the members' median clock gives.
+    /// The fleet's time, for the stamps of proposed writes.
     pub(crate) began: Option<WallTime>,
 }
 
@@ -105,6 +104,17 @@ impl Task {
         env: &mut Env<'_>,
         mut decode: impl FnMut(u64, &Bytes) -> Result<Vec<LocalOp>, WireError>,
     ) -> Result<Plan, V::Error> {
+        self.plan(view, env, |call, payload| {
+            Ok(Write::from_local(decode(call, payload)?, None).ops)
+        })
+    }
+
+    pub(crate) fn plan<V: View>(
+        &self,
+        view: &V,
+        env: &mut Env<'_>,
+        mut decode: impl FnMut(u64, &Bytes) -> Result<Vec<WriteOp>, WireError>,
+    ) -> Result<Plan, V::Error> {
         let mut plan = Plan {
             blocks: Vec::new(),
             source: Source::SEALED_HERE,
@@ -127,14 +137,13 @@ impl Task {
                 let mut writes = Vec::with_capacity(calls.len());
                 for (call, request, payload) in calls {
                     match decode(*call, payload) {
-                        Ok(mut ops) => {
-                            ops.push(LocalOp::attempt(self.began.unwrap_or(env.now)));
-                            let (token, request) = (Token(*call), Some(*request));
-                            writes.push(LocalWrite {
-                                token,
-                                request,
+                        Ok(ops) => {
+                            let write = Write {
+                                request: Some(*request),
                                 ops,
-                            });
+                                origin: Origin::Attempt(self.began.unwrap_or(env.now)),
+                            };
+                            writes.push((Token(*call), write));
                         }
                         Err(error) => {
                             let refusal = Refusal::from(error).encode();
@@ -145,7 +154,7 @@ impl Task {
                 }
                 let ballots = read()?;
                 plan.outcome = Outcome::Preempted(highest(&ballots));
-                if let Some(proposal) = ballots.propose(term, &writes, env, view)?
+                if let Some(proposal) = propose(&ballots, term, &writes, env, view)?
                     && let Some(dot) = proposal.blocks.last().map(Block::dot)
                 {
                     for (Token(call), result) in proposal.results {

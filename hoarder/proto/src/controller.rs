@@ -19,6 +19,7 @@ mod liveness;
 mod options;
 mod ring;
 mod status;
+mod timekeeping;
 
 use std::time::Duration;
 
@@ -33,7 +34,9 @@ use crate::limits::{
 };
 use crate::registry::{Entries, NewSettings, Touched, is_growth_key};
 use crate::routing::{NOTHING, Origin};
-use crate::wire::{Answer, Code, Delegation, Frame, Message, Operation, Refusal, Report};
+use crate::wire::{
+    Answer, Code, Delegation, Frame, Message, Operation, Refusal, Report, TimeMessage,
+};
 use crate::{Moment, StoreId};
 
 pub(crate) use calls::Batch;
@@ -42,6 +45,7 @@ use changes::{Admissions, Changes, Labels, Learners, Proposal, Recovery, admin};
 use context::{Context, Leases, Outbox, Rpc};
 use holdings::{Databases, Growth, Holdings, Replicas, Requests, View, disk_space, eviction};
 use liveness::Liveness;
+use timekeeping::Timekeeping;
 
 pub use crate::interface::{Input, Output, RecordDone, RegistryError, Start};
 pub use crate::registry::DatabaseSettings;
@@ -55,6 +59,7 @@ pub struct Controller {
     cx: Context,
     leases: Leases,
     liveness: Liveness,
+    timekeeping: Timekeeping,
     databases: Databases,
     growth: Growth,
     replicas: Replicas,
@@ -102,6 +107,7 @@ impl Controller {
             cx,
             leases: Leases::default(),
             liveness: Liveness::new(signer, verifier, now),
+            timekeeping: Timekeeping::default(),
             databases,
             growth: Growth::default(),
             replicas: Replicas::default(),
@@ -174,6 +180,9 @@ impl Controller {
         for database in self.cx.reconcile.take() {
             self.reconcile(database, now);
         }
+        if self.cx.clock.is_disputed() {
+            self.timekeeping.ask(&mut self.cx, now);
+        }
         self.growth.record(&mut self.cx, &self.databases, now);
         self.cx.out.take()
     }
@@ -199,6 +208,7 @@ impl Controller {
                 jump
             };
             self.resume(hidden + now.saturating_sub(self.cx.last), now);
+            self.timekeeping.reset();
             self.cx.review_clock(now);
         }
     }
@@ -348,6 +358,7 @@ impl Controller {
     fn tick(&mut self, wall_ms: u64, now: Moment) {
         self.cx.review_clock(now);
         self.liveness.tick(&mut self.cx, wall_ms, now);
+        self.timekeeping.ask(&mut self.cx, now);
         self.last_tick = now;
         self.update_topology(now);
         self.call_path().fail_over(now);
@@ -414,6 +425,7 @@ impl Controller {
         }
     }
 
+    #[expect(clippy::too_many_lines, reason = "one arm per frame")]
     fn frame(&mut self, from: PeerId, frame: Frame, now: Moment) {
         // A forgotten member may still be connected.
         if !self.cx.membership.is_member(&from) || from == self.cx.me {
@@ -496,6 +508,11 @@ impl Controller {
                 }
                 if let Ok(Some(message)) = Message::decode(body.clone()) {
                     return self.call_path().message(from, database, message);
+                }
+                if database == cx.registry_id
+                    && let Ok(Some(message)) = TimeMessage::decode(body.clone())
+                {
+                    return timekeeping::receive(cx, from, message, now);
                 }
                 if epoch != cx.epoch {
                     liveness::send_view(cx, from, 0);

@@ -29,7 +29,33 @@ pub mod wire;
 /// What the other crates of this workspace need. No part of the API: any release may change it.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::wire::ops::{decode_write, encode_write};
     pub use crate::wire::selection::{decode_keys, encode_keys};
+
+    use crate::Controller;
+    use crate::agreement::{Plan, Task};
+
+    /// As [`Task::run`], for the payloads of [`encode_write`].
+    ///
+    /// # Errors
+    /// The snapshot cannot be read.
+    pub fn run_task<V: crdt::View>(
+        task: &Task,
+        view: &V,
+        env: &mut crdt::Env<'_>,
+    ) -> Result<Plan, V::Error> {
+        task.plan(view, env, |_, payload| decode_write(payload.clone()))
+    }
+
+    /// Announces protocol level 4, whose driver must use [`run_task`] and [`decode_write`].
+    pub fn enable_expiry_level(controller: &mut Controller) {
+        controller.enable_expiry_level();
+    }
+
+    /// Whether every member can keep an expiry and evaluate a condition on one.
+    pub fn has_expiry_level(controller: &Controller) -> bool {
+        controller.has_expiry_level()
+    }
 }
 
 #[cfg(test)]

@@ -17,6 +17,7 @@ use kvdb_proto::PeerId;
 use kvdb_proto::engine::types::WriteError;
 
 use crate::agreement::Kind;
+use crate::controller::FleetTime;
 use crate::read::Location;
 use crate::registry::{Entries, Registry, registry_id};
 use crate::replicas::{Poll, Standing};
@@ -37,8 +38,8 @@ pub struct Member<H> {
     /// Local readers that wait for their quorum check, by token.
     readers: BTreeMap<u64, DatabaseId>,
     registry_id: DatabaseId,
-    /// Whether the last [`Action::SetTime`] was disputed.
-    is_time_disputed: bool,
+    /// The last [`Action::SetTime`], as of the start of the monotonic clock.
+    time: FleetTime,
 }
 
 impl Load {
@@ -94,7 +95,10 @@ impl<H: Clone> Member<H> {
             },
             readers: BTreeMap::new(),
             registry_id: registry_id(),
-            is_time_disputed: false,
+            time: FleetTime {
+                reference: None,
+                is_disputed: false,
+            },
         };
         for (database, found) in found {
             match found {
@@ -329,7 +333,7 @@ impl<H: Clone> Member<H> {
             self.controller.notice_pause(now);
             self.step(step, now);
         }
-        if self.controller.is_time_disputed() != self.is_time_disputed {
+        if self.controller.time(Moment::ZERO) != self.time {
             self.set_time(now);
         }
         std::mem::take(&mut self.queue.actions)
@@ -338,7 +342,7 @@ impl<H: Clone> Member<H> {
     /// The time must be set before any read that relies on it.
     fn set_time(&mut self, now: Moment) {
         let time = self.controller.time(now);
-        self.is_time_disputed = time.is_disputed;
+        self.time = self.controller.time(Moment::ZERO);
         self.queue.actions.insert(0, Action::SetTime(time));
     }
 

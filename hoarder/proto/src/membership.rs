@@ -336,17 +336,19 @@ impl Membership {
         }
     }
 
-    /// Treats a live member as heard, if it was really heard after `since`. Returns whether it did.
-    pub(crate) fn presume(&mut self, peer: &PeerId, since: Moment, now: Moment) -> bool {
+    /// Treats a live member as heard, if it was really heard after `since`.
+    pub(crate) fn presume(&mut self, peer: &PeerId, since: Moment, now: Moment) {
         let dead_after = self.options.dead_after;
         let Some(member) = self.members.get_mut(peer) else {
-            return false;
+            return;
         };
         let current = member.current(dead_after, now);
         let id = current
             .filter(|boot| boot.proven > since && boot.expires.is_none() && boot.beat.is_some())
             .map(|boot| boot.id);
-        id.map(|id| member.boot(id, now).heard = now).is_some()
+        if let Some(id) = id {
+            member.boot(id, now).heard = now;
+        }
     }
 
     /// Withdraws what was presumed of the time after `since`.

@@ -69,6 +69,8 @@ pub const REGISTRY_NAME: &str = "_fleet";
 pub const PROTOCOL_LEVEL: u64 = 2;
 /// The level of a [`Member`](crate::member::Member), which adds format version 2 and agreement on conditional writes.
 pub const FORMAT_2_LEVEL: u64 = 3;
+/// The level from which members exchange the fleet's time, and ops can keep an expiry or depend on one.
+pub(crate) const EXPIRY_LEVEL: u64 = 4;
 pub(crate) const VERSION: u64 = 1;
 
 /// [`REGISTRY_NAME`], parsed.

@@ -8,11 +8,13 @@ mod frame;
 #[cfg(any(test, feature = "fuzzing"))]
 mod fuzzing;
 mod heartbeat;
+pub(crate) mod ops;
 mod payload;
 mod read;
 pub(crate) mod selection;
 #[cfg(test)]
 mod tests;
+mod time;
 
 use bytes::Bytes;
 use crdt::codec::cbor::{CborError, Reader, Writer};
@@ -28,10 +30,10 @@ pub use frame::{Code, Cover, CoverAnswer, Frame, Purpose, Report, Verdict, frame
 #[cfg(any(test, feature = "fuzzing"))]
 pub use fuzzing::read_any;
 pub use heartbeat::Heartbeat;
+pub use ops::{decode_ops, encode_ops};
 pub use payload::Refusal;
-pub use payload::{
-    Get, decode_entry, decode_ops, decode_outcomes, encode_entry, encode_ops, encode_outcomes,
-};
+pub use payload::{Get, decode_entry, decode_outcomes, encode_entry, encode_outcomes};
+pub(crate) use time::{TimeMessage, TimeReport};
 
 use crate::limits::{MAX_FRAME_BYTES, MAX_FRAME_ENTRIES, MAX_MEMBERS, MAX_PEER_BYTES};
 use crate::{Epoch, StoreId};

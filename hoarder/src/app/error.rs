@@ -109,6 +109,7 @@ classify! {
         WriteError::Refused(WriteRefusal::Arriving { .. }) | WriteError::Unknown { .. } => MaybeWritten,
         WriteError::Refused(_) | WriteError::ReadOnly => Invalid,
         WriteError::QueueFull { .. } | WriteError::HistoryFull { .. } | WriteError::Repairing => Unavailable,
+        WriteError::TimeUnknown => Unavailable,
         WriteError::Dropped => NoDatabase,
         WriteError::Closed => Closed,
         _ => Failed,

@@ -120,7 +120,7 @@ async fn copy_pages(from: &Database, to: &Database) -> Result<(), Failure> {
 }
 
 async fn write(database: &Database, batch: Batch) -> Result<(), Failure> {
-    if !batch.ops().is_empty() {
+    if !batch.is_empty() {
         database
             .batch(batch.durability(Durability::Buffered))
             .await?;

@@ -5,12 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use crdt::{DatabaseId, DatabaseName, Dot, Key, LocalOp, Signer, WallTime};
+use crdt::internal::{Origin, Write};
+use crdt::{DatabaseId, DatabaseName, Dot, Key, Signer, WallTime};
 use hoarder_proto::agreement::Task;
 use hoarder_proto::controller::Input;
+use hoarder_proto::internal::{decode_write, run_task};
 use hoarder_proto::member::{self, Commit};
 use hoarder_proto::replay;
-use hoarder_proto::wire::{Code, Get, Refusal, decode_ops, encode_entry, encode_outcomes};
+use hoarder_proto::wire::{Code, Get, Refusal, encode_entry, encode_outcomes};
+use kvdb::internal::batch_of;
 use kvdb::{
     Batch, Database, DropError, ListItem, ListOptions, Node, OpenDatabaseError, Prefix, ReadError,
     WaitError, WriteError, Written,
@@ -193,21 +196,18 @@ pub(super) fn commit(
         let (mut answers, mut calls, mut batches) =
             (Vec::with_capacity(group.len()), Vec::new(), Vec::new());
         for (call, request, payload) in group {
-            match decode_ops(payload) {
+            match decode_write(payload) {
                 Ok(ops) => {
+                    let batch = batch_of(Write {
+                        request: Some(request),
+                        ops,
+                        origin: began.map_or(Origin::Local, Origin::Attempt),
+                    });
                     // Once attempts are marked, agreement has taken the place of the check for rivals.
-                    let exclusive = began.is_none().then(|| replay::exclusive_keys(&ops));
+                    let exclusive = began.is_none().then(|| replay::exclusive_keys(batch.ops()));
                     calls.push((call, exclusive.unwrap_or_default()));
-                    let batch = ops
-                        .into_iter()
-                        .chain(began.map(LocalOp::attempt))
-                        .fold(Batch::new(), |batch, op| batch.op(op.into()));
                     // The block replicates during the local fsync, so the holders' fsyncs overlap.
-                    batches.push(
-                        batch
-                            .request(request)
-                            .durability(crdt::Durability::Buffered),
-                    );
+                    batches.push(batch.durability(crdt::Durability::Buffered));
                 }
                 Err(error) => {
                     let refusal = Refusal::from(error);
@@ -238,9 +238,7 @@ pub(super) fn agree(database: Database, task: Task, events: mpsc::Sender<Event>)
     report(events, async move {
         let (task, reader) = (Arc::new(task), database.clone());
         let step = Arc::clone(&task);
-        let run = move || {
-            reader.with_snapshot(|view, env| step.run(view, env, |_, ops| decode_ops(ops.clone())))
-        };
+        let run = move || reader.with_snapshot(|view, env| run_task(&step, view, env));
         let mut plan = kvdb::task::spawn_blocking(run)
             .await
             .ok()

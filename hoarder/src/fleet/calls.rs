@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crdt::{DatabaseName, Key, RequestId};
+use futures::future::BoxFuture;
 use hoarder_proto::wire::{Answer, Code, Get, Operation, decode_entry};
 
 use super::{Fleet, FleetError, ReadDone, ReadOptions};
@@ -41,6 +42,15 @@ impl Fleet {
             (Code::Done, _) => {
                 Some(decode_entry(key, answer.payload).map_err(|_| FleetError::NotReady)?)
             }
+            // The value may have expired while its renewal was undecided, which only the full read path settles.
+            (Code::Absent, _) if options.confirmed => {
+                let options = ReadOptions {
+                    deadline: call.remaining().max(RETRY_DELAY),
+                    ..options
+                };
+                let siblings: BoxFuture<'_, _> = Box::pin(self.siblings(database, key, options));
+                siblings.await?.into_iter().next()
+            }
             (Code::Absent, _) => None,
             (Code::Behind, Some(dot)) => return Err(FleetError::Behind { dot }),
             // A read without an answer has done nothing.
@@ -58,7 +68,7 @@ impl Fleet {
 /// The target and deadline of one or more calls.
 pub(super) struct Call<'a> {
     fleet: &'a Fleet,
-    database: &'a DatabaseName,
+    pub(super) database: &'a DatabaseName,
     began: Instant,
     timeout: Duration,
 }

@@ -3,18 +3,20 @@
 use std::pin::Pin;
 
 use bytes::Bytes;
-use crdt::{Change, DatabaseName, Key, LocalOp, RequestId};
+use crdt::internal::WriteOp;
+use crdt::{DatabaseName, Key, RequestId, WallTime};
 use futures::future::{MaybeDone, join_all, maybe_done};
-use hoarder_proto::wire::{Code, Operation, decode_outcomes, encode_ops};
-use kvdb::limits::CLOCK_TOLERANCE_MS;
+use hoarder_proto::internal::encode_write;
+use hoarder_proto::wire::{Code, Operation, decode_outcomes};
+use kvdb::internal::write_of;
 use kvdb::{Batch, Op, WriteRefusal};
 use tokio::sync::oneshot;
 
 use super::calls::{Call, Response, failure};
-use super::{Fleet, FleetError, Unconfirmed, WriteDone, WriteOptions};
+use super::{Fleet, FleetError, Unconfirmed, WriteDone, WriteOptions, older_members};
 use crate::driver::{Command, new_request};
 use crate::limits::{MAX_CALL_BYTES, MAX_GROUP_WRITES, MAX_HOLDERS, RETRY_DELAY};
-use crate::{Durability, Refusal, UnconfirmedReason};
+use crate::{Durability, UnconfirmedReason};
 
 impl Fleet {
     /// Puts a value.
@@ -52,8 +54,8 @@ impl Fleet {
     /// A batch without a request id gets a random one. Any holder that has the first attempt returns its outcome to a retry. If a
     /// retry is committed a second time, the holders remove the surplus copy as they merge it.
     ///
-    /// With the database's durability, the holders agree on a batch with conditions before it takes effect. Such batches and
-    /// confirmed reads are linearizable for keys that nothing else writes.
+    /// With the database's durability, the holders agree on a batch with conditions, touches or kept expiries before it takes
+    /// effect. Such batches and confirmed reads are linearizable for keys that nothing else writes.
     ///
     /// # Errors
     /// See [`FleetError`]; each variant says whether the write may exist.
@@ -95,47 +97,31 @@ impl Fleet {
         options: WriteOptions,
         ordered: bool,
     ) -> Result<WriteDone, FleetError> {
-        let (request, operation) = encode(&batch, &options, ordered)?;
         let call = Call::new(self, database, options.deadline)?;
-        self.admit(&batch, &call).await?;
+        let (request, operation) = self.prepare(&batch, &options, ordered, &call).await?;
         written(request, call.run(request, |_| operation.clone()).await?)
     }
 
-    /// Refuses a touch that some member could not store, and an expiry that was computed from a wrong clock.
-    async fn admit(&self, batch: &Batch, call: &Call<'_>) -> Result<(), FleetError> {
-        let mut ops = batch.ops().iter();
-        let expires = |op: &LocalOp| {
-            matches!(
-                op.change,
-                Change::Put {
-                    expiry: Some(_),
-                    ..
-                }
-            ) || op.touches().flatten().is_some()
-        };
-        if ops.clone().any(expires) && !*self.counters.knows_time.borrow() {
-            let mut knows_time = self.counters.knows_time.subscribe();
-            let assumed = kvdb::clock::wall_time().0;
-            let known = tokio::time::timeout(call.remaining() / 2, knows_time.wait_for(|it| *it));
-            let waited = u64::try_from(call.remaining().as_millis()).unwrap_or(0) / 2;
-            let is_known = known.await.is_ok();
-            let expected =
-                assumed.saturating_sub(CLOCK_TOLERANCE_MS)..=assumed + waited + CLOCK_TOLERANCE_MS;
-            if !is_known || !expected.contains(&kvdb::clock::wall_time().0) {
-                return Err(FleetError::NotReady);
-            }
+    /// Encodes a write, with times to live counted from the fleet's time.
+    async fn prepare(
+        &self,
+        batch: &Batch,
+        options: &WriteOptions,
+        ordered: bool,
+        call: &Call<'_>,
+    ) -> Result<(RequestId, Operation), FleetError> {
+        let (ops, mut now) = (&write_of(batch).ops, WallTime(0));
+        if ops.iter().any(|op| op.action.sets_expiry()) {
+            let known = self.counters.clock.wait(call.remaining() / 2).await;
+            now = known.ok_or(FleetError::NotReady)?;
         }
-        if !ops.any(|op| op.touches().is_some()) {
-            return Ok(());
+        let ordered = ordered || ops.iter().any(WriteOp::depends_on_version);
+        if ops.iter().any(older_members::may_refuse)
+            && let Some(batch) = self.adapt(batch, call).await?
+        {
+            return encode(&batch, options, ordered, now);
         }
-        let level = self.look(|it, _| (it.has_synced_registry(), it.is_upgraded_to_format_2()));
-        match call.within(level).await.ok_or(FleetError::NotReady)?? {
-            (_, true) => Ok(()),
-            (false, _) => Err(FleetError::NotReady),
-            (true, false) => Err(FleetError::Refused(Refusal::Malformed {
-                cause: "a touch needs format version 2; upgrade every member, or forget those that are gone".to_owned(),
-            })),
-        }
+        encode(batch, options, ordered, now)
     }
 
     /// Gives the key's values a new time to live, or none; see [`Op::touch`]. The result has no dot if the key is absent.
@@ -184,11 +170,10 @@ impl Fleet {
         let mut attempts = Vec::with_capacity(batches.len());
         let mut admitted = Vec::with_capacity(batches.len());
         for batch in batches {
-            admitted.push(self.admit(batch, &call).await.map(|()| batch));
+            admitted.push(self.prepare(batch, options, false, &call).await);
         }
-        let submit = |batch: Result<&Batch, FleetError>| {
-            let batch = batch?;
-            let (request, operation) = encode(batch, options, false)?;
+        let submit = |write: Result<(RequestId, Operation), FleetError>| {
+            let (request, operation) = write?;
             let (reply, response) = oneshot::channel();
             attempts.push((request, operation.clone(), reply));
             Ok((request, operation, maybe_done(response)))
@@ -238,23 +223,18 @@ impl Fleet {
 fn encode(
     batch: &Batch,
     options: &WriteOptions,
-    ordered: bool,
+    conditional: bool,
+    now: WallTime,
 ) -> Result<(RequestId, Operation), FleetError> {
-    if let Some(refusal) = WriteRefusal::of(batch.ops()) {
+    if let Some(refusal) = write_of(batch).exceeded_limit() {
         return Err(FleetError::Refused(refusal.into()));
     }
-    let payload = encode_ops(batch.ops());
+    let payload = encode_write(&write_of(batch).ops, now);
     if payload.len() > MAX_CALL_BYTES {
         let bytes = payload.len();
         let refusal = WriteRefusal::BatchTooLarge { bytes };
         return Err(FleetError::Refused(refusal.into()));
     }
-    let conditional = ordered
-        || batch
-            .ops()
-            .iter()
-            .filter_map(|op| op.terms.as_ref())
-            .any(|terms| terms.condition.is_some());
     if let Some(needed) = options.durability.map(Durability::needed)
         && !(1..=MAX_HOLDERS).contains(&needed)
     {

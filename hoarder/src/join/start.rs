@@ -61,7 +61,10 @@ impl Fleet {
         let monitor = node.fleet_health();
         // Until the member runs, no expired value may be deleted.
         node.act_as_holder(Box::new(|_| std::future::ready(Some(false)).boxed()));
-        let counters = Arc::new(Counters::default());
+        let counters = Arc::new(Counters {
+            clock: kvdb::internal::clock_of(&node).clone(),
+            ..Counters::default()
+        });
         let (me, streams) = (node.peer_id(), node.streams());
         let started = driver::start(
             node.clone(),

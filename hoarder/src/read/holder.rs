@@ -5,13 +5,14 @@ use std::time::{Duration, Instant};
 use crdt::Key;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use hoarder_proto::read::{Query, Record, Request, Version, needs_recheck};
-use kvdb::{Database, Entry, ListItem, WatchCursors};
+use kvdb::internal::{as_of, hides_expired};
+use kvdb::{Batch, Database, Entry, ListItem, WatchCursors};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::{FailureKind, Only, Opened, ReadFailure, ReadStream, Served, replica};
 use crate::limits::WATCH_REPLICATION_TIMEOUT;
-use crate::{Fleet, FleetError, ReadOptions, Serving, driver};
+use crate::{Fleet, FleetError, ReadOptions, Serving, WriteOptions, driver};
 
 impl Fleet {
     /// Fails with [`FailureKind::NotHolder`] whenever the requester should try elsewhere.
@@ -28,6 +29,7 @@ impl Fleet {
         let is_watch = matches!(request.query, Query::Watch(..));
         let check =
             (is_watch && !request.allows_stale()).then(|| self.watch_check(&request.database));
+        let check = futures::future::OptionFuture::from(check).await;
         let (database, stale) = self.checked_replica(request).await?;
         if let Query::Purge { start, wait } = request.query {
             let progress = Box::pin(self.purge_here(database, request, start, wait)).await?;
@@ -129,7 +131,52 @@ impl Fleet {
     }
 
     /// The local replica after any quorum check, and whether it is stale.
+    ///
+    /// A read judges expiry by the time before that check, so it has every touch that was confirmed in time. A renewal may also be
+    /// undecided, so a confirmed read hides a value only after a later proposal, which finishes or outranks that renewal.
     async fn checked_replica(&self, request: &Request) -> Result<(Database, bool), ReadFailure> {
+        let before = self.counters.clock.trusted();
+        let (database, stale) = self.caught_up_replica(request).await?;
+        let keys = match &request.query {
+            _ if !request.needs_quorum_check() || request.at.is_some() && !request.confirmed => {
+                return Ok((database, stale));
+            }
+            Query::Get(key) | Query::Siblings { key, .. } => Some(std::slice::from_ref(key)),
+            Query::GetMany(keys) => Some(&keys[..]),
+            Query::List(_) => None,
+            _ => return Ok((database, stale)),
+        };
+        let time = before.unwrap_or_else(|| self.counters.clock.now());
+        let database = as_of(database, time);
+        if request.confirmed {
+            Box::pin(self.settle_expiries(request, database.clone(), keys)).await?;
+        }
+        Ok((database, stale))
+    }
+
+    async fn settle_expiries(
+        &self,
+        request: &Request,
+        database: Database,
+        keys: Option<&[Key]>,
+    ) -> Result<(), ReadFailure> {
+        let keys = keys.map(<[Key]>::to_vec);
+        let hides = replica::read_values(move || Ok(hides_expired(&database, keys.as_deref())?));
+        if hides.await.map_err(redirect_if_closed)? {
+            let options = WriteOptions {
+                deadline: request.timeout,
+                ..WriteOptions::default()
+            };
+            let ordered = self.ordered_batch(&request.database, Batch::new(), options);
+            ordered
+                .await
+                .map_err(|_| ReadFailure::not_holder(Vec::new()))?;
+            self.caught_up_replica(request).await?;
+        }
+        Ok(())
+    }
+
+    async fn caught_up_replica(&self, request: &Request) -> Result<(Database, bool), ReadFailure> {
         let check = request.needs_quorum_check();
         let options = ReadOptions {
             stale: !check,

@@ -83,7 +83,9 @@ impl Fleet {
     }
 
     /// The check that precedes a watch's expiry events. Call this before the check that opens the watch, which counts as the first.
-    pub(super) fn watch_check(&self, database: &DatabaseName) -> QuorumCheck {
+    pub(super) async fn watch_check(&self, database: &DatabaseName) -> QuorumCheck {
+        // A member that has just started is about to learn the time.
+        self.counters.clock.wait(crate::limits::RETRY_DELAY).await;
         let (fleet, database) = (WeakFleet::new(self), database.clone());
         let start = move || {
             let (fleet, database) = (fleet.upgrade(), database.clone());
@@ -93,7 +95,7 @@ impl Fleet {
             })
         };
         QuorumCheck {
-            began: kvdb::clock::wall_time(),
+            began: self.counters.clock.now(),
             start: Arc::new(start),
         }
     }

@@ -1,5 +1,8 @@
 //! Correcting a wrong system clock.
 
+#[doc(hidden)]
+pub mod internal;
+
 use crdt::WallTime;
 
 use crate::limits::CLOCK_TOLERANCE_MS;

@@ -19,6 +19,11 @@ impl Node {
     /// Replaces the rules that override [`NetworkOptions::allow`](crate::NetworkOptions::allow), until the node closes. They
     /// apply to connected peers at once. A fleet or edge replica sets its node's rules itself.
     pub async fn set_access(&self, rules: AccessRules) {
+        if rules.role != kvdb_proto::replication::access::LocalRole::Full {
+            let clocks = &self.inner().clocks;
+            clocks.own.follow_fleet(self.data_dir());
+            clocks.role_changed.notify_one();
+        }
         if let Some(net) = self.inner().net() {
             net.change_access(|policy| policy.rules = rules).await;
             net.gate.set_paused(false);

@@ -4,9 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use crdt::internal::Origin;
 use crdt::{
     BlockHash, DatabaseId, DatabaseName, Dot, Durability, Key, Quarantined, ReplicaId, Store as _,
-    View as _,
+    View as _, WallTime,
 };
 use kvdb_proto::DatabaseStats;
 use kvdb_proto::engine::types::{WriteError, Written};
@@ -20,7 +21,6 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use crate::api::list_stream::{ListStream, Scan, try_slot};
 use crate::api::node;
 use crate::batch::Batch;
-use crate::clock::wall_time;
 use crate::engine::EngineHandle;
 use crate::engine::shared::{Shared, WaitEnd};
 use crate::error::{CloseError, ReadAtError, WaitError};
@@ -34,7 +34,14 @@ use crate::store::{RocksStore, RocksView};
 /// Reads are local: they see this node's writes immediately and may lag behind other nodes. They can block on disk I/O, so
 /// async code should read cold data in `spawn_blocking`. Writes are async.
 #[derive(Debug, Clone)]
-pub struct Database(Arc<Inner>);
+pub struct Database(
+    Arc<Inner>,
+    /// The time by which reads judge expiry, if not the current one.
+    pub(super) Option<WallTime>,
+);
+
+/// How long a write with an expiry waits for an edge replica to learn the time.
+const TIME_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 struct Inner {
@@ -54,13 +61,33 @@ impl Database {
         node: Arc<node::Inner>,
     ) -> Self {
         shared.name.get_or_init(|| name.clone());
-        Self(Arc::new(Inner {
-            name,
-            id,
-            shared,
-            place,
-            node,
-        }))
+        Self(
+            Arc::new(Inner {
+                name,
+                id,
+                shared,
+                place,
+                node,
+            }),
+            None,
+        )
+    }
+
+    /// The time by which reads hide values.
+    pub(crate) fn now(&self) -> WallTime {
+        self.1.unwrap_or_else(|| self.0.node.clocks.own.for_reads())
+    }
+
+    /// Marks the writes of an edge replica. Returns whether they may set expiries.
+    async fn prepare(&self, batches: &mut [Batch]) -> bool {
+        let clock = &self.0.node.clocks.own;
+        if !clock.is_edge() {
+            return true;
+        }
+        for batch in &mut *batches {
+            batch.write.origin = Origin::Edge;
+        }
+        !batches.iter().any(Batch::sets_expiry) || clock.wait(TIME_TIMEOUT).await.is_some()
     }
 
     /// The name.
@@ -139,12 +166,15 @@ impl Database {
     /// # Cancel safety
     /// Once polled, the batch may commit even if the future is dropped. It is always atomic.
     pub async fn batch(&self, batch: impl Into<Batch>) -> Result<Written, WriteError> {
-        let batch = batch.into();
+        let mut batch = batch.into();
         self.check_writable()?;
+        if !self.prepare(std::slice::from_mut(&mut batch)).await {
+            return Err(WriteError::TimeUnknown);
+        }
         let durability = batch.durability.unwrap_or(self.0.node.durability);
         let written = self
             .engine()
-            .write(self.0.id, batch.ops, batch.request, durability)
+            .commit(self.0.id, batch.write, durability)
             .await;
         written.map_err(|error| self.unwritten(error))
     }
@@ -161,6 +191,13 @@ impl Database {
         if let Err(error) = self.check_writable() {
             return batches.iter().map(|_| Err(error.clone())).collect();
         }
+        if !self.prepare(&mut batches).await {
+            // Only those with an expiry fail.
+            return Box::pin(futures::future::join_all(
+                batches.into_iter().map(|it| self.batch(it)),
+            ))
+            .await;
+        }
         for batch in &mut batches {
             batch.durability.get_or_insert(self.0.node.durability);
         }
@@ -176,7 +213,7 @@ impl Database {
     /// # Errors
     /// The database is closed or the store is unreadable. A missing key is not an error.
     pub fn get(&self, key: &Key) -> Result<Option<Entry>, ReadError> {
-        let now = wall_time();
+        let now = self.now();
         let row = self.read(|store| {
             store
                 .view(&self.0.id)
@@ -222,7 +259,7 @@ impl Database {
     /// # Errors
     /// If the value is not in memory or cannot be read. Call [`Self::get`] on a blocking thread then.
     pub fn get_cached(&self, key: &Key) -> Result<Option<Entry>, NotCached> {
-        let now = wall_time();
+        let now = self.now();
         let found = self.0.place.store.try_read(|store| {
             let view = store.try_view(&self.0.id).ok_or(NotCached)?;
             let row = view.cached_row(key)?;
@@ -255,7 +292,7 @@ impl Database {
     pub fn siblings(&self, key: &Key) -> Result<Vec<Entry>, ReadError> {
         self.with_view(|view| {
             let row = view.row(key).map_err(|error| read_error(&error))?;
-            visible(view, key, &row, wall_time())
+            visible(view, key, &row, self.now())
         })
     }
 
@@ -306,7 +343,7 @@ impl Database {
             items.push(item);
             bytes <= MAX_PAGE_BYTES
         };
-        self.with_view(|view| walk(view, &options, wall_time(), &mut take, &|| true))?;
+        self.with_view(|view| walk(view, &options, self.now(), &mut take, &|| true))?;
         let more = items.len() > limit || bytes > MAX_PAGE_BYTES;
         items.truncate(limit);
         let next = items.last().filter(|_| more).map(ListItem::position);
@@ -330,7 +367,8 @@ impl Database {
     ) -> Result<ListStream, ReadError> {
         let store = self.read(|store| Ok(store.clone()))?;
         let shared = Arc::clone(&self.0.shared);
-        let mut stream = ListStream::start(store, (self.0.id, shared), scan, place, opened);
+        let mut stream =
+            ListStream::start(store, (self.0.id, shared, self.now()), scan, place, opened);
         stream.database = Some(self.clone());
         Ok(stream)
     }

@@ -34,7 +34,7 @@ impl Database {
     ) -> Result<T, ReadError> {
         let (signer, mut random) = (self.node().signer(), rand::random::<u64>);
         let mut env = Env {
-            now: crate::clock::wall_time(),
+            now: self.now(),
             signer: signer.as_ref(),
             random: &mut random,
         };

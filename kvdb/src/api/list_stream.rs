@@ -16,7 +16,6 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use crate::api::database::Database;
 use crate::api::pacer::Pacer;
 use crate::api::selection::SelectedKeys;
-use crate::clock::wall_time;
 use crate::engine::shared::Shared;
 use crate::store::{RocksStore, RocksView};
 
@@ -58,7 +57,7 @@ impl ListStream {
     /// `opened` is told where in the log the listing's snapshot stands.
     pub(crate) fn start(
         store: RocksStore,
-        (database, shared): (DatabaseId, Arc<Shared>),
+        (database, shared, now): (DatabaseId, Arc<Shared>, crdt::WallTime),
         scan: impl Into<Scan>,
         place: OwnedSemaphorePermit,
         opened: Option<oneshot::Sender<Position>>,
@@ -104,13 +103,11 @@ impl ListStream {
                     }
                     let wanted = || pacer.pause(|| !sender.is_closed() && !is_recalled());
                     match &scan {
-                        Scan::Range(options) => {
-                            walk(&view, options, wall_time(), &mut take, &wanted)
-                        }
+                        Scan::Range(options) => walk(&view, options, now, &mut take, &wanted),
                         Scan::RangeAt(options, time) => {
                             walk(&view, options, *time, &mut take, &wanted)
                         }
-                        Scan::Keys(keys) => keys.walk(&view, &mut take),
+                        Scan::Keys(keys) => keys.walk(&view, now, &mut take),
                     }
                 });
             drop(pacer);

@@ -17,4 +17,5 @@ mod pacer;
 pub(crate) mod purge;
 pub(crate) mod repair;
 pub(crate) mod selection;
+pub(crate) mod time;
 pub(crate) mod watch;

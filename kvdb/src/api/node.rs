@@ -193,6 +193,9 @@ impl Node {
             restore_peers(net, &home).await?;
         }
         let clocks = Arc::<Clocks>::default();
+        for shard in shards.all() {
+            shard.engine.use_clock(&clocks.own);
+        }
         let comparing = Arc::clone(&clocks).run(net.clone());
         let upkeep = Cleanup {
             clocks: Arc::clone(&clocks),

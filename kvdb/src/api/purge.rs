@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use crdt::internal::Write;
 use crdt::{OpOutcome, Prefix, View as _};
 use kvdb_proto::error::read_error;
 use kvdb_proto::purge::{Deletion, PurgeReport, Request, Selection};
@@ -11,7 +12,7 @@ use libp2p::PeerId;
 use thiserror::Error;
 
 use super::database::Database;
-use crate::batch::Batch;
+use crate::batch::{Batch, batch_of};
 use crate::clock;
 use crate::maintenance::blocking;
 
@@ -126,10 +127,7 @@ impl Database {
         })
         .await?;
         *deletion = cursor;
-        Ok((!ops.is_empty()).then(|| Batch {
-            ops,
-            ..Batch::new()
-        }))
+        Ok((!ops.is_empty()).then(|| batch_of(Write::from_local(ops, None))))
     }
 
     async fn delete_selection(&self, selection: &Selection) -> Result<u64, DeleteError> {

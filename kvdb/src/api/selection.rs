@@ -10,7 +10,6 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::database::Database;
 use super::list_stream::{ListStream, Scan};
-use crate::clock::wall_time;
 use crate::store::RocksView;
 
 /// Keys to read as of one moment. The result has an item for each key that exists, in the order of `keys`.
@@ -38,7 +37,7 @@ impl SelectedKeys {
             items.push(item);
             bytes <= max_bytes
         };
-        database.with_view(|view| self.walk(view, &mut take))?;
+        database.with_view(|view| self.walk(view, database.now(), &mut take))?;
         Ok((bytes <= max_bytes).then_some(items))
     }
 
@@ -52,7 +51,7 @@ impl SelectedKeys {
         slot: OwnedSemaphorePermit,
     ) -> Result<ListStream, ReadError> {
         let store = database.read(|store| Ok(store.clone()))?;
-        let source = (database.id(), Arc::clone(database.shared()));
+        let source = (database.id(), Arc::clone(database.shared()), database.now());
         let mut stream = ListStream::start(store, source, Scan::Keys(self), slot, None);
         stream.database = Some(database);
         Ok(stream)
@@ -62,9 +61,9 @@ impl SelectedKeys {
     pub(super) fn walk(
         &self,
         view: &RocksView<'_>,
+        now: crdt::WallTime,
         take: &mut impl FnMut(ListItem) -> bool,
     ) -> Result<(), ReadError> {
-        let now = wall_time();
         for key in self.keys.iter() {
             let row = view.row(key).map_err(|error| read_error(&error))?;
             let Some(winner) = row.winner(now) else {

@@ -10,14 +10,16 @@ use std::sync::{Arc, MutexGuard, OnceLock, PoisonError, TryLockError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use crdt::internal::{Action, Write, WriteOp};
 use crdt::{
-    Block, BlockHash, Change, DatabaseId, Durability, LocalOp, Quarantined, RequestId, Signer,
+    Block, BlockHash, DatabaseId, Durability, LocalOp, Quarantined, RequestId, Signer,
     SnapshotWrite, Source, Stamp, Store,
 };
 use kvdb_proto::engine::growth::Pressure;
 use kvdb_proto::engine::history::HistoryOptions;
+use kvdb_proto::engine::internal::{self, Task};
 use kvdb_proto::engine::machine::{Engine, Reply, TurnEnv, TurnOutcome, Work, whole_vv};
-use kvdb_proto::engine::queue::{WorkQueue, inbox_cost, inbox_room, is_received, work_bytes};
+use kvdb_proto::engine::queue::{WorkQueue, inbox_cost, inbox_room};
 use kvdb_proto::engine::sync_schedule::SyncSchedule;
 use kvdb_proto::engine::types::{Delivery, SnapshotOutcome, Truncated, WriteError, Written};
 use kvdb_proto::limits::{INBOX_WAIT, SLOW_TURN};
@@ -27,7 +29,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 use super::events::{EventReceiver, EventSender};
 use super::shared::{ReplicaStats, Shared};
 use crate::batch::Batch;
-use crate::clock::wall_time;
+use crate::clock::{Clock, wall_time};
 
 /// Why writes are refused once a turn has panicked.
 const PANICKED: &str = "the engine panicked";
@@ -70,6 +72,8 @@ struct Inner<S> {
     turn_time: Mutex<Option<crdt::WallTime>>,
     removes_all_duplicates: AtomicBool,
     threads: Mutex<Vec<JoinHandle<()>>>,
+    /// Set once the engine belongs to a node.
+    clock: OnceLock<Clock>,
     /// Set once the compactor runs.
     history: OnceLock<HistoryLimit>,
 }
@@ -166,6 +170,7 @@ where
             turn_time: Mutex::default(),
             removes_all_duplicates: AtomicBool::new(false),
             threads: Mutex::default(),
+            clock: OnceLock::new(),
             history: OnceLock::new(),
         });
         let spawn = |name: &str, run: fn(&Inner<S>)| {
@@ -187,6 +192,10 @@ where
         self.0
             .history
             .get_or_init(|| HistoryLimit { options, compact });
+    }
+
+    pub(crate) fn use_clock(&self, clock: &Clock) {
+        self.0.clock.get_or_init(|| clock.clone());
     }
 
     /// Switches on [`Engine::remove_all_duplicates`].
@@ -211,18 +220,24 @@ where
         request: Option<RequestId>,
         durability: Durability,
     ) -> Result<Written, WriteError> {
-        self.0.admit(&database, &ops)?;
+        self.commit(database, Write::from_local(ops, request), durability)
+            .await
+    }
+
+    /// As [`Self::write`].
+    pub(crate) async fn commit(
+        &self,
+        database: DatabaseId,
+        write: Write,
+        durability: Durability,
+    ) -> Result<Written, WriteError> {
+        self.0.admit(&database, &write.ops)?;
         let alone = InFlight::enter(&self.0.in_flight);
         // A group costs one signature and one batch for all: with others about, joining one is cheaper for everybody.
         let inline = durability == Durability::Buffered
             && alone.others == 0
             && !self.0.slow.load(Ordering::Relaxed);
-        let work = Work::Write {
-            database,
-            ops,
-            request,
-            durability,
-        };
+        let work = Task::Write(database, write, durability);
         match self.ask(work, inline).await? {
             Reply::Written(result) => result,
             _ => Err(WriteError::Closed),
@@ -243,14 +258,10 @@ where
         let mut answers = Vec::with_capacity(writes.len());
         let mut coalesced = Vec::with_capacity(writes.len());
         for batch in writes {
-            let admitted = self.0.admit(&database, &batch.ops);
-            let work = Work::Write {
-                database,
-                ops: batch.ops,
-                request: batch.request,
-                durability: batch.durability.unwrap_or(Durability::Sync),
-            };
-            let bytes = work_bytes(&work);
+            let admitted = self.0.admit(&database, &batch.write.ops);
+            let durability = batch.durability.unwrap_or(Durability::Sync);
+            let work = Task::Write(database, batch.write, durability);
+            let bytes = work.bytes();
             let room = match admitted {
                 Ok(()) => match self.0.inbox.room_now(bytes, false) {
                     Some(room) => Ok(room),
@@ -345,7 +356,9 @@ where
                 .as_mut()
                 .filter(|engine| engine.replica(&database).is_none())
                 .ok_or(WriteError::Closed)?;
-            let works = vec![Work::Open(database), work, Work::Close(database)];
+            let works = [Work::Open(database), work, Work::Close(database)]
+                .map(Task::Work)
+                .into();
             let mut replies = inner.run_turn(engine, works).replies.into_iter();
             if let Some(Reply::Done(opened)) = replies.next() {
                 opened?;
@@ -477,7 +490,7 @@ where
     /// call, or its turn finds the same values expired and reports their revival.
     pub(crate) fn watch_time(&self) -> crdt::WallTime {
         let turn = self.0.turn_time.lock();
-        turn.unwrap_or_else(wall_time)
+        turn.unwrap_or_else(|| self.0.now())
     }
 
     /// An open database as readers see it.
@@ -536,7 +549,7 @@ where
                 reply: oneshot::channel().0,
                 _room: room,
             };
-            drop(self.0.submit(Work::Sync, 0, nobody, false));
+            drop(self.0.submit(Work::Sync.into(), 0, nobody, false));
         }
         *engine = Some(renewed);
         self.0.news.notify();
@@ -589,9 +602,10 @@ where
         }
     }
 
-    async fn ask(&self, work: Work, inline: bool) -> Result<Reply, WriteError> {
-        let bytes = work_bytes(&work);
-        let room = self.0.inbox.room(bytes, is_received(&work)).await?;
+    async fn ask(&self, work: impl Into<Task>, inline: bool) -> Result<Reply, WriteError> {
+        let work = work.into();
+        let bytes = work.bytes();
+        let room = self.0.inbox.room(bytes, work.is_received()).await?;
         let (reply, answer) = oneshot::channel();
         self.0
             .submit(work, bytes, Caller { reply, _room: room }, inline)?;
@@ -650,7 +664,7 @@ fn room_of(bytes: usize) -> u32 {
 
 impl<S: Store + Clone> Inner<S> {
     /// Applies the history limits to a write. Deletes always pass, since the live data bounds them.
-    fn admit(&self, database: &DatabaseId, ops: &[LocalOp]) -> Result<(), WriteError> {
+    fn admit(&self, database: &DatabaseId, ops: &[WriteOp]) -> Result<(), WriteError> {
         let open = self.open.read();
         let (Some(limit), Some(shared)) = (self.history.get(), open.get(database)) else {
             return Ok(());
@@ -659,7 +673,7 @@ impl<S: Store + Clone> Inner<S> {
         if pressure != Pressure::Normal {
             limit.compact.notify_one();
         }
-        if pressure == Pressure::Full && ops.iter().any(|op| op.change != Change::Tombstone) {
+        if pressure == Pressure::Full && ops.iter().any(|op| op.action != Action::Delete) {
             return Err(WriteError::HistoryFull {
                 bytes: shared.unsafe_bytes(),
                 limit: limit.options.hard_bytes,
@@ -670,7 +684,7 @@ impl<S: Store + Clone> Inner<S> {
 
     fn submit(
         &self,
-        work: Work,
+        work: Task,
         bytes: usize,
         caller: Caller,
         inline: bool,
@@ -690,14 +704,14 @@ impl<S: Store + Clone> Inner<S> {
                 Err(TryLockError::WouldBlock) => {}
             }
         }
-        queue.works.push(work, bytes, caller);
+        internal::push(&mut queue.works, work, bytes, caller);
         drop(queue);
         self.inbox.arrived.notify_one();
         Ok(())
     }
 
     /// Has all of these writes wait for the same turn.
-    fn submit_all(&self, writes: Vec<(Work, usize, Caller)>) {
+    fn submit_all(&self, writes: Vec<(Task, usize, Caller)>) {
         let mut queue = self.inbox.queue.lock();
         if queue.closed {
             drop(queue);
@@ -708,7 +722,7 @@ impl<S: Store + Clone> Inner<S> {
             return;
         }
         for (work, bytes, caller) in writes {
-            queue.works.push(work, bytes, caller);
+            internal::push(&mut queue.works, work, bytes, caller);
         }
         drop(queue);
         self.inbox.arrived.notify_one();
@@ -732,7 +746,7 @@ impl<S: Store + Clone> Inner<S> {
             let Ok(engine) = self.engine.lock() else {
                 return;
             };
-            let (works, callers) = self.inbox.queue.lock().works.take();
+            let (works, callers) = internal::take(&mut self.inbox.queue.lock().works);
             let had_work = !works.is_empty();
             let mut turn = self.turn(engine, works, callers);
             if had_work && turn == Some(true) {
@@ -810,10 +824,14 @@ impl<S: Store + Clone> Inner<S> {
         Some((began, took, beside))
     }
 
+    fn now(&self) -> crdt::WallTime {
+        self.clock.get().map_or_else(wall_time, Clock::now)
+    }
+
     /// Commits work without publishing the outcome.
-    fn run_turn(&self, engine: &mut Engine<S>, works: Vec<Work>) -> TurnOutcome {
+    fn run_turn(&self, engine: &mut Engine<S>, works: Vec<Task>) -> TurnOutcome {
         let mut random = rand::random::<u64>;
-        let now = *self.turn_time.lock().insert(wall_time());
+        let now = *self.turn_time.lock().insert(self.now());
         let mut env = TurnEnv {
             now,
             signer: self.signer.as_ref(),
@@ -835,7 +853,7 @@ impl<S: Store + Clone> Inner<S> {
             );
         }
         let began = Instant::now();
-        let outcome = engine.turn(works, &mut env);
+        let outcome = internal::turn(engine, works, &mut env);
         *self.turn_time.lock() = None;
         self.slow
             .store(began.elapsed() >= SLOW_TURN, Ordering::Relaxed);
@@ -854,7 +872,7 @@ impl<S: Store + Clone> Inner<S> {
     fn turn(
         &self,
         mut lock: MutexGuard<'_, Option<Engine<S>>>,
-        works: Vec<Work>,
+        works: Vec<Task>,
         callers: Vec<Caller>,
     ) -> Option<bool> {
         let engine = lock.as_mut()?;

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crdt::DatabaseId;
+use futures::future::join_all;
 use kvdb_proto::expiry::{CleanupAction, CleanupMachine, CleanupOptions, Scan, Scanned, internal};
 use kvdb_proto::{ReadError, WriteError};
 use libp2p::PeerId;
 
 use super::Network;
-use crate::clock::wall_time;
 use crate::shards::{Shard, Shards};
 use crate::transport::NetHandle;
 
@@ -30,10 +30,14 @@ impl Cleanup {
         let mut machine = CleanupMachine::new(self.me, CleanupOptions::new(self.grace));
         let network = Network(self.net.as_ref());
         loop {
-            match machine.next(|| self.revisions(), &network, wall_time()) {
+            match machine.next(|| self.revisions(), &network, self.clocks.own.now()) {
                 CleanupAction::Sleep(pause) => tokio::time::sleep(pause).await,
                 CleanupAction::Scan(scan) => machine.scanned(self.scan(scan).await),
-                CleanupAction::Consult(database) => machine.consulted(self.consult(database).await),
+                CleanupAction::Consult(database) => {
+                    let replicas = self.consult_replicas(database).await;
+                    machine.consulted(self.consult(database).await.filter(|_| replicas.is_some()));
+                    internal::replicas_consulted(&mut machine, replicas.unwrap_or_default());
+                }
                 CleanupAction::Delete(database, ops, durability) => {
                     let keys = ops.len();
                     let write = async {
@@ -67,6 +71,25 @@ impl Cleanup {
         self.clocks
             .consult((self.me, self.net.as_ref()), database, &shared)
             .await
+    }
+
+    async fn consult_replicas(
+        &self,
+        database: DatabaseId,
+    ) -> Option<Vec<(PeerId, Option<crdt::WallTime>)>> {
+        let Some(net) = &self.net else {
+            return Some(Vec::new());
+        };
+        let shared = &self.shards.of(&database)?.engine.shared(&database)?;
+        let consult = |(peer, vv): (PeerId, Option<crdt::VersionVector>)| async move {
+            let time = async {
+                super::clocks::catch_up(shared, &vv?).await?;
+                super::clocks::ask(net, peer).await.ok()?
+            };
+            (peer, time.await)
+        };
+        let replicas = net.writable_replicas(database).await?;
+        Some(join_all(replicas.into_iter().map(consult)).await)
     }
 
     fn revisions(&self) -> BTreeMap<DatabaseId, u64> {

@@ -1,20 +1,19 @@
-//! Compares this node's clock with its peers'. A fleet member leaves that to its heartbeats.
+//! Compares this node's clock with its peers'. An edge replica takes its time from them; a member has its own protocol.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 use std::time::Duration;
 
-use crdt::{DatabaseId, WallTime};
+use crdt::{DatabaseId, VersionVector, WallTime};
 use futures::future::{BoxFuture, join_all};
 use futures::{AsyncReadExt as _, AsyncWriteExt as _, StreamExt as _};
 use kvdb_proto::clock::PROTOCOL;
 use kvdb_proto::limits::CLOCK_TOLERANCE_MS;
-use kvdb_proto::replication::access::LocalRole;
 use libp2p::PeerId;
 use libp2p_stream::OpenStreamError;
 use tokio::time::timeout;
 
-use crate::clock::{self, system_time, wall_time};
+use crate::clock::{self, Clock, system_time};
 use crate::engine::shared::Shared;
 use crate::transport::NetHandle;
 
@@ -25,6 +24,10 @@ const INTERVAL: Duration = Duration::from_secs(30);
 const SAMPLES: usize = 4;
 /// Time between searches for a peer until one has responded, and for a jump of the system clock.
 const POLL: Duration = Duration::from_secs(1);
+/// The same while an edge replica lacks the time.
+const URGENT_POLL: Duration = Duration::from_millis(100);
+/// Time between saves of an edge replica's time. A clock that goes back by less during a reboot is not detected.
+const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Asks the fleet whether this member may delete a database's expired values. `None` means that the database is not the fleet's.
 pub type ExpiryCheck = Box<dyn Fn(DatabaseId) -> BoxFuture<'static, Option<bool>> + Send + Sync>;
@@ -32,9 +35,11 @@ pub type ExpiryCheck = Box<dyn Fn(DatabaseId) -> BoxFuture<'static, Option<bool>
 /// What a node knows about other clocks.
 #[derive(Default)]
 pub(crate) struct Clocks {
+    pub(crate) own: Clock,
     pub(crate) fleet: parking_lot::RwLock<Option<Arc<ExpiryCheck>>>,
     /// How many milliseconds the system clock was ahead of the peers' at the last comparison.
     ahead_ms: AtomicI64,
+    pub(crate) role_changed: tokio::sync::Notify,
 }
 
 impl std::fmt::Debug for Clocks {
@@ -44,7 +49,7 @@ impl std::fmt::Debug for Clocks {
 }
 
 /// A peer's time. `Ok(None)` if it is too old to tell.
-async fn ask(net: &NetHandle, peer: PeerId) -> Result<Option<WallTime>, ()> {
+pub(super) async fn ask(net: &NetHandle, peer: PeerId) -> Result<Option<WallTime>, ()> {
     let exchange = async {
         let mut stream = match net.streams().negotiate(peer, PROTOCOL).await {
             Err(OpenStreamError::UnsupportedProtocol(_)) => return Ok(None),
@@ -57,6 +62,16 @@ async fn ask(net: &NetHandle, peer: PeerId) -> Result<Option<WallTime>, ()> {
     timeout(TIMEOUT, exchange).await.map_err(drop)?
 }
 
+async fn respond(mut stream: impl futures::AsyncWrite + Unpin, time: Option<WallTime>) {
+    let Some(time) = time else { return };
+    let respond = async {
+        stream.write_all(&time.0.to_be_bytes()).await?;
+        stream.close().await
+    };
+    // The peer treats a failure as no response.
+    drop(timeout(TIMEOUT, respond).await);
+}
+
 fn ahead_of(time: WallTime) -> i64 {
     system_time().0.wrapping_sub(time.0).cast_signed()
 }
@@ -65,7 +80,7 @@ impl Clocks {
     /// How many milliseconds the system clock is ahead of the other nodes'.
     pub(crate) fn ahead_ms(&self) -> i64 {
         match *self.fleet.read() {
-            Some(_) => clock::reference().map_or(0, ahead_of),
+            Some(_) => ahead_of(self.own.now()),
             None => self.ahead_ms.load(Relaxed),
         }
     }
@@ -87,28 +102,36 @@ impl Clocks {
         else {
             return;
         };
-        let serve = incoming.for_each_concurrent(64, |(_, mut stream)| async move {
-            let respond = async {
-                stream.write_all(&wall_time().0.to_be_bytes()).await?;
-                stream.close().await
-            };
-            // The peer treats a failure as no response.
-            drop(timeout(TIMEOUT, respond).await);
-        });
+        let own = self.own.clone();
+        let serve =
+            incoming.for_each_concurrent(64, move |(_, stream)| respond(stream, own.trusted()));
         tokio::join!(serve, self.compare(&net));
     }
 
     async fn compare(&self, net: &NetHandle) {
         let mut last: Option<(std::time::Instant, WallTime)> = None;
+        let mut saved: Option<std::time::Instant> = None;
         while self.fleet.read().is_none() {
             let is_current = last.is_some_and(|(at, time)| {
                 let elapsed = i64::try_from(at.elapsed().as_millis()).unwrap_or(i64::MAX);
                 at.elapsed() < INTERVAL && ahead_of(time).abs_diff(elapsed) <= CLOCK_TOLERANCE_MS
             });
-            if !is_current && self.sample(net).await {
+            let is_doubted = self.own.trusted().is_none();
+            if (is_doubted || !is_current) && self.sample(net).await {
                 last = Some((clock::now(), system_time()));
+                saved.take_if(|_| is_doubted);
             }
-            tokio::time::sleep(POLL).await;
+            if self.own.is_edge() && saved.is_none_or(|at| at.elapsed() >= SAVE_INTERVAL) {
+                saved = Some(clock::now());
+                let own = self.own.clone();
+                if let Ok(Err(error)) = crate::task::spawn_blocking(move || own.save()).await {
+                    tracing::warn!(%error, "cannot save the fleet's time");
+                }
+            }
+            tokio::select! {
+                () = tokio::time::sleep(if is_doubted { URGENT_POLL } else { POLL }) => {}
+                () = self.role_changed.notified() => {}
+            }
         }
         self.ahead_ms.store(0, Relaxed);
     }
@@ -120,7 +143,7 @@ impl Clocks {
         let peers = peers
             .filter(|peer| policy.counts_as_copy(peer))
             .take(SAMPLES);
-        let offset = async |peer| Ok::<_, ()>(ask(net, peer).await?.map(ahead_of));
+        let offset = |peer| async move { Ok::<_, ()>(ask(net, peer).await?.map(ahead_of)) };
         let responses: Vec<_> = join_all(peers.map(offset))
             .await
             .into_iter()
@@ -132,13 +155,13 @@ impl Clocks {
             .flatten()
             .min_by_key(|it| it.unsigned_abs());
         self.ahead_ms.store(ahead.copied().unwrap_or(0), Relaxed);
-        // An edge replica's peers are members, which respond with the fleet's time.
-        if let Some(ahead) = ahead.filter(|_| policy.rules.role != LocalRole::Full) {
-            clock::set_reference(Some(WallTime(
-                system_time()
-                    .0
-                    .saturating_add_signed(ahead.saturating_neg()),
-            )));
+        // An edge replica's peers are members. A delay only makes their time look earlier, and a member of 0.2.0 reports none.
+        if self.own.is_edge() && !responses.is_empty() {
+            let least = responses.iter().flatten().min().copied().unwrap_or(0);
+            let time = system_time()
+                .0
+                .saturating_add_signed(least.saturating_neg());
+            self.own.set(Some(WallTime(time)));
         }
         !responses.is_empty()
     }
@@ -150,7 +173,7 @@ impl Clocks {
         database: DatabaseId,
         shared: &Shared,
     ) -> Option<WallTime> {
-        let now = wall_time();
+        let now = self.own.trusted()?;
         let fleet = self.fleet.read().clone();
         if let Some(fleet) = fleet
             && let Some(allowed) = fleet(database).await
@@ -169,16 +192,19 @@ impl Clocks {
         for time in join_all(peers.iter().map(|(peer, _)| ask(net, *peer))).await {
             horizon = horizon.min(time.ok()?.unwrap_or(now));
         }
-        let merged = shared.vv();
-        for (replica, seq) in peers
-            .iter()
-            .flat_map(|(_, vv)| vv.beyond(&merged).iter().collect::<Vec<_>>())
-        {
-            shared
-                .wait_for(&crdt::Dot { replica, seq }, TIMEOUT)
-                .await
-                .ok()?;
+        for (_, vv) in &peers {
+            catch_up(shared, vv).await?;
         }
         Some(horizon)
     }
+}
+
+/// Waits until this node has merged a peer's blocks.
+pub(super) async fn catch_up(shared: &Shared, peer: &VersionVector) -> Option<()> {
+    let missing: Vec<_> = peer.beyond(&shared.vv()).iter().collect();
+    for (replica, seq) in missing {
+        let dot = crdt::Dot { replica, seq };
+        shared.wait_for(&dot, TIMEOUT).await.ok()?;
+    }
+    Some(())
 }

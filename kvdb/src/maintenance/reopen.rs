@@ -281,7 +281,7 @@ mod tests {
         let place = Arc::new(Semaphore::new(1)).acquire_owned().await.unwrap();
         let mut stream = ListStream::start(
             store.clone(),
-            (record.id, opened),
+            (record.id, opened, crdt::WallTime(0)),
             ListOptions::new(Prefix::root()),
             place,
             None,

@@ -351,6 +351,15 @@ impl NetHandle {
         self.call(move |machine| machine.holders(&database)).await
     }
 
+    /// The edge replicas that may write a database, with their progress; `None` once the network has ended.
+    pub(crate) async fn writable_replicas(
+        &self,
+        database: DatabaseId,
+    ) -> Option<Vec<(PeerId, Option<VersionVector>)>> {
+        self.call(move |machine| kvdb_proto::expiry::internal::writable_replicas(machine, database))
+            .await
+    }
+
     /// See [`NetMachine::copies_and_replicas`]; `None` once the network has ended.
     pub(crate) async fn copies_and_replicas(
         &self,

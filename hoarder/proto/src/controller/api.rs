@@ -20,7 +20,7 @@ use crate::membership::Membership;
 use crate::names::{MemberName, MemberNames, Zone};
 use crate::read::{Location, Version};
 use crate::recovery::{Plan, RecoveryError};
-use crate::registry::{DatabaseSettings, FORMAT_2_LEVEL, NewSettings, Registry};
+use crate::registry::{DatabaseSettings, EXPIRY_LEVEL, FORMAT_2_LEVEL, NewSettings, Registry};
 use crate::replicas::{ReplicaGrant, Standing};
 use crate::wire::Code;
 use crate::{Durability, Moment, StoreId};
@@ -40,6 +40,14 @@ impl Controller {
         self.cx.local.level = FORMAT_2_LEVEL;
     }
 
+    pub(crate) fn enable_expiry_level(&mut self) {
+        self.cx.local.level = EXPIRY_LEVEL;
+    }
+
+    pub(crate) fn has_expiry_level(&self) -> bool {
+        self.cx.supports(EXPIRY_LEVEL)
+    }
+
     /// Whether every member supports format version 2, which touches and linearizable conditional writes need.
     pub fn is_upgraded_to_format_2(&self) -> bool {
         self.cx.is_upgraded_to_format_2
@@ -54,15 +62,11 @@ impl Controller {
         self.cx.clock.time(now)
     }
 
-    pub(crate) fn is_time_disputed(&self) -> bool {
-        self.cx.clock.is_disputed()
-    }
-
     /// The time for [`crdt::LocalOp::attempt`], if the members support it.
     pub(crate) fn attempt_time(&self, began: Moment) -> Option<WallTime> {
         self.cx
             .clock
-            .median_at(began)
+            .at(began)
             .filter(|_| self.cx.is_upgraded_to_format_2)
     }
 

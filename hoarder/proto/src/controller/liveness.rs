@@ -94,10 +94,7 @@ impl Liveness {
             }) = beat
             && let Some(peer) = peer_of(&member).filter(|peer| *peer != cx.me)
         {
-            cx.clock.sample(peer, clock_ms, now);
-            if cx.clock.is_disputed() {
-                cx.review_clock(now);
-            }
+            super::timekeeping::heartbeat(cx, peer, crdt::WallTime(clock_ms), now);
         }
     }
 

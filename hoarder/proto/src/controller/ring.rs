@@ -107,10 +107,8 @@ impl Ring {
         let beats = u32::try_from(ring.len()).unwrap_or(0) * RECHECK_BEATS_PER_MEMBER;
         let since = now.saturating_sub(cx.options.beat_interval * beats);
         for peer in unwatched {
-            if cx.links.is_responsive(peer)
-                && cx.membership.presume(peer, since.max(self.doubted), now)
-            {
-                cx.clock.keep(peer, now);
+            if cx.links.is_responsive(peer) {
+                cx.membership.presume(peer, since.max(self.doubted), now);
             }
         }
     }

@@ -1,12 +1,14 @@
 //! The decoder checks that the fuzz target and the corpus test share.
 
 use bytes::Bytes;
-use crdt::Key;
+use crdt::{Key, WallTime};
 
+use super::ops::{decode_write, encode_write};
 use super::selection::{decode_keys, encode_keys};
 use super::{
-    Answer, Delegation, Frame, Get, Heartbeat, Message, Operation, Refusal, decode_entry,
-    decode_ops, decode_outcomes, encode_entry, encode_ops, encode_outcomes, frame_len, header,
+    Answer, Delegation, Frame, Get, Heartbeat, Message, Operation, Refusal, TimeMessage,
+    decode_entry, decode_ops, decode_outcomes, encode_entry, encode_ops, encode_outcomes,
+    frame_len, header,
 };
 use crate::read::{Request, Response, Version};
 
@@ -18,6 +20,7 @@ pub fn read_any(data: &[u8]) -> usize {
         Heartbeat::decode(bytes()).map(|heartbeat| heartbeat.encode()),
         Operation::decode(bytes()).map(|operation| operation.encode()),
         Answer::decode(bytes()).map(|answer| answer.encode()),
+        decode_write(bytes()).map(|ops| encode_write(&ops, WallTime(0))),
         Get::decode(bytes()).map(|get| get.encode()),
         decode_outcomes(bytes()).map(|outcomes| encode_outcomes(&outcomes)),
     ];
@@ -25,6 +28,10 @@ pub fn read_any(data: &[u8]) -> usize {
         Key::parse("/k").map(|key| decode_entry(&key, bytes()).map(|entry| encode_entry(&entry)));
     let bodies = [
         Message::decode(bytes())
+            .ok()
+            .flatten()
+            .map(|it| it.encode()),
+        TimeMessage::decode(bytes())
             .ok()
             .flatten()
             .map(|it| it.encode()),

@@ -2,10 +2,8 @@
 
 use bytes::Bytes;
 use crdt::codec::cbor::{Reader, Writer};
-use crdt::limits::{MAX_BLOCK_OPS, MAX_KEY_BYTES, MAX_OP_SUPERSEDED, MAX_VALUE_BYTES};
-use crdt::{
-    Change, Condition, Dot, Expiry, Key, LocalOp, OpOutcome, ReplicaId, Stamp, Terms, WriteRefusal,
-};
+use crdt::limits::{MAX_BLOCK_OPS, MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use crdt::{Dot, Expiry, Key, OpOutcome, ReplicaId, Stamp, WriteRefusal};
 use kvdb_proto::{Entry, WriteError};
 use thiserror::Error;
 
@@ -252,101 +250,6 @@ pub(super) fn expiry(reader: &mut Reader) -> Result<Option<Expiry>, WireError> {
     }
 }
 
-/// In place of the flag for seen dots, marks a touch. Members before protocol level 3 refuse it.
-const TOUCH: u64 = 2;
-
-/// A write: `[op, …]`, an op being `[key, value or null, expiry or 0, condition, dot, seen or not, [replica, seq, …]]`.
-pub fn encode_ops(ops: &[LocalOp]) -> Bytes {
-    let mut writer = Writer::default();
-    writer.array(ops.len());
-    for op in ops {
-        writer.array(8).text(op.key.as_str());
-        let touch = op.touches();
-        match &op.change {
-            Change::Put { value, expiry } => {
-                writer.bytes(value).uint(expiry.map_or(0, Expiry::unix_ms))
-            }
-            Change::Tombstone => writer
-                .null()
-                .uint(touch.flatten().map_or(0, Expiry::unix_ms)),
-        };
-        let terms = op.terms.as_deref();
-        let (condition, dot) = match terms.and_then(|terms| terms.condition) {
-            None => (0, None),
-            Some(Condition::IfAbsent) => (1, None),
-            Some(Condition::IfMatch(dot)) => (2, Some(dot)),
-        };
-        writer.uint(condition);
-        write_optional_dot(&mut writer, dot);
-        if touch.is_some() {
-            writer.uint(TOUCH).array(0);
-            continue;
-        }
-        let seen = terms.and_then(|terms| terms.seen.as_ref());
-        writer
-            .uint(u64::from(seen.is_some()))
-            .array(2 * seen.map_or(0, Vec::len));
-        for dot in seen.into_iter().flatten() {
-            writer.bytes(&dot.replica.0).uint(dot.seq);
-        }
-    }
-    writer.into_bytes()
-}
-
-/// Reverses [`encode_ops`].
-///
-/// # Errors
-/// If the bytes are malformed.
-pub fn decode_ops(bytes: Bytes) -> Result<Vec<LocalOp>, WireError> {
-    let mut reader = Reader::new(bytes);
-    let count = reader.array("ops", MAX_BLOCK_OPS)?;
-    let ops = (0..count)
-        .map(|_| decode_op(&mut reader))
-        .collect::<Result<Vec<_>, _>>()?;
-    reader.finish()?;
-    Ok(ops)
-}
-
-fn decode_op(reader: &mut Reader) -> Result<LocalOp, WireError> {
-    reader.array_of("an op", 8)?;
-    let key = key(reader)?;
-    let value = reader.bytes_or_null("a value", MAX_VALUE_BYTES)?;
-    let expiry = expiry(reader)?;
-    let condition = match (reader.uint("a condition")?, optional_dot(reader)?) {
-        (0, None) => None,
-        (1, None) => Some(Condition::IfAbsent),
-        (2, Some(dot)) => Some(Condition::IfMatch(dot)),
-        _ => return Err(invalid("a condition")),
-    };
-    let kind = reader.uint("seen")?;
-    let change = match (value, expiry, kind) {
-        (Some(value), expiry, 0 | 1) => Change::Put { value, expiry },
-        (None, None, 0 | 1) => Change::Tombstone,
-        (None, expiry, TOUCH) => {
-            reader.array_of("dots seen", 0)?;
-            let mut touch = LocalOp::touch(key, expiry);
-            touch.terms.get_or_insert_default().condition = condition;
-            return Ok(touch);
-        }
-        (None, Some(_), 0 | 1) => return Err(invalid("an expiry")),
-        _ => return Err(invalid("seen")),
-    };
-    let has_seen = kind == 1;
-    let items = reader.array("dots seen", 2 * MAX_OP_SUPERSEDED)?;
-    if items % 2 == 1 || (!has_seen && items > 0) {
-        return Err(invalid("the number of dots"));
-    }
-    let seen = (0..items / 2)
-        .map(|_| dot(reader))
-        .collect::<Result<Vec<_>, _>>()?;
-    let terms = Terms {
-        condition,
-        seen: has_seen.then_some(seen),
-    };
-    let terms = (terms != Terms::default()).then(|| Box::new(terms));
-    Ok(LocalOp { key, change, terms })
-}
-
 const OUTCOMES: [OpOutcome; 6] = [
     OpOutcome::Put,
     OpOutcome::Deleted,
@@ -457,7 +360,10 @@ pub fn decode_entry(key: &Key, bytes: Bytes) -> Result<Entry, WireError> {
 
 #[cfg(test)]
 mod tests {
+    use crdt::{Change, Condition, LocalOp, Terms};
+
     use super::*;
+    use crate::wire::{decode_ops, encode_ops};
 
     fn dot(seq: u64) -> Dot {
         Dot {

@@ -17,7 +17,8 @@ use kvdb_proto::{
     WatchOptions, WatchPut,
 };
 
-use super::payload::{decode_ops, dot, encode_ops, expiry, key, optional_dot, write_optional_dot};
+use super::ops::{decode_ops, encode_ops};
+use super::payload::{dot, expiry, key, optional_dot, write_optional_dot};
 use super::{
     WireError, database, fields, flag, invalid, number, open, optional_peer, peer,
     write_optional_peer, write_peers,

@@ -78,6 +78,12 @@ pub enum WriteError {
         /// The failure.
         cause: String,
     },
+    /// The write has an expiry, but this edge replica does not know the fleet's time. Nothing was written.
+    #[error(
+        "this node does not know the fleet's time, because its clock has jumped or it has not reached a member yet; nothing was \
+         written; reconnect it, or write without a TTL"
+    )]
+    TimeUnknown,
 }
 
 /// How far history was dropped.

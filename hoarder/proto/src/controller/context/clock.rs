@@ -1,122 +1,341 @@
-//! The fleet's time: the median of the clocks in the heartbeats, which one wrong clock among three cannot move.
+//! The fleet's time: Cristian's algorithm between members, steered by the majority of their system clocks.
 //!
-//! Each clock is kept as an offset from this node's monotonic clock. Two clocks that are far apart decide nothing: the last agreed
-//! offset then stays valid while either supports it.
+//! 1. A member that has the time advances it with its monotonic clock, and keeps it at the upper median of the members that have it.
+//! 2. The system clocks move it only if a majority of them is ahead, or behind.
+//! 3. A member that has just started, or may have been suspended, takes the time from those that have it. If none has, the median
+//!    of their guesses becomes the time.
+//!
+//! Every clock is kept as an offset from this node's monotonic clock, in microseconds. `tests.rs` is the model.
+
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crdt::limits::MAX_CLOCK_DRIFT_MS;
+use crdt::limits::MAX_UINT;
 use crdt::mutation::Defect;
 use crdt::{Expiry, WallTime};
 use kvdb_proto::PeerId;
 use kvdb_proto::limits::CLOCK_TOLERANCE_MS;
 
 use crate::Moment;
-use crate::limits::SETTLE_WINDOW;
+use crate::limits::{SETTLE_WINDOW, SUSPEND_THRESHOLD};
+use crate::wire::TimeReport;
 
-/// How long a heartbeat's clock counts, beyond two heartbeat intervals.
-const SAMPLE_AGE: Duration = Duration::from_secs(10);
-/// How long the others must seem to be behind before that is believed. Delayed heartbeats look the same.
-const DISSENT: Duration = Duration::from_secs(3);
+/// The number of members that the others ask for the time.
+pub(crate) const SOURCES: usize = 5;
+const MS: i128 = 1_000;
+/// The time runs fast or slow by at most one part in this many.
+const SLEW: i128 = 1_000;
+/// Clocks within this distance are synchronized.
+const CLOSE: i128 = 100 * MS;
+/// A system clock that is further from the fleet's time is reported.
+const SKEWED: i128 = 500 * MS;
+/// The time steps to a majority that is further ahead, and two guesses that are further apart decide nothing.
+const FAR: i128 = CLOCK_TOLERANCE_MS as i128 * MS;
+/// The latter limit in a fleet of two, where no third clock will come.
+const FAR_IN_PAIR: i128 = 60_000 * MS;
+/// How long a member without the time waits for more responses.
+const DOUBT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long after getting its third member a fleet still steps to the majority of its clocks.
+const FOUNDING: Duration = Duration::from_secs(10);
+/// A slower response counts only if the next is slow too, since it may have waited for a link to heal.
+const SLOW_RESPONSE: Duration = Duration::from_millis(250);
 
 /// The time that a member should use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FleetTime {
-    /// The current time, which overrides a system clock that is far from it. `None` if nothing is known.
+    /// The current time. `None` if the system clock is the only source.
     pub reference: Option<WallTime>,
     /// The clocks disagree, or are not known yet. Nothing that depends on the time may be done.
     pub is_disputed: bool,
 }
 
+/// The bounds of an offset.
+#[derive(Debug, Clone, Copy)]
+struct Bounds {
+    low: i128,
+    high: i128,
+}
+
+impl Bounds {
+    fn exactly(offset: i128) -> Self {
+        Self {
+            low: offset,
+            high: offset,
+        }
+    }
+
+    /// The bounds of the `rank`th lowest offset, from 0.
+    fn ranked(all: &[Self], rank: usize) -> Option<Self> {
+        let nth = |bound: fn(&Self) -> i128| {
+            let mut sorted: Vec<_> = all.iter().map(bound).collect();
+            sorted.sort_unstable();
+            sorted.get(rank).copied()
+        };
+        Some(Self {
+            low: nth(|it| it.low)?,
+            high: nth(|it| it.high)?,
+        })
+    }
+
+    /// The offset if it may be right. Otherwise the lower bound, because others follow a member that is ahead.
+    fn choose(self, offset: i128) -> i128 {
+        if (self.low..=self.high).contains(&offset) {
+            offset
+        } else {
+            self.low
+        }
+    }
+}
+
+/// Another member's clocks, read between two moments.
+#[derive(Debug, Clone, Copy)]
+struct Sample {
+    report: TimeReport,
+    asked: Moment,
+    received: Moment,
+}
+
+impl Sample {
+    fn bounds(&self, reading: WallTime, now: Moment) -> Bounds {
+        let slewed = micros(now.saturating_sub(self.asked)) / SLEW;
+        Bounds {
+            low: offset(reading, self.received) - slewed,
+            high: offset(reading, self.asked) + MS + slewed,
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+enum State {
+    /// The member has just started.
+    #[default]
+    Unknown,
+    /// The member had the time `last`, but its monotonic clock may since have missed what its system clock has `gained`.
+    Doubted {
+        last: i128,
+        gained: i128,
+    },
+    Agreed(i128),
+}
+
+/// The fleet, as far as it matters for the time.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Census {
+    /// Including this one.
+    pub(crate) members: usize,
+    pub(crate) is_alone: bool,
+    /// How long a sample counts.
+    pub(crate) sample_age: Duration,
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct FleetClock {
-    own: Option<i128>,
-    samples: BTreeMap<PeerId, (Moment, i128)>,
-    agreed: Option<i128>,
-    /// The median itself, while it is within the tolerance of `agreed`.
-    median: Option<i128>,
-    behind_since: Option<Moment>,
-    /// The own clock has jumped forward, and no heartbeat has shown yet whether this node was suspended.
-    has_jumped: bool,
+    state: State,
+    /// The system clock, and when it was read.
+    system: Option<(i128, Moment)>,
+    samples: BTreeMap<PeerId, Sample>,
+    /// When the first of each member's current run of slow responses arrived.
+    slow: BTreeMap<PeerId, Moment>,
+    /// Earlier requests may have been answered before a suspend.
+    doubted: Moment,
+    /// When the first sample since then arrived.
+    first_sample: Option<Moment>,
+    reviewed: Moment,
+    /// Since when a majority seems far ahead.
+    ahead_since: Option<Moment>,
+    founding_until: Moment,
+    is_single: bool,
     is_disputed: bool,
 }
 
-fn offset(wall_ms: u64, now: Moment) -> i128 {
-    i128::from(wall_ms) - now.as_millis().cast_signed()
+fn micros(time: Duration) -> i128 {
+    time.as_micros().cast_signed()
 }
 
-fn is_near(one: i128, other: i128) -> bool {
-    one.abs_diff(other) <= u128::from(CLOCK_TOLERANCE_MS)
+fn offset(reading: WallTime, at: Moment) -> i128 {
+    i128::from(reading.0) * MS - micros(at)
+}
+
+fn wall(offset: i128, at: Moment) -> WallTime {
+    let ms = u64::try_from((offset + micros(at)) / MS);
+    WallTime(ms.unwrap_or(0).min(MAX_UINT))
 }
 
 impl FleetClock {
-    /// Records the own clock, and returns how far it has jumped in either direction.
+    /// Records the system clock, and returns how far it has jumped in either direction.
     pub(crate) fn observe(&mut self, wall_ms: u64, now: Moment) -> Duration {
-        let own = offset(wall_ms, now);
-        let jump = own - self.own.replace(own).unwrap_or(own);
-        if jump > i128::from(CLOCK_TOLERANCE_MS) {
+        let system = offset(WallTime(wall_ms), now);
+        let (before, at) = self.system.replace((system, now)).unwrap_or((system, now));
+        let jump = system - before;
+        let has_jumped = jump.abs() > micros(SUSPEND_THRESHOLD);
+        // A monotonic clock that leaps looks like a long pause.
+        if (has_jumped && jump > 0) || micros(now.saturating_sub(at)) > FAR {
+            if let State::Agreed(last) = self.state {
+                self.state = State::Doubted { last, gained: 0 };
+            }
+            (self.doubted, self.first_sample, self.is_disputed) = (now, None, true);
             self.samples.clear();
-            self.has_jumped = true;
         }
-        Duration::from_millis(u64::try_from(jump.unsigned_abs()).unwrap_or(u64::MAX))
-    }
-
-    pub(crate) fn sample(&mut self, peer: PeerId, wall_ms: u64, now: Moment) {
-        self.samples.insert(peer, (now, offset(wall_ms, now)));
-        self.has_jumped = false;
-    }
-
-    /// Renews the sample of a member that reports only steps of its clock.
-    pub(crate) fn keep(&mut self, peer: &PeerId, now: Moment) {
-        if let Some((at, _)) = self.samples.get_mut(peer) {
-            *at = now;
+        if let (State::Doubted { gained, .. }, true) = (&mut self.state, has_jumped) {
+            *gained = (*gained + jump).max(0);
         }
+        Duration::from_micros(u64::try_from(jump.abs()).unwrap_or(u64::MAX))
     }
 
-    /// Decides on the time, given the number of other members and how many of them are live.
-    pub(crate) fn review(&mut self, others: usize, live: usize, interval: Duration, now: Moment) {
-        let Some(own) = self.own else { return };
-        if others == 0 || Defect::ClockTrusted.is_active() {
-            (self.agreed, self.has_jumped, self.is_disputed) = (Some(own), false, false);
-            self.median = None;
+    /// Records a member's response to a request that was sent at `asked`.
+    pub(crate) fn sample(&mut self, peer: PeerId, report: TimeReport, asked: Moment, now: Moment) {
+        if now <= asked + SLOW_RESPONSE {
+            self.slow.remove(&peer);
+        } else if asked < *self.slow.entry(peer).or_insert(now) {
             return;
         }
-        self.samples
-            .retain(|_, (at, _)| now < *at + SAMPLE_AGE + interval * 2);
-        let mut all: Vec<i128> = self.samples.values().map(|it| it.1).chain([own]).collect();
-        all.sort_unstable();
-
-        let median = match *all.as_slice() {
-            [_] => None,
-            [earlier, later] if earlier.abs_diff(later) > u128::from(MAX_CLOCK_DRIFT_MS) => None,
-            _ => all.get((all.len() - 1) / 2).copied(),
-        };
-        let exact = median;
-        let median = median.map(|median| if is_near(own, median) { own } else { median });
-        let seems_behind = |it: &i128| {
-            *it != own
-                && self
-                    .agreed
-                    .is_some_and(|old| *it < old && !is_near(*it, old))
-        };
-        self.behind_since = median
-            .filter(seems_behind)
-            .map(|_| self.behind_since.unwrap_or(now));
-        if self.behind_since.is_none_or(|since| now >= since + DISSENT) {
-            self.agreed = median.or(self.agreed);
+        if asked >= self.doubted {
+            let received = now;
+            self.samples.insert(
+                peer,
+                Sample {
+                    report,
+                    asked,
+                    received,
+                },
+            );
+            self.first_sample.get_or_insert(now);
         }
-        self.median = exact.filter(|it| self.agreed.is_some_and(|agreed| is_near(*it, agreed)));
-        self.is_disputed = match self.agreed {
-            Some(agreed) => {
-                self.has_jumped
-                    || (all.len() > 1
-                        && median.is_none()
-                        && !all.iter().any(|it| is_near(*it, agreed)))
-            }
-            // A member that stays alone has no better clock than its own.
-            None => all.len() > 1 || live > 0 || now < SETTLE_WINDOW,
+    }
+
+    /// The response to another member's request.
+    pub(crate) fn report(&self, now: Moment) -> Option<TimeReport> {
+        Some(TimeReport {
+            system: wall(self.system?.0, now),
+            time: wall(self.guess()?, now),
+            is_agreed: self.is_agreed(),
+        })
+    }
+
+    fn guess(&self) -> Option<i128> {
+        match self.state {
+            State::Unknown => self.system.map(|it| it.0),
+            State::Doubted { last, gained } => Some(last + gained),
+            State::Agreed(time) => Some(time),
+        }
+    }
+
+    /// The latest time that the fleet is known to have reached.
+    fn last(&self) -> Option<i128> {
+        match self.state {
+            State::Unknown => None,
+            State::Doubted { last, .. } | State::Agreed(last) => Some(last),
+        }
+    }
+
+    /// Applies the rules to the current samples.
+    pub(crate) fn review(&mut self, census: Census, now: Moment) {
+        let Some(((system, _), guess)) = self.system.zip(self.guess()) else {
+            return;
         };
+        self.samples
+            .retain(|_, it| now < it.received + census.sample_age);
+        if census.members < 3 {
+            self.founding_until = now + FOUNDING;
+        }
+        self.is_single = census.members == 1;
+        let agreed = self.samples.values().filter(|it| it.report.is_agreed);
+        let mut times: Vec<_> = agreed.map(|it| it.bounds(it.report.time, now)).collect();
+        times.extend(self.is_agreed().then_some(Bounds::exactly(guess)));
+        let time = match (self.state, Bounds::ranked(&times, times.len() / 2)) {
+            _ if self.is_single || Defect::ClockTrusted.is_active() => Some(system),
+            (State::Agreed(time), Some(median)) => {
+                Some(self.steer(time, median, census.members, now))
+            }
+            (_, Some(median)) => Some(median.choose(self.last().unwrap_or(guess))),
+            (_, None) => self.found(guess, census.members, now),
+        };
+        self.state = time.map_or(self.state, State::Agreed);
+        self.reviewed = now;
+        // A member that stays alone has no better clock than its own.
+        self.is_disputed = match self.state {
+            State::Agreed(_) => false,
+            _ if !self.samples.is_empty() => true,
+            State::Doubted { gained, .. } => gained > FAR || now < self.doubted + DOUBT_TIMEOUT,
+            State::Unknown => !census.is_alone || now < SETTLE_WINDOW,
+        };
+    }
+
+    /// Rules 1 and 2.
+    fn steer(&mut self, time: i128, median: Bounds, members: usize, now: Moment) -> i128 {
+        let Some(majority) = self.majority(members, Moment::ZERO, now) else {
+            self.ahead_since = None;
+            return time.max(median.low).min(median.high);
+        };
+        // The others may not have taken a step yet that this member has.
+        let has_stepped =
+            majority.low - median.high > CLOSE && (time - majority.low).abs() <= CLOSE;
+        let time = if has_stepped {
+            time
+        } else {
+            time.max(median.low).min(median.high)
+        };
+        let target = time.max(majority.low).min(majority.high);
+        if now < self.founding_until {
+            return target;
+        }
+        // A step cannot be undone, so it needs fresh samples: older ones may show two clocks that were wrong in turn.
+        self.ahead_since = (target - time > FAR).then(|| self.ahead_since.unwrap_or(now));
+        match self
+            .ahead_since
+            .and_then(|since| self.majority(members, since, now))
+        {
+            Some(fresh) if fresh.low - time > FAR => fresh.low,
+            _ => {
+                let most = micros(now.saturating_sub(self.reviewed)) / SLEW;
+                time + (target - time).clamp(-most, most)
+            }
+        }
+    }
+
+    /// A majority of the system clocks has reached `low`, and a majority has not passed `high`. Only samples since `since` count.
+    fn majority(&self, members: usize, since: Moment, now: Moment) -> Option<Bounds> {
+        let fresh = self.samples.values().filter(|it| it.asked >= since);
+        let mut clocks: Vec<_> = fresh.map(|it| it.bounds(it.report.system, now)).collect();
+        let (low, _) = self.system?;
+        clocks.push(Bounds {
+            low,
+            high: low + MS,
+        });
+        let majority = members.min(SOURCES).max(clocks.len()) / 2 + 1;
+        Some(Bounds {
+            low: Bounds::ranked(&clocks, clocks.len().checked_sub(majority)?)?.low,
+            high: Bounds::ranked(&clocks, majority - 1)?.high,
+        })
+    }
+
+    /// Rule 3, when no member has the time.
+    fn found(&self, guess: i128, members: usize, now: Moment) -> Option<i128> {
+        let others = self
+            .samples
+            .values()
+            .map(|it| it.bounds(it.report.time, now));
+        let guesses: Vec<_> = others.chain([Bounds::exactly(guess)]).collect();
+        let limit = match members {
+            ..=2 => FAR_IN_PAIR,
+            _ if now >= self.first_sample? + DOUBT_TIMEOUT => FAR,
+            _ => CLOSE,
+        };
+        let is_near = |it: &Bounds, own| (it.low - limit..=it.high + limit).contains(&own);
+        let own = match guesses.as_slice() {
+            [_] => return None,
+            [other, _] => [guess]
+                .into_iter()
+                .chain(self.last())
+                .find(|own| is_near(other, *own))?,
+            _ => guess,
+        };
+        let time = Bounds::ranked(&guesses, (guesses.len() - 1) / 2)?.choose(own);
+        let reached = self.last().filter(|last| last - time <= FAR);
+        Some(time.max(reached.unwrap_or(time)))
     }
 
     pub(crate) fn is_disputed(&self) -> bool {
@@ -125,51 +344,48 @@ impl FleetClock {
 
     /// Whether another member has confirmed the time, or there is none.
     pub(crate) fn is_agreed(&self) -> bool {
-        self.agreed.is_some() && !self.is_disputed
+        matches!(self.state, State::Agreed(_))
     }
 
-    /// In a dispute this is the earliest candidate, by which no live value has expired.
+    /// Without any earlier time, this is the earliest guess, by which no live value has expired.
     pub(crate) fn time(&self, now: Moment) -> FleetTime {
-        let offset = if self.is_disputed {
-            self.candidates().min()
-        } else {
-            self.agreed
+        let earliest = || {
+            self.candidates(now)
+                .min()
+                .filter(|_| !self.samples.is_empty())
+        };
+        let time = self.last().or_else(earliest).filter(|_| !self.is_single);
+        let is_tolerated = |it: &i128| {
+            Defect::SmallSkewKept.is_active()
+                && self.system.is_some_and(|own| (own.0 - it).abs() <= FAR)
         };
         FleetTime {
-            reference: offset.map(|it| wall(it, now)),
+            reference: time.filter(|it| !is_tolerated(it)).map(|it| wall(it, now)),
             is_disputed: self.is_disputed,
         }
     }
 
-    fn candidates(&self) -> impl Iterator<Item = i128> {
-        self.samples
+    fn candidates(&self, now: Moment) -> impl Iterator<Item = i128> {
+        let others = self
+            .samples
             .values()
-            .map(|it| it.1)
-            .chain(self.own)
-            .chain(self.agreed)
+            .map(move |it| it.bounds(it.report.time, now).low);
+        others.chain(self.guess())
     }
 
     /// Whether a value with this expiry is alive by every clock that may be right.
     pub(crate) fn is_surely_before(&self, expiry: Expiry, now: Moment) -> bool {
-        let is_known = !self.samples.is_empty() || self.agreed.is_some();
+        let is_known = !self.samples.is_empty() || self.last().is_some();
         is_known
             && self
-                .candidates()
+                .candidates(now)
                 .all(|it| wall(it, now).0 < expiry.unix_ms())
     }
 
-    /// The corrected time at a moment.
+    /// The time at a moment.
     pub(crate) fn at(&self, moment: Moment) -> Option<WallTime> {
-        let own = wall(self.own?, moment);
-        Some(kvdb_proto::clock::correct(own, self.time(moment).reference))
-    }
-
-    /// As [`Self::at`], but also corrects errors within the tolerance, so that different members' readings can be compared.
-    pub(crate) fn median_at(&self, moment: Moment) -> Option<WallTime> {
-        let median = self.median.filter(|_| !self.is_disputed);
-        median
-            .map(|it| wall(it, moment))
-            .or_else(|| self.at(moment))
+        let system = wall(self.system?.0, moment);
+        Some(self.time(moment).reference.unwrap_or(system))
     }
 
     /// What is wrong with the clocks, if anything.
@@ -177,18 +393,11 @@ impl FleetClock {
         if self.is_disputed && !self.samples.is_empty() {
             return Some("this node's clock disagrees with the other members', and there is no third clock to decide; calls that involve a TTL fail here until the clocks are synchronized".to_owned());
         }
-        let (own, agreed) = self
-            .own
-            .zip(self.agreed)
-            .filter(|(own, it)| !is_near(*own, *it))?;
-        let seconds = own.abs_diff(agreed) / 1_000;
-        let side = if own > agreed { "ahead of" } else { "behind" };
-        Some(format!(
-            "this node's clock is {seconds} s {side} the fleet's, whose time it uses instead; synchronize it"
-        ))
+        let ahead = self.system?.0 - self.last()?;
+        let seconds = (ahead.abs() + 500 * MS) / (1_000 * MS);
+        let side = if ahead > 0 { "ahead of" } else { "behind" };
+        (ahead.abs() > SKEWED).then(|| {
+            format!("this node's clock is {seconds} s {side} the fleet's, whose time it uses instead; synchronize it")
+        })
     }
-}
-
-fn wall(offset: i128, now: Moment) -> WallTime {
-    WallTime(u64::try_from(offset + now.as_millis().cast_signed()).unwrap_or(0))
 }

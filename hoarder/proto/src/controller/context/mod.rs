@@ -19,6 +19,7 @@ use super::options::Options;
 use crate::barrier::Barrier;
 use crate::claims::read_quorum;
 use crate::interface::Start;
+use crate::limits::BEAT_INTERVAL;
 use crate::links::Links;
 use crate::membership::{Action, Membership};
 use crate::reconcile::Reconcile;
@@ -32,6 +33,7 @@ use crate::{Epoch, Moment, StoreId};
 
 pub(super) use background_write::BackgroundWrite;
 pub use clock::FleetTime;
+pub(super) use clock::SOURCES;
 pub(super) use lease::{Fence, Leases};
 pub(super) use outbox::{Outbox, Rpc};
 pub(super) use registry_sync::{RegistrySync, SyncProgress};
@@ -260,7 +262,7 @@ impl Context {
         self.send_body(to, database, message.encode());
     }
 
-    /// Sends a message of protocol level 3, in a `Call` frame that expects no reply.
+    /// Sends a message of protocol level 3 or 4, in a `Call` frame that expects no reply.
     pub(crate) fn send_body(&mut self, to: PeerId, database: DatabaseId, body: bytes::Bytes) {
         let (call, epoch, deadline_ms, request) = (0, self.epoch, 0, [0; 16]);
         self.out.send(
@@ -276,13 +278,19 @@ impl Context {
         );
     }
 
+    /// Time between requests for the fleet's time. It grows with the fleet, which keeps the load on each source constant.
+    pub(crate) fn time_interval(&self) -> Duration {
+        let share = self.membership.known().div_ceil(SOURCES);
+        self.options.beat_interval.max(BEAT_INTERVAL) * u32::try_from(share).unwrap_or(1)
+    }
+
     pub(crate) fn review_clock(&mut self, now: Moment) {
-        let (others, live) = (
-            self.membership.known() - 1,
-            self.membership.live().len().saturating_sub(1),
-        );
-        self.clock
-            .review(others, live, self.options.beat_interval, now);
+        let census = clock::Census {
+            members: self.membership.known(),
+            is_alone: self.membership.live().len() <= 1,
+            sample_age: self.time_interval() * 3,
+        };
+        self.clock.review(census, now);
     }
 
     /// Whether the peer is an edge replica.

@@ -32,6 +32,8 @@ pub(crate) enum Rpc {
     Rollback,
     /// The second request, after a report that fell short.
     ConfirmRollback,
+    /// A request for the time, sent at this moment.
+    Time(Moment),
     /// A probe, sent at this time.
     Probe(Moment),
     /// An indirect probe, with the requester and its request id.

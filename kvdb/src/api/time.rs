@@ -1,0 +1,47 @@
+//! A node's time, and reads as of a given time.
+
+use crdt::{Key, View as _, WallTime};
+use kvdb_proto::error::{ReadError, read_error};
+
+use super::database::Database;
+use super::node::Node;
+use crate::clock::Clock;
+
+impl Node {
+    /// The time by which this node's values expire: the fleet's, or on a standalone node the system clock's.
+    pub fn time(&self) -> WallTime {
+        clock_of(self).for_reads()
+    }
+}
+
+/// A node's clock.
+pub fn clock_of(node: &Node) -> &Clock {
+    &node.inner().clocks.own
+}
+
+/// A handle whose reads judge expiry by this time.
+pub fn as_of(mut database: Database, time: WallTime) -> Database {
+    database.1 = Some(time);
+    database
+}
+
+/// Whether an expired value is stored at one of the keys, or with `None` at any key. May block on disk I/O.
+///
+/// # Errors
+/// As [`Database::get`].
+pub fn hides_expired(database: &Database, keys: Option<&[Key]>) -> Result<bool, ReadError> {
+    let now = database.now();
+    database.with_view(|view| {
+        let Some(keys) = keys else {
+            let first = view.expired(now).next().transpose();
+            return Ok(first.map_err(|error| read_error(&error))?.is_some());
+        };
+        for key in keys {
+            let row = view.row(key).map_err(|error| read_error(&error))?;
+            if row.siblings().iter().any(|it| it.is_expired(now)) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    })
+}
