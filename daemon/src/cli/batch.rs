@@ -1,6 +1,6 @@
 //! The `batch` command.
 
-use kvdb_client::api::BatchRequest;
+use kvdb_client::api::internal::BatchRequest;
 
 use super::args::BatchArgs;
 use super::failure::Failure;
@@ -17,15 +17,11 @@ pub(super) fn batch(args: &BatchArgs) -> Result<(), Failure> {
         )));
     }
     let ops = ops.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&ops);
-    let mut lines = Vec::new();
-    if ops.trim_ascii_start().starts_with(b"[") {
-        for op in BatchRequest::read_array(ops)?.ops {
-            serde_json::to_writer(&mut lines, &op).map_err(Failure::bad_input)?;
-            lines.push(b'\n');
-        }
+    let lines = if ops.trim_ascii_start().starts_with(b"[") {
+        BatchRequest::read_array(ops)?.to_lines()?
     } else {
-        lines.extend_from_slice(ops);
-    }
+        ops.to_vec()
+    };
     let id = args.request.id();
     let options = args.write.options(Some(id.clone()));
     let written = args.client.database()?.apply_lines(&lines, &options);

@@ -163,7 +163,7 @@ Examples:
   kvdb watch /rack --list --json";
 
 pub(super) const BATCH: &str = r#"Each line is {"put": key, "value": text} or {"delete": key}, with these optional fields:
-  put only   "encoding": "base64", "ttl_ms": n
+  put only   "encoding": "base64", "ttl_ms": n, "expires_ms": n, "keep_ttl": true
   both       "if_absent": true, "if_match": dot, "seen": [dot, ...]
 A JSON array of ops works too. If any condition fails, nothing is written and the exit code is 1.
 

@@ -4,7 +4,8 @@ use std::io::IsTerminal as _;
 
 use clap::Args;
 use kvdb_client::ReadOptions;
-use kvdb_client::api::{BatchOp, BatchRequest, Sibling};
+use kvdb_client::api::Sibling;
+use kvdb_client::api::internal::{BatchOp, BatchRequest};
 
 use super::args::{ClientArgs, RequestArgs, SiblingsArgs, WriteArgs};
 use super::failure::Failure;
@@ -107,21 +108,21 @@ pub(super) fn resolve(args: &ResolveArgs) -> Result<(), Failure> {
         value: args.value.clone(),
         // A value that arrives in the meantime stays as a sibling.
         seen: Some(siblings.iter().map(|sibling| sibling.dot.clone()).collect()),
+        keep_ttl: true,
         ..BatchOp::default()
     };
     if op.value.is_none() {
         let kept = choose(siblings, args)?;
         op.encoding = Some(kept.encoding);
         op.value = Some(kept.value.clone());
-        op.ttl_ms = kept
-            .expires_ms
-            .map(|at| at.saturating_sub(super::unix_ms()).max(1));
+        let end = |it: &Sibling| it.expires_ms.unwrap_or(u64::MAX);
+        if siblings.iter().any(|it| end(it) > end(kept)) {
+            // A touch changes the winner too, and then fails this write.
+            (op.keep_ttl, op.expires_ms) = (false, kept.expires_ms);
+            op.if_expires_ms = siblings.first().map(|it| it.expires_ms.unwrap_or(0));
+        }
     }
-    let batch = BatchRequest {
-        ops: vec![op],
-        durability: None,
-    };
-    let written = database.apply(&batch, &options);
+    let written = database.apply_lines(&BatchRequest::from(vec![op]).to_lines()?, &options);
     let written = written.map_err(|error| Failure::from(error).of_request(&id))?;
     show(&written, args.json)
 }

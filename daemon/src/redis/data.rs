@@ -13,12 +13,12 @@ use super::eval::eval;
 use super::reply::Reply;
 use crate::config::Scope;
 use crate::problem::{Code, Problem};
-use crate::service::Caller;
 use crate::service::grant::Target;
 use crate::service::read::{Read, Values};
 use crate::service::snapshot::Found;
 use crate::service::workspace::Workspace;
 use crate::service::write::Write;
+use crate::service::{Caller, node};
 
 pub(super) type HotKeys = Combiner<Lane, Vec<Command>, Result<Replies, Problem>>;
 
@@ -95,7 +95,8 @@ impl<'a> Keyspace<'a> {
     pub(super) async fn inspect(self, commands: &[Command]) -> Result<Replies, Problem> {
         let keys: Vec<_> = commands.iter().flat_map(Command::keys).cloned().collect();
         let found = self.read().each(&keys, Values::Auto).await?;
-        let reply = |(command, read)| eval(command, &mut Workspace::new([read]));
+        let now = node::time(self.caller);
+        let reply = |(command, read)| eval(command, &mut Workspace::new([read], now));
         let replies = commands
             .iter()
             .zip(keys.iter().zip(&found.entries))
@@ -128,7 +129,8 @@ impl<'a> Keyspace<'a> {
                 .read()
                 .snapshot(&reads, command::values(commands))
                 .await?;
-            let mut space = Workspace::new(reads.iter().zip(&found.entries));
+            let mut space =
+                Workspace::new(reads.iter().zip(&found.entries), node::time(self.caller));
             return Ok(Replies::new(eval_all(commands, &mut space), found));
         }
         if commands.iter().all(Command::is_blind) {

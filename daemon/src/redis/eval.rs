@@ -63,7 +63,7 @@ fn inspect(space: &mut Workspace, key: &Key, property: Property) -> Reply {
             space.expiry(key).map_or(Reply::Integer(-1), |expiry| {
                 let ms = expiry
                     .unix_ms()
-                    .saturating_sub(if absolute { 0 } else { space.now });
+                    .saturating_sub(if absolute { 0 } else { space.now() });
                 Reply::number((ms + unit / 2) / unit)
             })
         }
@@ -100,7 +100,7 @@ fn expire(space: &mut Workspace, key: &Key, lifetime: Lifetime, only_if: ExpireI
         _ if space.get(key).is_none() => return false,
         Lifetime::Keep => return false,
         Lifetime::Forever => NEVER,
-        Lifetime::For(ms) => space.now.saturating_add_signed(ms),
+        Lifetime::For(ms) => space.now().saturating_add_signed(ms),
         Lifetime::Until(ms) => ms.try_into().unwrap_or(0),
     };
     if only_if != ExpireIf::default() {
@@ -111,7 +111,7 @@ fn expire(space: &mut Workspace, key: &Key, lifetime: Lifetime, only_if: ExpireI
             return false;
         }
     }
-    if new <= space.now {
+    if new != NEVER && new <= space.now() {
         space.delete(key);
     } else {
         space.set_expiry(key, Expiry::at_unix_ms(new));

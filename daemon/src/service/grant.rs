@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crdt::LocalOp;
+use crdt::internal::WriteOp;
 use kvdb::{DatabaseName, Key, Prefix};
 
 use crate::config::Scope;
@@ -23,7 +23,7 @@ pub(crate) enum Target<'a> {
     Database,
     Prefix(&'a Prefix),
     Key(&'a Key),
-    Ops(&'a [LocalOp]),
+    Ops(&'a [WriteOp]),
     NoKeys,
 }
 

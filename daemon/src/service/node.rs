@@ -204,3 +204,8 @@ pub(crate) async fn dial(caller: &Caller, address: Multiaddr) -> Result<api::Dia
         connected: true,
     })
 }
+
+/// The time by which values expire.
+pub(crate) fn time(caller: &Caller) -> crdt::WallTime {
+    caller.unauthenticated().node.time()
+}

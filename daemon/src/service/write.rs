@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use hoarder::limits::MAX_HOLDERS;
 use hoarder::{FleetError, WriteDone};
+use kvdb::internal::write_of;
 use kvdb::{Batch, DatabaseName, Dot, Op, OpOutcome, RequestId};
 use kvdb_client::api::WriteResponse;
 use kvdb_client::{Durability, Written};
@@ -45,20 +46,6 @@ impl Write<'_> {
     pub(crate) async fn ordered(&self, batch: Batch) -> Result<Written, Problem> {
         self.caller.after_first_sync(self.deadline).await?;
         let service = self.admit(&batch).await?;
-        self.submit_ordered(service, batch).await
-    }
-
-    /// As [`Self::ordered`], for a transaction's guards. They are temporary, so the quota does not apply.
-    pub(super) async fn ordered_guards(&self, guards: Batch) -> Result<Written, Problem> {
-        self.caller.after_first_sync(self.deadline).await?;
-        let target = Target::Ops(guards.ops());
-        let service = self
-            .caller
-            .authorize_in(Scope::Write, &self.database, target)?;
-        self.submit_ordered(service, guards).await
-    }
-
-    async fn submit_ordered(&self, service: &Service, batch: Batch) -> Result<Written, Problem> {
         let written = self.submit(service, batch, true).await?.written;
         if written.confirmed == Some(false) {
             let detail =
@@ -128,7 +115,7 @@ impl Write<'_> {
 
     /// Checks the caller's limits and the database's quota.
     pub(super) async fn admit(&self, batch: &Batch) -> Result<&Service, Problem> {
-        let target = Target::Ops(batch.ops());
+        let target = Target::Ops(&write_of(batch).ops);
         let service = self
             .caller
             .authorize_in(Scope::Write, &self.database, target)?;

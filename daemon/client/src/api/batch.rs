@@ -3,19 +3,20 @@
 use std::fmt;
 use std::marker::PhantomData;
 
-use crdt::limits::{MAX_BLOCK_OPS, MAX_UINT};
-use crdt::{Change, Condition, Dot, Expiry, Key, LocalOp, WallTime};
-use serde::de::{Deserializer, IgnoredAny, SeqAccess, Visitor};
+use crdt::limits::MAX_BLOCK_OPS;
+use crdt::{LocalOp, WallTime};
+use serde::de::{DeserializeOwned, Deserializer, IgnoredAny, SeqAccess, Visitor};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use super::internal;
 use crate::encoding::Encoding;
 use crate::problem::{Code, Problem};
 
 /// Longest time to live of a put, in milliseconds: a hundred years.
 pub const MAX_TTL_MS: u64 = 100 * 365 * 24 * 3_600 * 1_000;
 
-const SHAPE: &str = r#"a batch: {"ops": [{"put": key, "encoding": "utf8" or "base64", "value": text}, {"delete": key}]}"#;
+pub(super) const SHAPE: &str = r#"a batch: {"ops": [{"put": key, "encoding": "utf8" or "base64", "value": text}, {"delete": key}]}"#;
 const OP_SHAPE: &str = r#"an op: {"put": key, "value": text} or {"delete": key}"#;
 
 /// Ops that are written atomically.
@@ -65,9 +66,7 @@ impl BatchRequest {
     /// # Errors
     /// As [`BatchRequest::read`].
     pub fn read_array(json: &[u8]) -> Result<Self, Problem> {
-        #[derive(Deserialize)]
-        struct Ops(#[serde(deserialize_with = "bounded::<_, _, MAX_BLOCK_OPS>")] Vec<BatchOp>);
-        let Ops(ops) = parse(json, "", "an array of ops")?;
+        let ops = parse_array(json)?;
         let durability = None;
         Ok(Self { ops, durability })
     }
@@ -77,13 +76,7 @@ impl BatchRequest {
     /// # Errors
     /// As [`BatchRequest::read`].
     pub fn read_lines(json: &[u8]) -> Result<Self, Problem> {
-        let ops = json
-            .split(|byte| *byte == b'\n')
-            .zip(1..)
-            .filter(|(line, _)| !line.trim_ascii().is_empty())
-            .take(MAX_BLOCK_OPS + 1)
-            .map(|(line, number)| parse(line, &format!("line {number}: "), OP_SHAPE))
-            .collect::<Result<_, _>>()?;
+        let ops = parse_lines(json)?;
         Ok(Self {
             ops,
             durability: None,
@@ -95,20 +88,9 @@ impl BatchRequest {
     /// # Errors
     /// If there are too many ops, or one is invalid.
     pub fn into_ops(self, now: WallTime) -> Result<Vec<LocalOp>, Problem> {
-        if self.ops.len() > MAX_BLOCK_OPS {
-            let detail = format!("the batch exceeds the limit of {MAX_BLOCK_OPS} ops; split it");
-            return Err(Problem {
-                limit: Some(MAX_BLOCK_OPS),
-                ..Problem::new(Code::BatchTooLarge, detail)
-            });
-        }
-        let decode = |(op, number): (BatchOp, usize)| {
-            op.decode(now).map_err(|problem| Problem {
-                detail: format!("op {number}: {}", problem.detail),
-                ..problem
-            })
-        };
-        self.ops.into_iter().zip(1..).map(decode).collect()
+        let ops: Vec<_> = self.ops.into_iter().map(internal::BatchOp::from).collect();
+        let ops = internal::BatchRequest::from(ops).into_ops()?;
+        Ok(ops.iter().map(|op| op.to_local(now)).collect())
     }
 }
 
@@ -118,53 +100,27 @@ impl BatchOp {
     /// # Errors
     /// If the op is invalid.
     pub fn decode(self, now: WallTime) -> Result<LocalOp, Problem> {
-        let mut op = match (self.put, self.delete, self.value) {
-            (Some(key), None, Some(value)) => {
-                let value = self.encoding.unwrap_or(Encoding::Utf8).decode(value);
-                let value = value.map_err(|error| bad(error.to_string()))?.into();
-                let expiry = self.ttl_ms.map_or(Ok(None), |ttl| expiry(now, ttl))?;
-                LocalOp::new(Key::parse(&key)?, Change::Put { value, expiry })
-            }
-            (None, Some(key), None) if self.encoding.is_none() && self.ttl_ms.is_none() => {
-                LocalOp::new(Key::parse(&key)?, Change::Tombstone)
-            }
-            _ => {
-                return Err(bad(
-                    "an op must be a put with a value, or a delete without one",
-                ));
-            }
-        };
-        let condition = match (self.if_absent, self.if_match) {
-            (true, Some(_)) => return Err(bad("if_absent and if_match are mutually exclusive")),
-            (false, Some(text)) => Some(Condition::IfMatch(dot(&text)?)),
-            (if_absent, None) => if_absent.then_some(Condition::IfAbsent),
-        };
-        if condition.is_some() {
-            op.terms.get_or_insert_default().condition = condition;
-        }
-        if let Some(seen) = self.seen {
-            let dots: Result<_, _> = seen.iter().map(|text| dot(text)).collect();
-            op.terms.get_or_insert_default().seen = Some(dots?);
-        }
-        Ok(op)
+        Ok(internal::BatchOp::from(self).decode()?.to_local(now))
     }
 }
 
-fn expiry(now: WallTime, ttl_ms: u64) -> Result<Option<Expiry>, Problem> {
-    if !(1..=MAX_TTL_MS).contains(&ttl_ms) {
-        let detail = format!("ttl_ms {ttl_ms}: expected a whole number from 1 to {MAX_TTL_MS}");
-        return Err(bad(detail));
-    }
-    let at = now.0.saturating_add(ttl_ms).min(MAX_UINT);
-    Ok(Expiry::at_unix_ms(at))
+pub(super) fn parse_array<T: DeserializeOwned>(json: &[u8]) -> Result<Vec<T>, Problem> {
+    #[derive(Deserialize)]
+    #[serde(bound = "T: DeserializeOwned")]
+    struct Ops<T>(#[serde(deserialize_with = "bounded::<_, _, MAX_BLOCK_OPS>")] Vec<T>);
+    parse(json, "", "an array of ops").map(|Ops(ops)| ops)
 }
 
-fn dot(text: &str) -> Result<Dot, Problem> {
-    text.parse()
-        .map_err(|error| bad(format!("{text:?}: {error}")))
+pub(super) fn parse_lines<T: DeserializeOwned>(json: &[u8]) -> Result<Vec<T>, Problem> {
+    json.split(|byte| *byte == b'\n')
+        .zip(1..)
+        .filter(|(line, _)| !line.trim_ascii().is_empty())
+        .take(MAX_BLOCK_OPS + 1)
+        .map(|(line, number)| parse(line, &format!("line {number}: "), OP_SHAPE))
+        .collect()
 }
 
-fn bad(detail: impl Into<String>) -> Problem {
+pub(super) fn bad(detail: impl Into<String>) -> Problem {
     Problem::new(Code::BadRequest, detail)
 }
 
@@ -239,9 +195,10 @@ fn mismatch<T: for<'de> Deserialize<'de>>(json: &[u8]) -> Option<String> {
 /// Fuzzing entry point: whether the body is a valid batch. Panics if the two formats disagree.
 #[doc(hidden)]
 pub fn check_batch_body(body: &[u8]) -> bool {
+    use internal::BatchRequest;
     let ops = |document: Result<BatchRequest, Problem>| {
         document
-            .and_then(|batch| batch.into_ops(WallTime(0)))
+            .and_then(BatchRequest::into_ops)
             .map(|batch| batch.len())
     };
     let lines = ops(BatchRequest::read_lines(body));

@@ -9,6 +9,9 @@ use crate::encoding::Encoding;
 use crate::limits::MAX_MANY_ITEMS;
 use crate::problem::{Code, Problem};
 
+pub(super) const WRITES_SHAPE: &str =
+    r#"{"writes": [{"op": {"put": key, "value": text}, "request": id}]}"#;
+
 /// The keys to read.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -95,13 +98,12 @@ impl WriteMany {
     /// # Errors
     /// As [`GetMany::read`].
     pub fn read(json: &[u8]) -> Result<Self, Problem> {
-        let shape = r#"{"writes": [{"op": {"put": key, "value": text}, "request": id}]}"#;
-        let request: Self = parse(json, "", shape)?;
+        let request: Self = parse(json, "", WRITES_SHAPE)?;
         check_count(request.writes.len(), "writes").map(|()| request)
     }
 }
 
-fn check_count(count: usize, items: &str) -> Result<(), Problem> {
+pub(super) fn check_count(count: usize, items: &str) -> Result<(), Problem> {
     if count <= MAX_MANY_ITEMS {
         return Ok(());
     }

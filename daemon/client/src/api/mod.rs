@@ -15,6 +15,8 @@ mod data;
 mod databases;
 mod fleet;
 mod health;
+#[doc(hidden)]
+pub mod internal;
 mod invitations;
 mod maintenance;
 mod many;

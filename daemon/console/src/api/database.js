@@ -3,7 +3,7 @@
 /** @import { Bytes } from "../lib/bytes.js" */
 /** @import { Query } from "./http.js" */
 import { decode, toHex } from "../lib/bytes.js";
-import { ApiError, hasCode, nodeTime, request } from "./http.js";
+import { ApiError, hasCode, request } from "./http.js";
 
 export const MAX_VALUE_BYTES = 2 ** 20;
 const READ_DEADLINE_MS = 3000;
@@ -92,10 +92,14 @@ export class Database {
    * @param {string} requestId
    */
   async replace(key, seen, value, requestId) {
-    const ttl = value?.expires_ms ? Math.max(1, value.expires_ms - nodeTime()) : undefined;
+    const isLongest = seen.every((it) => (it.expires_ms ?? Infinity) <= (value?.expires_ms ?? Infinity));
+    // Neither form can undo a touch that came after the read.
+    const lifetime = isLongest
+      ? { keep_ttl: value ? true : undefined }
+      : { expires_ms: value?.expires_ms ?? undefined, if_expires_ms: seen[0]?.expires_ms ?? 0 };
     await request(`${this.#path}/keys`, {
       method: value ? "PUT" : "DELETE",
-      query: { key, request: requestId, ttl_ms: ttl, seen: seen.map(({ dot }) => dot).join() || undefined },
+      query: { key, request: requestId, ...lifetime, seen: seen.map(({ dot }) => dot).join() || undefined },
       headers: seen[0] ? { "if-match": `"${seen[0].dot}"` } : { "if-none-match": "*" },
       body: value?.bytes,
     });

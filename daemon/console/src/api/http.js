@@ -32,11 +32,6 @@ export const token = {
   clear: () => sessionStorage.removeItem(TOKEN_ITEM),
 };
 
-let clockOffsetMs = 0;
-
-/** The node's clock, to about a second. Expiry times must not depend on the browser's clock. */
-export const nodeTime = () => Date.now() + clockOffsetMs;
-
 /** @type {(path: string, options?: Options) => Promise<Response>} */
 export async function request(path, { query = {}, timeoutMs = TIMEOUT_MS, ...options } = {}) {
   const url = new URL(path, ROOT);
@@ -50,7 +45,6 @@ export async function request(path, { query = {}, timeoutMs = TIMEOUT_MS, ...opt
   const response = await fetch(url, { ...options, headers, signal }).catch(() => {
     throw unreachable("The node did not respond.");
   });
-  clockOffsetMs = Date.parse(response.headers.get("date") ?? "") - Date.now() || 0;
   if (response.ok) return response;
   if (response.headers.get("content-type") === "application/problem+json") throw new ApiError(await response.json());
   throw unreachable(`A proxy responded with status ${response.status}.`);

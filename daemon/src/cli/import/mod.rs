@@ -144,11 +144,13 @@ fn read(args: &ImportArgs, sink: Sink<'_>) -> Result<Report, Failure> {
     options.keep_quotes = args.keep_quotes;
     options.file_name = Some(args.file.clone());
     let mut expired = Report::default();
-    let mut sink =
-        |entry: Result<Entry, _>| match entry.and_then(|entry| unexpired(entry, &mut expired)) {
-            Ok(entry) if entry.values.is_empty() => ControlFlow::Continue(()),
-            entry => sink(entry),
-        };
+    let now = std::cell::LazyCell::new(|| server_time(args).unwrap_or_else(super::unix_ms));
+    let mut sink = |entry: Result<Entry, _>| match entry
+        .and_then(|entry| unexpired(entry, || *now, &mut expired))
+    {
+        Ok(entry) if entry.values.is_empty() => ControlFlow::Continue(()),
+        entry => sink(entry),
+    };
     let action = if args.dry_run {
         "checking"
     } else {
@@ -199,8 +201,30 @@ fn read(args: &ImportArgs, sink: Sink<'_>) -> Result<Report, Failure> {
     Ok(report)
 }
 
-fn unexpired(mut entry: Entry, report: &mut Report) -> Result<Entry, ImportError> {
-    let now = super::unix_ms();
+/// The time by which the server's values expire, in Unix milliseconds. A dry run needs no server.
+fn server_time(args: &ImportArgs) -> Option<u64> {
+    let client = args.client.server.client().ok().filter(|_| !args.dry_run)?;
+    let response = client
+        .send(kvdb_client::Method::GET, "/healthz", "", &[])
+        .ok()?;
+    response
+        .headers()
+        .get("kvdb-time-ms")?
+        .to_str()
+        .ok()?
+        .parse()
+        .ok()
+}
+
+fn unexpired(
+    mut entry: Entry,
+    now: impl Fn() -> u64,
+    report: &mut Report,
+) -> Result<Entry, ImportError> {
+    if entry.values.iter().all(|value| value.expires_ms.is_none()) {
+        return Ok(entry);
+    }
+    let now = now();
     if entry
         .values
         .iter()

@@ -4,18 +4,17 @@ use std::io::Write as _;
 use std::time::{Duration, Instant};
 
 use crdt::Backoff;
-use kvdb_client::api::{BatchOp, BatchRequest};
+use kvdb_client::api::internal::{BatchOp, BatchRequest};
 use kvdb_client::{Database, Key, WriteOptions, new_request};
 use kvdb_import::{Entry, Value};
 
 use crate::cli::failure::Failure;
-use crate::cli::unix_ms;
 use crate::encoding::Encoding;
 use crate::limits::{IMPORT_ATTEMPTS, IMPORT_BATCH_BYTES, IMPORT_BATCH_OPS, IMPORT_PAUSE};
 use crate::problem::{Code, Outcome};
 
 /// An upper bound for the JSON around an op's key and value, plus the JSON around the whole batch.
-const OP_OVERHEAD_BYTES: usize = 100;
+const OP_OVERHEAD_BYTES: usize = 110;
 const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) struct Writer {
@@ -93,9 +92,10 @@ impl Writer {
             ..self.options.clone()
         };
         let mut backoff = Backoff::new(IMPORT_PAUSE / 4, IMPORT_PAUSE);
+        let lines = batch.to_lines()?;
         let mut attempts = 0;
         let mut maybe_written = false;
-        while let Err(mut error) = self.database.apply(batch, &options) {
+        while let Err(mut error) = self.database.apply_lines(&lines, &options) {
             if maybe_written {
                 error = error.after_unknown();
             }
@@ -129,9 +129,7 @@ fn put(key: &Key, value: &Value) -> (BatchOp, usize) {
         put: Some(key.to_string()),
         encoding: Some(encoding),
         value: Some(text),
-        ttl_ms: value
-            .expires_ms
-            .map(|at| at.saturating_sub(unix_ms()).max(1)),
+        expires_ms: value.expires_ms,
         ..BatchOp::default()
     };
     (op, OP_OVERHEAD_BYTES + escaped_len(key.as_str()) + bytes)

@@ -4,11 +4,15 @@ use axum::Json;
 use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use crdt::Condition;
-use kvdb::{Batch, Dot, Entry, Key, Op};
+use crdt::internal::{Action, Lifetime, WriteOp};
+use crdt::limits::MAX_UINT;
+use kvdb::internal::op_of;
+use kvdb::{Batch, Dot, Entry, Expiry, Key, Op};
 use kvdb_client::api;
+use kvdb_client::api::internal::{self, BatchOp, BatchRequest, MAX_EXPIRES_MS, MIN_EXPIRES_MS};
 use utoipa_axum::routes;
 
-use super::options::{READ, WRITE, read, wall_time, write};
+use super::options::{READ, WRITE, read, write};
 use crate::config::Scope::{Read, Write};
 use crate::http::call::Call;
 use crate::http::conditions;
@@ -23,6 +27,17 @@ use crate::service::write::parse_durability;
 
 const SEEN: Param = param("seen", Text, "Comma-separated dots to replace");
 const TTL: Param = param("ttl_ms", Number(1, MAX_TTL_MS), "Time to live").or_header("kvdb-ttl-ms");
+const EXPIRES: Param = param(
+    "expires_ms",
+    Number(MIN_EXPIRES_MS, MAX_EXPIRES_MS),
+    "Expiry in Unix milliseconds",
+);
+const KEEP_TTL: Param = param("keep_ttl", Flag, "Keep the current expiry");
+const IF_EXPIRES: Param = param(
+    "if_expires_ms",
+    Number(0, MAX_UINT),
+    "Required expiry; 0 for none",
+);
 const NO_TTL: Param = param("no_ttl", Flag, "Remove the expiry");
 const DEFAULT_CHANGES: usize = 100;
 const MAX_CHANGES: u64 = 10_000;
@@ -49,15 +64,15 @@ pub(super) fn all() -> Vec<Route> {
         route("put", Write, routes!(put))
             .with(WRITE)
             .conditional()
-            .with(&[SEEN, TTL]),
+            .with(&[SEEN, TTL, EXPIRES, KEEP_TTL, IF_EXPIRES]),
         route("touch", Write, routes!(touch))
             .with(WRITE)
             .conditional()
-            .with(&[TTL, NO_TTL]),
+            .with(&[TTL, EXPIRES, NO_TTL, IF_EXPIRES]),
         route("delete", Write, routes!(delete))
             .with(WRITE)
             .conditional()
-            .with(&[SEEN]),
+            .with(&[SEEN, IF_EXPIRES]),
         route("batch", Write, routes!(batch)).with(WRITE),
         route("history", Read, routes!(history))
             .with(READ)
@@ -122,21 +137,20 @@ async fn put(call: Call) -> Result<Response, Problem> {
     let write = write(&call)?;
     let key = key(&call)?;
     let value = call.body(MAX_VALUE_BYTES, Code::ValueTooLong).await?;
-    let op = match call.params.millis(TTL) {
-        Some(ttl) => Op::put_for(key, value, ttl),
-        None => Op::put(key, value),
-    };
+    let op = op_of(WriteOp::new(key, Action::put(value, lifetime(&call)?)));
     write.one(constrain(op)).await.map(written)
 }
 
 /// Sets or removes the expiry of a key without rewriting its value, which keeps its `ETag`. The dot is null if the key is absent.
 #[utoipa::path(patch, path = "/v1/databases/{db}/keys/{key}", responses((status = 200, body = api::WriteResponse)))]
 async fn touch(call: Call) -> Result<Response, Problem> {
-    let ttl = call.params.millis(TTL);
-    if ttl.is_some() == call.params.flag(NO_TTL) {
-        return Err(Problem::bad_request("give either ttl_ms or no_ttl=true"));
+    let lifetime = lifetime(&call)?.unwrap_or(Lifetime::Forever);
+    if (lifetime == Lifetime::Forever) != call.params.flag(NO_TTL) {
+        return Err(Problem::bad_request(
+            "give one of ttl_ms, expires_ms and no_ttl=true",
+        ));
     }
-    let op = preconditions(&call)?(Op::touch(key(&call)?, ttl));
+    let op = preconditions(&call)?(op_of(WriteOp::new(key(&call)?, Action::Touch(lifetime))));
     let mut response = write(&call)?.one(op).await?;
     if let Some(op) = response.written.op.as_mut().filter(|op| *op == "replaced") {
         "touched".clone_into(op);
@@ -156,14 +170,14 @@ async fn delete(call: Call) -> Result<Response, Problem> {
 /// Writes several ops atomically.
 #[utoipa::path(post, path = "/v1/databases/{db}/batch",
     request_body(content(
-        (api::BatchRequest = "application/json"), (api::BatchOp = "application/x-ndjson"))),
+        (BatchRequest = "application/json"), (BatchOp = "application/x-ndjson"))),
     responses((status = 200, body = api::WriteResponse)))]
 async fn batch(call: Call) -> Result<Response, Problem> {
     let mut write = write(&call)?;
     let kind = call.headers.get(header::CONTENT_TYPE);
     let parse = match kind.map_or("application/json", |kind| kind.to_str().unwrap_or("?")) {
-        kind if kind.starts_with("application/json") => api::BatchRequest::read,
-        kind if kind.starts_with(NDJSON) => api::BatchRequest::read_lines,
+        kind if kind.starts_with("application/json") => BatchRequest::read,
+        kind if kind.starts_with(NDJSON) => BatchRequest::read_lines,
         kind => {
             return Err(Problem::bad_request(format!(
                 "unsupported content-type {kind:?}; use application/json or {NDJSON}"
@@ -174,8 +188,8 @@ async fn batch(call: Call) -> Result<Response, Problem> {
     let decoded = call.parse(body, move |body| {
         let mut request = parse(body).map_err(Problem)?;
         let durability = request.durability.take();
-        let ops = request.into_ops(wall_time());
-        let ops = ops.map_err(Problem)?.into_iter().map(Op::from);
+        let ops = request.into_ops();
+        let ops = ops.map_err(Problem)?.into_iter().map(op_of);
         Ok((ops.fold(Batch::new(), Batch::op), durability))
     });
     let (batch, durability) = decoded.await?;
@@ -236,6 +250,16 @@ fn key(call: &Call) -> Result<Key, Problem> {
     Err(Problem::bad_request(detail))
 }
 
+fn lifetime(call: &Call) -> Result<Option<Lifetime>, Problem> {
+    let params = &call.params;
+    internal::lifetime(
+        params.number(TTL),
+        params.number(EXPIRES),
+        params.flag(KEEP_TTL),
+    )
+    .map_err(Problem)
+}
+
 /// Returns a function that adds the request's condition and seen dots to an op.
 fn preconditions(call: &Call) -> Result<impl FnOnce(Op) -> Op, Problem> {
     let condition = conditions::of_write(&call.headers)?;
@@ -244,7 +268,9 @@ fn preconditions(call: &Call) -> Result<impl FnOnce(Op) -> Op, Problem> {
         dots.map(|dot| parse(SEEN.name, dot)).collect()
     });
     let seen: Option<Vec<Dot>> = seen.transpose()?;
+    let expiry = call.params.number(IF_EXPIRES).map(Expiry::at_unix_ms);
     Ok(move |op: Op| {
+        let op = expiry.into_iter().fold(op, Op::if_expiry);
         let op = match condition {
             None => op,
             Some(Condition::IfAbsent) => op.if_absent(),

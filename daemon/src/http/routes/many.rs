@@ -1,11 +1,11 @@
 //! Many independent gets or writes in one request.
 
 use axum::response::Response;
-use kvdb::Op;
+use kvdb::internal::op_of;
 use kvdb_client::api;
 use utoipa_axum::routes;
 
-use super::options::{CONFIRMATION, READ, read, request_id, wall_time, write};
+use super::options::{CONFIRMATION, READ, read, request_id, write};
 use crate::config::Scope::{Read, Write};
 use crate::http::call::Call;
 use crate::http::response::json;
@@ -31,7 +31,7 @@ async fn get_many(call: Call) -> ReadResult<Response> {
 }
 
 /// Runs independent writes concurrently. The status is 200 even if some or all of them fail.
-#[utoipa::path(post, path = "/v1/databases/{db}/write-many", request_body = api::WriteMany,
+#[utoipa::path(post, path = "/v1/databases/{db}/write-many", request_body = api::internal::WriteMany,
     responses((status = 200, body = api::WriteResults)))]
 async fn write_many(call: Call) -> Result<Response, Problem> {
     if call.headers.contains_key("kvdb-request") {
@@ -40,12 +40,11 @@ async fn write_many(call: Call) -> Result<Response, Problem> {
     }
     let write = write(&call)?;
     let writes = parse(&call, |body| {
-        let now = wall_time();
-        let decode = |write: api::SingleWrite| {
+        let decode = |write: api::internal::SingleWrite| {
             let request = write.request.as_deref().map(request_id).transpose()?;
-            Ok((Op::from(write.op.decode(now).map_err(Problem)?), request))
+            Ok((op_of(write.op.decode().map_err(Problem)?), request))
         };
-        let request = api::WriteMany::read(body).map_err(Problem)?;
+        let request = api::internal::WriteMany::read(body).map_err(Problem)?;
         Ok(request.writes.into_iter().map(decode).collect())
     });
     Ok(json(&write.many(writes.await?).await?))

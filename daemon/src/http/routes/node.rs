@@ -26,9 +26,9 @@ pub(super) fn all() -> Vec<Route> {
 }
 
 /// Succeeds while the process runs.
-#[utoipa::path(get, path = "/healthz", responses((status = 200, body = String)))]
-async fn health(_: Call) -> &'static str {
-    "alive\n"
+#[utoipa::path(get, path = "/healthz", responses((status = 200, body = String, headers(("kvdb-time-ms" = u64)))))]
+async fn health(call: Call) -> ([(&'static str, u64); 1], &'static str) {
+    ([("kvdb-time-ms", node::time(&call.caller).0)], "alive\n")
 }
 
 /// Succeeds if the node accepts writes and has caught up.

@@ -1,6 +1,5 @@
 //! Parameters that several routes share.
 
-use crdt::WallTime;
 use kvdb::{DatabaseName, RequestId};
 use kvdb_client::ReadOptions;
 
@@ -68,11 +67,6 @@ pub(super) fn write(call: &Call) -> Result<Write<'_>, Problem> {
         deadline: params.millis(DEADLINE),
         attempt: params.flag(ATTEMPT),
     })
-}
-
-/// The time from which the TTLs in a request body count.
-pub(super) fn wall_time() -> WallTime {
-    kvdb::clock::wall_time()
 }
 
 pub(super) fn request_id(text: &str) -> Result<RequestId, Problem> {

@@ -2,12 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use crdt::Change;
+use crdt::internal::Action;
 use futures::TryStreamExt as _;
 use hoarder::read::{ReadFailure, Reader};
+use kvdb::internal::write_of;
 use kvdb::{Batch, Dot, Entry, Key, ListItem, ListOptions, Prefix};
-
-use crate::service::workspace::is_guard;
 
 /// What a value costs besides its key and its bytes, so that empty values count too.
 const VALUE_OVERHEAD_BYTES: usize = 64;
@@ -24,9 +23,9 @@ pub(super) async fn total(reader: &Reader) -> Result<usize, ReadFailure> {
 
 /// The size of a batch's puts.
 pub(super) fn added(batch: &Batch) -> usize {
-    let sizes = batch.ops().iter().map(|op| match &op.change {
-        Change::Put { value, .. } => op.key.as_str().len() + value.len() + VALUE_OVERHEAD_BYTES,
-        Change::Tombstone => 0,
+    let ops = write_of(batch).ops.iter();
+    let sizes = ops.filter_map(|op| {
+        Some(op.key.as_str().len() + op.action.value()?.len() + VALUE_OVERHEAD_BYTES)
     });
     sizes.sum()
 }
@@ -34,9 +33,11 @@ pub(super) fn added(batch: &Batch) -> usize {
 /// How much a batch adds beyond what it replaces or deletes.
 pub(super) async fn growth(reader: &Reader, batch: &Batch) -> Result<usize, ReadFailure> {
     // The last op on a key overrides the others.
-    let mut ops: BTreeMap<_, _> = batch.ops().iter().map(|op| (&op.key, op)).collect();
-    // A guard was put without being charged, so its removal earns nothing.
-    ops.retain(|key, op| op.touches().is_none() && !is_guard(key));
+    let changes = write_of(batch)
+        .ops
+        .iter()
+        .filter(|op| !matches!(op.action, Action::Touch(_)));
+    let ops: BTreeMap<_, _> = changes.map(|op| (&op.key, op)).collect();
     let keys: Vec<Key> = ops.keys().copied().cloned().collect();
     let (mut growth, mut read) = (added(batch), 0);
     while growth > 0
@@ -45,8 +46,7 @@ pub(super) async fn growth(reader: &Reader, batch: &Batch) -> Result<usize, Read
         let entries = reader.get_many(rest).await?.value;
         read += entries.len().max(1);
         for entry in entries.into_iter().flatten() {
-            let terms = ops.get(&entry.key).and_then(|op| op.terms.as_ref());
-            let seen = terms.and_then(|terms| terms.seen.as_deref());
+            let seen = ops.get(&entry.key).and_then(|op| op.seen.as_deref());
             growth = growth.saturating_sub(stored(reader, &entry, seen).await?);
         }
     }

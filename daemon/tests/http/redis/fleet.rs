@@ -111,8 +111,6 @@ fn concurrent_commands_through_all_members_are_exact() {
 #[test]
 fn overlapping_pipelines_and_transactions_all_finish() {
     let fleet = fleet(3);
-    // As a member leaves it when it dies during an INCR.
-    cli(&fleet[0], "put /n0%guard x");
     let nodes: Vec<_> = fleet.nodes.iter().cycle().take(9).collect();
     let replies = at_once(&nodes, |at, client, _| {
         let increments = [0, 1, 2]
@@ -128,7 +126,6 @@ fn overlapping_pipelines_and_transactions_all_finish() {
     assert!(!replies.concat().contains('-'), "{replies:?}");
     let counts = Connection::to(&fleet[1]).ask("MGET n0 n1 n2 n3 n4 n5 n6 n7 n8");
     assert_eq!(counts, format!("[{}]", ["24"; 9].join(" ")));
-    assert!(!cli(&fleet[0], "ls /").contains("guard"));
 }
 
 #[test]

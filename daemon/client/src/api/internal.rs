@@ -1,0 +1,226 @@
+//! Write requests with every field that the server accepts. The released types of the same names cannot gain fields.
+//!
+//! No part of the API: any release may change it.
+
+use crdt::internal::{Action, IfExpiry, Lifetime, WriteOp};
+use crdt::limits::MAX_BLOCK_OPS;
+use crdt::{Condition, Dot, Expiry, Key};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::MAX_TTL_MS;
+use super::batch::{SHAPE, bad, bounded, parse, parse_array, parse_lines};
+use super::many::{WRITES_SHAPE, check_count};
+use crate::encoding::Encoding;
+use crate::limits::MAX_MANY_ITEMS;
+use crate::problem::{Code, Problem};
+
+/// The range of absolute expiries: the years 1973 to 5138. It excludes times in seconds or microseconds.
+pub const MIN_EXPIRES_MS: u64 = 100_000_000_000;
+pub const MAX_EXPIRES_MS: u64 = 1_000 * MIN_EXPIRES_MS;
+
+/// Ops that are written atomically.
+#[derive(Debug, Default, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct BatchRequest {
+    #[serde(deserialize_with = "bounded::<_, _, MAX_BLOCK_OPS>")]
+    pub ops: Vec<BatchOp>,
+    pub durability: Option<String>,
+}
+
+/// A `put` of a key with a `value`, or a `delete` of a key, with optional preconditions.
+#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct BatchOp {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub put: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub delete: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub encoding: Option<Encoding>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub value: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ttl_ms: Option<u64>,
+    /// The expiry, in Unix milliseconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expires_ms: Option<u64>,
+    /// Keeps the expiry of the values that the put replaces.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keep_ttl: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub if_absent: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub if_match: Option<String>,
+    /// Requires a value with this expiry; 0 for one that does not expire.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub if_expires_ms: Option<u64>,
+    /// The dots of the siblings to replace; by default, all.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub seen: Option<Vec<String>>,
+}
+
+/// Writes that succeed or fail independently.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct WriteMany {
+    #[serde(deserialize_with = "bounded::<_, _, MAX_MANY_ITEMS>")]
+    pub writes: Vec<SingleWrite>,
+}
+
+/// A put or delete with its own request id.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SingleWrite {
+    pub op: BatchOp,
+    /// Idempotency key of 32 hex digits.
+    pub request: Option<String>,
+}
+
+impl WriteMany {
+    pub fn read(json: &[u8]) -> Result<Self, Problem> {
+        let request: Self = parse(json, "", WRITES_SHAPE)?;
+        check_count(request.writes.len(), "writes").map(|()| request)
+    }
+}
+
+impl From<Vec<BatchOp>> for BatchRequest {
+    fn from(ops: Vec<BatchOp>) -> Self {
+        let durability = None;
+        Self { ops, durability }
+    }
+}
+
+impl BatchRequest {
+    pub fn read(json: &[u8]) -> Result<Self, Problem> {
+        parse(json, "", SHAPE)
+    }
+
+    pub fn read_array(json: &[u8]) -> Result<Self, Problem> {
+        parse_array(json).map(Vec::into)
+    }
+
+    pub fn read_lines(json: &[u8]) -> Result<Self, Problem> {
+        parse_lines(json).map(Vec::into)
+    }
+
+    /// The ops as NDJSON.
+    pub fn to_lines(&self) -> Result<Vec<u8>, Problem> {
+        let mut lines = Vec::new();
+        for op in &self.ops {
+            serde_json::to_writer(&mut lines, op).map_err(|error| bad(error.to_string()))?;
+            lines.push(b'\n');
+        }
+        Ok(lines)
+    }
+
+    /// Validates and decodes the ops.
+    pub fn into_ops(self) -> Result<Vec<WriteOp>, Problem> {
+        if self.ops.len() > MAX_BLOCK_OPS {
+            let detail = format!("the batch exceeds the limit of {MAX_BLOCK_OPS} ops; split it");
+            return Err(Problem {
+                limit: Some(MAX_BLOCK_OPS),
+                ..Problem::new(Code::BatchTooLarge, detail)
+            });
+        }
+        let decode = |(op, number): (BatchOp, usize)| {
+            op.decode().map_err(|problem| Problem {
+                detail: format!("op {number}: {}", problem.detail),
+                ..problem
+            })
+        };
+        self.ops.into_iter().zip(1..).map(decode).collect()
+    }
+}
+
+impl From<super::BatchOp> for BatchOp {
+    fn from(op: super::BatchOp) -> Self {
+        Self {
+            put: op.put,
+            delete: op.delete,
+            encoding: op.encoding,
+            value: op.value,
+            ttl_ms: op.ttl_ms,
+            if_absent: op.if_absent,
+            if_match: op.if_match,
+            seen: op.seen,
+            ..Self::default()
+        }
+    }
+}
+
+impl BatchOp {
+    /// Validates and decodes the op.
+    pub fn decode(self) -> Result<WriteOp, Problem> {
+        let lifetime = lifetime(self.ttl_ms, self.expires_ms, self.keep_ttl)?;
+        let (key, action) = match (self.put, self.delete, self.value) {
+            (Some(key), None, Some(value)) => {
+                let value = self.encoding.unwrap_or(Encoding::Utf8).decode(value);
+                let value = value.map_err(|error| bad(error.to_string()))?.into();
+                (key, Action::put(value, lifetime))
+            }
+            (None, Some(key), None)
+                if self.encoding.is_none() && lifetime == Some(Lifetime::Forever) =>
+            {
+                (key, Action::Delete)
+            }
+            _ => {
+                return Err(bad(
+                    "an op must be a put with a value, or a delete without one",
+                ));
+            }
+        };
+        let mut op = WriteOp::new(Key::parse(&key)?, action);
+        op.condition = match (self.if_absent, self.if_match) {
+            (true, Some(_)) => return Err(bad("if_absent and if_match are mutually exclusive")),
+            (false, Some(text)) => Some(Condition::IfMatch(dot(&text)?)),
+            (if_absent, None) => if_absent.then_some(Condition::IfAbsent),
+        };
+        if let Some(ms) = self.if_expires_ms {
+            let ms = within("if_expires_ms", ms, 0, crdt::limits::MAX_UINT)?;
+            op.if_expiry = Some(IfExpiry(Expiry::at_unix_ms(ms)));
+        }
+        if let Some(seen) = self.seen {
+            let dots: Result<_, _> = seen.iter().map(|text| dot(text)).collect();
+            op.seen = Some(dots?);
+        }
+        Ok(op)
+    }
+}
+
+/// The lifetime that these fields or parameters give; `None` keeps the current one.
+pub fn lifetime(
+    ttl_ms: Option<u64>,
+    expires_ms: Option<u64>,
+    keep_ttl: bool,
+) -> Result<Option<Lifetime>, Problem> {
+    Ok(match (ttl_ms, expires_ms, keep_ttl) {
+        (None, None, keep) => (!keep).then_some(Lifetime::Forever),
+        (Some(ms), None, false) => Some(Lifetime::For(within("ttl_ms", ms, 1, MAX_TTL_MS)?)),
+        (None, Some(ms), false) => {
+            let ms = within("expires_ms", ms, MIN_EXPIRES_MS, MAX_EXPIRES_MS)?;
+            Some(Expiry::at_unix_ms(ms).into())
+        }
+        _ => {
+            return Err(bad(
+                "ttl_ms, expires_ms and keep_ttl are mutually exclusive",
+            ));
+        }
+    })
+}
+
+fn within(name: &str, number: u64, min: u64, max: u64) -> Result<u64, Problem> {
+    let refusal = || {
+        bad(format!(
+            "{name} {number}: expected a whole number from {min} to {max}"
+        ))
+    };
+    Some(number)
+        .filter(|it| (min..=max).contains(it))
+        .ok_or_else(refusal)
+}
+
+fn dot(text: &str) -> Result<Dot, Problem> {
+    text.parse()
+        .map_err(|error| bad(format!("{text:?}: {error}")))
+}
