@@ -1,6 +1,7 @@
 //! A node's wall clock, with offset, steps and drift. Its monotonic clock is virtual time, and stops only in a suspend.
 
 use crdt::WallTime;
+use kvdb_proto::clock::internal::{NodeTime, Reading};
 
 use crate::time::Time;
 
@@ -14,8 +15,8 @@ pub struct NodeClock {
     drift_ppm: i64,
     /// When the offset was last updated.
     since: Time,
-    /// The fleet's time, and when the process learned it.
-    pub(crate) reference: Option<(WallTime, Time)>,
+    /// The time of the running process.
+    pub(crate) time: NodeTime,
 }
 
 impl NodeClock {
@@ -26,17 +27,26 @@ impl NodeClock {
             offset_us: ahead_ms.saturating_mul(1_000),
             drift_ppm,
             since: Time::ZERO,
-            reference: None,
+            time: NodeTime::default(),
         }
     }
 
     /// The time that the node uses, after any correction by its fleet.
     #[must_use]
     pub fn read(&self, now: Time) -> WallTime {
-        let reference = self
-            .reference
-            .map(|(time, at)| WallTime(time.0 + now.since(at).0 / 1_000));
-        kvdb_proto::clock::correct(self.system(now), reference)
+        self.time.now(self.reading(now))
+    }
+
+    /// The time, if a lifetime may count from it.
+    pub(crate) fn trusted(&self, now: Time) -> Option<WallTime> {
+        self.time.trusted(self.reading(now))
+    }
+
+    pub(crate) fn reading(&self, now: Time) -> Reading {
+        Reading {
+            system: self.system(now),
+            boot_us: now.0,
+        }
     }
 
     /// What it shows.

@@ -519,7 +519,7 @@ impl World {
             return;
         };
         node.stop();
-        node.clock.reference = None;
+        node.clock.time = kvdb_proto::clock::internal::NodeTime::default();
         node.gone |= how == End::Gone;
         let disk = node.disk_mut();
         let batches = disk.history().len();

@@ -31,13 +31,27 @@ impl World {
         self.arm(id);
     }
 
+    fn reach(&self, id: NodeId, other: NodeId) -> Option<()> {
+        self.net.conns_of(id, other).next()?;
+        let paused = self.nodes.get(other)?.frozen.is_some();
+        (!paused && !self.net.is_cut(id, other) && !self.net.is_cut(other, id)).then_some(())
+    }
+
+    /// An instantaneous exchange of `/kvdb/clock/1`.
+    pub(crate) fn ask_time(&self, id: NodeId, other: NodeId) -> Option<crdt::WallTime> {
+        self.reach(id, other)?;
+        self.process(other)?;
+        let knows_time = self.is_edge(other) || !self.member(other)?.is_time_disputed;
+        self.nodes
+            .get(other)?
+            .clock
+            .trusted(self.now)
+            .filter(|_| knows_time)
+    }
+
     /// An instantaneous exchange of `/kvdb/access/1`; `None` if the member is unreachable.
     pub(super) fn poll_standing(&mut self, id: NodeId, member: NodeId) -> Option<Standing> {
-        self.net.conns_of(id, member).next()?;
-        let paused = self.nodes.get(member)?.frozen.is_some();
-        if paused || self.net.is_cut(id, member) || self.net.is_cut(member, id) {
-            return None;
-        }
+        self.reach(id, member)?;
         let peer = self.peer_of(id)?;
         if !self.is_edge(id) {
             return Some(self.controller(member)?.standing_of(&peer));

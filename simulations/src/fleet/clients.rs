@@ -254,6 +254,11 @@ impl World {
                 .filter(|op| op.key.as_str().starts_with("/keys/"))
             {
                 self.draw_lifetime(node, op);
+                // As in the real driver, agreement orders touches.
+                asked.conditional |= op.touches().is_some();
+            }
+            if self.fleet.directives.locks {
+                self.use_lock(node, &mut asked);
             }
             self.fleet.asked.insert(fresh, asked);
         }
@@ -440,6 +445,7 @@ impl World {
             code,
             answer,
         });
+        self.lock_answered(&asked, code, answer);
         self.mark(number);
         let Some(client) = self.fleet.clients.get_mut(id) else {
             return;

@@ -12,6 +12,7 @@
 //! ttl 30                  # this percentage of the puts below /keys expires
 //! touch 10                # this percentage of the writes below /keys is a touch
 //! chain                   # half of the conditional writes and reads go to keys that nothing else writes
+//! locks                   # clients compete for a lock with a TTL, and node 0's clock keeps changing
 //! outdated 2              # node 2 runs at protocol level 2 until it restarts
 //! edge 3 writable         # node 3 is an edge replica of all databases; or read-only
 //! max-open 1              # members close idle databases beyond this number
@@ -77,6 +78,7 @@ pub(crate) struct Directives {
     pub(crate) defaults: bool,
     pub(crate) mix: bool,
     pub(crate) chain: bool,
+    pub(crate) locks: bool,
     pub(crate) outdated: Vec<NodeId>,
     /// All clients move to new keys this often, so that no later write hides a lost value. 0 means never.
     pub(crate) move_keys_ms: u64,
@@ -115,6 +117,7 @@ impl Directives {
             ["expect", "conditional", limit] => self.expect.conditional = Some(time(limit)?),
             ["defaults"] => self.defaults = true,
             ["mix"] => self.mix = true,
+            ["locks"] => self.locks = true,
             ["chain"] => self.chain = true,
             ["outdated", node] => self.outdated.push(node.parse().ok()?),
             ["move-keys", ms] => self.move_keys_ms = ms.parse().ok()?,

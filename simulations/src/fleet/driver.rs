@@ -205,7 +205,7 @@ impl World {
             now,
         );
         if opening > 1 || !self.fleet.directives.outdated.contains(&id) {
-            controller.enable_format_2();
+            hoarder_proto::internal::enable_expiry_level(&mut controller);
         }
         if self.fleet.draining.contains(&id) {
             controller.handle(Input::Drain(true), now);
@@ -551,7 +551,12 @@ impl World {
 
     fn set_time(&mut self, id: NodeId, time: FleetTime) {
         if let Some(node) = self.nodes.get_mut(id) {
-            node.clock.reference = time.reference.map(|time| (time, self.now));
+            let reading = node.clock.reading(self.now);
+            if time.is_disputed {
+                node.clock.time.doubt(time.reference, reading);
+            } else {
+                node.clock.time.set(time.reference, reading);
+            }
         }
         if let Some(member) = self.member_mut(id) {
             member.is_time_disputed = time.is_disputed;

@@ -36,6 +36,11 @@ impl World {
             let Some(member) = self.node_of(&peer) else {
                 continue;
             };
+            if let Some((time, node)) = self.ask_time(id, member).zip(self.nodes.get_mut(id)) {
+                node.clock
+                    .time
+                    .set(Some(time), node.clock.reading(self.now));
+            }
             match self.poll_standing(id, member) {
                 Some(Standing::Unknown) => _ = self.grant_edge(member),
                 Some(standing) => _ = follower.receive(peer, standing, now),
@@ -85,6 +90,8 @@ impl World {
             node.disk_mut().create(database);
             self.count("edge_databases_opened");
             self.submit(id, Work::Open(database), Sender::Nobody);
+        } else if self.fleet.directives.locks && !self.healed {
+            self.renew_session(id, database);
         } else if !node.process()?.machine.access().is_read_only()
             && !self.healed
             && self.quiet_until().is_none()

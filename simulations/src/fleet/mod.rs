@@ -10,6 +10,7 @@ mod faults;
 mod invitations;
 mod links;
 pub(crate) mod listing;
+mod locks;
 pub(crate) mod mix;
 mod monitor;
 mod observation;
@@ -156,6 +157,7 @@ pub(crate) struct Fleet {
     /// The allow-list; empty when there is no fleet.
     pub(crate) members: BTreeSet<NodeId>,
     pub(crate) directives: Directives,
+    locks: locks::Locks,
     /// The controllers' options, before the scenario's settings are applied.
     options: Options,
     #[cfg(test)]

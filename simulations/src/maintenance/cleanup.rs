@@ -3,10 +3,10 @@
 use crate::clock::NodeClock;
 use crdt::mutation::{Mutation, active};
 use crdt::{LocalOp, RequestId, Store as _, View as _, WallTime};
-use kvdb_proto::WriteError;
 use kvdb_proto::engine::machine::{Reply, Work};
 use kvdb_proto::expiry::{CleanupAction, CleanupMachine, CleanupOptions, Scan, Scanned, internal};
 use kvdb_proto::limits::CLOCK_TOLERANCE_MS;
+use kvdb_proto::{PeerId, WriteError};
 
 use super::Network;
 use crate::observe::{NodeId, Observation};
@@ -47,8 +47,10 @@ impl World {
                 self.clean_up(id, machine);
             }
             CleanupAction::Consult(database) => {
+                let replicas = self.consult_replicas(id, database);
                 let finish = move |world: &mut Self, horizon| {
                     machine.consulted(horizon);
+                    internal::replicas_consulted(&mut machine, replicas);
                     world.clean_up(id, machine);
                 };
                 if self.fleet.is_enabled() {
@@ -167,6 +169,27 @@ impl World {
             own.dominates(&vv).then_some(())?;
         }
         Some(horizon)
+    }
+
+    /// The same for the edge replicas.
+    fn consult_replicas(
+        &self,
+        id: NodeId,
+        database: crdt::DatabaseId,
+    ) -> Vec<(PeerId, Option<WallTime>)> {
+        let Some(process) = self.process(id) else {
+            return Vec::new();
+        };
+        let time = |peer, vv: Option<crdt::VersionVector>| {
+            let own = process.engine.replica(&database)?.vv();
+            self.ask_time(id, self.node_of(&peer)?)
+                .filter(|_| vv.is_some_and(|it| own.dominates(&it)))
+        };
+        let replicas = internal::writable_replicas(&process.machine, database);
+        replicas
+            .into_iter()
+            .map(|(peer, vv)| (peer, time(peer, vv)))
+            .collect()
     }
 
     fn scan(&mut self, id: NodeId, scan: &Scan) -> Option<Scanned> {
