@@ -2,6 +2,7 @@
 
 mod access;
 mod accidents;
+mod offline;
 mod revocation;
 
 use std::fs;

@@ -11,6 +11,7 @@ mod growth;
 mod guarantees;
 mod handoff;
 mod late_copies;
+mod lifetimes;
 mod open_limit;
 mod operator;
 mod outsiders;

@@ -17,7 +17,7 @@ impl Host {
     }
 
     #[track_caller]
-    fn assert_fails(&self, args: &[&str], reason: &str) {
+    pub(super) fn assert_fails(&self, args: &[&str], reason: &str) {
         let output = self.output(args);
         let message = String::from_utf8_lossy(&output.stderr);
         assert!(

@@ -1,0 +1,94 @@
+//! An edge replica keeps the lifetimes that it acknowledged while offline.
+
+use std::time::{Duration, SystemTime};
+
+use harness::{Clock, wait_for};
+
+use super::Host;
+
+const HOUR_MS: i64 = 3_600_000;
+const MEMBER: [&str; 3] = ["up", "--expiry-grace-seconds", "1"];
+
+fn member_and_replica() -> (Host, Host, Clock) {
+    let (member, mut replica) = (Host::started(&MEMBER), Host::new());
+    let clock = Clock::of(&mut replica.0);
+    member.put("/start");
+    let invitation = member.run(&["invite", "--replica", "default"]);
+    replica.start(&["up", "--join", &invitation]);
+    wait_for("the first copy and the time", || {
+        replica.has("/start") && replica.data().join("replica.time").exists()
+    });
+    (member, replica, clock)
+}
+
+#[test]
+#[ignore = "slow"]
+fn offline_touch_beats_expiry_but_not_a_delete_or_a_newer_value() {
+    let (mut member, mut replica, _) = member_and_replica();
+    let keys = ["/kept", "/deleted", "/replaced", "/untouched"];
+    for key in keys {
+        replica.run(&["put", key, "old", "--ttl", "10s"]);
+    }
+    wait_for("replication", || member.has("/untouched"));
+    member.0.stop();
+    for key in &keys[..3] {
+        replica.run(&["touch", key, "--ttl", "24h"]);
+    }
+    replica.0.stop();
+    member.start(&MEMBER);
+    wait_for("the values to expire", || !member.has("/untouched"));
+    // Several passes of the cleanup.
+    std::thread::sleep(Duration::from_secs(3));
+    member.run(&["rm", "/deleted"]);
+    member.run(&["put", "/replaced", "new"]);
+    replica.start(&["up"]);
+    for host in [&member, &replica] {
+        wait_for("only the live values to be stored", || {
+            let databases = host.0.json("/v1/databases").unwrap()["databases"].take();
+            databases
+                .as_array()
+                .unwrap()
+                .iter()
+                .any(|it| it["name"] == "default" && it["keys"] == 3)
+        });
+        assert_eq!(
+            ["/kept", "/replaced"].map(|key| host.run(&["get", key])),
+            ["old", "new"]
+        );
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn offline_replica_gives_the_proper_lifetime_or_refuses() {
+    let (mut member, mut replica, clock) = member_and_replica();
+    let assert_proper = |replica: &Host| {
+        let now = || i64::try_from(SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis()).unwrap();
+        let before = now();
+        replica.run(&["put", "/pass", "v", "--ttl", "1h"]);
+        let read = replica.0.get("/v1/databases/default/keys/pass").unwrap();
+        let expiry: i64 = read.header("kvdb-expires-ms").unwrap().parse().unwrap();
+        assert!((before - 2_000..now() + 2_000).contains(&(expiry - HOUR_MS)));
+    };
+    member.0.stop();
+    replica.0.freeze();
+    std::thread::sleep(Duration::from_secs(3));
+    clock.hide(Duration::from_secs(3));
+    replica.0.resume();
+    assert_proper(&replica);
+    replica.0.kill();
+    clock.set_ahead(-8 * HOUR_MS);
+    replica.start(&["up"]);
+    assert_proper(&replica);
+    // The boot clock misses a pause of a virtual machine, which looks like this.
+    clock.set_ahead(8 * HOUR_MS);
+    assert!(!replica.has("/pass"));
+    replica.assert_fails(
+        &["put", "/new", "v", "--ttl", "2h"],
+        "does not know the fleet's time",
+    );
+    replica.run(&["put", "/new", "v"]);
+    member.start(&MEMBER);
+    wait_for("the fleet's time", || replica.has("/pass"));
+    assert_proper(&replica);
+}
