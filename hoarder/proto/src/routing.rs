@@ -70,9 +70,17 @@ pub struct Call {
     pub(crate) needs_authorization: bool,
     /// It waits here for other holders: when to report that to the members that forwarded it.
     waits: Option<Moment>,
-    /// When its latest quorum check here began.
-    pub(crate) check_began: Option<Moment>,
+    /// Its latest quorum check here.
+    pub(crate) check: Option<Check>,
     stage: Stage,
+}
+
+/// A write's quorum check, which gives it its stamp.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Check {
+    pub(crate) began: Moment,
+    /// The write commits only with all that was confirmed before.
+    pub(crate) is_required: bool,
 }
 
 /// How far a call has come at this node.
@@ -167,7 +175,7 @@ impl Calls {
             delegate: None,
             needs_authorization: false,
             waits: None,
-            check_began: None,
+            check: None,
             stage: Stage::Routed,
         };
         self.open.insert(self.next, Box::new(call));
@@ -283,9 +291,9 @@ impl Calls {
         }
     }
 
-    pub(crate) fn check_begins(&mut self, number: u64, now: Moment) {
+    pub(crate) fn check_begins(&mut self, number: u64, check: Check) {
         if let Some(call) = self.open.get_mut(&number) {
-            call.check_began = Some(now);
+            call.check = Some(check);
         }
     }
 

@@ -70,9 +70,10 @@ impl Controller {
             .filter(|_| self.cx.is_upgraded_to_format_2)
     }
 
-    /// When a call's quorum check began. A write that begins after the call's request is confirmed elsewhere begins after that.
-    pub(crate) fn check_began(&self, call: u64) -> Option<Moment> {
-        self.calls.calls.get(call)?.check_began
+    /// A call's quorum check. A write that begins after the call's request is confirmed elsewhere begins after that check.
+    pub(crate) fn check_of(&self, call: u64) -> Option<crate::routing::Check> {
+        let own = self.calls.calls.get(call).and_then(|it| it.check);
+        own.or_else(|| self.calls.committer.check(call))
     }
 
     pub(crate) fn take_tasks(&mut self) -> Vec<Task> {

@@ -5,37 +5,45 @@ use std::collections::{BTreeMap, BTreeSet};
 use crdt::DatabaseId;
 
 use super::interface::Commit;
+use crate::Moment;
 use crate::limits::{MAX_GROUP_BYTES, MAX_GROUP_WRITES};
+use crate::routing::Check;
 
 /// The queued writes of each database.
 #[derive(Debug, Default)]
 pub(super) struct Commits {
-    waiting: BTreeMap<DatabaseId, Vec<Commit>>,
+    waiting: BTreeMap<DatabaseId, Vec<(Commit, Check)>>,
     running: BTreeSet<DatabaseId>,
 }
 
 impl Commits {
-    pub(super) fn add(&mut self, database: DatabaseId, commit: Commit) {
-        self.waiting.entry(database).or_default().push(commit);
+    pub(super) fn add(&mut self, database: DatabaseId, commit: Commit, check: Check) {
+        self.waiting
+            .entry(database)
+            .or_default()
+            .push((commit, check));
     }
 
     /// Takes the next group of each database with no commit in progress. Call `done` afterwards.
-    pub(super) fn begin(&mut self) -> Vec<(DatabaseId, Vec<Commit>)> {
+    ///
+    /// A group is stamped with the start of its latest check. That check must have found any confirmed copy of the other writes, so
+    /// writes that need none form groups of their own.
+    pub(super) fn begin(&mut self) -> Vec<(DatabaseId, Vec<Commit>, Moment)> {
         let mut groups = Vec::new();
         self.waiting.retain(|database, waiting| {
             if self.running.insert(*database) {
-                let mut bytes = 0;
-                let fits = |(_, _, ops): &&Commit| {
-                    let before = bytes;
-                    bytes += ops.len();
-                    before < MAX_GROUP_BYTES
+                let (mut bytes, mut began) = (0, Moment::ZERO);
+                let is_required = waiting.first().is_some_and(|it| it.1.is_required);
+                let fits = |((_, _, ops), check): &mut (Commit, Check)| {
+                    let fits = bytes < MAX_GROUP_BYTES && check.is_required == is_required;
+                    if fits {
+                        (bytes, began) = (bytes + ops.len(), began.max(check.began));
+                    }
+                    fits
                 };
-                let count = waiting
-                    .iter()
-                    .take(MAX_GROUP_WRITES)
-                    .take_while(fits)
-                    .count();
-                groups.push((*database, waiting.drain(..count).collect()));
+                let group = waiting.extract_if(.., fits).take(MAX_GROUP_WRITES);
+                let group = group.map(|(commit, _)| commit).collect();
+                groups.push((*database, group, began));
             }
             !waiting.is_empty()
         });
@@ -64,6 +72,7 @@ mod tests {
             commits.add(
                 DatabaseId([1; 32]),
                 (number as u64, RequestId([0; 16]), vec![0; bytes].into()),
+                Check::default(),
             );
         }
         commits
@@ -71,7 +80,7 @@ mod tests {
 
     fn groups(mut commits: Commits) -> Vec<usize> {
         let mut sizes = Vec::new();
-        while let [(database, group)] = commits.begin().as_slice() {
+        while let [(database, group, _)] = commits.begin().as_slice() {
             sizes.push(group.len());
             assert!(
                 commits.begin().is_empty(),
@@ -80,6 +89,24 @@ mod tests {
             commits.done(database);
         }
         sizes
+    }
+
+    #[test]
+    fn unchecked_write_does_not_raise_the_stamp_of_a_checked_one() {
+        let (mut commits, database) = (Commits::default(), DatabaseId([1; 32]));
+        for (call, is_required) in [(1, true), (3, false), (2, true)] {
+            let began = Moment::from_secs(call);
+            commits.add(
+                database,
+                (call, RequestId([0; 16]), Bytes::new()),
+                Check { began, is_required },
+            );
+        }
+        for expected in [(2, 2), (1, 3)] {
+            let (_, group, began) = commits.begin().remove(0);
+            assert_eq!((group.len(), began.as_secs()), expected);
+            commits.done(&database);
+        }
     }
 
     #[test]
@@ -96,11 +123,15 @@ mod tests {
             "one of any size goes alone"
         );
         let mut both = commits(0..3, 1);
-        both.add(DatabaseId([2; 32]), (3, RequestId([0; 16]), Bytes::new()));
+        both.add(
+            DatabaseId([2; 32]),
+            (3, RequestId([0; 16]), Bytes::new()),
+            Check::default(),
+        );
         let begun = both.begin();
         let numbers: Vec<Vec<u64>> = begun
             .iter()
-            .map(|(_, group)| group.iter().map(|(number, ..)| *number).collect())
+            .map(|(_, group, _)| group.iter().map(|(number, ..)| *number).collect())
             .collect();
         assert_eq!(
             numbers,

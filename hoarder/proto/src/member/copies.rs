@@ -25,6 +25,7 @@ use crate::limits::{
     IDLE_LOOKS, OPEN_PATIENCE, READERS_PATIENCE, ROTATE_AFTER, STALL_TIMEOUT, WAKE_AGAIN,
 };
 use crate::read::Location;
+use crate::routing::Check;
 use crate::wire::{Code, Frame};
 use crate::{Controller, Input, Moment};
 
@@ -58,8 +59,6 @@ struct Local {
     woken: BTreeMap<PeerId, Moment>,
     /// The start of the oldest group commit that is not on disk, and its dot once committed.
     unsynced: Option<(Moment, Option<Dot>)>,
-    /// When the latest queued write began its quorum check.
-    began: Moment,
 }
 
 /// A request of the controller that waits for an open or a close in progress.
@@ -177,10 +176,12 @@ impl<H: Clone> Copies<'_, H> {
     pub(super) fn run(&mut self, database: DatabaseId, work: Work) {
         match work {
             Work::Commit(commit) => {
-                let began = self.controller.check_began(commit.0).unwrap_or(self.now);
-                let latest = &mut self.state.local(database).began;
-                *latest = began.max(*latest);
-                self.state.commits.add(database, commit);
+                let unchecked = Check {
+                    began: self.now,
+                    is_required: false,
+                };
+                let check = self.controller.check_of(commit.0).unwrap_or(unchecked);
+                self.state.commits.add(database, commit, check);
             }
             Work::Agree(task) => match self.state.handles.get(&database) {
                 Some(handle) => {
@@ -233,11 +234,9 @@ impl<H: Clone> Copies<'_, H> {
     pub(super) fn flush(&mut self) -> bool {
         let groups = self.state.commits.begin();
         let started = !groups.is_empty();
-        for (database, group) in groups {
+        for (database, group, began) in groups {
             if let Some(handle) = self.state.handles.get(&database).cloned() {
-                let began = self
-                    .controller
-                    .attempt_time(self.state.local(database).began);
+                let began = self.controller.attempt_time(began);
                 self.act(Action::Commit(handle, group, began));
                 let unsynced = &mut self.state.local(database).unsynced;
                 unsynced.get_or_insert((self.now, None));

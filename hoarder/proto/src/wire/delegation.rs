@@ -18,6 +18,8 @@ pub(crate) enum Delegation {
         id: u64,
         /// The recipient must not begin the commit after this time.
         expires: WallTime,
+        /// When the sender took its reports. From protocol level 4.
+        checked: Option<WallTime>,
         writes: Vec<(RequestId, Bytes)>,
     },
     /// The writes are on the sender's disk, or were refused.
@@ -37,15 +39,19 @@ impl Delegation {
             Self::Request {
                 id,
                 expires,
+                checked,
                 writes,
             } => {
-                out.array(4)
+                out.array(4 + usize::from(checked.is_some()))
                     .uint(5)
                     .uint(*id)
                     .uint(expires.0)
                     .array(writes.len());
                 for (request, payload) in writes {
                     out.array(2).bytes(&request.0).bytes(payload);
+                }
+                if let Some(time) = checked {
+                    out.uint(time.0);
                 }
             }
             Self::Response {
@@ -69,7 +75,8 @@ impl Delegation {
         let (mut reader, count, kind @ (5 | 6)) = open(body)? else {
             return Ok(None);
         };
-        fields(count, 4)?;
+        let has_time = (kind, count) == (5, 5);
+        fields(count, if has_time { 5 } else { 4 })?;
         let id = reader.uint("an id")?;
         let message = if kind == 5 {
             let expires = WallTime(reader.uint("a time")?);
@@ -79,9 +86,14 @@ impl Delegation {
                 let request = RequestId(reader.bytes_of("a request id")?);
                 writes.push((request, reader.bytes("a payload", MAX_CALL_BYTES)?));
             }
+            let checked = has_time
+                .then(|| reader.uint("a time"))
+                .transpose()?
+                .map(WallTime);
             Self::Request {
                 id,
                 expires,
+                checked,
                 writes,
             }
         } else {

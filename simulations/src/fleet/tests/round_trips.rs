@@ -62,6 +62,18 @@ fn plain_write_takes_one_round_trip_through_any_holder() {
 }
 
 #[test]
+fn delegated_write_is_stamped_when_it_is_sent() {
+    use crdt::{Store as _, View as _};
+
+    let (mut fleet, db) = Harness::across_a_wan(1);
+    let sent = fleet.world.nodes[0].clock.read(fleet.world.now).0;
+    assert_eq!(fleet.hops(|it| it.send(0, db, 1_000, put(key(0), "v"))), 2);
+    let view = fleet.world.nodes[0].disk().contents().view(&db).unwrap();
+    let stamp = view.row(&key(0)).unwrap().siblings()[0].stamp;
+    assert!(stamp.unix_ms().abs_diff(sent) < 5, "{stamp} at {sent}");
+}
+
+#[test]
 fn conditional_write_takes_one_round_trip_at_the_decider_and_two_elsewhere() {
     let (mut fleet, db) = Harness::across_a_wan(1);
     let create = |fleet: &mut Harness, node, request| {

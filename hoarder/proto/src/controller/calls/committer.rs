@@ -11,7 +11,7 @@ use crate::claims::{Readiness, is_enough};
 use crate::controller::context::{Context, Leases};
 use crate::controller::holdings::Databases;
 use crate::limits::{DEFAULT_DEADLINE, MAX_CALLS};
-use crate::routing::Calls;
+use crate::routing::{Calls, Check};
 use crate::wire::{Code, Delegation, Report, WriteVerdict};
 use crate::{Input, Moment, Output};
 
@@ -22,6 +22,8 @@ struct Job {
     database: DatabaseId,
     count: usize,
     arrived: Moment,
+    /// When the sender took its reports, which is when the quorum check began.
+    began: Moment,
     report: Option<Report>,
     phase: Phase,
 }
@@ -48,7 +50,7 @@ impl Committer {
         cx: &mut Context,
         calls: &mut Calls,
         (from, id, database): (PeerId, u64, DatabaseId),
-        expires: WallTime,
+        (checked, expires): (Option<WallTime>, WallTime),
         writes: Vec<(RequestId, Bytes)>,
     ) {
         let count = writes.len();
@@ -57,12 +59,15 @@ impl Committer {
             expires,
             registry: None,
         };
+        let times = cx.clock.at(cx.last).zip(checked);
+        let delay = times.map_or(0, |(now, checked)| now.0.saturating_sub(checked.0));
         let job = Job {
             from,
             id,
             database,
             count,
             arrived: cx.last,
+            began: cx.last.saturating_sub(Moment::from_millis(delay)),
             report: None,
             phase,
         };
@@ -70,6 +75,15 @@ impl Committer {
             return job.respond(cx, Vec::new());
         }
         self.0.insert(calls.reserve(count), job);
+    }
+
+    /// The quorum check of a delegated write.
+    pub(crate) fn check(&self, call: u64) -> Option<Check> {
+        let (first, job) = self.0.range(..=call).next_back()?;
+        (call - first < job.count as u64).then_some(Check {
+            began: job.began,
+            is_required: true,
+        })
     }
 
     /// Records a sender's report; `false` if it belongs to no batch.

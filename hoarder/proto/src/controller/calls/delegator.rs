@@ -16,6 +16,7 @@ use crate::controller::holdings::View;
 use crate::limits::{
     BUSY_PERIOD, BUSY_WRITES, DELEGATION_BACKOFF, DISTANT_LINK, MAX_GROUP_BYTES, MAX_GROUP_WRITES,
 };
+use crate::registry::EXPIRY_LEVEL;
 use crate::routing::Calls;
 use crate::wire::{Delegation, Frame, Operation, Report};
 
@@ -146,6 +147,7 @@ impl Delegator {
         // The holder begins in the first half of the timeout or not at all, so a later attempt has the higher stamp.
         let timeout = cx.links.timeout(&batch.to);
         let expires = WallTime(time.0.saturating_add(millis(timeout / 2)));
+        let checked = (cx.registry.protocol(&batch.to) >= Some(EXPIRY_LEVEL)).then_some(time);
         let mut waiting = std::mem::take(&mut batch.calls).into_iter().peekable();
         while waiting.peek().is_some() {
             let (mut numbers, mut writes, mut bytes) = (Vec::new(), Vec::new(), 0);
@@ -172,6 +174,7 @@ impl Delegator {
                 Delegation::Request {
                     id,
                     expires,
+                    checked,
                     writes,
                 }
                 .encode(),

@@ -26,7 +26,7 @@ use crate::barrier::{Durability, Refused, UnconfirmedReason, admit};
 use crate::claims::{Holding, Readiness};
 use crate::limits::{DEFAULT_DEADLINE, MAX_CALLS, MAX_REROUTED_BYTES};
 use crate::registry::FORMAT_2_LEVEL;
-use crate::routing::{Begun, Call, NOTHING, Origin, Route};
+use crate::routing::{Begun, Call, Check, NOTHING, Origin, Route};
 use crate::wire::{Answer, Code, Delegation, Frame, Message, Operation, Refusal, Report};
 use crate::{Input, Moment, Output};
 
@@ -236,12 +236,19 @@ impl CallPath<'_> {
             Delegation::Request {
                 id,
                 expires,
+                checked,
                 writes,
             } => {
                 let CallState {
                     committer, calls, ..
                 } = &mut *self.state;
-                committer.request(self.cx, calls, (from, id, database), expires, writes);
+                committer.request(
+                    self.cx,
+                    calls,
+                    (from, id, database),
+                    (checked, expires),
+                    writes,
+                );
                 return None;
             }
             Delegation::Response {
@@ -653,7 +660,13 @@ impl CallPath<'_> {
 
     /// Executes a call once this node has every write that was confirmed before now.
     fn check(&mut self, call: u64, database: DatabaseId, need: Need, now: Moment) {
-        self.state.calls.check_begins(call, now);
+        self.state.calls.check_begins(
+            call,
+            Check {
+                began: now,
+                is_required: need != Need::BestEffort,
+            },
+        );
         let write_quorum = self.databases.write_quorum(&database);
         if need != Need::Unleased
             && (self.cx.read_quorum(&database) == 1 || self.use_read_lease(call, database, now))
