@@ -61,6 +61,13 @@ impl Check for Stamps {
             ));
         }
         for before in needs(block).filter_map(|dot| model.blocks.get(&(block.database(), dot))) {
+            // An attempt need not exceed a block that is stamped after its quorum check began, unless that has a value at its keys.
+            let is_sibling = |op: &Op| merging.before.row(&op.key).contains(&before.dot());
+            if began.is_some_and(|it| before.stamp().unix_ms() > it.0)
+                && !block.ops().iter().any(is_sibling)
+            {
+                continue;
+            }
             // A stamp beyond the drift limit cannot be overtaken.
             if before.stamp().0 >= stamp && before.stamp().0 < ceiling {
                 return Err(format!(
