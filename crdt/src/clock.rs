@@ -5,6 +5,9 @@ use std::fmt;
 use crate::limits::{MAX_CLOCK_DRIFT_MS, MAX_UINT};
 use crate::mutation::{Mutation, active};
 
+/// Two members' readings of the fleet's time can differ by this much through rounding alone.
+const ROUNDING_MS: u64 = 2;
+
 /// A clock reading: 48 bits of Unix milliseconds, 16 bits of counter; below 2^63.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Stamp(pub u64);
@@ -77,6 +80,19 @@ impl Clock {
             .min(MAX_UINT);
         self.last = self.last.max(Stamp(next));
         Stamp(next)
+    }
+
+    /// The stamp of a holder's attempts, which began at this time and write keys whose siblings are stamped up to `siblings`. It need
+    /// not exceed blocks that were written during the attempts: those would lift a late copy above the write that replaced it.
+    pub(crate) fn stamp_attempts(
+        mut self,
+        began: WallTime,
+        siblings: Stamp,
+        now: WallTime,
+    ) -> Stamp {
+        let earlier = Stamp(WallTime(began.0.saturating_add(ROUNDING_MS)).stamp());
+        self.last = self.last.min(earlier).max(siblings);
+        self.tick_from(began, now)
     }
 
     /// Observes a merged block's stamp.

@@ -33,6 +33,7 @@ pub(crate) struct Group {
     callers: Vec<Caller>,
     /// When the latest write began, which bounds the stamp.
     began: WallTime,
+    has_attempts: bool,
 }
 
 #[derive(Debug)]
@@ -134,6 +135,7 @@ pub(crate) struct Gathered {
     /// Ops at whose keys more may be alive than one op can supersede.
     pub(crate) crowded: Vec<(Key, Change)>,
     pub(crate) began: WallTime,
+    pub(crate) has_attempts: bool,
 }
 
 impl Group {
@@ -297,6 +299,7 @@ impl Group {
         began: WallTime,
     ) {
         self.began = self.began.max(began);
+        self.has_attempts |= plan.recorded;
         let is_noop = plan
             .outcomes
             .iter()
@@ -346,6 +349,7 @@ impl Group {
             answers,
             callers,
             began,
+            has_attempts,
             ..
         } = std::mem::take(self);
         let index: BTreeMap<&Key, u32> = ops.keys().zip(0..).collect();
@@ -372,6 +376,7 @@ impl Group {
             callers,
             crowded,
             began,
+            has_attempts,
             ops: ops.into_values().map(|joined| joined.op).collect(),
         }
     }

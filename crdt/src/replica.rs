@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::block::{Block, BlockHash, Change, Draft, Op, RequestId};
 use crate::clock::UNTIMED;
-use crate::clock::{Clock, WallTime};
+use crate::clock::{Clock, Stamp, WallTime};
 use crate::database::DatabaseId;
 use crate::dot::{Author, Dot, ReplicaId, VersionVector};
 use crate::duplicates::{Duplicates, Twin};
@@ -428,6 +428,7 @@ impl Replica {
             callers,
             crowded,
             began,
+            has_attempts,
         } = group.take();
         let second = if active(Mutation::BatchTorn) && ops.len() > 1 {
             ops.pop()
@@ -439,7 +440,16 @@ impl Replica {
                 .ops
                 .retain(|op| (0_u32..).zip(&ops).any(|(at, _)| at == *op));
         }
-        let draft = self.draft(ops, answers, began, env);
+        let clock = self.clock;
+        let mut draft = self.draft(ops, answers, began, env);
+        if has_attempts && self.removes_all_duplicates && draft.stamp.unix_ms() > began.0 {
+            let mut siblings = Stamp(0);
+            for op in &draft.ops {
+                let highest = turn.row(view, &op.key)?.row.siblings().first();
+                siblings = siblings.max(highest.map_or(siblings, |it| it.stamp));
+            }
+            (draft.stamp, self.clock) = (clock.stamp_attempts(began, siblings, env.now), clock);
+        }
         let block = match Block::seal(draft, env.signer) {
             Ok(block) => block,
             Err(error) => {

@@ -728,3 +728,23 @@ fn local_writes_and_received_blocks_share_a_turn() {
     assert_eq!(node.heads().len(), 1);
     node.check();
 }
+
+#[test]
+fn write_during_a_quorum_check_does_not_lift_a_late_copy_above_its_successor() {
+    let [mut late, mut other] = [1, 2].map(Node::new);
+    let start = late.now.0;
+    let attempt = |node: &mut Node, request, op, after_ms| {
+        node.replica.remove_all_duplicates(true);
+        let began = LocalOp::attempt(crdt::WallTime(start + after_ms));
+        node.group(vec![(Some(RequestId([request; 16])), vec![op, began])]);
+    };
+    attempt(&mut other, 1, put("/k", "old"), 100);
+    attempt(&mut other, 2, put("/k", "new"), 200);
+    attempt(&mut late, 3, put("/unrelated", "v"), 300);
+    attempt(&mut late, 1, put("/k", "old"), 0);
+    other.pull(&late);
+    assert_eq!(
+        (other.get("/k").unwrap(), other.row("/k").dots().count()),
+        ("new".into(), 1)
+    );
+}
