@@ -24,8 +24,14 @@ use crate::problem::{Code, Problem};
 pub(crate) struct Caller {
     service: Arc<Service>,
     identity: Identity,
-    /// The API is open here, but the client has a stored token's secret. The fleet's first token may still be on its way.
-    has_unchecked_secret: bool,
+    /// Set if the API is open here, but the client has a stored token's secret. The fleet's first token may still be on its way.
+    lookup: Option<Lookup>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Lookup {
+    Due,
+    Tried,
 }
 
 #[derive(Clone)]
@@ -50,7 +56,7 @@ impl Caller {
     pub(crate) fn client(service: Arc<Service>, secret: Option<&str>) -> Self {
         let keyring = &service.tokens.keyring;
         let anonymous = keyring.anonymous();
-        let has_unchecked_secret = anonymous.is_some() && is_stored(secret);
+        let lookup = (anonymous.is_some() && is_stored(secret)).then_some(Lookup::Due);
         let identity = match (anonymous, secret) {
             (Some(anonymous), _) => Identity::Client(anonymous),
             (None, Some(secret)) => keyring
@@ -61,7 +67,7 @@ impl Caller {
         Self {
             service,
             identity,
-            has_unchecked_secret,
+            lookup,
         }
     }
 
@@ -73,7 +79,7 @@ impl Caller {
     /// Whether the fleet's registry may change the verdict: the token may be new, or this member may be.
     pub(crate) fn is_provisional(&self) -> bool {
         matches!(self.identity, Identity::UnknownToken)
-            || self.has_unchecked_secret
+            || self.lookup == Some(Lookup::Due)
             || (self.is_anonymous() && !self.service.tokens.is_loaded())
     }
 
@@ -100,10 +106,16 @@ impl Caller {
         } else if is_stored(secret) {
             tokens.sync_for_lookup().await?;
         }
-        Ok(Self {
-            has_unchecked_secret: false,
-            ..Self::client(Arc::clone(&self.service), secret)
-        })
+        let mut caller = Self::client(Arc::clone(&self.service), secret);
+        caller.lookup = caller.lookup.and(Some(Lookup::Tried));
+        Ok(caller)
+    }
+
+    /// A client whose secret was not known here may have the very token that closed the API.
+    fn refusal(&self, problem: Problem) -> Problem {
+        let detail = "this node began to require tokens during the request; retry it";
+        self.lookup
+            .map_or(problem, |_| Problem::new(Code::NotReady, detail))
     }
 
     /// Precedes the authorization of a change to the fleet. Loads every confirmed revocation, and fails without a quorum.
@@ -184,7 +196,7 @@ impl Caller {
         Some(Self {
             service,
             identity,
-            has_unchecked_secret: false,
+            lookup: None,
         })
     }
 
@@ -276,7 +288,12 @@ impl Caller {
     /// The client's token, if it is valid now.
     pub(super) fn credential(&self) -> Result<&Credential, Problem> {
         let (code, detail) = match &self.identity {
-            Identity::Client(token) => return token.check_valid().map(|()| &**token),
+            Identity::Client(token) => {
+                return token
+                    .check_valid()
+                    .map(|()| &**token)
+                    .map_err(|it| self.refusal(it));
+            }
             Identity::Member { .. } => (Code::Forbidden, "this request cannot be forwarded"),
             Identity::MissingToken => (
                 Code::Unauthorized,
@@ -300,7 +317,7 @@ impl Caller {
     /// Resolves when the client's token is revoked or expires.
     pub(crate) async fn ended(&self) -> Problem {
         match &self.identity {
-            Identity::Client(token) => token.ended().await,
+            Identity::Client(token) => self.refusal(token.ended().await),
             _ => std::future::pending().await,
         }
     }
