@@ -250,7 +250,11 @@ impl FleetClock {
             (State::Agreed(time), Some(median)) => {
                 Some(self.steer(time, median, census.members, now))
             }
-            (_, Some(median)) => Some(median.choose(self.last().unwrap_or(guess))),
+            (_, Some(median)) => Some(
+                median
+                    .choose(guess)
+                    .max(median.choose(self.last().unwrap_or(guess))),
+            ),
             (_, None) => self.found(guess, census.members, now),
         };
         self.state = time.map_or(self.state, State::Agreed);
