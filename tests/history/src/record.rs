@@ -119,7 +119,7 @@ impl fmt::Display for Call {
             Op::Put(value) | Op::EdgePut(value) => write!(f, " {value}")?,
             Op::Renew(held, ttl) => write!(f, " {} for {}", version(held), seconds(*ttl))?,
             Op::ExpiringPut(value, ttl) | Op::Acquire(value, ttl) => {
-                write!(f, " {value} for {}", seconds(*ttl))?
+                write!(f, " {value} for {}", seconds(*ttl))?;
             }
             Op::Swap(None, value) => write!(f, " absent to {value}")?,
             Op::Swap(Some(from), value) => write!(f, " {} to {value}", version(from))?,

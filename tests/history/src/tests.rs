@@ -355,3 +355,12 @@ fn fleet_keeps_its_promises_under_all_basic_features_and_faults() {
     let incremented = |call: &Call| call.op == Op::Redis(Command::Incr) && !call.failed();
     assert!(history.calls.iter().any(incremented));
 }
+
+#[test]
+#[ignore = "takes about a minute"]
+fn leases_last_as_granted_under_clock_errors() {
+    let (history, passed) = run_and_report(&args(
+        "--seed 1 --seconds 25 --features leases,small-skew,large-skew",
+    ));
+    assert!(passed && history.calls.iter().any(|call| !call.failed()));
+}

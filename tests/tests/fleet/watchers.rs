@@ -32,8 +32,8 @@ fn paused_member_reports_only_true_expiries() {
         for key in ["/alive", "/dead"] {
             writer.confirm(key, "v", &format!("?ttl_ms={}", TTL.as_millis()));
         }
-        let mut lines = watch(paused);
-        lines.find(|line| line.contains("listed"))?;
+        let mut events = watch(paused);
+        events.find(|line| line.contains("listed"))?;
         paused.freeze();
         links.isolate(holders[2]);
         let renew = key_path("/alive") + "?ttl_ms=3600000";
@@ -48,7 +48,7 @@ fn paused_member_reports_only_true_expiries() {
         links.heal();
         is_renewed.then_some(())?;
 
-        let mut deleted = lines.skip_while(|line| !line.contains("delete"));
+        let mut deleted = events.skip_while(|line| !line.contains("delete"));
         let first = deleted.find(|line| line.contains(r#""key""#))?;
         assert!(first.contains("/dead"), "{first}");
         let message = subscriber.receive().ok().filter(|it| it.starts_with('['))?;

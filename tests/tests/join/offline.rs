@@ -39,7 +39,7 @@ fn offline_touch_beats_expiry_but_not_a_delete_or_a_newer_value() {
     wait_for("the values to expire", || !member.has("/untouched"));
     // Several passes of the cleanup.
     std::thread::sleep(Duration::from_secs(3));
-    member.run(&["rm", "/deleted"]);
+    member.assert_fails(&["rm", "/deleted"], "not found");
     member.run(&["put", "/replaced", "new"]);
     replica.start(&["up"]);
     for host in [&member, &replica] {
