@@ -143,6 +143,11 @@ impl Client {
         self.at.fail_over(failed);
     }
 
+    /// Whether later attempts should go elsewhere: overload, a full disk or a lost link may affect only one member of a fleet.
+    pub(crate) fn avoids(&self, error: &ClientError) -> bool {
+        error.retry && self.fleet.is_known()
+    }
+
     /// Returns a handle to a database without contacting a server.
     #[must_use]
     pub fn database(&self, name: &DatabaseName) -> Database {
@@ -205,12 +210,16 @@ impl Client {
         let mut attempts = self.attempts(call.reads || call.path.contains("request="));
         loop {
             let at = self.current_server();
-            match self.attempt(at, call) {
+            let error = match self.attempt(at, call) {
                 Ok(response) => return Ok(response),
-                Err(error) => match attempts.failed(error)? {
-                    Retry::FailOver => self.fail_over(at),
-                    Retry::After(delay) => std::thread::sleep(delay),
-                },
+                Err(error) => error,
+            };
+            if self.avoids(&error) {
+                self.fail_over(at);
+            }
+            match attempts.failed(error)? {
+                Retry::FailOver => self.fail_over(at),
+                Retry::After(delay) => std::thread::sleep(delay),
             }
         }
     }

@@ -23,6 +23,10 @@ impl FleetId {
         Self((servers > 1).then(Arc::default))
     }
 
+    pub(crate) fn is_known(&self) -> bool {
+        self.0.as_ref().is_some_and(|id| id.get().is_some())
+    }
+
     pub(crate) fn expect(&self, headers: &mut HeaderMap) {
         if let Some(id) = &self.0 {
             headers.insert(

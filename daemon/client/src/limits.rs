@@ -29,10 +29,10 @@ pub const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(50);
 /// Delay before a watch reconnects.
 pub const WATCH_PAUSE: Duration = Duration::from_secs(1);
 /// How long a connection may make no progress before the client probes the server's health.
-pub const PROBE_AFTER: Duration = Duration::from_secs(1);
-/// Pause between health probes while the connection stays silent.
+pub const PROBE_AFTER: Duration = Duration::from_millis(600);
+/// Longest pause between health probes while the connection stays silent.
 pub const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout of a health probe when the client has another server to fail over to.
-pub const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+pub const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout of a health probe of the only server. Longer, because a false alarm fails the call.
 pub const SOLE_SERVER_PROBE_TIMEOUT: Duration = Duration::from_secs(6);

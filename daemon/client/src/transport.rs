@@ -20,7 +20,7 @@ use crate::socket::{Endpoint, Socket};
 use crate::tls::{TlsOptions, rejection, server_name};
 
 /// Longest single blocking socket call; timeouts are checked between calls.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Timeouts {
@@ -145,6 +145,10 @@ impl Connector for Dialer {
             / u32::try_from(details.addrs.len())
                 .unwrap_or(u32::MAX)
                 .max(1);
+        // A handshake is its own health probe.
+        let share = self
+            .probe_timeout
+            .map_or(share, |probe| share.min(probe.saturating_add(PROBE_AFTER)));
         let mut failure = Error::HostNotFound;
         for address in &details.addrs {
             match self.dial(*address, share, details) {
@@ -192,6 +196,11 @@ impl Probe {
     }
 }
 
+/// The pause between probes. Frequent probes pay off only with a short timeout.
+pub(crate) fn probe_interval(timeout: Duration) -> Duration {
+    (timeout / 2).clamp(PROBE_AFTER, PROBE_INTERVAL)
+}
+
 /// Any response is a sign of life, and so is a refusal: a server that shuts down stops listening but finishes its requests.
 pub(crate) fn judge_probe<T>(result: io::Result<T>, timeout: Duration) -> io::Result<()> {
     let unreachable = |error: &io::Error| {
@@ -236,7 +245,7 @@ fn complete(
             probe.filter(|probe| began.elapsed() >= probe_at && probe.timeout < left)
         {
             health = probe.check();
-            probe_at = began.elapsed() + PROBE_INTERVAL;
+            probe_at = began.elapsed() + probe_interval(probe.timeout);
         }
     }
 }
@@ -322,7 +331,7 @@ mod tests {
                 .write_all(OK)
                 .unwrap();
             drop(listener);
-            std::thread::sleep(PROBE_INTERVAL + 4 * POLL_INTERVAL);
+            std::thread::sleep(PROBE_INTERVAL + 10 * POLL_INTERVAL);
             call.write_all(OK).unwrap();
         });
         assert_eq!(client.get_json::<u8>("/v1/status").unwrap(), 7);

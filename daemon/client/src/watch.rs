@@ -195,21 +195,24 @@ impl WatchState {
         fail_over: impl FnOnce(),
     ) -> Option<Result<WatchEvent, ClientError>> {
         self.was_connected = true;
-        let cause = match line {
+        let event = match line {
             Ok(Some(line)) => {
                 let events = self.events.get_or_insert_default();
                 let (event, token) = (events.push(line)?, events.id.clone());
                 return Some(self.received(event, token, fail_over));
             }
-            Ok(None) => "the watch was interrupted".to_owned(),
+            Ok(None) => self.broke_off("the watch was interrupted".to_owned()),
             Err(error) => {
+                let event = self.broke_off(format!("the watch was interrupted: {error}"));
                 if error.kind() == ErrorKind::TimedOut {
                     fail_over();
+                    // The timeout was pause enough.
+                    self.failed_at = None;
                 }
-                format!("the watch was interrupted: {error}")
+                event
             }
         };
-        Some(Ok(self.broke_off(cause)))
+        Some(Ok(event))
     }
 
     fn received(

@@ -14,12 +14,13 @@ use super::response::Response;
 use super::server::{Call, Server};
 use crate::api::Placement;
 use crate::database::{SERVED_BY, header};
-use crate::limits::{MAX_ASYNC_REQUESTS, MAX_QUEUED_BYTES, PROBE_TIMEOUT};
+use crate::limits::{MAX_ASYNC_REQUESTS, MAX_QUEUED_BYTES};
 use crate::retry::{CurrentServer, Retry};
 use crate::{Client, ClientError};
 
 /// The shortest time between two searches for a database's holder.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(5);
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The state that all databases of a client share.
 pub(super) struct Servers {
@@ -142,7 +143,7 @@ impl Router {
 
     /// Fails over if the error calls for it. The callers would too, but they may have been cancelled.
     pub(super) fn failed(&self, server: usize, error: &ClientError) {
-        if error.is_server_specific() {
+        if error.is_server_specific() || self.servers.settings.avoids(error) {
             self.fail_over(server);
         }
     }
@@ -178,7 +179,7 @@ impl Router {
 
     async fn holders(&self, server: &Arc<Server>) -> Option<Vec<String>> {
         let call = Call::get(format!("/v1/fleet/placement/{}", self.name));
-        let (_, body) = timeout(PROBE_TIMEOUT, server.fetch(&call))
+        let (_, body) = timeout(DISCOVERY_TIMEOUT, server.fetch(&call))
             .await
             .ok()?
             .ok()?;
@@ -189,7 +190,7 @@ impl Router {
 /// The peer id of a server that is a ready fleet member.
 async fn identify(server: &Arc<Server>) -> Option<String> {
     let call = Call::get("/readyz".to_owned());
-    let (headers, _) = timeout(PROBE_TIMEOUT, server.fetch(&call))
+    let (headers, _) = timeout(DISCOVERY_TIMEOUT, server.fetch(&call))
         .await
         .ok()?
         .ok()?;

@@ -21,9 +21,9 @@ use tokio_rustls::TlsConnector;
 
 use super::response::Response;
 use crate::fleet_id::FleetId;
-use crate::limits::{CONNECT_TIMEOUT, PROBE_AFTER, PROBE_INTERVAL};
+use crate::limits::{CONNECT_TIMEOUT, PROBE_AFTER};
 use crate::socket::explain_handshake;
-use crate::transport::{Timeouts, judge_probe};
+use crate::transport::{Timeouts, judge_probe, probe_interval};
 use crate::{Client, ClientError, tls};
 
 /// Well below the time after which a node closes an idle connection.
@@ -273,7 +273,7 @@ impl Server {
             if let Err(error) = judge_probe(probe.await.map_err(Into::into).flatten(), limit) {
                 return error;
             }
-            sleep(PROBE_INTERVAL).await;
+            sleep(probe_interval(limit)).await;
         }
     }
 }
