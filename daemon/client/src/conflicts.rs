@@ -16,6 +16,8 @@ pub struct Version {
     pub value: Vec<u8>,
     /// When the value expires, in Unix milliseconds.
     pub expires_ms: Option<u64>,
+    /// The peer id of the node that wrote it, if known.
+    pub author: Option<String>,
 }
 
 impl Version {
@@ -30,6 +32,7 @@ impl Version {
                 dot: sibling.dot.parse().ok()?,
                 value: sibling.encoding.decode(sibling.value.clone()).ok()?,
                 expires_ms: sibling.expires_ms,
+                author: sibling.author.clone(),
             })
         };
         let versions: Option<_> = found.siblings.iter().map(decode).collect();

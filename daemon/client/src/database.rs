@@ -5,6 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use crdt::{DatabaseName, Dot, Key};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use ureq::Body;
 use ureq::http::{HeaderMap, Method, Response};
@@ -424,8 +425,9 @@ impl Database {
         batch: &BatchRequest,
         options: &WriteOptions,
     ) -> Result<Written, ClientError> {
-        self.client
-            .call_with(Method::POST, &self.batch_url(options)?, batch)
+        let url = self.batch_url(options)?;
+        let written = self.client.call_with(Method::POST, &url, batch);
+        written.map_err(|error| error.of_write(&url))
     }
 
     /// As [`Self::apply`], for NDJSON with one [`BatchOp`] per line.
@@ -438,10 +440,7 @@ impl Database {
         options: &WriteOptions,
     ) -> Result<Document<Written>, ClientError> {
         let url = self.batch_url(options)?;
-        let response = self
-            .client
-            .send(Method::POST, &url, "application/x-ndjson", lines)?;
-        read_json(response, false)
+        self.write(Method::POST, &url, "application/x-ndjson", lines, options)
     }
 
     fn batch_url(&self, options: &WriteOptions) -> Result<Url, ClientError> {
@@ -511,24 +510,24 @@ impl Database {
         self.client.get_json(&url.with("peer", peer))
     }
 
-    fn write_path(&self, key: &Key, options: &WriteOptions) -> String {
+    pub(crate) fn write_path(&self, key: &Key, options: &WriteOptions) -> String {
         format!("{}/{}?{}", self.path, key_path(key), options.query())
     }
 
-    fn write(
+    pub(crate) fn write<T: DeserializeOwned>(
         &self,
         method: Method,
         path: &str,
         kind: &str,
         body: &[u8],
         options: &WriteOptions,
-    ) -> Result<Written, ClientError> {
+    ) -> Result<T, ClientError> {
         let header = options.header();
         let header = header.as_ref().map(|(name, value)| (*name, value.as_str()));
-        read_json(
-            self.client.send_with(method, path, kind, header, body)?,
-            false,
-        )
+        self.client
+            .send_with(method, path, kind, header, body)
+            .and_then(|response| read_json(response, false))
+            .map_err(|error| error.of_write(path))
     }
 
     /// Lists the entries below a prefix such as `/rack` from one snapshot. An empty prefix lists all entries.

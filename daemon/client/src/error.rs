@@ -12,6 +12,7 @@ use crate::problem::{Code, Outcome, Problem};
 #[error("{message}")]
 pub struct ClientError {
     message: String,
+    request: Option<Box<str>>,
     /// Whether the request's write exists.
     pub outcome: Outcome,
     /// Whether the same request may succeed later.
@@ -24,6 +25,7 @@ impl ClientError {
     fn new(message: impl Display, outcome: Outcome, retry: bool) -> Self {
         Self {
             message: message.to_string(),
+            request: None,
             outcome,
             retry,
             problem: None,
@@ -99,6 +101,23 @@ impl ClientError {
     /// The node's error code, if it sent one.
     pub fn code(&self) -> Option<Code> {
         self.problem.as_ref().map(|problem| problem.code)
+    }
+
+    /// The request id of a put, delete, touch or batch that may exist. Repeat the write with it as
+    /// [`WriteOptions::request`](crate::WriteOptions::request) to learn the outcome.
+    pub fn request(&self) -> Option<&str> {
+        self.request.as_deref()
+    }
+
+    /// Records the request id in a URL or query, if the write may exist.
+    pub(crate) fn of_write(mut self, url: &str) -> Self {
+        if self.outcome != Outcome::NotWritten {
+            let id = url
+                .split(['?', '&'])
+                .find_map(|it| it.strip_prefix("request="));
+            self.request = id.map(Into::into);
+        }
+        self
     }
 
     /// Whether failing over can help: this server is unreachable, stopping or cut off from its fleet.

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use crdt::Key;
 use futures::future::try_join_all;
 use hyper::Method;
+use serde::de::DeserializeOwned;
 
 use super::coalesce::{Coalescer, LaneId, MAX_ITEM_BYTES};
 use super::router::{Attempt, Router};
@@ -108,7 +109,7 @@ impl AsyncDatabase {
             header: options.header(),
             body: Bytes::new(),
         };
-        self.router.retry(|| self.send_write(&call)).await
+        self.write_alone(&call).await
     }
 
     /// Applies ops atomically, in a request of their own.
@@ -129,7 +130,7 @@ impl AsyncDatabase {
         let body = serde_json::to_vec(batch).map_err(ClientError::bad_input)?;
         let path = self.router.path("batch?") + &options.batch_query()?;
         let call = Call::post(path, body, false);
-        self.router.retry(|| self.send_write(&call)).await
+        self.write_alone(&call).await
     }
 
     /// Returns all values of a key, winner first, as [`crate::Database::versions`] does.
@@ -271,6 +272,7 @@ impl AsyncDatabase {
         self.router
             .retry(|| self.attempt_write(key, value, &options))
             .await
+            .map_err(|error| error.of_write(&options.query()))
     }
 
     async fn attempt_write(
@@ -298,7 +300,16 @@ impl AsyncDatabase {
         self.send_write(&call).await
     }
 
-    async fn send_write(&self, call: &Call) -> Attempt<Written> {
+    /// Sends a write in a request of its own, with retries.
+    pub(super) async fn write_alone<T: DeserializeOwned>(
+        &self,
+        call: &Call,
+    ) -> Result<T, ClientError> {
+        let written = self.router.retry(|| self.send_write(call)).await;
+        written.map_err(|error| error.of_write(&call.path))
+    }
+
+    async fn send_write<T: DeserializeOwned>(&self, call: &Call) -> Attempt<T> {
         let (server, response) = self.router.fetch(call).await;
         (
             server,
@@ -306,7 +317,7 @@ impl AsyncDatabase {
         )
     }
 
-    fn key_url(&self, key: &Key, query: &str) -> String {
+    pub(super) fn key_url(&self, key: &Key, query: &str) -> String {
         self.router.path(&key_path(key)) + "?" + query
     }
 }
