@@ -32,7 +32,9 @@ pub mod encoding;
 mod error;
 mod fleet_id;
 mod invitations;
+mod lease;
 pub mod limits;
+mod local_map;
 mod many;
 pub mod problem;
 mod purge;
@@ -48,7 +50,9 @@ mod watch;
 
 pub use admin::{CompactOptions, Document};
 #[cfg(feature = "async")]
-pub use asynchronous::{AsyncClient, AsyncDatabase, AsyncListing, AsyncWatch};
+pub use asynchronous::{
+    AsyncClient, AsyncDatabase, AsyncLease, AsyncListing, AsyncRegistration, AsyncWatch,
+};
 pub use client::{Client, read_body, read_json};
 #[doc(hidden)]
 pub use compat::Told;
@@ -59,6 +63,8 @@ pub use database::{
     encode, new_request,
 };
 pub use error::ClientError;
+pub use lease::{Lease, Registration};
+pub use local_map::LocalMap;
 pub use records::{End, Entry, Lines, Listing, Next, Record, Records};
 pub use tls::{TlsOptions, read_identity, read_roots};
 pub use ureq::Body;

@@ -114,25 +114,56 @@ impl Watch {
     /// If no server was ever reached, or a server rejects the watch permanently.
     #[expect(clippy::should_implement_trait, reason = "it has no end but errors")]
     pub fn next(&mut self) -> Result<WatchEvent, ClientError> {
-        if let Some(reset) = self.state.take_reset() {
-            return Ok(reset);
-        }
-        let client = self.database.client();
         loop {
-            let Some((lines, server)) = &mut self.connection else {
-                std::thread::sleep(self.state.pause());
-                let body = match self.database.send(Method::GET, &self.state.url(), "", &[]) {
-                    Ok(response) => response.into_body().into_reader(),
-                    Err(error) => return self.state.refused(error),
-                };
-                self.connection = Some((Lines::new(body), client.current_server()));
-                continue;
-            };
-            if let Some(event) = self.state.read(lines.next(), || client.fail_over(*server)) {
-                self.connection.take_if(|_| !self.state.is_open());
+            if let Some(event) = self.step() {
                 return event;
             }
         }
+    }
+
+    /// Connects now instead of in the first [`Self::next`], so that a watch from `now` reports every later write.
+    ///
+    /// # Errors
+    /// If no server accepts the watch.
+    pub fn connect(mut self) -> Result<Self, ClientError> {
+        if self.connection.is_none() {
+            self.open().or_else(defer_reset)?;
+        }
+        Ok(self)
+    }
+
+    fn open(&mut self) -> Result<(), ClientError> {
+        let response = self
+            .database
+            .send(Method::GET, &self.state.url(), "", &[])?;
+        let lines = Lines::new(response.into_body().into_reader());
+        self.connection = Some((lines, self.database.client().current_server()));
+        Ok(())
+    }
+
+    /// Connects or reads one line, so an idle watch returns at each keep-alive.
+    pub(crate) fn step(&mut self) -> Option<Result<WatchEvent, ClientError>> {
+        if let Some(reset) = self.state.take_reset() {
+            return Some(Ok(reset));
+        }
+        let Some((lines, server)) = &mut self.connection else {
+            std::thread::sleep(self.state.pause());
+            return self.open().err().map(|error| self.state.refused(error));
+        };
+        let client = self.database.client();
+        let event = self
+            .state
+            .read(lines.next(), || client.fail_over(*server))?;
+        self.connection.take_if(|_| !self.state.is_open());
+        Some(event)
+    }
+}
+
+/// An outdated token is no failure to connect: `next` reports it as a reset.
+pub(crate) fn defer_reset(error: ClientError) -> Result<(), ClientError> {
+    match error.code() {
+        Some(Code::TooOld) => Ok(()),
+        _ => Err(error),
     }
 }
 

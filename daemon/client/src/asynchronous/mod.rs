@@ -2,6 +2,8 @@
 
 mod coalesce;
 mod database;
+mod lease;
+mod local_map;
 mod response;
 mod router;
 mod server;
@@ -18,6 +20,7 @@ use crate::{Client, ClientError};
 use router::{Router, Servers};
 
 pub use database::AsyncDatabase;
+pub use lease::{AsyncLease, AsyncRegistration};
 pub use streams::{AsyncListing, AsyncWatch};
 
 /// Beyond this many databases, the client forgets the placement of unused ones.

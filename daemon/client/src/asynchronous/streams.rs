@@ -8,7 +8,7 @@ use super::response::{Lines, Response};
 use super::router::Router;
 use crate::limits::WATCH_IDLE_TIMEOUT;
 use crate::records::ListParser;
-use crate::watch::WatchState;
+use crate::watch::{WatchState, defer_reset};
 use crate::{ClientError, Entry, Next, WatchEvent};
 
 /// A listing in progress. Its methods are cancel safe.
@@ -60,6 +60,15 @@ enum Link {
     },
 }
 
+impl Link {
+    fn open(response: Response) -> Self {
+        Self::Open {
+            server: response.server.index,
+            lines: response.lines(WATCH_IDLE_TIMEOUT),
+        }
+    }
+}
+
 impl AsyncWatch {
     pub(super) fn new(router: Arc<Router>, state: WatchState) -> Self {
         Self {
@@ -67,6 +76,20 @@ impl AsyncWatch {
             state,
             link: Link::Closed,
         }
+    }
+
+    /// Connects now instead of in the first [`Self::next`], so that a watch from `now` reports every later write.
+    ///
+    /// # Errors
+    /// If no server accepts the watch.
+    pub async fn connect(mut self) -> Result<Self, ClientError> {
+        if !matches!(self.link, Link::Open { .. }) {
+            match self.router.stream(&self.state.url()).await {
+                Ok(response) => self.link = Link::open(response),
+                Err(error) => defer_reset(error)?,
+            }
+        }
+        Ok(self)
     }
 
     /// Waits for the next notification. Cancelling the wait loses none.
@@ -86,12 +109,7 @@ impl AsyncWatch {
                     self.link = Link::Connecting(connect.boxed());
                 }
                 Link::Connecting(connect) => match connect.await {
-                    Ok(response) => {
-                        self.link = Link::Open {
-                            server: response.server.index,
-                            lines: response.lines(WATCH_IDLE_TIMEOUT),
-                        };
-                    }
+                    Ok(response) => self.link = Link::open(response),
                     Err(error) => break self.state.refused(error),
                 },
                 Link::Open { server, lines } => {

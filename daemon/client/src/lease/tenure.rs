@@ -1,0 +1,407 @@
+//! When a lease is renewed, lost and released, without I/O.
+//!
+//! A lifetime counts from the first attempt of the write that set it, since the server cannot have started it earlier. The owner
+//! renews after a third of it, and gives up a fifth before its end, to allow for clock error and its own reaction.
+
+use std::fmt::Display;
+use std::time::{Duration, Instant, SystemTime};
+
+use crdt::{Backoff, Dot, Key};
+use serde::Deserialize;
+
+use crate::api::BatchOp;
+use crate::problem::{Code, Outcome};
+use crate::{ClientError, Condition, Method, WriteOptions};
+
+const MIN_TTL: Duration = Duration::from_secs(1);
+/// Timers stop while the machine is suspended, so none is longer than this.
+const MAX_TIMER: Duration = Duration::from_secs(1);
+const RETRY: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
+const MIN_DEADLINE: Duration = Duration::from_millis(500);
+const MAX_DEADLINE: Duration = Duration::from_secs(10);
+
+/// A reading of both clocks: the monotonic one stops during a suspend, and the wall clock can be set back.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Moment(pub(super) Instant, pub(super) SystemTime);
+
+impl Moment {
+    fn since(self, earlier: Self) -> Duration {
+        let wall = self.1.duration_since(earlier.1).unwrap_or_default();
+        self.0.duration_since(earlier.0).max(wall)
+    }
+}
+
+/// A put, touch or delete of the lease's key.
+pub(crate) struct Write {
+    pub(crate) method: Method,
+    pub(crate) key: Key,
+    pub(crate) value: Vec<u8>,
+    pub(crate) options: WriteOptions,
+}
+
+/// The response to a [`Write`].
+#[derive(Deserialize)]
+pub(crate) struct Receipt {
+    dot: Option<String>,
+    /// Present only in a fleet.
+    durability: Option<String>,
+}
+
+pub(crate) type Reply = Result<Receipt, ClientError>;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    /// Needs an absent key, and stays lost.
+    Lock,
+    /// Replaces any value, and is put again after a loss.
+    Registration,
+}
+
+/// The lease that an owner asks for.
+#[derive(Clone)]
+pub(crate) struct Spec {
+    kind: Kind,
+    key: Key,
+    value: Vec<u8>,
+    ttl: Duration,
+}
+
+impl Spec {
+    pub(crate) fn new(
+        kind: Kind,
+        key: &Key,
+        value: &[u8],
+        ttl: Duration,
+    ) -> Result<Self, ClientError> {
+        if ttl < MIN_TTL {
+            return Err(ClientError::bad_input(format!(
+                "the TTL of a lease must be at least {MIN_TTL:?}, not {ttl:?}"
+            )));
+        }
+        Ok(Self {
+            kind,
+            key: key.clone(),
+            value: value.to_vec(),
+            ttl,
+        })
+    }
+
+    pub(crate) fn put(&self) -> Write {
+        let mut put = self.write(
+            Method::PUT,
+            (self.kind == Kind::Lock).then_some(Condition::IfAbsent),
+        );
+        put.value.clone_from(&self.value);
+        put
+    }
+
+    fn write(&self, method: Method, condition: Option<Condition>) -> Write {
+        let options = WriteOptions {
+            condition,
+            ttl: (method != Method::DELETE).then_some(self.ttl),
+            ..WriteOptions::default()
+        };
+        Write {
+            method,
+            key: self.key.clone(),
+            value: Vec::new(),
+            options,
+        }
+    }
+
+    /// Starts the tenure of a put that was first sent at `sent`.
+    pub(crate) fn granted(&self, receipt: Receipt, sent: Moment) -> Result<Tenure, ClientError> {
+        // With any other durability, each side of a partition would grant the lock.
+        if let Some(durability) = &receipt.durability
+            && self.kind == Kind::Lock
+            && !durability.starts_with("require(")
+        {
+            let cause =
+                format!("a lock needs a database with the durability require(k), not {durability}");
+            return Err(self.abandoned(cause, false));
+        }
+        let dot = receipt.dot.and_then(|dot| dot.parse().ok());
+        Ok(Tenure {
+            spec: self.clone(),
+            dot: dot.ok_or_else(|| ClientError::invalid(false, "no dot"))?,
+            in_fleet: receipt.durability.is_some(),
+            phase: Phase::Held {
+                since: sent,
+                renewal: None,
+            },
+            backoff: RETRY,
+            pause: None,
+        })
+    }
+
+    fn abandoned(&self, cause: impl Display, retry: bool) -> ClientError {
+        let mut error =
+            ClientError::retry(format!("{cause}; {} was written and will expire", self.key));
+        (error.outcome, error.retry) = (Outcome::Written, retry);
+        error
+    }
+}
+
+/// Turns a failed condition into `None`: the key has another owner, or none.
+pub(crate) fn unless_taken<T>(result: Result<T, ClientError>) -> Result<Option<T>, ClientError> {
+    match result {
+        Err(error) if error.code() == Some(Code::ConditionFailed) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// The driver's next step.
+pub(crate) enum Action {
+    /// Wait this long, or until the owner closes the lease.
+    Wait(Duration),
+    /// Send the write, and call [`Tenure::renewed`].
+    Renew(Write),
+    /// Acquire a new tenure, and call [`Tenure::reacquired`].
+    Acquire(Spec),
+    /// Send the write, if any, and stop.
+    Stop(Option<Write>),
+}
+
+enum Phase {
+    Held {
+        since: Moment,
+        /// The first attempt and the request id of the renewal in progress. With a new id for each attempt, a delayed one could
+        /// shorten the lifetime that a later one has set.
+        renewal: Option<(Moment, String)>,
+    },
+    Lost(ClientError),
+    /// The owner deletes the key.
+    Released,
+    /// The driver deletes the key.
+    Dropped,
+}
+
+/// The state of an acquired lease.
+pub(crate) struct Tenure {
+    spec: Spec,
+    pub(crate) dot: Dot,
+    in_fleet: bool,
+    phase: Phase,
+    backoff: Backoff,
+    /// Precedes the next attempt.
+    pause: Option<Duration>,
+}
+
+impl Tenure {
+    /// The touch that must precede any use of a new lease, if retries of its put have used up much of the lifetime.
+    pub(crate) fn confirmation(&mut self, now: Moment) -> Option<Write> {
+        match &mut self.phase {
+            Phase::Held { since, .. } if now.since(*since) > self.spec.ttl / 3 => *since = now,
+            _ => return None,
+        }
+        Some(self.touch(None))
+    }
+
+    pub(crate) fn confirmed(&mut self, reply: Reply, now: Moment) -> Result<(), ClientError> {
+        match reply.and_then(|_| self.check(now)) {
+            Err(error) if error.code() != Some(Code::ConditionFailed) => {
+                Err(self.spec.abandoned(error, true))
+            }
+            checked => checked.map(drop),
+        }
+    }
+
+    /// Returns how soon to check again, or why the lease is not held.
+    pub(crate) fn check(&mut self, now: Moment) -> Result<Duration, ClientError> {
+        match &self.phase {
+            Phase::Held { since, .. } => {
+                let left = (self.spec.ttl / 5 * 4).saturating_sub(now.since(*since));
+                if left.is_zero() {
+                    return Err(self.lose("no renewal succeeded in time"));
+                }
+                Ok(left.min(MAX_TIMER))
+            }
+            Phase::Lost(error) => Err(error.clone()),
+            Phase::Released | Phase::Dropped => {
+                let message = format!("the lease on {} was released", self.spec.key);
+                Err(ClientError::bad_input(message))
+            }
+        }
+    }
+
+    pub(crate) fn next(&mut self, now: Moment, new_request: impl FnOnce() -> String) -> Action {
+        drop(self.check(now));
+        match (&mut self.phase, self.pause.take()) {
+            (Phase::Dropped, _) => Action::Stop(Some(self.release())),
+            (Phase::Released, _) => Action::Stop(None),
+            (Phase::Lost(_), _) if self.spec.kind == Kind::Lock => Action::Stop(None),
+            (_, Some(pause)) => Action::Wait(pause),
+            (Phase::Lost(_), None) => Action::Acquire(self.spec.clone()),
+            (Phase::Held { since, renewal }, None) => {
+                let due = (self.spec.ttl / 3).saturating_sub(now.since(*since));
+                if !due.is_zero() {
+                    return Action::Wait(due.min(MAX_TIMER));
+                }
+                let (_, request) = renewal.get_or_insert_with(|| (now, new_request())).clone();
+                Action::Renew(self.touch(Some(request)))
+            }
+        }
+    }
+
+    pub(crate) fn renewed(&mut self, reply: Reply, now: Moment) {
+        drop(self.check(now));
+        let Phase::Held { since, renewal } = &mut self.phase else {
+            return;
+        };
+        match unless_taken(reply) {
+            Ok(Some(Receipt { dot: Some(_), .. })) => {
+                *since = renewal.take().map_or(*since, |(sent, _)| sent);
+                self.backoff = RETRY;
+            }
+            Ok(_) => drop(self.lose("its key was deleted or replaced")),
+            Err(error) if error.retry => self.pause = Some(self.backoff.next_delay()),
+            Err(error) => drop(self.lose(error)),
+        }
+    }
+
+    pub(crate) fn reacquired(&mut self, acquired: Result<Self, ClientError>) {
+        match (&mut self.phase, acquired) {
+            (Phase::Lost(_), Ok(new)) => *self = new,
+            (Phase::Lost(cause), Err(error)) => {
+                *cause = error;
+                self.pause = Some(self.backoff.next_delay());
+            }
+            // The owner left during the put, and knew only the old dot.
+            (_, Ok(new)) => (self.dot, self.phase) = (new.dot, Phase::Dropped),
+            (_, Err(_)) => {}
+        }
+    }
+
+    /// Ends the lease, and returns the delete of its value.
+    pub(crate) fn release(&mut self) -> Write {
+        self.phase = Phase::Released;
+        self.spec
+            .write(Method::DELETE, Some(Condition::IfMatch(self.dot)))
+    }
+
+    pub(crate) fn dropped(&mut self) {
+        if !matches!(self.phase, Phase::Released) {
+            self.phase = Phase::Dropped;
+        }
+    }
+
+    /// A conditional delete of no sibling.
+    pub(crate) fn fence(&self) -> BatchOp {
+        BatchOp {
+            delete: Some(self.spec.key.to_string()),
+            if_match: Some(self.dot.to_string()),
+            seen: Some(Vec::new()),
+            ..BatchOp::default()
+        }
+    }
+
+    fn touch(&self, request: Option<String>) -> Write {
+        let mut touch = self
+            .spec
+            .write(Method::PATCH, Some(Condition::IfMatch(self.dot)));
+        touch.options.request = request;
+        // A member that is cut off from its fleet must leave time to try another. Other nodes reject a deadline.
+        let deadline = (self.spec.ttl / 6).clamp(MIN_DEADLINE, MAX_DEADLINE);
+        touch.options.deadline = self.in_fleet.then_some(deadline);
+        touch
+    }
+
+    fn lose(&mut self, cause: impl Display) -> ClientError {
+        let error =
+            ClientError::bad_input(format!("the lease on {} was lost: {cause}", self.spec.key));
+        self.phase = Phase::Lost(error.clone());
+        error
+    }
+}
+
+impl std::fmt::Debug for Tenure {
+    // Values never appear in logs.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Tenure({}, {})", self.spec.key, self.dot)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::LazyLock;
+
+    use super::*;
+    use crate::new_request;
+
+    fn at(seconds: u64) -> Moment {
+        static START: LazyLock<Moment> = LazyLock::new(crate::lease::now);
+        let later = Duration::from_secs(seconds);
+        Moment(START.0 + later, START.1 + later)
+    }
+
+    fn receipt(seq: u64) -> Receipt {
+        let replica = crdt::ReplicaId([1; 16]);
+        Receipt {
+            dot: Some(Dot { replica, seq }.to_string()),
+            durability: None,
+        }
+    }
+
+    fn acquired(kind: Kind) -> Tenure {
+        let spec = Spec::new(kind, &"/k".parse().unwrap(), b"", Duration::from_secs(30));
+        spec.unwrap().granted(receipt(1), at(0)).unwrap()
+    }
+
+    fn renewal(tenure: &mut Tenure, seconds: u64) -> Option<String> {
+        match tenure.next(at(seconds), new_request) {
+            Action::Renew(touch) => touch.options.request,
+            _ => None,
+        }
+    }
+
+    #[test]
+    fn retried_renewal_keeps_its_id_and_counts_from_its_first_attempt() {
+        let mut lock = acquired(Kind::Lock);
+        assert_eq!(renewal(&mut lock, 9), None);
+        let id = renewal(&mut lock, 10).unwrap();
+        lock.renewed(Err(ClientError::unanswered(false, "")), at(15));
+        assert_eq!(
+            [renewal(&mut lock, 15), renewal(&mut lock, 16)],
+            [None, Some(id)]
+        );
+        lock.renewed(Ok(receipt(2)), at(17));
+        assert!(lock.check(at(33)).is_ok() && lock.check(at(34)).is_err());
+    }
+
+    #[test]
+    fn late_renewal_does_not_revive_a_lock() {
+        let mut lock = acquired(Kind::Lock);
+        renewal(&mut lock, 10).unwrap();
+        lock.renewed(Ok(receipt(2)), at(24));
+        assert!(matches!(lock.next(at(24), new_request), Action::Stop(None)));
+    }
+
+    #[test]
+    fn either_clock_ends_a_lease() {
+        for now in [Moment(at(0).0, at(24).1), Moment(at(24).0, at(0).1)] {
+            assert!(acquired(Kind::Lock).check(now).is_err());
+        }
+    }
+
+    #[test]
+    fn slow_acquisition_is_renewed_before_use() {
+        let mut lock = acquired(Kind::Lock);
+        assert!(lock.confirmation(at(10)).is_none() && lock.confirmation(at(40)).is_some());
+        lock.confirmed(Ok(receipt(2)), at(41)).unwrap();
+        assert!(lock.check(at(63)).is_ok() && lock.check(at(64)).is_err());
+    }
+
+    #[test]
+    fn registration_closed_during_a_put_deletes_the_new_value() {
+        let mut service = acquired(Kind::Registration);
+        let Action::Acquire(spec) = service.next(at(24), new_request) else {
+            panic!("not put again")
+        };
+        service.release();
+        service.reacquired(spec.granted(receipt(7), at(24)));
+        let Action::Stop(Some(delete)) = service.next(at(25), new_request) else {
+            panic!("not deleted")
+        };
+        assert!(matches!(delete.options.condition, Some(Condition::IfMatch(dot)) if dot.seq == 7));
+    }
+}
