@@ -63,6 +63,9 @@ pub(super) enum Command {
     /// Apply JSON ops atomically, one op per input line
     #[command(after_help = help::BATCH)]
     Batch(BatchArgs),
+    /// Run a command while holding a lock
+    #[command(after_help = super::lock::EXAMPLES)]
+    Lock(super::lock::LockArgs),
     /// Show all live values of a key, winner first
     Siblings(SiblingsArgs),
     /// List keys with unresolved concurrent writes

@@ -18,6 +18,7 @@ const GROUPS: &[(&str, &[&str])] = &[
             "lint",
             "watch",
             "batch",
+            "lock",
             "history",
             "siblings",
             "conflicts",

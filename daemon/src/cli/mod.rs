@@ -18,9 +18,11 @@ mod help;
 mod import;
 mod input;
 mod invite;
+mod job;
 mod key;
 mod lint;
 mod list;
+mod lock;
 mod manual;
 mod names;
 mod node;
@@ -77,13 +79,10 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         }
         Err(error) => return report(&Failure::bad_input(one_line(&error.to_string()))),
     };
-    match execute(cli.command) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => report(&failure),
-    }
+    execute(cli.command).unwrap_or_else(|failure| report(&failure))
 }
 
-fn execute(command: Command) -> Result<(), Failure> {
+fn execute(command: Command) -> Result<ExitCode, Failure> {
     match command {
         Command::Init(args) => serve::init(&args),
         Command::Run(args) => serve::run(*args),
@@ -101,6 +100,7 @@ fn execute(command: Command) -> Result<(), Failure> {
         Command::Lint(args) => lint::lint(&args),
         Command::Watch(args) => watch::watch(&args),
         Command::Batch(args) => batch::batch(&args),
+        Command::Lock(args) => return lock::lock(&args),
         Command::Siblings(args) => siblings::siblings(&args),
         Command::Resolve(args) => siblings::resolve(&args),
         Command::History(args) => dag::history(&args),
@@ -129,7 +129,8 @@ fn execute(command: Command) -> Result<(), Failure> {
         Command::Export(args) => export::export(&args),
         Command::Completions { shell } => manual::completions(shell),
         Command::Man { directory } => manual::man(&directory),
-    }
+    }?;
+    Ok(ExitCode::SUCCESS)
 }
 
 fn unix_ms() -> u64 {
