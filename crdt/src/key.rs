@@ -1,5 +1,7 @@
 //! Keys and prefixes: UTF-8 paths with one normal form, in byte order.
 
+mod deref;
+
 use std::fmt;
 use std::ops::Bound;
 use std::sync::Arc;
