@@ -8,7 +8,7 @@
 
 use std::error::Error;
 
-use hoarder::Kvdb;
+use hoarder::{Kvdb, Update};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpListener;
 
@@ -40,13 +40,12 @@ pub(crate) async fn serve(kvdb: &Kvdb, listener: TcpListener) -> Result {
     let tickets = kvdb.database("tickets").await?;
     loop {
         let (mut client, _) = listener.accept().await?;
-        let next = tickets.update("/last", |last| {
-            let last: u64 = str::from_utf8(last.unwrap_or(b"0")).ok()?.parse().ok()?;
-            Some((last + 1).to_string())
+        let next = tickets.try_update("/last", |last| -> Result<Update> {
+            let last: u64 = str::from_utf8(last.map_or(b"0", |it| &it.value))?.parse()?;
+            Ok(Update::put((last + 1).to_string()))
         });
         let reply = match next.await {
-            Ok(Some(ticket)) => format!("{}\n", ticket.escape_ascii()),
-            Ok(None) => "error: /last is not a number\n".to_owned(),
+            Ok(ticket) => format!("{}\n", ticket.unwrap_or_default().escape_ascii()),
             Err(error) => format!("error: {error}\n"),
         };
         // The client may have left.

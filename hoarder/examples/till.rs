@@ -35,6 +35,8 @@ pub async fn main() -> Result<(), Box<dyn Error>> {
         println!("sold tea offline, receipt {receipt}");
     }
 
+    println!("{} sales await head office", shop.unsent().await?);
+
     let office = head_office().open().await?;
     shop.synced().await?;
     let sales = office.database("shop").await?.list("/sales").await?;

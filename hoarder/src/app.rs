@@ -1,27 +1,44 @@
 //! The application API: one builder, one node and one database handle, whatever the mode.
 
+mod batch;
 mod builder;
 mod database;
 mod error;
+#[cfg(feature = "json")]
+mod json;
+mod swap;
+mod watch;
 
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use kvdb::{DatabaseName, Node};
+use tempfile::TempDir;
 
 use crate::join::InviteOptions;
 use crate::read::StreamDemand;
 use crate::{Fleet, FleetError, RegistryError, Replica, ReplicaGrant};
+pub use batch::BatchBuilder;
 pub use builder::Builder;
 use database::Backend;
-pub use database::{Change, Database, Stream};
+pub use database::{Database, Stream};
 pub use error::{Error, ErrorKind};
+#[cfg(feature = "json")]
+pub use json::Json;
+pub use swap::Update;
+pub use watch::{Change, Event, Start};
 
 /// A running node: a standalone peer, a fleet member or an edge replica. Clones share the node.
+///
+/// End it with [`Self::close`]. Dropping all its handles and streams also stops it and loses no acknowledged write, but reports no
+/// error, and a member or replica then releases its directory in the background.
 #[derive(Debug, Clone)]
 pub struct Kvdb {
     node: Node,
     mode: Mode,
     demand: StreamDemand,
+    /// Last, so that the node stops before its directory is deleted.
+    temporary: Option<Arc<TempDir>>,
 }
 
 #[derive(Debug, Clone)]
@@ -37,9 +54,20 @@ impl Kvdb {
         Builder::new(directory.into())
     }
 
-    fn new(node: Node, mode: Mode) -> Self {
+    /// Configures a node for a test. Its directory is deleted with its last handle, and if it needs a network, it listens on a free
+    /// loopback port.
+    pub fn temporary() -> Builder {
+        Builder::temporary()
+    }
+
+    fn new(node: Node, mode: Mode, temporary: Option<Arc<TempDir>>) -> Self {
         let demand = StreamDemand::default();
-        Self { node, mode, demand }
+        Self {
+            node,
+            mode,
+            demand,
+            temporary,
+        }
     }
 
     /// Opens a database. A standalone peer or member creates it if necessary; in a fleet, it grows to three holders. A standalone

@@ -20,7 +20,7 @@
 //! ```
 //!
 //! The modules are the layer below: [`fleet`] for administration and the details of each call, [`join`] for invitations, and
-//! [`read`] for resumable watches and history.
+//! [`read`] for history and reads of many keys.
 
 #![deny(missing_docs)]
 
@@ -41,13 +41,22 @@ pub mod internal {
     pub use hoarder_proto::internal::has_expiry_level;
 }
 
-pub use app::{Builder, Change, Database, Error, ErrorKind, Kvdb, Stream};
+#[cfg(feature = "json")]
+pub use app::Json;
+pub use app::{
+    BatchBuilder, Builder, Change, Database, Error, ErrorKind, Event, Kvdb, Start, Stream, Update,
+};
 #[doc(inline)]
 pub use fleet::{ReadOptions, WriteOptions};
 #[doc(inline)]
 pub use hoarder_proto::Durability;
 #[doc(inline)]
-pub use kvdb::{Batch, Dot, Entry, Key, ListItem, ListOptions, NetworkKey, Op, Prefix, Written};
+pub use kvdb::{
+    Batch, Dot, Entry, Expiry, Key, KeyBuilder, ListItem, ListOptions, NetworkKey, Op, OpOutcome,
+    Order, Prefix, RequestId, WatchCursor, Written,
+};
+#[doc(inline)]
+pub use read::Sibling;
 pub use replica::{Replica, ReplicaStatus};
 
 #[doc(hidden)]

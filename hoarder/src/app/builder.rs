@@ -3,15 +3,20 @@
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
 
 use kvdb::{Multiaddr, NetworkKey, NetworkOptions, Node, NodeConfig, NodeOptions};
 use multiaddr::Protocol;
 
 use super::{Error, ErrorKind, Kvdb, Mode};
 use crate::join::{Bootstrap, Enrollment, Formation, Seed};
-use crate::{FleetError, MemberName, Options, Replica};
+use crate::limits::RETRY_DELAY;
+use crate::{FleetError, MemberName, Options, Replica, driver};
 
 const DEFAULT_PORT: u16 = 7071;
+/// How long a node waits for a dropped predecessor to release the directory and the port.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Configures and opens a [`Kvdb`]. No mode admits a peer that lacks a key, a token or a secret.
 ///
@@ -24,8 +29,9 @@ pub struct Builder {
     /// An invalid argument is reported by `open`.
     bootstrap: Result<Option<Bootstrap>, Error>,
     listen: Option<SocketAddr>,
-    name: Option<MemberName>,
+    name: Option<Result<MemberName, Error>>,
     options: Options,
+    temporary: bool,
 }
 
 impl Builder {
@@ -36,7 +42,14 @@ impl Builder {
             listen: None,
             name: None,
             options: Options::default(),
+            temporary: false,
         }
+    }
+
+    pub(super) fn temporary() -> Self {
+        let mut builder = Self::new(PathBuf::new());
+        builder.temporary = true;
+        builder.listen((Ipv4Addr::LOCALHOST, 0).into())
     }
 
     /// Runs a standalone peer that syncs with the nodes that have the same key. One reachable seed, such as `host:7071`, is enough
@@ -87,7 +100,14 @@ impl Builder {
 
     /// Names a member or a new replica, for `kvdb status` and the console.
     pub fn name(mut self, name: MemberName) -> Self {
-        self.name = Some(name);
+        self.name = Some(Ok(name));
+        self
+    }
+
+    /// As [`name`](Self::name), from text such as `shop-1`.
+    pub fn named(mut self, name: &str) -> Self {
+        let invalid = |error| ErrorKind::Invalid.because(format!("name {name:?}: {error}"));
+        self.name = Some(name.parse().map_err(invalid));
         self
     }
 
@@ -101,8 +121,15 @@ impl Builder {
     /// Opens the node. Only a first start needs other nodes to be reachable.
     ///
     /// # Errors
-    /// An argument is invalid, the directory or port is in use, or the fleet does not admit the node. Repeating the call is safe.
+    /// An argument is invalid, the directory or port stays [in use](Error::is_in_use) for 3 s, or the fleet does not admit the node.
+    /// Repeating the call is safe.
     pub async fn open(mut self) -> Result<Kvdb, Error> {
+        let name = self.name.transpose()?;
+        let temporary = self.temporary.then(tempfile::tempdir).transpose();
+        let temporary = temporary.map_err(|error| ErrorKind::Failed.because(error))?;
+        if let Some(directory) = &temporary {
+            self.config.base.data_dir = directory.path().into();
+        }
         let directory = &self.config.base.data_dir;
         let was_replica = Replica::is_enrolled(directory);
         let enrolled = was_replica || Enrollment::exists(directory);
@@ -122,14 +149,25 @@ impl Builder {
             let default = (!is_replica).then_some((Ipv4Addr::UNSPECIFIED, DEFAULT_PORT).into());
             listen_on(network, self.listen.or(default));
         }
-        let node = Node::open_with(self.config).await?;
-        match Box::pin(start(&node, bootstrap, self.name, self.options)).await {
-            Ok(mode) => Ok(Kvdb::new(node, mode)),
+        let node = open_node(self.config).await?;
+        match Box::pin(start(&node, bootstrap, name, self.options)).await {
+            Ok(mode) => Ok(Kvdb::new(node, mode, temporary.map(Arc::new))),
             Err(error) => {
                 drop(node.close().await);
                 Err(error)
             }
         }
+    }
+}
+
+async fn open_node(config: NodeConfig) -> Result<Node, Error> {
+    let started = driver::now();
+    loop {
+        match Node::open_with(config.clone()).await.map_err(Error::from) {
+            Err(error) if error.is_in_use() && started.elapsed() < RELEASE_TIMEOUT => {}
+            opened => return opened,
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 

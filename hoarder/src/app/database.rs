@@ -1,40 +1,27 @@
 //! The async database handle of all modes.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use crdt::Backoff;
-use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
+use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
 use kvdb::{
-    Batch, DatabaseName, Entry, Key, ListItem, ListOptions, Node, Op, Prefix, WatchChange,
-    WatchFrom, WatchOptions, WriteError, Written,
+    Batch, DatabaseName, Entry, ListItem, ListOptions, Node, Op, PeerId, Prefix, WriteError,
+    Written,
 };
+use tempfile::TempDir;
 
-use super::{Error, ErrorKind, Kvdb};
+use super::error::Unsettled;
+use super::swap::swap;
+use super::watch::{Watch, changes};
+use super::{BatchBuilder, Change, Error, ErrorKind, Event, Kvdb, Start, Update};
 use crate::limits::RETRY_DELAY;
-use crate::read::{ReadStream, Reader, Served, StreamDemand, WatchUpdate};
+use crate::read::{ReadFailure, Reader, Sibling, StreamDemand};
 use crate::replica::is_synced;
-use crate::{Fleet, FleetError, ReadOptions, Replica, WriteOptions};
-
-/// Attempts of [`Database::update`] and [`Database::resolve`], and the longest random pause after each.
-const MAX_ATTEMPTS: u32 = 200;
-const CONTENTION: Backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(250));
+use crate::{Fleet, FleetError, ReadOptions, Replica, WriteOptions, new_request};
 
 /// A listing or watch. An error is the last item.
 pub type Stream<T> = BoxStream<'static, Result<T, Error>>;
-
-/// An event of [`Database::watch`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Change {
-    /// The key has this value now.
-    Put(Entry),
-    /// The key was deleted or has expired.
-    Deleted(Key),
-    /// All current values have been reported, and changes follow.
-    Listed,
-    /// Changes were missed. Discard the state built so far; the current values follow again.
-    Reset,
-}
 
 /// A database on a node of any mode. Cloning is cheap. Keys and prefixes are paths such as `/rack/7`.
 ///
@@ -51,6 +38,7 @@ pub struct Database {
     demand: StreamDemand,
     reads: ReadOptions,
     writes: WriteOptions,
+    _temporary: Option<Arc<TempDir>>,
 }
 
 #[derive(Debug, Clone)]
@@ -76,6 +64,7 @@ impl Database {
             demand: kvdb.demand.clone(),
             reads: ReadOptions::default(),
             writes: WriteOptions::default(),
+            _temporary: kvdb.temporary.clone(),
         };
         database.target()?;
         Ok(database)
@@ -103,9 +92,51 @@ impl Database {
         Ok(siblings.into_iter().map(|sibling| sibling.entry).collect())
     }
 
-    /// Puts a value. For a time to live or a precondition, pass an [`Op`] to [`Self::batch`].
+    /// The node that wrote an entry; for a member's write, that is the holder that executed it. A member may no longer know once the
+    /// entry is replaced.
+    pub async fn author(&self, entry: &Entry) -> Result<Option<PeerId>, Error> {
+        let writer = entry.dot.replica;
+        if let Target::Local(local) = self.target()? {
+            let author = kvdb::task::spawn_blocking(move || local.author(&writer)).await;
+            let author = author.map_err(|error| ErrorKind::Failed.because(error))?;
+            return Ok(author.map_err(ReadFailure::from)?);
+        }
+        let siblings = self.reader()?.siblings(&entry.key).await?.value;
+        let same = siblings.iter().find(|it| it.entry.dot.replica == writer);
+        Ok(same.and_then(|it| it.author))
+    }
+
+    /// Puts an owned value without copying it. [`Self::set`] takes a borrowed one, and [`Self::write`] preconditions.
     pub async fn put(&self, key: &str, value: impl Into<Bytes>) -> Result<Written, Error> {
         self.batch(Op::put(key.parse()?, value)).await
+    }
+
+    /// Puts a copy of any text or bytes.
+    pub async fn set(&self, key: &str, value: impl AsRef<[u8]>) -> Result<Written, Error> {
+        self.write().put(key, value).commit().await
+    }
+
+    /// Puts a value with a time to live.
+    pub async fn put_for(
+        &self,
+        key: &str,
+        value: impl AsRef<[u8]>,
+        ttl: Duration,
+    ) -> Result<Written, Error> {
+        self.write().put_for(key, value, ttl).commit().await
+    }
+
+    /// Deletes the keys below a prefix, and returns their number. It is not atomic, so repeat it after a failure.
+    pub async fn delete_prefix(&self, prefix: &str) -> Result<u64, Error> {
+        let prefix = Prefix::parse(prefix)?;
+        Ok(match self.target()? {
+            Target::Local(database) => database.delete_prefix(&prefix).await?,
+            Target::Fleet(fleet) => {
+                fleet
+                    .delete_prefix(&self.name, &prefix, self.writes)
+                    .await?
+            }
+        })
     }
 
     /// Deletes a key. The result has no dot if the key was absent.
@@ -114,20 +145,66 @@ impl Database {
     }
 
     /// Gives a key a new time to live, or none, without rewriting its value. The result has no dot if the key is absent.
-    pub async fn touch(
-        &self,
-        key: &str,
-        ttl: Option<std::time::Duration>,
-    ) -> Result<Written, Error> {
+    pub async fn touch(&self, key: &str, ttl: Option<Duration>) -> Result<Written, Error> {
         self.batch(Op::touch(key.parse()?, ttl)).await
     }
 
     /// Applies a [`Batch`] or one [`Op`] atomically.
     pub async fn batch(&self, batch: impl Into<Batch>) -> Result<Written, Error> {
+        self.commit(batch.into(), self.writes).await
+    }
+
+    /// Starts an atomic batch that takes keys as text and borrowed values.
+    pub fn write(&self) -> BatchBuilder<'_> {
+        BatchBuilder::new(self, self.writes)
+    }
+
+    /// Repeats the write behind an error that has a [request id](Error::request), so that it takes effect at most once. Success and
+    /// [`ErrorKind::ConditionFailed`] settle its outcome; after any other failure it is still [`ErrorKind::MaybeWritten`].
+    pub async fn retry(&self, error: &Error) -> Result<Written, Error> {
+        let Some(write) = error.write.as_deref().filter(|it| it.database == self.name) else {
+            let cause = format!(
+                "no write to database {} can be retried after: {error}",
+                self.name
+            );
+            return Err(ErrorKind::Invalid.because(cause));
+        };
+        match self.send(write.batch.clone(), write.options).await {
+            Err(error) if error.kind() != ErrorKind::ConditionFailed => {
+                Err(error.leaving(write.clone()))
+            }
+            settled => settled,
+        }
+    }
+
+    pub(super) async fn commit(
+        &self,
+        mut batch: Batch,
+        options: WriteOptions,
+    ) -> Result<Written, Error> {
+        match (batch.request_id(), &self.backend) {
+            (Some(_), _) => {}
+            (None, Backend::Member(_)) => batch = batch.request(new_request()),
+            // An id costs a record, and a local write is in doubt only after a disk failure.
+            (None, _) => return self.send(batch, options).await,
+        }
+        match self.send(batch.clone(), options).await {
+            Err(error) if error.kind() == ErrorKind::MaybeWritten => {
+                Err(error.leaving(Unsettled {
+                    database: self.name.clone(),
+                    batch,
+                    options,
+                }))
+            }
+            settled => settled,
+        }
+    }
+
+    async fn send(&self, batch: Batch, options: WriteOptions) -> Result<Written, Error> {
         match self.target()? {
             Target::Local(database) => Ok(database.batch(batch).await?),
             Target::Fleet(fleet) => {
-                let done = fleet.batch(&self.name, batch, self.writes).await?;
+                let done = fleet.batch(&self.name, batch, options).await?;
                 let (dot, ops) = (done.dot, done.ops);
                 Ok(Written { dot, ops })
             }
@@ -139,15 +216,27 @@ impl Database {
     ///
     /// `change` runs again whenever another write came first, up to 200 times. Standalone peers and edge replicas compare with
     /// their own copy, so updates on different nodes become siblings: see [`Self::resolve`].
+    ///
+    /// A write with an unknown outcome is retried twice. If it is still [`ErrorKind::MaybeWritten`], pass the error to
+    /// [`Self::retry`]; a second update could apply the change twice.
     pub async fn update<V: Into<Bytes>>(
         &self,
         key: &str,
         mut change: impl FnMut(Option<&[u8]>) -> Option<V>,
     ) -> Result<Option<Bytes>, Error> {
-        self.swap(key, 1, |old| {
-            change(old.first().map(|winner| &winner.value[..])).map(Into::into)
+        self.try_update(key, |old| {
+            Ok(change(old.map(|it| &it.value[..])).map_or(Update::Keep, Update::put))
         })
         .await
+    }
+
+    /// As [`Self::update`], but `change` can also delete the key, or fail without a write. Returns the value that was put, if any.
+    pub async fn try_update<E: From<Error>>(
+        &self,
+        key: &str,
+        mut change: impl FnMut(Option<&Entry>) -> Result<Update, E>,
+    ) -> Result<Option<Bytes>, E> {
+        swap(self, key, 1, |old| change(old.first().map(|it| &it.entry))).await
     }
 
     /// Replaces a key's siblings with `merge(siblings)`, and returns the new value. Returns `None` if the key has no conflict.
@@ -159,45 +248,24 @@ impl Database {
         key: &str,
         mut merge: impl FnMut(&[Entry]) -> V,
     ) -> Result<Option<Bytes>, Error> {
-        self.swap(key, usize::MAX, |old| {
-            (old.len() > 1).then(|| merge(old).into())
+        self.try_resolve(key, |old| {
+            let entries: Vec<_> = old.iter().map(|it| it.entry.clone()).collect();
+            Ok(Update::put(merge(&entries)))
         })
         .await
     }
 
-    /// Replaces the first `count` siblings, on the condition that the winner is unchanged.
-    async fn swap(
+    /// As [`Self::resolve`], but `merge` sees the authors, and can also keep the conflict, delete the key or fail.
+    pub async fn try_resolve<E: From<Error>>(
         &self,
         key: &str,
-        count: usize,
-        mut change: impl FnMut(&[Entry]) -> Option<Bytes>,
-    ) -> Result<Option<Bytes>, Error> {
-        let mut attempts = 0;
-        loop {
-            let mut old = self.siblings(key).await?;
-            old.truncate(count);
-            let Some(value) = change(&old) else {
-                return Ok(None);
-            };
-            let expiries: Option<Vec<_>> = old.iter().map(|entry| entry.expiry).collect();
-            let op = match expiries.into_iter().flatten().max() {
-                Some(expiry) => Op::put_until(key.parse()?, value.clone(), expiry),
-                None => Op::put(key.parse()?, value.clone()),
-            };
-            let op = match old.first() {
-                Some(winner) => op
-                    .if_match(winner.dot)
-                    .seen(old.iter().map(|entry| entry.dot)),
-                None => op.if_absent(),
-            };
-            attempts += 1;
-            match self.batch(op).await {
-                Err(error)
-                    if error.kind() == ErrorKind::ConditionFailed && attempts < MAX_ATTEMPTS => {}
-                written => return written.map(|_| Some(value)),
-            }
-            tokio::time::sleep(CONTENTION.after(attempts).mul_f64(rand::random())).await;
-        }
+        mut merge: impl FnMut(&[Sibling]) -> Result<Update, E>,
+    ) -> Result<Option<Bytes>, E> {
+        swap(self, key, usize::MAX, |old| match old {
+            [] | [_] => Ok(Update::Keep),
+            _ => merge(old),
+        })
+        .await
     }
 
     /// Lists the keys below a prefix in order, from one snapshot. `/a` covers `/a/b`, but not `/a` or `/ab`.
@@ -217,12 +285,40 @@ impl Database {
 
     /// Reports the current values below a prefix, then their changes. Changes to one key may be coalesced or repeated.
     pub async fn watch(&self, prefix: &str) -> Result<Stream<Change>, Error> {
-        Watch::open(self, Prefix::parse(prefix)?, None).await
+        self.watch_from(prefix, Start::List).await.map(changes)
+    }
+
+    /// As [`Self::watch`], from any position, and with the cursors from which a later watch can resume.
+    pub async fn watch_from(&self, prefix: &str, start: Start) -> Result<Stream<Event>, Error> {
+        Watch::open(self.reader()?, Prefix::parse(prefix)?, None, start).await
     }
 
     /// As [`Self::watch`], for exactly one key.
     pub async fn watch_key(&self, key: &str) -> Result<Stream<Change>, Error> {
-        Watch::open(self, Prefix::root(), Some(key.parse()?)).await
+        self.watch_key_from(key, Start::List).await.map(changes)
+    }
+
+    /// As [`Self::watch_from`], for exactly one key.
+    pub async fn watch_key_from(&self, key: &str, start: Start) -> Result<Stream<Event>, Error> {
+        Watch::open(self.reader()?, Prefix::root(), Some(key.parse()?), start).await
+    }
+
+    /// The number of commits in the local copy that its most current peer has not acknowledged. Concurrent writes may share a commit.
+    /// On a fleet member, it is zero.
+    pub async fn unsent(&self) -> Result<u64, Error> {
+        let Target::Local(local) = self.target()? else {
+            return Ok(0);
+        };
+        let least = local
+            .known_peers()
+            .await
+            .iter()
+            .map(|peer| peer.lacks)
+            .min();
+        if local.is_closed() {
+            return Err(WriteError::Closed.into());
+        }
+        Ok(least.unwrap_or_else(|| local.merged().iter().map(|(_, seq)| seq).sum()))
     }
 
     /// Waits until the local copy has caught up with its connected peers, and one of them has its earlier writes on disk. There is
@@ -276,7 +372,7 @@ impl Database {
         Err(kind.because(format!("cannot use database {}: {cause}", self.name)))
     }
 
-    fn reader(&self) -> Result<Reader, Error> {
+    pub(super) fn reader(&self) -> Result<Reader, Error> {
         let reader = match self.target()? {
             Target::Fleet(fleet) => return Ok(fleet.reader(&self.name, self.reads)),
             Target::Local(local) => {
@@ -287,77 +383,5 @@ impl Database {
             Some(dot) => reader.at(dot, self.reads.deadline),
             None => reader,
         })
-    }
-}
-
-/// Lists again after a reset, and fetches the values that are too large for an event.
-struct Watch {
-    reader: Reader,
-    options: WatchOptions,
-    key: Option<Key>,
-    updates: ReadStream<Served<WatchUpdate>>,
-}
-
-impl Watch {
-    async fn open(
-        database: &Database,
-        prefix: Prefix,
-        key: Option<Key>,
-    ) -> Result<Stream<Change>, Error> {
-        let mut watch = Self {
-            reader: database.reader()?,
-            options: WatchOptions::new(prefix).from(WatchFrom::List),
-            key,
-            updates: stream::empty().boxed(),
-        };
-        watch.list().await?;
-        let changes = stream::try_unfold(watch, |mut watch| async {
-            Ok(watch.next().await?.map(|change| (change, watch)))
-        });
-        Ok(changes.boxed())
-    }
-
-    async fn list(&mut self) -> Result<(), Error> {
-        let options = self.options.clone();
-        let opened = match &self.key {
-            Some(key) => self.reader.watch_key(key, options, None).await,
-            None => self.reader.watch(options, None).await,
-        };
-        self.updates = opened?.value;
-        Ok(())
-    }
-
-    async fn next(&mut self) -> Result<Option<Change>, Error> {
-        while let Some(Served { value: update, .. }) = self.updates.try_next().await? {
-            let put = match update.change {
-                None => continue,
-                Some(WatchChange::Put(put)) => put,
-                Some(WatchChange::Deleted(key)) => return Ok(Some(Change::Deleted(key))),
-                Some(WatchChange::Listed) => return Ok(Some(Change::Listed)),
-                Some(WatchChange::Reset) => return self.list().await.map(|()| Some(Change::Reset)),
-            };
-            let entry = match put.value {
-                Some(value) => Some(Entry {
-                    key: put.key,
-                    value,
-                    len: put.len,
-                    dot: put.dot,
-                    stamp: put.stamp,
-                    expiry: update.expiry,
-                    siblings: put.siblings,
-                }),
-                // If the value has changed meanwhile, its event follows.
-                None => self
-                    .reader
-                    .get(&put.key)
-                    .await?
-                    .value
-                    .filter(|it| it.dot == put.dot),
-            };
-            if let Some(entry) = entry {
-                return Ok(Some(Change::Put(entry)));
-            }
-        }
-        Ok(None)
     }
 }

@@ -4,17 +4,27 @@ use std::error::Error as StdError;
 use std::fmt;
 
 use kvdb::{
-    CloseError, DatabaseNameError, KeyError, OpenDatabaseError, OpenError, WriteError, WriteRefusal,
+    Batch, CloseError, DatabaseName, DatabaseNameError, DeleteError, KeyError, NetworkError,
+    OpenDatabaseError, OpenError, RequestId, StoreOpenError, WriteError, WriteRefusal,
 };
 
 use crate::join::JoinError;
-use crate::read::{FailureKind, ReadFailure};
-use crate::{FleetError, Refusal, RegistryError};
+use crate::read::{DeleteFailure, FailureKind, ReadFailure};
+use crate::{FleetError, Refusal, RegistryError, WriteOptions};
+
+/// A write that may exist, with its request id.
+#[derive(Clone)]
+pub(super) struct Unsettled {
+    pub(super) database: DatabaseName,
+    pub(super) batch: Batch,
+    pub(super) options: WriteOptions,
+}
 
 /// A failed call. [`Error::kind`] says what to do about it.
 pub struct Error {
     kind: ErrorKind,
     cause: Box<dyn StdError + Send + Sync>,
+    pub(super) write: Option<Box<Unsettled>>,
 }
 
 /// The class of an [`Error`]. Only [`ErrorKind::MaybeWritten`] can leave a write behind.
@@ -29,7 +39,7 @@ pub enum ErrorKind {
     ConditionFailed,
     /// The call may succeed later.
     Unavailable,
-    /// The write may exist. Repeat it under the same [request id](crate::Batch::request) to find out.
+    /// The write may exist. If the error has a [request id](Error::request), [`crate::Database::retry`] finds out.
     MaybeWritten,
     /// The node is closed.
     Closed,
@@ -40,7 +50,11 @@ pub enum ErrorKind {
 impl ErrorKind {
     pub(super) fn because(self, cause: impl Into<Box<dyn StdError + Send + Sync>>) -> Error {
         let cause = cause.into();
-        Error { kind: self, cause }
+        Error {
+            kind: self,
+            cause,
+            write: None,
+        }
     }
 }
 
@@ -48,6 +62,35 @@ impl Error {
     /// The class of the error.
     pub fn kind(&self) -> ErrorKind {
         self.kind
+    }
+
+    /// The request id of a write that may exist. A member's writes have one, as do all updates and batches that were given one.
+    /// A prefix deletion has none, and is safe to repeat.
+    pub fn request(&self) -> Option<RequestId> {
+        self.write.as_ref()?.batch.request_id()
+    }
+
+    /// Whether the node failed to start because its directory or port is in use, which may pass.
+    pub fn is_in_use(&self) -> bool {
+        matches!(
+            self.downcast_ref(),
+            Some(
+                OpenError::Store(StoreOpenError::Locked { .. })
+                    | OpenError::Network(NetworkError::PortTaken { .. })
+            )
+        )
+    }
+
+    pub(super) fn leaving(self, write: Unsettled) -> Self {
+        let cause = match self.kind {
+            ErrorKind::MaybeWritten => self.cause,
+            _ => format!("the write may exist, and its retry failed: {self}").into(),
+        };
+        Self {
+            kind: ErrorKind::MaybeWritten,
+            cause,
+            write: Some(Box::new(write)),
+        }
     }
 
     /// The lower layer's error, such as a [`FleetError`], if it has this type.
@@ -69,7 +112,7 @@ impl fmt::Debug for Error {
             .field("kind", &self.kind)
             .field("message", &self.to_string())
             .field("cause", &self.cause)
-            .finish()
+            .finish_non_exhaustive()
     }
 }
 
@@ -88,6 +131,15 @@ macro_rules! classify {
             }
         }
     )+};
+}
+
+impl From<DeleteFailure> for Error {
+    fn from(error: DeleteFailure) -> Self {
+        match error {
+            DeleteFailure::NotStarted(failure) => failure.into(),
+            _ => ErrorKind::MaybeWritten.because(error),
+        }
+    }
 }
 
 classify! {
@@ -128,6 +180,10 @@ classify! {
         FleetError::Closed => Closed,
         FleetError::Start { .. } => Failed,
         _ => Invalid,
+    }
+    DeleteError {
+        DeleteError::Write(WriteError::ReadOnly) => Invalid,
+        _ => MaybeWritten,
     }
     ReadFailure {
         ReadFailure { kind: FailureKind::NoDatabase | FailureKind::Dropped, .. } => NoDatabase,

@@ -4,6 +4,7 @@
 
 mod api;
 mod app;
+mod app_calls;
 mod join;
 mod names;
 mod reads;

@@ -1,0 +1,146 @@
+//! Watches that list again after a reset, and fetch the values that are too large for an event.
+
+use futures::stream::{self, StreamExt as _, TryStreamExt as _};
+use kvdb::{
+    Entry, Expiry, Key, Prefix, WatchChange, WatchCursor, WatchFrom, WatchOptions, WatchPut,
+};
+
+use super::{Error, Stream};
+use crate::read::{FailureKind, ReadFailure, ReadStream, Reader, Served, WatchUpdate};
+
+/// An event of [`crate::Database::watch`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Change {
+    /// The key has this value now.
+    Put(Entry),
+    /// The key was deleted or has expired.
+    Deleted(Key),
+    /// All current values have been reported, and changes follow.
+    Listed,
+    /// Changes were missed. Discard the state built so far; the current values follow again.
+    Reset,
+}
+
+/// Where [`crate::Database::watch_from`] begins.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Start {
+    /// With the current values.
+    List,
+    /// With the first change after the call.
+    Now,
+    /// After an earlier event of any node. If that history is gone, the watch begins with [`Change::Reset`].
+    After(WatchCursor),
+}
+
+/// An event of [`crate::Database::watch_from`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Event {
+    /// `None` if the event only advances the cursor, as on an idle watch.
+    pub change: Option<Change>,
+    /// The position after this event, which converts to and from text. A reset and the entries of a listing have none.
+    pub cursor: Option<WatchCursor>,
+}
+
+const RESET: Event = Event {
+    change: Some(Change::Reset),
+    cursor: None,
+};
+
+pub(super) fn changes(events: Stream<Event>) -> Stream<Change> {
+    events
+        .try_filter_map(async |event| Ok(event.change))
+        .boxed()
+}
+
+pub(super) struct Watch {
+    reader: Reader,
+    prefix: Prefix,
+    key: Option<Key>,
+    updates: ReadStream<Served<WatchUpdate>>,
+}
+
+impl Watch {
+    pub(super) async fn open(
+        reader: Reader,
+        prefix: Prefix,
+        key: Option<Key>,
+        start: Start,
+    ) -> Result<Stream<Event>, Error> {
+        let mut watch = Self {
+            reader,
+            prefix,
+            key,
+            updates: stream::empty().boxed(),
+        };
+        let first = match watch.start(start).await {
+            Err(failure) if failure.kind == FailureKind::TooOld => Some(Ok(watch.reset().await?)),
+            started => started.map(|()| None)?,
+        };
+        let events = stream::try_unfold(watch, |mut watch| async {
+            Ok(watch.next().await?.map(|event| (event, watch)))
+        });
+        Ok(stream::iter(first).chain(events).boxed())
+    }
+
+    async fn start(&mut self, start: Start) -> Result<(), ReadFailure> {
+        let (from, cursor) = match start {
+            Start::List => (WatchFrom::List, None),
+            Start::Now => (WatchFrom::Now, None),
+            Start::After(cursor) => (WatchFrom::Token(cursor.token()), Some(cursor)),
+        };
+        let options = WatchOptions::new(self.prefix.clone()).from(from);
+        let opened = match &self.key {
+            Some(key) => self.reader.watch_key(key, options, cursor).await,
+            None => self.reader.watch(options, cursor).await,
+        };
+        self.updates = opened?.value;
+        Ok(())
+    }
+
+    async fn reset(&mut self) -> Result<Event, Error> {
+        self.start(Start::List).await?;
+        Ok(RESET)
+    }
+
+    async fn next(&mut self) -> Result<Option<Event>, Error> {
+        while let Some(Served { value: update, .. }) = self.updates.try_next().await? {
+            let change = match update.change {
+                None => None,
+                Some(WatchChange::Put(put)) => entry(&self.reader, put, update.expiry)
+                    .await?
+                    .map(Change::Put),
+                Some(WatchChange::Deleted(key)) => Some(Change::Deleted(key)),
+                Some(WatchChange::Listed) => Some(Change::Listed),
+                Some(WatchChange::Reset) => return self.reset().await.map(Some),
+            };
+            let cursor = update.cursor;
+            if change.is_some() || cursor.is_some() {
+                return Ok(Some(Event { change, cursor }));
+            }
+        }
+        Ok(None)
+    }
+}
+
+async fn entry(
+    reader: &Reader,
+    put: WatchPut,
+    expiry: Option<Expiry>,
+) -> Result<Option<Entry>, Error> {
+    let Some(value) = put.value else {
+        // If the value has changed meanwhile, its event follows.
+        let current = reader.get(&put.key).await?.value;
+        return Ok(current.filter(|it| it.dot == put.dot));
+    };
+    Ok(Some(Entry {
+        key: put.key,
+        value,
+        len: put.len,
+        dot: put.dot,
+        stamp: put.stamp,
+        expiry,
+        siblings: put.siblings,
+    }))
+}
