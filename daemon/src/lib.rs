@@ -3,6 +3,7 @@
 pub mod cli;
 mod compat;
 pub mod config;
+pub mod embedded;
 pub mod http;
 mod legacy;
 pub mod limits;

@@ -37,6 +37,23 @@ impl Settings {
         self.resolve_as(Mode::Run)
     }
 
+    pub(crate) fn listening_on(address: &str) -> Self {
+        let mut settings = Self::default();
+        settings.http.listen.given = Some(address.to_owned());
+        settings
+    }
+
+    /// Resolves the settings of the HTTP API for a node that is already open. Its directory alone decides whether it has a fleet.
+    pub(crate) fn resolve_embedded(self, directory: &Path) -> Result<DaemonConfig, ConfigError> {
+        let mut settings = Self {
+            http: self.http,
+            ..Self::default()
+        };
+        settings.store.quotas_mib = self.store.quotas_mib;
+        settings.node.data_dir.given = Some(directory.to_owned());
+        settings.resolve()
+    }
+
     pub(crate) fn resolve_as(&self, mode: Mode) -> Result<DaemonConfig, ConfigError> {
         let mut faults = Faults::default();
         let node = &self.node;
