@@ -39,6 +39,7 @@ test-full: test ## also run the slow tests and fault injection (needs Linux and 
 test-e2e: setup ## test with Chromium, nginx, Schemathesis, Python, Go and Redis clients (needs Linux and root; installs them)
 	scripts/setup.sh --ci
 	$(TEST) --no-run --test http
+	cargo build --locked --example conformance
 	KVDB_TEST_BINARY=$(TARGET)/debug/kvdb tests/e2e/.venv/bin/pytest tests/e2e
 
 dist: $(if $(BINARY),,setup) ## build a tarball and a Debian package in dist/

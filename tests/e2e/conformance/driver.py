@@ -41,13 +41,15 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from cluster import ENVIRONMENT, TIMEOUT
+from cluster import BINARY, ENVIRONMENT, TIMEOUT
 from conformance.packages import Packages
 
-LANGUAGES = ["python", "asyncio", "go"]
+LANGUAGES = ["python", "asyncio", "go", "rust", "tokio"]
+RUST_DRIVER = BINARY.parent / "examples/conformance"
 
 
 def commands(packages: Packages) -> dict[str, Sequence[str | Path]]:
+    assert RUST_DRIVER.exists(), f"{RUST_DRIVER} is missing; run `cargo build --example conformance`"
     sources = Path(__file__).parent
     script = shutil.copy(sources / "python_driver.py", packages.directory)
     with ThreadPoolExecutor() as threads:
@@ -57,6 +59,8 @@ def commands(packages: Packages) -> dict[str, Sequence[str | Path]]:
         "python": [*python, "Client"],
         "asyncio": [*python, "AsyncClient"],
         "go": [go.result()],
+        "rust": [RUST_DRIVER, "blocking"],
+        "tokio": [RUST_DRIVER, "async"],
     }
 
 

@@ -1,5 +1,6 @@
 """A fleet that cases share and inject faults into, and a proxy that loses responses."""
 
+import json
 import os
 import signal
 import socket
@@ -121,7 +122,8 @@ class ProxyHandler(BaseHTTPRequestHandler):
         proxy, body = self.server, self.rfile.read(int(self.headers.get("content-length", 0)))
         if self.path == "/healthz":
             return self.respond(200, {}, b"")
-        is_write = self.command != "GET"
+        url = urlsplit(self.path)
+        is_write = self.command != "GET" and not url.path.endswith("/get-many")
         action = "forward" if not is_write else proxy.script.pop(0) if proxy.script else proxy.then
         if callable(action):
             action()
@@ -134,7 +136,8 @@ class ProxyHandler(BaseHTTPRequestHandler):
             self.command, proxy.node.url + self.path, headers=headers, data=body, timeout=TIMEOUT
         )
         if is_write:
-            proxy.writes.append((parse_qs(urlsplit(self.path).query)["request"][0], response.status_code))
+            ids = parse_qs(url.query).get("request") or [write["request"] for write in json.loads(body)["writes"]]
+            proxy.writes.extend((request, response.status_code) for request in ids)
         if action == "forward":
             own = {name: value for name, value in response.headers.items() if name.startswith("kvdb-")}
             self.respond(response.status_code, own, response.content)

@@ -1,0 +1,381 @@
+//! The driver of both Rust clients; see driver.py. Its argument is `blocking` or `async`.
+
+#![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test")]
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use base64::prelude::{BASE64_STANDARD as BASE64, Engine as _};
+use kvdb_client::api::{BatchOp, BatchRequest};
+use kvdb_client::encoding::Encoding;
+use kvdb_client::problem::{Code, Outcome, Problem};
+use kvdb_client::{
+    AsyncDatabase, AsyncLease, AsyncRegistration, AsyncWatch, Client, ClientError, Condition,
+    Database, Durability, Key, Lease, ListOptions, LocalMap, Next, ReadOptions, Record,
+    Registration, TlsOptions, Version, Watch, WatchEvent, WriteOptions,
+};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::time::timeout;
+
+use Either::{Async, Blocking};
+
+type Result<T = Value> = std::result::Result<T, ClientError>;
+
+#[derive(Clone)]
+enum Either<B, A> {
+    Blocking(B),
+    Async(A),
+}
+
+type Db = Either<Database, AsyncDatabase>;
+
+enum Object {
+    Database(Db),
+    Watch(Box<Either<Watch, AsyncWatch>>),
+    Map(LocalMap),
+    Lease(Either<Lease, AsyncLease>),
+    Registration(Either<Registration, AsyncRegistration>),
+    Closed,
+}
+
+/// Makes a call that is the same in both clients.
+macro_rules! call {
+    ($on:expr, $($call:tt)+) => {
+        match $on {
+            Blocking(it) => it.$($call)+,
+            Async(it) => it.$($call)+.await,
+        }
+    };
+}
+
+/// As `call`, if it returns a new object.
+macro_rules! create {
+    ($on:expr, $($call:tt)+) => {
+        match $on {
+            Blocking(it) => Blocking(it.$($call)+?),
+            Async(it) => Async(it.$($call)+.await?),
+        }
+    };
+}
+
+#[derive(Clone, Copy)]
+struct Request<'a>(&'a Value);
+
+impl<'a> Request<'a> {
+    fn get<T: Deserialize<'a>>(self, name: &str) -> Option<T> {
+        Option::deserialize(&self.0[name]).unwrap()
+    }
+
+    fn text(self, name: &str) -> &'a str {
+        self.get(name).unwrap_or_default()
+    }
+
+    fn flag(self, name: &str) -> bool {
+        self.0[name] == true
+    }
+
+    fn time(self, name: &str) -> Option<Duration> {
+        self.get(name).map(Duration::from_millis)
+    }
+
+    fn key(self) -> Result<Key> {
+        Ok(Key::parse(self.text("key")).map_err(Problem::from)?)
+    }
+
+    fn value(self) -> Vec<u8> {
+        BASE64.decode(self.text("value")).unwrap()
+    }
+
+    fn read(self) -> ReadOptions {
+        ReadOptions {
+            at: self.text("at").parse().ok(),
+            wait: None,
+            deadline: self.time("deadline_ms"),
+            confirmed: self.flag("confirmed"),
+            stale: self.flag("stale"),
+        }
+    }
+
+    fn write(self) -> WriteOptions {
+        let mut levels = (1..=3).flat_map(|k| [Durability::Require(k), Durability::Prefer(k)]);
+        let if_match = self.text("if_match").parse().ok().map(Condition::IfMatch);
+        WriteOptions {
+            durability: levels.find(|it| it.to_string() == self.text("durability")),
+            deadline: self.time("deadline_ms"),
+            condition: if_match.or(self.flag("if_absent").then_some(Condition::IfAbsent)),
+            ttl: self.time("ttl_ms"),
+            request: self.get("request"),
+            ..WriteOptions::default()
+        }
+    }
+}
+
+fn connect(request: Request<'_>) -> Result<Db> {
+    let mut tls = TlsOptions::default();
+    if let Some(ca) = request.get::<&str>("ca") {
+        tls = tls.with_ca_file(ca)?;
+    }
+    if let Some(cert) = request.get::<&str>("cert") {
+        tls = tls.with_identity_files(cert, request.text("cert_key"))?;
+    }
+    let client = Client::new(request.get::<Vec<&str>>("servers").unwrap())?
+        .with_tls(tls)
+        .with_token(request.text("token"))
+        .with_retries(request.time("retry_ms").unwrap());
+    let name = request
+        .get("database")
+        .unwrap_or("default")
+        .parse()
+        .unwrap();
+    Ok(match std::env::args().nth(1).as_deref() {
+        Some("async") => Async(client.to_async()?.database(&name)),
+        _ => Blocking(client.database(&name)),
+    })
+}
+
+fn entry(record: Record) -> Value {
+    let value = record.encoding.zip(record.value);
+    let value = value.map(|(encoding, text)| BASE64.encode(encoding.decode(text).unwrap()));
+    json!({"key": record.key.unwrap_or_default(), "value": value, "dot": record.dot, "expires_ms": record.expires_ms, "author": null})
+}
+
+async fn list(db: &Db, request: Request<'_>) -> Result {
+    let mut options = ListOptions::default();
+    options.prefix = request.get("key").unwrap();
+    options.after = request.get("after");
+    options.reverse = request.flag("reverse");
+    options.read = request.read();
+    let (mut records, mut entries) = (create!(db, scan(&options)), Vec::new());
+    while let Next::Record(record, _) = match &mut records {
+        Blocking(records) => records.next()?,
+        Async(records) => records.next_record().await?,
+    } {
+        entries.push(entry(record));
+    }
+    Ok(entries.into())
+}
+
+async fn on_key(db: &Db, request: Request<'_>) -> Result {
+    let (key, value, read, write) = (
+        request.key()?,
+        request.value(),
+        request.read(),
+        request.write(),
+    );
+    let siblings = async || match db {
+        Blocking(db) => db.versions(&key, &read),
+        Async(db) => db.siblings(&key, &read).await,
+    };
+    let show = |value: &[u8], dot: String, expires_ms: Option<u64>, author: Option<String>| json!({"key": key.as_str(), "value": BASE64.encode(value), "dot": dot, "expires_ms": expires_ms, "author": author});
+    let swapped = |new: Option<Vec<u8>>| json!(new.map(|it| json!({"value": BASE64.encode(it)})));
+    Ok(match (request.text("op"), db) {
+        ("get", _) => {
+            let found = call!(db, get(&key, &read))?;
+            // A `Value` has no expiry.
+            let expires_ms = siblings().await?.first().and_then(|it| it.expires_ms);
+            json!(found.map(|it| show(&it.bytes, it.dot, expires_ms, None)))
+        }
+        ("siblings", _) => {
+            let show = |it: Version| show(&it.value, it.dot.to_string(), it.expires_ms, it.author);
+            siblings().await?.into_iter().map(show).collect()
+        }
+        ("put", _) => json!(call!(db, put(&key, &value, &write))?),
+        ("delete", _) => json!(call!(db, delete(&key, &write))?.dot.is_some()),
+        ("touch", _) => json!(call!(db, touch(&key, write.ttl, &write))?.dot.is_some()),
+        ("update", _) => {
+            let append = |old: Option<&[u8]>| Some([old.unwrap_or_default(), &value].concat());
+            swapped(call!(db, update(&key, &write, append))?)
+        }
+        ("resolve", _) => {
+            let merge = |all: &[Version]| {
+                let mut values: Vec<_> = all.iter().map(|it| &it.value[..]).collect();
+                values.sort_unstable();
+                values.concat()
+            };
+            swapped(call!(db, resolve(&key, &write, merge))?)
+        }
+        ("cancelled_get", Async(db)) => {
+            let got = timeout(request.time("wait_ms").unwrap(), db.get(&key, &read)).await;
+            json!(got.ok().transpose()?.is_some())
+        }
+        (op, _) => panic!("unknown op {op}"),
+    })
+}
+
+async fn put_all(db: &Db, keys: Vec<&str>) -> Result {
+    let mut puts = tokio::task::JoinSet::new();
+    for key in keys {
+        let (key, options) = (Key::parse(key).unwrap(), WriteOptions::default());
+        match db.clone() {
+            Blocking(db) => puts.spawn_blocking(move || db.put(&key, key.as_bytes(), &options)),
+            Async(db) => puts.spawn(async move { db.put(&key, key.as_bytes(), &options).await }),
+        };
+    }
+    puts.join_all()
+        .await
+        .into_iter()
+        .map(|put| Ok(json!(put?)))
+        .collect()
+}
+
+async fn next(watch: &mut Either<Watch, AsyncWatch>) -> Result {
+    loop {
+        let event = call!(&mut *watch, next())?;
+        let mut shown = entry(event.record().unwrap_or_default());
+        (shown["kind"], shown["cursor"]) = match event {
+            WatchEvent::BrokeOff { .. } => continue,
+            WatchEvent::Reset { .. } => (json!("reset"), Value::Null),
+            WatchEvent::Event { kind, token, .. } => {
+                (json!(kind), json!(Some(token).filter(|it| !it.is_empty())))
+            }
+        };
+        return Ok(shown);
+    }
+}
+
+struct Driver(Vec<Object>);
+
+impl Driver {
+    fn keep(&mut self, object: Object) -> Value {
+        let dot = match &object {
+            Object::Lease(Blocking(lease)) => Some(lease.dot().to_string()),
+            Object::Lease(Async(lease)) => Some(lease.dot().to_string()),
+            _ => None,
+        };
+        self.0.push(object);
+        json!({"handle": self.0.len() - 1, "dot": dot})
+    }
+
+    fn batch_op(&self, op: Request<'_>) -> BatchOp {
+        let is_put = op.text("op") == "put";
+        match op.get::<usize>("on").map(|on| &self.0[on]) {
+            Some(Object::Lease(Blocking(lease))) => lease.fence(),
+            Some(Object::Lease(Async(lease))) => lease.fence(),
+            _ => BatchOp {
+                put: op.get("key").filter(|_| is_put),
+                delete: op.get("key").filter(|_| !is_put),
+                encoding: is_put.then_some(Encoding::Base64),
+                value: op.get("value"),
+                ttl_ms: op.get("ttl_ms"),
+                if_absent: op.flag("if_absent"),
+                if_match: op.get("if_match"),
+                seen: op.get("seen"),
+            },
+        }
+    }
+
+    async fn apply(&self, db: &Db, ops: &[Value], options: WriteOptions) -> Result {
+        let ops = ops.iter().map(|op| self.batch_op(Request(op))).collect();
+        let batch = BatchRequest {
+            ops,
+            durability: None,
+        };
+        Ok(json!(call!(db, apply(&batch, &options))?))
+    }
+
+    async fn on_database(&mut self, db: &Db, request: Request<'_>) -> Result {
+        let (path, start) = (request.text("key"), request.get("start").unwrap_or("list"));
+        let (ttl, wait) = (
+            request.time("ttl_ms").unwrap_or_default(),
+            request.time("wait_ms"),
+        );
+        let object = match request.text("op") {
+            "watch" if request.flag("exact") => {
+                let (key, read) = (request.key()?, request.read());
+                Object::Watch(create!(db, watch_key(&key, start, false, &read).connect()).into())
+            }
+            "watch" => Object::Watch(create!(db, watch(path, start, false).connect()).into()),
+            "local_map" => Object::Map(call!(db, local_map(path))?),
+            "register" => Object::Registration(create!(
+                db,
+                register(&request.key()?, &request.value(), ttl)
+            )),
+            "lock" if wait.is_none() => Object::Lease(create!(db, lock(&request.key()?, ttl))),
+            "lock" | "try_lock" => {
+                match create!(db, try_lock(&request.key()?, ttl, wait.unwrap_or_default())) {
+                    Blocking(Some(lease)) => Object::Lease(Blocking(lease)),
+                    Async(Some(lease)) => Object::Lease(Async(lease)),
+                    _ => return Ok(Value::Null),
+                }
+            }
+            "list" => return list(db, request).await,
+            "put_all" => return put_all(db, request.get("keys").unwrap()).await,
+            "batch" => {
+                return self
+                    .apply(db, request.0["ops"].as_array().unwrap(), request.write())
+                    .await;
+            }
+            // In `WriteOptions`, an empty `seen` means all siblings.
+            "put" if request.0["seen"].is_array() => {
+                return self
+                    .apply(db, std::slice::from_ref(request.0), request.write())
+                    .await;
+            }
+            _ => return on_key(db, request).await,
+        };
+        Ok(self.keep(object))
+    }
+
+    async fn execute(&mut self, request: Request<'_>) -> Result {
+        let Some(on) = request.get::<usize>("on") else {
+            if request.text("op") == "connect" {
+                return Ok(self.keep(Object::Database(connect(request)?)));
+            }
+            self.0.clear();
+            return Ok(Value::Null);
+        };
+        let until = request.time("until_ms").unwrap_or_default();
+        let left = until.saturating_sub(UNIX_EPOCH.elapsed().unwrap());
+        Ok(match (&mut self.0[on], request.text("op")) {
+            (Object::Database(db), _) => {
+                let db = db.clone();
+                Box::pin(self.on_database(&db, request)).await?
+            }
+            (Object::Watch(watch), "next") => next(watch).await?,
+            (Object::Map(map), "snapshot") => {
+                let show = |(key, value): (Key, Vec<u8>)| json!({"key": key.as_str(), "value": BASE64.encode(value)});
+                map.snapshot()?.into_iter().map(show).collect()
+            }
+            (Object::Lease(Blocking(it)), "held") => json!(it.is_held()),
+            (Object::Lease(Async(it)), "held") => json!(it.is_held()),
+            (Object::Lease(Blocking(it)), "wait_lost") => json!(it.wait_lost(left).is_some()),
+            (Object::Lease(Async(it)), "wait_lost") => {
+                json!(timeout(left, it.lost()).await.is_ok())
+            }
+            (Object::Lease(it), "release") => json!(call!(it, release())?),
+            (Object::Registration(Blocking(it)), "held") => json!(it.check().is_ok()),
+            (Object::Registration(Async(it)), "held") => json!(it.check().is_ok()),
+            (Object::Registration(it), "close") => json!(call!(it, close())?),
+            (object, "close") | (object @ Object::Closed, "next") => {
+                *object = Object::Closed;
+                Value::Null
+            }
+            (_, op) => panic!("unknown op {op}"),
+        })
+    }
+}
+
+fn describe(error: &ClientError) -> Value {
+    let kind = match (error.outcome, error.code()) {
+        (Outcome::NotWritten, Some(Code::ConditionFailed)) => "condition_failed",
+        (Outcome::NotWritten, _) => "other",
+        _ => "maybe_written",
+    };
+    json!({
+        "kind": kind, "code": error.code(), "outcome": error.outcome, "retry": error.retry,
+        "request": error.request(), "message": error.to_string(),
+    })
+}
+
+// The main thread may block, because tasks run on the worker.
+#[tokio::main(worker_threads = 1)]
+async fn main() {
+    let mut driver = Driver(Vec::new());
+    for line in std::io::stdin().lines() {
+        let request = serde_json::from_str(&line.unwrap()).unwrap();
+        match driver.execute(Request(&request)).await {
+            Ok(result) => println!("{}", json!({"ok": result})),
+            Err(error) => println!("{}", json!({"error": describe(&error)})),
+        }
+    }
+}
