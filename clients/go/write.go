@@ -162,7 +162,7 @@ func (c *Client) Batch(ctx context.Context, ops []Op, options ...Option) (Result
 // Update replaces the key's winning value with the result of change by compare-and-swap, and returns the new value.
 //
 // change gets nil for an absent key. It runs again whenever another write came first, up to 200 times. If it fails, Update
-// writes nothing and returns an error that wraps its error. Replacing a value that expires needs a [TTL], which starts anew.
+// writes nothing and returns an error that wraps its error. Without a [TTL], the value keeps its expiry.
 // Other siblings stay. It also takes [Durability].
 func (c *Client) Update(ctx context.Context, key string, change func(old *Entry) ([]byte, error), options ...Option) ([]byte, error) {
 	value, _, err := c.swap(ctx, key, options, func(old []Entry) ([]byte, int, error) {
@@ -206,15 +206,15 @@ func (c *Client) swap(ctx context.Context, key string, options []Option, decide 
 		if count < 0 {
 			return nil, false, nil
 		}
-		condition, seen, expires := IfAbsent(), []string{}, count > 0
+		condition, seen := IfAbsent(), []string{}
 		for _, entry := range old[:count] {
-			condition, seen, expires = IfMatch(old[0].Dot), append(seen, entry.Dot), expires && !entry.Expires.IsZero()
+			condition, seen = IfMatch(old[0].Dot), append(seen, entry.Dot)
 		}
-		// A put takes only a relative lifetime, and what remains of the old one depends on the server's clock.
-		if expires && !params.Has("ttl_ms") {
-			return nil, false, invalid("the value of %s expires; pass a TTL for the new value", key)
+		put := append(slices.Clip(options), condition, Seen(seen...))
+		if !params.Has("ttl_ms") {
+			put = append(put, Option{name: "keep_ttl", value: "true"})
 		}
-		if _, err = c.Put(ctx, key, value, append(slices.Clip(options), condition, Seen(seen...))...); err == nil {
+		if _, err = c.writeKey(ctx, http.MethodPut, key, value, put, "ttl_ms keep_ttl if_absent if_match seen"); err == nil {
 			return value, true, nil
 		}
 		if !errors.Is(err, ErrConditionFailed) || attempt == maxSwapAttempts {

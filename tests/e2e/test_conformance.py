@@ -234,11 +234,9 @@ def test_update_keeps_siblings_and_resolve_merges_them(user: User) -> None:
 def test_update_never_drops_an_expiry(user: User) -> None:
     db, key = user.connect(), user.key()
     db("put", key, b"a", ttl_ms=HOUR_MS)
-    if user.is_rust:
-        db("update", key, b"")
-        assert user.expires_ms() < now_ms() + 2 * HOUR_MS
-    else:
-        assert "expires" in db.fails("update", key, b"b").message
+    expires_ms = user.expires_ms()
+    db("update", key, b"")
+    assert user.expires_ms() == expires_ms
     assert db("update", key, b"c", ttl_ms=3 * HOUR_MS) == {"value": b"ac"}
     assert user.expires_ms() > now_ms() + 2 * HOUR_MS
 

@@ -362,9 +362,19 @@ impl Database {
         value: &[u8],
         options: &WriteOptions,
     ) -> Result<Written, ClientError> {
+        self.put_with(key, value, options, &options.query())
+    }
+
+    pub(crate) fn put_with(
+        &self,
+        key: &Key,
+        value: &[u8],
+        options: &WriteOptions,
+        query: &str,
+    ) -> Result<Written, ClientError> {
         self.write(
             Method::PUT,
-            &self.write_path(key, options),
+            &format!("{}/{}?{query}", self.path, key_path(key)),
             "application/octet-stream",
             value,
             options,

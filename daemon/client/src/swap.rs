@@ -15,6 +15,8 @@ const CONTENTION: Backoff = Backoff::new(Duration::from_millis(1), Duration::fro
 pub(crate) struct Swap<'a> {
     options: &'a WriteOptions,
     attempts: u32,
+    /// The server keeps the expiry. One of release 0.3.0 cannot, and gets the remaining time by this machine's clock.
+    keeps_ttl: bool,
 }
 
 impl<'a> Swap<'a> {
@@ -27,6 +29,7 @@ impl<'a> Swap<'a> {
         Ok(Self {
             options,
             attempts: 0,
+            keeps_ttl: options.ttl.is_none(),
         })
     }
 
@@ -37,8 +40,8 @@ impl<'a> Swap<'a> {
         }
     }
 
-    /// Replaces `old` if its first value is still the winner.
-    pub(crate) fn write(&self, old: &[Version]) -> WriteOptions {
+    /// Replaces `old` if its first value is still the winner. Also returns the write's query.
+    pub(crate) fn write(&self, old: &[Version]) -> (WriteOptions, String) {
         let expiries: Option<Vec<_>> = old.iter().map(|it| it.expires_ms).collect();
         let remaining = expiries.into_iter().flatten().max().map(|at| {
             let now = UNIX_EPOCH.elapsed().unwrap_or_default();
@@ -47,12 +50,14 @@ impl<'a> Swap<'a> {
                 .max(Duration::from_millis(1))
         });
         let winner = old.first().map(|it| Condition::IfMatch(it.dot));
-        WriteOptions {
+        let options = WriteOptions {
             condition: Some(winner.unwrap_or(Condition::IfAbsent)),
             seen: old.iter().map(|it| it.dot).collect(),
-            ttl: self.options.ttl.or(remaining),
+            ttl: self.options.ttl.or(remaining.filter(|_| !self.keeps_ttl)),
             ..self.options.clone()
-        }
+        };
+        let query = options.query() + if self.keeps_ttl { "&keep_ttl=true" } else { "" };
+        (options, query)
     }
 
     /// The pause before the next attempt, or `None` if the write succeeded.
@@ -61,6 +66,12 @@ impl<'a> Swap<'a> {
         written: Result<Written, ClientError>,
     ) -> Result<Option<Duration>, ClientError> {
         let Err(error) = written else { return Ok(None) };
+        let is_unsupported = error.code() == Some(Code::BadRequest)
+            && error.outcome == Outcome::NotWritten
+            && error.to_string().contains("keep_ttl");
+        if is_unsupported && std::mem::take(&mut self.keeps_ttl) {
+            return Ok(Some(Duration::ZERO));
+        }
         self.attempts += 1;
         // After an attempt with an unknown outcome, the value that won may be this one.
         let lost =
@@ -124,7 +135,8 @@ impl Database {
             let Some(value) = change(&old) else {
                 return Ok(None);
             };
-            match swap.pause(self.put(key, &value, &swap.write(&old)))? {
+            let (options, query) = swap.write(&old);
+            match swap.pause(self.put_with(key, &value, &options, &query))? {
                 Some(pause) => std::thread::sleep(pause),
                 None => return Ok(Some(value)),
             }

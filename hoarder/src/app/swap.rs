@@ -50,7 +50,10 @@ pub(super) async fn swap<E: From<Error>>(
         let (op, value) = match change(&old)? {
             Update::Put(value) => {
                 old.truncate(count);
-                (replacement(key.clone(), value.clone(), &old), Some(value))
+                (
+                    Op::put_keeping_expiry(key.clone(), value.clone()),
+                    Some(value),
+                )
             }
             Update::Delete if !old.is_empty() => (Op::delete(key.clone()), None),
             Update::Delete | Update::Keep => return Ok(None),
@@ -69,15 +72,6 @@ pub(super) async fn swap<E: From<Error>>(
             Err(error) => return Err(error.into()),
         }
         tokio::time::sleep(CONTENTION.after(attempts).mul_f64(rand::random())).await;
-    }
-}
-
-/// A put that expires with the last of the values that it replaces.
-fn replacement(key: Key, value: Bytes, old: &[Sibling]) -> Op {
-    let expiries: Option<Vec<_>> = old.iter().map(|it| it.entry.expiry).collect();
-    match expiries.into_iter().flatten().max() {
-        Some(expiry) => Op::put_until(key, value, expiry),
-        None => Op::put(key, value),
     }
 }
 

@@ -197,7 +197,7 @@ class Keys:
         """Replaces the winner with `change(value)` by compare-and-swap, and returns the new value. Other siblings stay.
 
         `change` gets None for an absent key, and returns None to write nothing. It runs again whenever another write came
-        first, up to 200 times. Replacing a value that expires needs a `ttl`, which starts anew.
+        first, up to 200 times. Without a `ttl`, the value keeps its expiry.
         """
         return await self._swap(Swap.of_winner(self, key, change, ttl))
 
@@ -247,12 +247,11 @@ class Swap:
     async def write(self, value: Value) -> bool:
         """Returns False, after a pause, if another write came first."""
         dots = [entry.dot for entry in self._old]
-        # A put takes only a relative lifetime, and what remains of the old one depends on the server's clock.
-        if self._ttl is None and dots and all(entry.expires_ms is not None for entry in self._old):
-            raise ValueError(f"the value of {self._key} expires; pass a ttl for the new value")
-        winner = dots[0] if dots else None
+        lifetime = {"ttl_ms": ttl_ms(self._ttl), "keep_ttl": self._ttl is None}
+        params = {"key": checked_key(self._key), "seen": seen_param(dots), **lifetime}
+        headers = condition(dots[0] if dots else None, not dots)
         try:
-            await self._keys.put(self._key, value, ttl=self._ttl, if_absent=not dots, if_match=winner, seen=dots)
+            await self._keys._write("PUT", "keys", params, headers, to_bytes(value), {})
         except ConditionFailed:
             self._attempts += 1
             if self._attempts == MAX_SWAP_ATTEMPTS:

@@ -188,7 +188,15 @@ impl AsyncDatabase {
             let Some(value) = change(&old) else {
                 return Ok(None);
             };
-            let written = self.put(key, &value, &swap.write(&old)).await;
+            let (options, query) = swap.write(&old);
+            let call = Call {
+                reads: false,
+                method: Method::PUT,
+                path: self.key_url(key, &query),
+                header: options.header(),
+                body: Bytes::copy_from_slice(&value),
+            };
+            let written = self.write_alone(&call).await;
             match swap.pause(written)? {
                 Some(pause) => tokio::time::sleep(pause).await,
                 None => return Ok(Some(value)),
