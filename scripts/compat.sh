@@ -71,7 +71,8 @@ describe_checkout() {
 api() {
   local release baseline file crate failed=() tools=$CACHE/cargo-semver-checks-$SEMVER_CHECKS
   [ -x "$tools/bin/cargo-semver-checks" ] ||
-    cargo install --locked --root "$tools" --target-dir "$WORK/tools" "cargo-semver-checks@$SEMVER_CHECKS"
+    cargo install --debug --config profile.dev.debug=false --config profile.dev.debug-assertions=false \
+      --locked --root "$tools" --target-dir "$WORK/tools" "cargo-semver-checks@$SEMVER_CHECKS"
   describe_checkout
   diff -u "$ROOT/tests/compat/api.txt" "$WORK/api.txt" ||
     die 'the public items differ from the list; move internals to an "internal" module, or run: make api-list'
