@@ -10,7 +10,7 @@ use parking_lot::RwLock;
 use rustix::time::{ClockId, clock_gettime};
 
 /// Has the fleet's time and the system clock in milliseconds, the boot clock in microseconds, and the machine's boot id.
-const FILE: &str = "replica.time";
+const FILE: &str = "fleet-time";
 /// Time between checks whether the time has become known.
 const POLL: Duration = Duration::from_millis(5);
 

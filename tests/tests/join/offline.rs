@@ -16,7 +16,7 @@ fn member_and_replica() -> (Host, Host, Clock) {
     let invitation = member.run(&["invite", "--replica", "default"]);
     replica.start(&["up", "--join", &invitation]);
     wait_for("the first copy and the time", || {
-        replica.has("/start") && replica.data().join("replica.time").exists()
+        replica.has("/start") && replica.data().join("fleet-time").exists()
     });
     (member, replica, clock)
 }
