@@ -21,7 +21,7 @@ mod store;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use crdt::{DatabaseId, RequestId, Zip215};
@@ -86,7 +86,10 @@ pub(crate) struct Counters {
     /// Cached default durabilities, cleared whenever the registry changes.
     pub(crate) durabilities: parking_lot::RwLock<BTreeMap<crdt::DatabaseName, crate::Durability>>,
     pub(crate) access: tokio::sync::watch::Sender<AccessRecords>,
+    /// Trusted only while another member has confirmed the time.
     pub(crate) clock: kvdb::internal::Clock,
+    /// Also true for a member that is alone, and has no better clock than its own.
+    pub(crate) has_own_time: AtomicBool,
 }
 
 /// Starts the driver. Returns its command queue and a future that resolves when it ends.
@@ -413,11 +416,12 @@ impl Driver {
     fn set_time(&self, time: hoarder_proto::controller::FleetTime, polled: Moment) {
         let late = u64::try_from(self.now().saturating_sub(polled).as_millis()).unwrap_or(0);
         let current = time.reference.map(|it| crdt::WallTime(it.0 + late));
-        if time.is_disputed {
-            self.counters.clock.doubt(current);
-        } else {
+        if self.controller().is_time_agreed() {
             self.counters.clock.set(current);
+        } else {
+            self.counters.clock.doubt(current);
         }
+        self.counters.has_own_time.store(!time.is_disputed, Relaxed);
     }
 
     async fn perform(&mut self, action: Action<Database>, polled: Moment) {

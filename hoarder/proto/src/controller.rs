@@ -380,6 +380,7 @@ impl Controller {
     fn update_topology(&mut self, now: Moment) {
         let zones = self.labels.zones(&self.cx);
         if self.liveness.update_topology(&mut self.cx, zones, now) {
+            self.timekeeping.ask(&mut self.cx, now);
             self.holdings().want_all();
         }
     }
@@ -431,6 +432,7 @@ impl Controller {
         if !self.cx.membership.is_member(&from) || from == self.cx.me {
             return;
         }
+        self.cx.clock.heard();
         if self.take_delegation(from, &frame, now) {
             return;
         }

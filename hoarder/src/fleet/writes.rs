@@ -1,6 +1,8 @@
 //! Writes: their validation, encoding and results.
 
 use std::pin::Pin;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use bytes::Bytes;
 use crdt::internal::WriteOp;
@@ -112,8 +114,10 @@ impl Fleet {
     ) -> Result<(RequestId, Operation), FleetError> {
         let (ops, mut now) = (&write_of(batch).ops, WallTime(0));
         if ops.iter().any(|op| op.action.sets_expiry()) {
-            let known = self.counters.clock.wait(call.remaining() / 2).await;
-            now = known.ok_or(FleetError::NotReady)?;
+            now = match self.counters.clock.trusted() {
+                Some(time) => time,
+                None => Box::pin(self.await_time(options, call)).await?,
+            };
         }
         let ordered = ordered || ops.iter().any(WriteOp::depends_on_version);
         if ops.iter().any(older_members::may_refuse)
@@ -124,6 +128,35 @@ impl Fleet {
         encode(batch, options, ordered, now)
     }
 
+    /// Only a write that needs no other member may count from a clock that no other member has confirmed.
+    async fn await_time(
+        &self,
+        options: &WriteOptions,
+        call: &Call<'_>,
+    ) -> Result<WallTime, FleetError> {
+        let durability = match options.durability {
+            Some(asked) => asked,
+            None => call
+                .within(self.durability(call.database))
+                .await
+                .ok_or(FleetError::NotReady)??,
+        };
+        let works_alone = options.attempt || !matches!(durability, Durability::Require(2..));
+        let (clock, reserve) = (&self.counters.clock, call.remaining() / 2);
+        while call.remaining() > reserve {
+            let own =
+                (works_alone && self.counters.has_own_time.load(Relaxed)).then(|| clock.now());
+            if let Some(time) = clock
+                .wait(own.map_or(RETRY_DELAY.min(reserve), |_| Duration::ZERO))
+                .await
+                .or(own)
+            {
+                return Ok(time);
+            }
+        }
+        Err(FleetError::NotReady)
+    }
+
     /// Gives the key's values a new time to live, or none; see [`Op::touch`]. The result has no dot if the key is absent.
     ///
     /// # Errors
@@ -132,7 +165,7 @@ impl Fleet {
         &self,
         database: &DatabaseName,
         key: &Key,
-        ttl: Option<std::time::Duration>,
+        ttl: Option<Duration>,
         options: impl Into<WriteOptions>,
     ) -> Result<WriteDone, FleetError> {
         self.batch(database, Op::touch(key.clone(), ttl), options)
@@ -276,8 +309,6 @@ fn written(request: RequestId, (code, answer, took): Response) -> Result<WriteDo
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use hoarder_proto::wire::{Answer, encode_outcomes};
     use kvdb::{OpOutcome, PeerId};
 

@@ -550,9 +550,10 @@ impl World {
     }
 
     fn set_time(&mut self, id: NodeId, time: FleetTime) {
+        let is_doubted = self.controller(id).is_none_or(|it| !it.is_time_agreed());
         if let Some(node) = self.nodes.get_mut(id) {
             let reading = node.clock.reading(self.now);
-            if time.is_disputed {
+            if is_doubted {
                 node.clock.time.doubt(time.reference, reading);
             } else {
                 node.clock.time.set(time.reference, reading);

@@ -64,6 +64,26 @@ fn one_wrong_clock_changes_no_lifetime_also_while_a_member_is_down() {
 
 #[test]
 #[ignore = "slow"]
+fn member_that_started_alone_confirms_no_lifetime_by_its_own_clock() {
+    let mut fleet = DemoFleet::with_defaults(3);
+    let (links, clock) = (Links::install(&mut fleet), Clock::of(&mut fleet[0]));
+    fleet.spawn_all();
+    fleet.wait_settled(3);
+    fleet[0].kill();
+    links.isolate(0);
+    clock.set_ahead(-2 * HOUR_MS.cast_signed());
+    fleet[0].spawn();
+    // Longer than the settle window.
+    thread::sleep(Duration::from_secs(9));
+    thread::scope(|scope| {
+        scope.spawn(|| assert_exact(&fleet));
+        thread::sleep(Duration::from_millis(100));
+        links.heal();
+    });
+}
+
+#[test]
+#[ignore = "slow"]
 fn confirmed_touch_survives_a_racing_increment() {
     let mut fleet = DemoFleet::with_defaults(3).with("KVDB_REDIS_DATABASES", "demo");
     redis::enable(&mut fleet[0]);

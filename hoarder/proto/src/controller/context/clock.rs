@@ -206,6 +206,11 @@ impl FleetClock {
         }
     }
 
+    /// Another member is reachable, so this one may no longer go by its own clock.
+    pub(crate) fn heard(&mut self) {
+        self.is_disputed |= self.system.is_some() && !self.is_agreed();
+    }
+
     /// The response to another member's request.
     pub(crate) fn report(&self, now: Moment) -> Option<TimeReport> {
         Some(TimeReport {
@@ -255,6 +260,12 @@ impl FleetClock {
                     .choose(guess)
                     .max(median.choose(self.last().unwrap_or(guess))),
             ),
+            // Its own two clocks agree, which a guess from a system clock alone cannot refute.
+            (State::Doubted { last, gained }, None)
+                if gained <= CLOSE && !self.samples.is_empty() =>
+            {
+                Some(last)
+            }
             (_, None) => self.found(guess, census.members, now),
         };
         self.state = time.map_or(self.state, State::Agreed);
@@ -262,9 +273,9 @@ impl FleetClock {
         // A member that stays alone has no better clock than its own.
         self.is_disputed = match self.state {
             State::Agreed(_) => false,
-            _ if !self.samples.is_empty() => true,
+            _ if !census.is_alone || !self.samples.is_empty() => true,
             State::Doubted { gained, .. } => gained > FAR || now < self.doubted + DOUBT_TIMEOUT,
-            State::Unknown => !census.is_alone || now < SETTLE_WINDOW,
+            State::Unknown => now < SETTLE_WINDOW,
         };
     }
 

@@ -16,6 +16,8 @@ enum Fault {
     Restart(usize),
     Suspend(usize, i64),
     SuspendAll(i64),
+    /// Restarts a member while the others are paused.
+    PauseAndRestart(usize),
 }
 
 struct Member {
@@ -117,6 +119,10 @@ impl Model {
                 self.real += ms;
                 self.members[at].origin += ms;
             }
+            Fault::PauseAndRestart(at) => {
+                self.real += 6_000;
+                self.inject(Fault::Restart(at));
+            }
             Fault::SuspendAll(ms) => {
                 self.real += ms;
                 self.members.iter_mut().for_each(|it| it.origin += ms);
@@ -138,7 +144,11 @@ fn one_wrong_clock_never_moves_the_time() {
     let mut faults = vec![Fault::Stop(None), Fault::SuspendAll(3_600_000)];
     faults.extend(ERRORS.map(Fault::SetClock));
     for at in 0..3 {
-        faults.extend([Fault::Stop(Some(at)), Fault::Restart(at)]);
+        faults.extend([
+            Fault::Stop(Some(at)),
+            Fault::Restart(at),
+            Fault::PauseAndRestart(at),
+        ]);
         faults.extend([2_000, 60_000].map(|ms| Fault::Suspend(at, ms)));
     }
     let count = faults.len();
@@ -150,7 +160,8 @@ fn one_wrong_clock_never_moves_the_time() {
             for fault in sequence {
                 model.inject(fault);
                 let (errors, last) = model.run(3);
-                let is_exact = errors.iter().all(|it| it.abs() <= 2 * ROUND_TRIP_MS);
+                // Each handover can lose a round trip, until the majority of the clocks makes up for it.
+                let is_exact = errors.iter().all(|it| it.abs() <= 3 * ROUND_TRIP_MS);
                 assert!(
                     is_exact && !last.contains(&None),
                     "{error} {sequence:?}: {errors:?} {last:?}"
