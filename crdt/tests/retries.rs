@@ -171,7 +171,10 @@ impl<'a> Check<'a> {
     }
 
     fn note(&mut self, removals: &[Block]) {
-        let ops = removals.iter().flat_map(Block::ops);
+        let ops = removals
+            .iter()
+            .flat_map(Block::ops)
+            .filter(|op| op.touch().is_none());
         self.removed.extend(ops.flat_map(|op| &op.superseded));
     }
 
