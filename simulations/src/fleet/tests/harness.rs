@@ -121,6 +121,11 @@ impl Harness {
         Self::with_latency(seed, founders, members, 500)
     }
 
+    /// Stopped members whose links are too fast for delegation. The default links are near that threshold.
+    pub(super) fn on_a_lan(seed: u64, members: usize) -> Self {
+        Self::with_latency(seed, members, members, 100)
+    }
+
     /// As [`Self::with_founders`], with links that take at least this long each way.
     pub(super) fn with_latency(
         seed: u64,

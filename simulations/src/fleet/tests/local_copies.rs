@@ -10,7 +10,7 @@ use crate::observe::NodeId;
 
 /// Three members that each hold `count` databases with a write quorum of two, and may open `limit`.
 pub(super) fn majority_fleet(count: usize, limit: usize) -> (Harness, Vec<DatabaseId>) {
-    let mut fleet = Harness::stopped(1, 3);
+    let mut fleet = Harness::on_a_lan(1, 3);
     fleet.world.fleet.options.max_open_databases = limit;
     (0..3).for_each(|node| fleet.start(node));
     fleet.run(15 * SECOND);

@@ -36,7 +36,9 @@ fn reads_wait_for_a_quorum_unless_they_are_stale() {
 
 #[test]
 fn read_lease_serves_reads_locally_and_delays_writes_until_it_expires() {
-    let mut fleet = Harness::running(1, 3);
+    let mut fleet = Harness::on_a_lan(1, 3);
+    (0..3).for_each(|node| fleet.start(node));
+    fleet.run(15 * SECOND);
     let (db, _) = fleet.create_with_quorum(0, "a", 3, 2);
     fleet.until_ready(db, 3, 60);
     fleet.run(10 * SECOND);
