@@ -208,7 +208,7 @@ impl<H: Clone> Member<H> {
                     self.queue.steps.push_back(Step::Poll(*database));
                 }
                 // An older member does not ask separately when it finds that the copies differ.
-                if *id == WAKE || !self.controller.is_upgraded_to_format_2() {
+                if *id == WAKE || self.controller.has_format_1_members() {
                     self.queue.steps.push_back(Step::Wake(*database));
                 }
             }

@@ -48,6 +48,11 @@ impl Controller {
         self.cx.supports(EXPIRY_LEVEL)
     }
 
+    /// By the stored registry, so that it is known before the first sync.
+    pub(crate) fn has_format_1_members(&self) -> bool {
+        !self.cx.supports(FORMAT_2_LEVEL)
+    }
+
     /// Whether every member supports format version 2, which touches and linearizable conditional writes need.
     pub fn is_upgraded_to_format_2(&self) -> bool {
         self.cx.is_upgraded_to_format_2

@@ -108,7 +108,8 @@ fn restart_opens_only_the_databases_that_changed() {
     fleet.until(5, |it| databases.iter().all(|id| it.is_ready(0, *id)));
     assert!(fleet.has_writes(0, databases[10], &[missed]));
     let opened = fleet.recorded().opened - before;
-    assert!(opened <= 6, "{opened} databases were opened");
+    // Of 90 copies. One that loses its slot is opened twice.
+    assert!(opened <= 8, "{opened} databases were opened");
 }
 
 #[test]
