@@ -70,6 +70,7 @@ describe_checkout() {
 
 api() {
   local release baseline file crate failed=() tools=$CACHE/cargo-semver-checks-$SEMVER_CHECKS
+  # Its dev profile optimizes the dependencies, and avoids link-time optimization.
   [ -x "$tools/bin/cargo-semver-checks" ] ||
     cargo install --debug --config profile.dev.debug=false --config profile.dev.debug-assertions=false \
       --locked --root "$tools" --target-dir "$WORK/tools" "cargo-semver-checks@$SEMVER_CHECKS"
