@@ -214,20 +214,24 @@ impl From<Op> for Batch {
     }
 }
 
-/// A batch's contents.
-pub fn write_of(batch: &Batch) -> &Write {
-    &batch.write
-}
+pub(crate) mod internal {
+    use super::{Batch, Op, Write, WriteOp};
 
-/// A batch with these contents.
-pub fn batch_of(write: Write) -> Batch {
-    Batch {
-        write,
-        ..Batch::new()
+    /// A batch's contents.
+    pub fn write_of(batch: &Batch) -> &Write {
+        &batch.write
     }
-}
 
-/// An op with these contents.
-pub fn op_of(op: WriteOp) -> Op {
-    Op(op)
+    /// A batch with these contents.
+    pub fn batch_of(write: Write) -> Batch {
+        Batch {
+            write,
+            ..Batch::new()
+        }
+    }
+
+    /// An op with these contents.
+    pub fn op_of(op: WriteOp) -> Op {
+        Op(op)
+    }
 }

@@ -12,7 +12,8 @@ use libp2p::PeerId;
 use thiserror::Error;
 
 use super::database::Database;
-use crate::batch::{Batch, batch_of};
+use crate::batch::Batch;
+use crate::batch::internal::batch_of;
 use crate::clock;
 use crate::maintenance::blocking;
 
