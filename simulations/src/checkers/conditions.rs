@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crdt::internal::{Write, refusal_id};
 use crdt::{Condition, DatabaseId, Dot, Key, OpOutcome, RequestId, WallTime, WriteRefusal};
 use kvdb_proto::engine::types::WriteError;
 
@@ -20,6 +21,10 @@ pub(super) struct Conditions {
     asked: BTreeMap<(ClientId, RequestId), (Key, u64, Option<Dot>)>,
     /// Refused requests that were not retried.
     refused: BTreeSet<(NodeId, RequestId)>,
+    /// The request records without ops, which include those of refusals.
+    records: BTreeSet<RequestId>,
+    /// Attempts whose request already had a recorded refusal. They are refused again, also if the condition holds by now.
+    repeated: BTreeSet<(ClientId, RequestId)>,
     judged: u64,
 }
 
@@ -29,6 +34,12 @@ impl Check for Conditions {
     }
 
     fn merging(&mut self, merging: &Merging<'_>, _: &Model) -> Verdict {
+        let empty = merging
+            .block
+            .answers()
+            .iter()
+            .filter(|it| it.ops.is_empty());
+        self.records.extend(empty.map(|it| it.request));
         if !self.any {
             return Ok(());
         }
@@ -77,6 +88,10 @@ impl Check for Conditions {
                     return Ok(());
                 };
                 self.any = true;
+                let refusal = refusal_id(*request, &Write::from_local(ops.to_vec(), None).ops);
+                if refusal.is_some_and(|it| self.records.contains(&it)) {
+                    self.repeated.insert((*client, *request));
+                }
                 let touched = self
                     .touched
                     .get(&(*node, op.key.clone()))
@@ -106,6 +121,7 @@ impl Check for Conditions {
                 ..
             } => {
                 let asked = self.asked.remove(&(*client, *request));
+                let is_repeated = self.repeated.remove(&(*client, *request));
                 for (at, op) in ops.iter().enumerate() {
                     let Some(condition) = op.terms.as_ref().and_then(|terms| terms.condition)
                     else {
@@ -121,6 +137,7 @@ impl Check for Conditions {
                         {
                             self.judged += 1;
                             self.refused.insert((*node, *request));
+                            let condition = (!is_repeated).then_some(condition);
                             self.failed(*node, condition, *current, asked.as_ref())?;
                         }
                         _ => {}
@@ -168,11 +185,11 @@ impl Conditions {
     fn failed(
         &self,
         node: NodeId,
-        condition: Condition,
+        condition: Option<Condition>,
         current: Option<Dot>,
         asked: Option<&(Key, u64, Option<Dot>)>,
     ) -> Verdict {
-        if holds(condition, current) {
+        if let Some(condition) = condition.filter(|it| holds(*it, current)) {
             return Err(format!(
                 "n{node} refuses a write under {condition:?}, but reports the winner {current:?}"
             ));
