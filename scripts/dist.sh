@@ -42,7 +42,7 @@ stage() {
 add_linked_files() (
   cd "$1"
   while true; do
-    missing=$(grep -roE --include='*.md' '\]\([^):#]+[)#]' . | sed -E 's|[^/]*:\]\(||; s|.$||' |
+    missing=$(grep -roE --include='*.md' '\]\([^):# ]+[)#]' . | sed -E 's|[^/]*:\]\(||; s|.$||' |
       xargs realpath -m --relative-to=. | sort -u | while read -r file; do [ -e "$file" ] || echo "$file"; done)
     [ -n "$missing" ] || break
     echo "$missing" | (cd "$repo" && xargs cp -r --parents --no-preserve=mode -t "$OLDPWD")
