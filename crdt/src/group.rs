@@ -10,8 +10,7 @@ use crate::effect::{OpOutcome, WriteRefusal};
 use crate::input::Token;
 use crate::key::Key;
 use crate::limits::{
-    MAX_BLOCK_BYTES, MAX_BLOCK_OPS, MAX_BLOCK_REQUESTS, MAX_OP_SUPERSEDED, MAX_UINT,
-    MAX_WRITER_SIBLINGS,
+    MAX_BLOCK_BYTES, MAX_BLOCK_OPS, MAX_BLOCK_REQUESTS, MAX_OP_SUPERSEDED, MAX_WRITER_SIBLINGS,
 };
 use crate::mutation::{Defect, Mutation, active};
 use crate::row::{Row, Sibling};
@@ -29,6 +28,8 @@ pub(crate) struct Group {
     ops: BTreeMap<Key, Joined>,
     bytes: usize,
     answers: BTreeMap<RequestId, Vec<Key>>,
+    /// The keys of the puts that may [inherit](crate::inheritance) a touch.
+    updates: Vec<Key>,
     /// Callers waiting for this block.
     callers: Vec<Caller>,
     /// When the latest write began, which bounds the stamp.
@@ -90,6 +91,7 @@ pub(crate) struct Plan {
     /// Each op with its place among the write's own.
     ops: Vec<(usize, Op, Kind)>,
     outcomes: Vec<OpOutcome>,
+    updates: Vec<Key>,
     bytes: usize,
     /// The request is recorded even without ops.
     recorded: bool,
@@ -122,6 +124,30 @@ impl Plan {
         OpOutcome::Replaced
     }
 
+    /// Finds the puts that keep an expiry, and that no agreement has ordered.
+    fn list_updates(&mut self, write: &Write) {
+        let touched = write
+            .ops
+            .iter()
+            .filter(|it| matches!(it.action, Action::Touch(_)));
+        let touched: BTreeSet<&Key> = touched.map(|it| &it.key).collect();
+        for (index, op, _) in self.ops.iter().filter(|_| write.began().is_none()) {
+            if let Some(Action::Update(_)) = write.ops.get(*index).map(|it| &it.action)
+                && matches!(
+                    op.change,
+                    Change::Put {
+                        expiry: Some(_),
+                        ..
+                    }
+                )
+                && !touched.contains(&op.key)
+            {
+                self.bytes += ANSWER_BYTES + ANSWER_OP_BYTES;
+                self.updates.push(op.key.clone());
+            }
+        }
+    }
+
     pub(crate) fn into_outcomes(self) -> Vec<OpOutcome> {
         self.outcomes
     }
@@ -131,6 +157,8 @@ impl Plan {
 pub(crate) struct Gathered {
     pub(crate) ops: Vec<Op>,
     pub(crate) answers: Vec<Answer>,
+    /// The ops that may inherit a touch.
+    pub(crate) updates: Vec<u32>,
     pub(crate) callers: Vec<Caller>,
     /// Ops at whose keys more may be alive than one op can supersede.
     pub(crate) crowded: Vec<(Key, Change)>,
@@ -149,7 +177,7 @@ impl Group {
 
     /// Whether the block has capacity for [`Self::record`].
     pub(crate) fn fits_record(&self) -> bool {
-        self.answers.len() < MAX_BLOCK_REQUESTS
+        self.answers.len() + usize::from(!self.updates.is_empty()) < MAX_BLOCK_REQUESTS
             && EMPTY_BLOCK_BYTES + self.bytes + ANSWER_BYTES <= MAX_BLOCK_BYTES
     }
 
@@ -192,6 +220,7 @@ impl Group {
         let mut plan = Plan {
             ops: Vec::with_capacity(last.len().max(1)),
             outcomes: Vec::with_capacity(write.ops.len()),
+            updates: Vec::new(),
             bytes: 0,
             recorded: write.began().is_some()
                 && write.request.is_some()
@@ -275,10 +304,12 @@ impl Group {
         if write.request.is_some() {
             plan.bytes += ANSWER_BYTES + ANSWER_OP_BYTES * plan.ops.len();
         }
+        plan.list_updates(write);
+        let has_updates = !(self.updates.is_empty() && plan.updates.is_empty());
         let bytes = EMPTY_BLOCK_BYTES + self.bytes + plan.bytes;
         if bytes > MAX_BLOCK_BYTES
             || self.ops.len() + added > MAX_BLOCK_OPS
-            || self.answers.len() >= MAX_BLOCK_REQUESTS
+            || self.answers.len() + usize::from(has_updates) >= MAX_BLOCK_REQUESTS
         {
             let refused = Judged::Refused(WriteRefusal::BatchTooLarge { bytes });
             return if self.is_empty() {
@@ -311,6 +342,7 @@ impl Group {
             self.answers
                 .insert(request, ops.map(|(_, op, _)| op.key.clone()).collect());
         }
+        self.updates.extend(plan.updates);
         let caller = self.callers.len();
         for (index, op, terms) in plan.ops {
             let puts = matches!(op.change, Change::Put { .. });
@@ -347,23 +379,29 @@ impl Group {
         let Self {
             ops,
             answers,
+            updates,
             callers,
             began,
             has_attempts,
             ..
         } = std::mem::take(self);
         let index: BTreeMap<&Key, u32> = ops.keys().zip(0..).collect();
-        let answers = answers
-            .into_iter()
-            .map(|(request, keys)| {
-                let mut ops: Vec<u32> = keys
-                    .iter()
-                    .filter_map(|key| index.get(key).copied())
-                    .collect();
-                ops.sort_unstable();
-                Answer { request, ops }
-            })
-            .collect();
+        let positions = |keys: Vec<Key>| {
+            let mut ops: Vec<u32> = keys
+                .iter()
+                .filter_map(|key| index.get(key).copied())
+                .collect();
+            ops.sort_unstable();
+            ops
+        };
+        let answer = |(request, keys)| Answer {
+            request,
+            ops: positions(keys),
+        };
+        let (answers, updates) = (
+            answers.into_iter().map(answer).collect(),
+            positions(updates),
+        );
         let crowded = ops
             .values()
             .filter(|joined| {
@@ -373,6 +411,7 @@ impl Group {
             .collect();
         Gathered {
             answers,
+            updates,
             callers,
             crowded,
             began,
@@ -414,12 +453,8 @@ fn touch(key: &Key, expiry: Option<Expiry>, row: &Row, now: WallTime) -> Option<
         .map(|it| it.dot)
         .take(MAX_OP_SUPERSEDED)
         .collect();
-    let generation = (dots.iter().map(|dot| row.generation(dot)).max()? + 1).min(MAX_UINT);
-    Some(Op::touching(
-        key.clone(),
-        dots,
-        Touch { generation, expiry },
-    ))
+    let touch = Touch::after(dots.iter().filter_map(|dot| row.touch_of(dot)), expiry);
+    (!dots.is_empty()).then(|| Op::touching(key.clone(), dots, touch))
 }
 
 /// What is alive of the dots that a write names.

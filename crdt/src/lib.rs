@@ -17,6 +17,7 @@ mod duplicates;
 pub mod effect;
 mod group;
 pub mod heads;
+mod inheritance;
 pub mod input;
 pub mod key;
 mod key_builder;

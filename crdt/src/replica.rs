@@ -11,6 +11,7 @@ use crate::duplicates::{Duplicates, Twin};
 use crate::effect::{Effect, OpOutcome, WriteOutcome, WriteRefusal};
 use crate::group::{Gathered, Group, Judged, seen_all};
 use crate::heads::Heads;
+use crate::inheritance::{Inheritance, updates_id};
 use crate::input::{Input, Token};
 use crate::key::Key;
 use crate::limits::{MAX_CLOCK_DRIFT_MS, MAX_OP_SUPERSEDED, MAX_UINT, MIN_NAMED_NONCE_GAP_MS};
@@ -69,6 +70,7 @@ pub struct Replica {
     /// Whether this replica removes the second copies of all requests, or only of those that it committed itself.
     removes_all_duplicates: bool,
     duplicates: Duplicates,
+    inheritance: Inheritance,
     hashes: ValueHashes,
 }
 
@@ -102,6 +104,7 @@ impl Replica {
             ahead: (0, None),
             removes_all_duplicates: false,
             duplicates: Duplicates::default(),
+            inheritance: Inheritance::default(),
             hashes: ValueHashes::default(),
         }
     }
@@ -425,6 +428,7 @@ impl Replica {
         let Gathered {
             mut ops,
             mut answers,
+            updates,
             callers,
             crowded,
             began,
@@ -442,6 +446,18 @@ impl Replica {
         }
         let clock = self.clock;
         let mut draft = self.draft(ops, answers, began, env);
+        if !updates.is_empty() {
+            let (replica, seq) = (draft.author.replica(&self.database), draft.seq);
+            let request = updates_id(Dot { replica, seq });
+            let at = draft.answers.partition_point(|it| it.request < request);
+            draft.answers.insert(
+                at,
+                crate::Answer {
+                    request,
+                    ops: updates,
+                },
+            );
+        }
         if has_attempts && self.removes_all_duplicates && draft.stamp.unix_ms() > began.0 {
             let mut siblings = Stamp(0);
             for op in &draft.ops {
@@ -514,7 +530,18 @@ impl Replica {
         }
     }
 
-    /// Deletes the surplus values of repeated requests.
+    /// The next op that passes a touch on to another value.
+    fn next_touch<V: View>(&mut self, view: &V, turn: &mut Turn) -> Result<Option<Op>, V::Error> {
+        if let Some(op) = self.duplicates.next_touch(view, turn)? {
+            return Ok(Some(op));
+        }
+        let mut inheritance = std::mem::take(&mut self.inheritance);
+        let op = inheritance.next_touch(|dot| self.guards(dot), view, turn);
+        self.inheritance = inheritance;
+        op
+    }
+
+    /// Passes touches on, and deletes the surplus values of repeated requests.
     fn take_back<V: View>(
         &mut self,
         env: &mut Env<'_>,
@@ -522,7 +549,7 @@ impl Replica {
         turn: &mut Turn,
     ) -> Result<(), V::Error> {
         self.duplicates.replay(view, turn)?;
-        while let Some(touch) = self.duplicates.next_touch(view, turn)? {
+        while let Some(touch) = self.next_touch(view, turn)? {
             let draft = self.draft(vec![touch], Vec::new(), self.upkeep_time(env.now), env);
             if let Ok(block) = Block::seal(draft, env.signer) {
                 self.merge_local(block, view, turn)?;
@@ -988,6 +1015,7 @@ impl Replica {
         for (at, op) in (0_u32..).zip(block.ops()) {
             let entry = turn.row(view, &op.key)?;
             let row = entry.change();
+            self.inheritance.observe(op, row);
             if let Kind::Touch(touch) = op.kind() {
                 for dot in &op.superseded {
                     if let Some((old, new)) =

@@ -7,11 +7,14 @@ use std::collections::BTreeMap;
 
 use sha2::{Digest as _, Sha256};
 
+use crate::limits::MAX_UINT;
 use crate::{Change, Dot, Expiry, Key, LocalOp, Op, ReplicaId, Sibling, Terms, View, WallTime};
 
 /// Values from this size on are worth remembering the hash of.
 const MIN_REMEMBERED_BYTES: u32 = 16 << 10;
 const MAX_REMEMBERED: usize = 1_024;
+/// The generation of a touch that removes the expiry. It is later than any real time, and leaves numbers for further touches.
+const FOREVER: u64 = 1 << 62;
 
 /// The hashes of recently touched large values. A sibling's check covers both its expiry and its value, so each touch needs one.
 #[derive(Debug, Default)]
@@ -48,13 +51,26 @@ impl ValueHashes {
 /// the one that keeps the value longest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Touch {
-    /// One more than that of the touches that the author had seen.
+    /// At least that of the touches that the author had seen, and greater if this one shortens their lifetime.
     pub generation: u64,
     /// `None` removes the expiry.
     pub expiry: Option<Expiry>,
 }
 
 impl Touch {
+    /// The touch that replaces those `seen`. Its generation is at least its expiry, so however often a node touches a value, it
+    /// cannot cut a lifetime that is longer than all it has seen.
+    pub(crate) fn after(seen: impl IntoIterator<Item = Self>, expiry: Option<Expiry>) -> Self {
+        let above = |it: Self| it.generation + u64::from(it.beats(Self { expiry, ..it }));
+        let least = expiry.map_or(FOREVER, |it| it.unix_ms().min(FOREVER));
+        let generation = seen
+            .into_iter()
+            .map(above)
+            .fold(least, u64::max)
+            .min(MAX_UINT);
+        Self { generation, expiry }
+    }
+
     /// Whether this touch wins against `other`.
     pub fn beats(self, other: Self) -> bool {
         let rank = |it: Self| (it.generation, it.expiry.map_or(u64::MAX, Expiry::unix_ms));

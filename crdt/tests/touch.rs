@@ -1,9 +1,13 @@
 //! Touches, and attempts of a request that change nothing.
 
+use crdt::internal::{Action, Write, WriteOp, handle_writes};
 use crdt::limits::MAX_ROW_VALUE_BYTES;
-use crdt::{Block, Expiry, LocalOp, OpOutcome, RequestId, WallTime};
+use crdt::{
+    Block, Durability, Env, Expiry, LocalOp, OpOutcome, RequestId, Step, Store as _, Token,
+    WallTime,
+};
 
-use crate::world::{Node, Rng, delete, key, outcomes, put_until};
+use crate::world::{Node, Rng, database, delete, key, outcomes, put_until};
 
 const FAR: u64 = 1 << 50;
 
@@ -188,5 +192,75 @@ fn touch_of_a_surplus_copy_passes_to_the_copy_that_counts() {
             assert_eq!(expiries(node), [None]);
             node.check();
         }
+    }
+}
+
+/// Puts a value that keeps the expiry, at the node with this number.
+fn update(node: &mut Node, number: u8) {
+    let ops = vec![WriteOp::new(key("/k"), Action::Update("new".into()))];
+    let writes = vec![(
+        Token(1),
+        Write {
+            ops,
+            ..Write::default()
+        },
+    )];
+    let mut env = Env {
+        now: node.now,
+        signer: &crdt::testing::FakeSigner([number; 32]),
+        random: &mut || 7,
+    };
+    let (mut turn, view) = (node.replica.begin(), node.store.view(&database()).unwrap());
+    handle_writes(&mut node.replica, writes, &mut env, &view, &mut turn).unwrap();
+    let step = node.replica.finish(turn);
+    Step::commit_all(vec![step], &mut node.store, Durability::Buffered).unwrap();
+}
+
+/// The model: a holder renews a value, while an offline replica does any three of updating, shortening and renewing it for less.
+/// Every node has the renewal as soon as it has both sides, in either order.
+#[test]
+fn renewal_survives_the_touches_and_updates_that_had_not_seen_it() {
+    for steps in 0..4_u64.pow(3) {
+        let [mut holder, mut replica, mut lagging] = [1, 2, 3].map(Node::new);
+        for node in [&mut holder, &mut lagging] {
+            node.replica.remove_all_duplicates(true);
+        }
+        holder.batch(vec![put_until("/k", "old", FAR)]);
+        replica.pull(&holder);
+        holder.batch(vec![touch("/k", FAR + 600_000)]);
+        for step in [1, 4, 16].map(|unit| steps / unit % 4) {
+            match step {
+                0 => update(&mut replica, 2),
+                _ => drop(replica.batch(vec![touch("/k", FAR - 2_000 + step * 1_000)])),
+            }
+        }
+        let (online, offline) = (holder.blocks(), replica.blocks());
+        for node in [&mut holder, &mut replica, &mut lagging] {
+            for block in offline.iter().chain(&online) {
+                node.deliver(vec![block.clone()], 1);
+            }
+            assert_eq!(expiries(node), [Some(FAR + 600_000)], "{steps}");
+            node.check();
+        }
+        // A node that has seen the renewal can shorten it.
+        update(&mut replica, 2);
+        replica.batch(vec![touch("/k", FAR)]);
+        holder.pull(&replica);
+        assert_eq!(expiries(&holder), [Some(FAR)], "{steps}");
+    }
+}
+
+#[test]
+fn update_inherits_no_touch_of_an_earlier_value_and_none_that_is_shorter() {
+    for own in [put_until("/k", "other", FAR), touch("/k", FAR + 9_000)] {
+        let (mut one, mut other) = (Node::new(1), Node::new(2));
+        one.batch(vec![put_until("/k", "old", FAR)]);
+        other.pull(&one);
+        one.batch(vec![touch("/k", FAR + 1_000)]);
+        other.batch(vec![own]);
+        update(&mut other, 2);
+        let before = expiries(&other);
+        other.pull(&one);
+        assert_eq!(expiries(&other), before);
     }
 }

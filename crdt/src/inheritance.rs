@@ -1,0 +1,115 @@
+//! Passes touches on to the updates that had not seen them.
+//!
+//! **The rule.** A touch of a value also means the puts that kept its expiry, unless it loses against the expiry that they kept.
+//!
+//! Agreement orders a fleet's updates after its touches, so this concerns only edge replicas and standalone peers. Their blocks
+//! list such puts under [`updates_id`]. An ordinary touch applies the rule, in the commit that brings the two together.
+
+use std::collections::BTreeMap;
+
+use sha2::{Digest as _, Sha256};
+
+use crate::touch::{Kind, Touch};
+use crate::{Block, Change, Dot, Expiry, Key, Op, RequestId, Row, Turn, View};
+
+/// How much of a chain of updates one touch is followed through. A holder that had the touch first follows it batch by batch.
+const MAX_CHAIN_BYTES: usize = 16 << 20;
+const MAX_CHAIN_BLOCKS: usize = 4_096;
+
+/// The id of the record that lists the puts of a block that keep an expiry.
+pub(crate) fn updates_id(block: Dot) -> RequestId {
+    let hash = Sha256::new_with_prefix(b"kvdb/updates/1")
+        .chain_update(block.replica.0)
+        .chain_update(block.seq.to_be_bytes())
+        .finalize();
+    RequestId(hash.first_chunk().copied().unwrap_or_default())
+}
+
+/// The block's op at a key, with its expiry, if that was kept.
+fn update<'a>(block: &'a Block, key: &Key) -> Option<(&'a Op, Option<Expiry>)> {
+    let at = block.ops().binary_search_by_key(&key, |op| &op.key).ok()?;
+    let (op, id) = (block.ops().get(at)?, updates_id(block.dot()));
+    let updates = block.answers().iter().find(|it| it.request == id)?;
+    updates.ops.binary_search(&u32::try_from(at).ok()?).ok()?;
+    match op.change {
+        Change::Put { expiry, .. } => Some((op, expiry)),
+        Change::Tombstone => None,
+    }
+}
+
+/// The touches, within one input, of values that were replaced.
+#[derive(Debug, Default)]
+pub(crate) struct Inheritance(BTreeMap<(Key, Dot), Touch>);
+
+impl Inheritance {
+    /// Records the touches that merging an op into this row would lose.
+    pub(crate) fn observe(&mut self, op: &Op, row: &Row) {
+        for dot in &op.superseded {
+            let lost = match (op.kind(), &op.change) {
+                (Kind::Touch(touch), _) => row.touch_of(dot).is_none().then_some(touch),
+                (_, Change::Put { expiry, .. }) if row.generation(dot) > 0 => {
+                    row.touch_of(dot).filter(|it| it.expiry != *expiry)
+                }
+                _ => None,
+            };
+            if let Some(touch) = lost {
+                let greatest = self.0.entry((op.key.clone(), *dot)).or_insert(touch);
+                if touch.beats(*greatest) {
+                    *greatest = touch;
+                }
+            }
+        }
+    }
+
+    /// The next op that applies the rule to values that this node `guards`. Merge it before asking again.
+    pub(crate) fn next_touch<V: View>(
+        &mut self,
+        guards: impl Fn(&Dot) -> bool,
+        view: &V,
+        turn: &mut Turn,
+    ) -> Result<Option<Op>, V::Error> {
+        while let Some(((key, touched), touch)) = self.0.pop_first() {
+            let row = &turn.row(view, &key)?.row;
+            let loses = |dot: &Dot| row.touch_of(dot).is_some_and(|it| touch.beats(it));
+            let mut heirs = Vec::new();
+            for dot in row.dots().filter(loses).filter(&guards).collect::<Vec<_>>() {
+                if inherits(&key, dot, (touched, touch), view, turn)? {
+                    heirs.push(dot);
+                }
+            }
+            if !heirs.is_empty() {
+                return Ok(Some(Op::touching(key, heirs, touch)));
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Whether only updates lead from the touched value to `heir`, and the touch beats the expiry of each.
+fn inherits<V: View>(
+    key: &Key,
+    heir: Dot,
+    (touched, touch): (Dot, Touch),
+    view: &V,
+    turn: &Turn,
+) -> Result<bool, V::Error> {
+    let (mut chain, mut bytes) = (vec![heir], 0);
+    for _ in 0..MAX_CHAIN_BLOCKS {
+        let Some(dot) = chain.pop().filter(|_| bytes < MAX_CHAIN_BYTES) else {
+            break;
+        };
+        let Some(block) = turn.block(view, &dot)? else {
+            continue;
+        };
+        bytes += block.bytes().len();
+        if let Some((op, kept)) = update(&block, key)
+            && touch.beats(Touch::after([], kept))
+        {
+            if op.superseded.contains(&touched) {
+                return Ok(true);
+            }
+            chain.extend(&op.superseded);
+        }
+    }
+    Ok(false)
+}
