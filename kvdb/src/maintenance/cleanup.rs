@@ -32,7 +32,7 @@ impl Cleanup {
         loop {
             match machine.next(|| self.revisions(), &network, self.clocks.own.now()) {
                 CleanupAction::Sleep(pause) => tokio::time::sleep(pause).await,
-                CleanupAction::Scan(scan) => machine.scanned(self.scan(scan).await),
+                CleanupAction::Scan(scan) => machine.scanned(self.scan(&machine, scan).await),
                 CleanupAction::Consult(database) => {
                     let replicas = self.consult_replicas(database).await;
                     machine.consulted(self.consult(database).await.filter(|_| replicas.is_some()));
@@ -101,7 +101,7 @@ impl Cleanup {
         open.into_iter().filter_map(revision).collect()
     }
 
-    async fn scan(&self, scan: Scan) -> Result<Scanned, WriteError> {
+    async fn scan(&self, machine: &CleanupMachine, scan: Scan) -> Result<Scanned, WriteError> {
         let shard = Arc::clone(self.shard(&scan.database)?);
         let known = match &self.net {
             // A stopped network must not pass for a node without peers.
@@ -109,11 +109,12 @@ impl Cleanup {
             None => Some(BTreeMap::new()),
         };
         let known = known.ok_or(WriteError::Closed)?;
+        let absent = internal::absent_peers(machine, &known, &Network(self.net.as_ref()));
         let peers = internal::awaited(&scan.database, known, &Network(self.net.as_ref()));
         let read = move || {
             shard.read(|store| {
                 let view = store.snapshot(&scan.database)?;
-                internal::scan(&scan, &view, view.requests()?, &peers)
+                internal::scan(&scan, &view, view.requests()?, &peers, &absent)
             })
         };
         super::blocking(read).await.map_err(|error| match error {

@@ -43,7 +43,7 @@ impl World {
                 self.spawn(id, pause, move |world| world.clean_up(id, machine));
             }
             CleanupAction::Scan(scan) => {
-                machine.scanned(self.scan(id, &scan).ok_or(WriteError::Closed));
+                machine.scanned(self.scan(id, &machine, &scan).ok_or(WriteError::Closed));
                 self.clean_up(id, machine);
             }
             CleanupAction::Consult(database) => {
@@ -192,13 +192,21 @@ impl World {
             .collect()
     }
 
-    fn scan(&mut self, id: NodeId, scan: &Scan) -> Option<Scanned> {
+    fn scan(&mut self, id: NodeId, machine: &CleanupMachine, scan: &Scan) -> Option<Scanned> {
         let process = self.process(id)?;
         process.engine.replica(&scan.database)?;
         let view = process.engine.store().view(&scan.database).ok()?;
         let known = process.machine.holders(&scan.database);
+        let absent = internal::absent_peers(machine, &known, &Network(process, self.now));
         let peers = internal::awaited(&scan.database, known, &Network(process, self.now));
-        let scanned = internal::scan(scan, &view, view.state().ok()?.meta.requests, &peers).ok()?;
+        let scanned = internal::scan(
+            scan,
+            &view,
+            view.state().ok()?.meta.requests,
+            &peers,
+            &absent,
+        )
+        .ok()?;
         self.observe(&Observation::Tidies {
             node: id,
             database: scan.database,

@@ -11,9 +11,6 @@ use crdt::{DatabaseId, VersionVector, WallTime};
 use crate::PeerId;
 use crate::replication::machine::NetMachine;
 
-/// The longest time that an expired value is kept for a replica: 30 days.
-const MAX_HOLD_MS: u64 = 30 * 86_400_000;
-
 /// The replicas that may touch a database's values, with the version vectors of those that are syncing it.
 pub fn writable_replicas<R>(
     net: &NetMachine<R>,
@@ -56,12 +53,11 @@ impl ReplicaProgress {
             horizon = horizon.min(progress.merged);
             self.0.entry(database).or_default().insert(peer, progress);
         }
-        let hold = if Defect::ReplicasUnawaited.is_active() {
-            0
+        if Defect::ReplicasUnawaited.is_active() {
+            now
         } else {
-            MAX_HOLD_MS
-        };
-        horizon.max(WallTime(now.0.saturating_sub(hold)))
+            horizon
+        }
     }
 
     pub(super) fn retain(&mut self, is_open: impl Fn(&DatabaseId) -> bool) {
@@ -74,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn deletion_waits_for_every_replica_up_to_the_limit() {
+    fn deletion_waits_for_every_replica_until_it_is_revoked() {
         let (mut progress, peers) = (
             ReplicaProgress::default(),
             [PeerId::random(), PeerId::random()],
@@ -98,7 +94,8 @@ mod tests {
             10,
             "they need not be online together"
         );
-        assert_eq!(horizon(MAX_HOLD_MS + 50, &[false, true]), 50);
-        assert_eq!(horizon(MAX_HOLD_MS + 60, &[]), MAX_HOLD_MS + 60);
+        let year = 365 * 86_400_000;
+        assert_eq!(horizon(year, &[false, true]), 10);
+        assert_eq!(horizon(year, &[]), year);
     }
 }

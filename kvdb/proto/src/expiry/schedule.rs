@@ -7,13 +7,15 @@ use crdt::mutation::Defect;
 use crdt::{DatabaseId, Durability, Expiry, LocalOp, Stamp, VersionVector, View, WallTime};
 
 use super::replicas::ReplicaProgress;
-use super::{Due, Rest, cutoff, due, is_mine, requests};
+use super::{Due, Rest, absent, cutoff, due_between, is_mine, requests};
 use crate::limits::{
     MAX_REQUESTS, REQUEST_RETENTION, UPKEEP_INTERVAL, UPKEEP_PAUSE, UPKEEP_REQUESTS,
 };
 use crate::replication::access::LocalRole;
 use crate::replication::status::NetworkView;
 use crate::{PeerId, WriteError};
+
+const PASSES_PER_FULL_SCAN: u64 = 64;
 
 /// The timing and limits of cleanup.
 #[derive(Debug, Clone, Copy)]
@@ -75,6 +77,8 @@ pub struct Scan {
     pub before: Stamp,
     /// The time by which values have expired.
     pub now: WallTime,
+    /// Values that expired earlier were kept for absent peers.
+    pub(super) from: WallTime,
     pub(super) until: WallTime,
     pub(super) keep: u64,
 }
@@ -85,6 +89,7 @@ pub struct Scan {
 pub struct Scanned {
     /// The deletes of expired values.
     pub due: Due,
+    next: WallTime,
     forget: Option<CleanupAction>,
     first_expiry: Option<Expiry>,
     oldest_request: Option<Stamp>,
@@ -96,11 +101,11 @@ impl Scan {
     /// # Errors
     /// The view cannot be read.
     pub fn run<V: View>(&self, view: &V, requests: u64) -> Result<Scanned, V::Error> {
-        scan(self, view, requests, &[])
+        scan(self, view, requests, &[], &[])
     }
 }
 
-/// As [`Scan::run`], given the progress of the [`awaited`](super::internal::awaited) peers.
+/// As [`Scan::run`], given the progress of the [`awaited`](super::internal::awaited) and the [`absent_peers`].
 ///
 /// # Errors
 /// The view cannot be read.
@@ -109,14 +114,34 @@ pub fn scan<V: View>(
     view: &V,
     requests: u64,
     peers: &[VersionVector],
+    absent: &[VersionVector],
 ) -> Result<Scanned, V::Error> {
     let oldest = view.oldest_requests().next().transpose()?;
     let first = view.expired(WallTime(u64::MAX)).next().transpose()?;
+    let from = if absent.is_empty() {
+        WallTime(0)
+    } else {
+        scan.from
+    };
+    let (due, next) = due_between(view, (from, scan.until), absent)?;
     Ok(Scanned {
-        due: due(view, scan.until)?,
+        due,
+        next,
         forget: requests::due(scan, view, requests, peers)?,
         first_expiry: first.map(|(expiry, _)| expiry),
         oldest_request: oldest.map(|(stamp, _)| stamp),
+    })
+}
+
+/// The progress of the peers whose touches the current scan may lack, among those `known` to have the database.
+pub fn absent_peers(
+    machine: &CleanupMachine,
+    known: &BTreeMap<PeerId, VersionVector>,
+    network: &impl NetworkView,
+) -> Vec<VersionVector> {
+    let visit = machine.pass.as_ref().and_then(VecDeque::front);
+    visit.map_or_else(Vec::new, |it| {
+        absent::absent(&it.database, known, &it.present, network)
     })
 }
 
@@ -135,6 +160,8 @@ struct Visit {
     database: DatabaseId,
     revision: u64,
     responsible: bool,
+    /// The peers that had it open when the pass began.
+    present: Vec<PeerId>,
     /// The time that the other nodes have confirmed; `None` until they are consulted.
     horizon: Option<WallTime>,
     /// Values that expired later are kept for edge replicas.
@@ -152,6 +179,9 @@ pub struct CleanupMachine {
     pass: Option<VecDeque<Visit>>,
     idle: BTreeMap<DatabaseId, Rest>,
     replicas: ReplicaProgress,
+    /// Where scans start, so that they do not read the values kept for absent peers each time.
+    skipped: BTreeMap<DatabaseId, WallTime>,
+    passes: u64,
 }
 
 impl CleanupMachine {
@@ -163,6 +193,8 @@ impl CleanupMachine {
             pass: Some(VecDeque::new()),
             idle: BTreeMap::new(),
             replicas: ReplicaProgress::default(),
+            skipped: BTreeMap::new(),
+            passes: 0,
         }
     }
 
@@ -188,7 +220,9 @@ impl CleanupMachine {
     /// Handles the result of [`CleanupAction::Scan`].
     pub fn scanned(&mut self, result: Result<Scanned, WriteError>) {
         if let Some((visit, scanned)) = self.check(result) {
+            let (database, next) = (visit.database, scanned.next);
             visit.scanned = Some(scanned);
+            self.skipped.insert(database, next);
         }
     }
 
@@ -240,6 +274,10 @@ impl CleanupMachine {
         network: &impl NetworkView,
         now: WallTime,
     ) -> VecDeque<Visit> {
+        self.passes += 1;
+        if self.passes.is_multiple_of(PASSES_PER_FULL_SCAN) {
+            self.skipped.clear();
+        }
         self.replicas.retain(|database| open.contains_key(database));
         self.idle.retain(|database, rest| {
             open.get(database)
@@ -265,8 +303,9 @@ impl CleanupMachine {
                 && is_mine(
                     &database,
                     &self.me,
-                    copies.remove(&database).unwrap_or_default(),
+                    copies.get(&database).into_iter().flatten().copied(),
                 ),
+            present: copies.remove(&database).unwrap_or_default(),
             horizon: None,
             released: WallTime(u64::MAX),
             scanned: None,
@@ -299,6 +338,11 @@ impl CleanupMachine {
                 responsible: visit.responsible,
                 before: Stamp(confirmed.0.saturating_sub(retention) << 16),
                 now: horizon,
+                from: self
+                    .skipped
+                    .get(&visit.database)
+                    .copied()
+                    .unwrap_or_default(),
                 until: cutoff(horizon, grace, visit.responsible),
                 keep: self.options.max_requests,
             }));
