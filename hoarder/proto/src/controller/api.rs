@@ -60,7 +60,7 @@ impl Controller {
 
     /// Whether the members agree on the time, so that this one may delete expired values.
     pub fn is_time_agreed(&self) -> bool {
-        self.cx.clock.is_agreed()
+        self.cx.clock.is_agreed() && !self.cx.clock.is_disputed()
     }
 
     pub(crate) fn time(&self, now: Moment) -> FleetTime {

@@ -9,7 +9,7 @@ use kvdb_proto::PeerId;
 use super::context::{Context, Rpc, SOURCES};
 use crate::Moment;
 use crate::registry::EXPIRY_LEVEL;
-use crate::wire::{TimeMessage, TimeReport};
+use crate::wire::{Standing, TimeMessage, TimeReport};
 
 /// Time between requests while this member lacks the time.
 const RETRY: Duration = Duration::from_millis(250);
@@ -29,7 +29,7 @@ fn is_outdated(cx: &Context, peer: &PeerId) -> bool {
 impl Timekeeping {
     /// Sends the requests that are due. All members ask the same few, so that errors do not add up along a chain.
     pub(super) fn ask(&mut self, cx: &mut Context, now: Moment) {
-        let interval = if cx.clock.is_agreed() {
+        let interval = if cx.clock.is_agreed() && !cx.clock.is_disputed() {
             cx.time_interval()
         } else {
             RETRY
@@ -79,7 +79,7 @@ pub(super) fn heartbeat(cx: &mut Context, from: PeerId, system: WallTime, now: M
         let report = TimeReport {
             system,
             time: system,
-            is_agreed: false,
+            standing: Standing::Guess,
         };
         cx.clock.sample(from, report, now, now);
         cx.review_clock(now);

@@ -89,6 +89,11 @@ pub fn decode_write(bytes: Bytes) -> Result<Vec<WriteOp>, WireError> {
     Ok(ops)
 }
 
+/// Whether an encoded write gives a value a lifetime.
+pub(crate) fn sets_expiry(write: &Bytes) -> bool {
+    decode_write(write.clone()).is_ok_and(|ops| ops.iter().any(|it| it.action.sets_expiry()))
+}
+
 fn decode_op(reader: &mut Reader) -> Result<WriteOp, WireError> {
     let fields = reader.array("an op", FIELDS + 1)?;
     if fields < FIELDS {

@@ -7,16 +7,23 @@ use crdt::codec::cbor::Writer;
 use super::{WireError, fields, open};
 
 const REQUEST: u64 = 7;
-const GUESS: u64 = 8;
-const AGREED: u64 = 9;
+const RESPONSE: u64 = 8;
+
+/// How far a member's time binds the others.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Standing {
+    Guess = 0,
+    /// It rests on one clock, and no lifetime counts from it yet.
+    Provisional = 1,
+    Fixed = 2,
+}
 
 /// A member's clocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TimeReport {
     pub(crate) system: WallTime,
     pub(crate) time: WallTime,
-    /// Whether `time` is the fleet's, and not a guess.
-    pub(crate) is_agreed: bool,
+    pub(crate) standing: Standing,
 }
 
 /// A message with the id of its request.
@@ -32,8 +39,10 @@ impl TimeMessage {
         match *self {
             Self::Request(id) => out.array(2).uint(REQUEST).uint(id),
             Self::Response(id, report) => {
-                let kind = if report.is_agreed { AGREED } else { GUESS };
-                out.array(4).uint(kind).uint(id);
+                out.array(5)
+                    .uint(RESPONSE)
+                    .uint(id)
+                    .uint(report.standing as u64);
                 out.uint(report.system.0).uint(report.time.0)
             }
         };
@@ -42,18 +51,22 @@ impl TimeMessage {
 
     /// `None` for any other body.
     pub(crate) fn decode(body: Bytes) -> Result<Option<Self>, WireError> {
-        let (mut reader, count, kind @ REQUEST..=AGREED) = open(body)? else {
+        let (mut reader, count, kind @ REQUEST..=RESPONSE) = open(body)? else {
             return Ok(None);
         };
-        fields(count, if kind == REQUEST { 2 } else { 4 })?;
+        fields(count, if kind == REQUEST { 2 } else { 5 })?;
         let id = reader.uint("an id")?;
         let message = if kind == REQUEST {
             Self::Request(id)
         } else {
             let report = TimeReport {
+                standing: match reader.uint("a standing")? {
+                    1 => Standing::Provisional,
+                    2 => Standing::Fixed,
+                    _ => Standing::Guess,
+                },
                 system: WallTime(reader.uint("a clock")?),
                 time: WallTime(reader.uint("a time")?),
-                is_agreed: kind == AGREED,
             };
             Self::Response(id, report)
         };

@@ -4,6 +4,8 @@
 //! 2. The system clocks move it only if a majority of them is ahead, or behind.
 //! 3. A member that has just started, or may have been suspended, takes the time from those that have it. If none has, the median
 //!    of their guesses becomes the time.
+//! 4. The time of one or two members is provisional until a lifetime counts from it, or two clocks confirm it. It follows their
+//!    clocks in both directions, and they give it up when a third member arrives.
 //!
 //! Every clock is kept as an offset from this node's monotonic clock, in microseconds. `tests.rs` is the model.
 
@@ -21,7 +23,7 @@ use kvdb_proto::limits::CLOCK_TOLERANCE_MS;
 
 use crate::Moment;
 use crate::limits::{SETTLE_WINDOW, SUSPEND_THRESHOLD};
-use crate::wire::TimeReport;
+use crate::wire::{Standing, TimeReport};
 
 /// The number of members that the others ask for the time.
 pub(crate) const SOURCES: usize = 5;
@@ -38,8 +40,6 @@ const FAR: i128 = CLOCK_TOLERANCE_MS as i128 * MS;
 const FAR_IN_PAIR: i128 = 60_000 * MS;
 /// How long a member without the time waits for more responses.
 const DOUBT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long after getting its third member a fleet still steps to the majority of its clocks.
-const FOUNDING: Duration = Duration::from_secs(10);
 /// A slower response counts only if the next is slow too, since it may have waited for a link to heal.
 const SLOW_RESPONSE: Duration = Duration::from_millis(250);
 
@@ -146,7 +146,12 @@ pub(crate) struct FleetClock {
     reviewed: Moment,
     /// Since when a majority seems far ahead.
     ahead_since: Option<Moment>,
-    founding_until: Moment,
+    /// How far the time is ahead of the majority of the clocks.
+    drift: i128,
+    /// The time is not provisional.
+    is_fixed: bool,
+    /// Since when the fleet is too large for a provisional time.
+    grown: Option<Moment>,
     is_single: bool,
     is_disputed: bool,
 }
@@ -216,7 +221,11 @@ impl FleetClock {
         Some(TimeReport {
             system: wall(self.system?.0, now),
             time: wall(self.guess()?, now),
-            is_agreed: self.is_agreed(),
+            standing: match (self.is_agreed(), self.is_fixed) {
+                (false, _) => Standing::Guess,
+                (true, false) => Standing::Provisional,
+                (true, true) => Standing::Fixed,
+            },
         })
     }
 
@@ -238,16 +247,21 @@ impl FleetClock {
 
     /// Applies the rules to the current samples.
     pub(crate) fn review(&mut self, census: Census, now: Moment) {
+        self.samples
+            .retain(|_, it| now < it.received + census.sample_age);
+        self.is_single = census.members == 1;
+        self.is_fixed |= self.has_sample(Standing::Fixed);
+        if !self.is_fixed && census.members > 2 && !self.give_up_provisional(now) {
+            self.is_disputed = !census.is_alone;
+            return;
+        }
         let Some(((system, _), guess)) = self.system.zip(self.guess()) else {
             return;
         };
-        self.samples
-            .retain(|_, it| now < it.received + census.sample_age);
-        if census.members < 3 {
-            self.founding_until = now + FOUNDING;
-        }
-        self.is_single = census.members == 1;
-        let agreed = self.samples.values().filter(|it| it.report.is_agreed);
+        let agreed = self
+            .samples
+            .values()
+            .filter(|it| it.report.standing != Standing::Guess);
         let mut times: Vec<_> = agreed.map(|it| it.bounds(it.report.time, now)).collect();
         times.extend(self.is_agreed().then_some(Bounds::exactly(guess)));
         let time = match (self.state, Bounds::ranked(&times, times.len() / 2)) {
@@ -270,19 +284,44 @@ impl FleetClock {
         };
         self.state = time.map_or(self.state, State::Agreed);
         self.reviewed = now;
+        self.is_fixed |= self.is_agreed() && census.members > 2;
         // A member that stays alone has no better clock than its own.
         self.is_disputed = match self.state {
-            State::Agreed(_) => false,
+            // A lifetime must not begin just before a step.
+            State::Agreed(_) => self.ahead_since.is_some() && !self.is_single,
             _ if !census.is_alone || !self.samples.is_empty() => true,
             State::Doubted { gained, .. } => gained > FAR || now < self.doubted + DOUBT_TIMEOUT,
             State::Unknown => now < SETTLE_WINDOW,
         };
     }
 
+    fn has_sample(&self, standing: Standing) -> bool {
+        self.samples
+            .values()
+            .any(|it| it.report.standing == standing)
+    }
+
+    /// Rule 4. Returns whether no member has the provisional time any more. An older sample may predate a lifetime.
+    fn give_up_provisional(&mut self, now: Moment) -> bool {
+        let grown = *self.grown.get_or_insert(now);
+        if self.last().is_some()
+            && self.has_sample(Standing::Guess)
+            && self.samples.values().all(|it| it.asked >= grown)
+        {
+            (self.state, self.first_sample) = (State::Unknown, Some(now));
+        }
+        self.last().is_none() && !self.has_sample(Standing::Provisional)
+    }
+
+    /// Ends the provisional phase if the time `is_used` for a lifetime.
+    pub(crate) fn fix_if(&mut self, is_used: impl FnOnce() -> bool) {
+        self.is_fixed = self.is_fixed || (self.is_agreed() && is_used());
+    }
+
     /// Rules 1 and 2.
     fn steer(&mut self, time: i128, median: Bounds, members: usize, now: Moment) -> i128 {
         let Some(majority) = self.majority(members, Moment::ZERO, now) else {
-            self.ahead_since = None;
+            (self.ahead_since, self.drift) = (None, 0);
             return time.max(median.low).min(median.high);
         };
         // The others may not have taken a step yet that this member has.
@@ -294,7 +333,9 @@ impl FleetClock {
             time.max(median.low).min(median.high)
         };
         let target = time.max(majority.low).min(majority.high);
-        if now < self.founding_until {
+        self.drift = time - target;
+        if !self.is_fixed {
+            self.is_fixed = majority.high - majority.low <= CLOSE && self.drift.abs() <= CLOSE;
             return target;
         }
         // A step cannot be undone, so it needs fresh samples: older ones may show two clocks that were wrong in turn.
@@ -412,6 +453,9 @@ impl FleetClock {
         let seconds = (ahead.abs() + 500 * MS) / (1_000 * MS);
         let side = if ahead > 0 { "ahead of" } else { "behind" };
         (ahead.abs() > SKEWED).then(|| {
+            if self.drift.abs() > SKEWED {
+                return format!("most members' clocks differ from the fleet's time, and this one is {seconds} s {side} it; the time follows them by 3.6 s an hour, or at once if all members are stopped and started, which shifts running lifetimes");
+            }
             format!("this node's clock is {seconds} s {side} the fleet's, whose time it uses instead; synchronize it")
         })
     }

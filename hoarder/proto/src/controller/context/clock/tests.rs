@@ -216,7 +216,37 @@ fn third_member_outvotes_a_founder_with_a_wrong_clock() {
             model.assert_ends_at(2, error);
             model.add(0);
         }
-        model.assert_ends_at(20, 0);
+        // Among three, no member uses the wrong time even briefly.
+        let errors = model.run(3).0;
+        assert!(
+            errors.iter().all(|it| it.abs() <= 3 * ROUND_TRIP_MS),
+            "{errors:?}"
+        );
+        model.assert_ends_at(1, 0);
+    }
+}
+
+#[test]
+fn growth_never_steps_back_a_time_that_a_lifetime_counts_from() {
+    for error in [-4_000, 1_000, 50_000, YEAR_MS] {
+        for (members, granter) in [(1, 0), (2, 0), (2, 1)] {
+            let mut model = Model::new(&[error]);
+            for size in 1..3 {
+                model.assert_ends_at(2, error);
+                model.members[granter.min(size - 1)]
+                    .clock
+                    .fix_if(|| size == members);
+                model.add(0);
+            }
+            let (errors, last) = model.run(10);
+            let is_kept = errors
+                .iter()
+                .all(|it| (it - error).abs() <= 10 + 3 * ROUND_TRIP_MS);
+            assert!(
+                is_kept && !last.contains(&None),
+                "{error} {members} {granter}: {errors:?}"
+            );
+        }
     }
 }
 
