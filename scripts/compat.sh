@@ -3,7 +3,7 @@
 #
 #   compat.sh api       the library crates' public API has only grown, and equals the list in tests/compat/api.txt
 #   compat.sh list      updates that list
-#   compat.sh upgrade   a running fleet of the release is upgraded under writes and loses no confirmed write
+#   compat.sh upgrade   a running fleet of the release, from 0.3.0 on, is upgraded under writes and loses no confirmed write
 #
 # KVDB_OLD_BINARY names the only `kvdb` to upgrade from; without it the binaries are built from git.
 # A release is built in the usual target directory with this checkout's dev profile, so that it shares RocksDB and most other
@@ -111,6 +111,7 @@ upgrade() {
     binaries=("$(realpath "$KVDB_OLD_BINARY")")
   else
     for release in "${RELEASES[@]}"; do
+      case $release in d7badaa | 98b8e6a) continue ;; esac
       build_release "$release"
       binaries+=("$CACHE/$release/kvdb")
     done

@@ -5,7 +5,6 @@ mod compat;
 pub mod config;
 pub mod embedded;
 pub mod http;
-mod legacy;
 pub mod limits;
 pub mod logging;
 pub mod problem;

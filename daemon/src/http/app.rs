@@ -12,7 +12,7 @@ use tracing::Instrument as _;
 
 use super::dispatch::dispatch;
 use super::response::{SERVED_BY, text_header};
-use super::{cors, guard, member};
+use super::{cors, guard};
 use crate::config::{DatabaseDefaults, HttpConfig, Origin};
 use crate::problem::Problem;
 use crate::service::{Caller, Membership, Service, databases};
@@ -42,12 +42,8 @@ impl App {
         fleet: Membership<'_>,
         defaults: DatabaseDefaults,
     ) -> Self {
-        let streams = node.streams();
         let service = Arc::new(Service::new(node, &http.tokens, fleet, defaults));
         let member_id = service.member_id().map(|id| text_header(id.to_string()));
-        if let Some((streams, id)) = streams.zip(member_id.clone()) {
-            member::listen(streams, Arc::clone(&service), id);
-        }
         Self {
             service,
             address: http.listen.ip(),

@@ -36,8 +36,6 @@ pub(super) struct Endpoint {
     /// Checked before the request is parsed. The service then authorizes the operation itself.
     pub(super) scope: Option<Scope>,
     pub(super) params: Vec<Param>,
-    /// Whether other members may forward requests to this route.
-    pub(super) forwarded: bool,
     /// Whether the handler evaluates preconditions.
     pub(super) conditional: bool,
     pub(super) audience: Audience,
@@ -108,7 +106,7 @@ impl Exchange {
         params: Option<&Params>,
     ) -> Result<&Caller, Problem> {
         let mut caller = self.caller()?;
-        if caller.is_member() || !endpoint.needs_token() {
+        if !endpoint.needs_token() {
             return Ok(caller);
         }
         if caller.is_provisional() && !(caller.is_anonymous() && endpoint.works_before_sync(caller))
@@ -174,10 +172,6 @@ impl FromRequest<Arc<Endpoint>> for Call {
         let params = Params::new(&endpoint.params, query, &head.headers);
         let admitted = exchange.admit(endpoint, &head, params.as_ref().ok());
         let caller = admitted.await?.clone();
-        if caller.is_member() && !endpoint.forwarded {
-            let detail = "only reads and drain requests can be forwarded";
-            return Err(Problem::new(Code::Forbidden, detail));
-        }
         if !endpoint.conditional {
             conditions::reject(&head.method, &head.headers)?;
         }

@@ -13,7 +13,6 @@ mod dispatch;
 mod guard;
 mod hangup;
 mod http2;
-mod member;
 mod params;
 mod response;
 mod revocation;

@@ -9,7 +9,6 @@ use axum::response::{IntoResponse, Response};
 use futures::stream::{self, BoxStream, StreamExt as _};
 use serde::Serialize;
 
-use crate::legacy::HOLDERS;
 use crate::limits::STREAM_CHUNK_BYTES;
 use crate::problem::{Code, Problem};
 use crate::service::ReadProblem;
@@ -93,8 +92,7 @@ impl IntoResponse for Problem {
 impl IntoResponse for ReadProblem {
     fn into_response(self) -> Response {
         let served_by = self.served_by.map(|holder| [(SERVED_BY, holder)]);
-        let holders = self.holders.map(|holders| [(HOLDERS, holders.join(","))]);
-        (served_by, holders, *self.problem).into_response()
+        (served_by, *self.problem).into_response()
     }
 }
 

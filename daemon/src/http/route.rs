@@ -71,12 +71,6 @@ impl Route {
         self.endpoint.audience = Audience::BeforeFounding;
         self
     }
-
-    /// Accepts requests that other members forward.
-    pub(super) fn forwarded(mut self) -> Self {
-        self.endpoint.forwarded = true;
-        self
-    }
 }
 
 #[derive(OpenApi)]

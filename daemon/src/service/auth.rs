@@ -5,9 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hoarder::Fleet;
-use kvdb::{DatabaseName, PeerId, RequestId};
+use kvdb::{DatabaseName, RequestId};
 use sha2::{Digest as _, Sha256};
-use tokio::sync::OwnedSemaphorePermit;
 use tracing::field::display;
 
 use super::backend::{Member, Service};
@@ -40,10 +39,6 @@ enum Identity {
     Client(Arc<Credential>),
     MissingToken,
     UnknownToken,
-    /// Another member, which has authorized its own client. Its requests are not forwarded again.
-    Member {
-        _slot: Arc<OwnedSemaphorePermit>,
-    },
 }
 
 /// Whether a secret has the form of a stored token's.
@@ -176,34 +171,6 @@ impl Caller {
         }
     }
 
-    /// Admits one request from a peer, unless it is not a member or all slots are taken.
-    pub(crate) async fn member(service: Arc<Service>, peer: PeerId) -> Option<Self> {
-        let member = service.member()?;
-        let Ok(slot) = Arc::clone(&member.slots).try_acquire_owned() else {
-            member.legacy.stats().overloaded += 1;
-            return None;
-        };
-        let known = member
-            .fleet
-            .look(move |fleet, _| fleet.membership().is_member(&peer));
-        if known.await != Ok(true) {
-            member.legacy.stats().non_member += 1;
-            tracing::warn!(%peer, "rejected a forwarded request from a non-member");
-            return None;
-        }
-        member.legacy.stats().accepted += 1;
-        let identity = Identity::Member { _slot: slot.into() };
-        Some(Self {
-            service,
-            identity,
-            lookup: None,
-        })
-    }
-
-    pub(crate) fn is_member(&self) -> bool {
-        matches!(self.identity, Identity::Member { .. })
-    }
-
     /// Authorizes an operation on the whole node or fleet. Refuses every limited token.
     pub(crate) fn authorize(&self, scope: Scope) -> Result<&Service, Problem> {
         self.check_scope(scope)?;
@@ -274,9 +241,7 @@ impl Caller {
 
     /// Lets a front end refuse a request before parsing it. Gives no access to the service.
     pub(crate) fn check_scope(&self, scope: Scope) -> Result<(), Problem> {
-        if (self.is_member() && scope == Scope::Read)
-            || self.credential()?.grant.scopes.contains(&scope)
-        {
+        if self.credential()?.grant.scopes.contains(&scope) {
             return Ok(());
         }
         Err(Problem::new(
@@ -294,7 +259,6 @@ impl Caller {
                     .map(|()| &**token)
                     .map_err(|it| self.refusal(it));
             }
-            Identity::Member { .. } => (Code::Forbidden, "this request cannot be forwarded"),
             Identity::MissingToken => (
                 Code::Unauthorized,
                 "missing token; send an Authorization: Bearer header, or set KVDB_TOKEN for the CLI",
@@ -308,9 +272,6 @@ impl Caller {
     }
 
     pub(crate) fn check_valid(&self) -> Result<(), Problem> {
-        if self.is_member() {
-            return Ok(());
-        }
         self.credential().map(drop)
     }
 
@@ -326,7 +287,6 @@ impl Caller {
     pub(crate) fn name(&self) -> Option<&str> {
         match &self.identity {
             Identity::Client(token) => Some(&token.name),
-            Identity::Member { .. } => Some("(member)"),
             Identity::MissingToken | Identity::UnknownToken => None,
         }
     }

@@ -9,7 +9,7 @@ use hoarder::{Fleet, FleetError, Serving};
 use kvdb::{Database, DatabaseId, DatabaseName, Node, PeerId};
 use kvdb_client::ReadOptions;
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::budget::Budget;
@@ -20,8 +20,6 @@ use super::quota::Quotas;
 use super::strings;
 use super::token_store::TokenStore;
 use crate::config::{DatabaseDefaults, FleetConfig, Token};
-use crate::legacy;
-use crate::limits::MAX_MEMBER_REQUESTS;
 use crate::problem::{Code, Problem};
 
 /// A node's fleet and its configuration; `None` for a standalone node.
@@ -57,9 +55,6 @@ pub(super) struct Member {
     pub(super) default_holders: u8,
     pub(super) defaults: DatabaseDefaults,
     pub(super) deadline: Duration,
-    pub(super) legacy: legacy::Client,
-    /// Limits concurrent requests from members that use the legacy protocol.
-    pub(super) slots: Arc<Semaphore>,
 }
 
 impl Service {
@@ -72,16 +67,12 @@ impl Service {
         let handle = fleet.as_ref().map(|(fleet, _)| fleet.clone());
         let tokens = TokenStore::open(node.clone(), handle, tokens);
         let demand = fleet.as_ref().map(|(fleet, _)| fleet.stream_demand());
-        let member = fleet
-            .zip(node.streams())
-            .map(|((fleet, config), streams)| Member {
-                fleet,
-                default_holders: config.holders,
-                defaults,
-                deadline: config.deadline,
-                legacy: legacy::Client::new(streams),
-                slots: Arc::new(Semaphore::new(MAX_MEMBER_REQUESTS)),
-            });
+        let member = fleet.map(|(fleet, config)| Member {
+            fleet,
+            default_holders: config.holders,
+            defaults,
+            deadline: config.deadline,
+        });
         Self {
             metrics: Metrics::new(),
             budget: Budget::new(file_limit()),

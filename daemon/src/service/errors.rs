@@ -47,21 +47,16 @@ pub(crate) struct ReadProblem {
     pub(crate) problem: Box<Problem>,
     /// The holder that reported the problem.
     pub(crate) served_by: Option<String>,
-    /// For a member that asked the wrong node: the holders to try instead.
-    pub(crate) holders: Option<Vec<String>>,
 }
 
 impl ReadProblem {
     pub(super) fn new(name: &DatabaseName, failure: ReadFailure) -> Self {
-        let holders = match &failure.kind {
-            FailureKind::NoDatabase => return no_database(name).into(),
-            FailureKind::NotHolder(holders) => Some(strings(holders)),
-            _ => None,
-        };
+        if failure.kind == FailureKind::NoDatabase {
+            return no_database(name).into();
+        }
         Self {
             served_by: failure.served_by.as_ref().map(ToString::to_string),
             problem: Box::new(failure.into()),
-            holders,
         }
     }
 }
@@ -71,7 +66,6 @@ impl<E: Into<Problem>> From<E> for ReadProblem {
         Self {
             problem: Box::new(error.into()),
             served_by: None,
-            holders: None,
         }
     }
 }

@@ -15,11 +15,9 @@ use kvdb_client::api::{self, RecoveryState};
 use super::auth::Caller;
 use super::databases::{Page, view};
 use super::grant::Target;
-use super::read::legacy_members;
 use super::strings;
 use super::write::durability_name;
 use crate::config::Scope;
-use crate::legacy;
 use crate::problem::{Code, Problem};
 
 /// Most waiting databases listed in the status.
@@ -141,35 +139,10 @@ pub(crate) async fn drain(
     peer: Option<PeerId>,
     draining: bool,
 ) -> Result<api::DrainState, Problem> {
-    // This is the only change that a member may request on behalf of its client.
-    let forwarded = caller.is_member();
-    let service = caller.after_startup().await.authorize(if forwarded {
-        Scope::Read
-    } else {
-        Scope::Admin
-    })?;
-    let member = service.require_member()?;
+    let service = caller.after_startup().await.authorize(Scope::Admin)?;
     let peer = peer.unwrap_or(service.id);
-    if forwarded && peer != service.id {
-        return Err(Problem::bad_request(
-            "a drain request cannot be forwarded twice",
-        ));
-    }
+    service.fleet()?.drain_member(peer, draining).await?;
     let peer_id = peer.to_string();
-    let result = member.fleet.drain_member(peer, draining).await;
-    if let Some(members) = legacy_members(&result) {
-        let request = api::DrainRequest {
-            draining: Some(draining),
-            peer_id: Some(peer_id),
-        };
-        let call = legacy::Call {
-            target: "/v1/fleet/drain".to_owned(),
-            body: serde_json::to_vec(&request).ok(),
-            wait: Duration::ZERO,
-        };
-        return member.legacy.send(members, &call).await?.value;
-    }
-    result?;
     Ok(api::DrainState { draining, peer_id })
 }
 

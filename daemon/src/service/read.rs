@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt as _};
-use hoarder::read::{self, FailureKind, ReadFailure, ReadStream, Reader, ReplicaStats};
+use hoarder::read::{self, ReadFailure, ReadStream, Reader, ReplicaStats};
 use kvdb::{After, DatabaseName, Dot, Entry, Expiry, Key, ListItem, ListOptions, Patterns, PeerId};
 use kvdb_client::api::{self, ListLine};
-use kvdb_client::{End, ReadOptions, encode};
-use serde::de::DeserializeOwned;
+use kvdb_client::{End, ReadOptions};
 
 use super::auth::Caller;
 use super::backend::Service;
@@ -17,7 +16,6 @@ use super::grant::Target;
 use super::strings;
 use crate::config::Scope;
 use crate::encoding::Encoding;
-use crate::legacy;
 use crate::limits::{DEFAULT_WAIT_MS, MAX_VALUE_BYTES};
 use crate::problem::Problem;
 
@@ -124,12 +122,6 @@ impl Read<'_> {
         let mut memory = self.caller.charge(Resource::Bytes);
         memory.set(count * MAX_VALUE_BYTES).await?;
         let found = reader.siblings(key).await;
-        if let Some(holders) = legacy_members(&found) {
-            let route = format!("/siblings?key={}", encode(key.as_str()));
-            let wait = self.options.at.map_or(Duration::ZERO, |_| self.dot_wait());
-            let found = self.ask_legacy(service, holders, &route, wait).await?;
-            return Ok(found.map(|all: api::Siblings| stream::iter(all.siblings).boxed()));
-        }
         let found = self.served(service, found)?;
         memory.try_set(found.value.iter().map(|it| it.entry.value.len()).sum())?;
         let encode = move |one| {
@@ -142,9 +134,6 @@ impl Read<'_> {
     pub(crate) async fn stats(&self) -> ReadResult<api::DatabaseStats> {
         let (service, reader) = self.open().await?;
         let found = reader.stats().await;
-        if let Some(holders) = legacy_members(&found) {
-            return self.ask_legacy(service, holders, "?", Duration::ZERO).await;
-        }
         let found = self.served(service, found)?;
         Ok(found.map(|replica| describe_stats(&self.database, &replica)))
     }
@@ -159,11 +148,6 @@ impl Read<'_> {
         let (service, reader) = self.open_for(Target::NoKeys).await?;
         let _slot = self.caller.slot(Resource::Waits).await?;
         let found = reader.wait(dot, copies, timeout).await;
-        if let Some(holders) = legacy_members(&found) {
-            let copies = copies.map_or(String::new(), |count| format!("&holders={count}"));
-            let route = format!("/wait?dot={dot}&timeout_ms={}{copies}", timeout.as_millis());
-            return self.ask_legacy(service, holders, &route, timeout).await;
-        }
         Ok(self.served(service, found)?.map(|holders| api::Waited {
             covered: true,
             dot: Some(dot.to_string()),
@@ -216,9 +200,6 @@ impl Read<'_> {
             wait = Some(self.caller.slot(Resource::Waits).await?);
             reader = reader.at(dot, self.dot_wait());
         }
-        if self.caller.is_member() {
-            reader = reader.without_forwarding();
-        }
         Ok((
             service,
             Admitted {
@@ -260,37 +241,6 @@ impl Read<'_> {
                 Err(ReadProblem::new(&self.database, failure))
             }
         }
-    }
-
-    async fn ask_legacy<T: DeserializeOwned>(
-        &self,
-        service: &Service,
-        holders: &[PeerId],
-        route: &str,
-        wait: Duration,
-    ) -> ReadResult<T> {
-        let query = self.options.query();
-        let call = legacy::Call {
-            target: format!("/v1/databases/{}{route}{query}", self.database),
-            body: None,
-            wait,
-        };
-        let client = &service.require_member()?.legacy;
-        let response = client.send(holders, &call).await?;
-        let Served { value, by, stale } = self.served(service, Ok(response))?;
-        let value = value.map_err(|problem| ReadProblem {
-            served_by: by.map(|holder| holder.to_string()),
-            ..problem.into()
-        })?;
-        Ok(Served { value, by, stale })
-    }
-}
-
-/// The members to ask over the legacy protocol, if only they can serve the request.
-pub(super) fn legacy_members<T>(result: &Result<T, ReadFailure>) -> Option<&[PeerId]> {
-    match &result.as_ref().err()?.kind {
-        FailureKind::Legacy(members) => Some(members),
-        _ => None,
     }
 }
 
@@ -403,7 +353,7 @@ mod tests {
     async fn failed_listing_ends_with_an_error_line_and_no_end() {
         let prefix = ListItem::CommonPrefix(kvdb::Prefix::parse("/a").unwrap());
         let failure = ReadFailure {
-            kind: FailureKind::ReadFailed,
+            kind: read::FailureKind::ReadFailed,
             message: "bad sector".into(),
             served_by: None,
         };

@@ -338,17 +338,16 @@ fn fleet_requests(member: &Member, metrics: &Metrics, out: &mut Scrape) {
         ("unknown", counts.unknown.get()),
         ("refused", counts.refused.get()),
     ];
-    let typed = member.fleet.forwarding_stats();
-    let legacy = *member.legacy.stats();
+    let forwarding = member.fleet.forwarding_stats();
     let sent = [
-        ("answered", typed.answered + legacy.answered),
-        ("stale_view", typed.stale_view + legacy.stale_view),
-        ("missed", typed.missed + legacy.missed),
+        ("answered", forwarding.answered),
+        ("stale_view", forwarding.stale_view),
+        ("missed", forwarding.missed),
     ];
     let received = [
-        ("member", typed.accepted + legacy.accepted),
-        ("no_place", typed.overloaded + legacy.overloaded),
-        ("stranger", typed.non_member + legacy.non_member),
+        ("member", forwarding.accepted),
+        ("no_place", forwarding.overloaded),
+        ("stranger", forwarding.non_member),
     ];
     out.metric("fleet_writes_total", "Fleet writes, by outcome")
         .by("outcome", writes);

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 use super::budget::{Charge, Resource};
 use super::grant::Target;
-use super::read::{Read, Values, legacy_members};
+use super::read::{Read, Values};
 use crate::config::Scope;
 use crate::problem::{Code, Problem};
 
@@ -116,7 +116,10 @@ impl Read<'_> {
         let (service, reader) = self.open_for(Target::NoKeys).await?;
         let _slot = self.forwarding_slot(service).await?;
         let listing = Box::pin(list_keys(&reader, sorted.into(), values == Values::Omitted)).await;
-        if legacy_members(&listing).is_some() {
+        if listing
+            .as_ref()
+            .is_err_and(|it| matches!(it.kind, hoarder::read::FailureKind::Legacy(_)))
+        {
             return Ok(None);
         }
         let items = self

@@ -83,7 +83,7 @@ async fn allowed_peer_outside_the_fleet_gets_no_fleet_response() {
         .collect();
     let stranger = open(addresses).await.unwrap();
     let peer: PeerId = fleet.ids[0].parse().unwrap();
-    for protocol in ["/kvdb/fleet-http/1", "/kvdb/fleet/1"] {
+    for protocol in ["/kvdb/fleet-read/1", "/kvdb/fleet/1"] {
         let mut streams = stranger.streams().unwrap();
         let mut stream = eventually("a stream", async || streams.open(peer, protocol).await).await;
         // The member may already have closed the stream.

@@ -30,16 +30,13 @@ pub(super) fn all() -> Vec<Route> {
         route("databases", Read, routes!(list_databases))
             .filtered()
             .with(PAGE),
-        route("database", Read, routes!(database_stats))
-            .with(CONSISTENCY)
-            .forwarded(),
+        route("database", Read, routes!(database_stats)).with(CONSISTENCY),
         route("create_database", Admin, routes!(create_database)),
         route("change_database", Admin, routes!(change_database)),
         route("drop_database", Admin, routes!(drop_database)),
         route("wait", Read, routes!(wait))
             .with(CONSISTENCY)
-            .with(&[DOT, HOLDERS, PEER, TIMEOUT])
-            .forwarded(),
+            .with(&[DOT, HOLDERS, PEER, TIMEOUT]),
     ]
 }
 

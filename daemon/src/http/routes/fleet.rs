@@ -18,9 +18,7 @@ pub(super) fn all() -> Vec<Route> {
         route("members", Read, routes!(members)),
         route("add_member", Admin, routes!(add_member)),
         route("forget", Admin, routes!(forget_member)).before_founding(),
-        route("drain", Admin, routes!(drain))
-            .before_founding()
-            .forwarded(),
+        route("drain", Admin, routes!(drain)).before_founding(),
         route("placement", Read, routes!(placements)).with(PAGE),
         route("placement", Read, routes!(placement)),
         route("claims", Read, routes!(claims)).with(PAGE),

@@ -57,10 +57,7 @@ struct Binary(Vec<u8>);
 
 pub(super) fn all() -> Vec<Route> {
     vec![
-        route("get", Read, routes!(get))
-            .with(READ)
-            .conditional()
-            .forwarded(),
+        route("get", Read, routes!(get)).with(READ).conditional(),
         route("put", Write, routes!(put))
             .with(WRITE)
             .conditional()
@@ -83,8 +80,7 @@ pub(super) fn all() -> Vec<Route> {
             .with(&[BLOCKS]),
         route("siblings", Read, routes!(siblings))
             .with(READ)
-            .with(&[KEY])
-            .forwarded(),
+            .with(&[KEY]),
     ]
 }
 

@@ -47,7 +47,7 @@ pub(super) fn all() -> Vec<Route> {
         route("watch", Read, routes!(watch)).with(&[KEY, FROM, LAST_EVENT]),
     ];
     let shared = [READ, &[PREFIX, VALUES, KEYS_ONLY]].concat();
-    routes.map(|route| route.with(&shared).forwarded()).into()
+    routes.map(|route| route.with(&shared)).into()
 }
 
 /// Streams keys in order from one snapshot, as NDJSON. Generated clients should use `list_page`.
