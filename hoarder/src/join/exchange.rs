@@ -27,9 +27,9 @@ pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 pub(super) fn accept(node: &Node) -> Result<BoxStream<'static, (PeerId, Stream)>, FleetError> {
     let incoming = node
         .streams()
-        .and_then(|mut streams| streams.accept(PROTOCOL));
+        .and_then(|streams| streams.accept_queued(PROTOCOL));
     let cause = "a fleet is already running on this node".to_owned();
-    Ok(incoming.ok_or(FleetError::Start { cause })?.boxed())
+    incoming.ok_or(FleetError::Start { cause })
 }
 
 /// Sends a request to a connected peer.

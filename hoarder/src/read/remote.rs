@@ -22,8 +22,7 @@ use crate::driver::{self, put, receive};
 use crate::fleet::WeakFleet;
 use crate::limits::{FORWARD_PATIENCE, LISTING_GRACE, MAX_FORWARDED_READS, WATCH_GRACE};
 
-/// Attempts to send a request whose stream is reset. Members of earlier releases lose most of a burst
-/// of streams, so the later attempts are made one at a time.
+/// Attempts to send a request whose stream is reset.
 const MAX_SENDS: usize = 4;
 
 impl Fleet {
@@ -211,12 +210,8 @@ impl Fleet {
             _ => (PROTOCOL, None),
         };
         let mut streams = self.reads.streams.clone()?;
-        for attempt in 0..MAX_SENDS {
-            let opened = match attempt {
-                0 => streams.open_concurrently(holder, protocol).await,
-                _ => streams.open_passive(holder, protocol).await.ok(),
-            };
-            let Some(stream) = opened else {
+        for _ in 0..MAX_SENDS {
+            let Ok(stream) = streams.open_passive(holder, protocol).await else {
                 if keys.is_some() && lacks_protocol(&mut streams, holder, protocol).await {
                     return Some(Err(ReadFailure::legacy(holder)));
                 }

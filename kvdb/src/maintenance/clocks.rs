@@ -10,12 +10,11 @@ use futures::{AsyncReadExt as _, AsyncWriteExt as _, StreamExt as _};
 use kvdb_proto::clock::PROTOCOL;
 use kvdb_proto::limits::CLOCK_TOLERANCE_MS;
 use libp2p::PeerId;
-use libp2p_stream::OpenStreamError;
 use tokio::time::timeout;
 
 use crate::clock::{self, Clock, system_time};
 use crate::engine::shared::Shared;
-use crate::transport::NetHandle;
+use crate::transport::{NetHandle, OpenError};
 
 /// How long a peer may take to respond, and this node to merge its blocks.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -52,7 +51,7 @@ impl std::fmt::Debug for Clocks {
 pub(super) async fn ask(net: &NetHandle, peer: PeerId) -> Result<Option<WallTime>, ()> {
     let exchange = async {
         let mut stream = match net.streams().negotiate(peer, PROTOCOL).await {
-            Err(OpenStreamError::UnsupportedProtocol(_)) => return Ok(None),
+            Err(OpenError::Unsupported(_)) => return Ok(None),
             stream => stream.map_err(drop)?,
         };
         let mut time = [0; 8];
@@ -98,7 +97,7 @@ impl Clocks {
     /// Serves and compares clocks until it is aborted.
     pub(crate) async fn run(self: Arc<Self>, net: Option<NetHandle>) {
         let Some((incoming, net)) =
-            net.and_then(|net| Some((net.streams().accept(PROTOCOL)?, net)))
+            net.and_then(|net| Some((net.streams().accept_queued(PROTOCOL)?, net)))
         else {
             return;
         };

@@ -7,7 +7,7 @@ use libp2p::{PeerId, Stream, StreamProtocol};
 use tokio::sync::{mpsc, oneshot};
 
 use super::handle::Command;
-use super::links::Links;
+use super::links::{Links, OpenError};
 
 /// The timeout of each attempt to open a stream.
 const OPEN_TIMEOUTS_SECONDS: [u64; 3] = [3, 9, 27];
@@ -37,6 +37,9 @@ impl Streams {
 
     /// Accepts inbound streams for a protocol; `None` if it is already registered. Streams not consumed in time are refused.
     pub fn accept(&mut self, protocol: &'static str) -> Option<libp2p_stream::IncomingStreams> {
+        if self.2.protocols().contains(&protocol) {
+            return None;
+        }
         self.0.accept(StreamProtocol::new(protocol)).ok()
     }
 
@@ -53,7 +56,7 @@ impl Streams {
 
     /// Opens a stream without waiting for the negotiation of earlier ones. `None` if the peer is not connected or refuses it.
     pub async fn open_concurrently(&self, peer: PeerId, protocol: &'static str) -> Option<Stream> {
-        self.2.to(peer).pop()?.open(protocol).await
+        self.negotiate(peer, protocol).await.ok()
     }
 
     /// Opens a stream to a peer, connecting to it first if an address is known.
@@ -79,25 +82,26 @@ impl Streams {
         peer: PeerId,
         protocol: &'static str,
     ) -> Result<Stream, String> {
-        self.negotiate(peer, protocol)
-            .await
-            .map_err(|error| error.to_string())
-    }
-
-    /// As [`Self::open_passive`], with a typed error.
-    pub(crate) async fn negotiate(
-        &mut self,
-        peer: PeerId,
-        protocol: &'static str,
-    ) -> Result<Stream, libp2p_stream::OpenStreamError> {
-        // libp2p-stream never answers a request that it receives while it sets up a connection to the peer.
+        // Only libp2p-stream waits for a dial. It never responds to a request that it receives while it sets up the connection.
         for seconds in OPEN_TIMEOUTS_SECONDS {
+            if let Some(link) = self.2.to(peer).pop() {
+                return link.open(protocol).await.map_err(|error| error.to_string());
+            }
             let open = self.0.open_stream(peer, StreamProtocol::new(protocol));
             if let Ok(result) = tokio::time::timeout(Duration::from_secs(seconds), open).await {
-                return result;
+                return result.map_err(|error| error.to_string());
             }
         }
-        Err(std::io::Error::from(std::io::ErrorKind::TimedOut).into())
+        Err(OpenError::Unreachable.to_string())
+    }
+
+    /// As [`Self::open_concurrently`], with the cause of a failure.
+    pub(crate) async fn negotiate(
+        &self,
+        peer: PeerId,
+        protocol: &'static str,
+    ) -> Result<Stream, OpenError> {
+        self.2.open(peer, protocol).await
     }
 }
 
@@ -105,6 +109,6 @@ impl Streams {
 pub async fn lacks_protocol(streams: &mut Streams, peer: PeerId, protocol: &'static str) -> bool {
     matches!(
         streams.negotiate(peer, protocol).await,
-        Err(libp2p_stream::OpenStreamError::UnsupportedProtocol(_))
+        Err(OpenError::Unsupported(_))
     )
 }

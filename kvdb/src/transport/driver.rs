@@ -12,7 +12,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
 use crdt::{DatabaseId, SnapshotId, Zip215};
-use futures::StreamExt as _;
 use kvdb_proto::discovery::{Discovery, DiscoveryOptions, Event as DiscoveryEvent, address};
 use kvdb_proto::engine::types::EngineEvent;
 use kvdb_proto::replication::access::{Access, Policy};
@@ -25,7 +24,7 @@ use kvdb_proto::replication::{Moment, lanes, peer_in};
 use libp2p::gossipsub::MessageId;
 use libp2p::identity::Keypair;
 use libp2p::swarm::dial_opts::PeerCondition;
-use libp2p::{PeerId, Stream, StreamProtocol};
+use libp2p::{PeerId, Stream};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, broadcast, mpsc, oneshot};
 
@@ -38,7 +37,7 @@ use super::swarm::{Event, Network};
 use super::verifier::BlockVerifier;
 
 /// The sync protocol.
-const SYNC: StreamProtocol = StreamProtocol::new("/kvdb/sync/1");
+const SYNC: &str = "/kvdb/sync/1";
 /// Events handled between polls of the swarm.
 const BURST: usize = 64;
 /// Interval between peer status updates. It grows with the number of databases, since thousands
@@ -173,12 +172,14 @@ fn accept<V: Send + Sync + 'static>(
     network: &Network,
     done: mpsc::Sender<Done<V>>,
 ) -> Result<(), NetworkError> {
-    let incoming = network.control().accept(SYNC);
-    let mut incoming = incoming.map_err(|error| NetworkError::Setup {
-        cause: error.to_string(),
-    })?;
+    let mut incoming = network
+        .links()
+        .listen(SYNC)
+        .ok_or_else(|| NetworkError::Setup {
+            cause: format!("{SYNC} is already registered"),
+        })?;
     crate::task::spawn(async move {
-        while let Some((peer, stream)) = incoming.next().await {
+        while let Some((peer, stream)) = incoming.recv().await {
             if done.send(Done::Incoming(peer, stream)).await.is_err() {
                 return;
             }
@@ -597,10 +598,10 @@ impl<B: Backend> Driver<B> {
     }
 
     fn open_stream(&self, peer: PeerId) {
-        let mut control = self.network.control();
+        let links = self.network.links();
         self.spawn(async move {
-            let stream = control
-                .open_stream(peer, SYNC)
+            let stream = links
+                .open(peer, SYNC)
                 .await
                 .map_err(|error| error.to_string());
             Done::Opened(peer, stream)
@@ -802,6 +803,7 @@ impl<B: Backend> Driver<B> {
         self.shared.lock().latest_durable = None;
         let peers: Vec<PeerId> = self.machine.connected_peers().collect();
         self.links.clear();
+        self.network.links().close();
         for peer in peers {
             self.network.disconnect(peer);
         }

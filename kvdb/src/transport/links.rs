@@ -15,7 +15,7 @@ use libp2p::core::upgrade::{InboundUpgrade, ReadyUpgrade, UpgradeInfo};
 use libp2p::swarm::handler::ConnectionEvent;
 use libp2p::swarm::{
     ConnectionDenied, ConnectionHandler, ConnectionHandlerEvent, ConnectionId, FromSwarm,
-    NetworkBehaviour, SubstreamProtocol, ToSwarm,
+    NetworkBehaviour, StreamUpgradeError, SubstreamProtocol, ToSwarm,
 };
 use libp2p::{Multiaddr, PeerId, Stream};
 use parking_lot::Mutex;
@@ -24,18 +24,28 @@ use tokio::sync::{mpsc, oneshot};
 /// Concurrent negotiations per connection; half of what a swarm accepts.
 const MAX_NEGOTIATIONS: usize = 64;
 
-type Request = (&'static str, oneshot::Sender<Stream>);
+type Reply = oneshot::Sender<Result<Stream, OpenError>>;
+type Request = (&'static str, Reply);
+
+/// Why a stream did not open.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum OpenError {
+    #[error("the peer does not support {0}")]
+    Unsupported(&'static str),
+    #[error("the peer is not connected, or did not respond")]
+    Unreachable,
+}
 
 /// One connection.
 #[derive(Clone)]
 pub(super) struct Link(mpsc::Sender<Request>, pub(super) ConnectionId);
 
 impl Link {
-    /// `None` if the connection closes, or the peer refuses the protocol.
-    pub(super) async fn open(&self, protocol: &'static str) -> Option<Stream> {
+    pub(super) async fn open(&self, protocol: &'static str) -> Result<Stream, OpenError> {
         let (reply, stream) = oneshot::channel();
-        self.0.send((protocol, reply)).await.ok()?;
-        stream.await.ok()
+        // A closed connection drops the reply.
+        drop(self.0.send((protocol, reply)).await);
+        stream.await.unwrap_or(Err(OpenError::Unreachable))
     }
 }
 
@@ -58,6 +68,28 @@ impl Links {
             .iter()
             .filter(|(id, link)| *id == peer && !link.0.is_closed());
         open.map(|(_, link)| link.clone()).collect()
+    }
+
+    /// Opens a stream on the newest connection, which is the most likely to be alive.
+    pub(super) async fn open(
+        &self,
+        peer: PeerId,
+        protocol: &'static str,
+    ) -> Result<Stream, OpenError> {
+        let link = self.to(peer).pop().ok_or(OpenError::Unreachable)?;
+        link.open(protocol).await
+    }
+
+    /// The protocols that have a listener.
+    pub(super) fn protocols(&self) -> Vec<&'static str> {
+        let listeners = &mut self.0.lock().listeners;
+        listeners.retain(|_, listener| !listener.is_closed());
+        listeners.keys().copied().collect()
+    }
+
+    /// Ends all listeners.
+    pub(super) fn close(&self) {
+        self.0.lock().listeners.clear();
     }
 
     /// `None` if the protocol has a listener.
@@ -135,11 +167,10 @@ impl ConnectionHandler for Handler {
     type InboundProtocol = Protocols;
     type OutboundProtocol = ReadyUpgrade<&'static str>;
     type InboundOpenInfo = ();
-    type OutboundOpenInfo = oneshot::Sender<Stream>;
+    type OutboundOpenInfo = Request;
 
     fn listen_protocol(&self) -> SubstreamProtocol<Protocols> {
-        let names = self.links.0.lock().listeners.keys().copied().collect();
-        SubstreamProtocol::new(Protocols(names), ())
+        SubstreamProtocol::new(Protocols(self.links.protocols()), ())
     }
 
     fn poll(
@@ -152,7 +183,7 @@ impl ConnectionHandler for Handler {
         {
             if !reply.is_closed() {
                 self.negotiating += 1;
-                let protocol = SubstreamProtocol::new(ReadyUpgrade::new(name), reply);
+                let protocol = SubstreamProtocol::new(ReadyUpgrade::new(name), (name, reply));
                 return Poll::Ready(ConnectionHandlerEvent::OutboundSubstreamRequest { protocol });
             }
         }
@@ -174,9 +205,16 @@ impl ConnectionHandler for Handler {
             }
             ConnectionEvent::FullyNegotiatedOutbound(outbound) => {
                 self.negotiating -= 1;
-                drop(outbound.info.send(outbound.protocol));
+                drop(outbound.info.1.send(Ok(outbound.protocol)));
             }
-            ConnectionEvent::DialUpgradeError(_) => self.negotiating -= 1,
+            ConnectionEvent::DialUpgradeError(failure) => {
+                self.negotiating -= 1;
+                if let (StreamUpgradeError::NegotiationFailed, (name, reply)) =
+                    (failure.error, failure.info)
+                {
+                    drop(reply.send(Err(OpenError::Unsupported(name))));
+                }
+            }
             _ => {}
         }
     }

@@ -29,5 +29,6 @@ pub(crate) use driver::spawn_with;
 pub use event_source::EventSource;
 pub use gate::ConnectionPin;
 pub use handle::{DialError, DurableChange, DurableChanges, NetHandle};
+pub(crate) use links::OpenError;
 pub(crate) use options::check_advertised;
 pub use options::{NetworkError, NetworkKey, NetworkOptions};

@@ -126,7 +126,7 @@ fn until_next_round(elapsed: Duration, interval: Duration) -> Duration {
 async fn ping(link: &Link, kept: &mut Option<Stream>) -> Option<Duration> {
     let mut stream = match kept.take() {
         Some(stream) => stream,
-        None => link.open(PROTOCOL).await?,
+        None => link.open(PROTOCOL).await.ok()?,
     };
     let (payload, mut echo) = (rand::random::<[u8; 32]>(), [0; 32]);
     stream.write_all(&payload).await.ok()?;

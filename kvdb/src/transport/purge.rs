@@ -5,19 +5,18 @@ use std::time::Duration;
 use futures::{AsyncReadExt as _, AsyncWriteExt as _, StreamExt as _};
 use kvdb_proto::purge::{MAX_REQUEST_BYTES, MAX_REQUESTS, PROTOCOL, PurgeState, Request};
 use libp2p::{PeerId, Stream};
-use libp2p_stream::OpenStreamError;
 use tokio::time::timeout;
 
-use super::Streams;
+use super::{OpenError, Streams};
 
 /// Time limit for one exchange.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Sends a request and returns the peer's progress.
-pub(crate) async fn send(mut streams: Streams, peer: PeerId, request: &Request) -> PurgeState {
+pub(crate) async fn send(streams: Streams, peer: PeerId, request: &Request) -> PurgeState {
     let exchange = async {
         let mut stream = match streams.negotiate(peer, PROTOCOL).await {
-            Err(OpenStreamError::UnsupportedProtocol(_)) => return Some(PurgeState::Unsupported),
+            Err(OpenError::Unsupported(_)) => return Some(PurgeState::Unsupported),
             opened => opened.ok()?,
         };
         stream.write_all(&request.encode()).await.ok()?;
@@ -34,11 +33,11 @@ pub(crate) async fn send(mut streams: Streams, peer: PeerId, request: &Request) 
 }
 
 /// Registers the protocol and returns the future that serves it. The handler refuses a request with `None`.
-pub(crate) fn serve<F: Future<Output = PurgeState>>(
-    mut streams: Streams,
-    handler: impl Fn(PeerId, Request) -> Option<F>,
-) -> impl Future<Output = ()> {
-    let incoming = streams.accept(PROTOCOL);
+pub(crate) fn serve<F: Future<Output = PurgeState>, H: Fn(PeerId, Request) -> Option<F>>(
+    streams: &Streams,
+    handler: H,
+) -> impl Future<Output = ()> + use<F, H> {
+    let incoming = streams.accept_queued(PROTOCOL);
     async move {
         let Some(incoming) = incoming else { return };
         let handler = &handler;

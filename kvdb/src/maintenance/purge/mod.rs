@@ -93,7 +93,7 @@ impl Purger {
     pub(crate) fn run(self: Arc<Self>) -> impl Future<Output = ()> {
         let server = self.disk.net.as_ref().map(|net| {
             let (purger, gate) = (Arc::clone(&self), Arc::clone(&net.gate));
-            transport::serve(net.streams(), move |peer, request: Request| {
+            transport::serve(&net.streams(), move |peer, request: Request| {
                 let permitted = gate.policy().may_write(&peer, &request.database);
                 permitted.then(|| Arc::clone(&purger).respond(request))
             })
