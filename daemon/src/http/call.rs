@@ -167,6 +167,17 @@ impl FromRequest<Arc<Endpoint>> for Call {
         let Some(exchange) = head.extensions.remove::<Arc<Exchange>>() else {
             return Err(Problem::new(Code::Internal, "the request has no caller"));
         };
+        Self::admit(head, exchange, endpoint).await
+    }
+}
+
+impl Call {
+    /// Applies a route's checks.
+    pub(super) async fn admit(
+        head: Parts,
+        exchange: Arc<Exchange>,
+        endpoint: &Arc<Endpoint>,
+    ) -> Result<Self, Problem> {
         exchange.endpoint.get_or_init(|| Arc::clone(endpoint));
         let query = head.uri.query().unwrap_or_default();
         let params = Params::new(&endpoint.params, query, &head.headers);
@@ -184,9 +195,7 @@ impl FromRequest<Arc<Endpoint>> for Call {
             exchange,
         })
     }
-}
 
-impl Call {
     /// The part of the path at a placeholder, decoded once and never normalized. A placeholder at the
     /// end takes the rest of the path. Axum's own extractor would accept malformed escapes.
     pub(super) fn path(&self, placeholder: &str) -> Result<Option<Cow<'_, str>>, Problem> {

@@ -106,7 +106,15 @@ impl Connection {
         let (stream, stall) = StallGuard::new(stream, self.shared.stall());
         let service = service_fn(|request: hyper::Request<hyper::body::Incoming>| async {
             stall.lock().begin(is_read(&request));
-            let mut response = app.answer_from(client, request.map(Body::new)).await;
+            // An empty body needs no allocation.
+            let request = request.map(|body| {
+                if hyper::body::Body::is_end_stream(&body) {
+                    Body::empty()
+                } else {
+                    Body::new(body)
+                }
+            });
+            let mut response = app.answer_from(client, request).await;
             stall
                 .lock()
                 .respond(policy(response.headers()), &mut response);

@@ -31,7 +31,6 @@ pub(super) async fn dispatch(
         return ("console", response);
     }
     let exchange = Arc::new(Exchange::new(caller, Upload::take_from(&mut request)));
-    request.extensions_mut().insert(Arc::clone(&exchange));
     let mut audit = Audit {
         exchange: &exchange,
         method: &method,
@@ -39,11 +38,11 @@ pub(super) async fn dispatch(
         client,
         status: None,
     };
-    let Ok(response) = tokio::select! {
+    let response = tokio::select! {
         biased;
-        response = ROUTER.clone().oneshot(request) => response,
+        response = route(Arc::clone(&exchange), request) => response,
         // Only a parameter makes a read wait for long.
-        Some(problem) = revocation::of_read(&exchange), if uri.query().is_some() => Ok(problem.into_response()),
+        Some(problem) = revocation::of_read(&exchange), if uri.query().is_some() => problem.into_response(),
     };
     let endpoint = exchange.endpoint.get();
     let mut response = match (endpoint, exchange.caller()) {
@@ -76,6 +75,15 @@ pub(super) async fn dispatch(
         exchange.body.discard().await;
     }
     (endpoint.map_or("none", |endpoint| endpoint.label), response)
+}
+
+async fn route(exchange: Arc<Exchange>, mut request: Request<Body>) -> Response {
+    if let Some(endpoint) = routes::direct::find(&request) {
+        return routes::direct::serve(endpoint, exchange, request).await;
+    }
+    request.extensions_mut().insert(exchange);
+    let Ok(response) = ROUTER.clone().oneshot(request).await;
+    response
 }
 
 /// Replaces the router's empty 404 or 405 with a problem document.

@@ -40,12 +40,18 @@ pub(super) fn check_origin(listen: IpAddr, headers: &HeaderMap) -> Result<(), Pr
 }
 
 fn is_local(listen: IpAddr, host: &str) -> bool {
-    host.parse::<Authority>().is_ok_and(|authority| {
-        let name = authority.host();
-        let address = name.trim_matches(['[', ']']).parse::<IpAddr>();
-        name.eq_ignore_ascii_case("localhost")
-            || address.is_ok_and(|ip| ip.is_loopback() || ip == listen)
-    })
+    // The usual hosts need no parser.
+    let name = host
+        .split_once(':')
+        .filter(|(_, port)| port.parse::<u16>().is_ok())
+        .map_or(host, |(name, _)| name);
+    matches!(name, "localhost" | "127.0.0.1")
+        || host.parse::<Authority>().is_ok_and(|authority| {
+            let name = authority.host();
+            let address = name.trim_matches(['[', ']']).parse::<IpAddr>();
+            name.eq_ignore_ascii_case("localhost")
+                || address.is_ok_and(|ip| ip.is_loopback() || ip == listen)
+        })
 }
 
 #[cfg(test)]

@@ -9,10 +9,10 @@ use axum::response::{IntoResponse, Response};
 use futures::stream::{self, BoxStream, StreamExt as _};
 use serde::Serialize;
 
+use super::headers::{self, formatted};
 use crate::limits::STREAM_CHUNK_BYTES;
 use crate::problem::{Code, Problem};
 use crate::service::ReadProblem;
-use crate::service::peer_text;
 use crate::service::read::Served;
 
 pub(super) const NDJSON: &str = "application/x-ndjson";
@@ -24,13 +24,12 @@ pub(super) const UNBUFFERED: [(&str, &str); 1] = [("x-accel-buffering", "no")];
 
 pub(super) type Reply<T> = Result<Json<T>, Problem>;
 
-/// A header value from ids and numbers, which are always ASCII.
-pub(super) fn text_header(text: String) -> HeaderValue {
-    HeaderValue::try_from(text).unwrap_or(HeaderValue::from_static("?"))
+pub(super) fn text_header(text: impl std::fmt::Display) -> HeaderValue {
+    formatted(format_args!("{text}"))
 }
 
 pub(super) fn etag(dot: &str) -> HeaderValue {
-    text_header(["\"", dot, "\""].concat())
+    formatted(format_args!("\"{dot}\""))
 }
 
 /// A response with capacity for the headers that a get or put goes on to add.
@@ -98,7 +97,7 @@ impl IntoResponse for ReadProblem {
 
 impl<T: IntoResponse> IntoResponse for Served<T> {
     fn into_response(self) -> Response {
-        let served_by = self.by.map(|holder| [(SERVED_BY, peer_text(holder))]);
+        let served_by = self.by.map(|holder| [(SERVED_BY, headers::peer(holder))]);
         let stale = self.stale.then_some([("kvdb-stale", "true")]);
         (served_by, stale, self.value).into_response()
     }

@@ -41,6 +41,21 @@ pub(super) fn route(
 }
 
 impl Route {
+    /// What the route accepts at each of its paths.
+    pub(super) fn endpoints(&self) -> Vec<Endpoint> {
+        let at = |path: &String| {
+            let mut endpoint = Endpoint {
+                path: path.clone(),
+                ..self.endpoint.clone()
+            };
+            endpoint
+                .params
+                .extend(path.ends_with("/{key}").then_some(KEY));
+            endpoint
+        };
+        self.handler.1.paths.keys().map(at).collect()
+    }
+
     /// Accepts these parameters.
     pub(super) fn with(mut self, params: &[Param]) -> Self {
         self.endpoint.params.extend(params);
@@ -84,24 +99,25 @@ struct Document;
 /// without that segment, for `?key=`.
 pub(super) fn build(declared: impl IntoIterator<Item = Route>) -> OpenApiRouter {
     let mut router = OpenApiRouter::with_openapi(Document::openapi());
-    for Route { endpoint, handler } in declared {
-        let (schemas, paths, methods) = handler;
+    for route in declared {
+        let endpoints = route.endpoints();
+        let (schemas, paths, methods) = route.handler;
         let document = router.get_openapi_mut();
         document
             .components
             .get_or_insert_default()
             .schemas
             .extend(schemas);
-        for path in paths.paths.keys() {
-            let mut endpoint = Endpoint {
+        for endpoint in endpoints {
+            let path = &endpoint.path;
+            let declared = Endpoint {
                 path: path.clone(),
-                ..endpoint.clone()
+                ..route.endpoint.clone()
             };
             let documented = &mut router.get_openapi_mut().paths;
-            documented.merge(describe(&paths, path, &endpoint));
+            documented.merge(describe(&paths, path, &declared));
             let mut patterns = vec![path.clone()];
             if let Some(base) = path.strip_suffix("/{key}") {
-                endpoint.params.push(KEY);
                 documented.merge(describe(&paths, base, &endpoint));
                 patterns = ["", "/", "/{*key}"].map(|end| [base, end].concat()).into();
             }

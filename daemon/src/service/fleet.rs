@@ -1,7 +1,6 @@
 //! Fleet administration: membership, placement, draining and recovery.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use crdt::DatabaseId;
 use hoarder::controller::{DatabaseView, FleetStats, RegistryError};

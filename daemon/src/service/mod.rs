@@ -45,7 +45,7 @@ pub(crate) use auth::Caller;
 pub(crate) use backend::{Membership, Service};
 pub(crate) use errors::{ReadProblem, blocking};
 pub(crate) use hoarder::read::{StreamDemand, StreamKind};
-pub(crate) use peer_text::peer_text;
+pub(crate) use peer_text::{peer_text, with_peer_text};
 
 fn strings(items: impl IntoIterator<Item: ToString>) -> Vec<String> {
     items.into_iter().map(|item| item.to_string()).collect()

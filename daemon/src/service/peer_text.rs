@@ -12,13 +12,17 @@ thread_local! {
 }
 
 pub(crate) fn peer_text(peer: PeerId) -> String {
+    with_peer_text(peer, str::to_owned)
+}
+
+pub(crate) fn with_peer_text<T>(peer: PeerId, read: impl FnOnce(&str) -> T) -> T {
     CACHE.with_borrow_mut(|cache| {
         if let Some((_, text)) = cache.iter().find(|(cached, _)| *cached == peer) {
-            return text.clone();
+            return read(text);
         }
         let text = peer.to_base58();
         cache.push_front((peer, text.clone()));
         cache.truncate(CACHED_PER_THREAD);
-        text
+        read(&text)
     })
 }

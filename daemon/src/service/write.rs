@@ -1,5 +1,6 @@
 //! Writes and their durability.
 
+use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
@@ -187,7 +188,7 @@ impl Write<'_> {
             .as_ref()
             .map_or_else(|_| began.elapsed(), |done| done.took);
         service.metrics.fleet_write(outcome.as_ref().err(), took);
-        let request = format!("{:032x}", u128::from_be_bytes(request.0));
+        let request = short_text(format_args!("{:032x}", u128::from_be_bytes(request.0)));
         let done = match outcome {
             Ok(done) => done,
             Err(error) => return Err(in_database(&self.database, error).with_request(request)),
@@ -226,7 +227,7 @@ fn written(dot: Option<Dot>, ops: &[OpOutcome]) -> Written {
         OpOutcome::Repeated => "repeated",
     });
     Written {
-        dot: dot.map(|dot| dot.to_string()),
+        dot: dot.map(short_text),
         ops: Some(strings(ops)),
         ..Written::default()
     }
@@ -263,12 +264,19 @@ pub(super) fn fleet_durability(durability: Durability) -> hoarder::Durability {
 }
 
 pub(super) fn durability_name(durability: hoarder::Durability) -> String {
-    match durability {
+    short_text(match durability {
         hoarder::Durability::Require(count) => Durability::Require(count),
         hoarder::Durability::Prefer(count) => Durability::Prefer(count),
         hoarder::Durability::Local => Durability::Local,
-    }
-    .to_string()
+    })
+}
+
+/// As `to_string`, in one allocation for a dot or anything shorter.
+fn short_text(value: impl std::fmt::Display) -> String {
+    let mut text = String::with_capacity(56);
+    // Writing to a string cannot fail.
+    let _ = write!(text, "{value}");
+    text
 }
 
 #[cfg(test)]

@@ -47,6 +47,7 @@ const MAX_BLOCKS: u64 = 250;
 const BLOCKS: Param = param("limit", Number(1, MAX_BLOCKS), "Blocks to return");
 const DOT: HeaderName = HeaderName::from_static("kvdb-dot");
 const STAMP: HeaderName = HeaderName::from_static("kvdb-stamp");
+const EXPIRES_AT: HeaderName = HeaderName::from_static("kvdb-expires-ms");
 const SIBLINGS: HeaderName = HeaderName::from_static("kvdb-siblings");
 
 /// A value's bytes.
@@ -90,7 +91,7 @@ pub(super) fn all() -> Vec<Route> {
         ("etag"), ("kvdb-dot"), ("kvdb-stamp"), ("kvdb-siblings" = u64), ("kvdb-expires-ms" = u64),
         ("kvdb-served-by"), ("kvdb-stale" = bool))),
     (status = 304, description = "The value matches `If-None-Match`")))]
-async fn get(call: Call) -> ReadResult<Result<Response, Problem>> {
+pub(super) async fn get(call: Call) -> ReadResult<Result<Response, Problem>> {
     let key = key(&call)?;
     let found = read(&call)?.get(&key).await?;
     Ok(found.map(|entry| {
@@ -102,19 +103,20 @@ async fn get(call: Call) -> ReadResult<Result<Response, Problem>> {
 }
 
 fn value(entry: Entry, request: &HeaderMap) -> Response {
-    let dot = entry.dot.to_string();
-    let mut response = if conditions::is_cached(request, &dot) {
+    let dot = text_header(entry.dot);
+    let text = dot.to_str().unwrap_or_default();
+    let mut response = if conditions::is_cached(request, text) {
         StatusCode::NOT_MODIFIED.into_response()
     } else {
         presized("application/octet-stream", entry.value)
     };
     let headers = response.headers_mut();
-    headers.insert(header::ETAG, etag(&dot));
-    headers.insert(DOT, text_header(dot));
-    headers.insert(STAMP, text_header(entry.stamp.to_string()));
-    headers.insert(SIBLINGS, entry.siblings.into());
+    headers.insert(header::ETAG, etag(text));
+    headers.insert(DOT, dot);
+    headers.insert(STAMP, text_header(entry.stamp));
+    headers.insert(SIBLINGS, text_header(entry.siblings));
     if let Some(expiry) = entry.expiry {
-        headers.insert("kvdb-expires-ms", expiry.unix_ms().into());
+        headers.insert(EXPIRES_AT, text_header(expiry.unix_ms()));
     }
     response
 }
@@ -123,7 +125,7 @@ fn value(entry: Entry, request: &HeaderMap) -> Response {
 #[utoipa::path(put, path = "/v1/databases/{db}/keys/{key}",
     request_body(content((inline(Binary) = "application/octet-stream"))),
     responses((status = 200, body = api::WriteResponse, headers(("etag"), ("kvdb-dot")))))]
-async fn put(call: Call) -> Result<Response, Problem> {
+pub(super) async fn put(call: Call) -> Result<Response, Problem> {
     // A resumed upload (`curl -C`) would replace the value with its last part.
     if call.headers.contains_key(header::CONTENT_RANGE) {
         let detail = "content-range is not supported; put the whole value";

@@ -1,6 +1,7 @@
 //! The routes. To add one, write its handler and list it in the `all` function of the same file.
 
 mod databases;
+pub(super) mod direct;
 mod fleet;
 mod invitations;
 mod keys;
