@@ -507,9 +507,7 @@ impl std::fmt::Debug for Block {
 }
 
 fn signed_message(body: &[u8]) -> Vec<u8> {
-    let mut message = b"kvdb/block/1".to_vec();
-    message.extend_from_slice(&Sha256::digest(body));
-    message
+    [b"kvdb/block/1".as_slice(), &Sha256::digest(body)].concat()
 }
 
 /// The rules on fields already in order of the wire; types and most limits are the decoder's.

@@ -61,7 +61,7 @@ impl fmt::Debug for DatabaseId {
 
 /// The name of a database: 1 to [`MAX_DATABASE_NAME_BYTES`] characters of `A-Z a-z 0-9 . _ -`, no leading dot.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct DatabaseName(String);
+pub struct DatabaseName(std::sync::Arc<str>);
 
 /// The text is not a valid database name.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -84,7 +84,7 @@ impl DatabaseName {
             && !text.starts_with('.')
             && text.bytes().all(allowed);
         if good {
-            Ok(Self(text.to_owned()))
+            Ok(Self(text.into()))
         } else {
             Err(DatabaseNameError { bytes: text.len() })
         }

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use smallvec::SmallVec;
+
 use crate::block::{Answer, Change, Expiry, Op, RequestId};
 use crate::clock::WallTime;
 use crate::codec::block::{ANSWER_BYTES, ANSWER_OP_BYTES, EMPTY_BLOCK_BYTES, op_bytes};
@@ -27,7 +29,7 @@ const TOUCHED_BYTES_DIVISOR: usize = 16;
 pub(crate) struct Group {
     ops: BTreeMap<Key, Joined>,
     bytes: usize,
-    answers: BTreeMap<RequestId, Vec<Key>>,
+    answers: BTreeMap<RequestId, SmallVec<[Key; 1]>>,
     /// The keys of the puts that may [inherit](crate::inheritance) a touch.
     updates: Vec<Key>,
     /// Callers waiting for this block.
@@ -89,7 +91,7 @@ pub(crate) enum Judged {
 /// What a write would add to the group.
 pub(crate) struct Plan {
     /// Each op with its place among the write's own.
-    ops: Vec<(usize, Op, Kind)>,
+    ops: SmallVec<[(usize, Op, Kind); 1]>,
     outcomes: Vec<OpOutcome>,
     updates: Vec<Key>,
     bytes: usize,
@@ -185,7 +187,7 @@ impl Group {
     pub(crate) fn record(&mut self, id: RequestId, began: WallTime) {
         self.began = self.began.max(began);
         self.bytes += ANSWER_BYTES;
-        self.answers.insert(id, Vec::new());
+        self.answers.insert(id, SmallVec::new());
     }
 
     /// Judges a write against the rows and what earlier writes of the group leave of them. The group is to be sealed by the
@@ -218,7 +220,7 @@ impl Group {
             .map(|(index, op)| (&op.key, index))
             .collect();
         let mut plan = Plan {
-            ops: Vec::with_capacity(last.len().max(1)),
+            ops: SmallVec::with_capacity(last.len()),
             outcomes: Vec::with_capacity(write.ops.len()),
             updates: Vec::new(),
             bytes: 0,
@@ -386,7 +388,7 @@ impl Group {
             ..
         } = std::mem::take(self);
         let index: BTreeMap<&Key, u32> = ops.keys().zip(0..).collect();
-        let positions = |keys: Vec<Key>| {
+        let positions = |keys: &[Key]| {
             let mut ops: Vec<u32> = keys
                 .iter()
                 .filter_map(|key| index.get(key).copied())
@@ -394,14 +396,11 @@ impl Group {
             ops.sort_unstable();
             ops
         };
-        let answer = |(request, keys)| Answer {
+        let answer = |(&request, keys): (_, &SmallVec<[Key; 1]>)| Answer {
             request,
             ops: positions(keys),
         };
-        let (answers, updates) = (
-            answers.into_iter().map(answer).collect(),
-            positions(updates),
-        );
+        let (answers, updates) = (answers.iter().map(answer).collect(), positions(&updates));
         let crowded = ops
             .values()
             .filter(|joined| {

@@ -82,6 +82,9 @@ impl Key {
     /// # Errors
     /// See [`KeyError`]; never [`KeyError::NotNormal`].
     pub fn parse(text: &str) -> Result<Self, KeyError> {
+        if check_normal(text).is_ok() {
+            return Ok(Self(text.into()));
+        }
         let normal = normalise(text)?;
         if normal.is_empty() {
             return Err(KeyError::Empty);

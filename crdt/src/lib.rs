@@ -46,6 +46,12 @@ pub mod internal {
     use crate::ballots::{Ballots, Proposal, Term};
     use crate::{Env, Token, View};
 
+    /// Empties a writer for its next use, and frees its capacity beyond `keep` bytes.
+    pub fn reset_writer(writer: &mut crate::codec::cbor::Writer, keep: usize) {
+        writer.0.clear();
+        writer.0.shrink_to(keep);
+    }
+
     /// As [`Ballots::propose`].
     ///
     /// # Errors

@@ -776,6 +776,9 @@ impl Replica {
 
     /// Merges what waited for the block just merged, and for that in turn: a work list, since chains can be long.
     fn drain<V: View>(&mut self, merged: Dot, view: &V, turn: &mut Turn) -> Result<(), V::Error> {
+        if self.pending.len() == 0 {
+            return Ok(());
+        }
         let mut risen = VecDeque::from([merged.replica]);
         while let Some(replica) = risen.pop_front() {
             for (block, source) in self.pending.release(replica, self.seq(&replica)) {

@@ -95,7 +95,8 @@ impl Turn {
         view: &V,
         keys: impl Iterator<Item = &'a Key>,
     ) -> Result<(), V::Error> {
-        let keys: Vec<_> = keys.filter(|key| !self.rows.contains_key(key)).collect();
+        let keys: smallvec::SmallVec<[_; MIN_PREFETCH_ROWS]> =
+            keys.filter(|key| !self.rows.contains_key(key)).collect();
         if keys.len() >= MIN_PREFETCH_ROWS {
             for (row, key) in view.rows_at(&keys)?.into_iter().zip(keys) {
                 let row = TurnRow::stored(row, self.watched);
@@ -307,7 +308,7 @@ impl Step {
         store: &mut S,
         durability: Durability,
     ) -> Result<Vec<Committed>, S::Error> {
-        let mut writes = Vec::with_capacity(steps.len());
+        let mut writes = smallvec::SmallVec::<[_; 1]>::with_capacity(steps.len());
         let mut committed = Vec::with_capacity(steps.len());
         for step in steps {
             let database = step.writes.database;

@@ -86,15 +86,7 @@ impl Reader {
         let Header::Array(len) = self.header()? else {
             return Err(CborError::Unexpected { at, wanted: what });
         };
-        let len = len.ok_or(CborError::NotCanonical { at })?;
-        if len > limit {
-            return Err(CborError::TooMany {
-                at,
-                what,
-                len,
-                limit,
-            });
-        }
+        let len = bounded(at, what, len, limit)?;
         if len > self.left() {
             return Err(CborError::Truncated { at });
         }
@@ -162,9 +154,10 @@ impl Reader {
     /// When no such string comes next.
     pub fn bytes_of<const N: usize>(&mut self, what: &'static str) -> Result<[u8; N], CborError> {
         let at = self.at;
-        let bytes = self.bytes(what, N)?;
-        bytes
-            .as_ref()
+        let Header::Bytes(len) = self.header()? else {
+            return Err(CborError::Unexpected { at, wanted: what });
+        };
+        self.borrow(at, bounded(at, what, len, N)?)?
             .try_into()
             .map_err(|_| CborError::Unexpected { at, wanted: what })
     }
@@ -187,7 +180,7 @@ impl Reader {
     /// If the input differs.
     pub fn literal(&mut self, what: &'static str, expected: &[u8]) -> Result<(), CborError> {
         let at = self.at;
-        if self.take(at, expected.len())? == expected {
+        if self.borrow(at, expected.len())? == expected {
             Ok(())
         } else {
             Err(CborError::Unexpected { at, wanted: what })
@@ -200,8 +193,7 @@ impl Reader {
     /// When fewer are left.
     pub fn raw<const N: usize>(&mut self) -> Result<[u8; N], CborError> {
         let at = self.at;
-        self.take(at, N)?
-            .as_ref()
+        self.borrow(at, N)?
             .try_into()
             .map_err(|_| CborError::Truncated { at })
     }
@@ -247,25 +239,34 @@ impl Reader {
         len: Option<usize>,
         limit: usize,
     ) -> Result<Bytes, CborError> {
-        let len = len.ok_or(CborError::NotCanonical { at })?;
-        if len > limit {
-            return Err(CborError::TooMany {
-                at,
-                what,
-                len,
-                limit,
-            });
-        }
-        self.take(at, len)
+        let start = self.at;
+        self.borrow(at, bounded(at, what, len, limit)?)?;
+        Ok(self.input.slice(start..self.at))
     }
 
-    fn take(&mut self, at: usize, len: usize) -> Result<Bytes, CborError> {
-        if len > self.left() {
-            return Err(CborError::Truncated { at });
-        }
-        let bytes = self.input.slice(self.at..self.at + len);
+    fn borrow(&mut self, at: usize, len: usize) -> Result<&[u8], CborError> {
+        let bytes = self.input.get(self.at..).and_then(|rest| rest.get(..len));
+        let bytes = bytes.ok_or(CborError::Truncated { at })?;
         self.at += len;
         Ok(bytes)
+    }
+}
+
+/// The length of the item at `at`, if it is definite and within the limit.
+fn bounded(
+    at: usize,
+    what: &'static str,
+    len: Option<usize>,
+    limit: usize,
+) -> Result<usize, CborError> {
+    match len.ok_or(CborError::NotCanonical { at })? {
+        len if len > limit => Err(CborError::TooMany {
+            at,
+            what,
+            len,
+            limit,
+        }),
+        len => Ok(len),
     }
 }
 
@@ -295,7 +296,7 @@ fn is_shortest(header: Header, bytes: &[u8]) -> bool {
 
 /// Writes items in deterministic form.
 #[derive(Debug, Default)]
-pub struct Writer(Vec<u8>);
+pub struct Writer(pub(crate) Vec<u8>);
 
 impl Writer {
     /// Creates an empty writer with capacity for `bytes`.

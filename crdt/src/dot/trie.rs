@@ -7,6 +7,7 @@ use std::ops::ControlFlow;
 use std::sync::{Arc, OnceLock};
 
 use sha2::{Digest as _, Sha256};
+use smallvec::SmallVec;
 
 use super::ReplicaId;
 
@@ -22,7 +23,7 @@ pub(super) struct Trie(Option<Arc<Node>>);
 #[derive(Clone, Default)]
 struct Node {
     /// Sorted; empty in a branch.
-    entries: Vec<Entry>,
+    entries: SmallVec<[Entry; 4]>,
     /// Indexed by the next bits of the id; empty in a leaf.
     children: Vec<Trie>,
     len: usize,
