@@ -164,7 +164,7 @@ impl Inner {
         &self,
         snapshot: Option<&Snapshot<'_>>,
         family: Family,
-        keys: &[Vec<u8>],
+        keys: &[bytes::BytesMut],
         decode: impl Fn(&[u8]) -> Result<T, Malformed>,
     ) -> Result<Vec<Option<T>>, StoreError> {
         let mut options = ReadOptions::default();

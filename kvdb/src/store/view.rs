@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use crdt::Order::{Ascending, Descending};
 use crdt::{
     Author, BlockHash, Dot, Expiry, Heads, Key, KeyRange, LogEntry, Meta, Order, Projection,
@@ -20,6 +20,19 @@ use super::rocks::{Inner, NotCached, Snapshot};
 
 /// Room for most keys of records, so that building one allocates once.
 const KEY_CAPACITY: usize = 128;
+
+/// Lends this thread's buffer for the key of a point lookup.
+fn with_key_buffer<T>(read: impl FnOnce(&mut Writer) -> T) -> T {
+    thread_local! {
+        static BUFFER: std::cell::Cell<Option<Writer>> = const { std::cell::Cell::new(None) };
+    }
+    let mut buffer = BUFFER
+        .take()
+        .unwrap_or_else(|| Writer::with_capacity(KEY_CAPACITY));
+    let result = read(&mut buffer);
+    BUFFER.set(Some(buffer));
+    result
+}
 
 /// Reads of one database: either live, where each read sees the commits made before it, or all from one snapshot.
 pub struct RocksView<'a> {
@@ -56,21 +69,21 @@ impl<'a> RocksView<'a> {
         key: impl FnOnce(&mut Writer),
         decode: impl FnOnce(&[u8]) -> Result<T, Malformed>,
     ) -> Result<Option<T>, StoreError> {
-        let mut buffer = Writer::with_capacity(KEY_CAPACITY);
-        key(&mut buffer);
-        self.inner
-            .get_at(self.snapshot.as_ref(), family, buffer.bytes(), decode)
+        with_key_buffer(|buffer| {
+            key(buffer);
+            self.inner
+                .get_at(self.snapshot.as_ref(), family, buffer.bytes(), decode)
+        })
     }
 
     /// The latest row, without disk I/O.
     pub(crate) fn cached_row(&self, key: &Key) -> Result<Row, NotCached> {
-        let mut buffer = Writer::with_capacity(KEY_CAPACITY);
-        buffer.row_key(self.numbers.rows, key);
         let decode = |bytes: &[u8]| layout::read_row(bytes, Projection::Rows);
-        Ok(self
-            .inner
-            .get_cached(Family::Rows, buffer.bytes(), decode)?
-            .unwrap_or_default())
+        let row = with_key_buffer(|buffer| {
+            let key = buffer.row_key(self.numbers.rows, key).bytes();
+            self.inner.get_cached(Family::Rows, key, decode)
+        });
+        Ok(row?.unwrap_or_default())
     }
 
     /// A value stored apart from its row, without disk I/O. Fails if it has been replaced.
@@ -276,7 +289,15 @@ impl View for RocksView<'_> {
 
     fn rows_at(&self, keys: &[&Key]) -> Result<Vec<Row>, StoreError> {
         let mut buffer = Writer::with_capacity(KEY_CAPACITY);
-        let encode = |key: &&Key| buffer.row_key(self.numbers.rows, key).bytes().to_vec();
+        let mut all = BytesMut::with_capacity(
+            keys.iter()
+                .map(|key| size_of::<u32>() + key.as_bytes().len())
+                .sum(),
+        );
+        let encode = |key: &&Key| {
+            all.extend_from_slice(buffer.row_key(self.numbers.rows, key).bytes());
+            all.split()
+        };
         let keys: Vec<_> = keys.iter().map(encode).collect();
         let decode = |bytes: &[u8]| layout::read_row(bytes, Projection::Rows);
         let snapshot = self.snapshot.as_ref();

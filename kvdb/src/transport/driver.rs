@@ -1,6 +1,6 @@
 //! The network driver: one task owns the swarm, feeds events to the state machine and executes its outputs.
 //!
-//! The task never blocks. Log reads run on blocking threads; deliveries and streams have their own tasks.
+//! The task never blocks. Log reads run on blocking threads, and streams have their own tasks.
 
 mod discovery;
 #[cfg(test)]
@@ -12,6 +12,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
 use crdt::{DatabaseId, SnapshotId, Zip215};
+use futures::StreamExt as _;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
 use kvdb_proto::discovery::{Discovery, DiscoveryOptions, Event as DiscoveryEvent, address};
 use kvdb_proto::engine::types::EngineEvent;
 use kvdb_proto::replication::access::{Access, Policy};
@@ -147,6 +150,7 @@ pub(crate) fn spawn_with<B: Backend, N: EventSource>(
         discovery: Discovery::new(me, discovery, dns_seeds),
         identified: false,
         links: BTreeMap::new(),
+        deliveries: FuturesUnordered::new(),
         arriving: None,
         early: BTreeMap::new(),
         views: BTreeMap::new(),
@@ -196,6 +200,8 @@ pub(super) struct Driver<B: Backend> {
     /// A peer has announced its addresses since the last status update.
     identified: bool,
     links: BTreeMap<PeerId, Link>,
+    /// Received blocks that are with the engine.
+    deliveries: FuturesUnordered<BoxFuture<'static, Input<OwnedSemaphorePermit>>>,
     /// A new stream, until the machine accepts or rejects it.
     arriving: Option<Stream>,
     /// Streams accepted before their connection was reported.
@@ -253,6 +259,10 @@ impl<B: Backend> Driver<B> {
                         let Ok(done) = finished.try_recv() else { break };
                         self.finished(done);
                     }
+                }
+                Some(delivered) = self.deliveries.next() => {
+                    self.touch_status();
+                    self.input(delivered);
                 }
                 batch = events.next() => match batch {
                     Some(batch) => batch.into_iter().for_each(|event| self.input(Input::News(event))),
@@ -360,11 +370,12 @@ impl<B: Backend> Driver<B> {
         }
     }
 
-    fn execute(&mut self, outputs: Vec<Output<OwnedSemaphorePermit>>) {
+    fn execute(&mut self, mut outputs: Vec<Output<OwnedSemaphorePermit>>) {
         self.shared.lock().latest_durable = None;
-        for output in outputs {
+        for output in outputs.drain(..) {
             self.output(output, None);
         }
+        kvdb_proto::replication::internal::recycle_outputs(&mut self.machine, outputs);
     }
 
     fn output(
@@ -497,7 +508,7 @@ impl<B: Backend> Driver<B> {
                 bytes,
                 room,
             }) => {
-                self.spawn(async move {
+                self.deliveries.push(Box::pin(async move {
                     let count = blocks.len();
                     let result = backend.deliver(database, blocks, source).await;
                     if let Err(error) = &result {
@@ -505,7 +516,7 @@ impl<B: Backend> Driver<B> {
                     }
                     drop(room);
                     Input::Delivered(session, bytes, lanes::outcome(result, count))
-                });
+                }));
             }
             Output::DeliverGossip {
                 database,

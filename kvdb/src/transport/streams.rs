@@ -10,6 +10,7 @@ use crdt::snapshot::Chunk;
 use futures::io::{
     AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader, BufWriter,
 };
+use kvdb_proto::replication::internal::write_frame;
 use kvdb_proto::replication::limits::{
     ALL_WRITE_QUEUES_BYTES, BLOCKS_FRAME_BYTES, FAREWELL, FRAME_TIMEOUT, HELLO_TIMEOUT,
     MAX_FRAME_ENTRIES, PEER_QUEUE_BYTES, PEER_UNMERGED_BYTES, WRITE_QUEUE_BYTES, WRITE_TIMEOUT,
@@ -27,6 +28,8 @@ use super::verifier::BlockVerifier;
 /// is too small to fill the peer's queue.
 const REPORT_BYTES: usize = PEER_QUEUE_BYTES / 8;
 
+/// The part of a writer's buffer that is kept for the next frame.
+const KEPT_BUFFER_BYTES: usize = 4 << 10;
 /// Initial buffer size for a frame; enough for a typical frame of small blocks.
 const INITIAL_BUFFER_BYTES: usize = BLOCKS_FRAME_BYTES + (4 << 10);
 /// Bytes that must arrive per [`FRAME_TIMEOUT`], about 1/30 of a 1 Mbit/s link. A per-frame timeout
@@ -231,12 +234,15 @@ impl Writer {
         stream: &mut W,
         frames: &mut mpsc::UnboundedReceiver<(Frame, Queued)>,
     ) -> std::io::Result<()> {
-        let mut unreported = 0;
+        let (mut unreported, mut body) = (0, crdt::codec::cbor::Writer::default());
         while let Some((frame, counted)) = frames.recv().await {
             let size = counted.bytes;
-            let body = frame.encode();
-            let header = header(&body).map_err(std::io::Error::other)?;
-            for mut left in [header.as_slice(), &body] {
+            if size > KEPT_BUFFER_BYTES {
+                body = crdt::codec::cbor::Writer::with_capacity(size);
+            }
+            write_frame(&frame, &mut body);
+            let header = header(body.as_slice()).map_err(std::io::Error::other)?;
+            for mut left in [header.as_slice(), body.as_slice()] {
                 while !left.is_empty() {
                     let written = patiently(stream.write(left)).await?;
                     if written == 0 {
@@ -245,6 +251,7 @@ impl Writer {
                     left = left.get(written..).unwrap_or_default();
                 }
             }
+            crdt::internal::reset_writer(&mut body, KEPT_BUFFER_BYTES);
             drop(counted);
             if frames.is_empty() {
                 patiently(stream.flush()).await?;

@@ -26,9 +26,6 @@ enum Item {
 
 #[derive(Debug, Default)]
 struct Coalesced {
-    vv: BTreeMap<ReplicaId, u64>,
-    durable: BTreeMap<ReplicaId, u64>,
-    floors: BTreeMap<ReplicaId, u64>,
     progress: Progress,
     sealed_bytes: usize,
 }
@@ -108,11 +105,9 @@ impl EventBuffer {
 
     /// Drains the pending events.
     pub fn take(&mut self) -> Vec<EngineEvent> {
-        self.last.clear();
-        std::mem::take(&mut self.events)
-            .into_iter()
-            .map(Item::into_event)
-            .collect()
+        // Unlike `clear`, this keeps the root node for the next turn.
+        while self.last.pop_first().is_some() {}
+        self.events.drain(..).map(Item::into_event).collect()
     }
 
     fn advanced(&mut self, database: DatabaseId, progress: Progress) {
@@ -159,11 +154,9 @@ fn heads_hash<S: Store>(engine: &Engine<S>, database: &DatabaseId) -> [u8; 32] {
 impl Item {
     fn into_event(self) -> EngineEvent {
         match self {
-            Self::Opened(database, coalesced) => {
-                EngineEvent::Opened(database, coalesced.into_progress())
-            }
+            Self::Opened(database, coalesced) => EngineEvent::Opened(database, coalesced.progress),
             Self::Advanced(database, coalesced) => {
-                EngineEvent::Advanced(database, coalesced.into_progress())
+                EngineEvent::Advanced(database, coalesced.progress)
             }
             Self::Snapshot(database, outcome) => EngineEvent::Snapshot(database, outcome),
             Self::Closed(database) => EngineEvent::Closed(database),
@@ -173,13 +166,10 @@ impl Item {
 
 impl Coalesced {
     fn merge(&mut self, progress: Progress) {
-        self.vv.extend(progress.vv);
-        for (replica, seq) in progress.durable {
-            // Background syncs may report out of order.
-            let entry = self.durable.entry(replica).or_default();
-            *entry = (*entry).max(seq);
-        }
-        self.floors.extend(progress.floors);
+        merge_entries(&mut self.progress.vv, progress.vv, |_, new| new);
+        // Background syncs may report out of order.
+        merge_entries(&mut self.progress.durable, progress.durable, u64::max);
+        merge_entries(&mut self.progress.floors, progress.floors, |_, new| new);
         // A durability-only event has no revision or digest.
         if progress.revision >= self.progress.revision {
             self.progress.revision = progress.revision;
@@ -199,14 +189,23 @@ impl Coalesced {
             }
         }
     }
+}
 
-    fn into_progress(self) -> Progress {
-        Progress {
-            vv: self.vv.into_iter().collect(),
-            durable: self.durable.into_iter().collect(),
-            floors: self.floors.into_iter().collect(),
-            ..self.progress
-        }
+/// Merges entries of distinct writers into a sorted list.
+fn merge_entries(
+    all: &mut Vec<(ReplicaId, u64)>,
+    mut new: Vec<(ReplicaId, u64)>,
+    combine: fn(u64, u64) -> u64,
+) {
+    new.retain(|(replica, seq)| {
+        let at = all.binary_search_by_key(replica, |it| it.0).ok();
+        let known = at.and_then(|at| all.get_mut(at));
+        known.map(|it| it.1 = combine(it.1, *seq)).is_none()
+    });
+    if !new.is_empty() {
+        new.append(all);
+        new.sort_unstable();
+        *all = new;
     }
 }
 

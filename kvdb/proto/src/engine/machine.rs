@@ -19,6 +19,9 @@ use super::join::Staging;
 use super::types::{Delivery, SnapshotOutcome, Truncated, WriteError, Written};
 use crate::limits::MAX_WRITERS_KEPT;
 
+/// A list that usually has one item, and then needs no allocation.
+type Few<T> = smallvec::SmallVec<[T; 1]>;
+
 /// One piece of work for a turn.
 #[derive(Debug)]
 pub enum Work {
@@ -354,7 +357,7 @@ impl<S: Store> Engine<S> {
         } = self.sort(works, &mut outcome, &mut replies);
         let mut wants_sync = !syncs.is_empty();
         let mut steps = Vec::new();
-        let mut parts = Vec::new();
+        let mut parts = Few::new();
         for (database, job) in jobs {
             wants_sync |= job.sync;
             self.step(database, job, env, &mut steps, &mut parts, &mut replies);
@@ -597,7 +600,7 @@ impl<S: Store> Engine<S> {
         mut job: Job,
         env: &mut TurnEnv<'_>,
         steps: &mut Vec<Step>,
-        parts: &mut Vec<Part>,
+        parts: &mut Few<Part>,
         replies: &mut [Option<Reply>],
     ) {
         let mut part = Part::of(&job);
@@ -648,7 +651,7 @@ impl<S: Store> Engine<S> {
         if let Some(cause) = self.poison.clone() {
             return Err(WriteError::Poisoned { cause });
         }
-        let databases: Vec<DatabaseId> = steps.iter().map(Step::database).collect();
+        let databases: Few<DatabaseId> = steps.iter().map(Step::database).collect();
         self.commits += 1;
         Step::commit_all(steps, &mut self.store, durability).map_err(|error| {
             if self.store.goes_on() {
@@ -680,7 +683,7 @@ impl<S: Store> Engine<S> {
         outcome: &mut TurnOutcome,
         replies: &mut [Option<Reply>],
     ) {
-        let mut deliveries: Vec<(usize, Range<usize>, Delivery)> = part
+        let mut deliveries: Few<(usize, Range<usize>, Delivery)> = part
             .deliveries
             .into_iter()
             .map(|(index, effects)| (index, effects, Delivery::default()))
@@ -771,7 +774,7 @@ struct Agenda {
 #[derive(Debug, Default)]
 struct Job {
     writes: Vec<(Token, Write)>,
-    deliveries: Vec<Incoming>,
+    deliveries: Few<Incoming>,
     stages: Vec<(usize, SnapshotWrite)>,
     /// Token, last revision, most blocks.
     truncations: Vec<(Token, u64, usize)>,
@@ -789,12 +792,12 @@ struct Incoming {
 /// Whom a step's effects belong to.
 #[derive(Debug)]
 struct Part {
-    writes: Vec<usize>,
+    writes: Few<usize>,
     truncations: Vec<usize>,
     stages: Vec<(usize, Staging)>,
     forgets: Vec<usize>,
     /// For each delivery its reply and which of the step's effects are its own.
-    deliveries: Vec<(usize, Range<usize>)>,
+    deliveries: Few<(usize, Range<usize>)>,
 }
 
 impl Part {

@@ -17,7 +17,8 @@ const VERSION: u8 = 1;
 impl Watermark {
     /// The length is fixed, so that the file can be overwritten in place.
     pub fn encode(&self) -> Vec<u8> {
-        let mut bytes = vec![VERSION, u8::from(self.closed)];
+        let mut bytes = Vec::with_capacity(32);
+        bytes.extend([VERSION, u8::from(self.closed)]);
         for number in [self.sequence, self.manifest, self.manifest_bytes] {
             bytes.extend(number.to_be_bytes());
         }

@@ -339,7 +339,7 @@ pub struct NetMachine<R> {
     room: Option<R>,
     random: Box<dyn FnMut() -> u64 + Send>,
     now: Moment,
-    out: Vec<Output<R>>,
+    pub(super) out: Vec<Output<R>>,
 }
 
 impl<R> std::fmt::Debug for NetMachine<R> {
@@ -709,7 +709,11 @@ impl<R> NetMachine<R> {
 /// The engine's id for a sending peer.
 #[must_use]
 pub fn source(peer: &PeerId) -> Source {
-    let hash = Sha256::digest(peer.to_bytes());
+    // The id's bytes, whose code and size take one byte each.
+    let id = peer.as_ref();
+    let hash = Sha256::new_with_prefix([id.code().to_le_bytes()[0], id.size()])
+        .chain_update(id.digest())
+        .finalize();
     Source(
         hash.iter()
             .take(8)

@@ -4,6 +4,8 @@ pub mod access;
 pub mod backend;
 mod budget;
 pub mod gossip;
+#[doc(hidden)]
+pub mod internal;
 pub mod lanes;
 pub mod limits;
 pub mod local;

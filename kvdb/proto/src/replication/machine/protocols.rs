@@ -83,9 +83,11 @@ impl<R> NetMachine<R> {
 
     /// Runs the sync machine and translates its outputs.
     pub(super) fn sync(&mut self, input: sync::Input) {
-        for output in self.sync.handle(input, self.now) {
+        let mut outputs = self.sync.handle(input, self.now);
+        for output in outputs.drain(..) {
             self.sync_output(output);
         }
+        crate::replication::internal::recycle(&mut self.sync.out, outputs);
     }
 
     pub(super) fn sync_output(&mut self, output: sync::Output) {

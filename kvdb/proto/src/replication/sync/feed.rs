@@ -318,14 +318,24 @@ impl SyncMachine {
             return;
         };
         let durable = session.ack.take(self.now);
-        let credit_only = durable.is_empty().then_some(durable.as_slice());
-        for part in durable.chunks(MAX_FRAME_ENTRIES).chain(credit_only) {
-            let ack = Frame::Ack {
-                database: session.database,
-                consumed: session.receiver.acknowledge(),
-                durable: part.to_vec(),
-            };
-            self.out.push(Output::Send(session.peer, ack));
+        let mut send = |durable| {
+            let (database, consumed) = (session.database, session.receiver.acknowledge());
+            self.out.push(Output::Send(
+                session.peer,
+                Frame::Ack {
+                    database,
+                    consumed,
+                    durable,
+                },
+            ));
+        };
+        if durable.len() <= MAX_FRAME_ENTRIES {
+            send(durable);
+        } else {
+            durable
+                .chunks(MAX_FRAME_ENTRIES)
+                .map(<[_]>::to_vec)
+                .for_each(send);
         }
     }
 

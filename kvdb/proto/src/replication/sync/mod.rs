@@ -324,7 +324,7 @@ pub struct SyncMachine {
     admission: Admission,
     access: Arc<Policy>,
     now: Moment,
-    out: Vec<Output>,
+    pub(super) out: Vec<Output>,
 }
 
 impl SyncMachine {
@@ -463,7 +463,7 @@ impl SyncMachine {
     }
 
     /// A database's sessions, nearest peer first.
-    fn ranked_sessions(&self, database: &DatabaseId) -> Vec<SessionId> {
+    fn ranked_sessions(&self, database: &DatabaseId) -> smallvec::SmallVec<[SessionId; 8]> {
         let ranks = self.ranks.get(database).into_iter();
         ranks.flat_map(BTreeMap::values).copied().collect()
     }
@@ -503,10 +503,10 @@ impl SyncMachine {
         };
         // Background syncs may report out of order, but acknowledgements must never decrease.
         let known = |(replica, seq): &&(ReplicaId, u64)| local.durable().get(replica) < *seq;
-        let durable: Vec<(ReplicaId, u64)> =
+        let durable: smallvec::SmallVec<[_; 4]> =
             progress.durable.iter().filter(known).copied().collect();
         let durable = if active(Mutation::DurableIsMerged) {
-            progress.vv.clone()
+            progress.vv.clone().into()
         } else {
             durable
         };

@@ -194,6 +194,11 @@ impl Frame {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut writer = Writer::with_capacity(self.size_hint());
+        self.write(&mut writer);
+        writer.into_bytes()
+    }
+
+    pub(crate) fn write(&self, writer: &mut Writer) {
         match self {
             Self::Hello(hello) => {
                 writer
@@ -203,9 +208,9 @@ impl Frame {
                     .uint(hello.features);
                 writer.uint(hello.max_frame_bytes).uint(hello.credit_bytes);
             }
-            Self::Open(database) => write_name(&mut writer, OPEN, database),
-            Self::Close(database) => write_name(&mut writer, CLOSE, database),
-            Self::Dropped(database) => write_name(&mut writer, DROPPED, database),
+            Self::Open(database) => write_name(writer, OPEN, database),
+            Self::Close(database) => write_name(writer, CLOSE, database),
+            Self::Dropped(database) => write_name(writer, DROPPED, database),
             Self::Have {
                 database,
                 kind,
@@ -253,10 +258,10 @@ impl Frame {
                 durable,
             } => {
                 writer.array(4).uint(ACK).bytes(&database.0).uint(*consumed);
-                write_entries(&mut writer, durable);
+                write_entries(writer, durable);
             }
-            Self::Snapshot(database, frame) => frame.encode(database, &mut writer),
-            Self::Ranges(database, frame) => frame.encode(database, &mut writer),
+            Self::Snapshot(database, frame) => frame.encode(database, writer),
+            Self::Ranges(database, frame) => frame.encode(database, writer),
             Self::Error { code, text } => {
                 writer
                     .array(3)
@@ -265,7 +270,6 @@ impl Frame {
                     .bytes(text.as_bytes());
             }
         }
-        writer.into_bytes()
     }
 
     /// Reads a body. The blocks in it are not verified.
