@@ -331,15 +331,14 @@ impl Driver {
                         self.event(event).await;
                     }
                 }
-                Some(change) = self.durable_changes.next() => {
-                    let changed = match change {
-                        DurableChange::Of(changed) => changed.into_iter().map(Some).collect(),
-                        DurableChange::Missed => vec![None],
-                    };
-                    for database in changed {
-                        self.handle(member::Event::Changed(database)).await;
+                Some(change) = self.durable_changes.next() => match change {
+                    DurableChange::Of(changed) => {
+                        for database in changed {
+                            self.handle(member::Event::Changed(Some(database))).await;
+                        }
                     }
-                }
+                    DurableChange::Missed => self.handle(member::Event::Changed(None)).await,
+                },
                 () = &mut alarm, if deadline.is_some() => self.input(Input::Tick(wall_ms())).await,
                 _ = ticks.tick() => {
                     self.poll_recovery();
@@ -399,12 +398,14 @@ impl Driver {
     async fn drive(&mut self) {
         loop {
             let polled = self.now();
-            let actions = self.member.poll(polled);
-            if actions.is_empty() {
-                break;
-            }
-            for action in actions {
+            let mut actions = self.member.poll(polled);
+            let is_idle = actions.is_empty();
+            for action in actions.drain(..) {
                 self.perform(action, polled).await;
+            }
+            hoarder_proto::internal::recycle_actions(&mut self.member, actions);
+            if is_idle {
+                break;
             }
         }
         let (open, closed) = self.member.open_databases();

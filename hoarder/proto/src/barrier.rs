@@ -404,19 +404,19 @@ impl Barrier {
                 let counts = |peer: &PeerId| {
                     holders.contains(peer) || (*peer == me && wait.durability == Durability::Local)
                 };
-                let have: Vec<PeerId> = acks
+                let have = acks
                     .durable
                     .iter()
                     .filter(|(peer, vv)| counts(peer) && wait.is_covered(place, vv))
-                    .map(|(peer, _)| *peer)
-                    .collect();
-                let count = match &wait.agreement {
-                    None => have.len(),
-                    Some(agreement) => have
-                        .iter()
-                        .filter(|peer| **peer == me || agreement.answers.get(peer) == Some(&true))
-                        .count(),
+                    .map(|(peer, _)| *peer);
+                let agrees = |peer: &PeerId| {
+                    *peer == me
+                        || wait
+                            .agreement
+                            .as_ref()
+                            .is_none_or(|it| it.answers.get(peer) == Some(&true))
                 };
+                let count = have.clone().filter(agrees).count();
                 let enough = match wait.durability {
                     // Needs only the local disk, even if this node is not ready.
                     Durability::Local => wait.is_covered(place, mine),
@@ -428,7 +428,7 @@ impl Barrier {
                                 .get(peer)
                                 .is_some_and(|vv| wait.is_covered(place, vv))
                         };
-                        have.contains(&me) && count >= k && required.iter().all(has)
+                        count >= k && counts(&me) && has(&me) && required.iter().all(has)
                     }
                 };
                 let hopeless = match (&wait.agreement, wait.durability) {
@@ -439,7 +439,7 @@ impl Barrier {
                 };
                 if enough || hopeless {
                     let unconfirmed = (!enough).then_some(UnconfirmedReason::Views);
-                    released.push((*place, Outcome::new(place, have, unconfirmed)));
+                    released.push((*place, Outcome::new(place, have.collect(), unconfirmed)));
                 }
             }
             let after = (

@@ -218,6 +218,10 @@ impl Controller {
         self.cx.out.take()
     }
 
+    pub(crate) fn recycle(&mut self, drained: Vec<Output>) {
+        self.cx.out.recycle(drained);
+    }
+
     pub(crate) fn send_batch(&mut self, batch: Batch, now: Moment) -> Vec<Output> {
         self.call_path().send_batch(batch, now);
         self.cx.out.take()

@@ -35,6 +35,14 @@ pub mod internal {
     use crate::Controller;
     use crate::agreement::{Plan, Task};
 
+    /// Gives a drained list of actions back to the member, which fills it again.
+    pub fn recycle_actions<H: Clone>(
+        member: &mut crate::member::Member<H>,
+        drained: Vec<crate::member::Action<H>>,
+    ) {
+        member.recycle(drained);
+    }
+
     /// As [`Task::run`], for the payloads of [`encode_write`].
     ///
     /// # Errors

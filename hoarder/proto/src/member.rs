@@ -339,6 +339,10 @@ impl<H: Clone> Member<H> {
         std::mem::take(&mut self.queue.actions)
     }
 
+    pub(crate) fn recycle(&mut self, drained: Vec<Action<H>>) {
+        kvdb_proto::replication::internal::recycle(&mut self.queue.actions, drained);
+    }
+
     /// The time must be set before any read that relies on it.
     fn set_time(&mut self, now: Moment) {
         let time = self.controller.time(now);
@@ -381,13 +385,14 @@ impl<H: Clone> Member<H> {
         self.perform(outputs, now);
     }
 
-    fn perform(&mut self, outputs: Vec<Output>, now: Moment) {
+    fn perform(&mut self, mut outputs: Vec<Output>, now: Moment) {
         let mut opens = false;
-        for output in outputs {
+        for output in outputs.drain(..) {
             opens |= matches!(output, Output::Open(_) | Output::Thaw(_));
             let action = self.translate(output, now);
             self.queue.actions.extend(action);
         }
+        self.controller.recycle(outputs);
         for task in self.controller.take_tasks() {
             let database = task.database;
             match task.kind {

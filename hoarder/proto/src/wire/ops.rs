@@ -13,6 +13,8 @@ use super::payload::{dot, expiry, key, optional_dot, write_optional_dot};
 use super::{WireError, invalid};
 
 const FIELDS: usize = 8;
+/// Enough for the other fields of most ops.
+const OP_BYTES: usize = 56;
 /// Added to the kind of an op that names the siblings that it replaces.
 const SEEN: u64 = 1;
 const PUT_OR_DELETE: u64 = 0;
@@ -40,7 +42,9 @@ pub fn decode_ops(bytes: Bytes) -> Result<Vec<LocalOp>, WireError> {
 /// Encodes the ops of a write. Times to live count from `now`, so that every attempt has the same expiry.
 pub fn encode_write(ops: &[WriteOp], now: WallTime) -> Bytes {
     let number = |expiry: Option<Expiry>| expiry.map_or(0, Expiry::unix_ms);
-    let mut writer = Writer::default();
+    let size =
+        |op: &WriteOp| OP_BYTES + op.key.as_bytes().len() + op.action.value().map_or(0, Bytes::len);
+    let mut writer = Writer::with_capacity(ops.iter().map(size).sum());
     writer.array(ops.len());
     for op in ops {
         let fields = FIELDS + usize::from(op.if_expiry.is_some());

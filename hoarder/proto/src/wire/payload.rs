@@ -261,6 +261,9 @@ const OUTCOMES: [OpOutcome; 6] = [
 
 /// What became of each op.
 pub fn encode_outcomes(outcomes: &[OpOutcome]) -> Bytes {
+    if outcomes == [OpOutcome::Put] {
+        return Bytes::from_static(&[0x81, 0]);
+    }
     let mut writer = Writer::default();
     writer.array(outcomes.len());
     for outcome in outcomes {

@@ -77,6 +77,10 @@ impl Outbox {
         std::mem::take(&mut self.outputs)
     }
 
+    pub(crate) fn recycle(&mut self, drained: Vec<Output>) {
+        kvdb_proto::replication::internal::recycle(&mut self.outputs, drained);
+    }
+
     pub(crate) fn send(&mut self, to: PeerId, frame: Frame) {
         self.push(Output::Send(to, frame));
     }
