@@ -1,6 +1,6 @@
 //! Passes touches on to the updates that had not seen them.
 //!
-//! **The rule.** A touch of a value also means the puts that kept its expiry, unless it loses against the expiry that they kept.
+//! **The rule.** A touch of a value also extends the puts that kept its expiry, as their first touch would.
 //!
 //! Agreement orders a fleet's updates after its touches, so this concerns only edge replicas and standalone peers. Their blocks
 //! list such puts under [`updates_id`]. An ordinary touch applies the rule, in the commit that brings the two together.
@@ -69,8 +69,13 @@ impl Inheritance {
         turn: &mut Turn,
     ) -> Result<Option<Op>, V::Error> {
         while let Some(((key, touched), touch)) = self.0.pop_first() {
+            // Generations count within one value.
+            let touch = Touch::after([], touch.expiry);
             let row = &turn.row(view, &key)?.row;
-            let loses = |dot: &Dot| row.touch_of(dot).is_some_and(|it| touch.beats(it));
+            let loses = |dot: &Dot| {
+                row.touch_of(dot)
+                    .is_some_and(|it| touch.beats(Touch::after([it], it.expiry)))
+            };
             let mut heirs = Vec::new();
             for dot in row.dots().filter(loses).filter(&guards).collect::<Vec<_>>() {
                 if inherits(&key, dot, (touched, touch), view, turn)? {

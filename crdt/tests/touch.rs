@@ -264,3 +264,21 @@ fn update_inherits_no_touch_of_an_earlier_value_and_none_that_is_shorter() {
         assert_eq!(expiries(&other), before);
     }
 }
+
+#[test]
+fn inherited_touch_does_not_shorten_a_renewed_update() {
+    let (mut one, mut other) = (Node::new(1), Node::new(2));
+    for op in [
+        put_until("/k", "old", FAR),
+        touch("/k", 0),
+        touch("/k", FAR),
+    ] {
+        one.batch(vec![op]);
+    }
+    other.pull(&one);
+    one.batch(vec![touch("/k", FAR + 120)]);
+    update(&mut other, 2);
+    other.batch(vec![touch("/k", FAR + 600)]);
+    other.pull(&one);
+    assert_eq!(expiries(&other), [Some(FAR + 600)]);
+}
