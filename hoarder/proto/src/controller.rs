@@ -28,7 +28,7 @@ use crdt::{DatabaseId, Dot, RequestId, Signer, Verifier, VersionVector};
 use kvdb_proto::PeerId;
 
 use crate::agreement::Done;
-use crate::claims::Want;
+use crate::claims::{Readiness, Want};
 use crate::limits::{
     HOUSEKEEPING_INTERVAL, MAX_DEADLINE, MIN_LINK_TIMEOUT, REGISTRY_LEASE, SUSPEND_THRESHOLD,
 };
@@ -214,7 +214,9 @@ impl Controller {
     }
 
     pub(crate) fn task_done(&mut self, done: Done, now: Moment) -> Vec<Output> {
-        self.call_path().task_done(done, now);
+        if !self.timekeeping.task_done(&mut self.cx, &done) {
+            self.call_path().task_done(done, now);
+        }
         self.cx.out.take()
     }
 
@@ -361,6 +363,15 @@ impl Controller {
 
     fn tick(&mut self, wall_ms: u64, now: Moment) {
         self.cx.review_clock(now);
+        let has_data = |it: &DatabaseId| {
+            matches!(
+                self.databases.readiness(it),
+                Readiness::Ready | Readiness::Stale
+            )
+        };
+        let copies = self.databases.all.keys().copied().filter(has_data);
+        self.timekeeping
+            .search(&mut self.cx, &self.calls.calls, copies);
         self.liveness.tick(&mut self.cx, wall_ms, now);
         self.timekeeping.ask(&mut self.cx, now);
         self.last_tick = now;

@@ -1,14 +1,16 @@
-//! Collects the samples for the fleet's time.
+//! Collects the samples for the fleet's time, and searches for the lifetimes that count from a challenged one.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crdt::WallTime;
+use crdt::{DatabaseId, WallTime};
 use kvdb_proto::PeerId;
 
 use super::context::{Context, Rpc, SOURCES};
 use crate::Moment;
+use crate::agreement::{Done, Kind, Outcome};
 use crate::registry::EXPIRY_LEVEL;
+use crate::routing::Calls;
 use crate::wire::{Standing, TimeMessage, TimeReport};
 
 /// Time between requests while this member lacks the time.
@@ -18,6 +20,8 @@ const RETRY: Duration = Duration::from_millis(250);
 pub(super) struct Timekeeping {
     /// When each source was last asked.
     asked: BTreeMap<PeerId, Moment>,
+    /// The inspection in progress, and the copies that remain.
+    search: Option<(u64, Vec<DatabaseId>)>,
 }
 
 /// Whether a member shows its clock only in heartbeats.
@@ -44,6 +48,36 @@ impl Timekeeping {
                 let request = TimeMessage::Request(cx.out.begin_rpc(Rpc::Time(now)));
                 cx.send_body(peer, cx.registry_id, request.encode());
             }
+        }
+    }
+
+    /// Starts the search if the time is challenged. An offline edge replica may have lifetimes that no member knows.
+    pub(super) fn search(
+        &mut self,
+        cx: &mut Context,
+        calls: &Calls,
+        copies: impl Iterator<Item = DatabaseId>,
+    ) {
+        if cx.clock.is_challenged() && self.search.is_none() {
+            let is_used = calls.any_sets_expiry() || cx.edge_replicas().next().is_some();
+            self.inspect_next(cx, is_used, copies.collect());
+        }
+    }
+
+    /// Returns whether the task belongs to the search. A copy that cannot be read may have lifetimes.
+    pub(super) fn task_done(&mut self, cx: &mut Context, done: &Done) -> bool {
+        let Some((_, rest)) = self.search.take_if(|it| it.0 == done.id) else {
+            return false;
+        };
+        let has_none = matches!(&done.outcome, Outcome::Inspected(found) if found.expiry.is_none());
+        self.inspect_next(cx, !has_none, rest);
+        true
+    }
+
+    fn inspect_next(&mut self, cx: &mut Context, is_used: bool, mut rest: Vec<DatabaseId>) {
+        match rest.pop().filter(|_| !is_used && cx.clock.is_challenged()) {
+            Some(database) => self.search = Some((cx.out.task(database, Kind::Inspect), rest)),
+            None => cx.clock.searched(is_used, cx.last),
         }
     }
 

@@ -13,7 +13,7 @@ const RESPONSE: u64 = 8;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Standing {
     Guess = 0,
-    /// It rests on one clock, and no lifetime counts from it yet.
+    /// It rests on one clock.
     Provisional = 1,
     Fixed = 2,
 }

@@ -343,9 +343,6 @@ impl CallPath<'_> {
         deadline: Moment,
         now: Moment,
     ) {
-        if let Operation::Write { payload, .. } = &operation {
-            self.cx.clock.fix_if(|| crate::wire::sets_expiry(payload));
-        }
         if let Some(call) = self.begin_call(origin, request, database, operation, deadline) {
             self.route(call, now);
         }

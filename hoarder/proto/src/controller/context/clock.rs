@@ -4,8 +4,8 @@
 //! 2. The system clocks move it only if a majority of them is ahead, or behind.
 //! 3. A member that has just started, or may have been suspended, takes the time from those that have it. If none has, the median
 //!    of their guesses becomes the time.
-//! 4. The time of one or two members is provisional until a lifetime counts from it, or two clocks confirm it. It follows their
-//!    clocks in both directions, and they give it up when a third member arrives.
+//! 4. A time that rests on one clock is provisional. When a third member arrives, or both clocks of a pair disagree with it, it is
+//!    fixed if a lifetime counts from it, and otherwise given up.
 //!
 //! Every clock is kept as an offset from this node's monotonic clock, in microseconds. `tests.rs` is the model.
 
@@ -40,6 +40,8 @@ const FAR: i128 = CLOCK_TOLERANCE_MS as i128 * MS;
 const FAR_IN_PAIR: i128 = 60_000 * MS;
 /// How long a member without the time waits for more responses.
 const DOUBT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long members keep a challenged provisional time while they wait for a third clock.
+const THIRD_CLOCK_TIMEOUT: Duration = Duration::from_secs(5);
 /// A slower response counts only if the next is slow too, since it may have waited for a link to heal.
 const SLOW_RESPONSE: Duration = Duration::from_millis(250);
 
@@ -121,6 +123,20 @@ enum State {
     Agreed(i128),
 }
 
+/// The phases of rule 4.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Basis {
+    #[default]
+    Provisional,
+    /// The member searches for lifetimes, and grants none.
+    Challenged,
+    /// It had found none by then.
+    Unused(Moment),
+    /// It waits for the others to give the time up too.
+    GivenUp,
+    Fixed,
+}
+
 /// The fleet, as far as it matters for the time.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Census {
@@ -148,10 +164,7 @@ pub(crate) struct FleetClock {
     ahead_since: Option<Moment>,
     /// How far the time is ahead of the majority of the clocks.
     drift: i128,
-    /// The time is not provisional.
-    is_fixed: bool,
-    /// Since when the fleet is too large for a provisional time.
-    grown: Option<Moment>,
+    basis: Basis,
     is_single: bool,
     is_disputed: bool,
 }
@@ -221,7 +234,7 @@ impl FleetClock {
         Some(TimeReport {
             system: wall(self.system?.0, now),
             time: wall(self.guess()?, now),
-            standing: match (self.is_agreed(), self.is_fixed) {
+            standing: match (self.is_agreed(), self.basis == Basis::Fixed) {
                 (false, _) => Standing::Guess,
                 (true, false) => Standing::Provisional,
                 (true, true) => Standing::Fixed,
@@ -250,8 +263,7 @@ impl FleetClock {
         self.samples
             .retain(|_, it| now < it.received + census.sample_age);
         self.is_single = census.members == 1;
-        self.is_fixed |= self.has_sample(Standing::Fixed);
-        if !self.is_fixed && census.members > 2 && !self.give_up_provisional(now) {
+        if self.awaits_verdict(census.members, now) {
             self.is_disputed = !census.is_alone;
             return;
         }
@@ -284,7 +296,9 @@ impl FleetClock {
         };
         self.state = time.map_or(self.state, State::Agreed);
         self.reviewed = now;
-        self.is_fixed |= self.is_agreed() && census.members > 2;
+        if self.is_agreed() && self.basis == Basis::GivenUp {
+            self.basis = Basis::Fixed;
+        }
         // A member that stays alone has no better clock than its own.
         self.is_disputed = match self.state {
             // A lifetime must not begin just before a step.
@@ -301,21 +315,55 @@ impl FleetClock {
             .any(|it| it.report.standing == standing)
     }
 
-    /// Rule 4. Returns whether no member has the provisional time any more. An older sample may predate a lifetime.
-    fn give_up_provisional(&mut self, now: Moment) -> bool {
-        let grown = *self.grown.get_or_insert(now);
-        if self.last().is_some()
-            && self.has_sample(Standing::Guess)
-            && self.samples.values().all(|it| it.asked >= grown)
-        {
-            (self.state, self.first_sample) = (State::Unknown, Some(now));
+    /// Advances rule 4, and returns whether a challenged time is still neither fixed nor given up by all.
+    fn awaits_verdict(&mut self, members: usize, now: Moment) -> bool {
+        let clocks = self
+            .samples
+            .values()
+            .map(|it| it.bounds(it.report.system, now));
+        let clocks = clocks.chain(self.system.map(|it| Bounds::exactly(it.0)));
+        let confirms = |it: &Bounds| {
+            self.last()
+                .is_some_and(|time| (it.low - CLOSE..=it.high + CLOSE).contains(&time))
+        };
+        if self.has_sample(Standing::Fixed) || clocks.filter(confirms).count() > 1 {
+            self.basis = Basis::Fixed;
         }
-        self.last().is_none() && !self.has_sample(Standing::Provisional)
+        match self.basis {
+            Basis::Provisional if members > 2 || self.drift.abs() > SKEWED => {
+                self.basis = self.last().map_or(Basis::GivenUp, |_| Basis::Challenged);
+            }
+            // An older sample may predate a lifetime.
+            Basis::Unused(since)
+                if self.samples.values().all(|it| it.asked >= since)
+                    && (self.has_sample(Standing::Guess) || now >= since + THIRD_CLOCK_TIMEOUT) =>
+            {
+                (self.basis, self.state) = (Basis::GivenUp, State::Unknown);
+                (self.first_sample, self.ahead_since) = (self.first_sample.and(Some(now)), None);
+            }
+            _ => {}
+        }
+        match self.basis {
+            Basis::Provisional | Basis::Fixed => false,
+            Basis::Challenged | Basis::Unused(_) => true,
+            Basis::GivenUp => self.has_sample(Standing::Provisional),
+        }
     }
 
-    /// Ends the provisional phase if the time `is_used` for a lifetime.
-    pub(crate) fn fix_if(&mut self, is_used: impl FnOnce() -> bool) {
-        self.is_fixed = self.is_fixed || (self.is_agreed() && is_used());
+    /// Whether the clock waits for [`Self::searched`].
+    pub(crate) fn is_challenged(&self) -> bool {
+        self.basis == Basis::Challenged
+    }
+
+    /// Records whether a lifetime may count from the challenged time.
+    pub(crate) fn searched(&mut self, is_used: bool, now: Moment) {
+        if self.is_challenged() {
+            self.basis = if is_used {
+                Basis::Fixed
+            } else {
+                Basis::Unused(now)
+            };
+        }
     }
 
     /// Rules 1 and 2.
@@ -334,10 +382,6 @@ impl FleetClock {
         };
         let target = time.max(majority.low).min(majority.high);
         self.drift = time - target;
-        if !self.is_fixed {
-            self.is_fixed = majority.high - majority.low <= CLOSE && self.drift.abs() <= CLOSE;
-            return target;
-        }
         // A step cannot be undone, so it needs fresh samples: older ones may show two clocks that were wrong in turn.
         self.ahead_since = (target - time > FAR).then(|| self.ahead_since.unwrap_or(now));
         match self

@@ -24,6 +24,7 @@ struct Member {
     id: PeerId,
     clock: FleetClock,
     error: i64,
+    has_lifetimes: bool,
     /// The real time at which the monotonic clock was zero.
     origin: i64,
 }
@@ -53,6 +54,7 @@ impl Model {
             id,
             clock,
             error,
+            has_lifetimes: false,
             origin,
         });
     }
@@ -69,6 +71,7 @@ impl Model {
             .clock
             .observe((self.real + member.error).unsigned_abs(), now);
         member.clock.review(census, now);
+        member.clock.searched(member.has_lifetimes, now);
         (&mut member.clock, now)
     }
 
@@ -229,24 +232,40 @@ fn third_member_outvotes_a_founder_with_a_wrong_clock() {
 #[test]
 fn growth_never_steps_back_a_time_that_a_lifetime_counts_from() {
     for error in [-4_000, 1_000, 50_000, YEAR_MS] {
-        for (members, granter) in [(1, 0), (2, 0), (2, 1)] {
+        for holder in 0..2 {
             let mut model = Model::new(&[error]);
-            for size in 1..3 {
+            for _ in 0..2 {
                 model.assert_ends_at(2, error);
-                model.members[granter.min(size - 1)]
-                    .clock
-                    .fix_if(|| size == members);
                 model.add(0);
             }
+            model.members[holder].has_lifetimes = true;
             let (errors, last) = model.run(10);
             let is_kept = errors
                 .iter()
                 .all(|it| (it - error).abs() <= 10 + 3 * ROUND_TRIP_MS);
             assert!(
                 is_kept && !last.contains(&None),
-                "{error} {members} {granter}: {errors:?}"
+                "{error} {holder}: {errors:?}"
             );
         }
+    }
+}
+
+#[test]
+fn pair_gives_up_an_unused_time_without_a_third_clock() {
+    for is_corrected in [false, true] {
+        let error = if is_corrected { YEAR_MS } else { 1_000 };
+        let mut model = Model::new(&[error]);
+        model.run(1);
+        model.add(0);
+        model.assert_ends_at(2, error);
+        if is_corrected {
+            model.inject(Fault::SetClock(0));
+        } else {
+            model.add(0);
+            model.down = Some(2);
+        }
+        model.assert_ends_at(12, 0);
     }
 }
 
