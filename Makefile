@@ -13,10 +13,10 @@ BINARY ?=
 RELEASES ?=
 PEERS := --manifest-path tests/peers/Cargo.toml
 PEERS_TARGET := $(TARGET)/peers
-# Flags of `make history`, `make bench-peers` and `make bench-redis`.
+# Flags of `make history`, `make cost`, `make bench-peers` and `make bench-redis`.
 ARGS ?=
 
-.PHONY: help setup demo demo-stop test test-full test-e2e dist test-dist test-git sim-build sim sim-fresh mutation-seeds history check check-quick compat api-list bench bench-peers bench-redis
+.PHONY: help setup demo demo-stop test test-full test-e2e dist test-dist test-git sim-build sim sim-fresh mutation-seeds history check check-quick compat api-list cost bench bench-peers bench-redis
 
 help: ## show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "make %-14s %s\n", $$1, $$2}' Makefile
@@ -106,6 +106,11 @@ compat: setup ## check the public API and a rolling upgrade against every releas
 
 api-list: setup ## update the list of public items, in tests/compat/api.txt
 	scripts/compat.sh list
+
+cost: ## count allocations, task polls, system calls and instructions per call; fails if one rose by a tenth (see ARGS=--help)
+	scripts/setup.sh --ci
+	$(TEST) --no-run --test http
+	KVDB_TEST_BINARY=$(TARGET)/debug/kvdb tests/e2e/.venv/bin/python tests/e2e/cost.py $(ARGS)
 
 bench: setup ## benchmark against plain RocksDB and measure failover (select with ROWS=get,list); writes bench-report.json
 	$(DIST) --bin bench --bin kvdb

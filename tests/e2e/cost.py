@@ -1,0 +1,167 @@
+"""Counts what a call costs three members in all, under callgrind, and fails if a count has risen by a tenth."""
+
+import argparse
+import json
+import mmap
+import re
+import select
+import sys
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Callable
+from contextlib import closing
+from http.client import HTTPConnection
+from pathlib import Path
+from typing import NamedTuple
+
+from cluster import BINARY, ROOT, TIMEOUT, Cluster, program, run
+
+BASELINE = Path(__file__).with_suffix(".json")
+TOLERANCE = 1.1
+COLUMNS = ["allocations", "task polls", "system calls", "instructions"]
+CALLEES = {
+    "allocations": re.compile(r"mi_(m|z|re)alloc_aligned\b"),
+    "task polls": re.compile(r"tokio::runtime::task::state::State::transition_to_running\b"),
+    "clock reads": re.compile(r"clock_gettime|.*::clock_gettime_via_syscall"),
+}
+VALUE = "v" * 100
+GROUP = 64
+
+Counts = dict[str, dict[str, float]]
+
+
+class Workload(NamedTuple):
+    calls: int
+    keys_per_call: int
+    # About the time that a call takes at full speed.
+    microseconds: int
+    # The method, path and body of the call with a number.
+    request: Callable[[int], tuple[str, str, str | None]]
+
+
+def group(number: int) -> str:
+    return json.dumps({"writes": [{"op": {"put": f"/many/{number:016}/{i}", "value": VALUE}} for i in range(GROUP)]})
+
+
+WORKLOADS = {
+    "put": Workload(150, 1, 2000, lambda number: ("PUT", f"keys/one/{number:024}", VALUE)),
+    "put in write-many": Workload(16, GROUP, 5000, lambda number: ("POST", "write-many", group(number))),
+    "get": Workload(400, 1, 100, lambda _: ("GET", f"keys/one/{0:024}", None)),
+}
+
+
+class Clock:
+    """Controls tests/c/stepped.c."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        path.write_bytes(bytes(8))
+        with path.open("r+b") as file:
+            self.limit = memoryview(mmap.mmap(file.fileno(), 0)).cast("q")
+
+    def stop(self) -> None:
+        self.limit[0] = time.monotonic_ns() + 50_000_000
+
+    def advance(self, microseconds: int) -> None:
+        self.limit[0] += microseconds * 1000
+
+
+def read_profile(path: Path) -> Counter[str]:
+    counts = Counter[str]()
+    text = path.read_text()
+    for callee, calls in re.findall(r"^cfn=(.*)\ncalls=(\d+)", text, re.MULTILINE):
+        counts.update({name: int(calls) for name, pattern in CALLEES.items() if pattern.match(callee)})
+    instructions, system_calls = map(int, text.rpartition("\ntotals:")[2].split()[:2])
+    # Reading the clock is a system call only under valgrind.
+    counts.update({"instructions": instructions, "system calls": system_calls - counts["clock reads"]})
+    return counts
+
+
+def await_idle(pids: list[str]) -> None:
+    """The work that follows a response must not overlap with the next call, or counts would depend on timing."""
+
+    def is_running(thread: Path) -> bool:
+        try:
+            return thread.read_text().rpartition(") ")[2][0] != "S"
+        except OSError:
+            return False
+
+    threads = [stat for pid in pids for stat in Path("/proc", pid, "task").glob("*/stat")]
+    deadline = time.monotonic() + TIMEOUT
+    while any(map(is_running, threads * 2)):
+        assert time.monotonic() < deadline, "the members never became idle"
+        time.sleep(0.005)
+
+
+def measure(cluster: Cluster, profiles: Path, options: list[str]) -> Counts:
+    library, clock = cluster.directory / "stepped.so", Clock(cluster.directory / "clock")
+    run("cc", "-O2", "-Wall", "-Wextra", "-Werror", "-shared", "-fPIC", "-o", library, ROOT / "tests/c/stepped.c")
+    launcher = ["env", f"LD_PRELOAD={library}", f"STEPPED_CLOCK_CONTROL={clock.path}", "TOKIO_WORKER_THREADS=2"]
+    launcher += ["KVDB_LOG=error", program("valgrind"), "--quiet", "--tool=callgrind", "--fair-sched=yes"]
+    launcher += ["--instr-atstart=no", "--collect-systime=yes", "--compress-strings=no", *options]
+    nodes = cluster.fleet(3, launcher=[*launcher, f"--callgrind-out-file={profiles}/%p", BINARY])
+    pids = [str(node.process.pid) for node in nodes if node.process]
+    # Lets the fleet settle at full speed.
+    time.sleep(3)
+    clock.stop()
+    run("callgrind_control", "--instr=on", *pids)
+    connection = HTTPConnection(nodes[0].url.removeprefix("http://"), timeout=TIMEOUT)
+    counts: Counts = {}
+    for dump, (name, workload) in enumerate(WORKLOADS.items(), 1):
+        for number in range(-workload.calls // 4, workload.calls):
+            if number == 0:
+                # Discards the warm-up; `--zero` would reset only the call counts.
+                run("callgrind_control", "--dump", *pids)
+            method, path, body = workload.request(number)
+            head = f"{method} /v1/databases/default/{path} HTTP/1.1\r\nhost: localhost\r\n"
+            if body:
+                head += f"content-type: application/json\r\ncontent-length: {len(body)}\r\n"
+            clock.advance(workload.microseconds)
+            # In one segment, so that the server reads it at once.
+            connection.send(f"{head}\r\n{body or ''}".encode())
+            for _ in range(TIMEOUT // 5):
+                if select.select([connection.sock], [], [], 5)[0]:
+                    break
+                # The call may wait for a timer.
+                await_idle(pids)
+                clock.advance(100_000)
+            response = connection.response_class(connection.sock)
+            response.begin()
+            reply = response.read()
+            if response.status != 200 or b'"error"' in reply:
+                sys.exit(f"{name} failed: {reply!r}")
+            await_idle(pids)
+        run("callgrind_control", "--dump", *pids)
+        total = sum((read_profile(profiles / f"{pid}.{2 * dump}") for pid in pids), Counter[str]())
+        if not all(total[column] for column in COLUMNS):
+            sys.exit(f"a count is zero; {BINARY} needs its symbols: {total}")
+        counts[name] = {column: round(total[column] / workload.calls / workload.keys_per_call, 2) for column in COLUMNS}
+    return counts
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, epilog="Other options go to callgrind.")
+    parser.add_argument("--update", action="store_true", help=f"save the counts in {BASELINE.name}")
+    parser.add_argument("--keep", type=Path, help="keep the profiles in this directory")
+    arguments, options = parser.parse_known_args()
+    with tempfile.TemporaryDirectory() as directory, closing(Cluster(Path(directory))) as cluster:
+        counts = measure(cluster, (arguments.keep or cluster.directory).resolve(), options)
+    print(f"{'per key':18}", *(f"{column:>14}" for column in COLUMNS))
+    for name, row in counts.items():
+        print(f"{name:18}", *(f"{row[column]:14,.1f}" for column in COLUMNS))
+    if arguments.update:
+        BASELINE.write_text(json.dumps(counts, indent=2) + "\n")
+    baseline: Counts = json.loads(BASELINE.read_text())
+    risen = [
+        f"{name}: {column} rose from {before} to {counts[name][column]}"
+        for name, row in baseline.items()
+        for column, before in row.items()
+        if counts[name][column] > before * TOLERANCE
+    ]
+    if risen:
+        sys.exit("\n".join([*risen, "If that is intended, run: make cost ARGS=--update"]))
+
+
+if __name__ == "__main__":
+    main()
