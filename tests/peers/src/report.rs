@@ -92,7 +92,7 @@ impl Report {
         let (before, after) = surroundings(page)?;
         fs::write(page.with_file_name(CHART), Chart(self).to_string())?;
         let text =
-            format!("{before}{BEGIN}\n\n![Operations a second]({CHART})\n\n{self}\n{END}{after}");
+            format!("{before}{BEGIN}\n\n![Operations a second]({CHART})\n\n{self:#}\n{END}{after}");
         Ok(fs::write(page, text)?)
     }
 
@@ -187,12 +187,12 @@ impl Display for Report {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         writeln!(f, "{}\n", self.conditions)?;
         self.summary(f)?;
-        writeln!(
-            f,
-            "\n<details><summary>Latency, CPU and memory of each row</summary>\n"
-        )?;
-        self.details(f)?;
-        writeln!(f, "\n</details>")
+        // The alternate form is for the manual.
+        if f.alternate() {
+            return Ok(());
+        }
+        writeln!(f)?;
+        self.details(f)
     }
 }
 
