@@ -377,7 +377,10 @@ async fn bad_bytes_on_the_sync_stream_cost_their_sender_the_connection() {
             }
         });
         let begun = crate::clock::now();
-        let mut stream = control.open_stream(peer, SYNC).await.unwrap();
+        let mut stream = control
+            .open_stream(peer, libp2p::StreamProtocol::new(SYNC))
+            .await
+            .unwrap();
         stream.write_all(bytes).await.unwrap();
         stream.close().await.unwrap();
         if round == 2 {
