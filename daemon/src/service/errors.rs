@@ -125,6 +125,7 @@ impl From<WriteError> for Problem {
             }
             WriteError::HistoryFull { limit, .. } => Self::new(Code::HistoryFull, detail)
                 .with_limit(usize::try_from(limit).unwrap_or(usize::MAX)),
+            WriteError::DiskFull { .. } => Self::new(Code::DiskFull, detail),
             WriteError::ReadOnly => super::replicas::refused(detail),
             WriteError::TimeUnknown => Self::new(Code::NotReady, detail),
             WriteError::Repairing => Self::new(Code::Repairing, detail),

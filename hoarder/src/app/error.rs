@@ -161,7 +161,7 @@ classify! {
         WriteError::Refused(WriteRefusal::Arriving { .. }) | WriteError::Unknown { .. } => MaybeWritten,
         WriteError::Refused(_) | WriteError::ReadOnly => Invalid,
         WriteError::QueueFull { .. } | WriteError::HistoryFull { .. } | WriteError::Repairing => Unavailable,
-        WriteError::TimeUnknown => Unavailable,
+        WriteError::TimeUnknown | WriteError::DiskFull { .. } => Unavailable,
         WriteError::Dropped => NoDatabase,
         WriteError::Closed => Closed,
         _ => Failed,

@@ -180,7 +180,7 @@ pub const MAX_HEALTH_INTERVAL: Duration = Duration::from_secs(10);
 pub const HEALTH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Duration of one write or sync after which the disk is reported as stalled.
 pub const DISK_STALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Free space below which a disk is reported as low, unless that is over a tenth of its size.
+/// Free space below which release 0.3.0 reported a large disk as low. The threshold is now twice the reserve.
 pub const DISK_LOW_BYTES: u64 = 1 << 30;
 /// Health conditions listed and logged per reason; the rest are only counted.
 pub const MAX_LISTED_CONDITIONS: usize = 16;

@@ -17,5 +17,6 @@ mod pacer;
 pub(crate) mod purge;
 pub(crate) mod repair;
 pub(crate) mod selection;
+pub(crate) mod space;
 pub(crate) mod time;
 pub(crate) mod watch;

@@ -189,6 +189,7 @@ impl Node {
             .transpose()
             .inspect_err(|_| shards.stop())?;
         if let Some(net) = &net {
+            shards.use_policy_of(net);
             net.listening(listeners).await;
             restore_peers(net, &home).await?;
         }
@@ -214,18 +215,20 @@ impl Node {
         let purging = Arc::clone(&purger).run();
         let health = HealthTask::new(shards.clone(), net.clone(), health, clocks.clone());
         let (monitor, health) = health.await;
+        let compactor = Compactor::start(Arc::clone(&shards), net.clone(), history);
+        let space = crate::maintenance::space::run(Arc::clone(&shards), Arc::clone(&compactor));
         let upkeep = crate::task::spawn(async {
             tokio::join!(
                 upkeep.run(),
                 heal,
                 removal,
+                space,
                 purging,
                 monitor.run(),
                 comparing
             );
         })
         .abort_handle();
-        let compactor = Compactor::start(Arc::clone(&shards), net.clone(), history);
         let node = Arc::new(Inner {
             peer_id,
             home,
@@ -555,7 +558,7 @@ impl Node {
     /// # Errors
     /// The store is unreadable or the filesystem query fails.
     pub fn free_bytes(&self, name: &DatabaseName) -> Result<u64, ReadError> {
-        self.0.shards.free_bytes(name)
+        Ok(self.0.shards.space_for(name)?.free)
     }
 
     /// Disk usage by category. May block on disk I/O.

@@ -27,6 +27,7 @@ use parking_lot::{Condvar, Mutex, RwLock};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::events::{EventReceiver, EventSender};
+use super::gauge::Gauge;
 use super::shared::{ReplicaStats, Shared};
 use crate::batch::Batch;
 use crate::clock::{Clock, wall_time};
@@ -76,6 +77,7 @@ struct Inner<S> {
     clock: OnceLock<Clock>,
     /// Set once the compactor runs.
     history: OnceLock<HistoryLimit>,
+    gauge: Gauge,
 }
 
 /// Links write admission to the compactor.
@@ -172,6 +174,7 @@ where
             threads: Mutex::default(),
             clock: OnceLock::new(),
             history: OnceLock::new(),
+            gauge: Gauge::default(),
         });
         let spawn = |name: &str, run: fn(&Inner<S>)| {
             let inner = Arc::clone(&inner);
@@ -192,6 +195,10 @@ where
         self.0
             .history
             .get_or_init(|| HistoryLimit { options, compact });
+    }
+
+    pub(crate) fn gauge(&self) -> &Gauge {
+        &self.0.gauge
     }
 
     pub(crate) fn use_clock(&self, clock: &Clock) {
@@ -829,7 +836,7 @@ impl<S: Store + Clone> Inner<S> {
     }
 
     /// Commits work without publishing the outcome.
-    fn run_turn(&self, engine: &mut Engine<S>, works: Vec<Task>) -> TurnOutcome {
+    fn run_turn(&self, engine: &mut Engine<S>, mut works: Vec<Task>) -> TurnOutcome {
         let mut random = rand::random::<u64>;
         let now = *self.turn_time.lock().insert(self.now());
         let mut env = TurnEnv {
@@ -853,7 +860,9 @@ impl<S: Store + Clone> Inner<S> {
             );
         }
         let began = Instant::now();
-        let outcome = internal::turn(engine, works, &mut env);
+        let screened = self.gauge.screen(&mut works, engine);
+        let mut outcome = internal::turn(engine, works, &mut env);
+        screened.complete(&mut outcome.replies);
         *self.turn_time.lock() = None;
         self.slow
             .store(began.elapsed() >= SLOW_TURN, Ordering::Relaxed);

@@ -2,6 +2,7 @@
 
 mod driver;
 mod events;
+mod gauge;
 pub(crate) mod shared;
 
 pub use crate::compat::engine_aliases::*;

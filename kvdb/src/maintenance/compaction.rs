@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use crdt::{DatabaseId, Store as _, View as _};
 use kvdb_proto::engine::growth::{Pressure, Retention};
 use kvdb_proto::engine::history::{HistoryOptions, Plan, RetentionInputs, plan_with_replicas};
+use kvdb_proto::engine::internal::HistoryLimit;
 use kvdb_proto::engine::types::WriteError;
 use kvdb_proto::error::ReadError;
 use kvdb_proto::limits::{COMPACT_PIECE_BLOCKS, RECLAIM_BYTES};
@@ -169,6 +170,35 @@ impl Compactor {
         }
     }
 
+    /// Discards the history of a disk's open databases beyond the limit, unless automatic compaction is off.
+    pub(crate) async fn shed(&self, shard: &Arc<Shard>, limit: HistoryLimit) {
+        if self.history.interval.is_none() {
+            return;
+        }
+        let options = CompactOptions {
+            max_bytes: (!limit.waits_for_peers).then_some(limit.bytes),
+            ..CompactOptions::default()
+        };
+        for id in shard.engine.open_databases() {
+            if let Some(replica) = shard.engine.shared(&id)
+                && replica.stats().meta.history_bytes > limit.bytes
+                && let Ok(_one) = replica.compacting.try_lock()
+                && let Err(error) = self
+                    .discard(
+                        shard,
+                        id,
+                        &replica,
+                        &options,
+                        Some(limit.bytes),
+                        &mut |_| {},
+                    )
+                    .await
+            {
+                tracing::debug!(database = %id, %error, "cannot discard history");
+            }
+        }
+    }
+
     /// Compacts one open database.
     pub(crate) async fn compact(
         &self,
@@ -180,28 +210,11 @@ impl Compactor {
         progress: &mut (impl FnMut(CompactProgress) + Send),
     ) -> Result<Compacted, CompactError> {
         let _one = replica.compacting.lock().await;
-        let before = replica.stats().meta;
-        // Peers retain this node's buffered writes until it reports them as durable.
-        if replica.history().synced != before.revision {
-            shard.engine.sync().await?;
-            replica.history().synced = before.revision;
-        }
-        let (plan, retention) = self.plan(shard, id, replica, options).await?;
-        let mut done = truncate(shard, id, before.log_floor, &plan, progress).await?;
-        if retention.holders > 0 && !options.alone {
-            done.unsafe_bytes = before.history_bytes.saturating_sub(plan.safe_bytes);
-        }
+        let mut done = self
+            .discard(shard, id, replica, options, None, progress)
+            .await?;
         let rewrite = {
             let mut history = replica.history();
-            let kept = before.history_bytes.saturating_sub(done.bytes);
-            history.growth.compacted(retention, kept, done.unsafe_bytes);
-            if history.growth.should_warn(done.unsafe_bytes, &self.history) {
-                tracing::warn!(
-                    database = %id, bytes = done.unsafe_bytes, limit = self.history.hard_bytes,
-                    "history is not replicating, and puts will fail at the limit; start the database's peers, \
-                     or run `kvdb known-peers DATABASE --forget PEER` for those that will not return"
-                );
-            }
             let shrunk = history.peak.shrunk(replica.stats().meta.keys);
             let reclaim = if shrunk { Reclaim::Everything } else { reclaim };
             history.garbage += done.bytes;
@@ -220,6 +233,40 @@ impl Compactor {
         Ok(done)
     }
 
+    /// Discards history. Only its last `recent_bytes` are kept for their age. The caller holds the `compacting` lock.
+    async fn discard(
+        &self,
+        shard: &Arc<Shard>,
+        id: DatabaseId,
+        replica: &Shared,
+        options: &CompactOptions,
+        recent_bytes: Option<u64>,
+        progress: &mut (impl FnMut(CompactProgress) + Send),
+    ) -> Result<Compacted, CompactError> {
+        let before = replica.stats().meta;
+        // Peers retain this node's buffered writes until it reports them as durable.
+        if replica.history().synced != before.revision {
+            shard.engine.sync().await?;
+            replica.history().synced = before.revision;
+        }
+        let (plan, retention) = self.plan(shard, id, replica, options, recent_bytes).await?;
+        let mut done = truncate(shard, id, before.log_floor, &plan, progress).await?;
+        if retention.holders > 0 && !options.alone {
+            done.unsafe_bytes = before.history_bytes.saturating_sub(plan.safe_bytes);
+        }
+        let mut history = replica.history();
+        let kept = before.history_bytes.saturating_sub(done.bytes);
+        history.growth.compacted(retention, kept, done.unsafe_bytes);
+        if history.growth.should_warn(done.unsafe_bytes, &self.history) {
+            tracing::warn!(
+                database = %id, bytes = done.unsafe_bytes, limit = self.history.hard_bytes,
+                "history is not replicating, and puts will fail at the limit; start the database's peers, \
+                 or run `kvdb known-peers DATABASE --forget PEER` for those that will not return"
+            );
+        }
+        Ok(done)
+    }
+
     /// Scans the log for discardable history. Also returns the node's rules, without overrides.
     async fn plan(
         &self,
@@ -227,10 +274,11 @@ impl Compactor {
         id: DatabaseId,
         replica: &Shared,
         options: &CompactOptions,
+        recent_bytes: Option<u64>,
     ) -> Result<(Plan, Retention), ReadError> {
         let limits = self.history.clone();
         let meta = replica.stats().meta;
-        let aged = {
+        let mut aged = {
             let now = self.started.elapsed();
             let ages = &mut replica.history().ages;
             ages.note(now, meta.revision, limits.min_age);
@@ -249,6 +297,17 @@ impl Compactor {
         blocking(move || {
             shard.read(|store| {
                 let retention = Retention::new(&limits, peers.len(), store.stats(&id)?.rows);
+                if let Some(recent) = recent_bytes {
+                    let mut left = meta.history_bytes;
+                    for entry in store.view(&id)?.log(0) {
+                        if left <= recent {
+                            break;
+                        }
+                        let entry = entry?;
+                        left = left.saturating_sub(entry.bytes.into());
+                        aged = aged.max(entry.revision);
+                    }
+                }
                 let inputs = RetentionInputs {
                     peers: &peers,
                     holders: if options.alone { 0 } else { retention.holders },

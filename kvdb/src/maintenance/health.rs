@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use futures::FutureExt as _;
 use kvdb_proto::engine::history::HistoryOptions;
 use kvdb_proto::health::{FleetSample, Health, Monitor, Reason, Sample, sample_interval};
 use kvdb_proto::limits::HEALTH_TIMEOUT;
@@ -13,8 +12,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::options::NetworkOptions;
-use crate::shards::{DiskStats, Shards};
-use crate::task::Blocking;
+use crate::shards::Shards;
 use crate::transport::NetHandle;
 
 /// The node's ends of the channels to its [`HealthTask`].
@@ -65,9 +63,6 @@ pub(crate) struct HealthTask {
     fleet: watch::Receiver<Option<FleetSample>>,
     clocks: Arc<super::clocks::Clocks>,
     application: watch::Sender<Vec<(Reason, String)>>,
-    disks: watch::Sender<Vec<DiskStats>>,
-    /// Updates `disks`. It is never awaited, because a disk may hang.
-    measuring: Option<Blocking<()>>,
 }
 
 impl HealthTask {
@@ -89,8 +84,6 @@ impl HealthTask {
             fleet: fleet.subscribe(),
             clocks,
             application: watch::Sender::default(),
-            disks: watch::Sender::default(),
-            measuring: None,
         };
         task.update().await;
         let latest = task.latest.subscribe();
@@ -114,15 +107,6 @@ impl HealthTask {
                 .iter()
                 .map(|peer| peer.databases)
                 .sum();
-            if self
-                .measuring
-                .as_mut()
-                .is_none_or(|it| it.now_or_never().is_some())
-            {
-                let (shards, disks) = (Arc::clone(&self.shards), self.disks.clone());
-                let measure = move || drop(disks.send_replace(shards.disk_stats()));
-                self.measuring = Some(crate::task::spawn_blocking(measure));
-            }
             tokio::time::sleep(sample_interval(sessions)).await;
             self.update().await;
         }
@@ -139,9 +123,6 @@ impl HealthTask {
         };
         for (reason, message) in self.application.borrow().iter() {
             sample.findings.add_node(*reason, message);
-        }
-        for disk in self.disks.borrow().iter() {
-            disk.observe(&mut sample.findings);
         }
         self.shards.observe(&self.options.history, &mut sample);
         if let Some(message) = self.clocks.problem() {

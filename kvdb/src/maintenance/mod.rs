@@ -10,6 +10,7 @@ pub(crate) mod peer_progress;
 pub(crate) mod purge;
 pub(crate) mod removal;
 pub(crate) mod reopen;
+pub(crate) mod space;
 
 use std::sync::Arc;
 

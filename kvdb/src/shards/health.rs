@@ -1,14 +1,14 @@
 //! Samples the data directories for the health monitor and for metrics.
 
 use std::path::PathBuf;
+use std::sync::atomic::Ordering::Relaxed;
 
 use kvdb_proto::engine::growth::Pressure;
 use kvdb_proto::engine::history::HistoryOptions;
+use kvdb_proto::engine::internal::Level;
 use kvdb_proto::health::{Findings, Reason, Sample, Subject};
 use kvdb_proto::histogram::Histogram;
-use kvdb_proto::limits::{
-    DISK_LOW_BYTES, DISK_STALL_TIMEOUT, HEAL_PROBE_BYTES, MAX_OPEN_DATABASES,
-};
+use kvdb_proto::limits::{DISK_STALL_TIMEOUT, HEAL_PROBE_BYTES, MAX_OPEN_DATABASES};
 
 use super::Shards;
 use crate::store::RocksStore;
@@ -27,36 +27,14 @@ pub struct DiskStats {
     pub fsync: Histogram,
 }
 
-impl DiskStats {
-    /// Reports a disk without space. The preallocated log can hide that from writers for a long time.
-    pub(crate) fn observe(&self, findings: &mut Findings) {
-        let Some((free, total @ 1..)) = self.free_bytes.zip(self.total_bytes) else {
-            return;
-        };
-        let reason = if free < HEAL_PROBE_BYTES as u64 {
-            Reason::DiskFault
-        } else if free < DISK_LOW_BYTES.min(total / 10) {
-            Reason::DiskLow
-        } else {
-            return;
-        };
-        let (directory, free) = (self.directory.display(), free >> 20);
-        let message =
-            format!("the disk of {directory} has only {free} MiB left; free or add space");
-        findings.add(reason, || (Subject::location(&directory), message));
-    }
-}
-
 impl Shards {
     pub(crate) fn disk_stats(&self) -> Vec<DiskStats> {
         let stats = self.open.iter().map(|shard| {
-            let disk = rustix::fs::statvfs(&shard.directory).ok();
+            let disk = crate::fs::capacity(&shard.directory).ok();
             DiskStats {
                 directory: shard.directory.clone(),
-                free_bytes: disk
-                    .as_ref()
-                    .map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize)),
-                total_bytes: disk.map(|disk| disk.f_blocks.saturating_mul(disk.f_frsize)),
+                free_bytes: disk.map(|(free, _)| free),
+                total_bytes: disk.map(|(_, total)| total),
                 fsync: shard
                     .read(|store| Ok(store.fsync_times()))
                     .unwrap_or_default(),
@@ -65,8 +43,53 @@ impl Shards {
         stats.collect()
     }
 
+    fn observe_space(&self, findings: &mut Findings) {
+        for shard in &self.open {
+            let space = shard.engine.gauge().space();
+            let mut report = |reason, effect: String| {
+                let (directory, free) = (shard.directory.display(), space.free >> 20);
+                let message =
+                    format!("the disk of {directory} has only {free} MiB left, and {effect}");
+                findings.add(reason, || (Subject::location(&directory), message));
+            };
+            if space.reserve == 0 {
+                continue;
+            }
+            let advice = "delete keys, drop a database or add space";
+            let (needed, least) = (
+                space.needed().div_ceil(1 << 20),
+                self.warn_below.load(Relaxed),
+            );
+            // The preallocated log can hide this from writers for a long time.
+            if space.free < HEAL_PROBE_BYTES as u64 && shard.engine.poison().is_none() {
+                report(
+                    Reason::DiskFault,
+                    "deletes may fail too; free or add space".into(),
+                );
+            }
+            if space.level >= Level::Full {
+                report(
+                    Reason::DiskFull,
+                    format!("this node refuses puts; {advice}"),
+                );
+            }
+            if space.level >= Level::Low {
+                report(Reason::DiskLow, format!("puts need {needed} MiB; {advice}"));
+            } else if space.free < least {
+                let least = least >> 20;
+                report(
+                    Reason::DiskLow,
+                    format!(
+                        "this member takes no further databases below {least} MiB; add space, or lower fleet.reserve_mib"
+                    ),
+                );
+            }
+        }
+    }
+
     /// Adds the open databases and the known faults. Never waits for a disk.
     pub(crate) fn observe(&self, history: &HistoryOptions, sample: &mut Sample) {
+        self.observe_space(&mut sample.findings);
         for status in self.status() {
             let faults = [
                 ("open", status.unavailable, "mount it and restart"),

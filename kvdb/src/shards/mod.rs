@@ -7,6 +7,7 @@
 mod backend;
 mod health;
 pub(crate) mod identity;
+mod impairments;
 mod index;
 pub(crate) mod markers;
 mod moving;
@@ -16,8 +17,10 @@ mod status;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use crdt::{DatabaseId, DatabaseName, Digest};
+use kvdb_proto::engine::internal::{Level, Space};
 use kvdb_proto::engine::types::WriteError;
 use kvdb_proto::error::{ReadError, read_error};
 use kvdb_proto::limits::SHARD_LOAD_BYTES;
@@ -75,6 +78,8 @@ pub(crate) struct Shards {
     home: PathBuf,
     /// Held while a database is made or dropped; `None` with one directory only, which keeps none.
     notes: Mutex<Option<IndexFile>>,
+    /// Free bytes below which any disk counts as low.
+    pub(crate) warn_below: AtomicU64,
 }
 
 /// Why a name cannot be looked up or made.
@@ -156,6 +161,17 @@ impl Shard {
 }
 
 impl Shards {
+    /// Tells admission which databases are reserved, and which peers are edge replicas.
+    pub(crate) fn use_policy_of(&self, net: &crate::transport::NetHandle) {
+        for shard in &self.open {
+            let gate = net.gate.clone();
+            shard
+                .engine
+                .gauge()
+                .use_policy(Box::new(move || gate.policy()));
+        }
+    }
+
     /// The first data directory, which has the identity.
     pub(crate) fn home(&self) -> &Path {
         &self.home
@@ -312,7 +328,14 @@ impl Shards {
         let mut loads = Vec::new();
         for (at, shard) in self.open.iter().enumerate() {
             let (bytes, databases) = shard.load()?;
-            loads.push((shard.engine.poison().is_some(), bytes, databases, at));
+            let is_full = shard.engine.gauge().space().level >= Level::Full;
+            loads.push((
+                shard.engine.poison().is_some(),
+                is_full,
+                bytes,
+                databases,
+                at,
+            ));
         }
         let least = loads
             .into_iter()
@@ -419,12 +442,9 @@ impl Shards {
         !shadowed.is_empty() && shadowed.contains(&(at, name.clone()))
     }
 
-    /// Free bytes on the disk of a database, or of the emptiest disk if it is nowhere.
-    pub(crate) fn free_bytes(&self, name: &DatabaseName) -> Result<u64, ReadError> {
-        let free = |shard: &Shard| {
-            let disk = rustix::fs::statvfs(&shard.directory).map_err(|error| read_error(&error))?;
-            Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
-        };
+    /// The disk of a database, or the emptiest disk if it is nowhere.
+    pub(crate) fn space_for(&self, name: &DatabaseName) -> Result<Space, ReadError> {
+        let free = |shard: &Shard| shard.read(RocksStore::space);
         for (at, shard) in self.open.iter().enumerate() {
             if !self.is_shadowed(at, name)
                 && shard.read(|store| store.find_database(name))?.is_some()
@@ -435,7 +455,9 @@ impl Shards {
         self.open
             .iter()
             .map(|shard| free(shard))
-            .try_fold(0, |most, free| Ok(most.max(free?)))
+            .try_fold(Space::default(), |most, next| {
+                Ok(std::cmp::max_by_key(most, next?, |it| it.free))
+            })
     }
 
     /// What uses the disks, but for those that cannot be read; their directories say so in the status.

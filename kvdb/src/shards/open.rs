@@ -139,6 +139,7 @@ impl Stores {
         for (directory, store) in open {
             let engine = EngineHandle::start(store.clone(), Arc::clone(signer))
                 .map_err(OpenError::Thread)?;
+            engine.gauge().watch(store.path().to_owned());
             shards.push(Arc::new(Shard {
                 directory,
                 id: store.id(),
@@ -170,6 +171,7 @@ impl Stores {
             shadowed: Mutex::new(shadowed),
             home,
             notes: Mutex::new(notes),
+            warn_below: 0.into(),
         })
     }
 }

@@ -22,7 +22,7 @@ impl RocksStore {
     /// Blocks the thread while it rewrites the database's tables and all blob files, which databases share.
     ///
     /// # Errors
-    /// The database is not in this store, the store cannot be written, or the disk lacks space for a copy of the blob files.
+    /// The database is not in this store, the store cannot be written, or the disk lacks space for a copy of one blob file.
     pub fn erase_deleted(&self, database: &DatabaseId) -> Result<bool, StoreError> {
         let number = self.numbers(database)?.number;
         self.erase(Some(number))
@@ -31,7 +31,7 @@ impl RocksStore {
     /// As [`RocksStore::erase_deleted`], for dropped and replaced copies only.
     ///
     /// # Errors
-    /// The store cannot be written, or the disk lacks space for a copy of the blob files.
+    /// The store cannot be written, or the disk lacks space for a copy of one blob file.
     pub fn erase_dropped(&self) -> Result<bool, StoreError> {
         self.erase(None)
     }

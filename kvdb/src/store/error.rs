@@ -189,7 +189,7 @@ impl Failure {
 }
 
 impl FailureKind {
-    fn in_words(refused: bool, cause: &str) -> Self {
+    pub(crate) fn in_words(refused: bool, cause: &str) -> Self {
         let cause = cause.to_lowercase();
         let says = |words: &[&str]| words.iter().any(|words| cause.contains(words));
         match () {

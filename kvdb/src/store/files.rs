@@ -35,24 +35,46 @@ pub(super) fn live(inner: &Inner) -> Result<BTreeMap<PathBuf, u64>, StoreError> 
         .live_files()?
         .into_iter()
         .map(|file| (file.name, file.size as u64));
-    // The C API lists blob files only in this description.
-    let description = rocks
-        .property_value_cf(inner.family(Family::Values), "rocksdb.sstables")?
-        .unwrap_or_default();
-    let blobs = description.lines().filter_map(|line| {
-        let field = |name: &str| {
-            line.split_once(name)?
-                .1
-                .split(' ')
-                .next()?
-                .parse::<u64>()
-                .ok()
-        };
-        let name = format!("{:06}.blob", field("blob_file_number: ")?);
-        Some((name, field("total_blob_bytes: ")? + BLOB_FRAME_BYTES))
+    let blobs = blobs(inner)?.into_iter().map(|it| {
+        (
+            format!("{:06}.blob", it.number),
+            it.bytes + BLOB_FRAME_BYTES,
+        )
     });
     Ok(tables
         .chain(blobs)
         .map(|(name, len)| (rocks.path().join(name.trim_start_matches('/')), len))
         .collect())
+}
+
+/// A file of values.
+pub(super) struct BlobFile {
+    pub(super) number: u64,
+    bytes: u64,
+    /// The bytes of the values that compactions have found deleted.
+    pub(super) garbage: u64,
+}
+
+impl BlobFile {
+    pub(super) fn live(&self) -> u64 {
+        self.bytes.saturating_sub(self.garbage)
+    }
+}
+
+/// The blob files that RocksDB refers to, oldest first.
+pub(super) fn blobs(inner: &Inner) -> Result<Vec<BlobFile>, StoreError> {
+    // The C API lists them only in this description.
+    let description = inner
+        .rocks()
+        .property_value_cf(inner.family(Family::Values), "rocksdb.sstables")?
+        .unwrap_or_default();
+    let blobs = description.lines().filter_map(|line| {
+        let field = |name: &str| line.split_once(name)?.1.split(' ').next()?.parse().ok();
+        Some(BlobFile {
+            number: field("blob_file_number: ")?,
+            bytes: field("total_blob_bytes: ")?,
+            garbage: field("garbage_blob_bytes: ")?,
+        })
+    });
+    Ok(blobs.collect())
 }

@@ -118,6 +118,7 @@ impl RocksStore {
             numbers: RwLock::new(numbers),
             creating: Mutex::new(()),
             reclaiming: Mutex::new(()),
+            collects_blobs: AtomicBool::new(false),
             stopping: AtomicBool::new(false),
             recall: watch::Sender::new(()),
             conflicts: Conflicts::default(),

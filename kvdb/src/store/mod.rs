@@ -3,6 +3,7 @@
 //! [`layout`] defines the encoding, `directory` manages the non-RocksDB files, `rocks` wraps the instance, `catalog` lists its
 //! databases, `commit` writes and `view` reads. No other module depends on RocksDB.
 
+mod blobs;
 mod catalog;
 mod checkpoint;
 mod commit;
@@ -81,6 +82,8 @@ struct Shared {
     creating: Mutex<()>,
     /// Held while files are rewritten.
     reclaiming: Mutex<()>,
+    /// Whether background compactions move values out of old blob files.
+    collects_blobs: AtomicBool,
     /// Set at shutdown to cancel manual compactions.
     stopping: AtomicBool,
     /// Tells long-running readers to release the store, so that it can be reopened.

@@ -1,8 +1,10 @@
 //! Store options.
 
+use std::path::Path;
 use std::sync::OnceLock;
 use std::thread;
 
+use kvdb_proto::engine::internal::{MAX_STEP_BYTES, Space};
 use kvdb_proto::format::layout::Family;
 use kvdb_proto::limits::{
     MAX_INLINE_VALUE_BYTES, MAX_STORE_OPEN_FILES, MIN_STORE_OPEN_FILES, ROW_MEMTABLES,
@@ -95,14 +97,32 @@ pub(super) fn row_files() -> &'static Options {
     })
 }
 
-impl StoreOptions {
+/// Options that are scaled to a disk, so that a flush, a compaction or a recovery fits in its reserve.
+pub(super) struct Tuning {
+    store: StoreOptions,
+    step: u64,
+}
+
+impl Tuning {
+    pub(super) fn new(mut store: StoreOptions, directory: &Path) -> Self {
+        let (free, total) = crate::fs::capacity(directory).unwrap_or_default();
+        let step = Space::default().measured(free, total).step();
+        if step < MAX_STEP_BYTES {
+            store.max_wal_bytes = store.max_wal_bytes.min(step);
+            store.write_buffer_bytes = store
+                .write_buffer_bytes
+                .min(usize::try_from(2 * step).unwrap_or(usize::MAX));
+        }
+        Self { store, step }
+    }
+
     pub(super) fn database(&self, files: Files, logs: Logs) -> Options {
         let mut options = Options::default();
         options.create_if_missing(files == Files::Create);
         options.create_missing_column_families(files == Files::Create);
-        options.set_db_write_buffer_size(self.write_buffer_bytes);
-        options.set_max_total_wal_size(self.max_wal_bytes);
-        options.set_max_open_files(self.max_open_files);
+        options.set_db_write_buffer_size(self.store.write_buffer_bytes);
+        options.set_max_total_wal_size(self.store.max_wal_bytes);
+        options.set_max_open_files(self.store.max_open_files);
         let cores = thread::available_parallelism().map_or(2, usize::from);
         options.set_max_background_jobs(i32::try_from(cores.clamp(2, 8)).unwrap_or(2));
         // Spread write-back over time instead of one stall at the end of a file.
@@ -113,13 +133,19 @@ impl StoreOptions {
         // the next file, as on a full or read-only disk.
         options.set_log_level(rocksdb::LogLevel::Warn);
         options.set_keep_log_file_num(4);
+        if let Ok(step) = usize::try_from(self.step)
+            && self.step < MAX_STEP_BYTES
+        {
+            options.set_manifest_preallocation_size(step / 16);
+            options.set_max_manifest_file_size(step);
+        }
         options
     }
 
     pub(super) fn families(&self) -> Vec<ColumnFamilyDescriptor> {
         // The LRU cache is cut into shards of half a mebibyte, into which the filter of a large file does not fit: it would
         // be read again for every get (measured: 30 times slower).
-        let cache = Cache::new_hyper_clock_cache(self.block_cache_bytes, 0);
+        let cache = Cache::new_hyper_clock_cache(self.store.block_cache_bytes, 0);
         let default = ColumnFamilyDescriptor::new(
             rocksdb::DEFAULT_COLUMN_FAMILY_NAME,
             self.family(None, &cache),
@@ -145,14 +171,19 @@ impl StoreOptions {
         let mut options = Options::default();
         options.set_block_based_table_factory(&table);
         options.set_compression_type(DBCompressionType::Lz4);
-        options.set_write_buffer_size((self.write_buffer_bytes / 2).min(64 * MIB));
+        options.set_write_buffer_size((self.store.write_buffer_bytes / 2).min(64 * MIB));
+        options.set_target_file_size_base(self.step);
+        options.set_max_bytes_for_level_base(4 * self.step);
+        options.set_max_compaction_bytes(6 * self.step);
         // A stretch of deletions is compacted at once, so that scans do not wade through it.
         options.add_compact_on_deletion_collector_factory(128 * 1024, 64 * 1024, 0.5);
         if matches!(family, Some(Family::Rows | Family::Requests)) {
             // They come in random order, and finding their place in a memtable is a third of a put: in a small one it costs
             // less. Files are made of so many of them as if they were one.
             let memtables = usize::try_from(ROW_MEMTABLES).unwrap_or(1);
-            options.set_write_buffer_size((self.write_buffer_bytes / 2).min(64 * MIB) / memtables);
+            options.set_write_buffer_size(
+                (self.store.write_buffer_bytes / 2).min(64 * MIB) / memtables,
+            );
             options.set_min_write_buffer_number_to_merge(ROW_MEMTABLES);
             options.set_max_write_buffer_number(2 * ROW_MEMTABLES);
             // Each put reads its row first, and its request if it names one, and most are new: a filter over the memtables spares
@@ -164,7 +195,10 @@ impl StoreOptions {
             options.set_enable_blob_files(true);
             options.set_min_blob_size(MAX_INLINE_VALUE_BYTES as u64);
             options.set_blob_compression_type(DBCompressionType::Lz4);
+            options.set_blob_file_size(self.step);
             options.set_enable_blob_gc(true);
+            // Raised while the disk has space; see `blobs`.
+            options.set_blob_gc_age_cutoff(0.0);
             // Superseded values of the oldest files go when half of those is garbage, whatever the rest is.
             options.set_blob_gc_force_threshold(0.5);
         }

@@ -4,12 +4,12 @@ use std::ops::Range;
 use std::os::unix::fs::MetadataExt as _;
 
 use crdt::DatabaseId;
+use kvdb_proto::engine::internal::Space;
 use kvdb_proto::format::layout::{self, Family};
-use kvdb_proto::limits::{DROP_PIECE_BYTES, MAX_BLOB_GARBAGE_PERCENT};
 use rocksdb::{BottommostLevelCompaction, CompactOptions};
 
 use super::RocksStore;
-use super::error::{Failure, FailureKind, StoreError};
+use super::error::StoreError;
 use super::removal::{FAMILIES, number_of};
 
 /// Disk usage in bytes by category, across all databases in a store.
@@ -33,19 +33,18 @@ pub enum Reclaim {
 }
 
 /// How much a manual compaction rewrites.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum Rewrite {
     /// Tables only. Blob files without live values are deleted.
     Tables,
     /// Also tables written meanwhile by a background compaction, which may have kept data for an older reader.
     EveryTable,
-    /// Tables and the blobs they refer to.
-    Blobs,
+    /// Tables, and their blobs in this fraction of the blob files, from the oldest.
+    Blobs(f64),
 }
 
-/// The fraction of the oldest blob files from which a compaction moves live values.
-const BLOB_CUTOFF: &str = "blob_garbage_collection_age_cutoff";
-const DEFAULT_BLOB_CUTOFF: &str = "0.25";
+/// Tables are rewritten for their tombstones if these are one in so many records.
+const TOMBSTONE_SHARE: u64 = 100;
 
 impl RocksStore {
     /// Rewrites a database's files to remove deleted and superseded data, in time proportional to the remaining data. Blocks
@@ -61,16 +60,27 @@ impl RocksStore {
             Reclaim::History => &[Family::Blocks, Family::Log],
             Reclaim::Everything => &FAMILIES,
         };
+        let fits = self.blob_bytes()?.0 <= self.space()?.for_rewrites();
         for &family in families {
+            let moves_blobs = family == Family::Values && fits;
+            let depth = if moves_blobs {
+                Rewrite::Blobs(1.0)
+            } else {
+                Rewrite::Tables
+            };
             self.rewrite(
                 family,
                 layout::number_range(number_of(family, *numbers)),
-                Rewrite::Blobs,
+                depth,
             )?;
         }
         if what == Reclaim::Everything && !self.is_stopping() {
             self.0.flush()?;
-            self.collect_blobs()?;
+            if fits {
+                self.collect_blobs()?;
+            } else {
+                self.collect_blobs_above(0)?;
+            }
         }
         Ok(())
     }
@@ -92,69 +102,83 @@ impl RocksStore {
         options.set_exclusive_manual_compaction(false);
         options.set_bottommost_level_compaction(match what {
             Rewrite::EveryTable => BottommostLevelCompaction::Force,
-            Rewrite::Tables | Rewrite::Blobs => BottommostLevelCompaction::ForceOptimized,
+            Rewrite::Tables | Rewrite::Blobs(_) => BottommostLevelCompaction::ForceOptimized,
         });
-        // Setting an option writes a file, so it is skipped where no blob could move.
-        let has_blobs =
-            family == Family::Values && (what == Rewrite::Blobs || self.blob_bytes()?.0 > 0);
-        if has_blobs {
-            let cutoff = if what == Rewrite::Blobs { "1" } else { "0" };
-            rocks.set_options_cf(handle, &[(BLOB_CUTOFF, cutoff)])?;
-        }
-        rocks.compact_range_cf_opt(handle, Some(range.start), Some(range.end), &options);
-        if has_blobs {
-            rocks.set_options_cf(handle, &[(BLOB_CUTOFF, DEFAULT_BLOB_CUTOFF)])?;
+        let compact =
+            || rocks.compact_range_cf_opt(handle, Some(range.start), Some(range.end), &options);
+        match what {
+            _ if family != Family::Values => compact(),
+            Rewrite::Blobs(cutoff) => self.with_blob_cutoff(cutoff, compact)?,
+            Rewrite::Tables | Rewrite::EveryTable => self.with_blob_cutoff(0.0, compact)?,
         }
         Ok(())
     }
 
-    /// Rewrites the blob files if much of them is garbage. Databases share these files, and RocksDB collects only the oldest.
-    pub(super) fn collect_blobs(&self) -> Result<(), StoreError> {
-        let (live, garbage) = self.blob_bytes()?;
-        if garbage > (live / 100 * MAX_BLOB_GARBAGE_PERCENT).max(DROP_PIECE_BYTES as u64) {
-            match self.rewrite_blobs() {
-                Err(StoreError::RocksDb(error)) if error.kind == FailureKind::NoSpace => {
-                    tracing::warn!(%error, garbage, "cannot reclaim deleted values");
-                }
-                rewritten => rewritten?,
+    /// Frees the space of deleted data in all databases. Costs little if there is none. Blocks the thread.
+    pub(crate) fn reclaim_deleted(&self) -> Result<(), StoreError> {
+        let (inner, space) = (&self.0.inner, self.space()?);
+        let sum = |name| {
+            FAMILIES
+                .iter()
+                .map(|it| inner.property(*it, name))
+                .sum::<Result<u64, _>>()
+        };
+        // A flush that fails would stop the deletes too.
+        if space.free < space.step() + sum("rocksdb.cur-size-all-mem-tables")? || self.is_stopping()
+        {
+            return Ok(());
+        }
+        self.remove_dropped()?;
+        let _one = self.0.reclaiming.lock();
+        if sum("rocksdb.num-deletes-active-mem-table")? + sum("rocksdb.num-deletes-imm-mem-tables")?
+            > 0
+        {
+            self.0.flush()?;
+        }
+        let tables = inner.rocks().live_files()?;
+        // History first: it frees the most for the least space.
+        for family in FAMILIES.into_iter().rev() {
+            let tables = tables
+                .iter()
+                .filter(|it| it.column_family_name == family.name());
+            let records: u64 = tables.clone().map(|it| it.num_entries).sum();
+            let tables = tables.filter(|it| it.num_deletions > 0);
+            let tombstones: u64 = tables.clone().map(|it| it.num_deletions).sum();
+            let has_large_records =
+                matches!(family, Family::Values | Family::Blocks | Family::Staging);
+            if (tombstones * TOMBSTONE_SHARE >= records || has_large_records)
+                && let Some(start) = tables.clone().filter_map(|it| it.start_key.clone()).min()
+                && let Some(end) = tables.filter_map(|it| it.end_key.clone()).max()
+            {
+                self.rewrite(family, start..end, Rewrite::Tables)?;
             }
         }
-        Ok(())
-    }
-
-    /// Rewrites the blob files if they are mostly garbage, as after overwrites or a removal that a reader delayed. Under constant
-    /// writes, this threshold at most doubles the bytes written.
-    pub(crate) fn limit_blob_garbage(&self) -> Result<(), StoreError> {
-        let _one = self.0.reclaiming.lock();
-        let (live, garbage) = self.blob_bytes()?;
-        if garbage > live {
-            self.collect_blobs()
+        // This may move all values, so it waits for more garbage unless the disk is at its reserve.
+        let space = self.space()?;
+        self.collect_blobs_above(if space.free < space.reserve + space.reserve / 4 {
+            space.step()
         } else {
-            Ok(())
-        }
+            space.reserve / 4
+        })
     }
 
-    /// Moves every live blob of the store into new files, unless that could fill the disk.
-    pub(super) fn rewrite_blobs(&self) -> Result<(), StoreError> {
-        let (live, _) = self.blob_bytes()?;
-        let disk = rustix::fs::statvfs(self.path()).map_err(StoreError::directory)?;
-        if disk.f_bavail.saturating_mul(disk.f_frsize) < live {
-            return Err(StoreError::RocksDb(Failure {
-                kind: FailureKind::NoSpace,
-                cause: format!("no space to rewrite the blob files; {live} bytes must be free"),
-            }));
-        }
-        self.rewrite(Family::Values, key_range(0..u32::MAX), Rewrite::Blobs)
+    /// Measures the disk.
+    pub(crate) fn space(&self) -> Result<Space, StoreError> {
+        let (free, total) = crate::fs::capacity(self.path()).map_err(StoreError::directory)?;
+        Ok(Space::default().measured(free, total))
     }
 
-    /// The live and the garbage bytes in blob files.
-    fn blob_bytes(&self) -> Result<(u64, u64), StoreError> {
-        let property = |name| self.0.inner.property(Family::Values, name);
-        let garbage = property("rocksdb.live-blob-file-garbage-size")?;
-        Ok((
-            property("rocksdb.live-blob-file-size")?.saturating_sub(garbage),
-            garbage,
-        ))
+    /// Periodic upkeep that depends on the size of the disk.
+    pub(crate) fn adapt_to(&self, space: Space) -> Result<(), StoreError> {
+        if self.failure().is_some() || self.is_stopping() {
+            return Ok(());
+        }
+        self.0
+            .inner
+            .watermark()
+            .follow_manifest(self.path())
+            .map_err(StoreError::directory)?;
+        self.adapt_blob_collection(space)
     }
 
     /// Disk usage by category.

@@ -12,7 +12,7 @@ use kvdb_proto::format::watermark::Watermark;
 use rocksdb::{DBRecoveryMode, ErrorKind};
 
 use super::directory::{Stage, write_format};
-use super::options::{Files, Logs};
+use super::options::{Files, Logs, Tuning};
 use super::rocks::{Inner, Rocks};
 use super::{StoreError, StoreOpenError, StoreOptions, files, watermark};
 
@@ -171,12 +171,16 @@ impl Recovery<'_> {
         Survey::read(self.path, self.stage).map_err(|error| self.failed(error))
     }
 
+    fn tuning(&self) -> Tuning {
+        Tuning::new(*self.options, self.path)
+    }
+
     fn rocks_options(&self, logs: Logs) -> rocksdb::Options {
         let files = match self.stage {
             Stage::Creating => Files::Create,
             Stage::Ready | Stage::Restored => Files::Expect,
         };
-        let mut options = self.options.database(files, logs);
+        let mut options = self.tuning().database(files, logs);
         options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
         options
     }
@@ -185,14 +189,14 @@ impl Recovery<'_> {
         Rocks::open_cf_descriptors(
             &self.rocks_options(logs),
             self.path,
-            self.options.families(),
+            self.tuning().families(),
         )
     }
 
     fn read_only(&self) -> Result<Rocks, rocksdb::Error> {
         // Tracking must stay on: turning it off needs a manifest write.
         let options = self.rocks_options(Logs::Tracked);
-        Rocks::open_cf_descriptors_read_only(&options, self.path, self.options.families(), false)
+        Rocks::open_cf_descriptors_read_only(&options, self.path, self.tuning().families(), false)
     }
 
     /// The cause, if RocksDB failed only because a closed log is missing or shorter than when it was synced.

@@ -100,6 +100,15 @@ impl WatermarkFile {
         self.update(|watermark| (watermark.manifest, watermark.manifest_bytes) = manifest)
     }
 
+    /// Covers a manifest that RocksDB has started in place of a long one.
+    pub(super) fn follow_manifest(&self, directory: &Path) -> io::Result<()> {
+        let known = self.0.lock().as_ref().map(|(_, it)| it.manifest);
+        if known == Some(open_manifest(directory)?.0) {
+            return Ok(());
+        }
+        self.cover_manifest(directory)
+    }
+
     /// Durably records that the log is no longer needed.
     pub(super) fn close(&self, directory: &Path) -> io::Result<()> {
         self.cover_manifest(directory)?;

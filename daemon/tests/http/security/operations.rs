@@ -33,7 +33,7 @@ fn nearly_full_disk_is_reported_while_writes_still_succeed() {
     let disk = rustix::fs::statvfs(&data).unwrap();
     assert_eq!(disk.f_blocks * disk.f_frsize, 400 << 20);
     let ballast = std::fs::File::create(format!("{data}/ballast")).unwrap();
-    let length = disk.f_bavail * disk.f_frsize - (30 << 20);
+    let length = disk.f_bavail * disk.f_frsize - (80 << 20);
     rustix::fs::fallocate(&ballast, rustix::fs::FallocateFlags::empty(), 0, length).unwrap();
     node.wait_condition("disk_low");
     assert_eq!(put(&node), 200);

@@ -5,6 +5,7 @@ use crdt::{DatabaseId, Durability, Store};
 
 use super::machine::{Engine, TurnEnv, TurnOutcome, Work};
 use super::queue::{self, WorkQueue};
+pub use super::space::{HistoryLimit, Level, MAX_STEP_BYTES, Screened, Space};
 
 /// [`Work`], with writes in the form that has every kind of op.
 #[derive(Debug)]

@@ -8,6 +8,7 @@ pub mod internal;
 mod join;
 pub mod machine;
 pub mod queue;
+mod space;
 pub mod sync_schedule;
 #[cfg(test)]
 pub(crate) mod tests;

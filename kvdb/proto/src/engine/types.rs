@@ -84,6 +84,19 @@ pub enum WriteError {
          written; reconnect it, or write without a TTL"
     )]
     TimeUnknown,
+    /// Nothing was written: the remaining disk space is reserved for deletes, drops and compaction. Puts resume by themselves.
+    #[error(
+        "no space for new values: {} MiB free, and puts need {}; nothing was written; delete keys, drop a database or add disk space",
+        free >> 20,
+        needed.div_ceil(1 << 20)
+    )]
+    #[non_exhaustive]
+    DiskFull {
+        /// Free bytes on the disk.
+        free: u64,
+        /// The free bytes from which puts pass.
+        needed: u64,
+    },
 }
 
 /// How far history was dropped.

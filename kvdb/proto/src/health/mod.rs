@@ -4,6 +4,7 @@
 //! replication do no work for monitoring.
 
 mod conditions;
+mod impairment;
 mod lag;
 mod monitor;
 mod reason;
@@ -22,6 +23,12 @@ pub use reason::{Reason, Severity};
 pub use sample::{
     Fault, FleetSample, MemberSample, NetworkSample, PeerSample, ReplicaPair, Sample,
 };
+
+/// What the other crates of this workspace need. No part of the API: any release may change it.
+#[doc(hidden)]
+pub mod internal {
+    pub use super::impairment::{Impact, Impairment};
+}
 
 /// A node's health at the last sample.
 #[derive(Debug, Clone, Default, PartialEq)]

@@ -131,4 +131,6 @@ reasons! {
     DescriptorsLow = "descriptors_low", Warning, after 0 s;
     /// A node-wide budget for requests is nearly used up.
     Overloaded = "overloaded", Warning, after 3 s;
+    /// A disk is down to its reserve, so the node refuses puts.
+    DiskFull = "disk_full", Critical, after 0 s;
 }

@@ -1,0 +1,234 @@
+//! Admission by free disk space.
+//!
+//! New values stop at a reserve. Values that another node has already accepted may use half of it, so that the copies stay equal.
+//! The rest is for what frees space: deletes, drops, compaction and a restart.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use crdt::{Block, Change, DatabaseId, RequestId, SnapshotWrite, Source, Store, View as _};
+
+use super::internal::Task;
+use super::machine::{Engine, Reply, Work};
+use super::types::WriteError;
+use crate::replication::access::Policy;
+use crate::replication::machine::source;
+
+const MIN_RESERVE_BYTES: u64 = 32 << 20;
+const MAX_RESERVE_BYTES: u64 = 1 << 30;
+const STEPS_PER_RESERVE: u64 = 16;
+/// The [step](Space::step) on a disk of 8 GiB or more.
+pub const MAX_STEP_BYTES: u64 = MAX_RESERVE_BYTES / STEPS_PER_RESERVE;
+
+/// Lets watches that are slightly behind continue.
+const MIN_HISTORY_BYTES: u64 = 64 << 10;
+/// A peer that loses its history needs space for a snapshot, which a disk of the same size lacks.
+const LAGGING_PEER_GRACE: Duration = Duration::from_secs(30);
+
+/// A lower limit on history than the options set. It never discards unreplicated blocks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HistoryLimit {
+    /// The newest blocks are kept up to this size.
+    pub bytes: u64,
+    /// Blocks that a known peer lacks are kept too.
+    pub waits_for_peers: bool,
+}
+
+/// How short of space a disk is.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Level {
+    /// At least twice the reserve is free.
+    #[default]
+    Ample,
+    /// The node warns, and reclaims space early.
+    Low,
+    /// The node refuses new values.
+    Full,
+    /// The node also refuses replicated values.
+    Exhausted,
+}
+
+/// A disk at its last measurement. The default is a disk of unknown size.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Space {
+    /// Free bytes.
+    pub free: u64,
+    /// Bytes that new values must leave free; 0 if the size is unknown.
+    pub reserve: u64,
+    /// What follows from the two.
+    pub level: Level,
+}
+
+impl Space {
+    /// The state after a measurement. A full disk stays full until two more steps are free, since a flush takes them for a moment.
+    #[must_use]
+    pub fn measured(self, free: u64, total: u64) -> Self {
+        let reserve = (total / 8)
+            .clamp(MIN_RESERVE_BYTES, MAX_RESERVE_BYTES)
+            .min(total / 2);
+        let level = if free < reserve / 2 {
+            Level::Exhausted
+        } else if free < (Self { reserve, ..self }).needed() {
+            Level::Full
+        } else if free < 2 * reserve {
+            Level::Low
+        } else {
+            Level::Ample
+        };
+        Self {
+            free,
+            reserve,
+            level,
+        }
+    }
+
+    /// The free bytes from which puts pass.
+    pub fn needed(self) -> u64 {
+        self.reserve
+            + if self.level >= Level::Full {
+                2 * self.reserve / STEPS_PER_RESERVE
+            } else {
+                0
+            }
+    }
+
+    /// The size of the store's logs and files, and so the unit in which it takes and frees space.
+    pub fn step(self) -> u64 {
+        match self.reserve {
+            0 => MAX_STEP_BYTES,
+            reserve => (reserve / STEPS_PER_RESERVE).max(1 << 20),
+        }
+    }
+
+    /// The bytes that one compaction may write, without bringing the disk to the next level.
+    pub fn for_rewrites(self) -> u64 {
+        match self.level {
+            _ if self.reserve == 0 => u64::MAX,
+            Level::Ample | Level::Low => self.free.saturating_sub(self.reserve) / 2,
+            Level::Full | Level::Exhausted => self.free.saturating_sub(self.reserve / 2) / 2,
+        }
+    }
+
+    /// The history that each database keeps on a disk that is short of space, and has been full for this long.
+    pub fn history_limit(self, full_for: Duration) -> HistoryLimit {
+        HistoryLimit {
+            bytes: if self.level >= Level::Full {
+                MIN_HISTORY_BYTES
+            } else {
+                self.step()
+            },
+            waits_for_peers: full_for < LAGGING_PEER_GRACE,
+        }
+    }
+
+    /// Takes the work that the disk has no space for out of a turn.
+    pub fn screen<S: Store>(
+        self,
+        tasks: &mut Vec<Task>,
+        engine: &Engine<S>,
+        policy: &Policy,
+    ) -> Screened {
+        let mut screened = Screened::default();
+        if self.level < Level::Full {
+            return screened;
+        }
+        let error = || WriteError::DiskFull {
+            free: self.free,
+            needed: self.needed(),
+        };
+        // A drop is a put in the fleet's registry.
+        let is_limited = |database: &DatabaseId| !policy.rules.reserved.contains(database);
+        let is_exhausted = self.level == Level::Exhausted;
+        for (index, mut task) in std::mem::take(tasks).into_iter().enumerate() {
+            match &mut task {
+                Task::Write(database, write, _)
+                    if is_limited(database)
+                        && write.ops.iter().any(|op| op.action.value().is_some())
+                        && !write
+                            .request
+                            .is_some_and(|it| is_recorded(engine, database, it)) =>
+                {
+                    screened.removed.push((index, Reply::Written(Err(error()))));
+                    continue;
+                }
+                Task::Work(Work::Blocks {
+                    database,
+                    blocks,
+                    source,
+                }) if is_limited(database) => {
+                    let replica = engine.replica(database);
+                    let is_new = |block: &Block| replica.is_some_and(|it| !it.covers(&block.dot()));
+                    let is_edge = is_edge_replica(policy, *source);
+                    if (is_exhausted || is_edge)
+                        && let Some(first) =
+                            blocks.iter().position(|it| has_values(it) && is_new(it))
+                    {
+                        // The deletes before it may free the space.
+                        blocks.truncate(first);
+                        screened
+                            .failed
+                            .push((tasks.len(), Reply::Delivered(Err(error()))));
+                        screened.behind.extend((!is_edge).then_some(*database));
+                    }
+                }
+                Task::Work(Work::Stage {
+                    database,
+                    write: write @ SnapshotWrite::Chunk { .. },
+                }) if is_exhausted && is_limited(database) => {
+                    // A failed transfer starts over, so its earlier chunks only take space.
+                    *write = SnapshotWrite::Discard;
+                    screened
+                        .failed
+                        .push((tasks.len(), Reply::Done(Err(error()))));
+                    screened.behind.insert(*database);
+                }
+                _ => {}
+            }
+            tasks.push(task);
+        }
+        screened
+    }
+}
+
+/// A retry only returns the recorded outcome.
+fn is_recorded<S: Store>(engine: &Engine<S>, database: &DatabaseId, request: RequestId) -> bool {
+    let view = engine.store().view(database);
+    view.is_ok_and(|it| matches!(it.request(&request), Ok(Some(_))))
+}
+
+/// The records of agreement do not count, because conditional deletes need them.
+fn has_values(block: &Block) -> bool {
+    let mut ops = block.ops().iter();
+    ops.any(|op| matches!(op.change, Change::Put { .. }) && !op.key.is_reserved())
+}
+
+/// An edge replica's values are new to the fleet, and wait at the replica.
+fn is_edge_replica(policy: &Policy, sender: Source) -> bool {
+    let mut peers = policy.rules.peers.keys();
+    peers.any(|peer| !policy.counts_as_copy(peer) && source(peer) == sender)
+}
+
+/// The work that [`Space::screen`] has refused.
+#[derive(Debug, Default)]
+pub struct Screened {
+    /// By position among the remaining tasks.
+    failed: Vec<(usize, Reply)>,
+    /// By position among the original tasks.
+    removed: Vec<(usize, Reply)>,
+    /// The databases that now lack values which other copies have.
+    pub behind: BTreeSet<DatabaseId>,
+}
+
+impl Screened {
+    /// Turns the replies to the remaining tasks into one for each original task.
+    pub fn complete(self, replies: &mut Vec<Reply>) {
+        for (index, refusal) in self.failed {
+            if let Some(reply) = replies.get_mut(index) {
+                *reply = refusal;
+            }
+        }
+        for (index, refusal) in self.removed {
+            replies.insert(index.min(replies.len()), refusal);
+        }
+    }
+}

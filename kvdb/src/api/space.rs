@@ -1,0 +1,54 @@
+//! What the fleet layer needs to know about a node's disks.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use crdt::DatabaseName;
+use kvdb_proto::ReadError;
+use kvdb_proto::engine::internal::{Level, MAX_STEP_BYTES};
+use kvdb_proto::health::internal::Impairment;
+
+use super::node::Node;
+
+/// A view of a node's disks.
+#[derive(Debug, Clone, Copy)]
+pub struct Disks<'a>(pub &'a Node);
+
+impl Disks<'_> {
+    /// The current problems. Never waits for a disk.
+    pub fn impairments(self) -> Vec<Impairment> {
+        self.0.inner().shards.impairments()
+    }
+
+    /// A cheap counter that rises when a disk fills up or has space again.
+    pub fn changes(self) -> u64 {
+        let shards = self.0.inner().shards.all().iter();
+        shards.map(|it| it.engine.gauge().changes()).sum()
+    }
+
+    /// The size of the smallest disk's files, if that disk is too small for the default.
+    pub fn reduced_step(self) -> Option<u64> {
+        let shards = self.0.inner().shards.all().iter();
+        shards
+            .map(|it| it.engine.gauge().space().step())
+            .min()
+            .filter(|it| *it < MAX_STEP_BYTES)
+    }
+
+    /// Reports `disk_low` below this many free bytes, at the latest.
+    pub fn warn_below(self, bytes: u64) {
+        self.0.inner().shards.warn_below.store(bytes, Relaxed);
+    }
+
+    /// As [`Node::free_bytes`], but 0 if the disk refuses puts.
+    ///
+    /// # Errors
+    /// As [`Node::free_bytes`].
+    pub fn usable_bytes(self, name: &DatabaseName) -> Result<u64, ReadError> {
+        let space = self.0.inner().shards.space_for(name)?;
+        Ok(if space.level >= Level::Full {
+            0
+        } else {
+            space.free
+        })
+    }
+}

@@ -1,0 +1,106 @@
+//! Measures a store's free space for [admission](kvdb_proto::engine::internal::Space).
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
+
+use crdt::{DatabaseId, Store};
+use kvdb_proto::engine::internal::{Level, Screened, Space, Task};
+use kvdb_proto::engine::machine::Engine;
+use kvdb_proto::engine::queue::inbox_cost;
+use kvdb_proto::replication::access::Policy;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+/// Bytes of work between two measurements.
+const MEASURE_BYTES: u64 = 128 << 10;
+
+type CurrentPolicy = Box<dyn Fn() -> Arc<Policy> + Send + Sync>;
+
+/// Admits everything until it has a directory.
+#[derive(Default)]
+pub(crate) struct Gauge {
+    directory: OnceLock<PathBuf>,
+    policy: OnceLock<CurrentPolicy>,
+    state: Mutex<State>,
+    work_bytes: AtomicU64,
+    changes: AtomicU64,
+    /// Notified whenever a step has been written to a disk that is short of space.
+    pub(crate) filling: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    space: Space,
+    behind: BTreeSet<DatabaseId>,
+}
+
+impl Gauge {
+    pub(crate) fn watch(&self, directory: PathBuf) {
+        self.directory.get_or_init(|| directory);
+        self.measure();
+    }
+
+    pub(crate) fn use_policy(&self, policy: CurrentPolicy) {
+        self.policy.get_or_init(|| policy);
+    }
+
+    /// The last measurement.
+    pub(crate) fn space(&self) -> Space {
+        self.state.lock().space
+    }
+
+    /// The databases whose replicated values were refused since the disk became exhausted.
+    pub(crate) fn behind(&self) -> BTreeSet<DatabaseId> {
+        self.state.lock().behind.clone()
+    }
+
+    /// Rises when the level or [`Self::behind`] changes.
+    pub(crate) fn changes(&self) -> u64 {
+        self.changes.load(Relaxed)
+    }
+
+    /// May wait for the disk.
+    pub(crate) fn measure(&self) -> Space {
+        let disk = self
+            .directory
+            .get()
+            .and_then(|it| crate::fs::capacity(it).ok());
+        let mut state = self.state.lock();
+        if let Some((free, total)) = disk {
+            let before = state.space;
+            state.space = before.measured(free, total);
+            if state.space.level != before.level {
+                state.behind.clear();
+                self.changes.fetch_add(1, Relaxed);
+            }
+        }
+        state.space
+    }
+
+    /// Runs before each turn, because the queue can hold more than a small disk's reserve.
+    pub(super) fn screen<S: Store>(&self, tasks: &mut Vec<Task>, engine: &Engine<S>) -> Screened {
+        let bytes = |tasks: &[Task]| tasks.iter().map(|it| inbox_cost(it.bytes()) as u64).sum();
+        let (before, mut added): (u64, u64) = (self.work_bytes.load(Relaxed), bytes(tasks));
+        let (mut space, mut screened) = (self.space(), Screened::default());
+        if space.level >= Level::Full || before % MEASURE_BYTES + added >= MEASURE_BYTES {
+            space = self.measure();
+        }
+        if space.level >= Level::Full {
+            let policy = self.policy.get().map(|it| it()).unwrap_or_default();
+            screened = space.screen(tasks, engine, &policy);
+            added = bytes(tasks);
+            let mut state = self.state.lock();
+            if state.space.level == space.level && !screened.behind.is_subset(&state.behind) {
+                state.behind.append(&mut screened.behind);
+                self.changes.fetch_add(1, Relaxed);
+            }
+        }
+        self.work_bytes.store(before + added, Relaxed);
+        if space.level > Level::Ample && before % space.step() + added >= space.step() {
+            self.filling.notify_one();
+        }
+        screened
+    }
+}

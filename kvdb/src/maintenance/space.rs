@@ -1,0 +1,76 @@
+//! Watches each disk, and frees the space of history and deleted data early while it is short.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use kvdb_proto::ReadError;
+use kvdb_proto::engine::internal::Level;
+use tokio::time::{sleep, timeout};
+
+use super::blocking;
+use super::compaction::Compactor;
+use crate::clock;
+use crate::shards::{Shard, Shards};
+use crate::store::RocksStore;
+
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Time between passes while puts pass and little is written.
+const LOW_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Runs until it is aborted.
+pub(crate) async fn run(shards: Arc<Shards>, compactor: Arc<Compactor>) {
+    let watch = |shard| futures::future::join(measure(shard), relieve(shard, &compactor));
+    join_all(shards.all().iter().map(watch)).await;
+}
+
+/// Other programs and compactions change the free space too.
+async fn measure(shard: &Arc<Shard>) {
+    loop {
+        sleep(INTERVAL).await;
+        let shard = Arc::clone(shard);
+        let adapt = move || {
+            let space = shard.engine.gauge().measure();
+            shard.read(|store| store.adapt_to(space))
+        };
+        if let Err(error) = blocking(adapt).await {
+            tracing::debug!(%error, "cannot adapt the store to its free space");
+        }
+    }
+}
+
+async fn relieve(shard: &Arc<Shard>, compactor: &Compactor) {
+    let gauge = shard.engine.gauge();
+    let (mut last_pass, mut last_accepting) = (clock::now(), clock::now());
+    loop {
+        let is_filling = timeout(INTERVAL, gauge.filling.notified()).await.is_ok();
+        let space = gauge.space();
+        if space.level < Level::Full {
+            last_accepting = clock::now();
+        }
+        let is_due = match space.level {
+            Level::Ample => false,
+            Level::Low => is_filling || last_pass.elapsed() >= LOW_INTERVAL,
+            Level::Full | Level::Exhausted => true,
+        };
+        if !is_due || shard.engine.poison().is_some() {
+            continue;
+        }
+        compactor
+            .shed(shard, space.history_limit(last_accepting.elapsed()))
+            .await;
+        let shard = Arc::clone(shard);
+        let reclaim = move || {
+            shard.read(RocksStore::reclaim_deleted)?;
+            Ok(shard.engine.gauge().measure())
+        };
+        match blocking(reclaim).await {
+            Ok(_) | Err(ReadError::Closed) => {}
+            Err(error) => {
+                tracing::warn!(%error, "cannot free the space of deleted data; will retry");
+                sleep(LOW_INTERVAL).await;
+            }
+        }
+        last_pass = clock::now();
+    }
+}
