@@ -12,6 +12,7 @@
 
 mod api;
 mod calls;
+pub(crate) mod causes;
 mod changes;
 mod context;
 mod holdings;
@@ -375,6 +376,7 @@ impl Controller {
         self.liveness.tick(&mut self.cx, wall_ms, now);
         self.timekeeping.ask(&mut self.cx, now);
         self.last_tick = now;
+        self.cx.impairments.expire(now);
         self.update_topology(now);
         self.call_path().fail_over(now);
         self.advance_registry_sync(now);
@@ -530,6 +532,11 @@ impl Controller {
                     && let Ok(Some(message)) = TimeMessage::decode(body.clone())
                 {
                     return timekeeping::receive(cx, from, message, now);
+                }
+                if database == cx.registry_id
+                    && let Ok(Some(report)) = crate::wire::impairments::decode(body.clone())
+                {
+                    return cx.impairments.record(from, report, now);
                 }
                 if epoch != cx.epoch {
                     liveness::send_view(cx, from, 0);

@@ -8,6 +8,7 @@ mod frame;
 #[cfg(any(test, feature = "fuzzing"))]
 mod fuzzing;
 mod heartbeat;
+pub(crate) mod impairments;
 pub(crate) mod ops;
 mod payload;
 mod read;

@@ -113,7 +113,7 @@ impl Controller {
     }
 
     /// Why default calls fail at this member although it reaches a quorum.
-    fn stall(&self, now: Moment) -> Option<(Reason, String)> {
+    pub(super) fn stall(&self, now: Moment) -> Option<(Reason, String)> {
         let seconds = STALL_TIMEOUT.as_secs();
         if let Some(database) = &self.stalled_writes {
             let name = self.cx.name(database);

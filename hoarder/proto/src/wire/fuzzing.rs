@@ -60,6 +60,10 @@ pub fn read_any(data: &[u8]) -> usize {
         decode_keys(bytes()).map(|keys| assert!(encode_keys(&keys).is_none_or(|it| it == data))),
         Response::decode(bytes()).map(check_response),
     ];
+    if let Ok(Some(report)) = super::impairments::decode(bytes()) {
+        assert!(super::impairments::decode(super::impairments::encode(&report)).is_ok());
+        accepted += 1;
+    }
     accepted + lenient.into_iter().flatten().count() + crate::join::read_any(data)
 }
 

@@ -18,9 +18,10 @@ use bytes::Bytes;
 use crdt::mutation::{Defect, Mutation, active};
 use crdt::{DatabaseId, Dot, RequestId, VersionVector, WriteRefusal};
 use kvdb_proto::PeerId;
+use kvdb_proto::health::internal::Impact;
 
 use super::context::{Context, Leases};
-use super::holdings::{Databases, View};
+use super::holdings::{Databases, Diagnosis, Obstacles, View};
 use crate::agreement::{self, Done, Kind};
 use crate::barrier::{Durability, Refused, UnconfirmedReason, admit};
 use crate::claims::{Holding, Readiness};
@@ -424,6 +425,11 @@ impl CallPath<'_> {
             return self.finish_empty(number, Code::NotReady);
         }
         let database = call.database;
+        if !self.cx.impairments.is_empty()
+            && let Some(impact) = Obstacles(self.view()).blocking(&database, &call.operation)
+        {
+            return self.refuse_impaired(number, database, impact);
+        }
         let going = self.databases.holding_is(&database, Holding::is_going);
         let readiness = if going {
             Readiness::Leaving
@@ -624,6 +630,15 @@ impl CallPath<'_> {
         let holders = self.databases.holders_of(database);
         let waiting = self.cx.barrier.waiting(database);
         admit(durability, holders, ready, joining, waiting)
+    }
+
+    fn refuse_impaired(&mut self, number: u64, database: DatabaseId, impact: Impact) {
+        if impact > Impact::NoSpace {
+            return self.finish_empty(number, Code::NotReady);
+        }
+        let cause = Diagnosis(self.view()).no_space(&database, impact);
+        let answer = Answer::plain(self.cx.me, Refusal::Full { cause }.encode());
+        self.finish(number, Code::Refused, answer);
     }
 
     fn refuse_write(&mut self, number: u64, refused: Refused) {

@@ -13,7 +13,7 @@ use kvdb_proto::PeerId;
 use crate::Moment;
 use crate::claims::{Readiness, is_enough};
 use crate::controller::context::{Context, Leases};
-use crate::controller::holdings::{Databases, View};
+use crate::controller::holdings::{Databases, Obstacles, View};
 use crate::limits::{BEST_EFFORT_CHECK, CHECK_RETRY, REGISTRY_LEASE, STALL_TIMEOUT};
 use crate::routing::Calls;
 use crate::wire::{Frame, Report};
@@ -193,7 +193,10 @@ impl Checks {
             );
             round.restart();
         }
-        let hopeless = !ready || !can_check(cx, databases, &database);
+        let waited = now.saturating_sub(*self.waiting.get(&database).unwrap_or(&now));
+        let hopeless = !ready
+            || !can_check(cx, databases, &database)
+            || Obstacles(View { cx, databases }).is_relieved(&database, waited);
         if hopeless || (!ended.is_empty() && round.waiters.is_empty()) {
             self.waiting.remove(&database);
         } else if !ended.is_empty() {

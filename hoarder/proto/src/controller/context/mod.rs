@@ -2,6 +2,7 @@
 
 mod background_write;
 mod clock;
+mod impairments;
 mod lease;
 mod outbox;
 mod registry_sync;
@@ -34,6 +35,7 @@ use crate::{Epoch, Moment, StoreId};
 pub(super) use background_write::BackgroundWrite;
 pub use clock::FleetTime;
 pub(super) use clock::SOURCES;
+pub(super) use impairments::Impairments;
 pub(super) use lease::{Fence, Leases};
 pub(super) use outbox::{Outbox, Rpc};
 pub(super) use registry_sync::{RegistrySync, SyncProgress};
@@ -75,6 +77,7 @@ pub(crate) struct Context {
     pub(crate) membership: Membership,
     pub(crate) dead_since: BTreeMap<PeerId, Moment>,
     pub(crate) links: Links,
+    pub(crate) impairments: Impairments,
     pub(crate) topology: Topology,
     pub(crate) epoch: Epoch,
     pub(crate) clock: clock::FleetClock,
@@ -118,6 +121,7 @@ impl Context {
             membership,
             dead_since: BTreeMap::new(),
             links: Links::default(),
+            impairments: Impairments::default(),
             clock: clock::FleetClock::default(),
             is_upgraded_to_format_2: false,
             topology: Topology::default(),

@@ -1,11 +1,14 @@
 //! Why a member or a database cannot serve, in words for logs, readiness probes and status.
 
 use crdt::DatabaseId;
+use kvdb_proto::PeerId;
+use kvdb_proto::health::internal::Impact;
 
 use super::view::View;
 use crate::Moment;
 use crate::claims::{Holding, Readiness};
 use crate::limits::MAX_OPEN;
+use crate::names::MemberNames;
 use crate::registry::{Claim, ClaimState, Origin};
 
 pub(crate) struct Diagnosis<'a>(pub(crate) View<'a>);
@@ -69,6 +72,11 @@ impl Diagnosis<'_> {
             )
         } else if databases.is_paused(database) {
             "free disk space on this node".to_owned()
+        } else if cx.is_stuck() && databases.readiness(database) == Readiness::Stale {
+            format!(
+                "this node's disk to accept writes for {:?}",
+                cx.options.claims.quiet_time
+            )
         } else if let Some(stage) = databases.holding(database).and_then(Holding::waiting_for) {
             stage.to_owned()
         } else if ready < usize::from(needed) {
@@ -90,6 +98,11 @@ impl Diagnosis<'_> {
 
     pub(crate) fn missing_holders(&self, database: &DatabaseId) -> impl Iterator<Item = String> {
         let cx = self.0.cx;
+        let declined = cx
+            .registry
+            .declined(database)
+            .iter()
+            .filter(|peer| cx.membership.is_member(peer));
         cx.registry
             .claims(database)
             .iter()
@@ -103,6 +116,35 @@ impl Diagnosis<'_> {
                 };
                 Some(format!("{peer} {state}"))
             })
+            .chain(declined.map(|peer| format!("{peer} declined it for lack of disk space")))
+    }
+
+    /// What these members report about their copies, from this impact on.
+    pub(crate) fn impairments(
+        &self,
+        members: impl IntoIterator<Item = PeerId>,
+        database: &DatabaseId,
+        least: Impact,
+    ) -> impl Iterator<Item = String> {
+        members.into_iter().filter_map(move |peer| {
+            let impairment = self.0.cx.impairments.of(&peer, database)?;
+            (impairment.impact >= least).then(|| format!("{peer}: {}", impairment.cause))
+        })
+    }
+
+    /// Why a write is refused for lack of space. Front ends tell it from full history by its first words.
+    pub(crate) fn no_space(&self, database: &DatabaseId, impact: Impact) -> String {
+        let registry = &self.0.cx.registry;
+        let holders = registry.claims(database).keys().copied();
+        let full = self.impairments(holders, database, Impact::Full);
+        let parts: Vec<_> = full.chain(self.missing_holders(database)).collect();
+        let advice = match impact {
+            Impact::Full => "delete keys, drop a database or add disk space",
+            Impact::Behind => "drop a database or add disk space",
+            _ => "free or add disk space",
+        };
+        let parts = MemberNames(registry.names().clone()).substitute(parts.join("; "));
+        format!("no space on too many holders ({parts}); {advice}")
     }
 
     pub(crate) fn log_readiness(&self, id: DatabaseId, now: Moment) {

@@ -1,0 +1,117 @@
+//! Reports this member's problems to the others, and explains failed calls with theirs.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crdt::DatabaseName;
+use kvdb_proto::health::internal::{Impact, Impairment};
+
+use super::Controller;
+use super::context::Impairments;
+use super::holdings::{Diagnosis, Obstacles};
+use crate::claims::{Holding, Readiness};
+use crate::limits::MAX_OPEN;
+use crate::wire::Operation;
+use crate::{Moment, Output};
+
+/// Takes the problems of this member's storage. The driver calls it on each tick, and as soon as a disk is full.
+pub fn report_impairments(
+    controller: &mut Controller,
+    mut report: Vec<Impairment>,
+    now: Moment,
+) -> Vec<Output> {
+    let delayed = |databases, cause| Impairment {
+        impact: Impact::Delayed,
+        databases,
+        cause,
+    };
+    let Controller { cx, databases, .. } = &*controller;
+    let problems = [
+        cx.member_problem(now).map(str::to_owned),
+        controller.stall(now).map(|(reason, _)| match reason {
+            // The full messages name a database, which other databases' callers must not learn.
+            kvdb_proto::health::Reason::DiskFault => "writes do not reach the disk".to_owned(),
+            _ => "cannot catch up with a read quorum; check its disk and links".to_owned(),
+        }),
+        cx.clock.problem().filter(|_| cx.clock.is_disputed()),
+    ];
+    report.extend(
+        problems
+            .into_iter()
+            .flatten()
+            .map(|cause| delayed(None, cause)),
+    );
+    // The claim of a former holder says that it is ready.
+    let mut stages = BTreeMap::<_, BTreeSet<_>>::new();
+    for id in databases.joining.iter().take(MAX_OPEN) {
+        if databases.readiness(id) == Readiness::Stale
+            && let Some(stage) = databases.holding(id).and_then(Holding::waiting_for)
+        {
+            stages.entry(stage).or_default().insert(*id);
+        }
+    }
+    report.extend(
+        stages
+            .into_iter()
+            .map(|(stage, ids)| delayed(Some(ids), format!("waiting for {stage}"))),
+    );
+    Impairments::announce(&mut controller.cx, report, now);
+    controller.cx.out.take()
+}
+
+/// Whether retrying a call at this member cannot help.
+pub fn is_futile(
+    controller: &Controller,
+    name: &DatabaseName,
+    operation: &Operation,
+    now: Moment,
+) -> bool {
+    let cx = &controller.cx;
+    let current = cx.registry.current(name);
+    !cx.is_member()
+        || cx.is_deserted(now)
+        || current.is_some_and(|(id, _)| Obstacles(controller.view()).is_futile(&id, operation))
+}
+
+/// All that this member knows to delay or fail the calls to a database, or without one the changes to the registry.
+pub fn explain(
+    controller: &Controller,
+    name: Option<&DatabaseName>,
+    now: Moment,
+) -> Option<String> {
+    let (cx, diagnosis) = (&controller.cx, Diagnosis(controller.view()));
+    if let Some(problem) = cx.member_problem(now) {
+        return Some(problem.to_owned());
+    }
+    let mut parts = Vec::new();
+    match name {
+        Some(name) if controller.is_importing(name) => {
+            parts.push("the holders are still merging a standalone node's copy".to_owned());
+        }
+        Some(name) => {
+            let (id, _) = cx.registry.current(name)?;
+            parts.extend(
+                diagnosis
+                    .waiting_for(&id, now)
+                    .map(|it| format!("the database is waiting for {it}")),
+            );
+            let members: BTreeSet<_> = cx
+                .registry
+                .claims(&id)
+                .keys()
+                .chain([&cx.me])
+                .copied()
+                .collect();
+            parts.extend(diagnosis.impairments(members, &id, Impact::Delayed));
+        }
+        None => {
+            let absent = cx.membership.others().filter(|peer| !cx.is_reachable(peer));
+            parts.extend(absent.map(|peer| format!("{peer} is unreachable")));
+            parts.extend(diagnosis.impairments(
+                cx.membership.live().clone(),
+                &cx.registry_id,
+                Impact::NoSpace,
+            ));
+        }
+    }
+    (!parts.is_empty()).then(|| controller.member_names().substitute(parts.join("; ")))
+}

@@ -1,0 +1,75 @@
+//! The problems that members report. They only refuse, redirect and explain calls, so no guarantee depends on them.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crdt::DatabaseId;
+use kvdb_proto::PeerId;
+use kvdb_proto::health::internal::Impairment;
+
+use super::Context;
+use crate::Moment;
+use crate::registry::EXPIRY_LEVEL;
+use crate::wire::impairments::encode;
+
+/// A member repeats its report while it has a problem.
+const REPEAT: Duration = Duration::from_secs(1);
+/// Ends a report whose withdrawal was lost.
+const LIFETIME: Duration = Duration::from_secs(4);
+
+/// Each member's latest report, this one's included, and when it was sent or received.
+#[derive(Debug, Default)]
+pub(crate) struct Impairments(BTreeMap<PeerId, (Moment, Vec<Impairment>)>);
+
+impl Impairments {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn record(&mut self, peer: PeerId, report: Vec<Impairment>, now: Moment) {
+        if report.is_empty() {
+            self.0.remove(&peer);
+        } else {
+            self.0.insert(peer, (now, report));
+        }
+    }
+
+    pub(crate) fn expire(&mut self, now: Moment) {
+        self.0.retain(|_, (at, _)| now < *at + LIFETIME);
+    }
+
+    /// The worst problem of a member's copy; of equal ones, the first.
+    pub(crate) fn of(&self, peer: &PeerId, database: &DatabaseId) -> Option<&Impairment> {
+        let applies = |it: &&Impairment| {
+            it.databases
+                .as_ref()
+                .is_none_or(|all| all.contains(database))
+        };
+        self.0
+            .get(peer)?
+            .1
+            .iter()
+            .filter(applies)
+            .rev()
+            .max_by_key(|it| it.impact)
+    }
+
+    /// Records this member's problems, and sends them if they have changed or are due.
+    pub(crate) fn announce(cx: &mut Context, mut report: Vec<Impairment>, now: Moment) {
+        report.retain(|it| it.databases.as_ref().is_none_or(|all| !all.is_empty()));
+        let is_due = match cx.impairments.0.get(&cx.me) {
+            Some((at, sent)) => *sent != report || now >= *at + REPEAT,
+            None => !report.is_empty(),
+        };
+        if !is_due {
+            return;
+        }
+        let body = encode(&report);
+        for peer in cx.membership.live().clone() {
+            if peer != cx.me && cx.registry.protocol(&peer) >= Some(EXPIRY_LEVEL) {
+                cx.send_body(peer, cx.registry_id, body.clone());
+            }
+        }
+        cx.impairments.record(cx.me, report, now);
+    }
+}
