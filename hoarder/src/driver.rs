@@ -17,6 +17,7 @@ mod recovery;
 mod registry_reader;
 pub(crate) mod state;
 mod store;
+mod window;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -33,7 +34,9 @@ use hoarder_proto::member::{self, Action, Found, Load, Member, Source};
 use hoarder_proto::registry::{Registry, registry_id};
 use hoarder_proto::replicas::{Poll, Standing};
 use hoarder_proto::wire::{Answer, Code, Frame};
+use kvdb::internal::Disks;
 use kvdb::{Database, DurableChange, DurableChanges, Node, PeerId};
+use kvdb_proto::health::internal::Impact;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 
@@ -50,6 +53,7 @@ use registry_reader::RegistryReader;
 use state::State;
 pub(crate) use state::replace_file;
 pub(crate) use store::{VALUE_READS, list_all};
+pub(crate) use window::WriteWindow;
 
 /// Maximum commands or events handled before the other sources are polled.
 const BURST: usize = 256;
@@ -83,6 +87,7 @@ pub(crate) struct Counters {
     /// Idle databases closed since startup.
     pub(crate) closed: AtomicU64,
     pub(crate) lost: Arc<DroppedFrames>,
+    pub(crate) window: WriteWindow,
     /// Cached default durabilities, cleared whenever the registry changes.
     pub(crate) durabilities: parking_lot::RwLock<BTreeMap<crdt::DatabaseName, crate::Durability>>,
     pub(crate) access: tokio::sync::watch::Sender<AccessRecords>,
@@ -118,6 +123,7 @@ pub(crate) async fn start(
     let durable_changes = node.durable_changes().ok_or("the node has no network")?;
     let ended = events.clone();
     let (started, limit) = (now(), options.max_open_databases);
+    Disks(&node).warn_below(options.reserve);
     let mut controller = new_controller(&node, &state, options);
     controller.import_with(imports.settings);
     hoarder_proto::internal::enable_expiry_level(&mut controller);
@@ -300,6 +306,7 @@ impl Driver {
         let mut ticks = tokio::time::interval(MEMBER_TICK);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut alarm = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
+        let mut disk_changes = 0;
         loop {
             let deadline = self
                 .controller()
@@ -342,14 +349,32 @@ impl Driver {
                 () = &mut alarm, if deadline.is_some() => self.input(Input::Tick(wall_ms())).await,
                 _ = ticks.tick() => {
                     self.poll_recovery();
-                    let (wall_ms, refuses) = (wall_ms(), self.node.refuses_writes().is_some());
+                    let (refuses, wall_ms) = (self.report_impairments().await, wall_ms());
                     self.handle(member::Event::Tick { wall_ms, refuses }).await;
                 }
+            }
+            // A tick's worth of writes can exceed a small disk's reserve.
+            if std::mem::replace(&mut disk_changes, Disks(&self.node).changes()) != disk_changes {
+                self.report_impairments().await;
             }
             while self.member.flush(self.now()) {
                 self.drive().await;
             }
         }
+    }
+
+    /// Returns whether a store refuses replicated writes.
+    async fn report_impairments(&mut self) -> bool {
+        let (report, now) = (Disks(&self.node).impairments(), self.observe_clock());
+        let is_behind = report.iter().any(|it| it.impact == Impact::Behind);
+        self.member.run(now, |it, now| {
+            (
+                (),
+                hoarder_proto::internal::report_impairments(it, report, now),
+            )
+        });
+        self.drive().await;
+        is_behind || self.node.refuses_writes().is_some()
     }
 
     async fn shut_down(mut self, reply: oneshot::Sender<()>) {

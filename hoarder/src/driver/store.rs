@@ -147,7 +147,7 @@ pub(super) fn measure(
 ) -> JoinHandle<()> {
     tokio::task::spawn_blocking(move || {
         for (database, name) in databases {
-            let told = match node.free_bytes(&name) {
+            let told = match kvdb::internal::Disks(&node).usable_bytes(&name) {
                 Ok(free) => events.blocking_send(Input::Room(database, free).into()),
                 Err(error) => {
                     tracing::warn!(%name, %error, "cannot determine free disk space");

@@ -63,6 +63,7 @@ impl Fleet {
         node.act_as_holder(Box::new(|_| std::future::ready(Some(false)).boxed()));
         let counters = Arc::new(Counters {
             clock: kvdb::internal::clock_of(&node).clone(),
+            window: driver::WriteWindow::new(kvdb::internal::Disks(&node).reduced_step()),
             ..Counters::default()
         });
         let (me, streams) = (node.peer_id(), node.streams());
