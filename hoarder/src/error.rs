@@ -31,7 +31,7 @@ pub enum FleetError {
     #[error("{0}; nothing was written")]
     Refused(Refusal),
     /// No ready holder was reached, or none completed its quorum check, by the deadline; nothing was written.
-    #[error("no ready holder was reached in time; nothing was written")]
+    #[error("no ready holder was reached; nothing was written")]
     NotReady,
     /// No holder merged the dot in [`crate::ReadOptions::at`] by the deadline.
     #[error("no holder had merged {dot} in time")]

@@ -10,6 +10,7 @@
 mod access;
 mod admin;
 mod calls;
+pub(crate) mod causes;
 pub(crate) mod demand;
 pub(crate) mod health;
 mod invitations;

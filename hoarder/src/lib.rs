@@ -37,6 +37,7 @@ mod types;
 /// What the other crates of this workspace need. No part of the API: any release may change it.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::fleet::causes::cause_of;
     pub use crate::read::snapshot::list_keys;
     pub use hoarder_proto::internal::has_expiry_level;
 }

@@ -214,14 +214,17 @@ impl Reader {
         }
         let deadline = request.timeout.saturating_sub(started.elapsed());
         if deadline.is_zero() {
-            return Err(request.timed_out());
+            return Err(Box::pin(fleet.diagnosed(&self.database, request.timed_out())).await);
         }
         let options = ReadOptions {
             deadline,
             ..self.options
         };
         // A forwarded call shares the member's link, which is cheaper than a stream per get.
-        let done = Box::pin(fleet.get(&self.database, key, options)).await?;
+        let done = match Box::pin(fleet.get(&self.database, key, options)).await {
+            Ok(done) => done,
+            Err(error) => return Err(Box::pin(fleet.diagnosed(&self.database, error.into())).await),
+        };
         Ok(Served {
             value: done.entry,
             served_by: done.served_by,

@@ -10,7 +10,7 @@ use kvdb_client::{Durability, api};
 
 use super::auth::Caller;
 use super::backend::{Member, Service};
-use super::errors::{in_database, no_database};
+use super::errors::{diagnosed, in_database, no_database};
 use super::grant::Target;
 use super::write::{durability_name, fleet_durability, parse_durability};
 use crate::config::{DatabaseDefaults, Scope};
@@ -187,9 +187,10 @@ async fn create_in_fleet(
         None => member.fleet.create_default(name).await,
     };
     let is_new = match created {
-        Ok(_) => true,
         Err(FleetError::Registry(RegistryError::Exists)) => false,
-        Err(error) => return Err(error.into()),
+        created => diagnosed(&member.fleet, name, created)
+            .await
+            .map(|_| true)?,
     };
     let view = view(&member.fleet, name).await?;
     let conflict = match (settings.holders, durability) {
@@ -221,11 +222,16 @@ pub(crate) async fn change(
     let durability = match (settings.holders, default_durability(&settings)?) {
         (Some(holders), durability) => {
             check_holders(fleet, holders).await?;
-            fleet.reconfigure(name, holders, durability).await?;
+            diagnosed(
+                fleet,
+                name,
+                fleet.reconfigure(name, holders, durability).await,
+            )
+            .await?;
             None
         }
         (None, Some(durability)) => {
-            fleet.set_durability(name, durability).await?;
+            diagnosed(fleet, name, fleet.set_durability(name, durability).await).await?;
             Some(durability_name(durability))
         }
         (None, None) => {
@@ -251,7 +257,9 @@ pub(crate) async fn drop(
         .authorize_in(Scope::Admin, name, Target::Database)?;
     service.check_manages_databases()?;
     match service.member() {
-        Some(member) => member.fleet.drop_database(name).await?,
+        Some(member) => {
+            diagnosed(&member.fleet, name, member.fleet.drop_database(name).await).await?
+        }
         None => service.node.drop_database(name).await?,
     }
     Ok(api::DatabaseDropped {

@@ -5,7 +5,7 @@ use std::io::ErrorKind::{QuotaExceeded, StorageFull};
 use hoarder::controller::RegistryError;
 use hoarder::read::{FailureKind, ReadFailure};
 use hoarder::recovery::RecoveryError;
-use hoarder::{FleetError, Refusal};
+use hoarder::{Fleet, FleetError, Refusal};
 use kvdb::{
     BackupError, CompactError, CompareError, DatabaseName, DatabaseNameError, DialError, DropError,
     HoldersError, KeyError, OpenDatabaseError, PatternError, ReadError, RepairError, RepairFailure,
@@ -40,6 +40,24 @@ pub(super) fn in_database(name: &DatabaseName, error: FleetError) -> Problem {
         FleetError::NoDatabase => no_database(name),
         error => error.into(),
     }
+}
+
+/// As [`in_database`], and adds the state of the members that led to the error.
+pub(super) async fn diagnosed<T>(
+    fleet: &Fleet,
+    name: &DatabaseName,
+    result: Result<T, FleetError>,
+) -> Result<T, Problem> {
+    let error = match result {
+        Ok(value) => return Ok(value),
+        Err(error) => error,
+    };
+    let cause = Box::pin(hoarder::internal::cause_of(fleet, name, &error)).await;
+    let mut problem = in_database(name, error);
+    if let Some(cause) = cause {
+        problem.detail = format!("{}; cause: {cause}", problem.detail);
+    }
+    Err(problem)
 }
 
 /// A failed read.
@@ -206,6 +224,9 @@ impl From<OpenDatabaseError> for Problem {
             OpenDatabaseError::Closed => Self::new(Code::Closed, detail),
             OpenDatabaseError::Unavailable { .. } => Self::new(Code::DirectoryUnavailable, detail),
             OpenDatabaseError::Damaged { .. } => Self::new(Code::DatabaseDamaged, detail),
+            OpenDatabaseError::Store { cause } if disk_full(&cause) => {
+                Self::new(Code::DiskFull, detail)
+            }
             _ => Self::new(Code::Internal, detail),
         }
     }
@@ -216,6 +237,9 @@ impl From<DropError> for Problem {
         let detail = error.to_string();
         match error {
             DropError::NotFound(_) => Self::new(Code::DatabaseNotFound, detail),
+            DropError::Store { cause } if disk_full(&cause) => {
+                Self::new(Code::DiskFull, detail).maybe_written()
+            }
             DropError::Closed => Self::new(Code::Closed, detail),
             DropError::Unavailable { .. } => Self::new(Code::DirectoryUnavailable, detail),
             _ => Self::new(Code::Internal, detail).maybe_written(),
@@ -326,6 +350,7 @@ impl From<FleetError> for Problem {
                     Refusal::Busy { .. } => Code::QueueFull,
                     Refusal::NotEnoughHolders { .. } => Code::NotEnoughHolders,
                     Refusal::MoreThanHolders { .. } | Refusal::Malformed { .. } => Code::BadRequest,
+                    Refusal::Full { cause } if disk_full(&cause) => Code::DiskFull,
                     Refusal::Full { .. } => Code::HistoryFull,
                 };
                 Self::new(code, detail)

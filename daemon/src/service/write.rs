@@ -13,7 +13,7 @@ use kvdb_client::{Durability, Written};
 
 use super::auth::Caller;
 use super::backend::{Member, Service};
-use super::errors::in_database;
+use super::errors::diagnosed;
 use super::grant::Target;
 use super::{peer_text, strings};
 use crate::config::Scope;
@@ -106,12 +106,14 @@ impl Write<'_> {
         let options = self.fleet_options(member);
         let fleet = self.caller.guard(member);
         let outcomes = fleet.batches(&self.database, &batches, options).await;
-        let mut responses = Vec::with_capacity(outcomes.len());
-        for (request, outcome) in requests.into_iter().zip(outcomes) {
-            let response = self.fleet_response(service, member, (request, began), outcome);
-            responses.push(response.await.map(single));
-        }
-        responses
+        let respond = |(request, outcome)| async move {
+            self.fleet_response(service, member, (request, began), outcome)
+                .await
+                .map(single)
+        };
+        let writes = requests.into_iter().zip(outcomes);
+        // The diagnosis of each failure may wait for a stalled member.
+        tokio::task::unconstrained(join_all(writes.map(respond))).await
     }
 
     /// Checks the caller's limits and the database's quota.
@@ -189,9 +191,9 @@ impl Write<'_> {
             .map_or_else(|_| began.elapsed(), |done| done.took);
         service.metrics.fleet_write(outcome.as_ref().err(), took);
         let request = short_text(format_args!("{:032x}", u128::from_be_bytes(request.0)));
-        let done = match outcome {
+        let done = match diagnosed(&member.fleet, &self.database, outcome).await {
             Ok(done) => done,
-            Err(error) => return Err(in_database(&self.database, error).with_request(request)),
+            Err(problem) => return Err(problem.with_request(request)),
         };
         let written = Written {
             holders: Some(done.holders.into_iter().map(peer_text).collect()),

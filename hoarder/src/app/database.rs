@@ -204,7 +204,10 @@ impl Database {
         match self.target()? {
             Target::Local(database) => Ok(database.batch(batch).await?),
             Target::Fleet(fleet) => {
-                let done = fleet.batch(&self.name, batch, options).await?;
+                let done = match fleet.batch(&self.name, batch, options).await {
+                    Ok(done) => done,
+                    Err(error) => return Err(Error::diagnosed(error, fleet, &self.name).await),
+                };
                 let (dot, ops) = (done.dot, done.ops);
                 Ok(Written { dot, ops })
             }

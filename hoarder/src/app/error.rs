@@ -8,9 +8,10 @@ use kvdb::{
     OpenDatabaseError, OpenError, RequestId, StoreOpenError, WriteError, WriteRefusal,
 };
 
+use crate::fleet::causes::cause_of;
 use crate::join::JoinError;
 use crate::read::{DeleteFailure, FailureKind, ReadFailure};
-use crate::{FleetError, Refusal, RegistryError, WriteOptions};
+use crate::{Fleet, FleetError, Refusal, RegistryError, WriteOptions};
 
 /// A write that may exist, with its request id.
 #[derive(Clone)]
@@ -24,6 +25,8 @@ pub(super) struct Unsettled {
 pub struct Error {
     kind: ErrorKind,
     cause: Box<dyn StdError + Send + Sync>,
+    /// The state of the fleet that led to the cause.
+    diagnosis: Option<String>,
     pub(super) write: Option<Box<Unsettled>>,
 }
 
@@ -53,6 +56,7 @@ impl ErrorKind {
         Error {
             kind: self,
             cause,
+            diagnosis: None,
             write: None,
         }
     }
@@ -81,6 +85,17 @@ impl Error {
         )
     }
 
+    pub(super) async fn diagnosed(
+        error: FleetError,
+        fleet: &Fleet,
+        database: &DatabaseName,
+    ) -> Self {
+        Self {
+            diagnosis: Box::pin(cause_of(fleet, database, &error)).await,
+            ..error.into()
+        }
+    }
+
     pub(super) fn leaving(self, write: Unsettled) -> Self {
         let cause = match self.kind {
             ErrorKind::MaybeWritten => self.cause,
@@ -89,6 +104,9 @@ impl Error {
         Self {
             kind: ErrorKind::MaybeWritten,
             cause,
+            diagnosis: self
+                .diagnosis
+                .filter(|_| self.kind == ErrorKind::MaybeWritten),
             write: Some(Box::new(write)),
         }
     }
@@ -101,7 +119,10 @@ impl Error {
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.cause.fmt(f)
+        self.cause.fmt(f)?;
+        self.diagnosis
+            .iter()
+            .try_for_each(|it| write!(f, "; cause: {it}"))
     }
 }
 

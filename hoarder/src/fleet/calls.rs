@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use crdt::{DatabaseName, Key, RequestId};
 use futures::future::BoxFuture;
 use hoarder_proto::wire::{Answer, Code, Get, Operation, decode_entry};
+use tokio::sync::SemaphorePermit;
 
 use super::{Fleet, FleetError, ReadDone, ReadOptions};
 use crate::Refusal;
@@ -100,6 +101,29 @@ impl<'a> Call<'a> {
         tokio::time::timeout_at(limit.into(), response).await.ok()
     }
 
+    /// Waits until the member's write window admits these writes, for at most half of the remaining time.
+    pub(super) async fn enter_window(
+        &self,
+        writes: &[&Operation],
+    ) -> Result<Option<SemaphorePermit<'a>>, FleetError> {
+        let bytes = writes.iter().map(|it| match it {
+            // A proposal stores the values a second time.
+            Operation::Write {
+                payload,
+                conditional,
+                ..
+            } => (payload.len() as u64) << u8::from(*conditional),
+            Operation::Read { .. } => 0,
+        });
+        let Some(turn) = self.fleet.counters.window.enter(bytes.sum()) else {
+            return Ok(None);
+        };
+        Box::pin(tokio::time::timeout(self.remaining() / 2, turn)).await.map_err(|_| {
+            let cause = "too many large writes are in progress for this member's small disk; retry later".to_owned();
+            FleetError::Refused(Refusal::Busy { cause })
+        })
+    }
+
     /// Runs a call, retrying with the same request id while no holder is ready. `operation` receives the remaining time.
     pub(super) async fn run(
         &self,
@@ -155,6 +179,7 @@ impl<'a> Call<'a> {
             RETRY_DELAY
         };
         let (mut unknown, mut behind, mut compared) = (false, false, false);
+        let mut was_futile = false;
         loop {
             // As in `ask_synced`, but for no longer than the caller waits.
             if code == Code::NoDatabase && !compared {
@@ -163,8 +188,14 @@ impl<'a> Call<'a> {
             }
             unknown |= write && code == Code::Broken;
             behind |= code == Code::Behind;
-            let retried =
-                code == Code::Behind || (code.is_retried() && !self.fleet.is_deserted().await);
+            // The obstacle may be newer than the response, and one more attempt names it.
+            let is_futile = code.is_retried()
+                && self
+                    .fleet
+                    .is_futile(self.database, operation(self.timeout))
+                    .await;
+            let gives_up = std::mem::replace(&mut was_futile, is_futile) && is_futile;
+            let retried = code == Code::Behind || (code.is_retried() && !gives_up);
             if !retried || self.remaining() <= reserve || !self.fleet.guard.allows() {
                 let code = match code {
                     // An earlier attempt may have committed, unless holders have agreed on this refusal.
@@ -177,7 +208,9 @@ impl<'a> Call<'a> {
                 };
                 return Ok((code, answer, self.began.elapsed()));
             }
-            tokio::time::sleep(RETRY_DELAY).await;
+            if !is_futile || code == Code::Behind {
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
             (code, answer) = self.attempt(request, &operation).await?;
         }
     }

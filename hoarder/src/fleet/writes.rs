@@ -101,6 +101,7 @@ impl Fleet {
     ) -> Result<WriteDone, FleetError> {
         let call = Call::new(self, database, options.deadline)?;
         let (request, operation) = self.prepare(&batch, &options, ordered, &call).await?;
+        let _turn = call.enter_window(&[&operation]).await?;
         written(request, call.run(request, |_| operation.clone()).await?)
     }
 
@@ -205,6 +206,11 @@ impl Fleet {
         for batch in batches {
             admitted.push(self.prepare(batch, options, false, &call).await);
         }
+        let operations: Vec<_> = admitted.iter().flatten().map(|(_, it)| it).collect();
+        let _turn = match call.enter_window(&operations).await {
+            Ok(turn) => turn,
+            Err(error) => return vec![Err(error); batches.len()],
+        };
         let submit = |write: Result<(RequestId, Operation), FleetError>| {
             let (request, operation) = write?;
             let (reply, response) = oneshot::channel();

@@ -3,15 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::io::{AsyncWriteExt as _, BufReader};
 use futures::stream::{self, StreamExt as _};
 use hoarder_proto::internal::encode_keys;
 use hoarder_proto::read::{HolderSearch, Query, Record, Request, Response, Step, Version};
 use hoarder_proto::registry::registry_name;
+use hoarder_proto::wire::Operation;
 use kvdb::internal::lacks_protocol;
 use kvdb::limits::MAX_WATCHERS;
 use kvdb::net::Stream;
-use kvdb::{PeerId, WatchFrom};
+use kvdb::{DatabaseName, PeerId, WatchFrom};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time;
 
@@ -65,6 +67,30 @@ impl Fleet {
         limit: usize,
         only: &Only,
     ) -> Opened {
+        let name = request.database.clone();
+        match self.search(request, &name, limit, only).await {
+            Err(failure) => Err(Box::pin(self.diagnosed(&name, failure)).await),
+            opened => opened,
+        }
+    }
+
+    async fn search(
+        &self,
+        request: Request,
+        name: &DatabaseName,
+        limit: usize,
+        only: &Only,
+    ) -> Opened {
+        let read = Operation::Read {
+            stale: !request.needs_quorum_check(),
+            confirmed: false,
+            payload: Bytes::new(),
+        };
+        let advice = if request.allows_stale() {
+            ""
+        } else {
+            ", or none has a read quorum; a stale read needs no quorum"
+        };
         let started = driver::now();
         let mut search = HolderSearch::new(self.me, request, Duration::ZERO);
         loop {
@@ -87,6 +113,10 @@ impl Fleet {
                     let abandon =
                         time::timeout(timeout, self.failover_due(holder, search.holders()));
                     Some(Box::pin(self.open_at(holder, request, only, limit, abandon)).await)
+                }
+                Step::Sleep(_) if self.is_futile(name, read.clone()).await => {
+                    return Err(FailureKind::NotReady
+                        .because(format!("{name} has no ready holder{advice}")));
                 }
                 Step::Sleep(delay) => {
                     time::sleep(delay).await;

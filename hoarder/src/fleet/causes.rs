@@ -1,0 +1,59 @@
+//! Why calls fail. [`FleetError`] has no field for that, so front ends ask for it.
+
+use crdt::DatabaseName;
+use hoarder_proto::internal;
+use hoarder_proto::read::{FailureKind, ReadFailure};
+use hoarder_proto::wire::Operation;
+use tokio::time::timeout;
+
+use super::{Fleet, FleetError};
+use crate::RegistryError;
+use crate::limits::RETRY_DELAY;
+
+impl Fleet {
+    /// Adds the cause to the failure of a read that found no holder.
+    pub(crate) async fn diagnosed(
+        &self,
+        database: &DatabaseName,
+        mut failure: ReadFailure,
+    ) -> ReadFailure {
+        if matches!(
+            failure.kind,
+            FailureKind::NotReady | FailureKind::RegistryNotReady
+        ) && let Some(cause) = cause_of(self, database, &FleetError::NotReady).await
+        {
+            failure.message = format!("{}; cause: {cause}", failure.message);
+        }
+        failure
+    }
+
+    /// Whether retrying a call at this member cannot help.
+    pub(crate) async fn is_futile(&self, database: &DatabaseName, operation: Operation) -> bool {
+        let name = database.clone();
+        let futile = self.look(move |it, now| internal::is_futile(it, &name, &operation, now));
+        timeout(RETRY_DELAY, futile).await == Ok(Ok(true))
+    }
+}
+
+/// The state of the members behind an error that only reports a missing response.
+pub async fn cause_of(
+    fleet: &Fleet,
+    database: &DatabaseName,
+    error: &FleetError,
+) -> Option<String> {
+    let name = match error {
+        FleetError::NotReady
+        | FleetError::NotEnoughHolders { .. }
+        | FleetError::Unconfirmed(_)
+        | FleetError::Unknown { .. } => Some(database.clone()),
+        FleetError::Registry(
+            RegistryError::NotReady | RegistryError::Unknown | RegistryError::Unconfirmed,
+        ) => None,
+        _ => return None,
+    };
+    let cause = fleet.look(move |it, now| internal::explain(it, name.as_ref(), now));
+    match timeout(2 * RETRY_DELAY, cause).await {
+        Ok(cause) => cause.ok()?,
+        Err(_) => Some("this member is stalled; check its disk and CPU load".to_owned()),
+    }
+}
