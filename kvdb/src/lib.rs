@@ -56,6 +56,7 @@ pub mod internal {
     pub use crate::api::selection::SelectedKeys;
     pub use crate::api::space::Disks;
     pub use crate::api::time::{as_of, clock_of, hides_expired};
+    pub use crate::api::unreplicated::unreplicated_bytes;
     pub use crate::api::watch::{QuorumCheck, ServedWatch};
     pub use crate::batch::internal::{batch_of, op_of, write_of};
     pub use crate::clock::node::Clock;

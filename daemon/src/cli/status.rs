@@ -97,10 +97,17 @@ fn for_terminal(response: &StatusResponse, names: &Names) -> Result<(), Failure>
     print_lines(status.replica.iter().flat_map(status_lines))?;
     print_lines(listeners_and_stores(status))?;
     let disk = &status.disk;
+    // Several directories may share a disk.
+    let free = status
+        .directories
+        .iter()
+        .filter_map(|it| it.free_bytes)
+        .min();
     let [live, history, engine] =
         [disk.live_bytes, disk.history_bytes, disk.engine_bytes].map(Size);
     print(format!(
-        "disk {live} live, {history} history, {engine} overhead"
+        "disk {live} live, {history} history, {engine} overhead{}",
+        or(free.map(|it| format!(", {} free", Size(it))), "")
     ))?;
     database_table(response, names)?;
     quota_table(&response.quotas)?;
@@ -194,23 +201,38 @@ fn database_table(response: &StatusResponse, names: &Names) -> Result<(), Failur
         "DATABASE",
         ">KEYS",
         ">CONFLICTS",
-        ">DISK",
+        ">LIVE",
         ">HISTORY",
         ">UNREPLICATED",
         ">PENDING",
         "DIGEST",
     ]);
     let mut warnings = Vec::new();
+    let mut other = (
+        response.status.disk.live_bytes,
+        response.status.disk.history_bytes,
+    );
     for database in &response.status.databases {
         match database {
             OpenDatabase::Stats(db) => {
+                // Older servers report only the sum.
+                let (live, history) = response.disk_by_database.get(&db.name).map_or(
+                    (
+                        db.disk_bytes.saturating_sub(db.history_bytes),
+                        db.history_bytes,
+                    ),
+                    |it| (it.live_bytes, it.history_bytes),
+                );
+                other = (
+                    other.0.saturating_sub(live),
+                    other.1.saturating_sub(history),
+                );
                 table.row([
                     &db.name,
                     &Count(db.keys),
                     &or(response.conflicts.get(&db.name).copied().map(Count), "?"),
-                    // The estimate omits unflushed data, which the history still holds.
-                    &Size(db.disk_bytes.max(db.history_bytes)),
-                    &Size(db.history_bytes),
+                    &Size(live),
+                    &Size(history),
                     &Size(db.unsafe_bytes),
                     &db.pending_blocks,
                     &format!("{:.16}", db.digest),
@@ -227,6 +249,18 @@ fn database_table(response: &StatusResponse, names: &Names) -> Result<(), Failur
                 warnings.push(format!("{name}: CANNOT READ: {failing}"));
             }
         }
+    }
+    if other != (0, 0) {
+        table.row([
+            &"(other)",
+            &"-",
+            &"-",
+            &Size(other.0),
+            &Size(other.1),
+            &"-",
+            &"-",
+            &"-",
+        ])?;
     }
     print("")?;
     table.flush()?;

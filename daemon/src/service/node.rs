@@ -65,10 +65,13 @@ async fn readiness(service: &Service) -> Result<(), Problem> {
     cause.map_or(Ok(()), |cause| Err(Problem::new(Code::NotCaughtUp, cause)))
 }
 
-pub(crate) async fn status(caller: &Caller) -> Result<api::Status, Problem> {
+async fn status(caller: &Caller) -> Result<api::StatusResponse, Problem> {
     let service = caller.authorize(Scope::Read)?;
-    let databases = open_databases(service).await?;
-    let disk = service.with_node(|node| node.disk_use()).await?;
+    let Storage {
+        databases,
+        disk,
+        disk_by_database,
+    } = storage_stats(service).await?;
     let disks = service.with_node(|node| Ok(node.disk_stats())).await?;
     let peers = peers(caller).await?.peers;
     let fleet = match service.member() {
@@ -77,7 +80,7 @@ pub(crate) async fn status(caller: &Caller) -> Result<api::Status, Problem> {
     };
     let status = service.node.status();
     let network = service.node.network_counters().into_iter();
-    Ok(api::Status {
+    let mut response = api::StatusResponse::from(api::Status {
         caught_up: status.caught_up,
         databases,
         directories: status
@@ -85,11 +88,7 @@ pub(crate) async fn status(caller: &Caller) -> Result<api::Status, Problem> {
             .into_iter()
             .map(|shard| directory(shard, &disks))
             .collect(),
-        disk: api::DiskUse {
-            engine_bytes: disk.engine,
-            history_bytes: disk.history,
-            live_bytes: disk.live,
-        },
+        disk,
         fleet,
         health: Some(super::health::report(caller)?),
         listen: strings(service.node.listen_addresses()),
@@ -102,12 +101,14 @@ pub(crate) async fn status(caller: &Caller) -> Result<api::Status, Problem> {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         waiting_bytes: status.waiting_bytes,
         watchers: status.watchers,
-    })
+    });
+    response.disk_by_database = disk_by_database;
+    Ok(response)
 }
 
 /// As [`status`], with the conflict counts and quotas.
 pub(crate) async fn full_status(caller: &Caller) -> Result<api::StatusResponse, Problem> {
-    let mut response = api::StatusResponse::from(status(caller).await?);
+    let mut response = status(caller).await?;
     let service = caller.authorize(Scope::Read)?;
     response.conflicts = conflicts(service).await?;
     response.quotas = service.quotas.report();
@@ -127,21 +128,49 @@ pub(super) async fn conflicts(service: &Service) -> Result<BTreeMap<String, u64>
     Ok(counts)
 }
 
-/// The stats of the local replicas. An unreadable replica does not hide the others.
-pub(super) async fn open_databases(service: &Service) -> Result<Vec<OpenDatabase>, Problem> {
-    let mut databases = Vec::new();
+/// The open copies and the disks. All sizes come from one measurement, so they add up.
+pub(super) struct Storage {
+    pub(super) databases: Vec<OpenDatabase>,
+    pub(super) disk: api::DiskUse,
+    disk_by_database: BTreeMap<String, api::DiskUse>,
+}
+
+/// An unreadable copy does not hide the others.
+pub(super) async fn storage_stats(service: &Service) -> Result<Storage, Problem> {
+    let describe = |it: kvdb::DiskUse| api::DiskUse {
+        engine_bytes: it.engine,
+        history_bytes: it.history,
+        live_bytes: it.live,
+    };
+    let usage = service
+        .with_node(|node| kvdb::internal::Disks(&node).usage())
+        .await?;
+    let (mut databases, mut disk_by_database) = (Vec::new(), BTreeMap::new());
     for database in service.open_replicas().await? {
         let name = database.name().clone();
+        let used = usage
+            .databases
+            .get(&database.id())
+            .copied()
+            .unwrap_or_default();
+        disk_by_database.insert(name.to_string(), describe(used));
         let reader = Reader::standalone(service.id, database, service.demand.clone());
         databases.push(match reader.stats().await {
-            Ok(stats) => OpenDatabase::Stats(describe_stats(&name, &stats.value).into()),
+            Ok(mut stats) => {
+                stats.value.stats.disk_bytes = used.live + used.history;
+                OpenDatabase::Stats(describe_stats(&name, &stats.value).into())
+            }
             Err(failure) => OpenDatabase::Failing {
                 failing: failure.message,
                 name: name.to_string(),
             },
         });
     }
-    Ok(databases)
+    Ok(Storage {
+        databases,
+        disk: describe(usage.total),
+        disk_by_database,
+    })
 }
 
 fn directory(shard: ShardStatus, disks: &[DiskStats]) -> api::Directory {

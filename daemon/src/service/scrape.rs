@@ -19,7 +19,7 @@ use super::budget::{Budget, Resource};
 use super::exposition::{Scrape, Seconds};
 use super::fleet::claim_state;
 use super::metrics::{Metrics, RouteMetrics, Series};
-use super::node::{conflicts, open_databases};
+use super::node::{Storage, conflicts, storage_stats};
 use crate::config::Scope;
 use crate::limits::MAX_PEER_LABELS;
 use crate::problem::Problem;
@@ -208,14 +208,15 @@ async fn disks(service: &Service, out: &mut Scrape) -> Result<(), Problem> {
 }
 
 async fn storage(service: &Service, out: &mut Scrape) -> Result<(), Problem> {
-    let disk = service.with_node(|node| node.disk_use()).await?;
+    let Storage {
+        databases, disk, ..
+    } = storage_stats(service).await?;
     let disk = [
-        ("live", disk.live),
-        ("history", disk.history),
-        ("engine", disk.engine),
+        ("live", disk.live_bytes),
+        ("history", disk.history_bytes),
+        ("engine", disk.engine_bytes),
     ];
     let stalls = service.with_node(|node| Ok(node.write_stalls())).await?;
-    let databases = open_databases(service).await?;
     // Chosen from all local databases, so that the labels stay the same as databases open and close.
     let limit = *service.metrics.database_labels.lock();
     let labelled = service

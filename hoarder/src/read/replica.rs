@@ -90,7 +90,10 @@ pub(super) async fn open(
             let items = database.history(&key).take(limit);
             return Ok(items.map(|item| Ok(Record::History(item?))).boxed());
         }
-        Query::Stats => vec![blocking(move || stats(&database)).await?],
+        Query::Stats => {
+            let unreplicated = kvdb::internal::unreplicated_bytes(&database).await;
+            vec![blocking(move || stats(&database, unreplicated)).await?]
+        }
         Query::Wait {
             dot,
             holders,
@@ -134,8 +137,9 @@ fn siblings(database: &Database, key: &Key, authors: bool) -> Result<Vec<Record>
     records.collect()
 }
 
-fn stats(database: &Database) -> Result<Record, ReadFailure> {
-    let stats = database.stats()?;
+fn stats(database: &Database, unreplicated: Option<u64>) -> Result<Record, ReadFailure> {
+    let mut stats = database.stats()?;
+    stats.unsafe_bytes = unreplicated.unwrap_or(stats.unsafe_bytes);
     let author = stats.ahead_writer.map(|writer| database.author(&writer));
     Ok(Record::Stats(Box::new(ReplicaStats {
         id: database.id(),

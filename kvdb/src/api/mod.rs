@@ -19,4 +19,5 @@ pub(crate) mod repair;
 pub(crate) mod selection;
 pub(crate) mod space;
 pub(crate) mod time;
+pub(crate) mod unreplicated;
 pub(crate) mod watch;

@@ -566,7 +566,7 @@ impl Node {
     /// # Errors
     /// When the store's directory cannot be read.
     pub fn disk_use(&self) -> Result<DiskUse, ReadError> {
-        self.0.shards.disk_use()
+        Ok(self.0.shards.usage()?.total)
     }
 
     /// Number of write slowdowns and stops caused by a slow disk since startup. May block on disk I/O.

@@ -1,4 +1,4 @@
-//! What the fleet layer needs to know about a node's disks.
+//! What the layers above need to know about a node's disks.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -17,6 +17,14 @@ impl Disks<'_> {
     /// The current problems. Never waits for a disk.
     pub fn impairments(self) -> Vec<Impairment> {
         self.0.inner().shards.impairments()
+    }
+
+    /// [`Node::disk_use`], and each database's part of it.
+    ///
+    /// # Errors
+    /// As [`Node::disk_use`].
+    pub fn usage(self) -> Result<crate::store::Usage, ReadError> {
+        self.0.inner().shards.usage()
     }
 
     /// A cheap counter that rises when a disk fills up or has space again.

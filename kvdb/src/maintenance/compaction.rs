@@ -129,6 +129,11 @@ impl Compactor {
         }
     }
 
+    /// The peers that must have a block before it is discarded.
+    pub(crate) fn required_copies(&self) -> usize {
+        self.history.holders
+    }
+
     /// Whether a repair or compaction of the database is running.
     fn is_busy(&self, id: &DatabaseId) -> bool {
         let replica = self.shards.of(id).and_then(|shard| shard.engine.shared(id));

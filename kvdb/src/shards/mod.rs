@@ -29,7 +29,7 @@ use parking_lot::Mutex;
 use crate::engine::EngineHandle;
 use crate::engine::shared::Shared;
 use crate::error::{DropError, OpenDatabaseError};
-use crate::store::{DatabaseRecord, DiskUse, RocksStore, StoreError, StoreId, StoreSlot};
+use crate::store::{DatabaseRecord, RocksStore, StoreError, StoreId, StoreSlot, Usage};
 
 pub(crate) use backend::{EngineBackend, MergedEvents};
 pub use health::DiskStats;
@@ -153,10 +153,7 @@ impl Shard {
     /// What decides where a new database goes: bytes in coarse steps, so that what is still in memory, or in the log, does
     /// not send all new ones to one place; then the number of databases.
     fn load(&self) -> Result<(u64, usize), ReadError> {
-        self.read(|store| {
-            let DiskUse { live, history, .. } = store.disk_use()?;
-            Ok(((live + history) / SHARD_LOAD_BYTES, store.count()))
-        })
+        self.read(|store| Ok((store.data_bytes()? / SHARD_LOAD_BYTES, store.count())))
     }
 }
 
@@ -461,16 +458,17 @@ impl Shards {
     }
 
     /// What uses the disks, but for those that cannot be read; their directories say so in the status.
-    pub(crate) fn disk_use(&self) -> Result<DiskUse, ReadError> {
-        let (mut sum, mut last) = (DiskUse::default(), None);
+    pub(crate) fn usage(&self) -> Result<Usage, ReadError> {
+        let (mut sum, mut last) = (Usage::default(), None);
         let mut read = 0;
         for shard in &self.open {
-            match shard.read(RocksStore::disk_use) {
+            match shard.read(RocksStore::usage) {
                 Ok(used) => {
                     read += 1;
-                    sum.live += used.live;
-                    sum.history += used.history;
-                    sum.engine += used.engine;
+                    sum.total.live += used.total.live;
+                    sum.total.history += used.total.history;
+                    sum.total.engine += used.total.engine;
+                    sum.databases.extend(used.databases);
                 }
                 Err(error) => {
                     shard.note_failure(Some(error.to_string()));

@@ -26,6 +26,7 @@ mod rocks;
 mod salvage;
 mod slot;
 mod staging;
+mod usage;
 mod verify;
 mod view;
 mod wal_padding;
@@ -55,6 +56,7 @@ pub use salvage::RawRecord;
 pub(crate) use salvage::SalvageError;
 pub use salvage::{SavedSibling, Unreadable};
 pub(crate) use slot::StoreSlot;
+pub(crate) use usage::Usage;
 pub use view::RocksView;
 
 use kvdb_proto::engine::types::LogChunk;

@@ -1,7 +1,6 @@
 //! Disk usage and space reclamation.
 
 use std::ops::Range;
-use std::os::unix::fs::MetadataExt as _;
 
 use crdt::DatabaseId;
 use kvdb_proto::engine::internal::Space;
@@ -15,7 +14,7 @@ use super::removal::{FAMILIES, number_of};
 /// Disk usage in bytes by category, across all databases in a store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct DiskUse {
-    /// Rows and values, as of the last files written.
+    /// Rows and values.
     pub live: u64,
     /// Blocks and their log.
     pub history: u64,
@@ -181,29 +180,6 @@ impl RocksStore {
         self.adapt_blob_collection(space)
     }
 
-    /// Disk usage by category.
-    ///
-    /// # Errors
-    /// The directory or RocksDB's statistics cannot be read.
-    pub fn disk_use(&self) -> Result<DiskUse, StoreError> {
-        let live = self.live_bytes(&[Family::Rows, Family::Values])?;
-        let history = self.live_bytes(&[Family::Blocks, Family::Log])?;
-        let mut total = 0;
-        for file in std::fs::read_dir(self.path()).map_err(StoreError::directory)? {
-            // Allocated blocks, as `du` counts them: RocksDB preallocates its logs. A file may be deleted meanwhile.
-            let metadata = file.map_err(StoreError::directory)?.metadata();
-            total += metadata.map_or(0, |metadata| metadata.blocks() * 512);
-        }
-        // A compressing file system stores less than RocksDB wrote.
-        let live = live.min(total);
-        let history = history.min(total - live);
-        Ok(DiskUse {
-            live,
-            history,
-            engine: total - live - history,
-        })
-    }
-
     /// Number of write slowdowns and stops caused by slow file writes since the store was opened.
     ///
     /// # Errors
@@ -229,8 +205,8 @@ impl RocksStore {
         Ok(stalls)
     }
 
-    /// RocksDB's estimate, which includes live blobs, plus the memtables, whose data is in the write-ahead log.
-    fn live_bytes(&self, families: &[Family]) -> Result<u64, StoreError> {
+    /// RocksDB's estimate of the rows, values and history, at a cost that does not grow with the number of databases.
+    pub(crate) fn data_bytes(&self) -> Result<u64, StoreError> {
         /// An almost empty memtable reports its first arena block and its filter.
         const MEMTABLE_OVERHEAD: u64 = 3 << 19;
         let bytes = |family: &Family| {
@@ -239,7 +215,10 @@ impl RocksStore {
                 property("rocksdb.cur-size-all-mem-tables")?.saturating_sub(MEMTABLE_OVERHEAD);
             Ok(property("rocksdb.estimate-live-data-size")? + unflushed)
         };
-        families.iter().map(bytes).sum()
+        [Family::Rows, Family::Values, Family::Blocks, Family::Log]
+            .iter()
+            .map(bytes)
+            .sum()
     }
 }
 

@@ -41,6 +41,9 @@ pub struct StatusResponse {
     /// The number of keys with several siblings in each open database, except those that are still being counted.
     #[serde(default)]
     pub conflicts: BTreeMap<String, u64>,
+    /// Each open database's part of `disk`. Closed databases and a fleet's registry use the rest.
+    #[serde(default)]
+    pub disk_by_database: BTreeMap<String, DiskUse>,
     /// The quotas that this node enforces.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub quotas: Vec<Quota>,
@@ -66,6 +69,7 @@ impl From<Status> for StatusResponse {
     fn from(status: Status) -> Self {
         Self {
             conflicts: BTreeMap::new(),
+            disk_by_database: BTreeMap::new(),
             quotas: Vec::new(),
             status,
         }

@@ -1,0 +1,170 @@
+//! Attributes a store's files to its databases.
+//!
+//! RocksDB knows the size of a key range in tables, but not in memtables or blob files. Small databases are therefore measured
+//! row by row. The others are sampled, and share the blobs that remain.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt as _;
+
+use crdt::{DatabaseId, KeyRange, Order, Prefix, Projection, Store as _, View as _};
+use kvdb_proto::format::layout::{self, Family};
+
+use super::removal::number_of;
+use super::{DiskUse, RocksStore, StoreError};
+
+/// Rows read for all databases of a store, and the bounds for each.
+const SAMPLED_ROWS: usize = 32_768;
+const MIN_ROWS: usize = 4;
+const MAX_ROWS: usize = 4_096;
+/// A sibling's dot, stamp, expiry, length and checksum.
+const SIBLING_BYTES: u64 = 62;
+/// RocksDB measures ranges in whole blocks.
+const TABLE_SLACK_BYTES: u64 = 8 << 10;
+
+/// One measurement of the disks.
+#[derive(Debug, Default)]
+pub struct Usage {
+    /// Its `live` and `history` are the sums over the databases.
+    pub total: DiskUse,
+    /// The readable databases, without `engine`.
+    pub databases: BTreeMap<DatabaseId, DiskUse>,
+}
+
+struct Estimate {
+    rows: u64,
+    blobs: u64,
+    history: u64,
+    is_sampled: bool,
+}
+
+/// `value × part / whole`
+fn scale(value: u64, part: u64, whole: u64) -> u64 {
+    let scaled = (u128::from(value) * u128::from(part)).checked_div(whole.into());
+    scaled.map_or(0, |it| it.try_into().unwrap_or(u64::MAX))
+}
+
+impl RocksStore {
+    /// Disk usage by category.
+    ///
+    /// # Errors
+    /// The directory or RocksDB's statistics cannot be read.
+    pub fn disk_use(&self) -> Result<DiskUse, StoreError> {
+        Ok(self.usage()?.total)
+    }
+
+    pub(crate) fn usage(&self) -> Result<Usage, StoreError> {
+        let ids: Vec<_> = self.0.numbers.read().keys().copied().collect();
+        let limit = (SAMPLED_ROWS / ids.len().max(1)).clamp(MIN_ROWS, MAX_ROWS);
+        let estimate = |id| Some((id, self.estimate(&id, limit).ok()?));
+        let mut estimates: BTreeMap<_, _> = ids.into_iter().filter_map(estimate).collect();
+        let mut unclaimed = self.blob_bytes()?.0 + self.unflushed(Family::Values)?;
+        for is_sampled in [false, true] {
+            let group: Vec<_> = estimates
+                .values_mut()
+                .filter(|it| it.is_sampled == is_sampled)
+                .collect();
+            let claimed: u64 = group.iter().map(|it| it.blobs).sum();
+            let granted = if is_sampled {
+                unclaimed
+            } else {
+                claimed.min(unclaimed)
+            };
+            for estimate in group {
+                estimate.blobs = scale(estimate.blobs, granted, claimed);
+            }
+            unclaimed -= granted;
+        }
+        let allocated = self.allocated_bytes()?;
+        let estimated: u64 = estimates
+            .values()
+            .map(|it| it.rows + it.blobs + it.history)
+            .sum();
+        // A compressing file system stores less than RocksDB wrote.
+        let fit = |bytes| scale(bytes, estimated.min(allocated), estimated);
+        let mut usage = Usage::default();
+        for (id, estimate) in estimates {
+            let (live, history) = (fit(estimate.rows + estimate.blobs), fit(estimate.history));
+            usage.total.live += live;
+            usage.total.history += history;
+            usage.databases.insert(
+                id,
+                DiskUse {
+                    live,
+                    history,
+                    engine: 0,
+                },
+            );
+        }
+        usage.total.engine = allocated - usage.total.live - usage.total.history;
+        Ok(usage)
+    }
+
+    fn estimate(&self, database: &DatabaseId, limit: usize) -> Result<Estimate, StoreError> {
+        let (numbers, view) = (self.numbers(database)?, self.view(database)?);
+        let meta = view.meta()?;
+        let (mut keys, mut rows, mut blobs) = (0, 0, 0);
+        // Stopping at the last row avoids the tombstones behind it.
+        let limit = limit.min(meta.keys.try_into().unwrap_or(limit));
+        for row in view
+            .scan(
+                KeyRange::of(&Prefix::root()),
+                Order::Ascending,
+                Projection::Keys,
+            )
+            .take(limit)
+        {
+            let (key, row) = row?;
+            keys += 1;
+            rows += key.as_bytes().len() as u64;
+            for sibling in row.siblings() {
+                rows += SIBLING_BYTES;
+                let place = if layout::is_apart(sibling.len) {
+                    &mut blobs
+                } else {
+                    &mut rows
+                };
+                *place += u64::from(sibling.len);
+            }
+        }
+        let tables = |family| {
+            self.0
+                .inner
+                .table_bytes(family, &layout::number_range(number_of(family, *numbers)))
+        };
+        // Tables are compressed.
+        let most = |family| {
+            self.unflushed(family)
+                .map(|it| it + tables(family) + TABLE_SLACK_BYTES)
+        };
+        let is_sampled = keys == limit as u64 && keys < meta.keys;
+        if is_sampled {
+            // The first rows may be the smallest.
+            rows = scale(rows, meta.keys, keys).max(tables(Family::Rows));
+            blobs = scale(blobs, meta.keys, keys).max(tables(Family::Values));
+        }
+        Ok(Estimate {
+            rows: rows.min(most(Family::Rows)?),
+            blobs,
+            history: meta.history_bytes.min(most(Family::Blocks)?),
+            is_sampled,
+        })
+    }
+
+    /// An upper bound of what a family has only in the write-ahead log.
+    fn unflushed(&self, family: Family) -> Result<u64, StoreError> {
+        self.0
+            .inner
+            .property(family, "rocksdb.cur-size-all-mem-tables")
+    }
+
+    /// As `du` counts them: RocksDB preallocates its logs.
+    fn allocated_bytes(&self) -> Result<u64, StoreError> {
+        let mut total = 0;
+        for file in std::fs::read_dir(self.path()).map_err(StoreError::directory)? {
+            // A file may be deleted meanwhile.
+            let metadata = file.map_err(StoreError::directory)?.metadata();
+            total += metadata.map_or(0, |metadata| metadata.blocks() * 512);
+        }
+        Ok(total)
+    }
+}
