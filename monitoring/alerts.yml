@@ -17,7 +17,7 @@ groups:
           summary: "{{ $labels.instance }} reports {{ $labels.reason }}; run `kvdb status` there."
 
       - alert: KvdbNeedsAttention
-        expr: kvdb_health_conditions{severity="warning", reason!~"under_replicated|clock_skew"} > 0
+        expr: kvdb_health_conditions{severity="warning", reason!~"under_replicated|clock_skew|quota_low"} > 0
         for: 10m
         labels: { severity: warning }
         annotations:

@@ -38,12 +38,18 @@ impl Certificates {
         (seconds_left(self.own.as_ref()?) < 0).then(|| (Reason::CertificateExpired, message()))
     }
 
-    /// The other problems are not critical, because clients may trust another chain, and an expired client CA stays trusted.
-    pub(super) fn warning(&self) -> Option<Finding> {
+    /// Not critical, because clients may trust another chain.
+    pub(super) fn invalid(&self) -> Option<Finding> {
         let refusal = self.refusal.as_ref().map(|cause| {
             format!("the changed TLS files are not loaded, and the old ones stay in use: {cause}")
         });
         let defect = self.defect.as_ref().map(|it| format!("{it}; {REPLACE}"));
+        let defect = defect.filter(|_| self.expired().is_none());
+        Some((Reason::CertificateInvalid, refusal.or(defect)?))
+    }
+
+    /// An expired client CA is not critical, because it stays trusted.
+    pub(super) fn expiring(&self) -> Option<Finding> {
         let own = expiry(self.own.as_ref())
             .map(|state| format!("the certificate in http.tls_cert {state}; {REPLACE}"));
         let intermediate = expiry(self.intermediate.as_ref())
@@ -51,12 +57,9 @@ impl Certificates {
         let client_ca = expiry(self.client_ca.as_ref()).map(|state| {
             format!("a CA in http.tls_client_ca {state}, and stays trusted while it is in the file; renew or remove it")
         });
-        let chain = defect.or(own).or(intermediate);
+        let chain = own.or(intermediate);
         let chain = chain.filter(|_| self.expired().is_none());
-        Some((
-            Reason::CertificateExpiring,
-            refusal.or(chain).or(client_ca)?,
-        ))
+        Some((Reason::CertificateExpiring, chain.or(client_ca)?))
     }
 }
 

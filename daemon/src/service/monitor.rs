@@ -35,7 +35,8 @@ async fn report(service: &Service) -> Infallible {
         // A node has one condition for each reason.
         let findings = [
             certificates.expired(),
-            certificates.warning(),
+            certificates.invalid(),
+            certificates.expiring(),
             open.and_then(descriptors),
             overload(&service.budget),
             quotas(&service.quotas.report()),
@@ -78,7 +79,6 @@ fn overload(budget: &Budget) -> Option<Finding> {
     Some((Reason::Overloaded, message))
 }
 
-/// A full quota is refused as `disk_full`, so its warning is `disk_low`.
 fn quotas(quotas: &[api::Quota]) -> Option<Finding> {
     let percent = |it: &api::Quota| (it.used_bytes? * 100).checked_div(it.limit_bytes);
     let low = quotas.iter().filter_map(|it| Some((percent(it)?, it)));
@@ -93,5 +93,5 @@ fn quotas(quotas: &[api::Quota]) -> Option<Finding> {
         fullest.database,
         fullest.limit_bytes >> 20
     );
-    Some((Reason::DiskLow, message))
+    Some((Reason::QuotaLow, message))
 }

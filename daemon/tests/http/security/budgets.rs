@@ -147,7 +147,10 @@ fn quota_usage_and_a_misspelt_database_are_reported() {
             .status
     };
     let status = || user.send("GET", "/v1/status", "").json();
-    let is_warned = |status: &Value| status["health"].to_string().contains("90% of its quota");
+    let is_warned = |status: &Value| {
+        status["health"]["counts"]["quota_low"] == 1
+            && status["health"].to_string().contains("90% of its quota")
+    };
     assert_eq!((put("k", 950_000), put("l", 200_000)), (200, 507));
     assert_eq!(
         until(status, |it| is_warned(it)

@@ -125,7 +125,7 @@ fn intermediate_is_monitored() {
     install(directory, &server(&expired, &[&expired], |_| {}));
     let node = Reloadable::start(directory, SERVER);
     let logged = |text| until(|| node.running.log(), |log| log.contains(text));
-    assert!(logged("raised reason=\"certificate_expiring").contains("CN=old"));
+    assert!(logged("raised reason=\"certificate_invalid").contains("CN=old"));
     install(directory, &server(&ending, &[&ending], |_| {}));
     logged("loaded the changed");
     until(

@@ -133,4 +133,8 @@ reasons! {
     Overloaded = "overloaded", Warning, after 3 s;
     /// A disk is down to its reserve, so the node refuses puts.
     DiskFull = "disk_full", Critical, after 0 s;
+    /// A database has nearly used up its quota.
+    QuotaLow = "quota_low", Warning, after 0 s;
+    /// Clients reject the HTTP server's certificate chain, or its changed files were not loaded.
+    CertificateInvalid = "certificate_invalid", Warning, after 0 s;
 }
