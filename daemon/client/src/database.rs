@@ -341,14 +341,27 @@ impl Database {
     /// # Errors
     /// If no server completes the read. A failure is never reported as `None`.
     pub fn get(&self, key: &Key, options: &ReadOptions) -> Result<Option<Value>, ClientError> {
+        Ok(self.get_with_expiry(key, options)?.map(|(value, _)| value))
+    }
+
+    /// As [`Self::get`], with the value's expiry in Unix milliseconds.
+    ///
+    /// # Errors
+    /// As [`Self::get`].
+    pub fn get_with_expiry(
+        &self,
+        key: &Key,
+        options: &ReadOptions,
+    ) -> Result<Option<(Value, Option<u64>)>, ClientError> {
         let path = format!("{}?{}", key_path(key), options.query());
         let response = match self.send(Method::GET, &path, "", &[]) {
             Err(error) if error.code() == Some(Code::KeyNotFound) => return Ok(None),
             response => response?,
         };
         let metadata = Value::new(response.headers(), Vec::new());
+        let expiry = header(response.headers(), "kvdb-expires-ms").and_then(|it| it.parse().ok());
         let bytes = read_body(response, true)?;
-        Ok(Some(Value { bytes, ..metadata }))
+        Ok(Some((Value { bytes, ..metadata }, expiry)))
     }
 
     /// Puts a value.

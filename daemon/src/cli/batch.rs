@@ -1,11 +1,13 @@
 //! The `batch` command.
 
+use std::collections::BTreeMap;
+
 use kvdb_client::api::internal::BatchRequest;
 
 use super::args::BatchArgs;
 use super::failure::Failure;
 use super::input::read_bounded;
-use super::output::print_json;
+use super::output::{is_terminal, print_json, print_lines};
 use crate::limits::MAX_BATCH_BODY_BYTES;
 
 /// `kvdb batch`
@@ -25,5 +27,18 @@ pub(super) fn batch(args: &BatchArgs) -> Result<(), Failure> {
     let id = args.request.id();
     let options = args.write.options(Some(id.clone()));
     let written = args.client.database()?.apply_lines(&lines, &options);
-    print_json(&written.map_err(|error| Failure::from(error).of_request(&id))?)
+    let written = written.map_err(|error| Failure::from(error).of_request(&id))?;
+    if !is_terminal() {
+        return print_json(&written);
+    }
+    let mut counts = BTreeMap::<_, usize>::new();
+    for outcome in written.ops.iter().flatten() {
+        *counts.entry(outcome).or_default() += 1;
+    }
+    print_lines(
+        counts
+            .iter()
+            .map(|(outcome, count)| format!("{count} {outcome}")),
+    )?;
+    super::key::show(&written, false)
 }

@@ -47,6 +47,10 @@ fn create(
     server: &ServerArgs,
 ) -> Result<(), Failure> {
     let (database, created) = server.client()?.database(name).create(settings)?;
+    if is_terminal() {
+        let state = if created { "created" } else { "already exists" };
+        return print(format!("database {name} {state}"));
+    }
     let state = if created { "made" } else { "there already" };
     let holders = or(database.holders.map(|n| format!(", holders {n}")), "");
     print(format!(

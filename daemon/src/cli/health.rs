@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kvdb_client::api::{Health, PeerHealth};
+use kvdb_client::api::{Health, HealthCondition, PeerHealth};
 
 use super::output::{note, or};
 use super::table::age;
 
-/// One dead member causes a condition for each of its databases.
 pub(super) const MAX_SHOWN_PER_REASON: usize = 3;
 
 /// Writes conditions and lag to standard error.
@@ -21,21 +20,51 @@ pub(super) fn note_problems(health: &Health) {
     lagging.map(lag_line).for_each(note);
 }
 
+/// A database's condition without its name.
+fn problem(condition: &HealthCondition) -> Option<&str> {
+    condition
+        .message
+        .strip_prefix("database ")?
+        .strip_prefix(condition.database.as_deref()?)
+}
+
+/// With a limit, databases that have the same problem share a line.
 pub(super) fn conditions(health: &Health, per_reason: usize) -> Vec<String> {
     let (mut lines, mut shown) = (Vec::new(), BTreeMap::new());
+    let mut groups = Vec::<Vec<&HealthCondition>>::new();
     for one in &health.conditions {
-        let count = shown.entry(&one.reason).or_insert(0);
-        if *count < per_reason {
-            *count += 1;
+        let is_same = |it: &&HealthCondition| {
+            it.reason == one.reason && problem(it).is_some() && problem(it) == problem(one)
+        };
+        match groups
+            .iter_mut()
+            .find(|it| per_reason < usize::MAX && it.first().is_some_and(is_same))
+        {
+            Some(group) => group.push(one),
+            None => groups.push(vec![one]),
+        }
+    }
+    for (one, others) in groups.iter().filter_map(|it| it.split_first()) {
+        let (printed, covered) = shown.entry(&one.reason).or_insert((0, 0));
+        if *printed < per_reason {
+            *printed += 1;
+            *covered += 1 + others.len();
+            let names: Vec<_> = others
+                .iter()
+                .filter_map(|it| it.database.as_deref())
+                .collect();
+            let others = (!names.is_empty()).then(|| format!(" (also {})", names.join(", ")));
             let (severity, time) = (one.severity.to_uppercase(), age(one.seconds));
             lines.push(format!(
-                "{severity} {} for {time}: {}",
-                one.reason, one.message
+                "{severity} {} for {time}: {}{}",
+                one.reason,
+                one.message,
+                or(others, "")
             ));
         }
     }
     for (reason, count) in &health.counts {
-        if let more @ 1.. = count.saturating_sub(*shown.get(reason).unwrap_or(&0)) {
+        if let more @ 1.. = count.saturating_sub(shown.get(reason).map_or(0, |it| it.1)) {
             lines.push(format!("and {more} more with reason {reason}"));
         }
     }

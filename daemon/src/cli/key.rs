@@ -64,6 +64,8 @@ struct Found<'a> {
     encoding: Encoding,
     value: String,
     #[serde(skip_serializing_if = "Option::is_none")]
+    expires_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     served_by: Option<String>,
 }
 
@@ -72,8 +74,8 @@ pub(super) fn get(args: &GetArgs) -> Result<(), Failure> {
     let key = parse(&args.key)?;
     let options = args.at.apply(&args.read);
     let database = args.client.database()?;
-    let found = database
-        .get(&key, &options)?
+    let (found, expires_ms) = database
+        .get_with_expiry(&key, &options)?
         .ok_or_else(|| not_found(&key))?;
     if !args.json {
         print_value(&found.bytes)?;
@@ -93,6 +95,7 @@ pub(super) fn get(args: &GetArgs) -> Result<(), Failure> {
         stamp: found.stamp,
         encoding,
         value,
+        expires_ms,
         served_by: found.served_by,
     })
 }

@@ -9,7 +9,7 @@ use kvdb_client::api::PurgeReport;
 use super::args::{ClientArgs, RmArgs, duration};
 use super::failure::Failure;
 use super::key;
-use super::output::{print, print_json};
+use super::output::{is_terminal, print, print_json};
 
 /// The longest wait in one request, within the server's limit.
 const WAIT_PER_REQUEST: Duration = Duration::from_secs(20);
@@ -109,6 +109,8 @@ pub(super) fn rm_recursive(args: &RmArgs) -> Result<(), Failure> {
     match done.deleted {
         0 => Err(Failure::absent(format!("no keys below {prefix}"))),
         _ if args.json => print_json(&done),
+        1 if is_terminal() => print("deleted 1 key"),
+        deleted if is_terminal() => print(format!("deleted {deleted} keys")),
         deleted => print(format!("deleted={deleted}")),
     }
 }

@@ -38,7 +38,7 @@ const listPlacements = (query) => getList("v1/fleet/placement", "databases", que
 
 /** @type {() => Promise<{health: Health, peers: Connection[], conflicts: Record<string, number>,
  *   quotas?: Quota[]}>} */
-const readStatus = () => getJson("v1/status");
+export const readStatus = () => getJson("v1/status");
 
 /**
  * @param {boolean} fleet

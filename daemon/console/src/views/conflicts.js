@@ -3,10 +3,12 @@
 /** @import { Entry } from "../api/database.js" */
 /** @import { Session } from "../api/session.js" */
 /** @import { Context } from "./index.js" */
+import { readStatus } from "../api/cluster.js";
 import { entryList } from "../components/entries.js";
 import { live } from "../components/live.js";
-import { card, empty, pager } from "../components/widgets.js";
+import { card, empty, link, notice, pager } from "../components/widgets.js";
 import { h } from "../lib/dom.js";
+import { plural } from "../lib/format.js";
 import { href } from "../lib/route.js";
 import { keyDetail } from "./keys/detail.js";
 
@@ -29,9 +31,10 @@ export function conflictsPage(context) {
     const versions = route.key ? await database.versions(route.key, signal) : [];
     if (versions.length < 2) found.entries = found.entries.filter(({ path }) => path !== route.key);
     const { entries, next } = found;
-    const none = empty("No conflicts", "Concurrent writes to the same key appear here.");
+    const none = empty(`No conflicts in ${route.db}`, "Concurrent writes to the same key appear here.");
     const list = card("Unresolved", null, entries.length > 0 ? entryList(entries, route) : none, pager(route, next));
-    return [route.key ? h("div", { class: "split" }, list, keyDetail({ ...context, route }, versions)) : list];
+    if (route.key) return [h("div", { class: "split" }, list, keyDetail({ ...context, route }, versions))];
+    return [list, ...(await elsewhere(context))];
   }
 
   return live(signal, load, { database, folder: session.root });
@@ -48,4 +51,15 @@ async function scan({ session, database, route, signal }) {
   const found = { ...page, id, reuseUntil: began + (performance.now() - began) * REUSE_FACTOR };
   lastScans.set(session, found);
   return found;
+}
+
+/**
+ * Links to the other databases with conflicts, which the overview counts too.
+ * @param {Context} context
+ */
+async function elsewhere({ session, route }) {
+  const counts = session.seesCluster ? Object.entries((await readStatus()).conflicts) : [];
+  return counts
+    .filter(([db, count]) => count > 0 && db !== route.db)
+    .map(([db, count]) => notice("warning", link({ view: "conflicts", db }, `${plural(count, "conflict")} in ${db}`)));
 }

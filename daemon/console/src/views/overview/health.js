@@ -16,10 +16,12 @@ export function healthCard({ fleet, health, members, connections, conflicts }, s
   const summary = fleet
     ? `${live} of ${plural(members.length, "member")} live`
     : `${plural(connections.length, "peer")} connected`;
-  // One dead member causes a condition for each of its databases.
-  const shown = health.conditions.filter(
-    ({ reason }, index, all) => all.slice(0, index).filter((other) => other.reason === reason).length < PER_REASON,
-  );
+  // One dead member causes the same condition for each of its databases.
+  /** @type {(message: string) => string} */
+  const problem = (message) => message.replace(/^database \S+/, "");
+  const shown = health.conditions
+    .filter(({ message }, index, all) => all.findIndex((it) => problem(it.message) === problem(message)) === index)
+    .filter(({ reason }, index, all) => all.slice(0, index).filter((it) => it.reason === reason).length < PER_REASON);
   const omitted = Object.values(health.counts).reduce((sum, count) => sum + count, 0) - shown.length;
   const conflicted = [...conflicts.values()].reduce((sum, count) => sum + count, 0);
   const conditions = shown.map(({ severity, message, seconds }) =>
