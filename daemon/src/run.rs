@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hoarder::join::{Bootstrap, Enrollment, JoinError};
-use hoarder::{DatabaseSettings, Fleet, FleetError, MemberName, Replica, Zone};
+use hoarder::{DatabaseSettings, Fleet, FleetError, MemberName, Replica};
 use kvdb::limits::MAX_OPEN_DATABASES;
 use kvdb::store::StoreOpenError;
 use kvdb::{
@@ -19,7 +19,9 @@ use thiserror::Error;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
-use crate::config::{self, Config, DaemonConfig, DatabaseDefaults, FleetConfig, default_file};
+use crate::config::{
+    self, Config, DaemonConfig, DatabaseDefaults, FleetConfig, ZoneSetting, default_file,
+};
 use crate::http::{App, Server};
 use crate::limits::{FLEET_GOOD_BYE, WANTED_FILES};
 use crate::redis;
@@ -355,7 +357,7 @@ async fn join(
     config: &FleetConfig,
     defaults: DatabaseDefaults,
     name: Option<MemberName>,
-    zone: Option<Zone>,
+    zone: ZoneSetting,
 ) -> Result<Fleet, StartError> {
     let mut options = config.options.clone();
     let peer = node.peer_id();
@@ -378,7 +380,14 @@ async fn join(
         }
         None => Fleet::start_exclusive(node.clone(), directory, options, settings).await?,
     };
-    fleet.set_zone(zone).await?;
+    match zone {
+        ZoneSetting::Keep => {}
+        ZoneSetting::Remove => fleet.set_zone(None).await?,
+        ZoneSetting::Set(zone) => fleet.set_zone(Some(zone)).await?,
+    }
+    if name.is_none() && fleet.member_names().await?.get(&peer).is_some() {
+        return Ok(fleet);
+    }
     match name.or_else(host_name) {
         Some(name) => fleet.set_name(name).await?,
         None => tracing::warn!("cannot use the host name as this member's name; set fleet.name"),

@@ -19,7 +19,7 @@ use super::faults::{ConfigError, Faults};
 use super::schema::{History, Http, P2p, Settings, Store};
 use super::setting::{RawToken, Setting};
 use super::validated::{
-    Config, DaemonConfig, DatabaseDefaults, FleetConfig, HttpConfig, Scope, Token,
+    Config, DaemonConfig, DatabaseDefaults, FleetConfig, HttpConfig, Scope, Token, ZoneSetting,
 };
 use super::{fleet, log};
 use crate::limits::MIN_TOKEN_BYTES;
@@ -131,12 +131,13 @@ impl Settings {
                 .as_ref()
                 .and_then(|name| faults.parse(&self.fleet.name, name, "not a member name")),
             replace_by_name: self.fleet.replace_by_name.get(),
-            zone: self
-                .fleet
-                .zone
-                .given
-                .as_ref()
-                .and_then(|zone| faults.parse(&self.fleet.zone, zone, "not a zone")),
+            zone: match &self.fleet.zone.given {
+                None => ZoneSetting::Keep,
+                Some(zone) if zone.is_empty() => ZoneSetting::Remove,
+                Some(zone) => faults
+                    .parse(&self.fleet.zone, zone, "not a zone")
+                    .map_or(ZoneSetting::Keep, ZoneSetting::Set),
+            },
             database_defaults: match self.fleet.holders.given {
                 Some(_) => DatabaseDefaults::Configured,
                 None => DatabaseDefaults::Automatic,

@@ -185,13 +185,13 @@ settings! {
         /// 3 holders and require(2), which keeps serving when one holder fails.
         holders: u64, example("2");
         /// This member's name, accepted in place of its peer id.
-        /// Defaults to the host name. Members that share a name get a suffix from their peer ids.
+        /// Defaults to its last name, or the host name. Members that share a name get a suffix from their peer ids.
         name: String, value_name("NAME"), example("\"node-1\"");
         /// Member names are unique, so a node that joins by the secret replaces a dead member of its name.
         /// Otherwise it replaces only one that also had its addresses. The old member is forgotten permanently.
         replace_by_name: bool, default(false);
         /// This member's failure domain, such as a rack or availability zone.
-        /// Each database's holders are spread over as many zones as possible.
+        /// Each database's holders are spread over as many zones as possible. A restart keeps the zone; "" removes it.
         zone: String, value_name("ZONE"), example("\"rack-1\"");
         /// This node's weight in placement.
         /// A member with twice the weight holds twice as many databases.

@@ -29,7 +29,7 @@ pub struct DaemonConfig {
     /// This member's name; `None` uses the host name.
     pub(crate) member_name: Option<hoarder::MemberName>,
     pub(crate) replace_by_name: bool,
-    pub(crate) zone: Option<hoarder::Zone>,
+    pub(crate) zone: ZoneSetting,
     pub(crate) database_defaults: DatabaseDefaults,
     /// In bytes.
     pub(crate) quotas: BTreeMap<DatabaseName, usize>,
@@ -50,7 +50,7 @@ impl From<Config> for DaemonConfig {
             bootstrap: None,
             member_name: None,
             replace_by_name: false,
-            zone: None,
+            zone: ZoneSetting::Keep,
             database_defaults: DatabaseDefaults::Configured,
             quotas: BTreeMap::new(),
         }
@@ -126,4 +126,12 @@ pub(crate) enum DatabaseDefaults {
     Configured,
     /// The size of the fleet, as it grows.
     Automatic,
+}
+
+/// What a start does with the zone of the last run.
+#[derive(Debug, Clone)]
+pub(crate) enum ZoneSetting {
+    Keep,
+    Remove,
+    Set(hoarder::Zone),
 }
