@@ -13,6 +13,7 @@ use hoarder_proto::member::{self, Action, Found, Freshness, Load};
 use hoarder_proto::registry::{Registry, registry_id};
 use hoarder_proto::wire::{Answer, Frame};
 use hoarder_proto::{Controller, Input, Moment, Output, PeerId, StoreId};
+use kvdb_proto::health::internal::{Impact, Impairment};
 
 use super::monitor::Observed;
 use super::{FleetEvent, FleetObservation, Handle, Member, store};
@@ -288,6 +289,19 @@ impl World {
             .get(id)
             .and_then(|node| node.process())
             .is_some_and(|process| process.engine.poison().is_some());
+        let failed = refuses.then(|| Impairment {
+            impact: Impact::Failed,
+            databases: None,
+            cause: "the store refuses writes".into(),
+        });
+        #[cfg(test)]
+        let failed = failed.or_else(|| self.fleet.interceptor.as_ref()?.impaired.get(&id).cloned());
+        self.run_controller(id, |it, now| {
+            (
+                (),
+                hoarder_proto::internal::report_impairments(it, Vec::from_iter(failed), now),
+            )
+        });
         let wall_ms = self.wall_ms(id);
         self.member_event(id, member::Event::Tick { wall_ms, refuses });
         self.after(

@@ -11,6 +11,7 @@ use hoarder_proto::registry::registry_id;
 use hoarder_proto::wire::{Answer, Code, Frame, Report};
 use kvdb_proto::PeerId;
 use kvdb_proto::engine::machine::Work;
+use kvdb_proto::health::internal::Impairment;
 
 use crate::fleet::{FleetEvent, Handle};
 use crate::node::Sender;
@@ -45,6 +46,8 @@ pub(crate) struct Interceptor {
     pub(super) copying: BTreeSet<NodeId>,
     /// Nodes whose store refuses all writes.
     pub(super) full: BTreeSet<NodeId>,
+    /// What nodes report about their storage, whatever it does.
+    pub(crate) impaired: BTreeMap<NodeId, Impairment>,
     /// Disk sizes in blocks, excluding the registry.
     pub(super) capacity: BTreeMap<NodeId, u64>,
     /// Nodes whose registry writes fail, with the number of attempts.

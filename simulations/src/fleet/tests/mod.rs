@@ -9,6 +9,7 @@ mod formation;
 mod growth;
 mod handoff;
 mod harness;
+mod impairments;
 mod interceptor;
 mod labels;
 mod large;

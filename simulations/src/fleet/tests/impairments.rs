@@ -1,0 +1,149 @@
+//! Calls while members report problems with their storage.
+
+use crdt::{Change, DatabaseId, LocalOp};
+use hoarder_proto::internal::{explain, is_futile};
+use hoarder_proto::wire::{Code, Operation, Refusal, encode_ops};
+use kvdb_proto::health::internal::{Impact, Impairment};
+
+use super::harness::{Harness, SECOND, Write, key, name, put};
+use crate::observe::NodeId;
+
+/// Four members, and a database with three holders and a quorum of two.
+fn fleet() -> (Harness, DatabaseId) {
+    let mut fleet = Harness::running(31, 4);
+    let (db, _) = fleet.create_with_quorum(0, "a", 3, 2);
+    fleet.until_ready(db, 3, 90);
+    fleet.until_placed(db, 90);
+    fleet.confirm(0, db, 2);
+    (fleet, db)
+}
+
+fn impair(fleet: &mut Harness, nodes: &[NodeId], impact: Impact, database: DatabaseId) {
+    let impairment = Impairment {
+        impact,
+        databases: Some([database].into()),
+        cause: format!("is {impact:?}"),
+    };
+    fleet.faults().impaired = nodes
+        .iter()
+        .map(|node| (*node, impairment.clone()))
+        .collect();
+    fleet.run(SECOND);
+}
+
+/// Whether a put, a delete and a read are futile, and the explanation.
+fn verdicts(fleet: &Harness, node: NodeId) -> ([bool; 3], String) {
+    let write = |op| Operation::Write {
+        durability: None,
+        conditional: false,
+        attempt: false,
+        stale: false,
+        payload: encode_ops(&[op]),
+    };
+    let read = Operation::Read {
+        stale: false,
+        confirmed: false,
+        payload: "".into(),
+    };
+    let calls = [
+        write(put(key(1), "v")),
+        write(LocalOp::new(key(1), Change::Tombstone)),
+        read,
+    ];
+    let (controller, now) = (fleet.controller(node), fleet.uptime(node));
+    (
+        calls.map(|it| is_futile(controller, &name("a"), &it, now)),
+        explain(controller, Some(&name("a")), now).unwrap_or_default(),
+    )
+}
+
+#[test]
+fn puts_are_refused_everywhere_while_no_quorum_has_space() {
+    let (mut fleet, db) = fleet();
+    let holders: [_; 3] = fleet.holders(db);
+    impair(&mut fleet, &holders[..1], Impact::Full, db);
+    (0..4).for_each(|node| _ = fleet.confirm(node, db, 2));
+    impair(&mut fleet, &holders, Impact::Full, DatabaseId([1; 32]));
+    fleet.confirm(0, db, 2);
+
+    impair(&mut fleet, &holders[..2], Impact::Full, db);
+    for (node, conditional) in (0..4).flat_map(|node| [(node, false), (node, true)]) {
+        let write = fleet.write(
+            node,
+            db,
+            Write {
+                conditional,
+                ..Write::default()
+            },
+        );
+        let (code, answer) = fleet.await_reply(write, 1);
+        let refusal = Refusal::decode(answer.payload).unwrap().to_string();
+        assert_eq!(
+            (code, refusal.matches("is Full").count()),
+            (Code::Refused, 2)
+        );
+        fleet.assert_readable(node, db);
+    }
+
+    // The reports end even if their withdrawal is lost.
+    fleet.faults().loss = 100;
+    impair(&mut fleet, &[], Impact::Full, db);
+    fleet.faults().loss = 0;
+    fleet.run(5 * SECOND);
+    (0..4).for_each(|node| _ = fleet.confirm(node, db, 2));
+}
+
+#[test]
+fn every_member_knows_which_calls_cannot_succeed_and_why() {
+    let (mut fleet, db) = fleet();
+    let (holders @ [one, two, three], other) = (fleet.holders(db), fleet.non_holder(db));
+    for (impact, futile) in [
+        (Impact::Delayed, [false; 3]),
+        (Impact::Full, [true, false, false]),
+        (Impact::Behind, [true, true, false]),
+        (Impact::NoSpace, [true, true, false]),
+        (Impact::Failed, [true, true, false]),
+        (Impact::Unreadable, [true; 3]),
+    ] {
+        for (count, futile) in [(1, [false; 3]), (2, futile)] {
+            impair(&mut fleet, &holders[..count], impact, db);
+            for node in 0..4 {
+                let (found, cause) = verdicts(&fleet, node);
+                assert_eq!(found, futile, "{count} are {impact:?}");
+                assert!(
+                    cause.contains(&format!("{}: is {impact:?}", fleet.peer(one))),
+                    "{cause}"
+                );
+            }
+        }
+    }
+    impair(&mut fleet, &[], Impact::Full, db);
+    fleet.crash(one);
+    fleet.crash(two);
+    fleet.run(SECOND);
+    assert_eq!(
+        verdicts(&fleet, other).0,
+        [false; 3],
+        "they may be restarting"
+    );
+    fleet.run(15 * SECOND);
+    for node in [three, other] {
+        let (futile, cause) = verdicts(&fleet, node);
+        assert!(
+            futile == [true; 3] && cause.matches("is unreachable").count() == 2,
+            "{cause}"
+        );
+    }
+}
+
+#[test]
+fn holder_without_space_to_catch_up_forwards_its_calls() {
+    for impact in [Impact::Full, Impact::Behind] {
+        let (mut fleet, db) = fleet();
+        let [full, other, _] = fleet.holders(db);
+        fleet.faults().copying.insert(full);
+        impair(&mut fleet, &[full], impact, db);
+        fleet.confirm(other, db, 2);
+        assert_ne!(fleet.assert_readable(full, db).served_by, fleet.peer(full));
+    }
+}
