@@ -170,7 +170,9 @@ def test_concurrent_writes_show_two_heads_and_resolve_in_one_click(page: Page, c
     link(page, "DAG").click()
     expect(page.locator("circle.head")).to_have_count(2)
 
-    link(page, "Conflicts").click()
+    left.json("PUT", "/v1/databases/other")
+    visit(page, left, view="conflicts", db="other")
+    link(page, "1 conflict in default").click()
     expect(page.locator("pre")).to_have_text(["right", "left"])
     button(page, "Keep this value").last.click()
     expect(page.get_by_text("No conflicts")).to_be_visible()

@@ -668,6 +668,13 @@ fn terminal_gets_tables_escapes_and_a_prompt() {
     assert!(terminal("resolve /k", b"2\n").contains("Keep which value (1-2)?"));
     assert_eq!(terminal("get /k", b""), "\\u{1b}\r\n\\xff\r\n");
     assert_eq!(node.kvdb(&["get", "/k"], b"").stdout, b"\x1b\n\xff");
+    let printed = terminal(
+        "batch",
+        b"{\"put\":\"/t/1\",\"value\":\"v\",\"expires_ms\":4000000000000}\n\x04\x04",
+    );
+    assert!(printed.ends_with("1 put\r\n"), "{printed}");
+    assert!(terminal("get /t/1 --json", b"").contains("4000000000000"));
+    assert_eq!(terminal("rm -r /t", b""), "deleted 1 key\r\n");
 }
 
 #[test]

@@ -7,6 +7,7 @@ mod durability;
 mod expiry;
 mod faults;
 mod forward;
+mod full_disk;
 mod growth;
 mod guarantees;
 mod handoff;
@@ -23,6 +24,7 @@ mod recovery;
 mod refusals;
 mod restarts;
 mod snapshots;
+mod status;
 mod watchers;
 
 use std::collections::{BTreeMap, BTreeSet};

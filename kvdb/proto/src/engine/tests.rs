@@ -12,9 +12,12 @@ use crdt::{
     SnapshotId, SnapshotWrite, Source, Stamp, Store, StoredBlock, View, WallTime, WriteSet,
 };
 
+use super::internal::{Level, Space, Task};
 use super::machine::{Engine, Reply, TurnEnv, TurnOutcome, Work};
 use super::types::{Delivery, SnapshotOutcome, Truncated, WriteError, Written};
 use crate::limits::MAX_WRITERS_KEPT;
+use crate::replication::access::{Access, Policy};
+use crate::replication::machine::source;
 
 /// Which call of the store fails next.
 #[derive(Debug, Default, Clone, Copy, PartialEq)]
@@ -865,5 +868,84 @@ fn only_commits_without_request_ids_are_background_load() {
         for (rig, before) in [&author, &peer].into_iter().zip(before) {
             assert_eq!(rig.engine.has_only_background_commits(before), id.is_none());
         }
+    }
+}
+
+#[test]
+fn full_disk_needs_more_space_to_resume_than_to_continue() {
+    use Level::{Ample, Exhausted, Full, Low};
+    let mut space = Space::default();
+    for (free, level) in [
+        (128, Ample),
+        (64, Low),
+        (63, Full),
+        (31, Exhausted),
+        (71, Full),
+        (72, Low),
+    ] {
+        space = space.measured(free << 20, 512 << 20);
+        assert_eq!(space.level, level, "{free} MiB");
+    }
+    assert_eq!(space.measured(0, 0).level, Ample, "the size is unknown");
+    assert_eq!(space.measured(0, u64::MAX).reserve, 1 << 30);
+}
+
+#[test]
+fn reserve_refuses_new_values_before_replicated_ones_and_never_deletes() {
+    let (edge, mut policy) = (crate::PeerId::random(), Policy::default());
+    // Like an edge replica, it does not count as a copy.
+    policy.rules.peers.insert(edge, Access::Guest);
+    policy.rules.reserved.insert(database("two"));
+    let blocks = sealed(Rig::new(2).turn(vec![put("one", "/k", "v", Durability::Sync)]));
+    let received = |source| {
+        Task::Work(Work::Blocks {
+            database: database("one"),
+            blocks: blocks.clone(),
+            source,
+        })
+    };
+    let local = |name, change| {
+        let ops = vec![LocalOp::new(Key::parse("/k").unwrap(), change)];
+        Task::Write(
+            database(name),
+            crdt::internal::Write::from_local(ops, None),
+            Durability::Sync,
+        )
+    };
+    let value = || Change::Put {
+        value: "v".into(),
+        expiry: None,
+    };
+    for (free, expected) in [(64, &[][..]), (63, &[0, 3]), (31, &[0, 3, 4])] {
+        let mut rig = Rig::new(1);
+        let mut tasks = vec![
+            local("one", value()),
+            local("one", Change::Tombstone),
+            local("two", value()),
+            received(source(&edge)),
+            received(Source(1)),
+        ];
+        let screened = Space::default().measured(free << 20, 512 << 20).screen(
+            &mut tasks,
+            &rig.engine,
+            &policy,
+        );
+        assert_eq!(screened.behind.len(), usize::from(free < 32));
+        let mut env = TurnEnv {
+            now: WallTime(1_000_000),
+            signer: &rig.signer,
+            random: &mut || 1,
+        };
+        let mut replies = rig.engine.run(tasks, &mut env).replies;
+        screened.complete(&mut replies);
+        let is_refused = |at: &usize| {
+            matches!(
+                replies[*at],
+                Reply::Written(Err(WriteError::DiskFull { .. }))
+                    | Reply::Delivered(Err(WriteError::DiskFull { .. }))
+            )
+        };
+        assert_eq!((0..5).filter(is_refused).collect::<Vec<_>>(), expected);
+        assert_eq!(rig.value("one", "/k").is_some(), free >= 32);
     }
 }

@@ -1,0 +1,158 @@
+//! Members on small file systems that fill up.
+
+use std::process::Command;
+
+use harness::http::Response;
+use harness::{Node, redis, stdout, wait_for, wait_ok};
+use rand::Rng as _;
+
+use super::DemoFleet;
+use crate::support::Mount;
+
+const VALUE_BYTES: usize = 256 << 10;
+
+/// Gives each node a file system of this many MiB.
+fn mount(nodes: &[Node], sizes: &[u32]) -> Vec<Mount> {
+    let one = |(node, size): (&Node, &u32)| {
+        std::fs::create_dir(node.path("data")).unwrap();
+        Mount::new(
+            &["-t", "tmpfs", "-o", &format!("size={size}m"), "tmpfs"],
+            &node.path("data"),
+        )
+    };
+    nodes.iter().zip(sizes).map(one).collect()
+}
+
+fn start(sizes: &[u32]) -> (DemoFleet, Vec<Mount>) {
+    let mut nodes: Vec<_> = sizes.iter().map(|_| Node::demo()).collect();
+    let mounts = mount(&nodes, sizes);
+    nodes.iter_mut().for_each(redis::enable);
+    let mut fleet = DemoFleet(harness::Fleet::of(nodes))
+        .with("KVDB_FLEET_RESERVE_MIB", 0)
+        .with("KVDB_REDIS_DATABASES", "demo");
+    fleet.spawn_all();
+    fleet.wait_holders(sizes.len());
+    (fleet, mounts)
+}
+
+fn noise() -> Vec<u8> {
+    let mut value = vec![0; VALUE_BYTES];
+    rand::rng().fill_bytes(&mut value);
+    value
+}
+
+fn is_full(response: &Response) -> bool {
+    (response.status, response.code().as_str()) == (507, "disk_full")
+        && response.json()["outcome"] == "not_written"
+}
+
+/// Writes `/0/…` and `/1/…` in turn until the live values of a disk of 64 MiB leave only its reserve. Returns their number.
+fn fill(nodes: &[Node]) -> usize {
+    const FITTING: usize = (24 << 20) / VALUE_BYTES;
+    let key = |n: usize| format!("/{}/{n}", n % 2);
+    for (n, node) in (0..2 * FITTING).zip(nodes.iter().cycle()) {
+        let response = wait_for("a put or its refusal", || {
+            node.put(&key(n), noise(), "")
+                .filter(|it| it.status == 200 || (n >= FITTING && is_full(it)))
+        });
+        if response.status != 200 {
+            return n;
+        }
+    }
+    panic!("the puts have used up the reserve");
+}
+
+/// Fills the disks, restarts the nodes, and frees space by deletes and then by a drop.
+fn fill_and_recover(nodes: &mut [Node]) {
+    let request = format!("?request={:032x}", 1);
+    let first = nodes[0].confirm("/first", "v", &request).json();
+    let count = fill(nodes);
+    for node in &*nodes {
+        // Another program takes what compaction may still free.
+        std::fs::write(node.path("data/other"), vec![1; 8 << 20]).unwrap();
+    }
+    for node in &mut *nodes {
+        node.kill();
+        assert!(node.log().contains("reason=\"disk_low\""));
+        node.spawn();
+    }
+    for node in &mut *nodes {
+        node.wait_ready();
+        node.wait_condition("disk_full");
+    }
+    for node in &*nodes {
+        wait_for("a refusal", || node.put("/small", "v", "").filter(is_full));
+        let retry = node.confirm("/first", "v", &request).json();
+        assert_eq!(retry["dot"], first["dot"]);
+        let reply = redis::Connection::to(node).ask("SET small v");
+        assert!(reply.contains("OOM no space"), "{reply}");
+    }
+    // Every blob file keeps half of its values.
+    wait_ok("the deletes", || {
+        nodes[0].request("POST", "/v1/databases/demo/delete-prefix?prefix=/1", "")
+    });
+    for node in &*nodes {
+        node.confirm("/small", "v", "");
+    }
+    for n in (0..count).step_by(2) {
+        assert_eq!(
+            wait_ok("a value", || nodes[0].read(&format!("/0/{n}")))
+                .body
+                .len(),
+            VALUE_BYTES
+        );
+    }
+    for node in &*nodes {
+        std::fs::write(node.path("data/more"), vec![1; 12 << 20]).unwrap();
+        node.wait_condition("disk_full");
+    }
+    wait_ok("the drop", || {
+        nodes[0].request("DELETE", "/v1/databases/demo", "")
+    });
+    for node in &*nodes {
+        wait_for("the space of the database", || {
+            node.status()["health"]["counts"]["disk_full"].is_null()
+        });
+        assert!(!node.log().contains("No space left"));
+    }
+}
+
+#[test]
+#[ignore = "needs root to mount a file system"]
+fn standalone_node_recovers_from_a_full_disk() {
+    let mut nodes = [Node::demo()];
+    let _mounts = mount(&nodes, &[64]);
+    redis::enable(&mut nodes[0]);
+    nodes[0].set("KVDB_REDIS_DATABASES", "demo").start();
+    fill_and_recover(&mut nodes);
+}
+
+#[test]
+#[ignore = "needs root to mount a file system"]
+fn fleet_recovers_when_every_disk_is_full() {
+    for sizes in [&[64][..], &[64; 3]] {
+        let (mut fleet, _mounts) = start(sizes);
+        fill_and_recover(&mut fleet.nodes);
+    }
+}
+
+#[test]
+#[ignore = "needs root to mount a file system"]
+fn one_full_member_forwards_its_calls_and_catches_up_later() {
+    let (fleet, _mounts) = start(&[32, 256, 256]);
+    for n in 0..128 {
+        fleet[n % 3].confirm(&format!("/{n}"), noise(), "");
+    }
+    fleet[0].confirm("/last", "v", "");
+    assert_eq!(fleet.value(0, "/last"), "v");
+    let everywhere = "?durability=require(3)";
+    wait_for("a refusal", || {
+        fleet[1].put("/all", "v", everywhere).filter(is_full)
+    });
+    stdout(
+        Command::new("mount")
+            .args(["-o", "remount,size=256m"])
+            .arg(fleet[0].path("data")),
+    );
+    fleet[1].confirm("/all", "v", everywhere);
+}
