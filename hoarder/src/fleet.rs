@@ -5,6 +5,23 @@
 //! holders including itself. The quorums intersect, so the call observes every write confirmed before it began, through any
 //! member. Stale reads and writes acknowledged by fewer than W holders are outside this guarantee.
 //!
+//! With a member list, the node's `NetworkOptions` must dial at least one member (`bootstrap`) and admit only members (`allow`).
+//!
+//! ```
+//! use hoarder::fleet::{Fleet, Options, WriteOptions};
+//! use kvdb::{Key, Node, PeerId};
+//!
+//! async fn serve(node: Node, members: &[PeerId]) -> Result<(), Box<dyn std::error::Error>> {
+//!     let options = Options { members: members.iter().copied().collect(), ..Options::default() };
+//!     let fleet = Fleet::start(node, "data".into(), options).await?;
+//!     let name = "inventory".parse()?;
+//!     fleet.create_default(&name).await?;
+//!     let written = fleet.put(&name, &Key::parse("/rack/7")?, "up", WriteOptions::default()).await?;
+//!     println!("on disk at {:?}", written.holders);
+//!     Ok(())
+//! }
+//! ```
+//!
 //! The protocol's state machines are in the `hoarder-proto` crate.
 
 mod access;

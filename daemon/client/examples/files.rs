@@ -1,4 +1,4 @@
-//! A deduplicating store for files over the value limit. `docs/examples.md` explains why removal is safe.
+//! A deduplicating store for files over the value limit.
 //!
 //! ```text
 //! /chunks/<cid>          content; the CID names its own encoding and hash function
@@ -7,6 +7,20 @@
 //! /files/<file>          the reference, written last: the number of chunks
 //! /removed/<file>        permanent, so that a delayed reference cannot restore the file
 //! ```
+//!
+//! # Removal is safe against a concurrent upload
+//!
+//! | Uploading | Collecting a chunk |
+//! | --- | --- |
+//! | 1. Pin the chunk | 1. Read the chunk's versions |
+//! | 2. Put the chunk, even if it exists | 2. List its pins, and stop if there is one |
+//! | 3. After all chunks, put the file's reference | 3. Delete with `seen` set to those versions |
+//!
+//! If the collector read the upload's version, or one that replaced it, the pin was already confirmed and the collector stops.
+//! Otherwise the delete does not name that version and cannot remove it, however late it arrives. No grace period is needed.
+//!
+//! Removing a file writes a permanent marker before it unpins the chunks, so a late reference cannot restore the file. A late pin
+//! wastes space until the removal is repeated. Deduplication saves storage once history is compacted; it saves no bandwidth.
 
 use std::io::{Read, Write};
 use std::time::Duration;

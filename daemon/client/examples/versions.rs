@@ -1,4 +1,4 @@
-//! Version-control metadata in the manner of lakeFS. `docs/examples.md` explains why no acknowledged write is lost.
+//! Version-control metadata in the manner of lakeFS.
 //!
 //! ```text
 //! /repos/<name>/<ticket>/<id>                      a claim to the name
@@ -9,6 +9,29 @@
 //! /instances/<id>/commits/<sha256>
 //! /instances/<id>/tags/<tag>
 //! ```
+//!
+//! # No acknowledged staged write is lost
+//!
+//! A branch record holds its head commit and the number of its open staging area, which lakeFS and the code call a staging token.
+//!
+//! | Staging | Committing |
+//! | --- | --- |
+//! | 1. Read the open area's number | 1. Seal it by incrementing the number |
+//! | 2. Put the change in that area, at a unique key | 2. List the staged changes, then read the head, and merge both into a commit |
+//! | 3. Read the number again; if the area was sealed, repeat step 2 | 3. Move the head by conditional put; if that fails, repeat from step 2 |
+//! | 4. Acknowledge | 4. Delete the sealed areas' changes |
+//!
+//! If staging finds its area still open, its put was confirmed before any seal of that area. Every committer that may delete the
+//! change therefore lists it, or reads a head that already contains it. A late delete affects only sealed areas.
+//!
+//! Each change carries a per-path revision, so one that arrives late cannot undo a newer change. Of concurrent changes to one path,
+//! one wins.
+//!
+//! A creator claims the repository name and continues only if it then sees no rival, so at most one succeeds; both can fail.
+//! Deletion first unlinks the instance with a permanent marker, then deletes its keys.
+//!
+//! For brevity, a commit holds its whole tree in one value of at most 1 MiB, and staging reads the whole branch. Unreachable commits,
+//! and writes through handles to a deleted repository, are not collected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -37,6 +37,19 @@ pub struct AsyncClient {
 impl Client {
     /// Creates an async client with this client's servers, token, TLS options, timeouts and retries.
     ///
+    /// ```
+    /// use kvdb_client::{Client, Key, ReadOptions, WriteOptions};
+    ///
+    /// async fn example(token: &str) -> Result<(), Box<dyn std::error::Error>> {
+    ///     let client = Client::new(["http://127.0.0.1:7101", "http://127.0.0.1:7102"])?.with_token(token).to_async()?;
+    ///     let database = client.database(&"inventory".parse()?);
+    ///     let keys = [Key::parse("/rack/7")?, Key::parse("/rack/8")?];
+    ///     database.put(&keys[0], b"up", &WriteOptions::default()).await?;
+    ///     println!("{:?}", database.get_many(&keys, &ReadOptions::default()).await?);
+    ///     Ok(())
+    /// }
+    /// ```
+    ///
     /// # Errors
     /// If a URL or the token is malformed, or the TLS options are unusable.
     pub fn to_async(&self) -> Result<AsyncClient, ClientError> {

@@ -34,6 +34,18 @@ pub(crate) fn pauses(wait: Duration) -> impl Iterator<Item = Duration> {
 impl Database {
     /// Takes a lock, and waits while it is taken, in no order among waiters. If the owner dies, the lock is free after the TTL.
     ///
+    /// ```
+    /// use std::time::Duration;
+    /// use kvdb_client::api::{BatchOp, BatchRequest};
+    ///
+    /// fn example(db: &kvdb_client::Database) -> Result<(), Box<dyn std::error::Error>> {
+    ///     let lease = db.lock(&"/locks/rack-7".parse()?, Duration::from_secs(30))?;
+    ///     let delete = BatchOp { delete: Some("/rack/7".into()), ..BatchOp::default() };
+    ///     db.apply(&BatchRequest { ops: vec![lease.fence(), delete], durability: None }, &Default::default())?;
+    ///     Ok(lease.release()?)
+    /// }
+    /// ```
+    ///
     /// # Errors
     /// As [`Self::put`], or if the TTL is under a second, or a fleet database's durability is not `require(k)`. A key that a failed
     /// call leaves behind expires.
