@@ -32,6 +32,8 @@ pub(crate) enum Kind {
     Inspect,
     /// As `Inspect`, but not worth opening the database for.
     Survey,
+    /// Find out whether any of these requests is recorded.
+    Lookup(Vec<crdt::RequestId>),
 }
 
 /// What a task has to write.
@@ -66,6 +68,7 @@ pub(crate) enum Outcome {
     Preempted(Option<(Ballot, PeerId)>),
     Merged,
     Inspected(Inspection),
+    Recorded(bool),
 }
 
 #[derive(Debug)]
@@ -176,6 +179,10 @@ impl Task {
             Kind::Merge(blocks) => {
                 plan.blocks.clone_from(blocks);
                 (plan.source, plan.outcome) = (Source::PROPOSAL, Outcome::Merged);
+            }
+            Kind::Lookup(requests) => {
+                let record = requests.iter().find_map(|it| view.request(it).transpose());
+                plan.outcome = Outcome::Recorded(record.transpose()?.is_some());
             }
             Kind::Inspect | Kind::Survey => {
                 let ballots = read()?;

@@ -68,6 +68,8 @@ pub struct Call {
     pub(crate) delegate: Option<PeerId>,
     /// A credential was removed during its current attempt, so only its caller may start another.
     pub(crate) needs_authorization: bool,
+    /// The local copy is known to have the outcome of its request.
+    pub(crate) is_recorded: bool,
     /// It waits here for other holders: when to report that to the members that forwarded it.
     waits: Option<Moment>,
     /// Its latest quorum check here.
@@ -179,6 +181,7 @@ impl Calls {
             unable: false,
             delegate: None,
             needs_authorization: false,
+            is_recorded: false,
             waits: None,
             check: None,
             stage: Stage::Routed,
@@ -299,6 +302,12 @@ impl Calls {
     pub(crate) fn check_begins(&mut self, number: u64, check: Check) {
         if let Some(call) = self.open.get_mut(&number) {
             call.check = Some(check);
+        }
+    }
+
+    pub(crate) fn mark_recorded(&mut self, number: u64) {
+        if let Some(call) = self.open.get_mut(&number) {
+            call.is_recorded = true;
         }
     }
 

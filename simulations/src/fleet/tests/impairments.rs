@@ -147,3 +147,26 @@ fn holder_without_space_to_catch_up_forwards_its_calls() {
         assert_ne!(fleet.assert_readable(full, db).served_by, fleet.peer(full));
     }
 }
+
+#[test]
+fn retry_learns_its_outcome_while_every_disk_is_full() {
+    for conditional in [false, true] {
+        let (mut fleet, db) = fleet();
+        let attempt = |fleet: &mut Harness, node| {
+            let write = Write {
+                request: Some(1_000),
+                conditional,
+                ..Write::default()
+            };
+            let call = fleet.write(node, db, write);
+            let (code, answer) = fleet.await_reply(call, 5);
+            (code, answer.dot)
+        };
+        let (_, dot) = attempt(&mut fleet, 0);
+        let holders: [_; 3] = fleet.holders(db);
+        impair(&mut fleet, &holders, Impact::Full, db);
+        for node in 0..4 {
+            assert_eq!(attempt(&mut fleet, node), (Code::Done, dot));
+        }
+    }
+}

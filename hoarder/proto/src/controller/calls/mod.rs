@@ -15,6 +15,7 @@ mod read_lease;
 mod state;
 
 use bytes::Bytes;
+use crdt::internal::refusal_id;
 use crdt::mutation::{Defect, Mutation, active};
 use crdt::{DatabaseId, Dot, RequestId, VersionVector, WriteRefusal};
 use kvdb_proto::PeerId;
@@ -28,6 +29,7 @@ use crate::claims::{Holding, Readiness};
 use crate::limits::{DEFAULT_DEADLINE, MAX_CALLS, MAX_REROUTED_BYTES};
 use crate::registry::FORMAT_2_LEVEL;
 use crate::routing::{Begun, Call, Check, NOTHING, Origin, Route};
+use crate::wire::ops::decode_write;
 use crate::wire::{Answer, Code, Delegation, Frame, Message, Operation, Refusal, Report};
 use crate::{Input, Moment, Output};
 
@@ -298,6 +300,13 @@ impl CallPath<'_> {
             (Inspecting::WriteBack(code, payload), agreement::Outcome::Inspected(found)) => {
                 self.confirm(|it| it.await_state(call, &found.merged, Some(code), payload));
             }
+            (Inspecting::Request(_), agreement::Outcome::Recorded(true)) => {
+                self.state.calls.mark_recorded(call);
+                self.route(call, now);
+            }
+            (Inspecting::Request(impact), agreement::Outcome::Recorded(false)) => {
+                self.refuse_impaired(call, done.database, impact);
+            }
             (Inspecting::Clock, agreement::Outcome::Inspected(found))
                 if found
                     .expiry
@@ -425,9 +434,7 @@ impl CallPath<'_> {
             return self.finish_empty(number, Code::NotReady);
         }
         let database = call.database;
-        if !self.cx.impairments.is_empty()
-            && let Some(impact) = Obstacles(self.view()).blocking(&database, &call.operation)
-        {
+        if let Some(impact) = self.obstacle(call).filter(|it| *it > Impact::Behind) {
             return self.refuse_impaired(number, database, impact);
         }
         let going = self.databases.holding_is(&database, Holding::is_going);
@@ -520,9 +527,26 @@ impl CallPath<'_> {
     }
 
     fn follow(&mut self, number: u64, route: Route, now: Moment) {
-        let Some(request) = self.state.calls.get(number).map(|call| call.request) else {
+        let Some(call) = self.state.calls.get(number) else {
             return;
         };
+        let (database, request) = (call.database, call.request);
+        match (self.obstacle(call), route, &call.operation) {
+            (None, ..) | (_, Route::Forward(_), _) => {}
+            (Some(impact), Route::Here { .. }, Operation::Write { payload, .. }) => {
+                let ops = decode_write(payload.clone()).unwrap_or_default();
+                let ids = [Some(request), refusal_id(request, &ops)];
+                let task = self
+                    .cx
+                    .out
+                    .task(database, Kind::Lookup(ids.into_iter().flatten().collect()));
+                self.state
+                    .inspections
+                    .insert(task, (number, Inspecting::Request(impact)));
+                return self.state.calls.hold(number, now);
+            }
+            (Some(impact), ..) => return self.refuse_impaired(number, database, impact),
+        }
         match route {
             Route::End(code) => match self.cx.is_deserted(now).then(|| self.admit(number, now)) {
                 Some(Err(refused)) => self.refuse_write(number, refused),
@@ -630,6 +654,15 @@ impl CallPath<'_> {
         let holders = self.databases.holders_of(database);
         let waiting = self.cx.barrier.waiting(database);
         admit(durability, holders, ready, joining, waiting)
+    }
+
+    /// The impairment that rules out a call. A retry of a recorded request needs no space for values.
+    fn obstacle(&self, call: &Call) -> Option<Impact> {
+        if self.cx.impairments.is_empty() {
+            return None;
+        }
+        let impact = Obstacles(self.view()).blocking(&call.database, &call.operation)?;
+        (impact > Impact::Behind || !call.is_recorded).then_some(impact)
     }
 
     fn refuse_impaired(&mut self, number: u64, database: DatabaseId, impact: Impact) {

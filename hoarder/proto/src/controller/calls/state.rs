@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use crdt::DatabaseId;
+use kvdb_proto::health::internal::Impact;
 use kvdb_proto::histogram::Histogram;
 
 use super::committer::Committer;
@@ -41,6 +42,8 @@ pub(super) enum Inspecting {
     WriteBack(Code, Bytes),
     /// The time is disputed, so the call proceeds only if no value can have expired.
     Clock,
+    /// The holders lack space, so the write proceeds only if it is a retry.
+    Request(Impact),
 }
 
 /// A write that awaits confirmation.
