@@ -170,3 +170,12 @@ fn retry_learns_its_outcome_while_every_disk_is_full() {
         }
     }
 }
+
+#[test]
+fn holder_with_a_full_disk_does_not_delegate() {
+    let (mut fleet, db) = Harness::across_a_wan(1);
+    impair(&mut fleet, &[0], Impact::Full, db);
+    // It would never receive the block of a delegated write.
+    fleet.faults().copying.insert(0);
+    fleet.confirm(0, db, 2);
+}

@@ -10,7 +10,7 @@ const ROUND_TRIP_US: u64 = 200_000;
 
 impl Harness {
     /// Three holders with a write quorum of two, which have measured their links and have been quiet since.
-    fn across_a_wan(seed: u64) -> (Self, DatabaseId) {
+    pub(super) fn across_a_wan(seed: u64) -> (Self, DatabaseId) {
         let mut fleet = Self::with_latency(seed, 3, 3, ROUND_TRIP_US / 2);
         (0..3).for_each(|node| fleet.start(node));
         fleet.run(20 * SECOND);

@@ -177,7 +177,10 @@ impl CallPath<'_> {
                 && payload.len() <= MAX_REROUTED_BYTES
                 && self.view().durability(&database, *durability).needed() > 1
         };
+        // This node confirms only once it has the block, which a full disk may refuse.
+        let own = self.cx.impairments.of(&self.cx.me, &database);
         if !self.cx.is_upgraded_to_format_2
+            || own.is_some_and(|it| it.impact >= Impact::Full)
             || self.cx.clock.is_disputed()
             || self.cx.read_quorum(&database) > 2
             || self.state.calls.was_broken(number)
