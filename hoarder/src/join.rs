@@ -156,7 +156,7 @@ impl Fleet {
         options.check(node.peer_id()).map_err(FleetError::from)?;
         let enrollment = Enrollment::obtain(&node, how, None).await?;
         let enrollment = enrollment.ok_or(JoinError::WrongRole)?;
-        Ok(enrollment.start(node, options).await?)
+        Ok(Box::pin(enrollment.start(node, options)).await?)
     }
 }
 

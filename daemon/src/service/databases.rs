@@ -258,7 +258,7 @@ pub(crate) async fn drop(
     service.check_manages_databases()?;
     match service.member() {
         Some(member) => {
-            diagnosed(&member.fleet, name, member.fleet.drop_database(name).await).await?
+            diagnosed(&member.fleet, name, member.fleet.drop_database(name).await).await?;
         }
         None => service.node.drop_database(name).await?,
     }

@@ -218,15 +218,8 @@ impl Node {
         let compactor = Compactor::start(Arc::clone(&shards), net.clone(), history);
         let space = crate::maintenance::space::run(Arc::clone(&shards), Arc::clone(&compactor));
         let upkeep = crate::task::spawn(async {
-            tokio::join!(
-                upkeep.run(),
-                heal,
-                removal,
-                space,
-                purging,
-                monitor.run(),
-                comparing
-            );
+            let (upkeep, monitor) = (upkeep.run(), monitor.run());
+            tokio::join!(upkeep, heal, removal, space, purging, monitor, comparing);
         })
         .abort_handle();
         let node = Arc::new(Inner {

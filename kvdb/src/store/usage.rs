@@ -75,12 +75,12 @@ impl RocksStore {
             unclaimed -= granted;
         }
         let allocated = self.allocated_bytes()?;
-        let estimated: u64 = estimates
+        let sum: u64 = estimates
             .values()
             .map(|it| it.rows + it.blobs + it.history)
             .sum();
         // A compressing file system stores less than RocksDB wrote.
-        let fit = |bytes| scale(bytes, estimated.min(allocated), estimated);
+        let fit = |bytes| scale(bytes, sum.min(allocated), sum);
         let mut usage = Usage::default();
         for (id, estimate) in estimates {
             let (live, history) = (fit(estimate.rows + estimate.blobs), fit(estimate.history));
