@@ -861,8 +861,7 @@ impl<S: Store + Clone> Inner<S> {
         }
         let began = Instant::now();
         let screened = self.gauge.screen(&mut works, engine);
-        let mut outcome = internal::turn(engine, works, &mut env);
-        screened.complete(&mut outcome.replies);
+        let outcome = screened.turn(engine, works, &mut env);
         *self.turn_time.lock() = None;
         self.slow
             .store(began.elapsed() >= SLOW_TURN, Ordering::Relaxed);

@@ -84,12 +84,18 @@ impl Gauge {
         let bytes = |tasks: &[Task]| tasks.iter().map(|it| inbox_cost(it.bytes()) as u64).sum();
         let (before, mut added): (u64, u64) = (self.work_bytes.load(Relaxed), bytes(tasks));
         let (mut space, mut screened) = (self.space(), Screened::default());
-        if space.level >= Level::Full || before % MEASURE_BYTES + added >= MEASURE_BYTES {
+        if space.level >= Level::Full
+            || engine.joining()
+            || before % MEASURE_BYTES + added >= MEASURE_BYTES
+        {
             space = self.measure();
         }
         if space.level >= Level::Full {
             let policy = self.policy.get().map(|it| it()).unwrap_or_default();
             screened = space.screen(tasks, engine, &policy);
+            if let Some(database) = screened.abandoned {
+                tracing::warn!(%database, "no space to apply a snapshot, which takes twice the database's size; will retry");
+            }
             added = bytes(tasks);
             let mut state = self.state.lock();
             if state.space.level == space.level && !screened.behind.is_subset(&state.behind) {

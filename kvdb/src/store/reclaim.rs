@@ -129,7 +129,10 @@ impl RocksStore {
         }
         self.remove_dropped()?;
         let _one = self.0.reclaiming.lock();
-        if sum("rocksdb.num-deletes-active-mem-table")? + sum("rocksdb.num-deletes-imm-mem-tables")?
+        // These counts omit the range tombstone that discards a snapshot's chunks.
+        if inner.property(Family::Staging, "rocksdb.num-entries-active-mem-table")?
+            + sum("rocksdb.num-deletes-active-mem-table")?
+            + sum("rocksdb.num-deletes-imm-mem-tables")?
             > 0
         {
             self.0.flush()?;

@@ -156,3 +156,31 @@ fn one_full_member_forwards_its_calls_and_catches_up_later() {
     );
     fleet[1].confirm("/all", "v", everywhere);
 }
+
+#[test]
+#[ignore = "needs root to mount a file system"]
+fn snapshot_that_does_not_fit_leaves_the_reserve_and_is_discarded() {
+    for (values, refusal) in [(140, "no space to apply"), (220, "failed to stage")] {
+        let (mut fleet, _mounts) = start(&[64, 256, 256]);
+        fleet.nodes[0].kill();
+        for n in 0..values {
+            fleet[1].confirm(&format!("/big/{n}"), noise(), "");
+        }
+        for node in &fleet.nodes[1..] {
+            assert!(
+                node.client(&["compact", "--max-bytes", "0"])
+                    .status
+                    .success()
+            );
+        }
+        fleet.nodes[0].spawn();
+        wait_for("the snapshot to fail", || fleet[0].log().contains(refusal));
+        wait_ok("the deletes", || {
+            fleet[1].request("POST", "/v1/databases/demo/delete-prefix?prefix=/big", "")
+        });
+        assert!(!fleet[0].log().contains("No space left"));
+        fleet.nodes[0].kill();
+        fleet.nodes[0].spawn();
+        fleet[1].confirm("/all", "v", "?durability=require(3)");
+    }
+}

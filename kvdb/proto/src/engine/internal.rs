@@ -1,9 +1,9 @@
 //! The engine's interface for the `kvdb` crate. No part of the API: any release may change it.
 
 use crdt::internal::{Write, WriteOp};
-use crdt::{DatabaseId, Durability, Store};
+use crdt::{DatabaseId, Durability};
 
-use super::machine::{Engine, TurnEnv, TurnOutcome, Work};
+use super::machine::Work;
 use super::queue::{self, WorkQueue};
 pub use super::space::{HistoryLimit, Level, MAX_STEP_BYTES, Screened, Space};
 
@@ -53,13 +53,4 @@ pub fn push<T>(queue: &mut WorkQueue<T>, task: Task, bytes: usize, sender: T) {
 /// As [`WorkQueue::take`].
 pub fn take<T>(queue: &mut WorkQueue<T>) -> (Vec<Task>, Vec<T>) {
     queue.take_tasks()
-}
-
-/// As [`Engine::turn`].
-pub fn turn<S: Store>(
-    engine: &mut Engine<S>,
-    tasks: Vec<Task>,
-    env: &mut TurnEnv<'_>,
-) -> TurnOutcome {
-    engine.run(tasks, env)
 }

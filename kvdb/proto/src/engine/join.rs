@@ -51,6 +51,17 @@ impl<S: Store> Engine<S> {
         }
     }
 
+    /// Discards a staged snapshot and what was built of it. Replication requests another after a pause.
+    pub(super) fn abandon_join(&mut self, database: DatabaseId) -> TurnOutcome {
+        drop(self.discard(database));
+        self.staged(database, Staging::Anew);
+        TurnOutcome {
+            snapshots: vec![(database, SnapshotOutcome::Failed)],
+            owes_sync: self.owes_sync,
+            ..TurnOutcome::default()
+        }
+    }
+
     /// One piece of one join, in a commit of its own.
     pub(super) fn join_piece(&mut self, env: &mut TurnEnv<'_>, outcome: &mut TurnOutcome) {
         let Some((database, join)) = self.joins.pop_first() else {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use crdt::{Block, Change, DatabaseId, RequestId, SnapshotWrite, Source, Store, View as _};
 
 use super::internal::Task;
-use super::machine::{Engine, Reply, Work};
+use super::machine::{Engine, Reply, TurnEnv, TurnOutcome, Work};
 use super::types::WriteError;
 use crate::replication::access::Policy;
 use crate::replication::machine::source;
@@ -186,6 +186,11 @@ impl Space {
             }
             tasks.push(task);
         }
+        // A turn without tasks would copy a piece of the first staged snapshot.
+        if is_exhausted && tasks.is_empty() {
+            screened.abandoned = engine.joins.keys().next().copied().filter(is_limited);
+            screened.behind.extend(screened.abandoned);
+        }
         screened
     }
 }
@@ -217,11 +222,23 @@ pub struct Screened {
     removed: Vec<(usize, Reply)>,
     /// The databases that now lack values which other copies have.
     pub behind: BTreeSet<DatabaseId>,
+    /// The database whose staged snapshot the disk cannot apply.
+    pub abandoned: Option<DatabaseId>,
 }
 
 impl Screened {
-    /// Turns the replies to the remaining tasks into one for each original task.
-    pub fn complete(self, replies: &mut Vec<Reply>) {
+    /// Runs the turn on the remaining tasks. The outcome has a reply for each original task.
+    pub fn turn<S: Store>(
+        self,
+        engine: &mut Engine<S>,
+        tasks: Vec<Task>,
+        env: &mut TurnEnv<'_>,
+    ) -> TurnOutcome {
+        let mut outcome = match self.abandoned {
+            Some(database) => engine.abandon_join(database),
+            None => engine.run(tasks, env),
+        };
+        let replies = &mut outcome.replies;
         for (index, refusal) in self.failed {
             if let Some(reply) = replies.get_mut(index) {
                 *reply = refusal;
@@ -230,5 +247,6 @@ impl Screened {
         for (index, refusal) in self.removed {
             replies.insert(index.min(replies.len()), refusal);
         }
+        outcome
     }
 }

@@ -936,8 +936,7 @@ fn reserve_refuses_new_values_before_replicated_ones_and_never_deletes() {
             signer: &rig.signer,
             random: &mut || 1,
         };
-        let mut replies = rig.engine.run(tasks, &mut env).replies;
-        screened.complete(&mut replies);
+        let replies = screened.turn(&mut rig.engine, tasks, &mut env).replies;
         let is_refused = |at: &usize| {
             matches!(
                 replies[*at],

@@ -163,7 +163,7 @@ pub enum SnapshotOutcome {
         /// Such a block.
         dot: Dot,
     },
-    /// Store I/O failed. The staged snapshot is applied when the database is reopened.
+    /// Store I/O failed. The staged snapshot is applied when the database is reopened, unless it was discarded for lack of space.
     Failed,
 }
 
