@@ -206,7 +206,8 @@ fn failed_read_is_an_error_not_a_missing_key() {
 
 /// Fills the disk with confirmed puts until one fails, and returns how many were confirmed.
 fn fill(node: &Node, most: usize, len: usize) -> (usize, String) {
-    let value = vec![b'v'; len];
+    // Random text, because the store compresses values.
+    let value: Vec<u8> = (0..len).map(|_| b'0' + rand::random::<u8>() % 64).collect();
     for n in 0..most {
         let response = put(node, &format!("/fill/{n:06}"), &value);
         if response
