@@ -30,6 +30,7 @@ mod calls;
 pub(crate) mod causes;
 pub(crate) mod demand;
 pub(crate) mod health;
+pub(crate) mod internal;
 mod invitations;
 mod older_members;
 pub(crate) mod reads;

@@ -38,8 +38,9 @@ mod types;
 #[doc(hidden)]
 pub mod internal {
     pub use crate::fleet::causes::cause_of;
+    pub use crate::fleet::internal::{responds, write_time};
     pub use crate::read::snapshot::list_keys;
-    pub use hoarder_proto::internal::has_expiry_level;
+    pub use hoarder_proto::internal::{has_expiry_level, likely_decider};
 }
 
 #[cfg(feature = "json")]

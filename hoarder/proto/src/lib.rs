@@ -65,6 +65,14 @@ pub mod internal {
     pub fn has_expiry_level(controller: &Controller) -> bool {
         controller.has_expiry_level()
     }
+
+    /// The holder that probably orders the conditional writes of a database, unless it is unreachable.
+    pub fn likely_decider(
+        controller: &Controller,
+        database: &crdt::DatabaseId,
+    ) -> Option<kvdb_proto::PeerId> {
+        controller.likely_decider(database)
+    }
 }
 
 #[cfg(test)]

@@ -130,7 +130,7 @@ impl Fleet {
     }
 
     /// Only a write that needs no other member may count from a clock that no other member has confirmed.
-    async fn await_time(
+    pub(super) async fn await_time(
         &self,
         options: &WriteOptions,
         call: &Call<'_>,

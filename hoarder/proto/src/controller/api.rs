@@ -48,6 +48,14 @@ impl Controller {
         self.cx.supports(EXPIRY_LEVEL)
     }
 
+    pub(crate) fn likely_decider(&self, database: &DatabaseId) -> Option<PeerId> {
+        let (known, holders) = (self.calls.paxos.decider(database), self.serving(database));
+        let decider = known.filter(|it| holders.contains(it));
+        decider
+            .or(holders.first().copied())
+            .filter(|it| *it == self.cx.me || self.is_reachable(it))
+    }
+
     /// By the stored registry, so that it is known before the first sync.
     pub(crate) fn has_format_1_members(&self) -> bool {
         !self.cx.supports(FORMAT_2_LEVEL)

@@ -41,6 +41,12 @@ pub(crate) struct PaxosState {
     pub(super) chosen: Vec<Proposed>,
 }
 
+impl PaxosState {
+    pub(crate) fn decider(&self, database: &DatabaseId) -> Option<PeerId> {
+        self.deciders.get(database)
+    }
+}
+
 /// The number of votes that decide a conditional write.
 pub(super) fn quorum(cx: &Context, database: &DatabaseId) -> usize {
     Configuration::of(cx, database).map_or(usize::MAX, |it| it.quorum)
