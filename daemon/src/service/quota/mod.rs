@@ -52,6 +52,10 @@ struct Account {
 }
 
 impl Quotas {
+    pub(crate) fn limit(&self, name: &DatabaseName) -> Option<u64> {
+        self.0.read().get(name).map(|quota| quota.limit as u64)
+    }
+
     /// Keeps the state of the quotas that do not change.
     pub(crate) fn configure(&self, limits: &BTreeMap<DatabaseName, usize>) {
         let mut quotas = self.0.write();
