@@ -62,7 +62,11 @@ impl Settings {
             let problem = "not set: give --data-dir, KVDB_DATA_DIR, or data_dir in the file";
             faults.add(&node.data_dir, "\"\"", problem);
         }
-        let databases: BTreeSet<_> = faults.parse_all(&node.databases, "not a database name");
+        let mut databases: BTreeSet<_> = faults.parse_all(&node.databases, "not a database name");
+        let redis = super::redis::resolve(self, &mut faults);
+        if self.redis.databases.given.is_some() {
+            databases.extend(redis.iter().flat_map(|it| it.databases.clone()));
+        }
         let durability = match node.durability.get().as_str() {
             "sync" => Durability::Sync,
             "buffered" => Durability::Buffered,
@@ -110,7 +114,7 @@ impl Settings {
             tls: super::tls::resolve(&self.http, &mut faults, &mut warnings),
             allowed_origins: faults.parse_all(&self.http.allowed_origins, WANTED_ORIGIN),
             require_tokens: self.http.require_tokens.get(),
-            redis: super::redis::resolve(self, &mut faults),
+            redis,
             base: Config {
                 node,
                 databases: databases.into_iter().collect(),
