@@ -37,6 +37,8 @@ pub struct Daemon {
     replica: Option<Replica>,
     server: Server,
     redis: Option<redis::Server>,
+    /// Any member may have to order the Redis writes of the others.
+    router: tokio_util::sync::DropGuard,
 }
 
 /// A startup failure. Nothing was modified unless the store's error says otherwise.
@@ -210,11 +212,11 @@ impl Daemon {
                 );
             }
         }
-        let service = Arc::clone(&app.service);
+        let (jobs, router) = redis::Router::start(Arc::clone(&app.service));
         let server = Server::start_with(listener, app, tls).map_err(no_http)?;
         let redis = redis.map(|listener| {
             let tls = server.tls.as_ref().map(watch::Sender::subscribe);
-            listener.serve(service, Arc::clone(&server.slots), tls)
+            listener.serve(jobs, Arc::clone(&server.slots), tls)
         });
         Ok(Self {
             node,
@@ -222,6 +224,7 @@ impl Daemon {
             replica,
             server,
             redis,
+            router,
         })
     }
 
@@ -271,6 +274,7 @@ impl Daemon {
         // The HTTP server waits for all connection slots, including those of Redis clients.
         drop(self.redis);
         self.server.stop().await;
+        drop(self.router);
         if let Some(fleet) = &self.fleet {
             // The others need not find out by themselves.
             drop(tokio::time::timeout(FLEET_GOOD_BYE, fleet.close()).await);

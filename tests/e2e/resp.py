@@ -48,7 +48,7 @@ class Connection:
         line = self.file.readline()
         assert line.endswith(b"\r\n"), "the connection closed"
         kind, text = line[:1], line[1:-2]
-        if kind in b"*>%":
+        if kind in b"*>%" and text != b"-1":
             return kind, [self.receive() for _ in range(int(text) * (2 if kind == b"%" else 1))]
         if kind == b"$" and text != b"-1":
             return b"bulk", self.file.read(int(text) + 2)[:-2]

@@ -25,7 +25,7 @@ def test_redis_cli(member: Node) -> None:
     assert member.cli("get", "/config/greeting") == "hello world"
     assert cli("-3", "get", "config/greeting") == "hello world"
     assert cli("--scan", "--pattern", "config/*") == "config/greeting"
-    assert "unsupported" in cli("hset", "a", "b", "c")
+    assert "unsupported" in cli("sadd", "a", "b", "c")
 
 
 def test_redis_py(member: Node) -> None:
@@ -41,8 +41,8 @@ def test_redis_py(member: Node) -> None:
             pipeline.set(key, key)
         assert pipeline.execute() == [True] * len(keys)
         assert set(client.scan_iter("key:*")) == keys
-        with pytest.raises(redis.ResponseError, match="'EVAL': unsupported"):
-            client.eval("return 1", 0)
+        with pytest.raises(redis.ResponseError, match="'SADD': unsupported"):
+            client.sadd("tags", "a")
     with pytest.raises(redis.AuthenticationError):
         redis.Redis("127.0.0.1", member.redis_port, password="wrong").ping()
 

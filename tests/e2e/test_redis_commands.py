@@ -22,6 +22,28 @@ PATTERN_PARTS = [b"*", b"*", b"?", b"a", b"b", b"/", b".", b"%", b"[a/]", b"[^a]
 STEP = 10_000
 # The unit in seconds of each command that returns a time, and whether that time is absolute.
 TIMES = {b"TTL": (1, False), b"PTTL": (0.001, False), b"EXPIRETIME": (1, True), b"PEXPIRETIME": (0.001, True)}
+FIELDS = [b"f", b"g", b"", b"\xff"]
+RELAY = b"return redis.pcall(unpack(ARGV))"
+# Unsupported in scripts, checked in another order, or with results beyond the precision of Lua.
+UNSCRIPTED = [b"PING", b"ECHO", b"GETEX", b"INCR", b"DECR", b"INCRBY", b"DECRBY", b"HINCRBY"]
+SCRIPTS = [
+    "return {1, 2.9, -2.9, 'a', true, false, {KEYS[1], ARGV}, {ok = 'fine'}, {err = 'MY error'}, nil, 1}",
+    "return {redis.status_reply('A'), redis.error_reply('B c'), redis.error_reply('d'), redis.sha1hex('')}",
+    "redis.call('set', KEYS[1], 0.1) return {redis.call('get', KEYS[1]), redis.call('set', KEYS[1], 2^53).ok}",
+    "redis.call('set', KEYS[1], 'kept') redis.call('incr', KEYS[1]) redis.call('del', KEYS[1])",
+    "return {pcall(redis.call, 'hget', KEYS[1], 'f')}",
+    "redis.call('set', KEYS[1], #redis.call('time')) error('stop')",
+    "return redis.call('set', KEYS[1], {})",
+    "return redis.call('get')",
+    "global = 1",
+    "return (",
+    "local t = {3, 1, 2} table.sort(t) table.insert(t, 1, 9) table.insert(t, 7) return {table.remove(t, 2), t}",
+    "local t = {3, 1, 2} table.sort(t, function(a, b) return a > b end) table.remove(t) return table.concat(t, '-')",
+    "return {('%5.2f %s'):format(1, 'a'), math.max(1, '3'), ('ab'):rep(2), string.char(65), unpack({1, 2, 3}, 2)}",
+    "local t = {} for k, v in ('a=1, b=2'):gmatch('(%w+)=(%w+)') do t[#t + 1] = v .. k end return t",
+    "return {('abc'):gsub('%w', {a = 1}), ('abc'):gsub('.', string.upper, 2), ('abc'):gsub('', '%0-')}",
+    "return {{('a.b'):find('.', 1, true)}, {('abab'):find('(a)b', -2)}, (' a '):match('^%s*(.-)%s*$')}",
+]
 
 
 class Generator:
@@ -42,6 +64,7 @@ class Generator:
         lifetime = choose([[], [unit, self.time(unit)], [unit, self.time(unit)], [choose([b"KEEPTTL", b"PERSIST"])]])
         expire = choose([b"EXPIRE", b"PEXPIRE", b"EXPIREAT", b"PEXPIREAT"])
         setex = choose([b"SETEX", b"PSETEX"])
+        fields = self.random.choices(FIELDS, k=len(keys))
         words = choose(
             [
                 [b"SET", key, value, *lifetime],
@@ -61,12 +84,21 @@ class Generator:
                     *self.random.sample([b"NX", b"XX", b"GT", b"lt"], choose([0, 1, 1, 2])),
                 ],
                 [choose(list(TIMES)), key],
+                [choose([b"RENAME", b"RENAMENX"]), key, choose(KEYS)],
+                [b"GETRANGE", key, *self.random.choices([*NUMBERS, b"-3", b"-50"], k=2)],
+                [choose([b"HSET", b"HMSET"]), key, *(word for name in fields for word in (name, choose(VALUES[:-1])))],
+                [choose([b"HSETNX", b"HINCRBY"]), key, fields[0], choose(NUMBERS)],
+                [choose([b"HGET", b"HEXISTS"]), key, fields[0]],
+                [choose([b"HMGET", b"HDEL"]), key, *fields],
+                [choose([b"HGETALL", b"HLEN", b"HKEYS", b"HVALS", b"DEL", b"DEL"]), key],
                 choose([[b"PING"], [b"ECHO", value], [b"PING", value], [b"GET", key], [b"GET", key]]),
             ]
         )
         if self.random.random() < 0.1:
             at = self.random.randint(1, len(words))
             words[at : at + choose([0, 1])] = choose([[], [choose(MISTAKES)]])
+        elif self.random.random() < 0.15 and words[0] not in [*TIMES, *UNSCRIPTED]:
+            return [b"EVAL", RELAY, b"%d" % len(KEYS), *KEYS, *words]
         return words
 
     def pipeline(self) -> list[Command]:
@@ -75,6 +107,8 @@ class Generator:
             chance = self.random.random()
             if chance < 0.1:
                 queued = [self.command() for _ in range(self.random.randint(0, 5))]
+                if chance < 0.05:
+                    commands += [[b"EXISTS", *KEYS], [b"WATCH", *self.random.sample(KEYS, 4)], self.command()]
                 commands += [[b"MULTI"], *queued, [self.random.choice([b"EXEC"] * 5 + [b"DISCARD"])]]
             elif chance < 0.2:
                 pattern = b"".join(self.random.choices(PATTERN_PARTS, k=self.random.randint(1, 3)))
@@ -122,6 +156,10 @@ def connect(protocol: int, port: int) -> closing[Connection]:
     return closing(connection)
 
 
+def has_no_string(reply: Reply) -> bool:
+    return reply[0] in b"$_" or reply[1][:9] == b"WRONGTYPE"
+
+
 def test_random_commands_get_the_replies_of_redis(pair: tuple[int, int, int]) -> None:
     protocol, *ports = pair
     generator, sent, kinds = Generator(SEED * 10 + protocol), 0, set()
@@ -133,32 +171,36 @@ def test_random_commands_get_the_replies_of_redis(pair: tuple[int, int, int]) ->
                 name = words[0].upper()
                 sent += 1
                 kinds.add(theirs[0])
-                # Redis checks the time of GETEX only if the key exists.
-                if name == b"GETEX" and ours[0] == b"-" and theirs[0] in b"$_":
+                # Redis checks the time of GETEX only if the key has a string.
+                if name == b"GETEX" and ours[0] == b"-" and has_no_string(theirs):
                     continue
                 if name == b"EXEC" and isinstance(ours[1], list) and isinstance(theirs[1], list):
                     for at, (queued_name, item) in enumerate(zip(queued, theirs[1], strict=True)):
-                        if queued_name == b"GETEX" and item[0] in b"$_" and ours[1][at][0] == b"-":
+                        if queued_name == b"GETEX" and has_no_string(item) and ours[1][at][0] == b"-":
                             ours[1][at] = item
                 expected = generator.normalize(name, theirs, queued)
                 assert generator.normalize(name, ours, queued) == expected, f"command {sent}: {words!r:.300}"
                 queued = [*queued, name] if theirs == (b"+", b"QUEUED") else [] if name == b"MULTI" else queued
-    assert kinds == {b"+", b"-", b":", b"*", b"bulk", b"_" if protocol == 3 else b"$"}
+    assert kinds == {b"+", b"-", b":", b"*", b"bulk", *([b"_", b"%"] if protocol == 3 else [b"$"])}
 
 
 def test_connection_commands_and_notifications_match_redis(pair: tuple[int, int, int]) -> None:
     protocol, *ports = pair
     later = (int(time.time()) + 100 * STEP) * 1000
     script = (
-        "EXEC; DISCARD; MULTI; EXEC; SELECT 0; SELECT 99; SELECT x; HELLO 4; HELLO x; HELLO 3 x; CLIENT GETNAME;"
+        "EXEC; DISCARD; MULTI; EXEC; SELECT x; SELECT 0; HELLO 4; HELLO x; HELLO 3 x; CLIENT GETNAME;"
         "CLIENT SETNAME app; CLIENT GETNAME; CLIENT SETNAME é; CLIENT SETNAME; SCAN x; SCAN 0 COUNT 0; SCAN 0 MATCH;"
         f"SET t 1 PXAT {later + 499}; EXPIRETIME t; PEXPIREAT t {later + 500}; EXPIRETIME t; INCR t; PEXPIRETIME t;"
+        "HSET h f 1; SCAN 0 TYPE hash; WATCH h; DEL h; UNWATCH; MULTI; WATCH h; UNWATCH; EXEC; CONFIG GET maxmemory;"
+        "SCRIPT LOAD return(1); SCRIPT EXISTS 00; EVALSHA 00 0; EVAL return(1) 1; EVAL return(1) -1; SCRIPT LOAD;"
         "SCAN 0 TYPE list; SCAN 0 TYPE string; FLUSHDB x; FLUSHDB ASYNC; DBSIZE; UNSUBSCRIBE; PUNSUBSCRIBE x"
     )
 
     def transcript(port: int) -> list[Reply]:
         with connect(protocol, port) as client, connect(protocol, port) as subscriber:
             replies = [client.call(line) for line in script.split(";")]
+            client.socket.sendall(rb"""MSET a "b c\x41\n\"" 'd\'' e"f" """ + b"\r\n")
+            replies += [client.receive(), client.call("MGET a d'"), client.call("RESET"), client.call("CLIENT GETNAME")]
             for line in ["SUBSCRIBE __keyspace@0__:n/1", "PSUBSCRIBE __key*@0__:[nd]*", "PING", "PING text"]:
                 replies.append(subscriber.call(line))
             for line, messages in [("SET n/1 1", 2), ("DEL n/1", 3)]:
@@ -166,3 +208,16 @@ def test_connection_commands_and_notifications_match_redis(pair: tuple[int, int,
             return replies + [subscriber.call(line) for line in ["UNSUBSCRIBE", "PUNSUBSCRIBE", "GET n/1", "QUIT"]]
 
     assert transcript(ports[0]) == transcript(ports[1])
+
+
+def test_scripts_get_the_results_of_redis(pair: tuple[int, int, int]) -> None:
+    protocol, *ports = pair
+    with connect(protocol, ports[0]) as kvdb, connect(protocol, ports[1]) as redis:
+        for source in SCRIPTS:
+            commands = [[b"EVAL", source.encode(), b"1", b"k/", b"\xff"], [b"GET", b"k/"]]
+            # Redis adds the script's position to an error.
+            ours, theirs = (
+                [(kind, content[:4] if kind == b"-" else content) for kind, content in server.pipeline(commands)]
+                for server in (kvdb, redis)
+            )
+            assert ours == theirs, source

@@ -1,6 +1,7 @@
 """Django and Express with the configurations from the manual, on a fleet of three."""
 
 import re
+import signal
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -40,7 +41,8 @@ def load_balancer(nodes: list[Node], directory: Path) -> Iterator[str]:
     port, configuration = free_port(), snippet("haproxy")
     configuration = configuration.replace("127.0.0.1:6380", f"127.0.0.1:{port}")
     for number, node in enumerate(nodes, 1):
-        configuration = configuration.replace(f"kv{number}:6379", f"127.0.0.1:{node.redis_port}")
+        address = f"127.0.0.1:{node.redis_port} port {node.url.rsplit(':', 1)[1]}"
+        configuration = configuration.replace(f"kv{number}:6379 port 7070", address)
     assert set(re.findall(r"(\S+):\d+", configuration)) == {"127.0.0.1"}
     (directory / "haproxy.cfg").write_text(configuration)
     with server(port, program("haproxy"), "-db", "-f", directory / "haproxy.cfg"):
@@ -69,7 +71,7 @@ class Browser:
                 self.visits += response.ok
 
 
-def test_users_stay_logged_in_while_each_member_is_killed(cluster: Cluster, tmp_path: Path) -> None:
+def test_users_stay_logged_in_while_each_member_is_frozen_and_killed(cluster: Cluster, tmp_path: Path) -> None:
     nodes, stop = cluster.fleet(3, ADMIN_TOKEN), Event()
     with (
         load_balancer(nodes, tmp_path) as redis_url,
@@ -96,6 +98,9 @@ def test_users_stay_logged_in_while_each_member_is_killed(cluster: Cluster, tmp_
         try:
             log_in("first")
             for node in nodes:
+                wait_for_visits()
+                assert node.process
+                node.process.send_signal(signal.SIGSTOP)
                 wait_for_visits()
                 node.kill()
                 wait_for_visits()

@@ -13,8 +13,11 @@ use super::reply::{Error, Protocol, Reply};
 use super::request::integer;
 use super::shared::Shared;
 use crate::problem::{Code, Problem};
-use crate::service::Caller;
 use crate::service::budget::{Charge, Resource};
+use crate::service::{Caller, Voucher};
+
+/// One in so many of the node's connections stays available for HTTP requests with the same token.
+const HTTP_RESERVE_DIVISOR: usize = 16;
 
 pub(super) struct Client {
     pub(super) shared: Arc<Shared>,
@@ -28,6 +31,7 @@ pub(super) struct Client {
 
 pub(super) struct Login {
     pub(super) caller: Caller,
+    pub(super) voucher: Option<Voucher>,
     /// For commands that are incomplete, queued or running.
     pub(super) memory: Charge,
     /// An idle Redis connection cannot be closed to free its slot, so it counts as a request for as long as it lasts.
@@ -67,6 +71,15 @@ impl Client {
         Ok(())
     }
 
+    /// `RESET`. The connection keeps its charges until it authenticates again.
+    pub(super) fn reset(&mut self) {
+        self.name = None;
+        if let Some(login) = &mut self.login {
+            login.caller = Caller::client(Arc::clone(&self.shared.service), None);
+            login.voucher = login.caller.voucher();
+        }
+    }
+
     async fn identify(&self, secret: Option<&str>) -> Result<Caller, Problem> {
         match Caller::client(Arc::clone(&self.shared.service), secret) {
             caller if caller.is_provisional() => Box::pin(caller.confirm(secret, None)).await,
@@ -76,9 +89,11 @@ impl Client {
 
     fn admit(&mut self, caller: Caller) -> Result<(), Problem> {
         let mut slot = caller.charge(Resource::Requests);
+        slot.try_set(1 + self.shared.service.budget.connections / HTTP_RESERVE_DIVISOR)?;
         slot.try_set(1)?;
         let memory = caller.charge(Resource::Bytes);
         self.login = Some(Login {
+            voucher: caller.voucher(),
             caller,
             memory,
             _slot: slot,

@@ -1,7 +1,5 @@
 //! Parsed commands on keys, and what each of them needs.
 
-use std::collections::BTreeSet;
-
 use bytes::Bytes;
 use kvdb::Key;
 
@@ -13,7 +11,8 @@ pub(super) enum Command {
     /// A command in a transaction that needs no data, or whose arguments are invalid.
     Constant(Reply),
     Inspect(Key, Property),
-    GetMany(Vec<Key>),
+    /// With the ascending positions of the names that are too long to exist.
+    GetMany(Vec<Key>, Vec<usize>),
     Exists(Vec<Key>),
     Set(Set),
     SetMany {
@@ -26,6 +25,41 @@ pub(super) enum Command {
     GetExpire(Key, Lifetime),
     Increment(Key, i64),
     Expire(Key, Lifetime, ExpireIf),
+    Rename {
+        keys: [Key; 2],
+        only_new: bool,
+    },
+    Hash(Key, Hash),
+    Script(Script),
+    Time,
+}
+
+#[derive(Debug, Clone)]
+pub(super) enum Hash {
+    Get(Bytes),
+    GetMany(Vec<Bytes>),
+    Exists(Bytes),
+    Length,
+    Names,
+    Values,
+    All,
+    Set {
+        pairs: Vec<[Bytes; 2]>,
+        counts: bool,
+    },
+    SetNew(Bytes, Bytes),
+    Delete(Vec<Bytes>),
+    Increment(Bytes, i64),
+}
+
+#[derive(Debug, Clone)]
+#[cfg_attr(not(feature = "lua"), expect(dead_code))]
+pub(super) struct Script {
+    pub(super) source: Bytes,
+    pub(super) keys: Vec<Key>,
+    /// The keys as the client wrote them.
+    pub(super) names: Vec<Bytes>,
+    pub(super) arguments: Vec<Bytes>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -33,6 +67,8 @@ pub(super) enum Property {
     Value,
     Type,
     Length,
+    /// The first and the last byte, from the end if negative.
+    Range(i64, i64),
     /// In units of so many milliseconds, from now or from the Unix epoch.
     Expiry {
         unit: u64,
@@ -77,14 +113,17 @@ pub(super) struct ExpireIf {
 impl Command {
     pub(super) fn keys(&self) -> &[Key] {
         match self {
-            Self::Constant(_) => &[],
-            Self::GetMany(keys)
+            Self::Constant(_) | Self::Time => &[],
+            Self::Rename { keys, .. } => keys,
+            Self::GetMany(keys, _)
+            | Self::Script(Script { keys, .. })
             | Self::Exists(keys)
             | Self::Delete(keys)
             | Self::SetMany { keys, .. } => keys,
             Self::Inspect(key, _)
             | Self::Set(Set { key, .. })
             | Self::GetDelete(key)
+            | Self::Hash(key, _)
             | Self::GetExpire(key, _)
             | Self::Increment(key, _)
             | Self::Expire(key, ..) => std::slice::from_ref(key),
@@ -92,10 +131,31 @@ impl Command {
     }
 
     pub(super) fn writes(&self) -> bool {
-        !matches!(
-            self,
-            Self::Constant(_) | Self::Inspect(..) | Self::GetMany(_) | Self::Exists(_)
-        )
+        match self {
+            Self::Inspect(..) | Self::GetMany(..) | Self::Exists(_) => false,
+            Self::Hash(_, hash) => matches!(
+                hash,
+                Hash::Set { .. } | Hash::SetNew(..) | Hash::Delete(_) | Hash::Increment(..)
+            ),
+            _ => !self.keys().is_empty(),
+        }
+    }
+
+    /// Whether its time is not bounded by its size.
+    pub(super) fn is_costly(&self) -> bool {
+        matches!(self, Self::Hash(..) | Self::Script(_))
+    }
+
+    /// Whether it is blind and cannot delete, as an expiry in the past would.
+    pub(super) fn only_puts(&self) -> bool {
+        self.is_blind()
+            && !matches!(
+                self,
+                Self::Set(Set {
+                    lifetime: Lifetime::Until(_),
+                    ..
+                })
+            )
     }
 
     /// Whether neither the effect nor the reply depends on the keys' state.
@@ -112,27 +172,11 @@ impl Command {
         match self {
             Self::Set(set) => set.must_exist.is_some() || set.returns != Returns::Status,
             Self::SetMany { only_new, .. } => *only_new,
-            Self::GetDelete(_) | Self::Increment(..) => true,
+            Self::GetDelete(_) | Self::Increment(..) | Self::Rename { .. } => true,
+            Self::Hash(..) | Self::Script(_) => self.writes(),
             _ => false,
         }
     }
-}
-
-/// The keys whose stored state matters to a sequence of commands.
-pub(super) fn reads<'a>(
-    commands: impl IntoIterator<Item = &'a Command, IntoIter: DoubleEndedIterator>,
-) -> BTreeSet<Key> {
-    let mut reads = BTreeSet::new();
-    for command in commands.into_iter().rev() {
-        for key in command.keys() {
-            if command.is_blind() {
-                reads.remove(key);
-            } else {
-                reads.insert(key.clone());
-            }
-        }
-    }
-    reads
 }
 
 /// Whether the commands need the stored values. Without them, they are not subject to the limit on a reply.

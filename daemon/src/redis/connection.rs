@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 use super::client::Client;
 use super::limits::{MAX_COMMAND_BYTES, MAX_UNAUTHENTICATED_BYTES};
 use super::reply::{Error, Reply};
-use super::request::Decoder;
+use super::request::{Decoder, ProtocolError};
 use super::session::{End, Session};
 use super::wire::Wire;
 
@@ -37,12 +37,26 @@ async fn converse(session: &mut Session, stop: &CancellationToken) -> Result<(),
         };
         let request = decoder.decode(&mut session.wire.input, limit);
         let request = request.map_err(|error| {
+            let code = if matches!(error, ProtocolError::TooLarge(MAX_COMMAND_BYTES)) {
+                "REFUSED"
+            } else {
+                "ERR"
+            };
             End::With(Reply::Error(Error::new(format!(
-                "ERR Protocol error: {error}"
+                "{code} Protocol error: {error}"
             ))))
         })?;
         if let Some(request) = request {
-            session.handle(&request).await?;
+            session.handle(request).await?;
+            continue;
+        }
+        if session.has_pending_writes()
+            && !stop.is_cancelled()
+            && session.wire.receive_ready().unwrap_or(false)
+        {
+            session.wire.flush().await?;
+            session.reserve(decoder.size).await?;
+            tokio::task::consume_budget().await;
             continue;
         }
         session.finish_run().await?;

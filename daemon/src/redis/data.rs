@@ -1,52 +1,30 @@
 //! Runs commands on keys through the service.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::Instant;
 
-use kvdb::{DatabaseName, Key, Op};
+use kvdb::{Batch, DatabaseName, Key, Op};
 use kvdb_client::ReadOptions;
 
-use super::combine::Combiner;
-use super::command::{self, Command};
-use super::eval::eval;
+use super::client::Client;
+use super::command::{self, Command, ExpireIf, Lifetime, Property};
+use super::eval::{eval, string};
+use super::job::{Job, Output, Statement};
+use super::limits::DELETE_PART_KEYS;
+use super::meter::Allowance;
 use super::reply::Reply;
 use crate::config::Scope;
-use crate::problem::{Code, Problem};
+use crate::limits::MAX_TTL_MS;
+use crate::problem::{Code, Outcome, Problem};
+use crate::service::budget::{Charge, Resource};
 use crate::service::grant::Target;
 use crate::service::read::{Read, Values};
-use crate::service::snapshot::Found;
+use crate::service::transaction::Transaction;
 use crate::service::workspace::Workspace;
-use crate::service::write::Write;
 use crate::service::{Caller, node};
 
-pub(super) type HotKeys = Combiner<Lane, Vec<Command>, Result<Replies, Problem>>;
-
-/// What transactions must have in common to be combined.
-#[derive(Clone, PartialEq, Eq, Hash)]
-pub(super) struct Lane {
-    /// They all run as the first one's caller.
-    token: Option<String>,
-    database: DatabaseName,
-    keys: BTreeSet<Key>,
-    timeout: Option<Duration>,
-}
-
-/// A reply for each command.
-pub(super) struct Replies {
-    pub(super) replies: Vec<Reply>,
-    /// Holds the memory budget for the values until they are sent.
-    _values: Option<Arc<Found>>,
-}
-
-impl Replies {
-    fn new(replies: Vec<Reply>, values: impl Into<Arc<Found>>) -> Self {
-        Self {
-            replies,
-            _values: Some(values.into()),
-        }
-    }
-}
+/// The replies, and the memory budget that they hold until they are sent.
+pub(super) type Replies = (Output, Charge);
 
 /// A client's selected database.
 #[derive(Clone, Copy)]
@@ -64,18 +42,14 @@ impl<'a> Keyspace<'a> {
         }
     }
 
-    fn write(self) -> Write<'a> {
-        Write {
+    fn transaction(self) -> Transaction<'a> {
+        Transaction {
             caller: self.caller,
-            database: self.database.clone(),
-            durability: None,
-            request: None,
-            deadline: None,
-            attempt: false,
+            database: self.database,
         }
     }
 
-    /// Refuses a command before it joins others. The service authorizes them again.
+    /// Must precede every write, because a sequencer has all rights. A script needs both scopes for all its keys.
     pub(super) fn authorize(self, command: &Command) -> Result<(), Problem> {
         let reads =
             !command.is_blind() && !matches!(command, Command::Delete(keys) if keys.len() == 1);
@@ -92,94 +66,168 @@ impl<'a> Keyspace<'a> {
     }
 
     /// Runs reads of one key each, in order.
-    pub(super) async fn inspect(self, commands: &[Command]) -> Result<Replies, Problem> {
-        let keys: Vec<_> = commands.iter().flat_map(Command::keys).cloned().collect();
+    pub(super) async fn inspect(self, statements: &[Statement]) -> Result<Replies, Problem> {
+        let commands = statements.iter().map(|it| &it.command);
+        let keys: Vec<_> = commands.clone().flat_map(Command::keys).cloned().collect();
         let found = self.read().each(&keys, Values::Auto).await?;
-        let now = node::time(self.caller);
-        let reply = |(command, read)| eval(command, &mut Workspace::new([read], now));
         let replies = commands
-            .iter()
             .zip(keys.iter().zip(&found.entries))
-            .map(reply)
-            .collect();
-        Ok(Replies::new(replies, found))
-    }
-
-    /// Runs the commands as one transaction. `timeout` shortens its retries after conflicts.
-    pub(super) async fn atomically(
-        self,
-        commands: &[Command],
-        hot: &HotKeys,
-        timeout: Option<Duration>,
-    ) -> Result<Replies, Problem> {
-        if let [Command::Delete(keys)] = commands
-            && let [key] = keys.as_slice()
-        {
-            // The outcome gives the count, so this needs no read and cannot conflict.
-            let written = self.write().ordered(Op::delete(key.clone()).into()).await?;
-            let replies = vec![Reply::number(written.dot.is_some())];
-            return Ok(Replies {
-                replies,
-                _values: None,
+            .map(|(command, read)| match command {
+                Command::Inspect(_, Property::Value) => {
+                    string(read.1.as_ref().map(|it| it.value.clone())).map(Reply::from)
+                }
+                _ => eval(
+                    command,
+                    &mut Workspace::new([read], node::time(self.caller)),
+                ),
             });
-        }
-        if !commands.iter().any(Command::writes) {
-            let reads = command::reads(commands);
-            let found = self
-                .read()
-                .snapshot(&reads, command::values(commands))
-                .await?;
-            let mut space =
-                Workspace::new(reads.iter().zip(&found.entries), node::time(self.caller));
-            return Ok(Replies::new(eval_all(commands, &mut space), found));
-        }
-        if commands.iter().all(Command::is_blind) {
-            let (replies, found) = self
-                .write()
-                .transact((&[], Values::Omitted), timeout, |space| {
-                    eval_all(commands, space)
-                })
-                .await?;
-            return Ok(Replies::new(replies, found));
-        }
-        let lane = Lane {
-            token: self.caller.name().map(str::to_owned),
-            database: self.database.clone(),
-            keys: commands.iter().flat_map(Command::keys).cloned().collect(),
-            timeout,
-        };
-        let result = hot
-            .run(lane, commands.to_vec(), |jobs| self.combined(jobs, timeout))
-            .await;
-        let interrupted = || Problem::new(Code::NoAnswer, "the transaction was interrupted");
-        result.ok_or_else(interrupted)?
+        let replies = replies.map(Reply::from).collect();
+        Ok((
+            Output {
+                replies,
+                is_stale: false,
+            },
+            found.memory,
+        ))
     }
 
-    async fn combined(
-        self,
-        jobs: Vec<Vec<Command>>,
-        timeout: Option<Duration>,
-    ) -> Vec<Result<Replies, Problem>> {
-        let reads = Vec::from_iter(command::reads(jobs.iter().flatten()));
-        let values = command::values(jobs.iter().flatten());
-        let body = |space: &mut Workspace| -> Vec<_> {
-            jobs.iter().map(|job| eval_all(job, space)).collect()
-        };
-        match self.write().transact((&reads, values), timeout, body).await {
-            Ok((all, found)) => {
-                let found = Arc::new(found);
-                all.into_iter()
-                    .map(|replies| Ok(Replies::new(replies, Arc::clone(&found))))
-                    .collect()
+    /// Runs an authorized job.
+    pub(super) async fn atomically(self, client: &Client, job: Job) -> Result<Replies, Problem> {
+        if !job.commands().any(Command::writes) {
+            return Box::pin(self.read_only(job)).await;
+        }
+        let (job, deadline) = (Arc::new(job), client.shared.service.deadline());
+        let (voucher, end) = (
+            client.login.as_ref().and_then(|it| it.voucher.as_ref()),
+            Instant::now() + deadline,
+        );
+        loop {
+            let mut problem = match client
+                .shared
+                .router
+                .run(self.transaction(), voucher, &job, end)
+                .await
+            {
+                Err(problem) if problem.outcome == Outcome::NotWritten => problem,
+                Err(problem) => {
+                    if let [
+                        Statement {
+                            command: Command::Script(script),
+                            ..
+                        },
+                    ] = job.statements.as_slice()
+                        && let [key] = script.keys.as_slice()
+                    {
+                        client.shared.doubts.add(self.database, key);
+                    }
+                    return Err(problem);
+                }
+                done => return done,
+            };
+            if let ([only], false) = (job.statements.as_slice(), job.is_guarded)
+                && let Some(count) =
+                    Box::pin(self.unconditionally(&only.command, problem.code)).await?
+            {
+                let output = Output {
+                    replies: vec![Reply::number(count)],
+                    is_stale: !job.watched.is_empty(),
+                };
+                return Ok((output, self.caller.charge(Resource::Bytes)));
             }
-            Err(problem) => jobs.iter().map(|_| Err(problem.clone())).collect(),
+            if problem.code != Code::ConditionFailed {
+                return Err(problem);
+            }
+            // The client starts again, as it must if the conflict was on a watched key.
+            if job.is_guarded && !job.watched.is_empty() {
+                let output = Output {
+                    replies: Vec::new(),
+                    is_stale: true,
+                };
+                return Ok((output, self.caller.charge(Resource::Bytes)));
+            }
+            // Only writers that bypass the sequencer cause conflicts. A pipeline continues one command at a time.
+            if Instant::now() >= end || (job.statements.len() > 1 && !job.is_guarded) {
+                problem.detail = format!("other writes kept changing the keys for {deadline:?}");
+                problem.retry = true;
+                return Err(problem);
+            }
         }
     }
-}
 
-fn eval_all(commands: &[Command], space: &mut Workspace) -> Vec<Reply> {
-    commands
-        .iter()
-        .map(|command| eval(command, space))
-        .collect()
+    async fn read_only(self, job: Job) -> Result<Replies, Problem> {
+        let keys = job.reads().cloned().collect();
+        let mut found = self
+            .read()
+            .snapshot(&keys, command::values(job.commands()))
+            .await?;
+        let mut space = Workspace::new(keys.iter().zip(&found.entries), node::time(self.caller));
+        let is_costly = job.is_costly();
+        let mut run = move || Ok(job.run(&mut space, Allowance::Full)?);
+        let output = if is_costly {
+            self.caller.compute(run).await?
+        } else {
+            run()?
+        };
+        found.memory.set(output.size()).await?;
+        Ok((output, found.memory))
+    }
+
+    /// Repeats a failed command as ops whose outcomes give its count, if it has such a form. These cannot conflict.
+    async fn unconditionally(
+        self,
+        command: &Command,
+        failure: Code,
+    ) -> Result<Option<usize>, Problem> {
+        Ok(Some(match (command, failure) {
+            (Command::Delete(keys), Code::ConditionFailed) => self.delete(keys).await?,
+            (Command::Delete(keys), Code::BatchTooLarge) => {
+                let mut count = 0;
+                for part in keys.chunks(DELETE_PART_KEYS) {
+                    count += self
+                        .delete(part)
+                        .await
+                        .map_err(|it| if count > 0 { it.maybe_written() } else { it })?;
+                }
+                count
+            }
+            (Command::Expire(key, Lifetime::For(ms @ 1..), only_if), Code::ConditionFailed)
+                if *only_if == ExpireIf::default() =>
+            {
+                let ttl = std::time::Duration::from_millis(ms.unsigned_abs().min(MAX_TTL_MS));
+                let touch = Op::touch(key.clone(), Some(ttl));
+                self.transaction()
+                    .write(None)
+                    .ordered(touch.into())
+                    .await?
+                    .dot
+                    .is_some()
+                    .into()
+            }
+            _ => return Ok(None),
+        }))
+    }
+
+    async fn delete(self, keys: &[Key]) -> Result<usize, Problem> {
+        let batch = keys
+            .iter()
+            .cloned()
+            .map(Op::delete)
+            .fold(Batch::new(), Batch::op);
+        let written = self.transaction().write(None).ordered(batch).await?;
+        match written
+            .ops
+            .iter()
+            .flatten()
+            .filter(|it| *it == "deleted")
+            .count()
+        {
+            _ if keys.len() == 1 => Ok(written.dot.is_some().into()),
+            0 if written.dot.is_some() => Err(Problem::new(
+                Code::NoAnswer,
+                "a failover lost the number of deleted keys; repeat the command",
+            )
+            .maybe_written()),
+            count => Ok(count),
+        }
+    }
 }

@@ -1,19 +1,37 @@
 //! What each command does to a transaction's workspace, and what it replies.
 
+use bytes::Bytes;
 use kvdb::{Expiry, Key};
 
 use super::command::{Command, ExpireIf, Lifetime, Property, Returns, Set};
-use super::errors::not_an_integer;
+use super::errors::{not_an_integer, overflow, refused, wrong_type};
 use super::reply::{Error, Reply};
 use super::request::integer;
+use super::{hash, value};
+use crate::limits::MAX_TTL_MS;
 use crate::service::workspace::Workspace;
 
-pub(super) fn eval(command: &Command, space: &mut Workspace) -> Reply {
-    match command {
+pub(super) fn eval(command: &Command, space: &mut Workspace) -> Result<Reply, Error> {
+    Ok(match command {
         Command::Constant(reply) => reply.clone(),
-        Command::Inspect(key, property) => inspect(space, key, *property),
-        Command::GetMany(keys) => {
-            Reply::Array(keys.iter().map(|key| space.get(key).into()).collect())
+        Command::Inspect(key, property) => inspect(space, key, *property)?,
+        Command::GetMany(keys, too_long) => {
+            let mut values = keys.iter().map(|key| value::decode_string(space.get(key)?));
+            let value = |at| {
+                too_long
+                    .binary_search(&at)
+                    .err()
+                    .and_then(|_| values.next()?)
+                    .into()
+            };
+            Reply::Array((0..keys.len() + too_long.len()).map(value).collect())
+        }
+        Command::Hash(key, command) => hash::eval(space, key, command)?,
+        Command::Rename { keys, only_new } => rename(space, keys, *only_new)?,
+        Command::Script(_) => return Err(refused("scripts cannot be nested")),
+        Command::Time => {
+            let parts = [space.now() / 1_000, space.now() % 1_000 * 1_000];
+            Reply::Array(parts.map(|it| Reply::text(it.to_string())).into())
         }
         Command::Exists(keys) => {
             Reply::number(keys.iter().filter_map(|key| space.get(key)).count())
@@ -21,15 +39,19 @@ pub(super) fn eval(command: &Command, space: &mut Workspace) -> Reply {
         Command::Delete(keys) => {
             Reply::number(keys.iter().filter_map(|key| space.delete(key)).count())
         }
-        Command::GetDelete(key) => space.delete(key).into(),
-        Command::Set(command) => set(space, command),
+        Command::GetDelete(key) => {
+            let value = string(space.get(key))?;
+            space.delete(key);
+            value.into()
+        }
+        Command::Set(command) => set(space, command)?,
         Command::SetMany {
             keys,
             values,
             only_new,
         } => {
             if *only_new && keys.iter().any(|key| space.get(key).is_some()) {
-                return Reply::Integer(0);
+                return Ok(Reply::Integer(0));
             }
             for (key, value) in keys.iter().zip(values) {
                 space.put(key, value.clone());
@@ -42,22 +64,65 @@ pub(super) fn eval(command: &Command, space: &mut Workspace) -> Reply {
             }
         }
         Command::GetExpire(key, lifetime) => {
-            let value = space.get(key);
+            let value = string(space.get(key))?;
             expire(space, key, *lifetime, ExpireIf::default());
             value.into()
         }
-        Command::Increment(key, by) => increment(space, key, *by).into(),
+        Command::Increment(key, by) => increment(space, key, *by)?,
         Command::Expire(key, lifetime, only_if) => {
             Reply::number(expire(space, key, *lifetime, *only_if))
         }
-    }
+    })
 }
 
-fn inspect(space: &mut Workspace, key: &Key, property: Property) -> Reply {
-    match (property, space.get(key)) {
-        (Property::Value, value) => value.into(),
-        (Property::Type, value) => Reply::Status(value.map_or("none", |_| "string")),
-        (Property::Length, value) => Reply::number(value.map_or(0, |value| value.len())),
+pub(super) fn string(stored: Option<Bytes>) -> Result<Option<Bytes>, Error> {
+    stored
+        .map(|it| value::decode_string(it).ok_or_else(wrong_type))
+        .transpose()
+}
+
+fn rename(space: &mut Workspace, [from, to]: &[Key; 2], only_new: bool) -> Result<Reply, Error> {
+    let value = space
+        .get(from)
+        .ok_or_else(|| Error::new("ERR no such key"))?;
+    let moves = from != to && !(only_new && space.get(to).is_some());
+    if moves {
+        let expiry = space.expiry(from);
+        space.delete(from);
+        space.put(to, value);
+        space.set_expiry(to, expiry);
+    }
+    Ok(if only_new {
+        Reply::number(moves)
+    } else {
+        Reply::OK
+    })
+}
+
+fn range(text: &[u8], first: i64, last: i64) -> Bytes {
+    let index = |at: i64| {
+        let distance = usize::try_from(at.unsigned_abs()).unwrap_or(usize::MAX);
+        if at < 0 {
+            text.len().saturating_sub(distance)
+        } else {
+            distance
+        }
+    };
+    let part = text.get(index(first)..index(last).saturating_add(1).min(text.len()));
+    Bytes::copy_from_slice(
+        part.filter(|_| first >= 0 || first <= last)
+            .unwrap_or_default(),
+    )
+}
+
+fn inspect(space: &mut Workspace, key: &Key, property: Property) -> Result<Reply, Error> {
+    Ok(match (property, space.get(key)) {
+        (Property::Value, value) => string(value)?.into(),
+        (Property::Type, value) => Reply::simple(value.as_deref().map_or("none", value::type_name)),
+        (Property::Length, value) => Reply::number(string(value)?.map_or(0, |value| value.len())),
+        (Property::Range(first, last), value) => {
+            Reply::Bulk(range(&string(value)?.unwrap_or_default(), first, last))
+        }
         (Property::Expiry { .. }, None) => Reply::Integer(-2),
         (Property::Expiry { unit, absolute }, Some(_)) => {
             space.expiry(key).map_or(Reply::Integer(-1), |expiry| {
@@ -67,28 +132,31 @@ fn inspect(space: &mut Workspace, key: &Key, property: Property) -> Reply {
                 Reply::number((ms + unit / 2) / unit)
             })
         }
-    }
+    })
 }
 
-fn set(space: &mut Workspace, set: &Set) -> Reply {
-    let old = space.get(&set.key);
+fn set(space: &mut Workspace, set: &Set) -> Result<Reply, Error> {
+    let old = match set.returns {
+        Returns::OldValue => string(space.get(&set.key))?,
+        _ => space.get(&set.key),
+    };
     let applies = set.must_exist.is_none_or(|must| must == old.is_some());
     if applies {
         space.put(&set.key, set.value.clone());
         expire(space, &set.key, set.lifetime, ExpireIf::default());
     }
-    match set.returns {
+    Ok(match set.returns {
         Returns::OldValue => old.into(),
         Returns::Count => Reply::number(applies),
         Returns::Status if applies => Reply::OK,
         Returns::Status => Reply::Nil,
-    }
+    })
 }
 
 fn increment(space: &mut Workspace, key: &Key, by: i64) -> Result<Reply, Error> {
-    let old = space.get(key).map_or(Some(0), |value| integer(&value));
+    let old = string(space.get(key))?.map_or(Some(0), |value| integer(&value));
     let new = old.ok_or_else(not_an_integer)?.checked_add(by);
-    let new = new.ok_or_else(|| Error::new("ERR increment or decrement would overflow"))?;
+    let new = new.ok_or_else(overflow)?;
     space.put(key, new.to_string().into());
     Ok(Reply::Integer(new))
 }
@@ -100,8 +168,10 @@ fn expire(space: &mut Workspace, key: &Key, lifetime: Lifetime, only_if: ExpireI
         _ if space.get(key).is_none() => return false,
         Lifetime::Keep => return false,
         Lifetime::Forever => NEVER,
-        Lifetime::For(ms) => space.now().saturating_add_signed(ms),
-        Lifetime::Until(ms) => ms.try_into().unwrap_or(0),
+        Lifetime::For(ms) => space
+            .now()
+            .saturating_add_signed(ms.min(MAX_TTL_MS.cast_signed())),
+        Lifetime::Until(ms) => u64::try_from(ms).unwrap_or(0).min(space.now() + MAX_TTL_MS),
     };
     if only_if != ExpireIf::default() {
         let old = space.expiry(key).map_or(NEVER, Expiry::unix_ms);

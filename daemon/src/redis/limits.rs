@@ -14,8 +14,6 @@ pub(super) const BUFFER_BYTES: usize = 8 << 10;
 pub(super) const MAX_RUN_COMMANDS: usize = 256;
 /// Size of those commands, in bytes.
 pub(super) const MAX_RUN_BYTES: usize = 1 << 20;
-/// How long those commands retry conflicts together, before they run one by one.
-pub(super) const RUN_CONFLICT_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long a new connection is spared when others wait to authenticate.
 pub(super) const AUTHENTICATION_GRACE: Duration = Duration::from_secs(1);
 /// Idle time after which TCP checks that a client still exists.
@@ -32,3 +30,22 @@ pub(super) const SCAN_KEYS: (usize, usize) = (256, 4_096);
 pub(super) const MAX_CURSORS: usize = 16_384;
 /// Largest reply to `KEYS`, in bytes.
 pub(super) const MAX_KEYS_BYTES: usize = 32 << 20;
+/// A command's memory in multiples of its size: the request, its batch and the batch's encoding.
+pub(super) const COMMAND_COPIES: usize = 3;
+/// Most memory for the replies of one job, in bytes: 32 MiB of values, and the items of the largest command.
+pub(super) const MAX_REPLY_BYTES: usize = (32 << 20) + MAX_COMMAND_BYTES;
+/// Keys in each part of a `DEL` that exceeds one batch. They fit whatever their length.
+pub(super) const DELETE_PART_KEYS: usize = 2_048;
+/// Longest script, in bytes. Compiling cannot be interrupted, and can take quadratic time.
+pub(super) const MAX_SCRIPT_BYTES: usize = 32 << 10;
+/// Scripts that a node remembers.
+pub(super) const MAX_SCRIPTS: usize = 512;
+/// Memory of a script, in bytes.
+#[cfg(feature = "lua")]
+pub(super) const MAX_SCRIPT_MEMORY: usize = 16 << 20;
+/// Lua instructions of one job, and equivalent work in library functions.
+pub(super) const MAX_JOB_STEPS: usize = 5_000_000;
+/// CPU time of one job's scripts and hash commands.
+pub(super) const MAX_JOB_CPU: Duration = Duration::from_millis(250);
+/// A job that needs more than this fraction of those two limits starts again in a round of its own.
+pub(super) const SHARED_ROUND_DIVISOR: u32 = 50;

@@ -1,27 +1,34 @@
-//! The Redis front end: strings, expiry, transactions, scans and keyspace notifications over RESP2 and RESP3.
+//! The Redis front end: strings, hashes, transactions, scripts, scans and keyspace notifications over RESP2 and RESP3.
 //!
-//! Imports run from `server` through `connection`, `session` and `data` down to the modules without I/O, such as `request` and `eval`.
+//! Imports run from `server` through `connection`, `session`, `data` and `order` down to the modules without I/O, such as `request` and `eval`.
 
 mod client;
-mod combine;
 mod command;
 mod connection;
 mod data;
 mod errors;
 mod eval;
 mod glob;
+mod hash;
 mod info;
+mod job;
 mod key;
 mod limits;
+mod meter;
 mod notify;
+mod order;
 mod parse;
 mod reply;
 mod request;
 mod scan;
+mod script;
 mod server;
 mod session;
 mod shared;
 mod table;
+mod value;
+mod watch;
 mod wire;
 
+pub(crate) use order::Router;
 pub(crate) use server::{Listener, Server};

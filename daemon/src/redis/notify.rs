@@ -93,7 +93,7 @@ impl Subscriptions {
         let total = known.len() + names.iter().filter(|name| !known.contains(*name)).count();
         if total.max(names.len()) > limit || names.iter().any(|name| name.len() > MAX_NAME_BYTES) {
             return Err(Error::new(format!(
-                "ERR a connection can {verb} to {limit} names of up to {MAX_NAME_BYTES} bytes"
+                "REFUSED a connection can {verb} to {limit} names of up to {MAX_NAME_BYTES} bytes"
             )));
         }
         let mut opened = BTreeMap::new();
@@ -223,7 +223,7 @@ fn sources<'a>(
     name: &[u8],
 ) -> Result<Vec<(usize, &'a DatabaseName)>, Error> {
     let mut refusal = Error::new(format!(
-        "ERR unsupported channel '{}': kvdb publishes only __keyspace@N__:KEY, and __keyevent@N__:set, del and expired",
+        "REFUSED unsupported channel '{}': kvdb publishes only __keyspace@N__:KEY, and __keyevent@N__:set, del and expired",
         errors::quote(name)
     ));
     let mut sources = Vec::new();

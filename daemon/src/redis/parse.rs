@@ -5,13 +5,14 @@ use std::cmp::Ordering;
 use bytes::Bytes;
 use kvdb::Key;
 
-use super::command::{Command, ExpireIf, Lifetime, Property, Returns, Set};
+use super::command::{Command, ExpireIf, Hash, Lifetime, Property, Returns, Script, Set};
 use super::errors::{self, not_an_integer, syntax};
-use super::key;
-use super::reply::Error;
+use super::limits::MAX_SCRIPT_BYTES;
+use super::reply::{Error, Reply};
 use super::request::integer;
 use super::table::Data;
-use crate::limits::{MAX_TTL_MS, MAX_VALUE_BYTES};
+use super::{key, script, value};
+use crate::limits::MAX_VALUE_BYTES;
 use crate::problem::{Code, Problem};
 
 const SECONDS: u64 = 1_000;
@@ -22,7 +23,55 @@ struct Arguments<'a> {
     rest: std::slice::Iter<'a, Bytes>,
 }
 
+/// `EVALSHA` must have its script in place of the hash.
 pub(super) fn parse(name: &'static str, data: Data, arguments: &[Bytes]) -> Result<Command, Error> {
+    command(name, data, arguments).or_else(|error| {
+        let is_too_long = arguments.first().is_some_and(|it| key::encode(it).is_err());
+        if_absent(data, arguments.len())
+            .filter(|_| is_too_long)
+            .map(Command::Constant)
+            .ok_or(error)
+    })
+}
+
+/// The reply for an absent key, of a command on one key that cannot create it.
+fn if_absent(data: Data, arguments: usize) -> Option<Reply> {
+    Some(match data {
+        Data::Get | Data::GetDel | Data::GetEx | Data::HGet => Reply::Nil,
+        Data::Type => Reply::simple("none"),
+        Data::GetRange => Reply::text(""),
+        Data::Ttl | Data::PTtl | Data::ExpireTime | Data::PExpireTime => Reply::Integer(-2),
+        Data::StrLen
+        | Data::Expire
+        | Data::PExpire
+        | Data::ExpireAt
+        | Data::PExpireAt
+        | Data::Persist
+        | Data::HExists
+        | Data::HLen
+        | Data::HDel => Reply::Integer(0),
+        Data::HKeys | Data::HVals | Data::HMGet => {
+            Reply::Array(vec![Reply::Nil; arguments.saturating_sub(1)])
+        }
+        Data::HGetAll => Reply::Map(Vec::new()),
+        _ => return None,
+    })
+}
+
+pub(super) fn script_source(source: &Bytes) -> Result<Bytes, Error> {
+    match source.len() {
+        _ if !cfg!(feature = "lua") => Err(errors::script_unavailable(script::DISABLED)),
+        _ if source.starts_with(b"#!") => {
+            Err(errors::refused("script flags (#!lua) are unsupported"))
+        }
+        ..=MAX_SCRIPT_BYTES => Ok(source.clone()),
+        bytes => Err(errors::refused(format!(
+            "the script has {bytes} bytes, the limit is {MAX_SCRIPT_BYTES}"
+        ))),
+    }
+}
+
+fn command(name: &'static str, data: Data, arguments: &[Bytes]) -> Result<Command, Error> {
     let mut it = Arguments {
         name,
         rest: arguments.iter(),
@@ -36,9 +85,47 @@ pub(super) fn parse(name: &'static str, data: Data, arguments: &[Bytes]) -> Resu
         Data::PTtl => Command::Inspect(it.key()?, expiry(1, false)),
         Data::ExpireTime => Command::Inspect(it.key()?, expiry(SECONDS, true)),
         Data::PExpireTime => Command::Inspect(it.key()?, expiry(1, true)),
-        Data::MGet => Command::GetMany(it.keys()?),
-        Data::Exists => Command::Exists(it.keys()?),
-        Data::Del => Command::Delete(it.keys()?),
+        Data::GetRange => {
+            Command::Inspect(it.key()?, Property::Range(it.integer()?, it.integer()?))
+        }
+        Data::MGet => {
+            let (keys, too_long) = it.keys();
+            Command::GetMany(keys, too_long)
+        }
+        Data::Exists => Command::Exists(it.keys().0),
+        Data::Del => Command::Delete(it.keys().0),
+        Data::Rename | Data::RenameNx => Command::Rename {
+            keys: [it.key()?, it.key()?],
+            only_new: data == Data::RenameNx,
+        },
+        Data::Time => Command::Time,
+        Data::Eval | Data::EvalSha => Command::Script(it.script()?),
+        Data::HGet => Command::Hash(it.key()?, Hash::Get(it.word()?.clone())),
+        Data::HMGet => Command::Hash(it.key()?, Hash::GetMany(it.rest.cloned().collect())),
+        Data::HGetAll => Command::Hash(it.key()?, Hash::All),
+        Data::HExists => Command::Hash(it.key()?, Hash::Exists(it.word()?.clone())),
+        Data::HLen => Command::Hash(it.key()?, Hash::Length),
+        Data::HKeys => Command::Hash(it.key()?, Hash::Names),
+        Data::HVals => Command::Hash(it.key()?, Hash::Values),
+        Data::HSet | Data::HMSet => match (it.key()?, it.rest.as_slice().as_chunks()) {
+            (key, (pairs, [])) => Command::Hash(
+                key,
+                Hash::Set {
+                    pairs: pairs.to_vec(),
+                    counts: data == Data::HSet,
+                },
+            ),
+            _ => return Err(errors::arity(name)),
+        },
+        Data::HSetNx => Command::Hash(
+            it.key()?,
+            Hash::SetNew(it.word()?.clone(), it.word()?.clone()),
+        ),
+        Data::HDel => Command::Hash(it.key()?, Hash::Delete(it.rest.cloned().collect())),
+        Data::HIncrBy => Command::Hash(
+            it.key()?,
+            Hash::Increment(it.word()?.clone(), it.integer()?),
+        ),
         Data::GetDel => Command::GetDelete(it.key()?),
         Data::Set | Data::SetEx | Data::PSetEx | Data::SetNx | Data::GetSet => {
             Command::Set(it.set(data)?)
@@ -75,8 +162,27 @@ impl<'a> Arguments<'a> {
         Ok(key::encode(self.word()?)?)
     }
 
-    fn keys(&mut self) -> Result<Vec<Key>, Error> {
-        (0..self.rest.len()).map(|_| self.key()).collect()
+    /// The keys that can exist, and the positions of the others.
+    fn keys(&mut self) -> (Vec<Key>, Vec<usize>) {
+        let mut too_long = Vec::new();
+        let keys = (0..self.rest.len())
+            .filter_map(|at| self.key().inspect_err(|_| too_long.push(at)).ok());
+        (keys.collect(), too_long)
+    }
+
+    fn script(&mut self) -> Result<Script, Error> {
+        let source = script_source(self.word()?)?;
+        let count = usize::try_from(self.integer()?)
+            .map_err(|_| Error::new("ERR Number of keys can't be negative"))?;
+        let words = self.rest.as_slice().split_at_checked(count);
+        let (names, arguments) = words
+            .ok_or_else(|| Error::new("ERR Number of keys can't be greater than number of args"))?;
+        Ok(Script {
+            source,
+            keys: (0..count).map(|_| self.key()).collect::<Result<_, _>>()?,
+            names: names.to_vec(),
+            arguments: arguments.to_vec(),
+        })
     }
 
     fn integer(&mut self) -> Result<i64, Error> {
@@ -84,8 +190,8 @@ impl<'a> Arguments<'a> {
     }
 
     fn value(&mut self) -> Result<Bytes, Error> {
-        match self.word()? {
-            value if value.len() <= MAX_VALUE_BYTES => Ok(value.clone()),
+        match value::encode_string(self.word()?) {
+            value if value.len() <= MAX_VALUE_BYTES => Ok(value),
             value => {
                 let detail = format!(
                     "the value has {} bytes, the limit is {MAX_VALUE_BYTES}",
@@ -104,26 +210,26 @@ impl<'a> Arguments<'a> {
         unit: u64,
         absolute: bool,
     ) -> Result<Lifetime, Error> {
-        let invalid = |why| {
-            Error::new(format!(
-                "ERR invalid expire time in '{}' command{why}",
-                self.name
-            ))
-        };
         let time = integer(time).ok_or_else(not_an_integer)?;
+        let base = if absolute {
+            0
+        } else {
+            kvdb::clock::wall_time().0
+        };
         let ms = time
             .checked_mul(unit.cast_signed())
-            .filter(|_| time >= minimum);
-        let ms = ms.ok_or_else(|| invalid(""))?;
-        let (lifetime, latest) = if absolute {
-            (Lifetime::Until(ms), kvdb::clock::wall_time().0 + MAX_TTL_MS)
+            .filter(|ms| time >= minimum && ms.checked_add_unsigned(base).is_some());
+        ms.map(if absolute {
+            Lifetime::Until
         } else {
-            (Lifetime::For(ms), MAX_TTL_MS)
-        };
-        if ms > latest.cast_signed() {
-            return Err(invalid(": the limit is 100 years"));
-        }
-        Ok(lifetime)
+            Lifetime::For
+        })
+        .ok_or_else(|| {
+            Error::new(format!(
+                "ERR invalid expire time in '{}' command",
+                self.name
+            ))
+        })
     }
 
     fn set(&mut self, data: Data) -> Result<Set, Error> {

@@ -29,8 +29,10 @@ pub(super) enum ProtocolError {
     NotBulk,
     #[error("the command exceeds the limit of {0} bytes")]
     TooLarge(usize),
-    #[error("an inline command must be text without quotes; if this is TLS, set http.tls_cert")]
+    #[error("an inline command must be text; if this is TLS, set http.tls_cert")]
     Inline,
+    #[error("unbalanced quotes in request")]
+    Quotes,
     #[error("this port speaks the Redis protocol, not HTTP")]
     Http,
 }
@@ -146,17 +148,57 @@ fn inline(input: &mut BytesMut) -> Result<Option<Request>, ProtocolError> {
     let words = line
         .split(u8::is_ascii_whitespace)
         .filter(|word| !word.is_empty());
-    let words: Request = words.map(Bytes::copy_from_slice).collect();
-    if matches!(words.as_slice(), [_, _, .., version] if version.starts_with(b"HTTP/")) {
+    if words
+        .skip(2)
+        .last()
+        .is_some_and(|version| version.starts_with(b"HTTP/"))
+    {
         return Err(ProtocolError::Http);
     }
-    if !line
-        .iter()
-        .all(|byte| is_text(byte) && !b"\"'".contains(byte))
-    {
+    if !line.iter().all(is_text) {
         return Err(ProtocolError::Inline);
     }
+    let (mut words, mut rest) = (Vec::new(), line.trim_ascii());
+    while !rest.is_empty() {
+        words.push(inline_word(&mut rest).ok_or(ProtocolError::Quotes)?.into());
+        rest = rest.trim_ascii_start();
+    }
     Ok(Some(words))
+}
+
+/// Takes a word with the quoting of `redis-cli`.
+fn inline_word(rest: &mut &[u8]) -> Option<Vec<u8>> {
+    let (mut word, mut quote) = (Vec::new(), None);
+    while let Some(&byte) = rest.split_off_first() {
+        match (quote, byte, *rest) {
+            (None, b'"' | b'\'', _) => quote = Some(byte),
+            (None, ..) if byte.is_ascii_whitespace() => break,
+            _ if quote == Some(byte) => {
+                return rest
+                    .first()
+                    .is_none_or(u8::is_ascii_whitespace)
+                    .then_some(word);
+            }
+            (Some(b'"'), b'\\', [b'x', high, low, tail @ ..])
+                if high.is_ascii_hexdigit() && low.is_ascii_hexdigit() =>
+            {
+                word.push(u8::from_str_radix(str::from_utf8(&[*high, *low]).ok()?, 16).ok()?);
+                *rest = tail;
+            }
+            (Some(b'"'), b'\\', _) | (Some(_), b'\\', [b'\'', ..]) => {
+                word.push(match *rest.split_off_first()? {
+                    b'n' => b'\n',
+                    b'r' => b'\r',
+                    b't' => b'\t',
+                    b'a' => 7,
+                    b'b' => 8,
+                    other => other,
+                })
+            }
+            _ => word.push(byte),
+        }
+    }
+    quote.is_none().then_some(word)
 }
 
 #[cfg(test)]
@@ -197,7 +239,7 @@ mod tests {
                 "*1\r\n$9223372036854775807\r\n",
                 ProtocolError::TooLarge(1_000),
             ),
-            ("SET a \"b c\"\r\n", ProtocolError::Inline),
+            ("SET a \"b c\"d\r\n", ProtocolError::Quotes),
             ("\x16\x03\x01", ProtocolError::Inline),
             ("GET /a HTTP/1.1\r\n", ProtocolError::Http),
             (

@@ -12,7 +12,7 @@ use super::data::Keyspace;
 use super::errors::{not_an_integer, syntax};
 use super::limits::{MAX_CURSORS, MAX_KEYS_BYTES, MAX_NAME_BYTES, SCAN_KEYS};
 use super::reply::{Error, Reply};
-use super::{glob, key, request};
+use super::{glob, key, request, value};
 use crate::problem::Problem;
 use crate::service::budget::Charge;
 use crate::service::read::Values;
@@ -52,7 +52,7 @@ impl Cursors {
                 .map(Some)
                 .ok_or_else(|| {
                     Error::new(
-                        "ERR invalid cursor: it is too old or from another node; start again at 0",
+                        "REFUSED invalid cursor: it is too old or from another node; start again at 0",
                     )
                 }),
             _ => Err(Error::new("ERR invalid cursor")),
@@ -68,14 +68,14 @@ pub(super) async fn scan(
 ) -> Result<Reply, Error> {
     let (cursor, options) = arguments.split_first().ok_or_else(syntax)?;
     let after = cursors.find(cursor)?;
-    let (mut pattern, mut count, mut wants_strings) = (Bytes::from_static(b"*"), 0, true);
+    let (mut pattern, mut count, mut kind) = (Bytes::from_static(b"*"), 0, None);
     for option in options.chunks(2) {
         let [name, value] = option else {
             return Err(syntax());
         };
         match name.to_ascii_uppercase().as_slice() {
             b"MATCH" => pattern = value.clone(),
-            b"TYPE" => wants_strings = value.eq_ignore_ascii_case(b"string"),
+            b"TYPE" => kind = Some(value),
             b"COUNT" => {
                 let number = request::integer(value).ok_or_else(not_an_integer)?;
                 count = usize::try_from(number)
@@ -93,15 +93,35 @@ pub(super) async fn scan(
         count.clamp(SCAN_KEYS.0, SCAN_KEYS.1),
     )
     .await?;
-    names.retain(|_| wants_strings);
+    if let Some(kind) = kind {
+        names = of_type(space, &names, kind).await?;
+    }
     memory.set(request::size(&names)).await?;
-    let cursor = next
-        .filter(|_| wants_strings)
-        .map_or(0, |next| cursors.save(next));
+    let cursor = next.map_or(0, |next| cursors.save(next));
     Ok(Reply::Array(vec![
         Reply::text(cursor.to_string()),
         array(names),
     ]))
+}
+
+async fn of_type(space: Keyspace<'_>, names: &[Bytes], kind: &[u8]) -> Result<Vec<Bytes>, Error> {
+    /// So many values always fit in one read.
+    const CHUNK: usize = 32;
+    let mut matching = Vec::new();
+    for names in names.chunks(CHUNK) {
+        let keys: Result<Vec<_>, _> = names.iter().map(|it| key::encode(it)).collect();
+        for (name, entry) in names
+            .iter()
+            .zip(space.read().each(&keys?, Values::Auto).await?.entries)
+        {
+            if entry
+                .is_some_and(|it| kind.eq_ignore_ascii_case(value::type_name(&it.value).as_bytes()))
+            {
+                matching.push(name.clone());
+            }
+        }
+    }
+    Ok(matching)
 }
 
 pub(super) async fn keys(
@@ -115,7 +135,7 @@ pub(super) async fn keys(
         bytes += request::size(&names);
         if bytes > MAX_KEYS_BYTES {
             return Err(Error::new(format!(
-                "ERR the keys take more than {MAX_KEYS_BYTES} bytes; use SCAN"
+                "REFUSED the keys take more than {MAX_KEYS_BYTES} bytes; use SCAN"
             )));
         }
         memory.set(bytes).await?;
@@ -128,13 +148,13 @@ pub(super) async fn keys(
 }
 
 /// Counts by listing, because a database's statistics include expired keys.
-pub(super) async fn count(space: Keyspace<'_>) -> Result<Reply, Error> {
+pub(super) async fn count(space: Keyspace<'_>) -> Result<usize, Error> {
     let (pattern, mut count, mut after) = (Bytes::from_static(b"*"), 0, None);
     loop {
         let (names, next) = page(space, &pattern, after, SCAN_KEYS.1).await?;
         (count, after) = (count + names.len(), next);
         if after.is_none() {
-            return Ok(Reply::number(count));
+            return Ok(count);
         }
     }
 }

@@ -14,16 +14,16 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::client::Client;
 use super::connection;
-use super::data::HotKeys;
 use super::limits::{AUTHENTICATION_GRACE, KEEPALIVE};
+use super::order::Router;
 use super::reply::{Error, Reply};
 use super::scan::Cursors;
+use super::script::{cache::Scripts, doubts::Doubts};
 use super::shared::Shared;
 use super::wire::Wire;
 use crate::config::{RedisConfig, TlsConfig};
 use crate::http::tls::trusts;
 use crate::limits::HEAD_TIMEOUT;
-use crate::service::Service;
 
 /// Connections that have yet to authenticate may take one in so many of the node's connections.
 const UNAUTHENTICATED_DIVISOR: usize = 16;
@@ -53,16 +53,18 @@ impl Listener {
     /// Each connection takes one of `slots`, which the front ends share.
     pub(crate) fn serve(
         self,
-        service: Arc<Service>,
+        router: Arc<Router>,
         slots: Arc<Semaphore>,
         tls: Option<watch::Receiver<TlsConfig>>,
     ) -> Server {
         let (address, stop) = (self.config.listen, CancellationToken::new());
         let shared = Shared {
-            service,
+            service: Arc::clone(&router.service),
             config: self.config,
             cursors: Cursors::default(),
-            hot_keys: HotKeys::new(),
+            scripts: Scripts::default(),
+            doubts: Doubts::default(),
+            router,
         };
         let accepting = accept(self.socket, shared.into(), slots, tls, stop.clone());
         kvdb::task::spawn(stop.clone().run_until_cancelled_owned(accepting));

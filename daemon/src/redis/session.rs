@@ -11,22 +11,23 @@ use kvdb::Prefix;
 use super::client::Client;
 use super::command::Command;
 use super::data::{Keyspace, Replies};
-use super::errors::{self, not_an_integer, syntax};
-use super::limits::{MAX_COMMAND_BYTES, MAX_RUN_BYTES, MAX_RUN_COMMANDS, RUN_CONFLICT_TIMEOUT};
+use super::errors::{self, is_specific, not_an_integer, refused, script_unavailable, syntax};
+use super::job::{Job, Statement};
+use super::limits::{COMMAND_COPIES, MAX_COMMAND_BYTES, MAX_RUN_BYTES, MAX_RUN_COMMANDS};
 use super::notify::{self, Subscriptions};
 use super::parse::parse;
 use super::reply::{Error, Protocol, Reply};
+use super::request::Request;
 use super::table::{self, Control, Data, Kind, Spec};
+use super::watch::Watches;
 use super::wire::Wire;
-use super::{info, request, scan};
+use super::{info, key, request, scan};
 use crate::config::Scope;
 use crate::problem::{Code, Outcome, Problem};
-use crate::service::budget::Resource;
+use crate::service::budget::{Charge, Resource};
 use crate::service::grant::Target;
 use crate::service::purge;
 
-/// A command's memory in multiples of its size: the request, its batch and the batch's encoding.
-const COMMAND_COPIES: usize = 3;
 /// The label in metrics of an unknown command or one with the wrong number of arguments.
 const NO_ROUTE: &str = "redis_none";
 
@@ -52,16 +53,16 @@ impl From<Problem> for End {
 /// Commands that wait to run together.
 #[derive(Default)]
 struct Queue {
-    commands: Vec<Command>,
+    commands: Vec<Statement>,
     routes: Vec<&'static str>,
     size: usize,
 }
 
 impl Queue {
-    fn push(&mut self, spec: &Spec, command: Command, size: usize) {
+    fn push(&mut self, spec: &Spec, command: Statement) {
+        self.size += request::size(&command.words);
         self.commands.push(command);
         self.routes.push(spec.route);
-        self.size += size;
     }
 }
 
@@ -75,15 +76,20 @@ pub(super) struct Session {
     pub(super) client: Client,
     pub(super) wire: Wire,
     pub(super) subscriptions: Subscriptions,
-    selected: usize,
+    /// `None` after a failed `SELECT`, which a client may have ignored.
+    selected: Option<usize>,
+    watches: Watches,
     transaction: Option<Transaction>,
     /// Either writes, or reads of one key each.
     run: Queue,
 }
 
-fn keyspace(client: &Client, selected: usize) -> Result<Keyspace<'_>, Error> {
-    let database = client.shared.config.databases.get(selected);
-    let database = database.ok_or_else(|| Error::new("ERR DB index is out of range"))?;
+fn keyspace(client: &Client, selected: Option<usize>) -> Result<Keyspace<'_>, Error> {
+    let number = selected
+        .ok_or_else(|| refused("the last SELECT failed; select a database from redis.databases"))?;
+    let database = client.shared.config.databases.get(number);
+    let database = database
+        .ok_or_else(|| refused("DB index is out of range; add a database to redis.databases"))?;
     Ok(Keyspace {
         caller: client.caller()?,
         database,
@@ -96,7 +102,8 @@ impl Session {
             client,
             wire,
             subscriptions: Subscriptions::default(),
-            selected: 0,
+            selected: Some(0),
+            watches: Watches::None,
             transaction: None,
             run: Queue::default(),
         }
@@ -125,41 +132,54 @@ impl Session {
         };
         let bytes = COMMAND_COPIES * (size + queued + self.run.size)
             + self.wire.input.len()
-            + self.subscriptions.size();
+            + self.subscriptions.size()
+            + self.watches.size();
         if let Some(login) = &mut self.client.login {
             login.memory.set(bytes).await?;
         }
         Ok(())
     }
 
-    pub(super) async fn handle(&mut self, request: &[Bytes]) -> Result<(), End> {
-        let (began, size) = (Instant::now(), request::size(request));
-        self.reserve(size).await?;
-        let arguments = request.get(1..).unwrap_or_default();
-        let spec = table::look_up(request);
+    pub(super) fn has_pending_writes(&self) -> bool {
+        self.run
+            .commands
+            .first()
+            .is_some_and(|it| it.command.writes())
+    }
+
+    pub(super) async fn handle(&mut self, request: Request) -> Result<(), End> {
+        use Control::{Discard, Exec, Multi, Quit, Reset, Select, Watch};
+        let began = Instant::now();
+        self.reserve(request::size(&request)).await?;
+        let spec = table::look_up(&request);
         let route = spec.as_ref().map_or(NO_ROUTE, |spec| spec.route);
+        let kind = spec.as_ref().ok().map(|spec| spec.kind);
         let outcome = match spec.and_then(|spec| self.permit(spec)) {
             Err(error) => Err(error),
             Ok(spec) => match (spec.kind, self.transaction.is_some()) {
-                (Kind::Control(Control::Quit), _) => return Err(End::With(Reply::OK)),
-                (
-                    Kind::Control(control @ (Control::Multi | Control::Exec | Control::Discard)),
-                    _,
-                )
+                (Kind::Control(Quit), _) => return Err(End::With(Reply::OK)),
+                (Kind::Control(control @ (Multi | Exec | Discard | Watch | Reset)), _)
                 | (Kind::Control(control), false) => {
                     self.finish_run().await?;
+                    let arguments = request.get(1..).unwrap_or_default();
                     return Box::pin(self.control(spec, control, arguments)).await;
                 }
-                (_, true) => self.enqueue(spec, arguments, size),
+                (_, true) => self.enqueue(spec, request),
                 (Kind::Read(data) | Kind::Write(data), false) => {
-                    match self.prepare(spec, data, arguments) {
-                        Ok(Command::Constant(reply)) => Ok(reply),
-                        Ok(command) => return self.join_run(spec, command, size).await,
+                    match self.prepare(spec, data, request) {
+                        Ok(Statement {
+                            command: Command::Constant(reply),
+                            ..
+                        }) => Ok(reply),
+                        Ok(statement) => return self.join_run(spec, statement).await,
                         Err(error) => Err(error),
                     }
                 }
             },
         };
+        if kind == Some(Kind::Control(Select)) && self.transaction.is_some() {
+            self.selected = None;
+        }
         if let Some(transaction) = self.transaction.as_mut().filter(|_| outcome.is_err()) {
             *transaction = Transaction::Failed;
         }
@@ -193,14 +213,24 @@ impl Session {
 
     /// Checks that the connection's state allows a command.
     fn permit(&self, spec: &'static Spec) -> Result<&'static Spec, Error> {
-        use Control::{Auth, Hello, PSubscribe, PUnsubscribe, Ping, Quit, Subscribe, Unsubscribe};
+        use Control::{
+            Auth, Hello, PSubscribe, PUnsubscribe, Ping, Quit, Reset, Subscribe, Unsubscribe,
+        };
         let is_any_of =
             |all: &[Control]| matches!(spec.kind, Kind::Control(one) if all.contains(&one));
-        if !is_any_of(&[Auth, Hello, Quit]) {
+        if !is_any_of(&[Auth, Hello, Quit, Reset]) {
             self.client.caller()?;
         }
         if self.is_only_subscriber()
-            && !is_any_of(&[Subscribe, PSubscribe, Unsubscribe, PUnsubscribe, Ping, Quit])
+            && !is_any_of(&[
+                Subscribe,
+                PSubscribe,
+                Unsubscribe,
+                PUnsubscribe,
+                Ping,
+                Quit,
+                Reset,
+            ])
         {
             return Err(Error::new(format!(
                 "ERR Can't execute '{}': only (P)SUBSCRIBE / (P)UNSUBSCRIBE / PING / QUIT are allowed in this context",
@@ -210,7 +240,7 @@ impl Session {
         // The watches would outlive the token that opened them.
         if self.subscriptions.count() > 0 && is_any_of(&[Auth, Hello]) {
             return Err(Error::new(format!(
-                "ERR unsubscribe before '{}'",
+                "REFUSED unsubscribe before '{}'",
                 spec.name
             )));
         }
@@ -218,66 +248,88 @@ impl Session {
     }
 
     /// Parses and authorizes a command. As in Redis, invalid arguments do not abort a transaction.
-    fn prepare(&self, spec: &Spec, data: Data, arguments: &[Bytes]) -> Result<Command, Error> {
-        let command = match parse(spec.name, data, arguments) {
-            Ok(command) => command,
-            // Redis has no such limits, so clients expect all of the transaction to run.
-            Err(error) if error.status == Code::ValueTooLong.status().0 => return Err(error),
-            Err(error) => Command::Constant(Reply::Error(error)),
-        };
-        keyspace(&self.client, self.selected)?.authorize(&command)?;
-        let shared = &self.client.shared;
-        if command.is_conditional()
-            && !shared.config.local_conditions
-            && !shared.service.has_exact_conditions()
-        {
-            return Err(Error::new(format!(
-                "ERR this '{}' would see only this node's copy; use a member of a fleet, or set redis.local_conditions",
-                spec.name
-            )));
+    fn prepare(&self, spec: &Spec, data: Data, mut words: Request) -> Result<Statement, Error> {
+        let scripts = &self.client.shared.scripts;
+        if let (Data::EvalSha, Some(word)) = (data, words.get_mut(1)) {
+            *word = scripts
+                .get(word)
+                .ok_or_else(|| Error::new("NOSCRIPT No matching script. Please use EVAL."))?;
         }
-        Ok(command)
+        let command = match parse(spec.name, data, words.get(1..).unwrap_or_default()) {
+            Err(error) if error.is_native() => Command::Constant(Reply::Error(error)),
+            // Redis has no such limits, so clients expect all of the transaction to run.
+            parsed => parsed?,
+        };
+        let space = keyspace(&self.client, self.selected)?;
+        space.authorize(&command)?;
+        match &command {
+            Command::Inspect(key, _) => self.client.shared.doubts.check(space.database, key)?,
+            Command::Script(_) if command.is_conditional() => self
+                .allow_conditions(spec.name)
+                .map_err(script_unavailable)?,
+            _ if command.is_conditional() => self.allow_conditions(spec.name).map_err(refused)?,
+            _ => {}
+        }
+        if let (Data::Eval, Command::Script(script)) = (data, &command) {
+            scripts.add(&script.source);
+        }
+        Ok(Statement { command, words })
     }
 
-    fn enqueue(&mut self, spec: &Spec, arguments: &[Bytes], size: usize) -> Result<Reply, Error> {
-        let command = match spec.kind {
-            Kind::Read(data) | Kind::Write(data) => self.prepare(spec, data, arguments)?,
+    fn allow_conditions(&self, name: &str) -> Result<(), String> {
+        let shared = &self.client.shared;
+        if shared.config.local_conditions || shared.service.has_exact_conditions() {
+            return Ok(());
+        }
+        Err(format!(
+            "this '{name}' would see only this node's copy; use a member of a fleet, or set redis.local_conditions"
+        ))
+    }
+
+    fn enqueue(&mut self, spec: &Spec, words: Request) -> Result<Reply, Error> {
+        let constant = |reply, words| Statement {
+            command: Command::Constant(reply),
+            words,
+        };
+        let statement = match spec.kind {
+            Kind::Read(data) | Kind::Write(data) => self.prepare(spec, data, words)?,
             Kind::Control(Control::Ping | Control::Echo) => {
-                Command::Constant(echo(arguments).into())
+                constant(echo(words.get(1..).unwrap_or_default()).into(), words)
             }
+            Kind::Control(Control::Unwatch) => constant(Reply::OK, words),
             Kind::Control(_) => {
-                return Err(Error::new(format!(
-                    "ERR '{}' is unsupported inside MULTI",
+                return Err(refused(format!(
+                    "'{}' is unsupported inside MULTI",
                     spec.name
                 )));
             }
         };
         if let Some(Transaction::Open(queue)) = &mut self.transaction {
-            if queue.size + size > MAX_COMMAND_BYTES {
-                return Err(Error::new(format!(
-                    "ERR the transaction exceeds the limit of {MAX_COMMAND_BYTES} bytes"
+            queue.push(spec, statement);
+            if queue.size > MAX_COMMAND_BYTES {
+                return Err(refused(format!(
+                    "the transaction exceeds the limit of {MAX_COMMAND_BYTES} bytes"
                 )));
             }
-            queue.push(spec, command, size);
         }
-        Ok(Reply::Status("QUEUED"))
+        Ok(Reply::simple("QUEUED"))
     }
 
-    async fn join_run(&mut self, spec: &Spec, command: Command, size: usize) -> Result<(), End> {
-        let fits =
-            self.run.commands.len() < MAX_RUN_COMMANDS && self.run.size + size <= MAX_RUN_BYTES;
-        let joins = self
-            .run
-            .commands
-            .first()
-            .is_some_and(|first| match (first, &command) {
-                (Command::Inspect(..), Command::Inspect(..)) => true,
-                _ => first.writes() && command.writes(),
-            });
+    async fn join_run(&mut self, spec: &Spec, next: Statement) -> Result<(), End> {
+        let fits = self.run.commands.len() < MAX_RUN_COMMANDS
+            && self.run.size + request::size(&next.words) <= MAX_RUN_BYTES;
+        let joins =
+            self.run
+                .commands
+                .first()
+                .is_some_and(|first| match (&first.command, &next.command) {
+                    (Command::Inspect(..), Command::Inspect(..)) => true,
+                    (first, next) => first.writes() && next.writes(),
+                });
         if !(fits && joins) {
             self.finish_run().await?;
         }
-        self.run.push(spec, command, size);
+        self.run.push(spec, next);
         Ok(())
     }
 
@@ -294,42 +346,50 @@ impl Session {
         let mut whole = Some(self.execute(&commands).await);
         // One command may be the cause, as with a put to a full database.
         whole.take_if(|whole| {
-            commands.len() > 1
-                && matches!(
-                    whole,
-                    Err(Failure {
-                        is_specific: true,
-                        ..
-                    })
-                )
+            commands.len() > 1 && matches!(whole, Err(Failure::Job(it)) if is_specific(it))
         });
-        for (at, route) in routes.into_iter().enumerate() {
+        for (at, (route, statement)) in routes.into_iter().zip(&commands).enumerate() {
             let alone;
             let (result, at) = match &whole {
                 Some(whole) => (whole, at),
                 None => {
-                    alone = Box::pin(self.execute(commands.get(at..=at).unwrap_or_default())).await;
+                    alone = Box::pin(self.execute(std::slice::from_ref(statement))).await;
                     (&alone, 0)
                 }
             };
-            let replies = match result {
-                Ok(done) => done.replies.get(at..=at).unwrap_or_default(),
-                Err(failure) => std::slice::from_ref(&failure.reply),
+            let replies = match result.as_ref().map_err(|it| it.reply(&statement.command)) {
+                Ok((output, _)) => output.replies.get(at..=at).unwrap_or_default(),
+                Err(error) => &[Reply::Error(error)],
             };
             self.reply(route, began, replies).await?;
         }
         Ok(())
     }
 
-    async fn execute(&mut self, commands: &[Command]) -> Result<Replies, Failure> {
-        let space = keyspace(&self.client, self.selected)?;
-        let timeout = (commands.len() > 1).then_some(RUN_CONFLICT_TIMEOUT);
-        Ok(match commands.first() {
-            Some(Command::Inspect(..)) => space.inspect(commands).await?,
-            _ => {
-                Box::pin(space.atomically(commands, &self.client.shared.hot_keys, timeout)).await?
-            }
-        })
+    async fn execute(&mut self, statements: &[Statement]) -> Result<Replies, Failure> {
+        let space = keyspace(&self.client, self.selected).map_err(Failure::Connection)?;
+        let watched = self.watches.among(space.database, statements);
+        if watched.is_empty()
+            && matches!(
+                statements.first().map(|it| &it.command),
+                Some(Command::Inspect(..))
+            )
+        {
+            return space.inspect(statements).await.map_err(Failure::Job);
+        }
+        let job = Job {
+            statements: statements.to_vec(),
+            watched,
+            is_guarded: false,
+            protocol: self.wire.protocol,
+        };
+        let replies = Box::pin(space.atomically(&self.client, job))
+            .await
+            .map_err(Failure::Job)?;
+        if replies.0.is_stale {
+            self.watches = Watches::Stale;
+        }
+        Ok(replies)
     }
 
     async fn control(
@@ -339,8 +399,8 @@ impl Session {
         arguments: &[Bytes],
     ) -> Result<(), End> {
         let began = Instant::now();
-        // These hold the budget for a reply until it is sent.
-        let (mut values, mut memory) = (None, None);
+        // Holds the budget for a reply until it is sent.
+        let mut memory = None;
         let kind = match control {
             Control::PSubscribe | Control::PUnsubscribe => notify::Kind::Pattern,
             _ => notify::Kind::Channel,
@@ -370,7 +430,26 @@ impl Session {
                 }
                 Control::Ping | Control::Echo => echo(arguments)?,
                 Control::Quit => Reply::OK,
-                Control::Info => info::info(arguments),
+                Control::Info => {
+                    info::info(self.client.caller()?, &self.client.shared.config, arguments).await?
+                }
+                Control::Config => info::config(&self.client.shared.config, arguments)?,
+                Control::Script => {
+                    self.client
+                        .shared
+                        .scripts
+                        .subcommand(self.client.caller()?, arguments)
+                        .await?
+                }
+                Control::Watch if self.transaction.is_some() => {
+                    return Err(Error::new("ERR WATCH inside MULTI is not allowed"));
+                }
+                Control::Watch => self.watch(arguments).await?,
+                Control::Unwatch => {
+                    self.watches = Watches::None;
+                    Reply::OK
+                }
+                Control::Reset => self.reset(),
                 Control::Command => info::command(arguments)?,
                 Control::Select => self.select(arguments)?,
                 Control::Multi if self.transaction.is_some() => {
@@ -380,26 +459,11 @@ impl Session {
                     self.transaction = Some(Transaction::Open(Queue::default()));
                     Reply::OK
                 }
-                Control::Discard => self
-                    .transaction
-                    .take()
-                    .map(|_| Reply::OK)
-                    .ok_or_else(|| Error::new("ERR DISCARD without MULTI"))?,
-                Control::Exec => Reply::Array(std::mem::take(
-                    &mut values.insert(self.exec().await?).replies,
-                )),
+                Control::Discard => self.end_transaction("DISCARD").map(|_| Reply::OK)?,
+                Control::Exec => self.exec(&mut memory).await?,
                 Control::FlushDb => flush(&self.client, self.selected, arguments).await?,
                 Control::Scan | Control::Keys | Control::DbSize => {
-                    let space = keyspace(&self.client, self.selected)?;
-                    let memory = memory.insert(space.caller.charge(Resource::Bytes));
-                    match (control, arguments) {
-                        (Control::Keys, [pattern]) => scan::keys(space, pattern, memory).await?,
-                        (Control::DbSize, _) => scan::count(space).await?,
-                        _ => {
-                            scan::scan(space, &self.client.shared.cursors, arguments, memory)
-                                .await?
-                        }
-                    }
+                    self.list(control, arguments, &mut memory).await?
                 }
             };
             Ok(vec![reply])
@@ -413,59 +477,121 @@ impl Session {
         self.reply(spec.route, began, &replies).await
     }
 
+    async fn list(
+        &mut self,
+        control: Control,
+        arguments: &[Bytes],
+        memory: &mut Option<Charge>,
+    ) -> Result<Reply, Error> {
+        let space = keyspace(&self.client, self.selected)?;
+        let memory = memory.insert(space.caller.charge(Resource::Bytes));
+        let reply = match (control, arguments) {
+            (Control::Keys, [pattern]) => scan::keys(space, pattern, memory).await?,
+            (Control::DbSize, _) => Reply::number(scan::count(space).await?),
+            _ => scan::scan(space, &self.client.shared.cursors, arguments, memory).await?,
+        };
+        self.watches.note_listing(space.database, &reply);
+        Ok(reply)
+    }
+
     fn select(&mut self, arguments: &[Bytes]) -> Result<Reply, Error> {
+        self.selected = None;
         let number = arguments
             .first()
             .and_then(|text| request::integer(text))
             .ok_or_else(not_an_integer)?;
-        let number = number.try_into().unwrap_or(usize::MAX);
+        let number = Some(number.try_into().unwrap_or(usize::MAX));
         keyspace(&self.client, number)?;
         self.selected = number;
         Ok(Reply::OK)
     }
 
-    async fn exec(&mut self) -> Result<Replies, Error> {
-        match self.transaction.take() {
-            None => Err(Error::new("ERR EXEC without MULTI")),
-            Some(Transaction::Failed) => Err(Error::new(
+    fn reset(&mut self) -> Reply {
+        (self.selected, self.transaction, self.watches) = (Some(0), None, Watches::None);
+        (self.subscriptions, self.wire.protocol) = (Subscriptions::default(), Protocol::Resp2);
+        self.client.reset();
+        Reply::simple("RESET")
+    }
+
+    async fn watch(&mut self, names: &[Bytes]) -> Result<Reply, Error> {
+        let mut watches = std::mem::replace(&mut self.watches, Watches::Refused);
+        self.allow_conditions("watch").map_err(refused)?;
+        // A key that is too long can never change.
+        let keys = names.iter().filter_map(|it| key::encode(it).ok()).collect();
+        watches
+            .add(keyspace(&self.client, self.selected)?, keys)
+            .await?;
+        self.watches = watches;
+        Ok(Reply::OK)
+    }
+
+    fn end_transaction(&mut self, name: &str) -> Result<(Transaction, Watches), Error> {
+        let transaction = self
+            .transaction
+            .take()
+            .ok_or_else(|| Error::new(format!("ERR {name} without MULTI")))?;
+        Ok((transaction, std::mem::take(&mut self.watches)))
+    }
+
+    async fn exec(&mut self, memory: &mut Option<Charge>) -> Result<Reply, Error> {
+        let (Transaction::Open(queue), watches) = self.end_transaction("EXEC")? else {
+            return Err(Error::new(
                 "EXECABORT Transaction discarded because of previous errors.",
-            )),
-            Some(Transaction::Open(queue)) => {
-                let space = keyspace(&self.client, self.selected)?;
-                Ok(space
-                    .atomically(&queue.commands, &self.client.shared.hot_keys, None)
-                    .await?)
+            ));
+        };
+        let space = keyspace(&self.client, self.selected)?;
+        let Some(watched) = watches.into_conditions(space.database)? else {
+            return Ok(Reply::NilArray);
+        };
+        // Another member could not parse the commands whose replies are constant.
+        let (mut statements, mut constants) = (Vec::new(), Vec::new());
+        for statement in queue.commands {
+            if let Command::Constant(reply) = statement.command {
+                constants.push(Some(reply));
+            } else {
+                constants.push(None);
+                statements.push(statement);
             }
         }
-    }
-}
-
-/// The reply to every command of a run that failed.
-struct Failure {
-    reply: Reply,
-    /// Nothing was written, and the commands may succeed one by one.
-    is_specific: bool,
-}
-
-impl From<Error> for Failure {
-    fn from(error: Error) -> Self {
-        Self {
-            reply: Reply::Error(error),
-            is_specific: false,
+        let job = Job {
+            statements,
+            watched,
+            is_guarded: true,
+            protocol: self.wire.protocol,
+        };
+        let (output, charge) = space.atomically(&self.client, job).await?;
+        *memory = Some(charge);
+        if output.is_stale {
+            return Ok(Reply::NilArray);
         }
+        let mut replies = output.replies.into_iter();
+        Ok(Reply::Array(
+            constants
+                .into_iter()
+                .filter_map(|it| it.or_else(|| replies.next()))
+                .collect(),
+        ))
     }
 }
 
-impl From<Problem> for Failure {
-    fn from(problem: Problem) -> Self {
-        let is_specific = problem.outcome == Outcome::NotWritten
-            && matches!(
-                problem.code,
-                Code::ConditionFailed | Code::BatchTooLarge | Code::DiskFull | Code::HistoryFull
-            );
-        Self {
-            reply: Reply::Error(problem.into()),
-            is_specific,
+/// Why every command of a run failed.
+enum Failure {
+    Connection(Error),
+    Job(Problem),
+}
+
+impl Failure {
+    fn reply(&self, command: &Command) -> Error {
+        match (self, command) {
+            (Self::Connection(error), _) => error.clone(),
+            (Self::Job(it), Command::Script(_))
+                if it.outcome == Outcome::NotWritten
+                    && it.retry
+                    && !matches!(it.code, Code::DiskFull | Code::HistoryFull) =>
+            {
+                script_unavailable(&it.detail)
+            }
+            (Self::Job(it), _) => it.clone().into(),
         }
     }
 }
@@ -473,14 +599,18 @@ impl From<Problem> for Failure {
 /// `PING` and `ECHO`
 fn echo(arguments: &[Bytes]) -> Result<Reply, Error> {
     match arguments {
-        [] => Ok(Reply::Status("PONG")),
+        [] => Ok(Reply::simple("PONG")),
         [text] => Ok(Reply::Bulk(text.clone())),
         _ => Err(errors::arity("ping")),
     }
 }
 
 /// `FLUSHDB`
-async fn flush(client: &Client, selected: usize, arguments: &[Bytes]) -> Result<Reply, Error> {
+async fn flush(
+    client: &Client,
+    selected: Option<usize>,
+    arguments: &[Bytes],
+) -> Result<Reply, Error> {
     let is_mode =
         |word: &Bytes| word.eq_ignore_ascii_case(b"sync") || word.eq_ignore_ascii_case(b"async");
     if arguments.len() > 1 || !arguments.iter().all(is_mode) {

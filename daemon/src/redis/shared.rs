@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use super::data::HotKeys;
+use super::order::Router;
 use super::scan::Cursors;
+use super::script::{cache::Scripts, doubts::Doubts};
 use crate::config::RedisConfig;
 use crate::service::Service;
 
@@ -11,5 +12,7 @@ pub(super) struct Shared {
     pub(super) service: Arc<Service>,
     pub(super) config: RedisConfig,
     pub(super) cursors: Cursors,
-    pub(super) hot_keys: HotKeys,
+    pub(super) scripts: Scripts,
+    pub(super) doubts: Doubts,
+    pub(super) router: Arc<Router>,
 }

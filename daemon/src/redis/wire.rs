@@ -3,6 +3,7 @@
 use std::io;
 
 use bytes::BytesMut;
+use futures::FutureExt as _;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -66,6 +67,13 @@ impl Wire {
         Ok(self.reader.read_buf(&mut self.input).await? > 0)
     }
 
+    /// Reads input that has already arrived, and returns whether there was any.
+    pub(super) fn receive_ready(&mut self) -> io::Result<bool> {
+        tokio::task::unconstrained(self.receive())
+            .now_or_never()
+            .unwrap_or(Ok(false))
+    }
+
     /// Encodes a reply piece by piece, so that a large one is not copied.
     pub(super) async fn send(&mut self, reply: &Reply) -> io::Result<()> {
         let (mut items, mut parents) = (std::slice::from_ref(reply).iter(), Vec::new());
@@ -79,13 +87,15 @@ impl Wire {
             };
             item.write_header(self.protocol, &mut self.output);
             match item {
-                Reply::Bulk(bytes) => {
+                Reply::Bulk(bytes) | Reply::Encoded(bytes, _) => {
                     if bytes.len() > BUFFER_BYTES {
                         self.write(bytes).await?;
                     } else {
                         self.output.extend_from_slice(bytes);
                     }
-                    self.output.extend_from_slice(b"\r\n");
+                    if matches!(item, Reply::Bulk(_)) {
+                        self.output.extend_from_slice(b"\r\n");
+                    }
                 }
                 Reply::Array(inner) | Reply::Map(inner) | Reply::Push(inner) => {
                     parents.push(std::mem::replace(&mut items, inner.iter()));

@@ -1,5 +1,7 @@
 //! Authentication and authorization.
 
+pub(super) mod agent;
+
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -39,6 +41,8 @@ enum Identity {
     Client(Arc<Credential>),
     MissingToken,
     UnknownToken,
+    /// This node, on behalf of clients with these tokens.
+    Agent(Arc<[Arc<Credential>]>),
 }
 
 /// Whether a secret has the form of a stored token's.
@@ -259,6 +263,10 @@ impl Caller {
                     .map(|()| &**token)
                     .map_err(|it| self.refusal(it));
             }
+            Identity::Agent(tokens) => {
+                tokens.iter().try_for_each(|it| it.check_valid())?;
+                return Ok(&agent::AGENT);
+            }
             Identity::MissingToken => (
                 Code::Unauthorized,
                 "missing token; send an Authorization: Bearer header, or set KVDB_TOKEN for the CLI",
@@ -287,7 +295,7 @@ impl Caller {
     pub(crate) fn name(&self) -> Option<&str> {
         match &self.identity {
             Identity::Client(token) => Some(&token.name),
-            Identity::MissingToken | Identity::UnknownToken => None,
+            Identity::MissingToken | Identity::UnknownToken | Identity::Agent(_) => None,
         }
     }
 

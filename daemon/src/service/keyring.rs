@@ -78,11 +78,20 @@ impl Keyring {
     }
 
     pub(super) fn find(&self, secret: &str) -> Option<Arc<Credential>> {
-        let digest = digest(secret);
+        self.get(&digest(secret))
+    }
+
+    pub(super) fn digest_of(&self, token: &Credential) -> Option<Digest> {
+        let tokens = self.tokens.read();
+        let mut table = tokens.get(&token.source)?.iter();
+        table.find_map(|(digest, it)| Arc::ptr_eq(&it.revoked, &token.revoked).then_some(*digest))
+    }
+
+    pub(super) fn get(&self, digest: &Digest) -> Option<Arc<Credential>> {
         self.tokens
             .read()
             .values()
-            .find_map(|table| table.get(&digest).cloned())
+            .find_map(|table| table.get(digest).cloned())
     }
 
     pub(super) fn all(&self) -> Vec<(Digest, Arc<Credential>)> {

@@ -24,7 +24,7 @@ pub(crate) struct Found {
     pub(crate) entries: Vec<Option<Entry>>,
     values: Values,
     bytes: usize,
-    memory: Charge,
+    pub(crate) memory: Charge,
 }
 
 impl Found {
@@ -104,11 +104,7 @@ impl Read<'_> {
 
     /// Reads ascending keys from one snapshot at a holder. `None` if the read must be forwarded, and either all holders run
     /// 0.3.0 or older or the keys exceed the size of a request.
-    pub(super) async fn try_snapshot(
-        &self,
-        sorted: &[Key],
-        values: Values,
-    ) -> Result<Option<Found>, Problem> {
+    async fn try_snapshot(&self, sorted: &[Key], values: Values) -> Result<Option<Found>, Problem> {
         if sorted.len() <= 1 {
             return self.each(sorted, values).await.map(Some);
         }

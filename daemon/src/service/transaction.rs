@@ -1,83 +1,175 @@
-//! Optimistic transactions: read, compute, commit if nothing has changed, and otherwise start again.
+//! The steps of a transaction: read into a workspace, commit it if nothing has changed, and settle a commit whose result was lost.
 
 use std::time::{Duration, Instant};
 
-use hoarder::internal::has_expiry_level;
-use hoarder::limits::DEFAULT_DEADLINE;
-use kvdb::internal::clock_of;
-use kvdb::{Key, WriteError};
+use crdt::WallTime;
+use hoarder::internal::{has_expiry_level, write_time};
+use kvdb::internal::{clock_of, write_of};
+use kvdb::{Batch, DatabaseName, Key, RequestId};
 use kvdb_client::ReadOptions;
 
+use super::Caller;
 use super::read::{Read, Values};
 use super::snapshot::Found;
 use super::workspace::Workspace;
 use super::write::Write;
 use crate::problem::{Code, Problem};
 
-/// Upper bound of the random delay after a conflict.
-const MAX_BACKOFF: Duration = Duration::from_millis(20);
+#[derive(Clone, Copy)]
+pub(crate) struct Transaction<'a> {
+    pub(crate) caller: &'a Caller,
+    pub(crate) database: &'a DatabaseName,
+}
 
-impl Write<'_> {
-    /// Runs `body` on the current values of `reads`, which ascend, and commits its changes atomically. A result without changes is
-    /// validated in the same way, so every result is linearizable in a fleet. Also returns the values, which hold their memory budget.
-    ///
-    /// Conflicts are retried for `timeout`, by default the node's deadline, and then reported as [`Code::ConditionFailed`].
-    pub(crate) async fn transact<T>(
-        &self,
-        (reads, values): (&[Key], Values),
-        timeout: Option<Duration>,
-        body: impl Fn(&mut Workspace) -> T,
-    ) -> Result<(T, Found), Problem> {
-        let member = self.caller.unauthenticated().member();
-        let timeout = timeout.unwrap_or(member.map_or(DEFAULT_DEADLINE, |member| member.deadline));
+impl<'a> Transaction<'a> {
+    pub(crate) fn write(self, request: Option<RequestId>) -> Write<'a> {
+        Write {
+            caller: self.caller,
+            database: self.database.clone(),
+            durability: None,
+            request,
+            deadline: None,
+            attempt: false,
+        }
+    }
+
+    /// Precedes a write that an agent makes for the caller.
+    pub(crate) async fn check_token(self) -> Result<(), Problem> {
+        self.caller.after_first_sync(None).await?.check_valid()
+    }
+
+    /// The time from which a lifetime may count, unless it stays unknown for `wait`.
+    pub(crate) async fn time(self, wait: Duration) -> Option<WallTime> {
+        let service = self.caller.unauthenticated();
+        let clock = clock_of(&service.node);
+        match (clock.trusted(), service.member()) {
+            (Some(time), _) => Some(time),
+            (None, Some(member)) => {
+                Box::pin(write_time(&member.fleet, self.database, 2 * wait)).await
+            }
+            (None, None) => clock.wait(wait).await,
+        }
+    }
+
+    /// Reads ascending keys.
+    pub(crate) async fn read(self, keys: &[Key], values: Values) -> Result<Found, Problem> {
         let read = Read {
             caller: self.caller,
             database: self.database.clone(),
             options: ReadOptions::default(),
         };
-        let (end, clock) = (
-            Instant::now() + timeout,
-            clock_of(&self.caller.unauthenticated().node),
-        );
-        loop {
-            let attempt = Instant::now();
-            let found = match read.try_snapshot(reads, values).await? {
-                Some(found) => found,
-                // The commit's conditions reject values that did not exist together.
-                None => read.each(reads, values).await?,
-            };
-            let trusted = clock.trusted();
-            let now = trusted.unwrap_or_else(|| clock.now());
-            let mut workspace = Workspace::new(reads.iter().zip(&found.entries), now);
-            let result = body(&mut workspace);
-            if workspace.time_used && trusted.is_none() {
-                let wait = end.saturating_duration_since(attempt) / 4;
-                clock.wait(wait).await.ok_or(WriteError::TimeUnknown)?;
-                continue;
-            }
-            let check_expiry = match member.filter(|_| workspace.is_expiry_used()) {
-                Some(member) => member.fleet.look(|it, _| has_expiry_level(it)).await?,
-                None => true,
-            };
-            match self.ordered(workspace.into_batch(check_expiry)).await {
-                Err(problem) if problem.code == Code::ConditionFailed => {}
-                outcome => return outcome.map(|_| (result, found)),
-            }
-            if Instant::now() >= end {
-                break;
-            }
-            back_off(attempt).await;
+        // The commit's conditions reject values that did not exist together.
+        read.each(keys, values).await
+    }
+
+    /// Commits atomically, or fails with [`Code::ConditionFailed`]. A workspace without changes is validated in the same way, so
+    /// every result is linearizable in a fleet.
+    pub(crate) async fn commit(self, space: Workspace, request: RequestId) -> Result<(), Problem> {
+        let member = self.caller.unauthenticated().member();
+        let check_expiry = match member.filter(|_| space.is_expiry_used()) {
+            Some(member) => member.fleet.look(|it, _| has_expiry_level(it)).await?,
+            None => true,
+        };
+        let (has_effect, batch) = (space.has_effect(), space.into_batch(check_expiry));
+        if write_of(&batch).ops.is_empty() {
+            return Ok(());
         }
-        let detail = format!(
-            "other writes kept changing the keys for {} ms",
-            timeout.as_millis()
-        );
-        let mut problem = Problem::new(Code::ConditionFailed, detail);
-        problem.retry = true;
-        Err(problem)
+        let written = self.write(member.map(|_| request)).ordered(batch).await?;
+        if has_effect && written.dot.is_none() {
+            return Err(Problem::new(
+                Code::ConditionFailed,
+                "another member has cancelled the write",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Whether another member's commit, which [has an effect](Workspace::has_effect), took place. If not, it never will.
+    ///
+    /// The holders agree on one write for each request id. An empty one therefore gets the commit's dot, or takes its place.
+    pub(crate) async fn settle(self, request: RequestId, end: Instant) -> Result<bool, Problem> {
+        let settled = async {
+            let mut write = self.write(Some(request));
+            let written = loop {
+                write.deadline = Some(end.saturating_duration_since(Instant::now()));
+                match write.ordered(Batch::new()).await {
+                    // The call has joined that of the commit.
+                    Err(problem) if problem.code == Code::ConditionFailed => {}
+                    written => break written?,
+                }
+            };
+            let fleet = self.caller.unauthenticated().fleet()?;
+            if written.dot.is_some()
+                || matches!(
+                    fleet.durability(self.database).await?,
+                    hoarder::Durability::Require(_)
+                )
+            {
+                return Ok(written.dot.is_some());
+            }
+            Err(Problem::new(
+                Code::NoAnswer,
+                "the holder did not respond, and this database's durability lets it write alone",
+            ))
+        };
+        settled.await.map_err(Problem::maybe_written)
     }
 }
 
-async fn back_off(attempt: Instant) {
-    tokio::time::sleep(attempt.elapsed().min(MAX_BACKOFF).mul_f64(rand::random())).await;
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::config::{DatabaseDefaults, FleetConfig};
+    use crate::service::Service;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn commit_and_settlements_agree_in_every_order() {
+        let directory = tempfile::tempdir().unwrap();
+        let builder = hoarder::Kvdb::builder(directory.path()).listen(([127, 0, 0, 1], 0).into());
+        let kvdb = builder.found().open().await.unwrap();
+        kvdb.database("a").await.unwrap();
+        let deadline = Duration::from_secs(60);
+        let config = FleetConfig {
+            options: hoarder::Options::default(),
+            holders: 1,
+            deadline,
+        };
+        let fleet = kvdb.fleet().cloned().zip(Some(&config));
+        let service = Arc::new(Service::new(
+            kvdb.node().clone(),
+            &[],
+            fleet,
+            DatabaseDefaults::Configured,
+        ));
+        let it = Transaction {
+            caller: &Caller::agent(&service, []),
+            database: &"a".parse().unwrap(),
+        };
+        for order in 0..4 {
+            let (key, request) = (
+                Key::parse(&format!("/{order}")).unwrap(),
+                hoarder::new_request(),
+            );
+            let mut space = Workspace::new([(&key, &None)], WallTime(0));
+            space.put(&key, "1".into());
+            let commit = async { it.commit(space, request).await.is_ok() };
+            let settle = async || it.settle(request, Instant::now() + deadline).await.unwrap();
+            let (first, second) = match order {
+                0 => (commit.await, settle().await),
+                1 => (settle().await, commit.await),
+                2 => tokio::join!(commit, settle()),
+                _ => tokio::join!(settle(), commit),
+            };
+            let exists = it.read(&[key], Values::Auto).await.unwrap().entries[0].is_some();
+            assert_eq!(
+                [first, second, settle().await],
+                [exists; 3],
+                "order {order}"
+            );
+            assert!(order > 1 || exists == (order == 0));
+        }
+        kvdb.close().await.unwrap();
+    }
 }

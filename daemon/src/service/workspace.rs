@@ -9,13 +9,21 @@ use kvdb::{Batch, Dot, Entry, Expiry, Key, Op};
 pub(crate) struct Workspace {
     now: WallTime,
     /// A result depends on the time.
-    pub(super) time_used: bool,
+    pub(crate) time_used: bool,
+    /// The size of all values that were put.
+    pub(crate) bytes_put: usize,
     slots: BTreeMap<Key, Slot>,
 }
 
-#[derive(Default)]
+/// The state of some keys.
+pub(crate) struct Savepoint(Vec<(Key, Option<Slot>)>);
+
+#[derive(Default, Clone)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 struct Slot {
-    read: Version,
+    read: Option<Version>,
+    /// It has had a value.
+    existed: bool,
     value: Option<Bytes>,
     expiry: Option<Expiry>,
     /// The value was put or deleted.
@@ -26,24 +34,27 @@ struct Slot {
     expiry_used: bool,
 }
 
-#[derive(Default, Clone, Copy)]
-enum Version {
-    #[default]
-    Unread,
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Version {
     Absent,
     Present(Dot, Option<Expiry>),
 }
 
+impl Version {
+    pub(crate) fn of(entry: Option<&Entry>) -> Self {
+        entry.map_or(Self::Absent, |it| Self::Present(it.dot, it.expiry))
+    }
+}
+
 impl Workspace {
-    /// Keys other than these may be read only after they were written.
+    /// Keys other than these may only be put.
     pub(crate) fn new<'a>(
         read: impl IntoIterator<Item = (&'a Key, &'a Option<Entry>)>,
         now: WallTime,
     ) -> Self {
         let slot = |entry: Option<&Entry>| Slot {
-            read: entry.map_or(Version::Absent, |entry| {
-                Version::Present(entry.dot, entry.expiry)
-            }),
+            read: Some(Version::of(entry)),
+            existed: entry.is_some(),
             value: entry.map(|entry| entry.value.clone()),
             expiry: entry.and_then(|entry| entry.expiry),
             ..Slot::default()
@@ -51,6 +62,7 @@ impl Workspace {
         Self {
             now,
             time_used: false,
+            bytes_put: 0,
             slots: read
                 .into_iter()
                 .map(|(key, entry)| (key.clone(), slot(entry.as_ref())))
@@ -77,7 +89,8 @@ impl Workspace {
     /// Puts a value and keeps the expiry.
     pub(crate) fn put(&mut self, key: &Key, value: Bytes) {
         let slot = self.slots.entry(key.clone()).or_default();
-        (slot.value, slot.written) = (Some(value), true);
+        self.bytes_put += value.len();
+        (slot.value, slot.written, slot.existed) = (Some(value), true, true);
     }
 
     pub(crate) fn set_expiry(&mut self, key: &Key, expiry: Option<Expiry>) {
@@ -93,6 +106,37 @@ impl Workspace {
         slot.value.take()
     }
 
+    /// Whether the key was read with this version, and has not changed since.
+    pub(crate) fn has_version(&mut self, key: &Key, version: Version) -> bool {
+        self.expiry(key);
+        let slot = self.slots.get(key);
+        slot.is_some_and(|it| {
+            it.read == Some(version) && !(it.existed && (it.written || it.expiry_set))
+        })
+    }
+
+    pub(crate) fn save<'a>(&self, keys: impl Iterator<Item = &'a Key>) -> Savepoint {
+        Savepoint(
+            keys.map(|key| (key.clone(), self.slots.get(key).cloned()))
+                .collect(),
+        )
+    }
+
+    pub(crate) fn roll_back(&mut self, savepoint: Savepoint) {
+        for (key, slot) in savepoint.0 {
+            match slot {
+                Some(slot) => self.slots.insert(key, slot),
+                None => self.slots.remove(&key),
+            };
+        }
+    }
+
+    /// Whether the batch changes a key, and so gets a dot, if its conditions hold.
+    pub(crate) fn has_effect(&self) -> bool {
+        let mut changed = self.slots.values().filter(|it| it.written || it.expiry_set);
+        changed.any(|it| it.value.is_some() || matches!(it.read, Some(Version::Present(..))))
+    }
+
     /// Whether a result depends on an expiry that was read.
     pub(super) fn is_expiry_used(&self) -> bool {
         self.slots.values().any(|slot| slot.expiry_used)
@@ -102,7 +146,7 @@ impl Workspace {
     pub(super) fn into_batch(self, check_expiry: bool) -> Batch {
         let mut batch = Batch::new();
         for (key, slot) in self.slots {
-            let keeps_expiry = !slot.expiry_set && matches!(slot.read, Version::Present(..));
+            let keeps_expiry = !slot.expiry_set && matches!(slot.read, Some(Version::Present(..)));
             let op = match (slot.written, slot.value, slot.expiry) {
                 (true, Some(value), _) if keeps_expiry => Op::put_keeping_expiry(key, value),
                 (true, Some(value), Some(expiry)) => Op::put_until(key, value, expiry),
@@ -114,12 +158,12 @@ impl Workspace {
                 (false, ..) => Op::delete(key).seen([]),
             };
             batch = batch.op(match slot.read {
-                Version::Unread => op,
-                Version::Absent => op.if_absent(),
-                Version::Present(dot, expiry) if slot.expiry_used && check_expiry => {
+                None => op,
+                Some(Version::Absent) => op.if_absent(),
+                Some(Version::Present(dot, expiry)) if slot.expiry_used && check_expiry => {
                     op.if_match(dot).if_expiry(expiry)
                 }
-                Version::Present(dot, _) => op.if_match(dot),
+                Some(Version::Present(dot, _)) => op.if_match(dot),
             });
         }
         batch

@@ -51,7 +51,7 @@ impl Connection {
             .strip_suffix("\r\n")
             .ok_or(io::ErrorKind::UnexpectedEof)?;
         match (&line[..1], line[1..].parse::<usize>()) {
-            ("_", _) | ("$", Err(_)) => Ok("nil".into()),
+            ("_", _) | ("$" | "*", Err(_)) => Ok("nil".into()),
             ("$", Ok(length)) => {
                 let mut bytes = vec![0; length + 2];
                 self.0.read_exact(&mut bytes)?;

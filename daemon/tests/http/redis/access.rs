@@ -92,6 +92,12 @@ fn token_is_confined_to_its_scopes_database_and_prefix_until_it_is_revoked() {
         "DEL secret",
         "EXPIRE secret 1",
         "INCR secret",
+        "EVAL return(1) 2 app/a secret",
+        "RENAME secret app/a",
+        "RENAME app/a secret",
+        "HSET secret f 1",
+        "WATCH secret",
+        "INFO keyspace",
         "KEYS *",
         "KEYS app*",
         "SCAN 0",
@@ -118,7 +124,9 @@ fn token_is_confined_to_its_scopes_database_and_prefix_until_it_is_revoked() {
         assert_refused(&mut reader, command, "-NOPERM");
     }
     let mut writer = login(&node, &admin(&node, "token create writer --scope write"));
-    assert_eq!(writer.ask("SET a 1; DEL a"), "+OK; :1");
+    assert_eq!(writer.ask("SET a 1; DEL a; DEL b"), "+OK; :1; :0");
+    assert_eq!(reader.ask("RESET"), "+RESET");
+    assert_refused(&mut reader, "GET secret", "-NOAUTH");
     for command in ["GET secret", "SET secret 2 GET", "INCR secret", "FLUSHDB"] {
         assert_refused(&mut writer, command, "-NOPERM");
     }
@@ -262,6 +270,15 @@ fn idle_connections_leave_capacity_for_other_tokens_and_probes() {
         refusal.starts_with("-TRYAGAIN reached this token's share") && held.len() > 10,
         "{refusal}"
     );
+    let bearer = auth.replace("AUTH", "Bearer");
+    let read = crate::support::send(
+        &node.url(),
+        "GET",
+        "/v1/databases/default/keys/a",
+        &[("authorization", &*bearer)],
+        b"",
+    );
+    assert_eq!(read.status, 404);
     let mut silent: Vec<_> = (0..12).map(|_| Connection::to(&node)).collect();
     assert_eq!(login(&node, ADMIN).ask("PING"), "+PONG");
     assert!(silent[0].is_closed());

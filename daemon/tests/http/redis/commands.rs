@@ -40,16 +40,16 @@ fn unsupported_commands_and_limits_are_named_and_abort_a_transaction() {
     let node = alone(&[]);
     let mut client = Connection::to(&node);
     for (command, error) in [
-        ("LPUSH l 1", "-ERR unknown command 'LPUSH': unsupported"),
-        ("WATCH k", "-ERR unknown command 'WATCH': unsupported"),
-        ("SCAN 0", "-ERR 'scan' is unsupported inside MULTI"),
+        ("LPUSH l 1", "-REFUSED unknown command 'LPUSH': unsupported"),
+        ("EVALSHA 00 0", "-NOSCRIPT"),
+        ("SCAN 0", "-REFUSED 'scan' is unsupported inside MULTI"),
         (
             &format!("SET {} v", "k".repeat(1_024)),
-            "-ERR the key has 1025 bytes",
+            "-REFUSED the key has 1025 bytes",
         ),
         (
             &format!("SET k {}", "v".repeat((1 << 20) + 1)),
-            "-ERR the value has 1048577 bytes",
+            "-REFUSED the value has 1048577 bytes",
         ),
     ] {
         assert_eq!(client.ask("MULTI; SET k v"), "+OK; +QUEUED");
@@ -62,14 +62,12 @@ fn unsupported_commands_and_limits_are_named_and_abort_a_transaction() {
             "CLIENT TRACKING ON",
             "-ERR unknown command 'CLIENT TRACKING': unsupported",
         ),
-        ("SUBSCRIBE news", "-ERR unsupported channel 'news'"),
-        ("SUBSCRIBE __keyevent@0__:lpush", "-ERR unsupported channel"),
-        ("SELECT 1", "-ERR DB index is out of range"),
-        ("SCAN 7", "-ERR invalid cursor"),
+        ("SUBSCRIBE news", "-REFUSED unsupported channel 'news'"),
         (
-            "SET k v EX 9999999999",
-            "-ERR invalid expire time in 'set' command: the limit",
+            "SUBSCRIBE __keyevent@0__:lpush",
+            "-REFUSED unsupported channel",
         ),
+        ("SCAN 7", "-REFUSED invalid cursor"),
     ] {
         assert_refused(&mut client, command, error);
     }
@@ -122,7 +120,7 @@ fn reply_limit_applies_only_to_commands_that_return_the_values() {
     assert_refused(
         &mut client,
         &format!("MGET {all}"),
-        "-ERR the values have more than 33554432 bytes",
+        "-REFUSED the values have more than 33554432 bytes",
     );
     assert!(client.ask(&format!("GET {}", keys.join("; GET "))) == [&*value; 33].join("; "));
     assert_eq!(client.ask(&format!("EXISTS {all}; DEL {all}")), ":33; :33");
@@ -196,10 +194,7 @@ fn scan_returns_every_key_once_across_connections() {
 
 #[test]
 fn subscribers_hear_of_writes_deletes_and_expiries_in_each_database() {
-    let node = alone(&[
-        ("KVDB_DATABASES", "default,b"),
-        ("KVDB_REDIS_DATABASES", "default,b"),
-    ]);
+    let node = alone(&[("KVDB_REDIS_DATABASES", "default,b")]);
     let [mut writer, mut subscriber] = [(); 2].map(|()| Connection::to(&node));
     assert_eq!(
         subscriber.ask("PSUBSCRIBE __keyspace*:app*"),
@@ -248,9 +243,22 @@ fn standalone_peer_needs_a_setting_for_conditions() {
     let mut node = node();
     node.start();
     let mut client = Connection::to(&node);
-    for command in ["INCR n", "SET n 1 NX", "GETDEL n"] {
+    for command in [
+        "INCR n",
+        "SET n 1 NX",
+        "GETDEL n",
+        "HSET h f 1",
+        "RENAME n m",
+        "WATCH n",
+    ] {
         assert!(client.ask(command).ends_with("set redis.local_conditions"));
     }
+    assert!(
+        client
+            .ask("MULTI; SET n 1; EXEC")
+            .ends_with("because WATCH failed.")
+    );
+    assert_refused(&mut client, "EVAL return(1) 1 n", "-LOADING");
     assert_eq!(client.ask("SET n 1; EXPIRE n 100; DEL n m"), "+OK; :1; :1");
     node.stop();
     node.set("KVDB_REDIS_LOCAL_CONDITIONS", "true").start();
@@ -258,4 +266,77 @@ fn standalone_peer_needs_a_setting_for_conditions() {
         Connection::to(&node).ask("SET n 1 NX; SET n 5 NX; INCR n"),
         "+OK; nil; :2"
     );
+}
+
+#[test]
+fn failed_select_leaves_no_database_selected() {
+    let node = alone(&[]);
+    let mut client = Connection::to(&node);
+    assert_eq!(client.ask("SET session 1"), "+OK");
+    for failure in ["SELECT 1", "MULTI; SELECT 1; EXEC"] {
+        assert!(client.ask(failure).contains("-REFUSED"));
+        for command in ["FLUSHDB", "DEL session", "GET session", "KEYS *"] {
+            assert_refused(&mut client, command, "-REFUSED the last SELECT failed");
+        }
+        assert_eq!(client.ask("SELECT 0; GET session"), "+OK; 1");
+    }
+}
+
+#[test]
+fn oversized_keys_lifetimes_deletes_and_hashes_have_the_closest_result() {
+    let node = alone(&[]);
+    let (mut client, long) = (Connection::to(&node), "k".repeat(1_024));
+    assert!(
+        client
+            .ask("MULTI; SET a 1; EXPIRE a 9999999999; PERSIST a; EXEC")
+            .ends_with("[+OK :1 :1]")
+    );
+    let commands =
+        format!("GET {long}; MGET {long} a {long}; EXISTS a {long}; DEL {long}; DEL {long} a");
+    assert_eq!(client.ask(&commands), "nil; [nil 1 nil]; :1; :0; :1");
+
+    let keys: Vec<_> = (0..17_000).map(|n| n.to_string()).collect();
+    assert_eq!(
+        client.ask(&format!("MSET 0 a 16999 b; DEL {}", keys.join(" "))),
+        "+OK; :2"
+    );
+
+    let half = "v".repeat(1 << 19);
+    assert_eq!(
+        client.ask(&format!("HSET h a {half}; MULTI; SET b 1; HSET h b {half}")),
+        ":1; +OK; +QUEUED; +QUEUED"
+    );
+    assert_refused(&mut client, "EXEC", "-REFUSED the hash would have");
+    assert_eq!(client.ask("HKEYS h; DBSIZE"), "[a]; :1");
+}
+
+#[test]
+fn watch_notices_every_change_that_the_client_could_have_used() {
+    let node = alone(&[]);
+    let [mut client, mut other] = [(); 2].map(|()| Connection::to(&node));
+    for listing in ["KEYS *", "SCAN 0"] {
+        client.ask("WATCH k");
+        other.ask("SET k 1");
+        client.ask(listing);
+        other.ask("DEL k");
+        assert_eq!(client.ask("MULTI; EXEC"), "+OK; nil");
+    }
+    for (before, after, reply) in [
+        ("DEL k", "PING", "[+OK]"),
+        ("SET k 1", "DEL k", "nil"),
+        ("PING", "SET k 1", "nil"),
+        ("PING", "SET k 1", "nil"),
+        ("PING", "EXPIRE k 600", "nil"),
+        ("PING", "SET k 2 NX", "[+OK]"),
+    ] {
+        assert_eq!(client.ask("WATCH k"), "+OK");
+        other.ask(before);
+        client.ask("GET k");
+        other.ask(after);
+        assert_eq!(
+            client.ask("MULTI; SET copy 1; EXEC"),
+            format!("+OK; +QUEUED; {reply}"),
+            "{before}; {after}"
+        );
+    }
 }

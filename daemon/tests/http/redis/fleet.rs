@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::sync::Barrier;
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::thread::scope;
 
 use harness::redis::Connection;
-use harness::{Fleet, Node, wait_for};
+use harness::{Fleet, Node, stdout, wait_for};
 
 use super::{assert_refused, cli, node};
 
@@ -210,7 +210,7 @@ fn logout_at_an_offline_replica_outlasts_a_refresh_in_the_fleet() {
     assert_refused(
         &mut Connection::to(&edge),
         "INCR a",
-        "-ERR this 'incr' would see only",
+        "-REFUSED this 'incr' would see only",
     );
     read_only.kill();
 
@@ -244,5 +244,141 @@ fn every_member_reports_an_expiry() {
                 format!("[message __keyspace@0__:k {event}]")
             );
         }
+    }
+}
+
+/// The writes that each member has sent to agreement.
+fn writes(fleet: &Fleet) -> Vec<u64> {
+    fleet
+        .nodes
+        .iter()
+        .map(|it| it.metric("kvdb_fleet_write_seconds_count"))
+        .collect()
+}
+
+#[test]
+fn busy_key_starves_nobody_and_its_commands_share_writes() {
+    let fleet = fleet(4);
+    let nodes: Vec<_> = fleet.nodes.iter().cycle().take(24).collect();
+    let (before, finished) = (writes(&fleet), AtomicUsize::new(0));
+    let replies = at_once(&nodes, |at, client, _| {
+        let mut replies = Vec::new();
+        while finished.load(SeqCst) < nodes.len() {
+            replies.push(client.ask(
+                [
+                    "SET n 1 EX 600",
+                    "EXPIRE n 600",
+                    "INCR n",
+                    "DEL n m",
+                    "SET n 2",
+                ][at % 5],
+            ));
+            finished.fetch_add((replies.len() == 10).into(), SeqCst);
+            if replies.last().unwrap().starts_with('-') {
+                finished.store(nodes.len(), SeqCst);
+            }
+        }
+        replies
+    })
+    .concat();
+    assert_eq!(replies.iter().find(|it| it.starts_with('-')), None);
+    let count = writes(&fleet).iter().sum::<u64>() - before.iter().sum::<u64>();
+    assert!(
+        count > 0 && 2 * count < replies.len() as u64,
+        "{count} writes for {} commands",
+        replies.len()
+    );
+}
+
+#[test]
+fn failover_neither_repeats_nor_loses_a_command() {
+    let fleet = fleet(4);
+    let mut counts = Vec::new();
+    for (phase, is_fatal) in (1..).zip([false, false, false, true]) {
+        let touched = fleet[0]
+            .request("PUT", "/v1/databases/default/keys/probe?keep_ttl=true", "1")
+            .unwrap();
+        let decider = fleet.index_of(touched.json()["served_by"].as_str().unwrap());
+        let others = fleet
+            .members()
+            .filter(|it| *it != decider)
+            .map(|it| &fleet[it]);
+        let replies = at_once(
+            &others.cycle().take(12).collect::<Vec<_>>(),
+            |at, client, _| {
+                let began = std::time::Instant::now();
+                let step = |turn| {
+                    if (at, turn) == (0, 3) {
+                        // Varies the point of a round at which the decider stops.
+                        std::thread::sleep(began.elapsed() * phase / 15);
+                    }
+                    match (at, turn, is_fatal) {
+                        (0, 3, true) => fleet[decider].signal(rustix::process::Signal::KILL),
+                        (0, 3, false) => fleet[decider].freeze(),
+                        (0, 6, false) => fleet[decider].resume(),
+                        _ => {}
+                    }
+                    client.ask(["INCR n", "EVAL return(redis.call('incr',KEYS[1])) 1 n"][at % 2])
+                };
+                (0..10).map(step).collect::<Vec<_>>()
+            },
+        );
+        counts.extend(replies.concat());
+    }
+    let expected: BTreeSet<_> = (1..=counts.len()).map(|n| format!(":{n}")).collect();
+    let counts = BTreeSet::from_iter(counts);
+    assert_eq!(
+        counts.symmetric_difference(&expected).collect::<Vec<_>>(),
+        [""; 0]
+    );
+}
+
+#[test]
+#[ignore = "slow"]
+fn lone_member_without_the_time_sets_a_lifetime_if_one_disk_suffices() {
+    let mut fleet = fleet(2);
+    fleet.create("local", r#"{"durability": "local", "holders": 2}"#);
+    fleet.wait_holders("local", |holders| holders.len() == 2);
+    fleet.nodes.iter_mut().for_each(Node::kill);
+    fleet[0].set("KVDB_REDIS_DATABASES", "local").spawn();
+    let path = "/v1/databases/local/keys/http?ttl_ms=600000";
+    harness::wait_ok("a write through HTTP", || {
+        fleet[0].request("PUT", path, "1")
+    });
+    assert_eq!(Connection::to(&fleet[0]).ask("SET k 2 EX 600"), "+OK");
+}
+
+#[test]
+fn forwarded_scripts_stay_within_the_prefix_of_a_fleet_token() {
+    let fleet = fleet(3);
+    let root = cli(
+        &fleet[0],
+        "token create root --scope read,write,admin --require-tokens",
+    );
+    let admin = |line: &str| {
+        stdout(
+            fleet[0]
+                .cli(&Vec::from_iter(line.split(' ')))
+                .env("KVDB_TOKEN", root.trim()),
+        )
+    };
+    let token = admin("token create app --scope read,write --prefix /app");
+    let script = "EVAL return(redis.call('incr',ARGV[1])) 1";
+    for (count, node) in (1..).zip(&fleet.nodes) {
+        let mut client = wait_for("the token", || {
+            let mut client = Connection::to(node);
+            client.call(&format!("AUTH {}", token.trim())).ok()?;
+            client
+                .call("GET other")
+                .ok()?
+                .starts_with("-NOPERM")
+                .then_some(client)
+        });
+        assert_eq!(
+            client.ask(&format!("{script} app/n app/n")),
+            format!(":{count}")
+        );
+        assert_refused(&mut client, &format!("{script} app/n other"), "-REFUSED");
+        assert_refused(&mut client, &format!("{script} other other"), "-NOPERM");
     }
 }

@@ -3,6 +3,7 @@
 mod access;
 mod commands;
 mod fleet;
+mod scripts;
 
 use harness::redis::{self, Connection};
 use harness::{Node, stdout};

@@ -1,0 +1,12 @@
+//! Orders the jobs that write, at the holder that decides the database's conditional writes. See `docs/design/redis.md`.
+//!
+//! Imports run from `router` and `host` through `link` and `sequencer` to `message` and `ticket`.
+
+mod host;
+mod link;
+mod message;
+mod router;
+mod sequencer;
+mod ticket;
+
+pub(crate) use router::Router;

@@ -1,0 +1,217 @@
+//! Takes a job to the decider's sequencer, or else to this node's. The choice affects only speed.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use hoarder::limits::FORWARD_PATIENCE;
+use kvdb::{DatabaseName, PeerId, WriteError};
+use parking_lot::Mutex;
+use tokio::time::{sleep, timeout, timeout_at};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::host;
+use super::link::Link;
+use super::message::{PROTOCOL, Submit};
+use super::sequencer::{Entry, Sequencers};
+use super::ticket::{Ticket, Verdict};
+use crate::problem::{Code, Outcome, Problem};
+use crate::redis::job::{Job, Output};
+use crate::service::budget::Charge;
+use crate::service::transaction::Transaction;
+use crate::service::{Caller, Service, Voucher};
+
+/// How long the fleet's choice of a decider is cached.
+const DECIDER_CACHE: Duration = Duration::from_millis(50);
+/// How long jobs run here after a link has closed.
+const RECONNECT_DELAY: Duration = Duration::from_millis(200);
+/// How long after the deadline a round may still report that it wrote nothing.
+const VERDICT_GRACE: Duration = Duration::from_secs(1);
+
+pub(crate) struct Router {
+    pub(in crate::redis) service: Arc<Service>,
+    pub(super) sequencers: Sequencers,
+    deciders: Mutex<BTreeMap<DatabaseName, (Instant, Option<PeerId>)>>,
+    links: Mutex<BTreeMap<PeerId, Arc<Link>>>,
+    stop: CancellationToken,
+}
+
+impl Router {
+    /// Also serves the other members, until the guard is dropped.
+    pub(crate) fn start(service: Arc<Service>) -> (Arc<Self>, DropGuard) {
+        let incoming = service
+            .member_streams()
+            .and_then(|it| it.accept_queued(PROTOCOL));
+        let stop = CancellationToken::new();
+        let router = Arc::new(Self {
+            service,
+            sequencers: Sequencers::default(),
+            deciders: Mutex::default(),
+            links: Mutex::default(),
+            stop: stop.clone(),
+        });
+        if let Some(incoming) = incoming {
+            kvdb::task::spawn(
+                stop.clone()
+                    .run_until_cancelled_owned(host::accept(Arc::clone(&router), incoming)),
+            );
+        }
+        (router, stop.drop_guard())
+    }
+
+    /// The decider, if it is another member.
+    pub(super) async fn decider(&self, database: &DatabaseName) -> Option<PeerId> {
+        self.service.member_id()?;
+        if let Some((at, decider)) = self.deciders.lock().get(database)
+            && at.elapsed() < DECIDER_CACHE
+        {
+            return *decider;
+        }
+        let decider = timeout(
+            self.forward_timeout(),
+            self.service.remote_decider(database),
+        )
+        .await
+        .ok()?;
+        let mut deciders = self.deciders.lock();
+        deciders.retain(|_, (at, _)| at.elapsed() < DECIDER_CACHE);
+        deciders.insert(database.clone(), (Instant::now(), decider));
+        decider
+    }
+
+    fn forward_timeout(&self) -> Duration {
+        FORWARD_PATIENCE.min(self.service.deadline() / 3)
+    }
+
+    fn link(self: &Arc<Self>, peer: PeerId) -> Option<Arc<Link>> {
+        let open = || {
+            let (link, outgoing) = Link::new(self.stop.child_token());
+            let (router, running) = (Arc::clone(self), Arc::clone(&link));
+            kvdb::task::spawn(async move {
+                running.run(&router.service, peer, outgoing).await;
+                router
+                    .stop
+                    .run_until_cancelled(sleep(RECONNECT_DELAY))
+                    .await;
+                // Jobs must not wait for a frozen member again.
+                if !router.service.member_responds(peer).await {
+                    router
+                        .stop
+                        .run_until_cancelled(sleep(2 * RECONNECT_DELAY))
+                        .await;
+                }
+                router.links.lock().remove(&peer);
+            });
+            link
+        };
+        Some(Arc::clone(
+            self.links.lock().entry(peer).or_insert_with(open),
+        ))
+        .filter(|it| !it.closed.is_cancelled())
+    }
+
+    /// Runs an authorized job at most once. The charge covers its replies.
+    pub(in crate::redis) async fn run(
+        self: &Arc<Self>,
+        client: Transaction<'_>,
+        voucher: Option<&Voucher>,
+        job: &Arc<Job>,
+        end: Instant,
+    ) -> Result<(Output, Charge), Problem> {
+        let database = client.database;
+        client.check_token().await?;
+        if let Some(link) = self.decider(database).await.and_then(|it| self.link(it)) {
+            let submit = Submit::new(
+                job,
+                voucher.cloned(),
+                database.to_string(),
+                self.service.quotas.limit(database),
+            );
+            if let Some(done) = self.forward(&link, client, submit, end).await? {
+                return Ok(done);
+            }
+        }
+        loop {
+            let (ticket, verdict) = Ticket::new(client.caller);
+            let entry = Entry {
+                job: Arc::clone(job),
+                caller: client.caller.clone(),
+                owner: ticket.clone(),
+            };
+            self.sequencers.submit(&self.service, database, entry);
+            let verdict = timeout_at((end + VERDICT_GRACE).into(), verdict).await;
+            match (verdict.ok().and_then(Result::ok), ticket.close()) {
+                (Some(Verdict::Committed), Some((offer, memory))) => {
+                    return Ok((offer.output, memory));
+                }
+                (Some(Verdict::Failed(problem)), _) => return Err(problem),
+                (Some(Verdict::Declined), _) => {
+                    let wait = end.saturating_duration_since(Instant::now()) / 2;
+                    Box::pin(client.time(wait))
+                        .await
+                        .ok_or(WriteError::TimeUnknown)?;
+                }
+                (_, accepted) => {
+                    let problem = Problem::new(
+                        Code::NotReady,
+                        "the write did not finish before the deadline; see `kvdb status`",
+                    );
+                    return Err(if accepted.is_some() {
+                        problem.maybe_written()
+                    } else {
+                        problem
+                    });
+                }
+            }
+        }
+    }
+
+    /// `None` if the job has had no effect at the decider, and never will.
+    async fn forward(
+        &self,
+        link: &Link,
+        client: Transaction<'_>,
+        job: Submit,
+        end: Instant,
+    ) -> Result<Option<(Output, Charge)>, Problem> {
+        let (ticket, verdict) = Ticket::new(client.caller);
+        link.submit(job, Arc::clone(&ticket));
+        let verdict = timeout(
+            self.forward_timeout(),
+            link.closed.run_until_cancelled(verdict),
+        )
+        .await;
+        let verdict = verdict.inspect_err(|_| link.closed.cancel());
+        let accepted = ticket.close();
+        let is_committed = match verdict {
+            Ok(Some(Ok(Verdict::Committed))) => true,
+            Ok(Some(Ok(Verdict::Declined))) => false,
+            Ok(Some(Ok(Verdict::Failed(problem)))) if problem.outcome == Outcome::NotWritten => {
+                // Any other failure may be the decider's own.
+                if problem.status < 500 && problem.code != Code::QueueFull {
+                    return Err(problem);
+                }
+                false
+            }
+            _ => match accepted.as_ref().and_then(|(offer, _)| offer.request) {
+                None => false,
+                Some(request) => {
+                    let caller = &Caller::agent(&self.service, []);
+                    let committed = Box::pin(
+                        Transaction {
+                            caller,
+                            database: client.database,
+                        }
+                        .settle(request, end),
+                    )
+                    .await?;
+                    tracing::debug!(committed, "settled a write whose decider did not respond");
+                    committed
+                }
+            },
+        };
+        Ok(accepted
+            .filter(|_| is_committed)
+            .map(|(offer, memory)| (offer.output, memory)))
+    }
+}

@@ -1,0 +1,277 @@
+//! Runs a database's jobs in rounds. A round reads once, evaluates its jobs in order, and commits one conditional batch.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use kvdb::DatabaseName;
+use parking_lot::Mutex;
+
+use super::ticket::{Offer, Owner, Verdict};
+use crate::problem::{Code, Outcome, Problem};
+use crate::redis::command;
+use crate::redis::errors::is_specific;
+use crate::redis::job::{Job, Output};
+use crate::redis::limits::{MAX_JOB_CPU, MAX_REPLY_BYTES, MAX_RUN_BYTES};
+use crate::redis::meter::{Abort, Allowance};
+use crate::service::transaction::Transaction;
+use crate::service::workspace::Workspace;
+use crate::service::{Caller, Service, blocking, node};
+
+/// Most new jobs that wait for one database.
+const MAX_WAITING: usize = 16_384;
+/// How often a round starts again after a conflict with another writer, before it is split.
+const MAX_CONFLICTS: u8 = 3;
+/// How long a round waits for the fleet's time. Jobs that need it then wait on their own.
+const TIME_WAIT: Duration = Duration::from_millis(5);
+
+#[derive(Clone)]
+pub(super) struct Entry {
+    pub(super) job: Arc<Job>,
+    pub(super) caller: Caller,
+    pub(super) owner: Arc<dyn Owner>,
+}
+
+/// The new jobs of each database whose sequencer is running.
+#[derive(Clone, Default)]
+pub(super) struct Sequencers(Arc<Mutex<BTreeMap<DatabaseName, VecDeque<Entry>>>>);
+
+impl Sequencers {
+    pub(super) fn submit(&self, service: &Arc<Service>, database: &DatabaseName, entry: Entry) {
+        let mut queues = self.0.lock();
+        match queues.get_mut(database) {
+            Some(queue) if queue.len() < MAX_WAITING => queue.push_back(entry),
+            Some(_) => {
+                let detail =
+                    format!("{MAX_WAITING} writes are waiting for {database}; retry later");
+                entry
+                    .owner
+                    .finish(Verdict::Failed(Problem::new(Code::QueueFull, detail)));
+            }
+            None => {
+                queues.insert(database.clone(), [entry].into());
+                let sequencer = Sequencer {
+                    service: Arc::clone(service),
+                    database: database.clone(),
+                    again: VecDeque::new(),
+                    slow: VecDeque::new(),
+                };
+                kvdb::task::spawn(sequencer.run(self.clone()));
+            }
+        }
+    }
+
+    /// The jobs for one round. `None` ends an idle sequencer.
+    fn take(&self, database: &DatabaseName, is_idle: bool) -> Option<Vec<Entry>> {
+        let mut queues = self.0.lock();
+        let queue = queues.get_mut(database)?;
+        if is_idle && queue.is_empty() {
+            queues.remove(database);
+            return None;
+        }
+        let mut size = 0;
+        let fits = |(at, entry): &(usize, &Entry)| {
+            size += entry.job.size();
+            *at == 0 || size <= MAX_RUN_BYTES
+        };
+        let count = queue.iter().enumerate().take_while(fits).count();
+        Some(queue.drain(..count).collect())
+    }
+}
+
+struct Round {
+    entries: Vec<Entry>,
+    allowance: Allowance,
+    conflicts: u8,
+}
+
+impl Round {
+    fn new(entries: Vec<Entry>, allowance: Allowance) -> Self {
+        Self {
+            entries,
+            allowance,
+            conflicts: 0,
+        }
+    }
+}
+
+enum Evaluated {
+    Done(Output),
+    Aborted(Abort),
+    /// The round has taken too much time or memory.
+    Postponed,
+    NeedsTime,
+}
+
+/// New jobs, repeated rounds and slow jobs take turns, so that none of them starves the others.
+struct Sequencer {
+    service: Arc<Service>,
+    database: DatabaseName,
+    again: VecDeque<Round>,
+    /// One job each.
+    slow: VecDeque<Round>,
+}
+
+impl Sequencer {
+    async fn run(mut self, queues: Sequencers) {
+        while let Some(entries) = queues.take(
+            &self.database,
+            self.again.is_empty() && self.slow.is_empty(),
+        ) {
+            self.play(Round::new(entries, Allowance::Shared)).await;
+            if let Some(round) = self.again.pop_front() {
+                self.play(round).await;
+            }
+            if let Some(round) = self.slow.pop_front() {
+                self.play(round).await;
+            }
+        }
+    }
+
+    fn queue(&mut self, round: Round) {
+        match round.allowance {
+            _ if round.entries.is_empty() => {}
+            Allowance::Shared => self.again.push_back(round),
+            Allowance::Full => self.slow.push_back(round),
+        }
+    }
+
+    async fn play(&mut self, mut round: Round) {
+        if round.entries.iter().any(|it| it.job.needs_upgrade())
+            && let Err(problem) = self
+                .service
+                .require_upgrade("scripts, hashes, RENAME and WATCH")
+                .await
+        {
+            for entry in round.entries.extract_if(.., |it| it.job.needs_upgrade()) {
+                entry.owner.finish(Verdict::Failed(problem.clone()));
+            }
+        }
+        round.entries.retain(|entry| {
+            let valid = entry
+                .caller
+                .check_valid()
+                .map_err(|it| entry.owner.finish(Verdict::Failed(it)));
+            valid.is_ok() && entry.owner.is_waiting()
+        });
+        if round.entries.is_empty() {
+            return;
+        }
+        let agent = Caller::agent(
+            &self.service,
+            round.entries.iter().map(|it| it.caller.clone()),
+        );
+        let verdict = match self.attempt(&agent, &mut round).await {
+            Ok(true) => Verdict::Committed,
+            Ok(false) => return self.queue(round),
+            Err(problem) if problem.outcome != Outcome::NotWritten => Verdict::Failed(problem),
+            Err(_) if agent.check_valid().is_err() => return self.queue(round),
+            Err(problem)
+                if problem.code == Code::ConditionFailed && round.conflicts < MAX_CONFLICTS =>
+            {
+                round.conflicts += 1;
+                return self.queue(round);
+            }
+            Err(problem) if is_specific(&problem) && round.entries.len() > 1 => {
+                let half = Round {
+                    entries: round.entries.split_off(round.entries.len() / 2),
+                    ..round
+                };
+                self.queue(round);
+                return self.queue(half);
+            }
+            Err(problem) => Verdict::Failed(problem),
+        };
+        for entry in round.entries {
+            entry.owner.finish(verdict.clone());
+        }
+    }
+
+    /// Leaves in the round the jobs that the result applies to. Returns `false` if an offer was refused, and nothing written.
+    async fn attempt(&mut self, caller: &Caller, round: &mut Round) -> Result<bool, Problem> {
+        let transaction = Transaction {
+            caller,
+            database: &self.database.clone(),
+        };
+        let jobs: Vec<_> = round.entries.iter().map(|it| Arc::clone(&it.job)).collect();
+        let keys: BTreeSet<_> = jobs.iter().flat_map(|it| it.reads()).collect();
+        let keys: Vec<_> = keys.into_iter().cloned().collect();
+        let values = command::values(jobs.iter().flat_map(|it| it.commands()));
+        let found = transaction.read(&keys, values).await?;
+        let time = transaction.time(TIME_WAIT).await;
+        let mut space = Workspace::new(
+            keys.iter().zip(&found.entries),
+            time.unwrap_or_else(|| node::time(caller)),
+        );
+        let (is_costly, allowance) = (jobs.iter().any(|it| it.is_costly()), round.allowance);
+        let work = move || {
+            (
+                evaluate(&jobs, &mut space, allowance, time.is_some()),
+                space,
+            )
+        };
+        let (results, space) = if is_costly {
+            blocking(|| Ok(work())).await?
+        } else {
+            work()
+        };
+
+        let id = hoarder::new_request();
+        let request = space.has_effect().then_some(id);
+        let (mut votes, mut postponed) = (Vec::new(), Vec::new());
+        for (entry, result) in std::mem::take(&mut round.entries).into_iter().zip(results) {
+            match result {
+                Evaluated::Done(output) => {
+                    votes.push(entry.owner.offer(Offer { request, output }));
+                    round.entries.push(entry);
+                }
+                Evaluated::Aborted(Abort::Exhausted) if allowance == Allowance::Shared => {
+                    self.queue(Round::new(vec![entry], Allowance::Full))
+                }
+                Evaluated::Aborted(abort) => entry.owner.finish(Verdict::Failed(abort.into())),
+                Evaluated::Postponed => postponed.push(entry),
+                Evaluated::NeedsTime => entry.owner.finish(Verdict::Declined),
+            }
+        }
+        self.queue(Round::new(postponed, allowance));
+        let (offered, mut votes) = (votes.len(), join_all(votes).await.into_iter());
+        for entry in round.entries.extract_if(.., |_| votes.next() != Some(true)) {
+            entry.owner.finish(Verdict::Declined);
+        }
+        if round.entries.len() < offered || offered == 0 {
+            return Ok(false);
+        }
+        transaction.commit(space, id).await.map(|()| true)
+    }
+}
+
+/// Leaves in the workspace the changes of the jobs that are done.
+fn evaluate(
+    jobs: &[Arc<Job>],
+    space: &mut Workspace,
+    allowance: Allowance,
+    has_time: bool,
+) -> Vec<Evaluated> {
+    let (began, mut replies) = (Instant::now(), 0);
+    let run = |job: &Arc<Job>| {
+        if replies + space.bytes_put > MAX_REPLY_BYTES
+            || (job.is_costly() && began.elapsed() > MAX_JOB_CPU)
+        {
+            return Evaluated::Postponed;
+        }
+        let savepoint = space.save(job.commands().flat_map(command::Command::keys));
+        space.time_used = false;
+        let failure = match job.run(space, allowance) {
+            _ if space.time_used && !has_time => Evaluated::NeedsTime,
+            Err(abort) => Evaluated::Aborted(abort),
+            Ok(output) => {
+                replies += output.size();
+                return Evaluated::Done(output);
+            }
+        };
+        space.roll_back(savepoint);
+        failure
+    };
+    jobs.iter().map(run).collect()
+}

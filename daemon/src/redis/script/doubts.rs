@@ -1,0 +1,44 @@
+//! The keys of scripts that have just ended as `UNCONFIRMED`.
+//!
+//! django-redis answers that error by counting with `GET` and `SET`, on any connection of its pool, and redis-py answers a closed
+//! connection by repeating the script. Refusing reads of the key for a moment makes both raise an error.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use kvdb::{DatabaseName, Key};
+use parking_lot::RwLock;
+
+use crate::problem::{Code, Problem};
+
+const DURATION: Duration = Duration::from_secs(2);
+
+#[derive(Default)]
+pub(in crate::redis) struct Doubts(RwLock<BTreeMap<(DatabaseName, Key), Instant>>);
+
+impl Doubts {
+    pub(in crate::redis) fn add(&self, database: &DatabaseName, key: &Key) {
+        let (mut doubts, now) = (self.0.write(), Instant::now());
+        doubts.retain(|_, end| now < *end);
+        doubts.insert((database.clone(), key.clone()), now + DURATION);
+    }
+
+    pub(in crate::redis) fn check(
+        &self,
+        database: &DatabaseName,
+        key: &Key,
+    ) -> Result<(), Problem> {
+        let doubts = self.0.read();
+        if doubts.is_empty()
+            || doubts
+                .get(&(database.clone(), key.clone()))
+                .is_none_or(|end| *end <= Instant::now())
+        {
+            return Ok(());
+        }
+        Err(Problem::new(
+            Code::NotReady,
+            format!("a script on this key was just left unconfirmed; retry in {DURATION:?}"),
+        ))
+    }
+}

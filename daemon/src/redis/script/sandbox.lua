@@ -1,0 +1,223 @@
+-- Builds a script's environment, and returns the function that runs it.
+--
+-- The instruction hook cannot interrupt C. A C function is therefore exposed directly only if its time is linear
+-- in the script's memory. The others are charged beforehand, or call back into Lua.
+
+---@type fun(words: string[]): any
+---@type fun(text: string, pattern: string, start: integer, limit: integer, mode: string): integer
+---@type fun(steps: number), fun(cause: any), (fun(text: string): string), (fun(): number)
+local command, rehearse, charge, abort, sha1, random = ...
+
+local MAX_INT = 2 ^ 31 - 1
+
+--- Converts an argument once, so that C cannot read it as another number than the one that was charged.
+---@type fun(value: any, default: integer?): integer
+local function integer(value, default)
+  local number = value == nil and default or tonumber(value)
+  if not number or number ~= number then error("bad argument (number expected, got " .. type(value) .. ")", 3) end
+  return (math.modf(math.max(-MAX_INT, math.min(number, MAX_INT))))
+end
+
+---@type fun(value: any): string
+local function text(value)
+  if type(value) == "string" or type(value) == "number" then return value .. "" end
+  error("bad argument (string expected, got " .. type(value) .. ")", 3)
+end
+
+--- Redis may have what is missing here, so the script must not end half done.
+---@type fun(library: table, name: any)
+local function unsupported(_, name)
+  abort("'" .. string.sub(tostring(name), 1, 32) .. "' is undefined or unsupported")
+end
+
+---@type fun(library: table, names: string): table
+local function pick(library, names)
+  local picked = {}
+  for name in string.gmatch(names, "%S+") do picked[name] = library[name] end
+  return setmetatable(picked, { __index = function(_, name) return library[name] and unsupported(library, name) end })
+end
+
+--- For a function that may scan the same long string in thousands of arguments.
+---@type fun(original: function): function
+local function variadic(original)
+  return function(...)
+    local bytes = 0
+    for _, value in ipairs({ ... }) do bytes = bytes + (type(value) == "string" and #value or 0) end
+    if bytes > 1024 then charge(bytes / 4) end
+    return original(...)
+  end
+end
+
+local env = pick(_G, "_VERSION assert error getmetatable ipairs next pairs rawequal rawget rawset select "
+  .. "setmetatable tonumber tostring type")
+local strings, tables = pick(string, "byte len lower reverse sub upper"), pick(table, "getn maxn")
+local maths = pick(math, "abs acos asin atan atan2 ceil cos deg exp floor fmod frexp huge ldexp log log10 mod "
+  .. "modf pi pow rad sin sqrt tan")
+env._G, env.string, env.table, env.math = env, strings, tables, maths
+strings.char, strings.format = variadic(string.char), variadic(string.format)
+maths.max, maths.min = variadic(math.max), variadic(math.min)
+getmetatable("").__index, getmetatable("").__metatable = strings, false
+
+--- C's generator is shared by all scripts.
+---@type fun(low: integer?, high: integer?): number
+function maths.random(low, high)
+  if not low then return random() end
+  low, high = high and integer(low) or 1, integer(high or low)
+  if low > high then error("bad argument to 'random' (interval is empty)", 2) end
+  return low + math.floor(random() * (high - low + 1))
+end
+
+---@type fun(subject: string, count: integer): string
+function strings.rep(subject, count)
+  return string.rep(subject, subject == "" and 0 or count)
+end
+
+---@type fun(original: function, subject: string, pattern: string, start: integer, plain: any): ...
+local function search(original, subject, pattern, start, plain)
+  start = math.max(1, math.min(start < 0 and #subject + start + 1 or start, #subject + 1))
+  rehearse(subject, pattern, start - 1, 1, plain and "Plain" or original == string.find and "Find" or "Match")
+  return original(subject, pattern, start, plain)
+end
+
+---@type fun(subject: string, pattern: string, start: integer?, plain: any): ...
+function strings.find(subject, pattern, start, plain)
+  return search(string.find, text(subject), text(pattern), integer(start, 1), plain)
+end
+
+---@type fun(subject: string, pattern: string, start: integer?): ...
+function strings.match(subject, pattern, start)
+  return search(string.match, text(subject), text(pattern), integer(start, 1))
+end
+
+---@type fun(subject: string, pattern: string): function
+function strings.gmatch(subject, pattern)
+  rehearse(text(subject), text(pattern), 0, MAX_INT, "Unanchored")
+  return string.gmatch(subject, pattern)
+end
+
+---@type fun(subject: string, pattern: string, with: string|table|function, limit: integer?): string, integer
+function strings.gsub(subject, pattern, with, limit)
+  limit = math.max(0, integer(limit, MAX_INT))
+  local matches, replace = rehearse(text(subject), text(pattern), 0, limit, "Match"), with
+  if type(with) == "function" then
+    replace = function(...) return (with(...)) end
+  elseif type(with) == "table" then
+    replace = function(key) return with[key] end
+  else
+    charge(matches * #text(with) / 4)
+  end
+  return string.gsub(subject, pattern, replace, limit)
+end
+
+---@type fun(list: table, less: function?)
+function tables.sort(list, less)
+  table.sort(list, less and function(a, b) return (less(a, b)) end or function(a, b) return a < b end)
+end
+
+--- A table with a few entries can have a length of billions.
+---@type fun(list: table, at: any): integer
+local function shifted(list, at)
+  at = integer(at)
+  charge(math.max(0, math.abs(#list) - at) / 4)
+  return at
+end
+
+---@type fun(list: table, ...: any)
+function tables.insert(list, ...)
+  if select("#", ...) ~= 2 then return table.insert(list, ...) end
+  table.insert(list, shifted(list, (...)), (select(2, ...)))
+end
+
+---@type fun(list: table, at: integer?): any
+function tables.remove(list, at)
+  return table.remove(list, at and shifted(list, at))
+end
+
+---@type fun(list: table, separator: string?, first: integer?, last: integer?): string
+function tables.concat(list, separator, first, last)
+  first, last = integer(first, 1), integer(last, #list)
+  charge(math.max(0, last - first) * 16)
+  return table.concat(list, separator, first, last)
+end
+
+--- The count can overflow in C.
+---@type fun(list: table, first: integer?, last: integer?): ...
+function env.unpack(list, first, last)
+  first, last = integer(first, 1), integer(last, #list)
+  if last - first >= 8000 or last == MAX_INT then error("too many results to unpack", 2) end
+  return unpack(list, first, last)
+end
+
+--- A script catches only its own errors. Those of the host are userdata.
+---@type fun(ok: boolean, ...: any): boolean, ...
+local function checked(ok, ...)
+  if not ok then
+    if type((...)) == "userdata" then abort((...)) elseif (...) == "not enough memory" then abort() end
+    charge(0)
+  end
+  return ok, ...
+end
+
+---@type fun(value: any): string?
+local function failure(value)
+  local message = type(value) == "table" and rawget(value, "err")
+  return type(message) == "string" and message or nil
+end
+
+---@type fun(ok: boolean, ...: any): boolean, ...
+local function unwrapped(ok, ...)
+  if ok then return ok, ... end
+  return ok, failure((...)) or (...)
+end
+
+---@type fun(...: any): boolean, ...
+function env.pcall(...)
+  return unwrapped(checked(pcall(...)))
+end
+
+---@type fun(...: string|number): any
+local function try(...)
+  local words = { ... }
+  for at = 1, math.max(1, select("#", ...)) do
+    if type(words[at]) == "number" then
+      words[at] = string.format("%.17g", words[at])
+    elseif type(words[at]) ~= "string" then
+      return { err = "ERR Lua redis lib command arguments must be strings or integers" }
+    end
+  end
+  return command(words)
+end
+
+env.redis = {
+  pcall = try,
+  call = function(...)
+    local reply = try(...)
+    if failure(reply) then error(reply) end
+    return reply
+  end,
+  error_reply = function(message)
+    message = string.gsub(text(message), "^%-", "")
+    return { err = string.find(message, " ", 1, true) and message or "ERR " .. message }
+  end,
+  status_reply = function(message) return { ok = text(message) } end,
+  sha1hex = function(value) return sha1(text(value)) end,
+  replicate_commands = function() return true end,
+  -- Values never appear in logs.
+  log = function() end,
+  LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,
+}
+
+local strict = {
+  __index = unsupported,
+  __newindex = function() error("Attempt to modify a readonly table", 2) end,
+  __metatable = false,
+}
+
+---@type fun(body: function, keys: string[], arguments: string[]): any
+return function(body, keys, arguments)
+  env.KEYS, env.ARGV = keys, arguments
+  setmetatable(env.redis, strict)
+  local ok, result = checked(pcall(setfenv(body, setmetatable(env, strict))))
+  if ok then return result end
+  return { err = failure(result) or "ERR " .. (type(result) == "table" and "unknown error" or tostring(result)) }
+end
