@@ -54,6 +54,10 @@ pub(crate) enum Command {
     Set(u64),
     SetNx(u64),
     GetDel,
+    /// An increment by a script, by way of a hash and `RENAME`.
+    Script,
+    /// An increment with `WATCH`, `GET` and `SET`.
+    Watch,
 }
 
 impl Op {
