@@ -1,4 +1,5 @@
-//! Redis requests parse alike however they are split, within the limit. Their words survive as keys, and work as patterns.
+//! Redis requests parse alike however they are split, within the limit. Their words survive as keys and values, and work as
+//! patterns. The rehearsal of a Lua pattern finds the matches that Lua finds.
 #![no_main]
 
 // The daemon's crate needs RocksDB, but these modules do not.
@@ -6,8 +7,12 @@
 mod glob;
 #[path = "../../daemon/src/redis/key.rs"]
 mod key;
+#[path = "../../daemon/src/redis/script/pattern.rs"]
+mod pattern;
 #[path = "../../daemon/src/redis/request.rs"]
 mod request;
+#[path = "../../daemon/src/redis/value.rs"]
+mod value;
 
 use bytes::BytesMut;
 use libfuzzer_sys::fuzz_target;
@@ -31,7 +36,43 @@ fn decode(input: &[u8], step: usize) -> (Vec<Request>, Option<ProtocolError>) {
     (requests, None)
 }
 
+fn compare_with_lua(pattern: &[u8], text: &[u8]) {
+    thread_local!(static LUA: mlua::Lua = mlua::Lua::new());
+    let mut steps = 0;
+    let ours = pattern::rehearse(
+        text,
+        pattern,
+        (0, usize::MAX, pattern::Mode::Match),
+        &mut |more| {
+            steps += more;
+            steps < 20_000
+        },
+    );
+    let Some(ours) = ours else { return };
+    let arguments = (mlua::BString::from(text), mlua::BString::from(pattern), "");
+    if let Ok(theirs) = LUA.with(|lua| {
+        lua.load("return select(2, string.gsub(...))")
+            .call::<usize>(arguments)
+    }) {
+        assert_eq!(ours, theirs);
+    }
+}
+
+fn check_values(data: &[u8]) {
+    let stored = [&value::encode_hash(&value::Fields::new()), data].concat();
+    if let Some(fields) = value::decode_hash(&stored) {
+        assert_eq!(
+            value::decode_hash(&value::encode_hash(&fields)),
+            Some(fields)
+        );
+    }
+    let string = value::encode_string(&stored.clone().into());
+    assert_eq!(value::type_name(&string), "string");
+    assert_eq!(value::decode_string(string), Some(stored.into()));
+}
+
 fuzz_target!(|data: &[u8]| {
+    check_values(data);
     let whole = decode(data, data.len() + 1);
     assert_eq!(whole, decode(data, 1 + data.len() % 7));
     for request in whole.0 {
@@ -46,6 +87,7 @@ fuzz_target!(|data: &[u8]| {
         );
 
         let (pattern, name) = (&request[0], &request[request.len() - 1]);
+        compare_with_lua(pattern, name);
         let Ok(path) = key::encode(name) else {
             continue;
         };
