@@ -92,6 +92,7 @@ check-quick: setup ## check formatting, lints, rustdoc and the wasm build of crd
 	else echo 'skipped: crdt for wasm32-unknown-unknown (rustup target add wasm32-unknown-unknown)'; fi
 	@if command -v shellcheck >/dev/null; then shellcheck scripts/* packaging/debian/p* clients/check .ci/run; \
 	else echo 'skipped: shellcheck is not installed'; fi
+	@if command -v luacheck >/dev/null; then luacheck --std lua51 daemon/src; else echo 'skipped: luacheck is not installed'; fi
 	@for project in daemon/console tests/e2e/redis_clients; do \
 	  if [ -d $$project/node_modules ]; then npm --prefix $$project run check || exit 1; \
 	  else echo "skipped: tsc and Biome in $$project (scripts/setup.sh --ci)"; fi; \

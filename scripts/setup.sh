@@ -38,6 +38,10 @@ if [ "${1:-}" = --ci ]; then
   has haproxy || has /usr/sbin/haproxy || packages+=(haproxy)
   # Contains the server too, without starting it as a service.
   has redis-benchmark || packages+=(redis-tools)
+  php --ri redis >/dev/null 2>&1 || packages+=(php-cli php-redis)
+  has javac || packages+=(default-jdk-headless)
+  has mvn || packages+=(maven)
+  has luacheck || packages+=(lua-check)
   has npm || packages+=(npm)
   python3 -c 'import ensurepip' 2>/dev/null || packages+=(python3-venv)
   has ip || packages+=(iproute2)

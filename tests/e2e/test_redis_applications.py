@@ -1,0 +1,108 @@
+"""Real libraries count through two members while the third, which orders their writes, is killed.
+
+Each worker makes one increment for each line of its input, and prints the count.
+"""
+
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+from threading import Event
+
+import pytest
+from redis import Redis, ResponseError
+
+from cluster import ENVIRONMENT, ROOT, Cluster, Node, program, run, wait_until
+
+CLIENTS = ROOT / "tests/e2e/redis_clients"
+PYTHON = [sys.executable, str(CLIENTS / "counters.py")]
+
+
+def spring(directory: Path) -> list[str]:
+    listing, source = directory / "classpath", CLIENTS / "spring"
+    run(program("mvn"), "-q", "-B", "dependency:build-classpath", f"-Dmdep.outputFile={listing}", cwd=source)
+    path = f"{listing.read_text()}:{directory}"
+    run(program("javac"), "-Xlint:all,-classfile", "-Werror", "-cp", path, "-d", directory, source / "Sessions.java")
+    return [program("java"), "-XX:TieredStopAtLevel=1", "-cp", path, "Sessions"]
+
+
+def find_decider(nodes: list[Node]) -> Node:
+    members = {node.json("GET", "/v1/status")["peer_id"]: node for node in nodes}
+    return members[nodes[0].json("PUT", "keys/probe", headers={"if-none-match": "*"})["served_by"]]
+
+
+def count(worker: subprocess.Popen[bytes], counts: list[int], stop: Event) -> None:
+    assert worker.stdin
+    assert worker.stdout
+    while not stop.wait(0.02):
+        worker.stdin.write(b"\n")
+        counts.append(int(worker.stdout.readline()))
+
+
+def test_applications_count_exactly_through_the_death_of_the_decider(cluster: Cluster, tmp_path: Path) -> None:
+    java, nodes, stop = spring(tmp_path), cluster.fleet(3), Event()
+    decider = find_decider(nodes)
+    survivors = [str(node.redis_port) for node in nodes if node is not decider]
+    programs = {name: [*PYTHON, name] for name in ["django-incr", "django-lock", "lock", "transaction"]}
+    programs["php"] = [program("php"), str(CLIENTS / "sessions.php")]
+    programs["limiter"] = [program("node"), str(CLIENTS / "limiter.js")]
+    commands = [(name, [*command, port]) for name, command in programs.items() for port in survivors]
+    commands.append(("spring", [*java, *survivors]))
+    counts: dict[str, list[int]] = {name: [] for name, _ in commands}
+
+    with ThreadPoolExecutor(len(commands)) as threads, ExitStack() as stack:
+        workers = []
+        for name, command in commands:
+            process = subprocess.Popen(command, 0, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=ENVIRONMENT)
+            stack.callback(stack.enter_context(process).kill)
+            workers.append(threads.submit(count, process, counts[name], stop))
+
+        def wait_for_progress() -> None:
+            goals = [(own, len(own) + 10) for own in counts.values()]
+            wait_until(lambda: any(it.done() for it in workers) or all(len(own) >= goal for own, goal in goals))
+
+        wait_for_progress()
+        decider.kill()
+        wait_for_progress()
+        stop.set()
+        wait_until(lambda: all(it.done() for it in workers))
+        assert {name: it.exception() for (name, _), it in zip(commands, workers, strict=True) if it.exception()} == {}
+
+    for name, seen in counts.items():
+        assert sorted(seen) == list(range(1, len(seen) + 1)), name
+
+
+def test_libraries_raise_when_a_standalone_peer_refuses_their_script(cluster: Cluster) -> None:
+    node = cluster.standalone()
+    node.put("/:1:django-incr", b"0")
+    php = f"$r = new Redis(); $r->connect('127.0.0.1', {node.redis_port});"
+    for command, cause in [
+        ([*PYTHON, "django-incr", str(node.redis_port)], "'eval' would see only"),
+        ([program("php"), "-r", php + "$r->eval('return 1', ['k'], 1);"], "redis.local_conditions"),
+        ([program("php"), "-r", php + "$r->sAdd('tags', 'a');"], "unknown command"),
+        ([program("php"), "-r", php + "$r->select(1); $r->flushDb();"], "redis.databases"),
+    ]:
+        done = subprocess.run(command, input="\n", capture_output=True, text=True, check=False)
+        assert done.returncode != 0
+        assert cause in done.stdout + done.stderr
+    assert node.get("/:1:django-incr").content == b"0"
+
+
+def test_unconfirmed_script_is_neither_repeated_nor_emulated(cluster: Cluster) -> None:
+    node, other = cluster.fleet(2)
+    node.json("PUT", "/v1/databases/weak", json={"durability": "prefer(2)", "holders": 2})
+    wait_until(lambda: len(node.json("GET", "/v1/fleet/placement/weak")["ready"]) == 2)
+    node.kill()
+    node.flags += ["--redis-databases", "weak", "--fleet-deadline-ms", "3000"]
+    node.start()
+    counter = "/v1/databases/weak/keys/:1:django-incr"
+    wait_until(lambda: node.request("PUT", counter, data="0").json().get("confirmed"))
+    other.kill()
+    wait_until(lambda: node.request("PUT", "/v1/databases/weak/keys/alone?keep_ttl=true").ok)
+
+    with pytest.raises(ResponseError, match="UNCONFIRMED"):
+        Redis("127.0.0.1", node.redis_port, socket_timeout=None).eval("return redis.call('incr', KEYS[1])", 1, "n")
+    command = [*PYTHON, "django-incr", str(node.redis_port)]
+    assert "left unconfirmed" in subprocess.run(command, input="\n", capture_output=True, text=True, check=False).stderr
+    assert [node.request("GET", path).text for path in (counter, "/v1/databases/weak/keys/n")] == ["1", "1"]
