@@ -214,10 +214,8 @@ impl Daemon {
         }
         let (jobs, router) = redis::Router::start(Arc::clone(&app.service));
         let server = Server::start_with(listener, app, tls).map_err(no_http)?;
-        let redis = redis.map(|listener| {
-            let tls = server.tls.as_ref().map(watch::Sender::subscribe);
-            listener.serve(jobs, Arc::clone(&server.slots), tls)
-        });
+        let tls = server.tls.as_ref().map(watch::Sender::subscribe);
+        let redis = redis.map(|listener| listener.serve(jobs, Arc::clone(&server.slots), tls));
         Ok(Self {
             node,
             fleet,

@@ -193,7 +193,7 @@ fn inline_word(rest: &mut &[u8]) -> Option<Vec<u8>> {
                     b'a' => 7,
                     b'b' => 8,
                     other => other,
-                })
+                });
             }
             _ => word.push(byte),
         }

@@ -534,13 +534,13 @@ impl Session {
     }
 
     async fn exec(&mut self, memory: &mut Option<Charge>) -> Result<Reply, Error> {
-        let (Transaction::Open(queue), watches) = self.end_transaction("EXEC")? else {
+        let (Transaction::Open(queue), guard) = self.end_transaction("EXEC")? else {
             return Err(Error::new(
                 "EXECABORT Transaction discarded because of previous errors.",
             ));
         };
         let space = keyspace(&self.client, self.selected)?;
-        let Some(watched) = watches.into_conditions(space.database)? else {
+        let Some(watched) = guard.into_conditions(space.database)? else {
             return Ok(Reply::NilArray);
         };
         // Another member could not parse the commands whose replies are constant.

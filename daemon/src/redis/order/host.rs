@@ -75,7 +75,7 @@ async fn serve(router: Arc<Router>, peer: PeerId, stream: Stream, closed: Cancel
                     }
                 }
                 Some(Body::Accept(accepted)) => {
-                    _ = guest.offers.lock().remove(&job).map(|it| it.send(accepted))
+                    _ = guest.offers.lock().remove(&job).map(|it| it.send(accepted));
                 }
                 _ => return,
             }

@@ -227,7 +227,7 @@ impl Sequencer {
                     round.entries.push(entry);
                 }
                 Evaluated::Aborted(Abort::Exhausted) if allowance == Allowance::Shared => {
-                    self.queue(Round::new(vec![entry], Allowance::Full))
+                    self.queue(Round::new(vec![entry], Allowance::Full));
                 }
                 Evaluated::Aborted(abort) => entry.owner.finish(Verdict::Failed(abort.into())),
                 Evaluated::Postponed => postponed.push(entry),

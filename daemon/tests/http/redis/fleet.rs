@@ -358,7 +358,7 @@ fn forwarded_scripts_stay_within_the_prefix_of_a_fleet_token() {
     let admin = |line: &str| {
         stdout(
             fleet[0]
-                .cli(&Vec::from_iter(line.split(' ')))
+                .cli(&line.split(' ').collect::<Vec<_>>())
                 .env("KVDB_TOKEN", root.trim()),
         )
     };
