@@ -17,7 +17,8 @@ const MAX_CHAIN_BYTES: usize = 16 << 20;
 const MAX_CHAIN_BLOCKS: usize = 4_096;
 
 /// The id of the record that lists the puts of a block that keep an expiry.
-pub(crate) fn updates_id(block: Dot) -> RequestId {
+#[must_use]
+pub fn updates_id(block: Dot) -> RequestId {
     let hash = Sha256::new_with_prefix(b"kvdb/updates/1")
         .chain_update(block.replica.0)
         .chain_update(block.seq.to_be_bytes())

@@ -39,6 +39,7 @@ mod write;
 /// Internals that kvdb's other crates use. They are no part of the API, and may change in any release.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::inheritance::updates_id;
     pub use crate::records::{PINNED_REQUESTS, refusal_id};
     pub use crate::replica::handle_writes;
     pub use crate::write::{Action, IfExpiry, Lifetime, Origin, Write, WriteOp};
