@@ -731,7 +731,7 @@ impl<B: Backend> Driver<B> {
         let mut policy = self.machine.access().clone();
         change(&mut policy);
         for (peer, access) in &policy.rules.peers {
-            if *access == Access::Member {
+            if matches!(access, Access::Member | Access::Replica { .. }) {
                 self.network.exempt(peer);
             }
         }
