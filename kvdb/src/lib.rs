@@ -53,6 +53,7 @@ pub mod health {
 /// What the other crates of this workspace need. No part of the API: any release may change it.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::api::edge::{EdgeCopy, Excluded};
     pub use crate::api::selection::SelectedKeys;
     pub use crate::api::space::Disks;
     pub use crate::api::time::{as_of, clock_of, hides_expired};
@@ -61,6 +62,7 @@ pub mod internal {
     pub use crate::batch::internal::{batch_of, op_of, write_of};
     pub use crate::clock::node::Clock;
     pub use crate::transport::lacks_protocol;
+    pub use kvdb_proto::internal::RebaseError;
 }
 
 pub use api::claims::ClaimError;
@@ -82,6 +84,8 @@ pub use crdt::{
 };
 #[doc(inline)]
 pub use error::{CloseError, DropError, OpenDatabaseError, OpenError, ReadAtError, WaitError};
+#[doc(inline)]
+pub use kvdb_proto::ExcludedWrite;
 #[doc(inline)]
 pub use kvdb_proto::dag::{BlockInfo, DagNode, HistoryItem};
 #[doc(inline)]

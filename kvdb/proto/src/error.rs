@@ -27,6 +27,9 @@ pub enum ReadError {
         /// The failure.
         cause: String,
     },
+    /// This edge replica is rebuilding its copy without the writes that its grant excludes.
+    #[error("this replica is rebasing its copy onto the fleet's; try again")]
+    Rebasing,
 }
 
 /// Wraps a store error.

@@ -10,6 +10,7 @@ pub mod clock;
 mod corpus;
 pub mod dag;
 pub mod discovery;
+mod edge;
 pub mod engine;
 pub mod error;
 pub mod expiry;
@@ -26,6 +27,7 @@ mod stats;
 pub mod verify;
 pub mod watch;
 
+pub use edge::image::ExcludedWrite;
 pub use engine::types::{WriteError, Written};
 pub use error::ReadError;
 pub use libp2p_identity::PeerId;
@@ -38,3 +40,12 @@ pub use watch::{
     WatchChange, WatchCursor, WatchError, WatchEvent, WatchFrom, WatchOptions, WatchPut,
     WatchToken, WatchTokenError,
 };
+
+/// What the other crates of this workspace need. No part of the API: any release may change it.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::edge::image::{Header, decode_excluded, encode_excluded, write_image};
+    pub use crate::edge::rebase::{Rebase, RebaseError};
+    pub use crate::edge::scope::{EdgeRules, Scope, edge_rules, may_replace, own_scope};
+    pub use crate::edge::unsent::{obstacles, unsent_writes};
+}

@@ -78,16 +78,28 @@ impl Database {
         self.1.unwrap_or_else(|| self.0.node.clocks.own.for_reads())
     }
 
-    /// Marks the writes of an edge replica. Returns whether they may set expiries.
-    async fn prepare(&self, batches: &mut [Batch]) -> bool {
+    /// Checks and marks the writes of an edge replica.
+    async fn prepare(&self, batches: &mut [Batch]) -> Result<(), WriteError> {
         let clock = &self.0.node.clocks.own;
         if !clock.is_edge() {
-            return true;
+            return Ok(());
         }
-        for batch in &mut *batches {
+        if batches.iter().any(Batch::sets_expiry) {
+            clock
+                .wait(TIME_TIMEOUT)
+                .await
+                .ok_or(WriteError::TimeUnknown)?;
+        }
+        self.await_rebase().await?;
+        batches.iter_mut().try_for_each(|batch| {
             batch.write.origin = Origin::Edge;
-        }
-        !batches.iter().any(Batch::sets_expiry) || clock.wait(TIME_TIMEOUT).await.is_some()
+            if let Some(id) = &mut batch.write.request
+                && let Some(scope) = self.scope()
+            {
+                *id = scope.request(*id);
+            }
+            self.check_grant(batch.write.ops.iter().map(|op| Some(&op.key)))
+        })
     }
 
     /// The name.
@@ -168,9 +180,7 @@ impl Database {
     pub async fn batch(&self, batch: impl Into<Batch>) -> Result<Written, WriteError> {
         let mut batch = batch.into();
         self.check_writable()?;
-        if !self.prepare(std::slice::from_mut(&mut batch)).await {
-            return Err(WriteError::TimeUnknown);
-        }
+        self.prepare(std::slice::from_mut(&mut batch)).await?;
         let durability = batch.durability.unwrap_or(self.0.node.durability);
         let written = self
             .engine()
@@ -191,8 +201,8 @@ impl Database {
         if let Err(error) = self.check_writable() {
             return batches.iter().map(|_| Err(error.clone())).collect();
         }
-        if !self.prepare(&mut batches).await {
-            // Only those with an expiry fail.
+        if self.prepare(&mut batches).await.is_err() {
+            // The others must not fail with it.
             return Box::pin(futures::future::join_all(
                 batches.into_iter().map(|it| self.batch(it)),
             ))
@@ -281,7 +291,7 @@ impl Database {
             }))
         });
         found
-            .filter(|_| !self.is_closed() && self.0.shared.gone().is_none())
+            .filter(|_| !self.is_closed() && !self.is_rebasing() && self.0.shared.gone().is_none())
             .ok_or(NotCached)?
     }
 
@@ -544,6 +554,7 @@ impl Database {
         if self.is_closed() || self.0.shared.is_dropped() {
             return Err(self.gone());
         }
+        self.await_readable()?;
         let found = self.0.place.store.read(read)?;
         // Whole files of a copy that goes are deleted below whoever reads it.
         self.0.shared.gone().map_or(Ok(found), Err)

@@ -6,6 +6,7 @@ mod conflicts;
 mod dag;
 pub(crate) mod database;
 mod discovery;
+pub(crate) mod edge;
 mod fleet;
 mod health;
 pub(crate) mod holders;

@@ -43,6 +43,8 @@ impl Database {
     /// # Durability
     /// Durable on return.
     pub async fn delete_prefix(&self, prefix: &Prefix) -> Result<u64, DeleteError> {
+        self.check_writable()?;
+        self.check_grant_below(prefix)?;
         self.delete_selection(&prefix.clone().into()).await
     }
 
@@ -63,6 +65,8 @@ impl Database {
         selection: impl Into<Selection>,
         wait: Duration,
     ) -> Result<PurgeReport, DeleteError> {
+        self.check_writable()?;
+        self.check_grant([None])?;
         let deleted = self.delete_selection(&selection.into()).await?;
         self.purge_deleted().await?;
         let report = self.purge_status(&[], wait).await?;
@@ -79,6 +83,7 @@ impl Database {
     /// After the return, the purge resumes at each start until it is complete.
     pub async fn purge_deleted(&self) -> Result<(), DeleteError> {
         self.check_writable()?;
+        self.check_grant([None])?;
         let database = self.clone();
         let read =
             move || database.with_view(|view| view.state().map_err(|error| read_error(&error)));
@@ -132,7 +137,6 @@ impl Database {
     }
 
     async fn delete_selection(&self, selection: &Selection) -> Result<u64, DeleteError> {
-        self.check_writable()?;
         let mut deletion = Deletion::new(selection);
         let mut deleted = 0;
         while let Some(batch) = self.next_deletes(&mut deletion).await? {

@@ -43,6 +43,8 @@ pub(crate) struct Shared {
     history: Mutex<History>,
     /// Held by the compaction under way.
     pub(crate) compacting: tokio::sync::Mutex<()>,
+    /// During an edge replica's rebase, the version vector from before it.
+    pub(crate) rebasing: RwLock<Option<VersionVector>>,
     /// Counts changes, so that a waiter misses none.
     changed: watch::Sender<u64>,
 }
@@ -131,6 +133,7 @@ impl Shared {
             watchers: AtomicUsize::new(0),
             history: Mutex::new(history),
             compacting: tokio::sync::Mutex::new(()),
+            rebasing: RwLock::default(),
             changed: watch::Sender::new(0),
         }
     }

@@ -97,6 +97,14 @@ pub enum WriteError {
         /// The free bytes from which puts pass.
         needed: u64,
     },
+    /// Nothing was written: the write is outside this edge replica's grant.
+    #[error(
+        "this replica {cause}; nothing was written; use a member, or see `kvdb replicas grant`"
+    )]
+    NotGranted {
+        /// What the grant permits.
+        cause: String,
+    },
 }
 
 /// How far history was dropped.

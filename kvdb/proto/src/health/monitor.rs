@@ -69,7 +69,9 @@ impl Monitor {
                 let history = self.peers.entry(*id).or_default();
                 let health = history.update(*id, peer, &sample, now);
                 // Discovery bounds connections, so a known peer may be disconnected on purpose.
-                if alone || peer.wanted || peer.fault.is_some() {
+                if (alone || peer.wanted || peer.fault.is_some())
+                    && !(network.edge_replica && is_away(peer))
+                {
                     check_link(&health, peer, &sample, &mut findings);
                 }
                 for (database, pair) in peer.databases.iter().filter(|_| peer.connected) {
@@ -173,6 +175,13 @@ fn is_expected(peer: &PeerSample) -> bool {
     peer.wanted || refused || !peer.databases.is_empty()
 }
 
+/// An edge replica reports such peers as one condition, and only if it reaches no member.
+fn is_away(peer: &PeerSample) -> bool {
+    peer.fault
+        .as_ref()
+        .is_none_or(|it| it.reason == Reason::PeerUnreachable)
+}
+
 fn label(peer: &PeerHealth) -> String {
     peer.name.clone().unwrap_or_else(|| peer.peer.to_string())
 }
@@ -268,13 +277,13 @@ fn check_node(network: &NetworkSample, sample: &Sample, findings: &mut Findings)
             && !members
                 .iter()
                 .any(|(id, member)| member.reachable && is_connected(id))
+    } else if network.edge_replica {
+        // Its follower knows whether a member responds.
+        false
     } else if connected().next().is_none() {
         network.expects_peers
             || !network.seeds.is_empty()
             || network.peers.values().any(is_expected)
-    } else if network.edge_replica {
-        // Holders close idle databases, so the replica's follower checks for a connected holder.
-        false
     } else {
         for (id, name) in &sample.databases {
             if !connected().any(|peer| peer.databases.contains_key(id)) {

@@ -137,4 +137,6 @@ reasons! {
     QuotaLow = "quota_low", Warning, after 0 s;
     /// Clients reject the HTTP server's certificate chain, or its changed files were not loaded.
     CertificateInvalid = "certificate_invalid", Warning, after 0 s;
+    /// This edge replica has set aside writes that its grant excludes.
+    WritesExcluded = "writes_excluded", Warning, after 0 s;
 }

@@ -1,11 +1,11 @@
 //! Ordered block delivery to the engine. Each session has one delivery in flight; later blocks are queued in batches small
 //! enough to keep local write latency low.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crdt::{Block, DatabaseId, Source};
 
-use super::limits::DELIVERY_BYTES;
+use super::limits::{DELIVERY_BYTES, MAX_REPLICA_DELIVERIES};
 use super::sync::SessionId;
 use crate::engine::types::{Delivery, WriteError};
 
@@ -28,21 +28,35 @@ pub struct Load<R> {
 
 /// The sessions with a delivery in flight, each with its queued deliveries.
 #[derive(Debug)]
-pub(super) struct Lanes<R>(BTreeMap<SessionId, VecDeque<Load<R>>>);
+pub(super) struct Lanes<R> {
+    queues: BTreeMap<SessionId, VecDeque<Load<R>>>,
+    /// The sessions of edge replicas whose delivery is with the engine.
+    replicas: BTreeSet<SessionId>,
+    /// The next delivery of each other replica, in turn.
+    waiting: VecDeque<Load<R>>,
+}
 
 impl<R> Default for Lanes<R> {
     fn default() -> Self {
-        Self(BTreeMap::new())
+        Self {
+            queues: BTreeMap::new(),
+            replicas: BTreeSet::new(),
+            waiting: VecDeque::new(),
+        }
     }
 }
 
 impl<R> Lanes<R> {
     /// Returns the load if it can be delivered now. Otherwise queues it, coalescing loads up to a
     /// size that does not stall the engine.
-    pub(super) fn push(&mut self, load: Load<R>) -> Option<Load<R>> {
-        let Some(lane) = self.0.get_mut(&load.session) else {
-            self.0.insert(load.session, VecDeque::new());
-            return Some(load);
+    pub(super) fn push(&mut self, load: Load<R>, is_replica: bool) -> Option<Load<R>> {
+        let Some(lane) = self.queues.get_mut(&load.session) else {
+            self.queues.insert(load.session, VecDeque::new());
+            return if is_replica {
+                self.take_turns(Some(load))
+            } else {
+                Some(load)
+            };
         };
         match lane
             .back_mut()
@@ -60,12 +74,26 @@ impl<R> Lanes<R> {
 
     /// Completes a delivery and returns the next queued one.
     pub(super) fn done(&mut self, session: SessionId) -> Option<Load<R>> {
-        let lane = self.0.get_mut(&session)?;
+        let lane = self.queues.get_mut(&session)?;
         let next = lane.pop_front();
         if next.is_none() {
-            self.0.remove(&session);
+            self.queues.remove(&session);
         }
-        next
+        if self.replicas.remove(&session) {
+            self.take_turns(next)
+        } else {
+            next
+        }
+    }
+
+    fn take_turns(&mut self, load: Option<Load<R>>) -> Option<Load<R>> {
+        self.waiting.extend(load);
+        if self.replicas.len() >= MAX_REPLICA_DELIVERIES {
+            return None;
+        }
+        let next = self.waiting.pop_front()?;
+        self.replicas.insert(next.session);
+        Some(next)
     }
 }
 

@@ -243,3 +243,9 @@ pub(crate) const WIDE_ACK_DELAY: Duration = Duration::from_secs(2);
 pub(crate) const RELAY_MEMORY: Duration = Duration::from_secs(5);
 /// Databases whose gossip a fleet member joins. It feeds the few holders of the others directly.
 pub(crate) const MAX_MEMBER_TOPICS: usize = 64;
+/// Time between the edge replicas that a node starts syncing with, after a burst.
+pub(crate) const REPLICA_START_GAP: Duration = Duration::from_millis(20);
+/// The size of that burst.
+pub(crate) const REPLICA_START_BURST: u32 = 16;
+/// Deliveries of edge replicas in the engine's queue, where members' blocks wait behind them.
+pub(crate) const MAX_REPLICA_DELIVERIES: usize = 2;

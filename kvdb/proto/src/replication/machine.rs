@@ -600,11 +600,8 @@ impl<R> NetMachine<R> {
     /// The durable version vector that each peer has acknowledged for this database, excluding edge replicas.
     #[must_use]
     pub fn durable(&self, database: &DatabaseId) -> Vec<(PeerId, VersionVector)> {
-        let peers = self
-            .links
-            .keys()
-            .filter(|peer| self.access().counts_as_copy(peer))
-            .filter_map(|peer| Some((*peer, self.sync.durable(peer, database)?.clone())));
+        let peers = self.sync.copies(database).into_iter();
+        let peers = peers.filter(|(peer, _)| self.links.contains_key(peer));
         let own = self
             .sync
             .locals()

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use crdt::DatabaseId;
 use kvdb_proto::ReadError;
+use kvdb_proto::internal::may_replace;
 use kvdb_proto::purge::{Action, PurgeMachine, PurgeScheduler, PurgeState, Request};
 use libp2p::PeerId;
 use parking_lot::Mutex;
@@ -94,7 +95,7 @@ impl Purger {
         let server = self.disk.net.as_ref().map(|net| {
             let (purger, gate) = (Arc::clone(&self), Arc::clone(&net.gate));
             transport::serve(&net.streams(), move |peer, request: Request| {
-                let permitted = gate.policy().may_write(&peer, &request.database);
+                let permitted = may_replace(&gate.policy(), &peer, &request.database);
                 permitted.then(|| Arc::clone(&purger).respond(request))
             })
         });

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crdt::DatabaseId;
 use libp2p_identity::PeerId;
 
+use crate::edge::scope::{EdgeRules, Scope};
 pub use gatekeeper::{Gatekeeper, Tier};
 
 /// A peer's rights on this node.
@@ -75,6 +76,7 @@ pub struct AccessRules {
     pub reserved: BTreeSet<DatabaseId>,
     /// This node's own role.
     pub role: LocalRole,
+    pub(crate) edge: EdgeRules,
 }
 
 /// Everything that determines a peer's rights. The default admits anyone.
@@ -125,11 +127,18 @@ impl Policy {
         }
     }
 
-    /// Whether this node accepts a database's blocks, snapshots and purges from the peer.
+    /// Whether this node accepts writes to a database, or to part of it, from the peer.
     #[must_use]
     pub fn may_write(&self, peer: &PeerId, database: &DatabaseId) -> bool {
         self.may_read(peer, database)
             && !matches!(self.of(peer), Access::Replica { read_only, .. } if *read_only)
+            && self
+                .scope(peer, database)
+                .is_none_or(|it| !it.prefixes.is_empty())
+    }
+
+    pub(crate) fn scope(&self, peer: &PeerId, database: &DatabaseId) -> Option<&Scope> {
+        self.rules.edge.peers.get(&(*peer, *database))
     }
 
     /// Whether the peer takes part in a database's gossip. Replicas do not, because subscriptions reveal every database.

@@ -124,7 +124,8 @@ impl<R> NetMachine<R> {
                     bytes,
                     room,
                 };
-                self.out.extend(self.lanes.push(load).map(Output::Deliver));
+                let next = self.lanes.push(load, !self.access().counts_as_copy(&peer));
+                self.out.extend(next.map(Output::Deliver));
             }
             sync::Output::OpenView { id, database } => {
                 self.out.push(Output::OpenView { id, database });

@@ -19,10 +19,14 @@ impl SyncMachine {
         let before = std::mem::replace(&mut self.access, policy);
         let same_role = before.rules.role == self.access.rules.role;
         let same_reserved = before.rules.reserved == self.access.rules.reserved;
+        let same_scopes = before.rules.edge.peers == self.access.rules.edge.peers;
         let mut changed = Vec::new();
         for (peer, state) in &self.peers {
             if state.hello.is_none()
-                || (same_role && same_reserved && before.of(peer) == self.access.of(peer))
+                || (same_role
+                    && same_reserved
+                    && (same_scopes || before.counts_as_copy(peer))
+                    && before.of(peer) == self.access.of(peer))
             {
                 continue;
             }
@@ -31,6 +35,7 @@ impl SyncMachine {
                     (
                         policy.may_read(peer, database),
                         policy.may_write(peer, database),
+                        policy.scope(peer, database).cloned(),
                     )
                 };
                 if !same_role || rights(&before) != rights(&self.access) {

@@ -1,5 +1,6 @@
 //! Anti-entropy rounds: summary requests and responses, version vector exchange and retry scheduling.
 
+use super::edge::wants_all;
 use super::round::Request;
 use super::session::{Lag, Session};
 use super::{
@@ -207,8 +208,8 @@ impl SyncMachine {
         }
         let theirs = std::mem::take(&mut session.round.incoming);
         let before = session.status();
-        // This node needs neither blocks nor a snapshot from a read-only peer.
-        (session.lag, session.below_floor) = if self.access.may_write(&peer, &session.database) {
+        let (link, listed) = ((&peer, &session.database), &theirs.vector.entries);
+        (session.lag, session.below_floor) = if wants_all(&self.access, link, local.vv(), listed) {
             (Lag::between(local, &theirs.vector), theirs.below_floor)
         } else {
             (Lag::Synced, false)

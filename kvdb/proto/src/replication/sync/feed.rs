@@ -190,10 +190,10 @@ impl SyncMachine {
             self.misbehaved(from, how);
             return;
         }
-        if !self.access.may_write(&from, &database) {
-            // Not misbehaviour: the peer may not know yet that it is read-only.
-            blocks.clear();
-        }
+        self.enforce_grant(id, &mut blocks);
+        let Some(session) = self.sessions.get_mut(&id) else {
+            return;
+        };
         let came = blocks.len();
         blocks.retain(|block| {
             self.admission

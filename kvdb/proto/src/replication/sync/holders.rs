@@ -87,6 +87,19 @@ impl SyncMachine {
             .collect()
     }
 
+    /// What the connected peers that count as copies have on disk. Its cost does not grow with the peers of other databases.
+    pub(crate) fn copies(&self, database: &DatabaseId) -> BTreeMap<PeerId, VersionVector> {
+        let ids = self
+            .ranks
+            .get(database)
+            .into_iter()
+            .flat_map(BTreeMap::values);
+        ids.filter_map(|id| self.sessions.get(id))
+            .filter(|it| self.access.counts_as_copy(&it.peer))
+            .map(|it| (it.peer, it.durable.entries.clone()))
+            .collect()
+    }
+
     /// Loads persisted peer progress without overwriting newer state.
     pub fn recall(&mut self, holders: Holders) {
         for (database, peers) in holders {

@@ -11,6 +11,7 @@ mod access;
 mod acks;
 mod admission;
 mod credit;
+mod edge;
 mod exchange;
 mod feed;
 mod holders;
@@ -322,6 +323,8 @@ pub struct SyncMachine {
     snapshots: Snapshots,
     comparisons: Comparisons,
     admission: Admission,
+    /// The virtual time of the rate limit on returning edge replicas.
+    replicas_started: Moment,
     access: Arc<Policy>,
     now: Moment,
     pub(super) out: Vec<Output>,
@@ -347,6 +350,7 @@ impl SyncMachine {
             snapshots: Snapshots::new(boot),
             comparisons: Comparisons::default(),
             admission: Admission::default(),
+            replicas_started: Moment::ZERO,
             access: Arc::default(),
             now: Moment::ZERO,
             out: Vec::new(),

@@ -31,8 +31,14 @@ impl SyncMachine {
                 match self.session_of(&id, database) {
                     Some(session) => {
                         theirs.merge(&session.reported);
-                        if !self.access.may_write(&id, database) && !pair.ours.dominates(&theirs) {
-                            // A read-only peer's own blocks are never accepted, so they are not lag.
+                        if !super::edge::wants_all(
+                            &self.access,
+                            (&id, database),
+                            &pair.ours,
+                            &theirs,
+                        ) && !pair.ours.dominates(&theirs)
+                        {
+                            // Blocks that may never be accepted are not lag.
                             let shared = |(replica, seq): (_, u64)| {
                                 (replica, seq.min(pair.ours.get(&replica)))
                             };

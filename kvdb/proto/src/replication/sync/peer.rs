@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::*;
-use crate::replication::access::LocalRole;
+use crate::replication::access::{Access, LocalRole};
 use crate::replication::limits::{
     FIRST_QUESTION_WAIT, MAX_FEEDS_PER_DATABASE, MAX_FRAME_BYTES, MAX_SESSIONS_PER_SECOND,
     MAX_STRANGE_DATABASES, MAX_SYNC_CREDIT_BYTES, WIDE_PEERS,
@@ -224,8 +224,12 @@ impl SyncMachine {
             return;
         }
         let databases: Vec<DatabaseId> = self.locals.keys().copied().collect();
+        let start = self.start_time(&from);
         for database in databases {
-            self.offer(from, database);
+            match start.filter(|_| self.access.may_read(&from, &database)) {
+                Some(at) => _ = self.deferred.insert((at, from, database)),
+                None => self.offer(from, database),
+            }
         }
     }
 
@@ -292,7 +296,7 @@ impl SyncMachine {
             .filter(|(at, ..)| *at <= self.now)
         {
             self.deferred.pop_first();
-            if self.locals.contains_key(&database) {
+            if self.locals.contains_key(&database) && self.is_established(&peer) {
                 self.offer(peer, database);
             }
         }
@@ -381,7 +385,12 @@ impl SyncMachine {
             .or_default()
             .insert(distance(&self.me, &with), id);
         let durable: Vec<(ReplicaId, u64)> = local.durable().iter().collect();
-        self.rank(database);
+        if self.access.counts_as_copy(&with) {
+            self.rank(database);
+        } else if let Some(session) = self.sessions.get_mut(&id) {
+            // An edge replica takes no other peer's place, and ranking thousands of them is slow.
+            session.sender.live = !self.access.is_read_only();
+        }
         self.send_durable(id, &durable);
         if self.me < with {
             self.start_round(id);
@@ -422,12 +431,14 @@ impl SyncMachine {
             }
         }
         if let Some(ranks) = self.ranks.get_mut(&database) {
-            ranks.retain(|_, session| *session != id);
+            ranks.remove(&distance(&self.me, &with));
             if ranks.is_empty() {
                 self.ranks.remove(&database);
             }
         }
-        self.rank(database);
+        if !matches!(self.access.of(&with), Access::Replica { .. }) {
+            self.rank(database);
+        }
     }
 
     /// Chooses the live feeds: the peers nearest to this one, and all sessions of edge replicas, which have no gossip.

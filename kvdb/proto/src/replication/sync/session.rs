@@ -28,6 +28,8 @@ pub(super) struct Session {
     pub(super) durable: PeerVector,
     /// The blocks that the peer has listed or sent, durable or not. Used only to measure lag.
     pub(super) reported: VersionVector,
+    /// The blocks of an edge replica that have passed its grant, merged or not.
+    pub(super) admitted: VersionVector,
 }
 
 impl Session {
@@ -44,6 +46,7 @@ impl Session {
             below_floor: false,
             durable: PeerVector::default(),
             reported: VersionVector::default(),
+            admitted: VersionVector::default(),
         }
     }
 

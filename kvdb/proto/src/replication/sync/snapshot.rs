@@ -10,6 +10,7 @@ use crdt::snapshot::{Chunk, Purpose, SnapshotHead};
 use crdt::{Backoff, Cursor, SnapshotId, SnapshotWrite, Staged};
 
 use super::*;
+use crate::edge::scope::may_replace;
 use crate::engine::types::SnapshotOutcome;
 use crate::replication::limits::{
     MAX_SNAPSHOT_VIEWS, MAX_SNAPSHOTS_SERVED, MAX_SYNC_GAP, SNAPSHOT_CHUNK_TIME, SNAPSHOT_KEEP,
@@ -49,7 +50,7 @@ pub enum RepairFailure {
     )]
     NotConnected,
     /// This node accepts no data from the peer.
-    #[error("the peer is a read-only replica; repair from a member")]
+    #[error("the peer is a read-only replica, or may write only some keys; repair from a member")]
     ReadOnlyPeer,
     /// Another snapshot is being received or joined.
     #[error("another snapshot is being received; try again once it is applied")]
@@ -504,7 +505,7 @@ impl SyncMachine {
             None => self
                 .out
                 .push(Output::Repaired(database, Err(RepairFailure::NotConnected))),
-            Some(_) if !self.access.may_write(&peer, &database) => self
+            Some(_) if !may_replace(&self.access, &peer, &database) => self
                 .out
                 .push(Output::Repaired(database, Err(RepairFailure::ReadOnlyPeer))),
             Some(session) => {

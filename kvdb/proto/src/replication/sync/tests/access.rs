@@ -132,3 +132,37 @@ fn replicas_take_neither_the_feed_nor_the_offline_record_of_a_full_peer() {
     }
     assert!(world.nodes[0].machine.holders(&db).contains_key(&peer(2)));
 }
+
+impl World {
+    fn limit(&mut self, member: usize, replica: usize, db: DatabaseId, prefix: &str) {
+        let (peer, databases) = (self.nodes[replica].id, [db].into());
+        let scope =
+            crate::internal::Scope::new(b"shop", [crdt::Prefix::parse(prefix).unwrap()].into());
+        self.change_access(member, |policy| {
+            policy.rules.peers.insert(
+                peer,
+                Access::Replica {
+                    databases,
+                    read_only: false,
+                },
+            );
+            policy.rules.edge.peers.insert((peer, db), scope);
+        });
+    }
+}
+
+#[test]
+fn member_refuses_blocks_and_snapshots_beyond_the_prefix_whoever_signed_them() {
+    let (mut world, db) = opened(3);
+    world.limit(0, 1, db, "/in");
+    world.connect(0, 1);
+    world.connect(1, 2);
+    for (author, key) in [(2, "/in/a"), (2, "/inn"), (1, "/in/b")] {
+        world.put(author, db, key, 1);
+        world.settle();
+    }
+    world.truncate(1, db, 3);
+    world.pass(Duration::from_secs(700));
+    assert_eq!(world.block_counts(&db), [1, 3, 3]);
+    assert_eq!(world.nodes[0].engine.replica(&db).pending(), (0, 0));
+}

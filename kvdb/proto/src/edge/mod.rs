@@ -1,0 +1,6 @@
+//! Edge replicas with a grant for part of a database. `docs/design/edge.md` states the rules.
+
+pub(crate) mod image;
+pub(crate) mod rebase;
+pub(crate) mod scope;
+pub(crate) mod unsent;

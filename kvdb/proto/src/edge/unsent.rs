@@ -1,0 +1,76 @@
+//! Inspects the writes that a replica has and its fleet lacks.
+
+use crdt::{Block, Dot, Key, KeyRange, Order, Projection, Sibling, VersionVector, View};
+
+use super::image::ExcludedWrite;
+use super::rebase::RebaseError;
+use super::scope::Scope;
+
+fn block(view: &impl View, dot: &Dot) -> Result<Option<Block>, RebaseError> {
+    let stored = view.block(dot)?;
+    Ok(stored.map(|it| Block::from_store(it.bytes)).transpose()?)
+}
+
+/// The blocks that the fleet needs next and will not get. Empty while any other block can be sent.
+///
+/// # Errors
+/// The view cannot be read.
+pub fn obstacles(
+    view: &impl View,
+    merged: &VersionVector,
+    fleet: &VersionVector,
+    scope: &Scope,
+) -> Result<Vec<Dot>, RebaseError> {
+    let mut found = Vec::new();
+    for (replica, _) in merged.beyond(fleet).iter() {
+        let seq = fleet.get(&replica) + 1;
+        let dot = Dot { replica, seq };
+        match block(view, &dot)?.filter(|it| scope.permits(it)) {
+            Some(next) if next.builds_on().all(|on| fleet.covers(&on)) => return Ok(Vec::new()),
+            Some(_) => {}
+            None => found.push(dot),
+        }
+    }
+    Ok(found)
+}
+
+/// Reports the effect of the blocks that `mark` covers and `sent` does not.
+///
+/// # Errors
+/// The view cannot be read, or `report` fails.
+pub fn unsent_writes(
+    view: &impl View,
+    mark: &VersionVector,
+    sent: &VersionVector,
+    report: &mut dyn FnMut(ExcludedWrite) -> Result<(), RebaseError>,
+) -> Result<(), RebaseError> {
+    let is_unsent = |dot: &Dot| mark.covers(dot) && !sent.covers(dot);
+    let put = |key: &Key, sibling: &Sibling| -> Result<_, RebaseError> {
+        let mut sibling = sibling.clone();
+        sibling.value = Some(crate::list::value(view, key, &sibling)?);
+        Ok(ExcludedWrite::of(key, Some(&sibling)))
+    };
+    // Deletes and touches leave no dot in a row.
+    for entry in view.log(0) {
+        let dot = entry?.dot;
+        if !is_unsent(&dot) {
+            continue;
+        }
+        for op in block(view, &dot)?.iter().flat_map(Block::ops) {
+            let row = view.row(&op.key)?;
+            if op.change == crdt::Change::Tombstone && !row.dots().any(|it| is_unsent(&it)) {
+                report(match row.siblings().first() {
+                    Some(winner) => put(&op.key, winner)?,
+                    None => ExcludedWrite::of(&op.key, None),
+                })?;
+            }
+        }
+    }
+    for found in view.scan(KeyRange::stored(), Order::Ascending, Projection::Rows) {
+        let (key, row) = found?;
+        for sibling in row.siblings().iter().rev().filter(|it| is_unsent(&it.dot)) {
+            report(put(&key, sibling)?)?;
+        }
+    }
+    Ok(())
+}

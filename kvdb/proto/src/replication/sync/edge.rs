@@ -1,0 +1,78 @@
+//! Sync with edge replicas: judges their blocks, and paces their return.
+
+use crdt::VersionVector;
+
+use super::round::raise_bounded;
+use super::{Block, Dot, Moment, PeerId, SessionId, SyncMachine};
+use crate::edge::scope::may_replace;
+use crate::replication::access::Policy;
+use crate::replication::limits::{REPLICA_START_BURST, REPLICA_START_GAP};
+
+/// Whether this node wants everything that a peer has, if necessary as a snapshot.
+pub(super) fn wants_all(
+    policy: &Policy,
+    (peer, database): (&PeerId, &crdt::DatabaseId),
+    ours: &VersionVector,
+    theirs: &VersionVector,
+) -> bool {
+    let returns = |dot| theirs.covers(dot) && !ours.covers(dot);
+    may_replace(policy, peer, database)
+        && (policy.counts_as_copy(peer) || !policy.rules.edge.discarded.iter().any(returns))
+}
+
+impl SyncMachine {
+    /// Drops the blocks that a replica may not send, and those that would wait for them. Neither is misbehaviour: the replica
+    /// relays other nodes' blocks, and may not know its current grant.
+    pub(super) fn enforce_grant(&mut self, id: SessionId, blocks: &mut Vec<Block>) {
+        let Some(session) = self.sessions.get_mut(&id) else {
+            return;
+        };
+        let (peer, database) = (&session.peer, &session.database);
+        if !self.access.may_write(peer, database) {
+            return blocks.clear();
+        }
+        let (scope, discarded) = (
+            self.access.scope(peer, database),
+            &self.access.rules.edge.discarded,
+        );
+        let is_limited =
+            scope.is_some() || !(discarded.is_empty() || self.access.counts_as_copy(peer));
+        let Some(local) = self.locals.get(database).filter(|_| is_limited) else {
+            return;
+        };
+        let mut is_early = false;
+        blocks.retain(|block| {
+            let Dot { replica, seq } = block.dot();
+            if scope.is_some_and(|it| !it.permits(block)) || discarded.contains(&block.dot()) {
+                return false;
+            }
+            let mut needed = block.builds_on().chain([Dot {
+                replica,
+                seq: seq - 1,
+            }]);
+            let is_ready = needed.all(|on| local.vv().covers(&on) || session.admitted.covers(&on));
+            is_early |= !is_ready;
+            is_ready && raise_bounded(&mut session.admitted, replica, seq, local)
+        });
+        if is_early {
+            // The dependency may be on its way from another member.
+            self.mark_unsynced(id);
+        }
+    }
+
+    /// When to offer databases to a peer that has just connected; `None` for now.
+    pub(super) fn start_time(&mut self, peer: &PeerId) -> Option<Moment> {
+        if self.access.counts_as_copy(peer) {
+            return None;
+        }
+        // A replica that reconnects keeps its place, so that it cannot lengthen the queue.
+        if let Some((at, ..)) = self.deferred.iter().find(|(_, waiting, _)| waiting == peer) {
+            return Some(*at);
+        }
+        self.replicas_started = self.replicas_started.max(self.now) + REPLICA_START_GAP;
+        let at = self
+            .replicas_started
+            .saturating_sub(REPLICA_START_GAP * REPLICA_START_BURST);
+        (at > self.now).then_some(at)
+    }
+}

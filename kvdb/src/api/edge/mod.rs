@@ -1,0 +1,280 @@
+//! The storage side of an edge replica: its unsent writes, and the rebase of `docs/design/edge.md`.
+
+#![expect(
+    clippy::missing_errors_doc,
+    reason = "internal calls that fail with their store or files"
+)]
+
+mod excluded;
+mod guard;
+mod records;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use crdt::snapshot::Purpose;
+use crdt::{Dot, Env, SnapshotWrite, Source, VersionVector, View as _};
+use kvdb_proto::internal::{
+    Header, Rebase, RebaseError, Scope, obstacles, unsent_writes, write_image,
+};
+use kvdb_proto::limits::REPAIR_COVER_WAIT;
+use kvdb_proto::replication::sync::RepairFailure;
+use libp2p::PeerId;
+
+use super::database::Database;
+use crate::store::RocksView;
+use crate::task::spawn_blocking;
+pub use excluded::Excluded;
+use records::RecordWriter;
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(20);
+/// The memory for one pass over the image.
+const PASS_BYTES: usize = 32 << 20;
+/// The size at which a delivery to the engine ends.
+const DELIVERY_BYTES: usize = 1 << 20;
+
+/// The public keys of a site's replicas.
+type Site = BTreeSet<[u8; 32]>;
+
+/// An edge replica's copy of a database.
+#[derive(Debug, Clone)]
+pub struct EdgeCopy {
+    database: Database,
+    image: PathBuf,
+    excluded: Excluded,
+}
+
+impl EdgeCopy {
+    /// `directory` is the node's first data directory.
+    pub fn new(database: &Database, directory: &Path) -> Self {
+        Self {
+            database: database.clone(),
+            image: directory.join("rebase").join(database.id().to_string()),
+            excluded: Excluded::of(directory),
+        }
+    }
+
+    /// Reads a snapshot, even in the middle of a rebase.
+    async fn view<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Self, &RocksView<'_>) -> Result<T, RebaseError> + Send + 'static,
+    ) -> Result<T, RebaseError> {
+        let this = self.clone();
+        spawn_blocking(move || {
+            let (shard, id) = (this.database.shard(), this.database.id());
+            shard.read(|store| Ok(read(&this, &store.snapshot(&id)?)))?
+        })
+        .await?
+    }
+
+    /// What each known peer last had on disk.
+    pub async fn acknowledged(&self) -> BTreeMap<PeerId, VersionVector> {
+        match self.database.node().net() {
+            Some(net) => net.holders(self.database.id()).await,
+            None => BTreeMap::new(),
+        }
+    }
+
+    /// The latest blocks of the site's writers that are beyond `sent`; `None` during a rebase, which changes them.
+    pub async fn unsent(
+        &self,
+        sent: &VersionVector,
+        site: Site,
+    ) -> Result<Option<VersionVector>, RebaseError> {
+        let database = self.database.clone();
+        let merged = database
+            .shared()
+            .rebasing
+            .read()
+            .is_none()
+            .then(|| database.merged());
+        let beyond = match merged.map(|it| it.beyond(sent)) {
+            Some(beyond) if !beyond.is_empty() => beyond,
+            other => return Ok(other),
+        };
+        let find = move || {
+            database.shard().read(|store| {
+                let mut mark = VersionVector::default();
+                for (writer, seq) in beyond.iter() {
+                    let author = store.author(&database.id(), &writer)?;
+                    if author.is_none_or(|it| site.contains(&it.public_key)) {
+                        mark.raise(writer, seq);
+                    }
+                }
+                Ok(Some(mark))
+            })
+        };
+        Ok(spawn_blocking(find).await??)
+    }
+
+    /// See [`obstacles`].
+    pub async fn obstacles(
+        &self,
+        fleet: VersionVector,
+        scope: Scope,
+    ) -> Result<Vec<Dot>, RebaseError> {
+        let merged = self.database.merged();
+        if fleet.dominates(&merged) {
+            return Ok(Vec::new());
+        }
+        self.view(move |_, view| obstacles(view, &merged, &fleet, &scope))
+            .await
+    }
+
+    /// Sets the unsent writes aside, because the database has left the grant.
+    pub async fn exclude_unsent(&self, sent: VersionVector, site: Site) -> Result<(), RebaseError> {
+        self.database.sync().await?;
+        let mark = self
+            .unsent(&sent, site)
+            .await?
+            .ok_or("a rebase is in progress")?;
+        self.view(move |this, view| {
+            let name = this.database.name();
+            let number = this.excluded.next_number(name)?;
+            this.excluded.add(name, number, |report| {
+                unsent_writes(view, &mark, &sent, report)
+            })
+        })
+        .await
+    }
+
+    /// Rebases the copy onto a holder's. Returns the first block of each writer that was discarded.
+    pub async fn rebase(
+        &self,
+        holder: PeerId,
+        scope: Scope,
+        site: Site,
+    ) -> Result<Vec<Dot>, RebaseError> {
+        let (shared, engine) = (self.database.shared(), &self.database.shard().engine);
+        let _exclusive = shared.compacting.lock().await;
+        if self.is_interrupted() {
+            return self.finish().await;
+        }
+        *shared.rebasing.write() = Some(shared.vv());
+        let replaced = match engine.freeze(self.database.id(), true).await {
+            Ok(()) => self.replace(holder, scope, site).await,
+            Err(error) => Err(error.into()),
+        };
+        let discarded = self.finish().await?;
+        replaced.map(|()| discarded)
+    }
+
+    async fn replace(&self, holder: PeerId, scope: Scope, site: Site) -> Result<(), RebaseError> {
+        let (id, node) = (self.database.id(), self.database.node());
+        let net = node.net().ok_or("the node has no network")?;
+        self.database.sync().await?;
+        self.view(move |this, view| {
+            let header = Header {
+                database: id,
+                number: this.excluded.next_number(this.database.name())?,
+                scope,
+                site,
+                writers: view.state()?.vv,
+            };
+            let mut file = RecordWriter::create(this.image.with_extension("new"))?;
+            write_image(&header, view, &mut |record| file.push(&record))?;
+            file.commit(&this.image)
+        })
+        .await?;
+        // A block that only another holder has must not pass for unsent.
+        let mut fleet = VersionVector::default();
+        for (peer, durable) in net.durable(id).await {
+            if peer != node.peer_id() {
+                fleet.merge(&durable);
+            }
+        }
+        let covered = tokio::time::timeout(REPAIR_COVER_WAIT, net.until_covered(id, holder, fleet));
+        covered
+            .await
+            .map_err(|_| "the holder is behind the others")?;
+        let replaced = net.repair(id, holder, Purpose::ReplaceAndLose).await;
+        if replaced
+            .as_ref()
+            .is_err_and(|it| *it != RepairFailure::Busy)
+        {
+            self.database
+                .shard()
+                .engine
+                .stage(id, SnapshotWrite::Discard)
+                .await?;
+        }
+        Ok(replaced?)
+    }
+
+    /// Whether a rebase has begun and needs [`Self::finish`].
+    pub fn is_interrupted(&self) -> bool {
+        self.database.is_rebasing() || self.image.exists()
+    }
+
+    /// Completes a rebase, without a network. If the copy was not replaced, that changes nothing. Returns as [`Self::rebase`].
+    pub async fn finish(&self) -> Result<Vec<Dot>, RebaseError> {
+        let (shared, engine) = (self.database.shared(), &self.database.shard().engine);
+        engine.freeze(self.database.id(), false).await?;
+        let mut discarded = Vec::new();
+        if self.image.try_exists()? {
+            shared.rebasing.write().get_or_insert_default();
+            let old = self.view(|this, _| Ok(this.header()?.merged())).await?;
+            *shared.rebasing.write() = Some(old.clone());
+            // After a restart, the engine installs a snapshot that is completely staged.
+            while self
+                .view(|_, view| Ok(view.staged()?.is_some_and(|it| it.is_complete())))
+                .await?
+            {
+                tokio::time::sleep(CHECK_INTERVAL).await;
+            }
+            self.reissue().await?;
+            let (merged, image) = (shared.vv(), self.image.clone());
+            let first = |(replica, _)| Dot {
+                replica,
+                seq: merged.get(&replica) + 1,
+            };
+            discarded.extend(old.beyond(&merged).iter().map(first));
+            spawn_blocking(move || records::remove(&image)).await??;
+        }
+        *shared.rebasing.write() = None;
+        Ok(discarded)
+    }
+
+    fn header(&self) -> Result<Header, RebaseError> {
+        Header::decode(
+            records::read(&self.image)?
+                .next()
+                .ok_or("the image is empty")??,
+        )
+    }
+
+    async fn reissue(&self) -> Result<(), RebaseError> {
+        loop {
+            let pass = self.view(|this, view| {
+                let (header, signer) = (this.header()?, this.database.node().signer());
+                let rebase = Rebase::new(&header, view)?;
+                let chunks = || records::read(&this.image).map(|it| it.skip(1));
+                let mut env = Env {
+                    now: this.database.now(),
+                    signer: signer.as_ref(),
+                    random: &mut rand::random::<u64>,
+                };
+                let blocks = rebase.next_blocks(chunks()?, PASS_BYTES, &mut env)?;
+                if blocks.is_empty() {
+                    let name = this.database.name();
+                    this.excluded
+                        .add(name, header.number, |it| rebase.excluded(chunks()?, it))?;
+                }
+                Ok(blocks)
+            });
+            let mut blocks = pass.await?.into_iter().peekable();
+            if blocks.peek().is_none() {
+                return Ok(self.database.sync().await?);
+            }
+            while blocks.peek().is_some() {
+                let (mut delivery, mut bytes) = (Vec::new(), 0);
+                while let Some(block) = blocks.next_if(|_| bytes < DELIVERY_BYTES) {
+                    bytes += block.bytes().len();
+                    delivery.push(block);
+                }
+                self.database.deliver(delivery, Source::SEALED_HERE).await?;
+            }
+        }
+    }
+}
