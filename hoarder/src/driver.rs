@@ -30,9 +30,9 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use hoarder_proto::Moment;
 use hoarder_proto::controller::{Controller, Input, Options, RecordDone, RegistryError, Start};
+use hoarder_proto::internal::{Request, Response};
 use hoarder_proto::member::{self, Action, Found, Load, Member, Source};
 use hoarder_proto::registry::{Registry, registry_id};
-use hoarder_proto::replicas::{Poll, Standing};
 use hoarder_proto::wire::{Answer, Code, Frame};
 use kvdb::internal::Disks;
 use kvdb::{Database, DurableChange, DurableChanges, Node, PeerId};
@@ -62,7 +62,7 @@ const BURST: usize = 256;
 #[derive(Debug)]
 enum Event {
     Member(Box<member::Event<Database>>),
-    Polled(PeerId, Poll, oneshot::Sender<Standing>),
+    Polled(PeerId, Request, oneshot::Sender<Response>),
     /// This member reports that the local one was forgotten.
     RemovedBy(PeerId),
 }

@@ -35,7 +35,7 @@ mod invitations;
 mod older_members;
 pub(crate) mod reads;
 mod recovery;
-mod replicas;
+pub(crate) mod replicas;
 
 mod writes;
 

@@ -19,6 +19,7 @@ mod exchange;
 mod files;
 mod formation;
 mod redeem;
+mod rejoin;
 mod replacement;
 mod seed;
 mod server;
@@ -161,7 +162,7 @@ impl Fleet {
 }
 
 impl Replica {
-    /// Redeems a replica's token and starts the replica. Later calls restart it, also offline.
+    /// Redeems a replica's token and starts the replica. Later calls with the same token restart it, also offline.
     ///
     /// # Errors
     /// See [`JoinError`].

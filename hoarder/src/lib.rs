@@ -39,7 +39,10 @@ mod types;
 pub mod internal {
     pub use crate::fleet::causes::cause_of;
     pub use crate::fleet::internal::{responds, write_time};
+    pub use crate::fleet::replicas::change_grant;
     pub use crate::read::snapshot::list_keys;
+    pub use crate::replica::{backlog::confirms, edge_of};
+    pub use hoarder_proto::internal::{Grant, LastSync, replica_states, site_grant};
     pub use hoarder_proto::internal::{has_expiry_level, likely_decider};
 }
 
@@ -53,12 +56,15 @@ pub use fleet::{ReadOptions, WriteOptions};
 #[doc(inline)]
 pub use hoarder_proto::Durability;
 #[doc(inline)]
+pub use kvdb::ExcludedWrite;
+#[doc(inline)]
 pub use kvdb::{
     Batch, Dot, Entry, Expiry, Key, KeyBuilder, ListItem, ListOptions, NetworkKey, Op, OpOutcome,
     Order, Prefix, RequestId, WatchCursor, Written,
 };
 #[doc(inline)]
 pub use read::Sibling;
+pub use replica::backlog::{Backlog, NotSent};
 pub use replica::{Replica, ReplicaStatus};
 
 #[doc(hidden)]

@@ -1,6 +1,8 @@
 //! The library API of an edge replica.
 
+pub(crate) mod backlog;
 mod driver;
+pub(crate) mod state;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,13 +12,14 @@ use std::time::{Duration, Instant};
 
 use futures::future::select_ok;
 use futures::stream::{self, Stream};
-use hoarder_proto::replicas::{Assignment, POLL_INTERVAL, Standing};
+use hoarder_proto::internal::Edge;
+use hoarder_proto::replicas::POLL_INTERVAL;
 use kvdb::{Database, DatabaseName, Multiaddr, Node, PeerId};
 use tokio::sync::{Notify, watch};
 
 use crate::FleetError;
 use crate::limits::RETRY_DELAY;
-use driver::{Driver, STATE_FILE};
+use driver::Driver;
 
 /// How long a replica's first start waits for its assignment.
 const FIRST_CONTACT: Duration = Duration::from_secs(10);
@@ -30,7 +33,7 @@ pub struct Replica {
     status: watch::Receiver<ReplicaStatus>,
     stop: Arc<Notify>,
     node: Node,
-    /// Subscribed to by each call of [`Replica::synced`].
+    /// Subscribed to by each call that waits for the fleet.
     waiters: watch::Sender<()>,
 }
 
@@ -52,6 +55,13 @@ pub struct ReplicaStatus {
     pub last_contact: Option<Instant>,
     /// Whether a member is connected.
     pub connected: bool,
+    offline_since: Option<Instant>,
+    edge: Arc<Edge>,
+}
+
+/// What a replica knows of its fleet.
+pub fn edge_of(replica: &Replica) -> Arc<Edge> {
+    Arc::clone(&replica.status.borrow().edge)
 }
 
 impl ReplicaStatus {
@@ -79,34 +89,32 @@ impl Replica {
             let problem = format!("a replica needs 1 to {limit} members to contact");
             return Err(io::Error::new(io::ErrorKind::InvalidInput, problem));
         }
-        let assignment = Assignment {
-            members: members.into_iter().collect(),
-            ..Assignment::default()
-        };
-        driver::save(&directory.join(STATE_FILE), &Standing::Replica(assignment))
+        let mut edge = Edge::default();
+        edge.admitted(members.into_iter().collect(), None);
+        state::save(directory, &edge)
     }
 
     /// Whether a directory belongs to a replica.
     pub fn is_enrolled(directory: &Path) -> bool {
-        directory.join(STATE_FILE).exists()
+        directory.join(state::FILE).exists()
     }
 
-    /// Starts an enrolled node, which from then on connects only to the fleet's members. The first start waits up to 10 s for
+    /// Starts an enrolled node, which from then on connects only to members and its site. The first start waits up to 10 s for
     /// the list of databases; later ones need no member. The data arrives in the background.
     ///
     /// # Errors
     /// [`FleetError::Start`] if the node has no network, or its state file is missing or corrupt.
     pub async fn start(node: Node, directory: PathBuf) -> Result<Self, FleetError> {
         let (sender, mut status) = watch::channel(ReplicaStatus::default());
-        let (waiters, path) = (watch::Sender::new(()), directory.join(STATE_FILE));
-        let driver = Driver::load(node.clone(), path, sender, waiters.clone()).await;
+        let waiters = watch::Sender::new(());
+        let driver = Driver::load(node.clone(), directory, sender, waiters.clone()).await;
         let driver = driver.map_err(|cause| FleetError::Start { cause })?;
         let stop = Arc::new(Notify::new());
         kvdb::task::spawn(driver.run(Arc::clone(&stop)));
-        let assigned = status.wait_for(|it| it.removed || !it.databases.is_empty());
+        let assigned = status.wait_for(|it| !it.edge.is_joining());
         if tokio::time::timeout(FIRST_CONTACT, assigned).await.is_err() {
             tracing::warn!(
-                "no member has responded yet; this replica has no databases until one does"
+                "no member has responded yet; the invitation's grant takes effect when one does"
             );
         }
         Ok(Self {
@@ -173,7 +181,9 @@ impl Replica {
 /// Whether a copy has caught up with all connected peers that share it, and one of them has it all on disk.
 pub(crate) async fn is_synced(node: &Node, database: &Database) -> bool {
     let mut waits = Vec::new();
-    for peer in node.peers() {
+    let is_holder =
+        |it: &kvdb::PeerStatus| !matches!(node.access(&it.peer), kvdb::Access::Replica { .. });
+    for peer in node.peers().into_iter().filter(is_holder) {
         match peer
             .databases
             .iter()

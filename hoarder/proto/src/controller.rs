@@ -15,6 +15,7 @@ mod calls;
 pub(crate) mod causes;
 mod changes;
 mod context;
+pub(crate) mod edge;
 mod holdings;
 mod liveness;
 mod options;
@@ -42,7 +43,7 @@ use crate::{Moment, StoreId};
 
 pub(crate) use calls::Batch;
 use calls::{CallPath, CallState};
-use changes::{Admissions, Changes, Labels, Learners, Proposal, Recovery, admin};
+use changes::{Admissions, Changes, Labels, Learners, Polls, Proposal, Recovery, admin};
 use context::{Context, Leases, Outbox, Rpc};
 use holdings::{Databases, Growth, Holdings, Replicas, Requests, View, disk_space, eviction};
 use liveness::Liveness;
@@ -69,6 +70,7 @@ pub struct Controller {
     changes: Changes,
     admissions: Admissions,
     labels: Labels,
+    polls: Polls,
     learners: Learners,
     recovery: Recovery,
     /// A database whose writes do not reach the disk.
@@ -117,6 +119,7 @@ impl Controller {
             changes: Changes::default(),
             admissions: Admissions::default(),
             labels: Labels::default(),
+            polls: Polls::default(),
             learners: Learners::default(),
             recovery: Recovery::default(),
             stalled_writes: None,
@@ -386,6 +389,7 @@ impl Controller {
             self.next_housekeeping = now + HOUSEKEEPING_INTERVAL;
             self.learners.promote(&mut self.cx);
             self.labels.publish(&mut self.cx);
+            self.polls.publish(&mut self.cx, now);
             self.recovery.advance(&mut self.cx, &self.databases, now);
             liveness::notify_duplicates(&mut self.cx, now);
             self.replicas.ask_restarted(&mut self.cx);
@@ -753,6 +757,7 @@ impl Controller {
         let next = now + dot.map_or(self.cx.options.claims.ask_again, |_| Duration::ZERO);
         self.learners.written(token);
         self.labels.write.ended(token, next);
+        self.polls.write.ended(token, next);
         self.growth.write.ended(token, next);
         self.recovery
             .written(&mut self.cx, &self.databases, token, dot.is_some(), now);

@@ -293,6 +293,9 @@ pub enum RegistryError {
         "the change is stored on this node and will replicate, but did not reach a majority of the members by the deadline"
     )]
     Unconfirmed,
+    /// A replica's grant was refused; nothing was written.
+    #[error(transparent)]
+    Grant(#[from] crate::registry::GrantError),
 }
 
 impl From<RegistryError> for JoinRefusal {

@@ -44,10 +44,12 @@ pub enum JoinRefusal {
     #[error("the invitation was revoked; create a new one with `kvdb invite`")]
     Revoked,
     /// This identity was removed from the fleet.
-    #[error("this node was removed from the fleet; join from an empty data directory")]
+    #[error(
+        "this node was removed from the fleet; join from an empty data directory, or after `kvdb init --new-identity`"
+    )]
     Removed,
     /// The fleet cannot take this node.
-    #[error("the fleet has reached its limit of members or replicas; remove one first")]
+    #[error("the fleet or the site has reached its limit of members or replicas; remove one first")]
     Full,
     /// The nodes have different secrets.
     #[error("the node has a different fleet.secret, or none")]

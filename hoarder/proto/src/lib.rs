@@ -30,6 +30,11 @@ pub mod wire;
 #[doc(hidden)]
 pub mod internal {
     pub use crate::controller::causes::{explain, is_futile, report_impairments};
+    pub use crate::controller::edge::{change_grant, replica_states, respond_to_poll, site_grant};
+    pub use crate::registry::replicas::{Grant, LastSync};
+    pub use crate::replicas::edge::Edge;
+    pub use crate::replicas::schedule::{CopySample, Schedule};
+    pub use crate::replicas::terms::{Report, Request, Response};
     pub use crate::wire::ops::{decode_write, encode_write};
     pub use crate::wire::selection::{decode_keys, encode_keys};
 

@@ -227,8 +227,12 @@ pub const ROTATE_AFTER: Duration = Duration::from_secs(10);
 /// Delay before a failed open or deletion of a local copy is retried.
 pub const STORE_RETRY: Duration = Duration::from_secs(1);
 
-/// Replicas per fleet. All of them fit within a member's connection limit.
-pub const MAX_REPLICAS: usize = 200;
+/// Replicas per fleet.
+pub const MAX_REPLICAS: usize = 2_000;
+/// Replicas per site, which all connect to each other.
+pub(crate) const MAX_SITE_REPLICAS: usize = 32;
+/// Writable prefixes per grant.
+pub(crate) const MAX_WRITABLE_PREFIXES: usize = 32;
 /// Databases per replica.
 pub const MAX_REPLICA_DATABASES: usize = 16;
 /// Maximum number of invitations in the registry. Inactive ones are evicted first.

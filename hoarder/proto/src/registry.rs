@@ -16,6 +16,8 @@
 //! | `/zone/<peer>` | that member's zone |
 //! | `/member/<peer>` | added by an operator: 0, and 1 once all the others know of it |
 //! | `/replica/<peer>` | that edge replica's grant |
+//! | `/site/<name>` | the grant of that site's replicas |
+//! | `/synced/<peer>` | that edge replica's last sync |
 //! | `/invite/<id>` | an invitation; see [`crate::join`] |
 //! | `/redeemed/<id>/<peer>` | when that node used the invitation |
 //! | `/forgotten/<peer>` | permanently removed by an operator |
@@ -25,6 +27,7 @@ pub(crate) mod invitations;
 mod keys;
 mod offer;
 mod records;
+pub(crate) mod replicas;
 mod settings;
 mod stage;
 
@@ -43,7 +46,8 @@ use crate::names::{MemberName, Zone};
 use crate::wire::WireError;
 
 pub use grant::ReplicaGrant;
-pub(crate) use grant::{list, name, versioned};
+use grant::versioned;
+pub(crate) use grant::{list, name};
 use invitations::Invitations;
 use keys::parse_id;
 pub(crate) use keys::replica_key;
@@ -56,6 +60,8 @@ pub use offer::{Offer, Origin, offer_key};
 use records::decode_number;
 pub(crate) use records::open;
 pub use records::{Claim, ClaimState, Settings, StoreRecord, encode_number};
+pub use replicas::GrantError;
+use replicas::{Grant, LastSync, Replicas};
 pub use settings::DatabaseSettings;
 pub(crate) use settings::NewSettings;
 pub use stage::Stage;
@@ -137,7 +143,7 @@ pub struct Registry {
     added: BTreeMap<PeerId, bool>,
     pub(crate) invitations: Invitations,
     forgotten: BTreeSet<PeerId>,
-    pub(crate) replicas: BTreeMap<PeerId, ReplicaGrant>,
+    pub(crate) replicas: Replicas,
     /// Databases that are there.
     count: usize,
     refused: u64,
@@ -249,7 +255,7 @@ impl Registry {
                 set(&mut self.zones, peer, zone.map(Zone));
                 Some(Touched::Nothing)
             }
-            ("replica", None) => self.take_replica(first, value),
+            ("replica" | "site" | "synced", None) => self.take_replica(kind, first, value),
             ("invite" | "redeemed", _) => self.take_invitation(kind, first, second, value),
             ("member", None) => {
                 let (peer, number) = (first.parse().ok()?, self.read(value, decode_number));
@@ -316,9 +322,21 @@ impl Registry {
         Touched::Databases(vec![id])
     }
 
-    fn take_replica(&mut self, peer: &str, value: Option<&Bytes>) -> Option<Touched> {
-        let (peer, grant) = (peer.parse().ok()?, self.read(value, ReplicaGrant::decode));
-        set(&mut self.replicas, peer, grant);
+    fn take_replica(&mut self, kind: &str, id: &str, value: Option<&Bytes>) -> Option<Touched> {
+        match kind {
+            "site" => {
+                let grant = self.read(value, Grant::decode);
+                set(&mut self.replicas.sites, id.into(), grant);
+            }
+            "synced" => {
+                let (peer, record) = (id.parse().ok()?, self.read(value, LastSync::decode));
+                set(&mut self.replicas.synced, peer, record);
+            }
+            _ => {
+                let (peer, grant) = (id.parse().ok()?, self.read(value, Grant::decode));
+                self.replicas.set(peer, grant);
+            }
+        }
         Some(Touched::Nothing)
     }
 

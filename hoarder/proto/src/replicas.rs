@@ -4,8 +4,11 @@
 //! the registry, so its [`Follower`] polls members for the part that concerns it.
 
 mod codec;
+pub(crate) mod edge;
 mod follower;
 mod health;
+pub(crate) mod schedule;
+pub(crate) mod terms;
 #[cfg(test)]
 mod tests;
 
@@ -21,6 +24,8 @@ pub use follower::Follower;
 
 pub use crate::limits::{MAX_REPLICA_DATABASES, MAX_REPLICAS};
 pub use crate::registry::ReplicaGrant;
+
+type Roster = BTreeMap<PeerId, Vec<Multiaddr>>;
 
 /// One [`Poll`] and one [`Standing`] per stream.
 pub const PROTOCOL: &str = "/kvdb/access/1";

@@ -75,7 +75,7 @@ impl Builder {
     }
 
     /// Joins a fleet with a token from [`Kvdb::invite`], [`Kvdb::invite_replica`] or `kvdb invite`. The token decides whether this
-    /// node is a member or an edge replica, and is needed only for the first start.
+    /// node is a member or an edge replica, and is needed only for the first start. A new token gives a replica a new grant.
     pub fn join(mut self, token: &str) -> Self {
         let token = token.trim().parse().map(Bootstrap::Join).map(Some);
         self.bootstrap = token.map_err(|error| ErrorKind::Invalid.because(error));

@@ -307,11 +307,16 @@ impl Database {
     }
 
     /// The number of commits in the local copy that its most current peer has not acknowledged. Concurrent writes may share a commit.
-    /// On a fleet member, it is zero.
+    /// An edge replica counts as in [`crate::Backlog::unsent`]. On a fleet member, it is zero.
     pub async fn unsent(&self) -> Result<u64, Error> {
         let Target::Local(local) = self.target()? else {
             return Ok(0);
         };
+        if let Backend::Replica(replica) = &self.backend
+            && !local.is_closed()
+        {
+            return Ok(replica.unsent(&local).await.ok_or(WriteError::Repairing)?);
+        }
         let least = local
             .known_peers()
             .await

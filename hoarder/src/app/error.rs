@@ -180,7 +180,7 @@ classify! {
     WriteError {
         WriteError::Refused(WriteRefusal::Condition { .. }) => ConditionFailed,
         WriteError::Refused(WriteRefusal::Arriving { .. }) | WriteError::Unknown { .. } => MaybeWritten,
-        WriteError::Refused(_) | WriteError::ReadOnly => Invalid,
+        WriteError::Refused(_) | WriteError::ReadOnly | WriteError::NotGranted { .. } => Invalid,
         WriteError::QueueFull { .. } | WriteError::HistoryFull { .. } | WriteError::Repairing => Unavailable,
         WriteError::TimeUnknown | WriteError::DiskFull { .. } => Unavailable,
         WriteError::Dropped => NoDatabase,
@@ -203,7 +203,7 @@ classify! {
         _ => Invalid,
     }
     DeleteError {
-        DeleteError::Write(WriteError::ReadOnly) => Invalid,
+        DeleteError::Write(WriteError::ReadOnly | WriteError::NotGranted { .. }) => Invalid,
         _ => MaybeWritten,
     }
     ReadFailure {

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use hoarder_proto::Moment;
-use hoarder_proto::replicas::{POLL_INTERVAL, PROTOCOL, Poll, Standing};
+use hoarder_proto::internal::{Request, Response, respond_to_poll};
+use hoarder_proto::replicas::{POLL_INTERVAL, PROTOCOL, Standing};
 use kvdb::{Access, AccessRules, Multiaddr, Node, PeerId};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinHandle, JoinSet};
@@ -46,10 +47,12 @@ impl Driver {
         });
     }
 
-    pub(super) fn polled(&mut self, peer: PeerId, poll: &Poll) -> Standing {
-        let mut standing = self.member.replica_polled(&peer, poll);
-        let Standing::Replica(assignment) = &mut standing else {
-            return standing;
+    pub(super) fn polled(&mut self, peer: PeerId, request: &Request) -> Response {
+        let standing = self.member.replica_polled(&peer, &request.poll);
+        let (controller, time) = (self.member.controller_mut(), self.node.time());
+        let mut response = respond_to_poll(controller, (peer, request.report), standing, time.0);
+        let Standing::Replica(assignment) = &mut response.standing else {
+            return response;
         };
         let (me, now) = (self.node.peer_id(), self.now());
         if now >= self.access.addresses_expire {
@@ -62,7 +65,8 @@ impl Driver {
             self.access.addresses = peers.chain([own]).collect();
             self.access.addresses_expire = now + POLL_INTERVAL / 2;
         }
-        for (member, addresses) in &mut assignment.members {
+        let site = response.terms.iter_mut().flat_map(|it| &mut it.site);
+        for (member, addresses) in assignment.members.iter_mut().chain(site) {
             addresses.extend(
                 self.access
                     .addresses
@@ -72,13 +76,13 @@ impl Driver {
                     .cloned(),
             );
         }
-        standing
+        response
     }
 }
 
 /// Serves each peer's newest poll, so that no peer can delay another.
 async fn serve(node: &Node, events: &mpsc::Sender<Event>) {
-    let Some(mut incoming) = node.streams().and_then(|mut it| it.accept(PROTOCOL)) else {
+    let Some(mut incoming) = node.streams().and_then(|it| it.accept_queued(PROTOCOL)) else {
         tracing::error!("{PROTOCOL} is already registered; this member cannot serve replicas");
         return;
     };
@@ -104,7 +108,9 @@ async fn detect_removal(node: &Node, events: &mpsc::Sender<Event>) {
         for status in node.peers() {
             if !status.syncing
                 && node.access(&status.peer) == Access::Member
-                && polls::poll(node, status.peer, &Poll::default()).await == Some(Standing::Removed)
+                && polls::poll(node, status.peer, &Request::default())
+                    .await
+                    .is_some_and(|it| it.standing == Standing::Removed)
             {
                 // Fails only if the driver has stopped.
                 let _ = events.send(Event::RemovedBy(status.peer)).await;

@@ -28,7 +28,7 @@ impl Fleet {
         let token = Token::new(
             self.me,
             addresses,
-            options.replica.is_some(),
+            options.replica.is_some() || options.site.is_some(),
             secret.clone(),
         )
         .map_err(RegistryError::from)?;

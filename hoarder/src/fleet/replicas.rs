@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use hoarder_proto::internal::{self, Grant};
 use kvdb::PeerId;
 
 use super::{Fleet, FleetError};
@@ -10,8 +11,8 @@ use crate::limits::DEFAULT_DEADLINE;
 use crate::{MemberName, ReplicaGrant};
 
 impl Fleet {
-    /// Admits a node as an edge [`Replica`](crate::Replica), or replaces its grant. Returns once a majority of the members has
-    /// stored the change.
+    /// Admits a node as an edge [`Replica`](crate::Replica), or replaces its grant, prefixes and site. Returns once a majority of the
+    /// members has stored the change.
     ///
     /// # Errors
     /// [`FleetError::Registry`].
@@ -59,4 +60,23 @@ impl Fleet {
         })
         .await
     }
+}
+
+/// Replaces the grant of a replica or, without one, of the grant's site.
+///
+/// # Errors
+/// [`FleetError::Registry`].
+pub async fn change_grant(
+    fleet: &Fleet,
+    replica: Option<PeerId>,
+    grant: Grant,
+) -> Result<(), FleetError> {
+    fleet.sync_registry(DEFAULT_DEADLINE).await?;
+    let command = |reply| {
+        Command::change(reply, move |fleet, token, now| {
+            internal::change_grant(fleet, token, (replica, &grant), now + DEFAULT_DEADLINE)
+        })
+    };
+    fleet.ask(command).await??;
+    Ok(())
 }

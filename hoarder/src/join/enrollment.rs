@@ -3,10 +3,12 @@
 use std::io;
 use std::path::Path;
 
+use hoarder_proto::internal::Edge;
 use hoarder_proto::join::{FleetSecret, Roster, Token};
 use hoarder_proto::registry::{Registry, registry_id, registry_name};
 use kvdb::{Node, ReadError};
 
+use super::rejoin::rejoin;
 use super::{Bootstrap, JoinError, Replacement, files, formation, redeem, replacement};
 use crate::driver::{Imports, list_all};
 use crate::{DatabaseSettings, Fleet, FleetError, MemberName, Options, Replica};
@@ -76,9 +78,9 @@ impl Enrollment {
         let directory = node.data_dir();
         if Replica::is_enrolled(directory) {
             return match bootstrap {
-                Bootstrap::Found | Bootstrap::Join(Token { replica: true, .. }) => {
-                    tracing::info!("restarting as an edge replica; no token is redeemed");
-                    Ok(None)
+                Bootstrap::Found => Ok(None),
+                Bootstrap::Join(token) if token.replica => {
+                    Box::pin(rejoin(node, &token, name)).await.map(|()| None)
                 }
                 _ => Err(JoinError::WrongRole),
             };
@@ -124,9 +126,10 @@ impl Enrollment {
         {
             return Err(JoinError::UnknownIdentity);
         }
-        if let Bootstrap::Join(Token { replica: true, .. }) = bootstrap {
-            Replica::enroll(directory, roster.into_iter().collect())
-                .map_err(files::error(directory))?;
+        if let Bootstrap::Join(token @ Token { replica: true, .. }) = &bootstrap {
+            let mut edge = Edge::default();
+            edge.admitted(roster, Some(token.id()));
+            crate::replica::state::save(directory, &edge).map_err(files::error(directory))?;
             return Ok(None);
         }
         roster.insert(node.peer_id(), Vec::new());

@@ -1,45 +1,42 @@
-//! Drives a [`Follower`]: polls members, saves its state, and opens and drops databases.
+//! Drives an [`Edge`] and its [`Schedule`]: polls members, saves the state, and opens, drops and rebases databases.
 
-use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::{self, Read as _};
-use std::path::{Path, PathBuf};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crdt::Backoff;
 use futures::future::join_all;
-use hoarder_proto::replicas::{Follower, MAX_STANDING_BYTES, POLL_INTERVAL, Poll, Standing};
+use hoarder_proto::internal::{CopySample, Edge, Request, Response, Schedule};
+use hoarder_proto::replicas::{POLL_INTERVAL, Poll};
 use kvdb::health::{Reason, Subject};
+use kvdb::internal::{EdgeCopy, Excluded, RebaseError};
 use kvdb::task::spawn_blocking;
-use kvdb::{Database, DatabaseId, DatabaseName, DropError, LocalRole, Multiaddr, Node, PeerId};
+use kvdb::{
+    Access, Database, DatabaseId, DatabaseName, Dot, DropError, Multiaddr, Node, PeerId, PeerStatus,
+};
 use tokio::sync::{Notify, watch};
+use tokio::task::JoinSet;
 
-use super::ReplicaStatus;
+use super::backlog::{measure, with_excluded};
+use super::{ReplicaStatus, state};
 use crate::FleetError;
-use crate::driver::{now, polls, state::replace_file};
+use crate::driver::{now, polls};
 use crate::limits::RETRY_DELAY;
-
-pub(super) const STATE_FILE: &str = "replica.state";
-
-pub(super) fn save(path: &Path, standing: &Standing) -> io::Result<()> {
-    replace_file(path, &standing.encode_file())
-}
-
-fn read(path: &Path) -> io::Result<Standing> {
-    let mut bytes = Vec::new();
-    File::open(path)?
-        .take(MAX_STANDING_BYTES)
-        .read_to_end(&mut bytes)?;
-    Standing::decode_file(&bytes).map_err(io::Error::other)
-}
 
 pub(super) struct Driver {
     node: Node,
-    path: PathBuf,
-    follower: Follower,
+    directory: PathBuf,
+    edge: Edge,
+    /// The contents of the state file.
+    saved: Vec<u8>,
+    schedule: Schedule,
+    rebase: JoinSet<Result<Vec<Dot>, RebaseError>>,
+    excluded: BTreeMap<DatabaseName, u64>,
     targets: BTreeMap<PeerId, Vec<Multiaddr>>,
     started: Instant,
+    /// When the last poll began.
+    polled_at: Duration,
     status: watch::Sender<ReplicaStatus>,
     waiters: watch::Sender<()>,
 }
@@ -47,28 +44,34 @@ pub(super) struct Driver {
 impl Driver {
     pub(super) async fn load(
         node: Node,
-        path: PathBuf,
+        directory: PathBuf,
         status: watch::Sender<ReplicaStatus>,
         waiters: watch::Sender<()>,
     ) -> Result<Self, String> {
         node.streams().ok_or("a replica needs a network")?;
-        let follower = Follower::new(read(&path).map_err(|error| {
-            format!(
-                "cannot read {}: {error}; delete it and join again with a new replica invitation",
-                path.display()
-            )
-        })?);
-        node.set_access(follower.rules()).await;
-        let driver = Self {
+        let edge = state::load(&directory)?;
+        // The site must wait until an interrupted rebase is complete.
+        node.set_access(edge.follower().rules()).await;
+        let mut driver = Self {
             node,
-            path,
-            follower,
+            directory,
+            saved: edge.encode_file(),
+            edge,
+            schedule: Schedule::default(),
+            rebase: JoinSet::new(),
+            excluded: BTreeMap::new(),
             targets: BTreeMap::new(),
             started: now(),
+            polled_at: Duration::ZERO,
             status,
             waiters,
         };
         driver.publish().await;
+        driver.set_access(&driver.edge).await;
+        if driver.edge.is_joining() {
+            // A restored fleet has lost what it once acknowledged.
+            join_all(driver.databases().iter().map(Database::forget_absent_peers)).await;
+        }
         Ok(driver)
     }
 
@@ -77,28 +80,74 @@ impl Driver {
         let mut failing = false;
         loop {
             self.connect().await;
+            let status = self.status.clone();
             let round = async {
-                tokio::time::sleep(pause.next_delay()).await;
+                tokio::select! {
+                    () = tokio::time::sleep(pause.next_delay()) => {}
+                    Some(ended) = self.rebase.join_next() => {
+                        self.rebased(ended.unwrap_or_else(|error| Err(error.into()))).await;
+                        pause.reset();
+                    }
+                }
+                self.observe().await;
                 self.poll().await
             };
             let responses = tokio::select! {
                 responses = round => responses,
-                () = stop.notified() => return,
-                () = self.status.closed() => return,
+                () = stop.notified() => return self.rebase.shutdown().await,
+                () = status.closed() => return,
             };
-            let applied = self.apply(responses).await;
+            let applied = self.apply(&responses).await;
             if !std::mem::replace(&mut failing, applied.is_err())
                 && let Err(error) = applied
             {
-                tracing::error!(%error, "cannot store the fleet's changes; check the disk; retrying");
+                tracing::error!(%error, "cannot store the fleet's changes; retrying");
             }
             self.publish().await;
+            for (member, response) in &responses {
+                if let Some(database) = self.schedule.responded(*member, response) {
+                    self.start_rebase(database, *member).await;
+                }
+            }
             self.forget_former_holders().await;
         }
     }
 
+    fn databases(&self) -> Vec<Database> {
+        self.status
+            .borrow()
+            .databases
+            .values()
+            .flatten()
+            .cloned()
+            .collect()
+    }
+
+    fn copy(&self, database: &Database) -> EdgeCopy {
+        EdgeCopy::new(database, self.node.data_dir())
+    }
+
+    fn members(&self) -> impl Iterator<Item = PeerStatus> {
+        self.node
+            .peers()
+            .into_iter()
+            .filter(|it| self.node.access(&it.peer) == Access::Member)
+    }
+
+    fn is_online(&self) -> bool {
+        self.edge.follower().last_contact() >= Some(self.polled_at)
+            && self.members().next().is_some()
+    }
+
+    async fn set_access(&self, edge: &Edge) {
+        self.node
+            .set_access(edge.rules(&self.node.peer_id(), self.schedule.rebasing()))
+            .await;
+    }
+
     async fn connect(&mut self) {
-        let targets = self.follower.targets(self.started.elapsed());
+        let mut targets = self.edge.targets(self.started.elapsed());
+        targets.extend(self.edge.site());
         for (peer, addresses) in &targets {
             if self.targets.remove(peer).as_ref() != Some(addresses) {
                 self.node.keep_connected(*peer, addresses.clone()).await;
@@ -109,82 +158,209 @@ impl Driver {
         }
     }
 
-    async fn poll(&self) -> Vec<(PeerId, Standing)> {
-        // A wait for a sync needs a session, and a holder reopens an idle database only if the hashes differ.
-        let hash = |database: &Database| match self.waiters.receiver_count() {
-            0 => (database.id(), database.merged().hash()),
-            _ => (database.id(), [0; 32]),
-        };
-        let poll = &Poll(
-            self.status
-                .borrow()
-                .databases
-                .values()
-                .flatten()
-                .map(hash)
-                .collect(),
+    async fn observe(&mut self) {
+        let mut samples = BTreeMap::new();
+        for (name, generation) in self.edge.follower().databases() {
+            let opened = self.status.borrow().databases.get(name).cloned();
+            let sample = match opened {
+                Some(Ok(database)) => self.sample(&database).await,
+                _ => CopySample::default(),
+            };
+            samples.insert(DatabaseId::of(name, generation), sample);
+        }
+        self.schedule.observe(samples, self.started.elapsed());
+        if let Ok(counts) = with_excluded(&self.node, Excluded::counts).await {
+            self.excluded = counts;
+        }
+    }
+
+    async fn sample(&self, database: &Database) -> CopySample {
+        let (id, name) = (database.id(), database.name());
+        let (mut sample, quorum) = (
+            measure(&self.node, &self.edge, database).await,
+            self.edge.quorum(name),
         );
-        let connected = self.node.peers().into_iter().map(|status| status.peer);
-        let polls = connected
-            .filter(|peer| self.targets.contains_key(peer))
-            .map(|peer| async move { Some((peer, polls::poll(&self.node, peer, poll).await?)) });
+        let holders: Vec<_> = self
+            .members()
+            .filter(|it| quorum.includes(&it.peer))
+            .collect();
+        let mut sessions = holders
+            .iter()
+            .flat_map(|it| &it.databases)
+            .filter(|it| it.database == id);
+        sample.has_caught_up =
+            self.is_online() && !holders.is_empty() && sessions.all(|it| it.synced);
+        if let Some(scope) = self
+            .edge
+            .grant()
+            .and_then(|it| it.scope(&self.node.peer_id(), name))
+            && let Some((holder, fleet)) = quorum.base(self.node.durable(id).await)
+        {
+            sample.base = Some(holder);
+            sample.obstacles = self
+                .copy(database)
+                .obstacles(fleet, scope)
+                .await
+                .unwrap_or_default();
+        }
+        sample
+    }
+
+    async fn poll(&mut self) -> Vec<(PeerId, Response)> {
+        let (now, is_awaited) = (self.started.elapsed(), self.waiters.receiver_count() > 0);
+        let is_due = now + POLL_INTERVAL > self.polled_at + self.edge.interval();
+        if !(is_due || is_awaited || self.schedule.is_urgent()) && self.is_online() {
+            return Vec::new();
+        }
+        self.polled_at = now;
+        // An acknowledgement needs a session, and a holder reopens an idle database only if the hashes differ.
+        let hash = |it: &Database| {
+            let wakes = is_awaited || self.schedule.is_sending(&it.id());
+            (it.id(), if wakes { [0; 32] } else { it.merged().hash() })
+        };
+        let poll = Poll(self.databases().iter().map(hash).collect());
+        let members = self
+            .members()
+            .filter(|it| self.targets.contains_key(&it.peer));
+        let polls: Vec<_> = members
+            .map(|it| self.poll_one(it.peer, poll.clone()))
+            .collect();
         join_all(polls).await.into_iter().flatten().collect()
     }
 
-    /// Advances the follower only once its drops and its new state are on disk, so that a crash or failure repeats them.
-    async fn apply(&mut self, responses: Vec<(PeerId, Standing)>) -> io::Result<()> {
-        let (mut next, mut dropped) = (self.follower.clone(), Vec::new());
-        for (member, response) in responses {
-            dropped.extend(next.receive(member, response, self.started.elapsed()));
+    async fn poll_one(&self, member: PeerId, poll: Poll) -> Option<(PeerId, Response)> {
+        let report = Some(self.schedule.report(member, self.excluded.values().sum()));
+        let mut request = Request { poll, report };
+        let mut response = polls::poll(&self.node, member, &request).await;
+        if response.is_none() && (self.edge.grant().is_none() || self.edge.is_joining()) {
+            // The member may run 0.3.0.
+            request.report = None;
+            response = polls::poll(&self.node, member, &request).await;
         }
-        if next.standing() != self.follower.standing() {
-            self.node.set_access(next.rules()).await;
+        Some((member, response?))
+    }
+
+    /// Advances the state only once its consequences and the state itself are on disk, so that a crash or failure repeats them.
+    async fn apply(&mut self, responses: &[(PeerId, Response)]) -> Result<(), RebaseError> {
+        let (mut next, mut dropped) = (self.edge.clone(), Vec::new());
+        for (member, response) in responses {
+            dropped.extend(next.receive(*member, response.clone(), self.started.elapsed()));
+        }
+        let file = next.encode_file();
+        if file != self.saved {
+            self.set_access(&next).await;
             for (name, generation) in dropped {
                 match self.node.drop_generation(&name, generation).await {
                     Ok(()) => {
                         tracing::warn!(%name, "the fleet dropped the database; deleted the local copy");
                     }
                     Err(DropError::NotFound(_)) => {}
-                    Err(error) => return Err(io::Error::other(error)),
+                    Err(error) => return Err(error.into()),
                 }
             }
-            let (path, standing) = (self.path.clone(), next.standing().clone());
-            spawn_blocking(move || save(&path, &standing)).await??;
+            for database in self.databases() {
+                if next.is_revoked(&database.id()) {
+                    let sent = measure(&self.node, &self.edge, &database).await.confirmed;
+                    let site = self.edge.site_keys(self.node.peer_id());
+                    self.copy(&database).exclude_unsent(sent, site).await?;
+                }
+            }
+            let (directory, edge) = (self.directory.clone(), next.clone());
+            spawn_blocking(move || state::save(&directory, &edge)).await??;
         }
-        self.follower = next;
+        (self.edge, self.saved) = (next, file);
         Ok(())
     }
 
-    /// Opens the granted databases and updates the status.
-    async fn publish(&self) {
-        let assignment = self.follower.assignment();
-        let mut databases = BTreeMap::new();
-        for name in assignment.iter().flat_map(|it| it.databases.keys()) {
-            databases.insert(name.clone(), Err(FleetError::NoDatabase));
+    async fn start_rebase(&mut self, id: DatabaseId, holder: PeerId) {
+        let database = self.databases().into_iter().find(|it| it.id() == id);
+        let scope = database
+            .as_ref()
+            .and_then(|it| self.edge.grant()?.scope(&self.node.peer_id(), it.name()));
+        let Some((database, scope)) = database.zip(scope) else {
+            return self.rebased(Err("the grant has changed".into())).await;
+        };
+        tracing::warn!(database = %database.name(), "the fleet cannot take this copy's history; rebasing it");
+        self.set_access(&self.edge).await;
+        let (copy, site) = (
+            self.copy(&database),
+            self.edge.site_keys(self.node.peer_id()),
+        );
+        self.rebase
+            .spawn(async move { copy.rebase(holder, scope, site).await });
+    }
+
+    async fn rebased(&mut self, outcome: Result<Vec<Dot>, RebaseError>) {
+        self.schedule
+            .rebased(outcome.is_ok(), self.started.elapsed());
+        match outcome {
+            Ok(discarded) => {
+                tracing::info!("rebase complete");
+                self.edge.rebased(discarded);
+            }
+            Err(error) => tracing::warn!(%error, "the rebase failed; retrying"),
         }
-        let wanted: Vec<_> = self.follower.databases().collect();
-        for (name, generation) in wanted {
-            databases.insert(name.clone(), self.open(name, generation).await);
+        self.set_access(&self.edge).await;
+    }
+
+    /// Completes a rebase that a crash or a failure has interrupted.
+    async fn recover(&mut self, database: Database) -> Result<Database, FleetError> {
+        let copy = self.copy(&database);
+        if self.schedule.rebasing() != Some(database.id()) && copy.is_interrupted() {
+            self.edge.rebased(copy.finish().await.map_err(|error| {
+                let cause = format!(
+                    "cannot complete the rebase of {}: {error}; check the disk",
+                    database.name()
+                );
+                FleetError::Start { cause }
+            })?);
+        }
+        Ok(database)
+    }
+
+    /// Opens the granted databases and updates the status.
+    async fn publish(&mut self) {
+        let follower = self.edge.follower().clone();
+        let assignment = follower.assignment();
+        let mut databases = BTreeMap::new();
+        for (name, granted) in assignment
+            .map(|it| it.databases.clone())
+            .unwrap_or_default()
+        {
+            let mut opened = Err(FleetError::NoDatabase);
+            if granted.exists {
+                opened = async {
+                    self.recover(self.open(&name, granted.generation).await?)
+                        .await
+                }
+                .await;
+            }
+            databases.insert(name, opened);
         }
         self.report_health(&databases);
+        let last_contact = follower.last_contact().map(|at| self.started + at);
         self.status.send_replace(ReplicaStatus {
             removed: assignment.is_none(),
-            read_only: self.follower.rules().role == LocalRole::ReadOnlyReplica,
+            read_only: assignment.is_none_or(|it| it.read_only),
             databases,
-            last_contact: self.follower.last_contact().map(|at| self.started + at),
-            connected: self.node.peers().iter().any(|peer| peer.syncing),
+            last_contact,
+            connected: self.members().any(|it| it.syncing),
+            offline_since: (!self.is_online()).then(|| last_contact.unwrap_or(self.started)),
+            edge: Arc::new(self.edge.clone()),
         });
     }
 
     /// Stops retaining history for former holders, once a current one is known.
     async fn forget_former_holders(&self) {
-        let Some(assignment) = self.follower.assignment() else {
+        let Some(assignment) = self.edge.follower().assignment() else {
             return;
         };
         for (name, granted) in &assignment.databases {
             let opened = self.status.borrow().databases.get(name).cloned();
             let Some(Ok(database)) = opened else { continue };
             let known = database.known_peers().await.into_iter().map(|it| it.peer);
+            let site = self.edge.site();
+            let known = known.filter(|peer| !site.contains_key(peer));
             let (current, former): (Vec<_>, Vec<_>) =
                 known.partition(|peer| granted.holders.contains(peer));
             if !current.is_empty() {
@@ -194,8 +370,14 @@ impl Driver {
     }
 
     fn report_health(&self, databases: &BTreeMap<DatabaseName, Result<Database, FleetError>>) {
-        let syncing = self.node.peers().into_iter().filter(|peer| peer.syncing);
-        let mut sample = self.follower.observe(&syncing.map(|it| it.peer).collect());
+        let syncing: BTreeSet<_> = self
+            .members()
+            .filter(|it| it.syncing)
+            .map(|it| it.peer)
+            .collect();
+        let mut sample = self
+            .edge
+            .observe(&syncing, self.is_online(), &self.excluded);
         for (name, database) in databases {
             if let Err(FleetError::Start { cause }) = database {
                 let describe = || (Subject::database(name), cause.clone());

@@ -550,7 +550,7 @@ impl Controller {
         grant: &ReplicaGrant,
         name: Option<MemberName>,
     ) -> Result<Vec<(Key, Option<Bytes>)>, RegistryError> {
-        access::replica_entries(&self.cx, peer, grant, name)
+        access::replica_entries(&self.cx, peer, &grant.clone().into(), name)
     }
 
     /// Admits a replica or replaces its grant; the outcome is an [`Output::Record`].

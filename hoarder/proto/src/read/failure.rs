@@ -90,7 +90,7 @@ impl ReadFailure {
 impl From<ReadError> for ReadFailure {
     fn from(error: ReadError) -> Self {
         let kind = match error {
-            ReadError::Closed | ReadError::Reopened => FailureKind::Closed,
+            ReadError::Closed | ReadError::Reopened | ReadError::Rebasing => FailureKind::Closed,
             ReadError::Dropped => FailureKind::Dropped,
             ReadError::TooManyStreams { limit } => FailureKind::TooManyStreams(limit),
             _ => FailureKind::ReadFailed,

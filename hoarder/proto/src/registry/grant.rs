@@ -1,15 +1,15 @@
-//! The registry record `/replica/<peer>`.
+//! A replica's databases, and the decoders that replicas' records share.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use crdt::DatabaseName;
-use crdt::codec::cbor::{Reader, Writer};
+use crdt::codec::cbor::Reader;
 use crdt::limits::MAX_DATABASE_NAME_BYTES;
 
 use super::{VERSION, registry_name};
 use crate::limits::MAX_REPLICA_DATABASES;
-use crate::wire::{WireError, flag, invalid};
+use crate::wire::{WireError, invalid};
 
 /// A replica's rights.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,28 +25,6 @@ impl ReplicaGrant {
     pub fn is_valid(&self) -> bool {
         (1..=MAX_REPLICA_DATABASES).contains(&self.databases.len())
             && !self.databases.contains(&registry_name())
-    }
-
-    pub(crate) fn encode(&self) -> Bytes {
-        let mut writer = Writer::default();
-        writer.array(3).uint(VERSION).uint(self.read_only.into());
-        writer.array(self.databases.len());
-        for name in &self.databases {
-            writer.text(name.as_str());
-        }
-        writer.into_bytes()
-    }
-
-    pub(crate) fn decode(bytes: &Bytes) -> Result<Self, WireError> {
-        versioned(bytes, |reader, items| {
-            let grant = Self {
-                read_only: flag(reader, "read-only")?,
-                databases: list(reader, MAX_REPLICA_DATABASES, name)?,
-            };
-            (items == 3 && grant.is_valid())
-                .then_some(grant)
-                .ok_or(invalid("a grant"))
-        })
     }
 }
 

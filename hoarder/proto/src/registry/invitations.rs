@@ -5,14 +5,15 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
-use crdt::Key;
 use crdt::codec::cbor::{Reader, Writer};
+use crdt::{DatabaseName, Key, Prefix};
 use kvdb_proto::{Multiaddr, PeerId};
 use thiserror::Error;
 
-use super::{ReplicaGrant, VERSION};
+use super::{Grant, ReplicaGrant, VERSION};
 use crate::StoreId;
 use crate::limits::{MAX_ADDRESS_BYTES, MAX_ADDRESSES, MAX_INVITATIONS, MAX_USES};
+use crate::names::MemberName;
 use crate::wire::{WireError, flag, invalid, number, peer, store};
 
 /// The public id of an invitation, written as 16 hex digits.
@@ -59,6 +60,10 @@ pub struct InviteOptions {
     pub replica: Option<ReplicaGrant>,
     /// Where joiners reach the issuer; if empty, its dialable addresses.
     pub addresses: Vec<Multiaddr>,
+    /// If not empty, the replicas may write only below these prefixes.
+    pub writable: BTreeSet<(DatabaseName, Prefix)>,
+    /// Admit replicas to this site, where they share one grant and sync with each other. An existing site needs no other options.
+    pub site: Option<MemberName>,
 }
 
 impl Default for InviteOptions {
@@ -68,6 +73,8 @@ impl Default for InviteOptions {
             uses: 1,
             replica: None,
             addresses: Vec::new(),
+            writable: BTreeSet::new(),
+            site: None,
         }
     }
 }
@@ -103,6 +110,10 @@ pub struct Invitation {
     pub replica: Option<ReplicaGrant>,
     /// Its state.
     pub state: InvitationState,
+    /// As in [`InviteOptions`].
+    pub writable: BTreeSet<(DatabaseName, Prefix)>,
+    /// As in [`InviteOptions`].
+    pub site: Option<MemberName>,
 }
 
 /// The value of `/invite/<id>`. Only a revocation rewrites it, so concurrent values are equal.
@@ -115,7 +126,7 @@ pub(crate) struct Record {
     pub(crate) expires_ms: u64,
     pub(crate) uses: u32,
     pub(crate) revoked: bool,
-    pub(crate) replica: Option<ReplicaGrant>,
+    pub(crate) replica: Option<Grant>,
 }
 
 impl Record {
@@ -125,7 +136,7 @@ impl Record {
         writer.bytes(&self.issuer.to_bytes()).bytes(&self.store.0);
         writer.uint(self.expires_ms).uint(self.uses.into());
         writer.uint(self.revoked.into());
-        let grant = self.replica.as_ref().map(ReplicaGrant::encode);
+        let grant = self.replica.as_ref().map(Grant::encode);
         writer.bytes(&grant.unwrap_or_default());
         writer.into_bytes()
     }
@@ -145,7 +156,7 @@ impl Record {
             revoked: flag(&mut reader, "revoked")?,
             replica: match reader.bytes("a grant", bytes.len())? {
                 none if none.is_empty() => None,
-                grant => Some(ReplicaGrant::decode(&grant)?),
+                grant => Some(Grant::decode(&grant)?),
             },
         };
         reader.finish()?;

@@ -8,9 +8,10 @@ use kvdb_proto::Multiaddr;
 use kvdb_proto::replication::limits::MAX_PEER_ADDRESSES;
 use sha2::{Digest as _, Sha256};
 
+use super::Roster;
 use super::{Assignment, Granted, MAX_REPLICA_DATABASES, Poll, Standing};
 use crate::limits::MAX_MEMBERS;
-use crate::registry::{VERSION, list, name, versioned};
+use crate::registry::{VERSION, list, name};
 use crate::wire::{WireError, flag, invalid, peer};
 
 /// Longer addresses are not sent.
@@ -19,6 +20,38 @@ const MAX_ADDRESS_BYTES: usize = 512;
 fn address(reader: &mut Reader) -> Result<Multiaddr, WireError> {
     let bytes = reader.bytes("an address", MAX_ADDRESS_BYTES)?;
     Multiaddr::try_from(bytes.to_vec()).map_err(|_| invalid("an address"))
+}
+
+pub(super) fn write_roster(writer: &mut Writer, roster: &Roster) {
+    writer.array(roster.len());
+    for (member, addresses) in roster {
+        let short = addresses.iter().filter(|it| it.len() <= MAX_ADDRESS_BYTES);
+        let sent: Vec<_> = short.take(MAX_PEER_ADDRESSES).collect();
+        writer.array(2).bytes(&member.to_bytes()).array(sent.len());
+        for address in sent {
+            writer.bytes(address.as_ref());
+        }
+    }
+}
+
+pub(super) fn read_roster(reader: &mut Reader, limit: usize) -> Result<Roster, WireError> {
+    list(reader, limit, |reader| {
+        reader.array_of("a member", 2)?;
+        Ok((peer(reader)?, list(reader, MAX_PEER_ADDRESSES, address)?))
+    })
+}
+
+pub(super) fn with_checksum(body: &[u8]) -> Vec<u8> {
+    [body, &Sha256::digest(body)[..]].concat()
+}
+
+pub(super) fn checked(file: &[u8]) -> Result<Bytes, WireError> {
+    let parts = file
+        .split_last_chunk::<32>()
+        .filter(|(body, hash)| Sha256::digest(body)[..] == hash[..]);
+    Ok(Bytes::copy_from_slice(
+        parts.ok_or(invalid("the checksum"))?.0,
+    ))
 }
 
 impl Poll {
@@ -38,14 +71,19 @@ impl Poll {
     /// The bytes are malformed or exceed a limit.
     pub fn decode(bytes: &Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(bytes.clone());
-        let hashes = list(&mut reader, MAX_REPLICA_DATABASES, |reader| {
+        let poll = Self::read(&mut reader)?;
+        reader.finish()?;
+        Ok(poll)
+    }
+
+    pub(super) fn read(reader: &mut Reader) -> Result<Self, WireError> {
+        let hashes = list(reader, MAX_REPLICA_DATABASES, |reader| {
             reader.array_of("a database", 2)?;
             Ok((
                 DatabaseId(reader.bytes_of("an id")?),
                 reader.bytes_of("a hash")?,
             ))
         })?;
-        reader.finish()?;
         Ok(Self(hashes))
     }
 }
@@ -53,15 +91,7 @@ impl Poll {
 impl Assignment {
     fn write(&self, writer: &mut Writer) {
         writer.uint(self.version).uint(self.read_only.into());
-        writer.array(self.members.len());
-        for (member, addresses) in &self.members {
-            let short = addresses.iter().filter(|it| it.len() <= MAX_ADDRESS_BYTES);
-            let sent: Vec<_> = short.take(MAX_PEER_ADDRESSES).collect();
-            writer.array(2).bytes(&member.to_bytes()).array(sent.len());
-            for address in sent {
-                writer.bytes(address.as_ref());
-            }
-        }
+        write_roster(writer, &self.members);
         writer.array(self.databases.len());
         for (name, granted) in &self.databases {
             writer.array(4).text(name.as_str());
@@ -77,10 +107,7 @@ impl Assignment {
         Ok(Self {
             version: reader.uint("a registry version")?,
             read_only: flag(reader, "read-only")?,
-            members: list(reader, MAX_MEMBERS, |reader| {
-                reader.array_of("a member", 2)?;
-                Ok((peer(reader)?, list(reader, MAX_PEER_ADDRESSES, address)?))
-            })?,
+            members: read_roster(reader, MAX_MEMBERS)?,
             databases: list(reader, MAX_REPLICA_DATABASES, |reader| {
                 reader.array_of("a database", 4)?;
                 let name = name(reader)?;
@@ -112,20 +139,28 @@ impl Standing {
     /// # Errors
     /// The bytes are malformed or exceed a limit.
     pub fn decode(bytes: &Bytes) -> Result<Self, WireError> {
-        versioned(bytes, |reader, items| {
-            match (reader.uint("a kind")?, items) {
-                (0, 2) => Ok(Self::Unknown),
-                (1, 2) => Ok(Self::Removed),
-                (2, 6) => Assignment::read(reader).map(Self::Replica),
-                _ => Err(invalid("a standing")),
-            }
-        })
+        let mut reader = Reader::new(bytes.clone());
+        let standing = Self::read(&mut reader)?;
+        reader.finish()?;
+        Ok(standing)
+    }
+
+    pub(super) fn read(reader: &mut Reader) -> Result<Self, WireError> {
+        let items = reader.array("a standing", 8)?;
+        if reader.uint("a version")? != VERSION {
+            return Err(invalid("the version"));
+        }
+        match (reader.uint("a kind")?, items) {
+            (0, 2) => Ok(Self::Unknown),
+            (1, 2) => Ok(Self::Removed),
+            (2, 6) => Assignment::read(reader).map(Self::Replica),
+            _ => Err(invalid("a standing")),
+        }
     }
 
     /// The encoding followed by its SHA-256.
     pub fn encode_file(&self) -> Vec<u8> {
-        let body = self.encode();
-        [&body[..], &Sha256::digest(&body)[..]].concat()
+        with_checksum(&self.encode())
     }
 
     /// Reverses [`Self::encode_file`].
@@ -133,24 +168,20 @@ impl Standing {
     /// # Errors
     /// The file is corrupt or has a newer format.
     pub fn decode_file(file: &[u8]) -> Result<Self, WireError> {
-        let checked = file
-            .split_last_chunk::<32>()
-            .filter(|(body, hash)| Sha256::digest(body)[..] == hash[..]);
-        let (body, _) = checked.ok_or(invalid("the checksum"))?;
-        Self::decode(&Bytes::copy_from_slice(body))
+        Self::read(&mut Reader::new(checked(file)?))
     }
 }
 
 /// Fuzzing entry point: checks that accepted input survives a round trip, and returns how many decoders accepted it.
 #[cfg(any(test, feature = "fuzzing"))]
 pub fn read_any(data: &[u8]) -> usize {
+    use super::terms::{Request, Response};
+    use crate::registry::replicas::Grant;
     let bytes = Bytes::copy_from_slice(data);
     let checked = [
-        super::ReplicaGrant::decode(&bytes)
-            .map(|it| assert_eq!(super::ReplicaGrant::decode(&it.encode()), Ok(it))),
-        Poll::decode(&bytes).map(|it| assert_eq!(Poll::decode(&it.encode()), Ok(it))),
-        Standing::decode(&bytes)
-            .map(|it| assert_eq!(Standing::decode_file(&it.encode_file()), Ok(it))),
+        Grant::decode(&bytes).map(|it| assert_eq!(Grant::decode(&it.encode()), Ok(it))),
+        Request::decode(&bytes).map(|it| assert_eq!(Request::decode(&it.encode()), Ok(it))),
+        Response::decode(&bytes).map(|it| assert_eq!(Response::decode(&it.encode()), Ok(it))),
     ];
     checked.into_iter().flatten().count()
 }

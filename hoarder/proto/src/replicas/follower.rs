@@ -7,6 +7,7 @@ use kvdb_proto::replication::access::{Access, AccessRules, LocalRole};
 use kvdb_proto::replication::limits::MAX_PEER_ADDRESSES;
 use kvdb_proto::{Multiaddr, PeerId};
 
+use super::Roster;
 use super::{Assignment, Standing};
 use crate::Moment;
 
@@ -47,6 +48,12 @@ impl Follower {
     /// When a member last confirmed the assignment.
     pub fn last_contact(&self) -> Option<Moment> {
         self.contact.map(|contact| contact.at)
+    }
+
+    /// Whether the member's response of this moment is the one in force.
+    pub(super) fn has_accepted(&self, member: PeerId, now: Moment) -> bool {
+        self.contact
+            .is_some_and(|it| it.member == member && it.at == now)
     }
 
     /// The assignment; `None` after removal.
@@ -130,11 +137,10 @@ impl Follower {
     }
 }
 
-/// Carries known addresses and later generations over to a new assignment. Returns the dropped generations.
-fn merge(known: &Assignment, new: &mut Assignment) -> Vec<(DatabaseName, u64)> {
-    for (member, reported) in &mut new.members {
+pub(super) fn keep_addresses(known: &Roster, new: &mut Roster) {
+    for (member, reported) in new {
         // The responder may know no address that works from here.
-        let mut addresses = known.members.get(member).cloned().unwrap_or_default();
+        let mut addresses = known.get(member).cloned().unwrap_or_default();
         for address in &*reported {
             if !addresses.contains(address) {
                 addresses.push(address.clone());
@@ -146,6 +152,11 @@ fn merge(known: &Assignment, new: &mut Assignment) -> Vec<(DatabaseName, u64)> {
         }
         *reported = addresses;
     }
+}
+
+/// Carries known addresses and later generations over to a new assignment. Returns the dropped generations.
+fn merge(known: &Assignment, new: &mut Assignment) -> Vec<(DatabaseName, u64)> {
+    keep_addresses(&known.members, &mut new.members);
     let mut dropped = Vec::new();
     for (name, before) in &known.databases {
         let Some(after) = new.databases.get_mut(name) else {

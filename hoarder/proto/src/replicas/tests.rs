@@ -1,8 +1,12 @@
 use kvdb_proto::replication::access::LocalRole;
 
+use super::edge::Edge;
 use super::follower::{REGRESS_AFTER, SEARCH_AFTER};
+use super::schedule::{CopySample, Schedule};
+use super::terms::{Quorum, Response, Terms};
 use super::*;
 use crate::Moment;
+use crate::registry::replicas::Grant;
 use crate::testing::member;
 
 const NOW: Moment = Moment::ZERO;
@@ -82,7 +86,7 @@ fn encodings_round_trip_and_reject_truncation_and_corruption() {
     let poll = Poll(hashes.collect()).encode();
     assert!(poll.len() as u64 <= MAX_POLL_BYTES);
     for bytes in [
-        grant.encode(),
+        Grant::from(grant).encode(),
         poll,
         standing(7, 1, 2).encode(),
         Standing::Removed.encode(),
@@ -94,4 +98,90 @@ fn encodings_round_trip_and_reject_truncation_and_corruption() {
     assert_eq!(Standing::decode_file(&file), Ok(standing(7, 1, 2)));
     file[4] ^= 1;
     assert!(Standing::decode_file(&file).is_err());
+}
+
+fn response(version: u64, site: u8) -> Response {
+    let grant = Grant {
+        writable: [(name(), crdt::Prefix::parse("/a").unwrap())].into(),
+        site: "shop".parse().ok(),
+        base: ReplicaGrant {
+            databases: [name()].into(),
+            read_only: false,
+        },
+    };
+    let quorum = Quorum {
+        ready: [1, 2, 3].map(member).into(),
+        needed: 2,
+    };
+    let terms = Terms {
+        grant,
+        site: [(member(site), Vec::new())].into(),
+        names: [(member(1), "office".parse().unwrap())].into(),
+        quorums: [(name(), quorum)].into(),
+        interval: POLL_INTERVAL,
+        has_turn: true,
+    };
+    Response {
+        standing: standing(version, 0, 1),
+        terms: Some(terms),
+    }
+}
+
+#[test]
+fn released_state_file_takes_terms_and_keeps_the_keys_of_former_site_replicas() {
+    let mut edge = Edge::decode_file(&standing(0, 0, 1).encode_file()).unwrap();
+    for (from, version, site) in [(1, 5, 7), (2, 6, 8), (3, 4, 9)] {
+        let bytes = response(version, site).encode();
+        edge.receive(member(from), Response::decode(&bytes).unwrap(), NOW);
+    }
+    let restarted = Edge::decode_file(&edge.encode_file()).unwrap();
+    assert_eq!(
+        restarted.rules(&member(6), None),
+        edge.rules(&member(6), None)
+    );
+    assert!(restarted.site().into_keys().eq([member(8)]));
+    assert_eq!(restarted.site_keys(member(6)).len(), 3);
+}
+
+#[test]
+fn only_a_quorum_of_ready_holders_confirms() {
+    let (writer, terms) = (crdt::ReplicaId([1; 16]), response(0, 7).terms.unwrap());
+    let confirmed = |acks: &[(u8, u64)]| {
+        let acks = acks
+            .iter()
+            .map(|(n, seq)| (member(*n), [(writer, *seq)].into_iter().collect()));
+        terms.quorums[&name()]
+            .confirmed(&acks.collect())
+            .get(&writer)
+    };
+    assert_eq!(confirmed(&[(1, 9), (7, 9)]), 0);
+    assert_eq!(confirmed(&[(1, 9), (2, 4), (3, 2)]), 4);
+}
+
+#[test]
+fn rebase_needs_a_lasting_obstacle_and_keeps_its_turn_until_it_is_sent() {
+    let (id, replica) = (DatabaseId::of(&name(), 0), crdt::ReplicaId([1; 16]));
+    let step = |schedule: &mut Schedule, second, obstacle: Option<u64>, confirmed| {
+        let sample = CopySample {
+            confirmed: [(replica, confirmed)].into_iter().collect(),
+            unsent: Some([(replica, 9)].into_iter().collect()),
+            has_caught_up: true,
+            base: Some(member(1)),
+            obstacles: Vec::from_iter(obstacle.map(|seq| crdt::Dot { replica, seq })),
+        };
+        schedule.observe([(id, sample)].into(), Moment::from_secs(second));
+        let report = schedule.report(member(1), 0);
+        (report.wants_turn, report.is_synced)
+    };
+    let schedule = &mut Schedule::default();
+    assert_eq!(step(schedule, 0, Some(2), 1), (false, false));
+    assert_eq!(step(schedule, 4, Some(3), 2), (false, false));
+    assert_eq!(step(schedule, 8, Some(3), 2), (true, false));
+    assert_eq!(
+        [2, 1, 1].map(|n| schedule.responded(member(n), &response(0, 7))),
+        [None, Some(id), None]
+    );
+    schedule.rebased(true, Moment::from_secs(9));
+    assert_eq!(step(schedule, 10, None, 8), (true, false));
+    assert_eq!(step(schedule, 12, None, 9), (false, true));
 }

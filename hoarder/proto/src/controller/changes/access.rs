@@ -1,27 +1,49 @@
 //! Derives access rules from the registry, admits and removes edge replicas, and stores the application's access records.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use bytes::Bytes;
 use crdt::{DatabaseName, Key};
 use kvdb_proto::PeerId;
+use kvdb_proto::internal::edge_rules;
 use kvdb_proto::replication::access::{Access, AccessRules};
 
 use super::Proposal;
 use crate::controller::context::Context;
 use crate::interface::{RecordDone, RegistryError};
+use crate::limits::MAX_SITE_REPLICAS;
 use crate::membership::public_key;
 use crate::names::MemberName;
-use crate::registry::{Entries, Registry, encode_number, forgotten_key, name_key, replica_key};
-use crate::replicas::{Assignment, Granted, MAX_REPLICAS, ReplicaGrant, Standing};
+use crate::registry::replicas::{Grant, GrantError, site_key, synced_key};
+use crate::registry::{
+    EXPIRY_LEVEL, Entries, Registry, encode_number, forgotten_key, name_key, replica_key,
+};
+use crate::replicas::{Assignment, Granted, MAX_REPLICAS, Standing};
 
 /// This member's access rules under a registry, which at startup is not yet the controller's own.
 pub(crate) fn rules(cx: &Context, registry: &Registry) -> AccessRules {
     let mut rules = AccessRules::default();
     rules.reserved.insert(cx.registry_id);
-    for (peer, grant) in &registry.replicas {
-        let current = grant.databases.iter().filter_map(|it| registry.current(it));
+    // Each id is a hash, and most replicas have the same databases.
+    let mut ids = BTreeMap::new();
+    let is_member = |peer| cx.membership.is_member(peer) || registry.added().contains_key(peer);
+    for (peer, grant) in registry
+        .replicas
+        .iter()
+        .filter(|(peer, _)| !is_member(peer))
+    {
+        let mut databases = BTreeSet::new();
+        for name in &grant.base.databases {
+            let id = ids
+                .entry(name)
+                .or_insert_with(|| registry.current(name).map(|(id, _)| id));
+            let limit = id.map(|id| (*peer, id)).zip(grant.scope(peer, name));
+            edge_rules(&mut rules).peers.extend(limit);
+            databases.extend(*id);
+        }
         let access = Access::Replica {
-            databases: current.map(|(id, _)| id).collect(),
-            read_only: grant.read_only,
+            databases,
+            read_only: grant.base.read_only,
         };
         rules.peers.insert(*peer, access);
     }
@@ -46,7 +68,7 @@ pub(crate) fn rules(cx: &Context, registry: &Registry) -> AccessRules {
 pub(crate) fn replica_entries(
     cx: &Context,
     peer: PeerId,
-    grant: &ReplicaGrant,
+    grant: &Grant,
     name: Option<MemberName>,
 ) -> Result<Entries, RegistryError> {
     public_key(&peer).ok_or(RegistryError::Identity)?;
@@ -56,10 +78,15 @@ pub(crate) fn replica_entries(
     if cx.membership.is_member(&peer) {
         return Err(RegistryError::IsMember);
     }
-    if !grant.is_valid() {
-        return Err(RegistryError::InvalidGrant);
-    }
-    if !cx.is_replica(&peer) && cx.edge_replicas().count() >= MAX_REPLICAS {
+    check_grant(cx, grant)?;
+    let site = grant
+        .site
+        .iter()
+        .flat_map(|it| cx.registry.replicas.at_site(it.as_str()));
+    let is_full = !cx.is_replica(&peer)
+        && cx.registry.replicas.iter().len() >= MAX_REPLICAS
+        && cx.edge_replicas().count() >= MAX_REPLICAS;
+    if is_full || site.filter(|it| **it != peer).count() >= MAX_SITE_REPLICAS {
         return Err(RegistryError::TooManyReplicas);
     }
     let record = replica_key(&peer).map(|key| (key, grant.encode()));
@@ -68,11 +95,38 @@ pub(crate) fn replica_entries(
     Ok(entries.map(|(key, value)| (key, Some(value))).collect())
 }
 
+pub(crate) fn check_grant(cx: &Context, grant: &Grant) -> Result<(), RegistryError> {
+    if !grant.base.is_valid() {
+        Err(RegistryError::InvalidGrant)
+    } else if !grant.has_valid_prefixes() {
+        Err(GrantError::Writable.into())
+    } else if !grant.is_plain() && !cx.supports(EXPIRY_LEVEL) {
+        Err(GrantError::NotUpgraded.into())
+    } else {
+        Ok(())
+    }
+}
+
+pub(crate) fn change_grant(
+    cx: &Context,
+    replica: Option<PeerId>,
+    grant: &Grant,
+) -> Result<Proposal, RegistryError> {
+    check_grant(cx, grant)?;
+    let key = match replica {
+        Some(peer) => replica_key(&peer).filter(|_| cx.is_replica(&peer)),
+        None => grant.site.as_ref().and_then(|it| site_key(it.as_str())),
+    };
+    Proposal::put(RecordDone::Changed, key, grant.encode(), Vec::new())
+}
+
 pub(crate) fn remove_replica(cx: &Context, peer: PeerId) -> Proposal {
     if !cx.is_replica(&peer) {
         return Proposal::Redundant(RegistryError::NotThere);
     }
-    let deleted = [replica_key(&peer), name_key(&peer)].into_iter().flatten();
+    let deleted = [replica_key(&peer), name_key(&peer), synced_key(&peer)]
+        .into_iter()
+        .flatten();
     let entries = deleted.map(|key| (key, None)).chain(removal(&peer));
     Proposal::Write(RecordDone::Changed, entries.collect())
 }
@@ -91,9 +145,9 @@ pub(crate) fn standing_of(cx: &Context, peer: &PeerId) -> Standing {
     let blocks = cx.registry_merged.iter().map(|(_, seq)| seq);
     Standing::Replica(Assignment {
         version: blocks.fold(0, u64::saturating_add),
-        read_only: grant.read_only,
+        read_only: grant.base.read_only,
         members: members.map(|peer| (peer, Vec::new())).collect(),
-        databases: grant.databases.iter().map(granted).collect(),
+        databases: grant.base.databases.iter().map(granted).collect(),
     })
 }
 

@@ -12,7 +12,7 @@ use crdt::Key;
 use crdt::mutation::Defect;
 use kvdb_proto::PeerId;
 
-use super::access::replica_entries;
+use super::access::{check_grant, replica_entries};
 use super::{Changes, Proposal, member_entries};
 use crate::controller::context::Context;
 use crate::interface::{RecordDone, RegistryError};
@@ -23,6 +23,7 @@ use crate::join::{
 use crate::limits::DEFAULT_DEADLINE;
 use crate::names::MemberName;
 use crate::registry::invitations::Record;
+use crate::registry::replicas::{Grant, GrantError, site_key};
 use crate::registry::{Entries, encode_number};
 use crate::{Moment, Output};
 
@@ -112,7 +113,7 @@ impl Admissions {
         wall_ms: u64,
     ) -> Result<Entries, RegistryError> {
         match request {
-            Admission::Invite(secret, options) => Ok(issue(cx, &secret, options, wall_ms)?),
+            Admission::Invite(secret, options) => issue(cx, &secret, &options, wall_ms),
             Admission::Revoke(id) => {
                 let record = cx.registry.invitations.records.get(&id);
                 let mut record = record.ok_or(InviteError::NotFound)?.clone();
@@ -214,14 +215,19 @@ fn check_options(options: &InviteOptions) -> Result<(), RegistryError> {
 fn issue(
     cx: &Context,
     secret: &InvitationSecret,
-    options: InviteOptions,
+    options: &InviteOptions,
     wall_ms: u64,
-) -> Result<Entries, InviteError> {
+) -> Result<Entries, RegistryError> {
     // An older member would count a joiner in majorities before it has started.
     if !cx.is_upgraded() {
-        return Err(InviteError::NotUpgraded);
+        return Err(InviteError::NotUpgraded.into());
     }
     let mut entries = evict_invitation(cx, wall_ms)?;
+    let replica = invited_grant(cx, options)?;
+    if let Some(grant) = &replica {
+        check_grant(cx, grant)?;
+        entries.extend(site_entries(cx, grant, wall_ms)?);
+    }
     let record = Record {
         stored_key: secret.stored_key(),
         issuer: cx.me,
@@ -229,10 +235,42 @@ fn issue(
         expires_ms: wall_ms.saturating_add(options.ttl.as_millis().try_into().unwrap_or(0)),
         uses: options.uses,
         revoked: false,
-        replica: options.replica,
+        replica,
     };
     entries.extend(put(secret.id().key(), record.encode()));
     Ok(entries)
+}
+
+fn invited_grant(cx: &Context, options: &InviteOptions) -> Result<Option<Grant>, GrantError> {
+    let (writable, site) = (options.writable.clone(), options.site.clone());
+    match options.replica.clone() {
+        Some(base) => Ok(Some(Grant {
+            base,
+            writable,
+            site,
+        })),
+        None if !writable.is_empty() => Err(GrantError::Writable),
+        None => {
+            let known = site.map(|it| cx.registry.replicas.sites.get(it.as_str()).cloned());
+            known.map(|it| it.ok_or(GrantError::NoSite)).transpose()
+        }
+    }
+}
+
+/// Creates the grant's site. An invitation never changes the grant of a site that has replicas or active invitations.
+fn site_entries(cx: &Context, grant: &Grant, wall_ms: u64) -> Result<Entries, GrantError> {
+    let (replicas, site) = (
+        &cx.registry.replicas,
+        grant.site.as_ref().map(MemberName::as_str),
+    );
+    let Some(site) = site.filter(|it| replicas.sites.get(*it) != Some(grant)) else {
+        return Ok(Vec::new());
+    };
+    let admits = |it: &Invitation| it.site == grant.site && it.state == InvitationState::Active;
+    if replicas.at_site(site).next().is_some() || invitations(cx, wall_ms).iter().any(admits) {
+        return Err(GrantError::SiteDiffers);
+    }
+    Ok(Vec::from_iter(put(site_key(site), grant.encode())))
 }
 
 /// Deletes the oldest inactive invitation if it is past retention or its slot is needed.
@@ -272,13 +310,19 @@ fn describe_invitation(
     } else {
         InvitationState::Active
     };
+    let grant = record
+        .replica
+        .as_ref()
+        .map(|it| cx.registry.replicas.in_force(it));
     Invitation {
         id,
         issuer: record.issuer,
         expires_ms: record.expires_ms,
         uses: record.uses,
         used_by,
-        replica: record.replica.clone(),
+        replica: grant.map(|it| it.base.clone()),
+        writable: grant.map(|it| it.writable.clone()).unwrap_or_default(),
+        site: grant.and_then(|it| it.site.clone()),
         state,
     }
 }

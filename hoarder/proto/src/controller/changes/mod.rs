@@ -5,6 +5,7 @@ pub(super) mod admin;
 mod admission;
 mod labels;
 mod learners;
+mod polls;
 mod recovery;
 
 use std::collections::BTreeMap;
@@ -21,6 +22,7 @@ pub use admission::Admission;
 pub(super) use admission::{Admissions, invitations};
 pub(super) use labels::Labels;
 pub(super) use learners::{Learners, member_entries};
+pub(super) use polls::Polls;
 pub(super) use recovery::{Recovery, is_reserved};
 
 type Outcome = Result<RecordDone, RegistryError>;

@@ -299,7 +299,7 @@ impl Context {
 
     /// Whether the peer is an edge replica.
     pub(crate) fn is_replica(&self, peer: &PeerId) -> bool {
-        self.registry.replicas.contains_key(peer)
+        self.registry.replicas.get(peer).is_some()
             && !self.registry.forgotten().contains(peer)
             && !self.membership.is_member(peer)
     }
@@ -308,6 +308,7 @@ impl Context {
     pub(crate) fn edge_replicas(&self) -> impl Iterator<Item = (&PeerId, &ReplicaGrant)> {
         let all = self.registry.replicas.iter();
         all.filter(|(peer, _)| self.is_replica(peer))
+            .map(|(peer, grant)| (peer, &grant.base))
     }
 
     /// Whether a member is live and responds on its direct link.

@@ -1,0 +1,148 @@
+//! What a member makes of replicas' polls: their terms, their turns to rebase, and the registry's record of their last syncs.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crdt::DatabaseName;
+use kvdb_proto::PeerId;
+
+use crate::Moment;
+use crate::controller::context::{BackgroundWrite, Context};
+use crate::join::Roster;
+use crate::limits::MAX_SITE_REPLICAS;
+use crate::registry::replicas::{Grant, LastSync, synced_key};
+use crate::registry::{ClaimState, EXPIRY_LEVEL, Entries};
+use crate::replicas::POLL_INTERVAL;
+use crate::replicas::terms::{Quorum, Report, Terms};
+
+/// The polls that idle replicas send to one member.
+const POLLS_PER_SECOND: usize = 100;
+/// The record of a replica that stays in contact is rewritten after this many intervals.
+const RECORD_INTERVALS: u32 = 30;
+/// A replica is silent after this many.
+const SILENT_INTERVALS: u32 = 3;
+/// How long a silent replica keeps its site's turn.
+const TURN_TIMEOUT: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Default)]
+pub(crate) struct Polls {
+    /// The latest reports and their arrivals, until the registry has the last one.
+    heard: BTreeMap<PeerId, (LastSync, Moment)>,
+    /// The replicas that are rebasing, and when their turns end.
+    turns: BTreeMap<PeerId, Moment>,
+    next_write: Moment,
+    pub(crate) write: BackgroundWrite,
+}
+
+fn interval(cx: &Context) -> Duration {
+    let seconds = cx.registry.replicas.iter().len().div_ceil(POLLS_PER_SECOND);
+    Duration::from_secs(seconds as u64).max(POLL_INTERVAL)
+}
+
+fn recorded(cx: &Context, peer: &PeerId) -> LastSync {
+    cx.registry
+        .replicas
+        .synced
+        .get(peer)
+        .copied()
+        .unwrap_or_default()
+}
+
+fn quorum(cx: &Context, name: &DatabaseName) -> Option<(DatabaseName, Quorum)> {
+    let (id, live) = cx.registry.current(name)?;
+    let claims = cx.registry.claims(&id).iter();
+    let ready =
+        claims.filter(|(peer, it)| it.state == ClaimState::Ready && cx.membership.is_member(peer));
+    let quorum = Quorum {
+        ready: ready.map(|(peer, _)| *peer).collect(),
+        needed: live.settings.write_quorum().into(),
+    };
+    Some((name.clone(), quorum))
+}
+
+impl Polls {
+    pub(crate) fn last_sync(&self, cx: &Context, peer: &PeerId) -> LastSync {
+        recorded(cx, peer).merge(self.heard.get(peer).map(|it| it.0).unwrap_or_default())
+    }
+
+    /// Handles a replica's poll. For a replica that sends no report, contact counts as a sync, unless its writes may be stuck.
+    pub(crate) fn polled(
+        &mut self,
+        cx: &Context,
+        (peer, grant): (PeerId, &Grant),
+        report: Option<Report>,
+        wall_ms: u64,
+    ) -> Option<Terms> {
+        let latest = LastSync {
+            seen_ms: wall_ms,
+            synced_ms: wall_ms * u64::from(report.map_or(!grant.is_partial(), |it| it.is_synced)),
+            excluded: report.map_or(0, |it| it.excluded),
+        };
+        self.heard
+            .insert(peer, (self.last_sync(cx, &peer).merge(latest), cx.last));
+        let report = report.filter(|_| cx.supports(EXPIRY_LEVEL) || !grant.is_plain())?;
+        let site = grant
+            .site
+            .iter()
+            .flat_map(|it| cx.registry.replicas.at_site(it.as_str()));
+        let others = site.filter(|it| **it != peer && cx.is_replica(it));
+        let site: Roster = others
+            .take(MAX_SITE_REPLICAS)
+            .map(|it| (*it, Vec::new()))
+            .collect();
+        let has_turn = report.wants_turn && !site.keys().any(|it| self.turns.contains_key(it));
+        self.turns.remove(&peer);
+        self.turns
+            .extend(has_turn.then_some((peer, cx.last + TURN_TIMEOUT)));
+        let named = cx
+            .membership
+            .others()
+            .chain([cx.me, peer])
+            .chain(site.keys().copied());
+        Some(Terms {
+            grant: grant.clone(),
+            names: named
+                .filter_map(|it| Some((it, cx.registry.names().get(&it)?.clone())))
+                .collect(),
+            quorums: grant
+                .base
+                .databases
+                .iter()
+                .filter_map(|it| quorum(cx, it))
+                .collect(),
+            site,
+            interval: interval(cx),
+            has_turn,
+        })
+    }
+
+    /// Writes the outdated records in one block, at most once in an interval.
+    pub(crate) fn publish(&mut self, cx: &mut Context, now: Moment) {
+        self.turns.retain(|_, until| now < *until);
+        if self.heard.is_empty() || now < self.next_write || !self.write.may_start(now) {
+            return;
+        }
+        let (interval, mut entries) = (interval(cx), Entries::new());
+        self.next_write = now + interval;
+        self.heard.retain(|peer, (heard, at)| {
+            let old = recorded(cx, peer);
+            let new = old.merge(*heard);
+            let is_silent = now >= *at + interval * SILENT_INTERVALS;
+            let tolerance = if is_silent {
+                interval / 2
+            } else {
+                interval * RECORD_INTERVALS
+            };
+            let is_due = cx.is_replica(peer)
+                && (new.excluded != old.excluded
+                    || Duration::from_millis(new.synced_ms - old.synced_ms) > tolerance);
+            if is_due {
+                entries.extend(synced_key(peer).map(|key| (key, Some(new.encode()))));
+            }
+            is_due || !is_silent
+        });
+        if !entries.is_empty() && cx.supports(EXPIRY_LEVEL) && cx.is_healthy(now) {
+            self.write.started(cx.out.write_registry(entries));
+        }
+    }
+}

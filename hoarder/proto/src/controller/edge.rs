@@ -1,0 +1,66 @@
+//! The controller's calls for edge replicas that are no part of the API.
+
+use kvdb_proto::PeerId;
+
+use super::changes::access;
+use super::{Controller, Output};
+use crate::Moment;
+use crate::names::MemberName;
+use crate::registry::replicas::{Grant, LastSync};
+use crate::replicas::Standing;
+use crate::replicas::terms::{Report, Response};
+
+/// Records a poll, and completes the response to it.
+pub fn respond_to_poll(
+    controller: &mut Controller,
+    (peer, report): (PeerId, Option<Report>),
+    mut standing: Standing,
+    wall_ms: u64,
+) -> Response {
+    let (cx, mut terms) = (&controller.cx, None);
+    if let (Standing::Replica(assignment), Some(grant)) =
+        (&mut standing, cx.registry.replicas.get(&peer))
+    {
+        terms = controller.polls.polled(cx, (peer, grant), report, wall_ms);
+        // A replica that cannot learn its prefixes must not acknowledge writes outside them.
+        assignment.read_only |= terms.is_none() && grant.is_partial();
+    }
+    Response { standing, terms }
+}
+
+/// Every replica with its grant and its last sync.
+pub fn replica_states(controller: &Controller) -> Vec<(PeerId, Grant, LastSync)> {
+    let (cx, polls) = (&controller.cx, &controller.polls);
+    let all = cx
+        .registry
+        .replicas
+        .iter()
+        .filter(|(peer, _)| cx.is_replica(peer));
+    all.map(|(peer, grant)| (*peer, grant.clone(), polls.last_sync(cx, peer)))
+        .collect()
+}
+
+/// A site's grant.
+pub fn site_grant(controller: &Controller, site: &MemberName) -> Option<Grant> {
+    controller
+        .cx
+        .registry
+        .replicas
+        .sites
+        .get(site.as_str())
+        .cloned()
+}
+
+/// Replaces the grant of a replica or, without one, of the grant's site. The outcome is an [`Output::Record`].
+pub fn change_grant(
+    controller: &mut Controller,
+    token: u64,
+    (replica, grant): (Option<PeerId>, &Grant),
+    deadline: Moment,
+) -> Vec<Output> {
+    let proposal = access::change_grant(&controller.cx, replica, grant);
+    controller
+        .changes
+        .submit(&mut controller.cx, token, deadline, proposal);
+    controller.cx.out.take()
+}

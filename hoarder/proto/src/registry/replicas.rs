@@ -1,0 +1,234 @@
+//! The registry's edge replicas: their grants (`/replica`), their sites' grants (`/site`) and their last syncs (`/synced`).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use crdt::codec::cbor::{Reader, Writer};
+use crdt::limits::MAX_KEY_BYTES;
+use crdt::{DatabaseName, Key, Prefix};
+use kvdb_proto::PeerId;
+use kvdb_proto::internal::Scope;
+use thiserror::Error;
+
+use super::{ReplicaGrant, VERSION, list, name, set, versioned};
+use crate::limits::{MAX_MEMBER_NAME_BYTES, MAX_REPLICA_DATABASES, MAX_WRITABLE_PREFIXES};
+use crate::names::MemberName;
+use crate::wire::{WireError, flag, invalid};
+
+/// A replica's rights, with the parts that [`ReplicaGrant`] lacks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Grant {
+    /// The databases.
+    pub base: ReplicaGrant,
+    /// If not empty, the replica writes only below these prefixes.
+    pub writable: BTreeSet<(DatabaseName, Prefix)>,
+    /// The site whose replicas share the grant.
+    pub site: Option<MemberName>,
+}
+
+/// Why a grant was refused. Nothing was written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
+#[non_exhaustive]
+pub enum GrantError {
+    /// The writable prefixes do not fit the rest of the grant.
+    #[error(
+        "a grant can have up to {MAX_WRITABLE_PREFIXES} writable prefixes, each in one of its databases, and none if it is read-only"
+    )]
+    Writable,
+    /// A member would not enforce the grant.
+    #[error(
+        "writable prefixes and sites need every member to be newer than 0.3.0; upgrade the others"
+    )]
+    NotUpgraded,
+    /// The site exists with another grant.
+    #[error(
+        "the site has a different grant; give only --site, or change the grant with `kvdb replicas grant`"
+    )]
+    SiteDiffers,
+    /// No site has this name.
+    #[error("there is no such site; create it by also naming its databases with --replica")]
+    NoSite,
+}
+
+impl From<ReplicaGrant> for Grant {
+    fn from(base: ReplicaGrant) -> Self {
+        Self {
+            base,
+            writable: BTreeSet::new(),
+            site: None,
+        }
+    }
+}
+
+impl Grant {
+    /// Whether all of a granted database is writable.
+    pub fn is_whole(&self, database: &DatabaseName) -> bool {
+        !self.base.read_only
+            && (self.writable.is_empty()
+                || self.writable.contains(&(database.clone(), Prefix::root())))
+    }
+
+    /// The limit on a replica's writes to a database; `None` if there is none.
+    pub fn scope(&self, replica: &PeerId, database: &DatabaseName) -> Option<Scope> {
+        let prefixes = self.writable.iter().filter(|(name, _)| name == database);
+        let owner = self
+            .site
+            .as_ref()
+            .map_or_else(|| replica.to_bytes(), |it| it.as_str().into());
+        (!self.is_whole(database))
+            .then(|| Scope::new(&owner, prefixes.map(|(_, it)| it.clone()).collect()))
+    }
+
+    /// Whether it permits some writes and forbids others.
+    pub(crate) fn is_partial(&self) -> bool {
+        !self.base.read_only && !self.base.databases.iter().all(|it| self.is_whole(it))
+    }
+
+    /// Whether release 0.3.0 can express it.
+    pub(crate) fn is_plain(&self) -> bool {
+        self.writable.is_empty() && self.site.is_none()
+    }
+
+    pub(crate) fn has_valid_prefixes(&self) -> bool {
+        let fits = |(name, _): &(_, _)| !self.base.read_only && self.base.databases.contains(name);
+        self.writable.len() <= MAX_WRITABLE_PREFIXES && self.writable.iter().all(fits)
+    }
+
+    pub(crate) fn encode(&self) -> Bytes {
+        let mut writer = Writer::default();
+        writer.array(if self.is_plain() { 3 } else { 5 });
+        writer.uint(VERSION).uint(self.base.read_only.into());
+        writer.array(self.base.databases.len());
+        for name in &self.base.databases {
+            writer.text(name.as_str());
+        }
+        if !self.is_plain() {
+            writer.array(self.writable.len());
+            for (name, prefix) in &self.writable {
+                writer.array(2).text(name.as_str()).text(prefix.as_str());
+            }
+            writer.text(self.site.as_ref().map_or("", MemberName::as_str));
+        }
+        writer.into_bytes()
+    }
+
+    pub(crate) fn decode(bytes: &Bytes) -> Result<Self, WireError> {
+        versioned(bytes, |reader, items| {
+            let mut grant = Self::from(ReplicaGrant {
+                read_only: flag(reader, "read-only")?,
+                databases: list(reader, MAX_REPLICA_DATABASES, name)?,
+            });
+            if items == 5 {
+                grant.writable = list(reader, MAX_WRITABLE_PREFIXES, |reader| {
+                    reader.array_of("a writable prefix", 2)?;
+                    let (name, text) = (name(reader)?, reader.text("a prefix", MAX_KEY_BYTES)?);
+                    let prefix = Prefix::parse(&String::from_utf8_lossy(&text));
+                    Ok((name, prefix.map_err(|_| invalid("a prefix"))?))
+                })?;
+                grant.site = optional_name(reader)?;
+            }
+            let is_valid =
+                matches!(items, 3 | 5) && grant.base.is_valid() && grant.has_valid_prefixes();
+            is_valid.then_some(grant).ok_or(invalid("a grant"))
+        })
+    }
+}
+
+pub(crate) fn optional_name(reader: &mut Reader) -> Result<Option<MemberName>, WireError> {
+    let text = reader.text("a name", MAX_MEMBER_NAME_BYTES)?;
+    let name = (!text.is_empty()).then(|| String::from_utf8_lossy(&text).parse());
+    name.transpose().map_err(|_| invalid("a name"))
+}
+
+/// What a replica last reported. Times are Unix milliseconds, and 0 for never.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct LastSync {
+    /// The time of the report.
+    pub seen_ms: u64,
+    /// When the replica last had nothing to send or receive.
+    pub synced_ms: u64,
+    /// The writes that it has set aside.
+    pub excluded: u64,
+}
+
+impl LastSync {
+    pub(crate) fn merge(self, other: Self) -> Self {
+        Self {
+            synced_ms: self.synced_ms.max(other.synced_ms),
+            ..std::cmp::max_by_key(self, other, |it| it.seen_ms)
+        }
+    }
+
+    pub(crate) fn encode(self) -> Bytes {
+        let mut writer = Writer::default();
+        writer.array(4).uint(VERSION).uint(self.seen_ms);
+        writer.uint(self.synced_ms).uint(self.excluded);
+        writer.into_bytes()
+    }
+
+    pub(super) fn decode(bytes: &Bytes) -> Result<Self, WireError> {
+        let mut reader = super::open(bytes, 4)?;
+        let record = Self {
+            seen_ms: reader.uint("a time")?,
+            synced_ms: reader.uint("a time")?,
+            excluded: reader.uint("a count")?,
+        };
+        reader.finish()?;
+        Ok(record)
+    }
+}
+
+pub(crate) fn site_key(site: &str) -> Option<Key> {
+    Key::parse(&format!("/site/{site}")).ok()
+}
+
+pub(crate) fn synced_key(peer: &PeerId) -> Option<Key> {
+    Key::parse(&format!("/synced/{peer}")).ok()
+}
+
+/// The index of these records.
+#[derive(Debug, Default, Clone, PartialEq, Eq)]
+pub(crate) struct Replicas {
+    admitted: BTreeMap<PeerId, Grant>,
+    by_site: BTreeMap<String, BTreeSet<PeerId>>,
+    pub(crate) sites: BTreeMap<String, Grant>,
+    pub(crate) synced: BTreeMap<PeerId, LastSync>,
+}
+
+impl Replicas {
+    pub(super) fn set(&mut self, peer: PeerId, grant: Option<Grant>) {
+        let site = |it: &Grant| Some(it.site.as_ref()?.as_str().to_owned());
+        if let Some(old) = self.admitted.get(&peer).and_then(site) {
+            let mut rest = self.by_site.remove(&old).unwrap_or_default();
+            rest.remove(&peer);
+            self.by_site
+                .extend((!rest.is_empty()).then_some((old, rest)));
+        }
+        if let Some(new) = grant.as_ref().and_then(site) {
+            self.by_site.entry(new).or_default().insert(peer);
+        }
+        set(&mut self.admitted, peer, grant);
+    }
+
+    /// A site's record overrides the grant with which a replica was admitted.
+    pub(crate) fn in_force<'a>(&'a self, own: &'a Grant) -> &'a Grant {
+        own.site
+            .as_ref()
+            .and_then(|it| self.sites.get(it.as_str()))
+            .unwrap_or(own)
+    }
+
+    pub(crate) fn get(&self, peer: &PeerId) -> Option<&Grant> {
+        self.admitted.get(peer).map(|it| self.in_force(it))
+    }
+
+    pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = (&PeerId, &Grant)> {
+        self.admitted
+            .iter()
+            .map(|(peer, it)| (peer, self.in_force(it)))
+    }
+
+    pub(crate) fn at_site(&self, site: &str) -> impl Iterator<Item = &PeerId> {
+        self.by_site.get(site).into_iter().flatten()
+    }
+}

@@ -1,0 +1,324 @@
+//! A replica's whole knowledge of its fleet: a [`Follower`] with the [`Terms`], and the file `replica.state`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crdt::codec::cbor::{Reader, Writer};
+use crdt::{DatabaseId, DatabaseName, Dot, ReplicaId};
+use kvdb_proto::PeerId;
+use kvdb_proto::health::{Findings, FleetSample, Reason, Subject};
+use kvdb_proto::internal::{Scope, edge_rules};
+use kvdb_proto::replication::access::{Access, AccessRules};
+
+use super::Roster;
+use super::codec::{checked, with_checksum};
+use super::follower::keep_addresses;
+use super::terms::{Quorum, Response, Terms};
+use super::{Assignment, Follower, POLL_INTERVAL, Standing};
+use crate::Moment;
+use crate::membership::public_key;
+use crate::names::MemberNames;
+use crate::registry::invitations::InvitationId;
+use crate::registry::replicas::Grant;
+use crate::registry::{list, majority};
+use crate::wire::{WireError, flag, peer};
+
+/// Entries in each list of the past. The oldest are dropped.
+const MAX_REMEMBERED: usize = 1_024;
+
+fn remember<T: PartialEq>(list: &mut Vec<T>, item: T) {
+    list.retain(|it| *it != item);
+    list.push(item);
+    list.drain(..list.len().saturating_sub(MAX_REMEMBERED));
+}
+
+/// An edge replica's state. Times count from its start.
+#[derive(Debug, Clone)]
+pub struct Edge {
+    follower: Follower,
+    terms: Option<Terms>,
+    /// No member has responded since an invitation was redeemed.
+    is_joining: bool,
+    redeemed: Vec<InvitationId>,
+    /// The databases that have left the grant.
+    revoked: Vec<DatabaseId>,
+    discarded: Vec<Dot>,
+    /// The replicas that have left the site. This one may still carry their writes, or lack their reissues.
+    former: Vec<PeerId>,
+}
+
+impl Default for Edge {
+    fn default() -> Self {
+        Self {
+            follower: Follower::new(Standing::Replica(Assignment::default())),
+            terms: None,
+            is_joining: false,
+            redeemed: Vec::new(),
+            revoked: Vec::new(),
+            discarded: Vec::new(),
+            former: Vec::new(),
+        }
+    }
+}
+
+impl Edge {
+    /// Records an admission. An earlier grant stays in force until a member responds.
+    pub fn admitted(&mut self, mut members: Roster, invitation: Option<InvitationId>) {
+        let known = self.follower.assignment().cloned().unwrap_or_default();
+        keep_addresses(&known.members, &mut members);
+        self.follower = Follower::new(Standing::Replica(Assignment { members, ..known }));
+        self.is_joining = true;
+        if let Some(id) = invitation {
+            remember(&mut self.redeemed, id);
+        }
+    }
+
+    /// The invitations that this replica has used. Release 0.3.0 recorded none.
+    pub fn redeemed(&self) -> &[InvitationId] {
+        &self.redeemed
+    }
+
+    /// Whether the grant of the last admission has yet to arrive.
+    pub fn is_joining(&self) -> bool {
+        self.follower
+            .assignment()
+            .is_some_and(|it| self.is_joining || it.databases.is_empty())
+    }
+
+    /// The members and databases.
+    pub fn follower(&self) -> &Follower {
+        &self.follower
+    }
+
+    /// `None` until all members are upgraded.
+    pub fn grant(&self) -> Option<&Grant> {
+        self.terms.as_ref().map(|it| &it.grant)
+    }
+
+    /// The names of the members and of the site's replicas.
+    pub fn names(&self) -> BTreeMap<PeerId, String> {
+        let names = MemberNames(
+            self.terms
+                .as_ref()
+                .map(|it| it.names.clone())
+                .unwrap_or_default(),
+        );
+        names
+            .0
+            .keys()
+            .filter_map(|peer| Some((*peer, names.get(peer)?)))
+            .collect()
+    }
+
+    /// The other replicas of the site.
+    pub fn site(&self) -> Roster {
+        self.terms
+            .as_ref()
+            .map(|it| it.site.clone())
+            .unwrap_or_default()
+    }
+
+    /// The keys that sign the site's writes.
+    pub fn site_keys(&self, me: PeerId) -> BTreeSet<[u8; 32]> {
+        self.site()
+            .keys()
+            .chain(&self.former)
+            .chain([&me])
+            .filter_map(public_key)
+            .collect()
+    }
+
+    /// The holders that confirm writes. Older members do not say, and a majority is assumed.
+    pub fn quorum(&self, name: &DatabaseName) -> Quorum {
+        if let Some(terms) = &self.terms {
+            return terms.quorums.get(name).cloned().unwrap_or_default();
+        }
+        let granted = self
+            .follower
+            .assignment()
+            .and_then(|it| it.databases.get(name));
+        let ready = granted.map(|it| it.holders.clone()).unwrap_or_default();
+        Quorum {
+            needed: majority(ready.len()),
+            ready,
+        }
+    }
+
+    /// The time between polls while the replica is idle.
+    pub fn interval(&self) -> Duration {
+        self.terms.as_ref().map_or(POLL_INTERVAL, |it| it.interval)
+    }
+
+    /// As [`Follower::targets`], allowing for the longer interval.
+    pub fn targets(&self, now: Moment) -> Roster {
+        let extra = self
+            .follower
+            .last_contact()
+            .map(|_| self.interval().saturating_sub(POLL_INTERVAL));
+        self.follower
+            .targets(now.saturating_sub(extra.unwrap_or_default()))
+    }
+
+    /// The replica's access rules. While it rebases a database, it does not sync that with its site.
+    pub fn rules(&self, me: &PeerId, rebasing: Option<DatabaseId>) -> AccessRules {
+        let (mut rules, mut databases) = (self.follower.rules(), BTreeSet::new());
+        let limits = edge_rules(&mut rules);
+        limits.discarded.extend(&self.discarded);
+        limits
+            .own
+            .extend(self.revoked.iter().map(|id| (*id, Scope::default())));
+        for (name, generation) in self.follower.databases() {
+            let id = DatabaseId::of(name, generation);
+            limits
+                .own
+                .extend(self.grant().and_then(|it| Some((id, it.scope(me, name)?))));
+            databases.extend((rebasing != Some(id)).then_some(id));
+        }
+        let access = Access::Replica {
+            databases,
+            read_only: false,
+        };
+        rules
+            .peers
+            .extend(self.site().into_keys().map(|peer| (peer, access.clone())));
+        rules
+    }
+
+    /// Whether a database has left the grant.
+    pub fn is_revoked(&self, database: &DatabaseId) -> bool {
+        self.revoked.contains(database)
+    }
+
+    /// Records the first blocks that a rebase has discarded.
+    pub fn rebased(&mut self, discarded: Vec<Dot>) {
+        for dot in discarded {
+            remember(&mut self.discarded, dot);
+        }
+    }
+
+    /// As [`Follower::receive`].
+    pub fn receive(
+        &mut self,
+        from: PeerId,
+        response: Response,
+        now: Moment,
+    ) -> Vec<(DatabaseName, u64)> {
+        let before: Vec<_> = self
+            .follower
+            .databases()
+            .map(|(name, it)| (name.clone(), it))
+            .collect();
+        let dropped = self.follower.receive(from, response.standing, now);
+        let Some(assignment) = self.follower.assignment() else {
+            self.terms = None;
+            return dropped;
+        };
+        if self.follower.has_accepted(from, now) {
+            let known = self.site();
+            self.is_joining = false;
+            self.terms = response.terms;
+            if let Some(terms) = &mut self.terms {
+                keep_addresses(&known, &mut terms.site);
+                for gone in known.keys().filter(|it| !terms.site.contains_key(it)) {
+                    remember(&mut self.former, *gone);
+                }
+                terms.has_turn = false;
+            }
+            for (name, generation) in before {
+                if !assignment.databases.contains_key(&name) {
+                    remember(&mut self.revoked, DatabaseId::of(&name, generation));
+                }
+            }
+            for (name, generation) in self.follower.databases() {
+                self.revoked
+                    .retain(|id| *id != DatabaseId::of(name, generation));
+            }
+        }
+        dropped
+    }
+
+    /// As [`Follower::observe`], with one condition for being offline.
+    pub fn observe(
+        &self,
+        connected: &BTreeSet<PeerId>,
+        is_online: bool,
+        excluded: &BTreeMap<DatabaseName, u64>,
+    ) -> FleetSample {
+        let mut sample = self.follower.observe(connected);
+        if !is_online && self.follower.assignment().is_some() {
+            let message = "no member responds to this replica; check the network, or join with a new invitation if the fleet was restored";
+            sample.findings = Findings::default();
+            sample.findings.add_node(Reason::Isolated, message);
+        }
+        for (name, count) in excluded {
+            let message = format!(
+                "the grant excludes {count} unsent writes to {name}; export them with `kvdb replicas excluded --db {name}`"
+            );
+            sample.findings.add(Reason::WritesExcluded, || {
+                (Subject::database(name), message)
+            });
+        }
+        sample
+    }
+
+    /// The contents of `replica.state`.
+    pub fn encode_file(&self) -> Vec<u8> {
+        let mut writer = Writer::default();
+        writer.raw(&self.follower.standing().encode());
+        writer
+            .array(5)
+            .uint(self.is_joining.into())
+            .array(self.redeemed.len());
+        for id in &self.redeemed {
+            writer.bytes(&id.0);
+        }
+        writer.array(self.revoked.len());
+        for id in &self.revoked {
+            writer.bytes(&id.0);
+        }
+        writer.array(self.discarded.len());
+        for dot in &self.discarded {
+            writer.array(2).bytes(&dot.replica.0).uint(dot.seq);
+        }
+        writer.array(self.former.len());
+        for peer in &self.former {
+            writer.bytes(&peer.to_bytes());
+        }
+        if let Some(terms) = &self.terms {
+            terms.write(&mut writer);
+        }
+        with_checksum(writer.as_slice())
+    }
+
+    /// Reverses [`Self::encode_file`] and [`Standing::encode_file`].
+    ///
+    /// # Errors
+    /// The file is corrupt or has a newer format.
+    pub fn decode_file(file: &[u8]) -> Result<Self, WireError> {
+        let mut input = Reader::new(checked(file)?);
+        let reader = &mut input;
+        let mut edge = Self {
+            follower: Follower::new(Standing::read(reader)?),
+            ..Self::default()
+        };
+        if reader.left() > 0 {
+            reader.array_of("a replica's past", 5)?;
+            edge.is_joining = flag(reader, "joining")?;
+            edge.redeemed = list(reader, MAX_REMEMBERED, |it| {
+                Ok(InvitationId(it.bytes_of("an id")?))
+            })?;
+            edge.revoked = list(reader, MAX_REMEMBERED, |it| {
+                Ok(DatabaseId(it.bytes_of("an id")?))
+            })?;
+            edge.discarded = list(reader, MAX_REMEMBERED, |it| {
+                it.array_of("a dot", 2)?;
+                let (replica, seq) = (ReplicaId(it.bytes_of("a writer")?), it.uint("a seq")?);
+                Ok(Dot { replica, seq })
+            })?;
+            edge.former = list(reader, MAX_REMEMBERED, peer)?;
+            edge.terms = Terms::read(reader)?;
+        }
+        input.finish()?;
+        Ok(edge)
+    }
+}
