@@ -217,3 +217,26 @@ tests:
           - exp_labels: { instance: a, database: bad, severity: warning }
             exp_annotations:
               summary: "bad uses over 90% of its quota on a; delete keys, or raise store.quotas_mib."
+
+  - interval: 1m
+    input_series:
+      - { series: 'kvdb_edge_last_sync_timestamp_seconds{replica="good",instance="a"}', values: "0+60x1500" }
+      - { series: 'kvdb_edge_last_sync_timestamp_seconds{replica="good",instance="b"}', values: "0x1500" }
+      - { series: 'kvdb_edge_last_sync_timestamp_seconds{replica="bad",instance="a"}', values: "0x1500" }
+      - { series: 'kvdb_edge_excluded_writes{replica="good"}', values: "0x40" }
+      - { series: 'kvdb_edge_excluded_writes{replica="bad"}', values: "2x40" }
+    alert_rule_test:
+      - { alertname: KvdbReplicaNotSynced, eval_time: 24h29m }
+      - alertname: KvdbReplicaNotSynced
+        eval_time: 24h33m
+        exp_alerts:
+          - exp_labels: { replica: bad, severity: warning }
+            exp_annotations:
+              summary: "bad has not synced for a day; run `kvdb status` there."
+      - { alertname: KvdbReplicaWritesExcluded, eval_time: 4m }
+      - alertname: KvdbReplicaWritesExcluded
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { replica: bad, severity: warning }
+            exp_annotations:
+              summary: "bad has writes outside its grant; run `kvdb replicas excluded` there."

@@ -105,3 +105,17 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "A disk of {{ $labels.instance }} will be full within 4 hours; free or add space."
+
+      - alert: KvdbReplicaNotSynced
+        expr: time() - max by (job, replica, site) (kvdb_edge_last_sync_timestamp_seconds) > 24 * 3600
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.replica }} has not synced for a day; run `kvdb status` there."
+
+      - alert: KvdbReplicaWritesExcluded
+        expr: max by (job, replica, site) (kvdb_edge_excluded_writes) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.replica }} has writes outside its grant; run `kvdb replicas excluded` there."

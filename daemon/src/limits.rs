@@ -26,7 +26,7 @@ pub const MAX_DATABASE_LABELS: u64 = 1_000_000;
 /// watches and listings, which can stay open indefinitely.
 pub const MAX_CONNECTIONS: usize = 2_048;
 /// File descriptor limit that the process requests, for HTTP connections, peers and the store.
-pub const WANTED_FILES: u64 = 4_096;
+pub const WANTED_FILES: u64 = 8_192;
 /// How long a client may take to send a request head, or stay silent between requests.
 pub const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a client may take to send a body.

@@ -59,6 +59,8 @@ def test_read_only_replica_is_listed_and_offers_no_edits(page: Page, cluster: Cl
     replica = cluster.add()
     replica.flags += ["--join", member.cli("invite", "--replica", "default", "--read-only").strip()]
     replica.start()
+    visit(page, member)
+    expect(region(page, "Nodes").get_by_role("row", name="Read-only replica")).to_contain_text(" s ago")
     for node in [member, replica]:
         visit(page, node)
         expect(region(page, "Nodes").get_by_role("row", name="Read-only replica")).to_contain_text("live")

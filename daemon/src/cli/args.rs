@@ -108,7 +108,7 @@ pub(super) enum Command {
     /// List, add or forget fleet members
     #[command(after_help = help::MEMBERS)]
     Members(MembersArgs),
-    /// List or remove edge replicas
+    /// List edge replicas, change their grants or remove them
     Replicas(super::replicas::ReplicasArgs),
     /// Show the desired and actual holders of databases
     Placement(PlacementArgs),
@@ -634,8 +634,7 @@ pub(super) struct ShowArgs {
 
 #[derive(Args)]
 pub(super) struct WaitArgs {
-    /// The dot to wait for, as printed by `put --json` or `get --json`
-    #[arg(required_unless_present = "peer")]
+    /// The dot to wait for, as printed by `put --json` or `get --json` [default on an edge replica: all its writes]
     pub(super) dot: Option<Dot>,
     /// Instead of a dot, wait until this peer has all of the node's current writes on disk
     #[arg(long, value_name = "PEER", conflicts_with_all = ["dot", "holders"])]

@@ -172,6 +172,9 @@ Example:
   kvdb batch ops.ndjson"#;
 
 pub(super) const WAIT: &str = "\
+On an edge replica, it waits until the fleet has confirmed the write, or without a dot the writes
+to all databases.
+
 --holders counts this node and connected peers that have the database open and report the write
 on disk. Unlike a fleet's write barrier, it does not guarantee that they keep the write.
 

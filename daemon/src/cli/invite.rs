@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use hoarder::join::{InvitationId, InviteOptions, Token};
-use kvdb_client::api::{Invitation, InviteRequest};
+use kvdb_client::api::internal::InviteRequest;
+use kvdb_client::api::{Invitation, Invited};
 
 use super::args::{ServerArgs, ShowArgs, duration};
 use super::failure::Failure;
@@ -18,6 +19,7 @@ Examples:
   kvdb invite                      # then, on the new machine: kvdb up --join TOKEN
   kvdb invite --uses 5 --ttl 1d
   kvdb invite --replica inventory --read-only
+  kvdb invite --replica prices,sales --writable sales:/shops/7 --site shop-7 --uses 3
   kvdb invite list";
 
 #[derive(Args)]
@@ -37,6 +39,18 @@ pub(super) struct InviteArgs {
     /// Accept no writes from the replica
     #[arg(long, requires = "replica")]
     read_only: bool,
+    /// Accept the replica's writes only in these databases, or below these prefixes
+    #[arg(
+        long,
+        value_name = "DB[:/PREFIX],...",
+        value_delimiter = ',',
+        requires = "replica",
+        conflicts_with = "read_only"
+    )]
+    writable: Option<Vec<String>>,
+    /// Admit replicas that share one grant and sync with each other; an existing site needs no other options
+    #[arg(long, value_name = "NAME")]
+    site: Option<String>,
     /// Where the new node reaches this member's peer port [default: the member's own addresses]
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
     address: Vec<String>,
@@ -77,13 +91,17 @@ pub(super) fn invite(args: InviteArgs) -> Result<(), Failure> {
 
 fn create(args: InviteArgs) -> Result<(), Failure> {
     let ttl = args.ttl.unwrap_or(InviteOptions::default().ttl);
-    let invited = args.show.server.client()?.invite(&InviteRequest {
+    let request = InviteRequest {
+        site: args.site,
+        writable: args.writable,
         addresses: args.address,
         read_only: args.read_only,
         replica: args.replica,
         ttl_ms: Some(ttl.as_millis().try_into().unwrap_or(u64::MAX)),
         uses: args.uses,
-    })?;
+    };
+    let invited: Invited =
+        super::replicas::post(&args.show.server, "/v1/fleet/invitations", &request)?;
     if args.show.json {
         return print_json(&invited);
     }

@@ -31,10 +31,11 @@ pub(super) fn put(args: &PutArgs) -> Result<(), Failure> {
     show(&written, args.json)
 }
 
-/// Prints the result of a write. Without `--json`, only a fleet has anything to report.
+/// Prints the result of a write. In a pipe and without `--json`, only a fleet has anything to report.
 pub(super) fn show(written: &Written, json: bool) -> Result<(), Failure> {
     match &written.holders {
         _ if json => print_json(written),
+        None if is_terminal() => print("OK (on this node)"),
         None => Ok(()),
         Some(holders) if is_terminal() => {
             let copies = if holders.len() == 1 { "copy" } else { "copies" };

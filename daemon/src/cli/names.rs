@@ -21,6 +21,10 @@ impl Names {
             let members = fleet.members.iter().map(|it| (&it.peer_id, &it.name));
             let all = members.chain(replicas.map(|it| (&it.peer_id, &it.name)));
             names.extend(all.filter_map(|(id, name)| Some((id.clone(), name.clone()?))));
+        } else if is_terminal()
+            && let Some(progress) = super::replicas::progress(server)
+        {
+            names = progress.names;
         }
         Self(names)
     }

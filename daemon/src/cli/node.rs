@@ -91,6 +91,7 @@ pub(super) fn wait(args: &WaitArgs) -> Result<(), Failure> {
             database.wait_for_peer(peer, args.wait)?
         }
         (None, Some(dot)) => database.wait_for(dot, args.holders, args.wait)?,
+        (None, None) if args.holders.is_none() => return super::replicas::wait(args),
         (None, None) => return Err(Failure::bad_input("give a dot or --peer")),
     };
     print_lines(waited.holders.unwrap_or_default())

@@ -2,11 +2,18 @@
 
 use clap::{Args, Subcommand};
 use kvdb_client::api::ReplicaStatus;
+use kvdb_client::api::internal::{
+    Discard, EdgeReplicas, ExcludedWrites, GrantRequest, Granted, ReplicaProgress,
+};
+use kvdb_client::{Document, encode};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
-use super::args::{ServerArgs, ShowArgs};
+use super::args::{ClientArgs, ServerArgs, ShowArgs, WaitArgs};
 use super::failure::Failure;
-use super::output::{is_terminal, or, print, print_json, print_lines};
-use super::table::Table;
+use super::output::{escape, is_terminal, note, or, print, print_json, print_lines};
+use super::table::{Table, age};
+use crate::problem::Code;
 
 #[derive(Args)]
 #[command(args_conflicts_with_subcommands = true)]
@@ -21,6 +28,16 @@ pub(super) struct ReplicasArgs {
 enum ReplicasCommand {
     /// List the replicas, as without a subcommand
     List(ShowArgs),
+    /// Change the grant of a site or a replica
+    Grant(GrantArgs),
+    /// On a replica: print the writes that its grant has excluded, as input for `kvdb batch`
+    Excluded {
+        /// Delete them instead; COUNT must be their number
+        #[arg(long, value_name = "COUNT")]
+        discard: Option<u64>,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
     /// Remove a replica permanently and disconnect it
     Remove {
         /// The replica's name or peer id
@@ -33,11 +50,30 @@ enum ReplicasCommand {
     },
 }
 
+#[derive(Args)]
+struct GrantArgs {
+    /// The site, or the name or peer id of a replica that has none
+    name: String,
+    /// The databases to read [default: unchanged]
+    #[arg(long, value_name = "DB,...", value_delimiter = ',', required_unless_present_any = ["writable", "read_only"])]
+    replica: Option<Vec<String>>,
+    /// Where to accept writes [default: unchanged]
+    #[arg(long, value_name = "DB[:/PREFIX],...", value_delimiter = ',')]
+    writable: Option<Vec<String>>,
+    /// Accept no writes
+    #[arg(long, conflicts_with = "writable")]
+    read_only: bool,
+    #[command(flatten)]
+    server: ServerArgs,
+}
+
 /// `kvdb replicas`
 pub(super) fn replicas(args: &ReplicasArgs) -> Result<(), Failure> {
     let (peer, yes, server) = match &args.command {
         None => return list(&args.show),
         Some(ReplicasCommand::List(show)) => return list(show),
+        Some(ReplicasCommand::Grant(args)) => return grant(args),
+        Some(ReplicasCommand::Excluded { discard, client }) => return excluded(client, *discard),
         Some(ReplicasCommand::Remove { peer, yes, server }) => (peer, yes, server),
     };
     if !yes {
@@ -49,8 +85,96 @@ pub(super) fn replicas(args: &ReplicasArgs) -> Result<(), Failure> {
     print(format!("replica {peer} removed"))
 }
 
+pub(super) fn post<T: DeserializeOwned>(
+    server: &ServerArgs,
+    path: &str,
+    request: &impl Serialize,
+) -> Result<T, Failure> {
+    let body = serde_json::to_value(request).map_err(Failure::bad_input)?;
+    Ok(server.client()?.post_json(path, &body)?)
+}
+
+fn grant(args: &GrantArgs) -> Result<(), Failure> {
+    let request = GrantRequest {
+        databases: args.replica.clone(),
+        writable: args.writable.clone().or(args.read_only.then(Vec::new)),
+    };
+    let path = format!("/v1/fleet/replicas/{}/grant", encode(&args.name));
+    print(describe(&post(&args.server, &path, &request)?))
+}
+
+fn describe(grant: &Granted) -> String {
+    let subject = or(
+        grant.site.as_ref().map(|it| format!("site {it}")),
+        "replica",
+    );
+    let writable = (!grant.writable.is_empty()).then(|| escape(&grant.writable.join(",")));
+    format!(
+        "{subject} reads {} and writes {}",
+        grant.databases.join(","),
+        or(writable, "nothing")
+    )
+}
+
+fn excluded(args: &ClientArgs, discard: Option<u64>) -> Result<(), Failure> {
+    args.server.one()?;
+    let (client, path) = (
+        args.server.client()?,
+        format!("/v1/replica/excluded/{}", args.db),
+    );
+    if let Some(count) = discard {
+        let left: ReplicaProgress =
+            post(&args.server, &format!("{path}/discard"), &Discard { count })?;
+        return print(left);
+    }
+    let mut count = 0;
+    loop {
+        let page: ExcludedWrites = client.get_json(&format!("{path}?skip={count}"))?;
+        if page.ops.is_empty() {
+            break;
+        }
+        count += page.ops.len();
+        page.ops.iter().try_for_each(print_json)?;
+    }
+    note(match count {
+        0 => format!(
+            "no writes to {} are excluded; `kvdb status` names the databases that have any",
+            args.db
+        ),
+        _ => format!(
+            "once these writes are safe elsewhere, repeat the command with --discard {count}"
+        ),
+    });
+    Ok(())
+}
+
+/// `kvdb wait` without a dot.
+pub(super) fn wait(args: &WaitArgs) -> Result<(), Failure> {
+    // Another replica's response would say nothing about this one.
+    args.client.server.one()?;
+    let path = format!("/v1/replica/wait?timeout_ms={}", args.wait.as_millis());
+    match args
+        .client
+        .server
+        .client()?
+        .get_json::<ReplicaProgress>(&path)
+    {
+        Ok(_) if is_terminal() => print("OK (the fleet has confirmed all writes)"),
+        Ok(_) => Ok(()),
+        Err(error) if error.code() == Some(Code::NoFleet) => Err(Failure::bad_input(
+            "give a dot or --peer; this node is not an edge replica",
+        )),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// `None` unless the node is an edge replica that reports it.
+pub(super) fn progress(server: &ServerArgs) -> Option<ReplicaProgress> {
+    server.client().ok()?.get_json("/v1/replica").ok()
+}
+
 fn list(args: &ShowArgs) -> Result<(), Failure> {
-    let all = args.server.client()?.replicas()?;
+    let all: Document<EdgeReplicas> = args.server.client()?.get_json("/v1/fleet/replicas")?;
     if args.json {
         return print_json(&all);
     }
@@ -65,26 +189,52 @@ fn list(args: &ShowArgs) -> Result<(), Failure> {
             )
         }));
     }
-    let mut table = Table::new(["NAME", "REPLICA", "ACCESS", "CONNECTED", "DATABASES"]);
-    for it in &all.replicas {
+    let mut table = Table::new([
+        "NAME",
+        "SITE",
+        "LAST SYNC",
+        "CONNECTED",
+        ">EXCLUDED",
+        "DATABASES",
+        "WRITABLE",
+    ]);
+    let mut replicas: Vec<_> = all.replicas.iter().collect();
+    replicas.sort_by_key(|it| (&it.site, &it.name));
+    for it in replicas {
+        let writable = (!it.writable.is_empty()).then(|| it.writable.join(","));
         table.row([
-            &or(it.name.as_ref(), "-"),
-            &it.peer_id,
-            &access(it.read_only),
+            it.name.as_ref().unwrap_or(&it.peer_id),
+            &or(it.site.as_ref(), "-"),
+            &or(
+                it.last_sync_seconds.map(|it| format!("{} ago", age(it))),
+                "-",
+            ),
             &if it.connected { "yes" } else { "no" },
+            &it.excluded_writes,
             &it.databases.join(","),
+            &or(writable, access(it.read_only)),
         ])?;
     }
     table.flush()
 }
 
-pub(super) fn status_lines(status: &ReplicaStatus) -> Vec<String> {
+/// Piped output has a fixed format, so there the progress goes to standard error.
+pub(super) fn status_lines(status: &ReplicaStatus, server: &ServerArgs) -> Vec<String> {
     let mut lines = vec![format!(
         "replica {} databases={} last_contact_seconds={}",
         access(status.read_only),
         status.databases.join(","),
         or(status.last_contact_seconds, "-")
     )];
+    match progress(server).filter(|_| !status.removed) {
+        Some(progress) if is_terminal() => {
+            if let Some(grant) = &progress.grant {
+                lines = vec![describe(grant)];
+            }
+            lines.push(progress.to_string());
+        }
+        other => other.into_iter().for_each(note),
+    }
     lines.extend(
         status
             .not_ready

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use kvdb_client::api::{Directory, OpenDatabase, Quota, Status, StatusResponse};
 
-use super::args::ShowArgs;
+use super::args::{ServerArgs, ShowArgs};
 use super::failure::Failure;
 use super::health;
 use super::names::Names;
@@ -19,13 +19,13 @@ pub(super) fn status(args: &ShowArgs) -> Result<(), Failure> {
     if args.json {
         print_json(&response)
     } else if is_terminal() {
-        for_terminal(&response, &Names::fetch(&args.server))
+        for_terminal(&response, &args.server)
     } else {
-        for_pipe(&response)
+        for_pipe(&response, &args.server)
     }
 }
 
-fn for_pipe(response: &StatusResponse) -> Result<(), Failure> {
+fn for_pipe(response: &StatusResponse, server: &ServerArgs) -> Result<(), Failure> {
     let status = &response.status;
     print(format!("peer {}", status.peer_id))?;
     print(format!("version {}", status.version))?;
@@ -35,7 +35,12 @@ fn for_pipe(response: &StatusResponse) -> Result<(), Failure> {
         "disk {}",
         fields!(status.disk => live_bytes, history_bytes, engine_bytes)
     ))?;
-    print_lines(status.replica.iter().flat_map(status_lines))?;
+    print_lines(
+        status
+            .replica
+            .iter()
+            .flat_map(|it| status_lines(it, server)),
+    )?;
     if let Some(fleet) = &status.fleet {
         let counts =
             fields!(fleet => members, live, databases, serving, waiting_writes, frozen, draining);
@@ -50,7 +55,8 @@ fn for_pipe(response: &StatusResponse) -> Result<(), Failure> {
     Ok(())
 }
 
-fn for_terminal(response: &StatusResponse, names: &Names) -> Result<(), Failure> {
+fn for_terminal(response: &StatusResponse, server: &ServerArgs) -> Result<(), Failure> {
+    let names = &Names::fetch(server);
     let status = &response.status;
     let mut problems = Vec::new();
     if let Some(health) = &status.health {
@@ -94,7 +100,12 @@ fn for_terminal(response: &StatusResponse, names: &Names) -> Result<(), Failure>
             fleet.live, fleet.members
         ))?;
     }
-    print_lines(status.replica.iter().flat_map(status_lines))?;
+    print_lines(
+        status
+            .replica
+            .iter()
+            .flat_map(|it| status_lines(it, server)),
+    )?;
     print_lines(listeners_and_stores(status))?;
     let disk = &status.disk;
     // Several directories may share a disk.

@@ -139,7 +139,12 @@ impl Service {
         let cached = self.handles.lock().get(name).cloned();
         match cached {
             Some(database) if !database.is_closed() => Ok(database),
-            _ => Ok(self.cache(self.node.existing_database(name).await?)),
+            _ => Ok(self.cache(
+                self.node
+                    .existing_database(name)
+                    .await
+                    .map_err(|it| self.not_opened(it))?,
+            )),
         }
     }
 

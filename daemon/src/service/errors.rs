@@ -144,7 +144,7 @@ impl From<WriteError> for Problem {
             WriteError::HistoryFull { limit, .. } => Self::new(Code::HistoryFull, detail)
                 .with_limit(usize::try_from(limit).unwrap_or(usize::MAX)),
             WriteError::DiskFull { .. } => Self::new(Code::DiskFull, detail),
-            WriteError::ReadOnly => super::replicas::refused(detail),
+            WriteError::ReadOnly | WriteError::NotGranted { .. } => super::edge::refused(detail),
             WriteError::TimeUnknown => Self::new(Code::NotReady, detail),
             WriteError::Repairing => Self::new(Code::Repairing, detail),
             WriteError::Dropped => Self::new(Code::Dropped, detail),
@@ -389,6 +389,7 @@ impl From<RegistryError> for Problem {
             }
             RegistryError::IsMember
             | RegistryError::InvalidGrant
+            | RegistryError::Grant(_)
             | RegistryError::TooManyReplicas
             | RegistryError::Gone
             | RegistryError::Identity => Self::bad_request(detail),

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use hoarder::join::{Invitation, InvitationState, InviteError, InviteOptions, Seed};
 use hoarder::{MemberNames, ReplicaGrant};
-use kvdb::DatabaseName;
 use kvdb_client::api;
 
+use super::replicas::{parse_databases, parse_writable};
 use super::{Caller, strings};
 use crate::config::Scope;
 use crate::problem::{Code, Problem};
@@ -24,7 +24,7 @@ impl From<InviteError> for Problem {
 
 pub(crate) async fn create(
     caller: &Caller,
-    request: api::InviteRequest,
+    request: api::internal::InviteRequest,
 ) -> Result<api::Invited, Problem> {
     let fleet = caller
         .after_sync()
@@ -41,7 +41,7 @@ pub(crate) async fn create(
     })
 }
 
-fn options(request: &api::InviteRequest) -> Result<InviteOptions, Problem> {
+fn options(request: &api::internal::InviteRequest) -> Result<InviteOptions, Problem> {
     let mut options = InviteOptions::default();
     options.ttl = request.ttl_ms.map_or(options.ttl, Duration::from_millis);
     options.uses = request.uses.unwrap_or(options.uses);
@@ -50,14 +50,19 @@ fn options(request: &api::InviteRequest) -> Result<InviteOptions, Problem> {
         let Seed(address) = text.parse().map_err(invalid)?;
         options.addresses.push(address);
     }
+    if let Some(site) = &request.site {
+        let invalid = |error| Problem::bad_request(format!("invalid site {site:?}: {error}"));
+        options.site = Some(site.parse().map_err(invalid)?);
+    }
     if let Some(names) = &request.replica {
-        let databases = names.iter().map(|name| DatabaseName::parse(name));
+        let (databases, writable) = (parse_databases(names)?, request.writable.as_deref());
+        options.writable = parse_writable(writable.unwrap_or_default(), &databases)?;
         options.replica = Some(ReplicaGrant {
-            databases: databases.collect::<Result<_, _>>()?,
-            read_only: request.read_only,
+            databases,
+            read_only: request.read_only || writable == Some(&[]),
         });
-    } else if request.read_only {
-        let detail = "only replicas can be read-only; list their databases in `replica`";
+    } else if request.read_only || request.writable.is_some() {
+        let detail = "only replicas can be read-only or have writable prefixes; list their databases in `replica`";
         return Err(Problem::bad_request(detail));
     }
     Ok(options)

@@ -12,6 +12,7 @@ mod credential;
 mod dag;
 pub(crate) mod databases;
 mod deciders;
+pub(crate) mod edge;
 mod errors;
 mod exposition;
 pub(crate) mod fleet;

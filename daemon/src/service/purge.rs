@@ -113,7 +113,9 @@ impl From<DeleteError> for Problem {
         let detail = error.to_string();
         let code = match error {
             DeleteError::Read(error) => Self::from(error).code,
-            DeleteError::Write(error @ kvdb::WriteError::ReadOnly) => return error.into(),
+            DeleteError::Write(
+                error @ (kvdb::WriteError::ReadOnly | kvdb::WriteError::NotGranted { .. }),
+            ) => return error.into(),
             DeleteError::Write(error) => Self::from(error).code,
             _ => Code::Internal,
         };

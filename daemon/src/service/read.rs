@@ -147,7 +147,12 @@ impl Read<'_> {
     ) -> ReadResult<api::Waited> {
         let (service, reader) = self.open_for(Target::NoKeys).await?;
         let _slot = self.caller.slot(Resource::Waits).await?;
+        let began = std::time::Instant::now();
         let found = reader.wait(dot, copies, timeout).await;
+        if found.is_ok() && copies.is_none() {
+            let left = timeout.saturating_sub(began.elapsed());
+            service.await_fleet(&self.database, dot, left).await?;
+        }
         Ok(self.served(service, found)?.map(|holders| api::Waited {
             covered: true,
             dot: Some(dot.to_string()),

@@ -1,32 +1,226 @@
-//! Edge replicas: their administration on a member, and the restrictions and status of a node that is one.
+//! The administration of edge replicas on a member, and their metrics.
 
 use std::collections::BTreeSet;
 
-use hoarder::{FleetError, NameError, RegistryError};
+use hoarder::internal::{Grant, LastSync, change_grant, replica_states, site_grant};
+use hoarder::{Fleet, FleetError, NameError, RegistryError};
+use kvdb::{DatabaseName, PeerId, Prefix};
 use kvdb_client::api;
+use kvdb_client::api::internal::{EdgeReplica, EdgeReplicas, GrantRequest, Granted};
 
 use super::auth::Caller;
 use super::backend::Service;
+use super::exposition::Scrape;
 use super::strings;
 use crate::config::Scope;
 use crate::problem::{Code, Problem};
 
-pub(crate) async fn list(caller: &Caller) -> Result<api::EdgeReplicas, Problem> {
-    let service = caller.authorize(Scope::Read)?;
-    let fleet = service.fleet()?;
-    let names = fleet.look(|fleet, _| fleet.replica_names()).await?;
+type Writable = BTreeSet<(DatabaseName, Prefix)>;
+
+pub(super) fn parse_databases(names: &[String]) -> Result<BTreeSet<DatabaseName>, Problem> {
+    names
+        .iter()
+        .map(|name| Ok(DatabaseName::parse(name)?))
+        .collect()
+}
+
+pub(super) fn parse_writable(
+    entries: &[String],
+    databases: &BTreeSet<DatabaseName>,
+) -> Result<Writable, Problem> {
+    let parse = |entry: &String| {
+        let invalid = |cause: &str| Problem::bad_request(format!("writable {entry:?}: {cause}"));
+        let (name, text) = entry.split_once(':').unwrap_or((entry, "/"));
+        let name = databases.iter().find(|it| it.as_str() == name);
+        let name = name.ok_or_else(|| {
+            invalid("expected DATABASE or DATABASE:/PREFIX, with one of the replica's databases")
+        })?;
+        let prefix = Prefix::parse(text).map_err(|error| invalid(&error.to_string()))?;
+        // An unset variable in `sales:/shops/$SHOP` must not grant every shop.
+        if entry.ends_with([':', '/']) || prefix.as_str() != text {
+            return Err(invalid(
+                "a prefix is written like /shops/7, without empty segments or a final slash",
+            ));
+        }
+        Ok((name.clone(), prefix))
+    };
+    entries.iter().map(parse).collect()
+}
+
+/// Where a grant permits writes, also if it names no prefixes.
+fn writable(grant: &Grant) -> Writable {
+    let whole = grant.base.databases.iter().filter(|it| grant.is_whole(it));
+    whole
+        .map(|it| (it.clone(), Prefix::root()))
+        .chain(grant.writable.clone())
+        .collect()
+}
+
+pub(super) fn describe(grant: &Grant) -> Granted {
+    let entry = |(name, prefix): (DatabaseName, Prefix)| match prefix.as_str() {
+        "/" => name.to_string(),
+        prefix => format!("{name}:{prefix}"),
+    };
+    Granted {
+        databases: strings(&grant.base.databases),
+        site: grant.site.as_ref().map(|it| it.as_str().to_owned()),
+        writable: writable(grant).into_iter().map(entry).collect(),
+    }
+}
+
+pub(crate) async fn list(caller: &Caller) -> Result<EdgeReplicas, Problem> {
+    let replicas = all(caller.authorize(Scope::Read)?).await?;
+    Ok(EdgeReplicas { replicas })
+}
+
+async fn all(service: &Service) -> Result<Vec<EdgeReplica>, Problem> {
+    let found = service
+        .fleet()?
+        .look(|fleet, _| (fleet.replica_names(), replica_states(fleet)));
+    let ((names, states), now) = (found.await?, service.node.time().0);
     let connected: BTreeSet<_> = service.node.peers().iter().map(|it| it.peer).collect();
-    let grants = fleet.replicas().await?.into_iter();
-    let replicas = grants.map(|(peer, grant)| api::EdgeReplica {
-        connected: connected.contains(&peer),
-        databases: strings(grant.databases),
-        name: names.get(&peer),
-        peer_id: peer.to_string(),
-        read_only: grant.read_only,
+    let replica = |(peer, grant, last): (PeerId, Grant, LastSync)| {
+        let Granted {
+            databases,
+            site,
+            writable,
+        } = describe(&grant);
+        let last_sync_ms = (last.synced_ms > 0).then_some(last.synced_ms);
+        EdgeReplica {
+            connected: connected.contains(&peer),
+            databases,
+            excluded_writes: last.excluded,
+            last_sync_ms,
+            last_sync_seconds: last_sync_ms.map(|at| now.saturating_sub(at) / 1_000),
+            name: names.get(&peer),
+            peer_id: peer.to_string(),
+            read_only: grant.base.read_only,
+            site,
+            writable,
+        }
+    };
+    Ok(states.into_iter().map(replica).collect())
+}
+
+pub(super) async fn metrics(service: &Service, out: &mut Scrape) -> Result<(), Problem> {
+    if let Some(replica) = service.edge.get() {
+        let progress = super::edge::describe(replica).await?;
+        out.metric(
+            "edge_offline_seconds",
+            "Time without a response from a member",
+        )
+        .value(progress.offline_seconds.unwrap_or(0));
+        if let Some(count) = progress.unsent_writes {
+            out.metric(
+                "edge_unsent_writes",
+                "Commits that the fleet has not confirmed",
+            )
+            .value(count);
+        }
+    } else if service.member().is_some() {
+        let replicas = all(service).await?;
+        let each = |value: fn(&EdgeReplica) -> u64| {
+            replicas.iter().map(move |it| {
+                let name = it.name.as_ref().unwrap_or(&it.peer_id).clone();
+                (
+                    vec![
+                        ("replica", name),
+                        ("site", it.site.clone().unwrap_or_default()),
+                    ],
+                    value(it),
+                )
+            })
+        };
+        out.metric(
+            "edge_last_sync_timestamp_seconds",
+            "A replica's last sync; 0 for never",
+        )
+        .samples(each(|it| it.last_sync_ms.unwrap_or(0) / 1_000));
+        out.metric(
+            "edge_excluded_writes",
+            "Writes that a replica has set aside",
+        )
+        .samples(each(|it| it.excluded_writes));
+    }
+    Ok(())
+}
+
+fn unknown(text: &str) -> Problem {
+    let detail = format!("{text:?} is not a replica of this fleet; see `kvdb replicas`");
+    Problem::new(Code::NoMember, detail)
+}
+
+async fn resolve(fleet: &Fleet, text: &str) -> Result<PeerId, Problem> {
+    let names = fleet.look(|fleet, _| fleet.replica_names()).await?;
+    text.parse()
+        .or_else(|_| names.resolve(text))
+        .map_err(|error| match error {
+            NameError::Ambiguous(names) => Problem::bad_request(format!(
+                "several replicas have this name; use one of {}",
+                names.join(", ")
+            )),
+            _ => unknown(text),
+        })
+}
+
+/// The grant of the site with this name, or else of the replica.
+async fn current(fleet: &Fleet, text: &str) -> Result<(Option<PeerId>, Grant), Problem> {
+    let site = text.parse().ok();
+    let found = fleet.look(move |fleet, _| {
+        (
+            site.and_then(|it| site_grant(fleet, &it)),
+            replica_states(fleet),
+        )
     });
-    Ok(api::EdgeReplicas {
-        replicas: replicas.collect(),
-    })
+    let (site, states) = found.await?;
+    if let Some(grant) = site {
+        return Ok((None, grant));
+    }
+    let peer = resolve(fleet, text).await?;
+    let (_, grant, _) = states
+        .into_iter()
+        .find(|it| it.0 == peer)
+        .ok_or_else(|| unknown(text))?;
+    if let Some(site) = &grant.site {
+        let detail = format!(
+            "{text} shares the grant of the site {}; name the site instead",
+            site.as_str()
+        );
+        return Err(Problem::bad_request(detail));
+    }
+    Ok((Some(peer), grant))
+}
+
+/// Changes the grant of a site or a replica.
+pub(crate) async fn grant(
+    caller: &Caller,
+    text: &str,
+    request: GrantRequest,
+) -> Result<Granted, Problem> {
+    let fleet = caller
+        .after_sync()
+        .await?
+        .authorize(Scope::Admin)?
+        .fleet()?;
+    let (replica, mut grant) = current(fleet, text).await?;
+    grant.writable = writable(&grant);
+    if let Some(names) = &request.databases {
+        grant.base.databases = parse_databases(names)?;
+        grant
+            .writable
+            .retain(|(name, _)| grant.base.databases.contains(name));
+    }
+    if let Some(entries) = &request.writable {
+        grant.writable = parse_writable(entries, &grant.base.databases)?;
+    }
+    grant.base.read_only = grant.writable.is_empty();
+    if grant.base.databases.iter().all(|it| grant.is_whole(it)) {
+        // The form that older members and replicas understand.
+        grant.writable.clear();
+    }
+    let granted = describe(&grant);
+    change_grant(fleet, replica, grant).await?;
+    Ok(granted)
 }
 
 /// Removes the replica with this peer id or name.
@@ -36,67 +230,13 @@ pub(crate) async fn remove(caller: &Caller, text: &str) -> Result<api::ReplicaRe
         .await?
         .authorize(Scope::Admin)?
         .fleet()?;
-    let unknown = || {
-        let detail = format!("{text:?} is not a replica of this fleet; see `kvdb replicas`");
-        Problem::new(Code::NoMember, detail)
-    };
-    let names = fleet.look(|fleet, _| fleet.replica_names()).await?;
-    let peer = match text.parse().or_else(|_| names.resolve(text)) {
-        Ok(peer) => peer,
-        Err(NameError::Ambiguous(names)) => {
-            let detail = format!(
-                "several replicas have this name; use one of {}",
-                names.join(", ")
-            );
-            return Err(Problem::bad_request(detail));
-        }
-        Err(_) => return Err(unknown()),
-    };
+    let peer = resolve(fleet, text).await?;
     match fleet.remove_replica(peer).await {
         Ok(()) => Ok(api::ReplicaRemoved {
             peer_id: peer.to_string(),
             removed: true,
         }),
-        Err(FleetError::Registry(RegistryError::NotThere)) => Err(unknown()),
+        Err(FleetError::Registry(RegistryError::NotThere)) => Err(unknown(text)),
         Err(error) => Err(error.into()),
-    }
-}
-
-/// The refusal of an operation that no token could authorize here.
-pub(super) fn refused(detail: String) -> Problem {
-    let mut problem = Problem::new(Code::Forbidden, detail);
-    problem.title = "Not allowed on this replica".into();
-    problem
-}
-
-impl Service {
-    /// A database that is created or dropped on an edge replica would silently stop syncing.
-    pub(super) fn check_manages_databases(&self) -> Result<(), Problem> {
-        let detail = "this node is an edge replica; create and drop databases on a member";
-        self.edge
-            .get()
-            .map_or(Ok(()), |_| Err(refused(detail.to_owned())))
-    }
-
-    /// `None` unless this node is an edge replica.
-    pub(super) fn edge_status(&self) -> Option<api::ReplicaStatus> {
-        let status = self.edge.get()?.status();
-        let not_ready = if status.removed {
-            Some("this replica was removed from its fleet; join again with an empty data directory")
-        } else if status.databases.is_empty() {
-            Some("this replica has not reached a member yet; check the network")
-        } else {
-            status.databases.values().find_map(|opened| match opened {
-                Err(FleetError::Start { cause }) => Some(cause.as_str()),
-                _ => None,
-            })
-        };
-        Some(api::ReplicaStatus {
-            databases: strings(status.databases.keys()),
-            last_contact_seconds: status.last_contact.map(|at| at.elapsed().as_secs()),
-            not_ready: not_ready.map(str::to_owned),
-            read_only: status.read_only,
-            removed: status.removed,
-        })
     }
 }

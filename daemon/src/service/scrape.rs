@@ -43,6 +43,7 @@ pub(crate) async fn collect(caller: &Caller) -> Result<String, Problem> {
         fleet(member, &health, &mut out).await?;
         fleet_requests(member, &service.metrics, &mut out);
     }
+    super::replicas::metrics(service, &mut out).await?;
     disks(service, &mut out).await?;
     storage(service, &mut out).await?;
     Ok(out.0)

@@ -33,6 +33,19 @@ fn member_metrics() -> String {
         node.db("POST", "get-many", br#"{"keys": ["/a"]}"#).status,
         200
     );
+    let invited = node
+        .send(
+            "POST",
+            "/v1/fleet/invitations",
+            &[],
+            br#"{"replica": ["d"]}"#,
+        )
+        .json();
+    let dir = tempfile::tempdir().unwrap();
+    let _replica = run(
+        &["--data-dir", dir.path().to_str().unwrap()],
+        &[("KVDB_FLEET_JOIN", invited["token"].as_str().unwrap())],
+    );
     let scrape = || node.send("GET", "/metrics", &[], b"");
     until(scrape, |response| {
         response.text().contains("kvdb_peer_last_sync_seconds{")

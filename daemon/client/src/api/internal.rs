@@ -10,6 +10,7 @@ use utoipa::ToSchema;
 
 use super::MAX_TTL_MS;
 use super::batch::{SHAPE, bad, bounded, parse, parse_array, parse_lines};
+pub use super::edge::*;
 use super::many::{WRITES_SHAPE, check_count};
 use crate::encoding::Encoding;
 use crate::limits::MAX_MANY_ITEMS;

@@ -13,6 +13,7 @@ mod batch;
 mod dag;
 mod data;
 mod databases;
+mod edge;
 mod fleet;
 mod health;
 #[doc(hidden)]

@@ -10,7 +10,8 @@ import { getJson } from "./http.js";
  *   peers: Link[]}} Health
  * @typedef {{peer_id: string, addresses: string[], round_trip_ms: number | null}} Connection
  * @typedef {{peer_id: string, name: string | null, standing: string, draining: boolean, zone?: string | null}} Member
- * @typedef {{peer_id: string, name: string | null, read_only: boolean}} Replica
+ * @typedef {{peer_id: string, name: string | null, read_only: boolean, site: string | null,
+ *   last_sync_seconds: number | null, excluded_writes: number}} Replica
  * @typedef {{name: string, keys: number | null, unavailable?: string | null}} DatabaseSummary
  * @typedef {{name: string, holders: number, durability: string, claims: {peer_id: string, state: string}[]}} Placement
  * @typedef {{database: string, limit_bytes: number, used_bytes: number | null, refusals: number,

@@ -44,6 +44,10 @@ export class Session {
     if (this.node?.fleet) {
       const nodes = await Promise.all([listMembers(), listReplicas()]);
       this.#names = new Map(nodes.flat().map((node) => [node.peer_id, node.name]));
+    } else if (this.node?.replica) {
+      /** @type {{names: Record<string, string>}} */
+      const { names } = await getJson("v1/replica");
+      this.#names = new Map(Object.entries(names));
     }
     if (this.grant.database) {
       this.databases = [this.grant.database];

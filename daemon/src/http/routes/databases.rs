@@ -23,7 +23,7 @@ use crate::service::{ReadProblem, databases};
 const DOT: Param = param("dot", Text, "The write to wait for");
 const HOLDERS: Param = param("holders", Number(1, MAX_HOLDERS), "Copies of it on disk");
 const PEER: Param = param("peer", Text, "Wait until this peer has all current writes");
-const TIMEOUT: Param = param("timeout_ms", Number(0, MAX_WAIT_MS), "How long to wait");
+pub(super) const TIMEOUT: Param = param("timeout_ms", Number(0, MAX_WAIT_MS), "How long to wait");
 
 pub(super) fn all() -> Vec<Route> {
     vec![

@@ -1,4 +1,4 @@
-//! Runs the tutorial's `sh` blocks in one shell. A `text` block is the expected output of the block before it.
+//! Runs a tutorial's `sh` blocks in one shell. A `text` block is the expected output of the block before it.
 
 use std::fmt::Write as _;
 use std::fs::{self, File};
@@ -72,7 +72,16 @@ fn log_tails(dir: &Path) -> String {
 
 #[test]
 fn tutorial_commands_succeed_and_print_the_documented_output() {
-    let page = Page::read("docs/tutorial.md");
+    check("docs/tutorial.md");
+}
+
+#[test]
+fn shop_guide_commands_succeed_and_print_the_documented_output() {
+    check("docs/shops.md");
+}
+
+fn check(path: &str) {
+    let page = Page::read(path);
     let blocks = |language: &'static str| {
         page.blocks
             .iter()
@@ -89,7 +98,7 @@ fn tutorial_commands_succeed_and_print_the_documented_output() {
     let dir = tempfile::tempdir().unwrap();
     assert!(
         run(&script, dir.path()),
-        "the tutorial failed or timed out\n{}",
+        "{path} failed or timed out\n{}",
         log_tails(dir.path())
     );
     for (index, expected) in blocks("text") {

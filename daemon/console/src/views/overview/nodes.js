@@ -1,6 +1,6 @@
 // Members, edge replicas and other peers, with this node's link to each.
 
-/** @import { Cluster, Link } from "../../api/cluster.js" */
+/** @import { Cluster, Link, Replica } from "../../api/cluster.js" */
 /** @import { Session } from "../../api/session.js" */
 /** @import { Tone } from "../../components/widgets.js" */
 import { badge, card, muted, row, table } from "../../components/widgets.js";
@@ -25,7 +25,7 @@ export function nodesCard(cluster, session) {
       node.role,
       row(badge(node.tone, node.state), node.draining && badge("info", "draining")),
       node.self ? muted("this node") : linkText(node),
-      node.link ? lagText(node.link) : NONE,
+      node.edge ? syncText(node.edge) : node.link ? lagText(node.link) : NONE,
     ],
   }));
   const list = table(["Name", "Role", "State", "Link", "Replication"], rows);
@@ -43,7 +43,8 @@ function describeNode(id, cluster, session) {
   const member = cluster.members.find(isNode);
   const connection = cluster.connections.find(isNode);
   const state = member?.standing ?? (self || connection ? "live" : "offline");
-  const replica = self ? session.node?.replica : cluster.replicas.find(isNode);
+  const edge = cluster.replicas.find(isNode);
+  const replica = self ? session.node?.replica : edge;
   const replicaRole = replica && (replica.read_only ? "Read-only replica" : "Replica");
   return {
     id,
@@ -53,7 +54,8 @@ function describeNode(id, cluster, session) {
     role: member ? "Member" : (replicaRole ?? "Peer"),
     state: state === "twice" ? "duplicate identity" : state,
     tone: TONES[state] ?? "critical",
-    zone: member?.zone,
+    edge,
+    zone: member?.zone ?? edge?.site,
     draining: member?.draining,
     link: cluster.health.peers.find(isNode),
   };
@@ -78,4 +80,10 @@ function lagText({ connected, ahead_blocks, behind_blocks, lag_seconds }) {
     lag_seconds >= 1 && `lag ${duration(lag_seconds)}`,
   ];
   return parts.filter(Boolean).join(", ") || (connected ? "in sync" : NONE);
+}
+
+/** @param {Replica} replica */
+function syncText({ last_sync_seconds: seconds, excluded_writes: excluded }) {
+  const synced = seconds === null ? "never synced" : `synced ${duration(Math.max(seconds, 1))} ago`;
+  return row(synced, excluded > 0 && badge("warning", `${plural(excluded, "write")} excluded`));
 }

@@ -1,0 +1,176 @@
+//! The operations, restrictions and status of a node that is an edge replica.
+
+use std::time::Duration;
+
+use hoarder::internal::{confirms, edge_of};
+use hoarder::{ExcludedWrite, FleetError, NotSent, Replica};
+use kvdb::{DatabaseName, Dot, Expiry, OpenDatabaseError};
+use kvdb_client::api;
+use kvdb_client::api::internal::{BatchOp, ExcludedWrites, ReplicaProgress};
+use kvdb_client::encoding::Encoding;
+
+use super::auth::Caller;
+use super::backend::Service;
+use super::budget::Resource;
+use super::strings;
+use crate::config::Scope;
+use crate::problem::{Code, Problem};
+
+fn replica(caller: &Caller, scope: Scope) -> Result<&Replica, Problem> {
+    let edge = caller.authorize(scope)?.edge.get();
+    edge.ok_or_else(|| Problem::new(Code::NoFleet, "this node is not an edge replica"))
+}
+
+fn unreadable(error: impl std::fmt::Display) -> Problem {
+    Problem::new(Code::ReadFailed, format!("excluded writes: {error}"))
+}
+
+pub(crate) async fn progress(caller: &Caller) -> Result<ReplicaProgress, Problem> {
+    describe(replica(caller, Scope::Read)?).await
+}
+
+pub(super) async fn describe(replica: &Replica) -> Result<ReplicaProgress, Problem> {
+    let (backlog, edge) = (
+        replica.backlog().await.map_err(unreadable)?,
+        edge_of(replica),
+    );
+    let (excluded, names) = (backlog.excluded.into_iter(), edge.names().into_iter());
+    Ok(ReplicaProgress {
+        excluded_writes: excluded
+            .map(|(name, count)| (name.to_string(), count))
+            .collect(),
+        grant: edge.grant().map(super::replicas::describe),
+        names: names.map(|(peer, name)| (peer.to_string(), name)).collect(),
+        offline_seconds: backlog.offline_for.map(|it| it.as_secs()),
+        unsent_writes: backlog.unsent,
+    })
+}
+
+/// Waits until the fleet has confirmed all earlier writes.
+pub(crate) async fn wait(caller: &Caller, timeout: Duration) -> Result<ReplicaProgress, Problem> {
+    let replica = replica(caller, Scope::Read)?;
+    let _slot = caller.slot(Resource::Waits).await?;
+    let (sent, progress) = (replica.sent(timeout).await, describe(replica).await?);
+    match sent {
+        Ok(()) => Ok(progress),
+        Err(error @ NotSent::TimedOut) => {
+            Err(Problem::new(Code::NotHeld, format!("{progress}: {error}")))
+        }
+        Err(NotSent::Storage(error)) => Err(unreadable(error)),
+        Err(error) => Err(refused(error.to_string())),
+    }
+}
+
+pub(crate) async fn excluded(
+    caller: &Caller,
+    name: &DatabaseName,
+    skip: u64,
+) -> Result<ExcludedWrites, Problem> {
+    let replica = replica(caller, Scope::Admin)?;
+    let _slot = caller.slot(Resource::Listings).await?;
+    let op = |write: ExcludedWrite| {
+        let (encoding, value) = write.value.map(|it| Encoding::encode(&it)).unzip();
+        BatchOp {
+            put: value.is_some().then(|| write.key.to_string()),
+            delete: value.is_none().then(|| write.key.to_string()),
+            encoding: encoding.filter(|it| *it != Encoding::Utf8),
+            value,
+            expires_ms: write.expiry.map(Expiry::unix_ms),
+            ..BatchOp::default()
+        }
+    };
+    let page = replica.excluded(name, skip).await.map_err(unreadable)?;
+    Ok(ExcludedWrites {
+        ops: page.into_iter().map(op).collect(),
+    })
+}
+
+pub(crate) async fn discard(
+    caller: &Caller,
+    name: &DatabaseName,
+    count: u64,
+) -> Result<ReplicaProgress, Problem> {
+    let replica = replica(caller, Scope::Admin)?;
+    let matched = replica
+        .discard_excluded(name, count)
+        .await
+        .map_err(unreadable)?;
+    let progress = describe(replica).await?;
+    let found = progress.excluded_writes.get(name.as_str()).unwrap_or(&0);
+    let detail = format!(
+        "the number of excluded writes to {name} is {found}, not {count}; nothing was discarded"
+    );
+    matched
+        .then_some(progress)
+        .ok_or_else(|| Problem::bad_request(detail))
+}
+
+/// The refusal of an operation that no token could authorize here.
+pub(super) fn refused(detail: String) -> Problem {
+    let mut problem = Problem::new(Code::Forbidden, detail);
+    problem.title = "Not allowed on this replica".into();
+    problem
+}
+
+impl Service {
+    /// On an edge replica, waits until the fleet has confirmed a write.
+    pub(super) async fn await_fleet(
+        &self,
+        name: &DatabaseName,
+        dot: Dot,
+        timeout: Duration,
+    ) -> Result<(), Problem> {
+        match self.edge.get() {
+            Some(edge) if !confirms(edge, &self.replica(name).await?, dot, timeout).await => {
+                let detail = format!(
+                    "{dot} is on this replica, but the fleet has not confirmed it; see `kvdb status`"
+                );
+                Err(Problem::new(Code::NotHeld, detail))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// An edge replica cannot follow the usual advice to create a missing database.
+    pub(super) fn not_opened(&self, error: OpenDatabaseError) -> Problem {
+        match (error, self.edge_status()) {
+            (OpenDatabaseError::NotFound(name), Some(status)) => {
+                let granted = status.databases.join(", ");
+                let detail =
+                    format!("this replica has no database {name}; its grant covers {granted}");
+                Problem::new(Code::DatabaseNotFound, detail)
+            }
+            (error, _) => error.into(),
+        }
+    }
+
+    /// A database that is created or dropped on an edge replica would silently stop syncing.
+    pub(super) fn check_manages_databases(&self) -> Result<(), Problem> {
+        let detail = "this node is an edge replica; create and drop databases on a member";
+        self.edge
+            .get()
+            .map_or(Ok(()), |_| Err(refused(detail.to_owned())))
+    }
+
+    /// `None` unless this node is an edge replica.
+    pub(super) fn edge_status(&self) -> Option<api::ReplicaStatus> {
+        let status = self.edge.get()?.status();
+        let not_ready = if status.removed {
+            Some("this replica was removed from its fleet; join again with an empty data directory")
+        } else if status.databases.is_empty() {
+            Some("this replica has not reached a member yet; check the network")
+        } else {
+            status.databases.values().find_map(|opened| match opened {
+                Err(FleetError::Start { cause }) => Some(cause.as_str()),
+                _ => None,
+            })
+        };
+        Some(api::ReplicaStatus {
+            databases: strings(status.databases.keys()),
+            last_contact_seconds: status.last_contact.map(|at| at.elapsed().as_secs()),
+            not_ready: not_ready.map(str::to_owned),
+            read_only: status.read_only,
+            removed: status.removed,
+        })
+    }
+}
