@@ -20,7 +20,7 @@ use crate::disk::SimDisk;
 use crate::fleet::clients::SCRIPTED;
 use crate::fleet::{Asked, FleetEvent, FleetObservation, request};
 use crate::observe::{End, NodeId, Observation};
-use crate::scenario::Scenario;
+use crate::scenario::{Scenario, Topology};
 use crate::time::Time;
 use crate::world::{Event, World};
 
@@ -161,6 +161,28 @@ impl Harness {
             }));
         }
         Self { world, seed }
+    }
+
+    /// A settled fleet, followed by stopped machines that know no peer. It has no checkers, which expect every block to spread.
+    pub(super) fn with_outsiders(members: usize, outsiders: usize) -> Self {
+        let mut fleet = Self::stopped(1, members);
+        let scenario = Scenario {
+            nodes: members + outsiders,
+            topology: Topology::Line,
+            ..fleet.world.scenario.clone()
+        };
+        fleet.world = World::new(&scenario, 1, Vec::new());
+        fleet.world.cancel_events();
+        fleet.world.fleet.interceptor = Some(Interceptor::default());
+        fleet
+            .world
+            .nodes
+            .iter_mut()
+            .for_each(|it| it.bootstrap.clear());
+        (0..members).for_each(|node| fleet.start(node));
+        fleet.reconnect();
+        fleet.run(15 * SECOND);
+        fleet
     }
 
     /// A settled fleet without databases.

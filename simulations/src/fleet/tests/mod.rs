@@ -23,5 +23,6 @@ mod reads;
 mod recovery;
 mod replicas;
 mod round_trips;
+mod shops;
 
 pub(crate) use interceptor::Interceptor;

@@ -1,0 +1,245 @@
+//! Many edge replicas with limited grants. They ignore their own restrictions.
+
+use crdt::{DatabaseId, Prefix};
+use hoarder_proto::internal::{Edge, Grant, Report, change_grant, replica_states, respond_to_poll};
+use hoarder_proto::replicas::ReplicaGrant;
+use kvdb_proto::replication::access::{Access, AccessRules};
+
+use super::harness::{Harness, SECOND, TIMEOUT, Write, name, put};
+use crate::fleet::request;
+use crate::node::Sender;
+use crate::observe::NodeId;
+use crate::time::Time;
+
+const MEMBERS: usize = 3;
+/// The replicas that share a database of sales.
+const REGION: usize = 10;
+
+fn grant(node: NodeId, prefix: &str) -> Grant {
+    let sales = name(&format!("sales-{}", (node - MEMBERS) / REGION));
+    Grant {
+        base: ReplicaGrant {
+            databases: [name("prices"), sales.clone()].into(),
+            read_only: false,
+        },
+        writable: [(sales, Prefix::parse(prefix).unwrap())].into(),
+        site: None,
+    }
+}
+
+fn sales(node: NodeId) -> DatabaseId {
+    DatabaseId::of(&grant(node, "/").writable.first().unwrap().0, 0)
+}
+
+impl Harness {
+    fn tills(&self) -> std::ops::Range<NodeId> {
+        MEMBERS..self.world.nodes.len()
+    }
+
+    /// A fleet with the databases `office` and `prices`, and disconnected replicas that may write below `/shop`.
+    fn chain(replicas: usize) -> Self {
+        let mut fleet = Self::with_outsiders(MEMBERS, replicas);
+        let regions = (0..replicas.div_ceil(REGION)).map(|it| format!("sales-{it}"));
+        let names = regions.chain(["office".into(), "prices".into()]);
+        let created: Vec<_> = names
+            .map(|it| fleet.create_with_quorum(0, &it, 3, 2).0)
+            .collect();
+        fleet.until(900, |fleet| {
+            created.iter().all(|it| fleet.ready(*it).len() == MEMBERS)
+        });
+        for node in fleet.tills() {
+            let (peer, token) = (fleet.peer(node), fleet.world.fleet.number());
+            fleet.world.run_controller(0, |it, now| {
+                (
+                    (),
+                    it.add_replica(token, peer, &grant(node, "/").base, None, now + TIMEOUT),
+                )
+            });
+        }
+        fleet.run(2 * SECOND);
+        fleet.tills().for_each(|node| fleet.regrant(node, "/shop"));
+        for node in fleet.tills() {
+            fleet.start(node);
+            fleet.world.nodes[node].process_mut().unwrap().member = None;
+            // The real connection gate keeps replicas out of gossip; here their own rules do.
+            let (mut rules, databases) = (
+                AccessRules::default(),
+                [sales(node), DatabaseId::of(&name("prices"), 0)].into(),
+            );
+            let access = Access::Replica {
+                databases,
+                read_only: false,
+            };
+            rules
+                .peers
+                .extend(fleet.members().map(|it| (fleet.peer(it), access.clone())));
+            fleet.world.set_access(node, rules);
+            fleet.world.open_database(node, sales(node));
+            fleet
+                .world
+                .open_database(node, DatabaseId::of(&name("prices"), 0));
+        }
+        fleet.run(2 * SECOND);
+        fleet
+    }
+
+    fn regrant(&mut self, node: NodeId, prefix: &str) {
+        let (peer, token) = (Some(self.peer(node)), self.world.fleet.number());
+        self.world.run_controller(0, |it, now| {
+            (
+                (),
+                change_grant(it, token, (peer, &grant(node, prefix)), now + TIMEOUT),
+            )
+        });
+    }
+
+    fn sell(&mut self, node: NodeId, key: &str) {
+        let (id, ops) = (
+            request(self.world.fleet.number()),
+            vec![put(key.parse().unwrap(), "sold")],
+        );
+        let (grant, peer) = (grant(node, key), self.peer(node));
+        let id = grant.scope(&peer, &name("prices")).unwrap().request(id);
+        let question = self
+            .world
+            .question(sales(node), id, ops, crdt::Durability::Sync);
+        let work = self.world.member_write(node, &question);
+        self.world.submit(node, work, Sender::Nobody);
+    }
+
+    /// Polls a member, and returns the seconds until the next poll.
+    fn report(&mut self, node: NodeId, member: NodeId) -> u64 {
+        let (peer, from, wall_ms) = (
+            self.peer(node),
+            self.peer(member),
+            (1 << 40) + self.world.now.0 / 1_000,
+        );
+        let report = Some(Report {
+            is_synced: true,
+            ..Report::default()
+        });
+        let controller = self.controller_mut(member);
+        let response = respond_to_poll(
+            controller,
+            (peer, report),
+            controller.standing_of(&peer),
+            wall_ms,
+        );
+        let mut edge = Edge::default();
+        edge.admitted([(from, Vec::new())].into(), None);
+        edge.receive(from, response, self.uptime(node));
+        edge.interval().as_secs()
+    }
+
+    /// The mean time of the members' own writes, until a condition holds.
+    fn write_time(&mut self, is_done: impl Fn(&Self) -> bool) -> Time {
+        let (mut total, mut count) = (0, 0);
+        while count < 30 || !is_done(self) {
+            let (began, office) = (self.world.now, DatabaseId::of(&name("office"), 0));
+            let write = self.write(0, office, Write::default());
+            self.until_exactly(5, |fleet| fleet.code(write).is_some());
+            self.await_done(write, 1);
+            (total, count) = (total + self.world.now.0 - began.0, count + 1);
+            assert!(count < 2_000, "the condition never holds");
+            self.run(200);
+        }
+        Time(total / count)
+    }
+
+    fn events_in(&mut self, seconds: u64) -> u64 {
+        let before = self.world.events();
+        self.run(seconds * SECOND);
+        self.world.events() - before
+    }
+}
+
+#[test]
+fn members_with_different_versions_of_a_grant_converge() {
+    let (mut fleet, till) = (Harness::chain(1), MEMBERS);
+    let blocks = |fleet: &Harness| [0, 1, 2].map(|member| fleet.blocks(member, sales(till)));
+    fleet.isolate(2);
+    fleet.regrant(till, "/shop/receipts");
+    fleet.run(SECOND);
+    fleet.members().for_each(|member| fleet.dial(till, member));
+    for key in ["/shop/receipts/1", "/shop/price", "/shop/receipts/2"] {
+        fleet.sell(till, key);
+        fleet.run(2 * SECOND);
+    }
+    assert_eq!(blocks(&fleet), [1, 1, 3]);
+    fleet.reconnect();
+    fleet.run(30 * SECOND);
+    for key in ["/shop/receipts/3", "/shop/price"] {
+        fleet.sell(till, key);
+        fleet.run(2 * SECOND);
+    }
+    assert_eq!(blocks(&fleet), [4, 4, 4]);
+}
+
+#[test]
+fn last_sync_reaches_every_member_and_survives_their_restart() {
+    let mut fleet = Harness::chain(1);
+    let last = |fleet: &Harness, member| replica_states(fleet.controller(member))[0].2.synced_ms;
+    for _ in 0..10 {
+        fleet.report(MEMBERS, 0);
+        fleet.run(2 * SECOND);
+    }
+    let expected = last(&fleet, 0);
+    assert!(
+        (1..expected).contains(&last(&fleet, 1)),
+        "only the first poll is written at once"
+    );
+    fleet.run(15 * SECOND);
+    fleet.members().for_each(|member| fleet.restart(member));
+    assert_eq!([0, 1, 2].map(|member| last(&fleet, member)), [expected; 3]);
+}
+
+/// `REPLICAS=2000` runs it at the limit.
+#[test]
+fn replicas_return_at_once_without_delaying_writes_and_then_cost_a_constant() {
+    let many = std::env::var("REPLICAS").map_or(100, |it| it.parse().unwrap());
+    let [few, many] = [20, many].map(return_and_idle);
+    assert!(many <= 2 * few + 10);
+}
+
+/// Returns the simulator's events per idle replica and minute, at both ends.
+fn return_and_idle(count: u64) -> u64 {
+    let mut fleet = Harness::chain(count.try_into().unwrap());
+    let prices = DatabaseId::of(&name("prices"), 0);
+    fleet.confirm(0, prices, 3);
+    fleet
+        .tills()
+        .for_each(|node| fleet.sell(node, &format!("/shop/{node}")));
+    let calm = fleet.write_time(|_| true);
+    fleet.run(5 * SECOND);
+    let alone = fleet.events_in(20);
+
+    let began = fleet.world.now;
+    for node in fleet.tills() {
+        fleet.members().for_each(|member| fleet.dial(node, member));
+    }
+    let busy = fleet.write_time(|fleet| {
+        let started = fleet
+            .world
+            .process(0)
+            .unwrap()
+            .machine
+            .holders(&prices)
+            .len() as u64;
+        assert!(
+            started <= 20 + (fleet.world.now.0 - began.0) / 20_000,
+            "the member paces them"
+        );
+        let is_sent =
+            |node| fleet.blocks(0, sales(node)) == REGION as u64 && fleet.blocks(node, prices) == 1;
+        started >= count && fleet.tills().all(is_sent)
+    });
+    let took = Time(fleet.world.now.0 - began.0);
+    fleet.run(10 * SECOND);
+    let idle = fleet.events_in(20).saturating_sub(alone) * 3 / count;
+    let polls = count / fleet.report(MEMBERS, 0);
+    println!(
+        "{count} replicas synced in {took} s; writes took {busy} s instead of {calm} s; idle: {idle} events per replica and minute, {polls} polls a second"
+    );
+    assert!(busy.0 < 2 * calm.0 && polls <= 100);
+    idle
+}
