@@ -5,6 +5,7 @@ mod accidents;
 mod founder;
 mod offline;
 mod revocation;
+mod shops;
 
 use std::fs;
 use std::path::PathBuf;

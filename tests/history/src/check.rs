@@ -7,7 +7,7 @@ use simulations::checkers::register::{self, Observer, Register, Write};
 use thiserror::Error;
 
 use crate::record::{Call, History, Op, Outcome, Time, Version};
-use crate::{contended, impatient, leases, linearizable, redis, transactions};
+use crate::{contended, grants, impatient, leases, linearizable, redis, transactions};
 
 /// Expiry times are rounded to milliseconds and follow the wall clock, which may slew.
 const EXPIRY_TOLERANCE: Time = 50_000;
@@ -148,7 +148,7 @@ impl<'a> KeyHistory<'a> {
             let failure = redis::first_failure(&self.calls);
             Vec::from_iter(failure.map(|call| (call, Anomaly::NotLinearizable)))
         } else {
-            self.version_violations()
+            grants::violations(self).unwrap_or_else(|| self.version_violations())
         };
         let is_unavailable = |call: &&&Call| {
             let gave_up = is_impatient && call.end - call.start >= impatient::DEADLINE / 2;

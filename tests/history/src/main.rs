@@ -10,6 +10,7 @@
 mod check;
 mod contended;
 mod draw;
+mod grants;
 mod impatient;
 mod known;
 mod leases;

@@ -47,6 +47,7 @@ pub(crate) enum Feature {
     LargeSkew,
     Suspend,
     OfflineEdge,
+    NarrowGrant,
 }
 
 impl Feature {
@@ -54,7 +55,7 @@ impl Feature {
     pub(crate) const CONTENDERS: [Self; 4] =
         [Self::Bursts, Self::Locks, Self::Transactions, Self::Leases];
     /// The faults that a schedule draws from.
-    const FAULTS: [Self; 12] = [
+    const FAULTS: [Self; 13] = [
         Self::Kill,
         Self::Freeze,
         Self::Cut,
@@ -67,6 +68,7 @@ impl Feature {
         Self::LargeSkew,
         Self::Suspend,
         Self::OfflineEdge,
+        Self::NarrowGrant,
     ];
     /// The faults that change a node's clocks.
     pub(crate) const CLOCK_FAULTS: [Self; 4] = [
@@ -80,7 +82,10 @@ impl Feature {
     pub(crate) fn needs_current_release(self) -> bool {
         Self::CONTENDERS.contains(&self)
             || Self::CLOCK_FAULTS.contains(&self)
-            || matches!(self, Self::OneWay | Self::Lag | Self::OfflineEdge)
+            || matches!(
+                self,
+                Self::OneWay | Self::Lag | Self::OfflineEdge | Self::NarrowGrant
+            )
     }
 }
 
@@ -112,6 +117,8 @@ pub(crate) enum Fault {
     Suspend(usize),
     /// The edge replica renews a session while it is cut off.
     OfflineEdge,
+    /// The edge replica's grant shrinks while it is cut off. It is killed on its return.
+    NarrowGrant,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -136,8 +143,8 @@ pub(crate) struct Plan {
 impl Plan {
     pub(crate) fn new(args: &Args) -> Self {
         use Feature::{
-            Cut, Delay, Edge, Freeze, Growth, Kill, Lag, LargeSkew, LongPartition, OfflineEdge,
-            OneWay, Quiet, SmallSkew, Suspend,
+            Cut, Delay, Edge, Freeze, Growth, Kill, Lag, LargeSkew, LongPartition, NarrowGrant,
+            OfflineEdge, OneWay, Quiet, SmallSkew, Suspend,
         };
         let mut random = StdRng::seed_from_u64(args.seed);
         let features = select_features(args, &mut random);
@@ -145,7 +152,7 @@ impl Plan {
         // Contenders need members that hold nothing.
         let contends = Feature::CONTENDERS.into_iter().any(has);
         let members = random.random_range(3..=4) + usize::from(contends);
-        let nodes = members + usize::from(has(Edge) || has(OfflineEdge));
+        let nodes = members + usize::from(has(Edge) || has(OfflineEdge) || has(NarrowGrant));
         let pause = |random: &mut StdRng| Duration::from_millis(random.random_range(500..8_000));
 
         let mut left = Duration::from_secs(args.seconds);
@@ -180,6 +187,7 @@ impl Plan {
                 (LargeSkew, ahead) => skew(ahead, *LARGE_SKEWS.choose(&mut random).unwrap()),
                 (Suspend, _) => Fault::Suspend(node),
                 (OfflineEdge, _) => Fault::OfflineEdge,
+                (NarrowGrant, _) => Fault::NarrowGrant,
                 (_, true) => Fault::PowerLoss(node),
                 (_, false) => Fault::Blackout,
             });

@@ -15,7 +15,7 @@ use crate::check::by_key;
 use crate::plan::{Fault, Feature, Plan, SHORT_GRACE, Step};
 use crate::record::{Call, History, Op, Outage, Outcome, SECOND, Time};
 use crate::workload::{Workload, database, version};
-use crate::{Args, leases};
+use crate::{Args, grants, leases};
 
 const CLIENTS_PER_MEMBER: usize = 2;
 /// Calls may still fail for this long after every member has served one again: a watch reconnects once a second.
@@ -69,6 +69,7 @@ pub(crate) fn run(args: &Args, plan: Plan) -> (History, Vec<String>) {
         Feature::Lag,
         Feature::LongPartition,
         Feature::OfflineEdge,
+        Feature::NarrowGrant,
     ];
     let has_links = link_faults.into_iter().any(|fault| plan.has(fault));
     let links = has_links.then(|| Links::install_by_process(&mut fleet));
@@ -206,6 +207,7 @@ impl Run<'_> {
                 let disconnect = || links().isolate(self.workload.plan.members);
                 leases::keep_session(&self.workload, std::mem::take(&mut time), disconnect);
             }
+            Fault::NarrowGrant => self.narrow_grant(std::mem::take(&mut time)),
             Fault::Cut(one, other) => {
                 links().cut(one, other);
                 links().cut(other, one);
@@ -245,6 +247,23 @@ impl Run<'_> {
             .lock()
             .outages
             .push(Outage { label, start, end });
+    }
+
+    fn narrow_grant(&mut self, time: Duration) {
+        let (edge, links) = (self.workload.plan.members, self.links.as_ref().unwrap());
+        let excluded = grants::narrow(&self.workload, &self.fleet[0], &self.fleet[edge], || {
+            links.isolate(edge)
+        });
+        sleep(time);
+        let rebases = || self.fleet[edge].log().matches("rebasing it").count();
+        let before = rebases();
+        links.heal();
+        wait_for("the rebase to begin", || rebases() > before);
+        sleep(time / 100);
+        self.fleet[edge].kill();
+        self.spawn(edge, &["up"]);
+        self.fleet[edge].wait_ready();
+        grants::widen(&self.fleet[0], &self.fleet[edge], &excluded);
     }
 
     /// Sets a node's wall clock this far ahead of the run's time.

@@ -364,3 +364,12 @@ fn leases_last_as_granted_under_clock_errors() {
     ));
     assert!(passed && history.calls.iter().any(|call| !call.failed()));
 }
+
+#[test]
+#[ignore = "takes half a minute"]
+fn offline_replica_loses_nothing_within_a_narrowed_grant() {
+    let (history, passed) = run_and_report(&args(
+        "--seed 1 --seconds 1 --features narrow-grant,watches",
+    ));
+    assert!(passed && !history.outages.is_empty());
+}

@@ -17,7 +17,7 @@ pub(super) fn three_members() -> [Host; 3] {
 }
 
 impl Host {
-    fn wipe(&mut self) {
+    pub(super) fn wipe(&mut self) {
         self.0.stop();
         fs::remove_dir_all(self.data()).unwrap();
     }

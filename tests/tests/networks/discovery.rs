@@ -174,3 +174,47 @@ fn running_node_that_changes_its_ip_address_reconnects() {
     b.put("/after");
     a.wait_keys(2);
 }
+
+#[test]
+#[ignore = "needs root"]
+fn offline_replicas_of_a_site_find_each_others_new_addresses() {
+    let mut net = super::Net::build();
+    let mut office = harness::Node::new(harness::program());
+    office.launcher.clone_from(&net.hosts[0].node.launcher);
+    office.set("KVDB_P2P_LISTEN", "/ip4/10.77.0.1/tcp/7000");
+    office.spawn_command(&mut office.server(&["up"]));
+    let start = |host: &mut super::Host| {
+        host.node.spawn_command(&mut host.node.server(&["up"]));
+        wait_for("the replica", || host.status());
+    };
+    for host in &mut net.hosts {
+        let token = wait_for("an invitation", || {
+            let output = office.client(&["invite", "--replica", "default", "--site", "shop"]);
+            String::from_utf8(output.stdout)
+                .ok()
+                .filter(|it| !it.is_empty())
+        });
+        host.node.set("KVDB_FLEET_JOIN", token.trim());
+        start(host);
+    }
+    for host in &net.hosts {
+        wait_for("the other till", || {
+            host.kvdb(&["peers"])
+                .is_some_and(|it| it.matches("synced=1/1").count() == 2)
+        });
+    }
+    office.kill();
+    net.hosts.iter_mut().for_each(|it| it.node.kill());
+    for host in &mut net.hosts {
+        host.node
+            .set("KVDB_P2P_LISTEN", "/ip4/0.0.0.0/tcp/7072")
+            .set("KVDB_P2P_MDNS", "true");
+        start(host);
+    }
+    net.hosts[0]
+        .kvdb(&["put", "/sale", "v", "--db", "default"])
+        .unwrap();
+    wait_for("the sale", || {
+        net.hosts[1].kvdb(&["get", "/sale", "--db", "default"])
+    });
+}

@@ -1,0 +1,205 @@
+//! Edge replicas with prefixes and sites.
+
+use harness::wait_for;
+
+use super::{Host, join};
+
+const WAIT: [&str; 3] = ["wait", "--wait", "1m"];
+
+impl Host {
+    #[track_caller]
+    fn sh(&self, line: &str) -> String {
+        self.run(&line.split(' ').collect::<Vec<_>>())
+    }
+
+    #[track_caller]
+    fn refuses(&self, line: &str, reason: &str) {
+        self.assert_fails(&line.split(' ').collect::<Vec<_>>(), reason);
+    }
+
+    fn till(&self, options: &str) -> Self {
+        let till = Self::started(&join(&self.sh(&format!("invite {options}"))));
+        wait_for("the first copy", || till.has("/price"));
+        till
+    }
+
+    fn keys(&self) -> Vec<String> {
+        let client = kvdb_client::Client::new([self.0.url()]).unwrap();
+        let entries = client
+            .database(&"default".parse().unwrap())
+            .list("/")
+            .unwrap();
+        entries.map(|it| it.unwrap().key.clone()).collect()
+    }
+}
+
+fn office() -> Host {
+    let office = Host::started(&["up"]);
+    office.put("/price");
+    office
+}
+
+#[test]
+fn invalid_grants_and_writes_outside_a_grant_are_refused() {
+    let office = office();
+    let till = office.till("--replica default --writable default:/7 --site shop");
+    for line in [
+        "put /70/a v",
+        "put /7 v",
+        "rm /price",
+        "touch /price --ttl 1h",
+        "rm -r /8",
+        "purge /7/a",
+    ] {
+        till.refuses(line, r#"only below "/7""#);
+    }
+    till.refuses("put /a v --db other", "its grant covers default");
+    till.sh("put /7/a/b v");
+    till.sh("rm -r /7/a");
+    till.sh("put /7/pass v --ttl 1h");
+    let path = "/v1/databases/default/keys/7/pass";
+    let kept = till
+        .0
+        .request("PUT", &format!("{path}?keep_ttl=true"), "w")
+        .unwrap();
+    // A refused block would arrive under another dot.
+    till.sh(&format!(
+        "wait --wait 1m {}",
+        kept.json()["dot"].as_str().unwrap()
+    ));
+    assert!(
+        office
+            .0
+            .get(path)
+            .unwrap()
+            .header("kvdb-expires-ms")
+            .is_some()
+    );
+    for (line, reason) in [
+        (
+            "invite --replica default --writable other",
+            "one of the replica's databases",
+        ),
+        (
+            "invite --replica default --writable default:/shops/",
+            "final slash",
+        ),
+        ("invite --replica default --site shop", "different grant"),
+        ("invite --site nowhere", "no such site"),
+        ("replicas grant nobody --read-only", "not a replica"),
+        ("wait", "not an edge replica"),
+    ] {
+        office.refuses(line, reason);
+    }
+    office.refuses(
+        &format!("replicas grant {} --read-only", till.0.peer_id()),
+        "name the site",
+    );
+}
+
+#[test]
+fn wait_needs_a_write_quorum() {
+    let first = office();
+    let mut others = [(); 2].map(|()| Host::started(&join(&first.sh("invite"))));
+    first.wait_three_holders();
+    let till = first.till("--replica default");
+    others.iter_mut().for_each(|it| it.0.kill());
+    let written: serde_json::Value = till.sh("put /sale v --json").parse().unwrap();
+    wait_for("one copy", || first.has("/sale"));
+    till.refuses("wait --wait 1s", "1 write to send");
+    till.refuses(
+        &format!("wait --wait 1s {}", written["dot"].as_str().unwrap()),
+        "has not confirmed",
+    );
+    others[0].start(&["up"]);
+    till.run(&WAIT);
+}
+
+#[test]
+#[ignore = "slow"]
+fn site_sends_each_permitted_write_once_after_its_grant_was_narrowed() {
+    let mut office = office();
+    office.sh("db create stock");
+    let mut tills = [(); 2].map(|()| office.till("--replica default,stock --site shop"));
+    wait_for("the tills to meet", || {
+        tills[0].sh("peers").lines().count() == 2
+    });
+    office.0.stop();
+    for line in [
+        "put /count 5 --db stock",
+        "rm /price",
+        "put /7/open v",
+        "put /7/a v",
+    ] {
+        tills[0].sh(line);
+    }
+    wait_for("the other till", || tills[1].has("/7/a"));
+    tills[0].0.kill();
+    tills[1].sh("rm /7/open");
+    tills[1].sh("put /7/b v");
+    tills[1].0.kill();
+    office.start(&["up"]);
+    office.sh("replicas grant shop --replica default --writable default:/7");
+    tills.iter_mut().for_each(|it| it.start(&["up"]));
+    tills
+        .iter()
+        .for_each(|it| it.assert_fails(&WAIT, "has excluded writes"));
+    for host in tills.iter().chain([&office]) {
+        wait_for("equal copies", || host.keys() == ["/7/a", "/7/b", "/price"]);
+    }
+    assert_eq!(office.sh("conflicts"), "");
+    let till = &tills[0];
+    till.refuses("put /count 6 --db stock", "may not write to stock");
+    assert_eq!(till.sh("replicas excluded"), r#"{"delete":"/price"}"#);
+    assert_eq!(
+        till.sh("replicas excluded --db stock"),
+        r#"{"put":"/count","value":"5"}"#
+    );
+    till.refuses("replicas excluded --discard 2", "is 1, not 2");
+    till.sh("replicas excluded --discard 1");
+    till.sh("replicas excluded --discard 1 --db stock");
+    till.run(&WAIT);
+}
+
+#[test]
+#[ignore = "slow"]
+fn new_invitation_returns_a_replica_and_its_writes_to_a_restored_fleet() {
+    let (mut office, stranger) = (office(), office());
+    office.sh("backup backup");
+    let mut till = office.till("--replica default --writable default:/7");
+    office.sh("put /lost v");
+    wait_for("the member's write", || till.has("/lost"));
+    till.sh("put /7/sent v");
+    till.run(&WAIT);
+    till.sh("compact --min-age-seconds 0 --alone");
+    office.wipe();
+    till.sh("put /7/unsent v");
+    till.0.kill();
+    office.sh(&format!(
+        "restore backup {} --keep-identity",
+        office.data().display()
+    ));
+    office.start(&["up"]);
+    till.assert_refused(
+        &join(&stranger.sh("invite --replica default")),
+        "did not issue the token",
+    );
+    assert_eq!(stranger.keys(), ["/price"]);
+    let token = office.sh("invite --replica default --writable default:/7,default:/8");
+    till.start(&join(&token));
+    till.put("/8/new");
+    till.assert_fails(&WAIT, "has excluded writes");
+    assert_eq!(office.keys(), ["/7/sent", "/7/unsent", "/8/new", "/price"]);
+    assert_eq!(
+        till.sh("replicas excluded"),
+        r#"{"put":"/lost","value":"v"}"#
+    );
+
+    let token = office.sh("invite --replica default --read-only");
+    for _ in ["online", "offline"] {
+        till.0.kill();
+        till.start(&join(&token));
+        till.refuses("put /7/a v", "read-only");
+        office.0.kill();
+    }
+}
