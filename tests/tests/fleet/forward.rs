@@ -1,14 +1,9 @@
 //! Requests to a member that does not hold the database.
 
-use std::collections::BTreeSet;
 use std::io::{BufRead as _, BufReader};
 use std::net::TcpStream;
 
-use futures::{AsyncReadExt as _, AsyncWriteExt as _};
-use harness::embedded::{eventually, in_time};
-use harness::http::Response;
-use harness::{http, loopback, strings, wait_for, wait_ok};
-use kvdb::{NetworkOptions, NodeOptions, PeerId};
+use harness::{http, wait_for, wait_ok};
 
 use super::{DemoFleet, STABLE};
 
