@@ -101,7 +101,7 @@ check-quick: setup ## check formatting, lints, rustdoc and the wasm build of crd
 	else echo 'skipped: Ruff and mypy (scripts/setup.sh --ci)'; fi
 	@if [ -d tests/e2e/.venv ]; then clients/check; else echo 'skipped: the Python and Go clients (scripts/setup.sh --ci)'; fi
 
-compat: setup ## check the public API and a rolling upgrade against every release (select with RELEASES=latest)
+compat: setup ## check the public API against every release, and a rolling upgrade from 0.3.0 (select with RELEASES=latest)
 	scripts/compat.sh api $(RELEASES)
 	scripts/compat.sh upgrade $(RELEASES)
 
