@@ -67,13 +67,13 @@ impl Fleet {
             ..Counters::default()
         });
         let (me, streams) = (node.peer_id(), node.streams());
-        let started = driver::start(
+        let started = Box::pin(driver::start(
             node.clone(),
             directory,
             options,
             imports,
             Arc::clone(&counters),
-        )
+        ))
         .await;
         let (commands, ended) = started.map_err(|error| FleetError::Start {
             cause: error.to_string(),
