@@ -75,6 +75,11 @@ GET /v1/fleet/placement/{db} | | 200
 GET /v1/fleet/claims?limit=1000 | | 200
 GET /v1/fleet/replicas | | 200
 DELETE /v1/fleet/replicas/{peer} | | 404
+POST /v1/fleet/replicas/{peer}/grant | {"databases":["d"]} | 404
+GET /v1/replica | | 409
+GET /v1/replica/wait | | 409
+GET /v1/replica/excluded/{db} | | 409
+POST /v1/replica/excluded/{db}/discard | {"count":1} | 409
 GET /v1/fleet/recovery | | 200
 POST /v1/fleet/recovery | {"forget":[]} | 200
 POST /v1/fleet/drain | {"draining":false} | 200

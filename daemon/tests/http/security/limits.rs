@@ -31,6 +31,7 @@ fn example(path: &str, operation: &Value) -> (String, &'static str) {
     }
     let body = match operation["operationId"].as_str().unwrap() {
         "batch" => r#"{"ops":[{"delete":"/a/k"},{"delete":"/ab/k"}]}"#,
+        "discard_excluded" => r#"{"count":1}"#,
         "get_many" => r#"{"keys":["/ab/k"]}"#,
         "write_many" => r#"{"writes":[{"op":{"delete":"/ab/k"}}]}"#,
         _ => "",
