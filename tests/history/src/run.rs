@@ -252,7 +252,7 @@ impl Run<'_> {
     fn narrow_grant(&mut self, time: Duration) {
         let (edge, links) = (self.workload.plan.members, self.links.as_ref().unwrap());
         let excluded = grants::narrow(&self.workload, &self.fleet[0], &self.fleet[edge], || {
-            links.isolate(edge)
+            links.isolate(edge);
         });
         sleep(time);
         let rebases = || self.fleet[edge].log().matches("rebasing it").count();

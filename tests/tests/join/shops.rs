@@ -103,7 +103,9 @@ fn wait_needs_a_write_quorum() {
     let mut others = [(); 2].map(|()| Host::started(&join(&first.sh("invite"))));
     first.wait_three_holders();
     let till = first.till("--replica default");
-    others.iter_mut().for_each(|it| it.0.kill());
+    for other in &mut others {
+        other.0.kill();
+    }
     let written: serde_json::Value = till.sh("put /sale v --json").parse().unwrap();
     wait_for("one copy", || first.has("/sale"));
     till.refuses("wait --wait 1s", "1 write to send");
@@ -140,10 +142,12 @@ fn site_sends_each_permitted_write_once_after_its_grant_was_narrowed() {
     tills[1].0.kill();
     office.start(&["up"]);
     office.sh("replicas grant shop --replica default --writable default:/7");
-    tills.iter_mut().for_each(|it| it.start(&["up"]));
-    tills
-        .iter()
-        .for_each(|it| it.assert_fails(&WAIT, "has excluded writes"));
+    for till in &mut tills {
+        till.start(&["up"]);
+    }
+    for till in &tills {
+        till.assert_fails(&WAIT, "has excluded writes");
+    }
     for host in tills.iter().chain([&office]) {
         wait_for("equal copies", || host.keys() == ["/7/a", "/7/b", "/price"]);
     }
