@@ -195,6 +195,8 @@ pub struct World {
     pub(crate) databases: Vec<DatabaseId>,
     pub(crate) scenario: Scenario,
     pub(crate) random: Random,
+    /// The progress of the peers that the latest cleanup scan found absent.
+    pub(crate) absent: Vec<crdt::VersionVector>,
     checkers: Vec<Box<dyn Checker>>,
     violation: Option<Violation>,
     trace: TraceHash,
@@ -283,6 +285,7 @@ impl World {
             databases,
             scenario: scenario.clone(),
             random: random.split(),
+            absent: Vec::new(),
             checkers,
             violation: None,
             trace: TraceHash::default(),
@@ -410,6 +413,7 @@ impl World {
         WorldView {
             nodes: &self.nodes,
             databases: &self.databases,
+            absent: &self.absent,
             members: &self.fleet.members,
         }
     }

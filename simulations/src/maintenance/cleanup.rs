@@ -207,6 +207,7 @@ impl World {
             &absent,
         )
         .ok()?;
+        self.absent = absent;
         self.observe(&Observation::Tidies {
             node: id,
             database: scan.database,
