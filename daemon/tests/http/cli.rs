@@ -672,7 +672,10 @@ fn terminal_gets_tables_escapes_and_a_prompt() {
         "batch",
         b"{\"put\":\"/t/1\",\"value\":\"v\",\"expires_ms\":4000000000000}\n\x04\x04",
     );
-    assert!(printed.ends_with("1 put\r\n"), "{printed}");
+    assert!(
+        printed.ends_with("1 put\r\nOK (on this node)\r\n"),
+        "{printed}"
+    );
     assert!(terminal("get /t/1 --json", b"").contains("4000000000000"));
     assert_eq!(terminal("rm -r /t", b""), "deleted 1 key\r\n");
 }
