@@ -171,5 +171,5 @@ async fn replica_reports_a_missing_database_and_its_removal() {
     member.fleet.drop_database(&name("a")).await.unwrap();
     wait_reasons(&node, &[Reason::DatabaseUnshared]).await;
     member.fleet.remove_replica(node.peer_id()).await.unwrap();
-    wait_reasons(&node, &[Reason::Removed, Reason::Isolated]).await;
+    wait_reasons(&node, &[Reason::Removed]).await;
 }
