@@ -83,7 +83,7 @@ fn large_reads_are_forwarded_whole_or_refused_at_the_reply_limit() {
     assert_eq!(ask(&mut reader, &format!("EXISTS a {all}")), ":33");
     let refusal = ask(&mut reader, &format!("MGET {all}"));
     assert!(
-        refusal.starts_with("-ERR the values have more than"),
+        refusal.starts_with("-REFUSED the values have more than"),
         "{refusal:.60}"
     );
     // These names exceed one request to a holder.
