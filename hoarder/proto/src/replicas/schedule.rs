@@ -23,7 +23,7 @@ pub struct CopySample {
     pub unsent: Option<VersionVector>,
     /// A holder is connected, and no session with one lacks blocks.
     pub has_caught_up: bool,
-    /// The holder from [`Quorum::base`].
+    /// The holder from `Quorum::base`.
     pub base: Option<PeerId>,
     /// The blocks that keep the rest from being sent.
     pub obstacles: Vec<Dot>,
