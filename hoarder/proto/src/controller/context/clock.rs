@@ -189,8 +189,8 @@ impl FleetClock {
         let (before, at) = self.system.replace((system, now)).unwrap_or((system, now));
         let jump = system - before;
         let has_jumped = jump.abs() > micros(SUSPEND_THRESHOLD);
-        // A monotonic clock that leaps looks like a long pause.
-        if (has_jumped && jump > 0) || micros(now.saturating_sub(at)) > FAR {
+        // A step back may hide a suspend. A monotonic clock that leaps looks like a long pause.
+        if has_jumped || micros(now.saturating_sub(at)) > FAR {
             if let State::Agreed(last) = self.state {
                 self.state = State::Doubted { last, gained: 0 };
             }

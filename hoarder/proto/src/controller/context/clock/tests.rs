@@ -277,3 +277,13 @@ fn two_distant_guesses_wait_for_a_third() {
     model.inject(Fault::Stop(None));
     model.assert_ends_at(1, 0);
 }
+
+#[test]
+fn clock_that_is_set_back_does_not_hide_a_suspend() {
+    let mut model = Model::new(&[0; 3]);
+    model.assert_ends_at(2, 0);
+    model.inject(Fault::Suspend(0, 3_000));
+    model.inject(Fault::SetClock(-4_000));
+    assert_eq!(model.error(0), None);
+    model.assert_ends_at(1, 0);
+}
