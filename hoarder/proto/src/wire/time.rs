@@ -4,7 +4,7 @@ use bytes::Bytes;
 use crdt::WallTime;
 use crdt::codec::cbor::Writer;
 
-use super::{WireError, fields, open};
+use super::{WireError, fields, invalid, open};
 
 const REQUEST: u64 = 7;
 const RESPONSE: u64 = 8;
@@ -61,9 +61,10 @@ impl TimeMessage {
         } else {
             let report = TimeReport {
                 standing: match reader.uint("a standing")? {
+                    0 => Standing::Guess,
                     1 => Standing::Provisional,
                     2 => Standing::Fixed,
-                    _ => Standing::Guess,
+                    _ => return Err(invalid("a standing")),
                 },
                 system: WallTime(reader.uint("a clock")?),
                 time: WallTime(reader.uint("a time")?),
