@@ -207,14 +207,14 @@ impl Controller {
     /// Sets this member's name, which is published once the registry has been synced.
     pub fn set_name(&mut self, name: MemberName) -> Vec<Output> {
         self.labels.name = Some(name);
-        self.labels.publish(&mut self.cx);
+        self.labels.publish_now(&mut self.cx);
         self.cx.out.take()
     }
 
     /// Sets or removes this member's zone, which is published like its name.
     pub fn set_zone(&mut self, zone: Option<Zone>) -> Vec<Output> {
         self.labels.zone = Some(zone);
-        self.labels.publish(&mut self.cx);
+        self.labels.publish_now(&mut self.cx);
         self.cx.out.take()
     }
 

@@ -40,14 +40,17 @@ impl Labels {
         zones
     }
 
+    /// Repeats a write that failed or was overtaken.
+    pub(crate) fn publish(&mut self, cx: &mut Context) {
+        if self.write.may_start(cx.last) {
+            self.publish_now(cx);
+        }
+    }
+
     /// Waits for the first sync, so that the write supersedes the records of a lost disk. Two processes with one identity
     /// would overwrite each other forever.
-    pub(crate) fn publish(&mut self, cx: &mut Context) {
-        if cx.local.store_checked
-            && cx.is_member()
-            && self.write.may_start(cx.last)
-            && !cx.membership.is_twice(cx.last)
-        {
+    pub(crate) fn publish_now(&mut self, cx: &mut Context) {
+        if cx.local.store_checked && cx.is_member() && !cx.membership.is_twice(cx.last) {
             self.write_own_records(cx);
         }
     }
