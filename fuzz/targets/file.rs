@@ -1,6 +1,7 @@
 //! Text files and watch tokens are rejected or round-trip; write-ahead logs are classified correctly.
 #![no_main]
 
+use kvdb_proto::expiry::internal as copies;
 use kvdb_proto::format::watermark::Watermark;
 use kvdb_proto::format::{manifest, peer_addresses, peer_progress, shard_index, wal};
 use kvdb_proto::purge::{PurgeMachine, Request};
@@ -9,6 +10,12 @@ use sha2::{Digest as _, Sha256};
 
 fuzz_target!(|data: &[u8]| {
     Watermark::decode(data);
+    if let Some(survey) = copies::Survey::decode(data.to_vec().into()) {
+        assert_eq!(copies::Survey::decode(survey.encode()), Some(survey));
+    }
+    if let Some(request) = copies::Request::decode(data.to_vec().into()) {
+        assert_eq!(copies::Request::decode(request.encode()), Some(request));
+    }
     if let Some(request) = Request::decode(data.to_vec().into()) {
         assert_eq!(Request::decode(request.encode()), Some(request));
     }

@@ -457,3 +457,49 @@ async fn expired_values_are_deleted_by_exactly_one_node() {
     );
     assert_eq!(deleted.len(), 3, "{deleted:?}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn offline_touch_survives_the_cleanup_of_a_node_that_never_met_its_author() {
+    let dirs = crate::support::temp_dirs::<4>();
+    let open = async |at: usize, grace, is_online: bool| {
+        let mut options = NodeOptions::new(dirs[at].path()).expiry_grace(grace);
+        options.network = is_online.then(quiet_network);
+        let node = Node::open_with(options.discovery(kvdb::DiscoveryOptions::disabled()))
+            .await
+            .unwrap();
+        let db = open_db(&node, "demo").await;
+        (node, db)
+    };
+    // A chain, in which only the first node deletes.
+    let mut nodes = vec![open(0, Duration::ZERO, true).await];
+    for at in 1..4 {
+        nodes.push(open(at, 100 * TIMEOUT, true).await);
+        connect(&nodes[at].0, &nodes[at - 1].0).await;
+    }
+    let (first, session) = (nodes[0].1.clone(), key("/session"));
+    let dot = put(&first, "/session", "x").await;
+    let (last, db) = nodes.pop().unwrap();
+    db.wait_for(dot, TIMEOUT).await.unwrap();
+    last.close().await.unwrap();
+    eventually("the disconnect", async || nodes[2].0.peers().len() == 1).await;
+    let (last, db) = open(3, 100 * TIMEOUT, false).await;
+    for ttl in [10 * TIMEOUT, 20 * TIMEOUT] {
+        assert!(db.touch(&session, Some(ttl)).await.unwrap());
+    }
+    last.close().await.unwrap();
+
+    let brief = Duration::from_millis(1);
+    assert!(first.touch(&session, Some(brief)).await.unwrap());
+    first
+        .batch(Op::put_for(key("/later"), "x", brief))
+        .await
+        .unwrap();
+    eventually("the cleanup", async || first.stats().unwrap().keys < 2).await;
+    assert_eq!(first.stats().unwrap().keys, 1);
+    nodes.push(open(3, 100 * TIMEOUT, true).await);
+    connect(&nodes[3].0, &nodes[2].0).await;
+    eventually("the touch", async || first.get(&session).unwrap().is_some()).await;
+    for (node, _) in nodes {
+        node.close().await.unwrap();
+    }
+}

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crdt::DatabaseId;
-use futures::future::join_all;
+use futures::future::{OptionFuture, join_all};
 use kvdb_proto::expiry::{CleanupAction, CleanupMachine, CleanupOptions, Scan, Scanned, internal};
 use kvdb_proto::{ReadError, WriteError};
 use libp2p::PeerId;
@@ -13,6 +13,7 @@ use libp2p::PeerId;
 use super::Network;
 use crate::shards::{Shard, Shards};
 use crate::transport::NetHandle;
+use crate::transport::survey::Surveys;
 
 /// Holds parts of a node and not the node itself, so that it does not keep the node alive.
 #[derive(Debug, Clone)]
@@ -27,6 +28,12 @@ pub(crate) struct Cleanup {
 impl Cleanup {
     /// Runs until it is aborted.
     pub(crate) async fn run(self) {
+        let surveys = Surveys::default();
+        let serve = OptionFuture::from(self.net.as_ref().map(|net| surveys.serve(net)));
+        tokio::join!(serve, self.clean_up(&surveys));
+    }
+
+    async fn clean_up(&self, surveys: &Surveys) {
         let mut machine = CleanupMachine::new(self.me, CleanupOptions::new(self.grace));
         let network = Network(self.net.as_ref());
         loop {
@@ -35,7 +42,13 @@ impl Cleanup {
                 CleanupAction::Scan(scan) => machine.scanned(self.scan(&machine, scan).await),
                 CleanupAction::Consult(database) => {
                     let replicas = self.consult_replicas(database).await;
-                    machine.consulted(self.consult(database).await.filter(|_| replicas.is_some()));
+                    let consulted = self
+                        .consult(database, surveys)
+                        .await
+                        .filter(|_| replicas.is_some());
+                    let (horizon, kept) = consulted.unzip();
+                    machine.consulted(horizon);
+                    internal::surveyed(&mut machine, kept.unwrap_or_default());
                     internal::replicas_consulted(&mut machine, replicas.unwrap_or_default());
                 }
                 CleanupAction::Delete(database, ops, durability) => {
@@ -66,11 +79,23 @@ impl Cleanup {
         self.shards.of(database).ok_or(WriteError::Closed)
     }
 
-    async fn consult(&self, database: DatabaseId) -> Option<crdt::WallTime> {
+    /// The survey follows the reading of the time, so it has every touch that preceded an expiry.
+    async fn consult(
+        &self,
+        database: DatabaseId,
+        surveys: &Surveys,
+    ) -> Option<(crdt::WallTime, Vec<crdt::VersionVector>)> {
         let shared = self.shards.of(&database)?.engine.shared(&database)?;
-        self.clocks
+        let horizon = self
+            .clocks
             .consult((self.me, self.net.as_ref()), database, &shared)
-            .await
+            .await?;
+        let Some(net) = &self.net else {
+            return Some((horizon, Vec::new()));
+        };
+        let survey = surveys.start(net, database).await?;
+        super::clocks::catch_up(&shared, &survey.merged).await?;
+        Some((horizon, survey.kept()))
     }
 
     async fn consult_replicas(
@@ -109,7 +134,7 @@ impl Cleanup {
             None => Some(BTreeMap::new()),
         };
         let known = known.ok_or(WriteError::Closed)?;
-        let absent = internal::absent_peers(machine, &known, &Network(self.net.as_ref()));
+        let absent = internal::kept(machine, &scan);
         let peers = internal::awaited(&scan.database, known, &Network(self.net.as_ref()));
         let read = move || {
             shard.read(|store| {

@@ -465,7 +465,7 @@ impl NetHandle {
     }
 
     /// Runs a function on the driver's task; `None` if the network has stopped.
-    async fn call<T: Send + 'static>(
+    pub(super) async fn call<T: Send + 'static>(
         &self,
         call: impl FnOnce(&mut Machine) -> T + Send + 'static,
     ) -> Option<T> {

@@ -4,6 +4,7 @@ mod app_streams;
 mod driver;
 mod errors;
 mod event_source;
+mod exchange;
 mod gate;
 mod handle;
 mod handshakes;
@@ -16,6 +17,7 @@ pub(crate) mod purge;
 mod routing;
 mod stack;
 mod streams;
+pub(crate) mod survey;
 mod swarm;
 #[cfg(test)]
 mod testing;

@@ -48,8 +48,10 @@ impl World {
             }
             CleanupAction::Consult(database) => {
                 let replicas = self.consult_replicas(id, database);
-                let finish = move |world: &mut Self, horizon| {
-                    machine.consulted(horizon);
+                let finish = move |world: &mut Self, horizon: Option<WallTime>| {
+                    let kept = world.survey(id, database);
+                    machine.consulted(horizon.filter(|_| kept.is_some()));
+                    internal::surveyed(&mut machine, kept.unwrap_or_default());
                     internal::replicas_consulted(&mut machine, replicas);
                     world.clean_up(id, machine);
                 };
@@ -171,7 +173,34 @@ impl World {
         Some(horizon)
     }
 
-    /// The same for the edge replicas.
+    /// An instantaneous wave of `/kvdb/copies/1`. Returns the blocks to keep.
+    fn survey(&self, id: NodeId, database: crdt::DatabaseId) -> Option<Vec<crdt::VersionVector>> {
+        let (me, mut sum) = (self.peer_of(id)?, internal::Survey::default());
+        let request = internal::Request {
+            database,
+            wave: [0; 8],
+            asked: [].into(),
+        };
+        let (mut queue, mut seen) = (
+            vec![(me, me, request)],
+            std::collections::BTreeSet::from([me]),
+        );
+        while let Some((from, to, request)) = queue.pop() {
+            let hop = internal::Hop::new(
+                &self.process(self.node_of(&to)?)?.machine,
+                to,
+                from,
+                &request,
+            )?;
+            sum.add(hop.survey);
+            let new = hop.peers.into_iter().filter(|it| seen.insert(it.0));
+            queue.extend(new.map(|it| (to, it.0, hop.request.clone())));
+        }
+        let own = self.process(id)?.engine.replica(&database)?.vv();
+        own.dominates(&sum.merged).then(|| sum.kept())
+    }
+
+    /// Reads the edge replicas' clocks.
     fn consult_replicas(
         &self,
         id: NodeId,
@@ -197,7 +226,7 @@ impl World {
         process.engine.replica(&scan.database)?;
         let view = process.engine.store().view(&scan.database).ok()?;
         let known = process.machine.holders(&scan.database);
-        let absent = internal::absent_peers(machine, &known, &Network(process, self.now));
+        let absent = internal::kept(machine, scan);
         let peers = internal::awaited(&scan.database, known, &Network(process, self.now));
         let scanned = internal::scan(
             scan,

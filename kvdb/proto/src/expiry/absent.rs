@@ -1,35 +1,214 @@
 //! Keeps expired values for standalone peers, which may have touched them while away.
 //!
-//! **The rule.** A standalone node does not delete an expired value that an absent peer is known to have. A peer that never returns
-//! thus retains only the values that it had.
+//! **The rule.** A standalone node deletes an expired value only once it has the blocks of every copy that it reaches, directly or
+//! through others, and none of them may have sent the value to a copy that is out of reach. A peer that never returns thus retains
+//! only the values that it may have.
+//!
+//! An echo wave finds those copies: each forwards the [`Request`] once, and responds with the sum of the [`Survey`]s.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use crdt::{DatabaseId, VersionVector};
+use bytes::Bytes;
+use crdt::codec::cbor::{Reader, Writer};
+use crdt::{DatabaseId, ReplicaId, VersionVector};
 
 use crate::PeerId;
 use crate::replication::access::Access;
-use crate::replication::status::NetworkView;
+use crate::replication::machine::NetMachine;
 
-/// The progress of the `known` peers, except those that were `present` before they were consulted, and still are.
-pub(super) fn absent(
-    database: &DatabaseId,
-    known: &BTreeMap<PeerId, VersionVector>,
-    present: &[PeerId],
-    network: &impl NetworkView,
-) -> Vec<VersionVector> {
-    let access = network.access();
-    // A member's confirmed touches are found by the quorum check.
-    let is_member = |peer| access.rules.peers.get(peer) == Some(&Access::Member);
-    let mut absent: BTreeMap<_, _> = known
-        .iter()
-        .filter(|(peer, _)| access.counts_as_copy(peer) && !is_member(*peer))
-        .collect();
-    for peer in network.peers() {
-        let has_it = peer.databases.iter().any(|it| it.database == *database);
-        if has_it && present.contains(&peer.peer) {
-            absent.remove(&peer.peer);
+/// A request up to the end of the stream, then a survey.
+pub const PROTOCOL: &str = "/kvdb/copies/1";
+/// The limit of an encoded request.
+pub const MAX_REQUEST_BYTES: u64 = 128 << 10;
+/// The limit of an encoded survey.
+pub const MAX_SURVEY_BYTES: u64 = 16 << 20;
+const REMEMBERED_WAVES: usize = 1_024;
+
+/// Asks for the copies of a database that the receiver reaches.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Request {
+    /// The database.
+    pub database: DatabaseId,
+    /// A random number that names the wave.
+    pub wave: [u8; 8],
+    /// The sender and its peers, which the receiver need not ask.
+    pub asked: BTreeSet<PeerId>,
+}
+
+/// What some copies of a database know.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Survey {
+    /// The blocks of the copies that responded.
+    pub merged: VersionVector,
+    reached: BTreeSet<PeerId>,
+    /// Their former peers, with the blocks that these may have.
+    absent: BTreeMap<PeerId, VersionVector>,
+}
+
+/// A node's part in a wave. If one of `peers` does not respond, the wave fails.
+#[derive(Debug)]
+pub struct Hop {
+    /// This node's own survey, to which it adds the responses.
+    pub survey: Survey,
+    /// The request to forward.
+    pub request: Request,
+    /// Its receivers, each with the survey to use if it predates the protocol.
+    pub peers: Vec<(PeerId, Survey)>,
+}
+
+/// The latest waves that have reached a node. It responds to a repeated request with an empty survey.
+#[derive(Debug, Default)]
+pub struct Waves(VecDeque<[u8; 8]>);
+
+impl Waves {
+    /// Records a request, and returns whether it is the first of its wave.
+    pub fn is_new(&mut self, request: &Request) -> bool {
+        let is_new = !self.0.contains(&request.wave);
+        if is_new {
+            self.0.push_front(request.wave);
+            self.0.truncate(REMEMBERED_WAVES);
+        }
+        is_new
+    }
+}
+
+impl Hop {
+    /// `None` unless the database is open here and, if `from` is a peer, there. Members are left out, since a quorum check finds
+    /// their confirmed touches.
+    pub fn new<R>(
+        net: &NetMachine<R>,
+        me: PeerId,
+        from: PeerId,
+        request: &Request,
+    ) -> Option<Self> {
+        let (database, sync, access) = (&request.database, net.sync_machine(), net.access());
+        let is_standalone = |peer: &PeerId| {
+            access.counts_as_copy(peer) && access.rules.peers.get(peer) != Some(&Access::Member)
+        };
+        let mut copies = net.durable(database);
+        copies.iter().find(|(peer, _)| *peer == from)?;
+        copies.retain(|(peer, _)| *peer != me && is_standalone(peer));
+        let asked: BTreeSet<_> = copies.iter().map(|it| it.0).chain([me]).collect();
+        let mut survey = Survey::of(me, sync.locals().get(database)?.vv().clone());
+        survey.absent = sync
+            .former_peers(database)
+            .filter(|(peer, _)| is_standalone(peer) && !asked.contains(peer))
+            .collect();
+        copies.retain(|(peer, _)| !request.asked.contains(peer));
+        Some(Self {
+            survey,
+            request: Request { asked, ..*request },
+            peers: copies
+                .into_iter()
+                .map(|(peer, vv)| (peer, Survey::of(peer, vv)))
+                .collect(),
+        })
+    }
+}
+
+impl Survey {
+    fn of(peer: PeerId, merged: VersionVector) -> Self {
+        Self {
+            merged,
+            reached: [peer].into(),
+            absent: BTreeMap::new(),
         }
     }
-    absent.into_values().cloned().collect()
+
+    /// Adds a peer's response.
+    pub fn add(&mut self, other: Self) {
+        self.merged.merge(&other.merged);
+        self.reached.extend(other.reached);
+        for (peer, vv) in other.absent {
+            self.absent.entry(peer).or_default().merge(&vv);
+        }
+        self.absent.retain(|peer, _| !self.reached.contains(peer));
+    }
+
+    /// The blocks whose values must be kept.
+    pub fn kept(self) -> Vec<VersionVector> {
+        self.absent.into_values().collect()
+    }
+
+    /// `merged`, `reached`, the absent peers, and the vector of each.
+    pub fn encode(&self) -> Bytes {
+        let mut writer = Writer::default();
+        write_vector(&mut writer, &self.merged);
+        write_peers(&mut writer, self.reached.iter());
+        write_peers(&mut writer, self.absent.keys());
+        self.absent
+            .values()
+            .for_each(|vv| write_vector(&mut writer, vv));
+        writer.into_bytes()
+    }
+
+    /// `None` for invalid bytes.
+    pub fn decode(bytes: Bytes) -> Option<Self> {
+        let mut reader = Reader::new(bytes);
+        let (merged, reached) = (vector(&mut reader)?, peers(&mut reader)?);
+        let absent = peers(&mut reader)?
+            .into_iter()
+            .map(|peer| Some((peer, vector(&mut reader)?)))
+            .collect::<Option<_>>()?;
+        reader.finish().ok().map(|()| Self {
+            merged,
+            reached,
+            absent,
+        })
+    }
+}
+
+impl Request {
+    /// The fields in their order.
+    pub fn encode(&self) -> Bytes {
+        let mut writer = Writer::default();
+        write_peers(
+            writer.bytes(&self.database.0).bytes(&self.wave),
+            self.asked.iter(),
+        );
+        writer.into_bytes()
+    }
+
+    /// `None` for invalid bytes.
+    pub fn decode(bytes: Bytes) -> Option<Self> {
+        let mut reader = Reader::new(bytes);
+        let request = Self {
+            database: DatabaseId(reader.bytes_of("database").ok()?),
+            wave: reader.bytes_of("wave").ok()?,
+            asked: peers(&mut reader)?,
+        };
+        reader.finish().ok().map(|()| request)
+    }
+}
+
+fn write_peers<'a>(writer: &mut Writer, peers: impl ExactSizeIterator<Item = &'a PeerId>) {
+    writer.array(peers.len());
+    for peer in peers {
+        writer.bytes(&peer.to_bytes());
+    }
+}
+
+fn peers(reader: &mut Reader) -> Option<BTreeSet<PeerId>> {
+    (0..reader.array("peers", 1 << 16).ok()?)
+        .map(|_| PeerId::from_bytes(&reader.bytes("peer", 64).ok()?).ok())
+        .collect()
+}
+
+fn write_vector(writer: &mut Writer, vv: &VersionVector) {
+    writer.array(vv.len());
+    for (replica, seq) in vv.iter() {
+        writer.array(2).bytes(&replica.0).uint(seq);
+    }
+}
+
+fn vector(reader: &mut Reader) -> Option<VersionVector> {
+    (0..reader.array("vector", reader.left()).ok()?)
+        .map(|_| {
+            reader.array_of("entry", 2).ok()?;
+            Some((
+                ReplicaId(reader.bytes_of("writer").ok()?),
+                reader.uint("seq").ok()?,
+            ))
+        })
+        .collect()
 }

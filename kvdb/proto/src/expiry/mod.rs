@@ -29,10 +29,13 @@ pub use schedule::{CleanupAction, CleanupMachine, CleanupOptions, Scan, Scanned}
 /// Internals that kvdb's other crates use. They are no part of the API, and may change in any release.
 #[doc(hidden)]
 pub mod internal {
+    pub use super::absent::{
+        Hop, MAX_REQUEST_BYTES, MAX_SURVEY_BYTES, PROTOCOL, Request, Survey, Waves,
+    };
     pub use super::gaps::{Gaps, IndexBound};
     pub use super::replicas::writable_replicas;
     pub use super::requests::awaited;
-    pub use super::schedule::{absent_peers, replicas_consulted, scan};
+    pub use super::schedule::{kept, replicas_consulted, scan, surveyed};
 }
 
 /// Whether this node is responsible for deleting a database's expired values. One of the connected nodes that have it open

@@ -7,7 +7,7 @@ use crdt::mutation::Defect;
 use crdt::{DatabaseId, Durability, Expiry, LocalOp, Stamp, VersionVector, View, WallTime};
 
 use super::replicas::ReplicaProgress;
-use super::{Due, Rest, absent, cutoff, due_between, is_mine, requests};
+use super::{Due, Rest, cutoff, due_between, is_mine, requests};
 use crate::limits::{
     MAX_REQUESTS, REQUEST_RETENTION, UPKEEP_INTERVAL, UPKEEP_PAUSE, UPKEEP_REQUESTS,
 };
@@ -16,6 +16,8 @@ use crate::replication::status::NetworkView;
 use crate::{PeerId, WriteError};
 
 const PASSES_PER_FULL_SCAN: u64 = 64;
+/// How often values that are kept for absent peers cause a survey by themselves.
+const PASSES_PER_SURVEY: u64 = 8;
 
 /// The timing and limits of cleanup.
 #[derive(Debug, Clone, Copy)]
@@ -105,7 +107,7 @@ impl Scan {
     }
 }
 
-/// As [`Scan::run`], given the progress of the [`awaited`](super::internal::awaited) and the [`absent_peers`].
+/// As [`Scan::run`], given the progress of the [`awaited`](super::internal::awaited) peers and the [`kept`] blocks.
 ///
 /// # Errors
 /// The view cannot be read.
@@ -118,12 +120,8 @@ pub fn scan<V: View>(
 ) -> Result<Scanned, V::Error> {
     let oldest = view.oldest_requests().next().transpose()?;
     let first = view.expired(WallTime(u64::MAX)).next().transpose()?;
-    let from = if absent.is_empty() {
-        WallTime(0)
-    } else {
-        scan.from
-    };
-    let (due, next) = due_between(view, (from, scan.until), absent)?;
+
+    let (due, next) = due_between(view, (scan.from, scan.until), absent)?;
     Ok(Scanned {
         due,
         next,
@@ -133,16 +131,39 @@ pub fn scan<V: View>(
     })
 }
 
-/// The progress of the peers whose touches the current scan may lack, among those `known` to have the database.
-pub fn absent_peers(
-    machine: &CleanupMachine,
-    known: &BTreeMap<PeerId, VersionVector>,
-    network: &impl NetworkView,
-) -> Vec<VersionVector> {
-    let visit = machine.pass.as_ref().and_then(VecDeque::front);
-    visit.map_or_else(Vec::new, |it| {
-        absent::absent(&it.database, known, &it.present, network)
-    })
+/// The blocks whose values a scan must leave to absent peers.
+pub fn kept(machine: &CleanupMachine, scan: &Scan) -> Vec<VersionVector> {
+    machine
+        .current_kept(&scan.database)
+        .map_or_else(Vec::new, |it| it.blocks.clone())
+}
+
+/// Completes [`CleanupAction::Consult`] with the result of a [survey](super::internal::Survey::kept), all of whose blocks this
+/// node has merged.
+pub fn surveyed(machine: &mut CleanupMachine, blocks: Vec<VersionVector>) {
+    if let Some(visit) = machine.pass.as_ref().and_then(VecDeque::front) {
+        let before = machine
+            .kept
+            .remove(&visit.database)
+            .filter(|it| it.blocks == blocks);
+        if !blocks.is_empty() {
+            let kept = Kept {
+                blocks,
+                pass: machine.passes,
+                from: before.map_or(WallTime(0), |it| it.from),
+            };
+            machine.kept.insert(visit.database, kept);
+        }
+    }
+}
+
+/// The result of a database's latest survey.
+#[derive(Debug)]
+struct Kept {
+    blocks: Vec<VersionVector>,
+    pass: u64,
+    /// Where scans start, so that they do not read the kept values each time.
+    from: WallTime,
 }
 
 /// Completes [`CleanupAction::Consult`] for the [writable replicas](super::internal::writable_replicas). Each has its current time
@@ -160,8 +181,7 @@ struct Visit {
     database: DatabaseId,
     revision: u64,
     responsible: bool,
-    /// The peers that had it open when the pass began.
-    present: Vec<PeerId>,
+
     /// The time that the other nodes have confirmed; `None` until they are consulted.
     horizon: Option<WallTime>,
     /// Values that expired later are kept for edge replicas.
@@ -179,8 +199,7 @@ pub struct CleanupMachine {
     pass: Option<VecDeque<Visit>>,
     idle: BTreeMap<DatabaseId, Rest>,
     replicas: ReplicaProgress,
-    /// Where scans start, so that they do not read the values kept for absent peers each time.
-    skipped: BTreeMap<DatabaseId, WallTime>,
+    kept: BTreeMap<DatabaseId, Kept>,
     passes: u64,
 }
 
@@ -193,7 +212,7 @@ impl CleanupMachine {
             pass: Some(VecDeque::new()),
             idle: BTreeMap::new(),
             replicas: ReplicaProgress::default(),
-            skipped: BTreeMap::new(),
+            kept: BTreeMap::new(),
             passes: 0,
         }
     }
@@ -222,7 +241,9 @@ impl CleanupMachine {
         if let Some((visit, scanned)) = self.check(result) {
             let (database, next) = (visit.database, scanned.next);
             visit.scanned = Some(scanned);
-            self.skipped.insert(database, next);
+            if let Some(kept) = self.kept.get_mut(&database) {
+                kept.from = kept.from.max(next);
+            }
         }
     }
 
@@ -248,6 +269,12 @@ impl CleanupMachine {
         {
             scanned.due.more = true;
         }
+    }
+
+    fn current_kept(&self, database: &DatabaseId) -> Option<&Kept> {
+        self.kept
+            .get(database)
+            .filter(|it| self.passes < it.pass + PASSES_PER_SURVEY)
     }
 
     /// After an error, the database waits for the next pass.
@@ -276,8 +303,9 @@ impl CleanupMachine {
     ) -> VecDeque<Visit> {
         self.passes += 1;
         if self.passes.is_multiple_of(PASSES_PER_FULL_SCAN) {
-            self.skipped.clear();
+            self.kept.clear();
         }
+        self.kept.retain(|database, _| open.contains_key(database));
         self.replicas.retain(|database| open.contains_key(database));
         self.idle.retain(|database, rest| {
             open.get(database)
@@ -305,7 +333,7 @@ impl CleanupMachine {
                     &self.me,
                     copies.get(&database).into_iter().flatten().copied(),
                 ),
-            present: copies.remove(&database).unwrap_or_default(),
+
             horizon: None,
             released: WallTime(u64::MAX),
             scanned: None,
@@ -339,10 +367,8 @@ impl CleanupMachine {
                 before: Stamp(confirmed.0.saturating_sub(retention) << 16),
                 now: horizon,
                 from: self
-                    .skipped
-                    .get(&visit.database)
-                    .copied()
-                    .unwrap_or_default(),
+                    .current_kept(&visit.database)
+                    .map_or(WallTime(0), |it| it.from),
                 until: cutoff(horizon, grace, visit.responsible),
                 keep: self.options.max_requests,
             }));

@@ -1,0 +1,72 @@
+//! Runs the waves that find the copies of a standalone database, before its expired values are deleted.
+
+use std::time::Duration;
+
+use crdt::DatabaseId;
+use futures::{StreamExt as _, stream};
+use kvdb_proto::expiry::internal::{
+    Hop, MAX_REQUEST_BYTES, MAX_SURVEY_BYTES, PROTOCOL, Request, Survey, Waves,
+};
+use libp2p::PeerId;
+use parking_lot::Mutex;
+
+use super::exchange::Exchange;
+use super::{NetHandle, OpenError};
+
+const COPIES: Exchange = Exchange {
+    protocol: PROTOCOL,
+    request_bytes: MAX_REQUEST_BYTES,
+    response_bytes: MAX_SURVEY_BYTES,
+    concurrency: 32,
+    timeout: Duration::from_secs(10),
+};
+/// The peers that one wave asks at a time.
+const FAN_OUT: usize = 4;
+
+#[derive(Debug, Default)]
+pub(crate) struct Surveys(Mutex<Waves>);
+
+impl Surveys {
+    /// `None` if a connected copy does not respond.
+    pub(crate) async fn start(&self, net: &NetHandle, database: DatabaseId) -> Option<Survey> {
+        let request = Request {
+            database,
+            wave: rand::random(),
+            asked: [].into(),
+        };
+        self.forward(net, net.peer, request).await
+    }
+
+    pub(crate) async fn serve(&self, net: &NetHandle) {
+        let respond = |peer, bytes| async move {
+            Some(
+                self.forward(net, peer, Request::decode(bytes)?)
+                    .await?
+                    .encode(),
+            )
+        };
+        COPIES.serve(&net.streams, respond).await;
+    }
+
+    async fn forward(&self, net: &NetHandle, from: PeerId, request: Request) -> Option<Survey> {
+        if !self.0.lock().is_new(&request) {
+            return Some(Survey::default());
+        }
+        let me = net.peer;
+        let mut hop = net
+            .call(move |it| Hop::new(it, me, from, &request))
+            .await??;
+        let request = &hop.request.encode();
+        let ask = |(peer, assumed)| async move {
+            match COPIES.ask(&net.streams, peer, request).await {
+                Err(OpenError::Unsupported(_)) => Some(assumed),
+                response => Survey::decode(response.ok()?),
+            }
+        };
+        let mut responses = stream::iter(hop.peers).map(ask).buffer_unordered(FAN_OUT);
+        while let Some(response) = responses.next().await {
+            hop.survey.add(response?);
+        }
+        Some(hop.survey)
+    }
+}
