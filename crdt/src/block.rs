@@ -370,7 +370,7 @@ impl Block {
                 signed.push(Signed {
                     public_key: block.author().public_key,
                     signature,
-                    message,
+                    message: message.to_vec(),
                 });
                 Ok(block)
             })
@@ -387,6 +387,19 @@ impl Block {
                 }
             })
             .collect()
+    }
+
+    pub(crate) fn verify_single(
+        bytes: Bytes,
+        is_verified: impl FnOnce(&BlockHash) -> bool,
+    ) -> Result<Self, BlockError> {
+        let (block, signature, body) = Self::decode(bytes)?;
+        let body = block.bytes().get(body).unwrap_or_default();
+        let is_valid = is_verified(&block.hash())
+            || crate::sign::item(block.author().public_key, &signature, &signed_message(body))
+                .verify_single()
+                .is_ok();
+        is_valid.then_some(block).ok_or(BlockError::Signature)
     }
 
     /// Decodes a previously verified block from the local store. Everything except the signature is rechecked to detect
@@ -506,8 +519,12 @@ impl std::fmt::Debug for Block {
     }
 }
 
-fn signed_message(body: &[u8]) -> Vec<u8> {
-    [b"kvdb/block/1".as_slice(), &Sha256::digest(body)].concat()
+fn signed_message(body: &[u8]) -> [u8; 44] {
+    let mut message = [0; 44];
+    let (tag, hash) = message.split_at_mut(12);
+    tag.copy_from_slice(b"kvdb/block/1");
+    hash.copy_from_slice(&Sha256::digest(body));
+    message
 }
 
 /// The rules on fields already in order of the wire; types and most limits are the decoder's.

@@ -129,8 +129,18 @@ impl FromStr for Dot {
 ///
 /// A database gains an entry with every restart of a writer. Cloning therefore takes constant time,
 /// and comparing or merging takes time in proportion to the entries that differ.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, PartialEq, Eq, Default)]
 pub struct VersionVector(Trie);
+
+impl Clone for VersionVector {
+    fn clone(&self) -> Self {
+        Self(self.0.clone())
+    }
+
+    fn clone_from(&mut self, source: &Self) {
+        self.0.assign(&source.0);
+    }
+}
 
 impl VersionVector {
     /// The highest seq covered of the replica; 0 if none.
@@ -155,7 +165,7 @@ impl VersionVector {
     /// Adds every block of the other set.
     pub fn merge(&mut self, other: &Self) {
         if other.dominates(self) {
-            // Shares the other's memory and cached hashes.
+            // A large vector shares the other's memory and cached hashes.
             self.clone_from(other);
         } else {
             for (replica, seq) in other.beyond(self).iter() {

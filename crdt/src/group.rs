@@ -387,11 +387,11 @@ impl Group {
             has_attempts,
             ..
         } = std::mem::take(self);
-        let index: BTreeMap<&Key, u32> = ops.keys().zip(0..).collect();
+        let index: SmallVec<[&Key; 4]> = ops.keys().collect();
         let positions = |keys: &[Key]| {
             let mut ops: Vec<u32> = keys
                 .iter()
-                .filter_map(|key| index.get(key).copied())
+                .filter_map(|key| u32::try_from(index.binary_search(&key).ok()?).ok())
                 .collect();
             ops.sort_unstable();
             ops
@@ -401,6 +401,7 @@ impl Group {
             ops: positions(keys),
         };
         let (answers, updates) = (answers.iter().map(answer).collect(), positions(&updates));
+        drop(index);
         let crowded = ops
             .values()
             .filter(|joined| {

@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 
 use sha2::{Digest as _, Sha256};
+use smallvec::SmallVec;
 
 use crate::block::{Block, BlockHash, Parent};
+use crate::buffers::{drain, refill};
 use crate::clock::Stamp;
 use crate::dot::{Dot, ReplicaId};
 use crate::limits::{MAX_BLOCK_PARENTS, MAX_PACKED_HEADS};
@@ -54,7 +56,7 @@ impl Heads {
     /// The parents for a new block: the writer's own last block first, then the greatest stamps, 64 at most.
     #[must_use]
     pub fn parents(&self, own: Option<ReplicaId>) -> Vec<Parent> {
-        let mut heads: Vec<(&Dot, &Head)> = self.0.iter().collect();
+        let mut heads: SmallVec<[(&Dot, &Head); 4]> = self.0.iter().collect();
         if heads.len() > MAX_BLOCK_PARENTS {
             heads.sort_unstable_by_key(|(dot, head)| {
                 (
@@ -64,21 +66,21 @@ impl Heads {
             });
         }
         // A parent list holds one block per replica, and so do heads, unless a snapshot said otherwise.
-        let mut newest: BTreeMap<ReplicaId, Parent> = BTreeMap::new();
-        for (dot, head) in heads {
-            if newest.len() == MAX_BLOCK_PARENTS && !newest.contains_key(&dot.replica) {
-                continue;
-            }
-            let parent = Parent {
-                dot: *dot,
-                hash: head.hash,
-            };
-            let kept = newest.entry(dot.replica).or_insert(parent);
-            if kept.dot < *dot {
-                *kept = parent;
+        let mut newest: Vec<Parent> = Vec::with_capacity(heads.len().min(MAX_BLOCK_PARENTS));
+        for (&dot, &Head { hash, .. }) in heads {
+            match newest.binary_search_by_key(&dot.replica, |it| it.dot.replica) {
+                Ok(at) => {
+                    if let Some(kept) = newest.get_mut(at).filter(|it| it.dot < dot) {
+                        *kept = Parent { dot, hash };
+                    }
+                }
+                Err(at) if newest.len() < MAX_BLOCK_PARENTS => {
+                    newest.insert(at, Parent { dot, hash })
+                }
+                Err(_) => {}
             }
         }
-        newest.into_values().collect()
+        newest
     }
 
     /// A head's record.
@@ -125,11 +127,25 @@ impl Heads {
     /// What a store must write to get from `before` to these heads.
     #[must_use]
     pub fn change_since(&self, before: &Self) -> HeadsChange {
+        self.change_into(before, &mut Vec::new())
+    }
+
+    /// As `clone_from`, but a few heads need no allocation.
+    pub(crate) fn copy_from(&mut self, other: &Self) {
+        if other.packed() {
+            drain(&mut self.0).for_each(drop);
+            self.0.extend(&other.0);
+        } else {
+            self.clone_from(other);
+        }
+    }
+
+    pub(crate) fn change_into(&self, before: &Self, spare: &mut Vec<(Dot, Head)>) -> HeadsChange {
         if self == before {
             return HeadsChange::None;
         }
         if self.packed() {
-            let all = self.0.iter().map(|(dot, head)| (*dot, *head)).collect();
+            let all = refill(spare, self.0.iter().map(|(dot, head)| (*dot, *head)));
             let unspill = if before.packed() {
                 Vec::new()
             } else {

@@ -8,6 +8,7 @@
 mod backoff;
 pub mod ballots;
 pub mod block;
+mod buffers;
 mod claims;
 pub mod clock;
 pub mod codec;
@@ -39,6 +40,7 @@ mod write;
 /// Internals that kvdb's other crates use. They are no part of the API, and may change in any release.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::buffers::{Buffers, drain, emptied, refill};
     pub use crate::inheritance::updates_id;
     pub use crate::records::{PINNED_REQUESTS, refusal_id};
     pub use crate::replica::handle_writes;
@@ -46,6 +48,17 @@ pub mod internal {
 
     use crate::ballots::{Ballots, Proposal, Term};
     use crate::{Env, Token, View};
+
+    /// As [`crate::Block::verify`], but skips the signature of a block that the caller has verified before.
+    ///
+    /// # Errors
+    /// The bytes are not a valid block.
+    pub fn verify_block(
+        bytes: bytes::Bytes,
+        is_verified: impl FnOnce(&crate::BlockHash) -> bool,
+    ) -> Result<crate::Block, crate::BlockError> {
+        crate::Block::verify_single(bytes, is_verified)
+    }
 
     /// Empties a writer for its next use, and frees its capacity beyond `keep` bytes.
     pub fn reset_writer(writer: &mut crate::codec::cbor::Writer, keep: usize) {

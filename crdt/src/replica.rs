@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::block::{Block, BlockHash, Change, Draft, Op, RequestId};
+use crate::buffers::Buffers;
 use crate::clock::UNTIMED;
 use crate::clock::{Clock, Stamp, WallTime};
 use crate::database::DatabaseId;
@@ -124,8 +125,12 @@ impl Replica {
     /// Finishes a turn. The replica matches the store once the step is committed; if the commit fails or is skipped, drop the
     /// replica.
     pub fn finish(&mut self, turn: Turn) -> Step {
+        self.finish_with(turn, &mut Buffers::default())
+    }
+
+    pub(crate) fn finish_with(&mut self, turn: Turn, spare: &mut Buffers) -> Step {
         self.meta.clock = self.clock.last();
-        let step = Step::new(self.database, turn, &self.heads, self.meta);
+        let step = Step::new(self.database, turn, &self.heads, self.meta, spare);
         self.meta = step.meta();
         step
     }

@@ -90,7 +90,7 @@ impl std::fmt::Debug for Sibling {
 /// The siblings at one key in descending rank, winner first; empty if the key is absent.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Row {
-    siblings: Vec<Sibling>,
+    siblings: smallvec::SmallVec<[Sibling; 1]>,
     /// The generations of the touched siblings.
     generations: BTreeMap<Dot, u64>,
 }
@@ -101,7 +101,7 @@ impl Row {
     pub fn new(mut siblings: Vec<Sibling>) -> Self {
         siblings.sort_unstable_by_key(|sibling| std::cmp::Reverse(sibling.rank()));
         Self {
-            siblings,
+            siblings: siblings.into(),
             generations: BTreeMap::new(),
         }
     }
@@ -179,7 +179,7 @@ impl Row {
     /// The siblings, winner first.
     #[must_use]
     pub fn into_siblings(self) -> Vec<Sibling> {
-        self.siblings
+        self.siblings.into_vec()
     }
 
     /// Whether the row has no siblings.
@@ -222,21 +222,15 @@ impl Row {
         let outlived =
             |other: &Dot| puts && other.replica == dot.replica && !op.kept.contains(&other.seq);
         let dropped = if !puts && active(Mutation::TombstoneTakesAll) {
-            std::mem::take(&mut self.siblings)
+            self.remove(|_| true)
         } else if op.superseded.len() <= 8 {
             let goes = |other: &Dot| {
                 (op.superseded.contains(other) || outlived(other)) && Some(other) != spared
             };
-            self.siblings
-                .extract_if(.., |sibling| goes(&sibling.dot))
-                .collect()
+            self.remove(goes)
         } else {
             let superseded: BTreeSet<&Dot> = op.superseded.iter().collect();
-            self.siblings
-                .extract_if(.., |sibling| {
-                    superseded.contains(&sibling.dot) || outlived(&sibling.dot)
-                })
-                .collect()
+            self.remove(|dot| superseded.contains(dot) || outlived(dot))
         };
         if let Change::Put { value, expiry } = &op.change {
             let sibling = Sibling::of(&op.key, dot, stamp, value.clone(), *expiry);
@@ -249,6 +243,19 @@ impl Row {
             self.generations.remove(&sibling.dot);
         }
         dropped
+    }
+
+    fn remove(&mut self, goes: impl Fn(&Dot) -> bool) -> Vec<Sibling> {
+        let mut removed = Vec::new();
+        self.siblings.retain(|it| {
+            let goes = goes(&it.dot);
+            removed.extend(goes.then(|| Sibling {
+                value: it.value.take(),
+                ..*it
+            }));
+            !goes
+        });
+        removed
     }
 
     /// The row of the union of two merged sets: each side's siblings that the other side has too or does not cover.

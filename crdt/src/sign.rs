@@ -63,7 +63,10 @@ pub struct Zip215<R>(pub R);
 
 impl<R: CryptoRng> Verifier for Zip215<R> {
     fn verify(&mut self, batch: &[Signed]) -> Vec<bool> {
-        let items: Vec<batch::Item> = batch.iter().map(item).collect();
+        let items: Vec<batch::Item> = batch
+            .iter()
+            .map(|it| item(it.public_key, &it.signature, &it.message))
+            .collect();
         if items.len() > 1 {
             let mut whole = batch::Verifier::new();
             for item in &items {
@@ -81,12 +84,11 @@ impl<R: CryptoRng> Verifier for Zip215<R> {
     }
 }
 
-fn item(signed: &Signed) -> batch::Item {
-    let key = VerificationKeyBytes::from(signed.public_key);
+pub(crate) fn item(key: [u8; 32], signature: &[u8; 64], message: &[u8]) -> batch::Item {
     (
-        key,
-        Signature::from_bytes(&signed.signature),
-        &signed.message,
+        VerificationKeyBytes::from(key),
+        Signature::from_bytes(signature),
+        message,
     )
         .into()
 }

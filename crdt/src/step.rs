@@ -3,7 +3,10 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
+use smallvec::SmallVec;
+
 use crate::block::{Block, Expiry, RequestId};
+use crate::buffers::{Buffers, drain, refill};
 use crate::clock::{Stamp, WallTime};
 use crate::database::DatabaseId;
 use crate::dot::{Dot, ReplicaId};
@@ -95,7 +98,7 @@ impl Turn {
         view: &V,
         keys: impl Iterator<Item = &'a Key>,
     ) -> Result<(), V::Error> {
-        let keys: smallvec::SmallVec<[_; MIN_PREFETCH_ROWS]> =
+        let keys: SmallVec<[_; MIN_PREFETCH_ROWS]> =
             keys.filter(|key| !self.rows.contains_key(key)).collect();
         if keys.len() >= MIN_PREFETCH_ROWS {
             for (row, key) in view.rows_at(&keys)?.into_iter().zip(keys) {
@@ -234,11 +237,18 @@ pub struct Step {
 }
 
 impl Step {
-    pub(crate) fn new(database: DatabaseId, turn: Turn, heads: &Heads, mut meta: Meta) -> Self {
-        let mut rows = Vec::with_capacity(turn.rows.len());
+    pub(crate) fn new(
+        database: DatabaseId,
+        mut turn: Turn,
+        heads: &Heads,
+        mut meta: Meta,
+        spare: &mut Buffers,
+    ) -> Self {
+        let mut rows = std::mem::take(&mut spare.rows);
+        rows.reserve_exact(turn.rows.len());
         let mut changed = turn.watched.map(|_| Vec::new());
         let mut shortened = false;
-        for (key, entry) in turn.rows {
+        for (key, entry) in drain(&mut turn.rows) {
             if !entry.changed {
                 continue;
             }
@@ -267,10 +277,10 @@ impl Step {
             database,
             rows,
             blocks: turn.blocks,
-            vv: turn.vv.into_iter().collect(),
-            heads: heads.change_since(&turn.heads_before),
+            vv: refill(&mut spare.entries, drain(&mut turn.vv)),
+            heads: heads.change_into(&turn.heads_before, &mut spare.heads),
             meta,
-            requests: turn.requests.into_iter().collect(),
+            requests: refill(&mut spare.requests, drain(&mut turn.requests)),
             forgotten: turn.forgotten.into_iter().collect(),
             truncation: Truncation {
                 entries: turn.truncated,
@@ -278,6 +288,12 @@ impl Step {
             },
             snapshot: turn.snapshot,
         };
+        spare.turn = Some(Turn {
+            rows: turn.rows,
+            vv: turn.vv,
+            requests: turn.requests,
+            ..Turn::new(turn.heads_before)
+        });
         Self {
             writes,
             effects: turn.effects,
@@ -308,17 +324,23 @@ impl Step {
         store: &mut S,
         durability: Durability,
     ) -> Result<Vec<Committed>, S::Error> {
-        let mut writes = smallvec::SmallVec::<[_; 1]>::with_capacity(steps.len());
-        let mut committed = Vec::with_capacity(steps.len());
+        Self::commit_with(steps, store, durability, &mut Buffers::default()).map(SmallVec::into_vec)
+    }
+
+    pub(crate) fn commit_with<S: Store>(
+        steps: impl IntoIterator<Item = Self>,
+        store: &mut S,
+        durability: Durability,
+        spare: &mut Buffers,
+    ) -> Result<SmallVec<[Committed; 1]>, S::Error> {
+        let (mut writes, mut committed) = (SmallVec::<[_; 1]>::new(), SmallVec::new());
         for step in steps {
             let database = step.writes.database;
             let meta = step.writes.meta;
-            let vv = step
-                .writes
-                .vv
-                .iter()
-                .map(|(replica, entry)| (*replica, entry.seq))
-                .collect();
+            let vv = refill(
+                &mut spare.vv,
+                step.writes.vv.iter().map(|(id, it)| (*id, it.seq)),
+            );
             let log = step.writes.blocks.first().zip(step.writes.blocks.last());
             let changes = step
                 .changed
@@ -360,6 +382,9 @@ impl Step {
                     Err(error)
                 }
             })?;
+        }
+        if let Some(written) = writes.pop() {
+            spare.reuse(written);
         }
         Ok(committed)
     }

@@ -236,8 +236,8 @@ fn table(draft: &Draft, own: ReplicaId) -> Vec<ReplicaId> {
         .map(|parent| &parent.dot)
         .chain(superseded)
         .map(|dot| dot.replica)
+        .filter(|replica| *replica != own)
         .collect();
-    table.retain(|replica| *replica != own);
     table.sort_unstable();
     table.dedup();
     table

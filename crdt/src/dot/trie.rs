@@ -78,6 +78,22 @@ impl Trie {
         added
     }
 
+    /// A changed leaf is copied instead of shared: it will change again, which would then allocate.
+    pub(super) fn assign(&mut self, other: &Self) {
+        if other.children().is_empty()
+            && self.children().is_empty()
+            && self != other
+            && let (Some(ours), Some(theirs)) = (&mut self.0, &other.0)
+        {
+            let ours = Arc::make_mut(ours);
+            ours.entries.clone_from(&theirs.entries);
+            ours.flat_hash.clone_from(&theirs.flat_hash);
+            ours.len = theirs.len;
+        } else if !other.children().is_empty() || self != other {
+            self.clone_from(other);
+        }
+    }
+
     pub(super) fn iter(&self) -> impl Iterator<Item = Entry> + '_ {
         let mut pending: Vec<&Self> = self.children().iter().rev().collect();
         let below = std::iter::from_fn(move || {
