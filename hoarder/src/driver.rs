@@ -1,4 +1,4 @@
-//! The driver: one task that owns the [`Member`] and performs its actions on a [`kvdb::Node`].
+//! The driver: the part of the node's event loop that owns the [`Member`] and performs its actions on a [`kvdb::Node`].
 //!
 //! Each pair of members uses one stream per direction, which also carries heartbeats.
 
@@ -26,18 +26,19 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use crdt::{DatabaseId, RequestId, Zip215};
-use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
 use hoarder_proto::Moment;
 use hoarder_proto::controller::{Controller, Input, Options, RecordDone, RegistryError, Start};
 use hoarder_proto::internal::{Request, Response};
 use hoarder_proto::member::{self, Action, Found, Load, Member, Source};
 use hoarder_proto::registry::{Registry, registry_id};
 use hoarder_proto::wire::{Answer, Code, Frame};
-use kvdb::internal::Disks;
-use kvdb::{Database, DurableChange, DurableChanges, Node, PeerId};
+use kvdb::internal::{Disks, Replication};
+use kvdb::{Database, Node, PeerId};
 use kvdb_proto::health::internal::Impact;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{broadcast, mpsc, oneshot};
 use tokio::task::JoinHandle;
 
 use crate::error::FleetError;
@@ -118,9 +119,16 @@ pub(crate) async fn start(
     for peer in &others {
         node.keep_connected(*peer, Vec::new()).await;
     }
-    let links = Links::start(streams, others, events.clone(), &counters.lost)
-        .ok_or("a fleet is already running on this node")?;
-    let durable_changes = node.durable_changes().ok_or("the node has no network")?;
+    let replication = Replication::of(&node).ok_or("the node has no network")?;
+    let links = Links::start(
+        streams,
+        replication.event_loop(),
+        others,
+        events.clone(),
+        &counters.lost,
+    )
+    .ok_or("a fleet is already running on this node")?;
+    let (durable_changes, event_loop) = (replication.changes(), replication.event_loop());
     let ended = events.clone();
     let (started, limit) = (now(), options.max_open_databases);
     Disks(&node).warn_below(options.reserve);
@@ -156,6 +164,8 @@ pub(crate) async fn start(
         links,
         durable_changes,
         events,
+        replication,
+        commits: FuturesUnordered::new(),
         started,
         counters,
         records,
@@ -174,7 +184,7 @@ pub(crate) async fn start(
     driver.drive().await;
     driver.publish_access_records(synced);
     driver.spawn_access_tasks();
-    kvdb::task::spawn(Box::pin(driver.run(asked, happened)));
+    event_loop.add(Box::pin(driver.run(asked, happened)));
     Ok((commands, async move { ended.closed().await }.boxed()))
 }
 
@@ -279,7 +289,10 @@ struct Driver {
     state: State,
     member: Member<Database>,
     links: Links,
-    durable_changes: DurableChanges,
+    replication: Replication,
+    durable_changes: broadcast::Receiver<DatabaseId>,
+    /// The groups that are with the engine.
+    commits: FuturesUnordered<BoxFuture<'static, member::Event<Database>>>,
     events: mpsc::Sender<Event>,
     started: std::time::Instant,
     counters: Arc<Counters>,
@@ -338,14 +351,14 @@ impl Driver {
                         self.event(event).await;
                     }
                 }
-                Some(change) = self.durable_changes.next() => match change {
-                    DurableChange::Of(changed) => {
-                        for database in changed {
-                            self.handle(member::Event::Changed(Some(database))).await;
-                        }
+                Some(committed) = self.commits.next() => self.handle(committed).await,
+                changed = self.durable_changes.recv() => {
+                    // After an overflow, any database may have changed.
+                    if changed.is_err() {
+                        self.durable_changes = self.replication.changes();
                     }
-                    DurableChange::Missed => self.handle(member::Event::Changed(None)).await,
-                },
+                    self.handle(member::Event::Changed(changed.ok())).await;
+                }
                 () = &mut alarm, if deadline.is_some() => self.input(Input::Tick(wall_ms())).await,
                 _ = ticks.tick() => {
                     self.poll_recovery();
@@ -461,7 +474,10 @@ impl Driver {
                 self.links.add(peer);
             }
             Action::Poll(database) => {
-                let states = node.durable(database).await;
+                let states = self.replication.durable(
+                    &database,
+                    hoarder_proto::internal::spare_states(&mut self.member),
+                );
                 self.member
                     .handle(member::Event::Durable(database, states), self.now());
             }
@@ -498,7 +514,8 @@ impl Driver {
                 );
             }
             Action::Commit(handle, group, began) => {
-                store::commit(handle, group, began, events.clone());
+                self.commits
+                    .push(Box::pin(store::commit(handle, group, began)));
             }
             Action::Agree(handle, task) => store::agree(handle, task, events.clone()),
             Action::SetTime(time) => self.set_time(time, polled),

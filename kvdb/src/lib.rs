@@ -54,6 +54,7 @@ pub mod health {
 #[doc(hidden)]
 pub mod internal {
     pub use crate::api::edge::{EdgeCopy, Excluded};
+    pub use crate::api::member::{Replication, commit_group};
     pub use crate::api::selection::SelectedKeys;
     pub use crate::api::space::Disks;
     pub use crate::api::time::{as_of, clock_of, hides_expired};
@@ -61,7 +62,7 @@ pub mod internal {
     pub use crate::api::watch::{QuorumCheck, ServedWatch};
     pub use crate::batch::internal::{batch_of, op_of, write_of};
     pub use crate::clock::node::Clock;
-    pub use crate::transport::lacks_protocol;
+    pub use crate::transport::{EventLoop, lacks_protocol};
     pub use kvdb_proto::internal::RebaseError;
 }
 

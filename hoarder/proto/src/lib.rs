@@ -49,6 +49,13 @@ pub mod internal {
         member.recycle(drained);
     }
 
+    /// An empty list for the next [`Event::Durable`](crate::member::Event::Durable).
+    pub fn spare_states<H>(
+        member: &mut crate::member::Member<H>,
+    ) -> Vec<(kvdb_proto::PeerId, crdt::VersionVector)> {
+        std::mem::take(&mut member.spare_states)
+    }
+
     /// As [`Task::run`], for the payloads of [`encode_write`].
     ///
     /// # Errors

@@ -40,6 +40,7 @@ pub struct Member<H> {
     registry_id: DatabaseId,
     /// The last [`Action::SetTime`], as of the start of the monotonic clock.
     time: FleetTime,
+    pub(crate) spare_states: Vec<(PeerId, VersionVector)>,
 }
 
 impl Load {
@@ -94,6 +95,7 @@ impl<H: Clone> Member<H> {
                 actions: Vec::new(),
             },
             readers: BTreeMap::new(),
+            spare_states: Vec::new(),
             registry_id: registry_id(),
             time: FleetTime {
                 reference: None,
@@ -364,9 +366,11 @@ impl<H: Clone> Member<H> {
             Step::SetTime => self.set_time(now),
             Step::Poll(database) => self.queue.actions.push(Action::Poll(database)),
             Step::Durable(database, states) => {
-                for (peer, vv) in self.copies(now).polled(database, states) {
+                let mut states = self.copies(now).polled(database, states);
+                for (peer, vv) in states.drain(..) {
                     self.input(Input::Durable(database, peer, vv), now);
                 }
+                self.spare_states = states;
                 self.copies(now).wake_others(database);
             }
             Step::ReadRegistry => self.queue.actions.push(Action::ReadRegistry),

@@ -15,6 +15,7 @@ use futures::stream::StreamExt as _;
 use hoarder_proto::controller::Input;
 use hoarder_proto::wire::{DeltaCodec, Frame, frame_len, header};
 use kvdb::PeerId;
+use kvdb::internal::EventLoop;
 use kvdb::net::{Stream, Streams};
 use parking_lot::RwLock;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -98,6 +99,7 @@ impl Outbox {
 #[derive(Debug)]
 pub(super) struct Links {
     queues: BTreeMap<PeerId, Outbox>,
+    event_loop: EventLoop,
     streams: Streams,
     lost: Arc<DroppedFrames>,
     /// Whose streams are taken.
@@ -108,6 +110,7 @@ impl Links {
     /// Accepts members' streams. Outbound streams open on demand.
     pub(super) fn start(
         streams: Streams,
+        event_loop: EventLoop,
         members: BTreeSet<PeerId>,
         events: mpsc::Sender<Event>,
         lost: &Arc<DroppedFrames>,
@@ -121,16 +124,16 @@ impl Links {
             .take_until(async move { ended.closed().await }),
         );
         let allowed = Arc::new(RwLock::new(members.clone()));
-        let known = Arc::clone(&allowed);
+        let (known, parts) = (Arc::clone(&allowed), event_loop.clone());
         kvdb::task::spawn(async move {
-            let mut readers: BTreeMap<PeerId, tokio::task::AbortHandle> = BTreeMap::new();
+            let mut readers: BTreeMap<PeerId, futures::future::AbortHandle> = BTreeMap::new();
             while let Some((peer, stream)) = incoming.next().await {
                 if !known.read().contains(&peer) {
                     tracing::warn!(%peer, "rejecting a stream from a non-member");
                     continue;
                 }
                 // One stream per member: the newest.
-                let reader = kvdb::task::spawn(read(peer, stream, events.clone())).abort_handle();
+                let reader = parts.serve(peer, read(peer, stream, events.clone()));
                 if let Some(before) = readers.insert(peer, reader) {
                     before.abort();
                 }
@@ -138,6 +141,7 @@ impl Links {
         });
         let mut links = Self {
             queues: BTreeMap::new(),
+            event_loop,
             streams,
             lost: Arc::clone(lost),
             members: allowed,
@@ -153,7 +157,8 @@ impl Links {
         self.queues.entry(peer).or_insert_with(|| {
             let (outbox, frames) = Outbox::new(Arc::clone(&self.lost));
             let lost = Arc::clone(&self.lost);
-            kvdb::task::spawn(write(peer, self.streams.clone(), frames, lost));
+            self.event_loop
+                .serve(peer, write(peer, self.streams.clone(), frames, lost));
             outbox
         });
         self.members.write().insert(peer);

@@ -13,7 +13,7 @@ use hoarder_proto::internal::{decode_write, run_task};
 use hoarder_proto::member::{self, Commit};
 use hoarder_proto::replay;
 use hoarder_proto::wire::{Code, Get, Refusal, encode_entry, encode_outcomes};
-use kvdb::internal::batch_of;
+use kvdb::internal::{batch_of, commit_group};
 use kvdb::{
     Batch, Database, DropError, ListItem, ListOptions, Node, OpenDatabaseError, Prefix, ReadError,
     WaitError, WriteError, Written,
@@ -186,51 +186,48 @@ pub(super) fn write_registry(
 }
 
 /// Commits a group of writes.
-pub(super) fn commit(
+pub(super) async fn commit(
     database: Database,
     group: Vec<Commit>,
     began: Option<WallTime>,
-    events: mpsc::Sender<Event>,
-) {
-    report(events, async move {
-        let (mut answers, mut calls, mut batches) =
-            (Vec::with_capacity(group.len()), Vec::new(), Vec::new());
-        for (call, request, payload) in group {
-            match decode_write(payload) {
-                Ok(ops) => {
-                    let batch = batch_of(Write {
-                        request: Some(request),
-                        ops,
-                        origin: began.map_or(Origin::Local, Origin::Attempt),
-                    });
-                    // Once attempts are marked, agreement has taken the place of the check for rivals.
-                    let exclusive = began.is_none().then(|| replay::exclusive_keys(batch.ops()));
-                    calls.push((call, exclusive.unwrap_or_default()));
-                    // The block replicates during the local fsync, so the holders' fsyncs overlap.
-                    batches.push(batch.durability(crdt::Durability::Buffered));
-                }
-                Err(error) => {
-                    let refusal = Refusal::from(error);
-                    answers.push(Input::Answered(call, Code::Refused, refusal.encode()));
-                }
+) -> member::Event<Database> {
+    let (mut answers, mut calls, mut batches) =
+        (Vec::with_capacity(group.len()), Vec::new(), Vec::new());
+    for (call, request, payload) in group {
+        match decode_write(payload) {
+            Ok(ops) => {
+                let batch = batch_of(Write {
+                    request: Some(request),
+                    ops,
+                    origin: began.map_or(Origin::Local, Origin::Attempt),
+                });
+                // Once attempts are marked, agreement has taken the place of the check for rivals.
+                let exclusive = began.is_none().then(|| replay::exclusive_keys(batch.ops()));
+                calls.push((call, exclusive.unwrap_or_default()));
+                // The block replicates during the local fsync, so the holders' fsyncs overlap.
+                batches.push(batch.durability(crdt::Durability::Buffered));
+            }
+            Err(error) => {
+                let refusal = Refusal::from(error);
+                answers.push(Input::Answered(call, Code::Refused, refusal.encode()));
             }
         }
-        let written = database.batches(batches).await;
-        database.sync_soon();
-        for ((call, exclusive), written) in calls.into_iter().zip(written) {
-            if let Ok(done) = &written
-                && let Some(dot) = done.dot
-                && !exclusive.is_empty()
-                && replay::is_replay(&done.ops)
-                && let Some(objection) = check_replay(database.clone(), call, dot, exclusive).await
-            {
-                answers.push(objection);
-            } else {
-                answers.push(answer(&database, call, written));
-            }
+    }
+    let written = commit_group(&database, batches).await;
+    database.sync_soon();
+    for ((call, exclusive), written) in calls.into_iter().zip(written) {
+        if let Ok(done) = &written
+            && let Some(dot) = done.dot
+            && !exclusive.is_empty()
+            && replay::is_replay(&done.ops)
+            && let Some(objection) = check_replay(database.clone(), call, dot, exclusive).await
+        {
+            answers.push(objection);
+        } else {
+            answers.push(answer(&database, call, written));
         }
-        member::Event::Committed(database.id(), answers)
-    });
+    }
+    member::Event::Committed(database.id(), answers)
 }
 
 /// Performs a step of agreement.

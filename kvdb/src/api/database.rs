@@ -524,7 +524,7 @@ impl Database {
         }
     }
 
-    fn engine(&self) -> &EngineHandle<RocksStore> {
+    pub(super) fn engine(&self) -> &EngineHandle<RocksStore> {
         &self.0.place.engine
     }
 
@@ -569,7 +569,7 @@ impl Database {
         }
     }
 
-    fn unwritten(&self, error: WriteError) -> WriteError {
+    pub(super) fn unwritten(&self, error: WriteError) -> WriteError {
         let dropped = matches!(error, WriteError::Closed) && self.0.shared.is_dropped();
         if dropped { WriteError::Dropped } else { error }
     }

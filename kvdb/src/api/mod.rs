@@ -13,6 +13,7 @@ pub(crate) mod holders;
 pub(crate) mod list_stream;
 mod local_records;
 mod maintenance;
+pub(crate) mod member;
 pub(crate) mod node;
 mod pacer;
 pub(crate) mod purge;

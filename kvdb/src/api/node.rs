@@ -34,7 +34,7 @@ use crate::transport::{DialError, NetHandle, check_advertised, spawn_with};
 /// A cheaply cloneable handle to a running node. [`Node::close`] shuts it down cleanly. Dropping the last node or database
 /// handle also stops it, blocking until queued writes are committed.
 #[derive(Debug, Clone)]
-pub struct Node(Arc<Inner>);
+pub struct Node(pub(super) Arc<Inner>);
 
 /// What the handles of a node and its databases share.
 #[derive(Debug)]

@@ -24,6 +24,7 @@ use kvdb_proto::engine::sync_schedule::SyncSchedule;
 use kvdb_proto::engine::types::{Delivery, SnapshotOutcome, Truncated, WriteError, Written};
 use kvdb_proto::limits::{INBOX_WAIT, SLOW_TURN};
 use parking_lot::{Condvar, Mutex, RwLock};
+use smallvec::SmallVec;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::events::{EventReceiver, EventSender};
@@ -259,11 +260,11 @@ where
         &self,
         database: DatabaseId,
         writes: Vec<Batch>,
-    ) -> Vec<Result<Written, WriteError>> {
+    ) -> SmallVec<[Result<Written, WriteError>; 1]> {
         // Whoever comes meanwhile joins them.
         let _here = InFlight::enter(&self.0.in_flight);
-        let mut answers = Vec::with_capacity(writes.len());
-        let mut coalesced = Vec::with_capacity(writes.len());
+        let mut answers = SmallVec::<[_; 1]>::with_capacity(writes.len());
+        let mut coalesced = SmallVec::with_capacity(writes.len());
         for batch in writes {
             let admitted = self.0.admit(&database, &batch.write.ops);
             let durability = batch.durability.unwrap_or(Durability::Sync);
@@ -287,7 +288,7 @@ where
             }));
         }
         self.0.submit_all(coalesced);
-        let mut written = Vec::with_capacity(answers.len());
+        let mut written = SmallVec::with_capacity(answers.len());
         // Replies are sent in order, so waiting for the last one first takes a single wakeup.
         for answer in answers.into_iter().rev() {
             written.push(match answer {
@@ -704,7 +705,7 @@ impl<S: Store + Clone> Inner<S> {
             match self.engine.try_lock() {
                 Ok(engine) => {
                     drop(queue);
-                    let turn = self.turn(engine, vec![work], vec![caller]);
+                    let turn = self.turn(engine, vec![work], [caller].into());
                     return turn.map(drop).ok_or(WriteError::Closed);
                 }
                 Err(TryLockError::Poisoned(_)) => return Err(panicked()),
@@ -718,7 +719,7 @@ impl<S: Store + Clone> Inner<S> {
     }
 
     /// Has all of these writes wait for the same turn.
-    fn submit_all(&self, writes: Vec<(Task, usize, Caller)>) {
+    fn submit_all(&self, writes: SmallVec<[(Task, usize, Caller); 1]>) {
         let mut queue = self.inbox.queue.lock();
         if queue.closed {
             drop(queue);
@@ -750,15 +751,18 @@ impl<S: Store + Clone> Inner<S> {
             }
             drop(queue);
             // Taken only once the engine is free: what arrives while a caller's turn runs joins the group.
-            let Ok(engine) = self.engine.lock() else {
+            let Ok(mut engine) = self.engine.lock() else {
                 return;
             };
-            let (works, callers) = internal::take(&mut self.inbox.queue.lock().works);
+            let Some(open) = engine.as_mut() else {
+                return;
+            };
+            let (works, callers) = internal::take(&mut self.inbox.queue.lock().works, open);
             let had_work = !works.is_empty();
             let mut turn = self.turn(engine, works, callers);
             if had_work && turn == Some(true) {
                 let engine = self.engine.lock().ok();
-                turn = engine.and_then(|engine| self.turn(engine, Vec::new(), Vec::new()));
+                turn = engine.and_then(|engine| self.turn(engine, Vec::new(), SmallVec::new()));
             }
             let Some(unfinished) = turn else { return };
             joining = unfinished;
@@ -795,7 +799,7 @@ impl<S: Store + Clone> Inner<S> {
         let (unsynced, commits) = {
             let mut engine = self.engine.lock().ok()?;
             let engine = engine.as_mut()?;
-            (engine.unsynced(), engine.commits())
+            (internal::begin_sync(engine), engine.commits())
         };
         if unsynced.is_empty() {
             return None;
@@ -810,9 +814,10 @@ impl<S: Store + Clone> Inner<S> {
                 // Under the lock, so that an opening sees either the debt or the news of its payment.
                 let mut engine = self.engine.lock().ok()?;
                 if let Some(engine) = engine.as_mut() {
-                    let synced = engine.synced(unsynced);
+                    let synced = internal::end_sync(engine, unsynced);
                     beside = engine.has_only_background_commits(commits);
-                    self.news.put(|buffer| buffer.synced(&synced));
+                    self.news
+                        .put(|buffer| internal::report_sync(buffer, &synced));
                 }
                 drop(engine);
                 self.news.notify();
@@ -881,19 +886,22 @@ impl<S: Store + Clone> Inner<S> {
         &self,
         mut lock: MutexGuard<'_, Option<Engine<S>>>,
         works: Vec<Task>,
-        callers: Vec<Caller>,
+        callers: SmallVec<[Caller; 1]>,
     ) -> Option<bool> {
         let engine = lock.as_mut()?;
-        let outcome = self.run_turn(engine, works);
+        let mut outcome = self.run_turn(engine, works);
         self.publish(engine, &outcome);
         let joining = engine.joining();
+        let owes_sync = outcome.owes_sync;
+        let replies: SmallVec<[_; 1]> = outcome.replies.drain(..).collect();
+        internal::reuse(engine, outcome);
         // A woken thread may preempt this one. So unlock first, and wake the most urgent thread first.
         drop(lock);
-        if outcome.owes_sync {
+        if owes_sync {
             self.owe_sync();
         }
         self.news.notify();
-        for (caller, reply) in callers.into_iter().zip(outcome.replies) {
+        for (caller, reply) in callers.into_iter().zip(replies) {
             // A caller that has gone does not want its reply.
             drop(caller.reply.send(reply));
         }

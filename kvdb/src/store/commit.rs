@@ -11,20 +11,24 @@ use super::rocks::Inner;
 pub(super) struct Assembly<'a> {
     pub(super) inner: &'a Inner,
     pub(super) batch: WriteBatch,
-    pub(super) key: Writer,
-    pub(super) record: Writer,
+    pub(super) key: &'a mut Writer,
+    pub(super) record: &'a mut Writer,
 }
 
 impl<'a> Assembly<'a> {
     /// Reserves space for `sets`. Each value is written twice: in its block and with its row.
-    pub(super) fn new(inner: &'a Inner, sets: &[WriteSet]) -> Self {
+    pub(super) fn new(
+        inner: &'a Inner,
+        sets: &[WriteSet],
+        [key, record]: &'a mut [Writer; 2],
+    ) -> Self {
         let blocks = sets.iter().flat_map(|set| &set.blocks);
         let block_bytes: usize = blocks.map(|(_, block)| block.bytes().len()).sum();
         Self {
             inner,
             batch: WriteBatch::with_capacity_bytes(3 * block_bytes + (1 << 10)),
-            key: Writer::with_capacity(1 << 7),
-            record: Writer::with_capacity(1 << 10),
+            key,
+            record,
         }
     }
 

@@ -116,6 +116,7 @@ impl RocksStore {
         Ok(Self(Arc::new(Shared {
             inner,
             numbers: RwLock::new(numbers),
+            buffers: Mutex::default(),
             creating: Mutex::new(()),
             reclaiming: Mutex::new(()),
             collects_blobs: AtomicBool::new(false),

@@ -82,6 +82,8 @@ struct Shared {
     numbers: RwLock<BTreeMap<DatabaseId, Arc<Numbers>>>,
     /// Held while a database is created, so that no number is given twice.
     creating: Mutex<()>,
+    /// For the keys and records of commits. Each stays as large as its largest record.
+    buffers: Mutex<[kvdb_proto::format::layout::Writer; 2]>,
     /// Held while files are rewritten.
     reclaiming: Mutex<()>,
     /// Whether background compactions move values out of old blob files.
@@ -383,9 +385,10 @@ impl Store for RocksStore {
         let numbers = writes
             .iter()
             .map(|set| self.numbers(&set.database))
-            .collect::<Result<Vec<_>, _>>()?;
+            .collect::<Result<smallvec::SmallVec<[_; 2]>, _>>()?;
         let inner = &self.0.inner;
-        let mut assembly = Assembly::new(inner, writes);
+        let mut buffers = self.0.buffers.lock();
+        let mut assembly = Assembly::new(inner, writes, &mut buffers);
         let mut switches = Vec::new();
         for (set, numbers) in writes.iter().zip(&numbers) {
             if !set.snapshot.is_empty() {

@@ -1,6 +1,6 @@
-//! The network driver: one task owns the swarm, feeds events to the state machine and executes its outputs.
+//! The network driver: owns the swarm, feeds events to the state machine and executes its outputs.
 //!
-//! The task never blocks. Log reads run on blocking threads, and streams have their own tasks.
+//! It is a part of the [event loop](super::EventLoop), and never blocks. Log reads run on blocking threads.
 
 mod discovery;
 #[cfg(test)]
@@ -120,14 +120,7 @@ pub(crate) fn spawn_with<B: Backend, N: EventSource>(
     }));
     let streams = Streams::new(network.control(), commands.downgrade(), network.links());
     let (durable, _) = broadcast::channel(MAX_DURABLE_CHANGES);
-    let handle = NetHandle {
-        peer: me,
-        gate: network.gate(),
-        shared: Arc::clone(&shared),
-        commands,
-        streams,
-        durable: durable.clone(),
-    };
+
     let machine = NetMachine::new(NetMachineOptions {
         me,
         bootstrap,
@@ -140,6 +133,17 @@ pub(crate) fn spawn_with<B: Backend, N: EventSource>(
         gossip_random: Box::new(rand::random),
         random: Box::new(rand::random),
     });
+    let (machine, event_loop) = (Arc::new(Mutex::new(machine)), network.event_loop.clone());
+    let handle = NetHandle {
+        peer: me,
+        gate: network.gate(),
+        shared: Arc::clone(&shared),
+        machine: Arc::downgrade(&machine),
+        event_loop: event_loop.clone(),
+        commands,
+        streams,
+        durable: durable.clone(),
+    };
     let (reports, stream_events) = mpsc::channel(EVENT_QUEUE);
     let (done, finished) = mpsc::channel(EVENT_QUEUE);
     accept(&network, done.clone())?;
@@ -168,7 +172,12 @@ pub(crate) fn spawn_with<B: Backend, N: EventSource>(
         done,
     };
     driver.change_access(|policy| policy.allow.clone_from(&options.allow));
-    crate::task::spawn(driver.run(events, command_queue, stream_events, finished));
+    event_loop.add(Box::pin(driver.run(
+        events,
+        command_queue,
+        stream_events,
+        finished,
+    )));
     Ok(handle)
 }
 
@@ -195,7 +204,8 @@ fn accept<V: Send + Sync + 'static>(
 pub(super) struct Driver<B: Backend> {
     backend: B,
     network: Network,
-    machine: NetMachine<OwnedSemaphorePermit>,
+    /// Handles read the acknowledgements. The lock is held for one call, never while its outputs are executed.
+    machine: Arc<Mutex<NetMachine<OwnedSemaphorePermit>>>,
     discovery: Discovery,
     /// A peer has announced its addresses since the last status update.
     identified: bool,
@@ -287,7 +297,15 @@ impl<B: Backend> Driver<B> {
 
     fn link(&self, stream: Stream, peer: PeerId, epoch: u64) -> Link {
         let (verifier, queued) = (Arc::clone(&self.verifier), Arc::clone(&self.queued));
-        Link::start(stream, peer, epoch, self.reports.clone(), verifier, queued)
+        Link::start(
+            &self.network.event_loop,
+            stream,
+            peer,
+            epoch,
+            self.reports.clone(),
+            verifier,
+            queued,
+        )
     }
 
     fn now(&self) -> Moment {
@@ -295,16 +313,20 @@ impl<B: Backend> Driver<B> {
     }
 
     fn wake(&self) -> Option<Moment> {
-        [self.machine.wake(), self.discovery.wake(), self.status_due]
-            .into_iter()
-            .flatten()
-            .min()
+        [
+            self.machine.lock().wake(),
+            self.discovery.wake(),
+            self.status_due,
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// Runs the timers that are due.
     fn timers(&mut self) {
         let now = self.now();
-        if self.machine.wake().is_some_and(|at| at <= now) {
+        if self.machine.lock().wake().is_some_and(|at| at <= now) {
             self.input(Input::Tick);
         }
         if self.discovery.wake().is_some_and(|at| at <= now) {
@@ -331,14 +353,15 @@ impl<B: Backend> Driver<B> {
 
     fn publish_status(&mut self) {
         let now = self.now();
-        let peers = self.machine.peers(now);
+        let machine = self.machine.lock();
+        let peers = machine.peers(now);
         let databases: usize = peers.iter().map(|peer| peer.databases.len()).sum();
         let longer = STATUS_PAUSE_PER_DATABASE * u32::try_from(databases).unwrap_or(u32::MAX);
         self.status_pause = (STATUS_PAUSE + longer).min(MAX_STATUS_PAUSE);
         let mut shared = self.shared.lock();
         shared.set_peers(peers, self.started + now);
-        shared.met = self.machine.sync_machine().met();
-        let failures = self.machine.dial_failures();
+        shared.met = machine.sync_machine().met();
+        let failures = machine.dial_failures();
         shared.dial_failures = failures.chain(self.discovery.failures()).collect();
         if std::mem::take(&mut self.identified) {
             shared.identified.notify_one();
@@ -351,10 +374,9 @@ impl<B: Backend> Driver<B> {
             self.discover(DiscoveryEvent::Opened(*database));
         }
         let durable = input.tells_durable();
-        let outputs = self.machine.handle(input, self.now());
+        let outputs = self.machine.lock().handle(input, self.now());
         self.execute(outputs);
         if let Some(database) = durable.filter(|_| self.durable.receiver_count() > 0) {
-            self.shared.lock().latest_durable = Some((database, self.machine.durable(&database)));
             let _ = self.durable.send(database);
         }
     }
@@ -363,19 +385,19 @@ impl<B: Backend> Driver<B> {
     fn gossip(&mut self, from: PeerId, id: &MessageId, topic: String, data: bytes::Bytes) {
         let outputs = self
             .machine
+            .lock()
             .handle(Input::Gossip(from, topic, data), self.now());
-        self.shared.lock().latest_durable = None;
+
         for output in outputs {
             self.output(output, Some((id, &from)));
         }
     }
 
     fn execute(&mut self, mut outputs: Vec<Output<OwnedSemaphorePermit>>) {
-        self.shared.lock().latest_durable = None;
         for output in outputs.drain(..) {
             self.output(output, None);
         }
-        kvdb_proto::replication::internal::recycle_outputs(&mut self.machine, outputs);
+        kvdb_proto::replication::internal::recycle_outputs(&mut self.machine.lock(), outputs);
     }
 
     fn output(
@@ -640,7 +662,7 @@ impl<B: Backend> Driver<B> {
                 let outcome = outcome.map(|stream| self.arriving = Some(stream));
                 self.input(Input::StreamOpened(peer, outcome));
             }
-            Done::Incoming(peer, stream) if self.machine.is_connected(&peer) => {
+            Done::Incoming(peer, stream) if self.machine.lock().is_connected(&peer) => {
                 self.accepted(peer, stream);
             }
             Done::Incoming(peer, stream) => {
@@ -688,7 +710,7 @@ impl<B: Backend> Driver<B> {
                     *count = self.discovery.counted_connections(&peer);
                 }
                 self.input(*input);
-                if self.machine.is_configured(&peer) {
+                if self.machine.lock().is_configured(&peer) {
                     // A configured address may not include the peer id.
                     self.network.exempt(&peer);
                 }
@@ -728,7 +750,7 @@ impl<B: Backend> Driver<B> {
 
     /// Updates the gate and the machine in one step.
     fn change_access(&mut self, change: impl FnOnce(&mut Policy)) {
-        let mut policy = self.machine.access().clone();
+        let mut policy = self.machine.lock().access().clone();
         change(&mut policy);
         for (peer, access) in &policy.rules.peers {
             if matches!(access, Access::Member | Access::Replica { .. }) {
@@ -737,16 +759,16 @@ impl<B: Backend> Driver<B> {
         }
         let policy = Arc::new(policy);
         self.network.gate().set_policy(Arc::clone(&policy));
-        let outputs = self.machine.set_access(policy, self.now());
+        self.network.event_loop.set_policy(Arc::clone(&policy));
+        let outputs = self.machine.lock().set_access(policy, self.now());
         self.execute(outputs);
         self.touch_status();
     }
 
     fn command(&mut self, command: Command) {
-        self.shared.lock().latest_durable = None;
         match command {
             Command::Connect(peer, reply) => {
-                let outputs = self.machine.connect(peer);
+                let outputs = self.machine.lock().connect(peer);
                 self.execute(outputs);
                 let _ = reply.send(());
             }
@@ -754,7 +776,7 @@ impl<B: Backend> Driver<B> {
             Command::Dial(address, reply, taken) => {
                 self.next_dial += 1;
                 let ticket = Ticket(self.next_dial);
-                let (room, outputs) = self.machine.dial(address, ticket, self.now());
+                let (room, outputs) = self.machine.lock().dial(address, ticket, self.now());
                 // The caller may have stopped waiting.
                 let _ = taken.send(room);
                 if room {
@@ -762,31 +784,29 @@ impl<B: Backend> Driver<B> {
                 }
                 self.execute(outputs);
             }
-            Command::Durable(database, reply) => {
-                let _ = reply.send(self.machine.durable(&database));
-            }
-            Command::Call(call) => call(&mut self.machine),
+
+            Command::Call(call) => call(&mut self.machine.lock()),
             Command::Access(change, reply) => {
                 self.change_access(change);
                 let _ = reply.send(());
             }
             Command::Probe(address, reply) => self.network.probe(address, reply),
             Command::DiscardStaged(database) => {
-                let outputs = self.machine.discard_staged(database);
+                let outputs = self.machine.lock().discard_staged(database);
                 self.execute(outputs);
             }
             Command::Observe(probes, reply) => {
                 for (peer, database) in probes {
-                    self.machine.probe(peer, database);
+                    self.machine.lock().probe(peer, database);
                 }
-                let _ = reply.send(self.machine.observe(self.now()));
+                let _ = reply.send(self.machine.lock().observe(self.now()));
             }
             Command::Dropped(databases) => {
-                let outputs = self.machine.drop_databases(&databases, self.now());
+                let outputs = self.machine.lock().drop_databases(&databases, self.now());
                 self.execute(outputs);
             }
             Command::Compare(database, peer, reply) => {
-                let (begun, outputs) = self.machine.compare(database, peer, self.now());
+                let (begun, outputs) = self.machine.lock().compare(database, peer, self.now());
                 // The caller may have stopped waiting.
                 let _ = reply.send(begun);
                 self.execute(outputs);
@@ -797,22 +817,19 @@ impl<B: Backend> Driver<B> {
                     return;
                 }
                 self.repairs.insert(database, reply);
-                let outputs = self.machine.repair(database, peer, purpose, self.now());
+                let outputs = self
+                    .machine
+                    .lock()
+                    .repair(database, peer, purpose, self.now());
                 self.execute(outputs);
             }
-            Command::HeldBy(database, dot, reply) => {
-                let _ = reply.send(self.machine.held_by(&database, &dot));
-            }
-            Command::Covers(database, peer, vv, reply) => {
-                let _ = reply.send(self.machine.covers(&peer, &database, &vv));
-            }
+
             Command::Close(_) => {}
         }
     }
 
     async fn close(mut self) {
-        self.shared.lock().latest_durable = None;
-        let peers: Vec<PeerId> = self.machine.connected_peers().collect();
+        let peers: Vec<PeerId> = self.machine.lock().connected_peers().collect();
         self.links.clear();
         self.network.links().close();
         for peer in peers {
@@ -820,11 +837,12 @@ impl<B: Backend> Driver<B> {
         }
         // Give connections a short time to close cleanly.
         let farewell = async {
-            while self.machine.connected_peers().next().is_some() {
+            while self.machine.lock().connected_peers().next().is_some() {
                 if let Event::Disconnected { peer, left, .. } = self.network.next().await {
                     // Outputs are ignored during shutdown.
                     drop(
                         self.machine
+                            .lock()
                             .handle(Input::Disconnected { peer, left }, self.now()),
                     );
                 }

@@ -48,9 +48,6 @@ pub enum DialError {
 /// Status that the driver publishes to the handles.
 #[derive(Debug, Default)]
 pub(super) struct Shared {
-    /// The answer to [`NetHandle::durable`] for the database that changed last, which subscribers
-    /// are about to ask for. The driver clears it before any later change has a visible effect.
-    pub(super) latest_durable: Option<(DatabaseId, Vec<(PeerId, VersionVector)>)>,
     pub(super) listen: Vec<Multiaddr>,
     pub(super) announced: Vec<Multiaddr>,
     pub(super) dial_failures: Vec<DialFailure>,
@@ -147,14 +144,14 @@ type Machine = NetMachine<tokio::sync::OwnedSemaphorePermit>;
 
 /// A request from a handle to the driver.
 pub(super) enum Command {
-    /// An infrequent call of the state machine. Frequent queries have variants, which need no box.
+    /// A call of the state machine that follows the earlier commands.
     Call(Box<dyn FnOnce(&mut Machine) + Send>),
     Dial(
         Multiaddr,
         oneshot::Sender<Result<(), String>>,
         oneshot::Sender<bool>,
     ),
-    Durable(DatabaseId, oneshot::Sender<Vec<(PeerId, VersionVector)>>),
+
     /// Dials a disconnected peer's known addresses, and replies without waiting for the result.
     Connect(PeerId, oneshot::Sender<()>),
     Discover(discovery::Event),
@@ -162,15 +159,7 @@ pub(super) enum Command {
     DiscardStaged(DatabaseId),
     /// Schedules anti-entropy rounds and takes a health sample.
     Observe(Vec<(PeerId, DatabaseId)>, oneshot::Sender<NetworkSample>),
-    /// The peers that have the block on disk.
-    HeldBy(DatabaseId, Dot, oneshot::Sender<Vec<PeerId>>),
-    /// Whether the peer has all of these blocks on disk.
-    Covers(
-        DatabaseId,
-        PeerId,
-        Arc<VersionVector>,
-        oneshot::Sender<bool>,
-    ),
+
     /// Whether a comparison with the peer was begun.
     Compare(DatabaseId, PeerId, oneshot::Sender<bool>),
     Repair(
@@ -190,9 +179,11 @@ pub struct NetHandle {
     pub(super) peer: PeerId,
     pub(crate) gate: Arc<GateControl>,
     pub(super) shared: Arc<Mutex<Shared>>,
+    pub(super) machine: std::sync::Weak<Mutex<Machine>>,
+    pub(crate) event_loop: super::EventLoop,
     pub(super) commands: mpsc::Sender<Command>,
     pub(super) streams: Streams,
-    pub(super) durable: broadcast::Sender<DatabaseId>,
+    pub(crate) durable: broadcast::Sender<DatabaseId>,
 }
 
 impl NetHandle {
@@ -329,13 +320,24 @@ impl NetHandle {
 
     /// The durable version vector acknowledged by each peer, and this node's own if the database is open.
     pub async fn durable(&self, database: DatabaseId) -> Vec<(PeerId, VersionVector)> {
-        if let Some((latest, durable)) = &self.shared.lock().latest_durable
-            && *latest == database
-        {
-            return durable.clone();
-        }
-        let command = |reply| Command::Durable(database, reply);
-        self.request(command).await.unwrap_or_default()
+        self.call(move |it| it.durable(&database))
+            .await
+            .unwrap_or_default()
+    }
+
+    /// As [`Self::durable`], at once and in an empty list.
+    pub(crate) fn durable_into(
+        &self,
+        database: &DatabaseId,
+        spare: Vec<(PeerId, VersionVector)>,
+    ) -> Vec<(PeerId, VersionVector)> {
+        self.read(|it| kvdb_proto::replication::internal::durable_into(it, database, spare))
+            .unwrap_or_default()
+    }
+
+    /// `None` if the network has stopped.
+    fn read<T>(&self, query: impl FnOnce(&Machine) -> T) -> Option<T> {
+        Some(query(&self.machine.upgrade()?.lock()))
     }
 
     /// The last acknowledged durable version vector of each known peer of an open database, including offline peers.
@@ -448,8 +450,8 @@ impl NetHandle {
         dot: Dot,
         enough: &mut (dyn FnMut(Vec<PeerId>) -> bool + Send),
     ) -> bool {
-        let command = |reply| Command::HeldBy(database, dot, reply);
-        self.until(&database, command, enough).await
+        self.until(&database, |it| it.held_by(&database, &dot), enough)
+            .await
     }
 
     /// Waits until the peer has all of these blocks on disk; `false` if the network stops.
@@ -459,9 +461,12 @@ impl NetHandle {
         peer: PeerId,
         vv: VersionVector,
     ) -> bool {
-        let vv = Arc::new(vv);
-        let command = |reply| Command::Covers(database, peer, Arc::clone(&vv), reply);
-        self.until(&database, command, &mut |covers| covers).await
+        self.until(
+            &database,
+            |it| it.covers(&peer, &database, &vv),
+            &mut |covers| covers,
+        )
+        .await
     }
 
     /// Runs a function on the driver's task; `None` if the network has stopped.
@@ -486,13 +491,13 @@ impl NetHandle {
     async fn until<A>(
         &self,
         database: &DatabaseId,
-        ask: impl Fn(oneshot::Sender<A>) -> Command,
+        ask: impl Fn(&Machine) -> A,
         enough: &mut (dyn FnMut(A) -> bool + Send),
     ) -> bool {
         // Subscribe first, so that no acknowledgement is missed.
         let mut changes = self.durable_changes();
         loop {
-            let Some(answer) = self.request(&ask).await else {
+            let Some(answer) = self.read(&ask) else {
                 return false;
             };
             if enough(answer) {

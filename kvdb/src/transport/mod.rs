@@ -1,8 +1,10 @@
 //! Runs [`kvdb_proto::replication`] over libp2p.
 
 mod app_streams;
+mod coalescing;
 mod driver;
 mod errors;
+mod event_loop;
 mod event_source;
 mod exchange;
 mod gate;
@@ -28,6 +30,7 @@ mod verifier;
 pub use app_streams::{Streams, lacks_protocol};
 pub use driver::spawn;
 pub(crate) use driver::spawn_with;
+pub use event_loop::EventLoop;
 pub use event_source::EventSource;
 pub use gate::ConnectionPin;
 pub use handle::{DialError, DurableChange, DurableChanges, NetHandle};

@@ -1,4 +1,4 @@
-//! Runs a stream multiplexer in its own task.
+//! Runs a stream multiplexer apart from its connection.
 //!
 //! libp2p drives the multiplexer from the connection's task, which polls every protocol handler and
 //! rebuilds the protocol list on each wakeup. Here, data on open streams does not wake that task.
@@ -9,12 +9,15 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use futures::channel::mpsc;
-use futures::future::BoxFuture;
+use futures::future::{AbortHandle, BoxFuture};
 use futures::{FutureExt as _, StreamExt as _};
+use libp2p::PeerId;
 use libp2p::core::muxing::{
     StreamMuxer, StreamMuxerBox, StreamMuxerEvent, StreamMuxerExt as _, SubstreamBox,
 };
-use tokio::task::JoinHandle;
+use tokio::sync::oneshot;
+
+use super::EventLoop;
 
 /// For multiplexers whose address never changes. Dropping it drops the connection.
 pub(super) struct SpawnedMuxer {
@@ -28,18 +31,22 @@ pub(super) struct SpawnedMuxer {
 
 enum Task {
     /// Nothing is read from a connection until the swarm has admitted it.
-    New(BoxFuture<'static, io::Result<()>>),
-    Running(JoinHandle<io::Result<()>>),
+    New(BoxFuture<'static, io::Result<()>>, PeerId, EventLoop),
+    Running(oneshot::Receiver<io::Result<()>>, AbortHandle),
     Ended,
 }
 
 impl SpawnedMuxer {
-    pub(super) fn new(muxer: StreamMuxerBox) -> Self {
+    pub(super) fn new(muxer: StreamMuxerBox, peer: PeerId, event_loop: EventLoop) -> Self {
         let (accepted, inbound) = mpsc::channel(0);
         let (opened, outbound) = mpsc::unbounded();
         let (requests, requested) = mpsc::unbounded();
         Self {
-            task: Task::New(run(muxer, accepted, opened, requested).boxed()),
+            task: Task::New(
+                run(muxer, accepted, opened, requested).boxed(),
+                peer,
+                event_loop,
+            ),
             inbound,
             outbound,
             requests,
@@ -48,14 +55,20 @@ impl SpawnedMuxer {
     }
 
     fn poll_task(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut task = match std::mem::replace(&mut self.task, Task::Ended) {
-            Task::New(future) => tokio::spawn(future),
-            Task::Running(task) => task,
+        let (mut task, abort) = match std::mem::replace(&mut self.task, Task::Ended) {
+            Task::New(future, peer, event_loop) => {
+                let (report, ended) = oneshot::channel();
+                (
+                    ended,
+                    event_loop.serve(peer, future.map(|it| drop(report.send(it)))),
+                )
+            }
+            Task::Running(task, abort) => (task, abort),
             Task::Ended => return Poll::Ready(Ok(())),
         };
-        let ended = task.poll_unpin(cx)?;
+        let ended = task.poll_unpin(cx).map_err(io::Error::other)?;
         if ended.is_pending() {
-            self.task = Task::Running(task);
+            self.task = Task::Running(task, abort);
         }
         ended
     }
@@ -138,7 +151,7 @@ impl StreamMuxer for SpawnedMuxer {
 
 impl Drop for SpawnedMuxer {
     fn drop(&mut self) {
-        if let Task::Running(task) = &self.task {
+        if let Task::Running(_, task) = &self.task {
             task.abort();
         }
     }
@@ -155,6 +168,7 @@ mod tests {
     use tokio::time::timeout;
 
     use super::*;
+    use crate::transport::coalescing::Yamux;
 
     const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -163,9 +177,19 @@ mod tests {
         let client = TcpStream::connect(listener.local_addr().unwrap()).await;
         let (server, _) = listener.accept().await.unwrap();
         let [client, server] = [client.unwrap(), server].map(tcp::tokio::TcpStream);
-        let client = yamux::Config::default().upgrade_outbound(client, "").await;
-        let server = yamux::Config::default().upgrade_inbound(server, "").await;
-        [client, server].map(|muxer| SpawnedMuxer::new(StreamMuxerBox::new(muxer.unwrap())))
+        let client = Yamux(yamux::Config::default())
+            .upgrade_outbound(client, "")
+            .await;
+        let server = Yamux(yamux::Config::default())
+            .upgrade_inbound(server, "")
+            .await;
+        [client, server].map(|muxer| {
+            SpawnedMuxer::new(
+                StreamMuxerBox::new(muxer.unwrap()),
+                PeerId::random(),
+                EventLoop::start(),
+            )
+        })
     }
 
     async fn open(muxer: &mut SpawnedMuxer, byte: u8) -> SubstreamBox {

@@ -12,6 +12,8 @@ use libp2p::core::upgrade;
 use libp2p::identity::Keypair;
 use libp2p::{PeerId, Transport as _, dns, noise, pnet, quic, relay, tcp, yamux};
 
+use super::EventLoop;
+use super::coalescing::Yamux;
 use super::errors::{handshake_failed, socket_failed};
 use super::handshakes::Handshakes;
 use super::muxer::SpawnedMuxer;
@@ -28,6 +30,7 @@ pub(super) fn build(
     identity: &Keypair,
     key: Option<NetworkKey>,
     circuits: relay::client::Transport,
+    event_loop: &EventLoop,
 ) -> Result<Stack, String> {
     let noise = noise::Config::new(identity).map_err(|error| error.to_string())?;
     let tcp = tcp::tokio::Transport::new(tcp::Config::default().nodelay(true));
@@ -41,9 +44,9 @@ pub(super) fn build(
             tracing::info!("a network key is set: TCP only, QUIC is off");
             let config = pnet::PnetConfig::new(pnet::PreSharedKey::new(key.bytes()));
             let private = tcp.and_then(move |socket, _| config.handshake(socket));
-            secure(private.boxed(), noise.clone())
+            secure(private.boxed(), noise.clone(), event_loop.clone())
         }
-        None => secure(tcp.boxed(), noise.clone()),
+        None => secure(tcp.boxed(), noise.clone(), event_loop.clone()),
     };
     let mut direct = direct.map_err(handshake_failed).boxed();
     if key.is_none() {
@@ -57,13 +60,13 @@ pub(super) fn build(
     }
     // Both legs of a circuit are direct connections, so the network key covers it.
     let all = either(
-        secure(circuits.boxed(), noise),
+        secure(circuits.boxed(), noise, event_loop.clone()),
         resolving(direct).map_err(|error| error.to_string())?,
     );
     Ok(Handshakes::new(all).boxed())
 }
 
-fn secure<S>(sockets: Boxed<S>, noise: noise::Config) -> Stack
+fn secure<S>(sockets: Boxed<S>, noise: noise::Config, event_loop: EventLoop) -> Stack
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
@@ -72,10 +75,10 @@ where
     sockets
         .upgrade(upgrade::Version::V1)
         .authenticate(noise)
-        .multiplex(yamux)
+        .multiplex(Yamux(yamux))
         .timeout(HANDSHAKE_TIMEOUT)
-        .map(|(peer, muxer), _| {
-            let muxer = SpawnedMuxer::new(StreamMuxerBox::new(muxer));
+        .map(move |(peer, muxer), _| {
+            let muxer = SpawnedMuxer::new(StreamMuxerBox::new(muxer), peer, event_loop);
             (peer, StreamMuxerBox::new(muxer))
         })
         .boxed()

@@ -1,12 +1,13 @@
-//! The two tasks of a sync stream: one reads, decodes and verifies, one writes.
+//! The two halves of a sync stream: one reads, decodes and verifies, one writes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use crdt::snapshot::Chunk;
+use futures::future::AbortHandle;
 use futures::io::{
     AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader, BufWriter,
 };
@@ -19,9 +20,9 @@ use kvdb_proto::replication::wire::{Frame, SnapshotFrame, WireError, frame_len, 
 use libp2p::PeerId;
 use thiserror::Error;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
-use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
+use super::EventLoop;
 use super::verifier::BlockVerifier;
 
 /// Written blocks are reported in steps, because each report wakes the driver. The unreported rest
@@ -30,6 +31,8 @@ const REPORT_BYTES: usize = PEER_QUEUE_BYTES / 8;
 
 /// The part of a writer's buffer that is kept for the next frame.
 const KEPT_BUFFER_BYTES: usize = 4 << 10;
+/// Frames up to this size reuse the buffer of the last one, unless a block still refers to it.
+const SMALL_FRAME_BYTES: usize = 1 << 10;
 /// Initial buffer size for a frame; enough for a typical frame of small blocks.
 const INITIAL_BUFFER_BYTES: usize = BLOCKS_FRAME_BYTES + (4 << 10);
 /// Bytes that must arrive per [`FRAME_TIMEOUT`], about 1/30 of a 1 Mbit/s link. A per-frame timeout
@@ -99,6 +102,7 @@ pub(super) type Reports = mpsc::Sender<(PeerId, u64, StreamEvent)>;
 
 impl Link {
     pub(super) fn start<S>(
+        event_loop: &EventLoop,
         stream: S,
         peer: PeerId,
         epoch: u64,
@@ -117,8 +121,8 @@ impl Link {
             epoch,
         };
         let (alive, gone) = oneshot::channel();
-        crate::task::spawn(writer.run(BufWriter::new(writing), queue, gone));
-        let reader = crate::task::spawn(async move {
+        event_loop.serve(peer, writer.run(BufWriter::new(writing), queue, gone));
+        let reader = event_loop.serve(peer, async move {
             let reading = BufReader::with_capacity(64 << 10, reading);
             if let Err(error) = read(reading, peer, epoch, &reports, &verifier).await {
                 let event = match error {
@@ -134,7 +138,7 @@ impl Link {
             queued: Arc::default(),
             vector_bytes: AtomicUsize::new(0),
             all,
-            reader: reader.abort_handle(),
+            reader,
             _alive: alive,
         }
     }
@@ -289,8 +293,9 @@ async fn read<R: AsyncRead + Unpin>(
 ) -> Result<(), ReadError> {
     let room = Arc::new(Semaphore::new(PEER_UNMERGED_BYTES));
     let mut wait = Some(HELLO_TIMEOUT);
+    let mut spare = BytesMut::new();
     loop {
-        let body = read_body(&mut stream, wait.take(), FRAME_TIMEOUT).await?;
+        let body = read_body(&mut spare, &mut stream, wait.take(), FRAME_TIMEOUT).await?;
         let event = match Frame::decode(body)? {
             Frame::Snapshot(database, SnapshotFrame::Chunk { name, hash, bytes }) => {
                 let permits = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
@@ -357,6 +362,7 @@ fn buffer_size(come: usize, len: usize) -> usize {
 /// Reads one frame. Idle time between frames is unlimited; within a frame, the header and each
 /// [`PIECE_BYTES`] must arrive within `time_limit`.
 async fn read_body<R: AsyncRead + Unpin>(
+    spare: &mut BytesMut,
     stream: &mut R,
     first_byte: Option<Duration>,
     time_limit: Duration,
@@ -379,11 +385,20 @@ async fn read_body<R: AsyncRead + Unpin>(
             .map_err(|_| ReadError::Cut)?;
         let ([a], [b, c, d]) = (first, others);
         let len = frame_len([a, b, c, d])?;
+        if len <= SMALL_FRAME_BYTES {
+            if !spare.try_reclaim(len) {
+                *spare = BytesMut::with_capacity(len);
+            }
+            spare.resize(len, 0);
+            return read_exact(&mut *stream, spare).await.map(|()| None);
+        }
         let mut body = vec![0; buffer_size(0, len)];
         read_exact(&mut *stream, &mut body).await?;
-        Ok((len, body))
+        Ok(Some((len, body)))
     };
-    let (len, mut body) = within(time_limit, beginning).await?;
+    let Some((len, mut body)) = within(time_limit, beginning).await? else {
+        return Ok(spare.split().freeze());
+    };
     while body.len() < len {
         let come = body.len();
         let room = buffer_size(come, len);
@@ -419,6 +434,7 @@ mod tests {
 
     async fn from(bytes: &[u8]) -> Result<Bytes, ReadError> {
         read_body(
+            &mut BytesMut::new(),
             &mut futures::io::Cursor::new(bytes.to_vec()),
             Some(HELLO_TIMEOUT),
             FRAME_TIMEOUT,
@@ -515,7 +531,13 @@ mod tests {
         let body = vec![7; 4 << 20];
         let pieces = framed(&body).chunks(64 << 10).map(<[u8]>::to_vec).collect();
         let each = Duration::from_secs(64 << 10) / 125_000 / faster;
-        let read = read_body(&mut link(pieces, each), None, FRAME_TIMEOUT / faster).await;
+        let read = read_body(
+            &mut BytesMut::new(),
+            &mut link(pieces, each),
+            None,
+            FRAME_TIMEOUT / faster,
+        )
+        .await;
         assert!(read.unwrap() == body);
     }
 
@@ -529,6 +551,7 @@ mod tests {
                 .map(<[u8]>::to_vec)
                 .collect();
             let read = read_body(
+                &mut BytesMut::new(),
                 &mut link(pieces, Duration::from_millis(10)),
                 None,
                 Duration::from_millis(200),
@@ -551,6 +574,7 @@ mod tests {
         let (reports, _events) = mpsc::channel(1);
         let all = Arc::new(AtomicUsize::new(0));
         let link = Link::start(
+            &EventLoop::start(),
             Mute,
             PeerId::random(),
             1,
@@ -589,6 +613,7 @@ mod tests {
             (
                 peer,
                 Link::start(
+                    &EventLoop::start(),
                     Mute,
                     peer,
                     1,
@@ -692,6 +717,7 @@ mod tests {
     async fn a_version_vector_may_exceed_the_queue_of_one_link() {
         let (reports, _events) = mpsc::channel(1);
         let link = Link::start(
+            &EventLoop::start(),
             Mute,
             PeerId::random(),
             1,

@@ -31,6 +31,7 @@ use sha2::{Digest as _, Sha256};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::JoinSet;
 
+use super::EventLoop;
 use super::errors::{chain, explain_dial, explain_listen};
 use super::gate::{Gate, GateControl, ProbeReply};
 use super::links::Links;
@@ -136,6 +137,7 @@ pub(super) struct Network {
     swarm: OnWake<Swarm<Gate<Behaviour>>>,
     presence: Presence,
     pinger: Pinger,
+    pub(super) event_loop: EventLoop,
     /// One swarm event can concern both machines.
     events: VecDeque<Event>,
     /// The checks for duplicate identities, one for each additional connection to a peer.
@@ -154,7 +156,9 @@ impl Network {
         let setup = |cause: String| NetworkError::Setup { cause };
         let peer = identity.public().to_peer_id();
         let (relayed, circuits) = relay::client::new(peer);
-        let transport = stack::build(identity, options.network_key, relayed).map_err(setup)?;
+        let event_loop = EventLoop::start();
+        let transport =
+            stack::build(identity, options.network_key, relayed, &event_loop).map_err(setup)?;
         let mut limits = connection_limits::Behaviour::new(
             connection_limits::ConnectionLimits::default()
                 .with_max_pending_outgoing(Some(MAX_PENDING_OUTGOING))
@@ -211,6 +215,7 @@ impl Network {
         let events = [Event::Announced(presence.announce(&mut swarm))].into();
         twins::serve(&swarm.behaviour().links, swarm.behaviour().control());
         Ok(Self {
+            event_loop,
             pinger: Pinger::new(&swarm.behaviour().links),
             swarm: OnWake::new(swarm),
             presence,

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use crdt::{Block, Signed, Verifier, Zip215};
+use crdt::{Block, BlockHash, Verifier, Zip215};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
@@ -12,7 +12,7 @@ use tokio::sync::Semaphore;
 const MAX_INLINE_BLOCKS: usize = 4;
 /// The same for bytes.
 const MAX_INLINE_BYTES: usize = 64 << 10;
-/// Valid signatures that are cached. A signed message is a short hash.
+/// Verified blocks that are remembered. The hash covers the signature.
 const CACHED_SIGNATURES: usize = 32;
 
 #[derive(Debug)]
@@ -40,7 +40,7 @@ impl BlockVerifier {
         if blocks.len() <= MAX_INLINE_BLOCKS
             && blocks.iter().map(Bytes::len).sum::<usize>() <= MAX_INLINE_BYTES
         {
-            return verify_all(blocks, &mut &self.cache);
+            return blocks.into_iter().map(|it| self.cache.verify(it)).collect();
         }
         let verify = move || {
             // Hold the permit until verification ends, even if the reader is cancelled.
@@ -62,50 +62,52 @@ fn verify_all(blocks: Vec<Bytes>, verifier: &mut dyn Verifier) -> Result<Vec<Blo
 
 /// For live traffic, which has few blocks per frame and gains little from batch verification.
 #[derive(Debug, Default)]
-struct SignatureCache(Mutex<VecDeque<Signed>>);
+struct SignatureCache(Mutex<VecDeque<BlockHash>>);
 
 impl SignatureCache {
-    fn is_valid(&self, signed: &Signed) -> bool {
-        if self.0.lock().contains(signed) {
-            return true;
-        }
-        let is_valid = Zip215(rand::rng()).verify(std::slice::from_ref(signed)) == [true];
-        if is_valid {
-            let mut valid = self.0.lock();
-            valid.push_front(signed.clone());
-            valid.truncate(CACHED_SIGNATURES);
-        }
-        is_valid
-    }
-}
-
-impl Verifier for &SignatureCache {
-    fn verify(&mut self, batch: &[Signed]) -> Vec<bool> {
-        batch.iter().map(|signed| self.is_valid(signed)).collect()
+    fn verify(&self, bytes: Bytes) -> Result<Block, String> {
+        let block = crdt::internal::verify_block(bytes, |hash| self.0.lock().contains(hash))
+            .map_err(|error| error.to_string())?;
+        let mut valid = self.0.lock();
+        valid.push_front(block.hash());
+        valid.truncate(CACHED_SIGNATURES);
+        Ok(block)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use crdt::{Ed25519Signer, Signer as _};
+    use crdt::{Answer, Author, DatabaseId, Draft, Ed25519Signer, RequestId, Signer as _, Stamp};
 
     use super::*;
 
     #[test]
-    fn a_remembered_signature_is_valid_only_for_its_message_and_key() {
+    fn remembered_block_does_not_validate_a_changed_one() {
         let signer = Ed25519Signer::from_seed([1; 32]);
-        let good = Signed {
-            public_key: signer.public_key(),
-            signature: signer.sign(b"a"),
-            message: b"a".to_vec(),
+        let draft = Draft {
+            database: DatabaseId([1; 32]),
+            author: Author {
+                public_key: signer.public_key(),
+                nonce: 1,
+            },
+            seq: 1,
+            stamp: Stamp(1),
+            parents: Vec::new(),
+            ops: Vec::new(),
+            answers: vec![Answer {
+                request: RequestId([1; 16]),
+                ops: Vec::new(),
+            }],
         };
-        let (mut message, mut key) = (good.clone(), good.clone());
-        message.message = b"b".to_vec();
-        key.public_key = Ed25519Signer::from_seed([2; 32]).public_key();
-        let batch = [good, message, key];
-        let mut cache = &SignatureCache::default();
-        for _ in 0..2 {
-            assert_eq!(cache.verify(&batch), [true, false, false]);
+        let (good, cache) = (
+            Block::seal(draft, &signer).unwrap(),
+            SignatureCache::default(),
+        );
+        for at in 0..good.bytes().len() {
+            assert_eq!(cache.verify(good.bytes().clone()).as_ref(), Ok(&good));
+            let mut changed = good.bytes().to_vec();
+            changed[at] ^= 1;
+            assert!(cache.verify(changed.into()).is_err(), "byte {at}");
         }
     }
 }

@@ -306,7 +306,9 @@ impl<H: Clone> Copies<'_, H> {
         // A member that closed the database reports its state again when it reopens it.
         known.retain(|peer, _| *peer == me || states.iter().any(|(other, _)| other == peer));
         states.retain(|(peer, vv)| known.get(peer) != Some(vv));
-        known.extend(states.iter().cloned());
+        for (peer, vv) in &states {
+            known.entry(*peer).or_default().clone_from(vv);
+        }
         if !states.is_empty() {
             self.state.handles.touch(&database, self.now);
             self.review_unsynced(database);

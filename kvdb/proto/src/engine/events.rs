@@ -84,18 +84,21 @@ impl EventBuffer {
     /// A sync has brought these entries to disk.
     pub fn synced(&mut self, covered: &Entries) {
         for (database, durable) in covered {
-            let durable = durable
-                .iter()
-                .map(|(replica, seq)| (*replica, *seq))
-                .collect();
-            self.advanced(
+            self.durable(
                 *database,
-                Progress {
-                    durable,
-                    ..Progress::default()
-                },
+                durable.iter().map(|(id, seq)| (*id, *seq)).collect(),
             );
         }
+    }
+
+    pub(super) fn durable(&mut self, database: DatabaseId, durable: Vec<(ReplicaId, u64)>) {
+        self.advanced(
+            database,
+            Progress {
+                durable,
+                ..Progress::default()
+            },
+        );
     }
 
     /// Whether there is nothing new.

@@ -1,11 +1,13 @@
 //! The engine's interface for the `kvdb` crate. No part of the API: any release may change it.
 
 use crdt::internal::{Write, WriteOp};
-use crdt::{DatabaseId, Durability};
+use crdt::{DatabaseId, Dot, Durability, Store};
 
-use super::machine::Work;
+use super::events::EventBuffer;
+use super::machine::{Engine, Few, TurnOutcome, Work};
 use super::queue::{self, WorkQueue};
 pub use super::space::{HistoryLimit, Level, MAX_STEP_BYTES, Screened, Space};
+use crate::format::watermark::Watermark;
 
 /// [`Work`], with writes in the form that has every kind of op.
 #[derive(Debug)]
@@ -51,6 +53,41 @@ pub fn push<T>(queue: &mut WorkQueue<T>, task: Task, bytes: usize, sender: T) {
 }
 
 /// As [`WorkQueue::take`].
-pub fn take<T>(queue: &mut WorkQueue<T>) -> (Vec<Task>, Vec<T>) {
-    queue.take_tasks()
+pub fn take<T, S>(queue: &mut WorkQueue<T>, engine: &mut Engine<S>) -> (Vec<Task>, Few<T>) {
+    queue.take_tasks(std::mem::take(&mut engine.spare.tasks))
+}
+
+/// Gives the memory of an outcome to the next turn.
+pub fn reuse<S>(engine: &mut Engine<S>, outcome: TurnOutcome) {
+    engine.spare.reuse(outcome);
+}
+
+/// The last block of each writer that a sync covers, by database.
+pub type Unsynced = smallvec::SmallVec<[(DatabaseId, Dot); 4]>;
+
+/// As [`Engine::unsynced`].
+pub fn begin_sync<S: Store>(engine: &mut Engine<S>) -> Unsynced {
+    engine.begin_sync()
+}
+
+/// As [`Engine::synced`].
+pub fn end_sync<S: Store>(engine: &mut Engine<S>, covered: Unsynced) -> Unsynced {
+    engine.end_sync(covered)
+}
+
+/// As [`EventBuffer::synced`].
+pub fn report_sync(events: &mut EventBuffer, covered: &Unsynced) {
+    for run in covered.chunk_by(|a, b| a.0 == b.0) {
+        if let Some((database, _)) = run.first() {
+            events.durable(
+                *database,
+                run.iter().map(|(_, it)| (it.replica, it.seq)).collect(),
+            );
+        }
+    }
+}
+
+/// As [`Watermark::encode`], without an allocation.
+pub fn watermark_bytes(watermark: &Watermark) -> smallvec::SmallVec<[u8; 32]> {
+    watermark.bytes()
 }

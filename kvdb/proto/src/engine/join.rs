@@ -136,7 +136,7 @@ impl<S: Store> Engine<S> {
         };
         let Some(joined) = piece.joined else {
             let step = replica.stage(piece.writes, piece.requests);
-            self.commit(vec![step], Durability::Buffered)
+            self.commit([step].into(), Durability::Buffered)
                 .map_err(|_| JoinFailure::Store)?;
             return Ok(Some(join));
         };
@@ -144,7 +144,7 @@ impl<S: Store> Engine<S> {
         let step = replica.switch(joined, piece.writes);
         // Synced, and with it all that was built and merged before.
         let committed = self
-            .commit(vec![step], Durability::Sync)
+            .commit([step].into(), Durability::Sync)
             .map_err(|_| JoinFailure::Store)?;
         if replaces {
             // Whatever was known of it is void, what waits included.
@@ -207,7 +207,7 @@ impl<S: Store> Engine<S> {
             return self.read_anew(database);
         }
         let step: Step = replica.finish(turn);
-        let committed = self.commit(vec![step], Durability::Buffered);
+        let committed = self.commit([step].into(), Durability::Buffered);
         for step in committed.unwrap_or_default() {
             if !step.vv.is_empty() {
                 self.owes_sync = true;
@@ -224,7 +224,7 @@ impl<S: Store> Engine<S> {
         };
         let step = replica.stage(vec![SnapshotWrite::Build, SnapshotWrite::Seal], Vec::new());
         // If this fails, the next join or the next start removes it.
-        drop(self.commit(vec![step], Durability::Buffered));
+        drop(self.commit([step].into(), Durability::Buffered));
     }
 
     fn discard(&mut self, database: DatabaseId) -> Result<(), WriteError> {
@@ -232,7 +232,7 @@ impl<S: Store> Engine<S> {
             return Ok(());
         };
         let step = replica.stage(vec![SnapshotWrite::Discard], Vec::new());
-        self.commit(vec![step], Durability::Buffered).map(drop)
+        self.commit([step].into(), Durability::Buffered).map(drop)
     }
 }
 

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use crdt::internal::{Write, handle_writes};
+use crdt::internal::{Buffers, Write, drain, emptied, handle_writes};
 use crdt::limits::MAX_JOIN_ROWS;
 use crdt::mutation::{Mutation, active};
 use crdt::snapshot::{Purpose, SnapshotJoin};
@@ -14,13 +14,13 @@ use crdt::{
     Stamp, Step, Store, Token, Turn, VersionVector, View, WallTime,
 };
 
-use super::internal::Task;
+use super::internal::{Task, Unsynced};
 use super::join::Staging;
 use super::types::{Delivery, SnapshotOutcome, Truncated, WriteError, Written};
 use crate::limits::MAX_WRITERS_KEPT;
 
 /// A list that usually has one item, and then needs no allocation.
-type Few<T> = smallvec::SmallVec<[T; 1]>;
+pub(super) type Few<T> = smallvec::SmallVec<[T; 1]>;
 
 /// One piece of work for a turn.
 #[derive(Debug)]
@@ -193,7 +193,7 @@ pub struct Engine<S> {
     /// Databases that take nothing in, because the process ended when they were about to be replaced.
     pub(super) replacing: BTreeSet<DatabaseId>,
     /// Version vector entries committed but not yet synced.
-    unsynced: Entries,
+    unsynced: BTreeMap<(DatabaseId, ReplicaId), u64>,
     /// Whether received blocks are among them, which a peer waits to see acknowledged.
     pub(super) owes_sync: bool,
     commits: u64,
@@ -205,6 +205,27 @@ pub struct Engine<S> {
     /// Rows of a snapshot that are joined in one turn.
     pub(super) join_rows: usize,
     removes_all_duplicates: bool,
+    pub(super) spare: Spare,
+}
+
+/// Empty collections that the last turn has left for the next.
+#[derive(Debug, Default)]
+pub(super) struct Spare {
+    pub(super) tasks: Vec<Task>,
+    jobs: BTreeMap<DatabaseId, Job>,
+    replies: Vec<Option<Reply>>,
+    outcome: TurnOutcome,
+    replica: Buffers,
+}
+
+impl Spare {
+    pub(super) fn reuse(&mut self, mut outcome: TurnOutcome) {
+        if let Some(advance) = outcome.advanced.pop() {
+            self.replica.vv = emptied(advance.vv);
+        }
+        self.outcome.advanced = emptied(outcome.advanced);
+        self.outcome.replies = emptied(outcome.replies);
+    }
 }
 
 impl<S: Store> Engine<S> {
@@ -225,6 +246,7 @@ impl<S: Store> Engine<S> {
             watched: BTreeSet::new(),
             join_rows: MAX_JOIN_ROWS,
             removes_all_duplicates: false,
+            spare: Spare::default(),
         }
     }
 
@@ -293,19 +315,40 @@ impl<S: Store> Engine<S> {
 
     /// The entries that a sync started now will cover. They remain pending until [`Engine::synced`].
     pub fn unsynced(&mut self) -> Entries {
+        by_database(self.begin_sync())
+    }
+
+    pub(super) fn begin_sync(&mut self) -> Unsynced {
         self.owes_sync = false;
-        self.unsynced.clone()
+        self.unsynced
+            .iter()
+            .map(|(&(database, replica), &seq)| (database, Dot { replica, seq }))
+            .collect()
     }
 
     /// Records a successful sync and returns the covered entries that still apply.
-    pub fn synced(&mut self, mut covered: Entries) -> Entries {
-        self.leave_out_what_is_gone(&mut covered);
-        for (database, entries) in &covered {
-            if let Some(left) = self.unsynced.get_mut(database) {
-                left.retain(|replica, seq| entries.get(replica).is_none_or(|done| *seq > *done));
+    pub fn synced(&mut self, covered: Entries) -> Entries {
+        let dots = covered.into_iter().flat_map(|(database, entries)| {
+            entries
+                .into_iter()
+                .map(move |(replica, seq)| (database, Dot { replica, seq }))
+        });
+        by_database(self.end_sync(dots.collect()))
+    }
+
+    pub(super) fn end_sync(&mut self, mut covered: Unsynced) -> Unsynced {
+        // A replica that was replaced, or removed and opened again, has less than was committed before.
+        covered.retain(|(database, dot)| self.open.get(database).is_some_and(|it| it.covers(dot)));
+        for (database, dot) in &covered {
+            let writer = (*database, dot.replica);
+            if self
+                .unsynced
+                .get(&writer)
+                .is_some_and(|seq| *seq <= dot.seq)
+            {
+                self.unsynced.remove(&writer);
             }
         }
-        self.unsynced.retain(|_, left| !left.is_empty());
         covered
     }
 
@@ -326,10 +369,10 @@ impl<S: Store> Engine<S> {
         if self.poison.is_some() {
             return Vec::new();
         }
-        let unsynced = self.unsynced.get(database);
+
         let vv = whole_vv(self, database);
         vv.iter()
-            .filter(|(replica, _)| unsynced.is_none_or(|entries| !entries.contains_key(replica)))
+            .filter(|(replica, _)| !self.unsynced.contains_key(&(*database, *replica)))
             .collect()
     }
 
@@ -339,7 +382,7 @@ impl<S: Store> Engine<S> {
     }
 
     pub(super) fn run(&mut self, works: Vec<Task>, env: &mut TurnEnv<'_>) -> TurnOutcome {
-        let mut outcome = TurnOutcome::default();
+        let mut outcome = std::mem::take(&mut self.spare.outcome);
         if works.is_empty() {
             self.join_piece(env, &mut outcome);
             outcome.owes_sync = self.owes_sync;
@@ -348,20 +391,21 @@ impl<S: Store> Engine<S> {
         if works.iter().any(Task::has_request_id) {
             self.awaited_commit = self.commits + 1;
         }
-        let mut replies: Vec<Option<Reply>> = Vec::new();
+        let mut replies = std::mem::take(&mut self.spare.replies);
         replies.resize_with(works.len(), || None);
         let Agenda {
-            jobs,
+            mut jobs,
             syncs,
             closing,
         } = self.sort(works, &mut outcome, &mut replies);
         let mut wants_sync = !syncs.is_empty();
-        let mut steps = Vec::new();
+        let mut steps = Few::new();
         let mut parts = Few::new();
-        for (database, job) in jobs {
+        for (database, job) in drain(&mut jobs) {
             wants_sync |= job.sync;
             self.step(database, job, env, &mut steps, &mut parts, &mut replies);
         }
+        self.spare.jobs = jobs;
         let durability = if wants_sync {
             Durability::Sync
         } else {
@@ -407,24 +451,26 @@ impl<S: Store> Engine<S> {
         outcome.owes_sync = self.owes_sync;
         // Every piece of work has had its answer; one without would be a fault of the code above.
         debug_assert!(replies.iter().all(Option::is_some));
-        outcome.replies = replies
-            .into_iter()
-            .map(|reply| reply.unwrap_or(Reply::Done(Err(WriteError::Closed))))
-            .collect();
+        outcome.replies.extend(
+            replies
+                .drain(..)
+                .map(|it| it.unwrap_or(Reply::Done(Err(WriteError::Closed)))),
+        );
+        self.spare.replies = emptied(replies);
         outcome
     }
 
     /// Groups work by database. Opens and freezes take effect immediately.
     fn sort(
         &mut self,
-        works: Vec<Task>,
+        mut works: Vec<Task>,
         outcome: &mut TurnOutcome,
         replies: &mut [Option<Reply>],
     ) -> Agenda {
-        let mut jobs: BTreeMap<DatabaseId, Job> = BTreeMap::new();
+        let mut jobs = std::mem::take(&mut self.spare.jobs);
         let mut syncs = Vec::new();
         let mut closing = Vec::new();
-        for (index, task) in works.into_iter().enumerate() {
+        for (index, task) in works.drain(..).enumerate() {
             let mut add = |database, write, durability| {
                 let job = jobs.entry(database).or_default();
                 job.sync |= durability == Durability::Sync;
@@ -505,6 +551,7 @@ impl<S: Store> Engine<S> {
                 Work::Close(database) => closing.push((index, database)),
             }
         }
+        self.spare.tasks = emptied(works);
         Agenda {
             jobs,
             syncs,
@@ -556,32 +603,14 @@ impl<S: Store> Engine<S> {
 
     /// A sync has covered everything. Tells what of it counts.
     pub(super) fn all_synced(&mut self) -> Entries {
-        let mut entries = self.unsynced();
+        let covered = self.begin_sync();
         self.unsynced.clear();
-        self.leave_out_what_is_gone(&mut entries);
-        entries
-    }
-
-    /// A replica that was replaced, or removed and opened again, has less than was committed before.
-    fn leave_out_what_is_gone(&self, entries: &mut Entries) {
-        for (database, entries) in entries {
-            let replica = self.open.get(database);
-            entries.retain(|id, seq| {
-                replica.is_some_and(|replica| {
-                    replica.covers(&Dot {
-                        replica: *id,
-                        seq: *seq,
-                    })
-                })
-            });
-        }
+        by_database(self.end_sync(covered))
     }
 
     pub(super) fn note_unsynced(&mut self, database: DatabaseId, vv: &[(ReplicaId, u64)]) {
         self.unsynced
-            .entry(database)
-            .or_default()
-            .extend(vv.iter().copied());
+            .extend(vv.iter().map(|(replica, seq)| ((database, *replica), *seq)));
     }
 
     pub(super) fn resume(&self, database: DatabaseId) -> Result<Replica, WriteError> {
@@ -599,7 +628,7 @@ impl<S: Store> Engine<S> {
         database: DatabaseId,
         mut job: Job,
         env: &mut TurnEnv<'_>,
-        steps: &mut Vec<Step>,
+        steps: &mut Few<Step>,
         parts: &mut Few<Part>,
         replies: &mut [Option<Reply>],
     ) {
@@ -621,7 +650,7 @@ impl<S: Store> Engine<S> {
             part.refuse(&mut job, replies);
         }
         replica.remove_all_duplicates(self.removes_all_duplicates);
-        let mut turn = replica.begin();
+        let mut turn = self.spare.replica.begin(replica);
         if self.watched.contains(&database) {
             turn = turn.watched(env.now);
         }
@@ -631,7 +660,7 @@ impl<S: Store> Engine<S> {
             .and_then(|view| part.run(job, replica, env, &view, &mut turn));
         match worked {
             Ok(()) => {
-                steps.push(replica.finish(turn));
+                steps.push(self.spare.replica.finish(replica, turn));
                 parts.push(part);
             }
             Err(error) => {
@@ -645,25 +674,28 @@ impl<S: Store> Engine<S> {
 
     pub(super) fn commit(
         &mut self,
-        steps: Vec<Step>,
+        steps: Few<Step>,
         durability: Durability,
-    ) -> Result<Vec<Committed>, WriteError> {
+    ) -> Result<Few<Committed>, WriteError> {
         if let Some(cause) = self.poison.clone() {
             return Err(WriteError::Poisoned { cause });
         }
         let databases: Few<DatabaseId> = steps.iter().map(Step::database).collect();
         self.commits += 1;
-        Step::commit_all(steps, &mut self.store, durability).map_err(|error| {
-            if self.store.goes_on() {
-                for database in databases {
-                    self.read_anew(database);
+        self.spare
+            .replica
+            .commit_all(steps, &mut self.store, durability)
+            .map_err(|error| {
+                if self.store.goes_on() {
+                    for database in databases {
+                        self.read_anew(database);
+                    }
+                    return read_error(&error);
                 }
-                return read_error(&error);
-            }
-            let cause = error.to_string();
-            self.set_poison(cause.clone());
-            WriteError::Unknown { cause }
-        })
+                let cause = error.to_string();
+                self.set_poison(cause.clone());
+                WriteError::Unknown { cause }
+            })
     }
 
     /// Goes on from what the store has, because a turn of this replica was not committed.
@@ -690,7 +722,7 @@ impl<S: Store> Engine<S> {
             .collect();
         let mut current = deliveries.iter_mut().peekable();
         let mut sealed = Vec::new();
-        for (at, effect) in std::mem::take(&mut step.effects).into_iter().enumerate() {
+        for (at, effect) in step.effects.drain(..).enumerate() {
             while current
                 .next_if(|(_, effects, _)| effects.end <= at)
                 .is_some()
@@ -747,6 +779,7 @@ impl<S: Store> Engine<S> {
                 (_, None) => {}
             }
         }
+        self.spare.replica.effects = emptied(std::mem::take(&mut step.effects));
         for (index, _, delivery) in deliveries {
             set(replies, index, Reply::Delivered(Ok(delivery)));
         }
@@ -908,6 +941,17 @@ pub fn whole_vv<S: Store>(engine: &Engine<S>, database: &DatabaseId) -> VersionV
         .replica(database)
         .map(Replica::vv)
         .unwrap_or_default()
+}
+
+fn by_database(dots: Unsynced) -> Entries {
+    let mut entries = Entries::new();
+    for (database, dot) in dots {
+        entries
+            .entry(database)
+            .or_default()
+            .insert(dot.replica, dot.seq);
+    }
+    entries
 }
 
 fn set(replies: &mut [Option<Reply>], index: usize, reply: Reply) {

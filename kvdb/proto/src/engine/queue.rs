@@ -6,7 +6,7 @@ use bytes::Bytes;
 use crdt::{Change, Dot, Key, LocalOp, SnapshotWrite};
 
 use super::internal::Task;
-use super::machine::Work;
+use super::machine::{Few, Work};
 use crate::limits::{
     MAX_INBOX_BYTES, MAX_RECEIVED_INBOX_BYTES, MAX_TURN_BYTES, MAX_TURN_RECEIVED_BYTES,
     MAX_TURN_WORKS, WORK_OVERHEAD_BYTES,
@@ -57,7 +57,7 @@ impl<T> WorkQueue<T> {
 
     /// The next turn's work, within the limits of a turn.
     pub fn take(&mut self) -> (Vec<Work>, Vec<T>) {
-        let (tasks, senders) = self.take_tasks();
+        let (tasks, senders) = self.take_tasks(Vec::new());
         let work = |(task, sender)| match task {
             Task::Work(work) => Some((work, sender)),
             Task::Write(..) => None,
@@ -65,9 +65,10 @@ impl<T> WorkQueue<T> {
         tasks.into_iter().zip(senders).filter_map(work).unzip()
     }
 
-    pub(super) fn take_tasks(&mut self) -> (Vec<Task>, Vec<T>) {
+    pub(super) fn take_tasks(&mut self, mut works: Vec<Task>) -> (Vec<Task>, Few<T>) {
         let room = (self.own.len() + self.received.len()).min(MAX_TURN_WORKS);
-        let (mut works, mut senders) = (Vec::with_capacity(room), Vec::with_capacity(room));
+        works.reserve(room);
+        let mut senders = Few::with_capacity(room);
         for (queue, limit) in [
             (&mut self.own, MAX_TURN_BYTES),
             (&mut self.received, MAX_TURN_RECEIVED_BYTES),

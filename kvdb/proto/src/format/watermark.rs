@@ -17,7 +17,11 @@ const VERSION: u8 = 1;
 impl Watermark {
     /// The length is fixed, so that the file can be overwritten in place.
     pub fn encode(&self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(32);
+        self.bytes().to_vec()
+    }
+
+    pub(crate) fn bytes(&self) -> smallvec::SmallVec<[u8; 32]> {
+        let mut bytes = smallvec::SmallVec::new();
         bytes.extend([VERSION, u8::from(self.closed)]);
         for number in [self.sequence, self.manifest, self.manifest_bytes] {
             bytes.extend(number.to_be_bytes());

@@ -600,14 +600,27 @@ impl<R> NetMachine<R> {
     /// The durable version vector that each peer has acknowledged for this database, excluding edge replicas.
     #[must_use]
     pub fn durable(&self, database: &DatabaseId) -> Vec<(PeerId, VersionVector)> {
-        let peers = self.sync.copies(database).into_iter();
-        let peers = peers.filter(|(peer, _)| self.links.contains_key(peer));
+        self.durable_into(database, Vec::new())
+    }
+
+    pub(super) fn durable_into(
+        &self,
+        database: &DatabaseId,
+        mut states: Vec<(PeerId, VersionVector)>,
+    ) -> Vec<(PeerId, VersionVector)> {
+        states.extend(
+            self.sync
+                .copies(database)
+                .filter(|(peer, _)| self.links.contains_key(peer)),
+        );
+        states.sort_unstable_by_key(|(peer, _)| *peer);
         let own = self
             .sync
             .locals()
             .get(database)
             .map(|local| (self.me, local.durable().clone()));
-        peers.chain(own).collect()
+        states.extend(own);
+        states
     }
 
     pub(crate) fn durable_of(

@@ -21,12 +21,14 @@ impl<B: Backend> Driver<B> {
             Event::Identified { .. } => self.identified = true,
             _ => {}
         }
-        self.discovery.handle(event, &self.machine, self.now());
+        self.discovery
+            .handle(event, &*self.machine.lock(), self.now());
     }
 
     pub(super) fn poll_discovery(&mut self) {
         self.touch_status();
-        for action in self.discovery.poll(&self.machine, self.now()) {
+        let actions = self.discovery.poll(&*self.machine.lock(), self.now());
+        for action in actions {
             match action {
                 Action::Dial(peer, address) => {
                     let addresses = vec![address.clone()];
@@ -44,7 +46,9 @@ impl<B: Backend> Driver<B> {
                 Action::Search(database) => self.network.route(|table| table.search(database)),
                 Action::Reserve(relay, circuit) => self.network.reserve(relay, circuit),
                 Action::Resolve(seed) => self.resolve(seed),
-                Action::SeedRecords(records) => self.machine.set_seed_records(&records, self.now()),
+                Action::SeedRecords(records) => {
+                    self.machine.lock().set_seed_records(&records, self.now())
+                }
             }
         }
     }

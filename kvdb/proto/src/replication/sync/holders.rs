@@ -115,7 +115,10 @@ impl SyncMachine {
     }
 
     /// What the connected peers that count as copies have on disk. Its cost does not grow with the peers of other databases.
-    pub(crate) fn copies(&self, database: &DatabaseId) -> BTreeMap<PeerId, VersionVector> {
+    pub(crate) fn copies(
+        &self,
+        database: &DatabaseId,
+    ) -> impl Iterator<Item = (PeerId, VersionVector)> {
         let ids = self
             .ranks
             .get(database)
@@ -124,7 +127,6 @@ impl SyncMachine {
         ids.filter_map(|id| self.sessions.get(id))
             .filter(|it| self.access.counts_as_copy(&it.peer))
             .map(|it| (it.peer, it.durable.entries.clone()))
-            .collect()
     }
 
     /// The peers of an open database that have disconnected at some time, with the blocks that they may have got until then.

@@ -29,7 +29,7 @@ pub(super) struct Relay {
 struct Deferred {
     due: Moment,
     revision: u64,
-    entries: Vec<(ReplicaId, u64)>,
+    entries: smallvec::SmallVec<[(ReplicaId, u64); 2]>,
 }
 
 impl Relay {
@@ -67,7 +67,7 @@ impl Relay {
         self.deferred.push_back(Deferred {
             due,
             revision,
-            entries: entries.to_vec(),
+            entries: entries.into(),
         });
         true
     }

@@ -1,0 +1,52 @@
+//! What a fleet's driver needs from its node for each write.
+
+use crdt::{DatabaseId, VersionVector};
+use libp2p::PeerId;
+use tokio::sync::broadcast;
+
+use crate::transport::{EventLoop, NetHandle};
+use crate::{Batch, Database, Node, WriteError, Written};
+
+/// A node's replication, for a part of the same event loop.
+#[derive(Debug)]
+pub struct Replication(NetHandle);
+
+impl Replication {
+    /// `None` without a network.
+    pub fn of(node: &Node) -> Option<Self> {
+        node.0.net().cloned().map(Self)
+    }
+
+    /// The loop that runs it.
+    pub fn event_loop(&self) -> EventLoop {
+        self.0.event_loop.clone()
+    }
+
+    /// As [`Node::durable`], at once and in an empty list.
+    pub fn durable(
+        &self,
+        database: &DatabaseId,
+        spare: Vec<(PeerId, VersionVector)>,
+    ) -> Vec<(PeerId, VersionVector)> {
+        self.0.durable_into(database, spare)
+    }
+
+    /// The databases for which that may have changed.
+    pub fn changes(&self) -> broadcast::Receiver<DatabaseId> {
+        self.0.durable.subscribe()
+    }
+}
+
+/// As [`Database::batches`] on a member, but never commits on the calling thread.
+pub async fn commit_group(
+    database: &Database,
+    batches: Vec<Batch>,
+) -> impl Iterator<Item = Result<Written, WriteError>> {
+    let written = match database.check_writable() {
+        Ok(()) => database.engine().write_all(database.id(), batches).await,
+        Err(error) => batches.iter().map(|_| Err(error.clone())).collect(),
+    };
+    written
+        .into_iter()
+        .map(|it| it.map_err(|error| database.unwritten(error)))
+}

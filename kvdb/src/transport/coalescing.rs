@@ -1,0 +1,92 @@
+//! Sends the queued frames of all streams of a connection in one write.
+//!
+//! Yamux flushes after each frame, and reads only when it has no more to send. Deferring the flush to that read delays nothing.
+
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use futures::{AsyncRead, AsyncWrite};
+use libp2p::core::upgrade::{InboundConnectionUpgrade, OutboundConnectionUpgrade, UpgradeInfo};
+use libp2p::yamux;
+
+/// Yamux over a [`Coalescing`] socket.
+#[derive(Clone)]
+pub(super) struct Yamux(pub(super) yamux::Config);
+
+pub(super) struct Coalescing<S> {
+    socket: S,
+    owes_flush: bool,
+}
+
+impl<S> From<S> for Coalescing<S> {
+    fn from(socket: S) -> Self {
+        Self {
+            socket,
+            owes_flush: false,
+        }
+    }
+}
+
+impl UpgradeInfo for Yamux {
+    type Info = &'static str;
+    type InfoIter = std::iter::Once<Self::Info>;
+
+    fn protocol_info(&self) -> Self::InfoIter {
+        self.0.protocol_info()
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin + 'static> InboundConnectionUpgrade<S> for Yamux {
+    type Output = yamux::Muxer<Coalescing<S>>;
+    type Error = io::Error;
+    type Future = futures::future::Ready<io::Result<Self::Output>>;
+
+    fn upgrade_inbound(self, socket: S, info: Self::Info) -> Self::Future {
+        self.0.upgrade_inbound(Coalescing::from(socket), info)
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin + 'static> OutboundConnectionUpgrade<S> for Yamux {
+    type Output = yamux::Muxer<Coalescing<S>>;
+    type Error = io::Error;
+    type Future = futures::future::Ready<io::Result<Self::Output>>;
+
+    fn upgrade_outbound(self, socket: S, info: Self::Info) -> Self::Future {
+        self.0.upgrade_outbound(Coalescing::from(socket), info)
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Coalescing<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
+        if self.owes_flush {
+            // Waiting for it would deadlock two peers that both write.
+            self.owes_flush = Pin::new(&mut self.socket).poll_flush(cx)?.is_pending();
+        }
+        Pin::new(&mut self.socket).poll_read(cx, bytes)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Coalescing<S> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.owes_flush = true;
+        Pin::new(&mut self.socket).poll_write(cx, bytes)
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(Pin::new(&mut self.socket).poll_flush(cx))?;
+        Pin::new(&mut self.socket).poll_close(cx)
+    }
+}
