@@ -38,7 +38,7 @@ mod types;
 #[doc(hidden)]
 pub mod internal {
     pub use crate::fleet::causes::cause_of;
-    pub use crate::fleet::internal::{responds, write_time};
+    pub use crate::fleet::internal::{join_group, responds, write_time};
     pub use crate::fleet::replicas::change_grant;
     pub use crate::read::snapshot::list_keys;
     pub use crate::replica::{backlog::confirms, edge_of};

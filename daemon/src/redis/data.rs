@@ -217,8 +217,7 @@ impl<'a> Keyspace<'a> {
         match written
             .ops
             .iter()
-            .flatten()
-            .filter(|it| *it == "deleted")
+            .filter(|it| **it == kvdb::OpOutcome::Deleted)
             .count()
         {
             _ if keys.len() == 1 => Ok(written.dot.is_some().into()),

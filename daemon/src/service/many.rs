@@ -1,11 +1,12 @@
 //! Many independent gets or writes, each with its own authorization and result.
 
 use kvdb::{Batch, Entry, Expiry, Key, Op, RequestId};
-use kvdb_client::api::{FoundValue, GetResult, GetResults, WriteResult, WriteResults};
+use kvdb_client::api::{FoundValue, GetResult, GetResults};
 
 use super::budget::Resource;
 use super::grant::Target;
 use super::read::{Read, ReadResult};
+use super::receipt::Receipt;
 use super::write::Write;
 use crate::config::Scope;
 use crate::encoding::Encoding;
@@ -89,7 +90,7 @@ impl Write<'_> {
             Err(problem) => Some(Err(problem)),
         });
         let results = results.map(|result| match result {
-            Ok(written) => WriteResult::Written(written.into()),
+            Ok(written) => WriteResult::Written(written),
             Err(problem) => WriteResult::Error(problem.0.into()),
         });
         let results: Vec<_> = results.collect();
@@ -100,4 +101,18 @@ impl Write<'_> {
         service.metrics.items("write_many", &results, status);
         Ok(WriteResults { results })
     }
+}
+
+/// Serializes as [`kvdb_client::api::WriteResults`].
+#[derive(serde::Serialize)]
+pub(crate) struct WriteResults {
+    results: Vec<WriteResult>,
+}
+
+#[derive(serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+#[expect(clippy::large_enum_variant, reason = "the large one is the usual one")]
+enum WriteResult {
+    Written(Receipt),
+    Error(Box<kvdb_client::problem::Problem>),
 }

@@ -32,6 +32,7 @@ pub(crate) mod purge;
 mod quota;
 mod reach;
 pub(crate) mod read;
+pub(crate) mod receipt;
 pub(crate) mod repair;
 pub(crate) mod replicas;
 pub(crate) mod scrape;

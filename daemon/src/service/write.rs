@@ -1,21 +1,20 @@
 //! Writes and their durability.
 
-use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use hoarder::limits::MAX_HOLDERS;
 use hoarder::{FleetError, WriteDone};
 use kvdb::internal::write_of;
-use kvdb::{Batch, DatabaseName, Dot, Op, OpOutcome, RequestId};
-use kvdb_client::api::WriteResponse;
-use kvdb_client::{Durability, Written};
+use kvdb::{Batch, DatabaseName, Op, RequestId};
+
+use kvdb_client::Durability;
 
 use super::auth::Caller;
 use super::backend::{Member, Service};
 use super::errors::diagnosed;
 use super::grant::Target;
-use super::{peer_text, strings};
+use super::receipt::{Form, Receipt};
 use crate::config::Scope;
 use crate::problem::{Code, Problem};
 
@@ -32,23 +31,23 @@ pub(crate) struct Write<'a> {
 
 impl Write<'_> {
     /// Puts or deletes one key.
-    pub(crate) async fn one(&self, op: Op) -> Result<WriteResponse, Problem> {
+    pub(crate) async fn one(&self, op: Op) -> Result<Receipt, Problem> {
         self.batch(op.into()).await.map(single)
     }
 
     /// Writes a batch atomically.
-    pub(crate) async fn batch(&self, batch: Batch) -> Result<WriteResponse, Problem> {
+    pub(crate) async fn batch(&self, batch: Batch) -> Result<Receipt, Problem> {
         self.caller.after_first_sync(self.deadline).await?;
         let service = self.admit(&batch).await?;
         self.submit(service, batch, false).await
     }
 
     /// As [`Self::batch`], but a fleet orders it with the conditional writes. Succeeds only if the write is confirmed.
-    pub(crate) async fn ordered(&self, batch: Batch) -> Result<Written, Problem> {
+    pub(crate) async fn ordered(&self, batch: Batch) -> Result<Receipt, Problem> {
         self.caller.after_first_sync(self.deadline).await?;
         let service = self.admit(&batch).await?;
-        let written = self.submit(service, batch, true).await?.written;
-        if written.confirmed == Some(false) {
+        let written = self.submit(service, batch, true).await?;
+        if written.fleet.as_ref().is_some_and(|it| !it.confirmed) {
             let detail =
                 "too few holders have the write; it is committed and will keep replicating";
             return Err(Problem::new(Code::Unconfirmed, detail));
@@ -61,12 +60,9 @@ impl Write<'_> {
         service: &Service,
         batch: Batch,
         ordered: bool,
-    ) -> Result<WriteResponse, Problem> {
+    ) -> Result<Receipt, Problem> {
         let Some(member) = service.member() else {
-            return Ok(WriteResponse {
-                written: self.standalone(service, batch).await?,
-                durability: None,
-            });
+            return self.standalone(service, batch).await;
         };
         let began = Instant::now();
         let (request, batch) = self.for_fleet(batch, self.request);
@@ -86,7 +82,7 @@ impl Write<'_> {
         &self,
         service: &Service,
         writes: Vec<(Batch, Option<RequestId>)>,
-    ) -> Vec<Result<WriteResponse, Problem>> {
+    ) -> Vec<Result<Receipt, Problem>> {
         let Some(member) = service.member() else {
             let write = |(batch, request)| async move {
                 let database = self.database.clone();
@@ -113,7 +109,7 @@ impl Write<'_> {
         };
         let writes = requests.into_iter().zip(outcomes);
         // The diagnosis of each failure may wait for a stalled member.
-        tokio::task::unconstrained(join_all(writes.map(respond))).await
+        hoarder::internal::join_group(writes.map(respond)).await
     }
 
     /// Checks the caller's limits and the database's quota.
@@ -130,12 +126,12 @@ impl Write<'_> {
     async fn applied_durability(
         &self,
         member: &Member,
-        written: &Written,
+        done: &WriteDone,
     ) -> Option<hoarder::Durability> {
         if let Some(asked) = self.durability {
             return Some(fleet_durability(asked));
         }
-        let copies = u8::try_from(written.holders.as_ref()?.len()).ok()?;
+        let copies = u8::try_from(done.holders.len()).ok()?;
         Some(match member.fleet.durability(&self.database).await.ok()? {
             // The quorum may have risen since the write was confirmed.
             hoarder::Durability::Require(quorum) => {
@@ -145,7 +141,7 @@ impl Write<'_> {
         })
     }
 
-    async fn standalone(&self, service: &Service, batch: Batch) -> Result<Written, Problem> {
+    async fn standalone(&self, service: &Service, batch: Batch) -> Result<Receipt, Problem> {
         let database = service.replica(&self.database).await?;
         let mut batch = match (self.durability, self.deadline.is_some() || self.attempt) {
             (None, false) => batch,
@@ -161,7 +157,13 @@ impl Write<'_> {
             batch = batch.request(self.caller.request_id(request));
         }
         let done = database.batch(batch).await?;
-        Ok(written(done.dot, &done.ops))
+        Ok(Receipt {
+            dot: done.dot,
+            ops: done.ops,
+            form: Form::Batch,
+            fleet: None,
+            durability: None,
+        })
     }
 
     /// Every fleet write has an id, so that an error can say how to retry it safely.
@@ -185,53 +187,38 @@ impl Write<'_> {
         member: &Member,
         (request, began): (RequestId, Instant),
         outcome: Result<WriteDone, FleetError>,
-    ) -> Result<WriteResponse, Problem> {
+    ) -> Result<Receipt, Problem> {
         let took = outcome
             .as_ref()
             .map_or_else(|_| began.elapsed(), |done| done.took);
         service.metrics.fleet_write(outcome.as_ref().err(), took);
-        let request = short_text(format_args!("{:032x}", u128::from_be_bytes(request.0)));
-        let done = match diagnosed(&member.fleet, &self.database, outcome).await {
+        let mut done = match diagnosed(&member.fleet, &self.database, outcome).await {
             Ok(done) => done,
-            Err(problem) => return Err(problem.with_request(request)),
+            Err(problem) => {
+                return Err(
+                    problem.with_request(format!("{:032x}", u128::from_be_bytes(request.0)))
+                );
+            }
         };
-        let written = Written {
-            holders: Some(done.holders.into_iter().map(peer_text).collect()),
-            confirmed: Some(done.confirmed),
-            stale: done.stale.then_some(true),
-            served_by: Some(peer_text(done.served_by)),
-            request: Some(request),
-            took_ms: Some((took.as_secs_f64() * 1e6).round() / 1e3),
-            ..written(done.dot, &done.ops)
-        };
-        let durability = self.applied_durability(member, &written).await;
-        Ok(WriteResponse {
-            written,
-            durability: durability.map(durability_name),
+        done.request = request;
+        Ok(Receipt {
+            dot: done.dot,
+            ops: std::mem::take(&mut done.ops),
+            form: Form::Batch,
+            durability: self
+                .applied_durability(member, &done)
+                .await
+                .map(client_durability),
+            fleet: Some(done),
         })
     }
 }
 
 /// Reports the outcome of a batch's only op as `op`.
-fn single(mut response: WriteResponse) -> WriteResponse {
-    let written = &mut response.written;
-    written.op = written.ops.take().and_then(|mut ops| ops.pop());
-    response
-}
-
-fn written(dot: Option<Dot>, ops: &[OpOutcome]) -> Written {
-    let ops = ops.iter().map(|outcome| match outcome {
-        OpOutcome::Put => "put",
-        OpOutcome::Deleted => "deleted",
-        OpOutcome::Absent => "absent",
-        OpOutcome::Overridden => "overridden",
-        OpOutcome::Replaced => "replaced",
-        OpOutcome::Repeated => "repeated",
-    });
-    Written {
-        dot: dot.map(short_text),
-        ops: Some(strings(ops)),
-        ..Written::default()
+fn single(receipt: Receipt) -> Receipt {
+    Receipt {
+        form: Form::Single,
+        ..receipt
     }
 }
 
@@ -266,19 +253,15 @@ pub(super) fn fleet_durability(durability: Durability) -> hoarder::Durability {
 }
 
 pub(super) fn durability_name(durability: hoarder::Durability) -> String {
-    short_text(match durability {
+    client_durability(durability).to_string()
+}
+
+fn client_durability(durability: hoarder::Durability) -> Durability {
+    match durability {
         hoarder::Durability::Require(count) => Durability::Require(count),
         hoarder::Durability::Prefer(count) => Durability::Prefer(count),
         hoarder::Durability::Local => Durability::Local,
-    })
-}
-
-/// As `to_string`, in one allocation for a dot or anything shorter.
-fn short_text(value: impl std::fmt::Display) -> String {
-    let mut text = String::with_capacity(56);
-    // Writing to a string cannot fail.
-    let _ = write!(text, "{value}");
-    text
+    }
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crdt::{DatabaseName, WallTime};
+use futures::future::join_all;
 use kvdb::PeerId;
 
 use super::calls::Call;
@@ -22,4 +23,24 @@ pub async fn write_time(
 pub async fn responds(fleet: &Fleet, peer: PeerId) -> bool {
     let responds = fleet.run(move |fleet, now| fleet.any_responds(&[peer], now));
     responds.await == Ok(true)
+}
+
+/// As `join_all`, for the writes of one request. Most are ready at once, so none gets a waker and an allocation of its own.
+pub async fn join_group<F: Future>(futures: impl Iterator<Item = F>) -> Vec<F::Output> {
+    /// Up to this many, `join_all` polls a plain list.
+    const CHUNK: usize = 30;
+    let mut futures = futures.peekable();
+    let chunks = std::iter::from_fn(|| {
+        futures
+            .peek()
+            .is_some()
+            .then(|| join_all(futures.by_ref().take(CHUNK)))
+    });
+    let chunks: Vec<_> = chunks.collect();
+    // The scheduler's budget would otherwise interrupt a large group.
+    tokio::task::unconstrained(join_all(chunks))
+        .await
+        .into_iter()
+        .flatten()
+        .collect()
 }

@@ -254,8 +254,7 @@ impl Fleet {
                 call.finish(request, |_| operation.clone(), first).await?,
             )
         };
-        // The scheduler's budget would otherwise interrupt a large group.
-        tokio::task::unconstrained(join_all(writes.into_iter().map(finish))).await
+        super::internal::join_group(writes.into_iter().map(finish)).await
     }
 }
 

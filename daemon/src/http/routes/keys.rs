@@ -23,6 +23,7 @@ use crate::http::route::{KEY, Route, route};
 use crate::limits::{MAX_BATCH_BODY_BYTES, MAX_TTL_MS, MAX_VALUE_BYTES};
 use crate::problem::{Code, Problem};
 use crate::service::read::ReadResult;
+use crate::service::receipt::{Form, Receipt};
 use crate::service::write::parse_durability;
 
 const SEEN: Param = param("seen", Text, "Comma-separated dots to replace");
@@ -150,9 +151,7 @@ async fn touch(call: Call) -> Result<Response, Problem> {
     }
     let op = preconditions(&call)?(op_of(WriteOp::new(key(&call)?, Action::Touch(lifetime))));
     let mut response = write(&call)?.one(op).await?;
-    if let Some(op) = response.written.op.as_mut().filter(|op| *op == "replaced") {
-        "touched".clone_into(op);
-    }
+    response.form = Form::Touch;
     Ok(written(response))
 }
 
@@ -281,17 +280,19 @@ fn preconditions(call: &Call) -> Result<impl FnOnce(Op) -> Op, Problem> {
     })
 }
 
-fn written(body: api::WriteResponse) -> Response {
-    let mut response = json(&body);
-    let written = body.written;
+fn written(receipt: Receipt) -> Response {
+    let mut response = json(&receipt);
     let headers = response.headers_mut();
-    if let Some(holder) = written.served_by {
-        headers.insert(SERVED_BY, text_header(holder));
+    if let Some(done) = receipt.fleet {
+        headers.insert(
+            SERVED_BY,
+            crate::service::with_peer_text(done.served_by, |it| text_header(it)),
+        );
     }
-    if let Some((dot, op)) = written.dot.zip(written.op) {
+    if let Some(dot) = receipt.dot.filter(|_| receipt.form != Form::Batch) {
         // A value that a simultaneous write has replaced has no ETag.
-        if op == "put" {
-            headers.insert(header::ETAG, etag(&dot));
+        if receipt.ops == [kvdb::OpOutcome::Put] {
+            headers.insert(header::ETAG, text_header(format_args!("\"{dot}\"")));
         }
         headers.insert(DOT, text_header(dot));
     }
