@@ -219,17 +219,6 @@ pub fn new_request() -> RequestId {
     RequestId((wall_time().as_micros() << 64 | u128::from(rand::random::<u64>())).to_be_bytes())
 }
 
-/// The next command. With `linger`, yields once so that callers that were just answered can join
-/// the group commit.
-async fn next_in_burst(commands: &mut mpsc::Receiver<Command>, linger: bool) -> Option<Command> {
-    let next = commands.try_recv().ok();
-    if next.is_some() || !linger {
-        return next;
-    }
-    tokio::task::yield_now().await;
-    commands.try_recv().ok()
-}
-
 fn new_controller(node: &Node, state: &State, options: Options) -> Controller {
     let start = Start {
         me: node.peer_id(),
@@ -341,8 +330,9 @@ impl Driver {
                         }
                         self.command(command).await;
                         left -= 1;
-                        next = if left > 0 { next_in_burst(&mut commands, self.member.is_filling()).await } else { None };
+                        next = if left > 0 { self.next_in_burst(&mut commands).await } else { None };
                     }
+                    self.drive().await;
                 }
                 Some(event) = events.recv() => {
                     self.event(event).await;
@@ -374,6 +364,17 @@ impl Driver {
                 self.drive().await;
             }
         }
+    }
+
+    /// While writes wait for their commit, yields once, so that callers that were just answered can join it.
+    async fn next_in_burst(&mut self, commands: &mut mpsc::Receiver<Command>) -> Option<Command> {
+        if commands.is_empty() {
+            self.drive().await;
+            if self.member.is_filling() {
+                tokio::task::yield_now().await;
+            }
+        }
+        commands.try_recv().ok()
     }
 
     /// Returns whether a store refuses replicated writes.

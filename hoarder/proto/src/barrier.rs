@@ -157,10 +157,10 @@ impl Agreement {
     }
 
     /// Whether a holder disagreed and fewer than k others remain to agree.
-    fn is_out_of_reach(&self, k: u8, holders: &BTreeSet<PeerId>, live: &BTreeSet<PeerId>) -> bool {
+    fn is_out_of_reach(&self, k: u8, holders: &[PeerId], live: &BTreeSet<PeerId>) -> bool {
         let left = holders
-            .intersection(live)
-            .filter(|peer| !self.differs(peer))
+            .iter()
+            .filter(|peer| live.contains(peer) && !self.differs(peer))
             .count();
         left < usize::from(k) && self.answers.values().any(|same| !same)
     }
@@ -168,6 +168,7 @@ impl Agreement {
 
 #[derive(Debug)]
 struct Wait {
+    writes: usize,
     /// For a no-op write, the observed state that must become durable.
     all: Option<VersionVector>,
     durability: Durability,
@@ -198,6 +199,8 @@ impl Wait {
 struct Acks {
     durable: BTreeMap<PeerId, VersionVector>,
     waits: BTreeMap<Place, Wait>,
+    /// The sum over `waits`.
+    writes: usize,
 }
 
 /// One node's writes that are awaiting confirmation.
@@ -273,9 +276,7 @@ impl Barrier {
     /// How many writes of a database wait.
     #[must_use]
     pub fn waiting(&self, database: &DatabaseId) -> usize {
-        self.databases
-            .get(database)
-            .map_or(0, |acks| acks.waits.len())
+        self.databases.get(database).map_or(0, |acks| acks.writes)
     }
 
     /// Registers a locally committed write under the caller's `token`.
@@ -288,8 +289,22 @@ impl Barrier {
         deadline: Moment,
         agreement: Option<Agreement>,
     ) {
+        self.wait_for_group(database, dot, (token, 1), durability, deadline, agreement);
+    }
+
+    /// As [`Self::wait`], for a number of writes in one block.
+    pub(crate) fn wait_for_group(
+        &mut self,
+        database: DatabaseId,
+        dot: Dot,
+        (token, writes): (u64, usize),
+        durability: Durability,
+        deadline: Moment,
+        agreement: Option<Agreement>,
+    ) {
         let wait = Wait {
             all: None,
+            writes,
             durability,
             deadline,
             agreement,
@@ -316,6 +331,7 @@ impl Barrier {
         }
         let wait = Wait {
             all: Some(lacking),
+            writes: 1,
             durability,
             deadline,
             agreement: None,
@@ -326,7 +342,8 @@ impl Barrier {
     fn insert(&mut self, database: DatabaseId, place: Place, wait: Wait) {
         self.deadlines.insert((wait.deadline, database, place));
         let acks = self.databases.entry(database).or_default();
-        acks.waits.insert(place, wait);
+        acks.writes += wait.writes;
+        acks.writes -= acks.waits.insert(place, wait).map_or(0, |it| it.writes);
     }
 
     /// Makes the waiting writes with the selected tokens wait for at least `quorum` holders.
@@ -378,14 +395,14 @@ impl Barrier {
         holders: &BTreeSet<PeerId>,
         live: &BTreeSet<PeerId>,
     ) -> Vec<(u64, Outcome)> {
-        self.settle_with(database, holders, live, &[])
+        self.settle_with(database, &Vec::from_iter(holders.clone()), live, &[])
     }
 
     /// As [`Self::settle`], but a confirmation also needs the acknowledgement of each of `required`.
     pub(crate) fn settle_with(
         &mut self,
         database: &DatabaseId,
-        holders: &BTreeSet<PeerId>,
+        holders: &[PeerId],
         live: &BTreeSet<PeerId>,
         required: &[PeerId],
     ) -> Vec<(u64, Outcome)> {
@@ -394,7 +411,7 @@ impl Barrier {
         };
         let (me, nothing) = (self.me, VersionVector::default());
         let mine = acks.durable.get(&me).unwrap_or(&nothing);
-        let mut released = Vec::new();
+        let mut released = smallvec::SmallVec::<[_; 1]>::new();
         let mut writer = acks.waits.keys().next().map(|place| place.0);
         while let Some(replica) = writer {
             // Waits are sorted by dot, so stop at the last locally durable one.
@@ -450,6 +467,7 @@ impl Barrier {
         }
         for (place, _) in &released {
             if let Some(wait) = acks.waits.remove(place) {
+                acks.writes -= wait.writes;
                 self.deadlines.remove(&(wait.deadline, *database, *place));
             }
         }
@@ -476,6 +494,7 @@ impl Barrier {
             let Some(wait) = acks.waits.remove(&place) else {
                 continue;
             };
+            acks.writes -= wait.writes;
             let ready = holders(&database);
             let have = acks
                 .durable

@@ -155,28 +155,41 @@ impl Controller {
 
     /// Processes one input and returns the actions to perform.
     pub fn handle(&mut self, input: Input, now: Moment) -> Vec<Output> {
+        self.handle_all([input], now)
+    }
+
+    /// Adjacent calls, and the store's responses to them, advance as groups.
+    pub(crate) fn handle_all(
+        &mut self,
+        inputs: impl IntoIterator<Item = Input>,
+        now: Moment,
+    ) -> Vec<Output> {
         self.notice_pause(now);
-        // Calls and acknowledgements are frequent and cannot change membership.
-        let plain = matches!(
-            input,
-            Input::Call { .. }
-                | Input::Committed(..)
-                | Input::Needless(..)
-                | Input::Answered(..)
-                | Input::Durable(..)
-                | Input::Frame(
-                    _,
-                    Frame::State { .. }
-                        | Frame::StateIs { .. }
-                        | Frame::Call { .. }
-                        | Frame::Reply { .. }
-                )
-        );
-        match self.calls.committer.stored(&input) {
-            Some(true) => self.call_path().advance_committer(),
-            Some(false) => {}
-            None => self.dispatch(input, now),
+        let mut plain = true;
+        for input in inputs {
+            // Calls and acknowledgements are frequent and cannot change membership.
+            plain &= matches!(
+                input,
+                Input::Call { .. }
+                    | Input::Committed(..)
+                    | Input::Needless(..)
+                    | Input::Answered(..)
+                    | Input::Durable(..)
+                    | Input::Frame(
+                        _,
+                        Frame::State { .. }
+                            | Frame::StateIs { .. }
+                            | Frame::Call { .. }
+                            | Frame::Reply { .. }
+                    )
+            );
+            match self.calls.committer.stored(&input) {
+                Some(true) => self.call_path().advance_committer(),
+                Some(false) => {}
+                None => self.dispatch(input, now),
+            }
         }
+        self.call_path().run(now);
         if !plain {
             self.cx.membership.refresh(now);
             self.update_topology(now);
@@ -220,6 +233,7 @@ impl Controller {
     pub(crate) fn task_done(&mut self, done: Done, now: Moment) -> Vec<Output> {
         if !self.timekeeping.task_done(&mut self.cx, &done) {
             self.call_path().task_done(done, now);
+            self.call_path().run(now);
         }
         self.cx.out.take()
     }
@@ -229,7 +243,8 @@ impl Controller {
     }
 
     pub(crate) fn send_batch(&mut self, batch: Batch, now: Moment) -> Vec<Output> {
-        self.call_path().send_batch(batch, now);
+        self.call_path().send_batch(batch);
+        self.call_path().run(now);
         self.cx.out.take()
     }
 
@@ -276,16 +291,18 @@ impl Controller {
             } => {
                 let (origin, deadline) = (Origin::Here(token), now + patience.min(MAX_DEADLINE));
                 self.call_path()
-                    .call(origin, request, database, operation, deadline, now);
+                    .call(origin, request, database, operation, deadline);
             }
             Input::Committed(call, dot, payload) => {
-                self.call_path().committed(call, dot, payload, now);
+                self.calls.committed(call, dot, payload);
             }
             Input::Needless(call, merged, payload) => {
-                self.call_path().unchanged(call, &merged, payload);
+                self.call_path()
+                    .confirmer()
+                    .await_state(call, &merged, None, payload);
             }
             Input::Answered(call, code, payload) => {
-                self.call_path().answered(call, code, payload, now);
+                self.call_path().answered(call, code, payload);
             }
             Input::Create {
                 token,
@@ -423,7 +440,7 @@ impl Controller {
                         self.changes.sync.want(round);
                         self.advance_registry_sync(now);
                     }
-                    Want::Destroy => self.call_path().confirm(|it| it.abort_writes(&database)),
+                    Want::Destroy => self.call_path().confirmer().abort_writes(&database),
                     _ => {}
                 }
                 self.holdings().perform(database, want);
@@ -435,7 +452,7 @@ impl Controller {
         self.call_path().resume(database, now);
         eviction::evict(&mut self.cx, &mut self.databases, database, now);
         self.growth.review(&self.cx, &self.databases, database, now);
-        self.call_path().settle(database);
+        self.call_path().confirmer().settle(database);
         let blocks_calls = self.calls.is_blocked(&database);
         self.holdings().index(database, blocks_calls);
     }
@@ -507,7 +524,8 @@ impl Controller {
             }
             Frame::Covered(answer) => {
                 self.holdings().covered(from, &answer);
-                self.call_path().confirm(|it| it.covered(from, &answer));
+                self.calls.format_1.endorsement(&mut self.cx, from, &answer);
+                self.call_path().confirmer().settle(answer.database);
             }
             Frame::Fallen { database, store } => {
                 // This store has less than it acknowledged, so none of its data can be trusted.
@@ -548,15 +566,17 @@ impl Controller {
                 let (me, deadline) = (cx.me, crate::barrier::deadline(deadline_ms, now));
                 let mut path = self.call_path();
                 match Operation::decode(body) {
-                    Ok(operation) => path.call(origin, request, database, operation, deadline, now),
+                    Ok(operation) => path.call(origin, request, database, operation, deadline),
                     Err(error) => {
                         let refusal = Refusal::from(error).encode();
-                        path.reply(origin, Code::Refused, Answer::plain(me, refusal));
+                        path.cx
+                            .out
+                            .reply(origin, Code::Refused, Answer::plain(me, refusal));
                     }
                 }
             }
             Frame::Reply { call, code, body } => {
-                self.call_path().replied(from, call, code, body, now);
+                self.call_path().replied(from, call, code, body);
             }
         }
     }
@@ -657,7 +677,7 @@ impl Controller {
             }
             Rpc::Deciding(asked, attempt) if asked == database => self
                 .calls
-                .deciders
+                .format_1
                 .report(cx, database, attempt, from, report),
             _ => {}
         }
@@ -677,7 +697,7 @@ impl Controller {
             // Until promotion, every quorum needs half of the old members, which may be the founder alone.
             return self.learners.promote(&mut self.cx);
         }
-        self.call_path().settle(database);
+        self.call_path().confirmer().settle(database);
         if from == self.cx.me {
             self.call_path().synced(database, now);
         }
@@ -721,8 +741,7 @@ impl Controller {
                     for database in databases {
                         self.calls.refresh(&database);
                         if self.holdings().touched(database) {
-                            self.call_path()
-                                .confirm(|it| it.raise_waiting_writes(database));
+                            self.call_path().confirmer().raise_waiting_writes(database);
                         }
                         self.replicas.claims_changed(&mut self.cx, database);
                     }

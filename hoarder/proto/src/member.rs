@@ -1,7 +1,8 @@
 //! The I/O-free state machine of a whole member: the [`Controller`] and the local copies that it works on.
 //!
 //! The daemon and the simulator drive it in the same way. They pass each observation to [`Member::handle`], and perform the actions
-//! of [`Member::poll`] until it returns none. [`Member::flush`] follows each burst of events.
+//! of [`Member::poll`] until it returns none. [`Member::flush`] follows each burst of events. Calls that are passed without a poll
+//! between them advance as a group.
 
 mod commits;
 mod copies;
@@ -25,7 +26,7 @@ use crate::wire::{Code, Frame, Refusal};
 use crate::{Controller, Input, Moment, Output};
 
 use copies::{Copies, CopyState, WAKE, Work};
-use queue::{Queue, Step};
+use queue::{Queue, Step, is_groupable};
 
 pub use interface::{Action, Commit, Event, Found, Freshness, Load, Source};
 
@@ -354,6 +355,13 @@ impl<H: Clone> Member<H> {
 
     fn step(&mut self, step: Step, now: Moment) {
         match step {
+            Step::Input(first) if is_groupable(&first) => {
+                let more = std::iter::from_fn(|| self.queue.next_groupable());
+                let outputs = self
+                    .controller
+                    .handle_all([first].into_iter().chain(more), now);
+                self.perform(outputs, now);
+            }
             Step::Input(input) => self.input(input, now),
             Step::Agreed(done) => {
                 let outputs = self.controller.task_done(done, now);

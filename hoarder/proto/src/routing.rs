@@ -9,7 +9,9 @@ use kvdb_proto::PeerId;
 
 use crate::Moment;
 use crate::claims::Readiness;
-use crate::limits::{FORWARD_PATIENCE, MAX_CALLS, MAX_DATABASES, MAX_FORWARDS, UNDERWAY_INTERVAL};
+use crate::limits::{
+    FORWARD_PATIENCE, MAX_CALLS, MAX_DATABASES, MAX_FORWARDS, MAX_REROUTED_BYTES, UNDERWAY_INTERVAL,
+};
 use crate::wire::{Code, Operation};
 
 /// The source of a call.
@@ -59,7 +61,7 @@ pub struct Call {
     /// The holder that the call was forwarded to, and the attempt's deadline.
     sent: Option<(PeerId, Moment)>,
     /// An earlier attempt may have committed.
-    unknown: bool,
+    pub(crate) unknown: bool,
     /// The call is routed to this node.
     pub here: bool,
     /// It could not be carried out here.
@@ -74,6 +76,8 @@ pub struct Call {
     waits: Option<Moment>,
     /// Its latest quorum check here.
     pub(crate) check: Option<Check>,
+    /// What the store reported for the ops of a write.
+    pub(crate) outcomes: Bytes,
     stage: Stage,
 }
 
@@ -184,6 +188,7 @@ impl Calls {
             is_recorded: false,
             waits: None,
             check: None,
+            outcomes: NOTHING,
             stage: Stage::Routed,
         };
         self.open.insert(self.next, Box::new(call));
@@ -302,6 +307,18 @@ impl Calls {
     pub(crate) fn check_begins(&mut self, number: u64, check: Check) {
         if let Some(call) = self.open.get_mut(&number) {
             call.check = Some(check);
+        }
+    }
+
+    pub(crate) fn set_outcomes(&mut self, number: u64, outcomes: Bytes) {
+        if let Some(call) = self.open.get_mut(&number) {
+            call.outcomes = outcomes;
+        }
+    }
+
+    pub(crate) fn extend_deadline(&mut self, number: u64, deadline: Moment) {
+        if let Some(call) = self.open.get_mut(&number) {
+            call.deadline = call.deadline.max(deadline);
         }
     }
 
@@ -553,6 +570,43 @@ impl Calls {
 }
 
 impl Call {
+    /// All that decides the path of a call. `None` if that also depends on its earlier attempts or its payload.
+    pub(crate) fn class(&self) -> Option<impl PartialEq + use<>> {
+        let is_first_attempt = self.tried.is_empty()
+            && self.sent.is_none()
+            && self.delegate.is_none()
+            && !(self.unknown || self.unable || self.needs_authorization);
+        let flags = match self.operation {
+            Operation::Read {
+                stale, confirmed, ..
+            } => [stale, confirmed],
+            Operation::Write {
+                stale,
+                attempt,
+                conditional: false,
+                ref payload,
+                ..
+            } if payload.len() <= MAX_REROUTED_BYTES => [stale, attempt],
+            Operation::Write { .. } => return None,
+        };
+        is_first_attempt.then(|| {
+            (
+                self.is_write(),
+                flags,
+                self.durability(),
+                self.may_forward(),
+            )
+        })
+    }
+
+    /// The durability that a write asks for in place of the database's.
+    pub(crate) fn durability(&self) -> Option<crate::Durability> {
+        match self.operation {
+            Operation::Write { durability, .. } => durability,
+            Operation::Read { .. } => None,
+        }
+    }
+
     pub(crate) fn is_check_only(&self) -> bool {
         self.stage == Stage::CheckOnly
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use crdt::{DatabaseName, RequestId};
 use hoarder_proto::controller::{RecordDone, RegistryError};
-use hoarder_proto::member::Freshness;
+use hoarder_proto::member::{Event, Freshness};
 use hoarder_proto::wire::{Answer, Code, Operation};
 use hoarder_proto::{Controller, DatabaseSettings, Durability, Input, Moment, Output};
 use kvdb::PeerId;
@@ -71,17 +71,20 @@ impl Command {
 }
 
 impl Driver {
+    /// Calls are only queued, so that the next [`Self::drive`] advances them as a group.
     pub(super) async fn command(&mut self, command: Command) {
+        if !matches!(command, Command::Call(..) | Command::Calls(..)) {
+            self.drive().await;
+        }
         self.token += 1;
         let (token, now) = (self.token, self.observe_clock());
         let patience = crate::limits::DEFAULT_DEADLINE;
         match command {
             Command::Call(name, request, operation, patience, guard, reply) => {
-                self.call(&name, patience, &guard, [(request, operation, reply)])
-                    .await;
+                return self.call(&name, patience, &guard, [(request, operation, reply)], now);
             }
             Command::Calls(name, timeout, guard, attempts) => {
-                self.call(&name, timeout, &guard, attempts).await;
+                return self.call(&name, timeout, &guard, attempts, now);
             }
             Command::Locate(name, freshness, reply) => {
                 self.readers.insert(token, reply);
@@ -172,12 +175,13 @@ impl Driver {
         self.drive().await;
     }
 
-    async fn call(
+    fn call(
         &mut self,
         name: &DatabaseName,
         timeout: Duration,
         guard: &Guard,
         attempts: impl IntoIterator<Item = Attempt>,
+        now: Moment,
     ) {
         let database = self.member.resolve(name);
         for (request, operation, reply) in attempts {
@@ -193,7 +197,7 @@ impl Driver {
                         operation,
                         patience: timeout,
                     };
-                    self.input(call).await;
+                    self.member.handle(Event::Input(call), now);
                 }
                 Err(code) => {
                     let answer = Answer::plain(self.node.peer_id(), Bytes::new());

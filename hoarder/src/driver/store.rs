@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use crdt::internal::{Origin, Write};
-use crdt::{DatabaseId, DatabaseName, Dot, Key, Signer, WallTime};
+use crdt::{DatabaseId, DatabaseName, Key, Signer, WallTime};
 use hoarder_proto::agreement::Task;
 use hoarder_proto::controller::Input;
 use hoarder_proto::internal::{decode_write, run_task};
 use hoarder_proto::member::{self, Commit};
-use hoarder_proto::replay;
+
 use hoarder_proto::wire::{Code, Get, Refusal, encode_entry, encode_outcomes};
 use kvdb::internal::{batch_of, commit_group};
 use kvdb::{
@@ -201,9 +201,7 @@ pub(super) async fn commit(
                     ops,
                     origin: began.map_or(Origin::Local, Origin::Attempt),
                 });
-                // Once attempts are marked, agreement has taken the place of the check for rivals.
-                let exclusive = began.is_none().then(|| replay::exclusive_keys(batch.ops()));
-                calls.push((call, exclusive.unwrap_or_default()));
+                calls.push(call);
                 // The block replicates during the local fsync, so the holders' fsyncs overlap.
                 batches.push(batch.durability(crdt::Durability::Buffered));
             }
@@ -215,18 +213,12 @@ pub(super) async fn commit(
     }
     let written = commit_group(&database, batches).await;
     database.sync_soon();
-    for ((call, exclusive), written) in calls.into_iter().zip(written) {
-        if let Ok(done) = &written
-            && let Some(dot) = done.dot
-            && !exclusive.is_empty()
-            && replay::is_replay(&done.ops)
-            && let Some(objection) = check_replay(database.clone(), call, dot, exclusive).await
-        {
-            answers.push(objection);
-        } else {
-            answers.push(answer(&database, call, written));
-        }
-    }
+    answers.extend(
+        calls
+            .into_iter()
+            .zip(written)
+            .map(|(call, it)| answer(&database, call, it)),
+    );
     member::Event::Committed(database.id(), answers)
 }
 
@@ -254,22 +246,6 @@ pub(super) fn agree(database: Database, task: Task, events: mpsc::Sender<Event>)
         database.sync_soon();
         member::Event::Agreed(task.finish(plan, &database.merged()))
     });
-}
-
-/// The response to a replayed conditional write, if it must not be confirmed.
-async fn check_replay(database: Database, call: u64, dot: Dot, keys: Vec<Key>) -> Option<Input> {
-    let unknown = move || Some(Input::Answered(call, Code::Broken, Bytes::new()));
-    let check = move |key: &Key| match database.siblings(key) {
-        Ok(siblings) => replay::contested(
-            call,
-            dot,
-            &siblings.iter().map(|entry| entry.dot).collect::<Vec<_>>(),
-        ),
-        Err(_) => unknown(),
-    };
-    kvdb::task::spawn_blocking(move || keys.iter().find_map(check))
-        .await
-        .unwrap_or_else(|_| unknown())
 }
 
 fn answer(database: &Database, call: u64, written: Result<Written, WriteError>) -> Input {

@@ -205,8 +205,12 @@ impl World {
             random,
             now,
         );
-        if opening > 1 || !self.fleet.directives.outdated.contains(&id) {
+        let outdated = &self.fleet.directives.outdated;
+        if outdated.is_empty() {
             hoarder_proto::internal::enable_expiry_level(&mut controller);
+        } else if opening > 1 || !outdated.contains(&id) {
+            // Only level 3 decides conditional writes together with level 2.
+            controller.enable_format_2();
         }
         if self.fleet.draining.contains(&id) {
             controller.handle(Input::Drain(true), now);

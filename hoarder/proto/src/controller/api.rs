@@ -22,7 +22,7 @@ use crate::read::{Location, Version};
 use crate::recovery::{Plan, RecoveryError};
 use crate::registry::{DatabaseSettings, EXPIRY_LEVEL, FORMAT_2_LEVEL, NewSettings, Registry};
 use crate::replicas::{ReplicaGrant, Standing};
-use crate::wire::Code;
+
 use crate::{Durability, Moment, StoreId};
 
 /// This member.
@@ -393,7 +393,8 @@ impl Controller {
         self.notice_pause(now);
         let mut path = self.call_path();
         if let Some(call) = path.begin_check(token, database, confirmed, deadline) {
-            path.route(call, now);
+            path.state.reroute(call);
+            path.run(now);
         }
         self.cx.out.take()
     }
@@ -407,7 +408,7 @@ impl Controller {
     ) -> Vec<Output> {
         let mut path = self.call_path();
         if let Some(call) = path.begin_check(token, database, true, deadline) {
-            path.write_back(call, database, Code::Done, Bytes::new());
+            path.write_back(call, database);
         }
         self.cx.out.take()
     }

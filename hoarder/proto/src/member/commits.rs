@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::DatabaseId;
+use smallvec::SmallVec;
 
 use super::interface::Commit;
 use crate::Moment;
@@ -28,8 +29,8 @@ impl Commits {
     ///
     /// A group is stamped with the start of its latest check. That check must have found any confirmed copy of the other writes, so
     /// writes that need none form groups of their own.
-    pub(super) fn begin(&mut self) -> Vec<(DatabaseId, Vec<Commit>, Moment)> {
-        let mut groups = Vec::new();
+    pub(super) fn begin(&mut self) -> SmallVec<[(DatabaseId, Vec<Commit>, Moment); 1]> {
+        let mut groups = SmallVec::new();
         self.waiting.retain(|database, waiting| {
             if self.running.insert(*database) {
                 let (mut bytes, mut began) = (0, Moment::ZERO);

@@ -33,7 +33,22 @@ pub(super) struct Queue<H> {
     pub(super) actions: Vec<Action<H>>,
 }
 
+/// These inputs only queue a call, so no action has to come between them.
+pub(super) fn is_groupable(input: &Input) -> bool {
+    matches!(input, Input::Call { .. } | Input::Committed(..))
+}
+
 impl<H> Queue<H> {
+    pub(super) fn next_groupable(&mut self) -> Option<Input> {
+        match self.steps.pop_front()? {
+            Step::Input(input) if is_groupable(&input) => Some(input),
+            step => {
+                self.steps.push_front(step);
+                None
+            }
+        }
+    }
+
     pub(super) fn input(&mut self, input: Input) {
         self.steps.push_back(Step::Input(input));
     }

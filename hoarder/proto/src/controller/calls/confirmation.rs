@@ -1,25 +1,26 @@
 //! Calls that have been executed, and wait until enough holders have their result on disk. See [`crate::barrier`].
 
 use bytes::Bytes;
-use crdt::{DatabaseId, Dot, VersionVector};
-use kvdb_proto::PeerId;
+use crdt::{DatabaseId, Dot, VersionVector, WriteRefusal};
+use kvdb_proto::health::internal::Impact;
 
-use super::state::{Agreeing, CallState, Committed};
+use super::format_1;
+use super::forwarding::Forwarder;
+use super::state::{CallState, Confirming, Group};
 use crate::Moment;
-use crate::barrier::{Agreement, Outcome, UnconfirmedReason};
+use crate::barrier::{Outcome, Refused, UnconfirmedReason};
+use crate::claims::Readiness;
 use crate::controller::context::Context;
-use crate::controller::holdings::{Databases, View};
-use crate::limits::CHECK_RETRY;
+use crate::controller::holdings::{Databases, Diagnosis, View};
 use crate::registry::ClaimState;
-use crate::routing::NOTHING;
-use crate::wire::{self, Answer, Code, Cover, CoverAnswer, Frame, Operation, Purpose};
+use crate::routing::{Call, NOTHING};
+use crate::wire::{Answer, Code, Refusal};
 
-/// Confirmation during one input. The caller then responds to the calls in `ended`.
+/// Confirmations and responses during one input.
 pub(crate) struct Confirmer<'a> {
     pub(super) state: &'a mut CallState,
     pub(super) databases: &'a Databases,
     pub(super) cx: &'a mut Context,
-    pub(super) ended: Vec<(u64, Code, Answer)>,
 }
 
 impl Confirmer<'_> {
@@ -30,54 +31,36 @@ impl Confirmer<'_> {
         }
     }
 
-    /// The write is committed; `Durable` reports when it is on disk.
-    pub(super) fn committed(&mut self, number: u64, dot: Dot, payload: Bytes, now: Moment) {
-        let Some(call) = self.state.calls.get(number) else {
+    /// A group is in the block `dot`, and waits at the barrier as one.
+    pub(super) fn committed(&mut self, group: Group, dot: Dot, now: Moment) {
+        let Some(call) = self.state.calls.get(group.first).filter(|it| it.is_write()) else {
             return;
         };
-        let (database, deadline) = (call.database, call.deadline);
-        let Operation::Write {
-            durability,
-            conditional,
-            ..
-        } = call.operation
-        else {
-            return;
-        };
-        let durability = self.view().durability(&database, durability);
-        let agreement = (conditional && !self.cx.is_upgraded_to_format_2)
-            .then(|| Agreement::new(self.cx.out.random() >> 1, self.cx.epoch, self.cx.me));
-        let agreeing = agreement.as_ref().map(|agreement| {
-            let cover = Cover {
-                attempt: agreement.attempt,
-                database,
-                purpose: Purpose::Confirm,
-                vv: [(dot.replica, dot.seq)].into_iter().collect(),
-            };
-            self.request_agreement(&cover);
-            Box::new(Agreeing {
-                cover,
-                epoch: self.cx.epoch,
-                asked: now,
-            })
+        let (database, deadline, writes) = (group.database, group.deadline, group.calls.len());
+        let (asked, is_format_1) = (call.durability(), format_1::applies(self.cx, call));
+        let durability = self.view().durability(&database, asked);
+        let token = self.state.confirm(Confirming {
+            group,
+            asked,
+            observed: None,
+            at: now,
         });
-        self.state.committed.insert(
-            number,
-            Committed {
-                outcomes: payload,
-                observed: None,
-                at: now,
-                agreeing,
-            },
+        let agreement = is_format_1.then(|| {
+            self.state
+                .format_1
+                .request(self.cx, self.databases, token, database, dot)
+        });
+        let barrier = &mut self.cx.barrier;
+        barrier.wait_for_group(
+            database,
+            dot,
+            (token, writes),
+            durability,
+            deadline,
+            agreement,
         );
-        self.state.calls.waits(number, now);
-        self.cx
-            .barrier
-            .wait(database, dot, number, durability, deadline, agreement);
-        // Otherwise a later acknowledgement releases the write.
-        if self
-            .cx
-            .barrier
+        // Otherwise a later acknowledgement releases the group.
+        if barrier
             .acked(&database, &self.cx.me)
             .is_some_and(|vv| vv.covers(&dot))
         {
@@ -86,7 +69,7 @@ impl Confirmer<'_> {
     }
 
     /// Ends a call once `merged` is on enough disks. `observed` is the code of a call that is not a successful write.
-    pub(super) fn await_state(
+    pub(crate) fn await_state(
         &mut self,
         number: u64,
         merged: &VersionVector,
@@ -97,99 +80,33 @@ impl Confirmer<'_> {
             return;
         };
         let (database, deadline, now) = (call.database, call.deadline, self.cx.last);
-        let asked = match call.operation {
-            Operation::Write { durability, .. } => durability,
-            Operation::Read { .. } => None,
-        };
+        let (group, asked) = (Group::of(number, call), call.durability());
         let durability = self.view().durability(&database, asked);
-        self.state.committed.insert(
-            number,
-            Committed {
-                outcomes: payload,
-                observed,
-                at: now,
-                agreeing: None,
-            },
-        );
-        self.state.calls.waits(number, now);
+        if observed.is_none() {
+            self.state.calls.set_outcomes(number, payload.clone());
+        }
+        let observed = observed.map(|code| (code, payload));
+        let token = self.state.confirm(Confirming {
+            group,
+            asked,
+            observed,
+            at: now,
+        });
         let mut holders = self.view().ready_holders(&database);
         holders.extend(self.state.read_leases.holders(self.cx, &database));
         self.cx
             .barrier
-            .wait_for_all(database, merged, &holders, number, durability, deadline);
+            .wait_for_all(database, merged, &holders, token, durability, deadline);
         self.settle(database);
-    }
-
-    fn request_agreement(&mut self, cover: &Cover) {
-        for peer in self.view().ready_holders(&cover.database) {
-            if peer != self.cx.me {
-                self.cx.out.send(peer, Frame::Cover(cover.clone()));
-            }
-        }
-    }
-
-    /// Repeats agreement requests for waiting conditional writes: a frame may be lost, or a holder
-    /// may have become ready.
-    pub(super) fn retry_agreement(&mut self, now: Moment) {
-        let view = View {
-            cx: self.cx,
-            databases: self.databases,
-        };
-        let mut due = Vec::new();
-        for write in self
-            .state
-            .committed
-            .values_mut()
-            .flat_map(|it| &mut it.agreeing)
-        {
-            // A write of a term that has ended cannot be retried until the remaining holders have responded.
-            let current = write.epoch == view.cx.epoch
-                && self.state.deciders.decides(view, &write.cover.database);
-            let interval = if current {
-                view.cx.options.claims.ask_again
-            } else {
-                CHECK_RETRY
-            };
-            if now >= write.asked + interval {
-                write.asked = now;
-                due.push(write.cover.clone());
-            }
-        }
-        for cover in due {
-            self.request_agreement(&cover);
-        }
-    }
-
-    /// Records a holder's endorsement of this node, or its agreement to a conditional write.
-    pub(crate) fn covered(&mut self, from: PeerId, answer: &CoverAnswer) {
-        self.state.deciders.endorsement(self.cx, from, answer);
-        if answer.verdict == wire::Verdict::Yes {
-            let CoverAnswer {
-                database,
-                attempt,
-                epoch,
-                decider,
-                ..
-            } = *answer;
-            self.cx
-                .barrier
-                .agreed(&database, from, attempt, epoch, decider);
-            self.settle(database);
-        }
     }
 
     /// This node now reports the higher W, which promises that it confirms no more default writes with the lower one.
     pub(crate) fn raise_waiting_writes(&mut self, database: DatabaseId) {
-        let is_default = |number| {
-            self.state.calls.get(number).is_some_and(|call| {
-                matches!(
-                    call.operation,
-                    Operation::Write {
-                        durability: None,
-                        ..
-                    }
-                )
-            })
+        let is_default = |token| {
+            self.state
+                .confirming
+                .get(&token)
+                .is_some_and(|it| it.asked.is_none())
         };
         let durability = self.view().durability(&database, None);
         self.cx
@@ -198,25 +115,26 @@ impl Confirmer<'_> {
     }
 
     /// Completes the writes that the acknowledgements now cover.
-    pub(super) fn settle(&mut self, database: DatabaseId) {
+    pub(crate) fn settle(&mut self, database: DatabaseId) {
         if self.cx.barrier.waiting(&database) == 0 {
             return;
         }
-        let holders = self.view().ready_holders(&database);
+        let holders: smallvec::SmallVec<[_; 5]> =
+            self.view().each_ready_holder(&database).collect();
         let required = self.state.read_leases.holders(self.cx, &database);
-        for (call, outcome) in
+        for (token, outcome) in
             self.cx
                 .barrier
                 .settle_with(&database, &holders, self.cx.membership.live(), &required)
         {
-            self.outcome(call, outcome);
+            self.outcome(token, outcome);
         }
     }
 
     /// Fails the writes that wait in a database that is about to be deleted.
     pub(crate) fn abort_writes(&mut self, database: &DatabaseId) {
-        for (call, outcome) in self.cx.barrier.dropped(database) {
-            self.outcome(call, outcome);
+        for (token, outcome) in self.cx.barrier.dropped(database) {
+            self.outcome(token, outcome);
         }
     }
 
@@ -234,81 +152,127 @@ impl Confirmer<'_> {
                 .filter(|(_, claim)| claim.state == ClaimState::Ready);
             claims.map(|(peer, _)| *peer).chain([*this]).collect()
         };
-        for (_, call, outcome) in self.cx.barrier.expire(now, ready) {
-            self.outcome(call, outcome);
+        for (_, token, outcome) in self.cx.barrier.expire(now, ready) {
+            self.outcome(token, outcome);
         }
     }
 
-    /// Whether another holder may have decided conditions while this conditional write waited. Agreement does not rule that out:
-    /// a view that returns has the same epoch as before.
-    fn may_have_rival(&self, number: u64) -> bool {
-        let Some(Committed {
+    /// Responds to a group that the barrier has released.
+    fn outcome(&mut self, token: u64, outcome: Outcome) {
+        let Some(Confirming {
+            group,
+            observed,
             at,
-            agreeing: Some(write),
             ..
-        }) = self.state.committed.get(&number)
+        }) = self.state.confirming.remove(&token)
         else {
-            return false;
+            return;
         };
-        self.cx.last >= *at + self.cx.options.membership.suspect_after
-            || !self
-                .state
-                .deciders
-                .decides(self.view(), &write.cover.database)
+        let view = View {
+            cx: self.cx,
+            databases: self.databases,
+        };
+        if self
+            .state
+            .format_1
+            .may_have_rival(view, token, at, &outcome)
+        {
+            return self.finish_empty(group.first, Code::Broken);
+        }
+        let mut answer = Answer {
+            holders: outcome.holders,
+            ..Answer::plain(self.cx.me, NOTHING)
+        };
+        let code = match (observed, outcome.unconfirmed) {
+            (Some(_), Some(_)) => return self.finish_empty(group.first, Code::NotReady),
+            (Some((code, payload)), None) => {
+                return self.finish(group.first, code, Answer { payload, ..answer });
+            }
+            (None, Some(_)) => Code::Unconfirmed,
+            (None, None) => Code::Done,
+        };
+        answer.dot = outcome.dot;
+        answer.reason = outcome
+            .unconfirmed
+            .or(outcome.short.then_some(UnconfirmedReason::Deadline));
+        for (answer, number) in std::iter::repeat_n(answer, group.calls.len()).zip(group.calls) {
+            if let Some(payload) = self.state.calls.get(number).map(|it| it.outcomes.clone()) {
+                self.state
+                    .barrier_times
+                    .observe(self.cx.last.saturating_sub(at));
+                self.finish(number, code, Answer { payload, ..answer });
+            }
+        }
     }
 
-    fn outcome(&mut self, number: u64, outcome: Outcome) {
-        if outcome.unconfirmed.is_none()
-            && !outcome.short
-            && outcome.holders.len() > 1
-            && self.may_have_rival(number)
-        {
-            // The caller's retry passes a new quorum check, and then the check in `replay`.
-            return self
-                .ended
-                .push((number, Code::Broken, Answer::plain(self.cx.me, NOTHING)));
+    pub(super) fn refuse(&mut self, number: u64, refused: Refused) {
+        self.finish_with(number, refused.into(), Refusal::from(refused).encode());
+    }
+
+    pub(super) fn finish_with(&mut self, number: u64, code: Code, payload: Bytes) {
+        self.finish(number, code, Answer::plain(self.cx.me, payload));
+    }
+
+    pub(super) fn refuse_impaired(&mut self, number: u64, database: DatabaseId, impact: Impact) {
+        if impact > Impact::NoSpace || !self.state.calls.get(number).is_some_and(Call::is_write) {
+            return self.finish_empty(number, Code::NotReady);
         }
-        let committed = self.state.committed.remove(&number);
-        if let Some(Committed {
-            observed: Some(code),
-            outcomes,
-            ..
-        }) = committed
-        {
-            if outcome.unconfirmed.is_some() {
-                return self.ended.push((
-                    number,
-                    Code::NotReady,
-                    Answer::plain(self.cx.me, NOTHING),
-                ));
-            }
-            let answer = Answer {
-                holders: outcome.holders,
-                ..Answer::plain(self.cx.me, outcomes)
-            };
-            return self.ended.push((number, code, answer));
+        let cause = Diagnosis(self.view()).no_space(&database, impact);
+        let answer = Answer::plain(self.cx.me, Refusal::Full { cause }.encode());
+        self.finish(number, Code::Refused, answer);
+    }
+
+    /// Ends a call at this node without a result.
+    pub(super) fn finish_empty(&mut self, number: u64, code: Code) {
+        self.finish(number, code, Answer::plain(self.cx.me, NOTHING));
+    }
+
+    pub(super) fn finish(&mut self, number: u64, code: Code, mut answer: Answer) {
+        let Some(call) = self.state.calls.get(number) else {
+            return;
+        };
+        // An unanswered earlier attempt may have committed, so the outcome is unknown. A refusal that holders have agreed on rules
+        // out every earlier proposal. Only a failed condition is recorded, and so also rules out attempts that are still in transit.
+        let is_agreed = !answer.holders.is_empty();
+        let is_recorded = || {
+            let refusal = Refusal::decode(answer.payload.clone());
+            matches!(refusal, Ok(Refusal::Write(WriteRefusal::Condition { .. })))
+        };
+        let unknown = code.is_unwritten()
+            && self.state.calls.was_broken(number)
+            && call.is_write()
+            && !(is_agreed && (call.abandoned().next().is_none() || is_recorded()));
+        let decider = is_agreed.then_some(answer.served_by);
+        self.state
+            .paxos
+            .deciders
+            .finish(number, call.database, decider, self.cx.last);
+        let code = if unknown { Code::Broken } else { code };
+        if unknown {
+            answer.payload = NOTHING;
         }
-        let payload = committed.map_or(NOTHING, |write| {
-            self.state
-                .barrier_times
-                .observe(self.cx.last.saturating_sub(write.at));
-            write.outcomes
-        });
-        let code = if outcome.unconfirmed.is_some() {
-            Code::Unconfirmed
-        } else {
-            Code::Done
-        };
-        let answer = Answer {
-            served_by: self.cx.me,
-            stale: false,
-            dot: outcome.dot,
-            holders: outcome.holders,
-            reason: outcome
-                .unconfirmed
-                .or(outcome.short.then_some(UnconfirmedReason::Deadline)),
-            payload,
-        };
-        self.ended.push((number, code, answer));
+        let code = format_1::qualify(self.view(), call, code, &mut answer);
+        answer.stale |= call.here
+            && answer.served_by == self.cx.me
+            && self.databases.readiness(&call.database) != Readiness::Ready;
+        Forwarder {
+            calls: &self.state.calls,
+            databases: self.databases,
+            cx: self.cx,
+        }
+        .withdraw(number);
+        let origins = self.state.calls.end(number);
+        for (answer, origin) in std::iter::repeat_n(answer, origins.len()).zip(origins) {
+            self.cx.out.reply(origin, code, answer);
+        }
+    }
+}
+
+impl From<Refused> for Code {
+    fn from(refused: Refused) -> Self {
+        match refused {
+            Refused::NotEnoughHolders { .. } => Self::NotEnoughHolders,
+            Refused::MoreThanHolders { .. } | Refused::TooManyWaiting => Self::Refused,
+        }
     }
 }

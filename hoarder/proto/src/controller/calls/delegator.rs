@@ -48,13 +48,13 @@ pub(crate) struct Delegator {
 }
 
 impl Delegator {
-    /// Queues a write if delegating it pays, and returns the holder that will commit it. That is the nearest one if the link is
+    /// Queues writes if delegating pays, and returns the holder that will commit them. That is the nearest one if the link is
     /// slow. Under load, nearby holders all choose the same one, whose groups are then larger. `rank` chooses among holders that are
     /// equally near, and learns whether they are distant.
     pub(super) fn offer(
         &mut self,
         view: View<'_>,
-        (call, database): (u64, DatabaseId),
+        (calls, database): (&[u64], DatabaseId),
         has_registry_lease: bool,
         rank: impl Fn(&PeerId, bool) -> (bool, bool),
     ) -> Option<PeerId> {
@@ -77,9 +77,8 @@ impl Delegator {
                 .filter(|_| !is_avoided && cx.is_reachable(peer))
         };
         let nearest = view
-            .ready_holders(&database)
-            .iter()
-            .filter_map(distance)
+            .each_ready_holder(&database)
+            .filter_map(|it| distance(&it))
             .min()?;
         let is_distant = nearest >= DISTANT_LINK;
         let is_busy = self.busy.get(&database).is_some_and(|until| now < *until);
@@ -105,7 +104,7 @@ impl Delegator {
             .entry((database, to))
             .or_insert_with(new)
             .calls
-            .push(call);
+            .extend(calls);
         Some(to)
     }
 

@@ -1,4 +1,5 @@
-//! Conditional writes while some member is below protocol level 3. Afterwards [`super::paxos`] decides them.
+//! Conditional writes for programs that drive a [`Controller`](crate::Controller) of an earlier release's protocol level, while
+//! some member is below level 3. kvdb's own members wait for [`super::paxos`] instead.
 //!
 //! The first ready holder decides. On its first conditional write in a view, it asks the other holders to endorse it, and then
 //! catches up with a read quorum of those that did. An endorser no longer agrees to the previous decider's writes, so each of
@@ -6,14 +7,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crdt::{DatabaseId, VersionVector};
+use crdt::{DatabaseId, Dot, VersionVector};
 use kvdb_proto::PeerId;
 
+use crate::barrier::{Agreement, Durability, Outcome, UnconfirmedReason};
 use crate::claims::is_enough;
 use crate::controller::context::{Context, Rpc};
 use crate::controller::holdings::{Databases, View};
 use crate::limits::CHECK_RETRY;
-use crate::wire::{Cover, CoverAnswer, Frame, Purpose, Report};
+use crate::registry::EXPIRY_LEVEL;
+use crate::routing::{Call, NOTHING};
+use crate::wire::{Answer, Code, Cover, CoverAnswer, Frame, Purpose, Report, Verdict};
 use crate::{Epoch, Moment};
 
 /// This node's term as decider, which ends with the view.
@@ -36,12 +40,134 @@ struct Takeover {
 
 /// The databases for which this node decides, or is taking over.
 #[derive(Debug, Default)]
-pub(crate) struct Deciders(BTreeMap<DatabaseId, Term>);
+pub(crate) struct Format1 {
+    terms: BTreeMap<DatabaseId, Term>,
+    /// By their token at the barrier.
+    writes: BTreeMap<u64, Agreeing>,
+}
 
-impl Deciders {
+/// The request with which a committed write asks the other holders to agree.
+#[derive(Debug)]
+struct Agreeing {
+    cover: Cover,
+    epoch: Epoch,
+    asked: Moment,
+}
+
+impl Agreeing {
+    fn ask(&mut self, cx: &mut Context, databases: &Databases) {
+        self.asked = cx.last;
+        for peer in (View { cx, databases }).ready_holders(&self.cover.database) {
+            if peer != cx.me {
+                cx.out.send(peer, Frame::Cover(self.cover.clone()));
+            }
+        }
+    }
+}
+
+/// Whether this module decides a call.
+pub(super) fn applies(cx: &Context, call: &Call) -> bool {
+    cx.local.level < EXPIRY_LEVEL && !cx.is_upgraded_to_format_2 && call.is_conditional()
+}
+
+/// The response to a retry that has a [rival](crate::replay).
+pub(super) fn contested(me: PeerId, payload: &[u8]) -> Answer {
+    Answer {
+        dot: crate::replay::contested_dot(payload),
+        reason: Some(UnconfirmedReason::Views),
+        ..Answer::plain(me, NOTHING)
+    }
+}
+
+/// In format version 1, a delete that found nothing leaves no request record to stop its earlier attempt.
+pub(super) fn qualify(view: View<'_>, call: &Call, code: Code, answer: &mut Answer) -> Code {
+    if view.cx.is_upgraded_to_format_2
+        || code != Code::Done
+        || answer.dot.is_some()
+        || !call.may_be_written_late()
+    {
+        return code;
+    }
+    answer.reason = Some(UnconfirmedReason::Deadline);
+    match view.durability(&call.database, call.durability()) {
+        Durability::Require(_) => Code::Unconfirmed,
+        _ => code,
+    }
+}
+
+impl Format1 {
+    /// Whether a conditional write has neither agreement nor a term, because the view changed during its quorum check.
+    pub(super) fn lacks_term(&self, view: View<'_>, call: &Call) -> bool {
+        call.is_conditional()
+            && !view.cx.is_upgraded_to_format_2
+            && !self.decides(view, &call.database)
+    }
+
+    pub(super) fn request(
+        &mut self,
+        cx: &mut Context,
+        databases: &Databases,
+        token: u64,
+        database: DatabaseId,
+        dot: Dot,
+    ) -> Agreement {
+        let (attempt, epoch) = (cx.out.random() >> 1, cx.epoch);
+        let cover = Cover {
+            attempt,
+            database,
+            purpose: Purpose::Confirm,
+            vv: [(dot.replica, dot.seq)].into_iter().collect(),
+        };
+        let write = Agreeing {
+            cover,
+            epoch,
+            asked: cx.last,
+        };
+        self.writes.entry(token).or_insert(write).ask(cx, databases);
+        Agreement::new(attempt, epoch, cx.me)
+    }
+
+    /// A frame may be lost, or a holder may have become ready.
+    pub(super) fn repeat_requests(&mut self, cx: &mut Context, databases: &Databases) {
+        let mut writes = std::mem::take(&mut self.writes);
+        for write in writes.values_mut() {
+            // A write of a term that has ended cannot be retried until the remaining holders have responded.
+            let is_current = write.epoch == cx.epoch
+                && self.decides(View { cx, databases }, &write.cover.database);
+            let interval = if is_current {
+                cx.options.claims.ask_again
+            } else {
+                CHECK_RETRY
+            };
+            if cx.last >= write.asked + interval {
+                write.ask(cx, databases);
+            }
+        }
+        self.writes = writes;
+    }
+
+    /// Ends a write's wait, and returns whether another holder may have decided conditions meanwhile: a view that returns has the
+    /// same epoch as before. The caller's retry then passes a new quorum check, and the check in [`crate::replay`].
+    pub(super) fn may_have_rival(
+        &mut self,
+        view: View<'_>,
+        token: u64,
+        since: Moment,
+        outcome: &Outcome,
+    ) -> bool {
+        let Some(write) = self.writes.remove(&token) else {
+            return false;
+        };
+        let is_late = view.cx.last >= since + view.cx.options.membership.suspect_after;
+        outcome.unconfirmed.is_none()
+            && !outcome.short
+            && outcome.holders.len() > 1
+            && (is_late || !self.decides(view, &write.cover.database))
+    }
+
     /// Whether this node may judge a condition now.
     pub(super) fn decides(&self, view: View<'_>, database: &DatabaseId) -> bool {
-        self.0
+        self.terms
             .get(database)
             .is_some_and(|term| term.epoch == view.cx.epoch && term.takeover.is_none())
             && view.decider(database) == Some(view.cx.me)
@@ -49,22 +175,26 @@ impl Deciders {
 
     /// Ends a term that is over, or a takeover that no write waits for.
     pub(super) fn review(&mut self, view: View<'_>, database: &DatabaseId, in_use: bool) {
-        if let Some(term) = self.0.get(database)
+        if let Some(term) = self.terms.get(database)
             && ((term.takeover.is_some() && !in_use)
                 || term.epoch != view.cx.epoch
                 || view.decider(database) != Some(view.cx.me))
         {
-            self.0.remove(database);
+            self.terms.remove(database);
         }
     }
 
     pub(super) fn resign_all(&mut self) {
-        self.0.clear();
+        self.terms.clear();
     }
 
     pub(super) fn restart_takeover(&mut self, database: &DatabaseId) {
-        if self.0.get(database).is_some_and(|it| it.takeover.is_some()) {
-            self.0.remove(database);
+        if self
+            .terms
+            .get(database)
+            .is_some_and(|it| it.takeover.is_some())
+        {
+            self.terms.remove(database);
         }
     }
 
@@ -77,7 +207,7 @@ impl Deciders {
         now: Moment,
     ) -> bool {
         self.review(View { cx, databases }, &database, true);
-        let term = self.0.entry(database).or_insert_with(|| Term {
+        let term = self.terms.entry(database).or_insert_with(|| Term {
             epoch: cx.epoch,
             takeover: Some(Takeover {
                 attempt: cx.out.id(),
@@ -95,11 +225,21 @@ impl Deciders {
     }
 
     fn takeover(&mut self, database: &DatabaseId, attempt: u64) -> Option<&mut Takeover> {
-        let takeover = self.0.get_mut(database)?.takeover.as_mut();
+        let takeover = self.terms.get_mut(database)?.takeover.as_mut();
         takeover.filter(|takeover| takeover.attempt == attempt)
     }
 
+    /// Records a holder's endorsement of this node, or its agreement to a write.
     pub(crate) fn endorsement(&mut self, cx: &mut Context, from: PeerId, answer: &CoverAnswer) {
+        if answer.verdict == Verdict::Yes {
+            cx.barrier.agreed(
+                &answer.database,
+                from,
+                answer.attempt,
+                answer.epoch,
+                answer.decider,
+            );
+        }
         let endorses = answer.epoch == cx.epoch && answer.decider == Some(cx.me);
         let Some(takeover) = self.takeover(&answer.database, answer.attempt) else {
             return;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crdt::{DatabaseId, RequestId};
+use crdt::DatabaseId;
 use kvdb_proto::PeerId;
 
 use crate::Moment;
@@ -44,7 +44,7 @@ impl Forwarder<'_> {
         }
     }
 
-    pub(super) fn forward(&mut self, number: u64, peer: PeerId, request: RequestId, now: Moment) {
+    pub(super) fn forward(&mut self, number: u64, peer: PeerId, now: Moment) {
         let Some(call) = self.calls.get(number) else {
             return;
         };
@@ -57,7 +57,7 @@ impl Forwarder<'_> {
                     .saturating_sub(WAY_BACK.min(call.deadline.saturating_sub(now) / 4)),
                 now,
             ),
-            request: request.0,
+            request: call.request.0,
             database: call.database,
             body: call.operation.encode(),
         };
@@ -141,12 +141,9 @@ impl Forwarder<'_> {
         let needed = match &call.operation {
             Operation::Read { .. } => 1,
             // The probe may only be queued behind a large write.
-            Operation::Write {
-                conditional,
-                payload,
-                ..
-            } if (*conditional && !self.cx.is_upgraded_to_format_2)
-                || payload.len() > MAX_REROUTED_BYTES =>
+            Operation::Write { payload, .. }
+                if super::format_1::applies(self.cx, call)
+                    || payload.len() > MAX_REROUTED_BYTES =>
             {
                 return !self.cx.membership.live().contains(from);
             }

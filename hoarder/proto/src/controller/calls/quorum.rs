@@ -10,6 +10,7 @@ use crdt::DatabaseId;
 use crdt::mutation::Defect;
 use kvdb_proto::PeerId;
 
+use super::state::Group;
 use crate::Moment;
 use crate::claims::{Readiness, is_enough};
 use crate::controller::context::{Context, Leases};
@@ -109,16 +110,10 @@ impl Checks {
         self.waiting.remove(database);
     }
 
-    /// Queues a call that has `left` until its deadline. Returns whether it starts a round.
-    pub(super) fn wait(
-        &mut self,
-        call: u64,
-        database: DatabaseId,
-        need: Need,
-        left: Moment,
-        now: Moment,
-    ) -> bool {
-        let waiter = Waiter {
+    /// Queues a group. Returns whether it starts a round.
+    pub(super) fn wait(&mut self, group: &Group, need: Need, now: Moment) -> bool {
+        let (database, left) = (group.database, group.deadline.saturating_sub(now));
+        let waiter = |&call: &u64| Waiter {
             call,
             lease: if need == Need::Unleased {
                 now + REGISTRY_LEASE
@@ -132,9 +127,9 @@ impl Checks {
         let starts = matches!(round, Entry::Vacant(_));
         let round = round.or_default();
         if starts {
-            round.waiters.push(waiter);
+            round.waiters.extend(group.calls.iter().map(waiter));
         } else {
-            round.next.push(waiter);
+            round.next.extend(group.calls.iter().map(waiter));
         }
         starts
     }

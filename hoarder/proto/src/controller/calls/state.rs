@@ -1,28 +1,70 @@
 //! The state of the calls in progress.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use crdt::DatabaseId;
+use crdt::{DatabaseId, Dot};
 use kvdb_proto::health::internal::Impact;
 use kvdb_proto::histogram::Histogram;
 
 use super::committer::Committer;
-use super::decider::Deciders;
 use super::delegator::Delegator;
+use super::format_1::{self, Format1};
 use super::paxos::PaxosState;
-use super::quorum::Checks;
+use super::quorum::{Checks, Need};
 use super::read_lease::ReadLeases;
-use crate::routing::Calls;
-use crate::wire::{Code, Cover};
-use crate::{Epoch, Moment};
+use crate::controller::context::Context;
+use crate::routing::{Call, Calls};
+use crate::wire::Code;
+use crate::{Durability, Moment};
+
+/// How far the deadlines in a group may be from its first.
+const DEADLINE_SPREAD: Moment = Moment::from_millis(5);
+
+/// The next step of a group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Phase {
+    /// Choose the holder that serves it.
+    Route,
+    /// Find out whether this node can, perhaps from a stale copy.
+    Admit { stale: bool },
+    /// Catch up with a read quorum.
+    Check(Need),
+    /// Make sure that the time is good enough.
+    Checked,
+    /// Read, commit or propose.
+    Execute,
+    /// Wait until enough holders have this block on disk.
+    Confirm(Dot),
+}
+
+/// Calls that differ only in their payloads.
+#[derive(Debug)]
+pub(super) struct Group {
+    pub(super) database: DatabaseId,
+    pub(super) first: u64,
+    pub(super) calls: smallvec::SmallVec<[u64; 4]>,
+    /// The latest of their deadlines.
+    pub(super) deadline: Moment,
+}
+
+impl Group {
+    pub(super) fn of(first: u64, call: &Call) -> Self {
+        Self {
+            database: call.database,
+            first,
+            calls: smallvec::smallvec![first],
+            deadline: call.deadline,
+        }
+    }
+}
 
 /// The calls in progress, and the leases and terms under which they are served.
 #[derive(Debug)]
 pub(crate) struct CallState {
     pub(crate) calls: Calls,
     pub(crate) checks: Checks,
-    pub(crate) deciders: Deciders,
+    pub(crate) format_1: Format1,
     pub(crate) delegator: Delegator,
     pub(crate) committer: Committer,
     pub(crate) paxos: PaxosState,
@@ -30,7 +72,11 @@ pub(crate) struct CallState {
     pub(crate) barrier_times: Histogram,
     /// Uncommitted writes that wait for enough holders, or for this node to take over as decider.
     pub(super) held: BTreeMap<DatabaseId, Vec<u64>>,
-    pub(super) committed: BTreeMap<u64, Committed>,
+    /// The calls that can continue. Empty between inputs.
+    pub(super) queue: VecDeque<(u64, Phase)>,
+    /// By their token at the barrier.
+    pub(super) confirming: BTreeMap<u64, Confirming>,
+    last_token: u64,
     /// The calls that wait for an inspection of the local copy, by its task.
     pub(super) inspections: BTreeMap<u64, (u64, Inspecting)>,
 }
@@ -46,22 +92,14 @@ pub(super) enum Inspecting {
     Request(Impact),
 }
 
-/// A write that awaits confirmation.
+/// A group at the barrier.
 #[derive(Debug)]
-pub(super) struct Committed {
-    pub(super) outcomes: Bytes,
-    /// The code of a call that only observed the state: a read or a refused write.
-    pub(super) observed: Option<Code>,
+pub(super) struct Confirming {
+    pub(super) group: Group,
+    pub(super) asked: Option<Durability>,
+    /// The response to a call that only observed the state: a read or a refused write.
+    pub(super) observed: Option<(Code, Bytes)>,
     pub(super) at: Moment,
-    pub(super) agreeing: Option<Box<Agreeing>>,
-}
-
-/// The request with which a conditional write asks the other holders to agree.
-#[derive(Debug)]
-pub(super) struct Agreeing {
-    pub(super) cover: Cover,
-    pub(super) epoch: Epoch,
-    pub(super) asked: Moment,
 }
 
 impl CallState {
@@ -70,7 +108,7 @@ impl CallState {
         Self {
             calls: Calls::after(first),
             checks: Checks::default(),
-            deciders: Deciders::default(),
+            format_1: Format1::default(),
             delegator: Delegator::default(),
             committer: Committer::default(),
             paxos: PaxosState::default(),
@@ -78,8 +116,73 @@ impl CallState {
             read_leases: ReadLeases::new(now),
             barrier_times: Histogram::default(),
             held: BTreeMap::new(),
-            committed: BTreeMap::new(),
+            queue: VecDeque::new(),
+            confirming: BTreeMap::new(),
+            last_token: 0,
         }
+    }
+
+    /// Takes the next call, and those behind it for which the phase decides the same.
+    pub(super) fn next_group(&mut self, cx: &Context) -> Option<(Group, Phase)> {
+        let (number, first, phase) = std::iter::from_fn(|| self.queue.pop_front())
+            .find_map(|(number, phase)| Some((number, self.calls.get(number)?, phase)))?;
+        let is_alike = |call: &Call| match phase {
+            Phase::Confirm(_) => {
+                call.durability() == first.durability()
+                    && !format_1::applies(cx, call)
+                    && !format_1::applies(cx, first)
+            }
+            // A full disk refuses writes by their payload.
+            _ => {
+                cx.impairments.is_empty()
+                    && first.class().is_some()
+                    && call.class() == first.class()
+            }
+        };
+        let mut group = Group::of(number, first);
+        while let Some(&(number, next)) = self.queue.front()
+            && next == phase
+            && let Some(call) = self.calls.get(number)
+            && call.database == first.database
+            && call.deadline.abs_diff(first.deadline) <= DEADLINE_SPREAD
+            && is_alike(call)
+        {
+            self.queue.pop_front();
+            group.calls.push(number);
+            group.deadline = group.deadline.max(call.deadline);
+        }
+        Some((group, phase))
+    }
+
+    pub(crate) fn reroute(&mut self, call: u64) {
+        self.queue.push_back((call, Phase::Route));
+    }
+
+    pub(super) fn route_elsewhere(&mut self, call: u64) {
+        self.calls.unable(call);
+        self.reroute(call);
+    }
+
+    /// Keeps a write uncommitted until the database is next reconciled. If it times out, the caller knows it was not written.
+    pub(super) fn hold(&mut self, call: u64, database: DatabaseId, now: Moment) {
+        self.calls.hold(call, now);
+        self.held.entry(database).or_default().push(call);
+    }
+
+    pub(crate) fn committed(&mut self, call: u64, dot: Dot, outcomes: Bytes) {
+        self.calls.set_outcomes(call, outcomes);
+        self.queue.push_back((call, Phase::Confirm(dot)));
+    }
+
+    /// Returns the group's token for the barrier.
+    pub(super) fn confirm(&mut self, waiting: Confirming) -> u64 {
+        for call in &waiting.group.calls {
+            self.calls.waits(*call, waiting.at);
+            self.calls.extend_deadline(*call, waiting.group.deadline);
+        }
+        self.last_token += 1;
+        self.confirming.insert(self.last_token, waiting);
+        self.last_token
     }
 
     pub(crate) fn holds_writes(&self, database: &DatabaseId) -> bool {
@@ -94,7 +197,7 @@ impl CallState {
     /// Discards the reports on a database, after a claim or the settings changed.
     pub(crate) fn refresh(&mut self, database: &DatabaseId) {
         self.read_leases.release(database);
-        self.deciders.restart_takeover(database);
+        self.format_1.restart_takeover(database);
         self.checks.restart(database);
     }
 
@@ -108,6 +211,6 @@ impl CallState {
     /// Gives up all leases and terms.
     pub(crate) fn invalidate(&mut self) {
         self.read_leases.release_all();
-        self.deciders.resign_all();
+        self.format_1.resign_all();
     }
 }

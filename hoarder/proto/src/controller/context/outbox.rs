@@ -7,7 +7,8 @@ use kvdb_proto::PeerId;
 
 use crate::agreement::{Kind, Task};
 use crate::registry::Entries;
-use crate::wire::Frame;
+use crate::routing::Origin;
+use crate::wire::{Answer, Code, Frame};
 use crate::{Moment, Output};
 
 /// Maximum outstanding requests. The oldest is dropped, and its owner retries.
@@ -71,6 +72,16 @@ impl Outbox {
 
     pub(crate) fn push(&mut self, output: Output) {
         self.outputs.push(output);
+    }
+
+    pub(crate) fn reply(&mut self, origin: Origin, code: Code, answer: Answer) {
+        self.push(match origin {
+            Origin::Here(token) => Output::Reply(token, code, answer),
+            Origin::Member(peer, call) => {
+                let body = answer.encode();
+                Output::Send(peer, Frame::Reply { call, code, body })
+            }
+        });
     }
 
     pub(crate) fn take(&mut self) -> Vec<Output> {

@@ -27,7 +27,7 @@ impl View<'_> {
         self.each_ready_holder(database).collect()
     }
 
-    fn each_ready_holder(self, database: &DatabaseId) -> impl Iterator<Item = PeerId> {
+    pub(crate) fn each_ready_holder(self, database: &DatabaseId) -> impl Iterator<Item = PeerId> {
         let claims = self.cx.registry.claims(database).iter();
         let counts =
             |state: ClaimState| state == ClaimState::Ready || active(Mutation::FleetUnreadyCounts);

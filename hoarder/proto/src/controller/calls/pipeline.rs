@@ -1,0 +1,488 @@
+//! Takes groups of calls through their [`Phase`]s. The decisions for a group's first call hold for all of it.
+//!
+//! A step returns the next phase, or `None` if the group has ended or waits. An input then queues it again; nothing recurses.
+
+use bytes::Bytes;
+use crdt::DatabaseId;
+use crdt::internal::refusal_id;
+use crdt::mutation::{Mutation, active};
+use kvdb_proto::PeerId;
+use kvdb_proto::health::internal::Impact;
+
+use super::confirmation::Confirmer;
+use super::format_1;
+use super::forwarding::{Forwarder, forwarding_order};
+use super::paxos::Paxos;
+use super::quorum::{Need, Verdict};
+use super::rules::{Admission, Rules};
+use super::state::{CallState, Group, Inspecting, Phase};
+use crate::agreement::Kind;
+use crate::barrier::Durability;
+use crate::claims::{Holding, Readiness};
+use crate::controller::context::{Context, Leases};
+use crate::controller::holdings::{Databases, View};
+use crate::registry::FORMAT_2_LEVEL;
+use crate::routing::{Check, NOTHING, Route};
+use crate::wire::ops::decode_write;
+use crate::wire::{Answer, Code, Message, Operation};
+use crate::{Input, Moment, Output};
+
+pub(super) struct Pipeline<'a> {
+    pub(super) state: &'a mut CallState,
+    pub(super) leases: &'a mut Leases,
+    pub(super) databases: &'a Databases,
+    pub(super) cx: &'a mut Context,
+}
+
+impl Pipeline<'_> {
+    /// Advances the queued calls until each has ended or waits.
+    pub(super) fn run(&mut self, now: Moment) {
+        while let Some((group, first)) = self.state.next_group(self.cx) {
+            let mut next = Some(first);
+            while let Some(phase) = next {
+                next = match phase {
+                    Phase::Route => self.route(&group, now),
+                    Phase::Admit { stale } => self.admit(&group, stale, now),
+                    Phase::Check(need) => self.check(&group, need, now),
+                    Phase::Checked => self.check_clock(&group, now),
+                    Phase::Execute => self.each(&group, |it, call| it.execute(call, now)),
+                    Phase::Confirm(dot) => {
+                        self.confirmer().committed(group, dot, now);
+                        break;
+                    }
+                };
+            }
+        }
+    }
+
+    fn route(&mut self, group: &Group, now: Moment) -> Option<Phase> {
+        let (call, database) = (self.state.calls.get(group.first)?, group.database);
+        // The members would reject the calls of a forgotten node, and its copies are stale.
+        if !self.cx.is_member() || call.needs_authorization {
+            return self.end(group, Code::NotReady);
+        }
+        let obstacle = self.rules().obstacle(call);
+        if let Some(impact) = obstacle.filter(|it| *it > Impact::Behind) {
+            return self.refuse_impaired(group, impact);
+        }
+        let readiness = if self.databases.holding_is(&database, Holding::is_going) {
+            Readiness::Leaving
+        } else {
+            self.databases.readiness(&database)
+        };
+        // A read that accepts a stale copy, and a write that asks for one disk, never wait for the network if they can help it.
+        let is_local = match call.operation {
+            Operation::Read {
+                stale, confirmed, ..
+            } => stale && !confirmed,
+            Operation::Write {
+                stale, durability, ..
+            } => stale && durability == Some(Durability::Local) && self.cx.is_isolated(now),
+        };
+        let here = readiness == Readiness::Ready || (readiness == Readiness::Stale && is_local);
+        let route = if here && self.state.calls.is_plain(group.first) {
+            self.route_among(group, readiness, &[], None, now)?
+        } else if self.rules().may_miss_revocation(call, now) {
+            self.leases.renew(self.cx, now, now);
+            return self.hold(group, now);
+        } else if format_1::applies(self.cx, call) {
+            let decider = self
+                .view()
+                .decider(&database)
+                .filter(|it| self.cx.is_reachable(it));
+            self.route_among(group, readiness, &[], decider, now)?
+        } else if call.is_conditional() {
+            self.route_to_decider(group, readiness, now)?
+        } else {
+            // A write sent into silence could never be reported as not written.
+            let mut holders = forwarding_order(self.view(), &self.state.calls, &database);
+            holders.retain(|peer| self.cx.is_reachable(peer));
+            self.route_among(group, readiness, &holders, None, now)?
+        };
+        self.follow(group, route, obstacle, now)
+    }
+
+    fn route_among(
+        &mut self,
+        group: &Group,
+        readiness: Readiness,
+        holders: &[PeerId],
+        decider: Option<PeerId>,
+        now: Moment,
+    ) -> Option<Route> {
+        let route = |call: &u64| {
+            self.state
+                .calls
+                .route(*call, self.cx.me, readiness, holders, decider, now)
+        };
+        group.calls.iter().map(route).reduce(|first, _| first)
+    }
+
+    fn route_to_decider(
+        &mut self,
+        group: &Group,
+        readiness: Readiness,
+        now: Moment,
+    ) -> Option<Route> {
+        let (number, database, me) = (group.first, group.database, self.cx.me);
+        let call = self.state.calls.get(number)?;
+        let is_local = call.may_forward();
+        let able =
+            readiness == Readiness::Ready && !call.is_unable() && self.cx.is_upgraded_to_format_2;
+        let previous = self.state.paxos.deciders.get(&database);
+        let decider =
+            if able && (!self.rules().needs_agreement(call) || active(Mutation::FleetAllDecide)) {
+                Some(me)
+            } else {
+                self.state.paxos.deciders.choose(self.view(), call, able)
+            };
+        let route = self.route_among(group, readiness, &[], decider, now)?;
+        match (route, decider) {
+            (Route::End(code), Some(decider)) if !is_local => {
+                // The response names the holder that the sender should try.
+                self.confirmer()
+                    .finish(number, code, Answer::plain(decider, NOTHING));
+                return None;
+            }
+            (Route::Forward(peer), _) => {
+                if let Some(previous) = previous.filter(|it| *it != peer) {
+                    self.cx.send(peer, database, &Message::Suspect(previous));
+                }
+                self.state.paxos.deciders.attempt(number, peer, now);
+            }
+            (Route::Here { .. }, _) if is_local => {
+                self.state.paxos.deciders.attempt(number, me, now)
+            }
+            _ => {}
+        }
+        Some(route)
+    }
+
+    fn follow(
+        &mut self,
+        group: &Group,
+        route: Route,
+        obstacle: Option<Impact>,
+        now: Moment,
+    ) -> Option<Phase> {
+        let call = self.state.calls.get(group.first)?;
+        match (route, obstacle, &call.operation) {
+            (Route::Here { stale }, None, _) => Some(Phase::Admit { stale }),
+            (Route::Forward(peer), ..) => {
+                if !self.cx.registry.access().is_empty() {
+                    self.leases.renew(self.cx, now, now);
+                }
+                self.each(group, |it, call| it.forwarder().forward(call, peer, now))
+            }
+            (Route::End(code), None, _) => match self.rules().can_confirm(call, now) {
+                Err(refused) if self.cx.is_deserted(now) => {
+                    self.each(group, |it, call| it.confirmer().refuse(call, refused))
+                }
+                _ => self.end(group, code),
+            },
+            (Route::Here { .. }, Some(impact), Operation::Write { payload, .. }) => {
+                let ops = decode_write(payload.clone()).unwrap_or_default();
+                let ids = [call.request]
+                    .into_iter()
+                    .chain(refusal_id(call.request, &ops));
+                self.inspect(
+                    group.first,
+                    group.database,
+                    Kind::Lookup(ids.collect()),
+                    Inspecting::Request(impact),
+                );
+                self.state.calls.hold(group.first, now);
+                None
+            }
+            (_, Some(impact), _) => self.refuse_impaired(group, impact),
+        }
+    }
+
+    fn admit(&mut self, group: &Group, stale: bool, now: Moment) -> Option<Phase> {
+        let call = self.state.calls.get(group.first)?;
+        match self.rules().admission(call, stale, now) {
+            Admission::Serve(need) => {
+                if format_1::applies(self.cx, call)
+                    && !self
+                        .state
+                        .format_1
+                        .take_over(self.cx, self.databases, group.database, now)
+                {
+                    return self.hold(group, now);
+                }
+                Some(need.map_or(Phase::Execute, Phase::Check))
+            }
+            Admission::Wait => self.hold(group, now),
+            Admission::Detour => self.each(group, |it, call| it.state.route_elsewhere(call)),
+            Admission::Refuse(refused) => {
+                self.each(group, |it, call| it.confirmer().refuse(call, refused))
+            }
+        }
+    }
+
+    /// Makes sure that the calls see every write that was confirmed before now: by a lease, at another holder, or by a round.
+    fn check(&mut self, group: &Group, need: Need, now: Moment) -> Option<Phase> {
+        let check = Check {
+            began: now,
+            is_required: need != Need::BestEffort,
+        };
+        self.each(group, |it, call| it.state.calls.check_begins(call, check));
+        let (call, database) = (self.state.calls.get(group.first)?, group.database);
+        let mut has_all = self.cx.read_quorum(&database) == 1;
+        if !has_all && need != Need::Unleased && self.rules().may_use_read_lease(call) {
+            let is_plain_write = call.is_write() && !call.is_conditional();
+            self.state
+                .read_leases
+                .renew(self.cx, database, is_plain_write, now);
+            has_all = self.state.read_leases.is_held(self.cx, &database, now);
+        }
+        let write_quorum = self.databases.write_quorum(&database);
+        let knows_registry = self.leases.covers(self.cx, &database, write_quorum, now);
+        if need != Need::Unleased && has_all && knows_registry {
+            self.leases.renew(self.cx, now, now);
+            self.state.checks.skipped(&database);
+            return Some(Phase::Checked);
+        }
+        if need == Need::Required
+            && self.rules().may_delegate(call)
+            && let Some(to) = self.offer(group, knows_registry)
+        {
+            self.leases.renew(self.cx, now, now);
+            self.state.read_leases.wrote(database, Some(to), now);
+            return self.each(group, |it, call| it.state.calls.delegate(call, to));
+        }
+        self.each(group, |it, call| it.state.calls.hold(call, now));
+        if self.state.checks.wait(group, need, now) {
+            self.advance_check(database, now);
+        }
+        None
+    }
+
+    /// Queues the writes for another holder, if that pays.
+    fn offer(&mut self, group: &Group, knows_registry: bool) -> Option<PeerId> {
+        // The writes wait for the holders of read leases anyway, and the decider needs one.
+        let leased = self.state.read_leases.holders(self.cx, &group.database);
+        let decider = self.state.paxos.deciders.get(&group.database);
+        let rank = |peer: &PeerId, is_distant| {
+            (is_distant && leased.contains(peer), Some(*peer) == decider)
+        };
+        let view = View {
+            cx: self.cx,
+            databases: self.databases,
+        };
+        self.state
+            .delegator
+            .offer(view, (&group.calls, group.database), knows_registry, rank)
+    }
+
+    fn check_clock(&mut self, group: &Group, now: Moment) -> Option<Phase> {
+        if !self.cx.clock.is_disputed() {
+            return Some(Phase::Execute);
+        }
+        self.each(group, |it, call| {
+            it.state.calls.hold(call, now);
+            it.inspect(call, group.database, Kind::Inspect, Inspecting::Clock);
+        })
+    }
+
+    /// Hands a call to the store, which commits all waiting writes in one block, or to the next proposal.
+    fn execute(&mut self, number: u64, now: Moment) {
+        let Some(call) = self.state.calls.get(number) else {
+            return;
+        };
+        let database = call.database;
+        let output = match &call.operation {
+            _ if call.is_check_only() => return self.confirmer().finish_empty(number, Code::Done),
+            _ if now > call.deadline => {
+                return self.confirmer().finish_empty(number, Code::NotReady);
+            }
+            // It has moved on to another decider.
+            _ if !call.here => return,
+            Operation::Write { payload, .. } if self.rules().needs_agreement(call) => {
+                let write = (number, call.request, payload.clone());
+                self.state.read_leases.wrote(database, None, now);
+                self.state.calls.hold(number, now);
+                return self.paxos(|it| it.propose(database, write));
+            }
+            _ if self.state.format_1.lacks_term(self.view(), call) => {
+                return self.state.hold(number, database, now);
+            }
+            Operation::Read { payload, .. } => Output::Read(number, database, payload.clone()),
+            Operation::Write { payload, .. } => {
+                self.state.read_leases.wrote(database, None, now);
+                Output::Commit(number, database, call.request, payload.clone())
+            }
+        };
+        self.state.calls.release(number);
+        self.cx.out.push(output);
+    }
+
+    /// Runs a step of the agreement, and continues the calls that it has decided or given up.
+    pub(super) fn paxos<T>(&mut self, step: impl FnOnce(&mut Paxos<'_>) -> T) -> T {
+        let CallState {
+            paxos: state,
+            calls,
+            ..
+        } = &mut *self.state;
+        let result = step(&mut Paxos {
+            state,
+            calls,
+            databases: self.databases,
+            cx: self.cx,
+        });
+        for proposal in std::mem::take(&mut self.state.paxos.chosen) {
+            for response in proposal.responses {
+                match response {
+                    Input::Committed(call, dot, payload) => {
+                        self.state.committed(call, dot, payload)
+                    }
+                    Input::Needless(call, _, payload) => {
+                        self.confirmer()
+                            .await_state(call, &proposal.merged, None, payload);
+                    }
+                    Input::Answered(call, Code::Refused, payload) => {
+                        self.confirmer().await_state(
+                            call,
+                            &proposal.merged,
+                            Some(Code::Refused),
+                            payload,
+                        );
+                    }
+                    Input::Answered(call, code, payload) => self.answered(call, code, payload),
+                    _ => {}
+                }
+            }
+        }
+        for (call, is_unable) in std::mem::take(&mut self.state.paxos.released) {
+            if is_unable {
+                self.state.calls.unable(call);
+            }
+            self.state.reroute(call);
+        }
+        result
+    }
+
+    pub(super) fn advance_check(&mut self, database: DatabaseId, now: Moment) {
+        let CallState { checks, calls, .. } = &mut *self.state;
+        let ended = checks.advance(self.cx, self.databases, self.leases, calls, database, now);
+        for (call, verdict) in ended {
+            match verdict {
+                Verdict::Execute => self.state.queue.push_back((call, Phase::Checked)),
+                Verdict::NotReady => self.state.reroute(call),
+                Verdict::NoQuorum => self.state.route_elsewhere(call),
+            }
+        }
+    }
+
+    /// Handles a read result or a refused write. If this node lost readiness during the read, the
+    /// call is rerouted unless it allows stale data.
+    pub(super) fn answered(&mut self, number: u64, code: Code, payload: Bytes) {
+        let Some(call) = self.state.calls.get(number) else {
+            return;
+        };
+        if code == Code::Unconfirmed {
+            let answer = format_1::contested(self.cx.me, &payload);
+            return self.confirmer().finish(number, code, answer);
+        }
+        let strict = matches!(call.operation, Operation::Read { stale, confirmed, .. } if !stale || confirmed);
+        if strict
+            && !code.is_retried()
+            && self.databases.readiness(&call.database) != Readiness::Ready
+            && !active(Mutation::FleetStaleServes)
+        {
+            return self.state.reroute(number);
+        }
+        if matches!(code, Code::Done | Code::Absent)
+            && matches!(
+                call.operation,
+                Operation::Read {
+                    confirmed: true,
+                    ..
+                }
+            )
+        {
+            return self.write_back(number, call.database, code, payload);
+        }
+        if code == Code::NotReady && self.state.calls.unable(number) {
+            return self.state.reroute(number);
+        }
+        self.confirmer().finish_with(number, code, payload);
+    }
+
+    /// Ends a confirmed read once all that it may have seen is on a write quorum, so that no later read sees less.
+    pub(super) fn write_back(
+        &mut self,
+        call: u64,
+        database: DatabaseId,
+        code: Code,
+        payload: Bytes,
+    ) {
+        if matches!(
+            self.view().durability(&database, None),
+            Durability::Require(_)
+        ) && self.cx.local.level >= FORMAT_2_LEVEL
+        {
+            return self.inspect(
+                call,
+                database,
+                Kind::Inspect,
+                Inspecting::WriteBack(code, payload),
+            );
+        }
+        self.confirmer().finish_with(call, code, payload);
+    }
+
+    fn inspect(&mut self, call: u64, database: DatabaseId, kind: Kind, purpose: Inspecting) {
+        let task = self.cx.out.task(database, kind);
+        self.state.inspections.insert(task, (call, purpose));
+    }
+
+    fn each(&mut self, group: &Group, step: impl Fn(&mut Self, u64)) -> Option<Phase> {
+        group.calls.iter().for_each(|call| step(self, *call));
+        None
+    }
+
+    fn hold(&mut self, group: &Group, now: Moment) -> Option<Phase> {
+        self.each(group, |it, call| it.state.hold(call, group.database, now))
+    }
+
+    fn end(&mut self, group: &Group, code: Code) -> Option<Phase> {
+        self.each(group, |it, call| it.confirmer().finish_empty(call, code))
+    }
+
+    fn refuse_impaired(&mut self, group: &Group, impact: Impact) -> Option<Phase> {
+        self.each(group, |it, call| {
+            it.confirmer().refuse_impaired(call, group.database, impact)
+        })
+    }
+
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            view: self.view(),
+            leases: self.leases,
+        }
+    }
+
+    fn view(&self) -> View<'_> {
+        View {
+            cx: self.cx,
+            databases: self.databases,
+        }
+    }
+
+    pub(super) fn forwarder(&mut self) -> Forwarder<'_> {
+        Forwarder {
+            calls: &self.state.calls,
+            databases: self.databases,
+            cx: self.cx,
+        }
+    }
+
+    pub(super) fn confirmer(&mut self) -> Confirmer<'_> {
+        Confirmer {
+            state: self.state,
+            databases: self.databases,
+            cx: self.cx,
+        }
+    }
+}

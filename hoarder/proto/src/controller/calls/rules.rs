@@ -1,0 +1,192 @@
+//! What a call needs before it may reach the store. These functions change nothing.
+
+use crdt::mutation::Defect;
+use kvdb_proto::health::internal::Impact;
+
+use super::quorum::Need;
+use super::{format_1, paxos};
+use crate::Moment;
+use crate::barrier::{Durability, Refused, admit};
+use crate::controller::context::Leases;
+use crate::controller::holdings::{Obstacles, View};
+use crate::limits::MAX_REROUTED_BYTES;
+use crate::routing::Call;
+use crate::wire::Operation;
+
+/// What a holder does with a call that is routed to it.
+pub(super) enum Admission {
+    /// Serves it, after this quorum check.
+    Serve(Option<Need>),
+    /// Waits until it reaches enough holders.
+    Wait,
+    /// Leaves it to a holder that reaches more.
+    Detour,
+    Refuse(Refused),
+}
+
+pub(super) struct Rules<'a> {
+    pub(super) view: View<'a>,
+    pub(super) leases: &'a Leases,
+}
+
+impl Rules<'_> {
+    pub(super) fn admission(&self, call: &Call, is_stale_copy: bool, now: Moment) -> Admission {
+        if let Err(refused) = self.can_confirm(call, now) {
+            return Admission::Refuse(refused);
+        }
+        let (view, database) = (self.view, &call.database);
+        Admission::Serve(match call.operation {
+            _ if is_stale_copy => None,
+            Operation::Read {
+                confirmed: true, ..
+            } => Some(Need::Unleased),
+            Operation::Read { stale, .. } => {
+                (!stale && !Defect::ReadSkipsQuorum.is_active()).then_some(Need::Required)
+            }
+            Operation::Write {
+                durability,
+                attempt,
+                ..
+            } => {
+                let durability = view.durability(database, durability);
+                let is_strict = matches!(durability, Durability::Require(_)) && !attempt;
+                let (needed, reachable) = (
+                    usize::from(durability.needed()),
+                    view.reachable_holders(database),
+                );
+                if is_strict && reachable < needed {
+                    let may_move = call.may_forward()
+                        && !call.is_unable()
+                        && !format_1::applies(view.cx, call);
+                    let is_link_cut = reachable > 1 && view.serving(database).len() >= needed;
+                    return if may_move && is_link_cut {
+                        Admission::Detour
+                    } else {
+                        Admission::Wait
+                    };
+                }
+                let quorum = view
+                    .cx
+                    .registry
+                    .live(database)
+                    .map_or(1, |live| live.settings.write_quorum());
+                let is_promised = durability != Durability::Local && durability.needed() >= quorum;
+                let need = if is_strict {
+                    Need::Required
+                } else {
+                    Need::BestEffort
+                };
+                (is_promised && !Defect::WriteSkipsQuorum.is_active()).then_some(need)
+            }
+        })
+    }
+
+    /// Refuses a write that has no prospect of being confirmed.
+    pub(super) fn can_confirm(&self, call: &Call, now: Moment) -> Result<(), Refused> {
+        let Operation::Write {
+            durability,
+            attempt,
+            ..
+        } = call.operation
+        else {
+            return Ok(());
+        };
+        let (view, database) = (self.view, &call.database);
+        let (durability, ready) = (
+            view.durability(database, durability),
+            view.able(database, now),
+        );
+        let joining = if attempt || ready >= usize::from(durability.needed()) {
+            usize::from(attempt)
+        } else {
+            view.prospects(database, now)
+        };
+        let holders = view.databases.holders_of(database);
+        admit(
+            durability,
+            holders,
+            ready,
+            joining,
+            view.cx.barrier.waiting(database),
+        )
+    }
+
+    /// A lease covers only confirmed writes. Unless agreement decides them, conditional and forwarded writes also rely on the round
+    /// to find unconfirmed attempts, and to leave time for a withdrawal.
+    pub(super) fn may_use_read_lease(&self, call: &Call) -> bool {
+        !call.is_write()
+            || (call.may_forward() && !call.is_conditional())
+            || self.needs_agreement(call)
+    }
+
+    /// Whether a commit at another holder can take the place of a write's quorum check. Only the first attempt is delegated.
+    pub(super) fn may_delegate(&self, call: &Call) -> bool {
+        let Operation::Write {
+            durability,
+            conditional: false,
+            payload,
+            ..
+        } = &call.operation
+        else {
+            return false;
+        };
+        let (cx, database) = (self.view.cx, &call.database);
+        // This node confirms only once it has the block, which a full disk may refuse.
+        let own = cx.impairments.of(&cx.me, database);
+        cx.is_upgraded_to_format_2
+            && own.is_none_or(|it| it.impact < Impact::Full)
+            && !cx.clock.is_disputed()
+            && cx.read_quorum(database) <= 2
+            && call.may_forward()
+            && !call.unknown
+            && call.delegate.is_none()
+            && payload.len() <= MAX_REROUTED_BYTES
+            && self.view.durability(database, *durability).needed() > 1
+    }
+
+    /// Whether a call is decided by agreement. A conditional write that asks for less than the write quorum does without it while
+    /// too few holders are reachable, and is then judged by one holder's copy.
+    pub(super) fn needs_agreement(&self, call: &Call) -> bool {
+        let Operation::Write {
+            conditional: true,
+            durability,
+            attempt,
+            ..
+        } = call.operation
+        else {
+            return false;
+        };
+        let database = &call.database;
+        let is_strict = matches!(
+            self.view.durability(database, durability),
+            Durability::Require(needed) if !attempt && needed >= self.view.databases.write_quorum(database)
+        );
+        self.view.cx.is_upgraded_to_format_2
+            && (is_strict
+                || self.view.reachable_holders(database) >= paxos::quorum(self.view.cx, database))
+    }
+
+    /// Whether a local write must wait for a registry lease before it is forwarded, since the holder cannot check its credential.
+    /// A member that reaches too few others for a lease does not wait.
+    pub(super) fn may_miss_revocation(&self, call: &Call, now: Moment) -> bool {
+        let (cx, database) = (self.view.cx, &call.database);
+        if !call.is_write() || !call.may_forward() || cx.registry.access().is_empty() {
+            return false;
+        }
+        let quorum = cx
+            .registry
+            .live(database)
+            .map_or(1, |live| live.settings.write_quorum());
+        !self.leases.covers(cx, database, quorum, now)
+            && Leases::can_grant(cx, database, quorum, |peer| cx.is_reachable(peer))
+    }
+
+    /// The impairment that rules out a call. A retry of a recorded request needs no space for values.
+    pub(super) fn obstacle(&self, call: &Call) -> Option<Impact> {
+        if self.view.cx.impairments.is_empty() {
+            return None;
+        }
+        let impact = Obstacles(self.view).blocking(&call.database, &call.operation)?;
+        (impact > Impact::Behind || !call.is_recorded).then_some(impact)
+    }
+}
