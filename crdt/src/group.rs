@@ -271,7 +271,7 @@ impl Group {
                 return Ok(Judged::Closes);
             };
             plan.outcomes.push(outcome);
-            // In a fleet, a replica's touch could still revive a value that has expired here.
+            // An absent node's touch could still revive a value that has expired here.
             let expired = write.origin != Origin::Local && mine.is_none() && !superseded.is_empty();
             if outcome != OpOutcome::Absent || expired {
                 let kept = if kind == Kind::Seen {

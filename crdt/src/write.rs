@@ -22,10 +22,10 @@ pub struct Write {
 /// The role in which a node commits a write.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Origin {
-    /// As a standalone node, or for its own upkeep.
+    /// For its own upkeep.
     #[default]
     Local,
-    /// As an edge replica.
+    /// For a caller, without a quorum: as an edge replica or a standalone node.
     Edge,
     /// As one of the holders that may attempt the request, which is recorded even if it changes nothing. The block is stamped no
     /// later than this time, so that it loses against later attempts however long its commit is delayed.

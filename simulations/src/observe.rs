@@ -308,7 +308,6 @@ pub trait Checker {
 pub struct WorldView<'a> {
     pub(crate) nodes: &'a [Node],
     pub(crate) databases: &'a [DatabaseId],
-    pub(crate) absent: &'a [crdt::VersionVector],
     /// Empty without a fleet.
     pub(crate) members: &'a std::collections::BTreeSet<NodeId>,
 }

@@ -195,8 +195,6 @@ pub struct World {
     pub(crate) databases: Vec<DatabaseId>,
     pub(crate) scenario: Scenario,
     pub(crate) random: Random,
-    /// The progress of the peers that the latest cleanup scan found absent.
-    pub(crate) absent: Vec<crdt::VersionVector>,
     checkers: Vec<Box<dyn Checker>>,
     violation: Option<Violation>,
     trace: TraceHash,
@@ -285,7 +283,6 @@ impl World {
             databases,
             scenario: scenario.clone(),
             random: random.split(),
-            absent: Vec::new(),
             checkers,
             violation: None,
             trace: TraceHash::default(),
@@ -413,7 +410,6 @@ impl World {
         WorldView {
             nodes: &self.nodes,
             databases: &self.databases,
-            absent: &self.absent,
             members: &self.fleet.members,
         }
     }

@@ -477,28 +477,51 @@ async fn offline_touch_survives_the_cleanup_of_a_node_that_never_met_its_author(
         connect(&nodes[at].0, &nodes[at - 1].0).await;
     }
     let (first, session) = (nodes[0].1.clone(), key("/session"));
+    let ended = key("/ended");
+    put(&first, "/ended", "x").await;
     let dot = put(&first, "/session", "x").await;
     let (last, db) = nodes.pop().unwrap();
     db.wait_for(dot, TIMEOUT).await.unwrap();
+    eventually("the session", async || {
+        nodes[2].1.known_peers().await.len() == 2
+            && nodes[2]
+                .0
+                .peers()
+                .iter()
+                .all(|it| it.databases.iter().any(|it| it.synced))
+    })
+    .await;
     last.close().await.unwrap();
     eventually("the disconnect", async || nodes[2].0.peers().len() == 1).await;
     let (last, db) = open(3, 100 * TIMEOUT, false).await;
     for ttl in [10 * TIMEOUT, 20 * TIMEOUT] {
         assert!(db.touch(&session, Some(ttl)).await.unwrap());
+        assert!(db.touch(&ended, Some(ttl)).await.unwrap());
     }
     last.close().await.unwrap();
 
     let brief = Duration::from_millis(1);
     assert!(first.touch(&session, Some(brief)).await.unwrap());
+    assert!(first.touch(&ended, Some(brief)).await.unwrap());
     first
         .batch(Op::put_for(key("/later"), "x", brief))
         .await
         .unwrap();
-    eventually("the cleanup", async || first.stats().unwrap().keys < 2).await;
-    assert_eq!(first.stats().unwrap().keys, 1);
+    // The deletes in an unshared database show that whole passes of the cleanup have run.
+    let other = open_db(&nodes[0].0, "other").await;
+    for _ in 0..3 {
+        other
+            .batch(Op::put_for(key("/k"), "x", brief))
+            .await
+            .unwrap();
+        eventually("a pass", async || other.stats().unwrap().keys == 0).await;
+    }
+    assert_eq!(first.stats().unwrap().keys, 3);
+    assert_eq!(first.delete(&ended).await.unwrap(), None);
     nodes.push(open(3, 100 * TIMEOUT, true).await);
     connect(&nodes[3].0, &nodes[2].0).await;
     eventually("the touch", async || first.get(&session).unwrap().is_some()).await;
+    eventually("the cleanup", async || first.stats().unwrap().keys == 1).await;
     for (node, _) in nodes {
         node.close().await.unwrap();
     }

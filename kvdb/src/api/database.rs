@@ -82,6 +82,12 @@ impl Database {
     async fn prepare(&self, batches: &mut [Batch]) -> Result<(), WriteError> {
         let clock = &self.0.node.clocks.own;
         if !clock.is_edge() {
+            for batch in batches
+                .iter_mut()
+                .filter(|it| it.write.origin == Origin::Local)
+            {
+                batch.write.origin = Origin::Edge;
+            }
             return Ok(());
         }
         if batches.iter().any(Batch::sets_expiry) {

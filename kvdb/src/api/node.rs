@@ -124,7 +124,12 @@ async fn restore_peers(net: &NetHandle, home: &Path) -> Result<(), OpenError> {
         .await
         .map_err(|error| OpenError::Thread(error.into()))?;
     net.recall(known.clone()).await;
-    crate::task::spawn(peer_progress::run(net.clone(), home.to_owned(), known));
+    crate::task::spawn(peer_progress::run(
+        net.clone(),
+        home.to_owned(),
+        known,
+        net.new_peers(),
+    ));
     Ok(())
 }
 
@@ -199,6 +204,7 @@ impl Node {
         }
         let comparing = Arc::clone(&clocks).run(net.clone());
         let upkeep = Cleanup {
+            home: home.clone(),
             clocks: Arc::clone(&clocks),
             me: peer_id,
             shards: Arc::clone(&shards),

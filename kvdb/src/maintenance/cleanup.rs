@@ -1,6 +1,6 @@
 //! Drives [`CleanupMachine`], which deletes expired values and old request outcomes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,6 +22,7 @@ pub(crate) struct Cleanup {
     pub(crate) shards: Arc<Shards>,
     pub(crate) net: Option<NetHandle>,
     pub(crate) grace: Duration,
+    pub(crate) home: std::path::PathBuf,
     pub(crate) clocks: Arc<super::clocks::Clocks>,
 }
 
@@ -35,21 +36,27 @@ impl Cleanup {
 
     async fn clean_up(&self, surveys: &Surveys) {
         let mut machine = CleanupMachine::new(self.me, CleanupOptions::new(self.grace));
+        let mut waiting = BTreeSet::new();
         let network = Network(self.net.as_ref());
         loop {
             match machine.next(|| self.revisions(), &network, self.clocks.own.now()) {
                 CleanupAction::Sleep(pause) => tokio::time::sleep(pause).await,
-                CleanupAction::Scan(scan) => machine.scanned(self.scan(&machine, scan).await),
+                CleanupAction::Scan(scan) => machine.scanned(self.scan(scan).await),
                 CleanupAction::Consult(database) => {
                     let replicas = self.consult_replicas(database).await;
-                    let consulted = self
-                        .consult(database, surveys)
-                        .await
-                        .filter(|_| replicas.is_some());
-                    let (horizon, kept) = consulted.unzip();
-                    machine.consulted(horizon);
-                    internal::surveyed(&mut machine, kept.unwrap_or_default());
-                    internal::replicas_consulted(&mut machine, replicas.unwrap_or_default());
+                    let (horizon, absent) = self.consult(database, surveys).await.unzip();
+                    machine.consulted(horizon.filter(|_| replicas.is_some()));
+                    let absent = absent.unwrap_or_default();
+                    if absent.is_empty() {
+                        waiting.remove(&database);
+                    } else if waiting.insert(database) {
+                        tracing::warn!(%database, ?absent, "keeping expired values that absent peers may have renewed; start them, or see `kvdb known-peers --forget`");
+                    }
+                    let absent = absent.into_iter().map(|peer| (peer, None));
+                    internal::replicas_consulted(
+                        &mut machine,
+                        replicas.into_iter().flatten().chain(absent).collect(),
+                    );
                 }
                 CleanupAction::Delete(database, ops, durability) => {
                     let keys = ops.len();
@@ -79,23 +86,38 @@ impl Cleanup {
         self.shards.of(database).ok_or(WriteError::Closed)
     }
 
-    /// The survey follows the reading of the time, so it has every touch that preceded an expiry.
+    /// Returns the confirmed time and the absent peers. The survey comes last, so it has every touch that preceded an expiry.
     async fn consult(
         &self,
         database: DatabaseId,
         surveys: &Surveys,
-    ) -> Option<(crdt::WallTime, Vec<crdt::VersionVector>)> {
+    ) -> Option<(crdt::WallTime, BTreeSet<PeerId>)> {
         let shared = self.shards.of(&database)?.engine.shared(&database)?;
-        let horizon = self
-            .clocks
-            .consult((self.me, self.net.as_ref()), database, &shared)
-            .await?;
+        let now = self.clocks.own.trusted()?;
+        let fleet = self.clocks.fleet.read().clone();
+        if let Some(fleet) = fleet
+            && let Some(allowed) = fleet(database).await
+        {
+            return allowed.then_some((now, BTreeSet::new()));
+        }
         let Some(net) = &self.net else {
-            return Some((horizon, Vec::new()));
+            let home = self.home.clone();
+            let mut known = crate::task::spawn_blocking(move || super::peer_progress::load(&home))
+                .await
+                .ok()?;
+            return Some((
+                now,
+                known
+                    .remove(&database)
+                    .unwrap_or_default()
+                    .into_keys()
+                    .collect(),
+            ));
         };
+        let horizon = super::clocks::earliest(net, database, now).await?;
         let survey = surveys.start(net, database).await?;
         super::clocks::catch_up(&shared, &survey.merged).await?;
-        Some((horizon, survey.kept()))
+        Some((horizon, survey.absent))
     }
 
     async fn consult_replicas(
@@ -126,7 +148,7 @@ impl Cleanup {
         open.into_iter().filter_map(revision).collect()
     }
 
-    async fn scan(&self, machine: &CleanupMachine, scan: Scan) -> Result<Scanned, WriteError> {
+    async fn scan(&self, scan: Scan) -> Result<Scanned, WriteError> {
         let shard = Arc::clone(self.shard(&scan.database)?);
         let known = match &self.net {
             // A stopped network must not pass for a node without peers.
@@ -134,12 +156,12 @@ impl Cleanup {
             None => Some(BTreeMap::new()),
         };
         let known = known.ok_or(WriteError::Closed)?;
-        let absent = internal::kept(machine, &scan);
+
         let peers = internal::awaited(&scan.database, known, &Network(self.net.as_ref()));
         let read = move || {
             shard.read(|store| {
                 let view = store.snapshot(&scan.database)?;
-                internal::scan(&scan, &view, view.requests()?, &peers, &absent)
+                internal::scan(&scan, &view, view.requests()?, &peers)
             })
         };
         super::blocking(read).await.map_err(|error| match error {

@@ -164,38 +164,24 @@ impl Clocks {
         }
         !responses.is_empty()
     }
+}
 
-    /// The response to [`kvdb_proto::expiry::CleanupAction::Consult`].
-    pub(crate) async fn consult(
-        &self,
-        (me, net): (PeerId, Option<&NetHandle>),
-        database: DatabaseId,
-        shared: &Shared,
-    ) -> Option<WallTime> {
-        let now = self.own.trusted()?;
-        let fleet = self.fleet.read().clone();
-        if let Some(fleet) = fleet
-            && let Some(allowed) = fleet(database).await
-        {
-            return allowed.then_some(now);
-        }
-        let Some(net) = net else { return Some(now) };
-        let policy = net.gate.policy();
-        let mut peers = net.durable(database).await;
-        peers.retain(|(peer, _)| *peer != me && policy.counts_as_copy(peer));
-        if peers.is_empty() {
-            // Peers that are away may have extended the values.
-            return net.holders(database).await.is_empty().then_some(now);
-        }
-        let mut horizon = now;
-        for time in join_all(peers.iter().map(|(peer, _)| ask(net, *peer))).await {
-            horizon = horizon.min(time.ok()?.unwrap_or(now));
-        }
-        for (_, vv) in &peers {
-            catch_up(shared, vv).await?;
-        }
-        Some(horizon)
+/// The earliest time among this node and the connected copies of a database; `None` if one does not respond.
+pub(super) async fn earliest(
+    net: &NetHandle,
+    database: DatabaseId,
+    now: WallTime,
+) -> Option<WallTime> {
+    let mut peers = net.durable(database).await;
+    peers.retain(|(peer, _)| *peer != net.peer_id());
+    if peers.is_empty() && !net.holders(database).await.is_empty() {
+        // No other clock can confirm that anything is due.
+        return Some(WallTime(0));
     }
+    let times = join_all(peers.iter().map(|(peer, _)| ask(net, *peer))).await;
+    times
+        .into_iter()
+        .try_fold(now, |least, it| Some(least.min(it.ok()?.unwrap_or(now))))
 }
 
 /// Waits until this node has merged a peer's blocks.

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use kvdb_proto::format::peer_progress::{decode, encode};
 use kvdb_proto::limits::{KNOWN_INTERVAL, MAX_KNOWN_BYTES, REMEMBER_INTERVAL};
 use kvdb_proto::replication::sync::Holders;
+use tokio::sync::{mpsc, oneshot};
 
 use crate::clock;
 use crate::fs::write_synced;
@@ -60,22 +61,39 @@ pub(crate) async fn save_last(net: &NetHandle, data_dir: &Path) {
 
 /// Keeps the file until the network ends: soon when a peer may be new, now and then when one has more than before. One that has
 /// more than the file says is merely waited for longer.
-pub(crate) async fn run(net: NetHandle, data_dir: PathBuf, mut written: Holders) {
+pub(crate) async fn run(
+    net: NetHandle,
+    data_dir: PathBuf,
+    mut written: Holders,
+    mut new_peers: mpsc::Receiver<oneshot::Sender<()>>,
+) {
     let (mut met, mut looked_at) = (0, clock::now());
     loop {
+        let mut sessions = Vec::new();
         tokio::select! {
+            _ = new_peers.recv_many(&mut sessions, usize::MAX) => {}
             () = tokio::time::sleep(KNOWN_INTERVAL) => {}
             () = net.ended() => return,
         }
         // With thousands of databases looking at all of them takes a while.
-        if net.met() == met && looked_at.elapsed() < REMEMBER_INTERVAL {
+        if sessions.is_empty() && net.met() == met && looked_at.elapsed() < REMEMBER_INTERVAL {
             continue;
         }
         (met, looked_at) = (net.met(), clock::now());
         let Some(holders) = net.all_holders().await else {
             return;
         };
-        if holders != written {
+        let is_known = |(database, peers): (_, &std::collections::BTreeMap<_, _>)| {
+            peers.keys().all(|peer| {
+                written
+                    .get(database)
+                    .is_some_and(|it| it.contains_key(peer))
+            })
+        };
+        // A peer that restarts its sessions must not cause a disk sync each time.
+        if !sessions.is_empty() && holders.iter().all(is_known) {
+            met = 0;
+        } else if holders != written {
             save(&data_dir, &holders).await;
             written = holders;
         }

@@ -23,6 +23,7 @@ use kvdb_proto::replication::gossip::GossipOptions;
 use kvdb_proto::replication::limits::{EVENT_QUEUE, MAX_DURABLE_CHANGES};
 use kvdb_proto::replication::machine::{Input, NetMachine, NetMachineOptions, Output, Ticket};
 use kvdb_proto::replication::sync::{OpenedView, RepairFailure};
+
 use kvdb_proto::replication::{Moment, lanes, peer_in};
 use libp2p::gossipsub::MessageId;
 use libp2p::identity::Keypair;
@@ -374,10 +375,35 @@ impl<B: Backend> Driver<B> {
             self.discover(DiscoveryEvent::Opened(*database));
         }
         let durable = input.tells_durable();
-        let outputs = self.machine.lock().handle(input, self.now());
+        let mut machine = self.machine.lock();
+        let from = if let Input::Stream(peer, ..) = &input {
+            Some(*peer)
+        } else {
+            None
+        };
+        let met = machine.sync_machine().met();
+        let outputs = machine.handle(input, self.now());
+        if machine.sync_machine().met() != met {
+            self.await_records(from, machine.access());
+        }
+        drop(machine);
         self.execute(outputs);
         if let Some(database) = durable.filter(|_| self.durable.receiver_count() > 0) {
             let _ = self.durable.send(database);
+        }
+    }
+
+    /// See [`NetHandle::new_peers`]. A fleet has its peers in the registry.
+    fn await_records(&self, only: Option<PeerId>, policy: &Policy) {
+        for (peer, link) in &self.links {
+            if only.is_none_or(|it| it == *peer)
+                && !policy.rules.peers.contains_key(peer)
+                && let Some(new_peers) = &self.shared.lock().new_peers
+            {
+                let (resume, pause) = oneshot::channel();
+                drop(new_peers.try_send(resume));
+                *link.pause.lock() = Some(pause);
+            }
         }
     }
 

@@ -60,6 +60,7 @@ pub(super) struct Shared {
     pub(super) behind_at: Option<Instant>,
     /// Number of sync sessions started.
     pub(super) met: u64,
+    pub(super) new_peers: Option<mpsc::Sender<oneshot::Sender<()>>>,
     pub(super) counters: BTreeMap<&'static str, u64>,
 }
 
@@ -369,6 +370,13 @@ impl NetHandle {
     ) -> Option<[Vec<VersionVector>; 2]> {
         self.call(move |machine| machine.copies_and_replicas(&database))
             .await
+    }
+
+    /// A session with a new standalone peer waits until its sender is dropped, so that the peer is on record before it has any value.
+    pub(crate) fn new_peers(&self) -> mpsc::Receiver<oneshot::Sender<()>> {
+        let (sender, receiver) = mpsc::channel(1 << 14);
+        self.shared.lock().new_peers = Some(sender);
+        receiver
     }
 
     /// Rises when there may be a new peer of a database.

@@ -64,6 +64,8 @@ pub(super) struct Link {
     /// Bytes of multi-frame version vectors queued since the queue was last empty. They are queued at
     /// once, so only the limit for all links applies to them.
     vector_bytes: AtomicUsize,
+    /// What the next frame waits for.
+    pub(super) pause: parking_lot::Mutex<Option<oneshot::Receiver<()>>>,
     frames: mpsc::UnboundedSender<(Frame, Queued)>,
     queued: Arc<AtomicUsize>,
     /// The same of all links.
@@ -85,6 +87,7 @@ pub(super) struct QueueFull {
 /// Counts the bytes of a frame until it is written or given up.
 #[derive(Debug)]
 struct Queued {
+    pause: Option<oneshot::Receiver<()>>,
     bytes: usize,
     in_link: Arc<AtomicUsize>,
     in_all: Arc<AtomicUsize>,
@@ -137,6 +140,7 @@ impl Link {
             frames,
             queued: Arc::default(),
             vector_bytes: AtomicUsize::new(0),
+            pause: None.into(),
             all,
             reader,
             _alive: alive,
@@ -157,6 +161,7 @@ impl Link {
         let queued = self.queued.fetch_add(bytes, Ordering::Relaxed);
         self.all.fetch_add(bytes, Ordering::Relaxed);
         let counted = Queued {
+            pause: self.pause.lock().take(),
             bytes,
             in_link: Arc::clone(&self.queued),
             in_all: Arc::clone(&self.all),
@@ -239,7 +244,11 @@ impl Writer {
         frames: &mut mpsc::UnboundedReceiver<(Frame, Queued)>,
     ) -> std::io::Result<()> {
         let (mut unreported, mut body) = (0, crdt::codec::cbor::Writer::default());
-        while let Some((frame, counted)) = frames.recv().await {
+        while let Some((frame, mut counted)) = frames.recv().await {
+            if let Some(pause) = counted.pause.take() {
+                patiently(stream.flush()).await?;
+                drop(pause.await);
+            }
             let size = counted.bytes;
             if size > KEPT_BUFFER_BYTES {
                 body = crdt::codec::cbor::Writer::with_capacity(size);

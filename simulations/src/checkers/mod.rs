@@ -379,7 +379,6 @@ impl Checker for Checkers {
                 self.model.forget(*node, *database);
                 return Ok(());
             }
-            Observation::Tidies { .. } => self.model.absent = world.absent.to_vec(),
             Observation::Healed => self.glance(world)?,
             // A snapshot switch can change every row.
             Observation::Switched { node, database } => {

@@ -238,8 +238,6 @@ pub struct Model {
     pub now: Time,
     /// The first block committed under each dot.
     pub blocks: FxHashMap<(DatabaseId, Dot), Block>,
-    /// The progress of the peers that the latest cleanup scan found absent.
-    pub(super) absent: Vec<crdt::VersionVector>,
     names: FxHashMap<Bytes, Dot>,
     copies: BTreeMap<(NodeId, DatabaseId), Copy>,
     /// Complete batches of each node's disk.

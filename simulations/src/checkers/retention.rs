@@ -1,4 +1,4 @@
-//! Cleanup deletes exactly the values past their grace period that no absent peer has, and discards only the oldest request outcomes, never early.
+//! Cleanup deletes exactly the values past their grace period, and discards only the oldest request outcomes, never early.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,8 +13,6 @@ pub(super) struct Retention {
     grace_ms: u64,
     /// The most lenient retention so far: the latest cutoff stamp, and the lowest count to keep.
     keep: BTreeMap<(NodeId, DatabaseId), (Stamp, u64)>,
-    /// The latest expiry of a value that was kept for an absent peer. Scans may start there while any peer is absent.
-    kept: BTreeMap<(NodeId, DatabaseId), Option<crdt::Expiry>>,
     forgotten: u64,
 }
 
@@ -23,7 +21,6 @@ impl Retention {
         Self {
             grace_ms,
             keep: BTreeMap::new(),
-            kept: BTreeMap::new(),
             forgotten: 0,
         }
     }
@@ -70,13 +67,6 @@ impl Check for Retention {
             *now,
             if *mine { 1 } else { u64::from(EXPIRY_PATIENCE) },
         );
-        let expiry = |(key, dot): &(Key, Dot)| copy.alive.get(key)?.get(dot)?.expiry;
-        let (kept, due): (BTreeSet<_>, _) = due
-            .into_iter()
-            .partition(|(_, dot)| model.absent.iter().any(|peer| peer.covers(dot)));
-        let start = self.kept.entry((*node, *database)).or_default();
-        let skipped = start.filter(|_| !model.absent.is_empty());
-        *start = kept.iter().map(expiry).fold(skipped, Ord::max);
         let seen = |op: &crdt::LocalOp| {
             op.terms
                 .as_ref()
@@ -93,7 +83,7 @@ impl Check for Retention {
                 now.0
             ));
         }
-        match due.difference(&named).find(|it| expiry(it) >= skipped) {
+        match due.difference(&named).next() {
             Some((key, dot)) if ops.len() < UPKEEP_KEYS => Err(format!(
                 "n{node} does not delete the expired sibling {dot} at {key}"
             )),

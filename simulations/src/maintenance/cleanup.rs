@@ -43,15 +43,19 @@ impl World {
                 self.spawn(id, pause, move |world| world.clean_up(id, machine));
             }
             CleanupAction::Scan(scan) => {
-                machine.scanned(self.scan(id, &machine, &scan).ok_or(WriteError::Closed));
+                machine.scanned(self.scan(id, &scan).ok_or(WriteError::Closed));
                 self.clean_up(id, machine);
             }
             CleanupAction::Consult(database) => {
-                let replicas = self.consult_replicas(id, database);
+                let mut replicas = self.consult_replicas(id, database);
                 let finish = move |world: &mut Self, horizon: Option<WallTime>| {
-                    let kept = world.survey(id, database);
-                    machine.consulted(horizon.filter(|_| kept.is_some()));
-                    internal::surveyed(&mut machine, kept.unwrap_or_default());
+                    let absent = if world.fleet.is_enabled() {
+                        Some(Vec::new())
+                    } else {
+                        world.survey(id, database)
+                    };
+                    machine.consulted(horizon.filter(|_| absent.is_some()));
+                    replicas.extend(absent.into_iter().flatten().map(|peer| (peer, None)));
                     internal::replicas_consulted(&mut machine, replicas);
                     world.clean_up(id, machine);
                 };
@@ -173,8 +177,8 @@ impl World {
         Some(horizon)
     }
 
-    /// An instantaneous wave of `/kvdb/copies/1`. Returns the blocks to keep.
-    fn survey(&self, id: NodeId, database: crdt::DatabaseId) -> Option<Vec<crdt::VersionVector>> {
+    /// An instantaneous wave of `/kvdb/copies/1`. Returns the absent peers.
+    fn survey(&self, id: NodeId, database: crdt::DatabaseId) -> Option<Vec<PeerId>> {
         let (me, mut sum) = (self.peer_of(id)?, internal::Survey::default());
         let request = internal::Request {
             database,
@@ -197,7 +201,8 @@ impl World {
             queue.extend(new.map(|it| (to, it.0, hop.request.clone())));
         }
         let own = self.process(id)?.engine.replica(&database)?.vv();
-        own.dominates(&sum.merged).then(|| sum.kept())
+        own.dominates(&sum.merged)
+            .then(|| Vec::from_iter(sum.absent))
     }
 
     /// Reads the edge replicas' clocks.
@@ -221,22 +226,15 @@ impl World {
             .collect()
     }
 
-    fn scan(&mut self, id: NodeId, machine: &CleanupMachine, scan: &Scan) -> Option<Scanned> {
+    fn scan(&mut self, id: NodeId, scan: &Scan) -> Option<Scanned> {
         let process = self.process(id)?;
         process.engine.replica(&scan.database)?;
         let view = process.engine.store().view(&scan.database).ok()?;
         let known = process.machine.holders(&scan.database);
-        let absent = internal::kept(machine, scan);
+
         let peers = internal::awaited(&scan.database, known, &Network(process, self.now));
-        let scanned = internal::scan(
-            scan,
-            &view,
-            view.state().ok()?.meta.requests,
-            &peers,
-            &absent,
-        )
-        .ok()?;
-        self.absent = absent;
+        let scanned = internal::scan(scan, &view, view.state().ok()?.meta.requests, &peers).ok()?;
+
         self.observe(&Observation::Tidies {
             node: id,
             database: scan.database,

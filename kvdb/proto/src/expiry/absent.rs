@@ -1,12 +1,12 @@
 //! Keeps expired values for standalone peers, which may have touched them while away.
 //!
 //! **The rule.** A standalone node deletes an expired value only once it has the blocks of every copy that it reaches, directly or
-//! through others, and none of them may have sent the value to a copy that is out of reach. A peer that never returns thus retains
-//! only the values that it may have.
+//! through others, and none of them knows a peer that is out of reach. It is not enough to keep the values that such a peer has:
+//! its touch also passes to a concurrent update, and to another copy of a request.
 //!
 //! An echo wave finds those copies: each forwards the [`Request`] once, and responds with the sum of the [`Survey`]s.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use crdt::codec::cbor::{Reader, Writer};
@@ -41,8 +41,8 @@ pub struct Survey {
     /// The blocks of the copies that responded.
     pub merged: VersionVector,
     reached: BTreeSet<PeerId>,
-    /// Their former peers, with the blocks that these may have.
-    absent: BTreeMap<PeerId, VersionVector>,
+    /// The peers that they know, and that did not respond.
+    pub absent: BTreeSet<PeerId>,
 }
 
 /// A node's part in a wave. If one of `peers` does not respond, the wave fails.
@@ -91,8 +91,9 @@ impl Hop {
         let asked: BTreeSet<_> = copies.iter().map(|it| it.0).chain([me]).collect();
         let mut survey = Survey::of(me, sync.locals().get(database)?.vv().clone());
         survey.absent = sync
-            .former_peers(database)
-            .filter(|(peer, _)| is_standalone(peer) && !asked.contains(peer))
+            .holders(database)
+            .into_keys()
+            .filter(|peer| is_standalone(peer) && !asked.contains(peer))
             .collect();
         copies.retain(|(peer, _)| !request.asked.contains(peer));
         Some(Self {
@@ -111,7 +112,7 @@ impl Survey {
         Self {
             merged,
             reached: [peer].into(),
-            absent: BTreeMap::new(),
+            absent: BTreeSet::new(),
         }
     }
 
@@ -119,26 +120,16 @@ impl Survey {
     pub fn add(&mut self, other: Self) {
         self.merged.merge(&other.merged);
         self.reached.extend(other.reached);
-        for (peer, vv) in other.absent {
-            self.absent.entry(peer).or_default().merge(&vv);
-        }
-        self.absent.retain(|peer, _| !self.reached.contains(peer));
+        self.absent.extend(other.absent);
+        self.absent.retain(|peer| !self.reached.contains(peer));
     }
 
-    /// The blocks whose values must be kept.
-    pub fn kept(self) -> Vec<VersionVector> {
-        self.absent.into_values().collect()
-    }
-
-    /// `merged`, `reached`, the absent peers, and the vector of each.
+    /// The fields in their order.
     pub fn encode(&self) -> Bytes {
         let mut writer = Writer::default();
         write_vector(&mut writer, &self.merged);
         write_peers(&mut writer, self.reached.iter());
-        write_peers(&mut writer, self.absent.keys());
-        self.absent
-            .values()
-            .for_each(|vv| write_vector(&mut writer, vv));
+        write_peers(&mut writer, self.absent.iter());
         writer.into_bytes()
     }
 
@@ -146,10 +137,7 @@ impl Survey {
     pub fn decode(bytes: Bytes) -> Option<Self> {
         let mut reader = Reader::new(bytes);
         let (merged, reached) = (vector(&mut reader)?, peers(&mut reader)?);
-        let absent = peers(&mut reader)?
-            .into_iter()
-            .map(|peer| Some((peer, vector(&mut reader)?)))
-            .collect::<Option<_>>()?;
+        let absent = peers(&mut reader)?;
         reader.finish().ok().map(|()| Self {
             merged,
             reached,

@@ -15,10 +15,7 @@ use std::time::Duration;
 
 use crdt::limits::MAX_OP_SUPERSEDED;
 use crdt::mutation::{Mutation, active};
-use crdt::{
-    Change, DatabaseId, Dot, Expiry, Key, LocalOp, Sibling, Stamp, Terms, VersionVector, View,
-    WallTime,
-};
+use crdt::{Change, DatabaseId, Dot, Expiry, Key, LocalOp, Sibling, Stamp, Terms, View, WallTime};
 use libp2p_identity::PeerId;
 use sha2::{Digest as _, Sha256};
 
@@ -35,7 +32,7 @@ pub mod internal {
     pub use super::gaps::{Gaps, IndexBound};
     pub use super::replicas::writable_replicas;
     pub use super::requests::awaited;
-    pub use super::schedule::{kept, replicas_consulted, scan, surveyed};
+    pub use super::schedule::{replicas_consulted, scan};
 }
 
 /// Whether this node is responsible for deleting a database's expired values. One of the connected nodes that have it open
@@ -120,23 +117,12 @@ pub struct Due {
 /// # Errors
 /// When the view cannot read.
 pub fn due<V: View>(view: &V, until: WallTime) -> Result<Due, V::Error> {
-    Ok(due_between(view, (WallTime(0), until), &[])?.0)
-}
-
-/// As [`due`], from an expiry on, and without the values that `absent` peers have. Also returns where the next search can start.
-fn due_between<V: View>(
-    view: &V,
-    (mut from, until): (WallTime, WallTime),
-    absent: &[VersionVector],
-) -> Result<(Due, WallTime), V::Error> {
     let mut due = Due::default();
     let mut done: BTreeSet<Key> = BTreeSet::new();
     let mut dots = 0;
-    for entry in view.expiring_from(from, None) {
-        let (expiry, key) = entry?;
-        if expiry.unix_ms() > until.0 {
-            break;
-        }
+    for entry in view.expired(until) {
+        let (_, key) = entry?;
+
         if done.contains(&key) {
             continue;
         }
@@ -150,13 +136,9 @@ fn due_between<V: View>(
             expired.filter(|sibling| sibling.is_expired(until) || active(Mutation::UpkeepTakesAll));
         let seen: Vec<Dot> = expired
             .map(|sibling: &Sibling| sibling.dot)
-            .filter(|dot| !absent.iter().any(|peer| peer.covers(dot)))
             .take(MAX_OP_SUPERSEDED)
             .collect();
         if seen.is_empty() {
-            if done.is_empty() {
-                from = WallTime(expiry.unix_ms());
-            }
             continue;
         }
         dots += seen.len();
@@ -171,7 +153,7 @@ fn due_between<V: View>(
         });
         done.insert(key);
     }
-    Ok((due, from))
+    Ok(due)
 }
 
 #[cfg(test)]

@@ -7,17 +7,13 @@ use crdt::mutation::Defect;
 use crdt::{DatabaseId, Durability, Expiry, LocalOp, Stamp, VersionVector, View, WallTime};
 
 use super::replicas::ReplicaProgress;
-use super::{Due, Rest, cutoff, due_between, is_mine, requests};
+use super::{Due, Rest, cutoff, due, is_mine, requests};
 use crate::limits::{
     MAX_REQUESTS, REQUEST_RETENTION, UPKEEP_INTERVAL, UPKEEP_PAUSE, UPKEEP_REQUESTS,
 };
 use crate::replication::access::LocalRole;
 use crate::replication::status::NetworkView;
 use crate::{PeerId, WriteError};
-
-const PASSES_PER_FULL_SCAN: u64 = 64;
-/// How often values that are kept for absent peers cause a survey by themselves.
-const PASSES_PER_SURVEY: u64 = 8;
 
 /// The timing and limits of cleanup.
 #[derive(Debug, Clone, Copy)]
@@ -79,8 +75,7 @@ pub struct Scan {
     pub before: Stamp,
     /// The time by which values have expired.
     pub now: WallTime,
-    /// Values that expired earlier were kept for absent peers.
-    pub(super) from: WallTime,
+
     pub(super) until: WallTime,
     pub(super) keep: u64,
 }
@@ -91,7 +86,7 @@ pub struct Scan {
 pub struct Scanned {
     /// The deletes of expired values.
     pub due: Due,
-    next: WallTime,
+
     forget: Option<CleanupAction>,
     first_expiry: Option<Expiry>,
     oldest_request: Option<Stamp>,
@@ -103,11 +98,11 @@ impl Scan {
     /// # Errors
     /// The view cannot be read.
     pub fn run<V: View>(&self, view: &V, requests: u64) -> Result<Scanned, V::Error> {
-        scan(self, view, requests, &[], &[])
+        scan(self, view, requests, &[])
     }
 }
 
-/// As [`Scan::run`], given the progress of the [`awaited`](super::internal::awaited) peers and the [`kept`] blocks.
+/// As [`Scan::run`], given the progress of the [`awaited`](super::internal::awaited) peers.
 ///
 /// # Errors
 /// The view cannot be read.
@@ -116,58 +111,20 @@ pub fn scan<V: View>(
     view: &V,
     requests: u64,
     peers: &[VersionVector],
-    absent: &[VersionVector],
 ) -> Result<Scanned, V::Error> {
     let oldest = view.oldest_requests().next().transpose()?;
     let first = view.expired(WallTime(u64::MAX)).next().transpose()?;
 
-    let (due, next) = due_between(view, (scan.from, scan.until), absent)?;
     Ok(Scanned {
-        due,
-        next,
+        due: due(view, scan.until)?,
         forget: requests::due(scan, view, requests, peers)?,
         first_expiry: first.map(|(expiry, _)| expiry),
         oldest_request: oldest.map(|(stamp, _)| stamp),
     })
 }
 
-/// The blocks whose values a scan must leave to absent peers.
-pub fn kept(machine: &CleanupMachine, scan: &Scan) -> Vec<VersionVector> {
-    machine
-        .current_kept(&scan.database)
-        .map_or_else(Vec::new, |it| it.blocks.clone())
-}
-
-/// Completes [`CleanupAction::Consult`] with the result of a [survey](super::internal::Survey::kept), all of whose blocks this
-/// node has merged.
-pub fn surveyed(machine: &mut CleanupMachine, blocks: Vec<VersionVector>) {
-    if let Some(visit) = machine.pass.as_ref().and_then(VecDeque::front) {
-        let before = machine
-            .kept
-            .remove(&visit.database)
-            .filter(|it| it.blocks == blocks);
-        if !blocks.is_empty() {
-            let kept = Kept {
-                blocks,
-                pass: machine.passes,
-                from: before.map_or(WallTime(0), |it| it.from),
-            };
-            machine.kept.insert(visit.database, kept);
-        }
-    }
-}
-
-/// The result of a database's latest survey.
-#[derive(Debug)]
-struct Kept {
-    blocks: Vec<VersionVector>,
-    pass: u64,
-    /// Where scans start, so that they do not read the kept values each time.
-    from: WallTime,
-}
-
 /// Completes [`CleanupAction::Consult`] for the [writable replicas](super::internal::writable_replicas). Each has its current time
-/// if it responds and this node has all its blocks.
+/// if it responds and this node has all its blocks. An [absent](super::internal::Survey) standalone peer counts as one that does not.
 pub fn replicas_consulted(machine: &mut CleanupMachine, replicas: Vec<(PeerId, Option<WallTime>)>) {
     if let Some(visit) = machine.pass.as_mut().and_then(VecDeque::front_mut) {
         let now = visit.horizon.unwrap_or_default();
@@ -199,8 +156,6 @@ pub struct CleanupMachine {
     pass: Option<VecDeque<Visit>>,
     idle: BTreeMap<DatabaseId, Rest>,
     replicas: ReplicaProgress,
-    kept: BTreeMap<DatabaseId, Kept>,
-    passes: u64,
 }
 
 impl CleanupMachine {
@@ -212,8 +167,6 @@ impl CleanupMachine {
             pass: Some(VecDeque::new()),
             idle: BTreeMap::new(),
             replicas: ReplicaProgress::default(),
-            kept: BTreeMap::new(),
-            passes: 0,
         }
     }
 
@@ -239,11 +192,7 @@ impl CleanupMachine {
     /// Handles the result of [`CleanupAction::Scan`].
     pub fn scanned(&mut self, result: Result<Scanned, WriteError>) {
         if let Some((visit, scanned)) = self.check(result) {
-            let (database, next) = (visit.database, scanned.next);
             visit.scanned = Some(scanned);
-            if let Some(kept) = self.kept.get_mut(&database) {
-                kept.from = kept.from.max(next);
-            }
         }
     }
 
@@ -271,12 +220,6 @@ impl CleanupMachine {
         }
     }
 
-    fn current_kept(&self, database: &DatabaseId) -> Option<&Kept> {
-        self.kept
-            .get(database)
-            .filter(|it| self.passes < it.pass + PASSES_PER_SURVEY)
-    }
-
     /// After an error, the database waits for the next pass.
     fn check<T>(&mut self, result: Result<T, WriteError>) -> Option<(&mut Visit, T)> {
         let visits = self.pass.as_mut()?;
@@ -301,11 +244,6 @@ impl CleanupMachine {
         network: &impl NetworkView,
         now: WallTime,
     ) -> VecDeque<Visit> {
-        self.passes += 1;
-        if self.passes.is_multiple_of(PASSES_PER_FULL_SCAN) {
-            self.kept.clear();
-        }
-        self.kept.retain(|database, _| open.contains_key(database));
         self.replicas.retain(|database| open.contains_key(database));
         self.idle.retain(|database, rest| {
             open.get(database)
@@ -366,9 +304,7 @@ impl CleanupMachine {
                 responsible: visit.responsible,
                 before: Stamp(confirmed.0.saturating_sub(retention) << 16),
                 now: horizon,
-                from: self
-                    .current_kept(&visit.database)
-                    .map_or(WallTime(0), |it| it.from),
+
                 until: cutoff(horizon, grace, visit.responsible),
                 keep: self.options.max_requests,
             }));

@@ -307,15 +307,3 @@ fn an_absent_peer_holds_back_a_bounded_number_of_records() {
     let next = next_discard((25, 20), |_| VersionVector::default());
     assert_eq!(next, Some((5, 20)));
 }
-
-#[test]
-fn absent_peer_retains_only_the_values_that_it_has() {
-    let mut node = Node::new();
-    node.put("/shared", Some(2_000));
-    let absent = [node.replica.vv()];
-    node.put("/later", Some(3_000));
-    let view = node.store.view(&database("d")).unwrap();
-    let (due, next) = due_between(&view, (WallTime(0), WallTime(9_000)), &absent).unwrap();
-    let keys: Vec<_> = due.ops.into_iter().map(|it| it.key).collect();
-    assert_eq!((keys, next), (vec![key("/later")], WallTime(2_000)));
-}

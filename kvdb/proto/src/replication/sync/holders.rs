@@ -10,15 +10,7 @@ use crate::replication::limits::{MAX_DROPPED_DATABASES, MAX_KNOWN_HOLDERS};
 
 /// The last durable version vectors of disconnected peers, per database.
 #[derive(Debug, Default)]
-pub(super) struct OfflinePeers(BTreeMap<DatabaseId, BTreeMap<PeerId, Offline>>);
-
-#[derive(Debug)]
-struct Offline {
-    since: Moment,
-    durable: VersionVector,
-    /// All that this node may have sent, acknowledged or not. After a restart, that is what it has when the database opens.
-    sent: Option<VersionVector>,
-}
+pub(super) struct OfflinePeers(BTreeMap<DatabaseId, BTreeMap<PeerId, (Moment, VersionVector)>>);
 
 impl OfflinePeers {
     /// Records a peer's progress, capped at the local version vector. At the limit, evicts the peer
@@ -37,33 +29,14 @@ impl OfflinePeers {
             .map(|(replica, seq)| (replica, seq.min(local.vv().get(&replica))))
             .collect();
         let peers = self.0.entry(database).or_default();
-        let sent = local.vv().clone();
-        peers.insert(
-            peer,
-            Offline {
-                since: now,
-                durable: known,
-                sent: Some(sent),
-            },
-        );
+        peers.insert(peer, (now, known));
         if peers.len() > MAX_KNOWN_HOLDERS
             && let Some(oldest) = peers
                 .iter()
-                .min_by_key(|(peer, it)| (access.counts_as_copy(peer), it.since))
+                .min_by_key(|(peer, (at, _))| (access.counts_as_copy(peer), *at))
                 .map(|(peer, _)| *peer)
         {
             peers.remove(&oldest);
-        }
-    }
-
-    pub(super) fn opened(&mut self, database: &DatabaseId, local: &Local) {
-        for peer in self
-            .0
-            .get_mut(database)
-            .into_iter()
-            .flat_map(BTreeMap::values_mut)
-        {
-            peer.sent.get_or_insert_with(|| local.vv().clone());
         }
     }
 
@@ -129,27 +102,13 @@ impl SyncMachine {
             .map(|it| (it.peer, it.durable.entries.clone()))
     }
 
-    /// The peers of an open database that have disconnected at some time, with the blocks that they may have got until then.
-    pub(crate) fn former_peers(
-        &self,
-        database: &DatabaseId,
-    ) -> impl Iterator<Item = (PeerId, VersionVector)> {
-        let peers = self.offline.0.get(database).into_iter().flatten();
-        peers.filter_map(|(peer, it)| Some((*peer, it.sent.clone()?)))
-    }
-
     /// Loads persisted peer progress without overwriting newer state.
     pub fn recall(&mut self, holders: Holders) {
         for (database, peers) in holders {
             let known = self.offline.0.entry(database).or_default();
             for (peer, durable) in peers {
                 if known.len() < MAX_KNOWN_HOLDERS {
-                    let sent = self.locals.get(&database).map(|it| it.vv().clone());
-                    known.entry(peer).or_insert(Offline {
-                        since: self.now,
-                        durable,
-                        sent,
-                    });
+                    known.entry(peer).or_insert((self.now, durable));
                 }
             }
         }
@@ -191,7 +150,7 @@ impl SyncMachine {
         let mut holders: BTreeMap<PeerId, VersionVector> = offline
             .into_iter()
             .flatten()
-            .map(|(peer, it)| (*peer, it.durable.clone()))
+            .map(|(peer, (_, durable))| (*peer, durable.clone()))
             .collect();
         for id in &self.ranked_sessions(database) {
             let Some(session) = self.sessions.get(id) else {

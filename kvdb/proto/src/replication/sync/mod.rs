@@ -482,9 +482,7 @@ impl SyncMachine {
     }
 
     fn opened(&mut self, database: DatabaseId, progress: &Progress) {
-        let local = Local::opened(progress);
-        self.offline.opened(&database, &local);
-        self.locals.insert(database, local);
+        self.locals.insert(database, Local::opened(progress));
         // A dropped generation can be opened again after `Node::forget_drops`. Peers must then repeat the offers that were refused.
         let was_dropped = self.dropped.remove(&database);
         self.staged_at_opening(database, progress.staged.as_ref());
