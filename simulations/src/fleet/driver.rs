@@ -58,6 +58,7 @@ impl World {
             FleetEvent::Input(id, incarnation, input) if self.lives(id, incarnation) => {
                 match *input {
                     Input::Tick(_) => self.wake_member(id),
+                    call @ Input::Call { .. } => self.gather_call(id, call),
                     input => self.fleet_input(id, input),
                 }
             }
@@ -246,6 +247,7 @@ impl World {
             accepted: BTreeMap::new(),
             dirty: BTreeSet::new(),
             wake_at: None,
+            calls: Vec::new(),
             groups: BTreeMap::new(),
             observed: Observed::new(self.now),
             expiry_check: None,
@@ -417,6 +419,30 @@ impl World {
 
     pub(crate) fn fleet_input(&mut self, id: NodeId, input: Input) {
         self.member_event(id, member::Event::Input(input));
+    }
+
+    /// A busy driver takes several calls before it polls, so that they advance as a group.
+    fn gather_call(&mut self, id: NodeId, call: Input) {
+        let Some(member) = self.member_mut(id) else {
+            return;
+        };
+        member.calls.push(call);
+        if member.calls.len() == 1 {
+            self.spawn(id, Time(300), move |world| {
+                let calls = world
+                    .member_mut(id)
+                    .map(|it| std::mem::take(&mut it.calls))
+                    .unwrap_or_default();
+                if calls.len() > 1 {
+                    world.count("call_groups");
+                }
+                world.run_member(id, |member, now| {
+                    for call in calls {
+                        member.handle(member::Event::Input(call), now);
+                    }
+                });
+            });
+        }
     }
 
     pub(super) fn member_event(&mut self, id: NodeId, event: member::Event<Handle>) {

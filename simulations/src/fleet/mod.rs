@@ -131,6 +131,8 @@ pub(crate) type Handle = Arc<DatabaseId>;
 /// The state machine of a process, and its driver's state.
 #[derive(Debug)]
 pub(crate) struct Member {
+    /// Calls that the driver has yet to take.
+    pub(super) calls: Vec<hoarder_proto::Input>,
     machine: member::Member<Handle>,
     /// The registry as last reported, and the revision that it was read at.
     entries: BTreeMap<Key, Bytes>,
