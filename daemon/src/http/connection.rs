@@ -8,12 +8,13 @@ use axum::body::Body;
 use axum::http::HeaderMap;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, sleep};
 
 use super::app::App;
+use super::head_timer::HeadTimer;
 use super::stall::{Stall, StallGuard, Timeouts};
 use crate::limits::{HEAD_TIMEOUT, MAX_HEAD_BYTES, NEW_CONNECTION_GRACE};
 
@@ -121,7 +122,7 @@ impl Connection {
             Ok::<_, Infallible>(response)
         });
         let connection = http1::Builder::new()
-            .timer(TokioTimer::new())
+            .timer(HeadTimer::default())
             .header_read_timeout(HEAD_TIMEOUT)
             .max_buf_size(MAX_HEAD_BYTES)
             .half_close(true)

@@ -12,6 +12,7 @@ mod cors;
 mod dispatch;
 mod guard;
 mod hangup;
+mod head_timer;
 mod headers;
 mod http2;
 mod params;
