@@ -22,13 +22,25 @@ const COPIES: Exchange = Exchange {
 };
 /// The peers that one wave asks at a time.
 const FAN_OUT: usize = 4;
+/// Between the waves of one survey.
+const PAUSES_MS: [u64; 3] = [100, 1_000, 5_000];
 
 #[derive(Debug, Default)]
 pub(crate) struct Surveys(Mutex<Waves>);
 
 impl Surveys {
-    /// `None` if a connected copy does not respond.
+    /// `None` if a connected copy does not respond, or does not catch up with the others.
     pub(crate) async fn start(&self, net: &NetHandle, database: DatabaseId) -> Option<Survey> {
+        let mut survey = self.wave(net, database).await?;
+        let (first, mut pauses) = (survey.merged.clone(), PAUSES_MS.into_iter());
+        while survey.absent.is_empty() && !survey.is_everywhere(&first) {
+            tokio::time::sleep(Duration::from_millis(pauses.next()?)).await;
+            survey = self.wave(net, database).await?;
+        }
+        Some(survey)
+    }
+
+    async fn wave(&self, net: &NetHandle, database: DatabaseId) -> Option<Survey> {
         let request = Request {
             database,
             wave: rand::random(),

@@ -200,8 +200,7 @@ impl World {
             let new = hop.peers.into_iter().filter(|it| seen.insert(it.0));
             queue.extend(new.map(|it| (to, it.0, hop.request.clone())));
         }
-        let own = self.process(id)?.engine.replica(&database)?.vv();
-        own.dominates(&sum.merged)
+        sum.is_everywhere(&sum.merged)
             .then(|| Vec::from_iter(sum.absent))
     }
 

@@ -40,6 +40,8 @@ pub struct Request {
 pub struct Survey {
     /// The blocks of the copies that responded.
     pub merged: VersionVector,
+    /// The blocks that all of them have; `None` if none has told.
+    common: Option<VersionVector>,
     reached: BTreeSet<PeerId>,
     /// The peers that they know, and that did not respond.
     pub absent: BTreeSet<PeerId>,
@@ -90,6 +92,7 @@ impl Hop {
         copies.retain(|(peer, _)| *peer != me && is_standalone(peer));
         let asked: BTreeSet<_> = copies.iter().map(|it| it.0).chain([me]).collect();
         let mut survey = Survey::of(me, sync.locals().get(database)?.vv().clone());
+        survey.common = Some(survey.merged.clone());
         survey.absent = sync
             .holders(database)
             .into_keys()
@@ -111,25 +114,40 @@ impl Survey {
     fn of(peer: PeerId, merged: VersionVector) -> Self {
         Self {
             merged,
+            common: None,
             reached: [peer].into(),
             absent: BTreeSet::new(),
         }
     }
 
+    /// Whether every copy has merged these blocks. Only then has each passed their touches on to its own values.
+    pub fn is_everywhere(&self, blocks: &VersionVector) -> bool {
+        self.common.as_ref().is_none_or(|it| it.dominates(blocks))
+    }
+
     /// Adds a peer's response.
     pub fn add(&mut self, other: Self) {
         self.merged.merge(&other.merged);
+        let both = self.common.take().into_iter().chain(other.common);
+        self.common = both.reduce(|a, b| {
+            a.iter()
+                .map(|(id, seq)| (id, seq.min(b.get(&id))))
+                .collect()
+        });
         self.reached.extend(other.reached);
         self.absent.extend(other.absent);
         self.absent.retain(|peer| !self.reached.contains(peer));
     }
 
-    /// The fields in their order.
+    /// `merged`, `reached`, `absent`, and `common` if it is known.
     pub fn encode(&self) -> Bytes {
         let mut writer = Writer::default();
         write_vector(&mut writer, &self.merged);
         write_peers(&mut writer, self.reached.iter());
         write_peers(&mut writer, self.absent.iter());
+        if let Some(common) = &self.common {
+            write_vector(&mut writer, common);
+        }
         writer.into_bytes()
     }
 
@@ -138,8 +156,14 @@ impl Survey {
         let mut reader = Reader::new(bytes);
         let (merged, reached) = (vector(&mut reader)?, peers(&mut reader)?);
         let absent = peers(&mut reader)?;
+        let common = if reader.left() > 0 {
+            Some(vector(&mut reader)?)
+        } else {
+            None
+        };
         reader.finish().ok().map(|()| Self {
             merged,
+            common,
             reached,
             absent,
         })
