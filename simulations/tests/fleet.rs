@@ -98,6 +98,7 @@ cases! {
     reads_under_a_read_lease_observe_confirmed_writes "quorum-read-lease"
     reads_under_a_long_read_lease_observe_confirmed_writes "quorum-wan"
     delegated_writes_observe_confirmed_writes_and_take_effect_once "delegation"
+    grouped_calls_keep_their_own_guarantees "call-groups"
     deposed_decider_confirms_no_second_winner "failover-decider"
     #[ignore = "slow"]
     conditional_writes_are_linearizable_under_faults "agreement"
