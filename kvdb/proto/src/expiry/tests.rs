@@ -274,7 +274,6 @@ fn next_discard(
         responsible: true,
         before: Stamp(u64::MAX),
         now: node.now,
-        from: WallTime(0),
         until: WallTime(0),
         keep,
     };
