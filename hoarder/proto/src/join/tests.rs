@@ -1,5 +1,5 @@
 use super::*;
-use crate::testing::member;
+use crate::testing::{assert_pinned, member};
 
 fn token() -> Token {
     let addresses = vec!["/ip4/10.0.0.1/tcp/7071".parse().unwrap()];
@@ -56,6 +56,10 @@ fn messages_round_trip_and_truncated_ones_are_rejected() {
         Request::Redeem(proof, "edge-1".parse().ok()),
         Request::Hello([1; 32], Box::new(hello)),
     ];
+    assert_pinned(
+        &requests.each_ref().map(Request::encode),
+        "ad38eed65692a89c",
+    );
     for request in requests {
         let bytes = request.encode();
         assert!((0..bytes.len()).all(|len| read_any(&bytes[..len]) == 0));
@@ -67,7 +71,12 @@ fn messages_round_trip_and_truncated_ones_are_rejected() {
         Response::Forming(Box::default()),
         Response::Refused(JoinRefusal::Unavailable),
     ];
-    for response in responses.map(SignedResponse::from) {
+    let responses = responses.map(SignedResponse::from);
+    assert_pinned(
+        &responses.each_ref().map(SignedResponse::encode),
+        "4dc2e99660f60218",
+    );
+    for response in responses {
         let bytes = response.encode();
         assert!((0..bytes.len()).all(|len| read_any(&bytes[..len]) == 0));
         assert_eq!(SignedResponse::decode(bytes), Ok(response));

@@ -4,7 +4,7 @@ use kvdb_proto::{Patterns, WatchFrom, WatchPut};
 
 use super::*;
 use crate::limits::{DOT_PATIENCE, MAX_FORWARDS, MAX_HOLDERS, MAX_REASON_BYTES};
-use crate::testing::member;
+use crate::testing::{assert_pinned, member};
 use crate::wire::WireError;
 
 const DOT: Dot = Dot {
@@ -217,6 +217,7 @@ fn requests_round_trip_in_both_versions() {
         timeout: SECOND * 3,
     };
     let resumed = from_list().from(WatchFrom::Token(cursor().token()));
+    let mut all = Vec::new();
     for query in [
         Query::List(plain),
         Query::List(full),
@@ -247,9 +248,11 @@ fn requests_round_trip_in_both_versions() {
             ..request(query)
         };
         for request in v2.clone().for_version(Version::V1).into_iter().chain([v2]) {
+            all.push(request.encode());
             assert_eq!(exact(request.encode(), Request::decode), request);
         }
     }
+    assert_pinned(&all, "b0ad5c0dae66b68b");
 }
 
 #[test]
@@ -337,12 +340,15 @@ fn responses_round_trip() {
         .into_iter()
         .chain(records.map(Response::Record))
         .chain(failures.map(|kind| Response::Failed(kind.because("why"))));
+    let mut all = Vec::new();
     for response in responses {
+        all.extend([Version::V1, Version::V2].map(|it| response.encode(it)));
         assert_eq!(
             exact(response.encode(Version::V2), Response::decode),
             response
         );
     }
+    assert_pinned(&all, "033e5d4fd538a0da");
     let long = |count| Response::Failed(FailureKind::Internal.because("€".repeat(count)));
     assert_eq!(
         Response::decode(long(MAX_REASON_BYTES).encode(Version::V2)),

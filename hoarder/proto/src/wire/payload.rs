@@ -426,6 +426,7 @@ mod tests {
     #[test]
     fn reads_outcomes_and_refusals_round_trip() {
         let key = Key::parse("/a").unwrap();
+        let mut all = vec![encode_ops(&ops()), encode_outcomes(&OUTCOMES)];
         for at in [None, Some(dot(4))] {
             let get = Get {
                 key: key.clone(),
@@ -434,6 +435,7 @@ mod tests {
             };
             assert_eq!(Get::decode(get.encode()), Ok(get.clone()));
             no_cut_is_read(&get.encode(), Get::decode);
+            all.push(get.encode());
         }
         assert_eq!(
             decode_outcomes(encode_outcomes(&OUTCOMES)),
@@ -453,6 +455,7 @@ mod tests {
         let bytes = encode_entry(&entry);
         assert_eq!(decode_entry(&key, bytes.clone()), Ok(entry));
         no_cut_is_read(&bytes, |bytes| decode_entry(&key, bytes));
+        all.push(bytes);
         let cause = "x".to_owned();
         for refusal in [
             WriteRefusal::Condition {
@@ -487,8 +490,10 @@ mod tests {
             Refusal::Malformed { cause },
         ] {
             assert_eq!(Refusal::decode(refusal.encode()), Ok(refusal.clone()));
+            all.push(refusal.encode());
             no_cut_is_read(&refusal.encode(), Refusal::decode);
         }
+        crate::testing::assert_pinned(&all, "9f4d4151e9f53aca");
         let long = Refusal::Busy {
             cause: "ä".repeat(MAX_REASON_BYTES),
         };

@@ -3,7 +3,7 @@ use crdt::testing::{FakeSigner, FakeVerifier};
 
 use super::*;
 use crate::limits::{MAX_BEAT_BYTES, MAX_CALL_BYTES};
-use crate::testing::{key, member};
+use crate::testing::{assert_pinned, key, member};
 
 fn hex(bytes: &[u8]) -> String {
     hex::encode(bytes)
@@ -354,6 +354,47 @@ fn operations_and_answers_have_golden_bytes() {
     for answer in [full, Answer::plain(one, Bytes::new())] {
         assert_eq!(Answer::decode(answer.encode()), Ok(answer));
     }
+}
+
+#[test]
+fn call_bodies_keep_their_bytes() {
+    use crdt::{RequestId, WallTime, ballots::Ballot};
+    let (writer, decider) = (ReplicaId([1; 16]), member(1));
+    let ballot = Ballot { round: 2, writer };
+    let vote = Vote {
+        ballot,
+        decider,
+        seq: 3,
+        configuration: [4; 16],
+        report: 5,
+    };
+    let request = |checked| Delegation::Request {
+        id: 1,
+        expires: WallTime(2),
+        checked,
+        writes: vec![(RequestId([3; 16]), "w".into())],
+    };
+    let response = Delegation::Response {
+        id: 1,
+        durable: [(writer, 2)].into_iter().collect(),
+        verdicts: vec![(Code::Refused, Some(vote.dot()), "v".into())],
+    };
+    let report = TimeReport {
+        system: WallTime(3),
+        time: WallTime(4),
+        standing: Standing::Fixed,
+    };
+    let all = [
+        Message::Vote(vote).encode(),
+        Message::Preempted(ballot, decider).encode(),
+        Message::Suspect(decider).encode(),
+        request(None).encode(),
+        request(Some(WallTime(4))).encode(),
+        response.encode(),
+        TimeMessage::Request(1).encode(),
+        TimeMessage::Response(1, report).encode(),
+    ];
+    assert_pinned(&all, "6c7021255e20ea1b");
 }
 
 #[test]
