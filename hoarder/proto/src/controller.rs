@@ -35,10 +35,8 @@ use crate::limits::{
     HOUSEKEEPING_INTERVAL, MAX_DEADLINE, MIN_LINK_TIMEOUT, REGISTRY_LEASE, SUSPEND_THRESHOLD,
 };
 use crate::registry::{Entries, NewSettings, Touched, is_growth_key};
-use crate::routing::{NOTHING, Origin};
-use crate::wire::{
-    Answer, Code, Delegation, Frame, Message, Operation, Refusal, Report, TimeMessage,
-};
+use crate::routing::Origin;
+use crate::wire::{Answer, Body, Code, Frame, Refusal, Report};
 use crate::{Moment, StoreId};
 
 pub(crate) use calls::Batch;
@@ -471,11 +469,19 @@ impl Controller {
             return;
         }
         self.cx.clock.heard();
-        if self.take_delegation(from, &frame, now) {
-            return;
+        let (cx, committer) = (&mut self.cx, &mut self.calls.committer);
+        // The frames of a delegated commit respond to no probe, so they say nothing about the link.
+        match &frame {
+            Frame::StateIs {
+                id,
+                database,
+                report,
+            } if committer.report(from, *id, database, report.as_ref()) => {
+                return self.call_path().advance_committer();
+            }
+            Frame::Call { .. } => {}
+            _ => liveness::observe_link(cx, from, &frame, now),
         }
-        let cx = &mut self.cx;
-        liveness::observe_link(cx, from, &frame, now);
         match frame {
             Frame::Beat(heartbeat) => self.liveness.receive_heartbeat(cx, heartbeat, now),
             Frame::Probe { id } => self.liveness.respond_to_probe(cx, from, id, now),
@@ -541,31 +547,36 @@ impl Controller {
                 deadline_ms,
                 request,
                 database,
-                body,
+                ref body,
             } => {
                 let (origin, request) = (Origin::Member(from, call), RequestId(request));
-                if deadline_ms == 0 && body == NOTHING {
-                    return self.calls.calls.withdrawn(origin, database, request);
+                let body = Body::decode(body.clone());
+                if !matches!(body, Ok(Body::Delegation(_))) {
+                    liveness::observe_link(cx, from, &frame, now);
                 }
-                if let Ok(Some(message)) = Message::decode(body.clone()) {
-                    return self.call_path().message(from, database, message);
-                }
-                if database == cx.registry_id
-                    && let Ok(Some(message)) = TimeMessage::decode(body.clone())
-                {
-                    return timekeeping::receive(cx, from, message, now);
-                }
-                if database == cx.registry_id
-                    && let Ok(Some(report)) = crate::wire::impairments::decode(body.clone())
-                {
-                    return cx.impairments.record(from, report, now);
-                }
+                let operation = match body {
+                    Ok(Body::Operation(operation)) => Ok(operation),
+                    Err(error) => Err(error),
+                    Ok(Body::Withdrawal) => {
+                        return self.calls.calls.withdrawn(origin, database, request);
+                    }
+                    Ok(Body::Agreement(it)) => return self.call_path().message(from, database, it),
+                    Ok(Body::Time(it)) => return timekeeping::receive(cx, from, it, now),
+                    Ok(Body::Impairments(it)) => return cx.impairments.record(from, it, now),
+                    Ok(Body::Delegation(it)) => {
+                        let durable = self.call_path().delegation(from, database, it, now);
+                        if let Some((database, vv)) = durable {
+                            self.durable(database, from, &vv, now);
+                        }
+                        return;
+                    }
+                };
                 if epoch != cx.epoch {
                     liveness::send_view(cx, from, 0);
                 }
                 let (me, deadline) = (cx.me, crate::barrier::deadline(deadline_ms, now));
                 let mut path = self.call_path();
-                match Operation::decode(body) {
+                match operation {
                     Ok(operation) => path.call(origin, request, database, operation, deadline),
                     Err(error) => {
                         let refusal = Refusal::from(error).encode();
@@ -579,35 +590,6 @@ impl Controller {
                 self.call_path().replied(from, call, code, body);
             }
         }
-    }
-
-    /// Handles a frame if it belongs to a delegated commit. Its reports respond to nothing, so they say nothing about the link.
-    fn take_delegation(&mut self, from: PeerId, frame: &Frame, now: Moment) -> bool {
-        match frame {
-            Frame::StateIs {
-                id,
-                database,
-                report,
-            } if self
-                .calls
-                .committer
-                .report(from, *id, database, report.as_ref()) =>
-            {
-                self.call_path().advance_committer();
-            }
-            Frame::Call { database, body, .. } => {
-                let Ok(Some(message)) = Delegation::decode(body.clone()) else {
-                    return false;
-                };
-                if let Some((database, vv)) =
-                    self.call_path().delegation(from, *database, message, now)
-                {
-                    self.durable(database, from, &vv, now);
-                }
-            }
-            _ => return false,
-        }
-        true
     }
 
     /// Records that a member is alive. After a restart it may have less data than before, and has missed what was sent.

@@ -1,7 +1,8 @@
-//! Wire formats in deterministic CBOR: heartbeats, `/kvdb/fleet/1` and `/kvdb/fleet-read/1`.
+//! Wire formats in deterministic CBOR: heartbeats, `/kvdb/fleet/2` and `/kvdb/fleet-read/1`.
 
 mod agreement;
 mod call;
+pub(crate) mod codec;
 mod delegation;
 mod delta;
 mod frame;
@@ -16,6 +17,7 @@ pub(crate) mod selection;
 #[cfg(test)]
 mod tests;
 mod time;
+mod values;
 
 use bytes::Bytes;
 use crdt::codec::cbor::{CborError, Reader, Writer};
@@ -24,6 +26,7 @@ use kvdb_proto::PeerId;
 use thiserror::Error;
 
 pub(crate) use agreement::{Message, Vote};
+pub(crate) use call::Body;
 pub use call::{Answer, Operation};
 pub(crate) use delegation::{Delegation, WriteVerdict};
 pub use delta::DeltaCodec;

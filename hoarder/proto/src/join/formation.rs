@@ -10,14 +10,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use crdt::codec::cbor::{Reader, Writer};
 use kvdb_proto::{Multiaddr, PeerId};
 
 use super::{Hello, JoinRefusal, Response, Roster};
 use crate::Moment;
 use crate::limits::MAX_MEMBERS;
 use crate::registry::majority;
-use crate::wire::{WireError, optional_peer, peers, write_optional_peer, write_peers};
+use crate::wire::WireError;
+use crate::wire::codec::{Field as _, Standard, records};
 
 /// A node that has been silent this long is not counted.
 const PRESENCE: Duration = Duration::from_secs(5);
@@ -40,12 +40,15 @@ pub struct Vote {
     founders: Vec<PeerId>,
 }
 
+records! {
+    Vote [] "a vote" [promised, accepted, founders];
+    Ballot [round: "a round", proposer];
+}
+
 impl Vote {
     /// The stored form.
     pub fn encode(&self) -> Bytes {
-        let mut writer = Writer::default();
-        self.write(&mut writer);
-        writer.into_bytes()
+        Standard.encode(self)
     }
 
     /// Parses the stored form.
@@ -53,33 +56,7 @@ impl Vote {
     /// # Errors
     /// If it is malformed.
     pub fn decode(bytes: Bytes) -> Result<Self, WireError> {
-        let mut reader = Reader::new(bytes);
-        let vote = Self::read(&mut reader)?;
-        reader.finish()?;
-        Ok(vote)
-    }
-
-    pub(super) fn write(&self, writer: &mut Writer) {
-        writer.array(5);
-        for ballot in [self.promised, self.accepted] {
-            write_optional_peer(writer.uint(ballot.round.into()), ballot.proposer.as_ref());
-        }
-        write_peers(writer, &self.founders);
-    }
-
-    pub(super) fn read(reader: &mut Reader) -> Result<Self, WireError> {
-        reader.array_of("a vote", 5)?;
-        let mut ballot = || {
-            Ok::<_, WireError>(Ballot {
-                round: crate::wire::number(reader, "a round")?,
-                proposer: optional_peer(reader)?,
-            })
-        };
-        Ok(Self {
-            promised: ballot()?,
-            accepted: ballot()?,
-            founders: peers(reader)?,
-        })
+        Standard.decode(bytes)
     }
 }
 

@@ -11,7 +11,10 @@ use super::{
 };
 use crate::limits::{MAX_MEMBER_NAME_BYTES, MAX_MEMBERS};
 use crate::names::MemberName;
-use crate::wire::{WireError, fields, index_of, invalid, number, one_of, open, peer};
+use crate::wire::codec::{
+    Boxed, Field as _, Messages as _, OneOf, Standard, encodings, messages, records,
+};
+use crate::wire::{WireError, invalid, open, peer};
 
 /// In wire order.
 const REFUSALS: [JoinRefusal; 9] = [
@@ -69,23 +72,33 @@ pub struct SignedResponse {
     pub response: Response,
 }
 
+messages! { Request:
+    0 (Self::Redeem(InvitationProof { id: InvitationId(id), masked_key }, name))
+        [id: "an invitation id", masked_key: "a proof", name]
+    1 (Self::Hello(proof, hello)) [proof: "a proof", hello: Boxed(Standard)]
+}
+
+messages! { Response:
+    0 (Self::Member(roster)) [roster]
+    1 (Self::Replica(roster)) [roster]
+    2 (Self::Forming(vote)) [vote: Boxed(Standard)]
+    3 (Self::Refused(refusal)) [refusal: OneOf("a refusal", &REFUSALS)]
+}
+
+records! { Hello [expect: "a fleet size", seed, vote]; }
+
+encodings! { |self, value, out, input|
+    Standard => Multiaddr, 1, out.bytes(value.as_ref()), address(input)?;
+    Standard => Roster, 1, write_roster(out, value), roster(input)?;
+    Standard => Option<MemberName>, 1,
+        out.text(value.as_ref().map_or("", MemberName::as_str)),
+        String::from_utf8_lossy(&input.text("a name", MAX_MEMBER_NAME_BYTES)?).parse().ok();
+}
+
 impl Request {
     /// The message's bytes.
     pub fn encode(&self) -> Bytes {
-        let mut writer = Writer::default();
-        match self {
-            Self::Redeem(proof, name) => {
-                writer.array(4).uint(0).bytes(&proof.id.0);
-                writer.bytes(&proof.masked_key);
-                writer.text(name.as_ref().map_or("", MemberName::as_str));
-            }
-            Self::Hello(proof, hello) => {
-                writer.array(5).uint(1).bytes(proof);
-                writer.uint(hello.expect as u64).bytes(hello.seed.as_ref());
-                hello.vote.write(&mut writer);
-            }
-        }
-        writer.into_bytes()
+        self.to_bytes(0)
     }
 
     /// Parses a message.
@@ -93,31 +106,7 @@ impl Request {
     /// # Errors
     /// If it is malformed.
     pub fn decode(bytes: Bytes) -> Result<Self, WireError> {
-        let (mut reader, count, kind) = open(bytes)?;
-        let request = match kind {
-            0 => {
-                fields(count, 4)?;
-                let proof = InvitationProof {
-                    id: InvitationId(reader.bytes_of("an invitation id")?),
-                    masked_key: reader.bytes_of("a proof")?,
-                };
-                let name = reader.text("a name", MAX_MEMBER_NAME_BYTES)?;
-                Self::Redeem(proof, String::from_utf8_lossy(&name).parse().ok())
-            }
-            1 => {
-                fields(count, 5)?;
-                let proof = reader.bytes_of("a proof")?;
-                let hello = Hello {
-                    expect: number(&mut reader, "a fleet size")?,
-                    seed: address(&mut reader)?,
-                    vote: Vote::read(&mut reader)?,
-                };
-                Self::Hello(proof, Box::new(hello))
-            }
-            kind => return Err(WireError::UnknownKind { kind }),
-        };
-        reader.finish()?;
-        Ok(request)
+        Self::from_bytes(bytes)
     }
 }
 
@@ -131,16 +120,11 @@ impl From<Response> for SignedResponse {
 impl SignedResponse {
     /// The message's bytes.
     pub fn encode(&self) -> Bytes {
-        let mut writer = Writer::default();
-        writer.array(3);
-        match &self.response {
-            Response::Member(roster) => write_roster(writer.uint(0), roster),
-            Response::Replica(roster) => write_roster(writer.uint(1), roster),
-            Response::Forming(vote) => vote.write(writer.uint(2)),
-            Response::Refused(refusal) => _ = writer.uint(3).uint(index_of(refusal, &REFUSALS)),
-        }
-        writer.bytes(&self.proof);
-        writer.into_bytes()
+        let mut out = Writer::default();
+        let head = |out: &mut Writer, kind, width| _ = out.array(2 + width).uint(kind);
+        self.response.write(&mut out, head);
+        out.bytes(&self.proof);
+        out.into_bytes()
     }
 
     /// Parses a message.
@@ -149,14 +133,7 @@ impl SignedResponse {
     /// If it is malformed.
     pub fn decode(bytes: Bytes) -> Result<Self, WireError> {
         let (mut reader, count, kind) = open(bytes)?;
-        fields(count, 3)?;
-        let response = match kind {
-            0 => Response::Member(roster(&mut reader)?),
-            1 => Response::Replica(roster(&mut reader)?),
-            2 => Response::Forming(Box::new(Vote::read(&mut reader)?)),
-            3 => Response::Refused(one_of(&mut reader, "a refusal", &REFUSALS)?),
-            kind => return Err(WireError::UnknownKind { kind }),
-        };
+        let response = Response::read(kind, count.saturating_sub(2), &mut reader)?;
         let proof = reader.bytes_of("a proof")?;
         reader.finish()?;
         Ok(Self { proof, response })
@@ -185,9 +162,7 @@ pub(super) fn write_addresses(writer: &mut Writer, addresses: &[Multiaddr]) {
 
 /// A roster's stored form.
 pub fn encode_roster(roster: &Roster) -> Bytes {
-    let mut writer = Writer::default();
-    write_roster(&mut writer, roster);
-    writer.into_bytes()
+    Standard.encode(roster)
 }
 
 /// Parses a roster's stored form.
@@ -195,10 +170,7 @@ pub fn encode_roster(roster: &Roster) -> Bytes {
 /// # Errors
 /// If it is malformed.
 pub fn decode_roster(bytes: Bytes) -> Result<Roster, WireError> {
-    let mut reader = Reader::new(bytes);
-    let roster = roster(&mut reader)?;
-    reader.finish()?;
-    Ok(roster)
+    Standard.decode(bytes)
 }
 
 fn roster(reader: &mut Reader) -> Result<Roster, WireError> {

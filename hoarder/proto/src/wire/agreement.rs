@@ -1,12 +1,11 @@
 //! The messages of agreement. They travel as bodies of `Call` frames, and only between members of protocol level 3.
 
 use bytes::Bytes;
+use crdt::Dot;
 use crdt::ballots::Ballot;
-use crdt::codec::cbor::Writer;
-use crdt::{Dot, ReplicaId};
 use kvdb_proto::PeerId;
 
-use super::{WireError, fields, open, peer};
+use super::codec::{Messages as _, messages, records};
 
 /// The sender has a promise or proposal on disk, and had no higher ballot when it checked afterwards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,57 +38,19 @@ pub(crate) enum Message {
     Suspect(PeerId),
 }
 
+messages! { Message:
+    2 (Self::Vote(vote)) [vote]
+    3 (Self::Preempted(ballot, decider)) [decider, ballot]
+    4 (Self::Suspect(decider)) [decider]
+}
+
+records! {
+    Vote [decider, ballot, seq: "a seq", configuration: "a configuration", report: "an id"];
+    Ballot [round: "a round", writer: "a writer"];
+}
+
 impl Message {
     pub(crate) fn encode(&self) -> Bytes {
-        let mut out = Writer::with_capacity(128);
-        let term = |out: &mut Writer, ballot: &Ballot, decider: &PeerId| {
-            out.bytes(&decider.to_bytes())
-                .uint(ballot.round)
-                .bytes(&ballot.writer.0);
-        };
-        match self {
-            Self::Vote(vote) => {
-                term(out.array(7).uint(2), &vote.ballot, &vote.decider);
-                out.uint(vote.seq)
-                    .bytes(&vote.configuration)
-                    .uint(vote.report);
-            }
-            Self::Preempted(ballot, decider) => term(out.array(4).uint(3), ballot, decider),
-            Self::Suspect(decider) => _ = out.array(2).uint(4).bytes(&decider.to_bytes()),
-        }
-        out.into_bytes()
-    }
-
-    /// `None` for the body of a read or write.
-    pub(crate) fn decode(body: Bytes) -> Result<Option<Self>, WireError> {
-        let (mut reader, count, kind) = open(body)?;
-        let wanted = match kind {
-            2 => 7,
-            3 => 4,
-            4 => 2,
-            _ => return Ok(None),
-        };
-        fields(count, wanted)?;
-        let decider = peer(&mut reader)?;
-        let mut message = Self::Suspect(decider);
-        if kind != 4 {
-            let round = reader.uint("a round")?;
-            let ballot = Ballot {
-                round,
-                writer: ReplicaId(reader.bytes_of("a writer")?),
-            };
-            message = match kind {
-                3 => Self::Preempted(ballot, decider),
-                _ => Self::Vote(Vote {
-                    ballot,
-                    decider,
-                    seq: reader.uint("a seq")?,
-                    configuration: reader.bytes_of("a configuration")?,
-                    report: reader.uint("an id")?,
-                }),
-            };
-        }
-        reader.finish()?;
-        Ok(Some(message))
+        self.to_bytes(128)
     }
 }

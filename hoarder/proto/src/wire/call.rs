@@ -2,13 +2,50 @@
 
 use bytes::Bytes;
 use crdt::Dot;
-use crdt::codec::cbor::Writer;
 use kvdb_proto::PeerId;
+use kvdb_proto::health::internal::Impairment;
 
-use super::payload::{optional_dot, write_optional_dot};
-use super::{WireError, fields, flag, invalid, open, peer, peers, write_peers};
-use crate::barrier::{Durability, UnconfirmedReason};
-use crate::limits::MAX_CALL_BYTES;
+use super::codec::{Messages, OneOf, Standard, encodings, messages};
+use super::impairments::Impairments;
+use super::values::PAYLOAD;
+use super::{Delegation, Message, TimeMessage, WireError, invalid, open};
+use crate::barrier::Durability;
+use crate::barrier::UnconfirmedReason::{self, Deadline, Dropped, Views};
+
+/// The body of a `Call` frame. Only an operation gets a reply.
+#[derive(Debug, PartialEq)]
+pub(crate) enum Body {
+    Operation(Operation),
+    /// The sender has given up on the call. The body is empty.
+    Withdrawal,
+    Agreement(Message),
+    Delegation(Delegation),
+    Time(TimeMessage),
+    Impairments(Vec<Impairment>),
+}
+
+impl Body {
+    pub(crate) fn decode(bytes: Bytes) -> Result<Self, WireError> {
+        if bytes.is_empty() {
+            return Ok(Self::Withdrawal);
+        }
+        let (mut reader, count, kind) = open(bytes)?;
+        let (input, width) = (&mut reader, count - 1);
+        let body = if Message::KINDS.contains(&kind) {
+            Self::Agreement(Message::read(kind, width, input)?)
+        } else if Delegation::KINDS.contains(&kind) {
+            Self::Delegation(Delegation::read(kind, width, input)?)
+        } else if TimeMessage::KINDS.contains(&kind) {
+            Self::Time(TimeMessage::read(kind, width, input)?)
+        } else if Impairments::KINDS.contains(&kind) {
+            Self::Impairments(Impairments::read(kind, width, input)?.0.into_owned())
+        } else {
+            Self::Operation(Operation::read(kind, width, input)?)
+        };
+        reader.finish()?;
+        Ok(body)
+    }
+}
 
 /// A read or write request. Its payload is opaque to the controller.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,41 +75,31 @@ pub enum Operation {
     },
 }
 
+messages! { Operation:
+    0 (Self::Read { stale, confirmed, payload })
+        [stale: "stale", confirmed: "confirmed", payload: PAYLOAD]
+    1 (Self::Write { durability, conditional, attempt, stale, payload }) [
+        durability, conditional: "conditional", attempt: "attempt", stale: "stale", payload: PAYLOAD
+    ]
+}
+
+const DEFAULT_DURABILITY: (u64, u64) = (3, 0);
+const DURABILITY: (&str, &str) = ("a durability", "a number of holders");
+
+encodings! { |self, value, out, input|
+    Standard => Option<Durability>, 2,
+        DURABILITY.write(&value.map_or(DEFAULT_DURABILITY, Durability::numbers), out),
+        match DURABILITY.read(input)? {
+            DEFAULT_DURABILITY => None,
+            (mode, k) => Some(Durability::from_numbers(mode, k).ok_or(invalid("a durability"))?),
+        };
+}
+
 impl Operation {
     /// The body's bytes.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let mut writer = Writer::with_capacity(64);
-        match self {
-            Self::Read {
-                stale,
-                confirmed,
-                payload,
-            } => writer
-                .array(4)
-                .uint(0)
-                .uint(u64::from(*stale))
-                .uint(u64::from(*confirmed))
-                .bytes(payload),
-            Self::Write {
-                durability,
-                conditional,
-                attempt,
-                stale,
-                payload,
-            } => {
-                let (mode, k) = durability.map_or((3, 0), Durability::numbers);
-                writer
-                    .array(7)
-                    .uint(1)
-                    .uint(mode)
-                    .uint(k)
-                    .uint(u64::from(*conditional))
-                    .uint(u64::from(*attempt));
-                writer.uint(u64::from(*stale)).bytes(payload)
-            }
-        };
-        writer.into_bytes()
+        self.to_bytes(64)
     }
 
     /// Decodes a frame body.
@@ -80,36 +107,7 @@ impl Operation {
     /// # Errors
     /// If the bytes are invalid in this protocol version.
     pub fn decode(bytes: Bytes) -> Result<Self, WireError> {
-        let (mut reader, count, kind) = open(bytes)?;
-        let operation = match kind {
-            0 => {
-                fields(count, 4)?;
-                Self::Read {
-                    stale: flag(&mut reader, "stale")?,
-                    confirmed: flag(&mut reader, "confirmed")?,
-                    payload: reader.bytes("a payload", MAX_CALL_BYTES)?,
-                }
-            }
-            1 => {
-                fields(count, 7)?;
-                let mode = reader.uint("a durability")?;
-                let k = reader.uint("a number of holders")?;
-                let durability = match (mode, k) {
-                    (3, 0) => None,
-                    _ => Some(Durability::from_numbers(mode, k).ok_or(invalid("a durability"))?),
-                };
-                Self::Write {
-                    durability,
-                    conditional: flag(&mut reader, "conditional")?,
-                    attempt: flag(&mut reader, "attempt")?,
-                    stale: flag(&mut reader, "stale")?,
-                    payload: reader.bytes("a payload", MAX_CALL_BYTES)?,
-                }
-            }
-            kind => return Err(WireError::UnknownKind { kind }),
-        };
-        reader.finish()?;
-        Ok(operation)
+        Self::from_bytes(bytes)
     }
 }
 
@@ -130,6 +128,14 @@ pub struct Answer {
     pub payload: Bytes,
 }
 
+messages! { Answer:
+    0 (Self { served_by, stale, dot, holders, reason, payload }) [
+        served_by, stale: "stale", dot, holders,
+        reason: OneOf("a reason", &[None, Some(Deadline), Some(Dropped), Some(Views)]),
+        payload: PAYLOAD
+    ]
+}
+
 impl Answer {
     /// Creates a response with only a payload.
     #[must_use]
@@ -147,22 +153,7 @@ impl Answer {
     /// The body's bytes.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let mut writer = Writer::with_capacity(128);
-        let reason = match self.reason {
-            None => 0,
-            Some(UnconfirmedReason::Deadline) => 1,
-            Some(UnconfirmedReason::Dropped) => 2,
-            Some(UnconfirmedReason::Views) => 3,
-        };
-        writer
-            .array(8)
-            .uint(0)
-            .bytes(&self.served_by.to_bytes())
-            .uint(u64::from(self.stale));
-        write_optional_dot(&mut writer, self.dot);
-        write_peers(&mut writer, &self.holders);
-        writer.uint(reason).bytes(&self.payload);
-        writer.into_bytes()
+        self.to_bytes(128)
     }
 
     /// Decodes a frame body.
@@ -170,26 +161,6 @@ impl Answer {
     /// # Errors
     /// If the bytes are invalid in this protocol version.
     pub fn decode(bytes: Bytes) -> Result<Self, WireError> {
-        let (mut reader, count, kind) = open(bytes)?;
-        if kind != 0 {
-            return Err(WireError::UnknownKind { kind });
-        }
-        fields(count, 8)?;
-        let answer = Self {
-            served_by: peer(&mut reader)?,
-            stale: flag(&mut reader, "stale")?,
-            dot: optional_dot(&mut reader)?,
-            holders: peers(&mut reader)?,
-            reason: match reader.uint("a reason")? {
-                0 => None,
-                1 => Some(UnconfirmedReason::Deadline),
-                2 => Some(UnconfirmedReason::Dropped),
-                3 => Some(UnconfirmedReason::Views),
-                _ => return Err(invalid("a reason")),
-            },
-            payload: reader.bytes("a payload", MAX_CALL_BYTES)?,
-        };
-        reader.finish()?;
-        Ok(answer)
+        Self::from_bytes(bytes)
     }
 }

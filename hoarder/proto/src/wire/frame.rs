@@ -1,14 +1,11 @@
-//! The request and response frames of `/kvdb/fleet/1`.
+//! The request and response frames of `/kvdb/fleet/2`.
 
 use bytes::Bytes;
-use crdt::codec::cbor::{Reader, Writer};
 use crdt::{DatabaseId, VersionVector};
 use kvdb_proto::PeerId;
 
-use super::{
-    WireError, check_length, database, epoch, fields, flag, index_of, invalid, number, one_of,
-    open, optional_peer, peer, peers, store, vv, write_optional_peer, write_peers, write_vv,
-};
+use super::codec::{Blob, Messages as _, OneOf, messages, records};
+use super::{WireError, check_length};
 use crate::limits::{MAX_BEAT_BYTES, MAX_CALL_BYTES, MAX_FRAME_BYTES};
 use crate::{Epoch, StoreId};
 
@@ -107,7 +104,7 @@ pub enum Code {
 }
 
 impl Code {
-    pub(super) const ALL: [Self; 11] = [
+    const ALL: [Self; 11] = [
         Self::Done,
         Self::Unconfirmed,
         Self::Absent,
@@ -268,98 +265,7 @@ impl Frame {
     /// The frame's bytes, without the header.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let mut w = Writer::with_capacity(128);
-        match self {
-            Self::Probe { id } => w.array(2).uint(0).uint(*id),
-            Self::Alive { id, member, boot } => w
-                .array(4)
-                .uint(1)
-                .uint(*id)
-                .bytes(&member.to_bytes())
-                .uint(*boot),
-            Self::ProbeFor { id, target } => w.array(3).uint(2).uint(*id).bytes(&target.to_bytes()),
-            Self::Lookup { id, epoch } => w.array(3).uint(3).uint(*id).bytes(&epoch.0),
-            Self::View { id, epoch, live } => {
-                w.array(4).uint(4).uint(*id).bytes(&epoch.0);
-                write_peers(&mut w, live)
-            }
-            Self::State { id, database } => w.array(3).uint(5).uint(*id).bytes(&database.0),
-            Self::StateIs {
-                id,
-                database,
-                report,
-            } => {
-                w.array(if report.is_some() { 9 } else { 3 })
-                    .uint(6)
-                    .uint(*id)
-                    .bytes(&database.0);
-                if let Some(report) = report {
-                    w.bytes(&report.store.0)
-                        .uint(u64::from(report.was_ready))
-                        .uint(u64::from(report.ready));
-                    w.uint(u64::from(report.holders));
-                    write_optional_peer(&mut w, report.creator.as_ref());
-                    write_vv(&mut w, &report.vv);
-                }
-                &mut w
-            }
-            Self::Cover(cover) => {
-                let purpose = match cover.purpose {
-                    Purpose::HandOver => 0,
-                    Purpose::Confirm => 1,
-                };
-                w.array(5)
-                    .uint(7)
-                    .uint(cover.attempt)
-                    .bytes(&cover.database.0)
-                    .uint(purpose);
-                write_vv(&mut w, &cover.vv);
-                &mut w
-            }
-            Self::Covered(answer) => {
-                let verdict = match answer.verdict {
-                    Verdict::Yes => 0,
-                    Verdict::NotReady => 1,
-                    Verdict::Leaving => 2,
-                    Verdict::Unknown => 3,
-                };
-                w.array(6)
-                    .uint(8)
-                    .uint(answer.attempt)
-                    .bytes(&answer.database.0)
-                    .uint(verdict)
-                    .bytes(&answer.epoch.0);
-                write_optional_peer(&mut w, answer.decider.as_ref());
-                &mut w
-            }
-            Self::Fallen { database, store } => {
-                w.array(3).uint(9).bytes(&database.0).bytes(&store.0)
-            }
-            Self::Call {
-                call,
-                epoch,
-                deadline_ms,
-                request,
-                database,
-                body,
-            } => w
-                .array(7)
-                .uint(10)
-                .uint(*call)
-                .bytes(&epoch.0)
-                .uint(*deadline_ms)
-                .bytes(request)
-                .bytes(&database.0)
-                .bytes(body),
-            Self::Beat(beat) => w.array(2).uint(12).bytes(beat),
-            Self::Reply { call, code, body } => w
-                .array(4)
-                .uint(11)
-                .uint(*call)
-                .uint(index_of(code, &Code::ALL))
-                .bytes(body),
-        };
-        w.into_bytes()
+        self.to_bytes(128)
     }
 
     /// Decodes a frame body.
@@ -368,119 +274,40 @@ impl Frame {
     /// If the bytes are invalid in this protocol version.
     pub fn decode(bytes: Bytes) -> Result<Self, WireError> {
         check_length(&bytes, MAX_FRAME_BYTES)?;
-        let (mut reader, count, kind) = open(bytes)?;
-        let r = &mut reader;
-        let wanted = match kind {
-            0 | 12 => 2,
-            1 | 4 | 11 => 4,
-            2 | 3 | 5 | 9 => 3,
-            6 if count == 3 => 3,
-            6 => 9,
-            7 => 5,
-            8 => 6,
-            10 => 7,
-            kind => return Err(WireError::UnknownKind { kind }),
-        };
-        fields(count, wanted)?;
-        let frame = match kind {
-            0 => Self::Probe {
-                id: r.uint("an id")?,
-            },
-            1 => Self::Alive {
-                id: r.uint("an id")?,
-                member: peer(r)?,
-                boot: r.uint("a boot id")?,
-            },
-            2 => Self::ProbeFor {
-                id: r.uint("an id")?,
-                target: peer(r)?,
-            },
-            3 => Self::Lookup {
-                id: r.uint("an id")?,
-                epoch: epoch(r)?,
-            },
-            4 => Self::View {
-                id: r.uint("an id")?,
-                epoch: epoch(r)?,
-                live: peers(r)?,
-            },
-            5 => Self::State {
-                id: r.uint("an id")?,
-                database: database(r)?,
-            },
-            6 => Self::StateIs {
-                id: r.uint("an id")?,
-                database: database(r)?,
-                report: (count == 9).then(|| Report::read(r)).transpose()?,
-            },
-            7 => Self::Cover(Cover::read(r)?),
-            8 => Self::Covered(CoverAnswer::read(r)?),
-            12 => Self::Beat(r.bytes("a beat", MAX_BEAT_BYTES)?),
-            9 => Self::Fallen {
-                database: database(r)?,
-                store: store(r)?,
-            },
-            10 => Self::Call {
-                call: r.uint("a call")?,
-                epoch: epoch(r)?,
-                deadline_ms: r.uint("a deadline")?,
-                request: r.bytes_of("a request id")?,
-                database: database(r)?,
-                body: r.bytes("an operation", MAX_CALL_BYTES)?,
-            },
-            _ => Self::Reply {
-                call: r.uint("a call")?,
-                code: one_of(r, "a code", &Code::ALL)?,
-                body: r.bytes("an answer", MAX_CALL_BYTES)?,
-            },
-        };
-        reader.finish()?;
-        Ok(frame)
+        Self::from_bytes(bytes)
     }
 }
 
-impl Report {
-    fn read(reader: &mut Reader) -> Result<Self, WireError> {
-        Ok(Self {
-            store: store(reader)?,
-            was_ready: flag(reader, "was ready")?,
-            ready: flag(reader, "ready")?,
-            holders: number(reader, "holders")?,
-            creator: optional_peer(reader)?,
-            vv: vv(reader)?,
-        })
-    }
+messages! { Frame:
+    0 (Self::Probe { id }) [id: "an id"]
+    1 (Self::Alive { id, member, boot }) [id: "an id", member, boot: "a boot id"]
+    2 (Self::ProbeFor { id, target }) [id: "an id", target]
+    3 (Self::Lookup { id, epoch }) [id: "an id", epoch]
+    4 (Self::View { id, epoch, live }) [id: "an id", epoch, live]
+    5 (Self::State { id, database }) [id: "an id", database]
+    6 (Self::StateIs { id, database, report: None }) [id: "an id", database]
+    6 (Self::StateIs { id, database, report: Some(report) }) [id: "an id", database, report]
+    7 (Self::Cover(cover)) [cover]
+    8 (Self::Covered(answer)) [answer]
+    9 (Self::Fallen { database, store }) [database, store]
+    10 (Self::Call { call, epoch, deadline_ms, request, database, body }) [
+        call: "a call", epoch, deadline_ms: "a deadline", request: "a request id", database,
+        body: Blob("an operation", MAX_CALL_BYTES)
+    ]
+    11 (Self::Reply { call, code, body })
+        [call: "a call", code: CODE, body: Blob("an answer", MAX_CALL_BYTES)]
+    12 (Self::Beat(beat)) [beat: Blob("a beat", MAX_BEAT_BYTES)]
 }
 
-impl Cover {
-    fn read(reader: &mut Reader) -> Result<Self, WireError> {
-        Ok(Self {
-            attempt: reader.uint("an attempt")?,
-            database: database(reader)?,
-            purpose: match reader.uint("a purpose")? {
-                0 => Purpose::HandOver,
-                1 => Purpose::Confirm,
-                _ => return Err(invalid("a purpose")),
-            },
-            vv: vv(reader)?,
-        })
-    }
+records! {
+    Report [store, was_ready: "was ready", ready: "ready", holders: "holders", creator, vv];
+    Cover [attempt: "an attempt", database, purpose: PURPOSE, vv];
+    CoverAnswer [attempt: "an attempt", database, verdict: VERDICT, epoch, decider];
 }
 
-impl CoverAnswer {
-    fn read(reader: &mut Reader) -> Result<Self, WireError> {
-        Ok(Self {
-            attempt: reader.uint("an attempt")?,
-            database: database(reader)?,
-            verdict: match reader.uint("a verdict")? {
-                0 => Verdict::Yes,
-                1 => Verdict::NotReady,
-                2 => Verdict::Leaving,
-                3 => Verdict::Unknown,
-                _ => return Err(invalid("a verdict")),
-            },
-            epoch: epoch(reader)?,
-            decider: optional_peer(reader)?,
-        })
-    }
-}
+pub(super) const CODE: OneOf<Code> = OneOf("a code", &Code::ALL);
+const PURPOSE: OneOf<Purpose> = OneOf("a purpose", &[Purpose::HandOver, Purpose::Confirm]);
+const VERDICT: OneOf<Verdict> = {
+    use Verdict::{Leaving, NotReady, Unknown, Yes};
+    OneOf("a verdict", &[Yes, NotReady, Leaving, Unknown])
+};

@@ -6,9 +6,8 @@ use crdt::{Key, WallTime};
 use super::ops::{decode_write, encode_write};
 use super::selection::{decode_keys, encode_keys};
 use super::{
-    Answer, Delegation, Frame, Get, Heartbeat, Message, Operation, Refusal, TimeMessage,
-    decode_entry, decode_ops, decode_outcomes, encode_entry, encode_ops, encode_outcomes,
-    frame_len, header,
+    Answer, Body, Frame, Get, Heartbeat, Operation, Refusal, decode_entry, decode_ops,
+    decode_outcomes, encode_entry, encode_ops, encode_outcomes, frame_len, header,
 };
 use crate::read::{Request, Response, Version};
 
@@ -26,27 +25,14 @@ pub fn read_any(data: &[u8]) -> usize {
     ];
     let entry =
         Key::parse("/k").map(|key| decode_entry(&key, bytes()).map(|entry| encode_entry(&entry)));
-    let bodies = [
-        Message::decode(bytes())
-            .ok()
-            .flatten()
-            .map(|it| it.encode()),
-        TimeMessage::decode(bytes())
-            .ok()
-            .flatten()
-            .map(|it| it.encode()),
-        Delegation::decode(bytes())
-            .ok()
-            .flatten()
-            .map(|it| it.encode()),
-    ];
+    let body = match Body::decode(bytes()) {
+        Ok(Body::Agreement(message)) => Some(message.encode()),
+        Ok(Body::Delegation(message)) => Some(message.encode()),
+        Ok(Body::Time(message)) => Some(message.encode()),
+        _ => None,
+    };
     let mut accepted = 0;
-    for encoded in canonical
-        .into_iter()
-        .chain(entry)
-        .flatten()
-        .chain(bodies.into_iter().flatten())
-    {
+    for encoded in canonical.into_iter().chain(entry).flatten().chain(body) {
         assert_eq!(encoded, data, "one value has two encodings");
         assert_eq!(header(&encoded).and_then(frame_len), Ok(data.len()));
         accepted += 1;
@@ -60,8 +46,8 @@ pub fn read_any(data: &[u8]) -> usize {
         decode_keys(bytes()).map(|keys| assert!(encode_keys(&keys).is_none_or(|it| it == data))),
         Response::decode(bytes()).map(check_response),
     ];
-    if let Ok(Some(report)) = super::impairments::decode(bytes()) {
-        assert!(super::impairments::decode(super::impairments::encode(&report)).is_ok());
+    if let Ok(Body::Impairments(report)) = Body::decode(bytes()) {
+        assert!(Body::decode(super::impairments::encode(&report)).is_ok());
         accepted += 1;
     }
     accepted + lenient.into_iter().flatten().count() + crate::join::read_any(data)

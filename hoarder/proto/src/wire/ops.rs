@@ -9,7 +9,7 @@ use crdt::internal::{Action, IfExpiry, WriteOp};
 use crdt::limits::{MAX_BLOCK_OPS, MAX_OP_SUPERSEDED, MAX_VALUE_BYTES};
 use crdt::{Condition, Expiry, LocalOp, WallTime};
 
-use super::payload::{dot, expiry, key, optional_dot, write_optional_dot};
+use super::values::{dot, expiry, key, optional_dot, write_optional_dot};
 use super::{WireError, invalid};
 
 const FIELDS: usize = 8;

@@ -2,12 +2,16 @@
 
 use bytes::Bytes;
 use crdt::codec::cbor::{Reader, Writer};
-use crdt::limits::{MAX_BLOCK_OPS, MAX_KEY_BYTES, MAX_VALUE_BYTES};
-use crdt::{Dot, Expiry, Key, OpOutcome, ReplicaId, Stamp, WriteRefusal};
+use crdt::limits::{MAX_BLOCK_OPS, MAX_VALUE_BYTES};
+use crdt::{Dot, Expiry, Key, OpOutcome, Stamp, WriteRefusal};
 use kvdb_proto::{Entry, WriteError};
 use thiserror::Error;
 
-use super::{WireError, fields, index_of, invalid, number, one_of, open};
+use super::codec::{
+    Field as _, List, Messages as _, OneOf, Standard, encodings, messages, records,
+};
+use super::values::{dot, expiry, write_optional_dot};
+use super::{WireError, invalid, number};
 use crate::barrier::Refused;
 use crate::limits::{MAX_HOLDERS, MAX_REASON_BYTES};
 
@@ -71,28 +75,7 @@ impl Refusal {
     /// The payload's bytes.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let mut writer = Writer::default();
-        match self {
-            Self::Write(refusal) => write_refusal(&mut writer, refusal),
-            Self::Busy { cause } => said(&mut writer, 2, cause),
-            Self::Full { cause } => said(&mut writer, 5, cause),
-            Self::Malformed { cause } => said(&mut writer, 6, cause),
-            Self::NotEnoughHolders { ready, needed } => {
-                writer
-                    .array(3)
-                    .uint(3)
-                    .uint(*ready)
-                    .uint(u64::from(*needed));
-            }
-            Self::MoreThanHolders { needed, holders } => {
-                writer
-                    .array(3)
-                    .uint(4)
-                    .uint(u64::from(*needed))
-                    .uint(u64::from(*holders));
-            }
-        }
-        writer.into_bytes()
+        self.to_bytes(0)
     }
 
     /// Decodes a payload.
@@ -100,89 +83,37 @@ impl Refusal {
     /// # Errors
     /// If the bytes are invalid in this protocol version.
     pub fn decode(bytes: Bytes) -> Result<Self, WireError> {
-        let (mut reader, count, kind) = open(bytes)?;
-        let wanted = match kind {
-            0 => 4,
-            3 | 4 => 3,
-            _ => 2,
-        };
-        fields(count, wanted)?;
-        let holders = |reader: &mut Reader| {
-            let number = u8::try_from(reader.uint("a number of holders")?)
-                .ok()
-                .filter(|number| *number <= MAX_HOLDERS);
-            number.ok_or(invalid("a number of holders"))
-        };
-        let refusal = match kind {
-            0 => Self::Write(WriteRefusal::Condition {
-                key: key(&mut reader)?,
-                current: optional_dot(&mut reader)?,
-            }),
-            1 => Self::Write(WriteRefusal::BatchTooLarge {
-                bytes: number(&mut reader, "a size")?,
-            }),
-            2 => Self::Busy {
-                cause: cause(&mut reader)?,
-            },
-            3 => Self::NotEnoughHolders {
-                ready: reader.uint("ready holders")?,
-                needed: holders(&mut reader)?,
-            },
-            4 => Self::MoreThanHolders {
-                needed: holders(&mut reader)?,
-                holders: holders(&mut reader)?,
-            },
-            5 => Self::Full {
-                cause: cause(&mut reader)?,
-            },
-            6 => Self::Malformed {
-                cause: cause(&mut reader)?,
-            },
-            7 => Self::Write(WriteRefusal::TooManySiblings {
-                key: key(&mut reader)?,
-            }),
-            8 => Self::Write(WriteRefusal::TooManyOps {
-                ops: number(&mut reader, "a size")?,
-            }),
-            9 => Self::Write(WriteRefusal::ValueTooLarge {
-                bytes: number(&mut reader, "a size")?,
-            }),
-            10 => Self::Write(WriteRefusal::TooManySeen {
-                dots: number(&mut reader, "a size")?,
-            }),
-            kind => return Err(WireError::UnknownKind { kind }),
-        };
-        reader.finish()?;
-        Ok(refusal)
+        Self::from_bytes(bytes)
     }
 }
 
-fn write_refusal(writer: &mut Writer, refusal: &WriteRefusal) {
-    let (kind, number) = match refusal {
-        WriteRefusal::BatchTooLarge { bytes } => (1, bytes),
-        WriteRefusal::TooManyOps { ops } => (8, ops),
-        WriteRefusal::ValueTooLarge { bytes } => (9, bytes),
-        WriteRefusal::TooManySeen { dots } => (10, dots),
-        WriteRefusal::TooManySiblings { key } => {
-            writer.array(2).uint(7).text(key.as_str());
-            return;
-        }
-        WriteRefusal::Condition { key, current } => {
-            writer.array(4).uint(0).text(key.as_str());
-            return write_optional_dot(writer, *current);
-        }
-        refusal => return said(writer, 6, &refusal.to_string()),
-    };
-    writer.array(2).uint(kind).uint(*number as u64);
+messages! { Refusal:
+    0 (Self::Write(WriteRefusal::Condition { key, current })) [key, current]
+    1 (Self::Write(WriteRefusal::BatchTooLarge { bytes })) [bytes: "a size"]
+    2 (Self::Busy { cause }) [cause: Cause]
+    3 (Self::NotEnoughHolders { ready, needed }) [ready: "ready holders", needed: Holders]
+    4 (Self::MoreThanHolders { needed, holders }) [needed: Holders, holders: Holders]
+    5 (Self::Full { cause }) [cause: Cause]
+    6 (Self::Malformed { cause }) [cause: Cause]
+    7 (Self::Write(WriteRefusal::TooManySiblings { key })) [key]
+    8 (Self::Write(WriteRefusal::TooManyOps { ops })) [ops: "a size"]
+    9 (Self::Write(WriteRefusal::ValueTooLarge { bytes })) [bytes: "a size"]
+    10 (Self::Write(WriteRefusal::TooManySeen { dots })) [dots: "a size"]
+    else Self::Write(other) => Self::Malformed { cause: other.to_string() }
 }
 
-/// Words, cut to what may be read.
-fn said(writer: &mut Writer, kind: u64, words: &str) {
-    let cut = words
-        .as_bytes()
-        .get(..MAX_REASON_BYTES)
-        .unwrap_or(words.as_bytes());
-    writer.array(2).uint(kind).bytes(cut);
+/// A text, truncated to its limit.
+pub(super) struct Cause;
+struct Holders;
+
+encodings! { |self, value, out, input|
+    Cause => String, 1,
+        out.bytes(value.as_bytes().get(..MAX_REASON_BYTES).unwrap_or(value.as_bytes())),
+        String::from_utf8_lossy(&input.bytes("a cause", MAX_REASON_BYTES)?).into_owned();
+    Holders => u8, 1, out.uint((*value).into()), match number(input, "a number of holders")? {
+        holders @ ..=MAX_HOLDERS => holders,
+        _ => return Err(invalid("a number of holders")),
+    };
 }
 
 impl From<WireError> for Refusal {
@@ -209,47 +140,6 @@ impl From<Refused> for Refusal {
     }
 }
 
-fn cause(reader: &mut Reader) -> Result<String, WireError> {
-    let bytes = reader.bytes("a cause", MAX_REASON_BYTES)?;
-    Ok(String::from_utf8_lossy(&bytes).into_owned())
-}
-
-pub(super) fn key(reader: &mut Reader) -> Result<Key, WireError> {
-    Key::from_normal(&reader.text("a key", MAX_KEY_BYTES)?).map_err(|_| invalid("a key"))
-}
-
-/// A dot as replica and seq, or the empty string and 0 for none.
-pub(super) fn write_optional_dot(writer: &mut Writer, dot: Option<Dot>) {
-    match dot {
-        Some(dot) => writer.bytes(&dot.replica.0).uint(dot.seq),
-        None => writer.bytes(&[]).uint(0),
-    };
-}
-
-pub(super) fn optional_dot(reader: &mut Reader) -> Result<Option<Dot>, WireError> {
-    let (replica, seq) = (reader.bytes("a replica", 16)?, reader.uint("a seq")?);
-    match (<[u8; 16]>::try_from(replica.as_ref()), seq) {
-        (Err(_), 0) if replica.is_empty() => Ok(None),
-        (Ok(replica), 1..) => Ok(Some(Dot {
-            replica: ReplicaId(replica),
-            seq,
-        })),
-        _ => Err(invalid("a dot")),
-    }
-}
-
-pub(super) fn dot(reader: &mut Reader) -> Result<Dot, WireError> {
-    optional_dot(reader)?.ok_or(invalid("a dot"))
-}
-
-/// In milliseconds since 1970, or 0 for none.
-pub(super) fn expiry(reader: &mut Reader) -> Result<Option<Expiry>, WireError> {
-    match reader.uint("an expiry")? {
-        0 => Ok(None),
-        at => Expiry::at_unix_ms(at).map(Some).ok_or(invalid("an expiry")),
-    }
-}
-
 const OUTCOMES: [OpOutcome; 6] = [
     OpOutcome::Put,
     OpOutcome::Deleted,
@@ -258,6 +148,8 @@ const OUTCOMES: [OpOutcome; 6] = [
     OpOutcome::Replaced,
     OpOutcome::Repeated,
 ];
+const OUTCOME_LIST: List<OneOf<OpOutcome>> =
+    List("outcomes", MAX_BLOCK_OPS, OneOf("an outcome", &OUTCOMES));
 
 /// What became of each op.
 pub fn encode_outcomes(outcomes: &[OpOutcome]) -> Bytes {
@@ -265,10 +157,7 @@ pub fn encode_outcomes(outcomes: &[OpOutcome]) -> Bytes {
         return Bytes::from_static(&[0x81, 0]);
     }
     let mut writer = Writer::default();
-    writer.array(outcomes.len());
-    for outcome in outcomes {
-        writer.uint(index_of(outcome, &OUTCOMES));
-    }
+    OUTCOME_LIST.write_all(outcomes, &mut writer);
     writer.into_bytes()
 }
 
@@ -277,13 +166,7 @@ pub fn encode_outcomes(outcomes: &[OpOutcome]) -> Bytes {
 /// # Errors
 /// If the bytes are malformed.
 pub fn decode_outcomes(bytes: Bytes) -> Result<Vec<OpOutcome>, WireError> {
-    let mut reader = Reader::new(bytes);
-    let count = reader.array("outcomes", MAX_BLOCK_OPS)?;
-    let outcomes = (0..count)
-        .map(|_| one_of(&mut reader, "an outcome", &OUTCOMES))
-        .collect::<Result<Vec<_>, _>>()?;
-    reader.finish()?;
-    Ok(outcomes)
+    OUTCOME_LIST.decode(bytes)
 }
 
 /// What to read.
@@ -297,14 +180,12 @@ pub struct Get {
     pub wait_ms: u64,
 }
 
+records! { Get [] "a read" [key, at, wait_ms: "a time"]; }
+
 impl Get {
     /// The payload's bytes.
     pub fn encode(&self) -> Bytes {
-        let mut writer = Writer::default();
-        writer.array(4).text(self.key.as_str());
-        write_optional_dot(&mut writer, self.at);
-        writer.uint(self.wait_ms);
-        writer.into_bytes()
+        Standard.encode(self)
     }
 
     /// Reverses [`Self::encode`].
@@ -312,15 +193,7 @@ impl Get {
     /// # Errors
     /// If the bytes are malformed.
     pub fn decode(bytes: Bytes) -> Result<Self, WireError> {
-        let mut reader = Reader::new(bytes);
-        reader.array_of("a read", 4)?;
-        let get = Self {
-            key: key(&mut reader)?,
-            at: optional_dot(&mut reader)?,
-            wait_ms: reader.uint("a time")?,
-        };
-        reader.finish()?;
-        Ok(get)
+        Standard.decode(bytes)
     }
 }
 
@@ -363,7 +236,7 @@ pub fn decode_entry(key: &Key, bytes: Bytes) -> Result<Entry, WireError> {
 
 #[cfg(test)]
 mod tests {
-    use crdt::{Change, Condition, LocalOp, Terms};
+    use crdt::{Change, Condition, LocalOp, ReplicaId, Terms};
 
     use super::*;
     use crate::wire::{decode_ops, encode_ops};

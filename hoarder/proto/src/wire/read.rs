@@ -4,25 +4,23 @@ use std::mem::discriminant;
 use std::time::Duration;
 
 use bytes::Bytes;
-use crdt::codec::cbor::{Reader, Writer};
-use crdt::limits::{
-    MAX_BLOCK_PARENTS, MAX_DATABASE_NAME_BYTES, MAX_KEY_BYTES, MAX_UINT, MAX_VALUE_BYTES,
-};
-use crdt::{BlockHash, DatabaseName, Digest, Expiry, Order, Prefix, ReplicaId, Stamp};
+use crdt::limits::{MAX_BLOCK_PARENTS, MAX_DATABASE_NAME_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use crdt::{BlockHash, DatabaseName, Digest, LocalOp, Order, Prefix, ReplicaId};
+use kvdb_proto::WatchChange::{Deleted, Listed, Put, Reset};
 use kvdb_proto::dag::{BlockInfo, DagNode, HistoryItem};
 use kvdb_proto::limits::{MAX_CURSOR_WRITERS, MAX_LIST_STREAMS, MAX_PATTERN_BYTES, MAX_PATTERNS};
 use kvdb_proto::purge::{PurgeState, Selection};
 use kvdb_proto::{
-    DatabaseStats, Entry, ListItem, ListOptions, Patterns, WatchChange, WatchCursor, WatchFrom,
-    WatchOptions, WatchPut,
+    DatabaseStats, Entry, ListItem, ListOptions, Patterns, WatchFrom, WatchOptions, WatchPut,
 };
 
-use super::ops::{decode_ops, encode_ops};
-use super::payload::{dot, expiry, key, optional_dot, write_optional_dot};
-use super::{
-    WireError, database, fields, flag, invalid, number, open, optional_peer, peer,
-    write_optional_peer, write_peers,
+use super::codec::{
+    Blob, Boxed, Field as _, List, Messages as _, Nested, Omitted, OneOf, Reader, Standard, Writer,
+    encodings, messages, records,
 };
+use super::ops::{decode_ops, encode_ops};
+use super::values::Capped;
+use super::{WireError, fields, flag, invalid, number, open, write_peers};
 use crate::limits::{DOT_PATIENCE, MAX_CALL_BYTES, MAX_GET_KEYS, MAX_MEMBERS, MAX_REASON_BYTES};
 use crate::read::{
     FailureKind, Query, ReadFailure, Record, ReplicaStats, Request, Response, Sibling, Version,
@@ -35,94 +33,176 @@ const MAX_TOKEN_BYTES: usize = 256;
 const MAX_CURSOR_BYTES: usize = MAX_TOKEN_BYTES + 2 * MAX_CURSOR_WRITERS * 64;
 /// Added to the kind of a version 2 request.
 const V2: u64 = 16;
+/// The last kind of version 1. It lacks the cursor.
+const V1_WATCH: u64 = 2;
+/// The items before the query of a version 1 request.
+const HEAD: usize = 7;
+
+const CURSOR: Text = Text("a cursor", MAX_CURSOR_BYTES);
+const PATTERNS: List<Text> = List(
+    "patterns",
+    MAX_PATTERNS,
+    Text("a pattern", MAX_PATTERN_BYTES),
+);
+const STAT: Capped = Capped("statistics");
+const VALUE: Blob = Blob("a value", MAX_VALUE_BYTES);
+
+messages! { Query:
+    16 (Self::List(options)) [options]
+    17 (Self::Siblings { key, authors: false }) [key]
+    18 (Self::Watch(options, cursor)) [options, cursor: CURSOR]
+    19 (Self::Siblings { key, authors: true }) [key]
+    20 (Self::Get(key)) [key]
+    21 (Self::Stats) []
+    22 (Self::Wait { dot, holders, timeout }) [dot, holders: Capped("holders"), timeout]
+    23 (Self::Drain(draining)) [draining: "draining"]
+    24 (Self::Deletes(Selection::Key(key))) [key]
+    25 (Self::Deletes(Selection::Prefix(prefix))) [prefix]
+    26 (Self::Purge { start, wait }) [start: "start", wait]
+    27 (Self::Heads) []
+    28 (Self::History(key, limit)) [key, limit: Capped("a limit")]
+    29 (Self::GetMany(keys)) [keys: List("keys", MAX_GET_KEYS, Standard)]
+    31 (Self::Blocks(limit)) [limit: "a limit"]
+}
+
+messages! { Response:
+    0 (Self::Started { stale }) [stale: "stale"]
+    1 (Self::End) []
+    14 (Self::Failed(failure)) [failure: Version::V2]
+    8 (Self::Failed(failure)) [failure: Version::V1]
+
+    2 (Self::Record(Record::Item(ListItem::CommonPrefix(prefix)))) [prefix]
+    3 (Self::Record(Record::Item(ListItem::Entry(entry)))) [entry]
+    11 (Self::Record(Record::Sibling(Sibling { entry, author }))) [entry, author]
+    12 (Self::Record(Record::Stats(stats))) [stats: Boxed(Standard)]
+    13 (Self::Record(Record::Holder(peer))) [peer]
+    15 (Self::Record(Record::Deletes(ops))) [ops]
+    16 (Self::Record(Record::Purge(peer, state))) [peer, state]
+    17 (Self::Record(Record::Head(block))) [block]
+    18 (Self::Record(Record::History(HistoryItem::Put(block, len)))) [block, len: "a length"]
+    19 (Self::Record(Record::History(HistoryItem::Delete(block)))) [block]
+    20 (Self::Record(Record::History(HistoryItem::Gap))) []
+    21 (Self::Record(Record::Absent)) []
+    24 (Self::Record(Record::Block(node))) [node]
+
+    4 (Self::Record(Record::Update(WatchUpdate { expiry, cursor, change: Some(Listed) })))
+        [expiry: Omitted, cursor: CURSOR]
+    5 (Self::Record(Record::Update(WatchUpdate { expiry, cursor, change: Some(Reset) })))
+        [expiry: Omitted, cursor: CURSOR]
+    6 (Self::Record(Record::Update(WatchUpdate { expiry: None, cursor, change: Some(Deleted(key)) })))
+        [cursor: CURSOR, key]
+    7 (Self::Record(Record::Update(WatchUpdate { expiry: None, cursor, change: Some(Put(put)) })))
+        [cursor: CURSOR, put]
+    9 (Self::Record(Record::Update(WatchUpdate { expiry, cursor, change: None })))
+        [expiry: Omitted, cursor: CURSOR]
+    10 (Self::Record(Record::Update(WatchUpdate { expiry, cursor, change: Some(Put(put)) })))
+        [expiry, cursor: CURSOR, put]
+    25 (Self::Record(Record::Update(WatchUpdate { expiry, cursor, change: Some(Deleted(key)) })))
+        [expiry, cursor: CURSOR, key]
+}
+
+records! {
+    ListOptions [
+        prefix, after: Text("a place", MAX_KEY_BYTES + 1), limit: Capped("a limit"),
+        order: OneOf("an order", &[Order::Ascending, Order::Descending]),
+        keys_only: "keys only", delimiter: "a delimiter", conflicts: "conflicts", patterns
+    ];
+    WatchOptions [prefix, from, keys_only: "keys only"];
+    Entry [key, dot, stamp, expiry, siblings: "siblings", len: "a length", value: VALUE];
+    WatchPut [key, dot, stamp, siblings: "siblings", len: "a length", value: VALUE];
+    BlockInfo [dot, hash, stamp, author];
+    DagNode [
+        block, parents: List("parents", MAX_BLOCK_PARENTS, Nested("a parent", Standard)),
+        head: "head", ops: "ops", bytes: "a length"
+    ];
+    ReplicaStats [id, ahead_author, stats];
+    DatabaseStats [ahead_writer: STAT.0, digest: STAT.0, vv_hash: STAT.0] "statistics" [
+        keys: STAT, heads: STAT, replicas: STAT, revision: STAT, clock: STAT, pending_blocks: STAT,
+        pending_bytes: STAT, conflicts: STAT, ahead_blocks: STAT, disk_bytes: STAT,
+        history_bytes: STAT, unsafe_bytes: STAT, log_floor: STAT
+    ];
+}
+
+/// A named text, and its limit.
+struct Text(&'static str, usize);
+
+encodings! { |self, value, out, input|
+    Text => String, 1, out.text(value), text(input, self.0, self.1)?;
+    // The empty text stands for none.
+    {T: std::str::FromStr + ToString} Text => Option<T>, 1,
+        out.text(&value.as_ref().map(T::to_string).unwrap_or_default()),
+        match text(input, self.0, self.1)?.as_str() {
+            "" => None,
+            text => Some(text.parse().map_err(|_| invalid(self.0))?),
+        };
+    &'static str => Digest, 1,
+        out.bytes(&value.0.to_be_bytes()),
+        Digest(u128::from_be_bytes(input.bytes_of(self)?));
+    &'static str => Option<ReplicaId>, 1,
+        out.bytes(value.as_ref().map_or(&[], |id| &id.0)),
+        match input.bytes(self, 16)?.as_ref() {
+            [] => None,
+            id => Some(ReplicaId(id.try_into().map_err(|_| invalid(self))?)),
+        };
+    Standard => BlockHash, 1, out.bytes(&value.0), BlockHash(input.bytes_of("a block hash")?);
+    // Rounded up, so that a holder never stops waiting early.
+    Standard => Duration, 1,
+        Capped("a time").write(&value.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(u64::MAX), out),
+        Duration::from_millis(input.uint("a time")?);
+    Standard => Prefix, 1,
+        out.text(value.as_str()),
+        Prefix::parse(&text(input, "a prefix", MAX_KEY_BYTES)?).map_err(|_| invalid("a prefix"))?;
+    Standard => PurgeState, 1,
+        out.uint(value.code().into()),
+        PurgeState::from_code(number(input, "a purge state")?).ok_or(invalid("a purge state"))?;
+    Standard => Vec<LocalOp>, 1,
+        out.bytes(&encode_ops(value)),
+        decode_ops(input.bytes("deletes", MAX_CALL_BYTES)?)?;
+    Standard => Option<Patterns>, 1,
+        PATTERNS.write_all(value.as_ref().map(Patterns::as_strings).unwrap_or_default(), out),
+        match PATTERNS.read_all::<String>(input)? {
+            none if none.is_empty() => None,
+            patterns => Some(Patterns::new(patterns).map_err(|_| invalid("a pattern"))?),
+        };
+    Standard => WatchFrom, 1,
+        match value {
+            WatchFrom::Now => out.text(""),
+            WatchFrom::List => out.text("list"),
+            WatchFrom::Token(token) => out.text(&token.to_string()),
+        },
+        match text(input, "a token", MAX_TOKEN_BYTES)?.as_str() {
+            "" => WatchFrom::Now,
+            "list" => WatchFrom::List,
+            token => WatchFrom::Token(token.parse().map_err(|_| invalid("a token"))?),
+        };
+    Version => ReadFailure, if *self == Version::V1 { 2 } else { 4 },
+        write_failure(out, value, *self),
+        failure(input, *self)?;
+}
 
 impl Request {
     /// The frame's body. A version 1 request must come from [`Self::for_version`].
     pub fn encode(&self) -> Bytes {
         let v2 = self.version == Version::V2;
-        let mut writer = Writer::default();
-        let head = |writer: &mut Writer, kind: u64, fields: usize| {
-            writer.array(7 + usize::from(v2) + fields);
-            writer.uint(if v2 { V2 + kind } else { kind });
-            writer.text(self.database.as_str());
-            writer.uint(self.stale.into()).uint(self.confirmed.into());
-            write_optional_dot(writer, self.at);
-            write_duration(writer, self.timeout);
+        let head = |out: &mut Writer, kind: u64, width: usize| {
+            out.array(HEAD + usize::from(v2) + width);
+            out.uint(if v2 { kind } else { kind - V2 });
+            out.text(self.database.as_str());
+            out.uint(self.stale.into()).uint(self.confirmed.into());
+            (Standard, Standard).write(&(self.at, self.timeout), out);
             if v2 {
-                write_duration(writer, self.wait);
+                Standard.write(&self.wait, out);
             }
         };
+        let mut out = Writer::default();
         match &self.query {
-            Query::List(list) => {
-                head(&mut writer, 0, 8);
-                write_list(&mut writer, list);
+            Query::Watch(options, _) if !v2 => {
+                head(&mut out, V2 + V1_WATCH, 3);
+                Standard.write(options, &mut out);
             }
-            Query::Siblings { key, authors } => {
-                head(&mut writer, if *authors { 3 } else { 1 }, 1);
-                writer.text(key.as_str());
-            }
-            Query::Watch(watch, cursor) => {
-                head(&mut writer, 2, 3 + usize::from(v2));
-                let from = match watch.from {
-                    WatchFrom::Now => String::new(),
-                    WatchFrom::List => "list".to_owned(),
-                    WatchFrom::Token(token) => token.to_string(),
-                };
-                writer.text(watch.prefix.as_str()).text(&from);
-                writer.uint(watch.keys_only.into());
-                if v2 {
-                    writer.text(&shown(cursor.as_ref()));
-                }
-            }
-            Query::Get(key) => {
-                head(&mut writer, 4, 1);
-                writer.text(key.as_str());
-            }
-            Query::GetMany(keys) => {
-                head(&mut writer, 13, 1);
-                writer.array(keys.len());
-                for key in keys.iter() {
-                    writer.text(key.as_str());
-                }
-            }
-            Query::Heads => head(&mut writer, 11, 0),
-            Query::Blocks(limit) => {
-                head(&mut writer, 15, 1);
-                writer.uint((*limit).into());
-            }
-            Query::History(key, limit) => {
-                head(&mut writer, 12, 2);
-                writer.text(key.as_str()).uint(MAX_UINT.min(*limit as u64));
-            }
-            Query::Stats => head(&mut writer, 5, 0),
-            Query::Wait {
-                dot,
-                holders,
-                timeout,
-            } => {
-                head(&mut writer, 6, 4);
-                write_optional_dot(&mut writer, Some(*dot));
-                write_optional_size(&mut writer, *holders);
-                write_duration(&mut writer, *timeout);
-            }
-            Query::Drain(draining) => {
-                head(&mut writer, 7, 1);
-                writer.uint((*draining).into());
-            }
-            Query::Deletes(Selection::Key(key)) => {
-                head(&mut writer, 8, 1);
-                writer.text(key.as_str());
-            }
-            Query::Deletes(Selection::Prefix(prefix)) => {
-                head(&mut writer, 9, 1);
-                writer.text(prefix.as_str());
-            }
-            Query::Purge { start, wait } => {
-                head(&mut writer, 10, 2);
-                write_duration(writer.uint((*start).into()), *wait);
-            }
+            query => query.write(&mut out, head),
         }
-        writer.into_bytes()
+        out.into_bytes()
     }
 
     /// Reverses [`Self::encode`].
@@ -131,56 +211,23 @@ impl Request {
     /// If the bytes are malformed.
     pub fn decode(bytes: Bytes) -> Result<Self, WireError> {
         let (mut body, count, kind) = open(bytes)?;
-        let reader = &mut body;
-        let v2 = kind >= V2;
-        let name = text(reader, "a database", MAX_DATABASE_NAME_BYTES)?;
+        let (input, v2) = (&mut body, kind >= V2);
+        let name = text(input, "a database", MAX_DATABASE_NAME_BYTES)?;
         let database = DatabaseName::parse(&name).map_err(|_| invalid("a database"))?;
-        let stale = flag(reader, "stale")?;
-        let confirmed = flag(reader, "confirmed")?;
-        let at = optional_dot(reader)?;
-        let timeout = duration(reader)?;
+        let (stale, confirmed) = (flag(input, "stale")?, flag(input, "confirmed")?);
+        let (at, timeout) = (Standard, Standard).read(input)?;
         let (version, wait) = if v2 {
-            (Version::V2, duration(reader)?)
+            (Version::V2, Standard.read(input)?)
         } else {
-            (Version::V1, timeout.min(DOT_PATIENCE))
+            (Version::V1, DOT_PATIENCE.min(timeout))
         };
-        let (query, more) = match kind {
-            0 | 16 => (Query::List(list(reader)?), 8),
-            1 | 17 | 19 => {
-                let key = key(reader)?;
-                let authors = kind == 19;
-                (Query::Siblings { key, authors }, 1)
-            }
-            2 => (Query::Watch(watch(reader)?, None), 3),
-            18 => (Query::Watch(watch(reader)?, cursor(reader)?), 4),
-            20 => (Query::Get(key(reader)?), 1),
-            21 => (Query::Stats, 0),
-            22 => {
-                let wait = Query::Wait {
-                    dot: dot(reader)?,
-                    holders: number::<usize>(reader, "holders")?.checked_sub(1),
-                    timeout: duration(reader)?,
-                };
-                (wait, 4)
-            }
-            23 => (Query::Drain(flag(reader, "draining")?), 1),
-            24 => (Query::Deletes(key(reader)?.into()), 1),
-            25 => (Query::Deletes(prefix(reader)?.into()), 1),
-            26 => {
-                let start = flag(reader, "start")?;
-                let wait = duration(reader)?;
-                (Query::Purge { start, wait }, 2)
-            }
-            27 => (Query::Heads, 0),
-            28 => (Query::History(key(reader)?, number(reader, "a limit")?), 2),
-            29 => {
-                let keys = (0..reader.array("keys", MAX_GET_KEYS)?).map(|_| key(reader));
-                (Query::GetMany(keys.collect::<Result<_, _>>()?), 1)
-            }
-            31 => (Query::Blocks(number(reader, "a limit")?), 1),
-            kind => return Err(WireError::UnknownKind { kind }),
+        let width = count.checked_sub(HEAD + usize::from(v2));
+        let width = width.ok_or(invalid("the number of fields"))?;
+        let query = match kind {
+            ..V1_WATCH => Query::read(V2 + kind, width, input)?,
+            V1_WATCH => Query::Watch(fields(width, 3).and_then(|()| Standard.read(input))?, None),
+            _ => Query::read(kind, width, input)?,
         };
-        fields(count, 7 + usize::from(v2) + more)?;
         body.finish()?;
         Ok(Self {
             database,
@@ -198,43 +245,22 @@ impl Request {
 impl Response {
     /// The frame's body, in the version of the request.
     pub fn encode(&self, version: Version) -> Bytes {
-        let mut body = Writer::default();
-        let writer = &mut body;
-        match self {
-            Self::Started { stale } => drop(writer.array(2).uint(0).uint((*stale).into())),
-            Self::End => drop(writer.array(1).uint(1)),
-            Self::Failed(failure) => write_failure(writer, failure, version),
-            Self::Record(record) => match record {
-                Record::Item(ListItem::CommonPrefix(prefix)) => {
-                    writer.array(2).uint(2).text(prefix.as_str());
-                }
-                Record::Item(ListItem::Entry(entry)) => write_entry(writer.array(9).uint(3), entry),
-                Record::Update(update) => write_update(writer, update, version),
-                Record::Sibling(Sibling { entry, author }) => {
-                    write_entry(writer.array(10).uint(11), entry);
-                    write_optional_peer(writer, author.as_ref());
-                }
-                Record::Head(block) => write_block(writer.array(6).uint(17), block),
-                Record::Block(node) => write_dag_node(writer.array(10).uint(24), node),
-                Record::History(HistoryItem::Put(block, length)) => {
-                    write_block(writer.array(7).uint(18), block);
-                    writer.uint(*length as u64);
-                }
-                Record::History(HistoryItem::Delete(block)) => {
-                    write_block(writer.array(6).uint(19), block);
-                }
-                Record::History(HistoryItem::Gap) => drop(writer.array(1).uint(20)),
-                Record::Absent => drop(writer.array(1).uint(21)),
-                Record::Stats(stats) => write_stats(writer.array(7).uint(12), stats),
-                Record::Deletes(ops) => drop(writer.array(2).uint(15).bytes(&encode_ops(ops))),
-                Record::Purge(peer, state) => {
-                    writer.array(3).uint(16).bytes(&peer.to_bytes());
-                    writer.uint(state.code().into());
-                }
-                Record::Holder(peer) => drop(writer.array(2).uint(13).bytes(&peer.to_bytes())),
-            },
+        match (self, version) {
+            (Self::Failed(failure), Version::V1) => {
+                let mut out = Writer::default();
+                version.write(failure, out.array(3).uint(8));
+                out.into_bytes()
+            }
+            (Self::Record(Record::Update(update)), Version::V1) => {
+                let update = WatchUpdate {
+                    change: update.change.clone(),
+                    expiry: None,
+                    cursor: update.cursor.as_ref().map(|it| it.token().into()),
+                };
+                Self::Record(Record::Update(update)).to_bytes(0)
+            }
+            _ => self.to_bytes(0),
         }
-        body.into_bytes()
     }
 
     /// Decodes a response of either version.
@@ -242,148 +268,8 @@ impl Response {
     /// # Errors
     /// If the bytes are malformed.
     pub fn decode(bytes: Bytes) -> Result<Self, WireError> {
-        let (mut body, count, kind) = open(bytes)?;
-        let reader = &mut body;
-        let response = match (kind, count) {
-            (0, 2) => Self::Started {
-                stale: flag(reader, "stale")?,
-            },
-            (1, 1) => Self::End,
-            (2, 2) => Self::Record(Record::Item(ListItem::CommonPrefix(prefix(reader)?))),
-            (3, 9) => Self::Record(Record::Item(ListItem::Entry(entry(reader)?))),
-            (4 | 5 | 9, 2) | (6, 3) | (7, 9) | (10, 10) | (25, 4) => {
-                Self::Record(Record::Update(update(reader, kind)?))
-            }
-            (8, 3) => Self::Failed(failure(reader, Version::V1)?),
-            (11, 10) => Self::Record(Record::Sibling(Sibling {
-                entry: entry(reader)?,
-                author: optional_peer(reader)?,
-            })),
-            (12, 7) => Self::Record(Record::Stats(Box::new(stats(reader)?))),
-            (13, 2) => Self::Record(Record::Holder(peer(reader)?)),
-            (14, 5) => Self::Failed(failure(reader, Version::V2)?),
-            (15, 2) => {
-                let ops = decode_ops(reader.bytes("deletes", MAX_CALL_BYTES)?)?;
-                Self::Record(Record::Deletes(ops))
-            }
-            (16, 3) => Self::Record(Record::Purge(peer(reader)?, purge_state(reader)?)),
-            (17, 6) => Self::Record(Record::Head(block(reader)?)),
-            (18, 7) => Self::Record(Record::History(HistoryItem::Put(
-                block(reader)?,
-                number(reader, "a length")?,
-            ))),
-            (19, 6) => Self::Record(Record::History(HistoryItem::Delete(block(reader)?))),
-            (20, 1) => Self::Record(Record::History(HistoryItem::Gap)),
-            (21, 1) => Self::Record(Record::Absent),
-            (24, 10) => Self::Record(Record::Block(dag_node(reader)?)),
-            (..=21 | 24 | 25, _) => return Err(invalid("the number of fields")),
-            _ => return Err(WireError::UnknownKind { kind }),
-        };
-        body.finish()?;
-        Ok(response)
+        Self::from_bytes(bytes)
     }
-}
-
-fn purge_state(reader: &mut Reader) -> Result<PurgeState, WireError> {
-    let what = "a purge state";
-    PurgeState::from_code(number(reader, what)?).ok_or(invalid(what))
-}
-
-fn write_block(writer: &mut Writer, block: &BlockInfo) {
-    write_optional_dot(writer, Some(block.dot));
-    writer.bytes(&block.hash.0).uint(block.stamp.0);
-    write_optional_peer(writer, block.author.as_ref());
-}
-
-fn block(reader: &mut Reader) -> Result<BlockInfo, WireError> {
-    Ok(BlockInfo {
-        dot: dot(reader)?,
-        hash: BlockHash(reader.bytes_of("a block hash")?),
-        stamp: Stamp(reader.uint("a stamp")?),
-        author: optional_peer(reader)?,
-    })
-}
-
-fn write_dag_node(writer: &mut Writer, node: &DagNode) {
-    write_block(writer, &node.block);
-    writer.array(node.parents.len());
-    for parent in &node.parents {
-        write_optional_dot(writer.array(2), Some(*parent));
-    }
-    writer.uint(node.head.into());
-    writer.uint(node.ops as u64).uint(node.bytes as u64);
-}
-
-fn dag_node(reader: &mut Reader) -> Result<DagNode, WireError> {
-    let block = block(reader)?;
-    let parents = (0..reader.array("parents", MAX_BLOCK_PARENTS)?).map(|_| {
-        reader.array_of("a parent", 2)?;
-        dot(reader)
-    });
-    Ok(DagNode {
-        block,
-        parents: parents.collect::<Result<_, _>>()?,
-        head: flag(reader, "head")?,
-        ops: number(reader, "ops")?,
-        bytes: number(reader, "a length")?,
-    })
-}
-
-fn write_update(writer: &mut Writer, update: &WatchUpdate, version: Version) {
-    let cursor = update.cursor.as_ref();
-    let (position, expiry) = match version {
-        Version::V1 => (shown(cursor.map(WatchCursor::token).as_ref()), None),
-        Version::V2 => (shown(cursor), update.expiry),
-    };
-    match &update.change {
-        None => writer.array(2).uint(9).text(&position),
-        Some(WatchChange::Listed) => writer.array(2).uint(4).text(&position),
-        Some(WatchChange::Reset) => writer.array(2).uint(5).text(&position),
-        Some(WatchChange::Deleted(key)) => match expiry {
-            Some(expiry) => writer.array(4).uint(25).uint(expiry.unix_ms()),
-            None => writer.array(3).uint(6),
-        }
-        .text(&position)
-        .text(key.as_str()),
-        Some(WatchChange::Put(put)) => {
-            match expiry {
-                Some(expiry) => writer.array(10).uint(10).uint(expiry.unix_ms()),
-                None => writer.array(9).uint(7),
-            };
-            write_optional_dot(writer.text(&position).text(put.key.as_str()), Some(put.dot));
-            writer.uint(put.stamp.0).uint(put.siblings as u64);
-            writer.uint(put.len.into());
-            match &put.value {
-                Some(value) => writer.bytes(value),
-                None => writer.null(),
-            }
-        }
-    };
-}
-
-fn update(reader: &mut Reader, kind: u64) -> Result<WatchUpdate, WireError> {
-    Ok(WatchUpdate {
-        expiry: if matches!(kind, 10 | 25) {
-            expiry(reader)?
-        } else {
-            None
-        },
-        cursor: cursor(reader)?,
-        change: match kind {
-            4 => Some(WatchChange::Listed),
-            5 => Some(WatchChange::Reset),
-            6 | 25 => Some(WatchChange::Deleted(key(reader)?)),
-            7 | 10 => Some(WatchChange::Put(WatchPut {
-                key: key(reader)?,
-                dot: dot(reader)?,
-                stamp: Stamp(reader.uint("a stamp")?),
-                siblings: number(reader, "siblings")?,
-                len: number(reader, "a length")?,
-                value: reader.bytes_or_null("a value", MAX_VALUE_BYTES)?,
-            })),
-            _ => None,
-        },
-    })
 }
 
 /// The failure kinds by code, each with its version 1 code. Other kinds are never sent.
@@ -420,7 +306,7 @@ fn write_failure(writer: &mut Writer, failure: &ReadFailure, version: Version) {
         .unwrap_or_default()
         .as_bytes();
     if version == Version::V1 {
-        writer.array(3).uint(8).uint(v1_code).bytes(message);
+        writer.uint(v1_code).bytes(message);
         return;
     }
     let (limit, holders) = match kind {
@@ -430,7 +316,7 @@ fn write_failure(writer: &mut Writer, failure: &ReadFailure, version: Version) {
         FailureKind::NotHolder(holders) => (0, holders.as_slice()),
         _ => (0, &[][..]),
     };
-    writer.array(5).uint(14).uint(code).bytes(message);
+    writer.uint(code).bytes(message);
     write_peers(writer.uint(limit as u64), holders);
 }
 
@@ -440,8 +326,7 @@ fn failure(reader: &mut Reader, version: Version) -> Result<ReadFailure, WireErr
     let message = reader.bytes("a cause", MAX_REASON_BYTES)?;
     if version == Version::V2 {
         let limit = number(reader, "a limit")?;
-        let holders = (0..reader.array("holders", MAX_MEMBERS)?).map(|_| peer(reader));
-        let holders = holders.collect::<Result<_, _>>()?;
+        let holders = List("holders", MAX_MEMBERS, Standard).read_all(reader)?;
         match &mut kind {
             FailureKind::TooManyStreams(n) | FailureKind::TooManyWatchers(n) => *n = limit,
             FailureKind::NotHolder(peers) => *peers = holders,
@@ -457,182 +342,6 @@ fn failure(reader: &mut Reader, version: Version) -> Result<ReadFailure, WireErr
     Ok(kind.because(message))
 }
 
-fn write_stats(writer: &mut Writer, replica: &ReplicaStats) {
-    let stats = &replica.stats;
-    write_optional_peer(writer.bytes(&replica.id.0), replica.ahead_author.as_ref());
-    writer.bytes(stats.ahead_writer.as_ref().map_or(&[], |id| &id.0));
-    writer.bytes(&stats.digest.0.to_be_bytes());
-    let numbers = [
-        stats.keys,
-        stats.heads as u64,
-        stats.replicas as u64,
-        stats.revision,
-        stats.clock.0,
-        stats.pending_blocks as u64,
-        stats.pending_bytes as u64,
-        stats.conflicts as u64,
-        stats.ahead_blocks,
-        stats.disk_bytes,
-        stats.history_bytes,
-        stats.unsafe_bytes,
-        stats.log_floor,
-    ];
-    writer.bytes(&stats.vv_hash).array(numbers.len());
-    for number in numbers {
-        writer.uint(number.min(MAX_UINT));
-    }
-}
-
-fn stats(reader: &mut Reader) -> Result<ReplicaStats, WireError> {
-    let what = "statistics";
-    let id = database(reader)?;
-    let ahead_author = optional_peer(reader)?;
-    let ahead_writer = match reader.bytes(what, 16)?.as_ref() {
-        [] => None,
-        id => Some(ReplicaId(id.try_into().map_err(|_| invalid(what))?)),
-    };
-    let digest = Digest(u128::from_be_bytes(reader.bytes_of(what)?));
-    let vv_hash = reader.bytes_of(what)?;
-    reader.array_of(what, 13)?;
-    let stats = DatabaseStats {
-        ahead_writer,
-        digest,
-        vv_hash,
-        keys: reader.uint(what)?,
-        heads: number(reader, what)?,
-        replicas: number(reader, what)?,
-        revision: reader.uint(what)?,
-        clock: Stamp(reader.uint(what)?),
-        pending_blocks: number(reader, what)?,
-        pending_bytes: number(reader, what)?,
-        conflicts: number(reader, what)?,
-        ahead_blocks: reader.uint(what)?,
-        disk_bytes: reader.uint(what)?,
-        history_bytes: reader.uint(what)?,
-        unsafe_bytes: reader.uint(what)?,
-        log_floor: reader.uint(what)?,
-    };
-    Ok(ReplicaStats {
-        id,
-        stats,
-        ahead_author,
-    })
-}
-
-fn write_entry(writer: &mut Writer, entry: &Entry) {
-    write_optional_dot(writer.text(entry.key.as_str()), Some(entry.dot));
-    writer.uint(entry.stamp.0);
-    writer.uint(entry.expiry.map_or(0, Expiry::unix_ms));
-    writer.uint(entry.siblings as u64);
-    writer.uint(entry.len.into()).bytes(&entry.value);
-}
-
-fn write_list(writer: &mut Writer, list: &ListOptions) {
-    writer.text(list.prefix.as_str());
-    write_optional_size(writer.text(&shown(list.after.as_ref())), list.limit);
-    for flag in [
-        list.order == Order::Descending,
-        list.keys_only,
-        list.delimiter,
-        list.conflicts,
-    ] {
-        writer.uint(u64::from(flag));
-    }
-    let patterns = list
-        .patterns
-        .as_ref()
-        .map(Patterns::as_strings)
-        .unwrap_or_default();
-    writer.array(patterns.len());
-    for pattern in patterns {
-        writer.text(pattern);
-    }
-}
-
-/// One more than the size, and 0 for none.
-fn write_optional_size(writer: &mut Writer, size: Option<usize>) {
-    writer.uint(size.map_or(0, |size| (size as u64).saturating_add(1).min(MAX_UINT)));
-}
-
-/// Whole milliseconds, rounded up so that a holder never stops waiting early.
-fn write_duration(writer: &mut Writer, duration: Duration) {
-    let millis = u64::try_from(duration.as_nanos().div_ceil(1_000_000));
-    writer.uint(millis.unwrap_or(MAX_UINT).min(MAX_UINT));
-}
-
-fn duration(reader: &mut Reader) -> Result<Duration, WireError> {
-    Ok(Duration::from_millis(reader.uint("a time")?))
-}
-
-fn cursor(reader: &mut Reader) -> Result<Option<WatchCursor>, WireError> {
-    optional(reader, "a cursor", MAX_CURSOR_BYTES)
-}
-
 fn text(reader: &mut Reader, what: &'static str, limit: usize) -> Result<String, WireError> {
     String::from_utf8(reader.text(what, limit)?.into()).map_err(|_| invalid(what))
-}
-
-/// A text that may be empty, for none.
-fn optional<T: std::str::FromStr>(
-    reader: &mut Reader,
-    what: &'static str,
-    limit: usize,
-) -> Result<Option<T>, WireError> {
-    let text = text(reader, what, limit)?;
-    (!text.is_empty())
-        .then(|| text.parse())
-        .transpose()
-        .map_err(|_| invalid(what))
-}
-
-fn prefix(reader: &mut Reader) -> Result<Prefix, WireError> {
-    Prefix::parse(&text(reader, "a prefix", MAX_KEY_BYTES)?).map_err(|_| invalid("a prefix"))
-}
-
-fn shown(value: Option<&impl ToString>) -> String {
-    value.map(ToString::to_string).unwrap_or_default()
-}
-
-fn watch(reader: &mut Reader) -> Result<WatchOptions, WireError> {
-    let prefix = prefix(reader)?;
-    let from = match text(reader, "a token", MAX_TOKEN_BYTES)?.as_str() {
-        "" => WatchFrom::Now,
-        "list" => WatchFrom::List,
-        token => WatchFrom::Token(token.parse().map_err(|_| invalid("a token"))?),
-    };
-    Ok(WatchOptions {
-        prefix,
-        from,
-        keys_only: flag(reader, "keys only")?,
-    })
-}
-
-fn list(reader: &mut Reader) -> Result<ListOptions, WireError> {
-    let mut list = ListOptions::new(prefix(reader)?);
-    list.after = optional(reader, "a place", MAX_KEY_BYTES + 1)?;
-    list.limit = number::<usize>(reader, "a limit")?.checked_sub(1);
-    if flag(reader, "an order")? {
-        list.order = Order::Descending;
-    }
-    (list.keys_only, list.delimiter) = (flag(reader, "keys only")?, flag(reader, "a delimiter")?);
-    list.conflicts = flag(reader, "conflicts")?;
-    let patterns = (0..reader.array("patterns", MAX_PATTERNS)?)
-        .map(|_| text(reader, "a pattern", MAX_PATTERN_BYTES));
-    let patterns = patterns.collect::<Result<Vec<_>, _>>()?;
-    if !patterns.is_empty() {
-        list.patterns = Some(Patterns::new(patterns).map_err(|_| invalid("a pattern"))?);
-    }
-    Ok(list)
-}
-
-fn entry(reader: &mut Reader) -> Result<Entry, WireError> {
-    Ok(Entry {
-        key: key(reader)?,
-        dot: dot(reader)?,
-        stamp: Stamp(reader.uint("a stamp")?),
-        expiry: expiry(reader)?,
-        siblings: number(reader, "siblings")?,
-        len: number(reader, "a length")?,
-        value: reader.bytes("a value", MAX_VALUE_BYTES)?,
-    })
 }

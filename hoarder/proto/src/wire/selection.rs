@@ -4,22 +4,19 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use crdt::Key;
-use crdt::codec::cbor::{Reader, Writer};
 
 use super::WireError;
-use super::payload::key;
+use super::codec::{Field as _, List, Standard, Writer};
 use crate::limits::MAX_FRAME_BYTES;
 
 /// Bounds the memory of the decoded keys, however short they are.
 const MAX_KEYS: usize = 131_072;
+const KEYS: List<Standard> = List("keys", MAX_KEYS, Standard);
 
 /// The frame's body; `None` if the keys do not fit in one frame.
 pub fn encode_keys(keys: &[Key]) -> Option<Bytes> {
     let mut writer = Writer::default();
-    writer.array(keys.len());
-    for key in keys {
-        writer.text(key.as_str());
-    }
+    KEYS.write_all(keys, &mut writer);
     Some(writer.into_bytes()).filter(|body| keys.len() <= MAX_KEYS && body.len() <= MAX_FRAME_BYTES)
 }
 
@@ -28,11 +25,7 @@ pub fn encode_keys(keys: &[Key]) -> Option<Bytes> {
 /// # Errors
 /// If the bytes are malformed, or name too many keys.
 pub fn decode_keys(bytes: Bytes) -> Result<Arc<[Key]>, WireError> {
-    let mut reader = Reader::new(bytes);
-    let keys = (0..reader.array("keys", MAX_KEYS)?).map(|_| key(&mut reader));
-    let keys = keys.collect::<Result<_, _>>()?;
-    reader.finish()?;
-    Ok(keys)
+    KEYS.decode(bytes)
 }
 
 #[cfg(test)]

@@ -395,6 +395,10 @@ fn call_bodies_keep_their_bytes() {
         TimeMessage::Response(1, report).encode(),
     ];
     assert_pinned(&all, "6c7021255e20ea1b");
+    assert!(
+        all.iter()
+            .all(|bytes| Body::decode(bytes.clone()).is_ok() && read_any(bytes) > 0)
+    );
 }
 
 #[test]
