@@ -9,8 +9,8 @@ use tokio::sync::{mpsc, oneshot};
 use super::handle::Command;
 use super::links::{Links, OpenError};
 
-/// The timeout of each attempt to open a stream.
-const OPEN_TIMEOUTS_SECONDS: [u64; 3] = [3, 9, 27];
+/// The longest wait for a connection.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Opens and accepts streams of protocols that this crate does not know.
 #[derive(Clone)]
@@ -82,17 +82,9 @@ impl Streams {
         peer: PeerId,
         protocol: &'static str,
     ) -> Result<Stream, String> {
-        // Only libp2p-stream waits for a dial. It never responds to a request that it receives while it sets up the connection.
-        for seconds in OPEN_TIMEOUTS_SECONDS {
-            if let Some(link) = self.2.to(peer).pop() {
-                return link.open(protocol).await.map_err(|error| error.to_string());
-            }
-            let open = self.0.open_stream(peer, StreamProtocol::new(protocol));
-            if let Ok(result) = tokio::time::timeout(Duration::from_secs(seconds), open).await {
-                return result.map_err(|error| error.to_string());
-            }
-        }
-        Err(OpenError::Unreachable.to_string())
+        let link = tokio::time::timeout(DIAL_TIMEOUT, self.2.connect(peer)).await;
+        let link = link.map_err(|_| OpenError::Unreachable.to_string())??;
+        link.open(protocol).await.map_err(|error| error.to_string())
     }
 
     /// As [`Self::open_concurrently`], with the cause of a failure.

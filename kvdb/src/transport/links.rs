@@ -6,20 +6,21 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::future::{Ready, ready};
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 
 use kvdb_proto::discovery::limits::MAX_STREAMS;
 use libp2p::core::Endpoint;
 use libp2p::core::transport::PortUse;
 use libp2p::core::upgrade::{InboundUpgrade, ReadyUpgrade, UpgradeInfo};
+use libp2p::swarm::dial_opts::DialOpts;
 use libp2p::swarm::handler::ConnectionEvent;
 use libp2p::swarm::{
-    ConnectionDenied, ConnectionHandler, ConnectionHandlerEvent, ConnectionId, FromSwarm,
-    NetworkBehaviour, StreamUpgradeError, SubstreamProtocol, ToSwarm,
+    ConnectionDenied, ConnectionHandler, ConnectionHandlerEvent, ConnectionId, DialError,
+    FromSwarm, NetworkBehaviour, StreamUpgradeError, SubstreamProtocol, ToSwarm,
 };
 use libp2p::{Multiaddr, PeerId, Stream};
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 
 /// Concurrent negotiations per connection; half of what a swarm accepts.
 const MAX_NEGOTIATIONS: usize = 64;
@@ -57,27 +58,61 @@ pub(super) struct Links(Arc<Mutex<State>>);
 struct State {
     links: Vec<(PeerId, Link)>,
     listeners: BTreeMap<&'static str, mpsc::Sender<(PeerId, Stream)>>,
+    /// The peers whose connection is awaited. A failed dial sends its cause.
+    awaited: BTreeMap<PeerId, watch::Sender<String>>,
+    dials: Vec<PeerId>,
+    waker: Option<Waker>,
+    is_closed: bool,
+}
+
+impl State {
+    fn to(&self, peer: PeerId) -> impl DoubleEndedIterator<Item = &Link> {
+        let links = self.links.iter().filter(move |(id, _)| *id == peer);
+        links.map(|(_, link)| link).filter(|it| !it.0.is_closed())
+    }
 }
 
 impl Links {
     /// The connections to a peer, oldest first.
     pub(super) fn to(&self, peer: PeerId) -> Vec<Link> {
-        let state = self.0.lock();
-        let open = state
-            .links
-            .iter()
-            .filter(|(id, link)| *id == peer && !link.0.is_closed());
-        open.map(|(_, link)| link.clone()).collect()
+        self.0.lock().to(peer).cloned().collect()
     }
 
-    /// Opens a stream on the newest connection, which is the most likely to be alive.
+    /// The connection that is the most likely to be alive.
+    pub(super) fn newest(&self, peer: PeerId) -> Option<Link> {
+        self.0.lock().to(peer).next_back().cloned()
+    }
+
     pub(super) async fn open(
         &self,
         peer: PeerId,
         protocol: &'static str,
     ) -> Result<Stream, OpenError> {
-        let link = self.to(peer).pop().ok_or(OpenError::Unreachable)?;
+        let link = self.newest(peer).ok_or(OpenError::Unreachable)?;
         link.open(protocol).await
+    }
+
+    /// As [`Self::newest`], but waits for a dial, and begins one if none is in progress.
+    pub(super) async fn connect(&self, peer: PeerId) -> Result<Link, String> {
+        loop {
+            let mut failure = {
+                let state = &mut *self.0.lock();
+                if let Some(link) = state.to(peer).next_back() {
+                    return Ok(link.clone());
+                }
+                if state.is_closed {
+                    return Err("the network has stopped".into());
+                }
+                if !state.dials.contains(&peer) {
+                    state.dials.push(peer);
+                }
+                state.waker.take().into_iter().for_each(Waker::wake);
+                state.awaited.entry(peer).or_default().subscribe()
+            };
+            if failure.changed().await.is_ok() {
+                return Err(failure.borrow().clone());
+            }
+        }
     }
 
     /// The protocols that have a listener.
@@ -87,9 +122,12 @@ impl Links {
         listeners.keys().copied().collect()
     }
 
-    /// Ends all listeners.
+    /// Ends all listeners and waits.
     pub(super) fn close(&self) {
-        self.0.lock().listeners.clear();
+        let mut state = self.0.lock();
+        state.is_closed = true;
+        state.listeners.clear();
+        state.awaited.clear();
     }
 
     /// `None` if the protocol has a listener.
@@ -145,12 +183,31 @@ impl NetworkBehaviour for Links {
         Ok(self.connected(peer, id))
     }
 
-    fn on_swarm_event(&mut self, _: FromSwarm<'_>) {}
+    fn on_swarm_event(&mut self, event: FromSwarm<'_>) {
+        let (peer, error) = match event {
+            FromSwarm::ConnectionEstablished(it) => (Some(it.peer_id), None),
+            // A connection that was closing has prevented the dial.
+            FromSwarm::ConnectionClosed(it) => (Some(it.peer_id), None),
+            FromSwarm::DialFailure(it)
+                if !matches!(it.error, DialError::DialPeerConditionFalse(_)) =>
+            {
+                (it.peer_id, Some(it.error))
+            }
+            _ => return,
+        };
+        let waiters = peer.and_then(|peer| self.0.lock().awaited.remove(&peer));
+        if let Some((waiters, error)) = waiters.zip(error) {
+            waiters.send_replace(error.to_string());
+        }
+    }
 
     fn on_connection_handler_event(&mut self, _: PeerId, _: ConnectionId, _: Infallible) {}
 
-    fn poll(&mut self, _: &mut Context<'_>) -> Poll<ToSwarm<Infallible, Infallible>> {
-        Poll::Pending
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<ToSwarm<Infallible, Infallible>> {
+        let mut state = self.0.lock();
+        state.waker = Some(cx.waker().clone());
+        let dial = state.dials.pop().map(|it| DialOpts::peer_id(it).build());
+        dial.map_or(Poll::Pending, |opts| Poll::Ready(ToSwarm::Dial { opts }))
     }
 }
 

@@ -230,7 +230,7 @@ impl Network {
         self.swarm.behaviour_mut().limits.bypass_peer_id(peer);
     }
 
-    /// For opening and accepting streams.
+    /// Only for the released `Streams::accept`.
     pub(super) fn control(&self) -> libp2p_stream::Control {
         self.swarm.behaviour().stream.new_control()
     }
