@@ -86,13 +86,14 @@ async fn serve(node: &Node, events: &mpsc::Sender<Event>) {
         tracing::error!("{PROTOCOL} is already registered; this member cannot serve replicas");
         return;
     };
-    let mut running: BTreeMap<PeerId, JoinHandle<Option<()>>> = BTreeMap::new();
+    let mut running: BTreeMap<PeerId, JoinHandle<()>> = BTreeMap::new();
     while let Some((peer, stream)) = incoming.next().await {
         let events = events.clone();
-        let task = polls::respond(stream, move |poll| async move {
+        let task = polls::POLL.respond(peer, stream, move |peer, poll| async move {
+            let poll = Request::decode(&poll).ok()?;
             let (reply, standing) = oneshot::channel();
             events.send(Event::Polled(peer, poll, reply)).await.ok()?;
-            standing.await.ok()
+            Some(standing.await.ok()?.encode())
         });
         running.retain(|_, task| !task.is_finished());
         if let Some(earlier) = running.insert(peer, tokio::spawn(task)) {

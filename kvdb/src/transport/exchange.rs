@@ -11,12 +11,15 @@ use super::{OpenError, Streams};
 
 /// A protocol and its limits.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Exchange {
-    pub(crate) protocol: &'static str,
-    pub(crate) request_bytes: u64,
-    pub(crate) response_bytes: u64,
-    pub(crate) concurrency: usize,
-    pub(crate) timeout: Duration,
+pub struct Exchange {
+    /// Its name.
+    pub protocol: &'static str,
+    /// The longest request.
+    pub request_bytes: u64,
+    /// The longest response.
+    pub response_bytes: u64,
+    /// The time for one exchange.
+    pub timeout: Duration,
 }
 
 impl Exchange {
@@ -28,39 +31,57 @@ impl Exchange {
         request: &[u8],
     ) -> Result<Bytes, OpenError> {
         let exchange = async {
-            let mut stream = streams.negotiate(peer, self.protocol).await?;
-            write(&mut stream, request)
-                .await
-                .ok_or(OpenError::Unreachable)?;
-            read(&mut stream, self.response_bytes)
-                .await
-                .ok_or(OpenError::Unreachable)
+            let stream = streams.negotiate(peer, self.protocol).await?;
+            let response = self.send(stream, request).await;
+            response.ok_or(OpenError::Unreachable)
         };
         timeout(self.timeout, exchange)
             .await
             .unwrap_or(Err(OpenError::Unreachable))
     }
 
-    /// Registers the protocol and returns the future that serves it. The handler refuses a request with `None`.
+    /// Sends a request, after waiting for a dial if the peer is not connected. `None` if it does not respond.
+    pub async fn call(self, mut streams: Streams, peer: PeerId, request: &[u8]) -> Option<Bytes> {
+        let exchange = async {
+            let stream = streams.open_passive(peer, self.protocol).await.ok()?;
+            self.send(stream, request).await
+        };
+        timeout(self.timeout, exchange).await.ok()?
+    }
+
+    async fn send(self, mut stream: Stream, request: &[u8]) -> Option<Bytes> {
+        write(&mut stream, request).await?;
+        read(&mut stream, self.response_bytes).await
+    }
+
+    /// Serves one stream. The handler refuses the request with `None`.
+    pub async fn respond<F: Future<Output = Option<Bytes>>>(
+        self,
+        peer: PeerId,
+        mut stream: Stream,
+        handler: impl FnOnce(PeerId, Bytes) -> F,
+    ) {
+        let respond = async {
+            let request = read(&mut stream, self.request_bytes).await?;
+            write(&mut stream, &handler(peer, request).await?).await
+        };
+        if timeout(self.timeout, respond).await != Ok(Some(())) {
+            tracing::debug!(%peer, self.protocol, "dropping an invalid, refused or interrupted request");
+        }
+    }
+
+    /// Registers the protocol and returns the future that serves it.
     pub(crate) fn serve<F: Future<Output = Option<Bytes>>, H: Fn(PeerId, Bytes) -> F>(
         self,
         streams: &Streams,
+        concurrency: usize,
         handler: H,
     ) -> impl Future<Output = ()> + use<F, H> {
         let incoming = streams.accept_queued(self.protocol);
         async move {
             let Some(incoming) = incoming else { return };
-            let handler = &handler;
-            let serve = |(peer, mut stream)| async move {
-                let respond = async {
-                    let request = read(&mut stream, self.request_bytes).await?;
-                    write(&mut stream, &handler(peer, request).await?).await
-                };
-                if timeout(self.timeout, respond).await != Ok(Some(())) {
-                    tracing::debug!(%peer, self.protocol, "dropping an invalid, refused or interrupted request");
-                }
-            };
-            incoming.for_each_concurrent(self.concurrency, serve).await;
+            let serve = |(peer, stream)| self.respond(peer, stream, &handler);
+            incoming.for_each_concurrent(concurrency, serve).await;
         }
     }
 }

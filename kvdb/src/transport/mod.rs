@@ -32,6 +32,7 @@ pub use driver::spawn;
 pub(crate) use driver::spawn_with;
 pub use event_loop::EventLoop;
 pub use event_source::EventSource;
+pub use exchange::Exchange;
 pub use gate::ConnectionPin;
 pub use handle::{DialError, DurableChange, DurableChanges, NetHandle};
 pub(crate) use links::OpenError;

@@ -12,7 +12,6 @@ const PURGE: Exchange = Exchange {
     protocol: PROTOCOL,
     request_bytes: MAX_REQUEST_BYTES,
     response_bytes: 1,
-    concurrency: MAX_REQUESTS,
     timeout: Duration::from_secs(5),
 };
 
@@ -34,7 +33,7 @@ pub(crate) fn serve<F: Future<Output = PurgeState>, H: Fn(PeerId, Request) -> Op
     streams: &Streams,
     handler: H,
 ) -> impl Future<Output = ()> + use<F, H> {
-    PURGE.serve(streams, move |peer, bytes| {
+    PURGE.serve(streams, MAX_REQUESTS, move |peer, bytes| {
         let state = Request::decode(bytes).and_then(|request| handler(peer, request));
         async { Some(vec![state?.await.code()].into()) }
     })

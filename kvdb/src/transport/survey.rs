@@ -17,13 +17,14 @@ const COPIES: Exchange = Exchange {
     protocol: PROTOCOL,
     request_bytes: MAX_REQUEST_BYTES,
     response_bytes: MAX_SURVEY_BYTES,
-    concurrency: 32,
     timeout: Duration::from_secs(10),
 };
 /// The peers that one wave asks at a time.
 const FAN_OUT: usize = 4;
 /// Between the waves of one survey.
 const PAUSES_MS: [u64; 3] = [100, 1_000, 5_000];
+/// The requests that a node serves at a time.
+const MAX_REQUESTS: usize = 32;
 
 #[derive(Debug, Default)]
 pub(crate) struct Surveys(Mutex<Waves>);
@@ -57,7 +58,7 @@ impl Surveys {
                     .encode(),
             )
         };
-        COPIES.serve(&net.streams, respond).await;
+        COPIES.serve(&net.streams, MAX_REQUESTS, respond).await;
     }
 
     async fn forward(&self, net: &NetHandle, from: PeerId, request: Request) -> Option<Survey> {
