@@ -153,8 +153,7 @@ impl Fleet {
 
 /// Reads one database, in a fleet ([`Fleet::reader`]) or on a standalone node.
 ///
-/// Every read fails with a [`ReadFailure`]. Siblings, statistics and waits need an upgraded holder,
-/// and otherwise fail with [`FailureKind::Legacy`].
+/// Every read fails with a [`ReadFailure`].
 #[derive(Debug, Clone)]
 pub struct Reader {
     source: Source,

@@ -15,7 +15,7 @@ use futures::stream::StreamExt as _;
 use hoarder_proto::controller::Input;
 use hoarder_proto::wire::{DeltaCodec, Frame, frame_len, header};
 use kvdb::PeerId;
-use kvdb::internal::EventLoop;
+use kvdb::internal::{EventLoop, is_current};
 use kvdb::net::{Stream, Streams};
 use parking_lot::RwLock;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -24,10 +24,8 @@ use tokio::time::timeout;
 use super::{Event, now};
 use crate::limits::{MAX_WAITING_FRAME_BYTES, MAX_WAITING_FRAMES};
 
-/// The protocol between members.
-const FLEET: &str = "/kvdb/fleet/1";
-/// The same frames, with large version vectors sent as deltas.
-const FLEET_WITH_DELTAS: &str = "/kvdb/fleet/2";
+/// The protocol between members. Release 0.2.0 has it too, so both directions check the release first.
+const FLEET: &str = "/kvdb/fleet/2";
 /// A stream that accepts no frame for this long is reopened.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Between attempts to open a stream.
@@ -116,13 +114,9 @@ impl Links {
         lost: &Arc<DroppedFrames>,
     ) -> Option<Self> {
         let ended = events.clone();
-        let mut incoming = Box::pin(
-            futures::stream::select(
-                streams.accept_queued(FLEET_WITH_DELTAS)?,
-                streams.accept_queued(FLEET)?,
-            )
-            .take_until(async move { ended.closed().await }),
-        );
+        let incoming = streams.accept_queued(FLEET)?;
+        let mut incoming = Box::pin(incoming.take_until(async move { ended.closed().await }));
+        let peers = streams.clone();
         let allowed = Arc::new(RwLock::new(members.clone()));
         let (known, parts) = (Arc::clone(&allowed), event_loop.clone());
         kvdb::task::spawn(async move {
@@ -133,7 +127,7 @@ impl Links {
                     continue;
                 }
                 // One stream per member: the newest.
-                let reader = parts.serve(peer, read(peer, stream, events.clone()));
+                let reader = parts.serve(peer, read(peer, peers.clone(), stream, events.clone()));
                 if let Some(before) = readers.insert(peer, reader) {
                     before.abort();
                 }
@@ -207,7 +201,10 @@ pub(crate) async fn send(stream: &mut (impl AsyncWrite + Unpin), frame: &[u8]) -
     stream.flush().await
 }
 
-async fn read(peer: PeerId, stream: Stream, events: mpsc::Sender<Event>) {
+async fn read(peer: PeerId, streams: Streams, stream: Stream, events: mpsc::Sender<Event>) {
+    if !is_current(&streams, peer).await {
+        return;
+    }
     let mut stream = BufReader::new(stream);
     let mut codec = DeltaCodec::default();
     while let Some(body) = receive(&mut stream).await {
@@ -236,8 +233,7 @@ fn is_old(waited: Duration) -> bool {
 /// An open stream to a member.
 struct Outbound {
     stream: BufWriter<Stream>,
-    /// `None` if the member does not support deltas.
-    codec: Option<DeltaCodec>,
+    codec: DeltaCodec,
 }
 
 impl Outbound {
@@ -245,23 +241,20 @@ impl Outbound {
     async fn open(streams: &Streams, peer: PeerId) -> Self {
         let mut backoff = REOPEN;
         loop {
-            for protocol in [FLEET_WITH_DELTAS, FLEET] {
-                if let Some(stream) = streams.open_concurrently(peer, protocol).await {
-                    return Self {
-                        stream: BufWriter::new(stream),
-                        codec: (protocol == FLEET_WITH_DELTAS).then(DeltaCodec::default),
-                    };
-                }
+            if is_current(streams, peer).await
+                && let Some(stream) = streams.open_concurrently(peer, FLEET).await
+            {
+                let (stream, codec) = (BufWriter::new(stream), DeltaCodec::default());
+                return Self { stream, codec };
             }
             tokio::time::sleep(backoff.next_delay()).await;
         }
     }
 
     async fn send(&mut self, payload: Payload, flush: bool) -> io::Result<()> {
-        let messages = match (payload, &mut self.codec) {
-            (Payload::Encoded(bytes), _) => vec![bytes],
-            (Payload::Deferred(frame), None) => vec![frame.encode()],
-            (Payload::Deferred(frame), Some(codec)) => codec.encode(*frame),
+        let messages = match payload {
+            Payload::Encoded(bytes) => vec![bytes],
+            Payload::Deferred(frame) => self.codec.encode(*frame),
         };
         for message in messages {
             timeout(WRITE_TIMEOUT, put(&mut self.stream, &message)).await??;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crdt::VersionVector;
 use kvdb::PeerId;
-use kvdb_proto::health::{FleetSample, sample_interval};
+use kvdb_proto::health::{FleetSample, Reason, Subject, sample_interval};
 use tokio::sync::watch;
 
 use super::{Fleet, FleetError, WeakFleet};
@@ -34,6 +34,15 @@ async fn observe(fleet: Fleet, clean: &mut Clean) -> Result<(FleetSample, Durati
         )
     });
     let (mut sample, databases, inputs) = members.await?;
+    for (peer, member) in sample.members.iter().flatten() {
+        if !member.reachable && fleet.is_outdated(*peer) {
+            let name = member.name.clone().unwrap_or_else(|| peer.to_string());
+            let message =
+                format!("member {name} is too old for this node; upgrade it through 0.3.0");
+            let finding = (Subject::peer(*peer), message);
+            sample.findings.add(Reason::MemberDown, || finding);
+        }
+    }
     if inputs.is_some() && inputs == *clean {
         return Ok((sample, sample_interval(0)));
     }

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use crdt::Key;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
-use hoarder_proto::read::{Query, Record, Request, Version, needs_recheck};
+use hoarder_proto::read::{Query, Record, Request, needs_recheck};
 use kvdb::internal::{as_of, hides_expired};
 use kvdb::{Batch, Database, Entry, ListItem, WatchCursors};
 use tokio::sync::Semaphore;
@@ -223,8 +223,7 @@ fn redirect_if_closed(failure: ReadFailure) -> ReadFailure {
 
 /// Delays events until they have replicated, unless the requester has no use for that.
 fn cursors(database: &Database, request: &Request) -> WatchCursors {
-    let immediate = request.allows_stale() || request.version == Version::V1;
-    let delay = if immediate {
+    let delay = if request.allows_stale() {
         Duration::ZERO
     } else {
         WATCH_REPLICATION_TIMEOUT

@@ -16,23 +16,16 @@ impl Reader {
     /// they do not form a snapshot.
     ///
     /// The result may cover only the first keys, at least one; call again for the rest. It ends
-    /// after [`MAX_GET_KEYS`] keys or [`MAX_GET_BYTES`] of values, and after one key if the
-    /// holder is not upgraded.
+    /// after [`MAX_GET_KEYS`] keys or [`MAX_GET_BYTES`] of values.
     ///
     /// # Errors
     /// As [`Self::get`].
     pub async fn get_many(&self, keys: &[Key]) -> Result<Served<Vec<Option<Entry>>>, ReadFailure> {
-        let one = async |key| Ok(self.get(key).await?.map(|entry| vec![entry]));
         if let [key] = keys {
-            return one(key).await;
+            return Ok(self.get(key).await?.map(|entry| vec![entry]));
         }
         let query = Query::GetMany(keys.iter().take(MAX_GET_KEYS).cloned().collect());
-        let records = match (self.open(query).await, keys.first()) {
-            (Err(failure), Some(key)) if matches!(failure.kind, FailureKind::Legacy(_)) => {
-                return one(key).await;
-            }
-            (opened, _) => opened?,
-        };
+        let records = self.open(query).await?;
         let entries = records.collect(|record| match record {
             Record::Item(ListItem::Entry(entry)) => Some(Some(entry)),
             Record::Absent => Some(None),

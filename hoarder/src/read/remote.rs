@@ -7,18 +7,17 @@ use bytes::Bytes;
 use futures::io::{AsyncWriteExt as _, BufReader};
 use futures::stream::{self, StreamExt as _};
 use hoarder_proto::internal::encode_keys;
-use hoarder_proto::read::{HolderSearch, Query, Record, Request, Response, Step, Version};
+use hoarder_proto::read::{HolderSearch, Query, Record, Request, Response, Step};
 use hoarder_proto::registry::registry_name;
 use hoarder_proto::wire::Operation;
-use kvdb::internal::lacks_protocol;
-use kvdb::limits::MAX_WATCHERS;
+use kvdb::internal::{is_outdated, lacks_protocol};
 use kvdb::net::Stream;
-use kvdb::{DatabaseName, PeerId, WatchFrom};
+use kvdb::{DatabaseName, PeerId};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time;
 
 use super::server::{BUFFER_BYTES, PROTOCOL};
-use super::{FailureKind, Only, Opened, ReadFailure, Served, WatchUpdate, snapshot};
+use super::{FailureKind, Only, Opened, ReadFailure, Served, snapshot};
 use crate::Fleet;
 use crate::driver::{self, put, receive};
 use crate::fleet::WeakFleet;
@@ -160,6 +159,12 @@ impl Fleet {
         opened
     }
 
+    /// Whether the member runs a release before 0.3.0.
+    pub(crate) fn is_outdated(&self, member: PeerId) -> bool {
+        let streams = self.reads.streams.as_ref();
+        streams.is_some_and(|it| is_outdated(it, member))
+    }
+
     fn forwarding_slot(&self, limit: usize) -> Result<OwnedSemaphorePermit, ReadFailure> {
         let slots = &self.reads.forwarded;
         match Arc::clone(slots).try_acquire_owned() {
@@ -170,7 +175,7 @@ impl Fleet {
         }
     }
 
-    /// Sends the request in the member's version; `None` if there is no valid response.
+    /// Sends the request; `None` if there is no valid response.
     async fn exchange(
         &self,
         holder: PeerId,
@@ -178,33 +183,18 @@ impl Fleet {
         only: &Only,
         slot: OwnedSemaphorePermit,
     ) -> Option<Opened> {
-        let member =
-            self.look(move |fleet, _| (fleet.read_version(&holder), fleet.is_reachable(&holder)));
-        let (version, reachable) = member.await.ok()?;
-        let Some(request) = request.for_version(version) else {
-            return reachable.then(|| Err(ReadFailure::legacy(holder)));
-        };
-        // A version 1 watch has no failure code for its limit, and no position before a listing.
-        let v1_watch = match &request.query {
-            Query::Watch(options, _) if version == Version::V1 => Some(options.from),
-            _ => None,
-        };
+        if self.is_outdated(holder) {
+            return Some(Err(ReadFailure::legacy(holder)));
+        }
         let sent = match self.send_request(holder, &request, only).await? {
             Ok(sent) => sent,
             Err(unsupported) => return Some(Err(unsupported)),
         };
         let (stream, stale) = match sent {
             (stream, Response::Started { stale }) => (stream, stale),
-            (_, Response::Failed(mut failure)) => {
-                if v1_watch.is_some() && matches!(failure.kind, FailureKind::TooManyStreams(_)) {
-                    failure.kind = FailureKind::TooManyWatchers(MAX_WATCHERS);
-                }
-                return Some(Err(failure));
-            }
+            (_, Response::Failed(failure)) => return Some(Err(failure)),
             _ => return None,
         };
-        let first =
-            (v1_watch == Some(WatchFrom::List)).then(|| Ok(Record::Update(WatchUpdate::default())));
         let remote = RemoteRead {
             stream,
             fleet: WeakFleet::new(self),
@@ -216,7 +206,7 @@ impl Fleet {
             Ok(remote.next().await?.map(|record| (record, remote)))
         });
         Some(Ok(Served {
-            value: stream::iter(first).chain(records).boxed(),
+            value: records.boxed(),
             served_by: holder,
             stale,
         }))

@@ -8,12 +8,12 @@ use futures::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, 
 use futures::stream::select;
 use futures::{FutureExt as _, StreamExt as _};
 use hoarder_proto::internal::decode_keys;
-use hoarder_proto::read::{Query, Record, Request, Response, Version};
+use hoarder_proto::read::{Query, Request, Response};
 use kvdb::PeerId;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
-use super::{FailureKind, Only, Served, StreamDemand, StreamKind, WatchUpdate, snapshot};
+use super::{FailureKind, Only, Served, StreamDemand, StreamKind, snapshot};
 use crate::driver::{put, receive, send};
 use crate::fleet::WeakFleet;
 use crate::limits::{
@@ -93,6 +93,11 @@ async fn serve(
     // Decoding compiles a listing's patterns.
     let request = kvdb::task::spawn_blocking(|| Request::decode(frame)).await?;
     let request = request.map_err(io::Error::other)?;
+    if fleet.is_outdated(peer) {
+        let cause = format!("member {peer} is too old for this fleet; upgrade it through 0.3.0");
+        let refusal = Response::Failed(FailureKind::Internal.because(cause));
+        return send(&mut writer, &refusal.encode(request.version)).await;
+    }
     let (only, limit) = if protocol == snapshot::PROTOCOL {
         let frame = timeout(FORWARD_PATIENCE, receive(&mut reader)).await?;
         let frame = frame.ok_or(io::ErrorKind::UnexpectedEof)?;
@@ -119,11 +124,6 @@ async fn respond(
 ) -> io::Result<()> {
     let version = request.version;
     let demand = fleet.stream_demand();
-    let reports_expiries = matches!(request.query, Query::Watch(..))
-        && fleet
-            .look(|it, _| it.is_upgraded_to_format_2())
-            .await
-            .unwrap_or(false);
     let opened = fleet.open_here(request, only).await;
     // A long read must not keep the member running after its last handle is dropped.
     drop(fleet);
@@ -137,30 +137,19 @@ async fn respond(
             return send(writer, &Response::Failed(failure).encode(version)).await;
         }
     };
-    // Version 1 cannot express an update with neither a change nor a position.
-    let keep_alive = Response::Record(Record::Update(WatchUpdate::default()));
     loop {
-        // Members before protocol level 3 cannot decode the cause of a deletion.
-        if let Response::Record(Record::Update(update)) = &mut response
-            && matches!(update.change, Some(kvdb::WatchChange::Deleted(_)))
-            && !reports_expiries
-        {
-            update.expiry = None;
-        }
-        if version != Version::V1 || response != keep_alive {
-            let frame = response.encode(version);
-            // Listings and watches have their own limits.
-            let units = match request.query {
-                Query::GetMany(_) => u32::try_from(frame.len() / BUFFER_BYTES).unwrap_or(u32::MAX),
-                _ => 0,
-            };
-            let Ok(_memory) = SENDING.try_acquire_many(units) else {
-                let busy = "the holder is sending too many large values; retry later";
-                response = Response::Failed(FailureKind::QueueFull.because(busy));
-                continue;
-            };
-            unless_stalled(put(writer, &frame), request, &demand).await?;
-        }
+        let frame = response.encode(version);
+        // Listings and watches have their own limits.
+        let units = match request.query {
+            Query::GetMany(_) => u32::try_from(frame.len() / BUFFER_BYTES).unwrap_or(u32::MAX),
+            _ => 0,
+        };
+        let Ok(_memory) = SENDING.try_acquire_many(units) else {
+            let busy = "the holder is sending too many large values; retry later";
+            response = Response::Failed(FailureKind::QueueFull.because(busy));
+            continue;
+        };
+        unless_stalled(put(writer, &frame), request, &demand).await?;
         if matches!(response, Response::End | Response::Failed(_)) {
             return unless_stalled(writer.flush(), request, &demand).await;
         }

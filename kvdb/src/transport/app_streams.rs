@@ -104,3 +104,23 @@ pub async fn lacks_protocol(streams: &mut Streams, peer: PeerId, protocol: &'sta
         Err(OpenError::Unsupported(_))
     )
 }
+
+/// Whether a connected peer has identified itself as a release before 0.3.0.
+pub fn is_outdated(streams: &Streams, peer: PeerId) -> bool {
+    streams
+        .2
+        .newest(peer)
+        .is_some_and(|link| link.2.get() == Some(&true))
+}
+
+/// Whether a peer is connected and runs release 0.3.0 or later. Until it has identified itself, which can fail, the clock protocol
+/// of that release is the evidence.
+pub async fn is_current(streams: &Streams, peer: PeerId) -> bool {
+    let Some(link) = streams.2.newest(peer) else {
+        return false;
+    };
+    if link.2.get().is_none() && link.open(kvdb_proto::clock::PROTOCOL).await.is_ok() {
+        link.2.get_or_init(|| false);
+    }
+    link.2.get() == Some(&false)
+}

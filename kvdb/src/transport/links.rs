@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::future::{Ready, ready};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker, ready};
 
 use kvdb_proto::discovery::limits::MAX_STREAMS;
@@ -39,7 +39,12 @@ pub(crate) enum OpenError {
 
 /// One connection.
 #[derive(Clone)]
-pub(super) struct Link(mpsc::Sender<Request>, pub(super) ConnectionId);
+pub(super) struct Link(
+    mpsc::Sender<Request>,
+    pub(super) ConnectionId,
+    /// Whether the peer predates release 0.3.0, once that is known.
+    pub(super) Arc<OnceLock<bool>>,
+);
 
 impl Link {
     pub(super) async fn open(&self, protocol: &'static str) -> Result<Stream, OpenError> {
@@ -115,6 +120,13 @@ impl Links {
         }
     }
 
+    /// Notes the software behind a connection. Release 0.2.0 also calls itself 0.1.0.
+    pub(super) fn identified(&self, peer: PeerId, id: ConnectionId, agent: &str) {
+        if let Some(link) = self.0.lock().to(peer).find(|link| link.1 == id) {
+            link.2.get_or_init(|| agent == "kvdb/0.1.0");
+        }
+    }
+
     /// The protocols that have a listener.
     pub(super) fn protocols(&self) -> Vec<&'static str> {
         let listeners = &mut self.0.lock().listeners;
@@ -148,7 +160,7 @@ impl Links {
         let (sender, requests) = mpsc::channel(MAX_NEGOTIATIONS);
         let links = &mut self.0.lock().links;
         links.retain(|(_, link)| !link.0.is_closed());
-        links.push((peer, Link(sender, id)));
+        links.push((peer, Link(sender, id, Arc::default())));
         Handler {
             peer,
             links: self.clone(),

@@ -27,7 +27,7 @@ mod throttle;
 mod twins;
 mod verifier;
 
-pub use app_streams::{Streams, lacks_protocol};
+pub use app_streams::{Streams, is_current, is_outdated, lacks_protocol};
 pub use driver::spawn;
 pub(crate) use driver::spawn_with;
 pub use event_loop::EventLoop;

@@ -290,6 +290,11 @@ impl Network {
                 connection_id,
                 ..
             } => self.pinger.closed(peer_id, connection_id),
+            SwarmEvent::Behaviour(BehaviourEvent::Identify(identify::Event::Received {
+                peer_id,
+                connection_id: id,
+                ref info,
+            })) => self.links().identified(peer_id, id, &info.agent_version),
             _ => {}
         }
     }

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use futures::{AsyncReadExt as _, AsyncWriteExt as _};
+use futures::{AsyncReadExt as _, AsyncWriteExt as _, FutureExt as _, StreamExt as _};
 use harness::embedded::{eventually, in_time};
 use harness::{Node, loopback, wait_for};
 use kvdb::{NetworkOptions, NodeOptions, PeerId};
+use libp2p::{StreamProtocol, SwarmBuilder, identify, noise, ping, tcp, yamux};
 use serde_json::Value;
 
 use super::{DemoFleet, QUICK, holders_of, times};
@@ -83,7 +84,7 @@ async fn allowed_peer_outside_the_fleet_gets_no_fleet_response() {
         .collect();
     let stranger = open(addresses).await.unwrap();
     let peer: PeerId = fleet.ids[0].parse().unwrap();
-    for protocol in ["/kvdb/fleet-read/1", "/kvdb/fleet/1"] {
+    for protocol in ["/kvdb/fleet-read/1", "/kvdb/fleet/2"] {
         let mut streams = stranger.streams().unwrap();
         let mut stream = eventually("a stream", async || streams.open(peer, protocol).await).await;
         // The member may already have closed the stream.
@@ -109,6 +110,69 @@ async fn allowed_peer_outside_the_fleet_gets_no_fleet_response() {
     let response = fleet[0].confirm("/a", "1", "");
     assert!(!holders_of(&response).contains(&id.to_string()));
     stranger.close().await.unwrap();
+}
+
+#[derive(libp2p::swarm::NetworkBehaviour)]
+struct OldMember {
+    identify: identify::Behaviour,
+    ping: ping::Behaviour,
+    stream: libp2p_stream::Behaviour,
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn member_before_0_3_0_exchanges_no_frames_and_is_told_to_upgrade() {
+    const FLEET: StreamProtocol = StreamProtocol::new("/kvdb/fleet/2");
+    const ADVICE: &str = "upgrade it through 0.3.0";
+    let mut swarm = SwarmBuilder::with_new_identity()
+        .with_tokio()
+        .with_tcp(
+            tcp::Config::default(),
+            noise::Config::new,
+            yamux::Config::default,
+        )
+        .unwrap()
+        .with_behaviour(|key| {
+            let about = identify::Config::new("kvdb/1".into(), key.public());
+            OldMember {
+                identify: identify::Behaviour::new(about.with_agent_version("kvdb/0.1.0".into())),
+                ping: ping::Behaviour::default(),
+                stream: libp2p_stream::Behaviour::new(),
+            }
+        })
+        .unwrap()
+        .with_swarm_config(|it| it.with_idle_connection_timeout(Duration::from_secs(3_600)))
+        .build();
+    let (old, mut node) = (*swarm.local_peer_id(), Node::demo());
+    let peer: PeerId = node.init().parse().unwrap();
+    node.set("KVDB_FLEET_MEMBERS", format!("{peer},{old}"));
+    node.spawn();
+    wait_for("the node to start", || node.get("/readyz"));
+    let mut control = swarm.behaviour().stream.new_control();
+    let mut frames = control.accept(FLEET).unwrap();
+    let _sync = control.accept(StreamProtocol::new("/kvdb/sync/1"));
+    let address: kvdb::Multiaddr = loopback(node.peer).parse().unwrap();
+    swarm.dial(address).unwrap();
+    tokio::spawn(swarm.count());
+
+    let advice = format!("member {old} is too old for this node; {ADVICE}");
+    wait_for("the advice in the log", || node.log().contains(&advice));
+    wait_for("the advice in the health report", || {
+        node.get("/v1/health")
+            .is_some_and(|it| it.text().contains(&advice))
+    });
+    // A probe, and a get of release 0.1.0.
+    let read = StreamProtocol::new("/kvdb/fleet-read/1");
+    for (protocol, request) in [
+        (FLEET, "00000003820001"),
+        (read, "0000000e8801616400004000192710622f6b"),
+    ] {
+        let mut stream = control.open_stream(peer, protocol.clone()).await.unwrap();
+        drop(stream.write_all(&hex::decode(request).unwrap()).await);
+        let mut response = Vec::new();
+        drop(in_time(stream.read_to_end(&mut response)).await);
+        assert_eq!(response.ends_with(ADVICE.as_bytes()), protocol != FLEET);
+    }
+    assert!(frames.next().now_or_never().is_none());
 }
 
 #[test]

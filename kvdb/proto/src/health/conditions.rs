@@ -98,6 +98,10 @@ impl Findings {
         found.map(|(_, message)| message.as_str())
     }
 
+    pub(super) fn has(&self, reason: Reason, subject: Subject) -> bool {
+        self.listed.contains_key(&(reason, subject))
+    }
+
     fn unlisted(&self, reason: Reason) -> usize {
         let count = self.counts.get(&reason).unwrap_or(&0);
         count.saturating_sub(MAX_LISTED_CONDITIONS)

@@ -188,6 +188,10 @@ fn label(peer: &PeerHealth) -> String {
 
 /// Reports a peer that should be syncing and is not.
 fn check_link(health: &PeerHealth, peer: &PeerSample, sample: &Sample, findings: &mut Findings) {
+    // The fleet knows the cause.
+    if findings.has(Reason::MemberDown, Subject::peer(health.peer)) {
+        return;
+    }
     let mut report = |reason, problem: &str, advice: &str| {
         findings.add(reason, || {
             let cause = peer
