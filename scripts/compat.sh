@@ -116,10 +116,10 @@ upgrade() {
       binaries+=("$CACHE/$release/kvdb")
     done
   fi
-  cargo_in "$ROOT" build --workspace --locked --bin kvdb --bin upgrade
+  cargo_in "$ROOT" build --workspace --locked --bin kvdb --bin history
   for old in "${binaries[@]}"; do
     echo "compat: upgrading from $old"
-    "$CARGO_TARGET_DIR/debug/upgrade" "$old"
+    "$CARGO_TARGET_DIR/debug/history" --upgrade-from "$old" --seed 1 --seconds 10 --features plain,counters,confirmed-reads,watches
   done
 }
 

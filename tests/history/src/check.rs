@@ -187,7 +187,7 @@ impl<'a> KeyHistory<'a> {
                 }
             }
         }
-        let failure = linearizable::first_failure(self, |_| true);
+        let failure = linearizable::first_failure(self);
         found.extend(failure.map(|call| (call, Anomaly::NotLinearizable)));
         found
     }

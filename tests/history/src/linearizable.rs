@@ -26,25 +26,17 @@ impl Specification for CompareAndSwap {
     }
 }
 
-/// The last call of the shortest prefix that is not linearizable. `include` selects the reads, given the call and the request
-/// whose value it saw. Keys without conditional writes have no such promise.
-pub(crate) fn first_failure<'a>(
-    key: &KeyHistory<'a>,
-    include: impl Fn((&Call, State)) -> bool,
-) -> Option<&'a Call> {
+/// The last call of the shortest prefix that is not linearizable. Keys without conditional writes have no such promise.
+pub(crate) fn first_failure<'a>(key: &KeyHistory<'a>) -> Option<&'a Call> {
     key.calls
         .iter()
         .find(|call| matches!(call.op, Op::Swap(..)))?;
-    let holds = |call: &&Call| is_linearizable(key, call.end, &include);
+    let holds = |call: &&Call| is_linearizable(key, call.end);
     key.calls.last().filter(|last| !holds(last))?;
     key.calls.get(key.calls.partition_point(holds)).copied()
 }
 
-fn is_linearizable(
-    key: &KeyHistory<'_>,
-    until: Time,
-    include: impl Fn((&Call, State)) -> bool,
-) -> bool {
+fn is_linearizable(key: &KeyHistory<'_>, until: Time) -> bool {
     let effects = key.calls.iter().flat_map(|call| key.effects(call));
     let writers: BTreeMap<_, _> = effects.map(|(request, dot)| (dot, request)).collect();
     let mut visible = key.visible(until);
@@ -64,7 +56,7 @@ fn is_linearizable(
         }
         // A 412 can name a dot whose value no client saw.
         let state = dot.and_then(|dot| writers.get(&dot).copied());
-        if state.is_some() == dot.is_some() && include((call, state)) {
+        if state.is_some() == dot.is_some() {
             visible.extend(state);
             operations.push((call.start, call.end, (state, state)));
         }

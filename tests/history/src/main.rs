@@ -12,7 +12,6 @@ mod contended;
 mod draw;
 mod grants;
 mod impatient;
-mod known;
 mod leases;
 mod linearizable;
 mod plan;
@@ -52,12 +51,12 @@ struct Args {
     /// The binary to test [default: the kvdb beside this program]
     #[arg(long)]
     kvdb: Option<PathBuf>,
-    /// Start the nodes with this older binary, and upgrade them one at a time
+    /// Start the nodes with this binary of 0.3.0 or later, and upgrade them one at a time
     #[arg(long)]
     upgrade_from: Option<PathBuf>,
-    /// With --upgrade-from, also fail for the known anomalies of older releases
-    #[arg(long)]
-    strict: bool,
+    /// Has no effect: every anomaly fails a run
+    #[arg(long = "strict", hide = true)]
+    _strict: bool,
     /// Directory for the histories, logs and drawings of failed runs
     #[arg(long, default_value_os_t = std::env::temp_dir().join("kvdb-history"))]
     out: PathBuf,
@@ -86,7 +85,7 @@ impl Args {
                     .map(|path| format!(" {flag} {}", path.display())),
             );
         }
-        flags + if self.strict { " --strict" } else { "" }
+        flags
     }
 }
 
@@ -108,19 +107,10 @@ fn run_and_report(args: &Args) -> (History, bool) {
     let rerun = format!("make history ARGS='{}'", args.flags(&plan));
     println!("{rerun}");
     let (history, logs) = run::run(args, plan);
-    let (mut known, mut failures) = (BTreeMap::<_, usize>::new(), Vec::new());
+    let mut failures = Vec::new();
     let keys = check::by_key(&history);
     for key in &keys {
-        for violation in key.violations() {
-            let cause = args
-                .upgrade_from
-                .as_ref()
-                .and_then(|_| known::explain(key, &violation));
-            cause.inspect(|cause| *known.entry(*cause).or_default() += 1);
-            if args.strict || cause.is_none() {
-                failures.push((key, violation));
-            }
-        }
+        failures.extend(key.violations().into_iter().map(|it| (key, it)));
     }
     let calls = history.calls.len();
     let failed = history.calls.iter().filter(|call| call.failed()).count();
@@ -139,9 +129,6 @@ fn run_and_report(args: &Args) -> (History, bool) {
     }
     for (kind, count) in kinds {
         println!("{count:>6} {kind}");
-    }
-    for (cause, count) in known {
-        println!("known anomaly, seen by {count} calls: {cause}");
     }
     if failures.is_empty() {
         return (history, true);

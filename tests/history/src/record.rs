@@ -1,7 +1,6 @@
 //! What the clients saw. Times are microseconds since the start of the run, including the hours that it skips.
 
 use std::fmt;
-use std::ops::Range;
 
 use crdt::Dot;
 
@@ -158,8 +157,6 @@ pub(crate) struct History {
     /// In the order of their ends.
     pub calls: Vec<Call>,
     pub outages: Vec<Outage>,
-    /// The periods in which a node joined. A join is not a fault.
-    pub joins: Vec<Range<Time>>,
     /// The nodes at which a watch of all keys started.
     pub watches: Vec<usize>,
 }

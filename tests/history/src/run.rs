@@ -125,7 +125,6 @@ impl Run<'_> {
 
     fn join(&mut self) {
         let (node, mut command) = (self.started(), vec!["up".to_owned()]);
-        let start = self.workload.now();
         if node > 0 {
             // The first bootstrap address, if there is any, is this node's proxy to the founder.
             let proxies = self.fleet[node].env.get("KVDB_P2P_BOOTSTRAP");
@@ -146,8 +145,6 @@ impl Run<'_> {
             &command.iter().map(String::as_str).collect::<Vec<_>>(),
         );
         self.wait_recovered();
-        let end = self.workload.now() + RECOVERY_MARGIN;
-        self.workload.history.lock().joins.push(start..end);
     }
 
     fn spawn(&mut self, node: usize, command: &[&str]) {
@@ -223,10 +220,7 @@ impl Run<'_> {
                 let nodes = self.disks.iter().zip(&mut self.fleet.nodes);
                 nodes.for_each(|(disk, node)| disk.cut_power(node));
             }
-            Fault::Upgrade(node) => {
-                self.fleet[node].stop();
-                self.fleet[node].program = self.args.program();
-            }
+            Fault::Upgrade(node) => self.upgrade(node),
         }
         sleep(time);
         if let Fault::Skew(node, _) = fault {
@@ -247,6 +241,21 @@ impl Run<'_> {
             .lock()
             .outages
             .push(Outage { label, start, end });
+    }
+
+    /// Also checks that each mix of releases can create a database, and that it keeps its settings.
+    fn upgrade(&mut self, node: usize) {
+        let name = format!("before-{node}");
+        self.fleet
+            .create(&name, r#"{"holders":2,"durability":"prefer(2)"}"#);
+        self.fleet[node].stop();
+        self.fleet[node].program = self.args.program();
+        self.spawn(node, &["up"]);
+        let member = node % self.workload.plan.members;
+        wait_for("the database's settings", || {
+            let placement = self.fleet.placement(member, &name);
+            placement.filter(|it| it["holders"] == 2 && it["durability"] == "prefer(2)")
+        });
     }
 
     fn narrow_grant(&mut self, time: Duration) {

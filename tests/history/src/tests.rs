@@ -1,14 +1,14 @@
-//! Wrong histories of one key, which show that each check can fail and that each known anomaly is narrow.
+//! Wrong histories of one key, which show that each check can fail.
 
 use clap::{Parser as _, ValueEnum as _};
 use crdt::{Dot, ReplicaId};
 
 use crate::plan::{Fault, Feature, Plan, Step};
 use crate::record::{Call, Command, History, Op, Outage, Outcome};
-use crate::{Args, check, draw, known, run_and_report};
+use crate::{Args, check, draw, run_and_report};
 
 /// Parses calls of the form `START-END OP ARGUMENTS`, in milliseconds. Request N writes the value N with the dot N, and its
-/// second copy is `N'`. A write ends in `?` if its outcome is unknown, `??` if its decider was disputed, `!` if it failed,
+/// second copy is `N'`. A write ends in `?` if its outcome is unknown, `!` if it failed,
 /// and `!N` for a 412 that names N.
 fn parse(text: &str) -> History {
     let mut history = History::default();
@@ -38,10 +38,6 @@ fn parse(text: &str) -> History {
                 });
                 continue;
             }
-            "join" => {
-                history.joins.push(start..end);
-                continue;
-            }
             "put" => Op::Put(value()),
             "ttl" => Op::ExpiringPut(value(), time(4)),
             "swap" => Op::Swap(version(words[4]), value()),
@@ -64,7 +60,6 @@ fn parse(text: &str) -> History {
         );
         let outcome = match words[words.len() - 1].split_at(1) {
             ("?", "") => Outcome::Unknown(String::new()),
-            ("?", _) => Outcome::Unknown("the holders disagree on the decider".into()),
             ("!", "") => Outcome::Failed(String::new()),
             ("!", current) => Outcome::Rejected(version(current).map(|current| current.0)),
             _ if writes => Outcome::Written(own.as_ref().map(|own| own.0)),
@@ -99,15 +94,10 @@ fn assert_reports(cases: &str) {
         let mut report = String::new();
         for violation in key.violations() {
             assert!(draw::svg(key, &violation).contains(&format!("{}</text></g>", violation.0)));
-            let cause = known::explain(key, &violation).unwrap_or("FAILS");
-            report.extend([&violation.1.to_string(), " [", cause, "]\n"]);
+            report.extend([&violation.1.to_string(), "\n"]);
         }
         let matches = report.contains(expected) && report.is_empty() == expected.is_empty();
-        let fails = report.contains("FAILS") == expected.contains("FAILS");
-        assert!(
-            matches && fails,
-            "{calls}: expected {expected:?}, got:\n{report}"
-        );
+        assert!(matches, "{calls}: expected {expected:?}, got:\n{report}");
     }
 }
 
@@ -115,15 +105,15 @@ fn assert_reports(cases: &str) {
 fn reads_must_observe_confirmed_writes() {
     assert_reports(
         "1-2 put 1; 3-6 put 2; 4-5 get 1; 7-8 get 2 =>
-         1-2 put 1; 3-4 get => misses the confirmed put #1 [FAILS
-         1-2 put 1; 3-4 delete => misses the confirmed put #1 [FAILS
-         1-2 put 1; 3-4 get; 5-6 delete 2 => misses the confirmed put #1 [FAILS
-         0-9 fault; 1-2 put 1; 3-4 put 2; 5-6 get 1 => #2 replaced [FAILS
+         1-2 put 1; 3-4 get => misses the confirmed put #1
+         1-2 put 1; 3-4 delete => misses the confirmed put #1
+         1-2 put 1; 3-4 get; 5-6 delete 2 => misses the confirmed put #1
+         0-9 fault; 1-2 put 1; 3-4 put 2; 5-6 get 1 => #2 replaced
          0-9 fault; 1-2 put 1 ?; 3-4 get 1; 5-6 get =>
-         0-9 fault; 1-2 put 1 !; 3-4 get 1 => which no client wrote [FAILS
-         0-9 fault; 1-2 delete; 3-4 put 1; 5-6 get => #1 [a late copy
-         3-9 fault; 1-2 delete; 3-4 put 1; 5-6 get => #1 [FAILS
-         0-9 fault; 1-2 put 1; 3-4 put 2; 5-6 get 1' => #2 [a late copy",
+         0-9 fault; 1-2 put 1 !; 3-4 get 1 => which no client wrote
+         0-9 fault; 1-2 delete; 3-4 put 1; 5-6 get => #1
+         3-9 fault; 1-2 delete; 3-4 put 1; 5-6 get => #1
+         0-9 fault; 1-2 put 1; 3-4 put 2; 5-6 get 1' => #2",
     );
 }
 
@@ -131,14 +121,14 @@ fn reads_must_observe_confirmed_writes() {
 fn grants_must_be_exclusive_and_last_their_time() {
     assert_reports(
         "1-2 acquire 1 5000; 3-4 acquire 2 5000 !1; 4800-4900 acquire 3 5000 =>
-         1-2 acquire 1 5000; 4000-4001 acquire 2 5000 => that #1 still holds [FAILS
-         1-3 acquire 1 5000; 2-4 acquire 2 5000 => that #1 still holds [FAILS
+         1-2 acquire 1 5000; 4000-4001 acquire 2 5000 => that #1 still holds
+         1-3 acquire 1 5000; 2-4 acquire 2 5000 => that #1 still holds
          1-7000 acquire 1 5000; 6000-6001 acquire 2 5000 =>
-         1-2 acquire 1 5000; 3000-3001 renew 2 5000 1; 7000-7001 acquire 3 5000 => that #2 still holds [FAILS
-         1-2 acquire 1 5000; 3000-3001 renew 2 5000 1 !x => value of #1 before its TTL has passed [FAILS
+         1-2 acquire 1 5000; 3000-3001 renew 2 5000 1; 7000-7001 acquire 3 5000 => that #2 still holds
+         1-2 acquire 1 5000; 3000-3001 renew 2 5000 1 !x => value of #1 before its TTL has passed
          1-2 acquire 1 5000; 3000-6000 renew 2 5000 1 !x =>
          1-3 acquire 1 5000; 2-4 get; 5-6 get 1 =>
-         1-2 acquire 1 5000; 3-4 renew 2 90000 1; 9000-9001 list => value of #2 before its TTL has passed [FAILS",
+         1-2 acquire 1 5000; 3-4 renew 2 90000 1; 9000-9001 list => value of #2 before its TTL has passed",
     );
 }
 
@@ -146,10 +136,10 @@ fn grants_must_be_exclusive_and_last_their_time() {
 fn values_must_expire_on_time() {
     assert_reports(
         "1-2 ttl 1 900; 3-4 get 1; 910-911 get =>
-         1-2 ttl 1 900; 700-701 get => misses the confirmed put #1 [FAILS
-         1-2 ttl 1 900; 3-3 event 1; 700-700 event => misses the confirmed put #1 [FAILS
-         1-2 ttl 1 900; 3-4 put 2; 910-911 get => misses the confirmed put #2 [FAILS
-         1-2 ttl 1 900; 990-991 get 1 => after its TTL [FAILS",
+         1-2 ttl 1 900; 700-701 get => misses the confirmed put #1
+         1-2 ttl 1 900; 3-3 event 1; 700-700 event => misses the confirmed put #1
+         1-2 ttl 1 900; 3-4 put 2; 910-911 get => misses the confirmed put #2
+         1-2 ttl 1 900; 990-991 get 1 => after its TTL",
     );
 }
 
@@ -157,10 +147,10 @@ fn values_must_expire_on_time() {
 fn requests_must_apply_once() {
     assert_reports(
         "1-2 put 1; 3-4 put 1; 5-6 get 1 =>
-         0-9 fault; 1-2 swap 1 x; 3-4 swap 1 x !1 => confirmed attempt [FAILS
-         1-2 put 1; 3-4 put 1' => applied twice [FAILS
-         1-2 put 1; 3-4 get 1 1' => applied twice [FAILS
-         1-600 put 1; 700-701 get 1 1' => applied twice [a write that failed over",
+         0-9 fault; 1-2 swap 1 x; 3-4 swap 1 x !1 => confirmed attempt
+         1-2 put 1; 3-4 put 1' => applied twice
+         1-2 put 1; 3-4 get 1 1' => applied twice
+         1-600 put 1; 700-701 get 1 1' => applied twice",
     );
 }
 
@@ -169,12 +159,12 @@ fn conditional_writes_and_confirmed_reads_must_be_linearizable() {
     assert_reports(
         "1-2 swap 1 x; 3-8 swap 2 1; 4-5 confirmed 1; 6-7 swap 3 1 !2 =>
          0-9 fault; 1-2 swap 1 x ?; 3-4 confirmed; 5-6 confirmed 1 =>
-         1-4 swap 1 x; 2-3 swap 2 x => not linearizable [FAILS
-         1-2 swap 1 x; 3-4 swap 2 1 !1 => not linearizable [FAILS
-         0-9 fault; 1-2 confirmed 1; 3-4 swap 1 x; 5-6 swap 2 1 !1 => not linearizable [FAILS
-         0-9 fault; 1-4 swap 1 x; 2-3 swap 2 x => not linearizable [a conditional write that lost
-         0-9 fault; 1-2 swap 1 x; 1-3 swap 2 x !1; 4-5 get 2 => no client wrote [a conditional write that lost
-         1-8 swap 1 x; 2-3 confirmed 1; 4-5 confirmed => not linearizable [a confirmed read",
+         1-4 swap 1 x; 2-3 swap 2 x => not linearizable
+         1-2 swap 1 x; 3-4 swap 2 1 !1 => not linearizable
+         0-9 fault; 1-2 confirmed 1; 3-4 swap 1 x; 5-6 swap 2 1 !1 => not linearizable
+         0-9 fault; 1-4 swap 1 x; 2-3 swap 2 x => not linearizable
+         0-9 fault; 1-2 swap 1 x; 1-3 swap 2 x !1; 4-5 get 2 => no client wrote
+         1-8 swap 1 x; 2-3 confirmed 1; 4-5 confirmed => not linearizable",
     );
 }
 
@@ -182,10 +172,10 @@ fn conditional_writes_and_confirmed_reads_must_be_linearizable() {
 fn watches_must_move_forward_and_add_up() {
     assert_reports(
         "1-2 put 1; 3-4 put 2; 5-5 event 2; 6-6 reset; 7-7 event 1; 8-8 event 2; 9-9 list 2 =>
-         1-2 put 1; 3-4 put 2; 5-5 event 2; 6-6 event 1 => goes back to #1 [FAILS
-         1-2 put 1; 3-4 delete 2; 5-5 event 1; 6-6 event; 7-7 event 1 => goes back to #1 [FAILS
-         1-2 put 1; 3-4 put 2; 5-5 event 1; 6-7 list 2 => the watch at n0 [FAILS
-         1-3 put 1; 2-4 put 2; 5-6 list 1; 7-8 list 2 => final state of n0 [FAILS",
+         1-2 put 1; 3-4 put 2; 5-5 event 2; 6-6 event 1 => goes back to #1
+         1-2 put 1; 3-4 delete 2; 5-5 event 1; 6-6 event; 7-7 event 1 => goes back to #1
+         1-2 put 1; 3-4 put 2; 5-5 event 1; 6-7 list 2 => the watch at n0
+         1-3 put 1; 2-4 put 2; 5-6 list 1; 7-8 list 2 => final state of n0",
     );
 }
 
@@ -307,11 +297,8 @@ fn reads_must_see_whole_transactions() {
 fn calls_must_succeed_without_a_fault() {
     assert_reports(
         "1-3 fault; 2-4 get ! =>
-         1-3 fault; 4-5 get ! => without a fault [FAILS
-         1-3 join; 2-4 swap 1 x ?? => without a fault [a conditional write ended unconfirmed
-         1-3 join; 4-5 swap 1 x ?? => without a fault [FAILS
-         1-3 join; 2-4 swap 1 x ? => without a fault [FAILS
-         4-5 put 1 ? => without a fault [FAILS",
+         1-3 fault; 4-5 get ! => without a fault
+         4-5 put 1 ? => without a fault",
     );
 }
 
