@@ -82,7 +82,7 @@ impl Fleet {
     ) -> Opened {
         let read = Operation::Read {
             stale: !request.needs_quorum_check(),
-            confirmed: false,
+            confirmed: request.confirmed && request.needs_quorum_check(),
             payload: Bytes::new(),
         };
         let advice = if request.allows_stale() {
