@@ -5,7 +5,7 @@ use hoarder_proto::internal::{explain, is_futile};
 use hoarder_proto::wire::{Code, Operation, Refusal, encode_ops};
 use kvdb_proto::health::internal::{Impact, Impairment};
 
-use super::harness::{Harness, SECOND, Write, key, name, put};
+use super::harness::{Harness, Read, SECOND, Write, key, name, put};
 use crate::observe::NodeId;
 
 /// Four members, and a database with three holders and a quorum of two.
@@ -178,4 +178,45 @@ fn holder_with_a_full_disk_does_not_delegate() {
     // It would never receive the block of a delegated write.
     fleet.faults().copying.insert(0);
     fleet.confirm(0, db, 2);
+}
+
+#[test]
+fn confirmed_read_fails_at_once_if_no_quorum_can_store_what_it_saw() {
+    for impact in [Impact::Behind, Impact::NoSpace] {
+        let (mut fleet, db) = fleet();
+        let [ahead, one, two] = fleet.holders(db);
+        let read = |fleet: &mut Harness, kind| {
+            let call = fleet.read(ahead, db, kind);
+            fleet.await_reply(call, 1).0
+        };
+        impair(&mut fleet, &[one, two], impact, db);
+        assert!(
+            !read(&mut fleet, Read::Confirmed).is_retried(),
+            "the copies are equal"
+        );
+
+        impair(&mut fleet, &[], impact, db);
+        fleet.faults().copying.extend([one, two]);
+        let local = Write {
+            durability: Some(hoarder_proto::Durability::Local),
+            ..Write::default()
+        };
+        fleet.write(ahead, db, local);
+        impair(&mut fleet, &[one, two], impact, db);
+        assert_eq!(read(&mut fleet, Read::Confirmed), Code::NotReady);
+        assert!(!read(&mut fleet, Read::Default).is_retried());
+        let confirmed = Operation::Read {
+            stale: false,
+            confirmed: true,
+            payload: "".into(),
+        };
+        for node in 0..4 {
+            assert!(is_futile(
+                fleet.controller(node),
+                &name("a"),
+                &confirmed,
+                fleet.uptime(node)
+            ));
+        }
+    }
 }

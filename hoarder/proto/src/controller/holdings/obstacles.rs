@@ -8,6 +8,7 @@ use kvdb_proto::health::internal::Impact;
 
 use super::view::View;
 use crate::Durability;
+use crate::claims::Readiness;
 use crate::limits::BEST_EFFORT_CHECK;
 use crate::registry::ClaimState;
 use crate::wire::Operation;
@@ -18,6 +19,25 @@ pub(crate) struct Obstacles<'a>(pub(crate) View<'a>);
 impl Obstacles<'_> {
     fn impact(&self, peer: &PeerId, database: &DatabaseId) -> Option<Impact> {
         self.0.cx.impairments.of(peer, database).map(|it| it.impact)
+    }
+
+    /// The holders that may still respond.
+    fn holders(&self, database: &DatabaseId) -> impl Iterator<Item = &PeerId> + Clone {
+        let cx = self.0.cx;
+        cx.registry
+            .claims(database)
+            .iter()
+            .filter(move |(peer, claim)| {
+                claim.ever_ready && cx.membership.is_member(peer) && !cx.is_gone(peer, cx.last)
+            })
+            .map(|(peer, _)| peer)
+    }
+
+    fn required(&self, database: &DatabaseId, asked: Option<Durability>) -> usize {
+        match self.0.durability(database, asked) {
+            Durability::Require(holders) => holders.into(),
+            _ => 1,
+        }
     }
 
     /// The number of holders that a call needs, and the least impact that rules a holder out.
@@ -31,9 +51,10 @@ impl Obstacles<'_> {
         else {
             return (1, Impact::Unreadable);
         };
-        let holders = match self.0.durability(database, *durability) {
-            Durability::Require(holders) if !attempt => holders.into(),
-            _ => 1,
+        let holders = if *attempt {
+            1
+        } else {
+            self.required(database, *durability)
         };
         let ops = decode_write(payload.clone());
         let impact = if !ops.is_ok_and(|ops| ops.iter().all(|op| op.action.value().is_none())) {
@@ -48,21 +69,50 @@ impl Obstacles<'_> {
 
     /// If too few holders are able to serve a call, the least impact among the others.
     pub(crate) fn blocking(&self, database: &DatabaseId, operation: &Operation) -> Option<Impact> {
-        let cx = self.0.cx;
-        let claims = cx.registry.claims(database).iter();
-        let holders = claims.filter(|(peer, claim)| {
-            claim.ever_ready && cx.membership.is_member(peer) && !cx.is_gone(peer, cx.last)
-        });
-        let impacts = holders.map(|(peer, _)| self.impact(peer, database));
+        let impacts = self
+            .holders(database)
+            .map(|peer| self.impact(peer, database));
         if impacts.clone().all(|it| it < Some(Impact::Full)) {
             return None;
         }
         let (needed, limit) = self.needs(database, operation);
-        let able = impacts.clone().filter(|it| *it < Some(limit)).count();
-        impacts
-            .flatten()
-            .filter(|it| *it >= limit && able < needed)
-            .min()
+        shortage(impacts, needed, limit).or_else(|| self.blocking_write_back(database, operation))
+    }
+
+    /// A confirmed read waits until this copy is on a write quorum. A holder that stores nothing more counts only if it has it.
+    fn blocking_write_back(&self, database: &DatabaseId, operation: &Operation) -> Option<Impact> {
+        let View { cx, databases } = self.0;
+        if !matches!(
+            operation,
+            Operation::Read {
+                confirmed: true,
+                ..
+            }
+        ) || databases.readiness(database) != Readiness::Ready
+        {
+            return None;
+        }
+        let own = cx.own(database);
+        let impacts = self.holders(database).map(|peer| {
+            self.impact(peer, database)
+                .filter(|_| !cx.barrier.covers(database, peer, &own))
+        });
+        shortage(impacts, self.required(database, None), Impact::Behind)
+    }
+
+    /// Whether a read that has failed needs more holders than can keep up.
+    fn lacks_current_copies(&self, database: &DatabaseId, operation: &Operation) -> bool {
+        let needed = match operation {
+            Operation::Read {
+                confirmed: true, ..
+            } => self.required(database, None),
+            Operation::Read { stale: false, .. } => 1,
+            _ => return false,
+        };
+        let impacts = self
+            .holders(database)
+            .map(|peer| self.impact(peer, database));
+        shortage(impacts, needed, Impact::Behind).is_some()
     }
 
     /// Whether this node's copy cannot catch up, and another holder can serve in its place. A full disk accepts replicated
@@ -111,5 +161,19 @@ impl Obstacles<'_> {
         };
         (cx.local.store_checked && !lost.is_empty() && left.len() < needed)
             || self.blocking(database, operation).is_some()
+            || self.lacks_current_copies(database, operation)
     }
+}
+
+/// If fewer than `needed` holders are below `limit`, the least impact among the others.
+fn shortage(
+    impacts: impl Iterator<Item = Option<Impact>> + Clone,
+    needed: usize,
+    limit: Impact,
+) -> Option<Impact> {
+    let able = impacts.clone().filter(|it| *it < Some(limit)).count();
+    impacts
+        .flatten()
+        .filter(|it| *it >= limit && able < needed)
+        .min()
 }
