@@ -1,11 +1,12 @@
 //! Calls while members report problems with their storage.
 
 use crdt::{Change, DatabaseId, LocalOp};
+use hoarder_proto::controller::{Input, RegistryError};
 use hoarder_proto::internal::{explain, is_futile};
 use hoarder_proto::wire::{Code, Operation, Refusal, encode_ops};
 use kvdb_proto::health::internal::{Impact, Impairment};
 
-use super::harness::{Harness, Read, SECOND, Write, key, name, put};
+use super::harness::{Harness, Read, SECOND, TIMEOUT, Write, key, name, put};
 use crate::observe::NodeId;
 
 /// Four members, and a database with three holders and a quorum of two.
@@ -219,4 +220,34 @@ fn confirmed_read_fails_at_once_if_no_quorum_can_store_what_it_saw() {
             ));
         }
     }
+}
+
+#[test]
+fn registry_change_ends_early_only_if_failed_stores_block_it() {
+    let mut fleet = Harness::running(1, 3);
+    let fail = |fleet: &mut Harness, node| {
+        let impairment = Impairment {
+            impact: Impact::NoSpace,
+            databases: None,
+            cause: String::new(),
+        };
+        fleet.faults().impaired.insert(node, impairment);
+        fleet.faults().lagging.insert(node);
+        fleet.run(SECOND);
+    };
+    fail(&mut fleet, 2);
+    let (_, create) = fleet.create(0, "a", 1);
+    fleet.await_record(create, 2).unwrap();
+    let sync = fleet.submit(2, |token| Input::Compare {
+        token,
+        patience: TIMEOUT,
+    });
+    assert_eq!(fleet.await_record(sync, 2), Err(RegistryError::NotReady));
+
+    fail(&mut fleet, 1);
+    let (_, create) = fleet.create(0, "b", 1);
+    assert_eq!(
+        fleet.await_record(create, 2),
+        Err(RegistryError::Unconfirmed)
+    );
 }

@@ -9,11 +9,12 @@ mod polls;
 mod recovery;
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
 use crdt::{Key, VersionVector};
 
-use super::context::{Context, RegistrySync};
+use super::context::{Context, Impairments, RegistrySync};
 use crate::interface::{RecordDone, RegistryError};
 use crate::registry::{Entries, majority};
 use crate::{Moment, Output};
@@ -24,6 +25,9 @@ pub(super) use labels::Labels;
 pub(super) use learners::{Learners, member_entries};
 pub(super) use polls::Polls;
 pub(super) use recovery::{Recovery, is_reserved};
+
+/// How long a change still waits once failed stores block it, for acknowledgements that are on their way.
+const BLOCKED_GRACE: Duration = Duration::from_millis(500);
 
 type Outcome = Result<RecordDone, RegistryError>;
 
@@ -151,6 +155,14 @@ impl Changes {
     /// Ends the changes that are durable or late.
     pub(crate) fn advance(&mut self, cx: &mut Context, now: Moment) {
         self.pending.retain(|_, change| {
+            let is_blocked = match &change.until {
+                Until::Written => false,
+                Until::Durable(mark) => lacks_majority(cx, mark),
+                Until::Compared(_) => self.sync.is_blocked(cx),
+            };
+            if is_blocked {
+                change.deadline = change.deadline.min(now + BLOCKED_GRACE);
+            }
             let outcome = match &change.until {
                 Until::Durable(mark) if cx.is_durable(mark) => change.outcome,
                 // The new member starts only after this response.
@@ -171,4 +183,15 @@ impl Changes {
             false
         });
     }
+}
+
+/// Whether failed stores, alone or with dead members, keep this state from reaching a majority.
+fn lacks_majority(cx: &Context, mark: &VersionVector) -> bool {
+    cx.membership
+        .voters()
+        .any(|peer| Impairments::refuses_registry(cx, peer))
+        && !cx.membership.is_share(majority, |peer| {
+            cx.has_registry(peer, mark)
+                || !(Impairments::refuses_registry(cx, peer) || cx.is_gone(peer, cx.last))
+        })
 }

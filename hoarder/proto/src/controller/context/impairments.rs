@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crdt::DatabaseId;
 use kvdb_proto::PeerId;
-use kvdb_proto::health::internal::Impairment;
+use kvdb_proto::health::internal::{Impact, Impairment};
 
 use super::Context;
 use crate::Moment;
@@ -52,6 +52,12 @@ impl Impairments {
             .filter(applies)
             .rev()
             .max_by_key(|it| it.impact)
+    }
+
+    /// Whether a member's store refuses the registry's writes, which the disk reserve does not limit.
+    pub(crate) fn refuses_registry(cx: &Context, peer: &PeerId) -> bool {
+        let worst = cx.impairments.of(peer, &cx.registry_id);
+        worst.is_some_and(|it| it.impact >= Impact::NoSpace)
     }
 
     /// Records this member's problems, and sends them if they have changed or are due.

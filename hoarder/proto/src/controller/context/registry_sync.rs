@@ -6,7 +6,7 @@ use crdt::VersionVector;
 use crdt::mutation::{Mutation, active};
 use kvdb_proto::PeerId;
 
-use super::{Context, Rpc};
+use super::{Context, Impairments, Rpc};
 use crate::Moment;
 use crate::limits::DEAD_AFTER;
 use crate::registry::half;
@@ -113,6 +113,23 @@ impl RegistrySync {
             .answers
             .extend(report.map(|report| (from, (report.vv, report.was_ready))));
         true
+    }
+
+    /// Whether the round needs changes that this member's store refuses.
+    pub(crate) fn is_blocked(&self, cx: &Context) -> bool {
+        let Some(running) = self
+            .running
+            .as_ref()
+            .filter(|_| Impairments::refuses_registry(cx, &cx.me))
+        else {
+            return false;
+        };
+        let mine = cx.own(&cx.registry_id);
+        !cx.membership
+            .is_share(half, |peer| match running.answers.get(peer) {
+                Some((vv, _)) => mine.dominates(vv),
+                None => !cx.is_gone(peer, cx.last),
+            })
     }
 
     /// Completes the round once half of the members with registered stores are covered, or all
