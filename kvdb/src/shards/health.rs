@@ -70,10 +70,9 @@ impl Shards {
             if space.level >= Level::Full {
                 report(
                     Reason::DiskFull,
-                    format!("this node refuses puts; {advice}"),
+                    format!("this node refuses puts until {needed} MiB are free; {advice}"),
                 );
-            }
-            if space.level >= Level::Low {
+            } else if space.level >= Level::Low {
                 report(Reason::DiskLow, format!("puts need {needed} MiB; {advice}"));
             } else if space.free < least {
                 let least = least >> 20;

@@ -79,6 +79,7 @@ fn fill_and_recover(nodes: &mut [Node]) {
     for node in &mut *nodes {
         node.wait_ready();
         node.wait_condition("disk_full");
+        assert!(node.status()["health"]["counts"]["disk_low"].is_null());
     }
     for node in &*nodes {
         wait_for("a refusal", || node.put("/small", "v", "").filter(is_full));

@@ -251,3 +251,22 @@ fn registry_change_ends_early_only_if_failed_stores_block_it() {
         Err(RegistryError::Unconfirmed)
     );
 }
+
+#[test]
+fn refusal_advises_only_what_can_help() {
+    let (mut fleet, db) = Harness::across_a_wan(1);
+    let [full, behind, dead] = fleet.holders(db);
+    fleet.crash(dead);
+    fleet.run(15 * SECOND);
+    impair(&mut fleet, &[full, behind], Impact::Full, db);
+    fleet.faults().impaired.get_mut(&behind).unwrap().impact = Impact::Behind;
+    fleet.run(SECOND);
+    let write = fleet.write(full, db, Write::default());
+    let refusal = Refusal::decode(fleet.await_reply(write, 1).1.payload)
+        .unwrap()
+        .to_string();
+    assert!(
+        refusal.contains("start the unreachable holders, or drop"),
+        "{refusal}"
+    );
+}

@@ -4,6 +4,7 @@ use crdt::DatabaseId;
 use kvdb_proto::PeerId;
 use kvdb_proto::health::internal::Impact;
 
+use super::obstacles::Obstacles;
 use super::view::View;
 use crate::Moment;
 use crate::claims::{Holding, Readiness};
@@ -66,11 +67,15 @@ impl Diagnosis<'_> {
         let quorum = cx.read_quorum(database);
         let ready = self.0.reachable_holders(database);
         let needed = self.0.required_holders(database);
+        let impact = cx.impairments.of(&cx.me, database).map(|it| it.impact);
         let cause = if copies < quorum {
             format!(
                 "a read quorum ({copies} of {quorum} copies available); start its holders; only if they are lost for good, run `kvdb fleet recover`"
             )
-        } else if databases.is_paused(database) {
+        } else if databases.is_paused(database)
+            || (matches!(impact, Some(Impact::Behind | Impact::NoSpace))
+                && databases.readiness(database) == Readiness::Stale)
+        {
             "free disk space on this node".to_owned()
         } else if cx.is_stuck() && databases.readiness(database) == Readiness::Stale {
             format!(
@@ -134,17 +139,24 @@ impl Diagnosis<'_> {
 
     /// Why a write is refused for lack of space. Front ends tell it from full history by its first words.
     pub(crate) fn no_space(&self, database: &DatabaseId, impact: Impact) -> String {
-        let registry = &self.0.cx.registry;
+        let (cx, registry) = (self.0.cx, &self.0.cx.registry);
         let holders = registry.claims(database).keys().copied();
         let full = self.impairments(holders, database, Impact::Full);
         let parts: Vec<_> = full.chain(self.missing_holders(database)).collect();
-        let advice = match impact {
+        let is_away = |peer| cx.membership.is_member(peer) && !cx.is_reachable(peer);
+        let start = if registry.claims(database).keys().any(is_away) {
+            "start the unreachable holders, or "
+        } else {
+            ""
+        };
+        let deletes = Obstacles(self.0).blocking_deletes(database);
+        let advice = match deletes.unwrap_or(impact) {
             Impact::Full => "delete keys, drop a database or add disk space",
             Impact::Behind => "drop a database or add disk space",
             _ => "free or add disk space",
         };
         let parts = MemberNames(registry.names().clone()).substitute(parts.join("; "));
-        format!("no space on too many holders ({parts}); {advice}")
+        format!("no space on too many holders ({parts}); {start}{advice}")
     }
 
     pub(crate) fn log_readiness(&self, id: DatabaseId, now: Moment) {

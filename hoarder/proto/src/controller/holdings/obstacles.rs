@@ -79,6 +79,14 @@ impl Obstacles<'_> {
         shortage(impacts, needed, limit).or_else(|| self.blocking_write_back(database, operation))
     }
 
+    /// The impact that keeps a delete from reaching the write quorum.
+    pub(super) fn blocking_deletes(&self, database: &DatabaseId) -> Option<Impact> {
+        let impacts = self
+            .holders(database)
+            .map(|peer| self.impact(peer, database));
+        shortage(impacts, self.required(database, None), Impact::Behind)
+    }
+
     /// A confirmed read waits until this copy is on a write quorum. A holder that stores nothing more counts only if it has it.
     fn blocking_write_back(&self, database: &DatabaseId, operation: &Operation) -> Option<Impact> {
         let View { cx, databases } = self.0;
