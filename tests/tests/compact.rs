@@ -268,11 +268,15 @@ async fn absent_peer_fills_the_history_until_it_returns_or_is_forgotten() {
             db.stats().unwrap().unsafe_bytes == 0
         })
         .await;
-        let dot = put(&db, "/shared", "x").await;
+        let request = Batch::new()
+            .put(key("/shared"), "x")
+            .request(hoarder::new_request());
+        let dot = db.batch(request.clone()).await.unwrap().dot.unwrap();
         db.wait_for_holders(dot, 2, TIMEOUT).await.unwrap();
         b.close().await.unwrap();
         compact(&db, &CompactOptions::default()).await;
         put(&db, "/k", noise(0, 100_000)).await;
+        assert_eq!(db.batch(request).await.unwrap().dot, Some(dot));
         let refused = db.put(&key("/k"), "x").await.unwrap_err();
         assert!(
             matches!(refused, WriteError::HistoryFull { limit: 100_000, .. }),

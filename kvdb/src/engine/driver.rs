@@ -10,7 +10,7 @@ use std::sync::{Arc, MutexGuard, OnceLock, PoisonError, TryLockError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use crdt::internal::{Action, Write, WriteOp};
+use crdt::internal::{Action, Write};
 use crdt::{
     Block, BlockHash, DatabaseId, Durability, LocalOp, Quarantined, RequestId, Signer,
     SnapshotWrite, Source, Stamp, Store,
@@ -239,7 +239,7 @@ where
         write: Write,
         durability: Durability,
     ) -> Result<Written, WriteError> {
-        self.0.admit(&database, &write.ops)?;
+        self.0.admit(&database, &write)?;
         let alone = InFlight::enter(&self.0.in_flight);
         // A group costs one signature and one batch for all: with others about, joining one is cheaper for everybody.
         let inline = durability == Durability::Buffered
@@ -266,7 +266,7 @@ where
         let mut answers = SmallVec::<[_; 1]>::with_capacity(writes.len());
         let mut coalesced = SmallVec::with_capacity(writes.len());
         for batch in writes {
-            let admitted = self.0.admit(&database, &batch.write.ops);
+            let admitted = self.0.admit(&database, &batch.write);
             let durability = batch.durability.unwrap_or(Durability::Sync);
             let work = Task::Write(database, batch.write, durability);
             let bytes = work.bytes();
@@ -672,7 +672,7 @@ fn room_of(bytes: usize) -> u32 {
 
 impl<S: Store + Clone> Inner<S> {
     /// Applies the history limits to a write. Deletes always pass, since the live data bounds them.
-    fn admit(&self, database: &DatabaseId, ops: &[WriteOp]) -> Result<(), WriteError> {
+    fn admit(&self, database: &DatabaseId, write: &Write) -> Result<(), WriteError> {
         let open = self.open.read();
         let (Some(limit), Some(shared)) = (self.history.get(), open.get(database)) else {
             return Ok(());
@@ -681,13 +681,22 @@ impl<S: Store + Clone> Inner<S> {
         if pressure != Pressure::Normal {
             limit.compact.notify_one();
         }
-        if pressure == Pressure::Full && ops.iter().any(|op| op.action != Action::Delete) {
-            return Err(WriteError::HistoryFull {
-                bytes: shared.unsafe_bytes(),
-                limit: limit.options.hard_bytes,
-            });
+        if pressure != Pressure::Full || write.ops.iter().all(|op| op.action == Action::Delete) {
+            return Ok(());
         }
-        Ok(())
+        let full = WriteError::HistoryFull {
+            bytes: shared.unsafe_bytes(),
+            limit: limit.options.hard_bytes,
+        };
+        drop(open);
+        // Reopening a failed store holds its lock for long.
+        if self.poison.lock().is_some() {
+            return Err(full);
+        }
+        match &*self.store.lock() {
+            Some(store) if internal::is_retry(store, database, write) => Ok(()),
+            _ => Err(full),
+        }
     }
 
     fn submit(

@@ -6,7 +6,7 @@ use crdt::{DatabaseId, Dot, Durability, Store};
 use super::events::EventBuffer;
 use super::machine::{Engine, Few, TurnOutcome, Work};
 use super::queue::{self, WorkQueue};
-pub use super::space::{HistoryLimit, Level, MAX_STEP_BYTES, Screened, Space};
+pub use super::space::{HistoryLimit, Level, MAX_STEP_BYTES, Screened, Space, is_retry};
 use crate::format::watermark::Watermark;
 
 /// [`Work`], with writes in the form that has every kind of op.

@@ -6,7 +6,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crdt::{Block, Change, DatabaseId, RequestId, SnapshotWrite, Source, Store, View as _};
+use crdt::internal::Write;
+use crdt::{Block, Change, DatabaseId, SnapshotWrite, Source, Store, View as _};
 
 use super::internal::Task;
 use super::machine::{Engine, Reply, TurnEnv, TurnOutcome, Work};
@@ -144,9 +145,7 @@ impl Space {
                 Task::Write(database, write, _)
                     if is_limited(database)
                         && write.ops.iter().any(|op| op.action.value().is_some())
-                        && !write
-                            .request
-                            .is_some_and(|it| is_recorded(engine, database, it)) =>
+                        && !is_retry(engine.store(), database, write) =>
                 {
                     screened.removed.push((index, Reply::Written(Err(error()))));
                     continue;
@@ -195,10 +194,12 @@ impl Space {
     }
 }
 
-/// A retry only returns the recorded outcome.
-fn is_recorded<S: Store>(engine: &Engine<S>, database: &DatabaseId, request: RequestId) -> bool {
-    let view = engine.store().view(database);
-    view.is_ok_and(|it| matches!(it.request(&request), Ok(Some(_))))
+/// Whether a write only returns its recorded outcome, and so needs no space.
+pub fn is_retry(store: &impl Store, database: &DatabaseId, write: &Write) -> bool {
+    write.request.is_some_and(|request| {
+        let view = store.view(database);
+        view.is_ok_and(|it| matches!(it.request(&request), Ok(Some(_))))
+    })
 }
 
 /// The records of agreement do not count, because conditional deletes need them.
