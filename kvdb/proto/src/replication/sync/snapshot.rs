@@ -94,10 +94,17 @@ pub(super) struct Snapshots {
     joining_from: BTreeMap<DatabaseId, (PeerId, SnapshotId)>,
     /// Transfers that replace the local replica.
     repairs: BTreeMap<DatabaseId, Purpose>,
-    /// Consecutive failed joins, and the earliest time to retry.
-    failed: BTreeMap<DatabaseId, (u32, Moment)>,
+    failed: BTreeMap<DatabaseId, Failures>,
     /// When to request a snapshot from any peer, unless the original sender resumes first.
     due: BTreeMap<DatabaseId, Moment>,
+}
+
+/// A database's consecutive failures, and the earliest time to retry.
+#[derive(Debug, Default)]
+struct Failures {
+    joins: u32,
+    refusals: u32,
+    until: Moment,
 }
 
 /// An outgoing snapshot.
@@ -182,8 +189,16 @@ impl Snapshots {
 
     /// The end of the pause after a failed join, while it lasts.
     fn backoff(&self, database: &DatabaseId, now: Moment) -> Option<Moment> {
-        let (_, until) = *self.failed.get(database)?;
+        let until = self.failed.get(database)?.until;
         (until > now).then_some(until)
+    }
+
+    /// Starts the pause after the store has refused a transfer, and returns its end.
+    fn refuse(&mut self, database: DatabaseId, now: Moment) -> Moment {
+        let failed = self.failed.entry(database).or_default();
+        failed.until = now + Backoff::new(SNAPSHOT_PATIENCE, SNAPSHOT_STALL).after(failed.refusals);
+        failed.refusals += 1;
+        failed.until
     }
 
     fn resume_at(&mut self, database: DatabaseId, id: SnapshotId, index: u64, at: Bytes) {
@@ -718,6 +733,9 @@ impl SyncMachine {
             self.snapshots.staged.remove(&database);
             self.repaired(database, Err(RepairFailure::Unable));
             if let Some(peer) = peer {
+                // The store may have space later, which no round would notice.
+                let retry = self.snapshots.refuse(database, self.now);
+                self.snapshots.due.insert(database, retry);
                 self.send_end(peer, database, id, EndReason::Unwanted);
             }
             return;
@@ -780,15 +798,10 @@ impl SyncMachine {
             }
             SnapshotOutcome::Failed => {
                 // Back off, because a disk read error is likely to recur.
-                let failures = self
-                    .snapshots
-                    .failed
-                    .get(&database)
-                    .map_or(0, |(failures, _)| *failures);
-                let pause = Backoff::new(SNAPSHOT_PATIENCE, MAX_SYNC_GAP).after(failures);
-                self.snapshots
-                    .failed
-                    .insert(database, (failures + 1, self.now + pause));
+                let failed = self.snapshots.failed.entry(database).or_default();
+                failed.until =
+                    self.now + Backoff::new(SNAPSHOT_PATIENCE, MAX_SYNC_GAP).after(failed.joins);
+                failed.joins += 1;
                 self.repaired(database, Err(RepairFailure::Unable));
             }
         }
