@@ -876,6 +876,7 @@ impl<S: Store + Clone> Inner<S> {
         let began = Instant::now();
         let screened = self.gauge.screen(&mut works, engine);
         let outcome = screened.turn(engine, works, &mut env);
+        self.gauge.observe(&outcome);
         *self.turn_time.lock() = None;
         self.slow
             .store(began.elapsed() >= SLOW_TURN, Ordering::Relaxed);

@@ -4,11 +4,13 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 
 use crdt::{DatabaseId, Store};
-use kvdb_proto::engine::internal::{Level, Screened, Space, Task};
-use kvdb_proto::engine::machine::Engine;
+use kvdb_proto::engine::internal::{Level, Oversized, Screened, Space, Task};
+use kvdb_proto::engine::machine::{Engine, TurnOutcome, Work};
 use kvdb_proto::engine::queue::inbox_cost;
+use kvdb_proto::engine::types::SnapshotOutcome;
 use kvdb_proto::replication::access::Policy;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -24,6 +26,8 @@ pub(crate) struct Gauge {
     directory: OnceLock<PathBuf>,
     policy: OnceLock<CurrentPolicy>,
     state: Mutex<State>,
+    oversized: Mutex<Oversized>,
+    started: OnceLock<Instant>,
     work_bytes: AtomicU64,
     changes: AtomicU64,
     /// Notified whenever a step has been written to a disk that is short of space.
@@ -56,6 +60,24 @@ impl Gauge {
         self.state.lock().behind.clone()
     }
 
+    /// See [`Oversized::waiting`].
+    pub(crate) fn oversized(&self) -> Vec<(DatabaseId, u64)> {
+        self.oversized.lock().waiting(self.uptime())
+    }
+
+    fn uptime(&self) -> Duration {
+        self.started.get_or_init(crate::clock::now).elapsed()
+    }
+
+    /// Runs after each turn.
+    pub(super) fn observe(&self, outcome: &TurnOutcome) {
+        for (database, result) in &outcome.snapshots {
+            if *result == SnapshotOutcome::Joined {
+                self.oversized.lock().retain(|it| it != database);
+            }
+        }
+    }
+
     /// Rises when the level or [`Self::behind`] changes.
     pub(crate) fn changes(&self) -> u64 {
         self.changes.load(Relaxed)
@@ -84,15 +106,22 @@ impl Gauge {
         let bytes = |tasks: &[Task]| tasks.iter().map(|it| inbox_cost(it.bytes()) as u64).sum();
         let (before, mut added): (u64, u64) = (self.work_bytes.load(Relaxed), bytes(tasks));
         let (mut space, mut screened) = (self.space(), Screened::default());
+        let is_staging = tasks
+            .iter()
+            .any(|it| matches!(it, Task::Work(Work::Stage { .. })));
         if space.level >= Level::Full
+            || is_staging
             || engine.joining()
             || before % MEASURE_BYTES + added >= MEASURE_BYTES
         {
             space = self.measure();
         }
-        if space.level >= Level::Full {
+        if space.level >= Level::Full || is_staging {
             let policy = self.policy.get().map(|it| it()).unwrap_or_default();
-            screened = space.screen(tasks, engine, &policy);
+            // Screening reads the disk, for which the readers of this lock must not wait.
+            let mut oversized = self.oversized.lock().clone();
+            screened = space.screen(tasks, engine, &policy, (&mut oversized, self.uptime()));
+            *self.oversized.lock() = oversized;
             if let Some(database) = screened.abandoned {
                 tracing::warn!(%database, "no space to apply a snapshot, which takes twice the database's size; will retry");
             }

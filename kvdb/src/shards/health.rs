@@ -67,7 +67,17 @@ impl Shards {
                     "deletes may fail too; free or add space".into(),
                 );
             }
-            if space.level >= Level::Full {
+            let oversized = shard
+                .oversized()
+                .find_map(|id| shard.engine.shared(&id)?.name.get().cloned());
+            if let Some(name) = oversized {
+                report(
+                    Reason::DiskFull,
+                    format!(
+                        "database {name} needs twice its size to catch up by snapshot; {advice}"
+                    ),
+                );
+            } else if space.level >= Level::Full {
                 report(
                     Reason::DiskFull,
                     format!("this node refuses puts until {needed} MiB are free; {advice}"),

@@ -33,6 +33,14 @@ impl Shards {
 }
 
 impl Shard {
+    /// The copies that cannot catch up, because their snapshots do not fit.
+    pub(super) fn oversized(&self) -> impl Iterator<Item = DatabaseId> {
+        let waiting = self.engine.gauge().oversized().into_iter();
+        waiting.filter_map(|(id, revision)| {
+            (self.engine.shared(&id)?.stats().meta.revision == revision).then_some(id)
+        })
+    }
+
     fn impairments(&self, is_only: bool) -> Vec<Impairment> {
         let mut all = Vec::new();
         let mut add = |impact, databases: Option<BTreeSet<DatabaseId>>, cause| {
@@ -74,6 +82,11 @@ impl Shard {
                 format!("{free} MiB free, too little to catch up"),
             );
         }
+        add(
+            Impact::Behind,
+            Some(self.oversized().collect()),
+            format!("{} MiB free, too little for a snapshot", space.free >> 20),
+        );
         let damaged = self.damaged.lock().clone();
         for (id, cause) in damaged.into_iter().filter(|(id, _)| is_stored(id)) {
             add(

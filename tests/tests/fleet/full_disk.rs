@@ -35,6 +35,32 @@ fn start(sizes: &[u32]) -> (DemoFleet, Vec<Mount>) {
     (fleet, mounts)
 }
 
+fn enlarge(node: &Node) {
+    stdout(
+        Command::new("mount")
+            .args(["-o", "remount,size=256m"])
+            .arg(node.path("data")),
+    );
+}
+
+/// The first member, which has a small disk, returns after the others have written and compacted this many values.
+fn return_to_snapshot(values: usize) -> (DemoFleet, Vec<Mount>) {
+    let (mut fleet, mounts) = start(&[64, 256, 256]);
+    fleet.nodes[0].kill();
+    for n in 0..values {
+        fleet[1].confirm(&format!("/big/{n}"), noise(), "");
+    }
+    for node in &fleet.nodes[1..] {
+        assert!(
+            node.client(&["compact", "--max-bytes", "0"])
+                .status
+                .success()
+        );
+    }
+    fleet.nodes[0].spawn();
+    (fleet, mounts)
+}
+
 fn noise() -> Vec<u8> {
     let mut value = vec![0; VALUE_BYTES];
     rand::rng().fill_bytes(&mut value);
@@ -150,11 +176,7 @@ fn one_full_member_forwards_its_calls_and_catches_up_later() {
     wait_for("a refusal", || {
         fleet[1].put("/all", "v", everywhere).filter(is_full)
     });
-    stdout(
-        Command::new("mount")
-            .args(["-o", "remount,size=256m"])
-            .arg(fleet[0].path("data")),
-    );
+    enlarge(&fleet[0]);
     fleet[1].confirm("/all", "v", everywhere);
 }
 
@@ -162,19 +184,7 @@ fn one_full_member_forwards_its_calls_and_catches_up_later() {
 #[ignore = "needs root to mount a file system"]
 fn snapshot_that_does_not_fit_leaves_the_reserve_and_is_discarded() {
     for (values, refusal) in [(140, "no space to apply"), (220, "failed to stage")] {
-        let (mut fleet, _mounts) = start(&[64, 256, 256]);
-        fleet.nodes[0].kill();
-        for n in 0..values {
-            fleet[1].confirm(&format!("/big/{n}"), noise(), "");
-        }
-        for node in &fleet.nodes[1..] {
-            assert!(
-                node.client(&["compact", "--max-bytes", "0"])
-                    .status
-                    .success()
-            );
-        }
-        fleet.nodes[0].spawn();
+        let (mut fleet, _mounts) = return_to_snapshot(values);
         wait_for("the snapshot to fail", || fleet[0].log().contains(refusal));
         wait_ok("the deletes", || {
             fleet[1].request("POST", "/v1/databases/demo/delete-prefix?prefix=/big", "")
@@ -184,4 +194,27 @@ fn snapshot_that_does_not_fit_leaves_the_reserve_and_is_discarded() {
         fleet.nodes[0].spawn();
         fleet[1].confirm("/all", "v", "?durability=require(3)");
     }
+}
+
+#[test]
+#[ignore = "needs root to mount a file system"]
+fn oversized_snapshot_is_reported_and_waits_for_more_space() {
+    let (fleet, _mounts) = return_to_snapshot(140);
+    wait_for("a refused header", || {
+        fleet[0].log().contains("failed to stage")
+    });
+    assert_eq!(fleet[0].log().matches("no space to apply").count(), 1);
+    let everywhere = "?durability=require(3)";
+    wait_for("the cause", || {
+        let response = fleet[1].put("/all", "v", everywhere).filter(is_full);
+        response.filter(|it| it.json().to_string().contains("too little for a snapshot"))
+    });
+    wait_for("the condition", || {
+        fleet[0]
+            .status()
+            .to_string()
+            .contains("catch up by snapshot")
+    });
+    enlarge(&fleet[0]);
+    fleet[1].confirm("/all", "v", everywhere);
 }

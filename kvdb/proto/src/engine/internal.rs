@@ -5,6 +5,7 @@ use crdt::{DatabaseId, Dot, Durability, Store};
 
 use super::events::EventBuffer;
 use super::machine::{Engine, Few, TurnOutcome, Work};
+pub use super::oversized::Oversized;
 use super::queue::{self, WorkQueue};
 pub use super::space::{HistoryLimit, Level, MAX_STEP_BYTES, Screened, Space, is_retry};
 use crate::format::watermark::Watermark;

@@ -7,10 +7,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crdt::internal::Write;
+use crdt::snapshot::{Purpose, SnapshotHead};
 use crdt::{Block, Change, DatabaseId, SnapshotWrite, Source, Store, View as _};
 
 use super::internal::Task;
 use super::machine::{Engine, Reply, TurnEnv, TurnOutcome, Work};
+use super::oversized::Oversized;
 use super::types::WriteError;
 use crate::replication::access::Policy;
 use crate::replication::machine::source;
@@ -128,11 +130,11 @@ impl Space {
         tasks: &mut Vec<Task>,
         engine: &Engine<S>,
         policy: &Policy,
+        (oversized, now): (&mut Oversized, Duration),
     ) -> Screened {
         let mut screened = Screened::default();
-        if self.level < Level::Full {
-            return screened;
-        }
+        let is_full = self.level >= Level::Full;
+        let copy = |id: DatabaseId| (id, engine.replica(&id).map_or(0, |it| it.meta().revision));
         let error = || WriteError::DiskFull {
             free: self.free,
             needed: self.needed(),
@@ -143,7 +145,8 @@ impl Space {
         for (index, mut task) in std::mem::take(tasks).into_iter().enumerate() {
             match &mut task {
                 Task::Write(database, write, _)
-                    if is_limited(database)
+                    if is_full
+                        && is_limited(database)
                         && write.ops.iter().any(|op| op.action.value().is_some())
                         && !is_retry(engine.store(), database, write) =>
                 {
@@ -154,7 +157,7 @@ impl Space {
                     database,
                     blocks,
                     source,
-                }) if is_limited(database) => {
+                }) if is_full && is_limited(database) => {
                     let replica = engine.replica(database);
                     let is_new = |block: &Block| replica.is_some_and(|it| !it.covers(&block.dot()));
                     let is_edge = is_edge_replica(policy, *source);
@@ -180,6 +183,25 @@ impl Space {
                         .failed
                         .push((tasks.len(), Reply::Done(Err(error()))));
                     screened.behind.insert(*database);
+                    oversized.failed(copy(*database), now);
+                }
+                Task::Work(Work::Stage {
+                    database,
+                    write: SnapshotWrite::Begin { head },
+                }) => {
+                    oversized.retain(|it| engine.replica(it).is_some());
+                    // An operator's repair is always tried.
+                    if let Ok((Purpose::Join, head)) = Purpose::unwrap(head.clone())
+                        && let Ok(head) = SnapshotHead::decode(head)
+                        && !oversized.admit(copy(*database), head.keys, self.free, now)
+                    {
+                        let refusal = WriteError::DiskFull {
+                            free: self.free,
+                            needed: self.needed().max(self.free + self.free / 8),
+                        };
+                        screened.removed.push((index, Reply::Done(Err(refusal))));
+                        continue;
+                    }
                 }
                 _ => {}
             }
@@ -188,7 +210,10 @@ impl Space {
         // A turn without tasks would copy a piece of the first staged snapshot.
         if is_exhausted && tasks.is_empty() {
             screened.abandoned = engine.joins.keys().next().copied().filter(is_limited);
-            screened.behind.extend(screened.abandoned);
+            if let Some(database) = screened.abandoned {
+                screened.behind.insert(database);
+                oversized.failed(copy(database), now);
+            }
         }
         screened
     }

@@ -12,7 +12,7 @@ use crdt::{
     SnapshotId, SnapshotWrite, Source, Stamp, Store, StoredBlock, View, WallTime, WriteSet,
 };
 
-use super::internal::{Level, Space, Task};
+use super::internal::{Level, Oversized, Space, Task};
 use super::machine::{Engine, Reply, TurnEnv, TurnOutcome, Work};
 use super::types::{Delivery, SnapshotOutcome, Truncated, WriteError, Written};
 use crate::limits::MAX_WRITERS_KEPT;
@@ -929,6 +929,7 @@ fn reserve_refuses_new_values_before_replicated_ones_and_never_deletes() {
             &mut tasks,
             &rig.engine,
             &policy,
+            (&mut Oversized::default(), std::time::Duration::ZERO),
         );
         assert_eq!(screened.behind.len(), usize::from(free < 32));
         let mut env = TurnEnv {
