@@ -3,7 +3,7 @@
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use crdt::{DatabaseId, Store as _, View as _};
+use crdt::{DatabaseId, Dot, Store as _, VersionVector, View as _};
 use kvdb_proto::engine::growth::{Pressure, Retention};
 use kvdb_proto::engine::history::{HistoryOptions, Plan, RetentionInputs, plan_with_replicas};
 use kvdb_proto::engine::internal::HistoryLimit;
@@ -289,7 +289,8 @@ impl Compactor {
             ages.note(now, meta.revision, limits.min_age);
             ages.older_than(now, options.min_age.unwrap_or(limits.min_age))
         };
-        let ([peers, replicas], pinned) = match &self.net {
+        let vv = replica.vv();
+        let ([mut peers, mut replicas], pinned) = match &self.net {
             Some(net) => {
                 // A stopped network must not pass for a node without peers.
                 let peers = net.copies_and_replicas(id).await.ok_or(ReadError::Closed)?;
@@ -303,6 +304,20 @@ impl Compactor {
             shard.read(|store| {
                 let retention = Retention::new(&limits, peers.len(), store.stats(&id)?.rows);
                 if let Some(recent) = recent_bytes {
+                    // A peer whose next block is gone needs a snapshot, whatever else is kept.
+                    let can_catch_up = |peer: &VersionVector| {
+                        vv.beyond(peer).iter().all(|(replica, _)| {
+                            let next = Dot {
+                                replica,
+                                seq: peer.get(&replica) + 1,
+                            };
+                            !matches!(store.revision_of(&id, &next), Ok(None))
+                        })
+                    };
+                    replicas.retain(can_catch_up);
+                    if peers.iter().filter(|it| can_catch_up(it)).count() >= retention.holders {
+                        peers.retain(can_catch_up);
+                    }
                     let mut left = meta.history_bytes;
                     for entry in store.view(&id)?.log(0) {
                         if left <= recent {

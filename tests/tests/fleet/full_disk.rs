@@ -218,3 +218,26 @@ fn oversized_snapshot_is_reported_and_waits_for_more_space() {
     enlarge(&fleet[0]);
     fleet[1].confirm("/all", "v", everywhere);
 }
+
+#[test]
+#[ignore = "needs root to mount a file system"]
+fn low_disk_keeps_no_history_for_a_peer_that_needs_a_snapshot() {
+    let (mut fleet, _mounts) = start(&[64; 3]);
+    fleet.nodes[0].kill();
+    fleet[1].confirm("/missed", "v", "");
+    assert!(
+        fleet[1]
+            .client(&["compact", "--max-bytes", "0"])
+            .status
+            .success()
+    );
+    for n in 0..24 {
+        fleet[1].confirm(&format!("/{n}"), noise(), "");
+    }
+    wait_for("the history to shrink", || {
+        fleet[1].status()["databases"][0]["history_bytes"]
+            .as_u64()
+            .unwrap()
+            < 5 << 20
+    });
+}
