@@ -56,7 +56,7 @@ pub mod internal {
     pub use crate::api::edge::{EdgeCopy, Excluded};
     pub use crate::api::member::{Replication, commit_group};
     pub use crate::api::selection::SelectedKeys;
-    pub use crate::api::space::Disks;
+    pub use crate::api::space::{Disks, digest_of};
     pub use crate::api::time::{as_of, clock_of, hides_expired};
     pub use crate::api::unreplicated::unreplicated_bytes;
     pub use crate::api::watch::{QuorumCheck, ServedWatch};

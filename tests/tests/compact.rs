@@ -296,6 +296,23 @@ async fn absent_peer_fills_the_history_until_it_returns_or_is_forgotten() {
     a.close().await.unwrap();
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn stats_count_large_values_and_follow_acknowledgements() {
+    let dirs = temp_dirs::<2>();
+    let (a, db) = open(dirs[0].path(), manual_history(), Some(network())).await;
+    let (b, _copy) = open(dirs[1].path(), manual_history(), Some(network())).await;
+    connect(&b, &a).await;
+    put(&db, "/large", noise(0, 100_000)).await;
+    eventually("current stats", async || {
+        let stats = db.stats().unwrap();
+        stats.unsafe_bytes == 0 && (200_000..210_000).contains(&stats.disk_bytes)
+    })
+    .await;
+    for node in [a, b] {
+        node.close().await.unwrap();
+    }
+}
+
 fn small_history() -> HistoryOptions {
     HistoryOptions {
         hard_bytes: 100_000,

@@ -30,11 +30,11 @@ pub struct DatabaseStats {
     pub ahead_blocks: u64,
     /// The writer of the latest such block; `Database::author` resolves it to a node.
     pub ahead_writer: Option<ReplicaId>,
-    /// Approximate disk bytes for rows, blocks and the log. Excludes unflushed data and values over 512 bytes.
+    /// Approximate disk bytes of the live data and the history, measured within the last second.
     pub disk_bytes: u64,
     /// Bytes of blocks retained for lagging peers.
     pub history_bytes: u64,
-    /// Bytes of retained history not known to be durable on enough other nodes.
+    /// Bytes of retained history not known to be durable on enough other nodes. Acknowledgements lower it within seconds.
     pub unsafe_bytes: u64,
     /// The log revision through which history has been discarded.
     pub log_floor: u64,

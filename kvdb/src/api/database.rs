@@ -412,8 +412,15 @@ impl Database {
     /// # Errors
     /// As [`Database::get`].
     pub fn stats(&self) -> Result<DatabaseStats, ReadError> {
-        let sizes =
-            self.read(|store| store.stats(&self.0.id).map_err(|error| read_error(&error)))?;
+        let disk_bytes = self.read(|store| {
+            let tables = store
+                .stats(&self.0.id)
+                .map_err(|error| read_error(&error))?;
+            // A new or corrupt copy has not been measured.
+            Ok(store
+                .bytes_of(&self.0.id)
+                .unwrap_or(tables.rows + tables.blocks + tables.other))
+        })?;
         let stats = self.0.shared.stats();
         let vv = self.0.shared.vv();
         Ok(DatabaseStats {
@@ -429,7 +436,7 @@ impl Database {
             conflicts: stats.conflicts,
             ahead_blocks: stats.ahead.0,
             ahead_writer: stats.ahead.1,
-            disk_bytes: sizes.rows + sizes.blocks + sizes.other,
+            disk_bytes,
             history_bytes: stats.meta.history_bytes,
             unsafe_bytes: self.0.shared.unsafe_bytes(),
             log_floor: stats.meta.log_floor,

@@ -2,11 +2,12 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use crdt::DatabaseName;
+use crdt::{DatabaseName, Digest};
 use kvdb_proto::ReadError;
 use kvdb_proto::engine::internal::{Level, MAX_STEP_BYTES};
 use kvdb_proto::health::internal::Impairment;
 
+use super::database::Database;
 use super::node::Node;
 
 /// A view of a node's disks.
@@ -59,4 +60,9 @@ impl Disks<'_> {
             space.free
         })
     }
+}
+
+/// A copy's digest, without the cost of measuring its size.
+pub fn digest_of(database: &Database) -> Digest {
+    database.shared().stats().meta.digest
 }

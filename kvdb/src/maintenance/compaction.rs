@@ -129,6 +129,16 @@ impl Compactor {
         }
     }
 
+    /// Keeps the estimates of unreplicated history current, until it is aborted.
+    pub(super) async fn track_replication(&self) {
+        super::unreplicated::run(
+            Arc::clone(&self.shards),
+            self.net.clone(),
+            self.history.holders,
+        )
+        .await;
+    }
+
     /// The peers that must have a block before it is discarded.
     pub(crate) fn required_copies(&self) -> usize {
         self.history.holders

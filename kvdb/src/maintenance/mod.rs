@@ -11,6 +11,7 @@ pub(crate) mod purge;
 pub(crate) mod removal;
 pub(crate) mod reopen;
 pub(crate) mod space;
+pub(crate) mod unreplicated;
 
 use std::sync::Arc;
 

@@ -21,7 +21,10 @@ const LOW_INTERVAL: Duration = Duration::from_secs(10);
 /// Runs until it is aborted.
 pub(crate) async fn run(shards: Arc<Shards>, compactor: Arc<Compactor>) {
     let watch = |shard| futures::future::join(measure(shard), relieve(shard, &compactor));
-    join_all(shards.all().iter().map(watch)).await;
+    tokio::join!(
+        join_all(shards.all().iter().map(watch)),
+        compactor.track_replication()
+    );
 }
 
 /// Other programs and compactions change the free space too.

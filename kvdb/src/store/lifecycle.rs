@@ -119,6 +119,7 @@ impl RocksStore {
             buffers: Mutex::default(),
             creating: Mutex::new(()),
             reclaiming: Mutex::new(()),
+            usage: Mutex::default(),
             collects_blobs: AtomicBool::new(false),
             stopping: AtomicBool::new(false),
             recall: watch::Sender::new(()),

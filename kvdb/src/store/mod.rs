@@ -86,6 +86,8 @@ struct Shared {
     buffers: Mutex<[kvdb_proto::format::layout::Writer; 2]>,
     /// Held while files are rewritten.
     reclaiming: Mutex<()>,
+    /// The latest measurement of the files, and its time.
+    usage: Mutex<Option<(std::time::Instant, usage::Usage)>>,
     /// Whether background compactions move values out of old blob files.
     collects_blobs: AtomicBool,
     /// Set at shutdown to cancel manual compactions.

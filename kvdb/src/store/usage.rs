@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
+use std::time::Duration;
 
 use crdt::{DatabaseId, KeyRange, Order, Prefix, Projection, Store as _, View as _};
 use kvdb_proto::format::layout::{self, Family};
@@ -16,13 +17,15 @@ use super::{DiskUse, RocksStore, StoreError};
 const SAMPLED_ROWS: usize = 32_768;
 const MIN_ROWS: usize = 4;
 const MAX_ROWS: usize = 4_096;
+/// How long a measurement answers for single databases.
+const MAX_AGE: Duration = Duration::from_secs(1);
 /// A sibling's dot, stamp, expiry, length and checksum.
 const SIBLING_BYTES: u64 = 62;
 /// RocksDB measures ranges in whole blocks.
 const TABLE_SLACK_BYTES: u64 = 8 << 10;
 
 /// One measurement of the disks.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct Usage {
     /// Its `live` and `history` are the sums over the databases.
     pub total: DiskUse,
@@ -50,6 +53,17 @@ impl RocksStore {
     /// The directory or RocksDB's statistics cannot be read.
     pub fn disk_use(&self) -> Result<DiskUse, StoreError> {
         Ok(self.usage()?.total)
+    }
+
+    /// One database's part of a recent measurement. Measuring reads every database, so callers share it.
+    pub(crate) fn bytes_of(&self, database: &DatabaseId) -> Option<u64> {
+        let bytes = |usage: &Usage| usage.databases.get(database).map(|it| it.live + it.history);
+        if let Some((at, usage)) = &*self.0.usage.lock()
+            && at.elapsed() < MAX_AGE
+        {
+            return bytes(usage);
+        }
+        bytes(&self.usage().ok()?)
     }
 
     pub(crate) fn usage(&self) -> Result<Usage, StoreError> {
@@ -96,6 +110,7 @@ impl RocksStore {
             );
         }
         usage.total.engine = allocated - usage.total.live - usage.total.history;
+        *self.0.usage.lock() = Some((crate::clock::now(), usage.clone()));
         Ok(usage)
     }
 

@@ -14,7 +14,6 @@ use kvdb_client::api;
 use super::{Quota, Quotas, size};
 use crate::problem::Problem;
 use crate::service::Service;
-use crate::service::read::describe_stats;
 
 /// The pause between two rounds is this time, plus a multiple of the last round's duration.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -104,9 +103,9 @@ async fn measure(
     quota: &Quota,
     database: Database,
 ) -> Result<Usage, ReadFailure> {
-    let name = database.name().clone();
+    let digest = kvdb::internal::digest_of(&database).to_string();
     let reader = Reader::standalone(service.id, database, service.demand.clone());
-    let digest = describe_stats(&name, &reader.stats().await?.value).digest;
+
     let unchanged = match &*quota.usage.lock() {
         Usage::Measured { bytes, digest: old } if *old == digest => Some(*bytes),
         _ => None,

@@ -63,6 +63,12 @@ impl Growth {
         self.last = Some((retention, kept_bytes));
     }
 
+    /// Records a measurement between compactions. No part of the API.
+    #[doc(hidden)]
+    pub fn measured(&mut self, history_bytes: u64, unreplicated_bytes: u64) {
+        self.unreplicated = UnreplicatedBytes::seen(unreplicated_bytes, history_bytes);
+    }
+
     /// An estimate of the history that waits for a peer.
     pub fn unreplicated_bytes(&self, history_bytes: u64) -> u64 {
         match self.last {
