@@ -1,9 +1,11 @@
 //! Reads request bodies with a size limit, a timeout and the node's memory budget.
 
+use std::sync::Arc;
+
 use axum::body::{Body, HttpBody as _};
 use axum::http::{Request, header};
 use bytes::Bytes;
-use futures::StreamExt as _;
+use futures::{FutureExt as _, StreamExt as _};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
@@ -15,10 +17,15 @@ use crate::service::budget::{Charge, Resource};
 /// A request's memory in multiples of its body, which is decoded and then encoded as a block.
 const BODY_COPIES: usize = 3;
 
+/// A request extension: the charge for what the connection buffers of an unread body, or the reason why the body was dropped.
+#[derive(Clone)]
+pub(super) struct Queued(pub(super) Result<Arc<Charge>, Problem>);
+
 /// A request body that outlives the handler, so that it can be drained after an error.
 pub(super) struct Upload {
     body: Mutex<Body>,
     expects_continue: bool,
+    queued: Mutex<Option<Queued>>,
     /// Held until the request ends.
     memory: Mutex<Option<Charge>>,
 }
@@ -28,6 +35,7 @@ impl Upload {
         Self {
             body: Mutex::new(std::mem::take(request.body_mut())),
             expects_continue: request.headers().contains_key(header::EXPECT),
+            queued: Mutex::new(request.extensions_mut().remove()),
             memory: Mutex::default(),
         }
     }
@@ -43,6 +51,7 @@ impl Upload {
         limit: usize,
         code: Code,
     ) -> Result<Bytes, Problem> {
+        let queued = self.queued.lock().take().map(|it| it.0).transpose()?;
         let too_long = || {
             let detail = format!("the body exceeds the limit of {limit} bytes");
             Problem::new(code, detail).with_limit(limit)
@@ -54,6 +63,7 @@ impl Upload {
             .ok_or_else(too_long)?;
         let mut memory = caller.charge(Resource::Bytes);
         memory.set(BODY_COPIES * declared).await?;
+        let window = queued.map_or(0, |it| it.amount());
         let receive = async {
             let (mut chunks, mut bytes) =
                 (self.take().into_data_stream(), Vec::with_capacity(declared));
@@ -64,7 +74,13 @@ impl Upload {
                 if length > limit {
                     return Err(too_long());
                 }
-                memory.set(BODY_COPIES * length.max(declared)).await?;
+                let needed = BODY_COPIES * length.max(declared);
+                if !matches!(memory.set(needed).now_or_never(), Some(Ok(()))) {
+                    // The connection buffers more of the body meanwhile.
+                    let mut queued = caller.charge(Resource::QueuedBytes);
+                    queued.try_set(window)?;
+                    memory.set(needed).await?;
+                }
                 bytes.extend_from_slice(&chunk);
             }
             Ok(bytes.into())
@@ -91,6 +107,7 @@ impl Upload {
         if self.expects_continue {
             return;
         }
+        self.queued.lock().take();
         let mut left = MAX_BATCH_BODY_BYTES;
         let mut data = self.take().into_data_stream();
         let drain = async {

@@ -20,9 +20,15 @@ use tokio::task::JoinError;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
+use super::body::Queued;
 use super::connection::{Connection, Shared, is_read};
+use super::guard;
 use super::stall::Stall;
-use crate::limits::{HEAD_TIMEOUT, MAX_HEAD_BYTES, MAX_HTTP2_STREAMS, STREAM_CHUNK_BYTES};
+use crate::limits::{
+    HEAD_TIMEOUT, MAX_HEAD_BYTES, MAX_HTTP2_STREAMS, STREAM_CHUNK_BYTES, UNCHARGED_BYTES,
+};
+use crate::service::Caller;
+use crate::service::budget::Resource;
 
 /// The unit in which a client's progress is measured: one frame of the default size.
 const PIECE_BYTES: usize = 16 << 10;
@@ -56,8 +62,9 @@ pub(super) async fn serve(mut connection: Connection, stream: impl AsyncRead + A
     let _close = streams.closed.clone().drop_guard();
     let service = service_fn(move |request: hyper::Request<Incoming>| {
         let shared = Arc::clone(&shared);
+        // This runs on arrival, and the future only once the stream has a slot.
+        let request = charge_window(&shared, request);
         async move {
-            let request = request.map(|body| Body::new(RequestBody(body)));
             let mut response = if is_read(&request) {
                 shared.app.answer_from(client, request).await
             } else {
@@ -103,6 +110,27 @@ pub(super) async fn serve(mut connection: Connection, stream: impl AsyncRead + A
     if let Some(Err(error)) = ended.await {
         tracing::debug!(?error, "a connection ended");
     }
+}
+
+/// Charges for what the client may send before its body is read. Beyond the budget, dropping the body frees its buffers.
+fn charge_window(shared: &Shared, request: hyper::Request<Incoming>) -> hyper::Request<Body> {
+    let window = u64::from(STREAM_WINDOW_BYTES);
+    let declared = request.body().size_hint().upper().unwrap_or(window);
+    let bytes = usize::try_from(declared.min(window)).unwrap_or(usize::MAX);
+    // The connection limit bounds the small bodies of streams that get a slot.
+    let may_queue = shared.slots.available_permits() < MAX_HTTP2_STREAMS as usize;
+    let mut request = request.map(|body| Body::new(RequestBody(body)));
+    if bytes > UNCHARGED_BYTES || (may_queue && bytes > 0) {
+        let token = guard::bearer_token(request.headers());
+        let mut charge =
+            Caller::client(Arc::clone(&shared.app.service), token).charge(Resource::QueuedBytes);
+        let charged = charge.try_set(bytes).map(|()| Arc::new(charge));
+        if charged.is_err() {
+            *request.body_mut() = Body::empty();
+        }
+        request.extensions_mut().insert(Queued(charged));
+    }
+    request
 }
 
 /// Runs the streams of one connection.
@@ -405,6 +433,40 @@ mod tests {
         );
         drop(watches);
         assert_eq!(response.await.unwrap().status(), 200);
+    }
+
+    #[tokio::test]
+    async fn flood_of_queued_bodies_is_refused_beyond_the_budget() {
+        const BODY_BYTES: usize = 20_000;
+        let mut rig = Rig::start().await;
+        let caller = Caller::client(Arc::clone(&rig.shared.app.service), None);
+        let mut others = [(); 2].map(|()| caller.charge(Resource::QueuedBytes));
+        for charge in &mut others {
+            charge.try_set((64 << 20) - 2 * BODY_BYTES).unwrap();
+        }
+        // The second flood finds the first one's charges released.
+        for _ in 0..2 {
+            let put = |n| {
+                let request =
+                    hyper::Request::put(format!("https://localhost/v1/databases/d/keys/{n}"));
+                rig.client
+                    .send_request(request.body(Body::from(vec![1; BODY_BYTES])).unwrap())
+            };
+            let responses = futures::future::try_join_all(
+                (0..24)
+                    .map(put)
+                    .map(|sent| async { sent.await.map(|it| it.status().as_u16()) }),
+            );
+            let statuses = responses.await.unwrap();
+            assert_eq!(statuses[..4], [200; 4]);
+            assert!(statuses.contains(&429), "{statuses:?}");
+            for (n, _) in statuses.iter().enumerate().filter(|(_, it)| **it == 200) {
+                assert_eq!(
+                    length(rig.get(&format!("keys/{n}")).await).await,
+                    Some(BODY_BYTES)
+                );
+            }
+        }
     }
 
     #[tokio::test]

@@ -36,6 +36,8 @@ pub(crate) enum Resource {
     WatchListings,
     /// Request bodies and responses.
     Bytes,
+    /// What HTTP/2 flow control lets clients send before their requests have `Bytes`.
+    QueuedBytes,
 }
 
 impl Resource {
@@ -56,6 +58,7 @@ impl Resource {
             Self::Listings | Self::WatchListings => MAX_LIST_STREAMS.min(connections / 4),
             Self::Watches => MAX_WATCHERS.min(connections / 2),
             Self::Bytes => MEMORY_BUDGET_BYTES,
+            Self::QueuedBytes => MEMORY_BUDGET_BYTES / 2,
         }
     }
 }
@@ -209,6 +212,10 @@ impl Charge {
         Ok(())
     }
 
+    pub(crate) fn amount(&self) -> usize {
+        self.amount
+    }
+
     pub(super) fn release(&mut self) {
         self.resize(0);
     }
@@ -264,6 +271,7 @@ impl Charge {
             Resource::WatchListings => (Code::TooManyStreams, "initial listings of watches"),
             Resource::Watches => (Code::TooManyWatchers, "watches"),
             Resource::Bytes => (Code::QueueFull, "bytes for request bodies and responses"),
+            Resource::QueuedBytes => (Code::QueueFull, "bytes of queued HTTP/2 bodies"),
         };
         let limit = budget.capacity(self.resource);
         let share = if self.caller.is_privileged() {
