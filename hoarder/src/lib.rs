@@ -44,6 +44,7 @@ pub mod internal {
     pub use crate::replica::{backlog::confirms, edge_of};
     pub use hoarder_proto::internal::{Grant, LastSync, replica_states, site_grant};
     pub use hoarder_proto::internal::{has_expiry_level, likely_decider};
+    pub use hoarder_proto::registry::registry_name;
 }
 
 #[cfg(feature = "json")]

@@ -60,6 +60,14 @@ pub(super) async fn diagnosed<T>(
     Err(problem)
 }
 
+/// As [`diagnosed`], for a change that concerns no database.
+pub(super) async fn in_registry<T>(
+    fleet: &Fleet,
+    result: Result<T, FleetError>,
+) -> Result<T, Problem> {
+    diagnosed(fleet, &hoarder::internal::registry_name(), result).await
+}
+
 /// A failed read.
 pub(crate) struct ReadProblem {
     pub(crate) problem: Box<Problem>,

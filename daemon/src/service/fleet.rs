@@ -13,6 +13,7 @@ use kvdb_client::api::{self, RecoveryState};
 
 use super::auth::Caller;
 use super::databases::{Page, view};
+use super::errors::in_registry;
 use super::grant::Target;
 use super::strings;
 use super::write::durability_name;
@@ -105,7 +106,7 @@ pub(crate) async fn add_member(caller: &Caller, peer: PeerId) -> Result<api::Mem
         .await?
         .authorize(Scope::Admin)?
         .fleet()?;
-    fleet.add_member(peer).await?;
+    in_registry(fleet, fleet.add_member(peer).await).await?;
     Ok(api::MemberAdded {
         added: true,
         peer_id: peer.to_string(),
@@ -128,7 +129,7 @@ pub(crate) async fn forget(caller: &Caller, peer: PeerId) -> Result<api::MemberF
             Code::NoMember,
             format!("{peer} is not a fleet member; see `kvdb members`"),
         )),
-        Err(error) => Err(error.into()),
+        Err(error) => in_registry(fleet, Err(error)).await,
     }
 }
 

@@ -18,6 +18,7 @@ use tokio::sync::Semaphore;
 
 use super::credential::{Credential, Digest, Source};
 use super::errors::blocking;
+use super::errors::in_registry;
 use super::keyring::Keyring;
 use crate::config::Token;
 use crate::limits::{MAX_TOKEN_LOOKUPS, TOKEN_SYNC_TIMEOUT};
@@ -110,10 +111,13 @@ impl TokenStore {
 
     /// Loads every change that the fleet has confirmed.
     pub(super) async fn sync(&self) -> Result<(), Problem> {
-        self.sync_within(TOKEN_SYNC_TIMEOUT).await
+        let Some(fleet) = &self.fleet else {
+            return Ok(());
+        };
+        in_registry(fleet, self.sync_within(TOKEN_SYNC_TIMEOUT).await).await
     }
 
-    async fn sync_within(&self, timeout: Duration) -> Result<(), Problem> {
+    async fn sync_within(&self, timeout: Duration) -> Result<(), hoarder::FleetError> {
         if let Some(fleet) = &self.fleet {
             let synced = fleet.sync_access_records(timeout).await;
             self.load_fleet();
@@ -135,7 +139,7 @@ impl TokenStore {
         };
         let done = fleet.look(|fleet, _| fleet.has_synced_registry());
         if tokio::time::timeout(timeout, done).await != Ok(Ok(true)) {
-            return self.sync_within(timeout).await;
+            return Ok(self.sync_within(timeout).await?);
         }
         self.load_fleet();
         self.synced.store(true, Ordering::Release);
@@ -145,7 +149,8 @@ impl TokenStore {
     /// As [`Self::sync`], for an unauthenticated client. Fails if too many are waiting.
     pub(super) async fn sync_for_lookup(&self) -> Result<(), Problem> {
         match self.lookups.try_acquire() {
-            Ok(_slot) => self.sync().await,
+            // The cause would name the members.
+            Ok(_slot) => Ok(self.sync_within(TOKEN_SYNC_TIMEOUT).await?),
             Err(_) => Err(Problem::new(
                 Code::NotReady,
                 "too many unknown tokens are being checked with the fleet; retry shortly",
@@ -169,7 +174,7 @@ impl TokenStore {
             let written = fleet.put_access_record(name, value.into(), removed).await;
             self.load_fleet();
             self.save_requirement().await;
-            return Ok(written?);
+            return in_registry(fleet, written).await;
         }
         let store = Arc::clone(self);
         blocking(move || {
