@@ -6,6 +6,7 @@ use hoarder::join::{Invitation, InvitationState, InviteError, InviteOptions, See
 use hoarder::{MemberNames, ReplicaGrant};
 use kvdb_client::api;
 
+use super::errors::in_registry;
 use super::replicas::{parse_databases, parse_writable};
 use super::{Caller, strings};
 use crate::config::Scope;
@@ -31,7 +32,7 @@ pub(crate) async fn create(
         .await?
         .authorize(Scope::Admin)?
         .fleet()?;
-    let token = fleet.invite(options(&request)?).await?;
+    let token = in_registry(fleet, fleet.invite(options(&request)?).await).await?;
     // Without its token, the invitation admits nobody.
     caller.check_valid()?;
     Ok(api::Invited {
@@ -105,7 +106,7 @@ pub(crate) async fn revoke(caller: &Caller, id: &str) -> Result<api::InvitationR
         .await?
         .authorize(Scope::Admin)?
         .fleet()?;
-    fleet.revoke_invitation(id.parse()?).await?;
+    in_registry(fleet, fleet.revoke_invitation(id.parse()?).await).await?;
     Ok(api::InvitationRevoked {
         id: id.to_owned(),
         revoked: true,

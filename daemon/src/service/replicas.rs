@@ -10,6 +10,7 @@ use kvdb_client::api::internal::{EdgeReplica, EdgeReplicas, GrantRequest, Grante
 
 use super::auth::Caller;
 use super::backend::Service;
+use super::errors::in_registry;
 use super::exposition::Scrape;
 use super::strings;
 use crate::config::Scope;
@@ -219,7 +220,7 @@ pub(crate) async fn grant(
         grant.writable.clear();
     }
     let granted = describe(&grant);
-    change_grant(fleet, replica, grant).await?;
+    in_registry(fleet, change_grant(fleet, replica, grant).await).await?;
     Ok(granted)
 }
 
@@ -237,6 +238,6 @@ pub(crate) async fn remove(caller: &Caller, text: &str) -> Result<api::ReplicaRe
             removed: true,
         }),
         Err(FleetError::Registry(RegistryError::NotThere)) => Err(unknown(text)),
-        Err(error) => Err(error.into()),
+        Err(error) => in_registry(fleet, Err(error)).await,
     }
 }
