@@ -8,6 +8,7 @@ use tokio::time::timeout;
 
 use super::{Fleet, FleetError};
 use crate::RegistryError;
+use crate::driver::Command;
 use crate::limits::RETRY_DELAY;
 
 impl Fleet {
@@ -51,9 +52,17 @@ pub async fn cause_of(
         ) => None,
         _ => return None,
     };
-    let cause = fleet.look(move |it, now| internal::explain(it, name.as_ref(), now));
+    let cause = async {
+        let known = fleet.look(move |it, now| internal::explain(it, name.as_ref(), now));
+        if let Some(known) = known.await.ok()? {
+            return Some(known);
+        }
+        // The controller learns of a failed store only at its next tick.
+        let failure = fleet.ask(Command::Node).await.ok()?.refuses_writes()?;
+        Some(format!("this member's store refuses writes: {failure}"))
+    };
     match timeout(2 * RETRY_DELAY, cause).await {
-        Ok(cause) => cause.ok()?,
+        Ok(cause) => cause,
         Err(_) => Some("this member is stalled; check its disk and CPU load".to_owned()),
     }
 }

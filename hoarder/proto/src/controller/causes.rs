@@ -69,6 +69,7 @@ pub fn is_futile(
     let current = cx.registry.current(name);
     !cx.is_member()
         || cx.is_deserted(now)
+        || (matches!(operation, Operation::Write { .. }) && controller.leases.is_blocked(cx))
         || current.is_some_and(|(id, _)| Obstacles(controller.view()).is_futile(&id, operation))
 }
 

@@ -1,7 +1,8 @@
 //! Calls while members report problems with their storage.
 
 use crdt::{Change, DatabaseId, LocalOp};
-use hoarder_proto::controller::{Input, RegistryError};
+use hoarder_proto::Input;
+use hoarder_proto::controller::RegistryError;
 use hoarder_proto::internal::{explain, is_futile};
 use hoarder_proto::wire::{Code, Operation, Refusal, encode_ops};
 use kvdb_proto::health::internal::{Impact, Impairment};
@@ -250,6 +251,15 @@ fn registry_change_ends_early_only_if_failed_stores_block_it() {
         fleet.await_record(create, 2),
         Err(RegistryError::Unconfirmed)
     );
+
+    // Members 1 and 2 are half of the fleet, and need not wait for what only member 0 has.
+    let sync = fleet.submit(1, |token| Input::Compare {
+        token,
+        patience: TIMEOUT,
+    });
+    fleet.await_record(sync, 2).unwrap();
+    let (_, create) = fleet.create(1, "c", 1);
+    assert_eq!(fleet.await_record(create, 1), Err(RegistryError::NotReady));
 }
 
 #[test]

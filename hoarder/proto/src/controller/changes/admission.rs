@@ -88,6 +88,9 @@ impl Admissions {
     }
 
     pub(crate) fn advance(&mut self, cx: &mut Context, changes: &mut Changes, now: Moment) {
+        if !self.queue.is_empty() && changes.sync.is_blocked(cx) {
+            self.queue.iter_mut().for_each(|it| it.deadline = now);
+        }
         let synced = changes.sync.done;
         let is_due = |queued: &mut Queued| queued.round <= synced || now >= queued.deadline;
         let due: Vec<_> = self.queue.extract_if(.., is_due).collect();

@@ -98,7 +98,9 @@ impl Changes {
             Err(error) => return cx.out.push(Output::Record(token, Err(error))),
             Ok(Proposal::Redundant(error)) => Err(error),
             Ok(Proposal::Write(done, entries)) if entries.is_empty() => Ok(done),
-            Ok(Proposal::Write(..)) if !cx.is_member() => {
+            Ok(Proposal::Write(..))
+                if !cx.is_member() || Impairments::refuses_registry(cx, &cx.me) =>
+            {
                 return cx
                     .out
                     .push(Output::Record(token, Err(RegistryError::NotReady)));

@@ -12,7 +12,7 @@ use crdt::mutation::Defect;
 use crdt::{DatabaseId, VersionVector};
 use kvdb_proto::PeerId;
 
-use super::{Context, Rpc};
+use super::{Context, Impairments, Rpc};
 use crate::Moment;
 use crate::limits::{LEASE_EXPIRY, REGISTRY_LEASE};
 use crate::registry::half;
@@ -130,6 +130,18 @@ impl Leases {
             });
             holders.count() >= usize::from(write_quorum)
         }
+    }
+
+    /// Whether a lease needs changes that this member's store refuses.
+    pub(crate) fn is_blocked(&self, cx: &Context) -> bool {
+        if !Impairments::refuses_registry(cx, &cx.me) {
+            return false;
+        }
+        let own = cx.own(&cx.registry_id);
+        let is_ahead = |lease: &Lease| lease.pending.iter().any(|(_, it)| !own.dominates(&it.vv));
+        !cx.membership.is_share(half, |peer| {
+            !cx.is_gone(peer, cx.last) && !self.by_peer.get(peer).is_some_and(is_ahead)
+        })
     }
 
     /// Renews leases that are half spent, or that end before `until`.

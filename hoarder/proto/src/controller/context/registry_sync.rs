@@ -167,7 +167,11 @@ impl RegistrySync {
         // back.
         let first = !cx.local.store_checked;
         let awaited = others().filter(|peer| first || cx.is_reachable(peer));
-        let live = awaited.into_iter().all(|peer| covered.contains_key(&peer));
+        // A failed store will not merge the rest of a response.
+        let is_final = !first && Impairments::refuses_registry(cx, &cx.me);
+        let live = awaited.into_iter().all(|peer| {
+            covered.contains_key(&peer) || (is_final && running.answers.contains_key(&peer))
+        });
         // Cap the wait for silent members even if `dead_after` is long.
         let timeout = cx.options.membership.dead_after;
         let waits = now
