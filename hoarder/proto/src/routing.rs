@@ -324,7 +324,8 @@ impl Calls {
 
     pub(crate) fn mark_recorded(&mut self, number: u64) {
         if let Some(call) = self.open.get_mut(&number) {
-            call.is_recorded = true;
+            // No failure may now say that nothing was written.
+            (call.is_recorded, call.unknown) = (true, true);
         }
     }
 

@@ -170,6 +170,16 @@ fn retry_learns_its_outcome_while_every_disk_is_full() {
         for node in 0..4 {
             assert_eq!(attempt(&mut fleet, node), (Code::Done, dot));
         }
+        // Agreement is impossible now, but the request must not be reported as unwritten.
+        impair(&mut fleet, &holders[..2], Impact::Behind, db);
+        let expected = if conditional {
+            Code::Broken
+        } else {
+            Code::Done
+        };
+        for node in 0..4 {
+            assert_eq!(attempt(&mut fleet, node).0, expected, "at {node}");
+        }
     }
 }
 

@@ -62,7 +62,7 @@ impl Pipeline<'_> {
             return self.end(group, Code::NotReady);
         }
         let obstacle = self.rules().obstacle(call);
-        if let Some(impact) = obstacle.filter(|it| *it > Impact::Behind) {
+        if let Some(impact) = obstacle.filter(|it| *it > Impact::Behind || call.is_recorded) {
             return self.refuse_impaired(group, impact);
         }
         let readiness = if self.databases.holding_is(&database, Holding::is_going) {
@@ -83,6 +83,9 @@ impl Pipeline<'_> {
         let route = if here && self.state.calls.is_plain(group.first) {
             self.route_among(group, readiness, &[], None, now)?
         } else if self.rules().may_miss_revocation(call, now) {
+            if self.leases.is_blocked(self.cx) {
+                return self.end(group, Code::NotReady);
+            }
             self.leases.renew(self.cx, now, now);
             return self.hold(group, now);
         } else if format_1::applies(self.cx, call) {
@@ -194,6 +197,8 @@ impl Pipeline<'_> {
                 self.state.calls.hold(group.first, now);
                 None
             }
+            // This node has not looked for the request's record, so the sender must try the next holder.
+            (Route::End(code), Some(_), _) if !call.may_forward() => self.end(group, code),
             (_, Some(impact), _) => self.refuse_impaired(group, impact),
         }
     }

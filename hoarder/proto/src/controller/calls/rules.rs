@@ -187,6 +187,12 @@ impl Rules<'_> {
             return None;
         }
         let impact = Obstacles(self.view).blocking(&call.database, &call.operation)?;
-        (impact > Impact::Behind || !call.is_recorded).then_some(impact)
+        if impact > Impact::Behind || !call.is_recorded {
+            return Some(impact);
+        }
+        // Its proposal must still reach a quorum.
+        Obstacles(self.view)
+            .blocking_deletes(&call.database)
+            .filter(|_| call.is_conditional())
     }
 }

@@ -80,7 +80,7 @@ impl Obstacles<'_> {
     }
 
     /// The impact that keeps a delete from reaching the write quorum.
-    pub(super) fn blocking_deletes(&self, database: &DatabaseId) -> Option<Impact> {
+    pub(crate) fn blocking_deletes(&self, database: &DatabaseId) -> Option<Impact> {
         let impacts = self
             .holders(database)
             .map(|peer| self.impact(peer, database));
