@@ -3,6 +3,8 @@
 //! A header does not give a snapshot's size, so only a transfer finds out. After one has run out of space, the next is refused
 //! at its header, unless the free space has grown or the number of keys has fallen by an eighth. Values can also shrink, so a
 //! transfer is allowed after a pause that doubles with each failure.
+//!
+//! A failure counts only if the transfer had the disk to itself, so the retries of several databases take turns.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,6 +14,8 @@ use crdt::{Backoff, DatabaseId};
 const PAUSE: Backoff = Backoff::new(Duration::from_secs(60), Duration::from_secs(24 * 3_600));
 /// Replication repeats a refused request every minute while a peer offers the snapshot.
 const REPORT_LIFETIME: Duration = Duration::from_secs(150);
+/// A transfer without progress for this long has been abandoned.
+const IDLE_TIMEOUT: Duration = crate::replication::limits::SNAPSHOT_STALL;
 
 /// The latest transfer of each database, until one succeeds.
 #[derive(Debug, Clone, Default)]
@@ -22,15 +26,23 @@ struct Transfer {
     /// The free bytes at its start.
     free: u64,
     keys: u64,
-    earlier_failures: u32,
-    failure: Option<Failure>,
+    failures: u32,
+    phase: Phase,
 }
 
-#[derive(Debug, Clone)]
-struct Failure {
-    retry_at: Duration,
-    /// When the snapshot was last refused, and the copy's revision then.
-    refused: (Duration, u64),
+#[derive(Debug, Clone, Copy)]
+enum Phase {
+    Running {
+        progressed_at: Duration,
+        is_alone: bool,
+    },
+    /// It ran out of space beside others.
+    AwaitsTurn,
+    TooLarge {
+        retry_at: Duration,
+        /// When the snapshot was last refused, and the copy's revision then.
+        refused: (Duration, u64),
+    },
 }
 
 impl Oversized {
@@ -42,38 +54,72 @@ impl Oversized {
         free: u64,
         now: Duration,
     ) -> bool {
-        let mut earlier_failures = 0;
+        let is_alone = self.0.iter().all(|(other, it)| match it.phase {
+            Phase::Running { progressed_at, .. } => {
+                *other == database || now >= progressed_at + IDLE_TIMEOUT
+            }
+            _ => true,
+        });
+        let mut failures = 0;
         if let Some(last) = self.0.get_mut(&database) {
             let may_fit =
                 free.saturating_sub(last.free) > last.free / 8 || keys < last.keys - last.keys / 8;
-            if let Some(failure) = &mut last.failure
-                && !may_fit
-                && now < failure.retry_at
-            {
-                failure.refused = (now, revision);
-                return false;
+            match &mut last.phase {
+                Phase::AwaitsTurn if !is_alone => return false,
+                Phase::TooLarge { retry_at, refused }
+                    if !is_alone || (!may_fit && now < *retry_at) =>
+                {
+                    *refused = (now, revision);
+                    return false;
+                }
+                _ => failures = last.failures,
             }
-            earlier_failures = last.earlier_failures + u32::from(last.failure.is_some());
         }
+        for other in self.0.values_mut() {
+            if let Phase::Running { is_alone, .. } = &mut other.phase {
+                *is_alone = false;
+            }
+        }
+        let phase = Phase::Running {
+            progressed_at: now,
+            is_alone,
+        };
         self.0.insert(
             database,
             Transfer {
                 free,
                 keys,
-                earlier_failures,
-                failure: None,
+                failures,
+                phase,
             },
         );
         true
     }
 
+    /// The snapshot is still being received or applied.
+    pub(super) fn progressed(&mut self, database: &DatabaseId, now: Duration) {
+        if let Some(last) = self.0.get_mut(database)
+            && let Phase::Running { progressed_at, .. } = &mut last.phase
+        {
+            *progressed_at = now;
+        }
+    }
+
     /// The transfer ran out of space.
     pub(super) fn failed(&mut self, (database, revision): (DatabaseId, u64), now: Duration) {
-        if let Some(last) = self.0.get_mut(&database) {
-            last.failure = Some(Failure {
-                retry_at: now + PAUSE.after(last.earlier_failures),
-                refused: (now, revision),
-            });
+        let Some(last) = self.0.get_mut(&database) else {
+            return;
+        };
+        match last.phase {
+            Phase::Running { is_alone: true, .. } => {
+                last.phase = Phase::TooLarge {
+                    retry_at: now + PAUSE.after(last.failures),
+                    refused: (now, revision),
+                };
+                last.failures += 1;
+            }
+            Phase::Running { .. } => last.phase = Phase::AwaitsTurn,
+            Phase::AwaitsTurn | Phase::TooLarge { .. } => {}
         }
     }
 
@@ -85,7 +131,10 @@ impl Oversized {
     /// The copies that wait for space, each with its revision. One that has passed that revision catches up by other means.
     pub fn waiting(&self, now: Duration) -> Vec<(DatabaseId, u64)> {
         let waiting = self.0.iter().filter_map(|(database, last)| {
-            let (at, revision) = last.failure.as_ref()?.refused;
+            let Phase::TooLarge { refused, .. } = last.phase else {
+                return None;
+            };
+            let (at, revision) = refused;
             (now < at + REPORT_LIFETIME).then_some((*database, revision))
         });
         waiting.collect()
@@ -111,6 +160,20 @@ mod tests {
         }
         assert_eq!(transfers, [0, 1, 3, 7, 15, 31, 63]);
         assert_eq!(oversized.waiting(Duration::from_secs(60 * 103)), []);
+    }
+
+    #[test]
+    fn snapshots_that_fail_together_take_turns() {
+        let (mut oversized, other) = (Oversized::default(), (DatabaseId([2; 32]), 0));
+        let now = Duration::ZERO;
+        assert!(oversized.admit(COPY, 8, 8, now) && oversized.admit(other, 8, 8, now));
+        oversized.failed(COPY, now);
+        oversized.failed(other, now);
+        assert!(oversized.admit(COPY, 8, 8, now));
+        oversized.progressed(&COPY.0, IDLE_TIMEOUT);
+        assert!(!oversized.admit(other, 8, 8, IDLE_TIMEOUT));
+        assert_eq!(oversized.waiting(IDLE_TIMEOUT), []);
+        assert!(oversized.admit(other, 8, 8, 2 * IDLE_TIMEOUT));
     }
 
     #[test]

@@ -190,6 +190,9 @@ impl Space {
                     write: SnapshotWrite::Begin { head },
                 }) => {
                     oversized.retain(|it| engine.replica(it).is_some());
+                    for joining in engine.joins.keys() {
+                        oversized.progressed(joining, now);
+                    }
                     // An operator's repair is always tried.
                     if let Ok((Purpose::Join, head)) = Purpose::unwrap(head.clone())
                         && let Ok(head) = SnapshotHead::decode(head)
@@ -203,6 +206,10 @@ impl Space {
                         continue;
                     }
                 }
+                Task::Work(Work::Stage {
+                    database,
+                    write: SnapshotWrite::Chunk { .. },
+                }) => oversized.progressed(database, now),
                 _ => {}
             }
             tasks.push(task);
