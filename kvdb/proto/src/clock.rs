@@ -1,4 +1,6 @@
 //! Correcting a wrong system clock.
+//!
+//! On `/kvdb/clock/1`: the responder sends its time in Unix milliseconds as a u64, and closes the stream.
 
 #[doc(hidden)]
 pub mod internal;

@@ -2,6 +2,8 @@
 //!
 //! Such processes cannot connect to each other, but a common peer has a connection to each. It reads a random instance id on
 //! every connection, and if the ids differ, it sends one byte back on each.
+//!
+//! An instance id is 16 bytes, drawn at each start.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,14 @@
 //! The messages of `/kvdb/join/1`: one request and one response per stream.
+//!
+//! They are framed like `/kvdb/fleet/1`.
+//!
+//! ```text
+//! request    = [0, invitation id, proof, name] | [1, proof, expected size, dialed address, vote]
+//! response   = [0, roster, proof] (member) | [1, roster, proof] (replica) | [2, vote, proof] | [3, refusal, proof]
+//! roster     = [[peer, [address, …]], …]
+//! vote       = [promised round, its proposer, accepted round, its proposer, [founder, …]]
+//! invitation = "kvdb1_" + base64url([secret, issuer, is replica, [address, …]] + first 4 bytes of its SHA-256)
+//! ```
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,11 @@
 //! CBOR encodings of polls and standings, and the `replica.state` file.
+//!
+//! On `/kvdb/access/1`: each side sends one message and closes the stream. The request is
+//! `[[database id, version vector hash], …]`. The response is the sender's standing: `[1, 0]` unknown, `[1, 1]` removed, or for
+//! an edge replica
+//! `[1, 2, registry version, read-only, [[member, [address, …]], …], [[name, generation, exists, [holder, …]], …]]`. A request
+//! may continue with `[synced, excluded writes, wants turn]`. From level 4, the response then continues with the terms:
+//! `[grant, site's roster, [[peer, name], …], [[database, write quorum, [ready holder, …]], …], poll seconds, has turn]`.
 
 use bytes::Bytes;
 use crdt::codec::cbor::{Reader, Writer};

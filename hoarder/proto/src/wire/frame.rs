@@ -1,4 +1,36 @@
 //! The request and response frames of `/kvdb/fleet/2`.
+//!
+//! One stream in each direction between members. The modules beside this one define the call bodies.
+//!
+//! | Kind | Fields |
+//! | --- | --- |
+//! | 0 probe | number; 0 is an alarm |
+//! | 1 alive | number, member, boot id |
+//! | 2 probe for | number, member |
+//! | 3 lookup | number, epoch (a digest of the membership view) |
+//! | 4 view | number, epoch, live members ascending |
+//! | 5 state | number (0 if no response is awaited), database; opens the database, but from protocol level 3 only with 0 |
+//! | 6 state is | number, database; if held: store id, was ready, ready, write quorum in effect, creator, durable VV |
+//! | 7 cover | attempt, database, purpose (0 handoff, 1 conditional write), VV |
+//! | 8 covered | attempt, database, verdict (0 yes, 1 not ready, 2 leaving, 3 unknown), epoch, decider |
+//! | 9 fallen | database, store id |
+//! | 10 call | number, epoch, ms left, request id, database, operation; 0 ms and an empty operation withdraw the call |
+//! | 11 reply | number, code, response |
+//! | 12 beat | `[0, public key, boot id, counter, capacity, draining, leaving, epoch, clock, signature]`, signed over `"kvdb/beat/1"` and the preceding bytes |
+//!
+//! From protocol level 3, a `call` can carry a message of agreement as its operation: a vote
+//! `[2, decider, round, writer, seq, configuration 16, report number]`, a higher ballot `[3, decider, round, writer]`, or a suspected
+//! decider `[4, decider]`. It can also carry a delegation
+//! `[5, number, expiry ms, [[request id, ops], …]]`, which the sender's reports follow under the same number, or the response
+//! `[6, number, durable entries beyond the report, [[code, writer, seq, outcomes], …]]`. An empty list of results is a refusal.
+//!
+//! From level 4, it can carry a request for the time `[7, number]`, or the response
+//! `[8, number, 0 guess or 1 provisional or 2 fixed, system clock ms, time ms]`. Its ops can then keep an expiry or depend on
+//! one, and a delegation ends with the time of its reports.
+//!
+//! A `state` frame with an even number that has bits 61 and 62 set requests a read lease. The response grants it by adding 1 to
+//! the number, and refuses it by repeating the number. From protocol level 3, a number with bit 62 but not bit 61 requests a
+//! longer lease, and bits 1 and 2 say how often it is doubled.
 
 use bytes::Bytes;
 use crdt::{DatabaseId, VersionVector};

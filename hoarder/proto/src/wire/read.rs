@@ -1,4 +1,51 @@
 //! The codec of `/kvdb/fleet-read/1`: one stream per read, with one request and its responses.
+//!
+//! The request is `[kind, database name, stale, confirmed, writer, seq, timeout ms, …]`. An absent dot is empty bytes and 0;
+//! absent text is empty. Kinds from 16 go only to members of protocol level 2, and insert the wait for the dot, in ms, after the
+//! timeout.
+//!
+//! | Request | Further fields |
+//! | --- | --- |
+//! | 0, 16 list | prefix, after, limit + 1 (0 for none), descending, keys only, delimiter, conflicts, `[pattern, …]` |
+//! | 1, 17 siblings; 19 with authors; 20 get | key |
+//! | 2 watch | prefix, start (empty, `list` or a position), keys only |
+//! | 18 watch | as 2, plus the position's cursor (may be empty) |
+//! | 21 stats | none |
+//! | 22 wait | writer, seq, holders + 1 (0 for none), timeout ms |
+//! | 23 drain | draining; the database is ignored |
+//! | 24, 25 list deletes | key, or prefix |
+//! | 26 purge | start, wait ms |
+//! | 27 heads | none |
+//! | 28 history | key, limit |
+//! | 29 get many | `[key, …]` |
+//! | 31 recent blocks | limit |
+//!
+//! The holder sends `begun`, items and `end`, or `failed` at any point. Only requests from 16 get responses from 10, and a cursor in
+//! place of each position. A position is valid in one holder's log, and a cursor at every
+//! holder.
+//!
+//! | Response | Fields |
+//! | --- | --- |
+//! | 0 begun | stale |
+//! | 1 end | none |
+//! | 2 prefix | prefix |
+//! | 3 entry | key, writer, seq, stamp, expiry or 0, siblings, length, value |
+//! | 4 listed, 5 reset, 9 progress | position |
+//! | 6 deleted | position, key |
+//! | 7 put | position, key, writer, seq, stamp, siblings, length, value or null |
+//! | 8 failed | code (0 not ready, 1 behind, 2 no database, 3 too old, 4 busy, 5 broken), reason bytes |
+//! | 10 expiring put | expiry, then as 7 |
+//! | 11 sibling | as 3, plus author or empty |
+//! | 12 stats | database id, ahead author or empty, ahead writer or empty, digest, version vector hash, `[keys, heads, writers, revision, clock, pending blocks, pending bytes, conflicts, ahead blocks, disk bytes, history bytes, unsafe bytes, log floor]` |
+//! | 13 holder | peer id |
+//! | 14 failed | code, reason bytes, limit or 0, `[holder, …]`. Codes as in 8, plus 6 too many watchers, 7 not a holder, 8 registry not ready, 9 closed, 10 dropped, 11 read failed, 12 not held, 13 no network, 14 poisoned, 15 commit failed, 16 queue full, 17 internal |
+//! | 15 deletes | ops, encoded as in a write call |
+//! | 16 purge progress | peer id, state as in `/kvdb/purge/1` |
+//! | 17 head, 19 past delete | writer, seq, block hash, stamp, author or empty |
+//! | 18 past put | as 17, plus length |
+//! | 20 gap in the history | none |
+//! | 24 recent block | as 17, plus parents as `[[writer, seq], …]`, head, ops, bytes |
+//! | 25 expired | expiry, then as 6; only once every member has protocol level 3 |
 
 use std::mem::discriminant;
 use std::time::Duration;

@@ -1,4 +1,8 @@
 //! The second frame of `/kvdb/fleet-snapshot/1`: the keys to which a listing is narrowed.
+//!
+//! Reads selected keys from one snapshot. The request is two frames: a listing (16) as in `/kvdb/fleet-read/1`, of whose options
+//! only "keys only" applies, and `[key, …]` with up to 131,072 keys. The responses are those of a listing, with an entry for each
+//! key that exists, in the order of the request. Members up to 0.3.0 refuse the protocol.
 
 use std::sync::Arc;
 

@@ -5,6 +5,10 @@
 //! its touch also passes to a concurrent update, and to another copy of a request.
 //!
 //! An echo wave finds those copies: each forwards the [`Request`] once, and responds with the sum of the [`Survey`]s.
+//!
+//! On `/kvdb/copies/1`: one exchange of CBOR sequences per stream, before expired values are deleted. The request is a database
+//! id, a wave id of 8 bytes and the peers not to ask. The response is the merged version vector, the peers reached, the absent
+//! peers and, if known, the vector common to all.
 
 use std::collections::{BTreeSet, VecDeque};
 

@@ -1,4 +1,8 @@
 //! Encodes purge requests, responses and the `purges` file. Decoders return `None` for invalid input.
+//!
+//! On `/kvdb/purge/1`: one unframed exchange per stream. The request is `[database id, name, [[writer, seq], …]]`, at most 4 MiB,
+//! and ends with a half-close. The response is one byte: 0 done, 1 erasing, 2 behind, 3 blocked, 4 failed, 5 unreachable, 6
+//! unsupported.
 
 use std::time::Duration;
 

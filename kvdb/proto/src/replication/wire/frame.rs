@@ -1,6 +1,36 @@
 //! Sync frames: a `u32` big-endian length and a CBOR array `[kind, …]`.
 //!
-//! Kinds 16 to 20 are those of snapshots, 21 to 23 those of comparisons by ranges.
+//! One stream per pair of peers, opened by the smaller peer id. Except in `hello` and `error`, the database id follows the kind.
+//! Unknown kinds, unordered entries, a zero seq and a floor above its seq end the stream.
+//!
+//! | Kind | Fields |
+//! | --- | --- |
+//! | 0 hello | version (1), features (1 if the sender reads format version 2), largest frame, credit |
+//! | 1 open, 2 close, 7 dropped | none; `close` is echoed unless two cross |
+//! | 3 have | 0 request or 1 response, VV hash, entry count, heads hash, digest |
+//! | 4 have list | `[writer, seq, floor, …]` (up to 2,048 entries), last-part flag |
+//! | 5 blocks | list of 1 to 4,096 blocks in merge order: 64 KiB, or one larger block |
+//! | 6 ack | bytes consumed in this session, changed durable entries `[writer, seq, …]` |
+//! | 8 error | code (1 version, 2 protocol, 3 limit), up to 512 bytes of text as a byte string |
+//! | 16 want | none, or to resume: boot id, view, chunks received, cursor |
+//! | 17 head | next chunk (0 for a different snapshot), head |
+//! | 18 chunk | boot id, view, number from 0, next cursor (empty at the end), chunk hash, chunk (about 256 KiB) |
+//! | 19 taken | boot id, view, next chunk; the window is 8 chunks |
+//! | 20 end | boot id, view, result (0 joined, 1 unwanted, 2 busy, 3 unable) |
+//! | 21 ask | number, exclusive start key (empty for none), end key |
+//! | 22 parts | number, VV hash, up to 64 of `[last key, count, digest, …]`, key reached (empty at the end) |
+//! | 23 refused | number, 0 busy or 1 unable |
+//!
+//! Heads, cursors and chunks are CBOR inside byte strings. A head is `[boot id, view, clock, digest, keys, VV entries, heads]`. A
+//! cursor is `[part]`, `[part, after]`, `[1, writer, seq]` or, within a row, `[4, key, writer, seq]`. A chunk is `[part, [item, …]]`,
+//! with parts and items ascending:
+//!
+//! | Part | Item |
+//! | --- | --- |
+//! | 0 VV | `[public key, nonce, seq]`, by writer id |
+//! | 1 heads | `[writer, seq, hash, stamp]` |
+//! | 2 requests | `[id, writer, seq, stamp, [op index, …]]` |
+//! | 3 rows | `[key, writer, seq, stamp, expiry or 0, checksum, value, generation if touched]` per sibling, winner first |
 
 use bytes::Bytes;
 use crdt::codec::cbor::{Reader, Writer};

@@ -1,4 +1,12 @@
 //! Gossip messages: a CBOR array `[kind, …]`, the whole of a gossipsub message's data.
+//!
+//! The gossipsub topic is `kvdb/1/<first 16 bytes of the database id, hex>`. Messages are anonymous, identified by their SHA-256,
+//! and at most 33,792 bytes. Unknown kinds are ignored.
+//!
+//! - Block: `[0, block]`.
+//! - Announcement: `[1, database, public key, boot id, counter, heads hash, VV hash, digest, interval ms, signature]`. The
+//!   signature covers `"kvdb/announce/1"` and all preceding bytes. Receivers detect replays by the counters of the last four boot
+//!   ids.
 
 use bytes::Bytes;
 use crdt::codec::cbor::{Reader, Writer};
