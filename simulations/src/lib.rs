@@ -2,6 +2,32 @@
 //!
 //! A [`world::World`] has nodes, each with kvdb's engine and replication machine over a simulated disk, a network with
 //! faults between them, and clients that write. What happens is one heap of events; [`observe::Checker`]s look at each.
+//!
+//! What runs:
+//!
+//! | Area | Production code | Written again for the simulator |
+//! | --- | --- | --- |
+//! | Engine | Merge, turns, group commit, the fsync schedule | The inbox and its threads |
+//! | Replication | Sync, gossip, snapshots, access rules, wire encodings | Connections, streams and the gossip mesh |
+//! | Fleet | `Member`: the controller, opening, idle closing, waking, freezing, write grouping | Member links; the contents of calls, which are not the real payloads |
+//! | Expiry, request cleanup | `CleanupMachine` | |
+//! | Purge | `PurgeScheduler` and the steps of each job | The request exchange; a model of the values left in files |
+//! | Compaction | The plan | The schedule, without history pressure or the hard limit |
+//! | Listings, siblings, watches | Holder selection, queries, watch resumption | The tasks at both ends of a read |
+//! | Edge replicas | `Follower` | Its polling loop. Polls take no time, and the replica stays connected to every member |
+//!
+//! How faults are modelled:
+//!
+//! | Part | Model |
+//! | --- | --- |
+//! | Disk | In memory. A power loss keeps a prefix of the unsynced batches. An fsync may be slow, hang, fail or lie |
+//! | Streams | Ordered and windowed; stall on a cut link until each end times out |
+//! | Gossip | Lost, duplicated and reordered |
+//! | Process | Crashes before, during or after a commit. Pauses, also just before a chosen step of a call |
+//! | Clocks | The wall clock has offsets, steps and drift. The monotonic clock runs during a pause and stops during a suspend |
+//!
+//! Keys that only conditional writes change must form one chain of values, and a value may be deleted only once it has expired in
+//! true time.
 
 pub mod checkers;
 pub mod cli;

@@ -2,6 +2,9 @@
 //!
 //! Acknowledgements are version vectors, so writes are pipelined and one acknowledgement releases every write that it covers. Any
 //! k holders suffice; a slow additional holder adds no latency unless it has a read lease.
+//!
+//! The holder commits up to 256 writes as a group and fsyncs while the block travels, so the holders' fsyncs overlap. Generated
+//! request ids start with the time, which keeps their inserts local.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;

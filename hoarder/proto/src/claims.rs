@@ -9,6 +9,9 @@
 //! them, and *then* requests the holders' version vectors. Of two concurrent joiners, at least one therefore sees the other. Its
 //! first ready claim counts only once a majority has stored it, and every holder has seen it or the holders' registry leases have
 //! expired.
+//!
+//! **Leaving.** The holder tries its hand-off request first while it still serves: a leaving holder does not vote, so leaving
+//! beside a frozen holder would stall conditional writes.
 
 mod eviction;
 mod joining;

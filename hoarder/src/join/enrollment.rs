@@ -1,4 +1,8 @@
 //! Determines a node's fleet at startup: from its data directory, or else by its [`Bootstrap`].
+//!
+//! The joiner creates no registry before `fleet.roster` is on disk, and a directory with a registry joins only a fleet with a
+//! member that this registry knows. Otherwise two fleets' registries would merge. Backups omit the file, so a restored member
+//! takes its roster from the registry.
 
 use std::io;
 use std::path::Path;

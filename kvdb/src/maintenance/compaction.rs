@@ -1,4 +1,10 @@
 //! Compaction: discards history as planned by [`kvdb_proto::engine::history`] and reclaims its disk space.
+//!
+//! Blocks are deleted individually, since many range tombstones slow down reads, in turns of 32 with an equally long pause. Files
+//! are rewritten after 64 MiB of history is discarded, once deleted keys outnumber live ones by 10,000, or on `kvdb compact`.
+//!
+//! Compaction runs at each interval, and as soon as local writes add another `history.max_mib`. Closing waits up to 3 s for an
+//! overdue one, so short-lived programs compact too.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};

@@ -3,6 +3,8 @@
 //! The store catalogues are authoritative. When one is unreadable, the index prevents its databases from being recreated
 //! empty in another store. The index is one file in the first data directory, rewritten at startup and appended to before
 //! each database is created.
+//!
+//! Copying the catalog into every store would need atomic writes across stores.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};

@@ -3,6 +3,8 @@
 //! A database stays in one shard, so listings never merge shards and compaction in one cannot stall writes in another. Name
 //! lookups search the catalogues in directory order. If a directory cannot be opened, only its own databases are unavailable
 //! (see `notes`).
+//!
+//! A new database goes to the directory with the least data (in 64 MiB steps), then the fewest databases.
 
 mod backend;
 mod health;

@@ -1,4 +1,7 @@
 //! Moves a database between the data directories of a stopped node.
+//!
+//! A move copies and verifies the records, then makes four synced writes: add to the new catalog with a marker, update `shards`,
+//! remove from the old catalog, clear the marker. Exactly one directory serves the database after each.
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};

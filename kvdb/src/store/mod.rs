@@ -2,6 +2,16 @@
 //!
 //! [`layout`] defines the encoding, `directory` manages the non-RocksDB files, `rocks` wraps the instance, `catalog` lists its
 //! databases, `commit` writes and `view` reads. No other module depends on RocksDB.
+//!
+//! These assumptions hold in RocksDB 11.8.1 but are not documented interfaces, so `librocksdb-sys` is pinned. Check them before
+//! changing the pin.
+//!
+//! | Code | Assumption |
+//! | --- | --- |
+//! | `store/wal_padding.rs` | The WAL is opened without `O_APPEND`, and replay skips zeros |
+//! | `store/wal_padding.rs` | The newest WAL is the live one, which `async_wal_precreate` would change |
+//! | `format/wal.rs` | Record kinds 9, 10 and from 128 up hold no data, and no new manifest tag precedes the last sequence number |
+//! | `store/files.rs`, `store/recovery.rs` | The wording of a debug property and of two errors |
 
 mod blobs;
 mod catalog;

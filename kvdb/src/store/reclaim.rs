@@ -1,4 +1,8 @@
 //! Disk usage and space reclamation.
+//!
+//! Dropped databases and rows replaced by a snapshot are removed in the background. Their tables are deleted whole, except those
+//! that refer to blobs: only a compaction counts blobs as garbage. Databases share blob files, so all of these are rewritten once
+//! a removal or `kvdb compact` leaves garbage of over 20 % of the live blobs, or a check each minute finds over 100 %.
 
 use std::ops::Range;
 

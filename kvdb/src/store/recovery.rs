@@ -1,6 +1,21 @@
 //! Opens RocksDB, unless its files have lost committed writes.
 //!
 //! The logs and the manifest are checked first, because opening deletes the files that they no longer account for.
+//!
+//! A clean stop flushes the WAL into tables and marks the watermark closed. The lengths of table and blob files are checked after
+//! opening.
+//!
+//! | Finding | Outcome |
+//! | --- | --- |
+//! | Zeros at the end of a WAL, and no write is missing before the next WAL | Padding |
+//! | Corrupt or missing records above the watermark | Torn write: discarded with everything after it, and logged |
+//! | Records end below the watermark | Loss |
+//! | No watermark, as in a backup, and intact writes follow a corrupt one | Loss |
+//! | No WAL, and no clean stop | Loss |
+//! | Manifest shorter than recorded; table or blob file missing or short | Loss |
+//!
+//! An accepted loss truncates the WAL at the gap; reading further would leave version vectors claiming blocks that no peer would
+//! resend. It changes the store id.
 
 use std::collections::BTreeMap;
 use std::fs::File;

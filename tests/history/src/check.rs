@@ -1,4 +1,18 @@
 //! Judges a history, one key at a time.
+//!
+//! | Check | Rule |
+//! | --- | --- |
+//! | Linearizability | Conditional writes, their 412s and `confirmed` reads of a counter, checked with `todc-utils` |
+//! | Redis | `INCR`, `SET`, `SET NX`, `GETDEL`, scripts with hashes and `RENAME`, and `WATCH` transactions of one key are linearizable. A command with an unknown outcome takes effect once or never |
+//! | Recency | A read sees every write confirmed before it began, and no value that was replaced or refused. The simulator shares these rules |
+//! | Contended keys | A key becomes absent only by a delete. A value that was confirmed and then replaced or deleted never returns under any dot, in reads or watches. A refused value never appears |
+//! | Transactions | `MGET` finds a value that transactions move between two keys exactly once |
+//! | Once | A request has one dot in all responses, reads and events |
+//! | Expiry | A value disappears neither before nor after its TTL, within 50 ms |
+//! | Leases | After an acquisition or renewal succeeds, no rival gets the lock and no call misses it until one TTL after that call began, less 0.1 % and 250 ms. A session renewed offline is in every final listing |
+//! | Edge replica | Every put that it acknowledged within its grant is in all final listings. An excluded put is in none, and is exported |
+//! | Watches | Events never go back to a replaced value, and add up to the final listing, which is equal on all nodes |
+//! | Availability | Every call succeeds, except between a fault and 2 s after the fleet has recovered |
 
 use std::collections::{BTreeMap, BTreeSet};
 

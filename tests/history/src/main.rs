@@ -1,5 +1,5 @@
 //! Runs a fleet of `kvdb` processes under a seeded workload with faults, and checks what its clients saw. See
-//! `docs/design/histories.md`.
+//! `docs/design/testing.md`.
 
 #![allow(
     clippy::unwrap_used,

@@ -1,4 +1,9 @@
 //! The features and the schedule that a seed selects.
+//!
+//! Contention (bursts, locks, leases, transactions) adds a member that holds nothing, and its clients retry elsewhere after at
+//! most 1 s. A run with `--upgrade-from` selects no contention, slow partitions (one-way, lag, long-partition) or faults of time.
+//! Nodes have default settings, except that faults of links route them through proxies and turn discovery and relays off, and
+//! that `offline-edge` shortens the delay before expired values are deleted to 2 s.
 
 use std::time::Duration;
 
@@ -20,33 +25,54 @@ const LARGE_SKEWS: [i64; 4] = [20_000, 50_000, 3_600_000, 365 * 86_400_000];
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, strum::Display)]
 #[strum(serialize_all = "kebab-case")]
 pub(crate) enum Feature {
+    /// Unconditional puts and deletes
     Plain,
     Ttl,
+    /// Counters changed with `If-Match`
     Counters,
+    /// Retries with request ids
     Retries,
     ConfirmedReads,
     Watches,
     Purge,
+    /// An edge replica
     Edge,
+    /// Growth from one member under load
     Growth,
+    /// Up to 85 s without writes
     Quiet,
     Kill,
     Freeze,
+    /// Cut links
     Cut,
+    /// Delay in one direction of a link
     Delay,
+    /// Power loss of one node or all
     PowerLoss,
     Redis,
+    /// Puts to the same few keys with `write-many`
     Bursts,
+    /// Locks taken with `If-None-Match`
     Locks,
+    /// Redis transactions beside `MGET`
     Transactions,
+    /// A node receives but cannot send
     OneWay,
+    /// All that a node sends is up to 4 s late
     Lag,
+    /// A node is away for three hours, which pass by a restart of all nodes with later clocks
     LongPartition,
+    /// Locks with a TTL, renewed with conditional touches
     Leases,
+    /// One wall clock is 1 to 4 s off
     SmallSkew,
+    /// One wall clock is 20 s to a year off
     LargeSkew,
+    /// A freeze that the monotonic clock does not count
     Suspend,
+    /// An offline replica renews a session until after the members have deleted it
     OfflineEdge,
+    /// An offline replica's grant shrinks, and it is killed as it rebases
     NarrowGrant,
 }
 

@@ -1,4 +1,4 @@
-//! Orders the jobs that write, at the holder that decides the database's conditional writes. See `docs/design/redis.md`.
+//! Orders the jobs that write, at the holder that decides the database's conditional writes. See `docs/design/agreement.md`.
 //!
 //! Imports run from `router` and `host` through `link` and `sequencer` to `message` and `ticket`.
 

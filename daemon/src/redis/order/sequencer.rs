@@ -1,4 +1,12 @@
 //! Runs a database's jobs in rounds. A round reads once, evaluates its jobs in order, and commits one conditional batch.
+//!
+//! Jobs are isolated from each other:
+//!
+//! | Cause | Effect |
+//! | --- | --- |
+//! | A member takes over 750 ms to accept | The round starts again without its jobs, which then run at that member |
+//! | An HTTP write conflicts four times, or the batch exceeds a limit | The round is halved until the job that caused it is alone |
+//! | A job needs over a fiftieth of the script limits | It starts again in a round of its own. Such rounds alternate with the others |
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

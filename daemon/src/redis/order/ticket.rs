@@ -2,6 +2,19 @@
 //!
 //! A sequencer commits a job only under an offer that the ticket has accepted, and makes another offer only if that commit can
 //! never happen. The last accepted offer is therefore the only one that may take effect.
+//!
+//! ```text
+//! client's member                    decider
+//! job ─────────────────────────────▶ read, evaluate
+//! keep the replies ◀──────────────── offer: the replies, if request R commits
+//! accept ──────────────────────────▶ commit R
+//! reply ◀─────────────────────────── committed
+//! ```
+//!
+//! A member that loses the decider accepts no more offers. If it has accepted one, it sends an empty write with the same request
+//! id. The holders agree on one write for each id, so either R has committed and the kept replies are right, or R never will and
+//! the job runs again. Without the offer, the member would know neither the id nor the replies; storing the replies instead would
+//! put every returned value into the log.
 
 use futures::future::{BoxFuture, FutureExt as _, ready};
 use kvdb::RequestId;

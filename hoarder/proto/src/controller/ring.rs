@@ -3,6 +3,9 @@
 //! The live members form a ring in the order of their ids. Each sends its heartbeats to its successors, watches its
 //! predecessors, and presumes that the others are alive. A watcher that misses a heartbeat sends an alarm to all members, which
 //! then probe every member as if it had been silent for as long. Each side of a partition has such a watcher.
+//!
+//! The alarm follows 2 s of silence. A change of a member's state or clock is sent to all. Every member is also probed once in
+//! 4 s × members, which finds idle links that are cut. While an older member remains, all heartbeats go to all.
 
 use std::collections::BTreeSet;
 

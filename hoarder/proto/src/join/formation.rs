@@ -5,6 +5,9 @@
 //!
 //! A quorum has at least the expected number of nodes, including a majority of the seed addresses. Two quorums therefore
 //! intersect if the nodes agree on the seeds, or if there are fewer than twice as many nodes as expected.
+//!
+//! Each vote is stored in `fleet.vote` before it is sent. A seed proposes only after it has tried all other seeds, and never
+//! after a member has responded. Founders then start like a fleet with a member list, and admit the remaining nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -2,6 +2,10 @@
 //!
 //! Each round tries the local replica, then the holders it names and those they redirect to. Rounds
 //! repeat until the deadline while all failures are transient.
+//!
+//! Each holder gets a share of the deadline. A failure that is not transient is final once the remaining holders have been tried.
+//! A plain get travels on the members' shared link, and every other read on its own stream. An open listing cannot fail over,
+//! because no other holder has its snapshot.
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -3,6 +3,15 @@
 //! Its settings record holds the final values from the start, and `/growth` records cap them. Each names one version of the
 //! settings, so an operator's change voids them all. They are never overwritten and the highest counts, so a concurrent or
 //! delayed record cannot weaken the database.
+//!
+//! The first ready holder records each stage:
+//!
+//! | N | W | Begins when | Otherwise |
+//! | --- | --- | --- | --- |
+//! | 1 | 1 | The database is created in a fleet of one | |
+//! | 2 | 1 | A second member has started | |
+//! | 2 | 2 | Two holders are ready | Writes would wait for the copy |
+//! | 3 | 2 | A third member has started, and `/raised` covers the earlier writes | R would be 3 |
 
 use bytes::Bytes;
 use crdt::{DatabaseId, DatabaseName, Key};

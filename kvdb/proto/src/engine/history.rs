@@ -1,5 +1,8 @@
 //! History retention policy, computed from the log, peer acknowledgements and options. Rows hold the state; blocks are
 //! retained only so that lagging peers can catch up.
+//!
+//! The first block that must stay ends the pass, and the floor rises in the batch that deletes the blocks. A gap above the floor
+//! is therefore corruption. Age counts from local arrival or the last restart, because stamps come from other clocks.
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -3,6 +3,10 @@
 //! Each reader hides expired values by its own clock. Replicated state must not depend on clocks, so a value remains stored
 //! until one node writes an ordinary tombstone. Tombstones name the values they delete and are idempotent, so concurrent
 //! deletion by two nodes is harmless.
+//!
+//! The connected node with the smallest `sha256("kvdb/expiry/1" ‖ database id ‖ peer id)` writes the tombstone after 60 s. The
+//! others wait 600 s. Other nodes may have slower clocks, or touches that this one lacks. A member therefore deletes only by the
+//! fleet's time, after a quorum check, and a standalone peer by the earliest of its peers' clocks.
 
 mod absent;
 mod gaps;

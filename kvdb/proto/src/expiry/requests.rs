@@ -3,6 +3,10 @@
 //! A record is *settled* once every peer has its block and this node has every peer's blocks. No second copy of the request can
 //! then arrive. Only settled records go by age. The limit on their number holds for all, but spares the first 65,536 unsettled ones:
 //! a peer can only have committed requests from around the time that it fell behind.
+//!
+//! The peers are those known to have the database, and all members of a fleet, since an absent one may have held it before this
+//! node did. A peer that is connected for ten minutes without opening the database is not awaited. The age is judged by a clock
+//! that other nodes have confirmed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -3,6 +3,22 @@
 //! A purge is an ordinary delete followed by a *horizon*: the heads of the deleting replica. A node
 //! that has merged the horizon has the values only in its history and in stale files, so it
 //! truncates the first and rewrites the second. It also repeats the request to its own peers.
+//!
+//! Several purges merge into one horizon, which names no key. Before truncating, a node gives connected peers 5 s to fetch what
+//! they lack.
+//!
+//! | Hazard | Rule |
+//! | --- | --- |
+//! | A node erases before the value or its delete arrives | It accepts a horizon only after merging it |
+//! | The origin crashes or never returns | Every holder saves the horizon and repeats the request; all steps are idempotent |
+//! | The deletes fail over between holders | The holder that starts the purge first merges each writer's last delete |
+//! | A put races with the purge | The delete names its siblings, and erasing changes no row |
+//! | A stale peer's snapshot writes the value to disk again | Any staged or joined snapshot repeats the rewrite, but not the truncation |
+//! | An interrupted snapshot stays staged | Its chunks are discarded within 30 s |
+//! | A node stops just after discarding a snapshot | Each chunk updates a record in the same write, and completion is tied to that record |
+//! | A node is restored, repaired or wiped | Completion is tied to the local copy; peers ask again at each new session and once a minute |
+//! | A former holder has remains | A node without the database erases those of all removed copies |
+//! | A peer predates purge | It refuses `/kvdb/purge/1`, sees only a delete and a higher floor, and stays pending |
 
 mod codec;
 mod deletion;

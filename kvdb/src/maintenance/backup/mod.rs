@@ -2,6 +2,9 @@
 //!
 //! A backup is a point-in-time copy of each data directory. Files are stored by hash, so later backups copy only new files.
 //! Store files are immutable, so a RocksDB checkpoint (a set of hard links) captures them while writes continue.
+//!
+//! The manifest is written last. Unchanged files are recognized by store id, name, length and a hash of the last 64 KiB, since an
+//! older disk image reuses names. RocksDB's backup engine is not used: its C API reports no progress and verifies only lengths.
 
 mod restore;
 mod target;

@@ -2,6 +2,20 @@
 //!
 //! Instead of asking another holder for its report and then committing, this node sends that holder its own report and the
 //! writes. The two are a read quorum, so the other commits at once, and this node confirms when the block is on both disks.
+//!
+//! | Situation | The holder that commits |
+//! | --- | --- |
+//! | The holder has a read lease | Itself, without a check |
+//! | The nearest holder is 2 ms away or more | That holder. It also gets the sender's registry version, in place of a registry lease, and refuses if that is behind |
+//! | Links are faster, and four writes are waiting | The decider, or else the first holder, so that all writes share its groups |
+//! | Otherwise | Itself, after a check, which costs about as much as an fsync |
+//!
+//! Only the first attempt of a plain write of up to 256 KiB is delegated, and only if R ≤ 2, as with the default settings. Other
+//! writes, and the first after a start, take two round trips without a read lease.
+//!
+//! If the other holder refuses, disconnects or exceeds the probe timeout, the sender commits the write itself and avoids that
+//! holder for 5 s. The other holder must begin within half of that timeout by the fleet's time, so its copy has the lower stamp
+//! and loses.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

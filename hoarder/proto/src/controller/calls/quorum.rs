@@ -2,6 +2,10 @@
 //!
 //! One round serves all calls that arrived before it began. No round is needed while every holder acknowledges every write,
 //! or under a read lease.
+//!
+//! The check compares durable state, so a holder syncs on every tick, and at once when a peer reports blocks that are not on its
+//! disk. Otherwise it would wait forever for a local write that nobody asked to sync, such as the deletion of an expired value.
+//! If no check passes for 10 s, the member is not ready, and repeats the check by itself until one does.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;

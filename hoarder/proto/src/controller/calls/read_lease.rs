@@ -6,6 +6,10 @@
 //! that begins to serve writes stops renewing, so a failed lease holder delays it only once.
 //!
 //! On slow links a lease is doubled until it lasts eight round trips, and is renewed between calls.
+//!
+//! A holder requests a lease when its calls are less than 50 ms apart. If a claimant is more than 12 ms away, any read or
+//! conditional write requests one, but no plain write. A holder that served a write in the last second grants nothing, except to
+//! the holder that committed it. Grantors assume a promise for 1 s after every start.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

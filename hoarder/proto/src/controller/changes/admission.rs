@@ -3,6 +3,9 @@
 //! The registry has no consensus, so only an invitation's issuer redeems it. The issuer first syncs the registry, which finds
 //! every confirmed revocation. It then writes the redemption and the new member in one block, so a repeated join finds both or
 //! neither.
+//!
+//! The issuer counts a use before writing it. The invitation names the issuer's store, because a restored issuer may have lost a
+//! redemption. A repeated join finds its own redemption and succeeds, even after the invitation has expired.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,6 +1,13 @@
 //! The gossip state machine: publishing, validation and detection of silent subscribers.
 //!
 //! The driver supplies messages, engine events and the time, and executes the outputs.
+//!
+//! Messages go to all subscribers, because the gossipsub mesh of a small cluster is often empty. With more than 16 peers, about
+//! four of the author's neighbours forward its gossip, instead of all.
+//!
+//! Announcements repeat every 10 s (± 30 %) for every four subscribers, backing off to 5 min when idle. Each states its interval,
+//! so a receiver can tell an idle peer from a broken subscription. They are not forwarded, because only a neighbour can sync with
+//! the publisher.
 
 mod liveness;
 mod rate;

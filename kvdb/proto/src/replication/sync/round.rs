@@ -1,4 +1,18 @@
 //! The state of a session's anti-entropy rounds.
+//!
+//! A round starts:
+//!
+//! - on every new stream, and 10 min after the last round;
+//! - 300 ms after blocks had to be held or dropped;
+//! - when gossip reveals a missing block, or a peer misses five announcements;
+//! - when a peer without a live feed does not acknowledge a new block in time;
+//! - 500 ms after a round that found a difference, backing off to 10 min while neither side changes.
+//!
+//! A busy stream delays a round by at most 10 s. Only one request is outstanding, so a stalled link cannot release a burst. After
+//! sending `close`, a node ignores the database until the peer's `close`, which keeps successive sessions apart.
+//!
+//! While a session is synced and pushes new blocks, rounds are also at least 0.2 ms per version vector entry apart, which bounds
+//! the cost of exchanging large vectors under constant writes.
 
 use crdt::{Backoff, ReplicaId, VersionVector};
 

@@ -2,6 +2,10 @@
 //!
 //! Members follow the highest ballot that they have seen. A member that gets no result from its decider in time tells the next
 //! holder so, which then takes over.
+//!
+//! The timeout follows the link's round trip and recent latency, and doubles after each expiry. A member that has only lost its
+//! link prefers another holder to itself, because the old decider could not follow it. A preempted holder sends its calls to its
+//! successor, even those that were refused there before; otherwise the two would keep taking over.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
