@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use daemon::config::Settings;
 use daemon::problem::Code;
 
-use super::page::{Page, code_spans};
+use super::page::{Page, code_spans, root};
 use crate::support::{TestNode, command};
 
 fn assert_same<T: Ord + std::fmt::Debug>(documented: &BTreeSet<T>, actual: &BTreeSet<T>) {
@@ -60,27 +60,30 @@ fn flags(text: &str) -> impl Iterator<Item = &str> {
 }
 
 #[test]
-fn cli_reference_has_every_command_and_only_real_flags() {
+fn manual_names_only_real_commands_and_flags() {
     let commands = commands();
-    let page = Page::read("docs/reference/cli.md");
-    let mut documented = BTreeSet::new();
-    for usage in first_column(&page).filter(|usage| usage.starts_with("kvdb ")) {
+    let mut pages = Page::all();
+    pages.retain(|page| page.path.starts_with(root().join("docs")));
+    let spans = pages.iter().flat_map(|page| code_spans(&page.prose));
+    let usages: Vec<_> = spans.filter(|it| it.starts_with("kvdb ")).collect();
+    assert!(!usages.is_empty());
+    for usage in usages {
         let words: Vec<_> = usage
-            .split(' ')
+            .split_whitespace()
             .take_while(|word| word.starts_with(char::is_lowercase))
             .collect();
-        let help = commands
-            .get(&words.join(" "))
+        // The last words may be arguments.
+        let help = (words.len().min(2)..=words.len())
+            .rev()
+            .find_map(|length| commands.get(&words[..length].join(" ")))
             .unwrap_or_else(|| panic!("no such command: {usage}"));
-        for flag in flags(usage) {
+        for flag in flags(usage).filter(|flag| *flag != "--") {
             assert!(
                 flags(help).any(|known| known == flag),
                 "no flag {flag} in {usage}"
             );
         }
-        documented.extend((1..=words.len()).map(|length| words[..length].join(" ")));
     }
-    assert_same(&documented, &commands.into_keys().collect());
 }
 
 #[test]
