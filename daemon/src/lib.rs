@@ -16,6 +16,5 @@ pub mod testing;
 pub use kvdb_client::encoding;
 
 #[cfg(doctest)]
-#[doc = include_str!("../../docs/examples.md")]
 #[doc = include_str!("../../docs/concepts/key-design.md")]
 struct Manual;

@@ -1,4 +1,17 @@
 //! A fleet of real nodes inside the calling process, for applications' tests.
+//!
+//! ```rust,no_run
+//! use daemon::testing::Cluster;
+//!
+//! fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+//!     let mut cluster = Cluster::start(3)?;
+//!     let db = cluster.database("app")?;
+//!     db.put(&"/a".parse()?, b"1", &Default::default())?;
+//!     cluster.kill(0)?;
+//!     assert!(db.get(&"/a".parse()?, &Default::default())?.is_some());
+//!     cluster.restart(0)
+//! }
+//! ```
 
 use std::error::Error;
 use std::io;

@@ -1,4 +1,16 @@
 //! The rows of the budget.
+//!
+//! | Rows | Measure |
+//! | --- | --- |
+//! | `put64-buffered`, `put64-sync`, `put64-bulk`, `put1-buffered`, `get`, `list` | Throughput against bare RocksDB |
+//! | `put1-sync` | Latency above one fdatasync |
+//! | `catchup-64`, `catchup-1`, `snapshot`, `visible` | Replication throughput and delay |
+//! | `delete-versions`, `list-after-deletes`, `compaction` | Cost of history and deletes |
+//! | `memory`, `catchup-memory`, `open`, `open-databases` | Memory and startup time |
+//! | `confirmed64`, `confirmed1`, `confirmed1-http`, `confirmed-1ms` | Two-holder writes against one node's synced writes; the last with 1 ms fsyncs |
+//! | `routed` | Cost of forwarding a read |
+//! | `health-busy` | Probe latency with a 5 MB/s disk |
+//! | `attack-p99` | Put latency with three hostile peers, which get half of the cores |
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -43,11 +43,17 @@ pub(super) struct LintArgs {
 #[serde(rename_all = "lowercase")]
 #[strum(serialize_all = "lowercase")]
 enum Rule {
+    /// Keys with siblings, a sign of an incomplete identity or of competing claims
     Conflict,
+    /// JSON arrays with several items, maps of records with the same fields, and objects that only wrap either
     Collection,
+    /// Keys named `lock`, `.lock`, `mutex`, `leader` or `lease`, or directly below `locks`, `mutexes` or `leases`
     Lock,
+    /// Neighbours out of numeric order, such as `v10` before `v9`
     Number,
+    /// Segments such as `user:42` and `user_42_email`
     Compound,
+    /// Names below one prefix that differ only in letter case
     Case,
 }
 
