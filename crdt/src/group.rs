@@ -1,4 +1,8 @@
 //! Group commit: combines queued local writes into one block where possible.
+//!
+//! Waiting writes share a block, with one op per key. Of several plain puts to a key, all but the last get `replaced`. A write
+//! with a precondition never shares an op: the group is sealed first, so that a dot at a key always identifies one value. Request
+//! ids travel in the block, so that every node can recognize a retry.
 
 use std::collections::{BTreeMap, BTreeSet};
 

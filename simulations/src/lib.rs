@@ -28,6 +28,22 @@
 //!
 //! Keys that only conditional writes change must form one chain of values, and a value may be deleted only once it has expired in
 //! true time.
+//!
+//! Not simulated:
+//!
+//! - RocksDB, libp2p, HTTP, tokens and the clients' retry logic.
+//! - Discovery, relays, connection gating and the join protocol's streams. Nodes start with each other's addresses.
+//! - Backups, restores, repairs, moves between directories, and reopening a failed store: the process restarts instead.
+//! - Disk usage. Tests declare a disk full.
+//! - Changing N and W in one call, zones, and the code of older releases. `fleet-upgrade` only lowers a member's protocol level.
+//! - The exchange of clocks between standalone peers, and the write-back of `confirmed` listings.
+//! - Puts that keep an expiry and conditions on one, an edge replica's saved time, and rules 8 to 11 of `docs/design/expiry.md`
+//!   for reads and watches.
+//! - Prefix deletion, so a simulated purge covers only the deletes and overwrites of the workload.
+//! - Flow control and `at` waits in fleet reads, and the delay of watch events until they replicate.
+//! - Races between threads. Each event is atomic, so a process never pauses within an engine turn or a call of a state machine.
+//! - Monotonic clocks that run at different rates. The timers of read tasks also keep running during a suspend.
+//! - Signatures, which are replaced by hashes; hash collisions; two validly signed blocks with one dot.
 
 pub mod checkers;
 pub mod cli;

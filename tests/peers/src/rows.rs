@@ -1,4 +1,15 @@
 //! The workloads.
+//!
+//! | Row | Load |
+//! | --- | --- |
+//! | Get | Uniform over 10,000 keys, or 2,000 with 4 KiB values, so all data is cached |
+//! | Put | New random keys with incompressible values; each caller's last write is read back |
+//! | Put if absent | The same with a condition: a transaction in etcd, and `create` in NATS |
+//! | Batch of 16 puts | Atomic batches a second; NATS KV has none |
+//! | 100 ms WAN | A cluster whose nodes reach each other through proxies that add 50 ms each way. Clients are local to their node |
+//! | Mixed, Zipfian | Half overwrites and half default gets of 10,000 keys, with exponent 0.99 |
+//! | Watch delay | Median time from the start of a put to its event at another node |
+//! | Failover pause | Time from SIGKILL of the leader or first holder until a new put succeeds, starting one every 10 ms. kvdb's async client was using the killed node; the other clients use a survivor |
 
 use crate::systems::{Consistency, System};
 

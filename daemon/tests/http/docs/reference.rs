@@ -158,7 +158,7 @@ fn monitoring_page_has_every_health_reason_with_its_severity() {
 }
 
 #[test]
-fn metrics_reference_has_every_metric() {
+fn every_metric_is_described_and_the_reference_names_only_real_ones() {
     let node = TestNode::fleet(1).remove(0);
     // The request counter appears with its first sample.
     node.send("GET", "/healthz", &[], b"");
@@ -167,8 +167,12 @@ fn metrics_reference_has_every_metric() {
         .lines()
         .filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next())
         .collect();
-    assert_same(
-        &first_column(&Page::read("docs/reference/metrics.md")).collect(),
-        &actual,
-    );
+    let described = metrics
+        .lines()
+        .filter_map(|line| line.strip_prefix("# HELP ")?.split_once(' '))
+        .filter_map(|(name, help)| (help.len() > 1).then_some(name));
+    assert_same(&described.collect(), &actual);
+    for name in first_column(&Page::read("docs/reference/metrics.md")) {
+        assert!(actual.contains(name), "no metric {name}");
+    }
 }

@@ -1,4 +1,9 @@
 //! Group commit. Writes that arrive during a commit share the next block, signature and message to each holder.
+//!
+//! An attempt is stamped with the start of its quorum check. A delegated write counts from when its sender took its version
+//! vector. Writes without a quorum check must not lift that stamp, so they commit in groups of their own, and an attempt does not
+//! follow merged stamps beyond its start. It does exceed the siblings at its keys. A holder's other blocks (ballots, and removals
+//! of copies and expired values) just follow the last stamp.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,6 +1,10 @@
 //! The discovery state machine: which peers to look up, dial, prune and use as relays.
 //!
 //! It works with peer ids. Addresses that may lead to any peer, such as seeds, are dialled by [`crate::replication`].
+//!
+//! Each node sends its addresses to its peers in a signed identify record, and pushes changes. Peers pass the addresses on
+//! through Kademlia, on the protocol `/kvdb/kad/1`. A false address costs a failed dial, because the handshake verifies the peer
+//! id.
 
 pub mod address;
 mod connections;

@@ -1,4 +1,4 @@
-//! Delegated commits, at the holder that took the call. See `docs/design/fleet.md`.
+//! Delegated commits, at the holder that took the call.
 //!
 //! Instead of asking another holder for its report and then committing, this node sends that holder its own report and the
 //! writes. The two are a read quorum, so the other commits at once, and this node confirms when the block is on both disks.
@@ -16,6 +16,16 @@
 //! If the other holder refuses, disconnects or exceeds the probe timeout, the sender commits the write itself and avoids that
 //! holder for 5 s. The other holder must begin within half of that timeout by the fleet's time, so its copy has the lower stamp
 //! and loses.
+//!
+//! ```text
+//!                      A                                  B
+//! put x            write, version vector ─────────────▶ has all that A has: commit
+//!                  on disk here too ◀─────────────────── block; on disk
+//!                  confirmed
+//! ```
+//!
+//! The check still precedes the commit, so a write never needs a second round, even if it races with another. Committing first
+//! and checking afterwards would let the late copy of one request replace a newer write.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
