@@ -17,6 +17,7 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use kvdb_proto::discovery::{Discovery, DiscoveryOptions, Event as DiscoveryEvent, address};
 use kvdb_proto::engine::types::EngineEvent;
+use kvdb_proto::engine::types::WriteError;
 use kvdb_proto::replication::access::{Access, Policy};
 use kvdb_proto::replication::backend::{Backend, SnapshotView as _, read};
 use kvdb_proto::replication::gossip::GossipOptions;
@@ -634,7 +635,9 @@ impl<B: Backend> Driver<B> {
             } => {
                 self.spawn(async move {
                     let result = backend.stage(database, write.clone()).await;
-                    if let Err(error) = &result {
+                    if let Err(WriteError::DiskFull { free, .. }) = &result {
+                        tracing::warn!(%database, free, "failed to stage a snapshot for lack of space; will retry");
+} else if let Err(error) = &result {
                         tracing::warn!(%database, %error, "failed to stage snapshot data");
                     }
                     Input::Staged(database, id, result.is_ok().then_some(write))

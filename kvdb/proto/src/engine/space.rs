@@ -198,11 +198,7 @@ impl Space {
                         && let Ok(head) = SnapshotHead::decode(head)
                         && !oversized.admit(copy(*database), head.keys, self.free, now)
                     {
-                        let refusal = WriteError::DiskFull {
-                            free: self.free,
-                            needed: self.needed().max(self.free + self.free / 8),
-                        };
-                        screened.removed.push((index, Reply::Done(Err(refusal))));
+                        screened.removed.push((index, Reply::Done(Err(error()))));
                         continue;
                     }
                 }
