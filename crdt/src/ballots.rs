@@ -11,6 +11,7 @@ use bytes::{Buf as _, Bytes};
 
 use crate::limits::{MAX_UINT, MAX_VALUE_BYTES};
 use crate::mutation::Defect;
+use crate::reissue::manifest::Manifest;
 use crate::replica::handle_writes;
 use crate::write::Write;
 use crate::{
@@ -36,6 +37,8 @@ pub struct Ballot {
 pub struct Term {
     ballot: Ballot,
     author: Author,
+    /// A further manifest ends the term, because it could list the term's future blocks.
+    manifests: usize,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,6 +81,8 @@ pub struct Ballots {
     state: ReplicaState,
     /// Ascending by ballot and seq.
     records: Vec<Record>,
+    /// The number of manifests, which share the row.
+    manifests: usize,
 }
 
 /// A proposal that is ready to be merged at its proposer.
@@ -100,8 +105,12 @@ impl Ballots {
     /// The view cannot be read.
     pub fn read<V: View>(database: DatabaseId, view: &V) -> Result<Self, V::Error> {
         let key = Key::ballots();
-        let mut records = Vec::new();
+        let (mut records, mut manifests) = (Vec::new(), 0);
         for sibling in view.row(&key)?.into_siblings() {
+            if Manifest::is_stored_in(&sibling) {
+                manifests += 1;
+                continue;
+            }
             let value = match sibling.value {
                 Some(value) => Some(value),
                 None => view.value(&key, &sibling.dot)?,
@@ -113,6 +122,7 @@ impl Ballots {
             database,
             state: view.state()?,
             records,
+            manifests,
         })
     }
 
@@ -164,7 +174,11 @@ impl Ballots {
             round: round.max(self.records.last().map_or(0, |it| it.ballot.round)) + 1,
             writer: author.replica(&self.database),
         };
-        let term = Term { ballot, author };
+        let term = Term {
+            ballot,
+            author,
+            manifests: self.manifests,
+        };
         let promises = self.records.iter().filter(|it| it.kind == Kind::Promise);
         let op = term.op(Kind::Promise, &[], promises.map(|it| it.dot).collect(), []);
         Ok((term, self.seal(&term, 1, op, env)?))
@@ -195,6 +209,9 @@ impl Ballots {
     ) -> Result<Option<Proposal>, V::Error> {
         let is_highest = self.highest().is_some_and(|(it, _)| it == term.ballot);
         if !is_highest && !crate::mutation::active(crate::Mutation::FleetAllDecide) {
+            return Ok(None);
+        }
+        if term.manifests != self.manifests {
             return Ok(None);
         }
         let mut merged = self.merged();
@@ -253,7 +270,15 @@ impl Ballots {
         replica.go_on((term.author, seq));
         // The last block replaces the proposal with an empty one.
         let settle = term.op(Kind::Proposal, &[], Vec::new(), []);
-        let settle = Write::from_local(vec![LocalOp::new(settle.key, settle.change)], None);
+        let mut settle = LocalOp::new(settle.key, settle.change);
+        settle.terms = (self.manifests > 0).then(|| {
+            let seen = Some(self.records.iter().map(|it| it.dot).collect());
+            Box::new(crate::Terms {
+                condition: None,
+                seen,
+            })
+        });
+        let settle = Write::from_local(vec![settle], None);
         let writes = writes.iter().cloned().chain([(SETTLES, settle)]).collect();
         let mut turn = replica.begin();
         handle_writes(&mut replica, writes, env, view, &mut turn)?;

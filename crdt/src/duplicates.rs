@@ -240,7 +240,12 @@ impl Duplicates {
     }
 
     /// Follows new aliases through the blocks that were merged after them, as far as the log still has those.
-    pub(crate) fn replay<V: View>(&mut self, view: &V, turn: &mut Turn) -> Result<(), V::Error> {
+    pub(crate) fn replay<V: View>(
+        &mut self,
+        is_reissue: impl Fn(Dot) -> bool,
+        view: &V,
+        turn: &mut Turn,
+    ) -> Result<(), V::Error> {
         if self.unresolved.is_empty() {
             return Ok(());
         }
@@ -264,7 +269,7 @@ impl Duplicates {
         }
         blocks.extend(turn.blocks.iter().map(|(_, block)| block.clone()));
         blocks.retain(|it| it.ops().iter().any(|op| self.traces.contains_key(&op.key)));
-        for block in &blocks {
+        for block in blocks.iter().filter(|it| !is_reissue(it.dot())) {
             let mut twins = Vec::new();
             for answer in block.answers() {
                 let record = turn.request(view, &answer.request)?;

@@ -79,7 +79,13 @@ impl Inheritance {
             };
             let mut heirs = Vec::new();
             for dot in row.dots().filter(loses).filter(&guards).collect::<Vec<_>>() {
-                if inherits(&key, dot, (touched, touch), view, turn)? {
+                if inherits(
+                    &key,
+                    dot,
+                    |it| *it == touched,
+                    |kept| touch.beats(Touch::after([], kept)),
+                    |it| turn.block(view, it),
+                )? {
                     heirs.push(dot);
                 }
             }
@@ -91,27 +97,40 @@ impl Inheritance {
     }
 }
 
-/// Whether only updates lead from the touched value to `heir`, and the touch beats the expiry of each.
-fn inherits<V: View>(
+/// Whether only updates lead to `heir` from a value that `base` covers.
+///
+/// # Errors
+/// A block cannot be read.
+pub fn keeps_expiry_of<E>(
     key: &Key,
     heir: Dot,
-    (touched, touch): (Dot, Touch),
-    view: &V,
-    turn: &Turn,
-) -> Result<bool, V::Error> {
+    base: &crate::VersionVector,
+    block: impl Fn(&Dot) -> Result<Option<Block>, E>,
+) -> Result<bool, E> {
+    inherits(key, heir, |it| base.covers(it), |_| true, block)
+}
+
+/// Whether only updates lead from a touched value to `heir`, and the touch beats the expiry of each.
+fn inherits<E>(
+    key: &Key,
+    heir: Dot,
+    is_touched: impl Fn(&Dot) -> bool,
+    beats: impl Fn(Option<Expiry>) -> bool,
+    block: impl Fn(&Dot) -> Result<Option<Block>, E>,
+) -> Result<bool, E> {
     let (mut chain, mut bytes) = (vec![heir], 0);
     for _ in 0..MAX_CHAIN_BLOCKS {
         let Some(dot) = chain.pop().filter(|_| bytes < MAX_CHAIN_BYTES) else {
             break;
         };
-        let Some(block) = turn.block(view, &dot)? else {
+        let Some(block) = block(&dot)? else {
             continue;
         };
         bytes += block.bytes().len();
         if let Some((op, kept)) = update(&block, key)
-            && touch.beats(Touch::after([], kept))
+            && beats(kept)
         {
-            if op.superseded.contains(&touched) {
+            if op.superseded.iter().any(&is_touched) {
                 return Ok(true);
             }
             chain.extend(&op.superseded);

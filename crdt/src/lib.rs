@@ -27,6 +27,7 @@ pub mod mutation;
 mod pending;
 pub mod quarantine;
 mod records;
+mod reissue;
 mod replica;
 pub mod row;
 pub mod sign;
@@ -41,9 +42,10 @@ mod write;
 #[doc(hidden)]
 pub mod internal {
     pub use crate::buffers::{Buffers, drain, emptied, refill};
-    pub use crate::inheritance::updates_id;
+    pub use crate::inheritance::{keeps_expiry_of, updates_id};
     pub use crate::records::{PINNED_REQUESTS, refusal_id};
-    pub use crate::replica::handle_writes;
+    pub use crate::reissue::manifest::{Fate, Manifest, Manifests, encloses};
+    pub use crate::replica::{adopt_findings, handle_writes};
     pub use crate::write::{Action, IfExpiry, Lifetime, Origin, Write, WriteOp};
 
     use crate::ballots::{Ballots, Proposal, Term};

@@ -20,9 +20,10 @@ use crate::mutation::{Defect, Mutation, active};
 use crate::pending::{Pending, PendingLimits, Source};
 use crate::quarantine::{Conflicts, QuarantineReason, Quarantined};
 use crate::records::{PINNED_REQUESTS, Records, refusal_id};
+use crate::reissue::Reissues;
 use crate::row::Row;
 use crate::sign::Signer;
-use crate::snapshot::Joined;
+use crate::snapshot::{Joined, SnapshotJoin};
 use crate::step::{Step, Turn};
 use crate::store::{Meta, ReplicaState, RequestRecord, SnapshotWrite, View, VvEntry, seqs};
 use crate::touch::{Kind, ValueHashes};
@@ -72,6 +73,7 @@ pub struct Replica {
     removes_all_duplicates: bool,
     duplicates: Duplicates,
     inheritance: Inheritance,
+    reissues: Reissues,
     hashes: ValueHashes,
 }
 
@@ -106,6 +108,7 @@ impl Replica {
             removes_all_duplicates: false,
             duplicates: Duplicates::default(),
             inheritance: Inheritance::default(),
+            reissues: Reissues::default(),
             hashes: ValueHashes::default(),
         }
     }
@@ -399,7 +402,7 @@ impl Replica {
     /// What a request gets that was answered before. A joining snapshot writes outcomes before the blocks that gave them
     /// are merged: such a one is no answer yet, and none at all once that snapshot has been given up.
     fn answered<V: View>(
-        &self,
+        &mut self,
         token: Token,
         write: &Write,
         request: RequestId,
@@ -410,7 +413,16 @@ impl Replica {
             return Ok(None);
         };
         if self.covers(&record.dot) {
-            return Ok(Some(repeated(token, write, &record)));
+            // A request without ops found nothing to delete, unless a rebase has left them out.
+            let has_written = !record.ops.is_empty() || {
+                self.reissues.load(view)?;
+                self.reissues.is_reissue(record.dot)
+            };
+            return Ok(Some(repeated(
+                token,
+                write,
+                has_written.then_some(record.dot),
+            )));
         }
         let arriving = WriteRefusal::Arriving { dot: record.dot };
         Ok(view.staged()?.map(|_| Effect::Refused {
@@ -553,7 +565,8 @@ impl Replica {
         view: &V,
         turn: &mut Turn,
     ) -> Result<(), V::Error> {
-        self.duplicates.replay(view, turn)?;
+        self.duplicates
+            .replay(|it| self.reissues.is_reissue(it), view, turn)?;
         while let Some(touch) = self.next_touch(view, turn)? {
             let draft = self.draft(vec![touch], Vec::new(), self.upkeep_time(env.now), env);
             if let Ok(block) = Block::seal(draft, env.signer) {
@@ -582,7 +595,7 @@ impl Replica {
                 }
             }
             if ops.is_empty() {
-                return Ok(());
+                break;
             }
             // One that cannot be sealed leaves a sibling, which a later write supersedes.
             let draft = self.draft(ops, Vec::new(), self.upkeep_time(env.now), env);
@@ -590,7 +603,44 @@ impl Replica {
                 self.merge_local(block, view, turn)?;
             }
         }
-        Ok(())
+        self.reconcile(env, view, turn)
+    }
+
+    /// Applies the rule for reissued values.
+    fn reconcile<V: View>(
+        &mut self,
+        env: &mut Env<'_>,
+        view: &V,
+        turn: &mut Turn,
+    ) -> Result<(), V::Error> {
+        let (is_holder, me) = (self.removes_all_duplicates, self.public_key);
+        loop {
+            let guards = |dot: &Dot| {
+                is_holder
+                    || self
+                        .vv
+                        .get(&dot.replica)
+                        .is_some_and(|it| it.author.public_key == me)
+            };
+            let Some(blocks) =
+                self.reissues
+                    .corrections(&self.merged, is_holder, guards, view, turn)?
+            else {
+                return Ok(());
+            };
+            for ops in blocks {
+                let draft = self.draft(ops, Vec::new(), self.upkeep_time(env.now), env);
+                if let Ok(block) = Block::seal(draft, env.signer) {
+                    self.merge_local(block, view, turn)?;
+                }
+            }
+        }
+    }
+
+    /// A manifest could declare this writer's future values to be gone.
+    fn leave_listed_writer(&mut self) {
+        self.writer
+            .take_if(|it| self.reissues.manifests.lists(&it.replica));
     }
 
     /// The time for the stamp of a write that is no attempt.
@@ -766,7 +816,9 @@ impl Replica {
             }
         }
         turn.prefetch(view, block.ops().iter().map(|op| &op.key))?;
+        self.reissues.load(view)?;
         self.merge(&block, view, turn)?;
+        self.leave_listed_writer();
         let revision = self.meta.revision;
         turn.effect(match source {
             Source::SEALED_HERE => Effect::Sealed { revision, block },
@@ -822,6 +874,8 @@ impl Replica {
         turn: &mut Turn,
     ) -> Result<(), V::Error> {
         (self.now, self.public_key) = (env.now, env.signer.public_key());
+        self.reissues.load(view)?;
+        self.leave_listed_writer();
         let mut mine = BTreeSet::new();
         for (request, record) in theirs {
             let previous = self.records(view, turn).offer(*request, record.clone())?;
@@ -829,7 +883,8 @@ impl Replica {
         }
         for (_, dot) in mine {
             if let Some(block) = turn.block(view, &dot)? {
-                let twins = Twin::among(&block, theirs);
+                let mut twins = Twin::among(&block, theirs);
+                self.reissues.take_twins(&block, &mut twins, view, turn)?;
                 self.duplicates.joined(&block, &twins, view, turn)?;
             }
         }
@@ -862,6 +917,7 @@ impl Replica {
     /// Atomically adopts a join's version vector, heads, floors, digest, clock and rows, together with the writes of its last
     /// step. A replacing snapshot discards the previous state.
     pub fn switch(&mut self, joined: Joined, mut writes: Vec<SnapshotWrite>) -> Step {
+        self.reissues = Reissues::default();
         if joined.replaces {
             return self.replace(joined, writes);
         }
@@ -1019,6 +1075,9 @@ impl Replica {
         twins.retain(|it| {
             self.guards(&it.record.dot) || block.author().public_key == self.public_key
         });
+        self.reissues
+            .observe(block, &self.merged, self.removes_all_duplicates, view, turn)?;
+        self.reissues.take_twins(block, &mut twins, view, turn)?;
         let mut replaced = BTreeMap::new();
         for (at, op) in (0_u32..).zip(block.ops()) {
             let entry = turn.row(view, &op.key)?;
@@ -1069,6 +1128,9 @@ impl Replica {
         self.heads.merge(block);
         turn.vv.insert(dot.replica, entry);
         turn.blocks.push((self.meta.revision, block.clone()));
+        if self.reissues.is_reissue(dot) {
+            return Ok(());
+        }
         self.duplicates.merged(block, &twins, &replaced, view, turn)
     }
 
@@ -1095,6 +1157,11 @@ pub fn handle_writes<V: View>(
     replica.take_back(env, view, turn)
 }
 
+/// Takes over the reissued values that a join has brought together, between the switch and [`Replica::remove_duplicates`].
+pub fn adopt_findings(replica: &mut Replica, join: &mut SnapshotJoin) {
+    replica.reissues.findings = std::mem::take(&mut join.reissues.findings);
+}
+
 /// The response to a request that was refused before. It names a condition that fails now, if there is one.
 fn refuse_again<V: View>(
     write: &Write,
@@ -1114,9 +1181,7 @@ fn refuse_again<V: View>(
     Ok(first)
 }
 
-fn repeated(token: Token, write: &Write, record: &RequestRecord) -> Effect {
-    // A request without ops found nothing to delete.
-    let dot = (!record.ops.is_empty()).then_some(record.dot);
+fn repeated(token: Token, write: &Write, dot: Option<Dot>) -> Effect {
     let ops = vec![dot.map_or(OpOutcome::Absent, |_| OpOutcome::Repeated); write.ops.len()];
     Effect::Written {
         token,

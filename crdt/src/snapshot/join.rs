@@ -19,6 +19,7 @@ use crate::heads::{Head, Heads};
 use crate::key::{Key, KeyRange};
 use crate::limits::{MAX_CATCH_UP_BYTES, MAX_JOIN_BYTES, MAX_JOIN_ROWS, MAX_ROW_VALUE_BYTES};
 use crate::mutation::{Mutation, active};
+use crate::reissue::Reissues;
 use crate::row::{Digest, Row, Sibling};
 use crate::store::{
     Dropped, Order, Projection, RequestRecord, RowWrite, SnapshotWrite, View, VvEntry, seqs,
@@ -103,6 +104,8 @@ pub struct SnapshotJoin {
     most_rows: usize,
     /// The snapshot's records of requests that have another copy here, unless the sender has already preferred this one.
     duplicates: BTreeMap<RequestId, RequestRecord>,
+    /// The manifests of both sides.
+    pub(crate) reissues: Reissues,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -177,6 +180,7 @@ impl SnapshotJoin {
             base: revision,
             most_rows: MAX_JOIN_ROWS,
             duplicates: BTreeMap::new(),
+            reissues: Reissues::default(),
         })
     }
 
@@ -220,6 +224,9 @@ impl SnapshotJoin {
         let (vv, all) = if self.purpose.replaces() {
             (&none, vv)
         } else {
+            self.reissues
+                .manifests
+                .read(&view.row(&Key::ballots())?, view)?;
             (vv, vv)
         };
         if self.phase == Phase::Begin {
@@ -430,6 +437,8 @@ impl SnapshotJoin {
         for key in keys {
             let (mine, built) = (view.row(&key)?, view.built(&key)?);
             let joined = Row::join(&mine, vv, &built, &self.their_vv);
+            self.reissues
+                .joined(&key, &joined, [(&mine, vv), (&built, &self.their_vv)], vv);
             let known: BTreeSet<Dot> = built.dots().collect();
             for sibling in joined
                 .siblings()
@@ -532,6 +541,9 @@ impl<V: View, I: Iterator<Item = Result<(Key, Row), V::Error>>> Walk<'_, V, I> {
             Some(Ok((key, row))) if *key == open.key => row.dots().collect(),
             _ => BTreeSet::new(),
         };
+        if open.key.is_reserved() {
+            self.join.reissues.manifests.read(&row, self.view)?;
+        }
         if row.is_touched() {
             open.generations
                 .extend(row.dots().map(|dot| (dot, row.generation(&dot))));
@@ -584,12 +596,8 @@ impl<V: View, I: Iterator<Item = Result<(Key, Row), V::Error>>> Walk<'_, V, I> {
             Some(found) => found?.1,
             None => Row::default(),
         };
-        let joined = Row::join(
-            &mine,
-            self.vv,
-            &Row::new(open.siblings).with_generations(open.generations),
-            &self.join.their_vv,
-        );
+        let theirs = Row::new(open.siblings).with_generations(open.generations);
+        let joined = self.join_rows(&open.key, &mine, &theirs);
         self.append(open.key, joined, &open.apart, budget);
         Ok(())
     }
@@ -606,13 +614,22 @@ impl<V: View, I: Iterator<Item = Result<(Key, Row), V::Error>>> Walk<'_, V, I> {
                 .map_or(true, |(at, _)| key.is_none_or(|key| at < key))
         }) {
             let (at, mine) = found?;
-            let joined = Row::join(&mine, self.vv, &Row::default(), &self.join.their_vv);
+            let joined = self.join_rows(&at, &mine, &Row::default());
             self.append(at, joined, &BTreeSet::new(), budget);
             if budget.is_spent() {
                 return Ok(false);
             }
         }
         Ok(true)
+    }
+
+    fn join_rows(&mut self, key: &Key, mine: &Row, theirs: &Row) -> Row {
+        let joined = Row::join(mine, self.vv, theirs, &self.join.their_vv);
+        let sides = [(mine, self.vv), (theirs, &self.join.their_vv)];
+        self.join
+            .reissues
+            .joined(key, &joined, sides, &VersionVector::default());
+        joined
     }
 
     fn append(&mut self, key: Key, row: Row, apart: &BTreeSet<Dot>, budget: &mut Budget) {

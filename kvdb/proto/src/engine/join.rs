@@ -108,7 +108,7 @@ impl<S: Store> Engine<S> {
         let rows = self.join_rows;
         let replica = self.open.get_mut(&database).ok_or(JoinFailure::Store)?;
         let (vv, revision) = (replica.vv(), replica.meta().revision);
-        let (join, piece) = {
+        let (mut join, piece) = {
             let view = self.store.view(&database).map_err(|_| JoinFailure::Store)?;
             let mut join = match join {
                 Some(join) => join,
@@ -142,6 +142,7 @@ impl<S: Store> Engine<S> {
         };
         let replaces = joined.replaces;
         let step = replica.switch(joined, piece.writes);
+        crdt::internal::adopt_findings(replica, &mut join);
         // Synced, and with it all that was built and merged before.
         let committed = self
             .commit([step].into(), Durability::Sync)

@@ -1,0 +1,311 @@
+//! Manifests, which say what a rebase has reissued.
+//!
+//! A manifest is the first block of a writer. It lists *originals*, and speaks for their values below its prefixes: the writer's
+//! further blocks carry those that were alive, and all others are gone. It is stored at the reserved key, with a stamp that no
+//! ballot has.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+use crate::codec::cbor::{Reader, Writer};
+use crate::limits::MAX_KEY_BYTES;
+use crate::{
+    Block, Change, Dot, Key, Op, Prefix, ReplicaId, Row, Sibling, Stamp, Touch, VersionVector, View,
+};
+
+/// Consecutive originals of one writer.
+#[derive(Debug, Clone, Copy)]
+struct Run {
+    first: Dot,
+    len: u64,
+    is_carried: bool,
+    /// The seq of the block that carries the next carried original from `first` on.
+    seq: u64,
+}
+
+/// The originals that one writer stands for.
+#[derive(Debug, Clone, Default)]
+pub struct Manifest {
+    /// It says nothing about other keys.
+    pub prefixes: BTreeSet<Prefix>,
+    /// Ascending.
+    runs: Vec<Run>,
+}
+
+/// Whether one of the `outer` prefixes covers all that `inner` does.
+pub fn encloses(outer: &BTreeSet<Prefix>, inner: &Prefix) -> bool {
+    outer
+        .iter()
+        .any(|it| inner.start().starts_with(&it.start()))
+}
+
+impl Run {
+    fn dot(&self, index: u64) -> Dot {
+        Dot {
+            seq: self.first.seq + index,
+            ..self.first
+        }
+    }
+
+    /// The block that speaks for an original. For one that is not carried, that is the manifest itself.
+    fn speaker(&self, index: u64) -> u64 {
+        if self.is_carried { self.seq + index } else { 1 }
+    }
+}
+
+impl Manifest {
+    /// The stamp of its block.
+    pub const STAMP: Stamp = Stamp(0);
+    /// So many originals always fit into one value.
+    pub const MAX_ORIGINALS: usize = 1 << 15;
+
+    /// The op that stores a manifest. The `originals` ascend, and each says whether a block carries it.
+    pub fn op(prefixes: &BTreeSet<Prefix>, originals: &[(Dot, bool)]) -> Op {
+        let mut writer = Writer::default();
+        writer.array(prefixes.len());
+        for prefix in prefixes {
+            writer.text(prefix.as_str());
+        }
+        let runs = originals
+            .chunk_by(|a, b| (a.0.replica, a.0.seq + 1, a.1) == (b.0.replica, b.0.seq, b.1));
+        for ((first, is_carried), len) in runs.filter_map(|it| Some((*it.first()?, it.len()))) {
+            writer
+                .bytes(&first.replica.0)
+                .uint(first.seq)
+                .uint(len as u64)
+                .uint(is_carried.into());
+        }
+        Op {
+            key: Key::ballots(),
+            change: Change::Put {
+                value: writer.into_bytes(),
+                expiry: None,
+            },
+            superseded: Vec::new(),
+            kept: Vec::new(),
+        }
+    }
+
+    fn decode(bytes: Bytes) -> Option<Self> {
+        let (mut reader, mut this) = (Reader::new(bytes), Self::default());
+        for _ in 0..reader.array("prefixes", reader.left()).ok()? {
+            let text = reader.text("a prefix", MAX_KEY_BYTES).ok()?;
+            this.prefixes
+                .insert(Prefix::parse(str::from_utf8(&text).ok()?).ok()?);
+        }
+        let (mut seq, mut left) = (2, Self::MAX_ORIGINALS as u64);
+        while reader.left() > 0 {
+            let replica = ReplicaId(reader.bytes_of("a writer").ok()?);
+            let first = Dot {
+                replica,
+                seq: reader.uint("a seq").ok()?,
+            };
+            let (len, is_carried) = (
+                reader.uint("a count").ok()?,
+                reader.uint("a flag").ok()? > 0,
+            );
+            left = left.checked_sub(len)?;
+            if len == 0 || this.runs.last().is_some_and(|it| first < it.dot(it.len)) {
+                return None;
+            }
+            this.runs.push(Run {
+                first,
+                len,
+                is_carried,
+                seq,
+            });
+            seq += len * u64::from(is_carried);
+        }
+        Some(this)
+    }
+
+    /// The manifest in a block that does nothing else.
+    pub fn of(block: &Block) -> Option<Self> {
+        let [
+            Op {
+                key,
+                change:
+                    Change::Put {
+                        value,
+                        expiry: None,
+                    },
+                superseded,
+                ..
+            },
+        ] = block.ops()
+        else {
+            return None;
+        };
+        let is_first = block.dot().seq == 1 && block.stamp() == Self::STAMP;
+        (is_first && key.is_reserved() && superseded.is_empty())
+            .then(|| Self::decode(value.clone()))?
+    }
+
+    pub(crate) fn is_stored_in(reserved: &Sibling) -> bool {
+        reserved.stamp == Self::STAMP && reserved.dot.seq == 1
+    }
+
+    /// Each original, with the seq of the block that speaks for it.
+    pub fn originals(&self) -> impl Iterator<Item = (Dot, u64)> {
+        self.runs
+            .iter()
+            .flat_map(|run| (0..run.len).map(|at| (run.dot(at), run.speaker(at))))
+    }
+
+    /// The original that a block carries.
+    pub fn carried_by(&self, seq: u64) -> Option<Dot> {
+        let run = self.runs.get(
+            self.runs
+                .partition_point(|it| it.seq <= seq)
+                .checked_sub(1)?,
+        )?;
+        (run.is_carried && seq - run.seq < run.len).then(|| run.dot(seq - run.seq))
+    }
+
+    fn speaker(&self, original: Dot) -> Option<u64> {
+        let run = self.runs.get(
+            self.runs
+                .partition_point(|it| it.first <= original)
+                .checked_sub(1)?,
+        )?;
+        (original < run.dot(run.len)).then(|| run.speaker(original.seq - run.first.seq))
+    }
+
+    pub(super) fn covers(&self, key: &Key) -> bool {
+        self.prefixes.iter().any(|it| it.covers(key))
+    }
+}
+
+/// What one copy of a database knows of a value, under any of its dots.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fate {
+    /// None of its dots is merged.
+    Unknown,
+    /// It was replaced or deleted.
+    Gone,
+    /// It is alive, and this dot counts.
+    Alive(Dot),
+}
+
+/// The manifests of a database. Like its version vector, they have an entry for each writer and never shrink.
+#[derive(Debug, Default)]
+pub struct Manifests {
+    by_writer: BTreeMap<ReplicaId, Manifest>,
+    /// The writers that stand for blocks of each writer.
+    by_original: BTreeMap<ReplicaId, BTreeSet<ReplicaId>>,
+}
+
+impl Manifests {
+    pub(super) fn insert(&mut self, writer: ReplicaId, manifest: Manifest) {
+        for run in &manifest.runs {
+            self.by_original
+                .entry(run.first.replica)
+                .or_default()
+                .insert(writer);
+        }
+        self.by_writer.insert(writer, manifest);
+    }
+
+    /// Adds those in a reserved row. The view supplies the values that the row lacks.
+    ///
+    /// # Errors
+    /// The view cannot be read.
+    pub fn read<V: View>(&mut self, reserved: &Row, view: &V) -> Result<(), V::Error> {
+        for it in reserved.siblings() {
+            if Manifest::is_stored_in(it) && self.get(&it.dot.replica).is_none() {
+                let stored = || view.value(&Key::ballots(), &it.dot).transpose();
+                let value = it.value.clone().map(Ok).or_else(stored).transpose()?;
+                self.insert(
+                    it.dot.replica,
+                    value.and_then(Manifest::decode).unwrap_or_default(),
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// A writer's manifest.
+    pub fn get(&self, writer: &ReplicaId) -> Option<&Manifest> {
+        self.by_writer.get(writer)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.by_writer.is_empty()
+    }
+
+    /// Whether any of a writer's blocks are originals.
+    pub(crate) fn lists(&self, writer: &ReplicaId) -> bool {
+        self.by_original.contains_key(writer)
+    }
+
+    /// Whether a block is a reissue or has one.
+    pub(super) fn concerns(&self, dot: Dot) -> bool {
+        self.get(&dot.replica).is_some() || self.speakers(dot).next().is_some()
+    }
+
+    /// The blocks that speak for an original, merged or not.
+    pub fn speakers(&self, original: Dot) -> impl Iterator<Item = (Dot, &Manifest)> {
+        let writers = self
+            .by_original
+            .get(&original.replica)
+            .into_iter()
+            .flatten();
+        writers.filter_map(move |&replica| {
+            let manifest = self.get(&replica)?;
+            Some((
+                Dot {
+                    replica,
+                    seq: manifest.speaker(original)?,
+                },
+                manifest,
+            ))
+        })
+    }
+
+    /// The dot under which a value was first written.
+    pub fn original(&self, key: &Key, dot: Dot) -> Dot {
+        let manifest = self.get(&dot.replica).filter(|it| it.covers(key));
+        manifest
+            .and_then(|it| it.carried_by(dot.seq))
+            .unwrap_or(dot)
+    }
+
+    /// The merged block that decides a value's fate: a manifest that leaves it out, or else the highest of its dots.
+    pub(super) fn decider(&self, key: &Key, original: Dot, merged: &VersionVector) -> Option<Dot> {
+        let speakers = self.speakers(original).filter(|it| it.1.covers(key));
+        let ranks = speakers
+            .map(|(dot, _)| (dot.seq == 1, dot))
+            .chain([(false, original)]);
+        Some(ranks.filter(|it| merged.covers(&it.1)).max()?.1)
+    }
+
+    /// A value's fate in the copy that has this row and these blocks.
+    pub fn fate(&self, key: &Key, original: Dot, row: &Row, merged: &VersionVector) -> Fate {
+        match self.decider(key, original, merged) {
+            None => Fate::Unknown,
+            Some(dot) if row.dots().any(|it| it == dot) => Fate::Alive(dot),
+            Some(_) => Fate::Gone,
+        }
+    }
+
+    /// A value's dots in a row.
+    pub(super) fn dots(&self, key: &Key, original: Dot, row: &Row) -> impl Iterator<Item = Dot> {
+        row.dots()
+            .filter(move |it| self.original(key, *it) == original)
+    }
+
+    /// A value's greatest touch in a row.
+    pub fn touch(&self, key: &Key, original: Dot, row: &Row) -> Option<Touch> {
+        greatest(
+            self.dots(key, original, row)
+                .filter_map(|it| row.touch_of(&it)),
+        )
+    }
+}
+
+pub(super) fn greatest(touches: impl Iterator<Item = Touch>) -> Option<Touch> {
+    touches
+        .filter(|it| it.generation > 0)
+        .reduce(|a, b| if b.beats(a) { b } else { a })
+}

@@ -1,0 +1,294 @@
+//! Reconciles the values that a rebase has issued again with their originals and with each other.
+//!
+//! **The rule.** A value and its reissues are one value. It is gone once any of its dots is replaced, deleted or left out;
+//! otherwise the highest dot counts, with the greatest touch of any.
+//!
+//! Ordinary blocks apply the rule, in the commit that brings two dots together, so merging never depends on it. A holder also
+//! removes the lower dots of a live value. Such a block touches the dots that count, at the reserved key: that tells it from a
+//! delete, and makes it wait for them. `kvdb/proto/tests/rebase.rs` is the model.
+
+pub(crate) mod manifest;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::duplicates::Twin;
+use crate::{Block, Change, Dot, Key, Op, Row, Touch, Turn, VersionVector, View};
+use manifest::{Fate, Manifest, Manifests, greatest};
+
+/// The values that one block corrects.
+const MAX_CORRECTED: usize = 1_024;
+/// The values that one snapshot can bring together.
+const MAX_JOINED: usize = 1 << 20;
+/// How much of the log one block searches for the values that it leaves out. Its author finds the rest.
+const MAX_SEARCHED_BYTES: usize = 16 << 20;
+
+/// What has happened to other dots of a value.
+#[derive(Debug, Default)]
+struct Finding {
+    is_gone: bool,
+    touch: Option<Touch>,
+}
+
+/// The values to check, by key and original.
+#[derive(Debug, Default)]
+pub(crate) struct Findings(BTreeMap<(Key, Dot), Finding>);
+
+impl Findings {
+    fn add(&mut self, key: &Key, original: Dot, is_gone: bool, touch: Option<Touch>) {
+        let found = self.0.entry((key.clone(), original)).or_default();
+        found.is_gone |= is_gone;
+        found.touch = greatest(found.touch.into_iter().chain(touch));
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Reissues {
+    pub(crate) manifests: Manifests,
+    pub(crate) findings: Findings,
+    /// `manifests` has all that are stored.
+    is_loaded: bool,
+}
+
+fn is_put(op: &Op) -> bool {
+    matches!(op.change, Change::Put { .. })
+}
+
+fn keys<'a>(block: &'a Block, ops: &'a [u32]) -> impl Iterator<Item = &'a Key> {
+    ops.iter()
+        .filter_map(|at| Some(&block.ops().get(usize::try_from(*at).ok()?)?.key))
+}
+
+fn deletes(dots: BTreeMap<Key, Vec<Dot>>) -> impl Iterator<Item = Op> {
+    dots.into_iter().map(|(key, superseded)| Op {
+        key,
+        change: Change::Tombstone,
+        superseded,
+        kept: Vec::new(),
+    })
+}
+
+impl Reissues {
+    pub(crate) fn load<V: View>(&mut self, view: &V) -> Result<(), V::Error> {
+        if !std::mem::replace(&mut self.is_loaded, true) {
+            self.manifests.read(&view.row(&Key::ballots())?, view)?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn is_reissue(&self, dot: Dot) -> bool {
+        self.manifests.get(&dot.replica).is_some()
+    }
+
+    /// Inspects a block before it is merged.
+    pub(crate) fn observe<V: View>(
+        &mut self,
+        block: &Block,
+        merged: &VersionVector,
+        is_holder: bool,
+        view: &V,
+        turn: &mut Turn,
+    ) -> Result<(), V::Error> {
+        if let Some(manifest) = Manifest::of(block) {
+            self.manifests.insert(block.dot().replica, manifest);
+        }
+        let (all, first) = (&self.manifests, block.ops().first());
+        if all.is_empty() || first.is_some_and(|it| it.key.is_reserved() && it.touch().is_some()) {
+            return Ok(());
+        }
+        let is_concerned = all.concerns(block.dot());
+        for op @ Op { key, .. } in block.ops() {
+            for dot in op
+                .superseded
+                .iter()
+                .filter(|it| is_holder && all.concerns(**it))
+            {
+                self.findings.add(
+                    key,
+                    all.original(key, *dot),
+                    op.touch().is_none(),
+                    op.touch(),
+                );
+            }
+            if is_concerned && is_put(op) {
+                let (original, row) = (all.original(key, block.dot()), &turn.row(view, key)?.row);
+                let fate = all.fate(key, original, row, merged);
+                if fate != Fate::Unknown {
+                    self.findings.add(
+                        key,
+                        original,
+                        fate == Fate::Gone,
+                        all.touch(key, original, row),
+                    );
+                }
+            }
+        }
+        if is_holder {
+            self.find_omitted(block, merged, view, turn)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Finds the values that a reissued block or a manifest leaves out, and that have arrived under other dots.
+    fn find_omitted<V: View>(
+        &mut self,
+        block: &Block,
+        merged: &VersionVector,
+        view: &V,
+        turn: &Turn,
+    ) -> Result<(), V::Error> {
+        let (all, Dot { replica, seq }, mut bytes) = (&self.manifests, block.dot(), 0);
+        let Some(manifest) = all.get(&replica) else {
+            return Ok(());
+        };
+        let omitted = manifest
+            .originals()
+            .take_while(|_| seq == 1)
+            .filter(|it| it.1 == 1);
+        for original in omitted.map(|it| it.0).chain(manifest.carried_by(seq)) {
+            let reissues = all
+                .speakers(original)
+                .map(|it| it.0)
+                .filter(|it| it.seq > 1);
+            for dot in reissues.chain([original]).filter(|it| merged.covers(it)) {
+                let Some(other) = turn.block(view, &dot)? else {
+                    continue;
+                };
+                for Op { key, .. } in other.ops().iter().filter(|it| manifest.covers(&it.key)) {
+                    if block
+                        .ops()
+                        .binary_search_by_key(&key, |it| &it.key)
+                        .is_err()
+                    {
+                        self.findings.add(key, original, true, None);
+                    }
+                }
+                bytes += other.bytes().len();
+                if bytes > MAX_SEARCHED_BYTES {
+                    return Ok(());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes over the copies of a request of which one is reissued: the earlier is gone. `duplicates` cannot judge them, because
+    /// it would take an original and its reissue for two attempts, and this module's removals for deletes.
+    pub(crate) fn take_twins<V: View>(
+        &mut self,
+        block: &Block,
+        twins: &mut Vec<Twin<'_>>,
+        view: &V,
+        turn: &Turn,
+    ) -> Result<(), V::Error> {
+        let (all, dot) = (&self.manifests, block.dot());
+        for Twin { ops, record } in
+            twins.extract_if(.., |it| all.concerns(dot) || all.concerns(it.record.dot))
+        {
+            let (earlier, later) = match block.stamp().cmp(&record.stamp) {
+                std::cmp::Ordering::Less => (dot, record.dot),
+                std::cmp::Ordering::Greater => (record.dot, dot),
+                std::cmp::Ordering::Equal => continue,
+            };
+            // A reissue lacks the ops whose values are gone.
+            let manifest = all.get(&later.replica);
+            let other = turn
+                .block(view, &record.dot)?
+                .filter(|_| manifest.is_some());
+            for key in keys(block, ops).chain(other.iter().flat_map(|it| keys(it, &record.ops))) {
+                if manifest.is_none_or(|it| it.covers(key)) {
+                    self.findings
+                        .add(key, all.original(key, earlier), true, None);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Inspects the row that a snapshot join makes of two. The second says nothing about the dots in `unreliable`.
+    pub(crate) fn joined(
+        &mut self,
+        key: &Key,
+        joined: &Row,
+        sides: [(&Row, &VersionVector); 2],
+        unreliable: &VersionVector,
+    ) {
+        let all = &self.manifests;
+        for dot in joined.dots().filter(|it| all.concerns(*it)) {
+            let original = all.original(key, dot);
+            let is_reliable = all
+                .decider(key, original, sides[1].1)
+                .is_none_or(|it| !unreliable.covers(&it));
+            for (row, merged) in sides.into_iter().take(1 + usize::from(is_reliable)) {
+                let fate = all.fate(key, original, row, merged);
+                if ![Fate::Unknown, Fate::Alive(dot)].contains(&fate)
+                    && self.findings.0.len() < MAX_JOINED
+                {
+                    self.findings.add(
+                        key,
+                        original,
+                        fate == Fate::Gone,
+                        all.touch(key, original, row),
+                    );
+                }
+            }
+        }
+    }
+
+    /// The ops of the next blocks that apply the rule; `None` once it holds. Merge them before asking again.
+    ///
+    /// A node that is no holder may have no right to write. It corrects only what a holder might not find: the dot that counts,
+    /// and what a block that it `guards` has left out.
+    pub(crate) fn corrections<V: View>(
+        &mut self,
+        merged: &VersionVector,
+        is_holder: bool,
+        guards: impl Fn(&Dot) -> bool,
+        view: &V,
+        turn: &mut Turn,
+    ) -> Result<Option<Vec<Vec<Op>>>, V::Error> {
+        if self.findings.0.is_empty() {
+            return Ok(None);
+        }
+        let (all, mut blocks, mut counting) = (&self.manifests, Vec::new(), BTreeSet::new());
+        let [mut gone, mut surplus]: [BTreeMap<Key, Vec<Dot>>; 2] = Default::default();
+        for ((key, original), found) in
+            std::iter::from_fn(|| self.findings.0.pop_first()).take(MAX_CORRECTED)
+        {
+            let row = &turn.row(view, &key)?.row;
+            let Some(decider) = all.decider(&key, original, merged) else {
+                continue;
+            };
+            let (current, dots) = (row.touch_of(&decider), all.dots(&key, original, row));
+            if let Some(current) = current.filter(|_| !found.is_gone) {
+                let touch = greatest(
+                    found
+                        .touch
+                        .into_iter()
+                        .chain(all.touch(&key, original, row)),
+                );
+                if let Some(touch) = touch.filter(|it| it.beats(current)) {
+                    blocks.push(vec![Op::touching(key.clone(), vec![decider], touch)]);
+                }
+                for dot in dots.filter(|it| is_holder && *it != decider) {
+                    surplus.entry(key.clone()).or_default().push(dot);
+                    counting.insert(decider);
+                }
+            } else if current.is_some() || guards(&decider) {
+                dots.for_each(|dot| gone.entry(key.clone()).or_default().push(dot));
+            }
+        }
+        if !gone.is_empty() {
+            blocks.push(deletes(gone).collect());
+        }
+        if !surplus.is_empty() {
+            let mark = Op::touching(
+                Key::ballots(),
+                Vec::from_iter(counting),
+                Touch::after([], None),
+            );
+            blocks.push(deletes(surplus).chain([mark]).collect());
+        }
+        Ok(Some(blocks))
+    }
+}
