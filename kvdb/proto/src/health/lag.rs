@@ -38,6 +38,13 @@ impl Lag {
             }
             None => u64::MAX,
         };
+        let mut blocks = pair.ours.clone();
+        if let Some(theirs) = &pair.theirs {
+            blocks.merge(theirs);
+            // A rebase or a restore has discarded blocks, so neither side will get them.
+            self.checkpoint
+                .take_if(|it| connected && !blocks.dominates(&it.blocks));
+        }
         if let Some(checkpoint) = &mut self.checkpoint {
             let missing = missing_of(&checkpoint.blocks);
             if missing < checkpoint.missing || !connected {
@@ -52,10 +59,7 @@ impl Lag {
                 self.synced_at = Some(checkpoint.taken_at);
             }
         }
-        let mut blocks = pair.ours.clone();
-        if let Some(theirs) = &pair.theirs {
-            blocks.merge(theirs);
-        }
+
         let missing = missing_of(&blocks);
         if missing == 0 && connected {
             self.synced_at = Some(now);
@@ -97,4 +101,24 @@ pub(super) fn blocks_beyond(all: &VersionVector, have: &VersionVector) -> u64 {
         .iter()
         .map(|(replica, seq)| seq - have.get(&replica))
         .fold(0, u64::saturating_add)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn discarded_blocks_are_no_lag() {
+        let at = |seq| VersionVector::from_iter([(crdt::ReplicaId([1; 16]), seq)]);
+        let (mut lag, now) = (Lag::default(), Moment::from_secs(9));
+        for (ours, time) in [(at(5), Moment::ZERO), (at(2), now)] {
+            let pair = ReplicaPair {
+                ours,
+                theirs: Some(at(2)),
+                ..ReplicaPair::default()
+            };
+            lag.update(&pair, true, time);
+        }
+        assert_eq!((lag.synced_at, lag.age(now)), (Some(now), Duration::ZERO));
+    }
 }
