@@ -51,12 +51,28 @@ pub enum NotSent {
     Storage(#[from] io::Error),
 }
 
+/// The acknowledgements that count.
+#[derive(Clone, Copy)]
+pub(super) enum Evidence {
+    /// The last of each holder.
+    Saved,
+    /// Only those of open sessions, since a holder may have been restored from a backup after any other.
+    Live,
+}
+
 /// Finds what is confirmed and unsent.
-pub(super) async fn measure(node: &Node, edge: &Edge, database: &Database) -> CopySample {
+pub(super) async fn measure(
+    node: &Node,
+    edge: &Edge,
+    database: &Database,
+    evidence: Evidence,
+) -> CopySample {
     let copy = EdgeCopy::new(database, node.data_dir());
-    let confirmed = edge
-        .quorum(database.name())
-        .confirmed(&copy.acknowledged().await);
+    let acknowledged = match evidence {
+        Evidence::Saved => copy.acknowledged().await,
+        Evidence::Live => node.durable(database.id()).await.into_iter().collect(),
+    };
+    let confirmed = edge.quorum(database.name()).confirmed(&acknowledged);
     let unsent = copy
         .unsent(&confirmed, edge.site_keys(node.peer_id()))
         .await;
@@ -79,7 +95,13 @@ pub(super) async fn with_excluded<T: Send + 'static>(
 pub async fn confirms(replica: &Replica, database: &Database, dot: Dot, timeout: Duration) -> bool {
     let (_waiting, began) = (replica.waiters.subscribe(), now());
     loop {
-        let sample = measure(&replica.node, &replica.status().edge, database).await;
+        let sample = measure(
+            &replica.node,
+            &replica.status().edge,
+            database,
+            Evidence::Live,
+        )
+        .await;
         if sample.confirmed.covers(&dot) || began.elapsed() >= timeout {
             return sample.confirmed.covers(&dot);
         }
@@ -97,17 +119,20 @@ fn commits(confirmed: &VersionVector, unsent: &VersionVector) -> u64 {
 impl Replica {
     /// One database's part of [`Backlog::unsent`].
     pub(crate) async fn unsent(&self, database: &Database) -> Option<u64> {
-        let sample = measure(&self.node, &self.status().edge, database).await;
+        let sample = measure(&self.node, &self.status().edge, database, Evidence::Saved).await;
         Some(commits(&sample.confirmed, &sample.unsent?))
     }
 
     /// `None` unless every copy is known.
-    async fn samples(&self) -> Option<Vec<(Database, VersionVector, VersionVector)>> {
+    async fn samples(
+        &self,
+        evidence: Evidence,
+    ) -> Option<Vec<(Database, VersionVector, VersionVector)>> {
         let (status, mut samples) = (self.status(), Vec::new());
         for opened in status.databases.into_values() {
             if !matches!(opened, Err(FleetError::NoDatabase)) {
                 let database = opened.ok()?;
-                let sample = measure(&self.node, &status.edge, &database).await;
+                let sample = measure(&self.node, &status.edge, &database, evidence).await;
                 samples.push((database, sample.confirmed, sample.unsent?));
             }
         }
@@ -121,20 +146,24 @@ impl Replica {
     pub async fn backlog(&self) -> io::Result<Backlog> {
         let count = |(_, confirmed, unsent): &(_, _, _)| commits(confirmed, unsent);
         Ok(Backlog {
-            unsent: self.samples().await.map(|all| all.iter().map(count).sum()),
+            unsent: self
+                .samples(Evidence::Saved)
+                .await
+                .map(|all| all.iter().map(count).sum()),
             excluded: with_excluded(&self.node, Excluded::counts).await?,
             offline_for: self.status().offline_since.map(|at| at.elapsed()),
         })
     }
 
-    /// Waits until a write quorum has every earlier write on disk, including those that came from the site's other replicas.
+    /// Waits until a write quorum has every earlier write on disk, including those that came from the site's other replicas. The
+    /// quorum must be reachable, even if it has confirmed them before.
     ///
     /// # Errors
     /// See [`NotSent`].
     pub async fn sent(&self, timeout: Duration) -> Result<(), NotSent> {
         let (_waiting, began, mut marks) = (self.waiters.subscribe(), now(), BTreeMap::new());
         while !self.status().removed {
-            let samples = self.samples().await;
+            let samples = self.samples(Evidence::Live).await;
             let mut is_sent = samples.is_some();
             for (database, confirmed, unsent) in samples.into_iter().flatten() {
                 let mark = marks.entry(database.id()).or_insert_with(|| unsent.clone());
@@ -172,11 +201,28 @@ impl Replica {
         with_excluded(&self.node, move |it| it.page(&name, skip)).await
     }
 
-    /// Deletes a database's excluded writes if there are exactly `count`, and returns whether there were.
+    /// Deletes a database's excluded writes if there are exactly `count`, and returns whether there were. If the database has left
+    /// the grant with unsent writes, this deletes its local copy too.
     ///
     /// # Errors
     /// Their files cannot be deleted.
     pub async fn discard_excluded(&self, database: &DatabaseName, count: u64) -> io::Result<bool> {
+        let name = database.clone();
+        let in_copy = move |it: &Excluded| {
+            Ok(it.counts()?.get(&name) == Some(&count) && it.are_in_copy(&name)?)
+        };
+        if with_excluded(&self.node, in_copy).await? {
+            let copies = self.node.databases().map_err(io::Error::other)?;
+            if let Some(copy) = copies.iter().find(|it| it.name == *database) {
+                if !self.status().edge.is_revoked(&copy.id) {
+                    return Ok(false);
+                }
+                self.node
+                    .remove_copy(database, copy.generation)
+                    .await
+                    .map_err(io::Error::other)?;
+            }
+        }
         let name = database.clone();
         with_excluded(&self.node, move |it| it.discard(&name, count)).await
     }

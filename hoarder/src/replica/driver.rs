@@ -18,7 +18,7 @@ use kvdb::{
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 
-use super::backlog::{measure, with_excluded};
+use super::backlog::{Evidence, measure, with_excluded};
 use super::{ReplicaStatus, state};
 use crate::FleetError;
 use crate::driver::{now, polls};
@@ -177,7 +177,7 @@ impl Driver {
     async fn sample(&self, database: &Database) -> CopySample {
         let (id, name) = (database.id(), database.name());
         let (mut sample, quorum) = (
-            measure(&self.node, &self.edge, database).await,
+            measure(&self.node, &self.edge, database, Evidence::Saved).await,
             self.edge.quorum(name),
         );
         let holders: Vec<_> = self
@@ -260,7 +260,9 @@ impl Driver {
             }
             for database in self.databases() {
                 if next.is_revoked(&database.id()) {
-                    let sent = measure(&self.node, &self.edge, &database).await.confirmed;
+                    let sent = measure(&self.node, &self.edge, &database, Evidence::Saved)
+                        .await
+                        .confirmed;
                     let site = self.edge.site_keys(self.node.peer_id());
                     self.copy(&database).exclude_unsent(sent, site).await?;
                 }
@@ -395,6 +397,14 @@ impl Driver {
         {
             return Ok(open.clone());
         }
+        let granted = name.clone();
+        with_excluded(&self.node, move |it| it.readmit(&granted))
+            .await
+            .map_err(|error| {
+                let cause =
+                    format!("cannot update the excluded writes of {name}: {error}; check the disk");
+                FleetError::Start { cause }
+            })?;
         self.node.database_at(name, generation).await.map_err(|error| {
             let cause = format!("cannot open generation {generation} of {name}: {error}; repair the local copy, or join again with an empty data directory");
             FleetError::Start { cause }

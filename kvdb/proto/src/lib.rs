@@ -44,8 +44,10 @@ pub use watch::{
 /// What the other crates of this workspace need. No part of the API: any release may change it.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::edge::image::{Header, decode_excluded, encode_excluded, write_image};
+    pub use crate::edge::image::{Header, ImagePlan, decode_excluded, encode_excluded};
     pub use crate::edge::rebase::{Rebase, RebaseError};
-    pub use crate::edge::scope::{EdgeRules, Scope, edge_rules, may_replace, own_scope};
+    pub use crate::edge::scope::{
+        EdgeRules, Scope, edge_rules, may_replace, own_scope, recorded_request,
+    };
     pub use crate::edge::unsent::{obstacles, unsent_writes};
 }

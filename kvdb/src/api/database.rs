@@ -99,10 +99,8 @@ impl Database {
         self.await_rebase().await?;
         batches.iter_mut().try_for_each(|batch| {
             batch.write.origin = Origin::Edge;
-            if let Some(id) = &mut batch.write.request
-                && let Some(scope) = self.scope()
-            {
-                *id = scope.request(*id);
+            if let Some(id) = &mut batch.write.request {
+                *id = self.recorded_request(*id)?;
             }
             self.check_grant(batch.write.ops.iter().map(|op| Some(&op.key)))
         })

@@ -71,12 +71,13 @@ impl Grant {
     /// The limit on a replica's writes to a database; `None` if there is none.
     pub fn scope(&self, replica: &PeerId, database: &DatabaseName) -> Option<Scope> {
         let prefixes = self.writable.iter().filter(|(name, _)| name == database);
-        let owner = self
-            .site
-            .as_ref()
-            .map_or_else(|| replica.to_bytes(), |it| it.as_str().into());
-        (!self.is_whole(database))
-            .then(|| Scope::new(&owner, prefixes.map(|(_, it)| it.clone()).collect()))
+        let prefixes = prefixes.map(|(_, it)| it.clone());
+        (!self.is_whole(database)).then(|| self.scope_of(replica, prefixes.collect()))
+    }
+
+    pub(crate) fn scope_of(&self, replica: &PeerId, prefixes: BTreeSet<Prefix>) -> Scope {
+        let site = self.site.as_ref().map(|it| it.as_str().into());
+        Scope::new(&site.unwrap_or_else(|| replica.to_bytes()), prefixes)
     }
 
     /// Whether it permits some writes and forbids others.

@@ -43,7 +43,7 @@ pub struct Edge {
     /// The databases that have left the grant.
     revoked: Vec<DatabaseId>,
     discarded: Vec<Dot>,
-    /// The replicas that have left the site. This one may still carry their writes, or lack their reissues.
+    /// The replicas that have left the site. This one may still carry their writes.
     former: Vec<PeerId>,
 }
 
@@ -164,6 +164,9 @@ impl Edge {
         let (mut rules, mut databases) = (self.follower.rules(), BTreeSet::new());
         let limits = edge_rules(&mut rules);
         limits.discarded.extend(&self.discarded);
+        if let Some(grant) = self.grant() {
+            limits.site = (grant.scope_of(me, BTreeSet::new()), self.site_keys(*me));
+        }
         limits
             .own
             .extend(self.revoked.iter().map(|id| (*id, Scope::default())));
@@ -187,6 +190,13 @@ impl Edge {
     /// Whether a database has left the grant.
     pub fn is_revoked(&self, database: &DatabaseId) -> bool {
         self.revoked.contains(database)
+    }
+
+    /// Whether a rebase has discarded a block.
+    pub fn has_discarded(&self, dot: Dot) -> bool {
+        self.discarded
+            .iter()
+            .any(|it| it.replica == dot.replica && it.seq <= dot.seq)
     }
 
     /// Records the first blocks that a rebase has discarded.

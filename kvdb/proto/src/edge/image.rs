@@ -1,17 +1,20 @@
 //! Encodes what a rebase keeps on disk: the image of the old copy, and the excluded writes.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use crdt::codec::cbor::{Reader, Writer};
+use crdt::internal::{keeps_expiry_of, updates_id};
 use crdt::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use crdt::snapshot::{Chunk, chunk_hash};
 use crdt::{
-    Author, DatabaseId, Expiry, Key, Prefix, ReplicaId, Row, Sibling, VersionVector, VvEntry,
+    DatabaseId, Dot, Expiry, Key, Prefix, ReplicaId, RequestId, Row, Sibling, Stamp, VersionVector,
+    View,
 };
 
 use super::rebase::RebaseError;
 use super::scope::Scope;
+use super::unsent::block;
 
 /// A write of an edge replica that its grant kept out of the fleet. `Debug` hides the value.
 #[derive(Clone, PartialEq, Eq)]
@@ -66,29 +69,25 @@ pub fn decode_excluded(bytes: Bytes) -> Result<ExcludedWrite, RebaseError> {
     })
 }
 
-/// The first record of an image. Snapshot chunks with the rows follow.
+/// The first record of an image. Snapshot chunks with the rows follow, then a separator, and the requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Header {
-    /// The database.
-    pub database: DatabaseId,
+    pub(super) database: DatabaseId,
     /// Names the file of this rebase's excluded writes.
     pub number: u64,
     /// The grant when the rebase began.
-    pub scope: Scope,
-    /// The public keys of this replica and the others of its site.
-    pub site: BTreeSet<[u8; 32]>,
+    pub(super) scope: Scope,
     /// The old copy's version vector.
-    pub writers: BTreeMap<ReplicaId, VvEntry>,
+    pub merged: VersionVector,
+    /// The writers whose unsent blocks may matter within the grant.
+    pub(super) writers: BTreeSet<ReplicaId>,
 }
 
-impl Header {
-    /// The old copy's merged set.
-    pub fn merged(&self) -> VersionVector {
-        self.writers.iter().map(|(id, it)| (*id, it.seq)).collect()
-    }
+/// No chunk is this short.
+const END_OF_ROWS: Bytes = Bytes::from_static(&[0]);
 
-    /// The stored form.
-    pub fn encode(&self) -> Bytes {
+impl Header {
+    fn encode(&self) -> Bytes {
         let mut writer = Writer::default();
         writer
             .bytes(&self.database.0)
@@ -98,25 +97,23 @@ impl Header {
         for prefix in &self.scope.prefixes {
             writer.text(prefix.as_str());
         }
-        writer.array(self.site.len());
-        for key in &self.site {
-            writer.bytes(key);
-        }
-        for VvEntry { seq, author } in self.writers.values() {
+        for (id, seq) in self.merged.iter() {
             writer
-                .bytes(&author.public_key)
-                .uint(author.nonce)
-                .uint(*seq);
+                .bytes(&id.0)
+                .uint(seq)
+                .uint(self.writers.contains(&id).into());
         }
         writer.into_bytes()
     }
 
-    /// Reverses [`Self::encode`].
+    /// Takes it from the records of an image.
     ///
     /// # Errors
-    /// The bytes are malformed.
-    pub fn decode(bytes: Bytes) -> Result<Self, RebaseError> {
-        let mut reader = Reader::new(bytes);
+    /// It is unreadable or malformed.
+    pub fn read(
+        mut records: impl Iterator<Item = Result<Bytes, RebaseError>>,
+    ) -> Result<Self, RebaseError> {
+        let mut reader = Reader::new(records.next().ok_or("the image is empty")??);
         let mut header = Self {
             database: DatabaseId(reader.bytes_of("a database")?),
             number: reader.uint("a number")?,
@@ -124,8 +121,8 @@ impl Header {
                 tag: reader.bytes_of("a tag")?,
                 ..Scope::default()
             },
-            site: BTreeSet::new(),
-            writers: BTreeMap::new(),
+            merged: VersionVector::default(),
+            writers: BTreeSet::new(),
         };
         for _ in 0..reader.array("prefixes", reader.left())? {
             let text = reader.text("a prefix", MAX_KEY_BYTES)?;
@@ -134,62 +131,165 @@ impl Header {
                 .prefixes
                 .insert(Prefix::parse(str::from_utf8(&text)?)?);
         }
-        for _ in 0..reader.array("keys", reader.left())? {
-            header.site.insert(reader.bytes_of("a key")?);
-        }
         while reader.left() > 0 {
-            let author = Author {
-                public_key: reader.bytes_of("a key")?,
-                nonce: reader.uint("a nonce")?,
-            };
-            let (id, seq) = (author.replica(&header.database), reader.uint("a seq")?);
-            header.writers.insert(id, VvEntry { seq, author });
+            let id = ReplicaId(reader.bytes_of("a writer")?);
+            header.merged.raise(id, reader.uint("a seq")?);
+            header
+                .writers
+                .extend((reader.uint("a flag")? > 0).then_some(id));
         }
         Ok(header)
     }
 }
 
-/// Passes the records of an image to `write`.
-///
-/// # Errors
-/// The view cannot be read, or `write` fails.
-pub fn write_image(
-    header: &Header,
-    view: &impl crdt::View,
-    write: &mut dyn FnMut(Bytes) -> Result<(), RebaseError>,
-) -> Result<(), RebaseError> {
-    write(header.encode())?;
-    let (state, mut next) = (view.state()?, Some(crdt::Cursor::Rows(None)));
-    while let Some(at) = next {
-        let piece = crdt::snapshot::read_piece(view, &state, &at, crdt::limits::CHUNK_BYTES)?;
-        write(piece.bytes)?;
-        next = piece.next;
+/// A request that an unsent block has applied.
+pub(super) struct Record {
+    /// `None` stands for the block's puts that keep the expiry of a value that the fleet has.
+    pub(super) request: Option<RequestId>,
+    pub(super) dot: Dot,
+    pub(super) stamp: Stamp,
+    /// Ascending. Empty if the block is compacted.
+    pub(super) keys: Vec<Key>,
+}
+
+/// What an image is made for.
+#[derive(Debug)]
+pub struct ImagePlan {
+    /// The database.
+    pub database: DatabaseId,
+    /// See [`Header::number`].
+    pub number: u64,
+    /// The grant.
+    pub scope: Scope,
+    /// The public keys of this replica and the others of its site.
+    pub site: BTreeSet<[u8; 32]>,
+    /// Blocks that the new copy will have.
+    pub fleet: VersionVector,
+}
+
+type Sink<'a> = &'a mut dyn FnMut(Bytes) -> Result<(), RebaseError>;
+
+impl ImagePlan {
+    /// Passes the records of an image to `write`.
+    ///
+    /// # Errors
+    /// The view cannot be read, or `write` fails.
+    pub fn write(&self, view: &impl View, write: Sink<'_>) -> Result<(), RebaseError> {
+        let (state, mut next) = (view.state()?, Some(crdt::Cursor::Rows(None)));
+        let merged = state.merged();
+        let header = Header {
+            database: self.database,
+            number: self.number,
+            scope: self.scope.clone(),
+            writers: self.writers(view, &merged)?,
+            merged,
+        };
+        write(header.encode())?;
+        while let Some(at) = next {
+            let piece = crdt::snapshot::read_piece(view, &state, &at, crdt::limits::CHUNK_BYTES)?;
+            write(piece.bytes)?;
+            next = piece.next;
+        }
+        write(END_OF_ROWS)?;
+        for found in view.requests(None) {
+            let (request, record) = found?;
+            let writer = state
+                .vv
+                .get(&record.dot.replica)
+                .filter(|it| it.seq >= record.dot.seq);
+            if writer.is_some_and(|it| self.site.contains(&it.author.public_key))
+                && !self.fleet.covers(&record.dot)
+            {
+                self.record(view, request, &record)?
+                    .map_or(Ok(()), &mut *write)?;
+            }
+        }
+        Ok(())
     }
-    Ok(())
+
+    /// After a restore, most of the lost writers are other sites', which manifests need not list.
+    fn writers(
+        &self,
+        view: &impl View,
+        merged: &VersionVector,
+    ) -> Result<BTreeSet<ReplicaId>, RebaseError> {
+        let matters = |op: &crdt::Op| op.key.is_reserved() || self.scope.covers(&op.key);
+        let mut writers = BTreeSet::new();
+        for (replica, last) in merged.beyond(&self.fleet).iter() {
+            for seq in self.fleet.get(&replica) + 1..=last {
+                let block = block(view, &Dot { replica, seq })?;
+                // A reissue also speaks for the keys that it leaves out.
+                if block.is_none_or(|it| it.parents().is_empty() || it.ops().iter().any(matters)) {
+                    writers.insert(replica);
+                    break;
+                }
+            }
+        }
+        Ok(writers)
+    }
+
+    /// Encodes a [`Record`], unless the grant excludes the request.
+    fn record(
+        &self,
+        view: &impl View,
+        request: RequestId,
+        record: &crdt::RequestRecord,
+    ) -> Result<Option<Bytes>, RebaseError> {
+        let (dot, mut writer) = (record.dot, Writer::default());
+        let (stored, is_request) = (block(view, &dot)?, request != updates_id(dot));
+        writer
+            .uint(is_request.into())
+            .bytes(&self.scope.request(request).0);
+        writer
+            .bytes(&dot.replica.0)
+            .uint(dot.seq)
+            .uint(record.stamp.0);
+        let key = |at: &u32| Some(&stored.as_ref()?.ops().get(usize::try_from(*at).ok()?)?.key);
+        for key in record.ops.iter().filter_map(key) {
+            if is_request && !self.scope.covers(key) {
+                return Ok(None);
+            }
+            if is_request
+                || view.row(key)?.dots().any(|it| it == dot)
+                    && keeps_expiry_of(key, dot, &self.fleet, |it| block(view, it))?
+            {
+                writer.bytes(key.as_bytes());
+            }
+        }
+        Ok(Some(writer.into_bytes()))
+    }
 }
 
-/// The rows in an image's chunks.
-pub(super) struct Rows<I> {
+/// Reads an image after its header.
+#[derive(Debug)]
+pub(super) struct Image<I> {
     database: DatabaseId,
-    chunks: I,
+    records: I,
     queue: VecDeque<(Key, Row)>,
+    has_chunks: bool,
 }
 
-impl<I: Iterator<Item = Result<Bytes, RebaseError>>> Rows<I> {
-    pub(super) fn new(database: DatabaseId, chunks: I) -> Self {
-        let queue = VecDeque::new();
+impl<I: Iterator<Item = Result<Bytes, RebaseError>>> Image<I> {
+    pub(super) fn new(database: DatabaseId, records: I) -> Self {
         Self {
             database,
-            chunks,
-            queue,
+            records,
+            queue: VecDeque::new(),
+            has_chunks: true,
         }
     }
 
-    pub(super) fn next_row(&mut self) -> Result<Option<(Key, Row)>, RebaseError> {
+    pub(super) fn next_row(
+        &mut self,
+        is_wanted: fn(&Key) -> bool,
+    ) -> Result<Option<(Key, Row)>, RebaseError> {
         // The last row may continue in the next chunk.
-        while self.queue.len() < 2
-            && let Some(bytes) = self.chunks.next().transpose()?
-        {
+        while self.queue.len() < 2 && self.has_chunks {
+            let bytes = self.records.next().ok_or("the image is incomplete")??;
+            if bytes == END_OF_ROWS {
+                self.has_chunks = false;
+                break;
+            }
             let chunk = Chunk::verify(&self.database, chunk_hash(&bytes), bytes)?;
             for (key, row) in chunk.rows(&self.database)? {
                 let none = VersionVector::default();
@@ -199,6 +299,30 @@ impl<I: Iterator<Item = Result<Bytes, RebaseError>>> Rows<I> {
                 }
             }
         }
-        Ok(self.queue.pop_front())
+        let is_wanted = self.queue.front().is_some_and(|it| is_wanted(&it.0));
+        Ok(is_wanted.then(|| self.queue.pop_front()).flatten())
+    }
+
+    /// Call it after the last row.
+    pub(super) fn next_record(&mut self) -> Result<Option<Record>, RebaseError> {
+        let Some(mut reader) = self.records.next().transpose()?.map(Reader::new) else {
+            return Ok(None);
+        };
+        let mut record = Record {
+            request: (reader.uint("a flag")? > 0)
+                .then_some(RequestId(reader.bytes_of("a request")?)),
+            dot: Dot {
+                replica: ReplicaId(reader.bytes_of("a writer")?),
+                seq: reader.uint("a seq")?,
+            },
+            stamp: Stamp(reader.uint("a stamp")?),
+            keys: Vec::new(),
+        };
+        while reader.left() > 0 {
+            record
+                .keys
+                .push(Key::from_stored(&reader.bytes("a key", MAX_KEY_BYTES)?)?);
+        }
+        Ok(Some(record))
     }
 }

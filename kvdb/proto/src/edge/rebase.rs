@@ -1,48 +1,28 @@
 //! Rebase: issues again what an image of the old copy has and the current copy lacks.
 //!
-//! **The rule.** A block's *position* is the upper bits of its writer's nonce plus its seq. A reissued block takes the position of its
-//! original, and within a site, blocks at one position are the same write. An empty *witness* block records the grant under which
-//! they were reissued: only under the same grant does a value's absence prove that it was replaced.
-
-#[cfg(test)]
-mod tests;
+//! Values are compared by their originals, which the [`Manifests`] of both copies supply.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
 
 use bytes::Bytes;
-use crdt::limits::{MAX_OP_SUPERSEDED, MAX_UINT};
+use crdt::internal::{Fate, Manifest, Manifests, encloses, updates_id};
+use crdt::limits::{MAX_OP_SUPERSEDED, MAX_UINT, MAX_WRITER_SIBLINGS};
 use crdt::{
-    Answer, Author, Block, Change, Dot, Draft, Env, Key, KeyRange, Op, Order, Projection,
-    ReplicaId, RequestId, Row, Sibling, Stamp, Touch, View, VvEntry,
+    Answer, Author, Block, Change, Dot, Draft, Env, Key, KeyRange, Op, Order, Prefix, Projection,
+    ReplicaId, RequestId, Row, Sibling, Stamp, Touch, VersionVector, View,
 };
-use sha2::{Digest as _, Sha256};
 
-use super::image::{ExcludedWrite, Header, Rows};
+use super::image::{ExcludedWrite, Header, Image, Record};
 
-/// The low bits of a nonce, which keep apart the writers that start at one position.
-const SALT_BITS: u32 = 10;
-/// The memory charged for an op or a block, besides keys and values.
+/// The memory charged for an op or a request, besides keys and values.
 const OVERHEAD_BYTES: usize = 512;
 /// The size at which a block of deletes and touches ends.
 const BLOCK_BYTES: usize = 1 << 20;
+/// The attempts to draw a writer above the originals' writers.
+const MAX_DRAWS: usize = 4_096;
 
 /// A failure to read or write the copy or the image.
 pub type RebaseError = Box<dyn std::error::Error + Send + Sync>;
-
-type Writers = BTreeMap<ReplicaId, VvEntry>;
-
-fn origin(writer: &VvEntry) -> u64 {
-    writer.author.nonce >> SALT_BITS
-}
-
-fn positions(writer: &VvEntry, after: u64) -> Range<u64> {
-    origin(writer) + after + 1..origin(writer) + writer.seq + 1
-}
-
-fn seq_of(writers: &Writers, id: &ReplicaId) -> u64 {
-    writers.get(id).map_or(0, |it| it.seq)
-}
 
 fn weight(op: &Op) -> usize {
     let value = match &op.change {
@@ -52,68 +32,90 @@ fn weight(op: &Op) -> usize {
     OVERHEAD_BYTES + op.key.as_bytes().len() + value + 32 * op.superseded.len()
 }
 
-/// The writer whose existence shows that `author` reissued under this image's grant.
-fn witness(old: &Header, author: Author) -> Author {
-    let mut hash =
-        Sha256::new_with_prefix(b"kvdb/witness/1").chain_update(author.nonce.to_be_bytes());
-    for prefix in &old.scope.prefixes {
-        hash.update(prefix.as_str());
-        hash.update([0]);
-    }
-    let nonce = u64::from_be_bytes(hash.finalize().first_chunk().copied().unwrap_or_default());
-    Author {
-        nonce: nonce & MAX_UINT,
-        ..author
-    }
-}
-
 /// How a key's old row differs from its current one.
 #[derive(Default)]
 struct Difference<'a> {
-    /// Winner last.
-    added: Vec<&'a Sibling>,
+    /// The values that neither copy has removed, winner last, each with its original and its current fate.
+    alive: Vec<(&'a Sibling, Dot, Fate)>,
     removed: Vec<Dot>,
     touched: Vec<(Dot, Touch, &'a Sibling)>,
 }
 
-/// The puts at each position, with the stamp of their block.
-type Puts = BTreeMap<u64, (Stamp, BTreeMap<Key, Op>)>;
+impl Difference<'_> {
+    fn op(&self, key: &Key, change: Change) -> Op {
+        let superseded = self
+            .removed
+            .iter()
+            .take(MAX_OP_SUPERSEDED)
+            .copied()
+            .collect();
+        Op {
+            key: key.clone(),
+            change,
+            superseded,
+            kept: Vec::new(),
+        }
+    }
+}
+
+/// What remains of an original.
+#[derive(Default)]
+struct Remains {
+    stamp: Stamp,
+    puts: Vec<Op>,
+    /// The keys of each [`Record`].
+    records: BTreeMap<Option<RequestId>, Vec<Key>>,
+    bytes: usize,
+}
+
+/// The originals of one manifest.
+struct Pass {
+    originals: BTreeMap<Dot, Remains>,
+    bytes: usize,
+    max_bytes: usize,
+}
+
+impl Pass {
+    /// Charges an addition to an original. Leaves the last ones to a later pass if memory is short.
+    fn grow(&mut self, original: Dot, stamp: Stamp, bytes: usize) -> Option<&mut Remains> {
+        let remains = self.originals.get_mut(&original)?;
+        (remains.stamp, remains.bytes) = (stamp, remains.bytes + bytes);
+        self.bytes += bytes;
+        while self.bytes > self.max_bytes && self.originals.len() > 1 {
+            self.bytes -= self.originals.pop_last()?.1.bytes;
+        }
+        self.originals.get_mut(&original)
+    }
+}
 
 /// Compares an image with the current copy.
 #[derive(Debug)]
-pub struct Rebase<'a, V> {
-    old: &'a Header,
+pub struct Rebase<'a, V, I> {
+    old: Header,
+    image: Image<I>,
     view: &'a V,
-    current: Writers,
-    /// The positions of the blocks that only the image has.
-    lost: BTreeMap<ReplicaId, Range<u64>>,
-    /// The positions of the site's blocks in the current copy.
-    present: Vec<Range<u64>>,
-    /// Those that were reissued under this grant.
-    witnessed: Vec<Range<u64>>,
+    current: VersionVector,
+    manifests: Manifests,
 }
 
-impl<'a, V: View> Rebase<'a, V> {
-    /// Starts one comparison.
+impl<'a, V: View, I: Iterator<Item = Result<Bytes, RebaseError>>> Rebase<'a, V, I> {
+    /// Starts one comparison with the records of an image.
     ///
     /// # Errors
-    /// The view cannot be read.
-    pub fn new(old: &'a Header, view: &'a V) -> Result<Self, RebaseError> {
-        let current = view.state()?.vv;
-        let of_site = |(_, it): &(_, &VvEntry)| old.site.contains(&it.author.public_key);
-        let lost = old.writers.iter();
-        let lost = lost.map(|(id, it)| (*id, positions(it, seq_of(&current, id))));
-        let present = current.iter().filter(of_site);
-        let has_witness =
-            |it: &VvEntry| current.contains_key(&witness(old, it.author).replica(&old.database));
-        let witnessed = present.clone().filter(|(_, it)| has_witness(it));
+    /// The image or the view cannot be read.
+    pub fn new(mut records: I, view: &'a V) -> Result<Self, RebaseError> {
+        let old = Header::read(&mut records)?;
+        let (mut image, mut manifests) = (Image::new(old.database, records), Manifests::default());
+        manifests.read(&view.row(&Key::ballots())?, view)?;
+        if let Some((_, reserved)) = image.next_row(Key::is_reserved)? {
+            manifests.read(&reserved, view)?;
+        }
         Ok(Self {
-            witnessed: witnessed.map(|(_, it)| positions(it, 0)).collect(),
             old,
+            image,
             view,
-            lost: lost.filter(|(_, range)| !range.is_empty()).collect(),
-            present: present.map(|(_, it)| positions(it, 0)).collect(),
-            current,
+            current: view.state()?.merged(),
+            manifests,
         })
     }
 
@@ -122,20 +124,19 @@ impl<'a, V: View> Rebase<'a, V> {
     /// # Errors
     /// The image or the view cannot be read, or `report` fails.
     pub fn excluded(
-        &self,
-        chunks: impl Iterator<Item = Result<Bytes, RebaseError>>,
+        mut self,
         report: &mut dyn FnMut(ExcludedWrite) -> Result<(), RebaseError>,
     ) -> Result<(), RebaseError> {
-        self.compare(chunks, &mut |key, mut found| {
-            if self.old.scope.covers(key) {
-                found.added.retain(|it| !self.is_witnessed(it.dot));
-            } else {
-                found.added.retain(|it| !self.is_returned(it.dot));
-            }
-            if found.added.is_empty() && !found.removed.is_empty() {
+        self.compare(&[Prefix::root()].into(), &mut |key, mut found| {
+            found.alive.retain(|it| it.2 == Fate::Unknown);
+            if found.alive.is_empty() && !found.removed.is_empty() {
                 report(ExcludedWrite::of(key, None))?;
             }
-            let mut values = found.touched.iter().map(|it| it.2).chain(found.added);
+            let mut values = found
+                .touched
+                .iter()
+                .map(|it| it.2)
+                .chain(found.alive.iter().map(|it| it.0));
             values.try_for_each(|it| report(ExcludedWrite::of(key, Some(it))))
         })
     }
@@ -146,135 +147,100 @@ impl<'a, V: View> Rebase<'a, V> {
     /// # Errors
     /// The image or the view cannot be read.
     pub fn next_blocks(
-        &self,
-        chunks: impl Iterator<Item = Result<Bytes, RebaseError>>,
+        mut self,
         max_bytes: usize,
         env: &mut Env<'_>,
     ) -> Result<Vec<Block>, RebaseError> {
-        if self.old.scope.prefixes.is_empty() {
-            return Ok(Vec::new());
+        let (prefixes, originals) = self.next_originals();
+        // Deletes come last, so that a key with a new value is never absent.
+        if originals.is_empty() {
+            return self.deletes_and_touches(max_bytes, env);
         }
-        let (mut puts, mut put_bytes, mut end) = (Puts::new(), 0, u64::MAX);
-        let (mut others, mut other_bytes) = (Vec::new(), 0);
-        let mut wanted = self.lost.clone();
-        wanted.retain(|id, _| self.is_of_site(id));
-        self.compare(chunks, &mut |key, found| {
-            if !self.old.scope.covers(key) {
-                return Ok(());
-            }
-            let op = |change| Op {
-                key: key.clone(),
-                change,
-                superseded: found
-                    .removed
-                    .iter()
-                    .take(MAX_OP_SUPERSEDED)
-                    .copied()
-                    .collect(),
-                kept: Vec::new(),
-            };
-            for Sibling {
-                dot,
-                stamp,
-                expiry,
-                value,
-                ..
-            } in &found.added
-            {
-                let writer = self.old.writers.get(&dot.replica);
-                let (writer, value) = writer.zip(value.clone()).ok_or("the image is corrupt")?;
-                let at = origin(writer) + dot.seq;
-                if at < end && !self.is_present(at) {
-                    wanted.insert(
-                        dot.replica,
-                        positions(writer, seq_of(&self.current, &dot.replica)),
-                    );
-                    let put = op(Change::Put {
+        let mut pass = Pass {
+            originals,
+            bytes: 0,
+            max_bytes,
+        };
+        self.compare(&prefixes, &mut |key, found| {
+            for (sibling, original, _) in &found.alive {
+                let value = sibling.value.clone().ok_or("the image is corrupt")?;
+                let put = found.op(
+                    key,
+                    Change::Put {
                         value,
-                        expiry: *expiry,
-                    });
-                    put_bytes += weight(&put);
-                    let (_, ops) = puts.entry(at).or_insert((*stamp, BTreeMap::new()));
-                    ops.insert(key.clone(), put);
+                        expiry: sibling.expiry,
+                    },
+                );
+                if let Some(remains) = pass.grow(*original, sibling.stamp, weight(&put)) {
+                    remains.puts.push(put);
                 }
-            }
-            while put_bytes > max_bytes
-                && puts.len() > 1
-                && let Some((at, (_, ops))) = puts.pop_last()
-            {
-                put_bytes -= ops.values().map(weight).sum::<usize>();
-                end = at;
-            }
-            let touch = found.touched.first();
-            let touch = touch.map(|(dot, touch, _)| Op::touching(key.clone(), vec![*dot], *touch));
-            let delete = (!found.removed.is_empty()).then(|| op(Change::Tombstone));
-            if let Some(op) = delete.or(touch).filter(|_| other_bytes <= max_bytes) {
-                other_bytes += weight(&op);
-                others.push(op);
             }
             Ok(())
         })?;
-        let missing = wanted
-            .into_values()
-            .flat_map(|it| it.start..it.end.min(end));
-        let missing = missing.filter(|at| !self.is_present(*at));
-        let missing: BTreeSet<u64> = missing.take(max_bytes / OVERHEAD_BYTES + 1).collect();
-        // Deletes come last, so that a key with a new value is never absent.
-        if missing.is_empty() {
-            self.seal_others(others, env)
-        } else {
-            self.seal_puts(missing, puts, env)
+        while let Some(Record {
+            request,
+            dot,
+            stamp,
+            keys,
+        }) = self.image.next_record()?
+        {
+            let original = self
+                .manifests
+                .get(&dot.replica)
+                .and_then(|it| it.carried_by(dot.seq));
+            let bytes = OVERHEAD_BYTES + keys.iter().map(|it| it.as_bytes().len()).sum::<usize>();
+            if let Some(remains) = pass.grow(original.unwrap_or(dot), stamp, bytes) {
+                remains.records.insert(request, keys);
+            }
         }
+        self.reissue(&prefixes, pass.originals, env)
     }
 
-    fn is_of_site(&self, writer: &ReplicaId) -> bool {
-        self.old
-            .writers
-            .get(writer)
-            .is_some_and(|it| self.old.site.contains(&it.author.public_key))
-    }
-
-    /// Whether another site has returned its own write to a restored fleet.
-    fn is_returned(&self, dot: Dot) -> bool {
-        let old = self
-            .old
-            .writers
-            .get(&dot.replica)
-            .filter(|_| !self.is_of_site(&dot.replica));
-        let mut others = self
-            .current
-            .values()
-            .filter(|it| !self.old.site.contains(&it.author.public_key));
-        old.is_some_and(|old| others.any(|it| positions(it, 0).contains(&(origin(old) + dot.seq))))
-    }
-
-    fn is_witnessed(&self, dot: Dot) -> bool {
-        let at = self
-            .old
-            .writers
-            .get(&dot.replica)
-            .map(|it| origin(it) + dot.seq);
-        at.is_some_and(|at| self.witnessed.iter().any(|range| range.contains(&at)))
-    }
-
-    fn is_present(&self, at: u64) -> bool {
-        self.present.iter().any(|range| range.contains(&at))
+    /// Originals that the old copy knew below some of the granted prefixes, and the current one does not.
+    fn next_originals(&self) -> (BTreeSet<Prefix>, BTreeMap<Dot, Remains>) {
+        let (mut chosen, mut originals) = (BTreeSet::new(), BTreeMap::new());
+        for &replica in &self.old.writers {
+            let (granted, manifest) = (&self.old.scope.prefixes, self.manifests.get(&replica));
+            let known = manifest.map_or(granted, |it| &it.prefixes);
+            let mut prefixes = granted | known;
+            prefixes.retain(|it| encloses(granted, it) && encloses(known, it));
+            if prefixes.is_empty() || !(originals.is_empty() || prefixes == chosen) {
+                continue;
+            }
+            let lost = self.current.get(&replica) + 1..=self.old.merged.get(&replica);
+            let dots: &mut dyn Iterator<Item = Dot> = match manifest {
+                Some(it) => &mut it
+                    .originals()
+                    .filter(|it| lost.contains(&it.1))
+                    .map(|it| it.0),
+                None => &mut lost.map(|seq| Dot { replica, seq }),
+            };
+            let suffices = |(dot, it): (Dot, &Manifest)| {
+                self.current.covers(&dot) && prefixes.iter().all(|one| encloses(&it.prefixes, one))
+            };
+            let missing = dots.filter(|it| {
+                !self.current.covers(it) && !self.manifests.speakers(*it).any(suffices)
+            });
+            let missing = missing.take(Manifest::MAX_ORIGINALS - originals.len());
+            originals.extend(missing.map(|it| (it, Remains::default())));
+            chosen = prefixes;
+        }
+        (chosen, originals)
     }
 
     /// Walks both copies in key order.
     fn compare(
-        &self,
-        chunks: impl Iterator<Item = Result<Bytes, RebaseError>>,
+        &mut self,
+        prefixes: &BTreeSet<Prefix>,
         visit: &mut dyn FnMut(&Key, Difference<'_>) -> Result<(), RebaseError>,
     ) -> Result<(), RebaseError> {
-        let mut image = Rows::new(self.old.database, chunks);
         let mut rows = self
             .view
             .scan(KeyRange::stored(), Order::Ascending, Projection::Rows);
         let (mut old, mut new) = (None, None);
         loop {
             if old.is_none() {
-                old = image.next_row()?;
+                old = self.image.next_row(|_| true)?;
             }
             if new.is_none() {
                 new = rows.next().transpose()?;
@@ -287,142 +253,138 @@ impl<'a, V: View> Rebase<'a, V> {
                     .map(|it| it.1)
                     .unwrap_or_default()
             });
-            if !key.is_reserved() {
-                visit(&key, self.difference(&before, &after))?;
+            if prefixes.iter().any(|it| it.covers(&key)) {
+                visit(&key, self.difference(&key, &before, &after))?;
             }
         }
     }
 
-    fn difference<'r>(&self, old: &'r Row, new: &Row) -> Difference<'r> {
-        let mut found = Difference::default();
-        let is_new = |it: &&Sibling| seq_of(&self.current, &it.dot.replica) < it.dot.seq;
+    fn difference<'r>(&self, key: &Key, old: &'r Row, new: &Row) -> Difference<'r> {
+        let (all, mut found) = (&self.manifests, Difference::default());
+        let before = |dot| all.fate(key, all.original(key, dot), old, &self.old.merged);
         found
-            .added
-            .extend(old.siblings().iter().rev().filter(is_new));
-        let touch = |row: &Row, it: &Sibling| Touch {
-            generation: row.generation(&it.dot),
-            expiry: it.expiry,
-        };
-        for sibling in new.siblings() {
-            let find = |dot| old.siblings().iter().find(|it| it.dot == dot);
-            let known: Option<Vec<_>> = self.names_in_image(sibling.dot).map(find).collect();
-            found.removed.extend(known.is_none().then_some(sibling.dot));
-            for same in known.into_iter().flatten() {
-                found.added.retain(|it| it.dot != same.dot);
-                let ours = touch(old, same);
-                if ours.generation > 0 && ours.beats(touch(new, sibling)) {
-                    found.touched.push((sibling.dot, ours, same));
-                }
+            .removed
+            .extend(new.dots().filter(|it| before(*it) == Fate::Gone));
+        for sibling in old.siblings().iter().rev() {
+            let original = all.original(key, sibling.dot);
+            let fate = all.fate(key, original, new, &self.current);
+            if fate == Fate::Gone || before(sibling.dot) != Fate::Alive(sibling.dot) {
+                continue;
             }
-        }
-        found
-    }
-
-    /// The dots under which the old copy had merged a current block.
-    fn names_in_image(&self, dot: Dot) -> impl Iterator<Item = Dot> {
-        let writer = self.current.get(&dot.replica);
-        let writer = writer.filter(|it| self.old.site.contains(&it.author.public_key));
-        let at = writer.map(|it| origin(it) + dot.seq);
-        let originals = self.lost.iter().filter_map(move |(&replica, range)| {
-            let at = at.filter(|at| range.contains(at))?;
-            let seq = at - origin(self.old.writers.get(&replica)?);
-            // A stranger could choose the positions of the site's ordinary writes.
-            Some(Dot { replica, seq })
-                .filter(|it| self.is_of_site(&replica) || self.is_witnessed(*it))
-        });
-        originals.chain((seq_of(&self.old.writers, &dot.replica) >= dot.seq).then_some(dot))
-    }
-
-    /// An empty draft of a new writer, whose first block will have the position after `origin`.
-    fn new_writer(&self, origin: u64, env: &mut Env<'_>) -> Draft {
-        loop {
-            let author = Author {
-                public_key: env.signer.public_key(),
-                nonce: origin << SALT_BITS | ((env.random)() % (1 << SALT_BITS)),
-            };
-            let ids = [author, witness(self.old, author)].map(|it| it.replica(&self.old.database));
-            if !ids
-                .iter()
-                .any(|id| self.old.writers.contains_key(id) || self.current.contains_key(id))
+            found.alive.push((sibling, original, fate));
+            if let Fate::Alive(dot) = fate
+                && let Some(ours) = all.touch(key, original, old)
+                && all
+                    .touch(key, original, new)
+                    .is_none_or(|it| ours.beats(it))
             {
-                return Draft {
-                    database: self.old.database,
-                    author,
-                    seq: 0,
-                    stamp: Stamp(0),
-                    parents: Vec::new(),
-                    ops: Vec::new(),
-                    answers: Vec::new(),
-                };
+                found.touched.push((dot, ours, sibling));
             }
         }
+        found
     }
 
-    fn seal(&self, mut draft: Draft, env: &mut Env<'_>) -> Result<Block, crdt::BlockError> {
-        if draft.ops.is_empty() {
-            // A block without ops is valid only as the record of a request.
-            let id = u128::from(draft.author.nonce) << 64 | u128::from(draft.seq);
-            let (request, ops) = (
-                self.old.scope.request(RequestId(id.to_be_bytes())),
-                Vec::new(),
-            );
-            draft.answers.push(Answer { request, ops });
+    /// The empty first block of a new writer. If its id is `above` those of the originals, their late arrival changes no dot.
+    fn new_writer(&self, above: Option<ReplicaId>, env: &mut Env<'_>) -> Draft {
+        let (database, public_key) = (self.old.database, env.signer.public_key());
+        let mut draw = |_| Author {
+            public_key,
+            nonce: (env.random)() & MAX_UINT,
+        };
+        let author = (1..MAX_DRAWS)
+            .map(&mut draw)
+            .find(|it| Some(it.replica(&database)) > above);
+        Draft {
+            database,
+            author: author.unwrap_or_else(|| draw(0)),
+            seq: 1,
+            stamp: Manifest::STAMP,
+            parents: Vec::new(),
+            ops: Vec::new(),
+            answers: Vec::new(),
         }
-        Block::seal(draft.clone(), env.signer).or_else(|_| {
-            // The block has outgrown its original. Later deletes supply the rest.
-            draft.ops.iter_mut().for_each(|op| op.superseded.clear());
-            Block::seal(draft, env.signer)
-        })
     }
 
-    fn seal_puts(
+    fn reissue(
         &self,
-        missing: BTreeSet<u64>,
-        mut puts: Puts,
+        prefixes: &BTreeSet<Prefix>,
+        originals: BTreeMap<Dot, Remains>,
         env: &mut Env<'_>,
     ) -> Result<Vec<Block>, RebaseError> {
-        let (mut blocks, missing) = (Vec::new(), Vec::from_iter(missing));
-        for run in missing.chunk_by(|a, b| a + 1 == *b) {
-            let writer = self.new_writer(run.first().map_or(0, |at| at - 1), env);
-            blocks.push(self.seal(
-                Draft {
-                    author: witness(self.old, writer.author),
-                    seq: 1,
-                    ..writer.clone()
-                },
-                env,
-            )?);
-            let mut earlier: BTreeMap<Key, Vec<u64>> = BTreeMap::new();
-            for (seq, at) in (1..).zip(run) {
-                let (stamp, ops) = puts.remove(at).unwrap_or((Stamp(0), BTreeMap::new()));
-                let mut draft = Draft {
-                    seq,
-                    stamp,
-                    ..writer.clone()
-                };
-                for (key, mut op) in ops {
-                    let kept = earlier.entry(key).or_default();
-                    op.kept.clone_from(kept);
-                    kept.push(seq);
-                    draft.ops.push(op);
+        let writer = self.new_writer(originals.keys().next_back().map(|it| it.replica), env);
+        let replica = writer.author.replica(&writer.database);
+        let is_carried = |it: &Remains| !(it.puts.is_empty() && it.records.is_empty());
+        let listed: Vec<_> = originals
+            .iter()
+            .map(|(dot, it)| (*dot, is_carried(it)))
+            .collect();
+        let ops = vec![Manifest::op(prefixes, &listed)];
+        let mut blocks = vec![Block::seal(
+            Draft {
+                ops,
+                ..writer.clone()
+            },
+            env.signer,
+        )?];
+        let mut earlier: BTreeMap<Key, Vec<u64>> = BTreeMap::new();
+        for (seq, remains) in (2..).zip(originals.into_values().filter(is_carried)) {
+            let mut draft = Draft {
+                seq,
+                stamp: remains.stamp,
+                ops: remains.puts,
+                ..writer.clone()
+            };
+            for op in &mut draft.ops {
+                let kept = earlier.entry(op.key.clone()).or_default();
+                if kept.len() == MAX_WRITER_SIBLINGS {
+                    return Ok(blocks);
                 }
-                blocks.push(self.seal(draft, env)?);
+                op.kept.clone_from(kept);
+                kept.push(seq);
             }
+            for (request, keys) in remains.records {
+                let index = |key| {
+                    u32::try_from(draft.ops.binary_search_by_key(&key, |op| &op.key).ok()?).ok()
+                };
+                draft.answers.push(Answer {
+                    request: request.unwrap_or_else(|| updates_id(Dot { replica, seq })),
+                    ops: keys.iter().filter_map(index).collect(),
+                });
+            }
+            blocks.push(Block::seal(draft.clone(), env.signer).or_else(|_| {
+                // The block has outgrown its original. Later deletes supply the rest.
+                draft.ops.iter_mut().for_each(|op| op.superseded.clear());
+                Block::seal(draft, env.signer)
+            })?);
         }
         Ok(blocks)
     }
 
-    fn seal_others(&self, mut ops: Vec<Op>, env: &mut Env<'_>) -> Result<Vec<Block>, RebaseError> {
-        let mut writer = self.new_writer(((env.random)() & MAX_UINT) >> SALT_BITS, env);
-        let mut blocks = Vec::new();
+    fn deletes_and_touches(
+        mut self,
+        max_bytes: usize,
+        env: &mut Env<'_>,
+    ) -> Result<Vec<Block>, RebaseError> {
+        let (mut ops, mut bytes) = (Vec::new(), 0);
+        self.compare(&self.old.scope.prefixes.clone(), &mut |key, found| {
+            let touch = found.touched.first();
+            let touch = touch.map(|(dot, touch, _)| Op::touching(key.clone(), vec![*dot], *touch));
+            let delete = (!found.removed.is_empty()).then(|| found.op(key, Change::Tombstone));
+            if let Some(op) = delete.or(touch).filter(|_| bytes <= max_bytes) {
+                bytes += weight(&op);
+                ops.push(op);
+            }
+            Ok(())
+        })?;
+        let (mut writer, mut blocks) = (self.new_writer(None, env), Vec::new());
         while !ops.is_empty() {
-            writer.seq += 1;
             let (mut draft, mut bytes) = (writer.clone(), 0);
             while let Some(op) = ops.pop_if(|_| bytes < BLOCK_BYTES) {
                 bytes += weight(&op);
                 draft.ops.push(op);
             }
             blocks.push(Block::seal(draft, env.signer)?);
+            writer.seq += 1;
         }
         Ok(blocks)
     }

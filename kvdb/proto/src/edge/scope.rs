@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crdt::internal::updates_id;
+use crdt::internal::{Manifest, encloses, updates_id};
 use crdt::{Block, DatabaseId, Dot, Key, Prefix, RequestId};
 use sha2::{Digest as _, Sha256};
 
@@ -44,9 +44,17 @@ impl Scope {
         !key.is_reserved() && self.prefixes.iter().any(|prefix| prefix.covers(key))
     }
 
-    pub(crate) fn permits(&self, block: &Block) -> bool {
-        !self.prefixes.is_empty()
-            && block.ops().iter().all(|op| self.covers(&op.key))
+    /// Whether a member takes the block from the replica.
+    pub fn permits(&self, block: &Block) -> bool {
+        let is_within = match Manifest::of(block) {
+            Some(manifest) => manifest
+                .prefixes
+                .iter()
+                .all(|it| encloses(&self.prefixes, it)),
+            None => block.ops().iter().all(|op| self.covers(&op.key)),
+        };
+        is_within
+            && !self.prefixes.is_empty()
             && block.answers().iter().all(|it| {
                 it.request.0.starts_with(&self.tag) || it.request == updates_id(block.dot())
             })
@@ -62,6 +70,8 @@ pub struct EdgeRules {
     pub own: BTreeMap<DatabaseId, Scope>,
     /// Blocks that a rebase has discarded. Only a member may bring them back.
     pub discarded: BTreeSet<Dot>,
+    /// The empty scope of this replica's site, and the keys that sign its writes.
+    pub site: (Scope, BTreeSet<[u8; 32]>),
 }
 
 /// The limits within a set of rules.
@@ -77,4 +87,27 @@ pub fn own_scope<'a>(policy: &'a Policy, database: &DatabaseId) -> Option<&'a Sc
 /// Whether this node accepts a database's snapshots and purges from the peer.
 pub fn may_replace(policy: &Policy, peer: &PeerId, database: &DatabaseId) -> bool {
     policy.may_write(peer, database) && policy.scope(peer, database).is_none()
+}
+
+/// The id under which this replica records a request. That depends on the grant, but a retry keeps the id of its first attempt.
+/// `author` finds who has applied a request.
+///
+/// # Errors
+/// Those of `author`.
+pub fn recorded_request<E>(
+    policy: &Policy,
+    database: &DatabaseId,
+    id: RequestId,
+    author: impl Fn(&RequestId) -> Result<Option<[u8; 32]>, E>,
+) -> Result<RequestId, E> {
+    let (site, keys) = &policy.rules.edge.site;
+    let (current, other) = match own_scope(policy, database) {
+        Some(scope) => (scope.request(id), id),
+        None => (id, site.request(id)),
+    };
+    Ok(if author(&other)?.is_some_and(|it| keys.contains(&it)) {
+        other
+    } else {
+        current
+    })
 }

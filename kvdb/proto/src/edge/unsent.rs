@@ -6,7 +6,7 @@ use super::image::ExcludedWrite;
 use super::rebase::RebaseError;
 use super::scope::Scope;
 
-fn block(view: &impl View, dot: &Dot) -> Result<Option<Block>, RebaseError> {
+pub(super) fn block(view: &impl View, dot: &Dot) -> Result<Option<Block>, RebaseError> {
     let stored = view.block(dot)?;
     Ok(stored.map(|it| Block::from_store(it.bytes)).transpose()?)
 }
@@ -34,7 +34,7 @@ pub fn obstacles(
     Ok(found)
 }
 
-/// Reports the effect of the blocks that `mark` covers and `sent` does not.
+/// Reports the effect of the blocks that `mark` covers and `sent` does not. The log must have them all.
 ///
 /// # Errors
 /// The view cannot be read, or `report` fails.
@@ -66,7 +66,11 @@ pub fn unsent_writes(
             }
         }
     }
-    for found in view.scan(KeyRange::stored(), Order::Ascending, Projection::Rows) {
+    for found in view.scan(
+        KeyRange::of(&crdt::Prefix::root()),
+        Order::Ascending,
+        Projection::Rows,
+    ) {
         let (key, row) = found?;
         for sibling in row.siblings().iter().rev().filter(|it| is_unsent(&it.dot)) {
             report(put(&key, sibling)?)?;

@@ -1,4 +1,4 @@
-//! The writes that a grant has excluded, in files named `<database>.<number>.<count>`.
+//! The writes that a grant has excluded, in files named `<database>.<cause>.<count>`.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,20 +20,41 @@ pub(super) type Report<'a> = &'a mut dyn FnMut(ExcludedWrite) -> Result<(), Reba
 #[derive(Debug, Clone)]
 pub struct Excluded(PathBuf);
 
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Cause {
+    /// The rebase of this number has taken the writes out of the copy.
+    Rebase(u64),
+    /// The database has left the grant. The copy still has the writes.
+    Revoked,
+    /// The same, but their blocks are gone. Only a comparison with the fleet can find the deletes, so the file lists nothing.
+    Unlisted,
+}
+
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Part {
-    number: u64,
+    cause: Cause,
     database: DatabaseName,
     count: u64,
     path: PathBuf,
 }
 
 impl Part {
+    fn number(&self) -> Option<u64> {
+        match self.cause {
+            Cause::Rebase(number) => Some(number),
+            Cause::Revoked | Cause::Unlisted => None,
+        }
+    }
+
     fn parse(path: PathBuf) -> Option<Self> {
         let mut fields = path.file_name()?.to_str()?.rsplitn(3, '.');
         Some(Self {
             count: fields.next()?.parse().ok()?,
-            number: fields.next()?.parse().ok()?,
+            cause: match fields.next()? {
+                "revoked" => Cause::Revoked,
+                "unlisted" => Cause::Unlisted,
+                number => Cause::Rebase(number.parse().ok()?),
+            },
             database: fields.next()?.parse().ok()?,
             path,
         })
@@ -62,26 +83,69 @@ impl Excluded {
     pub(super) fn next_number(&self, database: &DatabaseName) -> io::Result<u64> {
         Ok(self
             .parts(Some(database))?
-            .last()
-            .map_or(0, |it| it.number.saturating_add(1)))
+            .iter()
+            .filter_map(Part::number)
+            .max()
+            .map_or(0, |it| it.saturating_add(1)))
     }
 
     /// Stores the writes that `find` reports, unless an earlier attempt has.
     pub(super) fn add(
         &self,
         database: &DatabaseName,
-        number: u64,
+        cause: Cause,
         find: impl FnOnce(Report<'_>) -> Result<(), RebaseError>,
     ) -> Result<(), RebaseError> {
-        if self.next_number(database)? > number {
+        if self
+            .parts(Some(database))?
+            .iter()
+            .any(|it| it.cause == cause)
+        {
             return Ok(());
         }
         let mut file = RecordWriter::create(self.0.join(format!("{database}.new")))?;
         find(&mut |write| file.push(&encode_excluded(&write)))?;
         match file.count {
             0 => Ok(()),
-            count => file.commit(&self.0.join(format!("{database}.{number}.{count}"))),
+            count => file.commit(&self.path(database, cause, count)),
         }
+    }
+
+    pub(super) fn add_unlisted(
+        &self,
+        database: &DatabaseName,
+        count: u64,
+    ) -> Result<(), RebaseError> {
+        RecordWriter::create(self.0.join(format!("{database}.new")))?.commit(&self.path(
+            database,
+            Cause::Unlisted,
+            count,
+        ))
+    }
+
+    fn path(&self, database: &DatabaseName, cause: Cause, count: u64) -> PathBuf {
+        self.0.join(match cause {
+            Cause::Rebase(number) => format!("{database}.{number}.{count}"),
+            Cause::Revoked => format!("{database}.revoked.{count}"),
+            Cause::Unlisted => format!("{database}.unlisted.{count}"),
+        })
+    }
+
+    /// Whether the local copy still has some of a database's excluded writes.
+    pub fn are_in_copy(&self, database: &DatabaseName) -> io::Result<bool> {
+        Ok(self
+            .parts(Some(database))?
+            .iter()
+            .any(|it| it.number().is_none()))
+    }
+
+    /// Forgets those, because the database is granted again.
+    pub fn readmit(&self, database: &DatabaseName) -> io::Result<()> {
+        let mut parts = self
+            .parts(Some(database))?
+            .into_iter()
+            .filter(|it| it.number().is_none());
+        parts.try_for_each(|it| records::remove(&it.path))
     }
 
     /// Their number in each database that has any.
@@ -98,6 +162,13 @@ impl Excluded {
     pub fn page(&self, database: &DatabaseName, mut skip: u64) -> io::Result<Vec<ExcludedWrite>> {
         let (mut page, mut bytes) = (Vec::new(), 0);
         for part in self.parts(Some(database))? {
+            if part.cause == Cause::Unlisted && page.is_empty() {
+                let message = format!(
+                    "cannot list {} unsent writes to {database}, because their history was purged or compacted; grant the database again, read-only if need be",
+                    part.count
+                );
+                return Err(io::Error::new(io::ErrorKind::Unsupported, message));
+            }
             for record in records::read(&part.path)? {
                 let record = record.map_err(io::Error::other)?;
                 if skip > 0 {

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use crdt::{Key, Store as _, View as _};
-use kvdb_proto::internal::{Scope, own_scope};
+use crdt::internal::encloses;
+use crdt::{Key, RequestId, Store as _, View as _};
+use kvdb_proto::internal::{Scope, own_scope, recorded_request};
 use kvdb_proto::{ReadError, WriteError};
 
 use super::CHECK_INTERVAL;
@@ -17,6 +18,32 @@ impl Database {
     /// The limit on this node's writes, if there is one.
     pub(crate) fn scope(&self) -> Option<Scope> {
         own_scope(&self.node().net()?.gate.policy(), &self.id()).cloned()
+    }
+
+    /// See [`recorded_request`].
+    pub(crate) fn recorded_request(&self, request: RequestId) -> Result<RequestId, WriteError> {
+        let (Some(net), id) = (self.node().net(), self.id()) else {
+            return Ok(request);
+        };
+        let author = |request: &RequestId| {
+            self.shard().read(|store| {
+                let Some(record) = store
+                    .view(&id)?
+                    .request(request)?
+                    .filter(|it| self.merged().covers(&it.dot))
+                else {
+                    return Ok(None);
+                };
+                Ok(store
+                    .author(&id, &record.dot.replica)?
+                    .map(|it| it.public_key))
+            })
+        };
+        recorded_request(&net.gate.policy(), &id, request, author).map_err(|error| {
+            WriteError::Read {
+                cause: error.to_string(),
+            }
+        })
     }
 
     /// Fails unless this node may write all the keys. `None` stands for the whole database.
@@ -52,11 +79,7 @@ impl Database {
     /// As [`Self::check_grant`], for all keys below a prefix.
     pub(crate) fn check_grant_below(&self, prefix: &crdt::Prefix) -> Result<(), WriteError> {
         let scope = self.scope();
-        if scope.is_some_and(|it| {
-            it.prefixes
-                .iter()
-                .any(|it| prefix.start().starts_with(&it.start()))
-        }) {
+        if scope.is_some_and(|it| encloses(&it.prefixes, prefix)) {
             return Ok(());
         }
         self.check_grant([None])

@@ -16,7 +16,7 @@ use std::time::Duration;
 use crdt::snapshot::Purpose;
 use crdt::{Dot, Env, SnapshotWrite, Source, VersionVector, View as _};
 use kvdb_proto::internal::{
-    Header, Rebase, RebaseError, Scope, obstacles, unsent_writes, write_image,
+    Header, ImagePlan, Rebase, RebaseError, Scope, obstacles, unsent_writes,
 };
 use kvdb_proto::limits::REPAIR_COVER_WAIT;
 use kvdb_proto::replication::sync::RepairFailure;
@@ -25,6 +25,7 @@ use libp2p::PeerId;
 use super::database::Database;
 use crate::store::RocksView;
 use crate::task::spawn_blocking;
+use excluded::Cause;
 pub use excluded::Excluded;
 use records::RecordWriter;
 
@@ -131,8 +132,15 @@ impl EdgeCopy {
             .ok_or("a rebase is in progress")?;
         self.view(move |this, view| {
             let name = this.database.name();
-            let number = this.excluded.next_number(name)?;
-            this.excluded.add(name, number, |report| {
+            let floors = view.state()?.floors;
+            if mark
+                .iter()
+                .any(|(writer, _)| floors.get(&writer) > sent.get(&writer))
+            {
+                let commits = mark.iter().map(|(writer, seq)| seq - sent.get(&writer));
+                return this.excluded.add_unlisted(name, commits.sum());
+            }
+            this.excluded.add(name, Cause::Revoked, |report| {
                 unsent_writes(view, &mark, &sent, report)
             })
         })
@@ -164,19 +172,7 @@ impl EdgeCopy {
         let (id, node) = (self.database.id(), self.database.node());
         let net = node.net().ok_or("the node has no network")?;
         self.database.sync().await?;
-        self.view(move |this, view| {
-            let header = Header {
-                database: id,
-                number: this.excluded.next_number(this.database.name())?,
-                scope,
-                site,
-                writers: view.state()?.vv,
-            };
-            let mut file = RecordWriter::create(this.image.with_extension("new"))?;
-            write_image(&header, view, &mut |record| file.push(&record))?;
-            file.commit(&this.image)
-        })
-        .await?;
+
         // A block that only another holder has must not pass for unsent.
         let mut fleet = VersionVector::default();
         for (peer, durable) in net.durable(id).await {
@@ -184,6 +180,19 @@ impl EdgeCopy {
                 fleet.merge(&durable);
             }
         }
+        let plan = ImagePlan {
+            database: id,
+            number: self.excluded.next_number(self.database.name())?,
+            scope,
+            site,
+            fleet: fleet.clone(),
+        };
+        self.view(move |this, view| {
+            let mut file = RecordWriter::create(this.image.with_extension("new"))?;
+            plan.write(view, &mut |record| file.push(&record))?;
+            file.commit(&this.image)
+        })
+        .await?;
         let covered = tokio::time::timeout(REPAIR_COVER_WAIT, net.until_covered(id, holder, fleet));
         covered
             .await
@@ -214,7 +223,7 @@ impl EdgeCopy {
         let mut discarded = Vec::new();
         if self.image.try_exists()? {
             shared.rebasing.write().get_or_insert_default();
-            let old = self.view(|this, _| Ok(this.header()?.merged())).await?;
+            let old = self.view(|this, _| Ok(this.header()?.merged)).await?;
             *shared.rebasing.write() = Some(old.clone());
             // After a restart, the engine installs a snapshot that is completely staged.
             while self
@@ -237,29 +246,26 @@ impl EdgeCopy {
     }
 
     fn header(&self) -> Result<Header, RebaseError> {
-        Header::decode(
-            records::read(&self.image)?
-                .next()
-                .ok_or("the image is empty")??,
-        )
+        Header::read(records::read(&self.image)?)
     }
 
     async fn reissue(&self) -> Result<(), RebaseError> {
         loop {
             let pass = self.view(|this, view| {
-                let (header, signer) = (this.header()?, this.database.node().signer());
-                let rebase = Rebase::new(&header, view)?;
-                let chunks = || records::read(&this.image).map(|it| it.skip(1));
+                let signer = this.database.node().signer();
+                let rebase = || Rebase::new(records::read(&this.image)?, view);
                 let mut env = Env {
                     now: this.database.now(),
                     signer: signer.as_ref(),
                     random: &mut rand::random::<u64>,
                 };
-                let blocks = rebase.next_blocks(chunks()?, PASS_BYTES, &mut env)?;
+                let blocks = rebase()?.next_blocks(PASS_BYTES, &mut env)?;
                 if blocks.is_empty() {
                     let name = this.database.name();
                     this.excluded
-                        .add(name, header.number, |it| rebase.excluded(chunks()?, it))?;
+                        .add(name, Cause::Rebase(this.header()?.number), |it| {
+                            rebase()?.excluded(it)
+                        })?;
                 }
                 Ok(blocks)
             });

@@ -1,0 +1,684 @@
+//! The model: replicas rebase under changing grants, while any node may take originals and reissues from any other. In the end each
+//! value must exist once, unless a client has replaced it or a rebase has exported it.
+
+#![cfg(test)]
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use crdt::ballots::Ballots;
+use crdt::internal::{Action, Manifest, Origin, Write, WriteOp, adopt_findings, handle_writes};
+use crdt::snapshot::{Purpose, SnapshotJoin, read_piece, snapshot_head};
+use crdt::testing::{FakeSigner, MemoryStore};
+use crdt::{
+    Author, Block, Change, Cursor, DatabaseId, Dot, Draft, Durability, Effect, Env, Expiry, Input,
+    KeyRange, OpOutcome, Order, PendingLimits, Prefix, Projection, Replica, RequestId, SnapshotId,
+    SnapshotWrite, Source, Step, Store as _, Token, Touch, Turn, View, WallTime,
+};
+use kvdb_proto::ExcludedWrite;
+use kvdb_proto::internal::{ImagePlan, Rebase, Scope, decode_excluded, encode_excluded, obstacles};
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom as _;
+use rand::{RngExt as _, SeedableRng as _};
+
+const DB: DatabaseId = DatabaseId([7; 32]);
+const HOLDERS: u8 = 2;
+
+fn scope(prefixes: &str) -> Scope {
+    Scope::new(
+        b"shop",
+        prefixes
+            .split(' ')
+            .map(|it| Prefix::parse(it).unwrap())
+            .collect(),
+    )
+}
+
+fn request(number: u64) -> Option<RequestId> {
+    Some(scope("/").request(RequestId(u128::from(number).to_be_bytes())))
+}
+
+fn put(value: &str) -> Action {
+    Action::Put(value.to_owned().into(), Expiry::at_unix_ms(5_000).into())
+}
+
+fn touch(ms: u64) -> Action {
+    Action::Touch(Expiry::at_unix_ms(ms).into())
+}
+
+struct Node {
+    number: u8,
+    store: MemoryStore,
+    replica: Replica,
+    random: StdRng,
+    now: WallTime,
+}
+
+/// Two holders and three replicas.
+fn nodes(seed: u64) -> [Node; 5] {
+    [0, 1, 2, 3, 4].map(|number| {
+        let mut store = MemoryStore::with_values_apart_above(8);
+        store.create(DB);
+        let random = StdRng::seed_from_u64(seed * 5 + u64::from(number));
+        Node {
+            number,
+            replica: Node::open(number, &store),
+            store,
+            random,
+            now: WallTime(1_000),
+        }
+    })
+}
+
+impl Node {
+    fn open(number: u8, store: &MemoryStore) -> Replica {
+        let state = store.view(&DB).unwrap().state().unwrap();
+        let mut replica = Replica::resume(DB, state, PendingLimits::default());
+        replica.remove_all_duplicates(number < HOLDERS);
+        replica
+    }
+
+    fn view(&self) -> impl View {
+        self.store.view(&DB).unwrap()
+    }
+
+    fn commit(&mut self, step: Step) -> Vec<Effect> {
+        Step::commit_all(vec![step], &mut self.store, Durability::Sync)
+            .unwrap()
+            .remove(0)
+            .effects
+    }
+
+    fn turn<T>(
+        &mut self,
+        run: impl FnOnce(
+            &mut Replica,
+            &mut Env<'_>,
+            &<MemoryStore as crdt::Store>::View<'_>,
+            &mut Turn,
+        ) -> T,
+    ) -> (T, Vec<Effect>) {
+        let mut turn = self.replica.begin();
+        let env = &mut Env {
+            now: self.now,
+            signer: &FakeSigner([self.number; 32]),
+            random: &mut || self.random.random(),
+        };
+        let result = run(
+            &mut self.replica,
+            env,
+            &self.store.view(&DB).unwrap(),
+            &mut turn,
+        );
+        let step = self.replica.finish(turn);
+        (result, self.commit(step))
+    }
+
+    fn handle(&mut self, input: Input) {
+        self.turn(|it, env, view, turn| it.handle(input, env, view, turn).unwrap());
+    }
+
+    fn deliver(&mut self, blocks: Vec<Block>) {
+        self.handle(Input::Blocks {
+            blocks,
+            source: Source(1),
+        });
+    }
+
+    fn compact(&mut self) {
+        self.handle(Input::Truncate {
+            token: Token(0),
+            through: u64::MAX,
+            limit: usize::MAX,
+        });
+    }
+
+    fn batch(&mut self, request: Option<RequestId>, ops: Vec<WriteOp>) -> OpOutcome {
+        let writes = vec![(
+            Token(0),
+            Write {
+                request,
+                ops,
+                origin: Origin::Edge,
+            },
+        )];
+        let ((), effects) =
+            self.turn(|it, env, view, turn| handle_writes(it, writes, env, view, turn).unwrap());
+        let outcome = |effect| match effect {
+            Effect::Written { mut outcome, .. } => outcome.ops.pop(),
+            _ => None,
+        };
+        effects.into_iter().find_map(outcome).unwrap()
+    }
+
+    fn attempt(&mut self, request: Option<RequestId>, key: &str, action: Action) -> OpOutcome {
+        self.batch(request, vec![WriteOp::new(key.parse().unwrap(), action)])
+    }
+
+    fn write(&mut self, key: &str, action: Action) {
+        self.attempt(None, key, action);
+    }
+
+    fn blocks(&self) -> Vec<Block> {
+        let view = self.view();
+        view.log(0)
+            .filter_map(|it| view.block(&it.unwrap().dot).unwrap())
+            .map(|it| Block::from_store(it.bytes).unwrap())
+            .collect()
+    }
+
+    /// Takes the next blocks; `false` if that needs a snapshot.
+    fn fetch(&mut self, from: &Self, limit: usize) -> bool {
+        let is_possible = self.replica.vv().dominates(from.replica.floors());
+        let missing = from
+            .blocks()
+            .into_iter()
+            .filter(|it| is_possible && !self.replica.covers(&it.dot()));
+        self.deliver(missing.take(limit).collect());
+        is_possible
+    }
+
+    fn pull(&mut self, from: &Self) {
+        if !self.fetch(from, usize::MAX) {
+            self.join(from, Purpose::Join, |_| {});
+        }
+    }
+
+    fn join(&mut self, from: &Self, purpose: Purpose, mut meanwhile: impl FnMut(&mut Self)) {
+        let (view, state) = (from.view(), from.view().state().unwrap());
+        let head = purpose.wrap(snapshot_head(SnapshotId { boot: 1, view: 1 }, &state).encode());
+        let (mut writes, mut at) = (
+            vec![SnapshotWrite::Begin { head: head.clone() }],
+            Some(Cursor::START),
+        );
+        while let Some(cursor) = at {
+            let piece = read_piece(&view, &state, &cursor, 1_024).unwrap();
+            let next = piece.next.as_ref().map_or(Bytes::new(), Cursor::encode);
+            writes.push(SnapshotWrite::Chunk {
+                index: writes.len() as u64 - 1,
+                next,
+                bytes: piece.bytes,
+            });
+            at = piece.next;
+        }
+        let mut step = self.replica.stage(writes, Vec::new());
+        let mut join = SnapshotJoin::new(DB, head, self.replica.meta().revision).unwrap();
+        loop {
+            self.commit(step);
+            meanwhile(self);
+            let before = self.replica.vv();
+            let piece = join
+                .piece(&self.view(), &before, self.replica.meta().revision)
+                .unwrap();
+            let Some(joined) = piece.joined else {
+                step = self.replica.stage(piece.writes, piece.requests);
+                continue;
+            };
+            let step = self.replica.switch(joined, piece.writes);
+            self.commit(step);
+            if purpose.replaces() {
+                self.replica = Self::open(self.number, &self.store);
+            } else {
+                adopt_findings(&mut self.replica, &mut join);
+                let theirs = join.into_duplicates(&before);
+                self.turn(|it, env, view, turn| {
+                    it.remove_duplicates(&theirs, env, view, turn).unwrap()
+                });
+            }
+            return;
+        }
+    }
+
+    /// Returns the excluded writes.
+    fn rebase(&mut self, holder: &Self, prefixes: &str) -> Vec<ExcludedWrite> {
+        let site = (HOLDERS..5).map(|it| [it; 32]).collect();
+        let plan = ImagePlan {
+            database: DB,
+            number: 0,
+            scope: scope(prefixes),
+            site,
+            fleet: holder.replica.vv(),
+        };
+        let (mut image, mut excluded) = (Vec::new(), Vec::new());
+        plan.write(&self.view(), &mut |it| {
+            image.push(it);
+            Ok(())
+        })
+        .unwrap();
+        self.join(holder, Purpose::ReplaceAndLose, |_| {});
+        let records = || image.iter().cloned().map(Ok);
+        for pass in 0.. {
+            assert!(pass < 1_000, "the rebase does not end");
+            let bytes = self.random.random_range(0..16_000);
+            let (mut blocks, _) = self.turn(|_, env, view, _| {
+                Rebase::new(records(), view)
+                    .unwrap()
+                    .next_blocks(bytes, env)
+                    .unwrap()
+            });
+            if blocks.is_empty() {
+                break;
+            }
+            assert!(blocks.iter().all(|it| plan.scope.permits(it)));
+            // A crash loses the rest.
+            blocks.truncate(self.random.random_range(1..=3 * blocks.len()));
+            self.deliver(blocks);
+        }
+        let report = &mut |it| decode_excluded(encode_excluded(&it)).map(|it| excluded.push(it));
+        Rebase::new(records(), &self.view())
+            .unwrap()
+            .excluded(report)
+            .unwrap();
+        assert!(!excluded.iter().any(|it| plan.scope.covers(&it.key)));
+        excluded
+    }
+
+    /// The values of the keys that start with a text, sorted.
+    fn entries(&self, start: &str) -> Vec<(String, Touch)> {
+        let (view, mut all) = (self.view(), Vec::new());
+        let rows = view.scan(KeyRange::stored(), Order::Ascending, Projection::Rows);
+        for (key, row) in rows
+            .map(Result::unwrap)
+            .filter(|it| it.0.as_str().starts_with(start))
+        {
+            for it in row.siblings() {
+                let value = it
+                    .value
+                    .clone()
+                    .or_else(|| view.value(&key, &it.dot).unwrap());
+                let value = String::from_utf8(value.unwrap().into());
+                all.push((
+                    value.unwrap(),
+                    Touch {
+                        generation: row.generation(&it.dot),
+                        expiry: it.expiry,
+                    },
+                ));
+            }
+        }
+        all.sort_by_key(|it| it.0.clone());
+        all
+    }
+
+    fn values(&self) -> Vec<String> {
+        self.entries("/").into_iter().map(|it| it.0).collect()
+    }
+}
+
+/// What the clients have done. Each value starts with its key.
+#[derive(Default)]
+struct Model {
+    alive: BTreeSet<String>,
+    touches: BTreeMap<String, Touch>,
+}
+
+impl Model {
+    fn write(&mut self, node: &mut Node, step: u64, random: &mut StdRng) {
+        let (mut ops, mut touched) = (Vec::new(), Vec::new());
+        for keys in [["/in/all/a", "/out/a"], ["/in/all/b", "/in/some/a"]] {
+            let key = *keys.choose(random).unwrap();
+            let (value, kind) = (format!("{key} {step}"), random.random_range(0..6));
+            let mut op = WriteOp::new(key.parse().unwrap(), put(&value));
+            match kind {
+                0 => op.action = touch(random.random_range(4_000..9_000)),
+                1 | 2 => op.seen = Some(Vec::new()),
+                3 => op.action = Action::Delete,
+                _ => {}
+            }
+            for (seen, _) in node.entries(key).iter().filter(|_| kind > 2) {
+                self.alive.remove(seen);
+            }
+            self.alive.extend(op.action.value().map(|_| value));
+            touched.extend((kind == 0).then_some(key));
+            ops.push(op);
+        }
+        node.batch(request(step).filter(|_| random.random()), ops);
+        for (value, touch) in touched.iter().flat_map(|key| node.entries(key)) {
+            if self.touches.get(&value).is_none_or(|it| touch.beats(*it)) {
+                self.touches.insert(value, touch);
+            }
+        }
+    }
+}
+
+fn converge(nodes: &mut [Node]) {
+    for round in 0.. {
+        assert!(round < 10, "the corrections do not end");
+        let (first, others) = nodes.split_first_mut().unwrap();
+        if others
+            .iter()
+            .all(|it| it.replica.vv() == first.replica.vv())
+        {
+            return assert!(
+                others
+                    .iter()
+                    .all(|it| it.entries("/") == first.entries("/"))
+            );
+        }
+        for other in others {
+            other.pull(first);
+            first.pull(other);
+        }
+    }
+}
+
+fn check_history(seed: u64) {
+    let (random, mut nodes) = (&mut StdRng::seed_from_u64(!seed), nodes(seed));
+    let (mut model, mut exported, mut retried) = (Model::default(), BTreeSet::new(), Vec::new());
+    let mut shown = [(); 5].map(|()| BTreeSet::new());
+    for step in 0..random.random_range(10..90) {
+        let chosen = [(); 3].map(|()| random.random_range(0..5));
+        let Ok([node, other, third]) = nodes.get_disjoint_mut(chosen) else {
+            continue;
+        };
+        let (before, is_holder) = (node.values(), node.number < HOLDERS);
+        node.now = WallTime(1_000 + 2 * step);
+        match random.random_range(0..16) {
+            0..4 => model.write(node, step, random),
+            4..9 if !is_holder && other.number < HOLDERS => {
+                let grant = ["/in", "/in/all", "/in/all /out"].choose(random).unwrap();
+                exported.extend(
+                    node.rebase(other, grant)
+                        .into_iter()
+                        .filter_map(|it| it.value),
+                );
+            }
+            9 => node.join(other, Purpose::Join, |it| _ = it.fetch(third, 2)),
+            10 if random.random() => node.compact(),
+            10 => node.replica = Node::open(node.number, &node.store),
+            11 if !is_holder && other.number >= HOLDERS => {
+                let key = format!("/in/all/retried/{step}");
+                other.now = WallTime(node.now.0 + 1);
+                node.attempt(request(step), &key, put(&key));
+                other.attempt(request(step), &key, put(&key));
+                retried.push(key);
+            }
+            12 | 13 => _ = node.fetch(other, random.random_range(1..4)),
+            _ => node.pull(other),
+        }
+        let mut values = node.values();
+        values.retain(|it| is_holder && !retried.contains(it));
+        assert!(
+            values.is_sorted_by(|a, b| a < b),
+            "seed {seed}: a duplicate in {values:?}"
+        );
+        for value in values.into_iter().filter(|it| !before.contains(it)) {
+            assert!(
+                shown[chosen[0]].insert(value),
+                "seed {seed}: a value has returned"
+            );
+        }
+    }
+    converge(&mut nodes);
+    for (value, touch) in nodes[0]
+        .entries("/in/all")
+        .iter()
+        .filter(|it| !retried.contains(&it.0))
+    {
+        assert!(
+            model.alive.contains(value),
+            "seed {seed}: {value} was replaced"
+        );
+        assert!(
+            model.touches.get(value).is_none_or(|it| it == touch),
+            "seed {seed}: {value} has lost a touch"
+        );
+    }
+    let values = nodes[0].values();
+    for value in model.alive.iter().chain(&retried) {
+        let count = values.iter().filter(|it| *it == value).count();
+        let is_excused = match count {
+            0 => exported.contains(value.as_bytes()),
+            // Finding the second attempt of a request needs history.
+            _ => retried.contains(value),
+        };
+        assert!(
+            count == 1 || is_excused,
+            "seed {seed}: {value} exists {count} times"
+        );
+    }
+}
+
+#[test]
+fn each_value_counts_once_wherever_its_original_and_its_reissues_arrive() {
+    (0..std::env::var("SEEDS").map_or(500, |it| it.parse().unwrap())).for_each(check_history);
+}
+
+#[test]
+fn deletes_hold_when_one_holder_takes_the_originals_and_another_the_reissues() {
+    for is_compacted in [false, true] {
+        let [mut a, mut b, mut till, ..] = nodes(0);
+        for key in ["/in/a", "/in/b", "/in/kept"] {
+            till.write(key, put(key));
+        }
+        a.pull(&till);
+        till.rebase(&b, "/in");
+        b.pull(&till);
+        a.write("/in/a", Action::Delete);
+        b.write("/in/b", Action::Delete);
+        if is_compacted {
+            b.compact();
+        }
+        a.pull(&b);
+        assert_eq!(a.values(), ["/in/kept"]);
+    }
+}
+
+#[test]
+fn holder_removes_an_original_that_the_rebase_has_left_out() {
+    for request in [None, request(1)] {
+        let [mut a, b, mut till, ..] = nodes(0);
+        till.attempt(request, "/in/a", put("deleted"));
+        till.write("/out/a", put("excluded"));
+        a.pull(&till);
+        till.write("/in/a", Action::Delete);
+        till.rebase(&b, "/in");
+        a.pull(&till);
+        assert_eq!(a.values(), ["excluded"]);
+    }
+}
+
+#[test]
+fn retry_after_a_rebase_changes_nothing() {
+    for is_compacted in [false, true] {
+        let [mut holder, _, mut till, mut other, _] = nodes(0);
+        let attempts = [(1, put("old")), (2, Action::Delete), (3, put("new"))];
+        for (number, action) in attempts.clone() {
+            till.attempt(request(number), "/in/a", action);
+        }
+        if is_compacted {
+            till.compact();
+        }
+        till.rebase(&holder, "/in");
+        holder.pull(&till);
+        other.pull(&holder);
+        for (number, action) in attempts {
+            assert_eq!(
+                other.attempt(request(number), "/in/a", action),
+                OpOutcome::Repeated
+            );
+        }
+        assert_eq!(other.values(), ["new"]);
+    }
+}
+
+#[test]
+fn request_that_failed_over_counts_once_after_both_replicas_have_rebased() {
+    for first in 0..2 {
+        let [mut holder, _, mut tills @ .., _] = nodes(0);
+        tills[1].now.0 += 1;
+        for till in &mut tills {
+            till.attempt(request(1), "/in/a", put("kept"));
+            till.attempt(request(2), "/in/b", put("deleted"));
+        }
+        tills[1].write("/in/b", Action::Delete);
+        for at in [first, 1 - first] {
+            tills[at].rebase(&holder, "/in");
+            holder.pull(&tills[at]);
+        }
+        assert_eq!(holder.values(), ["kept"]);
+    }
+}
+
+#[test]
+fn reissued_update_inherits_a_touch_unless_a_put_came_between() {
+    let [mut holder, _, mut till, ..] = nodes(0);
+    for (key, between) in [("/in/a", Action::Update("x".into())), ("/in/b", put("x"))] {
+        holder.write(key, put("first"));
+        till.pull(&holder);
+        till.write(key, between);
+        till.write(key, Action::Update(key.into()));
+    }
+    till.rebase(&holder, "/in");
+    holder.write("/in/a", touch(9_000));
+    holder.write("/in/b", touch(9_000));
+    holder.pull(&till);
+    let expiries: Vec<_> = holder.entries("/").iter().map(|it| it.1.expiry).collect();
+    assert_eq!(expiries, [9_000, 5_000].map(Expiry::at_unix_ms));
+}
+
+#[test]
+fn excluded_or_compacted_block_is_an_obstacle_once_the_rest_is_sent() {
+    let [mut holder, _, mut till, ..] = nodes(0);
+    let count = |till: &Node, holder: &Node| {
+        obstacles(
+            &till.view(),
+            &till.replica.vv(),
+            &holder.replica.vv(),
+            &scope("/in"),
+        )
+        .unwrap()
+        .len()
+    };
+    holder.write("/out/price", put("3"));
+    till.pull(&holder);
+    till.write("/in/1", put("a"));
+    till.write("/out/price", Action::Delete);
+    assert_eq!(count(&till, &holder), 0);
+    holder.fetch(&till, 1);
+    assert_eq!(count(&till, &holder), 1);
+    let excluded = till.rebase(&holder, "/in");
+    assert!(
+        excluded
+            .iter()
+            .map(|it| (it.key.as_str(), &it.value))
+            .eq([("/out/price", &None)])
+    );
+    till.write("/in/2", put("b"));
+    assert_eq!(count(&till, &holder), 0);
+    till.compact();
+    assert_eq!(count(&till, &holder), 1);
+}
+
+#[test]
+fn block_may_record_only_its_own_sites_requests() {
+    let ([.., mut till], id) = (nodes(0), RequestId([5; 16]));
+    let (own, other) = (scope("/in"), Scope::new(b"other", BTreeSet::new()));
+    let permitted = [id, other.request(id), own.request(id)].map(|request| {
+        till.attempt(Some(request), "/in/a", put(""));
+        own.permits(till.blocks().last().unwrap())
+    });
+    assert_eq!(permitted, [false, false, true]);
+}
+
+#[test]
+fn manifest_affects_neither_other_keys_nor_later_writes() {
+    let [mut holder, ..] = nodes(0);
+    holder.write("/out/a", put("outside"));
+    let replica = holder.blocks()[0].dot().replica;
+    let originals: Vec<_> = (1..9).map(|seq| (Dot { replica, seq }, false)).collect();
+    let draft = Draft {
+        database: DB,
+        author: Author {
+            public_key: [9; 32],
+            nonce: 1,
+        },
+        seq: 1,
+        stamp: Manifest::STAMP,
+        parents: Vec::new(),
+        ops: vec![Manifest::op(&scope("/in").prefixes, &originals)],
+        answers: Vec::new(),
+    };
+    let forged = Block::seal(draft, &FakeSigner([9; 32])).unwrap();
+    assert_eq!(
+        ["/in", "/in/a", "/i"].map(|it| scope(it).permits(&forged)),
+        [true, false, false]
+    );
+    holder.deliver(vec![forged]);
+    holder.write("/in/a", put("later"));
+    assert_eq!(holder.values(), ["later", "outside"]);
+}
+
+#[test]
+fn manifest_ends_a_term_and_outlives_the_next() {
+    let [mut holder, _, mut till, mut other, _] = nodes(0);
+    let promise = |node: &mut Node| {
+        let ((term, block), _) =
+            node.turn(|_, env, view, _| Ballots::read(DB, view).unwrap().promise(0, env).unwrap());
+        node.deliver(vec![block]);
+        term
+    };
+    let delete = crdt::LocalOp::new("/in/a".parse().unwrap(), Change::Tombstone);
+    let writes = [crdt::LocalWrite {
+        token: Token(0),
+        request: None,
+        ops: vec![delete],
+    }];
+    let propose = |node: &mut Node, term| {
+        node.turn(|_, env, view, _| {
+            Ballots::read(DB, view)
+                .unwrap()
+                .propose(&term, &writes, env, view)
+                .unwrap()
+        })
+        .0
+    };
+    let term = promise(&mut holder);
+    till.write("/in/a", put("deleted"));
+    till.write("/in/b", put("kept"));
+    other.pull(&till);
+    till.rebase(&holder, "/in");
+    holder.pull(&till);
+    assert!(propose(&mut holder, term).is_none());
+    let term = promise(&mut holder);
+    let proposal = propose(&mut holder, term).unwrap();
+    holder.deliver(proposal.blocks);
+    let (_, chosen) = Ballots::read(DB, &holder.view())
+        .unwrap()
+        .unfinished()
+        .unwrap();
+    holder.deliver(chosen);
+    assert_eq!(Ballots::read(DB, &holder.view()).unwrap().unsettled(), None);
+    holder.replica = Node::open(0, &holder.store);
+    holder.pull(&other);
+    assert_eq!(holder.values(), ["kept"]);
+}
+
+#[test]
+fn value_that_an_earlier_rebase_left_out_under_another_grant_is_reissued() {
+    let [mut holder, _, mut a, mut b, _] = nodes(0);
+    b.write("/in/a/1", put("a"));
+    b.write("/in/b/1", put("b"));
+    a.pull(&b);
+    assert_eq!(a.rebase(&holder, "/in/a").len(), 1);
+    holder.pull(&a);
+    assert_eq!(b.rebase(&holder, "/in"), []);
+    holder.pull(&b);
+    assert_eq!(holder.values(), ["a", "b"]);
+}
+
+#[test]
+fn restored_fleet_gets_the_delete_of_a_members_value_and_no_export_of_a_returned_one() {
+    let [mut lost, mut restored, mut tills @ ..] = nodes(0);
+    lost.write("/out/a", put("returned"));
+    lost.write("/in/a", put("deleted"));
+    for till in &mut tills {
+        till.pull(&lost);
+    }
+    tills[2].write("/in/a", Action::Delete);
+    for (till, (grant, excluded)) in tills.iter_mut().zip([("/out", 1), ("/in", 0), ("/in", 0)]) {
+        assert_eq!(till.rebase(&restored, grant).len(), excluded);
+        restored.pull(till);
+    }
+    assert_eq!(restored.values(), ["returned"]);
+}
