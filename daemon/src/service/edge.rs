@@ -21,7 +21,11 @@ fn replica(caller: &Caller, scope: Scope) -> Result<&Replica, Problem> {
     edge.ok_or_else(|| Problem::new(Code::NoFleet, "this node is not an edge replica"))
 }
 
-fn unreadable(error: impl std::fmt::Display) -> Problem {
+#[expect(clippy::needless_pass_by_value, reason = "an argument of `map_err`")]
+fn unreadable(error: std::io::Error) -> Problem {
+    if error.kind() == std::io::ErrorKind::Unsupported {
+        return refused(error.to_string());
+    }
     Problem::new(Code::ReadFailed, format!("excluded writes: {error}"))
 }
 
@@ -113,6 +117,35 @@ pub(super) fn refused(detail: String) -> Problem {
 }
 
 impl Service {
+    /// A write that a rebase has reissued or excluded never arrives under its old dot.
+    pub(super) async fn check_not_rebased(
+        &self,
+        name: &DatabaseName,
+        dot: Dot,
+    ) -> Result<(), Problem> {
+        let is_discarded = self
+            .edge
+            .get()
+            .is_some_and(|it| edge_of(it).has_discarded(dot));
+        if is_discarded && !self.replica(name).await?.merged().covers(&dot) {
+            return Err(refused(format!(
+                "a rebase has reissued or excluded {dot}; run `kvdb wait` without a dot"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Members neither take purges from a replica with prefixes, nor report theirs to it.
+    pub(super) fn check_tracks_purges(&self, name: &DatabaseName) -> Result<(), Problem> {
+        let edge = self.edge.get().map(edge_of);
+        match edge.as_ref().and_then(|it| it.grant()) {
+            Some(grant) if !grant.base.read_only && !grant.is_whole(name) => Err(refused(format!(
+                "this replica's grant does not let it purge {name} on other nodes; check or repeat the purge on a member"
+            ))),
+            _ => Ok(()),
+        }
+    }
+
     /// On an edge replica, waits until the fleet has confirmed a write.
     pub(super) async fn await_fleet(
         &self,

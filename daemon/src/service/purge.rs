@@ -65,6 +65,7 @@ pub(crate) async fn status(
     wait: Duration,
 ) -> Result<api::PurgeReport, Problem> {
     let service = caller.authorize_in(Scope::Admin, name, Target::Database)?;
+    service.check_tracks_purges(name)?;
     Ok(describe(&match service.member() {
         Some(member) => {
             let report = member.fleet.purge_status(name, wait);

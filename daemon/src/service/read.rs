@@ -148,6 +148,7 @@ impl Read<'_> {
         let (service, reader) = self.open_for(Target::NoKeys).await?;
         let _slot = self.caller.slot(Resource::Waits).await?;
         let began = std::time::Instant::now();
+        service.check_not_rebased(&self.database, dot).await?;
         let found = reader.wait(dot, copies, timeout).await;
         if found.is_ok() && copies.is_none() {
             let left = timeout.saturating_sub(began.elapsed());

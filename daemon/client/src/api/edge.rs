@@ -101,6 +101,10 @@ impl std::fmt::Display for ReplicaProgress {
         }?;
         match self.unsent_writes {
             None => write!(f, ", writes to send unknown"),
+            // The fleet may have been restored meanwhile.
+            Some(0) if self.offline_seconds.is_some() => {
+                write!(f, ", no writes since the last sync")
+            }
             Some(0) => write!(f, ", nothing to send"),
             Some(1) => write!(f, ", 1 write to send"),
             Some(count) => write!(f, ", {count} writes to send"),
