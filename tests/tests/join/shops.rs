@@ -23,6 +23,12 @@ impl Host {
         till
     }
 
+    /// Puts a value under a fixed request id, and returns the response.
+    fn attempt(&self, key: &str, request: u8) -> serde_json::Value {
+        let path = format!("/v1/databases/default/keys{key}?request={request:032x}");
+        self.0.request("PUT", &path, "v").unwrap().json()
+    }
+
     fn keys(&self) -> Vec<String> {
         let client = kvdb_client::Client::new([self.0.url()]).unwrap();
         let entries = client
@@ -53,6 +59,7 @@ fn invalid_grants_and_writes_outside_a_grant_are_refused() {
     ] {
         till.refuses(line, r#"only below "/7""#);
     }
+    till.refuses("purge --status", "repeat the purge on a member");
     till.refuses("put /a v --db other", "its grant covers default");
     till.sh("put /7/a/b v");
     till.sh("rm -r /7/a");
@@ -177,6 +184,9 @@ fn new_invitation_returns_a_replica_and_its_writes_to_a_restored_fleet() {
     till.run(&WAIT);
     till.sh("compact --min-age-seconds 0 --alone");
     office.wipe();
+    wait_for("the acknowledgements to lapse", || {
+        !till.output(&["wait", "--wait", "1s"]).status.success()
+    });
     till.sh("put /7/unsent v");
     till.0.kill();
     office.sh(&format!(
@@ -205,5 +215,114 @@ fn new_invitation_returns_a_replica_and_its_writes_to_a_restored_fleet() {
         till.start(&join(&token));
         till.refuses("put /7/a v", "read-only");
         office.0.kill();
+    }
+}
+
+#[test]
+fn request_ids_are_the_sites_own_and_outlast_changes_of_its_grant() {
+    let office = office();
+    let till = office.till("--replica default --site shop");
+    let regrant = |writable: &str, is_whole| {
+        office.sh(&format!("replicas grant shop --writable {writable}"));
+        wait_for("the grant", || {
+            till.output(&["put", "/price", "v"]).status.success() == is_whole
+        });
+    };
+    till.attempt("/7/a", 1);
+    office.attempt("/hq/b", 2);
+    wait_for("the member's request", || till.has("/hq/b"));
+    regrant("default:/7", false);
+    till.attempt("/7/b", 2);
+    till.attempt("/7/c", 3);
+    wait_for("the replica's request", || office.has("/7/c"));
+    office.attempt("/hq/c", 3);
+    assert_eq!(
+        office.keys(),
+        ["/7/a", "/7/b", "/7/c", "/hq/b", "/hq/c", "/price"]
+    );
+    assert_eq!(till.attempt("/7/a", 1)["op"], "repeated");
+    regrant("default", true);
+    assert_eq!(till.attempt("/7/c", 3)["op"], "repeated");
+}
+
+#[test]
+#[ignore = "slow"]
+fn originals_that_arrive_after_a_rebase_neither_duplicate_nor_revive_values() {
+    for by_snapshot in [false, true] {
+        let mut office = office();
+        let [mut first, mut second] =
+            [(); 2].map(|()| office.till("--replica default --site shop"));
+        wait_for("the tills to meet", || {
+            first.sh("peers").lines().count() == 2
+        });
+        office.0.stop();
+        first.sh("put /8/a v");
+        let written = first.attempt("/7/a", 1);
+        first.sh("put /7/b v");
+        first.sh("put /7/kept v");
+        wait_for("the other till", || second.has("/7/kept"));
+        first.0.kill();
+        second.sh("rm /7/b");
+        if by_snapshot {
+            second.refuses("purge /7/b --wait 1m", "is pending");
+        }
+        second.0.kill();
+        office.start(&["up"]);
+        office.sh("put /lock/1 v --if-absent");
+        office.sh("replicas grant shop --writable default:/7");
+        first.start(&["up"]);
+        first.assert_fails(&WAIT, "has excluded writes");
+        office.sh("put /lock/2 v --if-absent");
+        office.sh("rm -r /lock");
+        office.sh("rm /7/a");
+        assert_eq!(first.attempt("/7/a", 1)["op"], "repeated");
+        first.refuses(
+            &format!("wait {}", written["dot"].as_str().unwrap()),
+            "without a dot",
+        );
+        office.sh(&format!("replicas remove {} --yes", first.0.peer_id()));
+        first.0.kill();
+        office.sh("replicas grant shop --writable default");
+        office.0.stop();
+        office.start(&["up"]);
+        second.start(&["up"]);
+        second.run(&WAIT);
+        assert_eq!(office.keys(), ["/7/kept", "/8/a", "/price"]);
+        assert_eq!(office.sh("conflicts"), "");
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn writes_to_a_revoked_database_are_all_exported_and_stay_discarded() {
+    for is_purged in [false, true] {
+        let mut office = office();
+        office.put("/pass");
+        let mut till = office.till("--replica default --site shop");
+        wait_for("the whole copy", || till.has("/pass"));
+        office.0.stop();
+        for line in ["rm /price", "touch /pass --ttl 1h", "put /new v"] {
+            till.sh(line);
+        }
+        if is_purged {
+            till.sh("put /secret v");
+            till.refuses("purge /secret --wait 1m", "pending on 1 of 2");
+        }
+        till.0.kill();
+        office.start(&["up"]);
+        office.sh("replicas grant shop --replica other --writable other");
+        till.start(&["up"]);
+        till.assert_fails(&WAIT, "has excluded writes");
+        if is_purged {
+            till.refuses("replicas excluded", "grant the database again");
+            office.sh("replicas grant shop --replica default --read-only");
+            wait_for("the rebase", || till.has("/price"));
+        }
+        assert_eq!(till.sh("replicas excluded").lines().count(), 3);
+        till.sh("replicas excluded --discard 3");
+        office.sh("replicas grant shop --replica default --writable default");
+        till.put("/later");
+        till.run(&WAIT);
+        assert_eq!(office.keys(), ["/later", "/pass", "/price"]);
     }
 }

@@ -193,6 +193,16 @@ fn last_sync_reaches_every_member_and_survives_their_restart() {
     assert_eq!([0, 1, 2].map(|member| last(&fleet, member)), [expected; 3]);
 }
 
+#[test]
+fn released_replica_with_prefixes_never_counts_as_synced() {
+    let mut fleet = Harness::chain(1);
+    let peer = fleet.peer(MEMBERS);
+    let controller = fleet.controller_mut(0);
+    respond_to_poll(controller, (peer, None), controller.standing_of(&peer), 7);
+    let last = replica_states(controller)[0].2;
+    assert_eq!((last.seen_ms, last.synced_ms), (7, 0));
+}
+
 /// `REPLICAS=2000` runs it at the limit.
 #[test]
 fn replicas_return_at_once_without_delaying_writes_and_then_cost_a_constant() {
