@@ -24,6 +24,9 @@ use crate::FleetError;
 use crate::driver::{now, polls};
 use crate::limits::RETRY_DELAY;
 
+/// A copy, and the blocks that its rebase has discarded.
+type Rebased = Result<(EdgeCopy, Vec<Dot>), RebaseError>;
+
 pub(super) struct Driver {
     node: Node,
     directory: PathBuf,
@@ -31,7 +34,7 @@ pub(super) struct Driver {
     /// The contents of the state file.
     saved: Vec<u8>,
     schedule: Schedule,
-    rebase: JoinSet<Result<Vec<Dot>, RebaseError>>,
+    rebase: JoinSet<Rebased>,
     excluded: BTreeMap<DatabaseName, u64>,
     targets: BTreeMap<PeerId, Vec<Multiaddr>>,
     started: Instant,
@@ -289,17 +292,24 @@ impl Driver {
             self.edge.site_keys(self.node.peer_id()),
         );
         self.rebase
-            .spawn(async move { copy.rebase(holder, scope, site).await });
+            .spawn(async move { copy.rebase(holder, scope, site).await.map(|it| (copy, it)) });
     }
 
-    async fn rebased(&mut self, outcome: Result<Vec<Dot>, RebaseError>) {
+    /// Saves the discarded blocks first, or after a restart the site would bring them back.
+    async fn conclude(&mut self, rebased: Rebased) -> Result<(), RebaseError> {
+        let (copy, discarded) = rebased?;
+        self.edge.rebased(discarded);
+        let (directory, edge) = (self.directory.clone(), self.edge.clone());
+        spawn_blocking(move || state::save(&directory, &edge)).await??;
+        copy.conclude().await
+    }
+
+    async fn rebased(&mut self, rebased: Rebased) {
+        let outcome = self.conclude(rebased).await;
         self.schedule
             .rebased(outcome.is_ok(), self.started.elapsed());
         match outcome {
-            Ok(discarded) => {
-                tracing::info!("rebase complete");
-                self.edge.rebased(discarded);
-            }
+            Ok(()) => tracing::info!("rebase complete"),
             Err(error) => tracing::warn!(%error, "the rebase failed; retrying"),
         }
         self.set_access(&self.edge).await;
@@ -309,13 +319,14 @@ impl Driver {
     async fn recover(&mut self, database: Database) -> Result<Database, FleetError> {
         let copy = self.copy(&database);
         if self.schedule.rebasing() != Some(database.id()) && copy.is_interrupted() {
-            self.edge.rebased(copy.finish().await.map_err(|error| {
+            let rebased = copy.finish().await.map(|it| (copy, it));
+            self.conclude(rebased).await.map_err(|error| {
                 let cause = format!(
                     "cannot complete the rebase of {}: {error}; check the disk",
                     database.name()
                 );
                 FleetError::Start { cause }
-            })?);
+            })?;
         }
         Ok(database)
     }

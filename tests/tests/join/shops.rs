@@ -272,6 +272,8 @@ fn originals_that_arrive_after_a_rebase_neither_duplicate_nor_revive_values() {
         office.sh("replicas grant shop --writable default:/7");
         first.start(&["up"]);
         first.assert_fails(&WAIT, "has excluded writes");
+        first.0.kill();
+        first.start(&["up"]);
         office.sh("put /lock/2 v --if-absent");
         office.sh("rm -r /lock");
         office.sh("rm /7/a");

@@ -147,7 +147,8 @@ impl EdgeCopy {
         .await
     }
 
-    /// Rebases the copy onto a holder's. Returns the first block of each writer that was discarded.
+    /// Rebases the copy onto a holder's. Returns the first block of each writer that was discarded. If there are any,
+    /// save them, and then call [`Self::conclude`].
     pub async fn rebase(
         &self,
         holder: PeerId,
@@ -233,16 +234,27 @@ impl EdgeCopy {
                 tokio::time::sleep(CHECK_INTERVAL).await;
             }
             self.reissue().await?;
-            let (merged, image) = (shared.vv(), self.image.clone());
+            let merged = shared.vv();
             let first = |(replica, _)| Dot {
                 replica,
                 seq: merged.get(&replica) + 1,
             };
             discarded.extend(old.beyond(&merged).iter().map(first));
+        }
+        if discarded.is_empty() {
+            self.conclude().await?;
+        }
+        Ok(discarded)
+    }
+
+    /// Deletes the image, and lets calls in again.
+    pub async fn conclude(&self) -> Result<(), RebaseError> {
+        let image = self.image.clone();
+        if image.try_exists()? {
             spawn_blocking(move || records::remove(&image)).await??;
         }
-        *shared.rebasing.write() = None;
-        Ok(discarded)
+        *self.database.shared().rebasing.write() = None;
+        Ok(())
     }
 
     fn header(&self) -> Result<Header, RebaseError> {
