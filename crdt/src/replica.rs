@@ -418,6 +418,10 @@ impl Replica {
                 self.reissues.load(view)?;
                 self.reissues.is_reissue(record.dot)
             };
+            let is_applied = |op: &WriteOp| self.reissues.manifests.speaks_for(record.dot, &op.key);
+            if record.ops.is_empty() && !write.ops.iter().all(is_applied) {
+                return Ok(None);
+            }
             return Ok(Some(repeated(
                 token,
                 write,
@@ -884,7 +888,8 @@ impl Replica {
         for (_, dot) in mine {
             if let Some(block) = turn.block(view, &dot)? {
                 let mut twins = Twin::among(&block, theirs);
-                self.reissues.take_twins(&block, &mut twins, view, turn)?;
+                self.reissues
+                    .take_twins(&block, &mut twins, &self.merged, view, turn)?;
                 self.duplicates.joined(&block, &twins, view, turn)?;
             }
         }
@@ -1077,7 +1082,8 @@ impl Replica {
         });
         self.reissues
             .observe(block, &self.merged, self.removes_all_duplicates, view, turn)?;
-        self.reissues.take_twins(block, &mut twins, view, turn)?;
+        self.reissues
+            .take_twins(block, &mut twins, &self.merged, view, turn)?;
         let mut replaced = BTreeMap::new();
         for (at, op) in (0_u32..).zip(block.ops()) {
             let entry = turn.row(view, &op.key)?;

@@ -172,7 +172,8 @@ impl Manifest {
         (original < run.dot(run.len)).then(|| run.speaker(original.seq - run.first.seq))
     }
 
-    pub(super) fn covers(&self, key: &Key) -> bool {
+    /// Whether it speaks for a key.
+    pub fn covers(&self, key: &Key) -> bool {
         self.prefixes.iter().any(|it| it.covers(key))
     }
 }
@@ -242,6 +243,11 @@ impl Manifests {
     /// Whether a block is a reissue or has one.
     pub(super) fn concerns(&self, dot: Dot) -> bool {
         self.get(&dot.replica).is_some() || self.speakers(dot).next().is_some()
+    }
+
+    /// False for a reissue whose manifest excludes the key.
+    pub(crate) fn speaks_for(&self, block: Dot, key: &Key) -> bool {
+        self.get(&block.replica).is_none_or(|it| it.covers(key))
     }
 
     /// The blocks that speak for an original, merged or not.

@@ -172,34 +172,43 @@ impl Reissues {
         Ok(())
     }
 
-    /// Takes over the copies of a request of which one is reissued: the earlier is gone. `duplicates` cannot judge them, because
-    /// it would take an original and its reissue for two attempts, and this module's removals for deletes.
+    /// Takes over two attempts of a request if either is reissued: the later counts, and inherits the fate of the earlier.
+    /// `duplicates` would take an original and its reissue for two attempts, and this module's removals for deletes.
     pub(crate) fn take_twins<V: View>(
         &mut self,
         block: &Block,
         twins: &mut Vec<Twin<'_>>,
+        merged: &VersionVector,
         view: &V,
-        turn: &Turn,
+        turn: &mut Turn,
     ) -> Result<(), V::Error> {
         let (all, dot) = (&self.manifests, block.dot());
         for Twin { ops, record } in
             twins.extract_if(.., |it| all.concerns(dot) || all.concerns(it.record.dot))
         {
-            let (earlier, later) = match block.stamp().cmp(&record.stamp) {
-                std::cmp::Ordering::Less => (dot, record.dot),
-                std::cmp::Ordering::Greater => (record.dot, dot),
+            let attempts = match block.stamp().cmp(&record.stamp) {
+                std::cmp::Ordering::Less => [dot, record.dot],
+                std::cmp::Ordering::Greater => [record.dot, dot],
                 std::cmp::Ordering::Equal => continue,
             };
             // A reissue lacks the ops whose values are gone.
-            let manifest = all.get(&later.replica);
-            let other = turn
-                .block(view, &record.dot)?
-                .filter(|_| manifest.is_some());
+            let lacks_ops = all.get(&dot.replica).is_some() && ops.len() < record.ops.len();
+            let other = turn.block(view, &record.dot)?.filter(|_| lacks_ops);
             for key in keys(block, ops).chain(other.iter().flat_map(|it| keys(it, &record.ops))) {
-                if manifest.is_none_or(|it| it.covers(key)) {
-                    self.findings
-                        .add(key, all.original(key, earlier), true, None);
+                if !attempts.iter().all(|it| all.speaks_for(*it, key)) {
+                    continue;
                 }
+                let [earlier, later] = attempts.map(|it| all.original(key, it));
+                let row = &turn.row(view, key)?.row;
+                // Only these can have removed the earlier attempt in favour of the later.
+                let others = all.speakers(earlier).chain(all.speakers(later));
+                let mut others = others.map(|it| it.0).chain([later]);
+                let was_replaced = attempts[1] == dot
+                    && others.all(|it| attempts.contains(&it) || !merged.covers(&it))
+                    && row.siblings().iter().all(|it| it.stamp >= block.stamp());
+                self.findings
+                    .add(key, later, was_replaced, all.touch(key, earlier, row));
+                self.findings.add(key, earlier, true, None);
             }
         }
         Ok(())

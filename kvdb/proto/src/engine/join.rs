@@ -155,6 +155,11 @@ impl<S: Store> Engine<S> {
             let replica = self.resume(database).map_err(|_| JoinFailure::Store)?;
             self.open.insert(database, replica);
             outcome.replaced.push(database);
+            // Request records outlast the replacement, and may name blocks that it has discarded.
+            let records = join.into_duplicates(&crdt::VersionVector::default());
+            if !records.is_empty() {
+                self.released(database, &records, env, outcome);
+            }
             return Ok(None);
         }
         for step in committed {
