@@ -206,7 +206,7 @@ impl Node {
         loop {
             self.commit(step);
             meanwhile(self);
-            let before = self.replica.vv();
+            let mut before = self.replica.vv();
             let piece = join
                 .piece(&self.view(), &before, self.replica.meta().revision)
                 .unwrap();
@@ -218,13 +218,14 @@ impl Node {
             self.commit(step);
             if purpose.replaces() {
                 self.replica = Self::open(self.number, &self.store);
+                before = crdt::VersionVector::default();
             } else {
                 adopt_findings(&mut self.replica, &mut join);
-                let theirs = join.into_duplicates(&before);
-                self.turn(|it, env, view, turn| {
-                    it.remove_duplicates(&theirs, env, view, turn).unwrap()
-                });
             }
+            let theirs = join.into_duplicates(&before);
+            self.turn(|it, env, view, turn| {
+                it.remove_duplicates(&theirs, env, view, turn).unwrap()
+            });
             return;
         }
     }
@@ -373,7 +374,8 @@ fn check_history(seed: u64) {
         };
         let (before, is_holder) = (node.values(), node.number < HOLDERS);
         node.now = WallTime(1_000 + 2 * step);
-        match random.random_range(0..16) {
+        // Every other history has many requests that fail over.
+        match random.random_range(0..16 + seed % 2 * 8) {
             0..4 => model.write(node, step, random),
             4..9 if !is_holder && other.number < HOLDERS => {
                 let grant = ["/in", "/in/all", "/in/all /out"].choose(random).unwrap();
@@ -386,7 +388,7 @@ fn check_history(seed: u64) {
             9 => node.join(other, Purpose::Join, |it| _ = it.fetch(third, 2)),
             10 if random.random() => node.compact(),
             10 => node.replica = Node::open(node.number, &node.store),
-            11 if !is_holder && other.number >= HOLDERS => {
+            11 | 16.. if !is_holder && other.number >= HOLDERS => {
                 let key = format!("/in/all/retried/{step}");
                 other.now = WallTime(node.now.0 + 1);
                 node.attempt(request(step), &key, put(&key));
@@ -486,12 +488,13 @@ fn retry_after_a_rebase_changes_nothing() {
         for (number, action) in attempts.clone() {
             till.attempt(request(number), "/in/a", action);
         }
+        other.pull(&till);
         if is_compacted {
             till.compact();
         }
         till.rebase(&holder, "/in");
         holder.pull(&till);
-        other.pull(&holder);
+        other.rebase(&holder, "/in");
         for (number, action) in attempts {
             assert_eq!(
                 other.attempt(request(number), "/in/a", action),
@@ -681,4 +684,49 @@ fn restored_fleet_gets_the_delete_of_a_members_value_and_no_export_of_a_returned
         restored.pull(till);
     }
     assert_eq!(restored.values(), ["returned"]);
+}
+
+#[test]
+fn late_attempt_inherits_what_happened_to_the_reissued_one() {
+    for (syncs, rebases) in [(false, false), (false, true), (true, false), (true, true)] {
+        let [mut holder, _, mut a, mut b, _] = nodes(0);
+        (b.now, holder.now) = (WallTime(1_001), WallTime(1_002));
+        let changes = [
+            ("/in/a", Action::Delete),
+            ("/in/b", put("new")),
+            ("/in/c", touch(9_000)),
+        ];
+        for (number, (key, _)) in (0..).zip(&changes) {
+            a.attempt(request(number), key, put(key));
+            b.attempt(request(number), key, put(key));
+        }
+        a.rebase(&holder, "/in");
+        holder.pull(&a);
+        for (key, action) in changes {
+            holder.write(key, action);
+        }
+        if syncs {
+            b.pull(&holder);
+        }
+        if rebases {
+            b.rebase(&holder, "/in");
+        }
+        holder.pull(&b);
+        assert_eq!(holder.values(), ["/in/c", "new"]);
+        assert_eq!(
+            holder.entries("/in/c")[0].1.expiry,
+            Expiry::at_unix_ms(9_000)
+        );
+    }
+}
+
+#[test]
+fn excluded_request_applies_when_it_is_retried_under_a_wider_grant() {
+    let [mut holder, _, mut till, ..] = nodes(0);
+    till.attempt(request(1), "/out/a", put("v"));
+    till.compact();
+    till.rebase(&holder, "/in");
+    till.attempt(request(1), "/out/a", put("v"));
+    holder.pull(&till);
+    assert_eq!(holder.values(), ["v"]);
 }

@@ -189,7 +189,15 @@ impl<'a, V: View, I: Iterator<Item = Result<Bytes, RebaseError>>> Rebase<'a, V, 
                 .get(&dot.replica)
                 .and_then(|it| it.carried_by(dot.seq));
             let bytes = OVERHEAD_BYTES + keys.iter().map(|it| it.as_bytes().len()).sum::<usize>();
-            if let Some(remains) = pass.grow(original.unwrap_or(dot), stamp, bytes) {
+            let original = original.unwrap_or(dot);
+            // An attempt that another rebase has left out may have yielded to a later one, and must not pass for deleted.
+            let omits = |(it, _): (Dot, _)| it.seq == 1 && self.old.merged.covers(&it);
+            let is_omitted = self
+                .manifests
+                .speakers(original)
+                .filter(|it| keys.iter().all(|key| it.1.covers(key)))
+                .any(omits);
+            if !is_omitted && let Some(remains) = pass.grow(original, stamp, bytes) {
                 remains.records.insert(request, keys);
             }
         }
