@@ -45,6 +45,7 @@ pub use watch::{
 #[doc(hidden)]
 pub mod internal {
     pub use crate::edge::image::{Header, ImagePlan, decode_excluded, encode_excluded};
+    pub use crate::edge::quota::ManifestQuota;
     pub use crate::edge::rebase::{Rebase, RebaseError};
     pub use crate::edge::scope::{
         EdgeRules, Scope, edge_rules, may_replace, own_scope, recorded_request,

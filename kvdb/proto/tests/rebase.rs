@@ -15,8 +15,10 @@ use crdt::{
     KeyRange, OpOutcome, Order, PendingLimits, Prefix, Projection, Replica, RequestId, SnapshotId,
     SnapshotWrite, Source, Step, Store as _, Token, Touch, Turn, View, WallTime,
 };
-use kvdb_proto::ExcludedWrite;
-use kvdb_proto::internal::{ImagePlan, Rebase, Scope, decode_excluded, encode_excluded, obstacles};
+use kvdb_proto::internal::{
+    ImagePlan, ManifestQuota, Rebase, Scope, decode_excluded, encode_excluded, obstacles,
+};
+use kvdb_proto::{ExcludedWrite, PeerId};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
@@ -729,4 +731,18 @@ fn excluded_request_applies_when_it_is_retried_under_a_wider_grant() {
     till.attempt(request(1), "/out/a", put("v"));
     holder.pull(&till);
     assert_eq!(holder.values(), ["v"]);
+}
+
+#[test]
+fn quota_limits_only_the_manifests_of_one_replica() {
+    let [holder, _, mut till, ..] = nodes(0);
+    till.write("/in/a", put("v"));
+    till.rebase(&holder, "/in");
+    let (blocks, mut quota) = (till.blocks(), ManifestQuota::default());
+    let [greedy, other] = [1, 2].map(|it| PeerId::from_bytes(&[0, 1, it]).unwrap());
+    assert_eq!(
+        (0..300).filter(|_| quota.admit(greedy, &blocks[0])).count(),
+        256
+    );
+    assert!(quota.admit(greedy, blocks.last().unwrap()) && quota.admit(other, &blocks[0]));
 }

@@ -1,6 +1,7 @@
 //! Edge replicas with a grant for part of a database. `docs/design/edge.md` states the rules.
 
 pub(crate) mod image;
+pub(crate) mod quota;
 pub(crate) mod rebase;
 pub(crate) mod scope;
 pub(crate) mod unsent;

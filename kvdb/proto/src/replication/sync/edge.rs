@@ -52,7 +52,10 @@ impl SyncMachine {
             }]);
             let is_ready = needed.all(|on| local.vv().covers(&on) || session.admitted.covers(&on));
             is_early |= !is_ready;
-            is_ready && raise_bounded(&mut session.admitted, replica, seq, local)
+            let is_free = scope.is_none() || local.vv().covers(&block.dot());
+            is_ready
+                && (is_free || self.manifests.admit(*peer, block))
+                && raise_bounded(&mut session.admitted, replica, seq, local)
         });
         if is_early {
             // The dependency may be on its way from another member.

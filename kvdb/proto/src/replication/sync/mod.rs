@@ -43,6 +43,7 @@ use super::limits::{MAX_QUESTIONS_PER_SECOND, SYNC_CREDIT_BYTES};
 use super::local::{Local, Locals};
 use super::ranges::{RangeRead, RangeTask};
 use super::wire::{ChunkName, ErrorCode, Frame, PROTOCOL_VERSION};
+use crate::edge::quota::ManifestQuota;
 use crate::engine::types::{Delivery, EngineEvent, LogChunk, Progress};
 use admission::Admission;
 pub use holders::Holders;
@@ -325,6 +326,7 @@ pub struct SyncMachine {
     admission: Admission,
     /// The virtual time of the rate limit on returning edge replicas.
     replicas_started: Moment,
+    manifests: ManifestQuota,
     access: Arc<Policy>,
     now: Moment,
     pub(super) out: Vec<Output>,
@@ -351,6 +353,7 @@ impl SyncMachine {
             comparisons: Comparisons::default(),
             admission: Admission::default(),
             replicas_started: Moment::ZERO,
+            manifests: ManifestQuota::default(),
             access: Arc::default(),
             now: Moment::ZERO,
             out: Vec::new(),
