@@ -59,9 +59,10 @@ impl fmt::Debug for DatabaseId {
     }
 }
 
-/// The name of a database: 1 to [`MAX_DATABASE_NAME_BYTES`] characters of `A-Z a-z 0-9 . _ -`, no leading dot.
+/// The name of a database: 1 to [`MAX_DATABASE_NAME_BYTES`] characters of `A-Z a-z 0-9 . _ -`, no leading dot. A
+/// [partition](crate::Partitioning) adds a suffix such as `~16x2~03`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct DatabaseName(std::sync::Arc<str>);
+pub struct DatabaseName(pub(crate) std::sync::Arc<str>);
 
 /// The text is not a valid database name.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -80,9 +81,10 @@ impl DatabaseName {
     /// When the text breaks the rule above.
     pub fn parse(text: &str) -> Result<Self, DatabaseNameError> {
         let allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
-        let good = (1..=MAX_DATABASE_NAME_BYTES).contains(&text.len())
+        let base = crate::partition::split(text).map_or(text, |(base, ..)| base);
+        let good = (1..=MAX_DATABASE_NAME_BYTES).contains(&base.len())
             && !text.starts_with('.')
-            && text.bytes().all(allowed);
+            && base.bytes().all(allowed);
         if good {
             Ok(Self(text.into()))
         } else {

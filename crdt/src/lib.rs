@@ -24,6 +24,7 @@ pub mod key;
 mod key_builder;
 pub mod limits;
 pub mod mutation;
+mod partition;
 mod pending;
 pub mod quarantine;
 mod records;
@@ -47,6 +48,14 @@ pub mod internal {
     pub use crate::reissue::manifest::{Fate, Manifest, Manifests, encloses};
     pub use crate::replica::{adopt_findings, handle_writes};
     pub use crate::write::{Action, IfExpiry, Lifetime, Origin, Write, WriteOp};
+
+    /// The names of partitions, and the routing of keys to them.
+    pub mod partition {
+        pub use crate::partition::{
+            Layout, Layouts, MAX_PARTITIONS, base_name, is_partition, partition_range,
+            partitioning_of, route, split, twin,
+        };
+    }
 
     use crate::ballots::{Ballots, Proposal, Term};
     use crate::{Env, Token, View};
@@ -97,6 +106,7 @@ pub use input::{Condition, Input, LocalOp, LocalWrite, Terms, Token};
 pub use key::{Key, KeyError, KeyRange, Prefix};
 pub use key_builder::KeyBuilder;
 pub use mutation::Mutation;
+pub use partition::{PartitionError, Partitioning};
 pub use pending::{PendingLimits, Source};
 pub use quarantine::{QuarantineReason, Quarantined};
 pub use replica::{Env, Replica};
