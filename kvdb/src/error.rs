@@ -137,6 +137,9 @@ pub enum OpenDatabaseError {
         /// The failure.
         cause: String,
     },
+    /// The name is partitioned, or is that of a partition.
+    #[error(transparent)]
+    Partition(#[from] crdt::PartitionError),
 }
 
 /// Why a database could not be dropped.
@@ -163,6 +166,9 @@ pub enum DropError {
         /// The failure.
         cause: String,
     },
+    /// The name is partitioned, or is that of a partition.
+    #[error(transparent)]
+    Partition(#[from] crdt::PartitionError),
 }
 
 /// An error waiting for a dot.

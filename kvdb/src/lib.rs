@@ -55,6 +55,8 @@ pub mod health {
 pub mod internal {
     pub use crate::api::edge::{EdgeCopy, Excluded};
     pub use crate::api::member::{Replication, commit_group};
+    pub use crate::api::node::PARTITION_STREAMS_FACTOR;
+    pub use crate::api::partitions::Partitions;
     pub use crate::api::selection::SelectedKeys;
     pub use crate::api::space::{Disks, digest_of};
     pub use crate::api::time::{as_of, clock_of, hides_expired};

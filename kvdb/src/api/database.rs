@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use crdt::internal::Origin;
+use crdt::internal::partition::is_partition;
 use crdt::{
     BlockHash, DatabaseId, DatabaseName, Dot, Durability, Key, Quarantined, ReplicaId, Store as _,
     View as _, WallTime,
@@ -369,7 +370,13 @@ impl Database {
     /// # Errors
     /// When the database is closed, or too many streams are open on this node.
     pub fn list_stream(&self, options: ListOptions) -> Result<ListStream, ReadError> {
-        self.list_from(options.into(), try_slot(&self.0.node.streams)?, None)
+        let node = &self.0.node;
+        let slots = if is_partition(self.name()) {
+            &node.partition_streams
+        } else {
+            &node.streams
+        };
+        self.list_from(options.into(), try_slot(slots)?, None)
     }
 
     /// As [`Database::list_stream`]; tells where in the log its snapshot stands.

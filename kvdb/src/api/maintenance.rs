@@ -109,6 +109,7 @@ impl Node {
             let Some(_guard) = node.inner().backup.try_lock() else {
                 return Err(BackupError::Busy { path: to });
             };
+            let _unchanged = node.inner().spanning.blocking_read();
             back_up(&node.inner().shards, node.peer_id(), &to, keep, &mut report)
         });
         task.await.map_err(|error| BackupError::Store {

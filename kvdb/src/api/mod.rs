@@ -16,6 +16,7 @@ mod maintenance;
 pub(crate) mod member;
 pub(crate) mod node;
 mod pacer;
+pub(crate) mod partitions;
 pub(crate) mod purge;
 pub(crate) mod repair;
 pub(crate) mod selection;

@@ -3,6 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use crdt::PartitionError;
+use crdt::internal::partition::is_partition;
 use crdt::{DatabaseId, DatabaseName, Durability, Store as _, View as _};
 use futures::future::BoxFuture;
 use kvdb_proto::engine::types::WriteError;
@@ -17,6 +19,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::AbortHandle;
 
 use crate::api::database::Database;
+use crate::api::partitions::{self, Partitions};
 use crate::error::{CloseError, DropError, OpenDatabaseError, OpenError};
 use crate::maintenance::cleanup::Cleanup;
 use crate::maintenance::clocks::Clocks;
@@ -30,6 +33,9 @@ use crate::shards::{
 };
 use crate::store::{DiskUse, RocksStore, StoreOptions, allowed_files};
 use crate::transport::{DialError, NetHandle, check_advertised, spawn_with};
+
+/// A wide listing reads all partitions at once, so they have their own slots, and this many times more.
+pub const PARTITION_STREAMS_FACTOR: usize = 4;
 
 /// A cheaply cloneable handle to a running node. [`Node::close`] shuts it down cleanly. Dropping the last node or database
 /// handle also stops it, blocking until queued writes are committed.
@@ -57,10 +63,14 @@ pub(crate) struct Inner {
     gone: watch::Receiver<Option<String>>,
     /// Places for listings.
     pub(crate) streams: Arc<Semaphore>,
+    pub(crate) partition_streams: Arc<Semaphore>,
+    pub(crate) partitions: parking_lot::RwLock<partitions::Index>,
     /// Places for the listings with which watches begin.
     pub(crate) watch_streams: Arc<Semaphore>,
     /// Held while a backup is made.
     pub(crate) backup: parking_lot::Mutex<()>,
+    /// A backup reads the directories in turn, so it excludes changes that span them. Taken before `lifecycle`.
+    pub(crate) spanning: Arc<tokio::sync::RwLock<()>>,
     pub(crate) watchers: Arc<Semaphore>,
     /// Held during a scan for conflicts.
     pub(crate) counting: Arc<tokio::sync::Mutex<()>>,
@@ -242,6 +252,11 @@ impl Node {
             lifecycle,
             upkeep,
             gone: is_gone,
+            spanning: Arc::default(),
+            partitions: parking_lot::RwLock::default(),
+            partition_streams: Arc::new(Semaphore::new(
+                PARTITION_STREAMS_FACTOR * MAX_LIST_STREAMS,
+            )),
             streams: Arc::new(Semaphore::new(MAX_LIST_STREAMS)),
             watch_streams: Arc::new(Semaphore::new(MAX_LIST_STREAMS)),
             backup: parking_lot::Mutex::new(()),
@@ -253,7 +268,9 @@ impl Node {
         }
         // What a crash has left.
         remove_dropped(&node);
-        Ok(Self(node))
+        let node = Self(node);
+        Partitions(&node).load().await;
+        Ok(node)
     }
 
     pub(crate) fn inner(&self) -> &Arc<Inner> {
@@ -380,8 +397,17 @@ impl Node {
         let _one = self.0.lifecycle.lock().await;
         let (shards, wanted) = (Arc::clone(&self.0.shards), name.clone());
         let open = shards.open_databases();
+        let layout = Partitions(self).layout(name);
         let found = crate::task::spawn_blocking(move || {
             let there = shards.find(&wanted)?;
+            if there.is_none() && !matches!(which, Wanted::Generation(_)) {
+                if let Some(layout) = layout? {
+                    return Err(PartitionError::NeedsPartition(layout.partitioning()).into());
+                }
+                if which == Wanted::Any && is_partition(&wanted) {
+                    return Err(PartitionError::NeedsDatabase.into());
+                }
+            }
             if which == Wanted::Existing && there.is_none() {
                 return Err(OpenDatabaseError::NotFound(wanted));
             }
@@ -408,6 +434,7 @@ impl Node {
             cause: error.to_string(),
         })?;
         let (place, record) = found?;
+        self.0.partitions.write().set(name, true);
         let shared = place.open(record.id).await.map_err(|error| match error {
             WriteError::Closed => OpenDatabaseError::Closed,
             WriteError::Read { cause } => OpenDatabaseError::Damaged { cause },
@@ -657,7 +684,7 @@ enum Wanted {
 
 /// What is left of a database that is taken out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Leaves {
+pub(super) enum Leaves {
     /// It was dropped: its name goes on with the next generation, and peers are told.
     Generation,
     /// Only this copy goes.
@@ -670,7 +697,34 @@ async fn drop_database(
     generation: Option<u64>,
     leaves: Leaves,
 ) -> Result<(), DropError> {
+    let spans =
+        generation.is_none() && Partitions(&Node(Arc::clone(&node))).layout(&name) != Ok(None);
+    let _no_backup = if spans {
+        Some(node.spanning.write().await)
+    } else {
+        None
+    };
     let _one = node.lifecycle.lock().await;
+    if generation.is_none() {
+        let node = Node(Arc::clone(&node));
+        let partitions = Partitions(&node);
+        if let Some(layout) = partitions.layout(&name)? {
+            return partitions.drop_all(&name, &layout).await;
+        }
+        if is_partition(&name) {
+            return Err(PartitionError::NeedsDatabase.into());
+        }
+    }
+    unlink(&node, name, generation, leaves).await
+}
+
+/// Removes one database. The caller holds the lifecycle lock.
+pub(super) async fn unlink(
+    node: &Inner,
+    name: DatabaseName,
+    generation: Option<u64>,
+    leaves: Leaves,
+) -> Result<(), DropError> {
     let dropped_for_all = leaves == Leaves::Generation;
     let (shards, wanted) = (Arc::clone(&node.shards), name.clone());
     let found = crate::task::spawn_blocking(move || shards.find(&wanted)).await;
@@ -710,11 +764,12 @@ async fn drop_database(
             net.dropped(vec![record.id]).await;
         }
     }
-    remove_dropped(&node);
+    node.partitions.write().set(&record.name, false);
+    remove_dropped(node);
     Ok(())
 }
 
-fn drop_failed(cause: impl std::fmt::Display) -> DropError {
+pub(super) fn drop_failed(cause: impl std::fmt::Display) -> DropError {
     DropError::Store {
         cause: cause.to_string(),
     }

@@ -14,6 +14,7 @@ mod index;
 pub(crate) mod markers;
 mod moving;
 mod open;
+mod partitions;
 mod status;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,6 +22,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
+use crdt::internal::partition::is_partition;
 use crdt::{DatabaseId, DatabaseName, Digest};
 use kvdb_proto::engine::internal::{Level, Space};
 use kvdb_proto::engine::types::WriteError;
@@ -254,7 +256,7 @@ impl Shards {
             return Ok(found);
         }
         let generation = self.next_generation(name)?.max(at_least);
-        let shard = self.least_loaded()?;
+        let shard = self.least_loaded(name)?;
         if let Some(notes) = notes.as_mut() {
             self.renew(notes)?;
             // Before it is made: what the notes do not know could be made twice.
@@ -320,7 +322,7 @@ impl Shards {
     }
 
     /// The one to which a new database goes: not one that refuses writes, unless all do.
-    fn least_loaded(&self) -> Result<Arc<Shard>, ReadError> {
+    fn least_loaded(&self, name: &DatabaseName) -> Result<Arc<Shard>, ReadError> {
         if let [only] = self.open.as_slice() {
             return Ok(Arc::clone(only));
         }
@@ -328,9 +330,15 @@ impl Shards {
         for (at, shard) in self.open.iter().enumerate() {
             let (bytes, databases) = shard.load()?;
             let is_full = shard.engine.gauge().space().level >= Level::Full;
+            let siblings = if is_partition(name) {
+                shard.partitions_of(name)?.len()
+            } else {
+                0
+            };
             loads.push((
                 shard.engine.poison().is_some(),
                 is_full,
+                siblings,
                 bytes,
                 databases,
                 at,

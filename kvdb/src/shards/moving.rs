@@ -7,6 +7,7 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use crdt::DatabaseName;
+use crdt::internal::partition::{partition_range, partitioning_of};
 use kvdb_proto::format::shard_index::Place;
 use thiserror::Error;
 
@@ -74,6 +75,9 @@ pub enum MoveError {
     /// The caller cancelled the move. The database is complete in one of the directories.
     #[error("the move was cancelled")]
     GivenUp,
+    /// The database is partitioned, and each partition moves on its own.
+    #[error(transparent)]
+    Partition(crdt::PartitionError),
 }
 
 /// Moves a database between the data directories of a stopped node, preserving rows, history, floors, request outcomes and
@@ -108,6 +112,16 @@ pub fn move_database(
         if let Some(record) = store.find_database(name)? {
             found = Some((directory, store, record));
             break;
+        }
+        let range = partition_range(name);
+        let next = store
+            .databases_after(Some(&range.start), 1)?
+            .pop()
+            .filter(|it| range.contains(&it.name));
+        if let Some(it) = next.and_then(|it| partitioning_of(&it.name)) {
+            return Err(MoveError::Partition(crdt::PartitionError::NeedsPartition(
+                it,
+            )));
         }
     }
     let (from, source, record) = found.ok_or_else(|| MoveError::NotFound(name.clone()))?;

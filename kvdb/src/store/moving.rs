@@ -44,7 +44,7 @@ impl Arrived {
 
 impl RocksStore {
     /// Copies everything of a database from another store, and compares the copy. It is in no catalogue yet: a crash leaves
-    /// something that the next start removes. `None` when the caller gave up. Neither store may be in use.
+    /// something that the next start removes. `None` when the caller gave up. The database must be closed.
     pub(crate) fn copy_from(
         &self,
         from: &Self,
@@ -88,6 +88,11 @@ impl RocksStore {
             }
         }
         Ok(Some(Copied(arrival)))
+    }
+
+    /// Leaves incomplete copies to be removed. None may be in progress.
+    pub(crate) fn abandon_arrivals(&self) -> Result<(), StoreError> {
+        clean(&self.0.inner)
     }
 
     /// Takes a copy into the catalogue, in one synced write.

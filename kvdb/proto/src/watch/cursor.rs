@@ -8,6 +8,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+use crdt::internal::partition::MAX_PARTITIONS;
 use crdt::{Dot, LogEntry, VersionVector, View};
 
 use super::{Position, VvSum, WatchToken, WatchTokenError};
@@ -16,7 +17,8 @@ use crate::limits::{MAX_CURSOR_WRITERS, WATCH_CURSOR_WINDOW};
 
 /// A [`WatchToken`] with what another replica needs to resume from it: see `kvdb::Database::translate`.
 ///
-/// As text the token, followed by `@<dots>_<dots>` if there are any, with periods between the dots.
+/// As text the token, followed by `@<dots>_<dots>` if there are any, with periods between the dots. A watch across
+/// partitions joins their cursors with `~`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WatchCursor {
     token: WatchToken,
@@ -24,6 +26,40 @@ pub struct WatchCursor {
     at: Vec<Dot>,
     /// The same at the later position whose values events may have carried.
     seen: Vec<Dot>,
+    /// For a watch across partitions, the position in each, if it has one.
+    partitions: Vec<Option<WatchCursor>>,
+}
+
+/// The text of a cursor must fit in a URL. These are the limit, and generous estimates for a token and a dot.
+const MAX_TEXT_BYTES: usize = 7_000;
+const TOKEN_BYTES: usize = 90;
+const DOT_BYTES: usize = 44;
+
+/// The cursor of a watch across partitions. If it would be too long, it names fewer writers, which makes it less portable.
+pub fn join_cursors(mut partitions: Vec<Option<WatchCursor>>) -> WatchCursor {
+    let mut budget = MAX_TEXT_BYTES.saturating_sub(partitions.len() * TOKEN_BYTES) / DOT_BYTES;
+    for dots in partitions
+        .iter_mut()
+        .flatten()
+        .flat_map(|it| [&mut it.at, &mut it.seen])
+    {
+        dots.truncate(budget);
+        budget -= dots.len();
+    }
+    // No single log position applies, and the start skips nothing.
+    let start = WatchToken {
+        at: Position::default(),
+        seen: None,
+    };
+    WatchCursor {
+        partitions,
+        ..start.into()
+    }
+}
+
+/// Reverses [`join_cursors`]; empty for the cursor of one log.
+pub fn split_cursor(cursor: &WatchCursor) -> &[Option<WatchCursor>] {
+    &cursor.partitions
 }
 
 /// A bare token is usually portable only to a replica that merged concurrent writes in a similar order.
@@ -33,6 +69,7 @@ impl From<WatchToken> for WatchCursor {
             token,
             at: Vec::new(),
             seen: Vec::new(),
+            partitions: Vec::new(),
         }
     }
 }
@@ -166,6 +203,7 @@ impl RecentWriters {
             token,
             at,
             seen: seen.unwrap_or_default(),
+            partitions: Vec::new(),
         })
     }
 
@@ -193,6 +231,16 @@ impl RecentWriters {
 
 impl fmt::Display for WatchCursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if !self.partitions.is_empty() {
+            return self
+                .partitions
+                .iter()
+                .enumerate()
+                .try_for_each(|(index, cursor)| {
+                    f.write_str(if index == 0 { "" } else { "~" })?;
+                    cursor.as_ref().map_or(Ok(()), |it| it.fmt(f))
+                });
+        }
         if self.at.is_empty() && self.seen.is_empty() {
             return self.token.fmt(f);
         }
@@ -210,6 +258,16 @@ impl FromStr for WatchCursor {
     type Err = WatchTokenError;
 
     fn from_str(text: &str) -> Result<Self, WatchTokenError> {
+        match text.matches('~').count() {
+            0 => {}
+            separators if separators >= MAX_PARTITIONS.into() => return Err(WatchTokenError),
+            _ => {
+                let parts = text
+                    .split('~')
+                    .map(|it| (!it.is_empty()).then(|| it.parse()).transpose());
+                return parts.collect::<Result<_, _>>().map(join_cursors);
+            }
+        }
         let (token, writers) = text.split_once('@').unwrap_or((text, "_"));
         let (at, seen) = writers.split_once('_').ok_or(WatchTokenError)?;
         // Excess dots stay in the last part, which then fails to parse.
@@ -224,6 +282,7 @@ impl FromStr for WatchCursor {
             token: token.parse()?,
             at: dots(at)?,
             seen: dots(seen)?,
+            partitions: Vec::new(),
         })
     }
 }

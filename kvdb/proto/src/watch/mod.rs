@@ -27,6 +27,7 @@ pub use token::{Position, VvSum, WatchToken, WatchTokenError};
 /// Internals that kvdb's other crates use. They are no part of the API, and may change in any release.
 #[doc(hidden)]
 pub mod internal {
+    pub use super::cursor::{join_cursors, split_cursor};
     pub use super::idle::{Idle, Ticket};
     pub use super::machine::{Events, read_checked};
 }

@@ -1,0 +1,328 @@
+//! A node's partitioned databases: their layouts, atomic creation and drop, and their spread over the data directories.
+//!
+//! The partitions span stores, so an intent record makes a change atomic. While it exists, the name is hidden and its partitions
+//! are garbage, which the next start removes.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use crdt::DatabaseName;
+use crdt::internal::partition::{
+    Layout, Layouts, base_name, is_partition, partition_range, partitioning_of,
+};
+use crdt::{PartitionError, Partitioning};
+use kvdb_proto::error::{ReadError, read_error};
+use kvdb_proto::limits::MAX_OPEN_DATABASES;
+
+use super::database::Database;
+use super::node::{Leaves, Node, drop_failed, remove_dropped, unlink};
+use crate::error::{DropError, OpenDatabaseError};
+use crate::maintenance::blocking;
+use crate::shards::PlaceError;
+use crate::store::RocksStore;
+
+/// `create NAME`, `drop NAME`, or empty.
+const INTENT: &str = "partitions.intent";
+/// Marks the data directories that have received their share.
+const BALANCED: &str = "partitions.balanced";
+
+/// The partitions in the stores' catalogues.
+#[derive(Debug, Default)]
+pub(crate) struct Index {
+    names: BTreeSet<DatabaseName>,
+    layouts: Layouts,
+    intent: Option<(DatabaseName, Leaves)>,
+}
+
+impl Index {
+    /// Records that a database was created or removed.
+    pub(super) fn set(&mut self, name: &DatabaseName, exists: bool) {
+        let is_relevant = is_partition(name) || self.layouts.get(name) != Ok(None);
+        let has_changed = if exists {
+            is_relevant && self.names.insert(name.clone())
+        } else {
+            self.names.remove(name)
+        };
+        if has_changed {
+            self.update(&base_name(name));
+        }
+    }
+
+    fn set_intent(&mut self, name: &DatabaseName, leaves: Option<Leaves>) {
+        self.intent = leaves.map(|it| (name.clone(), it));
+        self.update(name);
+    }
+
+    fn update(&mut self, base: &DatabaseName) {
+        let is_visible = self.intent.as_ref().is_none_or(|(name, _)| name != base);
+        let existing = self
+            .names
+            .range(partition_range(base))
+            .chain(self.names.get(base));
+        self.layouts.update(base, existing.filter(|_| is_visible));
+    }
+}
+
+/// The partition operations of a node.
+#[derive(Debug, Clone, Copy)]
+pub struct Partitions<'a>(pub &'a Node);
+
+#[expect(clippy::missing_errors_doc, reason = "the error types list the causes")]
+impl Partitions<'_> {
+    /// A name's layout on this node. A fleet member must ask its registry instead.
+    pub fn layout(self, name: &DatabaseName) -> Result<Option<Layout>, PartitionError> {
+        self.0.inner().partitions.read().layouts.get(name)
+    }
+
+    /// Whether this node has the name of a database or partition with other partitioning.
+    pub async fn conflicts_with(self, name: &DatabaseName) -> bool {
+        let (base, own) = (base_name(name), partitioning_of(name));
+        match self.layout(&base) {
+            Ok(Some(layout)) => Some(layout.partitioning()) != own,
+            Ok(None) => own.is_some() && self.is_stored(&base).await.unwrap_or(true),
+            Err(_) => true,
+        }
+    }
+
+    /// All layouts on this node.
+    pub fn layouts(self) -> Layouts {
+        self.0.inner().partitions.read().layouts.clone()
+    }
+
+    /// Opens a partitioned database, and creates it or any partition that was lost with its directory. Returns whether it is new.
+    pub async fn create(
+        self,
+        name: &DatabaseName,
+        partitioning: Partitioning,
+    ) -> Result<bool, OpenDatabaseError> {
+        let layout = Layout::new(name, partitioning)?;
+        let (node, name) = (self.0.clone(), name.clone());
+        // The change must not stop when its caller does.
+        let task = tokio::spawn(async move {
+            let is_new = Partitions(&node).create_atomically(&name, &layout).await?;
+            for partition in layout.names() {
+                node.existing_database(partition).await?;
+            }
+            Ok(is_new)
+        });
+        task.await.map_err(failed)?
+    }
+
+    async fn create_atomically(
+        self,
+        name: &DatabaseName,
+        layout: &Layout,
+    ) -> Result<bool, OpenDatabaseError> {
+        let node = self.0.inner();
+        let _no_backup = node.spanning.write().await;
+        let _one = node.lifecycle.lock().await;
+        self.settle().await.map_err(failed)?;
+        match self.layout(name)? {
+            Some(existing) if existing == *layout => {
+                return self.create_missing(layout).await.map(|()| false);
+            }
+            None if !self.is_stored(name).await? => {}
+            _ => return Err(PartitionError::Differs.into()),
+        }
+        if node.shards.open_databases().len() + layout.names().len() > MAX_OPEN_DATABASES {
+            return Err(OpenDatabaseError::TooManyOpen {
+                limit: MAX_OPEN_DATABASES,
+            });
+        }
+        if node.partitions.read().names.is_empty() {
+            self.with_node(|node| node.set_local_flag(BALANCED))
+                .await
+                .map_err(failed)?;
+        }
+        node.partitions
+            .write()
+            .set_intent(name, Some(Leaves::Nothing));
+        let created = async {
+            self.record(name, Some(Leaves::Nothing))
+                .await
+                .map_err(failed)?;
+            self.create_missing(layout).await?;
+            self.record(name, None).await.map_err(failed)
+        };
+        let created = created.await;
+        self.try_settle().await;
+        created.map(|()| true)
+    }
+
+    async fn create_missing(self, layout: &Layout) -> Result<(), OpenDatabaseError> {
+        let index = &self.0.inner().partitions;
+        for name in layout.names() {
+            if !index.read().names.contains(name) {
+                let wanted = name.clone();
+                let created =
+                    self.with_node(move |node| Ok(node.inner().shards.find_or_make(&wanted, 0)));
+                created.await.map_err(failed)??;
+                index.write().set(name, true);
+            }
+        }
+        Ok(())
+    }
+
+    /// The caller holds the lifecycle lock.
+    pub(super) async fn drop_all(
+        self,
+        name: &DatabaseName,
+        layout: &Layout,
+    ) -> Result<(), DropError> {
+        self.settle().await?;
+        for partition in layout.names() {
+            // Fails if its directory is unavailable.
+            self.is_stored(partition).await?;
+        }
+        self.0
+            .inner()
+            .partitions
+            .write()
+            .set_intent(name, Some(Leaves::Generation));
+        self.settle().await
+    }
+
+    /// Reads the layouts at startup, and completes an interrupted change.
+    pub(super) async fn load(self) {
+        let node = self.0.inner();
+        let _one = node.lifecycle.lock().await;
+        let read = self.with_node(|node| {
+            let records = node.local_records().unwrap_or_default();
+            let intent = records.get(INTENT).and_then(|record| {
+                let (action, name) = std::str::from_utf8(record).ok()?.split_once(' ')?;
+                let leaves = if action == "drop" {
+                    Leaves::Generation
+                } else {
+                    Leaves::Nothing
+                };
+                Some((name.parse().ok()?, leaves))
+            });
+            let mut index = Index {
+                intent,
+                ..Index::default()
+            };
+            for name in node.inner().shards.partitions() {
+                index.set(&name, true);
+            }
+            Ok(index)
+        });
+        let index = read.await.unwrap_or_default();
+        *node.partitions.write() = index;
+        self.try_settle().await;
+    }
+
+    async fn try_settle(self) {
+        if let Err(error) = self.settle().await {
+            tracing::warn!(%error, "cannot remove the partitions of an interrupted create or drop; the next start retries");
+        }
+    }
+
+    /// Removes the partitions that the intent names, and then the intent.
+    async fn settle(self) -> Result<(), DropError> {
+        let node = self.0.inner();
+        let Some((name, leaves)) = node.partitions.read().intent.clone() else {
+            return Ok(());
+        };
+        self.record(&name, Some(leaves))
+            .await
+            .map_err(drop_failed)?;
+        let stored = self.with_node(|node| Ok(node.inner().shards.partitions()));
+        let stored = stored.await.map_err(drop_failed)?;
+        for partition in stored.range(partition_range(&name)) {
+            unlink(node, partition.clone(), None, leaves).await?;
+        }
+        self.record(&name, None).await.map_err(drop_failed)
+    }
+
+    async fn record(self, name: &DatabaseName, leaves: Option<Leaves>) -> Result<(), ReadError> {
+        let text = match leaves {
+            Some(Leaves::Nothing) => format!("create {name}"),
+            Some(Leaves::Generation) => format!("drop {name}"),
+            None => String::new(),
+        };
+        self.with_node(move |node| node.put_local_record(INTENT, text.as_bytes(), &[]))
+            .await?;
+        self.0.inner().partitions.write().set_intent(name, leaves);
+        Ok(())
+    }
+
+    /// Gives new data directories their share of the partitions, one at a time. A partition's handles close when it moves, and
+    /// opening a database waits meanwhile. A fleet member or edge replica must call this before it starts.
+    pub async fn rebalance(self, reopened: &(dyn Fn(Database) + Sync)) {
+        if let Err(error) = self.try_rebalance(reopened).await {
+            tracing::warn!(%error, "cannot move partitions to a new data directory; the next start retries");
+        }
+    }
+
+    async fn try_rebalance(self, reopened: &(dyn Fn(Database) + Sync)) -> Result<(), ReadError> {
+        let is_due = |node: Node| {
+            let mut shards = node.inner().shards.all().iter();
+            shards.try_fold(false, |is_due, it| {
+                Ok(is_due || !it.read(RocksStore::local_records)?.contains_key(BALANCED))
+            })
+        };
+        let layouts = self.layouts();
+        if layouts.all().next().is_none() || !self.with_node(is_due).await? {
+            return Ok(());
+        }
+        for (name, _) in layouts.all() {
+            while self.move_one(name.clone(), reopened).await? {}
+        }
+        self.with_node(|node| node.set_local_flag(BALANCED)).await
+    }
+
+    async fn move_one(
+        self,
+        base: DatabaseName,
+        reopened: &(dyn Fn(Database) + Sync),
+    ) -> Result<bool, ReadError> {
+        let node = self.0.inner();
+        let no_backup = Arc::clone(&node.spanning).write_owned().await;
+        let lifecycle = Arc::clone(&node.lifecycle).lock_owned().await;
+        let Some(step) = self
+            .with_node(move |node| node.inner().shards.next_move(&base))
+            .await?
+        else {
+            return Ok(false);
+        };
+        let (name, id, engine) = (step.record.name.clone(), step.record.id, &step.from.engine);
+        tracing::info!(database = %name, to = %step.to.directory.display(), "moving a partition");
+        let was_open = engine.shared(&id).is_some();
+        engine
+            .close_database(id)
+            .await
+            .map_err(|error| read_error(&error))?;
+        let moved = self.with_node(move |node| {
+            let _held_even_if_cancelled = (lifecycle, no_backup);
+            node.inner().shards.relocate(&step)
+        });
+        let moved = moved.await;
+        remove_dropped(node);
+        if was_open && let Err(error) = self.0.existing_database(&name).await.map(reopened) {
+            tracing::warn!(database = %name, %error, "cannot reopen a partition");
+        }
+        moved.map(|()| true)
+    }
+
+    async fn is_stored(self, name: &DatabaseName) -> Result<bool, PlaceError> {
+        let name = name.clone();
+        Ok(self
+            .with_node(move |node| Ok(node.inner().shards.find(&name)))
+            .await??
+            .is_some())
+    }
+
+    async fn with_node<T: Send + 'static>(
+        self,
+        call: impl FnOnce(Node) -> Result<T, ReadError> + Send + 'static,
+    ) -> Result<T, ReadError> {
+        let node = self.0.clone();
+        blocking(move || call(node)).await
+    }
+}
+
+fn failed(cause: impl std::fmt::Display) -> OpenDatabaseError {
+    OpenDatabaseError::Store {
+        cause: cause.to_string(),
+    }
+}
