@@ -12,12 +12,16 @@ mod watch;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use crdt::internal::partition::{Layout, is_partition};
+use kvdb::internal::Partitions;
 use kvdb::{DatabaseName, Node};
 use tempfile::TempDir;
 
 use crate::join::InviteOptions;
 use crate::read::StreamDemand;
-use crate::{Fleet, FleetError, RegistryError, Replica, ReplicaGrant};
+use crate::{
+    Fleet, FleetError, PartitionError, Partitioning, RegistryError, Replica, ReplicaGrant,
+};
 pub use batch::BatchBuilder;
 pub use builder::Builder;
 use database::Backend;
@@ -77,11 +81,23 @@ impl Kvdb {
     /// The name is invalid, creating the database needs members that are unreachable, or a replica has no grant for it.
     pub async fn database(&self, name: &str) -> Result<Database, Error> {
         let name = DatabaseName::parse(name)?;
+        if is_partition(&name) {
+            return Err(PartitionError::NeedsDatabase.into());
+        }
         let backend = match &self.mode {
-            Mode::Standalone => Backend::Standalone(self.node.database(&name).await?),
+            Mode::Standalone => match Partitions(&self.node).layout(&name)? {
+                Some(layout) => {
+                    for partition in layout.names() {
+                        // This starts its sync. Calls that need an unavailable partition report the error.
+                        drop(self.node.existing_database(partition).await);
+                    }
+                    Backend::Partitioned
+                }
+                None => Backend::Standalone(self.node.database(&name).await?),
+            },
             Mode::Replica(replica) => Backend::Replica(replica.clone()),
             Mode::Member(fleet) => {
-                let found = match fleet.placement(&name).await {
+                let found = match fleet.partitioning(&name).await {
                     Err(FleetError::NoDatabase) => fleet.create_default(&name).await.map(drop),
                     found => found.map(drop),
                 };
@@ -93,6 +109,39 @@ impl Kvdb {
             }
         };
         Database::new(self, name, backend)
+    }
+
+    /// As [`Self::database`], in partitions that spread over the data directories or members. The keys of a batch must then share
+    /// an [entity](Partitioning), and a wider listing has no common snapshot.
+    ///
+    /// # Errors
+    /// As [`Self::database`], or the database exists with other partitioning.
+    pub async fn partitioned_database(
+        &self,
+        name: &str,
+        partitioning: Partitioning,
+    ) -> Result<Database, Error> {
+        let parsed = DatabaseName::parse(name)?;
+        let is_known =
+            |layout: Option<Layout>| layout.is_some_and(|it| it.partitioning() == partitioning);
+        match &self.mode {
+            Mode::Member(fleet) if is_known(fleet.layout(&parsed)?) => {}
+            Mode::Member(fleet) => {
+                match fleet.create_partitioned(&parsed, partitioning, None).await {
+                    Err(FleetError::Registry(RegistryError::Exists)) => {}
+                    created => created?,
+                }
+            }
+            _ if is_known(Partitions(&self.node).layout(&parsed)?) => {}
+            Mode::Standalone => _ = Partitions(&self.node).create(&parsed, partitioning).await?,
+            Mode::Replica(_) => {
+                return self
+                    .database(name)
+                    .await
+                    .and(Err(PartitionError::Differs.into()));
+            }
+        }
+        self.database(name).await
     }
 
     /// Creates a token that admits one new member within an hour. [`Fleet::invite`] has more options.

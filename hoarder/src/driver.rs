@@ -31,7 +31,7 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use hoarder_proto::Moment;
 use hoarder_proto::controller::{Controller, Input, Options, RecordDone, RegistryError, Start};
-use hoarder_proto::internal::{Request, Response};
+use hoarder_proto::internal::{Request, Response, layouts};
 use hoarder_proto::member::{self, Action, Found, Load, Member, Source};
 use hoarder_proto::registry::{Registry, registry_id};
 use hoarder_proto::wire::{Answer, Code, Frame};
@@ -91,6 +91,7 @@ pub(crate) struct Counters {
     pub(crate) window: WriteWindow,
     /// Cached default durabilities, cleared whenever the registry changes.
     pub(crate) durabilities: parking_lot::RwLock<BTreeMap<crdt::DatabaseName, crate::Durability>>,
+    pub(crate) layouts: parking_lot::RwLock<Arc<crdt::internal::partition::Layouts>>,
     pub(crate) access: tokio::sync::watch::Sender<AccessRecords>,
     /// Trusted only while another member has confirmed the time.
     pub(crate) clock: kvdb::internal::Clock,
@@ -145,6 +146,7 @@ pub(crate) async fn start(
     for (key, value) in &entries {
         stored.apply(key, value.as_ref());
     }
+    counters.layouts.write().clone_from(layouts(&stored));
     let synced = first_sync::check(&node, &stored).await?;
     let mut access = access::AccessState::default();
     access.apply(&node, controller.access_rules(&stored)).await;
@@ -537,6 +539,10 @@ impl Driver {
     }
 
     async fn registry_changed(&mut self) {
+        self.counters
+            .layouts
+            .write()
+            .clone_from(layouts(self.controller().registry()));
         self.update_access_records().await;
         let controller = self.member.controller();
         let rules = controller.access_rules(controller.registry());

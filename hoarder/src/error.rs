@@ -109,6 +109,7 @@ impl From<FleetError> for ReadFailure {
         let kind = match error {
             FleetError::NoDatabase => FailureKind::NoDatabase,
             FleetError::NotReady => FailureKind::NotReady,
+            FleetError::Registry(RegistryError::Partition(error)) => return error.into(),
             FleetError::Registry(_) => FailureKind::RegistryNotReady,
             FleetError::Refused(Refusal::Busy { .. }) => FailureKind::QueueFull,
             FleetError::Behind { .. } => FailureKind::NotCovered,
@@ -122,7 +123,17 @@ impl From<FleetError> for ReadFailure {
     }
 }
 
+impl From<crdt::PartitionError> for FleetError {
+    fn from(error: crdt::PartitionError) -> Self {
+        Self::Registry(error.into())
+    }
+}
+
 impl FleetError {
+    pub(crate) fn is_missing(&self) -> bool {
+        matches!(self, Self::NoDatabase)
+    }
+
     /// The error for a read that did not open. `at` is the write that it waited for.
     pub(crate) fn of_read(failure: ReadFailure, at: Option<Dot>) -> Self {
         let cause = failure.message;

@@ -33,6 +33,7 @@ pub(crate) mod health;
 pub(crate) mod internal;
 mod invitations;
 mod older_members;
+pub(crate) mod partitions;
 pub(crate) mod reads;
 mod recovery;
 pub(crate) mod replicas;
@@ -44,6 +45,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crdt::DatabaseName;
+use futures::FutureExt as _;
 
 use hoarder_proto::member::Freshness;
 use hoarder_proto::{Controller, Moment, Output};
@@ -95,9 +97,12 @@ impl Fleet {
     pub async fn serving(&self, database: &DatabaseName) -> Result<Serving, FleetError> {
         let asked =
             self.ask_synced(|reply| Command::Locate(database.clone(), Freshness::Ready, reply));
-        tokio::time::timeout(DEFAULT_DEADLINE + ANSWER_GRACE, asked)
-            .await
-            .map_err(|_| FleetError::NotReady)?
+        tokio::time::timeout(
+            DEFAULT_DEADLINE + ANSWER_GRACE,
+            self.on_one(database, asked),
+        )
+        .await
+        .map_err(|_| FleetError::NotReady)?
     }
 
     /// As [`Fleet::serving`], but [`Serving::Here`] also means that the replica has every write confirmed before this call. With
@@ -110,7 +115,11 @@ impl Fleet {
         database: &DatabaseName,
         options: ReadOptions,
     ) -> Result<Serving, FleetError> {
-        self.readable_within(database, options, ANSWER_GRACE).await
+        self.on_one(
+            database,
+            self.readable_within(database, options, ANSWER_GRACE),
+        )
+        .await
     }
 
     /// As [`Fleet::readable`], waiting for the driver until `grace` after the deadline.
@@ -192,8 +201,11 @@ impl Fleet {
     /// # Errors
     /// [`FleetError::NoDatabase`]; [`RegistryError::NotReady`] if this node cannot know that.
     pub async fn placement(&self, database: &DatabaseName) -> Result<Placement, FleetError> {
-        self.ask_synced(|reply| Command::Placement(database.clone(), reply))
-            .await
+        self.on_one(
+            database,
+            self.ask_synced(|reply| Command::Placement(database.clone(), reply)),
+        )
+        .await
     }
 
     /// The members that this node sees as live, itself among them.
@@ -265,7 +277,7 @@ impl Fleet {
         match self.ask(&command).await?.map_err(Into::into) {
             Err(FleetError::NoDatabase | FleetError::Registry(RegistryError::NotThere)) => {
                 // Boxed to keep the future of every read small.
-                Box::pin(self.sync_registry(DEFAULT_DEADLINE)).await?;
+                self.sync_registry(DEFAULT_DEADLINE).boxed().await?;
                 self.ask(&command).await?.map_err(Into::into)
             }
             answered => answered,

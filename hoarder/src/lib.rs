@@ -30,6 +30,7 @@ mod driver;
 mod error;
 pub mod fleet;
 pub mod join;
+mod local;
 pub mod read;
 mod replica;
 mod types;
@@ -39,7 +40,10 @@ mod types;
 pub mod internal {
     pub use crate::fleet::causes::cause_of;
     pub use crate::fleet::internal::{join_group, responds, write_time};
+    pub use crate::fleet::partitions::layouts_of;
     pub use crate::fleet::replicas::change_grant;
+    pub use crate::local::{LocalCopies, LocalError};
+    pub use crate::read::partitions::add_stats;
     pub use crate::read::snapshot::list_keys;
     pub use crate::replica::{backlog::confirms, edge_of};
     pub use hoarder_proto::internal::{Grant, LastSync, replica_states, site_grant};
@@ -52,6 +56,8 @@ pub use app::Json;
 pub use app::{
     BatchBuilder, Builder, Change, Database, Error, ErrorKind, Event, Kvdb, Start, Stream, Update,
 };
+#[doc(inline)]
+pub use crdt::{PartitionError, Partitioning};
 #[doc(inline)]
 pub use fleet::{ReadOptions, WriteOptions};
 #[doc(inline)]

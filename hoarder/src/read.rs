@@ -6,6 +6,7 @@
 mod holder;
 mod liveness;
 mod many;
+pub(crate) mod partitions;
 mod purge;
 pub(crate) mod reading;
 mod remote;
@@ -18,6 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crdt::{DatabaseName, Dot, Key, Prefix};
+use futures::FutureExt as _;
 use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
 use hoarder_proto::read::{Query, Record, Request, WatchResume};
 
@@ -27,6 +29,7 @@ use kvdb::{
 };
 
 use crate::limits::{MAX_FORWARDED_READS, WATCH_FAILOVER_TIMEOUT};
+use crate::local::LocalCopies;
 use crate::{Fleet, ReadOptions, driver};
 
 pub use crate::fleet::demand::{StreamDemand, StreamKind};
@@ -137,6 +140,7 @@ impl Fleet {
             database: database.clone(),
             options,
             wait: options.deadline,
+            max_forwarded: MAX_FORWARDED_READS,
         }
     }
 
@@ -161,11 +165,15 @@ pub struct Reader {
     options: ReadOptions,
     /// The longest wait for `options.at`.
     wait: Duration,
+    /// A read is forwarded only while fewer others are.
+    max_forwarded: usize,
 }
 
 #[derive(Debug, Clone)]
 enum Source {
     Standalone(PeerId, Database, StreamDemand),
+    /// A partitioned database outside any fleet.
+    Partitions(LocalCopies, StreamDemand),
     ThisMember(Fleet),
     AnyHolder(Fleet),
 }
@@ -179,6 +187,7 @@ impl Reader {
             source: Source::Standalone(node, database, demand),
             options: ReadOptions::default(),
             wait: Duration::ZERO,
+            max_forwarded: MAX_FORWARDED_READS,
         }
     }
 
@@ -199,10 +208,25 @@ impl Reader {
 
     /// The winning value at a key.
     pub async fn get(&self, key: &Key) -> Result<Served<Option<Entry>>, ReadFailure> {
+        self.routed(|layout| async move {
+            let part = match &layout {
+                Some(layout) if self.options.at.is_none() => {
+                    Some(self.part(layout.of_key(key), None).await?)
+                }
+                Some(layout) => Some(self.one(layout, layout.of_key(key)).await?),
+                None => None,
+            };
+            part.as_ref().unwrap_or(self).get_plain(key).await
+        })
+        .await
+    }
+
+    async fn get_plain(&self, key: &Key) -> Result<Served<Option<Entry>>, ReadFailure> {
         let query = Query::Get(key.clone());
         let (Source::AnyHolder(fleet), None) = (&self.source, self.options.at) else {
             // Boxed, like forwarding, to keep the future of a local get small.
-            let entries = Box::pin(async { self.open(query).await?.entries().await });
+            let entries =
+                async { self.open_plain(query, &Only::All).await?.entries().await }.boxed();
             return Ok(entries.await?.map(|entries| entries.into_iter().next()));
         };
         let started = driver::now();
@@ -213,16 +237,19 @@ impl Reader {
         }
         let deadline = request.timeout.saturating_sub(started.elapsed());
         if deadline.is_zero() {
-            return Err(Box::pin(fleet.diagnosed(&self.database, request.timed_out())).await);
+            return Err(fleet
+                .diagnosed(&self.database, request.timed_out())
+                .boxed()
+                .await);
         }
         let options = ReadOptions {
             deadline,
             ..self.options
         };
         // A forwarded call shares the member's link, which is cheaper than a stream per get.
-        let done = match Box::pin(fleet.get(&self.database, key, options)).await {
+        let done = match fleet.get_plain(&self.database, key, options).boxed().await {
             Ok(done) => done,
-            Err(error) => return Err(Box::pin(fleet.diagnosed(&self.database, error.into())).await),
+            Err(error) => return Err(fleet.diagnosed(&self.database, error.into()).boxed().await),
         };
         Ok(Served {
             value: done.entry,
@@ -306,7 +333,8 @@ impl Reader {
         self.open(query).await?.collect(holder).await
     }
 
-    /// Lists one snapshot. No other holder has that snapshot, so an open listing cannot fail over.
+    /// Lists one snapshot. No other holder has that snapshot, so an open listing cannot fail over. A listing across
+    /// partitions merges one snapshot of each.
     pub async fn list(
         &self,
         options: ListOptions,
@@ -347,6 +375,19 @@ impl Reader {
         resume: Option<WatchCursor>,
         only: Only,
     ) -> Result<Served<ReadStream<Served<WatchUpdate>>>, ReadFailure> {
+        self.routed(|layout| {
+            self.watch_routed(layout, options.clone(), resume.clone(), only.clone())
+                .boxed()
+        })
+        .await
+    }
+
+    async fn watch_plain(
+        &self,
+        options: WatchOptions,
+        resume: Option<WatchCursor>,
+        only: Only,
+    ) -> Result<Served<ReadStream<Served<WatchUpdate>>>, ReadFailure> {
         if let Source::AnyHolder(fleet) = &self.source {
             let resume = WatchResume::new(options, resume, true);
             let request = self.request(resume.query());
@@ -360,7 +401,7 @@ impl Reader {
             )
             .await;
         }
-        let updates = self.open_narrowed(Query::Watch(options, resume), &only);
+        let updates = self.open_plain(Query::Watch(options, resume), &only);
         let updates = updates.await?.updates();
         let source = updates.with(());
         Ok(updates.map(|updates| updates.map_ok(move |update| source.with(update)).boxed()))
@@ -382,9 +423,25 @@ impl Reader {
     }
 
     async fn open_narrowed(&self, query: Query, only: &Only) -> Opened {
+        let query = &query;
+        self.routed(|layout| async move {
+            match layout {
+                Some(layout) => {
+                    self.open_partitioned(&layout, query.clone(), only)
+                        .boxed()
+                        .await
+                }
+                None => self.open_plain(query.clone(), only).await,
+            }
+        })
+        .await
+    }
+
+    async fn open_plain(&self, query: Query, only: &Only) -> Opened {
         let request = self.request(query);
         match &self.source {
-            Source::AnyHolder(fleet) => fleet.open_read(request, MAX_FORWARDED_READS).await,
+            Source::AnyHolder(fleet) => fleet.open_read(request, self.max_forwarded).await,
+            Source::Partitions(..) => Err(kvdb::ReadError::Dropped.into()),
             Source::ThisMember(fleet) => fleet.open_here(&request, only).await,
             Source::Standalone(node, database, demand) => Ok(Served {
                 value: replica::open(database.clone(), &request, demand, None, None, only.clone())

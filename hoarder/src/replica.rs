@@ -10,15 +10,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures::future::select_ok;
+use crdt::internal::partition::{Layout, partition_range, partitioning_of};
+use futures::future::{join_all, select_ok};
 use futures::stream::{self, Stream};
 use hoarder_proto::internal::Edge;
 use hoarder_proto::replicas::POLL_INTERVAL;
 use kvdb::{Database, DatabaseName, Multiaddr, Node, PeerId};
 use tokio::sync::{Notify, watch};
 
-use crate::FleetError;
 use crate::limits::RETRY_DELAY;
+use crate::{FleetError, PartitionError, RegistryError};
 use driver::Driver;
 
 /// How long a replica's first start waits for its assignment.
@@ -128,10 +129,38 @@ impl Replica {
     /// The local copy of a granted database. If the fleet drops and re-creates it, call this again.
     ///
     /// # Errors
-    /// [`FleetError::NoDatabase`] if it is not granted or does not exist; [`FleetError::Start`] if it cannot be opened.
+    /// [`FleetError::NoDatabase`] if it is not granted or does not exist; [`FleetError::Start`] if it cannot be opened;
+    /// [`FleetError::Registry`] if it is partitioned.
     pub fn database(&self, name: &DatabaseName) -> Result<Database, FleetError> {
-        let found = self.status.borrow().databases.get(name).cloned();
-        found.unwrap_or(Err(FleetError::NoDatabase))
+        let databases = &self.status.borrow().databases;
+        let exists = |it: &Result<_, _>| !it.as_ref().is_err_and(FleetError::is_missing);
+        databases
+            .get(name)
+            .cloned()
+            .filter(exists)
+            .unwrap_or_else(|| {
+                let partition = databases
+                    .range(partition_range(name))
+                    .find(|(_, it)| exists(it));
+                let partitioning = partition.and_then(|(name, _)| partitioning_of(name));
+                Err(partitioning.map_or(FleetError::NoDatabase, |it| {
+                    PartitionError::NeedsPartition(it).into()
+                }))
+            })
+    }
+
+    /// The copies of a database's partitions, or its only copy.
+    pub(crate) fn copies(&self, name: &DatabaseName) -> Result<Vec<Database>, FleetError> {
+        match self.database(name) {
+            Err(FleetError::Registry(RegistryError::Partition(
+                PartitionError::NeedsPartition(it),
+            ))) => Layout::new(name, it)?
+                .names()
+                .iter()
+                .map(|it| self.database(it))
+                .collect(),
+            plain => Ok(vec![plain?]),
+        }
     }
 
     /// The replica's current state.
@@ -161,7 +190,7 @@ impl Replica {
         while self.status.has_changed().is_ok() {
             let status = self.status();
             if (status.removed || status.last_contact.is_some())
-                && is_synced(&self.node, &self.database(name)?).await
+                && are_synced(&self.node, &self.copies(name)?).await
             {
                 return Ok(());
             }
@@ -178,8 +207,14 @@ impl Replica {
     }
 }
 
+pub(crate) async fn are_synced(node: &Node, copies: &[Database]) -> bool {
+    !join_all(copies.iter().map(|it| is_synced(node, it)))
+        .await
+        .contains(&false)
+}
+
 /// Whether a copy has caught up with all connected peers that share it, and one of them has it all on disk.
-pub(crate) async fn is_synced(node: &Node, database: &Database) -> bool {
+async fn is_synced(node: &Node, database: &Database) -> bool {
     let mut waits = Vec::new();
     let is_holder =
         |it: &kvdb::PeerStatus| !matches!(node.access(&it.peer), kvdb::Access::Replica { .. });

@@ -41,7 +41,9 @@ use crate::{Moment, StoreId};
 
 pub(crate) use calls::Batch;
 use calls::{CallPath, CallState};
-use changes::{Admissions, Changes, Labels, Learners, Polls, Proposal, Recovery, admin};
+use changes::{
+    Admissions, Changes, Labels, Learners, Polls, Proposal, Recovery, admin, partitions,
+};
 use context::{Context, Leases, Outbox, Rpc};
 use holdings::{Databases, Growth, Holdings, Replicas, Requests, View, disk_space, eviction};
 use liveness::Liveness;
@@ -310,7 +312,7 @@ impl Controller {
                 patience,
             } => {
                 let settings = NewSettings::explicit(holders, durability);
-                let proposal = admin::create(cx, &self.databases, &name, settings);
+                let proposal = partitions::create(cx, &self.databases, &name, None, settings);
                 self.changes.submit(cx, token, now + patience, proposal);
             }
             Input::Drop {
@@ -318,7 +320,7 @@ impl Controller {
                 name,
                 patience,
             } => {
-                let proposal = admin::drop_database(cx, &name);
+                let proposal = partitions::each(cx, &name, |cx, it| admin::drop_database(cx, it));
                 self.changes.submit(cx, token, now + patience, proposal);
             }
             Input::SetHolders {
@@ -327,7 +329,9 @@ impl Controller {
                 holders,
                 patience,
             } => {
-                let proposal = admin::set_holders(cx, &name, holders, None);
+                let proposal = partitions::each(cx, &name, |cx, it| {
+                    admin::set_holders(cx, it, holders, None)
+                });
                 self.changes.submit(cx, token, now + patience, proposal);
             }
             Input::SetDurability {
@@ -336,7 +340,9 @@ impl Controller {
                 durability,
                 patience,
             } => {
-                let proposal = admin::set_durability(cx, &name, durability);
+                let proposal = partitions::each(cx, &name, |cx, it| {
+                    admin::set_durability(cx, it, durability)
+                });
                 self.changes.submit(cx, token, now + patience, proposal);
             }
             Input::AddMember {

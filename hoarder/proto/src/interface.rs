@@ -296,6 +296,9 @@ pub enum RegistryError {
     /// A replica's grant was refused; nothing was written.
     #[error(transparent)]
     Grant(#[from] crate::registry::GrantError),
+    /// The request does not fit the database's partitions; nothing was written.
+    #[error(transparent)]
+    Partition(#[from] crdt::PartitionError),
 }
 
 impl From<RegistryError> for JoinRefusal {

@@ -31,12 +31,16 @@ pub mod wire;
 pub mod internal {
     pub use crate::controller::causes::{explain, is_futile, report_impairments};
     pub use crate::controller::edge::{change_grant, replica_states, respond_to_poll, site_grant};
+
+    pub use crate::registry::partitions::layouts;
     pub use crate::registry::replicas::{Grant, LastSync};
     pub use crate::replicas::edge::Edge;
     pub use crate::replicas::schedule::{CopySample, Schedule};
     pub use crate::replicas::terms::{Report, Request, Response};
     pub use crate::wire::ops::{decode_write, encode_write};
     pub use crate::wire::selection::{decode_keys, encode_keys};
+
+    use std::collections::BTreeMap;
 
     use crate::Controller;
     use crate::agreement::{Plan, Task};
@@ -66,6 +70,32 @@ pub mod internal {
         env: &mut crdt::Env<'_>,
     ) -> Result<Plan, V::Error> {
         task.plan(view, env, |_, payload| decode_write(payload.clone()))
+    }
+
+    /// As [`Controller::create_database`], in partitions.
+    pub fn create_partitioned(
+        controller: &mut Controller,
+        token: u64,
+        (name, partitioning): (&crdt::DatabaseName, crdt::Partitioning),
+        settings: Option<crate::DatabaseSettings>,
+        deadline: crate::Moment,
+    ) -> Vec<crate::Output> {
+        controller.create_partitioned(token, (name, Some(partitioning)), settings, deadline)
+    }
+
+    /// As [`crate::placement::desired`], also for a partition.
+    pub fn desired(
+        registry: &crate::registry::Registry,
+        database: &crdt::DatabaseId,
+        candidates: &BTreeMap<kvdb_proto::PeerId, u64>,
+        holders: u8,
+    ) -> Vec<kvdb_proto::PeerId> {
+        crate::placement::spread(
+            crate::placement::Draw::of(registry, database),
+            candidates,
+            &BTreeMap::new(),
+            holders,
+        )
     }
 
     /// Announces protocol level 4, whose driver must use [`run_task`] and [`decode_write`].

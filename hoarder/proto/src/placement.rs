@@ -7,20 +7,50 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use crdt::DatabaseId;
+use crdt::internal::partition::twin;
 use kvdb_proto::PeerId;
 use sha2::{Digest as _, Sha256};
 
 use crate::names::Zone;
+use crate::registry::Registry;
 
 /// Fractional bits of the logarithm.
 const FRACTION: u32 = 32;
 
+/// The source of a database's scores.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Draw {
+    Own(DatabaseId),
+    /// An odd partition inverts the hashes of its predecessor (antithetic sampling). With 2N equal members, the two then share no
+    /// holder, so no member has more than half of the partitions. Independent hashes often miss that bound.
+    Opposite(DatabaseId),
+}
+
+impl Draw {
+    pub(crate) fn of(registry: &Registry, database: &DatabaseId) -> Self {
+        let twin = registry
+            .name_of(database)
+            .and_then(|(name, generation)| Some(DatabaseId::of(&twin(name)?, generation)));
+        twin.map_or(Self::Own(*database), Self::Opposite)
+    }
+}
+
+impl From<&DatabaseId> for Draw {
+    fn from(database: &DatabaseId) -> Self {
+        Self::Own(*database)
+    }
+}
+
 /// All candidates for a database, best first.
 #[must_use]
 pub fn order(database: &DatabaseId, candidates: &BTreeMap<PeerId, u64>) -> Vec<PeerId> {
+    rank(database.into(), candidates)
+}
+
+fn rank(draw: Draw, candidates: &BTreeMap<PeerId, u64>) -> Vec<PeerId> {
     let mut tickets: Vec<(u64, u64, PeerId)> = candidates
         .iter()
-        .map(|(peer, weight)| ((*weight).max(1), ticket(database, peer), *peer))
+        .map(|(peer, weight)| ((*weight).max(1), ticket(draw, peer), *peer))
         .collect();
     tickets.sort_by(better);
     tickets.into_iter().map(|(_, _, peer)| peer).collect()
@@ -34,7 +64,7 @@ pub fn desired(database: &DatabaseId, candidates: &BTreeMap<PeerId, u64>, k: u8)
 
 /// As [`desired`], spread as evenly as possible over the zones. A member without a zone is a failure domain of its own.
 pub(crate) fn spread(
-    database: &DatabaseId,
+    draw: impl Into<Draw>,
     candidates: &BTreeMap<PeerId, u64>,
     zones: &BTreeMap<PeerId, Zone>,
     holders: u8,
@@ -49,7 +79,7 @@ pub(crate) fn spread(
         });
         (rank, peer)
     };
-    let mut ranked: Vec<_> = order(database, candidates)
+    let mut ranked: Vec<_> = rank(draw.into(), candidates)
         .into_iter()
         .map(rank_in_zone)
         .collect();
@@ -67,7 +97,11 @@ fn better(one: &(u64, u64, PeerId), other: &(u64, u64, PeerId)) -> Ordering {
 
 /// −log2 of a number drawn evenly from (0, 1], as a fixed-point number: exponentially distributed, so that dividing it by the
 /// weight gives each member a share in proportion. In integers, so that all machines agree.
-fn ticket(database: &DatabaseId, peer: &PeerId) -> u64 {
+fn ticket(draw: Draw, peer: &PeerId) -> u64 {
+    let (database, mask) = match draw {
+        Draw::Own(id) => (id, 0),
+        Draw::Opposite(id) => (id, u64::MAX),
+    };
     let hash: [u8; 32] = Sha256::new()
         .chain_update(b"kvdb/place/1")
         .chain_update(database.0)
@@ -76,7 +110,7 @@ fn ticket(database: &DatabaseId, peer: &PeerId) -> u64 {
         .into();
     let mut head = [0; 8];
     head.copy_from_slice(hash.split_at(8).0);
-    (64 << FRACTION) - log2(u64::from_be_bytes(head).max(1))
+    (64 << FRACTION) - log2((u64::from_be_bytes(head) ^ mask).max(1))
 }
 
 /// log2 with [`FRACTION`] bits after the point, by repeated squaring.

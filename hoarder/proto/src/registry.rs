@@ -26,6 +26,7 @@ mod grant;
 pub(crate) mod invitations;
 mod keys;
 mod offer;
+pub(crate) mod partitions;
 mod records;
 pub(crate) mod replicas;
 mod settings;
@@ -37,6 +38,7 @@ use std::ops::Bound;
 use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
+use crdt::internal::partition::Layouts;
 use crdt::mutation::Defect;
 use crdt::{DatabaseId, DatabaseName, Key};
 use kvdb_proto::PeerId;
@@ -126,6 +128,7 @@ pub enum Touched {
 pub struct Registry {
     databases: BTreeMap<DatabaseName, BTreeMap<u64, Settings>>,
     ids: BTreeMap<DatabaseId, (DatabaseName, u64)>,
+    layouts: Arc<Layouts>,
     dropped: BTreeMap<DatabaseName, BTreeMap<PeerId, u64>>,
     raised: BTreeMap<DatabaseId, u64>,
     /// The stages recorded for each version of a database's settings.
@@ -224,6 +227,7 @@ impl Registry {
                 let (name, peer) = (DatabaseName::parse(first).ok()?, peer.parse().ok()?);
                 let offer = self.read(value, Offer::decode);
                 set_below(&mut self.offers, name.clone(), peer, offer);
+                self.update_layout(&name);
                 Some(self.all_generations(&name))
             }
             ("access", None) => {
@@ -266,9 +270,10 @@ impl Registry {
                 let peer = first.parse().ok()?;
                 if value.is_none() {
                     self.forgotten.remove(&peer);
-                    return Some(Touched::Nothing);
                 }
-                Some(if self.forgotten.insert(peer) {
+                let is_new = value.is_some() && self.forgotten.insert(peer);
+                self.update_offered_layouts();
+                Some(if is_new {
                     Touched::Forgotten(peer)
                 } else {
                     Touched::Nothing
@@ -389,6 +394,7 @@ impl Registry {
     fn counted(&mut self, name: &DatabaseName, change: impl FnOnce(&mut Self)) {
         let before = usize::from(self.current(name).is_some());
         change(self);
+        self.update_layout(name);
         self.count = self.count + usize::from(self.current(name).is_some()) - before;
     }
 

@@ -16,8 +16,9 @@ use super::swap::swap;
 use super::watch::{Watch, changes};
 use super::{BatchBuilder, Change, Error, ErrorKind, Event, Kvdb, Start, Update};
 use crate::limits::RETRY_DELAY;
+use crate::local::LocalCopies;
 use crate::read::{ReadFailure, Reader, Sibling, StreamDemand};
-use crate::replica::is_synced;
+use crate::replica::are_synced;
 use crate::{Fleet, FleetError, ReadOptions, Replica, WriteOptions, new_request};
 
 /// A listing or watch. An error is the last item.
@@ -35,6 +36,7 @@ pub struct Database {
     name: DatabaseName,
     backend: Backend,
     node: Node,
+    copies: LocalCopies,
     demand: StreamDemand,
     reads: ReadOptions,
     writes: WriteOptions,
@@ -44,6 +46,8 @@ pub struct Database {
 #[derive(Debug, Clone)]
 pub(super) enum Backend {
     Standalone(kvdb::Database),
+    /// Standalone, in partitions.
+    Partitioned,
     Member(Fleet),
     Replica(Replica),
 }
@@ -51,6 +55,7 @@ pub(super) enum Backend {
 /// Where a call goes.
 enum Target<'a> {
     Local(kvdb::Database),
+    LocalPartitions,
     Fleet(&'a Fleet),
 }
 
@@ -61,6 +66,7 @@ impl Database {
             name,
             backend,
             node: kvdb.node.clone(),
+            copies: LocalCopies::new(kvdb.node.clone()),
             demand: kvdb.demand.clone(),
             reads: ReadOptions::default(),
             writes: WriteOptions::default(),
@@ -96,7 +102,7 @@ impl Database {
     /// entry is replaced.
     pub async fn author(&self, entry: &Entry) -> Result<Option<PeerId>, Error> {
         let writer = entry.dot.replica;
-        if let Target::Local(local) = self.target()? {
+        if let Some(local) = self.local(entry.key.clone().into()).await?.pop() {
             let author = kvdb::task::spawn_blocking(move || local.author(&writer)).await;
             let author = author.map_err(|error| ErrorKind::Failed.because(error))?;
             return Ok(author.map_err(ReadFailure::from)?);
@@ -131,6 +137,7 @@ impl Database {
         let prefix = Prefix::parse(prefix)?;
         Ok(match self.target()? {
             Target::Local(database) => database.delete_prefix(&prefix).await?,
+            Target::LocalPartitions => self.copies.delete_prefix(&self.name, &prefix).await?,
             Target::Fleet(fleet) => {
                 fleet
                     .delete_prefix(&self.name, &prefix, self.writes)
@@ -203,6 +210,7 @@ impl Database {
     async fn send(&self, batch: Batch, options: WriteOptions) -> Result<Written, Error> {
         match self.target()? {
             Target::Local(database) => Ok(database.batch(batch).await?),
+            Target::LocalPartitions => Ok(self.copies.batch(&self.name, batch).await?),
             Target::Fleet(fleet) => {
                 let done = match fleet.batch(&self.name, batch, options).await {
                     Ok(done) => done,
@@ -309,9 +317,14 @@ impl Database {
     /// The number of commits in the local copy that its most current peer has not acknowledged. Concurrent writes may share a commit.
     /// An edge replica counts as in [`crate::Backlog::unsent`]. On a fleet member, it is zero.
     pub async fn unsent(&self) -> Result<u64, Error> {
-        let Target::Local(local) = self.target()? else {
-            return Ok(0);
-        };
+        let mut unsent = 0;
+        for local in self.local(Prefix::root().into()).await? {
+            unsent += self.unsent_in(local).await?;
+        }
+        Ok(unsent)
+    }
+
+    async fn unsent_in(&self, local: kvdb::Database) -> Result<u64, Error> {
         if let Backend::Replica(replica) = &self.backend
             && !local.is_closed()
         {
@@ -335,12 +348,13 @@ impl Database {
         match &self.backend {
             Backend::Member(_) => {}
             Backend::Replica(replica) => replica.synced(&self.name).await?,
-            Backend::Standalone(_) if self.node.streams().is_none() => {
+            _ if self.node.streams().is_none() => {
                 return Err(ErrorKind::Invalid.because("this node has no peers to sync with"));
             }
-            Backend::Standalone(database) => {
-                while !is_synced(&self.node, database).await {
-                    if database.is_closed() {
+            Backend::Standalone(_) | Backend::Partitioned => {
+                let copies = self.local(Prefix::root().into()).await?;
+                while !are_synced(&self.node, &copies).await {
+                    if copies.iter().any(kvdb::Database::is_closed) {
                         return Err(WriteError::Closed.into());
                     }
                     tokio::time::sleep(RETRY_DELAY).await;
@@ -350,15 +364,28 @@ impl Database {
         Ok(())
     }
 
+    /// The local copies that can have the selected keys; none on a member.
+    async fn local(&self, selection: kvdb::Selection) -> Result<Vec<kvdb::Database>, Error> {
+        Ok(match self.target()? {
+            Target::Local(database) => vec![database],
+            Target::LocalPartitions => self.copies.select(&self.name, &selection).await?,
+            Target::Fleet(_) => Vec::new(),
+        })
+    }
+
     fn target(&self) -> Result<Target<'_>, Error> {
         let replica = match &self.backend {
             Backend::Standalone(database) => return Ok(Target::Local(database.clone())),
             Backend::Member(fleet) => return Ok(Target::Fleet(fleet)),
+            Backend::Partitioned => return Ok(Target::LocalPartitions),
             Backend::Replica(replica) => replica,
         };
         // Looked up for each call, because the fleet may drop and re-create the database.
         match replica.database(&self.name) {
             Err(FleetError::NoDatabase) => {}
+            Err(FleetError::Registry(crate::RegistryError::Partition(_))) => {
+                return Ok(Target::LocalPartitions);
+            }
             found => return Ok(Target::Local(found?)),
         }
         let status = replica.status();
@@ -383,6 +410,9 @@ impl Database {
     pub(super) fn reader(&self) -> Result<Reader, Error> {
         let reader = match self.target()? {
             Target::Fleet(fleet) => return Ok(fleet.reader(&self.name, self.reads)),
+            Target::LocalPartitions => self
+                .copies
+                .partitioned_reader(&self.name, self.demand.clone()),
             Target::Local(local) => {
                 Reader::standalone(self.node.peer_id(), local, self.demand.clone())
             }

@@ -10,8 +10,9 @@ use kvdb::{
 
 use crate::fleet::causes::cause_of;
 use crate::join::JoinError;
+use crate::local::LocalError;
 use crate::read::{DeleteFailure, FailureKind, ReadFailure};
-use crate::{Fleet, FleetError, Refusal, RegistryError, WriteOptions};
+use crate::{Fleet, FleetError, PartitionError, Refusal, RegistryError, WriteOptions};
 
 /// A write that may exist, with its request id.
 #[derive(Clone)]
@@ -154,6 +155,15 @@ macro_rules! classify {
     )+};
 }
 
+impl<E: Into<Self>> From<LocalError<E>> for Error {
+    fn from(error: LocalError<E>) -> Self {
+        match error {
+            LocalError::Open(error) => error.into(),
+            LocalError::Call(error) => error.into(),
+        }
+    }
+}
+
 impl From<DeleteFailure> for Error {
     fn from(error: DeleteFailure) -> Self {
         match error {
@@ -165,6 +175,7 @@ impl From<DeleteFailure> for Error {
 
 classify! {
     KeyError { _ => Invalid, }
+    PartitionError { _ => Invalid, }
     DatabaseNameError { _ => Invalid, }
     OpenError { _ => Failed, }
     CloseError { _ => Failed, }
@@ -175,6 +186,8 @@ classify! {
     }
     OpenDatabaseError {
         OpenDatabaseError::Closed => Closed,
+        OpenDatabaseError::NotFound(_) => NoDatabase,
+        OpenDatabaseError::Partition(_) => Invalid,
         _ => Failed,
     }
     WriteError {

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crdt::{DatabaseName, Key, RequestId};
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, FutureExt as _};
 use hoarder_proto::wire::{Answer, Code, Get, Operation, decode_entry};
 use tokio::sync::SemaphorePermit;
 
@@ -16,11 +16,8 @@ use crate::limits::{ANSWER_GRACE, DOT_PATIENCE, MAX_DEADLINE, RETRY_DELAY, WAY_B
 pub(super) type Response = (Code, Answer, Duration);
 
 impl Fleet {
-    /// Reads a key. By default, the read observes every write that the write quorum confirmed before the call.
-    ///
-    /// # Errors
-    /// If no holder can serve the read by the deadline. An absent key is not an error.
-    pub async fn get(
+    /// As [`Fleet::get`], for a plain database or one partition.
+    pub(crate) async fn get_plain(
         &self,
         database: &DatabaseName,
         key: &Key,
@@ -128,7 +125,7 @@ impl<'a> Call<'a> {
     pub(super) async fn run(
         &self,
         request: RequestId,
-        operation: impl Fn(Duration) -> Operation,
+        operation: impl Fn(Duration) -> Operation + Send + Sync,
     ) -> Result<Response, FleetError> {
         let first = self.attempt(request, &operation).await?;
         self.finish(request, operation, first).await
@@ -138,20 +135,20 @@ impl<'a> Call<'a> {
     pub(super) async fn finish(
         &self,
         request: RequestId,
-        operation: impl Fn(Duration) -> Operation,
+        operation: impl Fn(Duration) -> Operation + Send + Sync,
         (code, answer): (Code, Answer),
     ) -> Result<Response, FleetError> {
         if code == Code::Done {
             return Ok((code, answer, self.began.elapsed()));
         }
         // Boxed to keep the future of a successful call small.
-        Box::pin(self.retry(request, operation, (code, answer))).await
+        self.retry(request, operation, (code, answer)).boxed().await
     }
 
     async fn attempt(
         &self,
         request: RequestId,
-        operation: impl Fn(Duration) -> Operation,
+        operation: impl Fn(Duration) -> Operation + Send + Sync,
     ) -> Result<(Code, Answer), FleetError> {
         let left = self.remaining();
         let operation = operation(left);
@@ -168,7 +165,7 @@ impl<'a> Call<'a> {
     async fn retry(
         &self,
         request: RequestId,
-        operation: impl Fn(Duration) -> Operation,
+        operation: impl Fn(Duration) -> Operation + Send + Sync,
         (mut code, mut answer): (Code, Answer),
     ) -> Result<Response, FleetError> {
         let write = matches!(operation(self.timeout), Operation::Write { .. });

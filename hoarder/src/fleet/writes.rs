@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use crdt::internal::WriteOp;
+use crdt::internal::partition::is_partition;
 use crdt::{DatabaseName, Key, RequestId, WallTime};
-use futures::future::{MaybeDone, join_all, maybe_done};
+use futures::future::{FutureExt as _, MaybeDone, join_all, maybe_done};
 use hoarder_proto::internal::encode_write;
 use hoarder_proto::wire::{Code, Operation, decode_outcomes};
 use kvdb::internal::write_of;
@@ -18,6 +19,7 @@ use super::calls::{Call, Response, failure};
 use super::{Fleet, FleetError, Unconfirmed, WriteDone, WriteOptions, older_members};
 use crate::driver::{Command, new_request};
 use crate::limits::{MAX_CALL_BYTES, MAX_GROUP_WRITES, MAX_HOLDERS, RETRY_DELAY};
+use crate::local::route_batch;
 use crate::{Durability, UnconfirmedReason};
 
 impl Fleet {
@@ -99,10 +101,18 @@ impl Fleet {
         options: WriteOptions,
         ordered: bool,
     ) -> Result<WriteDone, FleetError> {
-        let call = Call::new(self, database, options.deadline)?;
-        let (request, operation) = self.prepare(&batch, &options, ordered, &call).await?;
-        let _turn = call.enter_window(&[&operation]).await?;
-        written(request, call.run(request, |_| operation.clone()).await?)
+        let (batch, options) = (&batch, &options);
+        self.routed(database, FleetError::is_missing, |layout| async move {
+            let call = Call::new(
+                self,
+                route_batch(database, layout.as_ref(), batch)?,
+                options.deadline,
+            )?;
+            let (request, operation) = self.prepare(batch, options, ordered, &call).await?;
+            let _turn = call.enter_window(&[&operation]).await?;
+            written(request, call.run(request, |_| operation.clone()).await?)
+        })
+        .await
     }
 
     /// Encodes a write, with times to live counted from the fleet's time.
@@ -117,7 +127,7 @@ impl Fleet {
         if ops.iter().any(|op| op.action.sets_expiry()) {
             now = match self.counters.clock.trusted() {
                 Some(time) => time,
-                None => Box::pin(self.await_time(options, call)).await?,
+                None => self.await_time(options, call).boxed().await?,
             };
         }
         let ordered = ordered || ops.iter().any(WriteOp::depends_on_version);
@@ -185,6 +195,43 @@ impl Fleet {
         options: impl Into<WriteOptions>,
     ) -> Vec<Result<WriteDone, FleetError>> {
         let options = options.into();
+        if self.layout(database) == Ok(None) && !is_partition(database) {
+            let results = self.write_groups(database, batches, options).await;
+            if !results
+                .iter()
+                .any(|it| it.as_ref().is_err_and(FleetError::is_missing))
+                || self.latest_layout(database).await == Ok(None)
+            {
+                return results;
+            }
+            let retries =
+                results
+                    .into_iter()
+                    .zip(batches.to_vec())
+                    .map(|(result, batch)| async move {
+                        match result {
+                            Err(FleetError::NoDatabase) => {
+                                self.batch(database, batch, options).await
+                            }
+                            result => result,
+                        }
+                    });
+            return join_all(retries).await;
+        }
+        join_all(
+            batches
+                .iter()
+                .map(|it| self.batch(database, it.clone(), options)),
+        )
+        .await
+    }
+
+    async fn write_groups(
+        &self,
+        database: &DatabaseName,
+        batches: &[Batch],
+        options: WriteOptions,
+    ) -> Vec<Result<WriteDone, FleetError>> {
         let groups = batches.chunks(MAX_GROUP_WRITES);
         let groups = groups.map(|group| self.write_group(database, group, &options));
         join_all(groups).await.into_iter().flatten().collect()

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crdt::Key;
+use futures::FutureExt as _;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use hoarder_proto::read::{Query, Record, Request, needs_recheck};
 use kvdb::internal::{as_of, hides_expired};
@@ -59,7 +60,7 @@ impl Fleet {
         .await;
         let mut records = opened.map_err(redirect_if_closed)?;
         if must_recheck(request, stale, located) {
-            Box::pin(self.recheck(request)).await?;
+            self.recheck(request).boxed().await?;
         }
         if is_watch && !request.allows_stale() {
             records = until(records, self.cut_off(&request.database));
@@ -111,7 +112,7 @@ impl Fleet {
                 values = read().await.map_err(redirect_if_closed)?;
             }
         }
-        Box::pin(self.recheck(request)).await?;
+        self.recheck(request).boxed().await?;
         drop(permit);
         Ok(values)
     }
@@ -149,7 +150,9 @@ impl Fleet {
         let time = before.unwrap_or_else(|| self.counters.clock.now());
         let database = as_of(database, time);
         if request.confirmed {
-            Box::pin(self.settle_expiries(request, database.clone(), keys)).await?;
+            self.settle_expiries(request, database.clone(), keys)
+                .boxed()
+                .await?;
         }
         Ok((database, stale))
     }

@@ -3,12 +3,13 @@
 use std::sync::Arc;
 
 use crdt::Key;
+use futures::FutureExt as _;
 use hoarder_proto::read::{Query, Record};
 use kvdb::{Database, Entry, ListItem};
 use tokio::time::timeout;
 
 use super::replica::read_values;
-use super::{FailureKind, ReadFailure, Reader, Served};
+use super::{FailureKind, Only, ReadFailure, Reader, Served};
 use crate::limits::{MAX_DEADLINE, MAX_GET_BYTES, MAX_GET_KEYS};
 
 impl Reader {
@@ -21,11 +22,24 @@ impl Reader {
     /// # Errors
     /// As [`Self::get`].
     pub async fn get_many(&self, keys: &[Key]) -> Result<Served<Vec<Option<Entry>>>, ReadFailure> {
+        self.routed(|layout| async move {
+            match layout {
+                Some(layout) => self.get_many_partitioned(&layout, keys).boxed().await,
+                None => self.get_many_plain(keys).await,
+            }
+        })
+        .await
+    }
+
+    pub(super) async fn get_many_plain(
+        &self,
+        keys: &[Key],
+    ) -> Result<Served<Vec<Option<Entry>>>, ReadFailure> {
         if let [key] = keys {
             return Ok(self.get(key).await?.map(|entry| vec![entry]));
         }
         let query = Query::GetMany(keys.iter().take(MAX_GET_KEYS).cloned().collect());
-        let records = self.open(query).await?;
+        let records = self.open_plain(query, &Only::All).await?;
         let entries = records.collect(|record| match record {
             Record::Item(ListItem::Entry(entry)) => Some(Some(entry)),
             Record::Absent => Some(None),

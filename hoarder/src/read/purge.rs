@@ -5,14 +5,17 @@
 
 use std::time::Duration;
 
+use crdt::internal::partition::base_name;
 use crdt::{DatabaseName, Dot, OpOutcome, Prefix, VersionVector};
+use futures::future::try_join_all;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use hoarder_proto::read::{Query, Record, Request};
 use kvdb::{Batch, Database, Deletion, PeerId, PurgeReport, Selection};
 use thiserror::Error;
 
-use super::{FailureKind, ReadFailure, ReadStream, replica};
+use super::{FailureKind, Only, ReadFailure, ReadStream, replica};
 use crate::limits::MAX_DEADLINE;
+use crate::local::{merge_reports, selected};
 use crate::{Fleet, FleetError, ReadOptions, WriteOptions};
 
 /// Why a prefix deletion or a purge stopped.
@@ -30,7 +33,35 @@ pub enum DeleteFailure {
     Write(#[from] FleetError),
 }
 
+impl From<crdt::PartitionError> for DeleteFailure {
+    fn from(error: crdt::PartitionError) -> Self {
+        Self::NotStarted(error.into())
+    }
+}
+
 impl Fleet {
+    /// Runs a deletion on each partition that can have the selected keys.
+    async fn delete_in<T, F: Future<Output = Result<T, DeleteFailure>>>(
+        &self,
+        database: &DatabaseName,
+        selection: &Selection,
+        delete: &impl Fn(DatabaseName) -> F,
+    ) -> Result<Vec<T>, DeleteFailure> {
+        let is_missing = |it: &DeleteFailure| matches!(it, DeleteFailure::NotStarted(it) if it.kind == FailureKind::NoDatabase);
+        self.routed(database, is_missing, |layout| async move {
+            let names = selected(database, layout.as_ref(), selection).to_vec();
+            let results = futures::future::join_all(names.into_iter().map(delete)).await;
+            let has_started = results
+                .iter()
+                .any(|it| !matches!(it, Err(DeleteFailure::NotStarted(_))));
+            match results.into_iter().collect() {
+                Err(DeleteFailure::NotStarted(failure)) if has_started => Err(failure.into()),
+                all => all,
+            }
+        })
+        .await
+    }
+
     /// As [`Database::delete_prefix`], for every key confirmed before the call. The options apply
     /// to each batch.
     ///
@@ -42,8 +73,18 @@ impl Fleet {
         prefix: &Prefix,
         options: impl Into<WriteOptions>,
     ) -> Result<u64, DeleteFailure> {
-        let deleted = self.delete_selection(database, prefix.clone().into(), options.into());
-        Ok(deleted.await?.0)
+        let (selection, options) = (&Selection::from(prefix.clone()), options.into());
+        let delete = |name| async move {
+            Ok(self
+                .delete_selection(&name, selection.clone(), options)
+                .await?
+                .0)
+        };
+        Ok(self
+            .delete_in(database, selection, &delete)
+            .await?
+            .into_iter()
+            .sum())
     }
 
     /// As [`Database::purge`], for every value confirmed before the call. The report lists all
@@ -58,10 +99,25 @@ impl Fleet {
         options: impl Into<WriteOptions>,
         wait: Duration,
     ) -> Result<PurgeReport, DeleteFailure> {
-        let options = options.into();
-        let (deleted, written) = self
-            .delete_selection(database, selection.into(), options)
-            .await?;
+        let (selection, options): (&Selection, _) = (&selection.into(), options.into());
+        let purge = |name| async move {
+            self.purge_plain(&name, selection.clone(), options, wait)
+                .await
+        };
+        // A purge also erases all that was deleted earlier, in any partition.
+        self.delete_in(database, &Prefix::root().into(), &purge)
+            .await
+            .map(merge_reports)
+    }
+
+    async fn purge_plain(
+        &self,
+        database: &DatabaseName,
+        selection: Selection,
+        options: WriteOptions,
+        wait: Duration,
+    ) -> Result<PurgeReport, DeleteFailure> {
+        let (deleted, written) = self.delete_selection(database, selection, options).await?;
         let read = |at| ReadOptions {
             at,
             deadline: options.deadline,
@@ -100,9 +156,24 @@ impl Fleet {
         database: &DatabaseName,
         wait: Duration,
     ) -> Result<PurgeReport, ReadFailure> {
-        let query = Query::Purge { start: false, wait };
-        let report = self.purge_report(database, ReadOptions::default(), query);
-        Ok(report.await?.1)
+        self.routed(
+            database,
+            |it: &ReadFailure| it.kind == FailureKind::NoDatabase,
+            |layout| async move {
+                let names = selected(database, layout.as_ref(), &Prefix::root().into());
+                let reports = try_join_all(names.iter().map(|it| {
+                    self.purge_report(
+                        it,
+                        ReadOptions::default(),
+                        Query::Purge { start: false, wait },
+                    )
+                }));
+                Ok(merge_reports(
+                    reports.await?.into_iter().map(|it| it.1).collect(),
+                ))
+            },
+        )
+        .await
     }
 
     /// Returns the serving holder and its report.
@@ -116,7 +187,10 @@ impl Fleet {
             Record::Purge(peer, state) => Some((peer, state)),
             _ => None,
         };
-        let records = self.reader(database, options).open(query).await?;
+        let records = self
+            .reader(database, options)
+            .open_plain(query, &Only::All)
+            .await?;
         let holder = records.served_by;
         let nodes = records.collect(node).await?.value;
         Ok((holder, PurgeReport { deleted: 0, nodes }))
@@ -135,7 +209,7 @@ impl Fleet {
         };
         let listing = self
             .reader(database, read)
-            .open(Query::Deletes(selection))
+            .open_plain(Query::Deletes(selection), &Only::All)
             .await;
         let mut listing = listing.map_err(DeleteFailure::NotStarted)?;
         let mut deleted = 0;
@@ -178,7 +252,7 @@ impl Fleet {
         }
         let members = self.look(hoarder_proto::Controller::members_view).await?;
         let mut grants = self.replicas().await?;
-        grants.retain(|_, grant| grant.databases.contains(&request.database));
+        grants.retain(|_, grant| grant.databases.contains(&base_name(&request.database)));
         let members = members.iter().map(|member| member.peer);
         let expected: Vec<_> = members.chain(grants.into_keys()).collect();
         let progress = async move {

@@ -4,7 +4,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use crdt::{DatabaseName, Dot, Expiry, Key};
+use crdt::{DatabaseName, Dot, Expiry, Key, PartitionError};
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use hoarder_proto::read::{Query, WatchResume};
 use kvdb::{
@@ -12,9 +12,9 @@ use kvdb::{
 };
 use tokio::time::timeout;
 
-use super::{Failover, Only, ReadStream, Served};
+use super::{Failover, Only, ReadStream, Reader, Served};
 use crate::limits::{ANSWER_GRACE, MAX_DEADLINE, MAX_READINGS};
-use crate::{Fleet, FleetError, ReadOptions};
+use crate::{Fleet, FleetError, ReadDone, ReadOptions};
 
 /// The stream of a listing or watch. An error is always the last item; the stream is complete only
 /// if it ends without one.
@@ -90,6 +90,37 @@ impl<T> Stream for Reading<T> {
 }
 
 impl Fleet {
+    /// Reads a key. By default, the read observes every write that the write quorum confirmed before the call.
+    ///
+    /// # Errors
+    /// If no holder can serve the read by the deadline. An absent key is not an error.
+    pub async fn get(
+        &self,
+        database: &DatabaseName,
+        key: &Key,
+        options: ReadOptions,
+    ) -> Result<ReadDone, FleetError> {
+        self.routed(database, FleetError::is_missing, |layout| async move {
+            let Some(layout) = layout else {
+                return self.get_plain(database, key, options).await;
+            };
+            let part = self
+                .reader(database, options)
+                .one(&layout, layout.of_key(key))
+                .await;
+            let part = part.map_err(|failure| FleetError::of_read(failure, options.at))?;
+            self.get_plain(&part.database, key, part.options).await
+        })
+        .await
+    }
+
+    fn limited_reader(&self, database: &DatabaseName, options: ReadOptions) -> Reader {
+        Reader {
+            max_forwarded: MAX_READINGS,
+            ..self.reader(database, options)
+        }
+    }
+
     /// Lists a database from one snapshot of a ready holder, with the consistency of [`Fleet::get`]. The deadline applies only to
     /// opening the stream.
     ///
@@ -102,8 +133,10 @@ impl Fleet {
         list: ListOptions,
         options: ReadOptions,
     ) -> Result<Reading<ListItem>, FleetError> {
-        let request = self.reader(database, options).request(Query::List(list));
-        let opened = self.open_read(request, MAX_READINGS).await;
+        let opened = self
+            .limited_reader(database, options)
+            .open(Query::List(list))
+            .await;
         let opened = opened.map_err(|failure| FleetError::of_read(failure, options.at))?;
         let source = opened.with(WatchState::default());
         let items = opened
@@ -130,8 +163,8 @@ impl Fleet {
             key: key.clone(),
             authors: false,
         };
-        let request = self.reader(database, options).request(query);
-        let read = async { self.open_read(request, MAX_READINGS).await?.entries().await };
+        let reader = self.limited_reader(database, options);
+        let read = async { reader.open(query).await?.entries().await };
         match timeout(options.deadline.min(MAX_DEADLINE) + ANSWER_GRACE, read).await {
             Ok(Ok(entries)) => Ok(entries.value),
             Ok(Err(failure)) => Err(FleetError::of_read(failure, options.at)),
@@ -145,8 +178,32 @@ impl Fleet {
     /// if no holder takes over in time, the watch ends with [`FleetError::CutShort`].
     ///
     /// # Errors
-    /// As [`Fleet::list`], and [`FleetError::TooOld`].
+    /// As [`Fleet::list`], and [`FleetError::TooOld`]. A token covers one partition, so a wider watch needs [`Reader::watch`].
     pub async fn watch(
+        &self,
+        database: &DatabaseName,
+        watch: WatchOptions,
+        options: ReadOptions,
+    ) -> Result<Reading<WatchEvent>, FleetError> {
+        let watch = &watch;
+        self.routed(database, FleetError::is_missing, |layout| async move {
+            let mut reader = self.reader(database, options);
+            if let Some(layout) = layout {
+                let [name] = layout.of_prefix(&watch.prefix) else {
+                    return Err(PartitionError::NeedsPartition(layout.partitioning()).into());
+                };
+                reader = reader
+                    .one(&layout, name)
+                    .await
+                    .map_err(|it| FleetError::of_read(it, options.at))?;
+            }
+            self.watch_plain(&reader.database, watch.clone(), reader.options)
+                .await
+        })
+        .await
+    }
+
+    async fn watch_plain(
         &self,
         database: &DatabaseName,
         watch: WatchOptions,
@@ -200,6 +257,21 @@ impl Fleet {
             deadline,
             ..ReadOptions::default()
         };
+        if self.layout(database)?.is_some() {
+            let waited = self
+                .reader(
+                    database,
+                    ReadOptions {
+                        at: None,
+                        ..options
+                    },
+                )
+                .wait(dot, None, deadline)
+                .await;
+            return Ok(waited
+                .map_err(|it| FleetError::of_read(it, Some(dot)))?
+                .served_by);
+        }
         // A get of any key waits for the write, also on holders that are not upgraded.
         let key = Key::parse("/-").map_err(|_| FleetError::NotReady)?;
         Ok(self.get(database, &key, options).await?.served_by)

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt as _;
 use futures::io::{AsyncWriteExt as _, BufReader};
 use futures::stream::{self, StreamExt as _};
 use hoarder_proto::internal::encode_keys;
@@ -100,7 +101,7 @@ impl Fleet {
             }
             let attempt = match step {
                 Step::Local { request, timeout } => {
-                    time::timeout(timeout, Box::pin(self.open_here(&request, only)))
+                    time::timeout(timeout, self.open_here(&request, only).boxed())
                         .await
                         .ok()
                 }

@@ -9,7 +9,7 @@ use kvdb_proto::PeerId;
 use kvdb_proto::replication::access::AccessRules;
 
 use super::calls::forwarding_order;
-use super::changes::{self, Admission, Proposal, access, admin};
+use super::changes::{self, Admission, Proposal, access, admin, partitions};
 use super::holdings::disk_space;
 use super::{Controller, FleetTime, Options, Output, RecordDone, RegistryError};
 use crate::agreement::Task;
@@ -244,8 +244,19 @@ impl Controller {
         settings: Option<DatabaseSettings>,
         deadline: Moment,
     ) -> Vec<Output> {
+        self.create_partitioned(token, (name, None), settings, deadline)
+    }
+
+    pub(crate) fn create_partitioned(
+        &mut self,
+        token: u64,
+        (name, partitioning): (&DatabaseName, Option<crdt::Partitioning>),
+        settings: Option<DatabaseSettings>,
+        deadline: Moment,
+    ) -> Vec<Output> {
         let settings = settings.map_or_else(|| self.cx.default_settings(), NewSettings::from);
-        let proposal = admin::create(&mut self.cx, &self.databases, name, settings);
+        let proposal =
+            partitions::create(&mut self.cx, &self.databases, name, partitioning, settings);
         self.changes.submit(&mut self.cx, token, deadline, proposal);
         self.cx.out.take()
     }
@@ -259,7 +270,9 @@ impl Controller {
         durability: Option<Durability>,
         deadline: Moment,
     ) -> Vec<Output> {
-        let proposal = admin::set_holders(&mut self.cx, name, holders, durability);
+        let proposal = partitions::each(&mut self.cx, name, |cx, it| {
+            admin::set_holders(cx, it, holders, durability)
+        });
         self.changes.submit(&mut self.cx, token, deadline, proposal);
         self.cx.out.take()
     }

@@ -99,6 +99,12 @@ impl From<ReadError> for ReadFailure {
     }
 }
 
+impl From<crdt::PartitionError> for ReadFailure {
+    fn from(error: crdt::PartitionError) -> Self {
+        FailureKind::Internal.because(error)
+    }
+}
+
 impl From<WatchError> for ReadFailure {
     fn from(error: WatchError) -> Self {
         let kind = match error {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use crdt::internal::partition::{base_name, partitioning_of};
 use crdt::{DatabaseId, DatabaseName, VersionVector};
 use kvdb_proto::PeerId;
 
@@ -10,7 +11,8 @@ use super::{Entries, FleetView, MAX_BLOCK_CHANGES, Offer, Origin, offer_key};
 use crate::StoreId;
 use crate::limits::MAX_DATABASES;
 use crate::membership::Membership;
-use crate::registry::Claim;
+use crate::registry::partitions::layouts;
+use crate::registry::{Claim, EXPIRY_LEVEL};
 
 /// The progress of this node's offers.
 #[derive(Debug, Default)]
@@ -26,6 +28,8 @@ enum Phase {
     Migrated(u64),
     /// The copy belongs to a database of the fleet, whose holders are to merge these writes.
     Merging(VersionVector),
+    /// The fleet cannot take the copy with its partitioning, so it stays here unserved.
+    Blocked,
 }
 
 /// What the controller must do next.
@@ -59,7 +63,7 @@ impl Adoption {
     pub(crate) fn migration(&self) -> Option<(DatabaseName, u64)> {
         self.phases.iter().find_map(|(name, phase)| match phase {
             Phase::Migrating(generation) => Some((name.clone(), *generation)),
-            Phase::Migrated(_) | Phase::Merging(_) => None,
+            Phase::Migrated(_) | Phase::Merging(_) | Phase::Blocked => None,
         })
     }
 
@@ -79,7 +83,7 @@ impl Adoption {
         let generation = match phase {
             Some(Phase::Migrating(_)) => return None,
             Some(Phase::Migrated(generation)) => *generation,
-            Some(Phase::Merging(_)) | None => offer.generation,
+            Some(Phase::Merging(_) | Phase::Blocked) | None => offer.generation,
         };
         let id = DatabaseId::of(name, generation);
         if fleet.copy(&id).is_none() {
@@ -98,6 +102,12 @@ impl Adoption {
             matches!(phase, Some(Phase::Merging(_))) || registry.claims(&id).contains_key(&me);
         if joined && registry.is_dropped(&id) {
             return withdraw(me, name, "the database was dropped");
+        }
+        if !joined && !fits_layout(fleet, name) {
+            if self.phases.insert(name.clone(), Phase::Blocked) != Some(Phase::Blocked) {
+                tracing::warn!(database = %name, "cannot import a standalone database: the fleet has its name with other partitioning, or a member needs an upgrade");
+            }
+            return None;
         }
         let offers = offers(fleet, name, |offer| offer.origin == Origin::Standalone);
         let target = match registry.current(name) {
@@ -212,6 +222,15 @@ impl Adoption {
             None
         }
     }
+}
+
+fn fits_layout(fleet: &impl FleetView, name: &DatabaseName) -> bool {
+    let (registry, own) = (fleet.registry(), partitioning_of(name));
+    let is_upgraded = |peer| registry.protocol(&peer).is_none_or(|it| it >= EXPIRY_LEVEL);
+    layouts(registry)
+        .get(&base_name(name))
+        .is_ok_and(|layout| layout.map(|it| it.partitioning()) == own)
+        && (own.is_none() || fleet.membership().others().all(is_upgraded))
 }
 
 /// The matching offers of current members.

@@ -5,6 +5,7 @@ pub(super) mod admin;
 mod admission;
 mod labels;
 mod learners;
+pub(super) mod partitions;
 mod polls;
 mod recovery;
 

@@ -52,6 +52,7 @@ impl Topology {
             ..
         } = self;
 
+        let draw = placement::Draw::of(registry, database);
         let claims = registry.claims(database);
         let former = claims
             .iter()
@@ -71,7 +72,7 @@ impl Topology {
                 .filter(|peer| eligible.contains_key(peer))
                 .count()
                 >= usize::from(holders)
-            && placement::spread(database, &eligible, zones, holders)
+            && placement::spread(draw, &eligible, zones, holders)
                 .iter()
                 .any(|peer| !claims.contains_key(peer));
         if present < usize::from(holders) || would_copy {
@@ -85,13 +86,13 @@ impl Topology {
                     }),
             );
         }
-        let desired = placement::spread(database, &eligible, zones, holders);
+        let desired = placement::spread(draw, &eligible, zones, holders);
         if quorum == holders
             && cuts
                 .iter()
                 .any(|(one, other)| desired.contains(one) && desired.contains(other))
         {
-            return placement::spread(database, &eligible, zones, holders + 1);
+            return placement::spread(draw, &eligible, zones, holders + 1);
         }
         desired
     }

@@ -1,0 +1,99 @@
+//! Applies an operator's request to all partitions of a name in one registry block, which makes it atomic.
+
+use crdt::internal::partition::{Layout, base_name, is_partition, partitioning_of};
+use crdt::{DatabaseName, PartitionError, Partitioning};
+
+use super::{Proposal, admin};
+use crate::controller::context::Context;
+use crate::controller::holdings::{Databases, View};
+use crate::interface::RegistryError;
+use crate::limits::MAX_DATABASES;
+use crate::registry::partitions::layouts;
+use crate::registry::{EXPIRY_LEVEL, NewSettings, REGISTRY_NAME};
+
+type Validated = Result<Proposal, RegistryError>;
+
+pub(crate) fn create(
+    cx: &mut Context,
+    databases: &Databases,
+    name: &DatabaseName,
+    partitioning: Option<Partitioning>,
+    wanted: NewSettings,
+) -> Validated {
+    if is_partition(name) {
+        return Err(PartitionError::NeedsDatabase.into());
+    }
+    let existing = layouts(&cx.registry).get(name)?;
+    let layout = match (partitioning, existing) {
+        (None, None) => return admin::create(cx, databases, name, wanted),
+        (Some(asked), None) if cx.registry.current(name).is_none() => Layout::new(name, asked)?,
+        (asked, Some(layout)) if asked.is_none_or(|it| it == layout.partitioning()) => layout,
+        _ => return Ok(Proposal::Redundant(PartitionError::Differs.into())),
+    };
+    if name.as_str() == REGISTRY_NAME {
+        return Err(RegistryError::ReservedName);
+    }
+    // An import lacks the partitions that its node had lost.
+    let is_missing =
+        |it: &&DatabaseName| partitioning.is_some() && cx.registry.current(it).is_none();
+    let missing: Vec<_> = layout.names().iter().filter(is_missing).collect();
+    if missing.is_empty() {
+        return Ok(Proposal::Redundant(RegistryError::Exists));
+    }
+    if !cx.supports(EXPIRY_LEVEL) {
+        return Err(PartitionError::NotUpgraded.into());
+    }
+    if (View { cx, databases }).is_importing(name) {
+        return Err(RegistryError::NotReady);
+    }
+    if cx.registry.count() + missing.len() > MAX_DATABASES {
+        return Err(RegistryError::TooMany);
+    }
+    combine(
+        missing
+            .into_iter()
+            .map(|it| admin::create(cx, databases, it, wanted)),
+    )
+}
+
+/// Changes or drops a database. If a name has several layouts, the plain name or any partition selects one of them.
+pub(crate) fn each(
+    cx: &mut Context,
+    name: &DatabaseName,
+    change: impl Fn(&mut Context, &DatabaseName) -> Validated,
+) -> Validated {
+    let base = base_name(name);
+    let selected = match layouts(&cx.registry).get(&base) {
+        Ok(Some(_)) if is_partition(name) => return Err(PartitionError::NeedsDatabase.into()),
+        Ok(Some(layout)) => Some(layout.partitioning()),
+        Err(conflict) if cx.registry.current(name).is_none() => return Err(conflict.into()),
+        Err(_) => partitioning_of(name),
+        // The request may be the retry of an unconfirmed drop.
+        Ok(None)
+            if cx.registry.current(name).is_none()
+                && cx.registry.family(&base).any(is_partition) =>
+        {
+            return Ok(Proposal::Redundant(RegistryError::NotThere));
+        }
+        Ok(None) => return change(cx, name),
+    };
+    let names = cx
+        .registry
+        .existing(&base)
+        .filter(|it| partitioning_of(it) == selected);
+    let names: Vec<_> = names.cloned().collect();
+    combine(names.iter().map(|it| change(cx, it)))
+}
+
+/// All the writes with the first one's result, or else the first refusal.
+fn combine(proposals: impl Iterator<Item = Validated>) -> Validated {
+    let (mut first, mut all) = (None, Vec::new());
+    for proposal in proposals {
+        let Ok(Proposal::Write(done, entries)) = proposal else {
+            return proposal;
+        };
+        first.get_or_insert(done);
+        all.extend(entries);
+    }
+    Ok(Proposal::Write(first.ok_or(RegistryError::NotReady)?, all))
+}

@@ -1,0 +1,61 @@
+//! The layouts that follow from the registry's database names.
+
+use std::sync::Arc;
+
+use crdt::DatabaseName;
+use crdt::internal::partition::{Layouts, base_name, is_partition, partition_range};
+
+use super::{Origin, Registry};
+
+/// The fleet's partitioned names, copied on write.
+pub fn layouts(registry: &Registry) -> &Arc<Layouts> {
+    &registry.layouts
+}
+
+impl Registry {
+    /// A name and all its partitions, including dropped ones.
+    pub(crate) fn family<'a>(
+        &'a self,
+        base: &'a DatabaseName,
+    ) -> impl Iterator<Item = &'a DatabaseName> {
+        let partitions = self.databases.range(partition_range(base));
+        [base].into_iter().chain(partitions.map(|(name, _)| name))
+    }
+
+    /// The part of [`Self::family`] that exists.
+    pub(crate) fn existing<'a>(
+        &'a self,
+        base: &'a DatabaseName,
+    ) -> impl Iterator<Item = &'a DatabaseName> {
+        self.family(base).filter(|it| self.current(it).is_some())
+    }
+
+    /// A standalone node's offer reserves a free name for its layout.
+    pub(super) fn update_layout(&mut self, name: &DatabaseName) {
+        let base = base_name(name);
+        let mut offers = self.offers.range(partition_range(&base));
+        let offered = offers.find(|(_, by)| {
+            by.iter()
+                .any(|(peer, it)| it.origin == Origin::Standalone && !self.forgotten.contains(peer))
+        });
+        let mut names: Vec<_> = self.existing(&base).cloned().collect();
+        if names.is_empty() {
+            names.extend(offered.map(|(name, _)| name.clone()));
+        }
+        if names.iter().any(is_partition) || self.layouts.get(&base) != Ok(None) {
+            Arc::make_mut(&mut self.layouts).update(&base, &names);
+        }
+    }
+
+    pub(super) fn update_offered_layouts(&mut self) {
+        let offered: Vec<_> = self
+            .offers
+            .keys()
+            .filter(|it| is_partition(it))
+            .cloned()
+            .collect();
+        for name in offered {
+            self.update_layout(&name);
+        }
+    }
+}

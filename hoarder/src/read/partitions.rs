@@ -1,0 +1,320 @@
+//! Routes a read to one partition, or combines the results of all.
+
+mod list;
+mod watch;
+
+use std::time::Duration;
+
+use crdt::internal::partition::{Layout, route};
+use crdt::{DatabaseName, Dot, Key, PartitionError};
+use futures::future::{BoxFuture, FutureExt as _, select_ok, try_join_all};
+use futures::stream::{self, StreamExt as _, TryStreamExt as _};
+use hoarder_proto::read::{Query, Record};
+use kvdb::{DatabaseStats, Entry, OpenDatabaseError, PeerId};
+
+use super::{
+    FailureKind, Only, Opened, ReadFailure, Reader, ReplicaStats, Served, Source, StreamDemand,
+};
+use crate::limits::{MAX_FORWARDED_READS, MAX_GET_BYTES, MAX_GET_KEYS};
+use crate::local::LocalCopies;
+use crate::{ReadOptions, driver};
+
+/// How long the likely partition of a dot is asked alone.
+const HEAD_START: Duration = Duration::from_millis(20);
+/// The partitions that a multi-key get reads at once.
+const PARALLEL_GETS: usize = 4;
+
+impl LocalCopies {
+    /// A reader of a plain or partitioned database.
+    ///
+    /// # Errors
+    /// A plain database cannot be opened.
+    pub async fn reader(
+        &self,
+        name: &DatabaseName,
+        demand: StreamDemand,
+    ) -> Result<Reader, OpenDatabaseError> {
+        Ok(match self.layout(name)? {
+            Some(_) => self.partitioned_reader(name, demand),
+            None => Reader::standalone(self.node.peer_id(), self.open(name).await?, demand),
+        })
+    }
+
+    pub(crate) fn partitioned_reader(&self, name: &DatabaseName, demand: StreamDemand) -> Reader {
+        Reader {
+            source: Source::Partitions(self.clone(), demand),
+            database: name.clone(),
+            options: ReadOptions::default(),
+            wait: Duration::ZERO,
+            max_forwarded: MAX_FORWARDED_READS,
+        }
+    }
+}
+
+impl Reader {
+    /// Runs a read with the database's layout, as [`crate::Fleet::routed`] does.
+    pub(super) async fn routed<T, F: Future<Output = Result<T, ReadFailure>>>(
+        &self,
+        read: impl Fn(Option<Layout>) -> F,
+    ) -> Result<T, ReadFailure> {
+        match &self.source {
+            Source::Standalone(..) => read(None).await,
+            Source::AnyHolder(fleet) | Source::ThisMember(fleet) => {
+                fleet
+                    .routed(
+                        &self.database,
+                        |it: &ReadFailure| it.kind == FailureKind::NoDatabase,
+                        read,
+                    )
+                    .await
+            }
+            Source::Partitions(copies, _) => {
+                match read(copies.layout(&self.database)?).await {
+                    // A partition may be moving to another directory.
+                    Err(failure) if failure.kind == FailureKind::Closed => {}
+                    result => return result,
+                }
+                read(copies.layout(&self.database)?).await
+            }
+        }
+    }
+
+    /// A reader of one partition. It waits for the awaited write only if it is the write's `owner`.
+    pub(super) async fn part(
+        &self,
+        name: &DatabaseName,
+        owner: Option<&DatabaseName>,
+    ) -> Result<Self, ReadFailure> {
+        let source = match &self.source {
+            Source::Partitions(copies, demand) => {
+                let copy = copies.open(name).await.map_err(|error| match error {
+                    OpenDatabaseError::NotFound(_) => FailureKind::Dropped.because(error),
+                    OpenDatabaseError::Closed => FailureKind::Closed.because(error),
+                    _ => FailureKind::ReadFailed.because(error),
+                })?;
+                Source::Standalone(copies.node.peer_id(), copy, demand.clone())
+            }
+            source => source.clone(),
+        };
+        let at = self.options.at.filter(|_| owner == Some(name));
+        Ok(Self {
+            source,
+            database: name.clone(),
+            options: ReadOptions { at, ..self.options },
+            ..*self
+        })
+    }
+
+    /// A reader of one partition, once the awaited write has arrived in its own.
+    pub(super) async fn one(
+        &self,
+        layout: &Layout,
+        name: &DatabaseName,
+    ) -> Result<Self, ReadFailure> {
+        self.part(name, self.owner(layout, Some(name)).await?).await
+    }
+
+    async fn all(&self, layout: &Layout) -> Result<Vec<Self>, ReadFailure> {
+        let owner = self.owner(layout, None).await?;
+        try_join_all(layout.names().iter().map(|it| self.part(it, owner))).await
+    }
+
+    async fn owner<'a>(
+        &'a self,
+        layout: &'a Layout,
+        likely: Option<&'a DatabaseName>,
+    ) -> Result<Option<&'a DatabaseName>, ReadFailure> {
+        match self.options.at {
+            Some(dot) => self.locate(layout, dot, self.wait, likely).await.map(Some),
+            None => Ok(None),
+        }
+    }
+
+    /// The partition of a write. A dot does not name it, but no two partitions share a replica id.
+    fn locate<'a>(
+        &'a self,
+        layout: &'a Layout,
+        dot: Dot,
+        timeout: Duration,
+        likely: Option<&'a DatabaseName>,
+    ) -> BoxFuture<'a, Result<&'a DatabaseName, ReadFailure>> {
+        let waits = layout.names().iter().map(|name| {
+            Box::pin(async move {
+                if likely.is_some_and(|it| it != name) {
+                    tokio::time::sleep(HEAD_START).await;
+                }
+                let query = Query::Wait {
+                    dot,
+                    holders: None,
+                    timeout,
+                };
+                self.part(name, None)
+                    .await?
+                    .open_plain(query, &Only::All)
+                    .await
+                    .map(|_| name)
+            })
+        });
+        let first = select_ok(waits);
+        Box::pin(async move { Ok(first.await?.0) })
+    }
+
+    /// A result that this node has combined from all partitions.
+    fn combined<T>(&self, parts: Vec<Served<T>>) -> Served<Vec<T>> {
+        Served {
+            served_by: self.node(),
+            stale: parts.iter().any(|it| it.stale),
+            value: parts.into_iter().map(|it| it.value).collect(),
+        }
+    }
+
+    fn node(&self) -> PeerId {
+        match &self.source {
+            Source::Standalone(node, ..) => *node,
+            Source::Partitions(copies, _) => copies.node.peer_id(),
+            Source::AnyHolder(fleet) | Source::ThisMember(fleet) => fleet.me,
+        }
+    }
+
+    pub(super) async fn open_partitioned(
+        &self,
+        layout: &Layout,
+        mut query: Query,
+        only: &Only,
+    ) -> Opened {
+        let name = match (&mut query, only) {
+            (_, Only::Keys(keys)) => route(&self.database, Some(layout), keys.iter())?,
+            (Query::Get(key) | Query::Siblings { key, .. } | Query::History(key, _), _) => {
+                layout.of_key(key)
+            }
+            (Query::List(options), _) => match layout.of_prefix(&options.prefix) {
+                [name] => name,
+                _ => {
+                    let (order, limit) = (options.order, options.limit);
+                    let parts = self.open_all(layout, &query).await?;
+                    return Ok(parts.map(|parts| list::merge(parts, order, limit)));
+                }
+            },
+            (Query::Wait { dot, timeout, .. }, _) => {
+                let began = driver::now();
+                let name = self.locate(layout, *dot, *timeout, None).await?;
+                *timeout = timeout.saturating_sub(began.elapsed());
+                name
+            }
+            (Query::Stats, _) => {
+                let parts = self
+                    .open_all(layout, &query)
+                    .await?
+                    .map(|it| stream::iter(it).flatten().boxed());
+                let parts = parts
+                    .collect(|it| {
+                        if let Record::Stats(stats) = it {
+                            Some(*stats)
+                        } else {
+                            None
+                        }
+                    })
+                    .await?;
+                let sum = parts.map(|it| {
+                    it.into_iter()
+                        .reduce(add_stats)
+                        .map(|it| Ok(Record::Stats(it.into())))
+                });
+                return Ok(sum.map(|it| stream::iter(it).boxed()));
+            }
+            _ => return Err(PartitionError::NeedsPartition(layout.partitioning()).into()),
+        };
+        self.one(layout, name).await?.open_plain(query, only).await
+    }
+
+    async fn open_all(
+        &self,
+        layout: &Layout,
+        query: &Query,
+    ) -> Result<Served<Vec<super::ReadStream<Record>>>, ReadFailure> {
+        let readers = self.all(layout).await?;
+        let opened = try_join_all(
+            readers
+                .iter()
+                .map(|it| it.open_plain(query.clone(), &Only::All)),
+        );
+        Ok(self.combined(opened.await?))
+    }
+
+    pub(super) async fn get_many_partitioned(
+        &self,
+        layout: &Layout,
+        keys: &[Key],
+    ) -> Result<Served<Vec<Option<Entry>>>, ReadFailure> {
+        let keys = keys.get(..MAX_GET_KEYS).unwrap_or(keys);
+        let names: Vec<_> = keys.iter().map(|it| layout.of_key(it)).collect();
+        let owner = self.owner(layout, names.first().copied()).await?;
+        // In the order of their first keys, so that an early end leaves a result for the first keys.
+        let mut groups: Vec<(&DatabaseName, Vec<Key>)> = Vec::new();
+        for (key, name) in keys.iter().zip(&names) {
+            match groups.iter_mut().find(|it| it.0 == *name) {
+                Some((_, group)) => group.push(key.clone()),
+                None => groups.push((name, vec![key.clone()])),
+            }
+        }
+        let mut reads = Vec::new();
+        for (name, group) in &groups {
+            reads.push(
+                async move { self.part(name, owner).await?.get_many_plain(group).await }.boxed(),
+            );
+        }
+        let size = |entry: &Option<Entry>| entry.as_ref().map_or(0, |it| it.value.len());
+        let (mut reads, mut parts, mut bytes) = (
+            stream::iter(reads).buffered(PARALLEL_GETS).boxed(),
+            Vec::new(),
+            0,
+        );
+        while bytes < MAX_GET_BYTES
+            && let Some(part) = reads.try_next().await?
+        {
+            bytes += part.value.iter().map(size).sum::<usize>();
+            parts.push(part.map(Vec::into_iter));
+        }
+        Ok(self.combined(parts).map(|mut parts| {
+            let mut bytes = 0;
+            let next = |name: &&DatabaseName| {
+                let part = parts.get_mut(groups.iter().position(|it| it.0 == *name)?)?;
+                part.next()
+                    .filter(|_| bytes < MAX_GET_BYTES)
+                    .inspect(|it| bytes += size(it))
+            };
+            names.iter().map_while(next).collect()
+        }))
+    }
+}
+
+/// The statistics of two partitions together, under the id of the first.
+pub fn add_stats(first: ReplicaStats, second: ReplicaStats) -> ReplicaStats {
+    let (mut a, b) = (first.stats, second.stats);
+    for (sum, byte) in a.vv_hash.iter_mut().zip(b.vv_hash) {
+        *sum = sum.wrapping_add(byte);
+    }
+    let stats = DatabaseStats {
+        digest: crdt::Digest(a.digest.0.wrapping_add(b.digest.0)),
+        vv_hash: a.vv_hash,
+        clock: a.clock.max(b.clock),
+        ahead_writer: a.ahead_writer.or(b.ahead_writer),
+        keys: a.keys + b.keys,
+        heads: a.heads + b.heads,
+        replicas: a.replicas + b.replicas,
+        revision: a.revision + b.revision,
+        pending_blocks: a.pending_blocks + b.pending_blocks,
+        pending_bytes: a.pending_bytes + b.pending_bytes,
+        conflicts: a.conflicts + b.conflicts,
+        ahead_blocks: a.ahead_blocks + b.ahead_blocks,
+        disk_bytes: a.disk_bytes + b.disk_bytes,
+        history_bytes: a.history_bytes + b.history_bytes,
+        unsafe_bytes: a.unsafe_bytes + b.unsafe_bytes,
+        log_floor: a.log_floor + b.log_floor,
+    };
+    ReplicaStats {
+        id: first.id,
+        stats,
+        ahead_author: first.ahead_author.or(second.ahead_author),
+    }
+}

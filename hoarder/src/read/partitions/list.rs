@@ -1,0 +1,83 @@
+//! A k-way merge of the partitions' listings.
+
+use std::cmp::Ordering;
+use std::task::{Context, Poll, ready};
+
+use futures::stream::{self, StreamExt as _};
+use hoarder_proto::read::Record;
+use kvdb::{ListItem, Order};
+
+use crate::read::{ReadFailure, ReadStream};
+
+struct Merge {
+    /// The listings whose next item is unknown. Nothing is yielded while there are any, so a failure leaves no gap.
+    pending: Vec<ReadStream<Record>>,
+    /// The others, with the earliest item last.
+    heads: Vec<(ListItem, ReadStream<Record>)>,
+    order: Order,
+    left: usize,
+}
+
+pub(super) fn merge(
+    pending: Vec<ReadStream<Record>>,
+    order: Order,
+    limit: Option<usize>,
+) -> ReadStream<Record> {
+    let mut merge = Merge {
+        pending,
+        heads: Vec::new(),
+        order,
+        left: limit.unwrap_or(usize::MAX),
+    };
+    stream::poll_fn(move |context| merge.poll(context)).boxed()
+}
+
+impl Merge {
+    fn poll(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Record, ReadFailure>>> {
+        if self.left == 0 {
+            self.pending.clear();
+            self.heads.clear();
+        }
+        while let Some(listing) = self.pending.last_mut() {
+            match ready!(listing.poll_next_unpin(context)) {
+                None => drop(self.pending.pop()),
+                Some(Ok(Record::Item(item))) => {
+                    let position = self.heads.binary_search_by(|(head, _)| match self.order {
+                        Order::Ascending => compare(&item, head),
+                        Order::Descending => compare(head, &item),
+                    });
+                    // Several partitions can report the same common prefix.
+                    if let Err(position) = position
+                        && let Some(listing) = self.pending.pop()
+                    {
+                        self.heads.insert(position, (item, listing));
+                    }
+                }
+                Some(Ok(_)) => {}
+                Some(Err(failure)) => {
+                    self.left = 0;
+                    return Poll::Ready(Some(Err(failure)));
+                }
+            }
+        }
+        Poll::Ready(self.heads.pop().map(|(item, listing)| {
+            self.left -= 1;
+            self.pending.push(listing);
+            Ok(Record::Item(item))
+        }))
+    }
+}
+
+/// A common prefix sorts where its keys do.
+fn compare(a: &ListItem, b: &ListItem) -> Ordering {
+    fn bytes(item: &ListItem) -> impl Iterator<Item = u8> {
+        match item {
+            ListItem::Entry(entry) => entry.key.as_str().bytes().chain(None),
+            ListItem::CommonPrefix(prefix) => prefix.as_str().bytes().chain(Some(b'/')),
+        }
+    }
+    match (a, b) {
+        (ListItem::Entry(a), ListItem::Entry(b)) => a.key.as_bytes().cmp(b.key.as_bytes()),
+        _ => bytes(a).cmp(bytes(b)),
+    }
+}

@@ -1,0 +1,191 @@
+//! Interleaves the partitions' watches. The cursor is the list of their cursors, and a reset of one restarts all.
+
+use crdt::internal::partition::Layout;
+use futures::future::try_join_all;
+use futures::stream::{self, FuturesUnordered, StreamExt as _, StreamFuture, TryStreamExt as _};
+use kvdb::{WatchChange, WatchCursor, WatchFrom, WatchOptions};
+use kvdb_proto::watch::internal::{join_cursors, split_cursor};
+
+use crate::read::{FailureKind, Only, ReadFailure, ReadStream, Reader, Served, WatchUpdate};
+
+type Updates = Served<ReadStream<Served<WatchUpdate>>>;
+/// One partition's updates, with its index.
+type Part = ReadStream<(usize, Served<WatchUpdate>)>;
+
+fn too_old() -> ReadFailure {
+    FailureKind::TooOld
+        .because("the cursor does not have a position for each watched partition; list again")
+}
+
+fn ended() -> ReadFailure {
+    FailureKind::Interrupted.because("the watch of a partition has ended")
+}
+
+impl Reader {
+    pub(in crate::read) async fn watch_routed(
+        &self,
+        layout: Option<Layout>,
+        mut options: WatchOptions,
+        resume: Option<WatchCursor>,
+        only: Only,
+    ) -> Result<Updates, ReadFailure> {
+        let cursors = resume.as_ref().map_or(&[][..], split_cursor).to_vec();
+        if !cursors.is_empty()
+            && layout
+                .as_ref()
+                .is_none_or(|it| it.names().len() != cursors.len())
+        {
+            return Err(too_old());
+        }
+        let Some(layout) = layout else {
+            return self.watch_plain(options, resume, only).await;
+        };
+        let name = match (&only, layout.of_prefix(&options.prefix)) {
+            (Only::Key(key), _) => layout.of_key(key),
+            (_, [name]) => name,
+            _ => {
+                let has_token = matches!(options.from, WatchFrom::Token(_));
+                if (has_token || resume.is_some())
+                    && (cursors.is_empty() || cursors.contains(&None))
+                {
+                    return Err(too_old());
+                }
+                if has_token {
+                    options.from = WatchFrom::Now;
+                }
+                return WideWatch::open(self.clone(), layout, options, cursors).await;
+            }
+        };
+        let resume = match layout
+            .names()
+            .iter()
+            .zip(cursors)
+            .find(|(it, _)| *it == name)
+        {
+            Some((_, own)) => Some(own.ok_or_else(too_old)?),
+            None => resume,
+        };
+        self.one(&layout, name)
+            .await?
+            .watch_plain(options, resume, only)
+            .await
+    }
+}
+
+struct WideWatch {
+    reader: Reader,
+    layout: Layout,
+    options: WatchOptions,
+    cursors: Vec<Option<WatchCursor>>,
+    active: FuturesUnordered<StreamFuture<Part>>,
+    /// During the initial listing, the partitions that have finished theirs. Their changes wait for the others.
+    listed: Option<Vec<Part>>,
+}
+
+impl WideWatch {
+    async fn open(
+        reader: Reader,
+        layout: Layout,
+        options: WatchOptions,
+        cursors: Vec<Option<WatchCursor>>,
+    ) -> Result<Updates, ReadFailure> {
+        let mut watch = Self {
+            reader,
+            layout,
+            options,
+            cursors,
+            active: FuturesUnordered::new(),
+            listed: None,
+        };
+        let first = watch.start(None).await?;
+        let rest = stream::try_unfold(watch, |mut watch| async {
+            Ok(Some((watch.next().await?, watch)))
+        });
+        Ok(first
+            .with(())
+            .map(|()| stream::iter([Ok(first)]).chain(rest).boxed()))
+    }
+
+    /// Opens every partition, at its cursor if there are any, and reports the position with this change.
+    async fn start(
+        &mut self,
+        change: Option<WatchChange>,
+    ) -> Result<Served<WatchUpdate>, ReadFailure> {
+        self.active.clear();
+        self.listed =
+            (self.cursors.is_empty() && self.options.from == WatchFrom::List).then(Vec::new);
+        let (mut cursors, mut opening) =
+            (std::mem::take(&mut self.cursors).into_iter(), Vec::new());
+        for reader in self.reader.all(&self.layout).await? {
+            let (options, resume) = (self.options.clone(), cursors.next().flatten());
+            opening.push(async move {
+                let mut updates = reader
+                    .watch_plain(options, resume.clone(), Only::All)
+                    .await?;
+                let position = updates.value.try_next().await?.ok_or_else(ended)?.value;
+                // A watch begins with its position, unless its holder has already failed.
+                if position.change.is_some() {
+                    return Err(ended());
+                }
+                Ok(updates.map(|it| (position.cursor.or(resume), it)))
+            });
+        }
+        let parts = try_join_all(opening).await?;
+        Ok(self.reader.combined(parts).map(|parts| {
+            for (index, (cursor, updates)) in parts.into_iter().enumerate() {
+                self.cursors.push(cursor);
+                self.active
+                    .push(updates.map_ok(move |it| (index, it)).boxed().into_future());
+            }
+            WatchUpdate {
+                change,
+                expiry: None,
+                cursor: self.cursor(),
+            }
+        }))
+    }
+
+    fn cursor(&self) -> Option<WatchCursor> {
+        self.listed
+            .is_none()
+            .then(|| join_cursors(self.cursors.clone()))
+    }
+
+    async fn next(&mut self) -> Result<Served<WatchUpdate>, ReadFailure> {
+        loop {
+            let (next, part) = self.active.next().await.ok_or_else(ended)?;
+            let (index, mut served) = next.ok_or_else(ended)??;
+            let (update, mut has_moved) = (&mut served.value, false);
+            if let (Some(new), Some(old)) = (update.cursor.take(), self.cursors.get_mut(index)) {
+                has_moved = old.as_ref() != Some(&new);
+                *old = Some(new);
+            }
+            match (&update.change, &mut self.listed) {
+                (Some(WatchChange::Reset), _) => {
+                    drop(part);
+                    self.cursors.clear();
+                    return Box::pin(self.start(Some(WatchChange::Reset))).await;
+                }
+                (Some(WatchChange::Listed), Some(listed)) => {
+                    listed.push(part);
+                    if !self.active.is_empty() {
+                        continue;
+                    }
+                    self.active.extend(
+                        self.listed
+                            .take()
+                            .into_iter()
+                            .flatten()
+                            .map(Part::into_future),
+                    );
+                }
+                _ => self.active.push(part.into_future()),
+            }
+            // One partition's keep-alives are enough.
+            if update.change.is_some() || has_moved || index == 0 || self.listed.is_some() {
+                update.cursor = self.cursor();
+                return Ok(served);
+            }
+        }
+    }
+}
