@@ -235,6 +235,8 @@ pub(crate) const MAX_SITE_REPLICAS: usize = 32;
 pub(crate) const MAX_WRITABLE_PREFIXES: usize = 32;
 /// Databases per replica.
 pub const MAX_REPLICA_DATABASES: usize = 16;
+/// The databases and partitions that a replica is told of, including dropped ones.
+pub(crate) const MAX_REPLICA_COPIES: usize = 4_096;
 /// Maximum number of invitations in the registry. Inactive ones are evicted first.
 pub const MAX_INVITATIONS: usize = 1_024;
 /// Maximum number of nodes that one invitation admits.

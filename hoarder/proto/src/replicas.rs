@@ -30,7 +30,7 @@ type Roster = BTreeMap<PeerId, Vec<Multiaddr>>;
 /// One [`Poll`] and one [`Standing`] per stream.
 pub const PROTOCOL: &str = "/kvdb/access/1";
 /// Size of an encoded [`Poll`].
-pub const MAX_POLL_BYTES: u64 = 2 << 10;
+pub const MAX_POLL_BYTES: u64 = 80 << 10;
 /// Size of an encoded [`Standing`].
 pub const MAX_STANDING_BYTES: u64 = 4 << 20;
 /// Time between polls.

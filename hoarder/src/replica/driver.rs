@@ -408,6 +408,15 @@ impl Driver {
         {
             return Ok(open.clone());
         }
+        if kvdb::internal::Partitions(&self.node)
+            .conflicts_with(name)
+            .await
+        {
+            let cause = format!(
+                "cannot sync {name}: the local database has other partitioning; export it, and join again with an empty data directory"
+            );
+            return Err(FleetError::Start { cause });
+        }
         let granted = name.clone();
         with_excluded(&self.node, move |it| it.readmit(&granted))
             .await

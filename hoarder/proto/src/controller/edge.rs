@@ -1,5 +1,6 @@
 //! The controller's calls for edge replicas that are no part of the API.
 
+use crdt::internal::partition::is_partition;
 use kvdb_proto::PeerId;
 
 use super::changes::access;
@@ -24,6 +25,10 @@ pub fn respond_to_poll(
         terms = controller.polls.polled(cx, (peer, grant), report, wall_ms);
         // A replica that cannot learn its prefixes must not acknowledge writes outside them.
         assignment.read_only |= terms.is_none() && grant.is_partial();
+        // Release 0.3.0 sends no report, and cannot decode the name of a partition.
+        assignment
+            .databases
+            .retain(|name, _| report.is_some() || !is_partition(name));
     }
     Response { standing, terms }
 }

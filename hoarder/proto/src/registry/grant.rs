@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use crdt::DatabaseName;
 use crdt::codec::cbor::Reader;
+use crdt::internal::partition::is_partition;
 use crdt::limits::MAX_DATABASE_NAME_BYTES;
 
 use super::{VERSION, registry_name};
@@ -21,10 +22,11 @@ pub struct ReplicaGrant {
 }
 
 impl ReplicaGrant {
-    /// Whether the number of databases is within the limit and the registry is not among them.
+    /// Whether the number of databases is within the limit and neither the registry nor a single partition is among them.
     pub fn is_valid(&self) -> bool {
         (1..=MAX_REPLICA_DATABASES).contains(&self.databases.len())
             && !self.databases.contains(&registry_name())
+            && !self.databases.iter().any(is_partition)
     }
 }
 

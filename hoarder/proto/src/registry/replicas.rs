@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use crdt::codec::cbor::{Reader, Writer};
+use crdt::internal::partition::base_name;
 use crdt::limits::MAX_KEY_BYTES;
 use crdt::{DatabaseName, Key, Prefix};
 use kvdb_proto::PeerId;
@@ -65,11 +66,14 @@ impl Grant {
     pub fn is_whole(&self, database: &DatabaseName) -> bool {
         !self.base.read_only
             && (self.writable.is_empty()
-                || self.writable.contains(&(database.clone(), Prefix::root())))
+                || self
+                    .writable
+                    .contains(&(base_name(database), Prefix::root())))
     }
 
     /// The limit on a replica's writes to a database; `None` if there is none.
     pub fn scope(&self, replica: &PeerId, database: &DatabaseName) -> Option<Scope> {
+        let database = &base_name(database);
         let prefixes = self.writable.iter().filter(|(name, _)| name == database);
         let prefixes = prefixes.map(|(_, it)| it.clone());
         (!self.is_whole(database)).then(|| self.scope_of(replica, prefixes.collect()))

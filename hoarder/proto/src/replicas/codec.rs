@@ -16,8 +16,9 @@ use kvdb_proto::replication::limits::MAX_PEER_ADDRESSES;
 use sha2::{Digest as _, Sha256};
 
 use super::Roster;
-use super::{Assignment, Granted, MAX_REPLICA_DATABASES, Poll, Standing};
+use super::{Assignment, Granted, Poll, Standing};
 use crate::limits::MAX_MEMBERS;
+use crate::limits::MAX_REPLICA_COPIES;
 use crate::registry::{VERSION, list, name};
 use crate::wire::{WireError, flag, invalid, peer};
 
@@ -84,7 +85,7 @@ impl Poll {
     }
 
     pub(super) fn read(reader: &mut Reader) -> Result<Self, WireError> {
-        let hashes = list(reader, MAX_REPLICA_DATABASES, |reader| {
+        let hashes = list(reader, MAX_REPLICA_COPIES, |reader| {
             reader.array_of("a database", 2)?;
             Ok((
                 DatabaseId(reader.bytes_of("an id")?),
@@ -115,7 +116,7 @@ impl Assignment {
             version: reader.uint("a registry version")?,
             read_only: flag(reader, "read-only")?,
             members: read_roster(reader, MAX_MEMBERS)?,
-            databases: list(reader, MAX_REPLICA_DATABASES, |reader| {
+            databases: list(reader, MAX_REPLICA_COPIES, |reader| {
                 reader.array_of("a database", 4)?;
                 let name = name(reader)?;
                 let granted = Granted {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use crdt::internal::partition::{is_partition, partition_range};
 use kvdb_proto::PeerId;
 use kvdb_proto::health::{FleetSample, Reason, Subject};
 
@@ -18,6 +19,14 @@ impl Follower {
         };
         for (name, granted) in &assignment.databases {
             let problem = if !granted.exists {
+                if is_partition(name)
+                    || assignment
+                        .databases
+                        .range(partition_range(name))
+                        .any(|(_, it)| it.exists)
+                {
+                    continue;
+                }
                 "does not exist in the fleet; create it on a member"
             } else if granted.holders.is_disjoint(connected) {
                 "has no connected holder; check the network, and `kvdb placement` on a member"

@@ -10,7 +10,8 @@ use kvdb_proto::PeerId;
 
 use super::Roster;
 use super::codec::{read_roster, write_roster};
-use super::{MAX_REPLICA_DATABASES, POLL_INTERVAL, Poll, Standing};
+use super::{POLL_INTERVAL, Poll, Standing};
+use crate::limits::MAX_REPLICA_COPIES;
 use crate::limits::{MAX_MEMBERS, MAX_SITE_REPLICAS};
 use crate::names::MemberName;
 use crate::registry::replicas::{Grant, optional_name};
@@ -174,7 +175,7 @@ impl Terms {
                     optional_name(reader)?.ok_or(invalid("a name"))?,
                 ))
             })?,
-            quorums: list(reader, MAX_REPLICA_DATABASES, |reader| {
+            quorums: list(reader, MAX_REPLICA_COPIES, |reader| {
                 reader.array_of("a quorum", 3)?;
                 let (name, needed) = (name(reader)?, number(reader, "a quorum")?);
                 let ready = list(reader, MAX_MEMBERS, peer)?;

@@ -5,6 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crdt::DatabaseName;
+use crdt::internal::partition::base_name;
 use kvdb_proto::ExcludedWrite;
 use kvdb_proto::internal::{RebaseError, decode_excluded, encode_excluded};
 use kvdb_proto::limits::MAX_PAGE_ITEMS;
@@ -75,7 +76,9 @@ impl Excluded {
                 parts.extend(Part::parse(entry?.path()));
             }
         }
-        parts.retain(|it| database.is_none_or(|name| it.database == *name));
+        parts.retain(|it| {
+            database.is_none_or(|name| it.database == *name || base_name(&it.database) == *name)
+        });
         parts.sort();
         Ok(parts)
     }
@@ -152,7 +155,7 @@ impl Excluded {
     pub fn counts(&self) -> io::Result<BTreeMap<DatabaseName, u64>> {
         let mut counts = BTreeMap::new();
         for part in self.parts(None)? {
-            let count = counts.entry(part.database).or_default();
+            let count = counts.entry(base_name(&part.database)).or_default();
             *count = part.count.saturating_add(*count);
         }
         Ok(counts)

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use crdt::internal::partition::is_partition;
 use crdt::{DatabaseName, Key};
 use kvdb_proto::PeerId;
 use kvdb_proto::internal::edge_rules;
@@ -11,6 +12,7 @@ use kvdb_proto::replication::access::{Access, AccessRules};
 use super::Proposal;
 use crate::controller::context::Context;
 use crate::interface::{RecordDone, RegistryError};
+use crate::limits::MAX_REPLICA_COPIES;
 use crate::limits::MAX_SITE_REPLICAS;
 use crate::membership::public_key;
 use crate::names::MemberName;
@@ -33,7 +35,12 @@ pub(crate) fn rules(cx: &Context, registry: &Registry) -> AccessRules {
         .filter(|(peer, _)| !is_member(peer))
     {
         let mut databases = BTreeSet::new();
-        for name in &grant.base.databases {
+        for name in grant
+            .base
+            .databases
+            .iter()
+            .flat_map(|it| registry.family(it))
+        {
             let id = ids
                 .entry(name)
                 .or_insert_with(|| registry.current(name).map(|(id, _)| id));
@@ -142,12 +149,24 @@ pub(crate) fn standing_of(cx: &Context, peer: &PeerId) -> Standing {
     };
     let members = cx.membership.others().chain([cx.me]);
     let granted = |name: &DatabaseName| (name.clone(), granted(cx, name));
+    let mut copies: Vec<_> = grant
+        .base
+        .databases
+        .iter()
+        .flat_map(|it| cx.registry.family(it))
+        .collect();
+    // Only the partitions of dropped layouts can exceed the limit.
+    copies.sort_by_cached_key(|it| is_partition(it) && cx.registry.current(it).is_none());
     let blocks = cx.registry_merged.iter().map(|(_, seq)| seq);
     Standing::Replica(Assignment {
         version: blocks.fold(0, u64::saturating_add),
         read_only: grant.base.read_only,
         members: members.map(|peer| (peer, Vec::new())).collect(),
-        databases: grant.base.databases.iter().map(granted).collect(),
+        databases: copies
+            .into_iter()
+            .take(MAX_REPLICA_COPIES)
+            .map(granted)
+            .collect(),
     })
 }
 

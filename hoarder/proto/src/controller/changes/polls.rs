@@ -108,6 +108,7 @@ impl Polls {
                 .base
                 .databases
                 .iter()
+                .flat_map(|it| cx.registry.family(it))
                 .filter_map(|it| quorum(cx, it))
                 .collect(),
             site,
