@@ -1,5 +1,8 @@
 //! The kvdb daemon and CLI: configuration, the HTTP API, signal handling and exit codes.
 
+// A get is one unboxed future from the connection down to the store.
+#![recursion_limit = "256"]
+
 pub mod cli;
 mod compat;
 pub mod config;

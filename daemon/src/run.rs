@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use hoarder::join::{Bootstrap, Enrollment, JoinError};
 use hoarder::{DatabaseSettings, Fleet, FleetError, MemberName, Replica};
+use kvdb::internal::Partitions;
 use kvdb::limits::MAX_OPEN_DATABASES;
 use kvdb::store::StoreOpenError;
 use kvdb::{
@@ -146,6 +147,10 @@ impl Daemon {
         options.await_access = Replica::is_enrolled(&directory)
             || (config.fleet.is_some() && (bootstrap.is_none() || Enrollment::exists(&directory)));
         let node = Node::open_with(options).await?;
+        let is_standalone = config.fleet.is_none() && !Replica::is_enrolled(&directory);
+        if !is_standalone {
+            Partitions(&node).rebalance(&drop).await;
+        }
         let invited = matches!(bootstrap, Some(Bootstrap::Join(_)));
         let alone = matches!(bootstrap, Some(Bootstrap::Found));
         let enrollment = enroll(&node, bootstrap, member_name.clone()).await?;
@@ -211,6 +216,9 @@ impl Daemon {
                     "the fleet's tokens do not apply to an edge replica, so every local user can use its grant; see `kvdb token create`"
                 );
             }
+        }
+        if is_standalone {
+            app.service.start_rebalancing().await;
         }
         let (jobs, router) = redis::Router::start(Arc::clone(&app.service));
         let server = Server::start_with(listener, app, tls).map_err(no_http)?;
@@ -334,6 +342,11 @@ async fn enroll(
 async fn await_databases(fleet: &Fleet, names: &[DatabaseName]) {
     let created = async {
         for name in names {
+            let layout = hoarder::internal::layouts_of(fleet)
+                .get(name)
+                .ok()
+                .flatten();
+            let name = layout.as_ref().map_or(name, |it| it.first());
             while !fleet
                 .placement(name)
                 .await
@@ -414,7 +427,9 @@ async fn open_databases(node: &Node, configured: Vec<DatabaseName>) -> Result<()
     let (needed, mut closed) = (configured.len(), 0);
     for (at, name) in configured.into_iter().chain(there).enumerate() {
         match node.database(&name).await {
-            Ok(_) => {}
+            // Its partitions follow under their own names.
+            Ok(_)
+            | Err(OpenDatabaseError::Partition(hoarder::PartitionError::NeedsPartition(_))) => {}
             Err(
                 source
                 @ (OpenDatabaseError::Unavailable { .. } | OpenDatabaseError::Damaged { .. }),

@@ -466,7 +466,7 @@ impl Database {
         self.write(Method::POST, &url, "application/x-ndjson", lines, options)
     }
 
-    fn batch_url(&self, options: &WriteOptions) -> Result<Url, ClientError> {
+    pub(crate) fn batch_url(&self, options: &WriteOptions) -> Result<Url, ClientError> {
         Ok(self.url("/batch").query(&options.batch_query()?))
     }
 

@@ -36,6 +36,7 @@ mod lease;
 pub mod limits;
 mod local_map;
 mod many;
+mod partitions;
 pub mod problem;
 mod purge;
 mod records;
@@ -57,7 +58,10 @@ pub use client::{Client, read_body, read_json};
 #[doc(hidden)]
 pub use compat::Told;
 pub use conflicts::Version;
-pub use crdt::{Claims, DatabaseName, Dot, InvalidClaim, Key, KeyBuilder, KeyError};
+pub use crdt::{
+    Claims, DatabaseName, Dot, InvalidClaim, Key, KeyBuilder, KeyError, PartitionError,
+    Partitioning,
+};
 pub use database::{
     Condition, Database, Durability, ListOptions, Op, ReadOptions, Value, WriteOptions, Written,
     encode, new_request,

@@ -77,7 +77,7 @@ pub(super) enum Command {
     /// Show a database's latest blocks; concurrent writers leave several
     Heads(super::dag::HeadsArgs),
     /// Show the node's addresses, databases and peers
-    Status(ShowArgs),
+    Status(StatusArgs),
     /// List peers or connect to one
     Peers(PeersArgs),
     /// Create, list or revoke API tokens
@@ -682,7 +682,19 @@ pub(super) enum MembersCommand {
 }
 
 #[derive(Args)]
+pub(super) struct StatusArgs {
+    /// Show the size and location of this database's partitions, and their skew
+    #[arg(long, value_name = "DB")]
+    pub(super) partitions: Option<DatabaseName>,
+    #[command(flatten)]
+    pub(super) show: ShowArgs,
+}
+
+#[derive(Args)]
 pub(super) struct PlacementArgs {
+    /// Show the size and location of this database's partitions, and their skew
+    #[arg(long, value_name = "DB", conflicts_with = "database")]
+    pub(super) partitions: Option<DatabaseName>,
     /// Only this database [default: all]
     pub(super) database: Option<DatabaseName>,
     #[command(flatten)]
@@ -804,6 +816,12 @@ pub(super) enum DbCommand {
         /// In a fleet: default write durability: require(k), prefer(k) or local [default: require all holders, but see --holders]
         #[arg(long)]
         durability: Option<String>,
+        /// Spread the database over this many partitions, 2 to 64; cannot be changed
+        #[arg(long, value_name = "N", requires = "partition_depth")]
+        partitions: Option<u8>,
+        /// Keep keys together that share this many leading segments, 1 to 16; a batch cannot span more
+        #[arg(long, value_name = "SEGMENTS", requires = "partitions")]
+        partition_depth: Option<u8>,
         #[command(flatten)]
         server: ServerArgs,
     },

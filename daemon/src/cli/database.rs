@@ -1,6 +1,7 @@
 //! The `db`, `databases` and `drop` commands.
 
 use kvdb::DatabaseName;
+use kvdb_client::Partitioning;
 use kvdb_client::api::{DatabaseSettings, DatabaseSummary};
 
 use super::args::{DbArgs, DbCommand, DropArgs, ServerArgs, ShowArgs};
@@ -19,8 +20,20 @@ pub(super) fn db(args: DbArgs) -> Result<(), Failure> {
             name,
             holders,
             durability,
+            partitions,
+            partition_depth,
             server,
-        } => create(&name, &settings(holders, durability), &server),
+        } => {
+            let partitioning = partitions
+                .zip(partition_depth)
+                .map(|(count, depth)| Partitioning::new(count, depth));
+            create(
+                &name,
+                partitioning.transpose().map_err(Failure::bad_input)?,
+                &settings(holders, durability),
+                &server,
+            )
+        }
         DbCommand::Holders {
             name,
             holders,
@@ -43,10 +56,15 @@ pub(super) fn db(args: DbArgs) -> Result<(), Failure> {
 
 fn create(
     name: &DatabaseName,
+    partitioning: Option<Partitioning>,
     settings: &DatabaseSettings,
     server: &ServerArgs,
 ) -> Result<(), Failure> {
-    let (database, created) = server.client()?.database(name).create(settings)?;
+    let database = server.client()?.database(name);
+    let (database, created) = match partitioning {
+        Some(partitioning) => database.create_partitioned(partitioning, settings)?,
+        None => database.create(settings)?,
+    };
     if is_terminal() {
         let state = if created { "created" } else { "already exists" };
         return print(format!("database {name} {state}"));

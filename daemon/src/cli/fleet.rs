@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use crdt::internal::partition::{Layout, split};
 use kvdb_client::api::{Claim, DrainRequest, Member, Placement};
 use kvdb_client::{Client, Document};
 
@@ -77,9 +78,30 @@ fn marks(member: &Member) -> String {
 
 /// `kvdb placement`
 pub(super) fn placement(args: &PlacementArgs) -> Result<(), Failure> {
+    if let Some(name) = &args.partitions {
+        return super::partitions::show(name, &args.show);
+    }
     let client = args.show.server.client()?;
     let databases = match &args.database {
-        Some(name) => vec![client.placement(name)?],
+        Some(name) => {
+            let whole = client.placement(name)?;
+            match whole
+                .claims
+                .first()
+                .filter(|it| it.name != whole.name)
+                .and_then(|it| split(&it.name))
+            {
+                Some((_, partitioning, _)) => {
+                    let layout = Layout::new(name, partitioning).map_err(Failure::bad_input)?;
+                    layout
+                        .names()
+                        .iter()
+                        .map(|it| client.placement(it))
+                        .collect::<Result<_, _>>()?
+                }
+                None => vec![whole],
+            }
+        }
         None => client.placements()?,
     };
     if args.show.json {
@@ -215,7 +237,12 @@ fn lack_of_members(client: &Client, node: Option<&str>) -> Option<String> {
     let stuck = client.placements().ok()?.into_iter().find(|db| {
         usize::from(db.holders) > others && db.claims.iter().any(|it| it.peer_id == *drained)
     })?;
-    let lower = (others > 0).then(|| format!(", or run `kvdb db holders {} {others}`", stuck.name));
+    let lower = (others > 0).then(|| {
+        format!(
+            ", or run `kvdb db holders {} {others}`",
+            split(&stuck.name).map_or(&*stuck.name, |it| it.0)
+        )
+    });
     Some(format!(
         "the drain cannot finish: database {} needs {} holders, and {others} members would remain; add a member first{}",
         stuck.name,

@@ -28,6 +28,7 @@ mod names;
 mod node;
 mod offline;
 mod output;
+mod partitions;
 mod progress;
 mod purge;
 mod quarantine;
@@ -106,7 +107,10 @@ fn execute(command: Command) -> Result<ExitCode, Failure> {
         Command::History(args) => dag::history(&args),
         Command::Heads(args) => dag::heads(&args),
         Command::Conflicts(args) => list::conflicts(&args),
-        Command::Status(args) => status::status(&args),
+        Command::Status(args) => match &args.partitions {
+            Some(name) => partitions::show(name, &args.show),
+            None => status::status(&args.show),
+        },
         Command::Peers(args) => node::peers(&args),
         Command::Token(command) => token::token(command),
         Command::Backup(args) => backup::backup(&args),

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use crdt::internal::partition::base_name;
 use kvdb::StoreOptions;
 use kvdb::store::RocksStore;
 use kvdb_client::api::{Comparison, Verified};
@@ -122,7 +123,11 @@ fn offline(dir: &Path, args: &VerifyArgs) -> Result<Reports, Failure> {
     let store =
         RocksStore::open_read_only(&path, &StoreOptions::default()).map_err(Failure::bad_input)?;
     let mut records = store.databases().map_err(Failure::bad_input)?;
-    records.retain(|record| args.db.as_ref().is_none_or(|name| *name == record.name));
+    records.retain(|record| {
+        args.db
+            .as_ref()
+            .is_none_or(|name| *name == record.name || *name == base_name(&record.name))
+    });
     if let (Some(name), true) = (&args.db, records.is_empty()) {
         return Err(Failure::absent(format!("there is no database {name}")));
     }
@@ -154,10 +159,26 @@ fn online(args: &VerifyArgs) -> Result<Reports, Failure> {
     for (done, name) in (0..).zip(&names) {
         progress.set(done, names.len() as u64);
         let database = client.database(&name.parse().map_err(Failure::bad_input)?);
-        match database.verify(args.from.as_deref()) {
-            // A fleet member holds only some of the databases.
-            Err(error) if args.db.is_none() && error.code() == Some(Code::NotHeldHere) => {}
-            report => reports.push((name.clone(), report.map_err(Failure::from))),
+        let mut results = vec![(name.clone(), database.verify(args.from.as_deref()))];
+        // A partitioned name is refused, because each partition has its own report.
+        if results.iter().any(|(_, it)| {
+            it.as_ref()
+                .is_err_and(|it| it.code() == Some(Code::BadRequest))
+        }) && let Ok(all) = database.partitions()
+            && all.partition_depth.is_some()
+        {
+            results.clear();
+            for part in all.partitions {
+                let database = client.database(&part.name.parse().map_err(Failure::bad_input)?);
+                results.push((part.name, database.verify(args.from.as_deref())));
+            }
+        }
+        for (name, result) in results {
+            match result {
+                // A fleet member holds only some of the databases.
+                Err(error) if args.db.is_none() && error.code() == Some(Code::NotHeldHere) => {}
+                report => reports.push((name, report.map_err(Failure::from))),
+            }
         }
     }
     Ok(reports)

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use hoarder::internal::{LocalCopies, LocalError};
 use hoarder::read::{Reader, StreamDemand};
 use hoarder::{Fleet, FleetError, Serving};
 use kvdb::{Database, DatabaseId, DatabaseName, Node, PeerId};
@@ -45,8 +46,8 @@ pub(crate) struct Service {
     pub(crate) edge: OnceLock<hoarder::Replica>,
     /// Ends once this member has taken over from the one that it replaces.
     pub(crate) replacement: OnceLock<JoinHandle<()>>,
-    /// Handles of open standalone databases, which save a catalogue lookup per request.
-    handles: Mutex<BTreeMap<DatabaseName, Database>>,
+    /// The databases of a node that is not a member.
+    pub(super) copies: LocalCopies,
 }
 
 /// The additional state of a fleet member.
@@ -80,6 +81,7 @@ impl Service {
             certificates: Mutex::default(),
             demand: demand.unwrap_or_default(),
             id: node.peer_id(),
+            copies: LocalCopies::new(node.clone()),
             node,
             tokens,
             started: Instant::now(),
@@ -88,7 +90,6 @@ impl Service {
             member,
             edge: OnceLock::new(),
             replacement: OnceLock::new(),
-            handles: Mutex::default(),
         }
     }
 
@@ -136,16 +137,20 @@ impl Service {
         if let Some(member) = self.member() {
             return member.replica(name).await;
         }
-        let cached = self.handles.lock().get(name).cloned();
-        match cached {
-            Some(database) if !database.is_closed() => Ok(database),
-            _ => Ok(self.cache(
-                self.node
-                    .existing_database(name)
-                    .await
-                    .map_err(|it| self.not_opened(it))?,
-            )),
-        }
+        self.copies
+            .open(name)
+            .await
+            .map_err(|it| self.not_opened(it))
+    }
+
+    pub(super) fn local<T>(
+        &self,
+        result: Result<T, LocalError<impl Into<Problem>>>,
+    ) -> Result<T, Problem> {
+        result.map_err(|error| match error {
+            LocalError::Open(error) => self.not_opened(error),
+            LocalError::Call(error) => error.into(),
+        })
     }
 
     /// A reader of a database in either mode. The options apply in a fleet.
@@ -155,8 +160,8 @@ impl Service {
         options: &ReadOptions,
     ) -> Result<Reader, Problem> {
         let Some(member) = self.member() else {
-            let database = self.replica(name).await?;
-            return Ok(Reader::standalone(self.id, database, self.demand.clone()));
+            let reader = self.copies.reader(name, self.demand.clone());
+            return reader.await.map_err(|it| self.not_opened(it));
         };
         let options = hoarder::ReadOptions {
             stale: options.stale && !options.confirmed,
@@ -169,14 +174,8 @@ impl Service {
 
     /// Opens a standalone database, creating it if necessary.
     pub(super) async fn open(&self, name: &DatabaseName) -> Result<Database, Problem> {
-        Ok(self.cache(self.node.database(name).await?))
-    }
-
-    fn cache(&self, database: Database) -> Database {
-        let mut handles = self.handles.lock();
-        handles.retain(|_, database| !database.is_closed());
-        handles.insert(database.name().clone(), database.clone());
-        database
+        self.node.database(name).await?;
+        self.replica(name).await
     }
 
     /// The names of databases, from the fleet's registry or else the cached handles.
@@ -185,8 +184,11 @@ impl Service {
         ids: BTreeSet<DatabaseId>,
     ) -> Result<BTreeMap<DatabaseId, String>, Problem> {
         let Some(member) = self.member() else {
-            let handles = self.handles.lock();
-            let named = handles.iter().map(|(name, db)| (db.id(), name.to_string()));
+            let named = self
+                .copies
+                .handles()
+                .into_iter()
+                .map(|db| (db.id(), db.name().to_string()));
             return Ok(named.filter(|(id, _)| ids.contains(id)).collect());
         };
         let names = member.fleet.look(|fleet, _| {

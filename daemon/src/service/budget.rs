@@ -138,8 +138,12 @@ impl Caller {
 
     /// Takes one unit, as [`Charge::set`] does.
     pub(super) async fn slot(&self, resource: Resource) -> Result<Charge, Problem> {
+        self.slots(resource, 1).await
+    }
+
+    pub(super) async fn slots(&self, resource: Resource, count: usize) -> Result<Charge, Problem> {
         let mut charge = self.charge(resource);
-        charge.set(1).await.map(|()| charge)
+        charge.set(count).await.map(|()| charge)
     }
 
     /// Runs CPU-bound work on a few threads, in which tokens take turns.

@@ -10,6 +10,7 @@ use super::read::{Read, ReadResult};
 impl Read<'_> {
     pub(crate) async fn heads(&self) -> ReadResult<api::Heads> {
         let (service, reader) = self.open().await?;
+        service.require_plain(&self.database)?;
         let heads = self.served(service, reader.heads().await)?;
         Ok(heads.map(|heads| api::Heads {
             heads: heads.iter().map(describe).collect(),
@@ -18,6 +19,7 @@ impl Read<'_> {
 
     pub(crate) async fn recent_blocks(&self, limit: u8) -> ReadResult<api::RecentBlocks> {
         let (service, reader) = self.open().await?;
+        service.require_plain(&self.database)?;
         let _slot = self.caller.slot(Resource::Listings).await?;
         let nodes = self.served(service, reader.recent_blocks(limit).await)?;
         Ok(nodes.map(|nodes| api::RecentBlocks {

@@ -3,9 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use crdt::internal::partition::{Layout, base_name};
 use hoarder::controller::{DatabaseView, RegistryError};
-use hoarder::{DatabaseSettings, Fleet, FleetError};
+use hoarder::{DatabaseSettings, Fleet, FleetError, PartitionError, Partitioning};
+use kvdb::internal::Partitions;
 use kvdb::{DatabaseInfo, DatabaseName};
+use kvdb_client::api::internal::NewDatabase;
 use kvdb_client::{Durability, api};
 
 use super::auth::Caller;
@@ -81,6 +84,11 @@ async fn summary_of(
     service: &Service,
     name: DatabaseName,
 ) -> Result<Option<api::DatabaseSummary>, Problem> {
+    if let Ok(Some(layout)) = service.layout(&name) {
+        return Ok(partitioned_summaries(service, vec![(name, layout)])
+            .await?
+            .pop());
+    }
     let mut local = service
         .with_node(|node| node.databases())
         .await?
@@ -95,7 +103,95 @@ async fn summary_of(
     Ok(view.map(|view| fleet_summary(&view, local.find(|info| info.id == view.database).as_ref())))
 }
 
-async fn list_page(service: &Service, page: Page) -> Result<api::Databases, Problem> {
+/// Lists each partitioned database once, at the position of its own name.
+async fn list_page(
+    service: &Service,
+    Page { after, limit }: Page,
+) -> Result<api::Databases, Problem> {
+    let layouts = service.layouts();
+    let later = layouts
+        .all()
+        .filter(|(name, _)| Some(*name) > after.as_ref());
+    let later = later
+        .take(limit + 1)
+        .map(|(name, it)| (name.clone(), it.clone()))
+        .collect();
+    let api::Databases {
+        mut databases,
+        next,
+    } = list_copies(
+        service,
+        Page {
+            after,
+            limit: limit + layouts.partitions(),
+        },
+    )
+    .await?;
+    databases.retain(|it| {
+        !it.name
+            .parse()
+            .is_ok_and(|name| matches!(layouts.get(&base_name(&name)), Ok(Some(_))))
+    });
+    databases.extend(partitioned_summaries(service, later).await?);
+    databases.sort_by(|a, b| a.name.cmp(&b.name));
+    let has_more = next.is_some() || databases.len() > limit;
+    databases.truncate(limit);
+    let next = databases
+        .last()
+        .filter(|_| has_more)
+        .map(|it| it.name.clone());
+    Ok(api::Databases { databases, next })
+}
+
+/// The totals are null unless this node has every partition.
+async fn partitioned_summaries(
+    service: &Service,
+    layouts: Vec<(DatabaseName, Layout)>,
+) -> Result<Vec<api::DatabaseSummary>, Problem> {
+    let mut summaries = Vec::new();
+    for (name, layout) in layouts {
+        let (start, count) = (
+            crdt::internal::partition::partition_range(&name).start,
+            layout.names().len(),
+        );
+        let mut local = service
+            .with_node(move |node| node.databases_after(Some(&start), count))
+            .await?;
+        local.retain(|it| layout.names().contains(&it.name));
+        let failure = local.iter().find_map(|it| it.unavailable.clone());
+        let failure =
+            failure.or_else(|| (local.len() < count).then(|| "a partition is missing".to_owned()));
+        let first = match service.member() {
+            Some(member) => {
+                let view = member.fleet.look(move |fleet, _| {
+                    layout.names().iter().find_map(|it| fleet.database_view(it))
+                });
+                view.await?.map(|view| fleet_summary(&view, None))
+            }
+            None => local.first().cloned().map(standalone_summary),
+        };
+        let all = || failure.is_none().then(|| local.iter());
+        summaries.extend(first.map(|first| {
+            api::DatabaseSummary {
+                digest: all().map(|all| {
+                    crdt::Digest(all.map(|it| it.digest.0).fold(0, u128::wrapping_add)).to_string()
+                }),
+                directory: first
+                    .directory
+                    .filter(|_| local.is_sorted_by(|a, b| a.directory == b.directory)),
+                keys: all().map(|all| all.map(|it| it.keys).sum()),
+                name: name.to_string(),
+                open: local.iter().any(|it| it.open),
+                revision: all().map(|all| all.map(|it| it.revision).sum()),
+                unavailable: first.unavailable.map(|_| failure.clone()),
+                ..first
+            }
+        }));
+    }
+    Ok(summaries)
+}
+
+async fn list_copies(service: &Service, page: Page) -> Result<api::Databases, Problem> {
     let Some(member) = service.member() else {
         let (infos, next) = page.of_node(service).await?;
         let databases = infos.into_iter().map(standalone_summary).collect();
@@ -145,19 +241,50 @@ fn fleet_summary(view: &DatabaseView, local: Option<&DatabaseInfo>) -> api::Data
 pub(crate) async fn create(
     caller: &Caller,
     name: &DatabaseName,
-    settings: Option<api::DatabaseSettings>,
+    body: Option<NewDatabase>,
 ) -> Result<(api::DatabaseCreated, bool), Problem> {
     let service = caller
         .after_sync()
         .await?
         .authorize_in(Scope::Admin, name, Target::Database)?;
     service.check_manages_databases()?;
+    let has_body = body.is_some();
+    let NewDatabase {
+        durability,
+        holders,
+        partition_depth,
+        partitions,
+    } = body.unwrap_or_default();
+    let settings = api::DatabaseSettings {
+        durability,
+        holders,
+    };
+    let partitioning = match (partitions, partition_depth) {
+        (None, None) => None,
+        (Some(count), Some(depth)) => Some(Partitioning::new(count, depth)?),
+        _ => return Err(PartitionError::OutOfRange.into()),
+    };
     let (id, view, is_new) = if let Some(member) = service.member() {
-        let (view, is_new) = create_in_fleet(member, name, settings.unwrap_or_default()).await?;
+        let (view, is_new) = create_in_fleet(member, name, settings, partitioning).await?;
         (view.database, Some(view), is_new)
-    } else if settings.is_some() {
-        let detail = "creating a database takes no body; to write a key, use …/keys/{key}";
+    } else if let Some(partitioning) = partitioning {
+        if settings != api::DatabaseSettings::default() {
+            service.require_member()?;
+        }
+        let is_new = Partitions(&service.node).create(name, partitioning).await?;
+        (
+            service
+                .replica(Layout::new(name, partitioning)?.first())
+                .await?
+                .id(),
+            None,
+            is_new,
+        )
+    } else if has_body {
+        let detail = "creating a database takes no body except its partitioning; to write a key, use …/keys/{key}";
         return Err(Problem::bad_request(detail));
+    } else if let Some(layout) = service.layout(name)? {
+        (service.replica(layout.first()).await?.id(), None, false)
     } else {
         let wanted = name.clone();
         let exists = service.with_node(move |node| node.has_database(&wanted));
@@ -177,22 +304,39 @@ async fn create_in_fleet(
     member: &Member,
     name: &DatabaseName,
     settings: api::DatabaseSettings,
+    partitioning: Option<Partitioning>,
 ) -> Result<(DatabaseView, bool), Problem> {
     let durability = default_durability(&settings)?;
-    let created = match complete_settings(member, settings.holders, durability) {
-        Some(wanted) => {
-            check_holders(&member.fleet, wanted.holders).await?;
-            member.fleet.create(name, wanted).await
+    let wanted = complete_settings(member, settings.holders, durability);
+    if let Some(wanted) = wanted {
+        check_holders(&member.fleet, wanted.holders).await?;
+    }
+    let created = match (partitioning, wanted) {
+        (Some(partitioning), _) => {
+            member
+                .fleet
+                .create_partitioned(name, partitioning, wanted)
+                .await
         }
-        None => member.fleet.create_default(name).await,
+        (None, Some(wanted)) => member.fleet.create(name, wanted).await.map(|_| ()),
+        (None, None) => member.fleet.create_default(name).await.map(|_| ()),
     };
     let is_new = match created {
         Err(FleetError::Registry(RegistryError::Exists)) => false,
         created => diagnosed(&member.fleet, name, created)
             .await
-            .map(|_| true)?,
+            .map(|()| true)?,
     };
-    let view = view(&member.fleet, name).await?;
+    let view = view(&member.fleet, name)
+        .await
+        .map_err(|problem| match problem.code {
+            // One of the two is about to yield.
+            Code::DatabaseExists => Problem::new(
+                Code::RegistryUnconfirmed,
+                format!("{name} is also being created with other partitioning; retry"),
+            ),
+            _ => problem,
+        })?;
     let conflict = match (settings.holders, durability) {
         (Some(asked), _) if asked != view.holders => format!(
             "{} holders, not {asked}; use `kvdb db holders`",
@@ -299,18 +443,22 @@ async fn try_create_configured(service: &Service, name: &DatabaseName) -> Result
         (fleet.database_view(&wanted).is_some(), first)
     });
     let (exists, first) = state.await?;
+    let exists = exists || service.layout(name) != Ok(None);
     if exists || first != Some(service.id) {
         return Ok(exists);
     }
-    create_in_fleet(member, name, api::DatabaseSettings::default()).await?;
+    create_in_fleet(member, name, api::DatabaseSettings::default(), None).await?;
     Ok(true)
 }
 
+/// The view of a database, or of its first partition.
 pub(super) async fn view(fleet: &Fleet, name: &DatabaseName) -> Result<DatabaseView, Problem> {
     // Unlike the view, this syncs the registry before it reports a missing database.
-    let placement = fleet.placement(name).await;
-    placement.map_err(|error| in_database(name, error))?;
-    let wanted = name.clone();
+    let partitioning = fleet.partitioning(name).await;
+    let wanted = match partitioning.map_err(|error| in_database(name, error))? {
+        Some(partitioning) => Layout::new(name, partitioning)?.first().clone(),
+        None => name.clone(),
+    };
     let view = fleet.look(move |fleet, _| fleet.database_view(&wanted));
     view.await?.ok_or_else(|| no_database(name))
 }

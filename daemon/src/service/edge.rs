@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crdt::internal::partition::is_partition;
 use hoarder::internal::{confirms, edge_of};
 use hoarder::{ExcludedWrite, FleetError, NotSent, Replica};
 use kvdb::{DatabaseName, Dot, Expiry, OpenDatabaseError};
@@ -153,15 +154,18 @@ impl Service {
         dot: Dot,
         timeout: Duration,
     ) -> Result<(), Problem> {
-        match self.edge.get() {
-            Some(edge) if !confirms(edge, &self.replica(name).await?, dot, timeout).await => {
-                let detail = format!(
-                    "{dot} is on this replica, but the fleet has not confirmed it; see `kvdb status`"
-                );
-                Err(Problem::new(Code::NotHeld, detail))
+        let Some(edge) = self.edge.get() else {
+            return Ok(());
+        };
+        for copy in self.replicas(name).await? {
+            if copy.merged().covers(&dot) && confirms(edge, &copy, dot, timeout).await {
+                return Ok(());
             }
-            _ => Ok(()),
         }
+        let detail = format!(
+            "{dot} is on this replica, but the fleet has not confirmed it; see `kvdb status`"
+        );
+        Err(Problem::new(Code::NotHeld, detail))
     }
 
     /// An edge replica cannot follow the usual advice to create a missing database.
@@ -199,7 +203,7 @@ impl Service {
             })
         };
         Some(api::ReplicaStatus {
-            databases: strings(status.databases.keys()),
+            databases: strings(status.databases.keys().filter(|it| !is_partition(it))),
             last_contact_seconds: status.last_contact.map(|at| at.elapsed().as_secs()),
             not_ready: not_ready.map(str::to_owned),
             read_only: status.read_only,

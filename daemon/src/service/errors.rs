@@ -225,6 +225,7 @@ impl From<OpenDatabaseError> for Problem {
                 Code::DatabaseNotFound,
                 format!("{detail}; create it with PUT /v1/databases/{name}"),
             ),
+            OpenDatabaseError::Partition(error) => error.into(),
             OpenDatabaseError::Name(_) => Self::new(Code::BadDatabaseName, detail),
             OpenDatabaseError::TooManyOpen { limit } => {
                 Self::new(Code::TooManyDatabases, detail).with_limit(limit)
@@ -244,6 +245,7 @@ impl From<DropError> for Problem {
     fn from(error: DropError) -> Self {
         let detail = error.to_string();
         match error {
+            DropError::Partition(error) => error.into(),
             DropError::NotFound(_) => Self::new(Code::DatabaseNotFound, detail),
             DropError::Store { cause } if disk_full(&cause) => {
                 Self::new(Code::DiskFull, detail).maybe_written()
@@ -382,6 +384,7 @@ impl From<RegistryError> for Problem {
         let detail = error.to_string();
         match error {
             RegistryError::Invite(error) => error.into(),
+            RegistryError::Partition(error) => error.into(),
             RegistryError::Exists => Self::new(Code::DatabaseExists, detail),
             RegistryError::ReservedName => Self::new(Code::BadDatabaseName, detail),
             RegistryError::TooMany => {

@@ -163,16 +163,30 @@ pub(crate) async fn placement(
     caller: &Caller,
     name: &DatabaseName,
 ) -> Result<api::Placement, Problem> {
-    let fleet = caller
-        .authorize_in(Scope::Read, name, Target::Database)?
-        .fleet()?;
-    let view = view(fleet, name).await?;
-    let automatic = automatic(fleet, vec![view.database]).await?;
-    Ok(describe_placement(
-        &view,
-        &fleet.member_names().await?,
-        &automatic,
-    ))
+    let service = caller.authorize_in(Scope::Read, name, Target::Database)?;
+    let fleet = service.fleet()?;
+    let (first, names) = (view(fleet, name).await?, fleet.member_names().await?);
+    let automatic = automatic(fleet, vec![first.database]).await?;
+    let mut all = describe_placement(&first, &names, &automatic);
+    all.name = name.to_string();
+    // The members of all partitions. None counts as ready while a partition has no ready holder.
+    for part in service.parts(name).await?.iter().skip(1) {
+        let part = describe_placement(&view(fleet, part).await?, &names, &automatic);
+        let is_served = !all.ready.is_empty() && !part.ready.is_empty();
+        for (union, more) in [
+            (&mut all.desired, part.desired),
+            (&mut all.declined, part.declined),
+            (&mut all.ready, part.ready),
+        ] {
+            union.extend(more);
+            union.sort();
+            union.dedup();
+        }
+        all.ready.retain(|_| is_served);
+        all.claims.extend(part.claims);
+        all.member_names.extend(part.member_names);
+    }
+    Ok(all)
 }
 
 pub(crate) async fn claims(caller: &Caller, page: Page) -> Result<api::Claims, Problem> {

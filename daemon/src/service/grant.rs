@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use crdt::internal::WriteOp;
+use crdt::internal::partition::{base_name, split};
 use kvdb::{DatabaseName, Key, Prefix};
 
 use crate::config::Scope;
@@ -57,6 +58,9 @@ impl Grant {
                 "the prefix is empty; omit it to allow all keys",
             ));
         }
+        if database.and_then(split).is_some() {
+            return Err(crdt::PartitionError::NeedsDatabase.into());
+        }
         let prefix = prefix.map(Prefix::parse).transpose()?;
         Ok(Self {
             scopes,
@@ -81,7 +85,10 @@ impl Grant {
     }
 
     pub(super) fn covers(&self, database: &DatabaseName, target: Target<'_>) -> bool {
-        self.database.as_ref().is_none_or(|own| own == database) && self.covers_keys(target)
+        self.database
+            .as_ref()
+            .is_none_or(|own| own == database || *own == base_name(database))
+            && self.covers_keys(target)
     }
 
     fn covers_keys(&self, target: Target<'_>) -> bool {

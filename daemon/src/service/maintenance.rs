@@ -71,11 +71,11 @@ pub(crate) async fn compact(
     name: &DatabaseName,
     options: CompactOptions,
 ) -> Result<BoxStream<'static, CompactLine>, Problem> {
-    let database = caller
+    let replicas = caller
         .after_startup()
         .await
         .authorize_in(Scope::Admin, name, Target::Database)?
-        .replica(name)
+        .replicas(name)
         .await?;
     Ok(with_progress(|lines| async move {
         let report = |progress| {
@@ -84,16 +84,21 @@ pub(crate) async fn compact(
                 _ => CompactLine::Rewriting(true),
             }));
         };
-        match database.compact(&options, report).await {
-            Ok(done) => CompactLine::End(api::Compacted {
-                blocks: done.blocks,
-                bytes: done.bytes,
-                history_bytes: done.kept_bytes,
-                log_floor: done.log_floor,
-                unsafe_bytes: done.unsafe_bytes,
-            }),
-            Err(error) => CompactLine::Error(Problem::from(error).0),
+        let mut all = Vec::new();
+        for database in replicas {
+            match database.compact(&options, report).await {
+                Ok(done) => all.push(done),
+                Err(error) => return CompactLine::Error(Problem::from(error).0),
+            }
         }
+        let sum = |field: fn(&kvdb::Compacted) -> u64| all.iter().map(field).sum();
+        CompactLine::End(api::Compacted {
+            blocks: sum(|it| it.blocks),
+            bytes: sum(|it| it.bytes),
+            history_bytes: sum(|it| it.kept_bytes),
+            log_floor: sum(|it| it.log_floor),
+            unsafe_bytes: sum(|it| it.unsafe_bytes),
+        })
     }))
 }
 

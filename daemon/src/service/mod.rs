@@ -27,6 +27,7 @@ mod metrics;
 pub(crate) mod monitor;
 pub(crate) mod node;
 pub(crate) mod page;
+pub(crate) mod partitions;
 mod peer_text;
 pub(crate) mod purge;
 mod quota;

@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crdt::internal::partition::base_name;
 use hoarder::Controller;
-use hoarder::read::Reader;
+use hoarder::internal::add_stats;
+use hoarder::read::{ReadFailure, Reader, ReplicaStats};
 use kvdb::health::Reason;
 use kvdb::{DatabaseId, DiskStats, Multiaddr, PeerStatus, ShardStatus};
 use kvdb_client::api::{self, OpenDatabase};
@@ -122,7 +124,9 @@ pub(super) async fn conflicts(service: &Service) -> Result<BTreeMap<String, u64>
     let mut counts = BTreeMap::new();
     for database in databases {
         if let Ok(Ok(count)) = tokio::time::timeout_at(deadline, database.count_conflicts()).await {
-            counts.insert(database.name().to_string(), count);
+            *counts
+                .entry(base_name(database.name()).to_string())
+                .or_default() += count;
         }
     }
     Ok(counts)
@@ -135,7 +139,7 @@ pub(super) struct Storage {
     disk_by_database: BTreeMap<String, api::DiskUse>,
 }
 
-/// An unreadable copy does not hide the others.
+/// An unreadable copy does not hide the others. A database's local partitions count as one copy.
 pub(super) async fn storage_stats(service: &Service) -> Result<Storage, Problem> {
     let describe = |it: kvdb::DiskUse| api::DiskUse {
         engine_bytes: it.engine,
@@ -145,27 +149,43 @@ pub(super) async fn storage_stats(service: &Service) -> Result<Storage, Problem>
     let usage = service
         .with_node(|node| kvdb::internal::Disks(&node).usage())
         .await?;
-    let (mut databases, mut disk_by_database) = (Vec::new(), BTreeMap::new());
+    let mut sums = BTreeMap::<_, Result<ReplicaStats, ReadFailure>>::new();
+    let mut disks = BTreeMap::<_, kvdb::DiskUse>::new();
     for database in service.open_replicas().await? {
-        let name = database.name().clone();
+        let name = base_name(database.name());
         let used = usage
             .databases
             .get(&database.id())
             .copied()
             .unwrap_or_default();
-        disk_by_database.insert(name.to_string(), describe(used));
+        let disk = disks.entry(name.to_string()).or_default();
+        disk.live += used.live;
+        disk.history += used.history;
+        disk.engine += used.engine;
         let reader = Reader::standalone(service.id, database, service.demand.clone());
-        databases.push(match reader.stats().await {
-            Ok(mut stats) => {
-                stats.value.stats.disk_bytes = used.live + used.history;
-                OpenDatabase::Stats(describe_stats(&name, &stats.value).into())
-            }
+        let mut stats = reader.stats().await.map(|mut it| {
+            it.value.stats.disk_bytes = used.live + used.history;
+            it.value
+        });
+        if let Some(earlier) = sums.remove(&name) {
+            stats = earlier.and_then(|earlier| Ok(add_stats(earlier, stats?)));
+        }
+        sums.insert(name, stats);
+    }
+    let databases = sums
+        .into_iter()
+        .map(|(name, stats)| match stats {
+            Ok(stats) => OpenDatabase::Stats(describe_stats(&name, &stats).into()),
             Err(failure) => OpenDatabase::Failing {
                 failing: failure.message,
                 name: name.to_string(),
             },
-        });
-    }
+        })
+        .collect();
+    let disk_by_database = disks
+        .into_iter()
+        .map(|(name, it)| (name, describe(it)))
+        .collect();
     Ok(Storage {
         databases,
         disk: describe(usage.total),

@@ -12,6 +12,7 @@ use super::backend::Member;
 use super::budget::Resource;
 use super::errors::ReadProblem;
 use super::grant::Target;
+use super::partitions::require_whole;
 use crate::config::Scope;
 use crate::problem::{Code, Problem};
 
@@ -25,14 +26,17 @@ pub(crate) async fn delete_prefix(
         name,
         Target::Prefix(prefix),
     )?;
-    let _slot = caller.slot(Resource::Listings).await?;
+    require_whole(name)?;
+    let _slot = caller
+        .slots(Resource::Listings, service.listing_slots(name, prefix))
+        .await?;
     let deleted = match service.member() {
         Some(member) => {
             let fleet = caller.guard(member);
             let deleted = fleet.delete_prefix(name, prefix, options(member));
             deleted.await.map_err(|error| fleet_problem(name, error))?
         }
-        None => service.replica(name).await?.delete_prefix(prefix).await?,
+        None => service.local(service.copies.delete_prefix(name, prefix).await)?,
     };
     Ok(api::PrefixDeleted { deleted })
 }
@@ -48,6 +52,7 @@ pub(crate) async fn purge(
         .after_sync()
         .await?
         .authorize_in(Scope::Admin, name, Target::Database)?;
+    require_whole(name)?;
     let _slot = caller.slot(Resource::Listings).await?;
     Ok(describe(&match service.member() {
         Some(member) => {
@@ -55,7 +60,7 @@ pub(crate) async fn purge(
             let report = fleet.purge(name, selection, options(member), wait);
             report.await.map_err(|error| fleet_problem(name, error))?
         }
-        None => service.replica(name).await?.purge(selection, wait).await?,
+        None => service.local(service.copies.purge(name, &selection, wait).await)?,
     }))
 }
 
@@ -71,7 +76,7 @@ pub(crate) async fn status(
             let report = member.fleet.purge_status(name, wait);
             report.await.map_err(|error| read_problem(name, error))?
         }
-        None => service.replica(name).await?.purge_status(&[], wait).await?,
+        None => service.local(service.copies.purge_status(name, wait).await)?,
     }))
 }
 

@@ -102,7 +102,13 @@ impl Read<'_> {
         values: Values,
     ) -> ReadResult<BoxStream<'static, ListLine>> {
         let (service, reader) = self.open_for(Target::Prefix(&options.prefix)).await?;
-        let slot = self.caller.slot(Resource::Listings).await?;
+        let slot = self
+            .caller
+            .slots(
+                Resource::Listings,
+                service.listing_slots(&self.database, &options.prefix),
+            )
+            .await?;
         let charges = (slot, self.caller.charge(Resource::Bytes));
         let limit = options.limit;
         // One extra item shows whether there is another page.
@@ -133,6 +139,10 @@ impl Read<'_> {
 
     pub(crate) async fn stats(&self) -> ReadResult<api::DatabaseStats> {
         let (service, reader) = self.open().await?;
+        let _slots = match service.layout(&self.database)? {
+            Some(_) => Some(self.wait_slots(service).await?),
+            None => None,
+        };
         let found = reader.stats().await;
         let found = self.served(service, found)?;
         Ok(found.map(|replica| describe_stats(&self.database, &replica)))
@@ -146,7 +156,7 @@ impl Read<'_> {
         timeout: Duration,
     ) -> ReadResult<api::Waited> {
         let (service, reader) = self.open_for(Target::NoKeys).await?;
-        let _slot = self.caller.slot(Resource::Waits).await?;
+        let _slot = self.wait_slots(service).await?;
         let began = std::time::Instant::now();
         service.check_not_rebased(&self.database, dot).await?;
         let found = reader.wait(dot, copies, timeout).await;
@@ -172,14 +182,15 @@ impl Read<'_> {
             .caller
             .authorize_in(Scope::Read, &self.database, Target::Database)?;
         let peer = super::fleet::resolve_peer(self.caller, peer).await?;
-        let database = service.replica(&self.database).await?;
+        let replicas = service.replicas(&self.database).await?;
         if peer == service.id {
             return Err(Problem::bad_request(format!(
                 "peer={peer} is this node itself; give the id of the peer to wait for"
             )));
         }
         let _slot = self.caller.slot(Resource::Waits).await?;
-        database.wait_for_peer(peer, timeout).await?;
+        futures::future::try_join_all(replicas.iter().map(|it| it.wait_for_peer(peer, timeout)))
+            .await?;
         Ok(api::Waited {
             covered: true,
             dot: None,
@@ -203,7 +214,7 @@ impl Read<'_> {
         let mut reader = service.reader(&self.database, &self.options).await?;
         let mut wait = None;
         if let Some(dot) = self.options.at {
-            wait = Some(self.caller.slot(Resource::Waits).await?);
+            wait = Some(self.wait_slots(service).await?);
             reader = reader.at(dot, self.dot_wait());
         }
         Ok((
@@ -224,6 +235,14 @@ impl Read<'_> {
             return Ok(None);
         }
         self.caller.slot(Resource::Waits).await.map(Some)
+    }
+
+    /// In a fleet, a wait takes a stream to each partition.
+    async fn wait_slots(&self, service: &Service) -> Result<Charge, Problem> {
+        let count = service
+            .member()
+            .map_or(1, |_| service.width(&self.database, &kvdb::Prefix::root()));
+        self.caller.slots(Resource::Waits, count).await
     }
 
     fn dot_wait(&self) -> Duration {

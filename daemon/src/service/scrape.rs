@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering::Relaxed;
 
+use crdt::internal::partition::base_name;
 use hoarder::Controller;
 use hoarder::membership::Heard;
 use hoarder::registry::{ClaimState, REGISTRY_NAME};
@@ -220,10 +221,12 @@ async fn storage(service: &Service, out: &mut Scrape) -> Result<(), Problem> {
     let stalls = service.with_node(|node| Ok(node.write_stalls())).await?;
     // Chosen from all local databases, so that the labels stay the same as databases open and close.
     let limit = *service.metrics.database_labels.lock();
-    let labelled = service
-        .with_node(move |node| node.databases_after(None, limit.saturating_add(1)))
+    let copies = limit.saturating_add(1 + service.layouts().partitions());
+    let local = service
+        .with_node(move |node| node.databases_after(None, copies))
         .await?;
-    let names = labelled.iter().map(|info| info.name.as_str());
+    let local: BTreeSet<_> = local.iter().map(|info| base_name(&info.name)).collect();
+    let names = local.iter().map(kvdb::DatabaseName::as_str);
     let labelled: BTreeSet<_> = names
         .filter(|name| service.member().is_none() || *name != REGISTRY_NAME)
         .take(limit)

@@ -81,6 +81,11 @@ impl Read<'_> {
         while let Some(rest @ [_, ..]) = keys.get(found.entries.len()..) {
             let (service, reader) = self.open_for(Target::NoKeys).await?;
             let _slot = self.forwarding_slot(service).await?;
+            // Different partitions would be read concurrently.
+            let rest = service
+                .layout(&self.database)?
+                .and_then(|it| rest.chunk_by(|a, b| it.of_key(a) == it.of_key(b)).next())
+                .unwrap_or(rest);
             let read = self.served(service, reader.get_many(rest).await);
             found
                 .add(read.map_err(|failure| *failure.problem)?.value)
@@ -111,6 +116,7 @@ impl Read<'_> {
         self.authorize(sorted)?;
         let (service, reader) = self.open_for(Target::NoKeys).await?;
         let _slot = self.forwarding_slot(service).await?;
+        service.route(&self.database, sorted)?;
         let listing = Box::pin(list_keys(&reader, sorted.into(), values == Values::Omitted)).await;
         if listing
             .as_ref()

@@ -89,6 +89,8 @@ impl<'a> Transaction<'a> {
     /// The holders agree on one write for each request id. An empty one therefore gets the commit's dot, or takes its place.
     pub(crate) async fn settle(self, request: RequestId, end: Instant) -> Result<bool, Problem> {
         let settled = async {
+            // An empty write has no key that would select the partition.
+            self.caller.unauthenticated().require_plain(self.database)?;
             let mut write = self.write(Some(request));
             let written = loop {
                 write.deadline = Some(end.saturating_duration_since(Instant::now()));

@@ -36,7 +36,8 @@ pub(crate) struct Event {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct EventId {
     cursor: WatchCursor,
-    from_fleet: bool,
+    /// It is the position in one standalone log.
+    is_token: bool,
 }
 
 impl EventId {
@@ -47,8 +48,8 @@ impl EventId {
                 "{name} {text:?}: {error}; expected a watch token, now or list"
             ))
         })?;
-        let from_fleet = text.contains('@');
-        Ok(Self { cursor, from_fleet })
+        let is_token = !text.contains(['@', '~']);
+        Ok(Self { cursor, is_token })
     }
 }
 
@@ -63,6 +64,10 @@ pub(crate) async fn open(read: &Read<'_>, watch: Watch) -> ReadResult<BoxStream<
         Selection::Prefix(_) => reader.watch(options, cursor).await,
     };
     let in_fleet = service.member().is_some();
+    let width = match &watch.selection {
+        Selection::Key(_) => 1,
+        Selection::Prefix(prefix) => service.width(&read.database, prefix),
+    };
     let options = WatchOptions {
         prefix,
         from: watch.from,
@@ -70,13 +75,13 @@ pub(crate) async fn open(read: &Read<'_>, watch: Watch) -> ReadResult<BoxStream<
     };
     let (from, cursor) = match watch.resume {
         // Translating a cursor may wait for replication, which the node's own tokens never need.
-        Some(id) if !in_fleet && !id.from_fleet => (WatchFrom::Token(id.cursor.token()), None),
+        Some(id) if !in_fleet && id.is_token => (WatchFrom::Token(id.cursor.token()), None),
         id => (watch.from, id.map(|id| id.cursor)),
     };
-    let slot = read.caller.slot(Resource::Watches).await?;
+    let slot = read.caller.slots(Resource::Watches, width).await?;
     let mut listing = read.caller.charge(Resource::WatchListings);
     listing
-        .set((from == WatchFrom::List && cursor.is_none()).into())
+        .set(width * usize::from(from == WatchFrom::List && cursor.is_none()))
         .await?;
     let mut opened = open(options.clone().from(from), cursor).await;
     let too_old = matches!(&opened, Err(failure) if failure.kind == FailureKind::TooOld);
@@ -86,7 +91,8 @@ pub(crate) async fn open(read: &Read<'_>, watch: Watch) -> ReadResult<BoxStream<
     }
     let opened = read.served(service, opened)?;
     let mut forwarded = read.caller.charge(Resource::Waits);
-    forwarded.try_set(opened.by.is_some_and(|by| by != service.id).into())?;
+    forwarded
+        .try_set(width * usize::from(opened.by.is_some_and(|by| by != service.id || width > 1)))?;
     Ok(opened.map(|updates| {
         let events = Events {
             updates,
@@ -226,7 +232,7 @@ mod tests {
         ] {
             let expected = EventId {
                 cursor: cursor.parse().unwrap(),
-                from_fleet: !member.is_empty(),
+                is_token: member.is_empty(),
             };
             assert_eq!(
                 EventId::parse("from", &format!("{cursor}{member}")),

@@ -55,7 +55,7 @@ impl Write<'_> {
         Ok(written)
     }
 
-    async fn submit(
+    pub(super) async fn submit(
         &self,
         service: &Service,
         batch: Batch,
@@ -142,7 +142,6 @@ impl Write<'_> {
     }
 
     async fn standalone(&self, service: &Service, batch: Batch) -> Result<Receipt, Problem> {
-        let database = service.replica(&self.database).await?;
         let mut batch = match (self.durability, self.deadline.is_some() || self.attempt) {
             (None, false) => batch,
             (Some(Durability::Sync), false) => batch.durability(kvdb::Durability::Sync),
@@ -156,7 +155,7 @@ impl Write<'_> {
         if let Some(request) = self.request {
             batch = batch.request(self.caller.request_id(request));
         }
-        let done = database.batch(batch).await?;
+        let done = service.local(service.copies.batch(&self.database, batch).await)?;
         Ok(Receipt {
             dot: done.dot,
             ops: done.ops,

@@ -20,6 +20,23 @@ use crate::problem::{Code, Problem};
 pub const MIN_EXPIRES_MS: u64 = 100_000_000_000;
 pub const MAX_EXPIRES_MS: u64 = 1_000 * MIN_EXPIRES_MS;
 
+/// The settings of a database to create. Only a fleet accepts `durability` and `holders`.
+#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewDatabase {
+    /// `require(k)`, `prefer(k)` or `local`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub durability: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub holders: Option<u8>,
+    /// The leading key segments that select the partition, from 1 to 16. Required with `partitions`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub partition_depth: Option<u8>,
+    /// From 2 to 64.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub partitions: Option<u8>,
+}
+
 /// Ops that are written atomically.
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]

@@ -22,6 +22,7 @@ mod invitations;
 mod maintenance;
 mod many;
 mod node;
+mod partitions;
 mod replicas;
 mod tokens;
 
@@ -37,6 +38,7 @@ pub use invitations::*;
 pub use maintenance::*;
 pub use many::*;
 pub use node::*;
+pub use partitions::*;
 pub use replicas::*;
 pub use tokens::*;
 

@@ -13,7 +13,8 @@ import { getJson } from "./http.js";
  * @typedef {{peer_id: string, name: string | null, read_only: boolean, site: string | null,
  *   last_sync_seconds: number | null, excluded_writes: number}} Replica
  * @typedef {{name: string, keys: number | null, unavailable?: string | null}} DatabaseSummary
- * @typedef {{name: string, holders: number, durability: string, claims: {peer_id: string, state: string}[]}} Placement
+ * @typedef {{name: string, holders: number, durability: string,
+ *   claims: {id: string, peer_id: string, state: string}[]}} Placement
  * @typedef {{database: string, limit_bytes: number, used_bytes: number | null, refusals: number,
  *   missing: boolean}} Quota
  * @typedef {{after?: string, limit: number}} Page
@@ -53,7 +54,11 @@ export async function readCluster(fleet, page) {
     fleet ? listReplicas() : [],
     fleet ? listPlacements(page) : [],
   ]);
+  // The list of placements has single partitions, which also displace other databases from its page.
+  const unplaced = databases.databases.filter(({ name }) => fleet && !placements.some((it) => it.name === name));
+  const more = await Promise.all(unplaced.map(({ name }) => getJson(`v1/fleet/placement/${name}`)));
+  const all = [...placements, ...more];
   const { health, peers: connections, quotas = [] } = status;
   const conflicts = new Map(Object.entries(status.conflicts));
-  return { fleet, health, connections, conflicts, quotas, ...databases, members, replicas, placements };
+  return { fleet, health, connections, conflicts, quotas, ...databases, members, replicas, placements: all };
 }

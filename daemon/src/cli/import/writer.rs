@@ -1,5 +1,6 @@
 //! Writes imported entries in batches of bounded size, retrying while the node's queue is full.
 
+use std::cell::Cell;
 use std::io::Write as _;
 use std::time::{Duration, Instant};
 
@@ -12,6 +13,7 @@ use crate::cli::failure::Failure;
 use crate::encoding::Encoding;
 use crate::limits::{IMPORT_ATTEMPTS, IMPORT_BATCH_BYTES, IMPORT_BATCH_OPS, IMPORT_PAUSE};
 use crate::problem::{Code, Outcome};
+use crate::service::partitions::CROSS_ENTITY;
 
 /// An upper bound for the JSON around an op's key and value, plus the JSON around the whole batch.
 const OP_OVERHEAD_BYTES: usize = 110;
@@ -24,6 +26,8 @@ pub(super) struct Writer {
     batches: Vec<BatchRequest>,
     bytes: usize,
     imported: usize,
+    /// The server has refused a batch that spans entities.
+    is_partitioned: Cell<bool>,
     next_log: Option<Instant>,
 }
 
@@ -35,6 +39,7 @@ impl Writer {
             batches: Vec::new(),
             bytes: 0,
             imported: 0,
+            is_partitioned: Cell::new(false),
             next_log: log_progress.then(Instant::now),
         }
     }
@@ -86,6 +91,23 @@ impl Writer {
         Ok(())
     }
 
+    fn apply(&self, lines: &[u8], options: &WriteOptions) -> Result<(), kvdb_client::ClientError> {
+        if !self.is_partitioned.get() {
+            match self.database.apply_lines(lines, options) {
+                Err(error)
+                    if error
+                        .problem
+                        .as_ref()
+                        .is_some_and(|it| it.title == CROSS_ENTITY) =>
+                {
+                    self.is_partitioned.set(true)
+                }
+                written => return written.map(drop),
+            }
+        }
+        self.database.apply_lines_split(lines, options).map(drop)
+    }
+
     fn send(&self, batch: &BatchRequest) -> Result<(), Failure> {
         let options = WriteOptions {
             request: Some(new_request()),
@@ -95,7 +117,7 @@ impl Writer {
         let lines = batch.to_lines()?;
         let mut attempts = 0;
         let mut maybe_written = false;
-        while let Err(mut error) = self.database.apply_lines(&lines, &options) {
+        while let Err(mut error) = self.apply(&lines, &options) {
             if maybe_written {
                 error = error.after_unknown();
             }

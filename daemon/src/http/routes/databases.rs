@@ -18,7 +18,7 @@ use crate::http::route::{Route, route};
 use crate::limits::{DEFAULT_WAIT_MS, MAX_HOLDERS, MAX_WAIT_MS};
 use crate::problem::Problem;
 use crate::service::read::ReadResult;
-use crate::service::{ReadProblem, databases};
+use crate::service::{ReadProblem, databases, partitions};
 
 const DOT: Param = param("dot", Text, "The write to wait for");
 const HOLDERS: Param = param("holders", Number(1, MAX_HOLDERS), "Copies of it on disk");
@@ -31,6 +31,7 @@ pub(super) fn all() -> Vec<Route> {
             .filtered()
             .with(PAGE),
         route("database", Read, routes!(database_stats)).with(CONSISTENCY),
+        route("partitions", Read, routes!(list_partitions)),
         route("create_database", Admin, routes!(create_database)),
         route("change_database", Admin, routes!(change_database)),
         route("drop_database", Admin, routes!(drop_database)),
@@ -53,15 +54,24 @@ async fn database_stats(call: Call) -> ReadResult<Json<api::DatabaseStats>> {
     Ok(read(&call)?.stats().await?.map(Json))
 }
 
-/// Creates a database. Only a fleet accepts settings.
-#[utoipa::path(put, path = "/v1/databases/{db}", request_body = Option<api::DatabaseSettings>,
+/// Shows the size and location of each partition.
+#[utoipa::path(get, path = "/v1/databases/{db}/partitions",
+    responses((status = 200, body = api::Partitions)))]
+async fn list_partitions(call: Call) -> Reply<api::Partitions> {
+    partitions::describe(&call.caller, &call.database()?)
+        .await
+        .map(Json)
+}
+
+/// Creates a database.
+#[utoipa::path(put, path = "/v1/databases/{db}", request_body = Option<api::internal::NewDatabase>,
     responses(
         (status = 201, body = api::DatabaseCreated),
         (status = 200, body = api::DatabaseCreated, description = "It already exists")))]
 async fn create_database(call: Call) -> Result<(StatusCode, Json<api::DatabaseCreated>), Problem> {
     let name = call.database()?;
     let shape = format!(
-        "empty (to write a key, use …/keys/{{key}}) or, in a fleet, {}",
+        "empty (to write a key, use …/keys/{{key}}), {{\"partitions\": n, \"partition_depth\": n}} or, in a fleet, {}",
         settings_shape()
     );
     let settings = call.optional_json(&shape).await?;

@@ -42,6 +42,11 @@ const IF_EXPIRES: Param = param(
 const NO_TTL: Param = param("no_ttl", Flag, "Remove the expiry");
 const DEFAULT_CHANGES: usize = 100;
 const MAX_CHANGES: u64 = 10_000;
+const SPLIT: Param = param(
+    "split",
+    Flag,
+    "In a partitioned database, be atomic only within each entity",
+);
 const CHANGES: Param = param("limit", Number(1, MAX_CHANGES), "Changes to return");
 const DEFAULT_BLOCKS: u8 = 50;
 const MAX_BLOCKS: u64 = 250;
@@ -72,7 +77,9 @@ pub(super) fn all() -> Vec<Route> {
             .with(WRITE)
             .conditional()
             .with(&[SEEN, IF_EXPIRES]),
-        route("batch", Write, routes!(batch)).with(WRITE),
+        route("batch", Write, routes!(batch))
+            .with(WRITE)
+            .with(&[SPLIT]),
         route("history", Read, routes!(history))
             .with(READ)
             .with(&[KEY, CHANGES]),
@@ -197,6 +204,9 @@ async fn batch(call: Call) -> Result<Response, Problem> {
                 "durability {word:?} in the body conflicts with the header or query parameter"
             )));
         }
+    }
+    if call.params.flag(SPLIT) {
+        return Box::pin(write.split(batch)).await.map(written);
     }
     write.batch(batch).await.map(written)
 }

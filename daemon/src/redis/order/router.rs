@@ -19,6 +19,7 @@ use super::message::{PROTOCOL, Submit};
 use super::sequencer::{Entry, Sequencers};
 use super::ticket::{Ticket, Verdict};
 use crate::problem::{Code, Outcome, Problem};
+use crate::redis::command::Command;
 use crate::redis::job::{Job, Output};
 use crate::service::budget::Charge;
 use crate::service::transaction::Transaction;
@@ -121,7 +122,13 @@ impl Router {
         job: &Arc<Job>,
         end: Instant,
     ) -> Result<(Output, Charge), Problem> {
-        let database = client.database;
+        // Each partition has its own decider and sequencer.
+        let keys = job
+            .commands()
+            .flat_map(Command::keys)
+            .chain(job.watched.keys());
+        let database = &self.service.route(client.database, keys)?;
+        let client = Transaction { database, ..client };
         client.check_token().await?;
         if let Some(link) = self.decider(database).await.and_then(|it| self.link(it)) {
             let submit = Submit::new(

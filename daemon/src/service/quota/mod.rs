@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crdt::internal::partition::base_name;
 use kvdb::{Batch, DatabaseName};
 use kvdb_client::ReadOptions;
 use parking_lot::RwLock;
@@ -53,7 +54,10 @@ struct Account {
 
 impl Quotas {
     pub(crate) fn limit(&self, name: &DatabaseName) -> Option<u64> {
-        self.0.read().get(name).map(|quota| quota.limit as u64)
+        self.0
+            .read()
+            .get(&base_name(name))
+            .map(|quota| quota.limit as u64)
     }
 
     /// Keeps the state of the quotas that do not change.
@@ -81,6 +85,7 @@ impl Service {
         name: &DatabaseName,
         batch: &Batch,
     ) -> Result<(), Problem> {
+        let name = &base_name(name);
         let Some(quota) = self.quotas.0.read().get(name).cloned() else {
             return Ok(());
         };

@@ -1,6 +1,7 @@
 //! Keeps the usage of quotas current for status, health and metrics, whichever node takes the writes.
 //!
-//! Only open local copies are measured, so that monitoring neither wakes idle databases nor lists them over the network.
+//! Only open local copies are measured, so that monitoring neither wakes idle databases nor lists them over the network. The
+//! exception is a partitioned database, which the holders of its first partition measure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -8,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use hoarder::Controller;
 use hoarder::read::{ReadFailure, Reader};
-use kvdb::{Database, DatabaseName};
-use kvdb_client::api;
+use kvdb::DatabaseName;
+use kvdb_client::{ReadOptions, api};
 
 use super::{Quota, Quotas, size};
 use crate::problem::Problem;
@@ -84,8 +85,22 @@ async fn refresh(service: &Service) -> Result<(), Problem> {
     let open = service.open_replicas().await?.into_iter();
     let mut open: BTreeMap<_, _> = open.map(|it| (it.name().clone(), it)).collect();
     for (name, quota) in &quotas {
-        let usage = match open.remove(name) {
-            Some(database) => measure(service, quota, database).await.unwrap_or_default(),
+        let reader = match (open.remove(name), service.layout(name)) {
+            (Some(copy), _) => Some(Reader::standalone(service.id, copy, service.demand.clone())),
+            (None, Ok(Some(layout))) if open.contains_key(layout.first()) => service
+                .reader(
+                    name,
+                    &ReadOptions {
+                        stale: true,
+                        ..ReadOptions::default()
+                    },
+                )
+                .await
+                .ok(),
+            _ => None,
+        };
+        let usage = match reader {
+            Some(reader) => measure(name, quota, reader).await.unwrap_or_default(),
             None if missing.contains(name) => Usage::NoDatabase,
             None => Usage::Unknown,
         };
@@ -98,14 +113,8 @@ async fn refresh(service: &Service) -> Result<(), Problem> {
     Ok(())
 }
 
-async fn measure(
-    service: &Service,
-    quota: &Quota,
-    database: Database,
-) -> Result<Usage, ReadFailure> {
-    let digest = kvdb::internal::digest_of(&database).to_string();
-    let reader = Reader::standalone(service.id, database, service.demand.clone());
-
+async fn measure(name: &DatabaseName, quota: &Quota, reader: Reader) -> Result<Usage, ReadFailure> {
+    let digest = describe_stats(name, &reader.stats().await?.value).digest;
     let unchanged = match &*quota.usage.lock() {
         Usage::Measured { bytes, digest: old } if *old == digest => Some(*bytes),
         _ => None,
@@ -122,6 +131,7 @@ async fn missing(
     service: &Service,
     mut names: BTreeSet<DatabaseName>,
 ) -> Result<BTreeSet<DatabaseName>, Problem> {
+    names.retain(|name| service.layout(name) == Ok(None));
     let Some(member) = service.member() else {
         for info in service.with_node(|node| node.databases()).await? {
             names.remove(&info.name);

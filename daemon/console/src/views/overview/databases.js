@@ -32,13 +32,16 @@ export function databasesCard(cluster, session, route) {
 
 /** @type {(placement: Placement, members: Member[], session: Session) => Child[]} */
 function placementCells({ claims, holders, durability }, members, session) {
-  const copies = claims.map(({ peer_id, state }) => {
+  const copies = claims.map(({ id, peer_id, state }) => {
     const live = members.some((member) => member.peer_id === peer_id && member.standing === "live");
-    return { name: session.nameOf(peer_id), state: live ? state : "down" };
+    return { id, name: session.nameOf(peer_id), state: live ? state : "down" };
   });
   copies.sort((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
-  const ready = copies.filter(({ state }) => state === "ready").length;
-  const names = copies.map(({ name, state }) =>
+  // A partitioned database is as safe as its weakest partition.
+  const counts = copies.map(({ id }) => copies.filter((it) => it.id === id && it.state === "ready").length);
+  const ready = Math.min(copies.length, ...counts);
+  const distinct = new Map(copies.map((copy) => [`${copy.name} ${copy.state}`, copy]));
+  const names = [...distinct.values()].map(({ name, state }) =>
     state === "ready" ? badge("neutral", name) : badge(state === "down" ? "critical" : "info", `${name} ${state}`),
   );
   return [badge(ready < holders ? "warning" : "ok", `${ready} of ${holders}`), row(names), h("code", {}, durability)];

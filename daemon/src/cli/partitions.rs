@@ -1,0 +1,56 @@
+//! The `--partitions` view of `status` and `placement`.
+
+use kvdb::DatabaseName;
+
+use super::args::ShowArgs;
+use super::failure::Failure;
+use super::names::Names;
+use super::output::{is_terminal, note, or, print, print_json, print_lines};
+use super::table::{Count, Table};
+
+pub(super) fn show(name: &DatabaseName, args: &ShowArgs) -> Result<(), Failure> {
+    let all = args.server.client()?.database(name).partitions()?;
+    if args.json {
+        return print_json(&all);
+    }
+    let (count, depth, skew) = (
+        all.partitions.len(),
+        or(all.partition_depth, "-"),
+        or(all.skew, "-"),
+    );
+    print(format!(
+        "database {name} partitions={count} depth={depth} skew={skew}"
+    ))?;
+    for part in &all.partitions {
+        if let Some(cause) = &part.unavailable {
+            note(format!("{} is unavailable: {cause}", part.name));
+        }
+    }
+    if !is_terminal() {
+        return print_lines(all.partitions.iter().map(|it| {
+            let (keys, bytes, at) = (
+                or(it.keys, "-"),
+                or(it.disk_bytes, "-"),
+                it.locations.join(","),
+            );
+            format!(
+                "partition {} keys={keys} disk_bytes={bytes} at={at}",
+                it.name
+            )
+        }));
+    }
+    let (mut table, names) = (
+        Table::new(["PARTITION", ">KEYS", ">BYTES", "LOCATION"]),
+        Names::fetch(&args.server),
+    );
+    for it in &all.partitions {
+        let at = names.replace(&it.locations.join(", "));
+        table.row([
+            &it.name,
+            &or(it.keys.map(Count), "-"),
+            &or(it.disk_bytes.map(Count), "-"),
+            &at,
+        ])?;
+    }
+    table.flush()
+}
