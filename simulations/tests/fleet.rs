@@ -112,6 +112,8 @@ cases! {
     databases_grow_with_the_fleet_under_faults "growth"
     settings_change_safely_during_growth "growth-override"
     #[ignore = "slow"]
+    partitions_keep_confirmed_writes_under_faults "partitioned"
+    #[ignore = "slow"]
     combined_features_are_safe_under_faults "mixed"
     #[ignore = "slow"]
     every_call_succeeds_without_faults "mixed-calm"

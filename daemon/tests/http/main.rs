@@ -28,6 +28,7 @@ mod lock;
 mod many;
 mod monitoring;
 mod openapi;
+mod partitions;
 mod peers;
 mod process;
 mod protocol;

@@ -7,6 +7,7 @@ mod app;
 mod app_calls;
 mod join;
 mod names;
+mod partitions;
 mod reads;
 mod replicas;
 mod sockets;

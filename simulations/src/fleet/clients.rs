@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use crdt::internal::partition::{base_name, partitioning_of};
 use crdt::{Change, Condition, Dot, Expiry, Key, LocalOp, RequestId, Terms, WriteRefusal};
 use hoarder_proto::controller::{RecordDone, RegistryError};
+use hoarder_proto::internal::create_partitioned;
 use hoarder_proto::wire::{Answer, Code, Operation, Refusal};
 use hoarder_proto::{Durability, Input};
 
@@ -520,17 +522,33 @@ impl World {
         };
         let token = self.fleet.number();
         self.fleet.creating.insert(token, name);
-        if self.fleet.directives.defaults {
+        let quorum = self.fleet.directives.quorum.unwrap_or(holders);
+        let settings =
+            (!self.fleet.directives.defaults).then_some(hoarder_proto::DatabaseSettings {
+                holders,
+                durability: Some(Durability::Require(quorum)),
+            });
+        if settings.is_none() || self.fleet.directives.partitioned {
             // A paused member misses the request, and the operator repeats it.
             if self.nodes.get(node).is_some_and(|it| it.frozen.is_none()) {
                 self.run_controller(node, |controller, now| {
                     let deadline = now + CALL_TIMEOUT.duration();
-                    ((), controller.create_database(token, &text, None, deadline))
+                    let outputs = match partitioning_of(&text) {
+                        Some(it) => create_partitioned(
+                            controller,
+                            token,
+                            (&base_name(&text), it),
+                            settings,
+                            deadline,
+                        ),
+                        None => controller.create_database(token, &text, None, deadline),
+                    };
+                    ((), outputs)
                 });
             }
             return;
         }
-        let quorum = self.fleet.directives.quorum.unwrap_or(holders);
+
         let (durability, patience) = (Durability::Require(quorum), CALL_TIMEOUT.duration());
         self.queue_input(
             node,

@@ -8,6 +8,7 @@
 //! expect conditional 2    # the same for conditional writes
 //! readers                 # every member also lists, reads siblings and watches through the typed read path
 //! mix                     # in a swarm: each seed draws its features, including the next lines
+//! partitioned             # the databases are the partitions of one; clients call each directly
 //! move-keys 400           # all clients move to new keys every 400 ms
 //! ttl 30                  # this percentage of the puts below /keys expires
 //! touch 10                # this percentage of the writes below /keys is a touch
@@ -77,6 +78,7 @@ pub(crate) struct Directives {
     pub(crate) readers: bool,
     pub(crate) defaults: bool,
     pub(crate) mix: bool,
+    pub(crate) partitioned: bool,
     pub(crate) chain: bool,
     pub(crate) locks: bool,
     pub(crate) outdated: Vec<NodeId>,
@@ -116,6 +118,7 @@ impl Directives {
             ["expect", "plain", limit] => self.expect.plain = Some(time(limit)?),
             ["expect", "conditional", limit] => self.expect.conditional = Some(time(limit)?),
             ["defaults"] => self.defaults = true,
+            ["partitioned"] => self.partitioned = true,
             ["mix"] => self.mix = true,
             ["locks"] => self.locks = true,
             ["chain"] => self.chain = true,

@@ -1,5 +1,6 @@
 //! Drives the [`Follower`] of the node that the `edge` directive names. Its application writes below `/edge`.
 
+use crdt::internal::partition::base_name;
 use crdt::{Change, DatabaseId, Durability, Key, LocalOp};
 use hoarder_proto::replicas::{Assignment, Follower, POLL_INTERVAL, ReplicaGrant, Standing};
 use kvdb_proto::engine::machine::Work;
@@ -70,7 +71,7 @@ impl World {
     /// The operator grants all databases, and repeats that until the members know the replica.
     fn grant_edge(&mut self, member: NodeId) -> Option<()> {
         let (id, read_only) = self.fleet.directives.edge?;
-        let databases = self.fleet.names.iter().cloned().collect();
+        let databases = self.fleet.names.iter().map(base_name).collect();
         let grant = ReplicaGrant {
             databases,
             read_only,

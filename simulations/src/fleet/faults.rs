@@ -1,5 +1,6 @@
 //! Faults and operator actions specific to fleets.
 
+use crdt::internal::partition::base_name;
 use hoarder_proto::{Durability, Input};
 
 use super::{FleetEvent, FleetObservation};
@@ -132,6 +133,17 @@ impl World {
         true
     }
 
+    /// A change to a partitioned database applies to all its partitions.
+    fn changed_with(&self, id: NodeId, database: crdt::DatabaseId) -> Vec<crdt::DatabaseId> {
+        match self
+            .controller(id)
+            .filter(|_| self.fleet.directives.partitioned)
+        {
+            Some(it) => it.registry().all().map(|(id, _)| id).collect(),
+            None => vec![database],
+        }
+    }
+
     /// Requests another holder count for a database.
     pub(crate) fn set_holders(&mut self, id: NodeId, name: usize, holders: u8) -> bool {
         let Some(name) = self.fleet.names.get(name).cloned() else {
@@ -144,12 +156,14 @@ impl World {
             return false;
         };
         let token = self.fleet.number();
-        self.observe_fleet(&FleetObservation::Holders { database, holders });
+        for database in self.changed_with(id, database) {
+            self.observe_fleet(&FleetObservation::Holders { database, holders });
+        }
         self.queue_input(
             id,
             Input::SetHolders {
                 token,
-                name,
+                name: base_name(&name),
                 holders,
                 patience: Time::secs(10).duration(),
             },
@@ -171,12 +185,14 @@ impl World {
         let quorum = quorum.min(live.settings.holders);
         let (token, durability) = (self.fleet.number(), Durability::Require(quorum));
         self.count("quorum_changes");
-        self.observe_fleet(&FleetObservation::Quorum { database, quorum });
+        for database in self.changed_with(id, database) {
+            self.observe_fleet(&FleetObservation::Quorum { database, quorum });
+        }
         self.queue_input(
             id,
             Input::SetDurability {
                 token,
-                name,
+                name: base_name(&name),
                 durability,
                 patience: Time::secs(10).duration(),
             },
@@ -195,12 +211,14 @@ impl World {
             return false;
         };
         let token = self.fleet.number();
-        self.observe_fleet(&FleetObservation::Drops { database });
+        for database in self.changed_with(id, database) {
+            self.observe_fleet(&FleetObservation::Drops { database });
+        }
         self.queue_input(
             id,
             Input::Drop {
                 token,
-                name: text,
+                name: base_name(&text),
                 patience: Time::secs(10).duration(),
             },
         );

@@ -205,12 +205,20 @@ pub(crate) struct Fleet {
 impl Fleet {
     pub(crate) fn of(scenario: &Scenario) -> Self {
         let spec = &scenario.fleet;
+        let directives = Directives::of(&scenario.script);
+        let name = |n| {
+            if directives.partitioned {
+                format!("fleet~{}x1~{n:02}", spec.databases)
+            } else {
+                format!("fleet-{n}")
+            }
+        };
         let names = (0..spec.databases)
-            .filter_map(|n| DatabaseName::parse(&format!("fleet-{n}")).ok())
+            .filter_map(|n| DatabaseName::parse(&name(n)).ok())
             .collect();
         Self {
             members: (0..spec.members.min(scenario.nodes)).collect(),
-            directives: Directives::of(&scenario.script),
+            directives,
             names,
             ..Self::default()
         }

@@ -321,7 +321,13 @@ impl World {
             )
         });
         let holders = settings.next()?;
-        let desired = hoarder_proto::placement::desired(database, &candidates, holders);
+        let mut registries = self
+            .fleet
+            .members
+            .iter()
+            .filter_map(|id| Some(self.controller(*id)?.registry()));
+        let registry = registries.find(|it| it.live(database).is_some())?;
+        let desired = hoarder_proto::internal::desired(registry, database, &candidates, holders);
         settings.all(|other| other == holders).then(|| {
             desired
                 .iter()

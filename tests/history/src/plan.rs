@@ -74,6 +74,7 @@ pub(crate) enum Feature {
     OfflineEdge,
     /// An offline replica's grant shrinks, and it is killed as it rebases
     NarrowGrant,
+    Partitioned,
 }
 
 impl Feature {
@@ -104,13 +105,17 @@ impl Feature {
         Self::Suspend,
     ];
 
-    /// Whether the feature provokes anomalies of releases up to 0.3.0 that no check can tell from new ones.
+    /// Whether releases up to 0.3.0 lack the feature, or it provokes anomalies in them that no check can tell from new ones.
     pub(crate) fn needs_current_release(self) -> bool {
         Self::CONTENDERS.contains(&self)
             || Self::CLOCK_FAULTS.contains(&self)
             || matches!(
                 self,
-                Self::OneWay | Self::Lag | Self::OfflineEdge | Self::NarrowGrant
+                Self::OneWay
+                    | Self::Lag
+                    | Self::OfflineEdge
+                    | Self::NarrowGrant
+                    | Self::Partitioned
             )
     }
 }

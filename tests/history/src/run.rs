@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use harness::disk::Disk;
 use harness::{Clock, Fleet, Links, Node, wait_for};
-use kvdb_client::api::InviteRequest;
-use kvdb_client::{Client, ClientError, Condition, Key, WriteOptions};
+use kvdb_client::api::{DatabaseSettings, InviteRequest};
+use kvdb_client::{Client, ClientError, Condition, Key, Partitioning, WriteOptions};
 
 use crate::check::by_key;
 use crate::plan::{Fault, Feature, Plan, SHORT_GRACE, Step};
@@ -33,6 +33,11 @@ const FADING: (Duration, Duration) = (Duration::from_millis(400), Duration::from
 const FAILOVER: Duration = Duration::from_secs(4);
 /// Every node has run its cleanup, which forgets old requests, this long after its start.
 const CLEANUP_PASS: Duration = Duration::from_secs(7);
+
+/// The keys of a transaction share only their first segment.
+fn partitioning() -> Partitioning {
+    Partitioning::new(4, 1).unwrap()
+}
 
 struct Run<'a> {
     args: &'a Args,
@@ -144,6 +149,14 @@ impl Run<'_> {
             node,
             &command.iter().map(String::as_str).collect::<Vec<_>>(),
         );
+        if node == 0 && self.workload.plan.has(Feature::Partitioned) {
+            self.fleet[0].wait_ready();
+            let default = database([&self.fleet[0].url()]);
+            wait_for("the partitioned database", || {
+                drop(default.drop_database());
+                default.create_partitioned(partitioning(), &DatabaseSettings::default())
+            });
+        }
         self.wait_recovered();
     }
 
@@ -331,19 +344,18 @@ impl Run<'_> {
                     .iter()
                     .map(|url| Client::new([url]).unwrap())
                 {
-                    let placement = client.placement(&"default".parse()?)?;
                     let live = client
                         .members()?
                         .members
                         .iter()
                         .filter(|member| member.standing == "live")
                         .count();
-                    let ready = placement
-                        .desired
+                    let placements = client.placements()?;
+                    let ready = placements
                         .iter()
-                        .filter(|id| placement.ready.contains(id))
-                        .count();
-                    views.insert((live, ready, placement.ready.clone()));
+                        .map(|it| it.desired.iter().filter(|id| it.ready.contains(id)).count());
+                    let holders: Vec<_> = placements.iter().map(|it| it.ready.clone()).collect();
+                    views.insert((live, ready.min().unwrap_or(0), holders));
                 }
                 if views.len() > 1
                     || !views
@@ -357,7 +369,10 @@ impl Run<'_> {
                     ..WriteOptions::default()
                 };
                 for url in &urls {
-                    database([url]).delete(&Key::parse("/probe")?, &absent)?;
+                    // These keys are in different partitions.
+                    for key in ["/probe0", "/probe1", "/probe3", "/probe7"] {
+                        database([url]).delete(&Key::parse(key)?, &absent)?;
+                    }
                 }
                 Ok(())
             },

@@ -360,3 +360,12 @@ fn offline_replica_loses_nothing_within_a_narrowed_grant() {
     ));
     assert!(passed && !history.outages.is_empty());
 }
+
+#[test]
+#[ignore = "takes half a minute"]
+fn partitioned_database_keeps_the_same_promises() {
+    let (history, passed) = run_and_report(&args(
+        "--seed 1 --seconds 10 --features partitioned,plain,counters,retries,watches,redis,growth,kill",
+    ));
+    assert!(passed && history.calls.iter().any(|call| !call.failed()));
+}

@@ -53,6 +53,7 @@ GET watch?prefix=/a&from=list | | 200
 GET watch?prefix=/a | | watches
 GET history?key=/a/s&limit=10000 | | 200
 GET heads | | 200
+GET partitions | | 200
 GET blocks?limit=250 | | 200
 GET verify | | 200
 GET disagreements | | 200

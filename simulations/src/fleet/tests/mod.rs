@@ -15,6 +15,7 @@ mod labels;
 mod large;
 mod local_copies;
 mod membership;
+mod partitions;
 mod pauses;
 mod placement;
 mod protocol;
