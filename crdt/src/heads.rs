@@ -75,7 +75,7 @@ impl Heads {
                     }
                 }
                 Err(at) if newest.len() < MAX_BLOCK_PARENTS => {
-                    newest.insert(at, Parent { dot, hash })
+                    newest.insert(at, Parent { dot, hash });
                 }
                 Err(_) => {}
             }

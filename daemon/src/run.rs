@@ -129,9 +129,7 @@ impl Daemon {
         let defaults = config.database_defaults;
         let member_name = config.member_name;
         let database_labels = config.database_labels;
-        let zone = config.zone;
-        let discovery = config.discovery;
-        let bootstrap = config.bootstrap;
+        let (zone, discovery, bootstrap) = (config.zone, config.discovery, config.bootstrap);
         let (quotas, anywhere) = (config.quotas, config.replace_by_name);
         let (redis, origins) = (config.redis, config.allowed_origins);
         let config = config.base;
@@ -210,12 +208,7 @@ impl Daemon {
                 .get_or_init(|| kvdb::task::spawn(task));
         }
         if let Some(replica) = &replica {
-            app.service.edge.get_or_init(|| replica.clone());
-            if app.service.tokens.keyring.is_open() {
-                tracing::warn!(
-                    "the fleet's tokens do not apply to an edge replica, so every local user can use its grant; see `kvdb token create`"
-                );
-            }
+            serve_replica(&app, replica);
         }
         if is_standalone {
             app.service.start_rebalancing().await;
@@ -408,6 +401,15 @@ async fn join(
         None => tracing::warn!("cannot use the host name as this member's name; set fleet.name"),
     }
     Ok(fleet)
+}
+
+fn serve_replica(app: &App, replica: &Replica) {
+    app.service.edge.get_or_init(|| replica.clone());
+    if app.service.tokens.keyring.is_open() {
+        tracing::warn!(
+            "the fleet's tokens do not apply to an edge replica, so every local user can use its grant; see `kvdb token create`"
+        );
+    }
 }
 
 fn host_name() -> Option<MemberName> {

@@ -58,7 +58,7 @@ pub mod internal {
     pub use crate::api::node::PARTITION_STREAMS_FACTOR;
     pub use crate::api::partitions::Partitions;
     pub use crate::api::selection::SelectedKeys;
-    pub use crate::api::space::{Disks, digest_of};
+    pub use crate::api::space::Disks;
     pub use crate::api::time::{as_of, clock_of, hides_expired};
     pub use crate::api::unreplicated::unreplicated_bytes;
     pub use crate::api::watch::{QuorumCheck, ServedWatch};

@@ -31,7 +31,7 @@
 //!
 //! Not simulated:
 //!
-//! - RocksDB, libp2p, HTTP, tokens and the clients' retry logic.
+//! - The real store, libp2p, HTTP, tokens and the clients' retry logic.
 //! - Discovery, relays, connection gating and the join protocol's streams. Nodes start with each other's addresses.
 //! - Backups, restores, repairs, moves between directories, and reopening a failed store: the process restarts instead.
 //! - Disk usage. Tests declare a disk full.

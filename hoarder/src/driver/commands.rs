@@ -126,12 +126,8 @@ impl Driver {
                 self.change(reply, input).await;
             }
             Command::Placement(name, reply) => {
-                let database = self
-                    .controller()
-                    .registry()
-                    .current(&name)
-                    .map(|(id, _)| id);
-                let placement = database.map(|database| Placement {
+                let current = self.controller().registry().current(&name);
+                let placement = current.map(|(database, _)| Placement {
                     database,
                     desired: self.controller().desired(&database),
                     ready: self.controller().serving(&database),

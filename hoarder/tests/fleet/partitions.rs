@@ -130,7 +130,7 @@ async fn a_drop_waits_for_a_running_backup() {
             )
             .await;
             assert!(dropped.is_err());
-        })
+        });
     };
     kvdb.node()
         .backup(target.path(), &kvdb::BackupOptions::default(), during)

@@ -36,6 +36,7 @@ fn scope(prefixes: &str) -> Scope {
     )
 }
 
+#[expect(clippy::unnecessary_wraps, reason = "every caller needs an option")]
 fn request(number: u64) -> Option<RequestId> {
     Some(scope("/").request(RequestId(u128::from(number).to_be_bytes())))
 }
@@ -226,7 +227,7 @@ impl Node {
             }
             let theirs = join.into_duplicates(&before);
             self.turn(|it, env, view, turn| {
-                it.remove_duplicates(&theirs, env, view, turn).unwrap()
+                it.remove_duplicates(&theirs, env, view, turn).unwrap();
             });
             return;
         }

@@ -263,14 +263,18 @@ impl Node {
             watchers: Arc::new(Semaphore::new(MAX_WATCHERS)),
             counting: Arc::default(),
         });
-        if let Some(net) = &node.net {
-            net.dropped(node.shards.dropped().unwrap_or_default()).await;
+        Ok(Self(node).recover().await)
+    }
+
+    /// Finishes the drops and creations that a crash has interrupted.
+    async fn recover(self) -> Self {
+        if let Some(net) = &self.0.net {
+            net.dropped(self.0.shards.dropped().unwrap_or_default())
+                .await;
         }
-        // What a crash has left.
-        remove_dropped(&node);
-        let node = Self(node);
-        Partitions(&node).load().await;
-        Ok(node)
+        remove_dropped(&self.0);
+        Partitions(&self).load().await;
+        self
     }
 
     pub(crate) fn inner(&self) -> &Arc<Inner> {

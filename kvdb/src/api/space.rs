@@ -2,12 +2,11 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use crdt::{DatabaseName, Digest};
+use crdt::DatabaseName;
 use kvdb_proto::ReadError;
 use kvdb_proto::engine::internal::{Level, MAX_STEP_BYTES};
 use kvdb_proto::health::internal::Impairment;
 
-use super::database::Database;
 use super::node::Node;
 
 /// A view of a node's disks.
@@ -60,9 +59,4 @@ impl Disks<'_> {
             space.free
         })
     }
-}
-
-/// A copy's digest, without the cost of measuring its size.
-pub fn digest_of(database: &Database) -> Digest {
-    database.shared().stats().meta.digest
 }

@@ -100,7 +100,7 @@ impl Writer {
                         .as_ref()
                         .is_some_and(|it| it.title == CROSS_ENTITY) =>
                 {
-                    self.is_partitioned.set(true)
+                    self.is_partitioned.set(true);
                 }
                 written => return written.map(drop),
             }

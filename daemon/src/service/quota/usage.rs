@@ -15,6 +15,7 @@ use kvdb_client::{ReadOptions, api};
 use super::{Quota, Quotas, size};
 use crate::problem::Problem;
 use crate::service::Service;
+use crate::service::read::describe_stats;
 
 /// The pause between two rounds is this time, plus a multiple of the last round's duration.
 const INTERVAL: Duration = Duration::from_secs(2);

@@ -47,7 +47,7 @@ impl<B: Backend> Driver<B> {
                 Action::Reserve(relay, circuit) => self.network.reserve(relay, circuit),
                 Action::Resolve(seed) => self.resolve(seed),
                 Action::SeedRecords(records) => {
-                    self.machine.lock().set_seed_records(&records, self.now())
+                    self.machine.lock().set_seed_records(&records, self.now());
                 }
             }
         }

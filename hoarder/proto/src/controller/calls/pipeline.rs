@@ -154,7 +154,7 @@ impl Pipeline<'_> {
                 self.state.paxos.deciders.attempt(number, peer, now);
             }
             (Route::Here { .. }, _) if is_local => {
-                self.state.paxos.deciders.attempt(number, me, now)
+                self.state.paxos.deciders.attempt(number, me, now);
             }
             _ => {}
         }
@@ -339,7 +339,7 @@ impl Pipeline<'_> {
             for response in proposal.responses {
                 match response {
                     Input::Committed(call, dot, payload) => {
-                        self.state.committed(call, dot, payload)
+                        self.state.committed(call, dot, payload);
                     }
                     Input::Needless(call, _, payload) => {
                         self.confirmer()
@@ -457,7 +457,7 @@ impl Pipeline<'_> {
 
     fn refuse_impaired(&mut self, group: &Group, impact: Impact) -> Option<Phase> {
         self.each(group, |it, call| {
-            it.confirmer().refuse_impaired(call, group.database, impact)
+            it.confirmer().refuse_impaired(call, group.database, impact);
         })
     }
 
