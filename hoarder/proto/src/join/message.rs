@@ -1,6 +1,6 @@
 //! The messages of `/kvdb/join/1`: one request and one response per stream.
 //!
-//! They are framed like `/kvdb/fleet/1`.
+//! They are framed like `/kvdb/fleet/2`.
 //!
 //! ```text
 //! request    = [0, invitation id, proof, name] | [1, proof, expected size, dialed address, vote]

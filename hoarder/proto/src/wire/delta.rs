@@ -3,8 +3,7 @@
 //! Every quorum check returns a version vector, which has an entry for each past writer. Both ends
 //! of a stream remember the last one sent for each database, so only raised entries are sent again.
 //!
-//! Members prefer this protocol and fall back to version 1, where a VV has at most 65,536 entries. The frames are the same, but a
-//! VV of more than 64 entries in frame 6 or 7 is sent empty, after one or more messages `[64, database, reset, raised entries]`.
+//! A VV of more than 64 entries in frame 6 or 7 is sent empty, after one or more messages `[64, database, reset, raised entries]`.
 //! These update the VV that the stream remembers for the database, which then stands in for the empty one. Reset = 1 first
 //! discards all remembered VVs.
 
