@@ -440,7 +440,7 @@ impl Reader {
     async fn open_plain(&self, query: Query, only: &Only) -> Opened {
         let request = self.request(query);
         match &self.source {
-            Source::AnyHolder(fleet) => fleet.open_read(request, self.max_forwarded).await,
+            Source::AnyHolder(fleet) => fleet.open_read(request, self.max_forwarded, only).await,
             Source::Partitions(..) => Err(kvdb::ReadError::Dropped.into()),
             Source::ThisMember(fleet) => fleet.open_here(&request, only).await,
             Source::Standalone(node, database, demand) => Ok(Served {

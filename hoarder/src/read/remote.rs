@@ -56,17 +56,7 @@ impl Fleet {
     }
 
     /// Opens a read on any holder. It is forwarded only while fewer than `limit` others are.
-    pub(crate) async fn open_read(&self, request: Request, limit: usize) -> Opened {
-        self.open_narrowed(request, limit, &Only::All).await
-    }
-
-    /// As [`Self::open_read`], for `only` some keys.
-    pub(super) async fn open_narrowed(
-        &self,
-        request: Request,
-        limit: usize,
-        only: &Only,
-    ) -> Opened {
+    pub(super) async fn open_read(&self, request: Request, limit: usize, only: &Only) -> Opened {
         let name = request.database.clone();
         match self.search(request, &name, limit, only).await {
             Err(failure) => Err(Box::pin(self.diagnosed(&name, failure)).await),

@@ -31,7 +31,7 @@ impl Failover {
         limit: usize,
         only: Only,
     ) -> Result<Served<ReadStream<Served<WatchUpdate>>>, ReadFailure> {
-        let current = fleet.open_narrowed(request.clone(), limit, &only);
+        let current = fleet.open_read(request.clone(), limit, &only);
         let current = current.await?.updates();
         let source = current.with(());
         let watch = Self {
@@ -104,7 +104,7 @@ impl Failover {
         let fleet = self.fleet.upgrade().ok_or(FleetError::Closed)?;
         loop {
             self.request.query = self.resume.query();
-            let opened = fleet.open_narrowed(self.request.clone(), self.limit, &self.only);
+            let opened = fleet.open_read(self.request.clone(), self.limit, &self.only);
             match opened.await {
                 Err(failure)
                     if failure.kind == FailureKind::TooOld && self.resume.is_resumable() =>

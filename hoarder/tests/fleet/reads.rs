@@ -354,3 +354,20 @@ async fn new_watch_takes_the_slot_that_a_server_frees_on_demand() {
     assert!(reader.watch(options, None).await.is_ok());
     node.close().await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn snapshot_of_keys_reads_no_others_through_any_member() {
+    let (members, name) = (three().await, "a".parse().unwrap());
+    members[0].create(&name, 2).await;
+    settled(&members, &name).await;
+    let batch = Batch::new().put(key("/a"), "1").put(key("/b"), "2");
+    write(&members[0], &name, batch, BOTH).await.unwrap();
+    for member in &members {
+        let reader = member.fleet.reader(&name, ReadOptions::default());
+        let keys = [key("/b"), key("/c")].into();
+        let listed = hoarder::internal::list_keys(&reader, keys, false).await;
+        let items: Vec<_> = listed.unwrap().value.collect().await;
+        assert!(matches!(&items[..], [Ok(ListItem::Entry(it))] if it.key == key("/b")));
+    }
+    close(&members).await;
+}
