@@ -25,6 +25,12 @@ fn scripted_wipe_among_random_faults_waits_until_it_is_survivable() {
 }
 
 #[test]
+fn delegated_commit_acknowledges_only_what_is_on_disk() {
+    // The third member starts late, so the read quorum is one, and the committer's disk is slow.
+    check("delegation", 47..48);
+}
+
+#[test]
 fn member_paused_during_shutdown_restarts() {
     let script = "40 freeze 1 100\n40.01 farewell 1 2".to_owned();
     let scenario = Scenario {

@@ -167,7 +167,9 @@ impl Committer {
                             cx.out
                                 .push(Output::Commit(call, job.database, request, payload));
                         }
-                        job.phase = Phase::Committing(BTreeMap::new(), VersionVector::default());
+                        // The response also acknowledges the report, which a read quorum of one has not waited for.
+                        let report = job.report.as_ref().map(|it| it.vv.clone());
+                        job.phase = Phase::Committing(BTreeMap::new(), report.unwrap_or_default());
                     }
                     true
                 }
