@@ -49,6 +49,8 @@ def use_existing_data(case: Case[Any]) -> None:
         parameters.update({name: examples[name] for name in parameters if name in examples})
     if isinstance(case.body, dict) and case.body.get("ops") == []:
         case.body["ops"] = [{"put": "/k", "value": "v"}]
+    if isinstance(case.body, dict) and "partitions" in case.body:
+        case.body = {"partitions": 2, "partition_depth": 1}
     if case.method == "GET":
         node.put("/k", b"\xff", durability="buffered")
 
