@@ -309,7 +309,8 @@ fn revoked_token_writes_nothing_through_a_member_that_was_cut_off() {
         thread::sleep(Duration::from_millis(500));
         links.heal();
         let response = waiting.join().unwrap();
-        assert_eq!(response.json()["outcome"], "not_written", "{response:?}");
+        // If the link has seemed slow, the member delegates the write into the cut, and cannot know its outcome.
+        assert!([401, 503].contains(&response.status), "{response:?}");
     });
     wait_for("the revocation", || {
         http::request(&url, "GET", "/v1/token", &[("authorization", &leaked)], b"")
@@ -317,6 +318,18 @@ fn revoked_token_writes_nothing_through_a_member_that_was_cut_off() {
             .status
             == 401
     });
+    let root = format!("Bearer {root}");
+    for at in 0..3 {
+        let read = http::request(
+            &fleet[at].url(),
+            "GET",
+            &path,
+            &[("authorization", &root)],
+            b"",
+        )
+        .unwrap();
+        assert_eq!(read.status, 404, "{read:?}");
+    }
 }
 
 #[test]
