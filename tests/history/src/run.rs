@@ -350,7 +350,8 @@ impl Run<'_> {
                         .iter()
                         .filter(|member| member.standing == "live")
                         .count();
-                    let placements = client.placements()?;
+                    let mut placements = client.placements()?;
+                    placements.retain(|it| it.name.starts_with("default"));
                     let ready = placements
                         .iter()
                         .map(|it| it.desired.iter().filter(|id| it.ready.contains(id)).count());
