@@ -167,9 +167,7 @@ impl Committer {
                             cx.out
                                 .push(Output::Commit(call, job.database, request, payload));
                         }
-                        // The response also acknowledges the report, which a read quorum of one has not waited for.
-                        let report = job.report.as_ref().map(|it| it.vv.clone());
-                        job.phase = Phase::Committing(BTreeMap::new(), report.unwrap_or_default());
+                        job.phase = Phase::Committing(BTreeMap::new(), VersionVector::default());
                     }
                     true
                 }
@@ -202,8 +200,10 @@ impl Job {
         };
         let reports = [(self.from, Some(report.clone()))].into();
         let (claims, own) = (cx.registry.claims(&self.database), cx.own(&self.database));
-        (is_enough(claims, &cx.me, true, live.least, &reports, &own)
-            || Defect::DelegationUnchecked.is_active())
+        // The response acknowledges the report, so even a read quorum of one must have it on disk.
+        let has_all = own.dominates(&report.vv)
+            && is_enough(claims, &cx.me, true, live.least, &reports, &own);
+        (has_all || Defect::DelegationUnchecked.is_active())
             && Leases::can_grant(
                 cx,
                 &self.database,
