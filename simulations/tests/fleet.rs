@@ -31,6 +31,12 @@ fn delegated_commit_acknowledges_only_what_is_on_disk() {
 }
 
 #[test]
+fn outdated_registry_causes_no_false_rollback() {
+    // A member hands a copy off and claims it again, unseen by a member whose store has failed.
+    check("swarm-fleet", 1_798_440_804_078..1_798_440_804_079);
+}
+
+#[test]
 fn member_paused_during_shutdown_restarts() {
     let script = "40 freeze 1 100\n40.01 farewell 1 2".to_owned();
     let scenario = Scenario {

@@ -45,7 +45,9 @@ use changes::{
     Admissions, Changes, Labels, Learners, Polls, Proposal, Recovery, admin, partitions,
 };
 use context::{Context, Leases, Outbox, Rpc};
-use holdings::{Databases, Growth, Holdings, Replicas, Requests, View, disk_space, eviction};
+use holdings::{
+    Databases, Growth, Holdings, Notices, Replicas, Requests, View, disk_space, eviction,
+};
 use liveness::Liveness;
 use timekeeping::Timekeeping;
 
@@ -65,6 +67,7 @@ pub struct Controller {
     databases: Databases,
     growth: Growth,
     replicas: Replicas,
+    notices: Notices,
     requests: Requests,
     calls: CallState,
     changes: Changes,
@@ -114,6 +117,7 @@ impl Controller {
             databases,
             growth: Growth::default(),
             replicas: Replicas::default(),
+            notices: Notices::default(),
             requests: Requests::default(),
             calls: CallState::new(first, now),
             changes: Changes::default(),
@@ -540,11 +544,13 @@ impl Controller {
                 self.call_path().confirmer().settle(answer.database);
             }
             Frame::Fallen { database, store } => {
-                // This store has less than it acknowledged, so none of its data can be trusted.
                 if store == cx.local.store
                     && (database == cx.registry_id || self.databases.get(&database).is_some())
                 {
-                    self.renew_store();
+                    self.notices.insert(database);
+                    if self.notices.prove_rollback(cx, &self.databases) {
+                        self.renew_store();
+                    }
                 }
             }
             Frame::Call {
@@ -803,7 +809,9 @@ impl Controller {
         let older = record.is_some_and(|record| {
             record.store == self.cx.local.store && record.opening >= self.cx.local.opening
         });
-        if older && !active(Mutation::FleetImageUnnoticed) {
+        if self.notices.prove_rollback(&self.cx, &self.databases)
+            || (older && !active(Mutation::FleetImageUnnoticed))
+        {
             self.renew_store();
         } else {
             self.labels.write_own_records(&mut self.cx);

@@ -21,6 +21,8 @@ pub(crate) struct Database {
     pub(crate) claim: ClaimWrite,
     /// After a failed write of the claim: when to try again.
     pub(crate) claim_retry: Option<Moment>,
+    /// When this node last wrote a claim for a copy that had never been ready.
+    pub(crate) joined: Option<Moment>,
     pub(crate) merging: Merging,
     /// N and W in force here; `None` until the settings are known.
     pub(crate) sizes: Option<Sizes>,
@@ -87,6 +89,7 @@ impl Database {
             holding: Holding::new(id, has_data),
             claim: ClaimWrite::Unknown,
             claim_retry: None,
+            joined: None,
             merging: Merging::Running,
             sizes: None,
             lowering: None,

@@ -30,7 +30,7 @@ pub(super) use diagnosis::Diagnosis;
 pub(super) use growth::Growth;
 pub(super) use obstacles::Obstacles;
 pub(super) use requests::Requests;
-pub(super) use rollback::Replicas;
+pub(super) use rollback::{Notices, Replicas};
 pub(super) use view::View;
 
 /// The holdings during one input.
@@ -259,6 +259,9 @@ impl Holdings<'_> {
             return;
         }
         state.claim = ClaimWrite::Writing(token, claim);
+        if !rollback::was_ready(self.cx, &database) {
+            state.joined = Some(self.cx.last);
+        }
         state.admission = None;
         self.databases.claim_writes.insert(token, database);
         Diagnosis(self.view()).log_claim(&database, claim);

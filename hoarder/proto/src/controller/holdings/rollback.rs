@@ -1,10 +1,12 @@
 //! Detecting members that have less on disk than they acknowledged, such as after a disk image was rolled back.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use crdt::{DatabaseId, VersionVector};
 use kvdb_proto::PeerId;
 
+use super::Databases;
 use crate::StoreId;
 use crate::controller::context::{Context, Rpc};
 use crate::limits::RECONCILE_BATCH;
@@ -138,6 +140,40 @@ impl Replicas {
             self.all.insert(key, replica);
         }
     }
+}
+
+/// The databases in which, according to other members, this store has less than it acknowledged.
+///
+/// Only a copy that was ready owes what it acknowledged. A member with an outdated registry cannot know that this node has
+/// handed its copy off and is filling a new one, so the recipient judges each notice.
+#[derive(Debug, Default)]
+pub(crate) struct Notices(BTreeSet<DatabaseId>);
+
+impl Notices {
+    /// How long a notice may trail the report that caused it.
+    const DELAY: Duration = Duration::from_secs(10);
+
+    pub(crate) fn insert(&mut self, database: DatabaseId) {
+        self.0.insert(database);
+    }
+
+    /// Until the store is checked, its registry may be rolled back too, so notices that prove nothing yet are kept.
+    pub(crate) fn prove_rollback(&mut self, cx: &Context, databases: &Databases) -> bool {
+        let is_proven = self.0.iter().any(|database| {
+            let joined = databases.get(database).and_then(|it| it.joined);
+            *database == cx.registry_id
+                || (was_ready(cx, database) && joined.is_none_or(|at| cx.last > at + Self::DELAY))
+        });
+        if is_proven || cx.local.store_checked {
+            self.0.clear();
+        }
+        is_proven
+    }
+}
+
+/// Whether this node's copy has been ready.
+pub(super) fn was_ready(cx: &Context, database: &DatabaseId) -> bool {
+    ready_store(cx, database, &cx.me) == Some(cx.local.store)
 }
 
 /// The store on which a claimant was ready.
