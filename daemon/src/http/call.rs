@@ -33,6 +33,8 @@ pub(super) struct Endpoint {
     pub(super) label: &'static str,
     /// The path template.
     pub(super) path: String,
+    /// The segments of `path`, from the first request on.
+    pub(super) segments: OnceLock<Vec<String>>,
     /// Checked before the request is parsed. The service then authorizes the operation itself.
     pub(super) scope: Option<Scope>,
     pub(super) params: Vec<Param>,
@@ -57,7 +59,12 @@ impl Endpoint {
     }
 
     fn names_database(&self) -> bool {
-        self.path.contains("{db}")
+        self.segments().iter().any(|it| it == "{db}")
+    }
+
+    fn segments(&self) -> &[String] {
+        self.segments
+            .get_or_init(|| self.path.split('/').map(String::from).collect())
     }
 
     /// Whether an operator may need the route to get a new member in sync.
@@ -144,8 +151,8 @@ fn path_part<'a>(
     uri: &'a Uri,
     placeholder: &str,
 ) -> Result<Option<Cow<'a, str>>, Problem> {
-    let template = endpoint.path.split('/');
-    let parts = uri.path().splitn(template.clone().count(), '/');
+    let template = endpoint.segments().iter();
+    let parts = uri.path().splitn(template.len(), '/');
     let found = template.zip(parts).find(|(name, _)| *name == placeholder);
     found.map(|(_, part)| decode(part)).transpose()
 }

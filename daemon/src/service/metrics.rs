@@ -17,7 +17,10 @@ pub(crate) struct Metrics {
     pub(super) authentication_failures: Counter,
     /// How many databases have their own series.
     pub(crate) database_labels: Mutex<usize>,
-    pub(super) routes: Series<&'static str, RouteMetrics>,
+    /// The frequent routes need no lookup.
+    get: RouteMetrics,
+    put: RouteMetrics,
+    routes: Series<&'static str, RouteMetrics>,
     pub(super) writes: WriteCounts,
     pub(super) write_seconds: Histogram,
 }
@@ -45,14 +48,28 @@ impl Metrics {
             connections_waited: Counter::default(),
             authentication_failures: Counter::default(),
             database_labels: Mutex::new(kvdb::limits::MAX_OPEN_DATABASES),
+            get: RouteMetrics::default(),
+            put: RouteMetrics::default(),
             routes: Series::default(),
             writes: WriteCounts::default(),
             write_seconds: Histogram::new(WRITE_BUCKETS_SECONDS),
         }
     }
 
+    /// The routes that have been used.
+    pub(super) fn routes(&self) -> impl Iterator<Item = (&'static str, &RouteMetrics)> {
+        let frequent = [("get", &self.get), ("put", &self.put)].into_iter();
+        frequent
+            .filter(|(_, it)| it.statuses.0.get().is_some())
+            .chain(self.routes.iter())
+    }
+
     pub(crate) fn request(&self, route: &'static str, status: u16, took: Duration) {
-        let route = self.routes.get(route);
+        let route = match route {
+            "get" => &self.get,
+            "put" => &self.put,
+            other => self.routes.get(other),
+        };
         route.statuses.get(status).inc();
         route.latency.observe(took);
     }

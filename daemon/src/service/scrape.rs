@@ -80,17 +80,14 @@ fn node(service: &Service, out: &mut Scrape) {
 
 fn requests(metrics: &Metrics, out: &mut Scrape) {
     let by_status = |counts: fn(&RouteMetrics) -> &Series<u16, Counter>| {
-        metrics.routes.iter().flat_map(move |(route, metrics)| {
+        metrics.routes().flat_map(move |(route, metrics)| {
             counts(metrics).iter().map(move |(status, count)| {
                 let labels = vec![("route", route.to_owned()), ("status", status.to_string())];
                 (labels, count.get())
             })
         })
     };
-    let latencies = metrics
-        .routes
-        .iter()
-        .map(|(route, one)| (route, &one.latency));
+    let latencies = metrics.routes().map(|(route, one)| (route, &one.latency));
     out.metric("http_requests_total", "HTTP responses, by route and status")
         .samples(by_status(|route| &route.statuses));
     out.metric("http_items_total", "Results within multi-key requests")
