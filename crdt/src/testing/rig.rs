@@ -322,7 +322,10 @@ impl<S: Store> Rig<S> {
         );
         let requests: Vec<(Stamp, RequestId)> =
             view.oldest_requests().map(Result::unwrap).collect();
-        assert!(requests.is_sorted(), "the oldest requests first");
+        assert!(
+            requests.is_sorted_by_key(|it| it.0),
+            "the oldest requests first"
+        );
         assert_eq!(
             state.meta.requests,
             requests.len() as u64,
