@@ -81,7 +81,11 @@ impl Crate {
 
     fn remove_internals(&mut self) {
         for item in self.index.values_mut() {
-            if item["name"] == "internal" && item["inner"].get("module").is_some() {
+            let name = item["name"].as_str().unwrap_or_default();
+            // An exported macro is always at the crate's root.
+            if name.starts_with("__internal_")
+                || name == "internal" && item["inner"].get("module").is_some()
+            {
                 item["visibility"] = "crate".into();
             }
         }

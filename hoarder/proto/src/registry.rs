@@ -48,8 +48,6 @@ use crate::names::{MemberName, Zone};
 use crate::wire::WireError;
 
 pub use grant::ReplicaGrant;
-use grant::versioned;
-pub(crate) use grant::{list, name};
 use invitations::Invitations;
 use keys::parse_id;
 pub(crate) use keys::replica_key;
@@ -60,7 +58,6 @@ pub use keys::{
 pub(crate) use keys::{is_growth_key, name_key, zone_key};
 pub use offer::{Offer, Origin, offer_key};
 use records::decode_number;
-pub(crate) use records::open;
 pub use records::{Claim, ClaimState, Settings, StoreRecord, encode_number};
 pub use replicas::GrantError;
 use replicas::{Grant, LastSync, Replicas};
@@ -79,7 +76,6 @@ pub const PROTOCOL_LEVEL: u64 = 2;
 pub const FORMAT_2_LEVEL: u64 = 3;
 /// The level from which members exchange the fleet's time, and ops can keep an expiry or depend on one.
 pub(crate) const EXPIRY_LEVEL: u64 = 4;
-pub(crate) const VERSION: u64 = 1;
 
 /// [`REGISTRY_NAME`], parsed.
 #[must_use]
@@ -225,7 +221,7 @@ impl Registry {
             }
             ("offer", Some(peer)) => {
                 let (name, peer) = (DatabaseName::parse(first).ok()?, peer.parse().ok()?);
-                let offer = self.read(value, Offer::decode);
+                let offer = self.read(value, records::decode::<Offer>);
                 set_below(&mut self.offers, name.clone(), peer, offer);
                 self.update_layout(&name);
                 Some(self.all_generations(&name))
@@ -239,7 +235,10 @@ impl Registry {
                 Some(Touched::Nothing)
             }
             ("store", None) => {
-                let (peer, store) = (first.parse().ok()?, self.read(value, StoreRecord::decode));
+                let (peer, store) = (
+                    first.parse().ok()?,
+                    self.read(value, records::decode::<StoreRecord>),
+                );
                 set(&mut self.stores, peer, store);
                 Some(Touched::Store(peer))
             }
@@ -334,7 +333,10 @@ impl Registry {
                 set(&mut self.replicas.sites, id.into(), grant);
             }
             "synced" => {
-                let (peer, record) = (id.parse().ok()?, self.read(value, LastSync::decode));
+                let (peer, record) = (
+                    id.parse().ok()?,
+                    self.read(value, records::decode::<LastSync>),
+                );
                 set(&mut self.replicas.synced, peer, record);
             }
             _ => {

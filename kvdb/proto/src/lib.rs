@@ -6,6 +6,7 @@
 #![deny(missing_docs)]
 
 pub mod clock;
+mod codec;
 #[cfg(test)]
 mod corpus;
 pub mod dag;
@@ -44,6 +45,11 @@ pub use watch::{
 /// What the other crates of this workspace need. No part of the API: any release may change it.
 #[doc(hidden)]
 pub mod internal {
+    /// The declarations of wire and file formats.
+    pub mod codec {
+        pub use crate::codec::*;
+    }
+
     pub use crate::edge::image::{Header, ImagePlan, decode_excluded, encode_excluded};
     pub use crate::edge::quota::ManifestQuota;
     pub use crate::edge::rebase::{Rebase, RebaseError};

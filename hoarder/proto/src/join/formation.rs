@@ -59,7 +59,7 @@ impl Vote {
     /// # Errors
     /// If it is malformed.
     pub fn decode(bytes: Bytes) -> Result<Self, WireError> {
-        Standard.decode(bytes)
+        Ok(Standard.decode(bytes)?)
     }
 }
 

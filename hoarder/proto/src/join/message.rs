@@ -13,7 +13,6 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use crdt::codec::cbor::{Reader, Writer};
 use kvdb_proto::{Multiaddr, PeerId};
 
 use super::{
@@ -21,10 +20,11 @@ use super::{
 };
 use crate::limits::{MAX_MEMBER_NAME_BYTES, MAX_MEMBERS};
 use crate::names::MemberName;
+use crate::wire::WireError;
 use crate::wire::codec::{
-    Boxed, Field as _, Messages as _, OneOf, Standard, encodings, messages, records,
+    Addresses, Boxed, Field as _, Map, Messages as _, OneOf, Standard, Writer, encodings, messages,
+    open, records,
 };
-use crate::wire::{WireError, invalid, open, peer};
 
 /// In wire order.
 const REFUSALS: [JoinRefusal; 9] = [
@@ -82,26 +82,29 @@ pub struct SignedResponse {
     pub response: Response,
 }
 
+pub(super) const ADDRESSES: Addresses = Addresses(MAX_ADDRESSES, MAX_ADDRESS_BYTES);
+const ROSTER: Map<Standard, Addresses> = Map("members", MAX_MEMBERS, Standard, ADDRESSES);
+
 messages! { Request:
     0 (Self::Redeem(InvitationProof { id: InvitationId(id), masked_key }, name))
-        [id: "an invitation id", masked_key: "a proof", name]
+        [id: "an invitation id", masked_key: "a proof", name: Name]
     1 (Self::Hello(proof, hello)) [proof: "a proof", hello: Boxed(Standard)]
 }
 
 messages! { Response:
-    0 (Self::Member(roster)) [roster]
-    1 (Self::Replica(roster)) [roster]
+    0 (Self::Member(roster)) [roster: ROSTER]
+    1 (Self::Replica(roster)) [roster: ROSTER]
     2 (Self::Forming(vote)) [vote: Boxed(Standard)]
     3 (Self::Refused(refusal)) [refusal: OneOf("a refusal", &REFUSALS)]
 }
 
-records! { Hello [expect: "a fleet size", seed, vote]; }
+records! { Hello [expect: "a fleet size", seed: ADDRESSES, vote]; }
+
+/// An invalid name is ignored.
+struct Name;
 
 encodings! { |self, value, out, input|
-    Standard => Multiaddr, 1, out.bytes(value.as_ref()), address(input)?;
-    Standard => Roster, 1, write_roster(out, value), roster(input)?;
-    Standard => Option<MemberName>, 1,
-        out.text(value.as_ref().map_or("", MemberName::as_str)),
+    Name => Option<MemberName>, 1, Standard.write(value, out),
         String::from_utf8_lossy(&input.text("a name", MAX_MEMBER_NAME_BYTES)?).parse().ok();
 }
 
@@ -116,7 +119,7 @@ impl Request {
     /// # Errors
     /// If it is malformed.
     pub fn decode(bytes: Bytes) -> Result<Self, WireError> {
-        Self::from_bytes(bytes)
+        Ok(Self::from_bytes(bytes)?)
     }
 }
 
@@ -142,37 +145,17 @@ impl SignedResponse {
     /// # Errors
     /// If it is malformed.
     pub fn decode(bytes: Bytes) -> Result<Self, WireError> {
-        let (mut reader, count, kind) = open(bytes)?;
-        let response = Response::read(kind, count.saturating_sub(2), &mut reader)?;
+        let (mut reader, width, kind) = open(bytes)?;
+        let response = Response::read(kind, width.saturating_sub(1), &mut reader)?;
         let proof = reader.bytes_of("a proof")?;
         reader.finish()?;
         Ok(Self { proof, response })
     }
 }
 
-fn address(reader: &mut Reader) -> Result<Multiaddr, WireError> {
-    let bytes = reader.bytes("an address", MAX_ADDRESS_BYTES)?;
-    Multiaddr::try_from(bytes.to_vec()).map_err(|_| invalid("an address"))
-}
-
-pub(super) fn addresses(reader: &mut Reader) -> Result<Vec<Multiaddr>, WireError> {
-    let count = reader.array("addresses", MAX_ADDRESSES)?;
-    (0..count).map(|_| address(reader)).collect()
-}
-
-/// Omits the addresses beyond the limits.
-pub(super) fn write_addresses(writer: &mut Writer, addresses: &[Multiaddr]) {
-    let fits = |address: &&Multiaddr| address.len() <= MAX_ADDRESS_BYTES;
-    let kept = addresses.iter().filter(fits).take(MAX_ADDRESSES);
-    writer.array(kept.clone().count());
-    for address in kept {
-        writer.bytes(address.as_ref());
-    }
-}
-
 /// A roster's stored form.
 pub fn encode_roster(roster: &Roster) -> Bytes {
-    Standard.encode(roster)
+    ROSTER.encode(roster)
 }
 
 /// Parses a roster's stored form.
@@ -180,23 +163,7 @@ pub fn encode_roster(roster: &Roster) -> Bytes {
 /// # Errors
 /// If it is malformed.
 pub fn decode_roster(bytes: Bytes) -> Result<Roster, WireError> {
-    Standard.decode(bytes)
-}
-
-fn roster(reader: &mut Reader) -> Result<Roster, WireError> {
-    let count = reader.array("members", MAX_MEMBERS)?;
-    let member = |_| {
-        reader.array_of("a member", 2)?;
-        Ok((peer(reader)?, addresses(reader)?))
-    };
-    (0..count).map(member).collect()
-}
-
-fn write_roster(writer: &mut Writer, roster: &Roster) {
-    writer.array(roster.len());
-    for (peer, addresses) in roster {
-        write_addresses(writer.array(2).bytes(&peer.to_bytes()), addresses);
-    }
+    Ok(ROSTER.decode(bytes)?)
 }
 
 /// Runs every join decoder on arbitrary bytes, and returns how many accepted them.

@@ -3,14 +3,14 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
-use crdt::codec::cbor::{Reader, Writer};
 use kvdb_proto::{Multiaddr, PeerId};
 use sha2::{Digest as _, Sha256};
 use thiserror::Error;
 
-use super::message::{addresses, write_addresses};
+use super::message::ADDRESSES;
 use super::{InvitationId, InvitationSecret, InviteError, MAX_ADDRESS_BYTES, MAX_ADDRESSES};
-use crate::wire::{WireError, flag, peer};
+use crate::wire::WireError;
+use crate::wire::codec::{Field as _, Standard, encodings, records};
 
 const PREFIX: &str = "kvdb1_";
 
@@ -38,6 +38,13 @@ pub enum TokenError {
     /// The checksum or encoding is wrong.
     #[error("the token is truncated or mistyped; copy the whole line that `kvdb invite` printed")]
     Corrupt,
+}
+
+records! { Token [] "a token" [secret, issuer, replica: "a role", addresses: ADDRESSES]; }
+
+encodings! { |self, value, out, input|
+    Standard => InvitationSecret, 1, out.bytes(&value.0), InvitationSecret(input.bytes_of("a secret")?);
+    Standard => InvitationId, 1, out.bytes(&value.0), InvitationId(input.bytes_of("an id")?);
 }
 
 fn checksum(body: &[u8]) -> [u8; 4] {
@@ -75,27 +82,13 @@ impl Token {
 
     /// The text to give to the joiner. It contains the secret.
     pub fn reveal(&self) -> String {
-        let mut writer = Writer::default();
-        writer.array(4).bytes(&self.secret.0);
-        writer.bytes(&self.issuer.to_bytes());
-        writer.uint(self.replica.into());
-        write_addresses(&mut writer, &self.addresses);
-        let checksum = checksum(writer.as_slice());
-        let encoded = URL_SAFE_NO_PAD.encode(writer.raw(&checksum).as_slice());
+        let body = Standard.encode(self);
+        let encoded = URL_SAFE_NO_PAD.encode([&body[..], &checksum(&body)].concat());
         format!("{PREFIX}{encoded}")
     }
 
     pub(super) fn decode(body: Bytes) -> Result<Self, WireError> {
-        let mut reader = Reader::new(body);
-        reader.array_of("a token", 4)?;
-        let token = Self {
-            secret: InvitationSecret(reader.bytes_of("a secret")?),
-            issuer: peer(&mut reader)?,
-            replica: flag(&mut reader, "a role")?,
-            addresses: addresses(&mut reader)?,
-        };
-        reader.finish()?;
-        Ok(token)
+        Ok(Standard.decode(body)?)
     }
 }
 

@@ -5,16 +5,16 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
-use crdt::codec::cbor::{Reader, Writer};
 use crdt::{DatabaseName, Key, Prefix};
 use kvdb_proto::{Multiaddr, PeerId};
 use thiserror::Error;
 
-use super::{Grant, ReplicaGrant, VERSION};
+use super::{Grant, ReplicaGrant};
 use crate::StoreId;
 use crate::limits::{MAX_ADDRESS_BYTES, MAX_ADDRESSES, MAX_INVITATIONS, MAX_USES};
 use crate::names::MemberName;
-use crate::wire::{WireError, flag, invalid, number, peer, store};
+use crate::wire::WireError;
+use crate::wire::codec::{Messages as _, Standard, messages};
 
 /// The public id of an invitation, written as 16 hex digits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -129,38 +129,20 @@ pub(crate) struct Record {
     pub(crate) replica: Option<Grant>,
 }
 
+messages! { Record:
+    1 (Self { stored_key, issuer, store, expires_ms, uses, revoked, replica }) [
+        stored_key: "a hash", issuer, store, expires_ms: "an expiry", uses: "a number of uses",
+        revoked: "revoked", replica
+    ]
+}
+
 impl Record {
     pub(crate) fn encode(&self) -> Bytes {
-        let mut writer = Writer::default();
-        writer.array(8).uint(VERSION).bytes(&self.stored_key);
-        writer.bytes(&self.issuer.to_bytes()).bytes(&self.store.0);
-        writer.uint(self.expires_ms).uint(self.uses.into());
-        writer.uint(self.revoked.into());
-        let grant = self.replica.as_ref().map(Grant::encode);
-        writer.bytes(&grant.unwrap_or_default());
-        writer.into_bytes()
+        self.to_bytes(0)
     }
 
     pub(crate) fn decode(bytes: &Bytes) -> Result<Self, WireError> {
-        let mut reader = Reader::new(bytes.clone());
-        reader.array_of("an invitation", 8)?;
-        if reader.uint("a version")? != VERSION {
-            return Err(invalid("the version"));
-        }
-        let record = Self {
-            stored_key: reader.bytes_of("a hash")?,
-            issuer: peer(&mut reader)?,
-            store: store(&mut reader)?,
-            expires_ms: reader.uint("an expiry")?,
-            uses: number(&mut reader, "a number of uses")?,
-            revoked: flag(&mut reader, "revoked")?,
-            replica: match reader.bytes("a grant", bytes.len())? {
-                none if none.is_empty() => None,
-                grant => Some(Grant::decode(&grant)?),
-            },
-        };
-        reader.finish()?;
-        Ok(record)
+        Ok(Self::from_bytes(bytes.clone())?)
     }
 }
 

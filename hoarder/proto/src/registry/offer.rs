@@ -1,13 +1,11 @@
 //! The registry record `/offer/<name>/<peer>`.
 
 use bytes::Bytes;
-use crdt::codec::cbor::Writer;
 use crdt::{DatabaseName, Key};
 use kvdb_proto::PeerId;
 
-use super::{VERSION, open};
 use crate::StoreId;
-use crate::wire::{WireError, optional_peer, store, write_optional_peer};
+use crate::wire::codec::{Messages as _, Standard, encodings, messages};
 
 /// A member's announcement of a copy that it did not get from the running fleet.
 ///
@@ -38,34 +36,19 @@ pub fn offer_key(name: &DatabaseName, peer: &PeerId) -> Option<Key> {
     Key::parse(&format!("/offer/{name}/{peer}")).ok()
 }
 
+messages! { Offer: 1 (Self { generation, store, origin }) [generation: "a generation", store, origin] }
+
+encodings! { |self, value, out, input|
+    Standard => Origin, 1,
+        self.write(&if let Origin::Backup(peer) = *value { Some(peer) } else { None }, out),
+        Option::map_or(self.read(input)?, Origin::Standalone, Origin::Backup);
+}
+
 impl Offer {
     /// The value's bytes.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let mut writer = Writer::default();
-        writer
-            .array(4)
-            .uint(VERSION)
-            .uint(self.generation)
-            .bytes(&self.store.0);
-        let source = match &self.origin {
-            Origin::Standalone => None,
-            Origin::Backup(peer) => Some(peer),
-        };
-        write_optional_peer(&mut writer, source);
-        writer.into_bytes()
-    }
-
-    pub(crate) fn decode(bytes: &Bytes) -> Result<Self, WireError> {
-        let mut reader = open(bytes, 4)?;
-        let (generation, store) = (reader.uint("a generation")?, store(&mut reader)?);
-        let origin = optional_peer(&mut reader)?.map_or(Origin::Standalone, Origin::Backup);
-        reader.finish()?;
-        Ok(Self {
-            generation,
-            store,
-            origin,
-        })
+        self.to_bytes(0)
     }
 }
 
@@ -92,8 +75,10 @@ mod tests {
             },
         ] {
             let bytes = offer.encode();
-            assert_eq!(Offer::decode(&bytes), Ok(offer));
-            assert!((0..bytes.len()).all(|length| Offer::decode(&bytes.slice(..length)).is_err()));
+            assert_eq!(crate::registry::records::decode::<Offer>(&bytes), Ok(offer));
+            assert!((0..bytes.len()).all(|length| {
+                crate::registry::records::decode::<Offer>(&bytes.slice(..length)).is_err()
+            }));
         }
     }
 }

@@ -1,17 +1,14 @@
 //! The values of registry records and their encoding.
 
 use bytes::Bytes;
-use crdt::codec::cbor::{Reader, Writer};
 use kvdb_proto::PeerId;
 
-use super::VERSION;
 use crate::StoreId;
 use crate::barrier::Durability;
 use crate::limits::{MAX_HOLDERS, MAX_RECORD_BYTES};
 use crate::names::MemberName;
-use crate::wire::{
-    WireError, check_length, flag, invalid, optional_peer, store, write_optional_peer,
-};
+use crate::wire::codec::{Messages, OneOf, Standard, invalid, messages};
+use crate::wire::{WireError, bounded};
 
 /// A database's settings record.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -61,30 +58,36 @@ pub struct StoreRecord {
     pub opening: u64,
 }
 
-pub(crate) fn open(bytes: &Bytes, items: usize) -> Result<Reader, WireError> {
-    check_length(bytes, MAX_RECORD_BYTES)?;
-    let mut reader = Reader::new(bytes.clone());
-    reader.array_of("a record", items)?;
-    if reader.uint("a version")? == VERSION {
-        Ok(reader)
-    } else {
-        Err(invalid("the version"))
-    }
+struct Number(u64);
+struct Name(MemberName);
+
+// A record's kind is its version.
+messages! { Number: 1 (Self(number)) [number: "a number"] }
+messages! { Name: 1 (Self(name)) [name] }
+messages! { StoreRecord: 1 (Self { store, opening }) [store, opening: "an opening"] }
+messages! { Settings:
+    1 (Self { holders, least, durability, creator, change })
+        [holders: "holders", least: "holders", durability, creator, change: "a change"]
+}
+messages! { Claim:
+    1 (Self { state, store, was_ready, ever_ready }) [
+        state: OneOf("a state", &[ClaimState::Joining, ClaimState::Ready, ClaimState::Leaving]),
+        store, was_ready: "was ready", ever_ready: "ever ready"
+    ]
+}
+
+pub(super) fn decode<T: Messages>(bytes: &Bytes) -> Result<T, WireError> {
+    bounded(bytes.clone(), MAX_RECORD_BYTES)
 }
 
 /// Encodes a number as a registry value.
 #[must_use]
 pub fn encode_number(number: u64) -> Bytes {
-    let mut writer = Writer::default();
-    writer.array(2).uint(VERSION).uint(number);
-    writer.into_bytes()
+    Number(number).to_bytes(0)
 }
 
 pub(super) fn decode_number(bytes: &Bytes) -> Result<u64, WireError> {
-    let mut reader = open(bytes, 2)?;
-    let number = reader.uint("a number")?;
-    reader.finish()?;
-    Ok(number)
+    decode(bytes).map(|Number(number)| number)
 }
 
 impl Settings {
@@ -102,44 +105,13 @@ impl Settings {
     /// The value's bytes.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let (mode, k) = self.durability.numbers();
-        let mut writer = Writer::default();
-        writer
-            .array(7)
-            .uint(VERSION)
-            .uint(u64::from(self.holders))
-            .uint(u64::from(self.least))
-            .uint(mode)
-            .uint(k);
-        write_optional_peer(&mut writer, Some(&self.creator));
-        writer.uint(self.change);
-        writer.into_bytes()
+        self.to_bytes(0)
     }
 
     pub(super) fn decode(bytes: &Bytes) -> Result<Self, WireError> {
-        let mut reader = open(bytes, 7)?;
-        let mut count = || match u8::try_from(reader.uint("holders")?) {
-            Ok(count @ 1..=MAX_HOLDERS) => Ok(count),
-            _ => Err(invalid("a number of holders")),
-        };
-        let holders = count()?;
-        let least = count()?;
-        let mode = reader.uint("a durability")?;
-        let k = reader.uint("a number of holders")?;
-        let durability = Durability::from_numbers(mode, k).ok_or(invalid("a durability"))?;
-        let creator = optional_peer(&mut reader)?.ok_or(invalid("a creator"))?;
-        let change = reader.uint("a change")?;
-        reader.finish()?;
-        if least > holders {
-            return Err(invalid("the least number of holders"));
-        }
-        Ok(Self {
-            holders,
-            least,
-            durability,
-            creator,
-            change,
-        })
+        let it: Self = decode(bytes)?;
+        let is_valid = it.holders <= MAX_HOLDERS && (1..=it.holders).contains(&it.least);
+        Ok(is_valid.then_some(it).ok_or(invalid("a holder count"))?)
     }
 }
 
@@ -147,60 +119,23 @@ impl Claim {
     /// The value's bytes.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let state = match self.state {
-            ClaimState::Joining => 0,
-            ClaimState::Ready => 1,
-            ClaimState::Leaving => 2,
-        };
-        let mut writer = Writer::default();
-        writer
-            .array(5)
-            .uint(VERSION)
-            .uint(state)
-            .bytes(&self.store.0);
-        writer
-            .uint(u64::from(self.was_ready))
-            .uint(u64::from(self.ever_ready));
-        writer.into_bytes()
+        self.to_bytes(0)
     }
 
     pub(super) fn decode(bytes: &Bytes) -> Result<Self, WireError> {
-        let mut reader = open(bytes, 5)?;
-        let state = match reader.uint("a state")? {
-            0 => ClaimState::Joining,
-            1 => ClaimState::Ready,
-            2 => ClaimState::Leaving,
-            _ => return Err(invalid("a state")),
-        };
-        let store = store(&mut reader)?;
-        let was_ready = flag(&mut reader, "was ready")?;
-        let ever_ready = flag(&mut reader, "ever ready")?;
-        reader.finish()?;
-        if (state == ClaimState::Ready && !was_ready) || (was_ready && !ever_ready) {
-            return Err(invalid("a claim"));
-        }
-        Ok(Self {
-            state,
-            store,
-            was_ready,
-            ever_ready,
-        })
+        let it: Self = decode(bytes)?;
+        let is_valid = [it.state == ClaimState::Ready, it.was_ready, it.ever_ready].is_sorted();
+        Ok(is_valid.then_some(it).ok_or(invalid("a claim"))?)
     }
 }
 
 impl MemberName {
     pub(crate) fn encode(&self) -> Bytes {
-        let mut writer = Writer::default();
-        writer.array(2).uint(VERSION).text(self.as_str());
-        writer.into_bytes()
+        Name(self.clone()).to_bytes(0)
     }
 
     pub(super) fn decode(bytes: &Bytes) -> Result<Self, WireError> {
-        let what = "a member name";
-        let mut reader = open(bytes, 2)?;
-        let name = String::from_utf8_lossy(&reader.text(what, MAX_RECORD_BYTES)?).parse();
-        reader.finish()?;
-        name.map_err(|_| invalid(what))
+        decode(bytes).map(|Name(name)| name)
     }
 }
 
@@ -208,22 +143,6 @@ impl StoreRecord {
     /// The value's bytes.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let mut writer = Writer::default();
-        writer
-            .array(3)
-            .uint(VERSION)
-            .bytes(&self.store.0)
-            .uint(self.opening);
-        writer.into_bytes()
-    }
-
-    pub(super) fn decode(bytes: &Bytes) -> Result<Self, WireError> {
-        let mut reader = open(bytes, 3)?;
-        let record = Self {
-            store: store(&mut reader)?,
-            opening: reader.uint("an opening")?,
-        };
-        reader.finish()?;
-        Ok(record)
+        self.to_bytes(0)
     }
 }

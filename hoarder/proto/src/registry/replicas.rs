@@ -3,18 +3,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use crdt::codec::cbor::{Reader, Writer};
 use crdt::internal::partition::base_name;
-use crdt::limits::MAX_KEY_BYTES;
 use crdt::{DatabaseName, Key, Prefix};
 use kvdb_proto::PeerId;
 use kvdb_proto::internal::Scope;
 use thiserror::Error;
 
-use super::{ReplicaGrant, VERSION, list, name, set, versioned};
-use crate::limits::{MAX_MEMBER_NAME_BYTES, MAX_REPLICA_DATABASES, MAX_WRITABLE_PREFIXES};
+use super::{ReplicaGrant, set};
+use crate::limits::{MAX_REPLICA_DATABASES, MAX_WRITABLE_PREFIXES};
 use crate::names::MemberName;
-use crate::wire::{WireError, flag, invalid};
+use crate::wire::WireError;
+use crate::wire::codec::{
+    Messages as _, Nested, Set, Standard, encodings, invalid, messages, optional, records, required,
+};
 
 /// A replica's rights, with the parts that [`ReplicaGrant`] lacks.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -100,49 +101,44 @@ impl Grant {
     }
 
     pub(crate) fn encode(&self) -> Bytes {
-        let mut writer = Writer::default();
-        writer.array(if self.is_plain() { 3 } else { 5 });
-        writer.uint(VERSION).uint(self.base.read_only.into());
-        writer.array(self.base.databases.len());
-        for name in &self.base.databases {
-            writer.text(name.as_str());
-        }
-        if !self.is_plain() {
-            writer.array(self.writable.len());
-            for (name, prefix) in &self.writable {
-                writer.array(2).text(name.as_str()).text(prefix.as_str());
-            }
-            writer.text(self.site.as_ref().map_or("", MemberName::as_str));
-        }
-        writer.into_bytes()
+        let rest = (!self.is_plain()).then(|| (self.writable.clone(), self.site.clone()));
+        Stored(self.base.clone(), rest).to_bytes(0)
     }
 
     pub(crate) fn decode(bytes: &Bytes) -> Result<Self, WireError> {
-        versioned(bytes, |reader, items| {
-            let mut grant = Self::from(ReplicaGrant {
-                read_only: flag(reader, "read-only")?,
-                databases: list(reader, MAX_REPLICA_DATABASES, name)?,
-            });
-            if items == 5 {
-                grant.writable = list(reader, MAX_WRITABLE_PREFIXES, |reader| {
-                    reader.array_of("a writable prefix", 2)?;
-                    let (name, text) = (name(reader)?, reader.text("a prefix", MAX_KEY_BYTES)?);
-                    let prefix = Prefix::parse(&String::from_utf8_lossy(&text));
-                    Ok((name, prefix.map_err(|_| invalid("a prefix"))?))
-                })?;
-                grant.site = optional_name(reader)?;
-            }
-            let is_valid =
-                matches!(items, 3 | 5) && grant.base.is_valid() && grant.has_valid_prefixes();
-            is_valid.then_some(grant).ok_or(invalid("a grant"))
-        })
+        let Stored(base, rest) = Stored::from_bytes(bytes.clone())?;
+        let mut grant = Self::from(base);
+        (grant.writable, grant.site) = rest.unwrap_or_default();
+        let is_valid = grant.base.is_valid() && grant.has_valid_prefixes();
+        Ok(is_valid.then_some(grant).ok_or(invalid("a grant"))?)
     }
 }
 
-pub(crate) fn optional_name(reader: &mut Reader) -> Result<Option<MemberName>, WireError> {
-    let text = reader.text("a name", MAX_MEMBER_NAME_BYTES)?;
-    let name = (!text.is_empty()).then(|| String::from_utf8_lossy(&text).parse());
-    name.transpose().map_err(|_| invalid("a name"))
+type Prefixes = BTreeSet<(DatabaseName, Prefix)>;
+
+/// A plain grant has the encoding of release 0.3.0.
+struct Stored(ReplicaGrant, Option<(Prefixes, Option<MemberName>)>);
+
+messages! { Stored:
+    1 (Self(base, None)) [base]
+    1 (Self(base, Some((writable, site)))) [
+        base, writable: Set("prefixes", MAX_WRITABLE_PREFIXES, Nested("a prefix", ("a database", Standard))),
+        site
+    ]
+}
+
+messages! { LastSync:
+    1 (Self { seen_ms, synced_ms, excluded }) [seen_ms: "a time", synced_ms: "a time", excluded: "a count"]
+}
+
+records! {
+    ReplicaGrant [read_only: "read-only", databases: Set("databases", MAX_REPLICA_DATABASES, "a database")];
+}
+
+encodings! { |self, value, out, input|
+    Standard => Grant, 1, out.bytes(&value.encode()), required(self, "a grant", input)?;
+    Standard => Option<Grant>, 1, out.bytes(&value.as_ref().map(Grant::encode).unwrap_or_default()),
+        optional(&input.bytes("a grant", usize::MAX)?, "a grant", Grant::decode)?;
 }
 
 /// What a replica last reported. Times are Unix milliseconds, and 0 for never.
@@ -165,21 +161,7 @@ impl LastSync {
     }
 
     pub(crate) fn encode(self) -> Bytes {
-        let mut writer = Writer::default();
-        writer.array(4).uint(VERSION).uint(self.seen_ms);
-        writer.uint(self.synced_ms).uint(self.excluded);
-        writer.into_bytes()
-    }
-
-    pub(super) fn decode(bytes: &Bytes) -> Result<Self, WireError> {
-        let mut reader = super::open(bytes, 4)?;
-        let record = Self {
-            seen_ms: reader.uint("a time")?,
-            synced_ms: reader.uint("a time")?,
-            excluded: reader.uint("a count")?,
-        };
-        reader.finish()?;
-        Ok(record)
+        self.to_bytes(0)
     }
 }
 

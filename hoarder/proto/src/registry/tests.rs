@@ -78,7 +78,7 @@ fn records_have_golden_bytes_and_round_trip() {
     );
     assert_eq!(Settings::decode(&settings().encode()), Ok(settings()));
     assert_eq!(Claim::decode(&claim().encode()), Ok(claim()));
-    assert_eq!(StoreRecord::decode(&record.encode()), Ok(record));
+    assert_eq!(records::decode::<StoreRecord>(&record.encode()), Ok(record));
     assert_eq!(decode_number(&encode_number(300)), Ok(300));
     // A claim cannot be ready without having been so.
     let bad = Claim {
@@ -319,9 +319,13 @@ fn records_have_a_limit() {
     let refused = |bytes: usize| {
         let mut record = encode_number(300).to_vec();
         record.resize(bytes, 0);
-        open(&Bytes::from(record), 2).err()
+        decode_number(&Bytes::from(record)).err()
     };
-    assert_eq!(refused(MAX_RECORD_BYTES), None);
+    // Only the padding is wrong.
+    assert!(matches!(
+        refused(MAX_RECORD_BYTES),
+        Some(WireError::Cbor(_))
+    ));
     assert_eq!(
         refused(MAX_RECORD_BYTES + 1),
         Some(WireError::FrameLength {

@@ -3,15 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crdt::codec::cbor::{Reader, Writer};
-use crdt::{DatabaseId, DatabaseName, Dot, ReplicaId};
+use crdt::{DatabaseId, DatabaseName, Dot};
 use kvdb_proto::PeerId;
 use kvdb_proto::health::{Findings, FleetSample, Reason, Subject};
 use kvdb_proto::internal::{Scope, edge_rules};
 use kvdb_proto::replication::access::{Access, AccessRules};
 
 use super::Roster;
-use super::codec::{checked, with_checksum};
 use super::follower::keep_addresses;
 use super::terms::{Quorum, Response, Terms};
 use super::{Assignment, Follower, POLL_INTERVAL, Standing};
@@ -19,9 +17,12 @@ use crate::Moment;
 use crate::membership::public_key;
 use crate::names::MemberNames;
 use crate::registry::invitations::InvitationId;
+use crate::registry::majority;
 use crate::registry::replicas::Grant;
-use crate::registry::{list, majority};
-use crate::wire::{WireError, flag, peer};
+use crate::wire::WireError;
+use crate::wire::codec::{
+    Field as _, List, Nested, Standard, Tail, Writer, checked, records, with_checksum,
+};
 
 /// Entries in each list of the past. The oldest are dropped.
 const MAX_REMEMBERED: usize = 1_024;
@@ -37,6 +38,11 @@ fn remember<T: PartialEq>(list: &mut Vec<T>, item: T) {
 pub struct Edge {
     follower: Follower,
     terms: Option<Terms>,
+    past: Past,
+}
+
+#[derive(Debug, Clone, Default)]
+struct Past {
     /// No member has responded since an invitation was redeemed.
     is_joining: bool,
     redeemed: Vec<InvitationId>,
@@ -47,16 +53,21 @@ pub struct Edge {
     former: Vec<PeerId>,
 }
 
+const IDS: List<Standard> = List("ids", MAX_REMEMBERED, Standard);
+
+records! {
+    Past [] "a replica's past" [
+        is_joining: "joining", redeemed: IDS, revoked: IDS,
+        discarded: List("dots", MAX_REMEMBERED, Nested("a dot", Standard)), former: IDS
+    ];
+}
+
 impl Default for Edge {
     fn default() -> Self {
         Self {
             follower: Follower::new(Standing::Replica(Assignment::default())),
             terms: None,
-            is_joining: false,
-            redeemed: Vec::new(),
-            revoked: Vec::new(),
-            discarded: Vec::new(),
-            former: Vec::new(),
+            past: Past::default(),
         }
     }
 }
@@ -67,22 +78,22 @@ impl Edge {
         let known = self.follower.assignment().cloned().unwrap_or_default();
         keep_addresses(&known.members, &mut members);
         self.follower = Follower::new(Standing::Replica(Assignment { members, ..known }));
-        self.is_joining = true;
+        self.past.is_joining = true;
         if let Some(id) = invitation {
-            remember(&mut self.redeemed, id);
+            remember(&mut self.past.redeemed, id);
         }
     }
 
     /// The invitations that this replica has used. Release 0.3.0 recorded none.
     pub fn redeemed(&self) -> &[InvitationId] {
-        &self.redeemed
+        &self.past.redeemed
     }
 
     /// Whether the grant of the last admission has yet to arrive.
     pub fn is_joining(&self) -> bool {
         self.follower
             .assignment()
-            .is_some_and(|it| self.is_joining || it.databases.is_empty())
+            .is_some_and(|it| self.past.is_joining || it.databases.is_empty())
     }
 
     /// The members and databases.
@@ -122,7 +133,7 @@ impl Edge {
     pub fn site_keys(&self, me: PeerId) -> BTreeSet<[u8; 32]> {
         self.site()
             .keys()
-            .chain(&self.former)
+            .chain(&self.past.former)
             .chain([&me])
             .filter_map(public_key)
             .collect()
@@ -163,13 +174,13 @@ impl Edge {
     pub fn rules(&self, me: &PeerId, rebasing: Option<DatabaseId>) -> AccessRules {
         let (mut rules, mut databases) = (self.follower.rules(), BTreeSet::new());
         let limits = edge_rules(&mut rules);
-        limits.discarded.extend(&self.discarded);
+        limits.discarded.extend(&self.past.discarded);
         if let Some(grant) = self.grant() {
             limits.site = (grant.scope_of(me, BTreeSet::new()), self.site_keys(*me));
         }
         limits
             .own
-            .extend(self.revoked.iter().map(|id| (*id, Scope::default())));
+            .extend(self.past.revoked.iter().map(|id| (*id, Scope::default())));
         for (name, generation) in self.follower.databases() {
             let id = DatabaseId::of(name, generation);
             limits
@@ -189,12 +200,13 @@ impl Edge {
 
     /// Whether a database has left the grant.
     pub fn is_revoked(&self, database: &DatabaseId) -> bool {
-        self.revoked.contains(database)
+        self.past.revoked.contains(database)
     }
 
     /// Whether a rebase has discarded a block.
     pub fn has_discarded(&self, dot: Dot) -> bool {
-        self.discarded
+        self.past
+            .discarded
             .iter()
             .any(|it| it.replica == dot.replica && it.seq <= dot.seq)
     }
@@ -202,7 +214,7 @@ impl Edge {
     /// Records the first blocks that a rebase has discarded.
     pub fn rebased(&mut self, discarded: Vec<Dot>) {
         for dot in discarded {
-            remember(&mut self.discarded, dot);
+            remember(&mut self.past.discarded, dot);
         }
     }
 
@@ -225,22 +237,23 @@ impl Edge {
         };
         if self.follower.has_accepted(from, now) {
             let known = self.site();
-            self.is_joining = false;
+            self.past.is_joining = false;
             self.terms = response.terms;
             if let Some(terms) = &mut self.terms {
                 keep_addresses(&known, &mut terms.site);
                 for gone in known.keys().filter(|it| !terms.site.contains_key(it)) {
-                    remember(&mut self.former, *gone);
+                    remember(&mut self.past.former, *gone);
                 }
                 terms.has_turn = false;
             }
             for (name, generation) in before {
                 if !assignment.databases.contains_key(&name) {
-                    remember(&mut self.revoked, DatabaseId::of(&name, generation));
+                    remember(&mut self.past.revoked, DatabaseId::of(&name, generation));
                 }
             }
             for (name, generation) in self.follower.databases() {
-                self.revoked
+                self.past
+                    .revoked
                     .retain(|id| *id != DatabaseId::of(name, generation));
             }
         }
@@ -273,31 +286,11 @@ impl Edge {
 
     /// The contents of `replica.state`.
     pub fn encode_file(&self) -> Vec<u8> {
-        let mut writer = Writer::default();
-        writer.raw(&self.follower.standing().encode());
-        writer
-            .array(5)
-            .uint(self.is_joining.into())
-            .array(self.redeemed.len());
-        for id in &self.redeemed {
-            writer.bytes(&id.0);
-        }
-        writer.array(self.revoked.len());
-        for id in &self.revoked {
-            writer.bytes(&id.0);
-        }
-        writer.array(self.discarded.len());
-        for dot in &self.discarded {
-            writer.array(2).bytes(&dot.replica.0).uint(dot.seq);
-        }
-        writer.array(self.former.len());
-        for peer in &self.former {
-            writer.bytes(&peer.to_bytes());
-        }
-        if let Some(terms) = &self.terms {
-            terms.write(&mut writer);
-        }
-        with_checksum(writer.as_slice())
+        let mut out = Writer::default();
+        Standard.write(self.follower.standing(), &mut out);
+        Standard.write(&self.past, &mut out);
+        Tail(Standard).write(&self.terms, &mut out);
+        with_checksum(out.as_slice())
     }
 
     /// Reverses [`Self::encode_file`] and [`Standing::encode_file`].
@@ -305,30 +298,12 @@ impl Edge {
     /// # Errors
     /// The file is corrupt or has a newer format.
     pub fn decode_file(file: &[u8]) -> Result<Self, WireError> {
-        let mut input = Reader::new(checked(file)?);
-        let reader = &mut input;
-        let mut edge = Self {
-            follower: Follower::new(Standing::read(reader)?),
-            ..Self::default()
-        };
-        if reader.left() > 0 {
-            reader.array_of("a replica's past", 5)?;
-            edge.is_joining = flag(reader, "joining")?;
-            edge.redeemed = list(reader, MAX_REMEMBERED, |it| {
-                Ok(InvitationId(it.bytes_of("an id")?))
-            })?;
-            edge.revoked = list(reader, MAX_REMEMBERED, |it| {
-                Ok(DatabaseId(it.bytes_of("an id")?))
-            })?;
-            edge.discarded = list(reader, MAX_REMEMBERED, |it| {
-                it.array_of("a dot", 2)?;
-                let (replica, seq) = (ReplicaId(it.bytes_of("a writer")?), it.uint("a seq")?);
-                Ok(Dot { replica, seq })
-            })?;
-            edge.former = list(reader, MAX_REMEMBERED, peer)?;
-            edge.terms = Terms::read(reader)?;
-        }
-        input.finish()?;
-        Ok(edge)
+        let parts = (Standard, Tail(Standard), Tail(Standard));
+        let (standing, past, terms) = parts.decode(checked(file)?)?;
+        Ok(Self {
+            follower: Follower::new(standing),
+            past: past.unwrap_or_default(),
+            terms,
+        })
     }
 }

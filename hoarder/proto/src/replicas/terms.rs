@@ -4,19 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use crdt::codec::cbor::{Reader, Writer};
 use crdt::{DatabaseName, VersionVector};
 use kvdb_proto::PeerId;
 
 use super::Roster;
-use super::codec::{read_roster, write_roster};
+use super::codec::ADDRESSES;
 use super::{POLL_INTERVAL, Poll, Standing};
 use crate::limits::MAX_REPLICA_COPIES;
 use crate::limits::{MAX_MEMBERS, MAX_SITE_REPLICAS};
 use crate::names::MemberName;
-use crate::registry::replicas::{Grant, optional_name};
-use crate::registry::{list, name};
-use crate::wire::{WireError, flag, invalid, number, peer};
+use crate::registry::replicas::Grant;
+use crate::wire::WireError;
+use crate::wire::codec::{Field as _, Map, Set, Standard, Tail, encodings, records};
 
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -103,16 +102,7 @@ pub struct Response {
 impl Request {
     /// The message's bytes.
     pub fn encode(&self) -> Bytes {
-        let mut writer = Writer::default();
-        writer.raw(&self.poll.encode());
-        if let Some(it) = self.report {
-            writer
-                .array(3)
-                .uint(it.is_synced.into())
-                .uint(it.excluded)
-                .uint(it.wants_turn.into());
-        }
-        writer.into_bytes()
+        Standard.encode(self)
     }
 
     /// Reverses [`Self::encode`].
@@ -120,83 +110,34 @@ impl Request {
     /// # Errors
     /// The bytes are malformed or exceed a limit.
     pub fn decode(bytes: &Bytes) -> Result<Self, WireError> {
-        let mut reader = Reader::new(bytes.clone());
-        let (poll, mut report) = (Poll::read(&mut reader)?, None);
-        if reader.left() > 0 {
-            reader.array_of("a report", 3)?;
-            report = Some(Report {
-                is_synced: flag(&mut reader, "synced")?,
-                excluded: reader.uint("a count")?,
-                wants_turn: flag(&mut reader, "a turn")?,
-            });
-        }
-        reader.finish()?;
-        Ok(Self { poll, report })
+        Ok(Standard.decode(bytes.clone())?)
     }
 }
 
-impl Terms {
-    pub(super) fn write(&self, writer: &mut Writer) {
-        writer.array(6).bytes(&self.grant.encode());
-        write_roster(writer, &self.site);
-        writer.array(self.names.len());
-        for (peer, name) in &self.names {
-            writer.array(2).bytes(&peer.to_bytes()).text(name.as_str());
-        }
-        writer.array(self.quorums.len());
-        for (name, Quorum { ready, needed }) in &self.quorums {
-            writer
-                .array(3)
-                .text(name.as_str())
-                .uint(*needed as u64)
-                .array(ready.len());
-            for holder in ready {
-                writer.bytes(&holder.to_bytes());
-            }
-        }
-        writer
-            .uint(self.interval.as_secs())
-            .uint(self.has_turn.into());
-    }
+records! {
+    Request [poll, report: Tail(Standard)];
+    Response [standing, terms: Tail(Standard)];
+    Report [] "a report" [is_synced: "synced", excluded: "a count", wants_turn: "a turn"];
+    Quorum [needed: "a quorum", ready: Set("holders", MAX_MEMBERS, Standard)];
+    Terms [] "terms" [
+        grant, site: Map("a site", MAX_SITE_REPLICAS, Standard, ADDRESSES),
+        names: Map("names", MAX_MEMBERS + MAX_SITE_REPLICAS + 1, Standard, Standard),
+        quorums: Map("quorums", MAX_REPLICA_COPIES, "a database", Standard),
+        interval: Interval, has_turn: "a turn"
+    ];
+}
 
-    /// `None` at the end of the input.
-    pub(super) fn read(reader: &mut Reader) -> Result<Option<Self>, WireError> {
-        if reader.left() == 0 {
-            return Ok(None);
-        }
-        reader.array_of("terms", 6)?;
-        Ok(Some(Self {
-            grant: Grant::decode(&reader.bytes("a grant", reader.left())?)?,
-            site: read_roster(reader, MAX_SITE_REPLICAS)?,
-            names: list(reader, MAX_MEMBERS + MAX_SITE_REPLICAS + 1, |reader| {
-                reader.array_of("a named node", 2)?;
-                Ok((
-                    peer(reader)?,
-                    optional_name(reader)?.ok_or(invalid("a name"))?,
-                ))
-            })?,
-            quorums: list(reader, MAX_REPLICA_COPIES, |reader| {
-                reader.array_of("a quorum", 3)?;
-                let (name, needed) = (name(reader)?, number(reader, "a quorum")?);
-                let ready = list(reader, MAX_MEMBERS, peer)?;
-                Ok((name, Quorum { ready, needed }))
-            })?,
-            interval: Duration::from_secs(reader.uint("an interval")?)
-                .clamp(POLL_INTERVAL, MAX_POLL_INTERVAL),
-            has_turn: flag(reader, "a turn")?,
-        }))
-    }
+struct Interval;
+
+encodings! { |self, value, out, input|
+    Interval => Duration, 1, out.uint(value.as_secs()),
+        Duration::from_secs(input.uint("an interval")?).clamp(POLL_INTERVAL, MAX_POLL_INTERVAL);
 }
 
 impl Response {
     /// The message's bytes.
     pub fn encode(&self) -> Bytes {
-        let mut writer = Writer::default();
-        writer.raw(&self.standing.encode());
-        if let Some(terms) = &self.terms {
-            terms.write(&mut writer);
-        }
-        writer.into_bytes()
+        Standard.encode(self)
     }
 
     /// Reverses [`Self::encode`].
@@ -204,9 +145,6 @@ impl Response {
     /// # Errors
     /// The bytes are malformed or exceed a limit.
     pub fn decode(bytes: &Bytes) -> Result<Self, WireError> {
-        let mut reader = Reader::new(bytes.clone());
-        let (standing, terms) = (Standing::read(&mut reader)?, Terms::read(&mut reader)?);
-        reader.finish()?;
-        Ok(Self { standing, terms })
+        Ok(Standard.decode(bytes.clone())?)
     }
 }

@@ -1,11 +1,10 @@
 //! The messages of agreement. They travel as bodies of `Call` frames, and only between members of protocol level 3.
 
+use super::codec::{Messages as _, Standard, messages, records};
 use bytes::Bytes;
 use crdt::Dot;
 use crdt::ballots::Ballot;
 use kvdb_proto::PeerId;
-
-use super::codec::{Messages as _, messages, records};
 
 /// The sender has a promise or proposal on disk, and had no higher ballot when it checked afterwards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

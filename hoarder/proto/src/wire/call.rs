@@ -5,10 +5,9 @@ use crdt::Dot;
 use kvdb_proto::PeerId;
 use kvdb_proto::health::internal::Impairment;
 
-use super::codec::{Messages, OneOf, Standard, encodings, messages};
+use super::codec::{Messages as _, OneOf, PAYLOAD, Standard, messages, open};
 use super::impairments::Impairments;
-use super::values::PAYLOAD;
-use super::{Delegation, Message, TimeMessage, WireError, invalid, open};
+use super::{Delegation, Message, TimeMessage, WireError};
 use crate::barrier::Durability;
 use crate::barrier::UnconfirmedReason::{self, Deadline, Dropped, Views};
 
@@ -29,8 +28,8 @@ impl Body {
         if bytes.is_empty() {
             return Ok(Self::Withdrawal);
         }
-        let (mut reader, count, kind) = open(bytes)?;
-        let (input, width) = (&mut reader, count - 1);
+        let (mut reader, width, kind) = open(bytes)?;
+        let input = &mut reader;
         let body = if Message::KINDS.contains(&kind) {
             Self::Agreement(Message::read(kind, width, input)?)
         } else if Delegation::KINDS.contains(&kind) {
@@ -83,18 +82,6 @@ messages! { Operation:
     ]
 }
 
-const DEFAULT_DURABILITY: (u64, u64) = (3, 0);
-const DURABILITY: (&str, &str) = ("a durability", "a number of holders");
-
-encodings! { |self, value, out, input|
-    Standard => Option<Durability>, 2,
-        DURABILITY.write(&value.map_or(DEFAULT_DURABILITY, Durability::numbers), out),
-        match DURABILITY.read(input)? {
-            DEFAULT_DURABILITY => None,
-            (mode, k) => Some(Durability::from_numbers(mode, k).ok_or(invalid("a durability"))?),
-        };
-}
-
 impl Operation {
     /// The body's bytes.
     #[must_use]
@@ -107,7 +94,7 @@ impl Operation {
     /// # Errors
     /// If the bytes are invalid in this protocol version.
     pub fn decode(bytes: Bytes) -> Result<Self, WireError> {
-        Self::from_bytes(bytes)
+        Ok(Self::from_bytes(bytes)?)
     }
 }
 
@@ -161,6 +148,6 @@ impl Answer {
     /// # Errors
     /// If the bytes are invalid in this protocol version.
     pub fn decode(bytes: Bytes) -> Result<Self, WireError> {
-        Self::from_bytes(bytes)
+        Ok(Self::from_bytes(bytes)?)
     }
 }

@@ -1,234 +1,93 @@
-//! Derives a message's encoder and decoder from one declaration.
-//!
-//! A declaration lists fields in wire order, as `name: encoding`. An encoding is a [`Field`]: a string for a number, flag or byte
-//! array, which names it in errors; one of the types below; or, if it is omitted, the type's [`Standard`] one.
+//! The encodings of the values that several messages contain.
 
-use std::ops::Deref;
+use crdt::limits::{MAX_KEY_BYTES, MAX_UINT, MAX_VALUE_BYTES};
+use crdt::{DatabaseId, Dot, Expiry, Key, Prefix, ReplicaId, RequestId, Stamp, VersionVector};
+pub(crate) use kvdb_proto::internal::codec::*;
+use kvdb_proto::{Multiaddr, PeerId};
 
-use bytes::Bytes;
-pub(crate) use crdt::codec::cbor::{Reader, Writer};
+use crate::barrier::Durability;
+use crate::limits::{MAX_CALL_BYTES, MAX_FRAME_ENTRIES, MAX_MEMBER_NAME_BYTES, MAX_MEMBERS};
+use crate::names::MemberName;
+use crate::{Epoch, StoreId};
 
-use super::{WireError, index_of, one_of, open};
+pub(super) const PAYLOAD: Blob = Blob("a payload", MAX_CALL_BYTES);
+pub(super) const VALUE: Blob = Blob("a value", MAX_VALUE_BYTES);
 
-pub(crate) type Decoded<T> = Result<T, WireError>;
+const DEFAULT_DURABILITY: (u64, u64) = (3, 0);
+const DURABILITY: (&str, &str) = ("a durability", "a number of holders");
+const DOT: (&str, &str) = ("a replica", "a seq");
+pub(super) const MEMBERS: List<Standard> = List("members", MAX_MEMBERS, Standard);
 
-/// An encoding of `T` as consecutive CBOR items.
-pub(crate) trait Field<T> {
-    /// The number of items.
-    fn width(&self) -> usize;
-    fn write(&self, value: &T, out: &mut Writer);
-    fn read(&self, input: &mut Reader) -> Decoded<T>;
-
-    fn encode(&self, value: &T) -> Bytes {
-        let mut out = Writer::default();
-        self.write(value, &mut out);
-        out.into_bytes()
-    }
-
-    fn decode(&self, bytes: Bytes) -> Decoded<T> {
-        let mut input = Reader::new(bytes);
-        let value = self.read(&mut input)?;
-        input.finish()?;
-        Ok(value)
-    }
-}
-
-/// A set of messages of the form `[kind, field, …]`, declared with [`messages`].
-pub(crate) trait Messages: Sized {
-    const KINDS: &'static [u64];
-
-    /// `head` gets the kind and the width of the fields, and writes what precedes them.
-    fn write(&self, out: &mut Writer, head: impl FnOnce(&mut Writer, u64, usize));
-    fn read(kind: u64, width: usize, input: &mut Reader) -> Decoded<Self>;
-
-    fn to_bytes(&self, capacity: usize) -> Bytes {
-        let mut out = Writer::with_capacity(capacity);
-        self.write(&mut out, |out, kind, width| {
-            _ = out.array(1 + width).uint(kind);
-        });
-        out.into_bytes()
-    }
-
-    fn from_bytes(bytes: Bytes) -> Decoded<Self> {
-        let (mut input, count, kind) = open(bytes)?;
-        let message = Self::read(kind, count - 1, &mut input)?;
-        input.finish()?;
-        Ok(message)
-    }
-}
-
-macro_rules! encoding {
-    () => {
-        $crate::wire::codec::Standard
-    };
-    ($encoding:expr) => {
-        $encoding
-    };
-}
-
-/// Implements [`Messages`] from rows of `kind (value) [fields]`, where the value serves as both pattern and constructor.
-///
-/// Encoding takes the first row that matches the value, and decoding the first with the right kind and width. A final `else`
-/// names a substitute for the values that have no row.
-macro_rules! messages {
-    ($type:ty: $($kind:literal ($($value:tt)+) [$($name:ident $(: $how:expr)?),*])+
-        $(else $other:pat => $substitute:expr)?) => { const _: () = {
-        use $crate::wire::codec::{Decoded, Field, Messages, Reader, Writer, encoding, width_of};
-        impl Messages for $type {
-            const KINDS: &'static [u64] = &[$($kind),+];
-
-            #[allow(unreachable_patterns, reason = "a row may only be decoded")]
-            fn write(&self, out: &mut Writer, head: impl FnOnce(&mut Writer, u64, usize)) {
-                match self {
-                    $($($value)+ => {
-                        head(out, $kind, 0 $(+ width_of(&encoding!($($how)?), |(): &()| $name))*);
-                        $(encoding!($($how)?).write($name, out);)*
-                    })+
-                    $($other => $substitute.write(out, head),)?
-                }
-            }
-
-            fn read(kind: u64, width: usize, input: &mut Reader) -> Decoded<Self> {
-                $(if kind == $kind {
-                    $(let $name: &dyn Field<_> = &encoding!($($how)?);)*
-                    if width == 0 $(+ $name.width())* {
-                        $(let $name = $name.read(input)?;)*
-                        return Ok($($value)+);
-                    }
-                })+
-                Err(if Self::KINDS.contains(&kind) {
-                    $crate::wire::invalid("the number of fields")
-                } else {
-                    $crate::wire::WireError::UnknownKind { kind }
-                })
-            }
-        }
-    }; };
-}
-
-/// Declares the [`Standard`] encodings of structs as `Type [fields];`. The fields continue the enclosing array, and those of a
-/// following `"name" [fields]` form an array of their own.
-macro_rules! records {
-    ($($type:ident [$($name:ident $(: $how:expr)?),*]
-        $($what:literal [$($inner:ident $(: $inner_how:expr)?),+])?;)+) => { const _: () = {
-        use $crate::wire::codec::{Decoded, Field, Reader, Standard, Writer, encoding, width_of};
-        $(impl Field<$type> for Standard {
-            fn width(&self) -> usize {
-                0 $(+ width_of(&encoding!($($how)?), |it: &$type| &it.$name))* $(+ [$what].len())?
-            }
-
-            fn write(&self, value: &$type, out: &mut Writer) {
-                $(encoding!($($how)?).write(&value.$name, out);)*
-                $(
-                    out.array(0 $(+ width_of(&encoding!($($inner_how)?), |it: &$type| &it.$inner))+);
-                    $(encoding!($($inner_how)?).write(&value.$inner, out);)+
-                )?
-            }
-
-            fn read(&self, input: &mut Reader) -> Decoded<$type> {
-                $(let $name = encoding!($($how)?).read(input)?;)*
-                $(
-                    let width = 0 $(+ width_of(&encoding!($($inner_how)?), |it: &$type| &it.$inner))+;
-                    input.array_of($what, width)?;
-                    $(let $inner = encoding!($($inner_how)?).read(input)?;)+
-                )?
-                Ok($type { $($name,)* $($($inner,)+)? })
-            }
-        })+
-    }; };
-}
-
-/// Implements [`Field`] from rows of `{generics} Encoding => Type, width, write, read;`. The first line names the encoding, the
-/// value, the writer and the reader for all rows.
-macro_rules! encodings {
-    (|$this:ident, $value:ident, $out:ident, $input:ident|
-        $($({$($generics:tt)+})? $how:ty => $type:ty, $width:expr, $write:expr, $read:expr;)+) => {$(
-        #[allow(unused_variables)]
-        impl<$($($generics)+)?> $crate::wire::codec::Field<$type> for $how {
-            fn width(&$this) -> usize {
-                $width
-            }
-
-            fn write(&$this, $value: &$type, $out: &mut $crate::wire::codec::Writer) {
-                _ = $write;
-            }
-
-            fn read(&$this, $input: &mut $crate::wire::codec::Reader) -> $crate::wire::codec::Decoded<$type> {
-                Ok($read)
-            }
-        }
-    )+};
-}
-
-pub(crate) use {encoding, encodings, messages, records};
-
-/// The accessor only tells the compiler the field's type.
-pub(crate) fn width_of<'a, S: 'a, T: 'a>(
-    field: &impl Field<T>,
-    _: impl Fn(&'a S) -> &'a T,
-) -> usize {
-    field.width()
-}
-
-/// The usual encoding of a type.
+/// The usual encoding of a type in this crate.
 pub(crate) struct Standard;
-/// No item; the value is decoded as its default.
-pub(crate) struct Omitted;
-/// A named byte string, and its limit.
-pub(crate) struct Blob(pub &'static str, pub usize);
-/// The index of one of these values.
-pub(crate) struct OneOf<T: 'static>(pub &'static str, pub &'static [T]);
-/// A named array, its limit, and the encoding of its elements as one item each.
-pub(crate) struct List<F>(pub &'static str, pub usize, pub F);
-/// The items of an encoding, as an array of their own.
-pub(crate) struct Nested<F>(pub &'static str, pub F);
-/// The encoding of a box's content.
-pub(crate) struct Boxed<F>(pub F);
+/// A named number that saturates at the largest one that can be decoded.
+pub(super) struct Capped(pub &'static str);
+/// A named text, and its limit. The empty text stands for none.
+pub(crate) struct Text(pub &'static str, pub usize);
+/// The limits on the number of addresses and on the bytes of each. Those beyond them are omitted.
+pub(crate) struct Addresses(pub usize, pub usize);
 
 encodings! { |self, value, out, input|
-    {T: Default} Omitted => T, 0, (), T::default();
-    Blob => Bytes, 1, out.bytes(value), input.bytes(self.0, self.1)?;
-    Blob => Option<Bytes>, 1,
-        if let Some(bytes) = value { out.bytes(bytes) } else { out.null() },
-        input.bytes_or_null(self.0, self.1)?;
-    {T: Copy + PartialEq} OneOf<T> => T, 1,
-        out.uint(index_of(value, self.1)),
-        one_of(input, self.0, self.1)?;
-    {T, C: Deref<Target = [T]> + From<Vec<T>>, F: Field<T>} List<F> => C, 1,
-        self.write_all(value, out),
-        self.read_all(input)?.into();
-    {T, F: Field<T>} Nested<F> => T, 1,
-        self.1.write(value, out.array(self.1.width())),
-        { input.array_of(self.0, self.1.width())?; self.1.read(input)? };
-    {T, F: Field<T>} Boxed<F> => Box<T>, self.0.width(),
-        self.0.write(value, out),
-        Box::new(self.0.read(input)?);
-    {A, B, F: Field<A>, G: Field<B>} (F, G) => (A, B), self.0.width() + self.1.width(),
-        (self.0.write(&value.0, out), self.1.write(&value.1, out)),
-        (self.0.read(input)?, self.1.read(input)?);
-    {A, B, C, F: Field<A>, G: Field<B>, H: Field<C>} (F, G, H) => (A, B, C),
-        self.0.width() + self.1.width() + self.2.width(),
-        (self.0.write(&value.0, out), self.1.write(&value.1, out), self.2.write(&value.2, out)),
-        (self.0.read(input)?, self.1.read(input)?, self.2.read(input)?);
-}
+    Capped => u64, 1, out.uint(MAX_UINT.min(*value)), input.uint(self.0)?;
+    Capped => usize, 1, self.write(&(*value as u64), out), number(input, self.0)?;
+    Capped => Stamp, 1, self.write(&value.0, out), Stamp(input.uint(self.0)?);
+    // One more than the number, and 0 for none.
+    Capped => Option<usize>, 1,
+        self.write(&value.map_or(0, |it| (it as u64).saturating_add(1)), out),
+        number::<usize>(input, self.0)?.checked_sub(1);
 
-impl<F> List<F> {
-    pub(crate) fn write_all<T>(&self, values: &[T], out: &mut Writer)
-    where
-        F: Field<T>,
-    {
-        out.array(values.len());
-        for value in values {
-            self.2.write(value, out);
-        }
-    }
+    Text => String, 1, out.text(value), text(input, self.0, self.1)?;
+    Standard => MemberName, 1, out.text(value.as_str()), required(self, "a name", input)?;
+    Standard => Option<MemberName>, 1, out.text(value.as_ref().map_or("", MemberName::as_str)),
+        optional(&input.text("a name", MAX_MEMBER_NAME_BYTES)?, "a name", |it| String::from_utf8_lossy(it).parse())?;
+    {T: std::str::FromStr + ToString} Text => Option<T>, 1,
+        out.text(&value.as_ref().map(T::to_string).unwrap_or_default()),
+        match text(input, self.0, self.1)?.as_str() {
+            "" => None,
+            text => Some(text.parse().map_err(|_| invalid(self.0))?),
+        };
 
-    pub(crate) fn read_all<T>(&self, input: &mut Reader) -> Decoded<Vec<T>>
-    where
-        F: Field<T>,
-    {
-        (0..input.array(self.0, self.1)?)
-            .map(|_| self.2.read(input))
-            .collect()
-    }
+    Addresses => Multiaddr, 1, out.bytes(value.as_ref()),
+        input.bytes("an address", self.1)?.to_vec().try_into().map_err(|_| invalid("an address"))?;
+    Addresses => Vec<Multiaddr>, 1,
+        {
+            let kept: Vec<_> = value.iter().filter(|it| it.len() <= self.1).take(self.0).collect();
+            write_all(self, kept.into_iter(), out);
+        },
+        List("addresses", self.0, Self(self.0, self.1)).read(input)?;
+
+    Standard => DatabaseId, 1, out.bytes(&value.0), DatabaseId(input.bytes_of("a database id")?);
+    Standard => StoreId, 1, out.bytes(&value.0), StoreId(input.bytes_of("a store id")?);
+    Standard => Epoch, 1, out.bytes(&value.0), Epoch(input.bytes_of("an epoch")?);
+    Standard => RequestId, 1, out.bytes(&value.0), RequestId(input.bytes_of("a request id")?);
+    Standard => Stamp, 1, out.uint(value.0), Stamp(input.uint("a stamp")?);
+    Standard => Key, 1, "a key".write(value, out), "a key".read(input)?;
+    Standard => Prefix, 1, out.text(value.as_str()),
+        Prefix::parse(&text(input, "a prefix", MAX_KEY_BYTES)?).map_err(|_| invalid("a prefix"))?;
+    Standard => Option<Expiry>, 1, out.uint(value.map_or(0, Expiry::unix_ms)),
+        match input.uint("an expiry")? {
+            0 => None,
+            at => Some(Expiry::at_unix_ms(at).ok_or(invalid("an expiry"))?),
+        };
+    Standard => VersionVector, 1,
+        value.iter().fold(out.array(2 * value.len()), |out, (id, seq)| out.bytes(&id.0).uint(seq)),
+        entries(MAX_FRAME_ENTRIES).read(input)?.into_iter().collect();
+    Standard => Dot, 2, self.write(&Some(*value), out), required(self, "a dot", input)?;
+    Standard => Option<Dot>, 2, DOT.write(&value.map_or((None, 0), |it| (Some(it.replica), it.seq)), out),
+        match DOT.read(input)? {
+            (None::<ReplicaId>, 0) => None,
+            (Some(replica), seq @ 1..) => Some(Dot { replica, seq }),
+            _ => return Err(invalid("a dot")),
+        };
+    Standard => Durability, 2, self.write(&Some(*value), out), required(self, "a durability", input)?;
+    Standard => Option<Durability>, 2,
+        DURABILITY.write(&value.map_or(DEFAULT_DURABILITY, Durability::numbers), out),
+        match DURABILITY.read(input)? {
+            DEFAULT_DURABILITY => None,
+            (mode, k) => Some(Durability::from_numbers(mode, k).ok_or(invalid("a durability"))?),
+        };
+    Standard => PeerId, 1, "a peer id".write(value, out), "a peer id".read(input)?;
+    Standard => Option<PeerId>, 1, "a peer id".write(value, out), "a peer id".read(input)?;
+    Standard => Vec<PeerId>, 1, MEMBERS.write(value, out),
+        Valid("the order of members", MEMBERS, |it: &Vec<_>| it.is_sorted_by(PeerId::lt)).read(input)?;
 }

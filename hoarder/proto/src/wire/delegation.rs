@@ -3,9 +3,8 @@
 use bytes::Bytes;
 use crdt::{Dot, RequestId, VersionVector, WallTime};
 
-use super::codec::{Blob, List, Messages as _, Nested, Standard, messages};
+use super::codec::{Blob, List, Messages as _, Nested, PAYLOAD, Standard, messages};
 use super::frame::{CODE, Code};
-use super::values::PAYLOAD;
 use crate::limits::MAX_GROUP_WRITES;
 
 /// What the store made of one write. `Done` without a dot changed nothing.

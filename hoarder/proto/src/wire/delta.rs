@@ -10,15 +10,18 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use crdt::codec::cbor::Writer;
 use crdt::limits::MAX_SNAPSHOT_REPLICAS;
 use crdt::{DatabaseId, VersionVector};
 
-use super::{Frame, WireError, database, fields, flag, invalid, open, vv, write_vv};
+use super::codec::{Messages as _, Standard, invalid, messages, open};
+use super::{Frame, WireError};
 use crate::limits::MAX_FRAME_ENTRIES;
 
-/// The kind of the messages that precede a frame and supply its version vector.
-const DELTA: u64 = 64;
+/// Precedes a frame and supplies its version vector.
+struct Delta(DatabaseId, bool, VersionVector);
+
+messages! { Delta: 64 (Self(database, reset, raised)) [database, reset: "the reset flag", raised] }
+
 /// Vectors up to this size stay in their frame.
 const MAX_INLINE_ENTRIES: usize = 64;
 /// The entries that one stream remembers, over all databases.
@@ -82,17 +85,8 @@ impl DeltaCodec {
         self.remember(database, vector);
         let mut entries = raised.iter();
         let message = |part| {
-            let mut writer = Writer::with_capacity(128);
-            writer
-                .array(4)
-                .uint(DELTA)
-                .bytes(&database.0)
-                .uint(u64::from(reset && part == 0));
-            write_vv(
-                &mut writer,
-                &entries.by_ref().take(MAX_FRAME_ENTRIES).collect(),
-            );
-            writer.into_bytes()
+            let raised = entries.by_ref().take(MAX_FRAME_ENTRIES).collect();
+            Delta(database, reset && part == 0, raised).to_bytes(128)
         };
         (0..raised.len().div_ceil(MAX_FRAME_ENTRIES).max(1))
             .map(message)
@@ -104,22 +98,20 @@ impl DeltaCodec {
     /// # Errors
     /// When the message is malformed or exceeds a limit; the stream must then be closed.
     pub fn decode(&mut self, message: Bytes) -> Result<Option<Frame>, WireError> {
-        let (mut reader, count, kind) = open(message.clone())?;
-        if kind != DELTA {
+        let (.., kind) = open(message.clone())?;
+        if !Delta::KINDS.contains(&kind) {
             return self.complete(Frame::decode(message)?).map(Some);
         }
-        fields(count, 4)?;
-        let database = database(&mut reader)?;
-        if flag(&mut reader, "the reset flag")? {
+        let Delta(database, reset, raised) = Delta::from_bytes(message)?;
+        if reset {
             *self = Self::default();
         }
         let mut vector = self.forget(&database);
-        vector.merge(&vv(&mut reader)?);
-        reader.finish()?;
+        vector.merge(&raised);
         if vector.len() <= MAX_INLINE_ENTRIES
             || self.entries + vector.len() as u64 > MAX_REMEMBERED_ENTRIES
         {
-            return Err(invalid("the size of a version vector"));
+            return Err(invalid("the size of a version vector").into());
         }
         self.remember(database, vector);
         self.pending = Some(database);
@@ -135,7 +127,7 @@ impl DeltaCodec {
                 vector.clone_from(whole);
                 Ok(frame)
             }
-            _ => Err(invalid("the frame after a delta")),
+            _ => Err(invalid("the frame after a delta").into()),
         }
     }
 

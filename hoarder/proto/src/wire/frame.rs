@@ -35,9 +35,10 @@
 use bytes::Bytes;
 use crdt::{DatabaseId, VersionVector};
 use kvdb_proto::PeerId;
+use kvdb_proto::replication::wire as sync;
 
-use super::codec::{Blob, Messages as _, OneOf, messages, records};
-use super::{WireError, check_length};
+use super::codec::{Blob, Messages as _, OneOf, Standard, messages, records};
+use super::{WireError, bounded};
 use crate::limits::{MAX_BEAT_BYTES, MAX_CALL_BYTES, MAX_FRAME_BYTES};
 use crate::{Epoch, StoreId};
 
@@ -270,13 +271,7 @@ pub enum Frame {
 /// # Errors
 /// When the body is empty or longer than a frame may be.
 pub fn header(body: &[u8]) -> Result<[u8; 4], WireError> {
-    let error = WireError::FrameLength {
-        bytes: body.len() as u64,
-    };
-    match u32::try_from(body.len()) {
-        Ok(len) if len > 0 && body.len() <= MAX_FRAME_BYTES => Ok(len.to_be_bytes()),
-        _ => Err(error),
-    }
+    Ok(sync::header(body)?)
 }
 
 /// Decodes the length in a header.
@@ -284,13 +279,7 @@ pub fn header(body: &[u8]) -> Result<[u8; 4], WireError> {
 /// # Errors
 /// If the length is out of range.
 pub fn frame_len(header: [u8; 4]) -> Result<usize, WireError> {
-    let bytes = u32::from_be_bytes(header);
-    match usize::try_from(bytes) {
-        Ok(len) if len > 0 && len <= MAX_FRAME_BYTES => Ok(len),
-        _ => Err(WireError::FrameLength {
-            bytes: u64::from(bytes),
-        }),
-    }
+    Ok(sync::frame_len(header)?)
 }
 
 impl Frame {
@@ -305,8 +294,7 @@ impl Frame {
     /// # Errors
     /// If the bytes are invalid in this protocol version.
     pub fn decode(bytes: Bytes) -> Result<Self, WireError> {
-        check_length(&bytes, MAX_FRAME_BYTES)?;
-        Self::from_bytes(bytes)
+        bounded(bytes, MAX_FRAME_BYTES)
     }
 }
 

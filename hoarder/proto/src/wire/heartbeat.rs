@@ -1,14 +1,13 @@
 //! The heartbeat format.
 
 use bytes::Bytes;
-use crdt::codec::cbor::Writer;
 use crdt::{Signed, Signer, Verifier};
 
-use super::{WireError, check_length, fields, flag, invalid, open};
+use super::codec::{Messages as _, Omitted, OneOf, Standard, Valid, messages, signed_part};
+use super::{WireError, bounded};
 use crate::Epoch;
 use crate::limits::{MAX_BEAT_BYTES, MAX_CAPACITY};
 
-const BEAT: u64 = 0;
 const CONTEXT: &[u8] = b"kvdb/beat/1";
 
 /// A member's signed heartbeat, sent every second by default.
@@ -36,6 +35,19 @@ pub struct Heartbeat {
     pub signature: [u8; 64],
 }
 
+/// `draining` and `stuck` share one item.
+struct Packed(Heartbeat, (bool, bool));
+
+messages! { Packed:
+    0 (Self(Heartbeat { member, boot, counter, capacity, draining, stuck, leaving, view, clock_ms, signature }, flags)) [
+        member: "a public key", boot: "a boot id", counter: "a counter",
+        capacity: Valid("a capacity", "a capacity", |it| (1..=MAX_CAPACITY).contains(it)),
+        flags: OneOf("draining", &[(false, false), (true, false), (false, true), (true, true)]),
+        draining: Omitted, stuck: Omitted, leaving: "leaving", view, clock_ms: "a clock",
+        signature: "a signature"
+    ]
+}
+
 impl Heartbeat {
     /// Signs the heartbeat as `signer`.
     #[must_use]
@@ -59,10 +71,7 @@ impl Heartbeat {
     /// Encodes the heartbeat.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let mut writer = Writer::with_capacity(256);
-        self.write_body(&mut writer);
-        writer.bytes(&self.signature);
-        writer.into_bytes()
+        Packed(self.clone(), (self.draining, self.stuck)).to_bytes(256)
     }
 
     /// Decodes a heartbeat without verifying its signature.
@@ -70,57 +79,12 @@ impl Heartbeat {
     /// # Errors
     /// If the bytes are invalid in this protocol version.
     pub fn decode(bytes: Bytes) -> Result<Self, WireError> {
-        check_length(&bytes, MAX_BEAT_BYTES)?;
-        let (mut reader, count, kind) = open(bytes)?;
-        if kind != BEAT {
-            return Err(WireError::UnknownKind { kind });
-        }
-        fields(count, 10)?;
-        let (member, boot) = (reader.bytes_of("a public key")?, reader.uint("a boot id")?);
-        let (counter, capacity) = (reader.uint("a counter")?, reader.uint("a capacity")?);
-        let holds = reader.uint("draining")?;
-        if holds > 3 {
-            return Err(invalid("draining"));
-        }
-        let beat = Self {
-            member,
-            boot,
-            counter,
-            capacity,
-            draining: holds & 1 > 0,
-            stuck: holds & 2 > 0,
-            leaving: flag(&mut reader, "leaving")?,
-            view: super::epoch(&mut reader)?,
-            clock_ms: reader.uint("a clock")?,
-            signature: reader.bytes_of("a signature")?,
-        };
-        reader.finish()?;
-        if (1..=MAX_CAPACITY).contains(&beat.capacity) {
-            Ok(beat)
-        } else {
-            Err(invalid("a capacity"))
-        }
+        let Packed(mut heartbeat, flags) = bounded(bytes, MAX_BEAT_BYTES)?;
+        (heartbeat.draining, heartbeat.stuck) = flags;
+        Ok(heartbeat)
     }
 
     fn message(&self) -> Vec<u8> {
-        let mut writer = Writer::with_capacity(256);
-        writer.raw(CONTEXT);
-        self.write_body(&mut writer);
-        writer.as_slice().to_vec()
-    }
-
-    fn write_body(&self, writer: &mut Writer) {
-        writer
-            .array(10)
-            .uint(BEAT)
-            .bytes(&self.member)
-            .uint(self.boot)
-            .uint(self.counter)
-            .uint(self.capacity);
-        writer
-            .uint(u64::from(self.draining) | u64::from(self.stuck) << 1)
-            .uint(u64::from(self.leaving))
-            .bytes(&self.view.0)
-            .uint(self.clock_ms);
+        signed_part(CONTEXT, &self.encode())
     }
 }

@@ -11,8 +11,9 @@ use crdt::DatabaseId;
 use kvdb_proto::health::internal::{Impact, Impairment};
 use kvdb_proto::limits::MAX_OPEN_DATABASES;
 
-use super::codec::{List, Messages as _, OneOf, Standard, encodings, messages, records};
-use super::database;
+use super::codec::{
+    List, Messages as _, OneOf, Set, Standard, encodings, messages, records, write_all,
+};
 use super::payload::Cause;
 use crate::limits::MAX_REASON_BYTES;
 
@@ -41,15 +42,8 @@ encodings! { |self, value, out, input|
         Cause.write(value, out),
         String::from_utf8_lossy(&input.bytes("a cause", MAX_REASON_BYTES)?).replace(char::is_control, " ");
     Standard => Option<BTreeSet<DatabaseId>>, 1,
-        {
-            let databases = value.iter().flatten().take(MAX_OPEN_DATABASES);
-            out.array(databases.clone().count());
-            databases.for_each(|it| self.write(it, out));
-        },
-        match input.array("databases", MAX_OPEN_DATABASES)? {
-            0 => None,
-            count => Some((0..count).map(|_| database(input)).collect::<Result<_, _>>()?),
-        };
+        write_all(self, value.as_ref().map(BTreeSet::iter).unwrap_or_default().take(MAX_OPEN_DATABASES), out),
+        Some(Set("databases", MAX_OPEN_DATABASES, Self).read(input)?).filter(|it| !it.is_empty());
 }
 
 /// Omits what exceeds the limits. Calls that depend on it wait for their deadline.

@@ -4,13 +4,14 @@
 //! field is the expiry that the winner must have, or 0 for none.
 
 use bytes::Bytes;
-use crdt::codec::cbor::{Reader, Writer};
 use crdt::internal::{Action, IfExpiry, WriteOp};
-use crdt::limits::{MAX_BLOCK_OPS, MAX_OP_SUPERSEDED, MAX_VALUE_BYTES};
+use crdt::limits::{MAX_BLOCK_OPS, MAX_OP_SUPERSEDED};
 use crdt::{Condition, Expiry, LocalOp, WallTime};
 
-use super::values::{dot, expiry, key, optional_dot, write_optional_dot};
-use super::{WireError, invalid};
+use super::WireError;
+use super::codec::{
+    Decoded, Field as _, List, Reader, Standard, Tail, VALUE, Writer, encodings, invalid, write_all,
+};
 
 const FIELDS: usize = 8;
 /// Enough for the other fields of most ops.
@@ -22,6 +23,11 @@ const PUT_OR_DELETE: u64 = 0;
 const TOUCH: u64 = 2;
 /// From protocol level 4.
 const UPDATE: u64 = 4;
+
+/// The encoding of an op whose time to live counts from this time.
+struct Op(WallTime);
+
+encodings! { |self, op, out, input| Op => WriteOp, 1, write_op(op, self.0, out), read_op(input)?; }
 
 /// Encodes the ops of a write.
 pub fn encode_ops(ops: &[LocalOp]) -> Bytes {
@@ -36,47 +42,16 @@ pub fn encode_ops(ops: &[LocalOp]) -> Bytes {
 pub fn decode_ops(bytes: Bytes) -> Result<Vec<LocalOp>, WireError> {
     let convert = |op: &WriteOp| op.fits_local().then(|| op.to_local(WallTime(0)));
     let ops: Option<_> = decode_write(bytes)?.iter().map(convert).collect();
-    ops.ok_or(invalid("an op"))
+    Ok(ops.ok_or(invalid("an op"))?)
 }
 
 /// Encodes the ops of a write. Times to live count from `now`, so that every attempt has the same expiry.
 pub fn encode_write(ops: &[WriteOp], now: WallTime) -> Bytes {
-    let number = |expiry: Option<Expiry>| expiry.map_or(0, Expiry::unix_ms);
     let size =
         |op: &WriteOp| OP_BYTES + op.key.as_bytes().len() + op.action.value().map_or(0, Bytes::len);
-    let mut writer = Writer::with_capacity(ops.iter().map(size).sum());
-    writer.array(ops.len());
-    for op in ops {
-        let fields = FIELDS + usize::from(op.if_expiry.is_some());
-        writer.array(fields).text(op.key.as_str());
-        match op.action.value() {
-            Some(value) => writer.bytes(value),
-            None => writer.null(),
-        };
-        let (kind, expiry) = match op.action {
-            Action::Put(_, lifetime) => (PUT_OR_DELETE, lifetime.expiry(now)),
-            Action::Delete => (PUT_OR_DELETE, None),
-            Action::Touch(lifetime) => (TOUCH, lifetime.expiry(now)),
-            Action::Update(_) => (UPDATE, None),
-        };
-        let (condition, dot) = match op.condition {
-            None => (0, None),
-            Some(Condition::IfAbsent) => (1, None),
-            Some(Condition::IfMatch(dot)) => (2, Some(dot)),
-        };
-        writer.uint(number(expiry)).uint(condition);
-        write_optional_dot(&mut writer, dot);
-        let seen = op.seen.as_ref();
-        writer.uint(kind + seen.map_or(0, |_| SEEN));
-        writer.array(2 * seen.map_or(0, Vec::len));
-        for dot in seen.into_iter().flatten() {
-            writer.bytes(&dot.replica.0).uint(dot.seq);
-        }
-        if let Some(IfExpiry(expiry)) = op.if_expiry {
-            writer.uint(number(expiry));
-        }
-    }
-    writer.into_bytes()
+    let mut out = Writer::with_capacity(ops.iter().map(size).sum());
+    write_all(&Op(now), ops.iter(), &mut out);
+    out.into_bytes()
 }
 
 /// Reverses [`encode_write`].
@@ -84,13 +59,7 @@ pub fn encode_write(ops: &[WriteOp], now: WallTime) -> Bytes {
 /// # Errors
 /// If the bytes are malformed.
 pub fn decode_write(bytes: Bytes) -> Result<Vec<WriteOp>, WireError> {
-    let mut reader = Reader::new(bytes);
-    let count = reader.array("ops", MAX_BLOCK_OPS)?;
-    let ops = (0..count)
-        .map(|_| decode_op(&mut reader))
-        .collect::<Result<Vec<_>, _>>()?;
-    reader.finish()?;
-    Ok(ops)
+    Ok(List("ops", MAX_BLOCK_OPS, Op(WallTime(0))).decode(bytes)?)
 }
 
 /// Whether an encoded write gives a value a lifetime.
@@ -98,15 +67,39 @@ pub(crate) fn sets_expiry(write: &Bytes) -> bool {
     decode_write(write.clone()).is_ok_and(|ops| ops.iter().any(|it| it.action.sets_expiry()))
 }
 
-fn decode_op(reader: &mut Reader) -> Result<WriteOp, WireError> {
+fn write_op(op: &WriteOp, now: WallTime, out: &mut Writer) {
+    out.array(FIELDS + usize::from(op.if_expiry.is_some()));
+    Standard.write(&op.key, out);
+    match op.action.value() {
+        Some(value) => out.bytes(value),
+        None => out.null(),
+    };
+    let (kind, expiry) = match op.action {
+        Action::Put(_, lifetime) => (PUT_OR_DELETE, lifetime.expiry(now)),
+        Action::Delete => (PUT_OR_DELETE, None),
+        Action::Touch(lifetime) => (TOUCH, lifetime.expiry(now)),
+        Action::Update(_) => (UPDATE, None),
+    };
+    Standard.write(&expiry, out);
+    let (condition, dot) = match op.condition {
+        None => (0, None),
+        Some(Condition::IfAbsent) => (1, None),
+        Some(Condition::IfMatch(dot)) => (2, Some(dot)),
+    };
+    Standard.write(&dot, out.uint(condition));
+    let seen = op.seen.as_deref();
+    out.uint(kind + seen.map_or(0, |_| SEEN));
+    write_all(&Standard, seen.unwrap_or_default().iter(), out);
+    Tail(Standard).write(&op.if_expiry.map(|it| it.0), out);
+}
+
+fn read_op(reader: &mut Reader) -> Decoded<WriteOp> {
     let fields = reader.array("an op", FIELDS + 1)?;
     if fields < FIELDS {
         return Err(invalid("an op"));
     }
-    let key = key(reader)?;
-    let value = reader.bytes_or_null("a value", MAX_VALUE_BYTES)?;
-    let until = expiry(reader)?;
-    let condition = match (reader.uint("a condition")?, optional_dot(reader)?) {
+    let (key, value, until): (_, _, Option<Expiry>) = (Standard, VALUE, Standard).read(reader)?;
+    let condition = match (reader.uint("a condition")?, Standard.read(reader)?) {
         (0, None) => None,
         (1, None) => Some(Condition::IfAbsent),
         (2, Some(dot)) => Some(Condition::IfMatch(dot)),
@@ -122,19 +115,14 @@ fn decode_op(reader: &mut Reader) -> Result<WriteOp, WireError> {
         (PUT_OR_DELETE | UPDATE, _, Some(_)) => return Err(invalid("an expiry")),
         _ => return Err(invalid("seen")),
     };
-    let items = reader.array("dots seen", 2 * MAX_OP_SUPERSEDED)?;
-    if items % 2 == 1 || (!has_seen && items > 0) {
-        return Err(invalid("the number of dots"));
-    }
-    let seen = (0..items / 2)
-        .map(|_| dot(reader))
-        .collect::<Result<Vec<_>, _>>()?;
-    let if_expiry = (fields > FIELDS).then(|| expiry(reader)).transpose()?;
+    let limit = if has_seen { MAX_OP_SUPERSEDED } else { 0 };
+    let seen = List("dots seen", limit, Standard).read(reader)?;
+    let if_expiry = (fields > FIELDS).then(|| Standard.read(reader));
     Ok(WriteOp {
         key,
         action,
         condition,
-        if_expiry: if_expiry.map(IfExpiry),
+        if_expiry: if_expiry.transpose()?.map(IfExpiry),
         seen: has_seen.then_some(seen),
     })
 }

@@ -1,17 +1,16 @@
 //! Call payloads: the requests to a holder's store and their results.
 
 use bytes::Bytes;
-use crdt::codec::cbor::{Reader, Writer};
-use crdt::limits::{MAX_BLOCK_OPS, MAX_VALUE_BYTES};
-use crdt::{Dot, Expiry, Key, OpOutcome, Stamp, WriteRefusal};
+use crdt::limits::MAX_BLOCK_OPS;
+use crdt::{Dot, Key, OpOutcome, WriteRefusal};
 use kvdb_proto::{Entry, WriteError};
 use thiserror::Error;
 
+use super::WireError;
 use super::codec::{
-    Field as _, List, Messages as _, OneOf, Standard, encodings, messages, records,
+    Blob, Field as _, List, Messages as _, Nested, OneOf, Standard, VALUE, Valid, encodings,
+    invalid, messages, records,
 };
-use super::values::{dot, expiry, write_optional_dot};
-use super::{WireError, invalid, number};
 use crate::barrier::Refused;
 use crate::limits::{MAX_HOLDERS, MAX_REASON_BYTES};
 
@@ -83,7 +82,7 @@ impl Refusal {
     /// # Errors
     /// If the bytes are invalid in this protocol version.
     pub fn decode(bytes: Bytes) -> Result<Self, WireError> {
-        Self::from_bytes(bytes)
+        Ok(Self::from_bytes(bytes)?)
     }
 }
 
@@ -91,8 +90,8 @@ messages! { Refusal:
     0 (Self::Write(WriteRefusal::Condition { key, current })) [key, current]
     1 (Self::Write(WriteRefusal::BatchTooLarge { bytes })) [bytes: "a size"]
     2 (Self::Busy { cause }) [cause: Cause]
-    3 (Self::NotEnoughHolders { ready, needed }) [ready: "ready holders", needed: Holders]
-    4 (Self::MoreThanHolders { needed, holders }) [needed: Holders, holders: Holders]
+    3 (Self::NotEnoughHolders { ready, needed }) [ready: "ready holders", needed: HOLDERS]
+    4 (Self::MoreThanHolders { needed, holders }) [needed: HOLDERS, holders: HOLDERS]
     5 (Self::Full { cause }) [cause: Cause]
     6 (Self::Malformed { cause }) [cause: Cause]
     7 (Self::Write(WriteRefusal::TooManySiblings { key })) [key]
@@ -104,16 +103,12 @@ messages! { Refusal:
 
 /// A text, truncated to its limit.
 pub(super) struct Cause;
-struct Holders;
+const HOLDERS: Valid<&str, u8> = Valid("a number of holders", "holders", |it| *it <= MAX_HOLDERS);
 
 encodings! { |self, value, out, input|
     Cause => String, 1,
         out.bytes(value.as_bytes().get(..MAX_REASON_BYTES).unwrap_or(value.as_bytes())),
         String::from_utf8_lossy(&input.bytes("a cause", MAX_REASON_BYTES)?).into_owned();
-    Holders => u8, 1, out.uint((*value).into()), match number(input, "a number of holders")? {
-        holders @ ..=MAX_HOLDERS => holders,
-        _ => return Err(invalid("a number of holders")),
-    };
 }
 
 impl From<WireError> for Refusal {
@@ -156,9 +151,7 @@ pub fn encode_outcomes(outcomes: &[OpOutcome]) -> Bytes {
     if outcomes == [OpOutcome::Put] {
         return Bytes::from_static(&[0x81, 0]);
     }
-    let mut writer = Writer::default();
-    OUTCOME_LIST.write_all(outcomes, &mut writer);
-    writer.into_bytes()
+    OUTCOME_LIST.encode(&std::borrow::Cow::from(outcomes))
 }
 
 /// Reverses [`encode_outcomes`].
@@ -166,7 +159,7 @@ pub fn encode_outcomes(outcomes: &[OpOutcome]) -> Bytes {
 /// # Errors
 /// If the bytes are malformed.
 pub fn decode_outcomes(bytes: Bytes) -> Result<Vec<OpOutcome>, WireError> {
-    OUTCOME_LIST.decode(bytes)
+    Ok(OUTCOME_LIST.decode(bytes)?)
 }
 
 /// What to read.
@@ -193,21 +186,20 @@ impl Get {
     /// # Errors
     /// If the bytes are malformed.
     pub fn decode(bytes: Bytes) -> Result<Self, WireError> {
-        Standard.decode(bytes)
+        Ok(Standard.decode(bytes)?)
     }
 }
 
-/// What was read: `[replica, seq, stamp, expiry or 0, siblings, value]`.
+/// `[replica, seq, stamp, expiry or 0, siblings, value]`.
+const ENTRY: Nested<((Standard, Standard, Standard), &str, Blob)> = Nested(
+    "an entry",
+    ((Standard, Standard, Standard), "siblings", VALUE),
+);
+
+/// What was read.
 pub fn encode_entry(entry: &Entry) -> Bytes {
-    let mut writer = Writer::with_capacity(entry.value.len() + 64);
-    writer.array(6);
-    write_optional_dot(&mut writer, Some(entry.dot));
-    writer
-        .uint(entry.stamp.0)
-        .uint(entry.expiry.map_or(0, Expiry::unix_ms))
-        .uint(entry.siblings as u64);
-    writer.bytes(&entry.value);
-    writer.into_bytes()
+    let version = (entry.dot, entry.stamp, entry.expiry);
+    ENTRY.encode(&(version, entry.siblings, entry.value.clone()))
 }
 
 /// Reverses [`encode_entry`].
@@ -215,13 +207,7 @@ pub fn encode_entry(entry: &Entry) -> Bytes {
 /// # Errors
 /// If the bytes are malformed.
 pub fn decode_entry(key: &Key, bytes: Bytes) -> Result<Entry, WireError> {
-    let mut reader = Reader::new(bytes);
-    reader.array_of("an entry", 6)?;
-    let (dot, stamp) = (dot(&mut reader)?, Stamp(reader.uint("a stamp")?));
-    let expiry = expiry(&mut reader)?;
-    let siblings = number(&mut reader, "siblings")?;
-    let value = reader.bytes("a value", MAX_VALUE_BYTES)?;
-    reader.finish()?;
+    let ((dot, stamp, expiry), siblings, value): (_, _, Bytes) = ENTRY.decode(bytes)?;
     let len = u32::try_from(value.len()).map_err(|_| invalid("a value"))?;
     Ok(Entry {
         key: key.clone(),
@@ -237,6 +223,7 @@ pub fn decode_entry(key: &Key, bytes: Bytes) -> Result<Entry, WireError> {
 #[cfg(test)]
 mod tests {
     use crdt::{Change, Condition, LocalOp, ReplicaId, Terms};
+    use crdt::{Expiry, Stamp};
 
     use super::*;
     use crate::wire::{decode_ops, encode_ops};

@@ -51,8 +51,8 @@ use std::mem::discriminant;
 use std::time::Duration;
 
 use bytes::Bytes;
-use crdt::limits::{MAX_BLOCK_PARENTS, MAX_DATABASE_NAME_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES};
-use crdt::{BlockHash, DatabaseName, Digest, LocalOp, Order, Prefix, ReplicaId};
+use crdt::limits::{MAX_BLOCK_PARENTS, MAX_KEY_BYTES};
+use crdt::{BlockHash, LocalOp, Order};
 use kvdb_proto::WatchChange::{Deleted, Listed, Put, Reset};
 use kvdb_proto::dag::{BlockInfo, DagNode, HistoryItem};
 use kvdb_proto::limits::{MAX_CURSOR_WRITERS, MAX_LIST_STREAMS, MAX_PATTERN_BYTES, MAX_PATTERNS};
@@ -61,14 +61,14 @@ use kvdb_proto::{
     DatabaseStats, Entry, ListItem, ListOptions, Patterns, WatchFrom, WatchOptions, WatchPut,
 };
 
+use super::WireError;
 use super::codec::{
-    Blob, Boxed, Field as _, List, Messages as _, Nested, Omitted, OneOf, Reader, Standard, Writer,
-    encodings, messages, records,
+    Boxed, Capped, Decoded, Field, List, MEMBERS, Messages as _, Nested, Omitted, OneOf, Reader,
+    Standard, Text, VALUE, Writer, encodings, invalid, messages, number, open, records, text,
+    write_all,
 };
 use super::ops::{decode_ops, encode_ops};
-use super::values::Capped;
-use super::{WireError, fields, flag, invalid, number, open, write_peers};
-use crate::limits::{DOT_PATIENCE, MAX_CALL_BYTES, MAX_GET_KEYS, MAX_MEMBERS, MAX_REASON_BYTES};
+use crate::limits::{DOT_PATIENCE, MAX_CALL_BYTES, MAX_GET_KEYS, MAX_REASON_BYTES};
 use crate::read::{
     FailureKind, Query, ReadFailure, Record, ReplicaStats, Request, Response, Sibling, Version,
     WatchUpdate,
@@ -92,7 +92,6 @@ const PATTERNS: List<Text> = List(
     Text("a pattern", MAX_PATTERN_BYTES),
 );
 const STAT: Capped = Capped("statistics");
-const VALUE: Blob = Blob("a value", MAX_VALUE_BYTES);
 
 messages! { Query:
     16 (Self::List(options)) [options]
@@ -170,44 +169,21 @@ records! {
     ];
 }
 
-/// A named text, and its limit.
-struct Text(&'static str, usize);
-
 encodings! { |self, value, out, input|
-    Text => String, 1, out.text(value), text(input, self.0, self.1)?;
-    // The empty text stands for none.
-    {T: std::str::FromStr + ToString} Text => Option<T>, 1,
-        out.text(&value.as_ref().map(T::to_string).unwrap_or_default()),
-        match text(input, self.0, self.1)?.as_str() {
-            "" => None,
-            text => Some(text.parse().map_err(|_| invalid(self.0))?),
-        };
-    &'static str => Digest, 1,
-        out.bytes(&value.0.to_be_bytes()),
-        Digest(u128::from_be_bytes(input.bytes_of(self)?));
-    &'static str => Option<ReplicaId>, 1,
-        out.bytes(value.as_ref().map_or(&[], |id| &id.0)),
-        match input.bytes(self, 16)?.as_ref() {
-            [] => None,
-            id => Some(ReplicaId(id.try_into().map_err(|_| invalid(self))?)),
-        };
     Standard => BlockHash, 1, out.bytes(&value.0), BlockHash(input.bytes_of("a block hash")?);
     // Rounded up, so that a holder never stops waiting early.
     Standard => Duration, 1,
         Capped("a time").write(&value.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(u64::MAX), out),
         Duration::from_millis(input.uint("a time")?);
-    Standard => Prefix, 1,
-        out.text(value.as_str()),
-        Prefix::parse(&text(input, "a prefix", MAX_KEY_BYTES)?).map_err(|_| invalid("a prefix"))?;
     Standard => PurgeState, 1,
         out.uint(value.code().into()),
         PurgeState::from_code(number(input, "a purge state")?).ok_or(invalid("a purge state"))?;
     Standard => Vec<LocalOp>, 1,
         out.bytes(&encode_ops(value)),
-        decode_ops(input.bytes("deletes", MAX_CALL_BYTES)?)?;
+        decode_ops(input.bytes("deletes", MAX_CALL_BYTES)?).map_err(|_| invalid("deletes"))?;
     Standard => Option<Patterns>, 1,
-        PATTERNS.write_all(value.as_ref().map(Patterns::as_strings).unwrap_or_default(), out),
-        match PATTERNS.read_all::<String>(input)? {
+        write_all(&PATTERNS.2, value.as_ref().map(Patterns::as_strings).unwrap_or_default().iter(), out),
+        match Field::<Vec<String>>::read(&PATTERNS, input)? {
             none if none.is_empty() => None,
             patterns => Some(Patterns::new(patterns).map_err(|_| invalid("a pattern"))?),
         };
@@ -257,22 +233,20 @@ impl Request {
     /// # Errors
     /// If the bytes are malformed.
     pub fn decode(bytes: Bytes) -> Result<Self, WireError> {
-        let (mut body, count, kind) = open(bytes)?;
+        let (mut body, width, kind) = open(bytes)?;
         let (input, v2) = (&mut body, kind >= V2);
-        let name = text(input, "a database", MAX_DATABASE_NAME_BYTES)?;
-        let database = DatabaseName::parse(&name).map_err(|_| invalid("a database"))?;
-        let (stale, confirmed) = (flag(input, "stale")?, flag(input, "confirmed")?);
+        let (database, stale, confirmed) = ("a database", "stale", "confirmed").read(input)?;
         let (at, timeout) = (Standard, Standard).read(input)?;
         let (version, wait) = if v2 {
             (Version::V2, Standard.read(input)?)
         } else {
             (Version::V1, DOT_PATIENCE.min(timeout))
         };
-        let width = count.checked_sub(HEAD + usize::from(v2));
+        let width = (1 + width).checked_sub(HEAD + usize::from(v2));
         let width = width.ok_or(invalid("the number of fields"))?;
         let query = match kind {
             ..V1_WATCH => Query::read(V2 + kind, width, input)?,
-            V1_WATCH => Query::Watch(fields(width, 3).and_then(|()| Standard.read(input))?, None),
+            V1_WATCH if width == 3 => Query::Watch(Standard.read(input)?, None),
             _ => Query::read(kind, width, input)?,
         };
         body.finish()?;
@@ -315,7 +289,7 @@ impl Response {
     /// # Errors
     /// If the bytes are malformed.
     pub fn decode(bytes: Bytes) -> Result<Self, WireError> {
-        Self::from_bytes(bytes)
+        Ok(Self::from_bytes(bytes)?)
     }
 }
 
@@ -364,16 +338,16 @@ fn write_failure(writer: &mut Writer, failure: &ReadFailure, version: Version) {
         _ => (0, &[][..]),
     };
     writer.uint(code).bytes(message);
-    write_peers(writer.uint(limit as u64), holders);
+    write_all(&Standard, holders.iter(), writer.uint(limit as u64));
 }
 
-fn failure(reader: &mut Reader, version: Version) -> Result<ReadFailure, WireError> {
+fn failure(reader: &mut Reader, version: Version) -> Decoded<ReadFailure> {
     let known = FAILURES.into_iter().nth(number(reader, "a failure")?);
     let (mut kind, _) = known.ok_or(invalid("a failure"))?;
     let message = reader.bytes("a cause", MAX_REASON_BYTES)?;
     if version == Version::V2 {
         let limit = number(reader, "a limit")?;
-        let holders = List("holders", MAX_MEMBERS, Standard).read_all(reader)?;
+        let holders = MEMBERS.read(reader)?;
         match &mut kind {
             FailureKind::TooManyStreams(n) | FailureKind::TooManyWatchers(n) => *n = limit,
             FailureKind::NotHolder(peers) => *peers = holders,
@@ -387,8 +361,4 @@ fn failure(reader: &mut Reader, version: Version) -> Result<ReadFailure, WireErr
         _ => String::from_utf8_lossy(&message),
     };
     Ok(kind.because(message))
-}
-
-fn text(reader: &mut Reader, what: &'static str, limit: usize) -> Result<String, WireError> {
-    String::from_utf8(reader.text(what, limit)?.into()).map_err(|_| invalid(what))
 }

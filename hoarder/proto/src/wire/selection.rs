@@ -10,7 +10,7 @@ use bytes::Bytes;
 use crdt::Key;
 
 use super::WireError;
-use super::codec::{Field as _, List, Standard, Writer};
+use super::codec::{Field as _, List, Standard};
 use crate::limits::MAX_FRAME_BYTES;
 
 /// Bounds the memory of the decoded keys, however short they are.
@@ -19,9 +19,8 @@ const KEYS: List<Standard> = List("keys", MAX_KEYS, Standard);
 
 /// The frame's body; `None` if the keys do not fit in one frame.
 pub fn encode_keys(keys: &[Key]) -> Option<Bytes> {
-    let mut writer = Writer::default();
-    KEYS.write_all(keys, &mut writer);
-    Some(writer.into_bytes()).filter(|body| keys.len() <= MAX_KEYS && body.len() <= MAX_FRAME_BYTES)
+    let body = KEYS.encode(&std::borrow::Cow::from(keys));
+    Some(body).filter(|body| keys.len() <= MAX_KEYS && body.len() <= MAX_FRAME_BYTES)
 }
 
 /// Reverses [`encode_keys`].
@@ -29,7 +28,7 @@ pub fn encode_keys(keys: &[Key]) -> Option<Bytes> {
 /// # Errors
 /// If the bytes are malformed, or name too many keys.
 pub fn decode_keys(bytes: Bytes) -> Result<Arc<[Key]>, WireError> {
-    KEYS.decode(bytes)
+    Ok(KEYS.decode(bytes)?)
 }
 
 #[cfg(test)]

@@ -1,9 +1,14 @@
+use bytes::Bytes;
 use crdt::Ed25519Signer;
 use crdt::testing::{FakeSigner, FakeVerifier};
+use crdt::{DatabaseId, ReplicaId, VersionVector};
 
+use super::codec::Writer;
 use super::*;
 use crate::limits::{MAX_BEAT_BYTES, MAX_CALL_BYTES};
+use crate::limits::{MAX_FRAME_ENTRIES, MAX_PEER_BYTES};
 use crate::testing::{assert_pinned, key, member};
+use crate::{Epoch, StoreId};
 
 fn hex(bytes: &[u8]) -> String {
     hex::encode(bytes)

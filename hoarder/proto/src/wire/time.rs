@@ -1,9 +1,8 @@
 //! The exchange of the fleet's time, in bodies of `Call` frames from protocol level 4.
 
+use super::codec::{Messages as _, OneOf, messages};
 use bytes::Bytes;
 use crdt::WallTime;
-
-use super::codec::{Messages as _, OneOf, messages};
 
 /// How far a member's time binds the others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -13,10 +13,10 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use crdt::codec::cbor::{Reader, Writer};
-use crdt::{DatabaseId, ReplicaId, VersionVector};
+use crdt::{DatabaseId, VersionVector};
 
 use crate::PeerId;
+use crate::codec::{Field as _, Set, Standard, Tail, records};
 use crate::replication::access::Access;
 use crate::replication::machine::NetMachine;
 
@@ -145,86 +145,30 @@ impl Survey {
 
     /// `merged`, `reached`, `absent`, and `common` if it is known.
     pub fn encode(&self) -> Bytes {
-        let mut writer = Writer::default();
-        write_vector(&mut writer, &self.merged);
-        write_peers(&mut writer, self.reached.iter());
-        write_peers(&mut writer, self.absent.iter());
-        if let Some(common) = &self.common {
-            write_vector(&mut writer, common);
-        }
-        writer.into_bytes()
+        Standard.encode(self)
     }
 
     /// `None` for invalid bytes.
     pub fn decode(bytes: Bytes) -> Option<Self> {
-        let mut reader = Reader::new(bytes);
-        let (merged, reached) = (vector(&mut reader)?, peers(&mut reader)?);
-        let absent = peers(&mut reader)?;
-        let common = if reader.left() > 0 {
-            Some(vector(&mut reader)?)
-        } else {
-            None
-        };
-        reader.finish().ok().map(|()| Self {
-            merged,
-            common,
-            reached,
-            absent,
-        })
+        Standard.decode(bytes).ok()
     }
 }
 
 impl Request {
     /// The fields in their order.
     pub fn encode(&self) -> Bytes {
-        let mut writer = Writer::default();
-        write_peers(
-            writer.bytes(&self.database.0).bytes(&self.wave),
-            self.asked.iter(),
-        );
-        writer.into_bytes()
+        Standard.encode(self)
     }
 
     /// `None` for invalid bytes.
     pub fn decode(bytes: Bytes) -> Option<Self> {
-        let mut reader = Reader::new(bytes);
-        let request = Self {
-            database: DatabaseId(reader.bytes_of("database").ok()?),
-            wave: reader.bytes_of("wave").ok()?,
-            asked: peers(&mut reader)?,
-        };
-        reader.finish().ok().map(|()| request)
+        Standard.decode(bytes).ok()
     }
 }
 
-fn write_peers<'a>(writer: &mut Writer, peers: impl ExactSizeIterator<Item = &'a PeerId>) {
-    writer.array(peers.len());
-    for peer in peers {
-        writer.bytes(&peer.to_bytes());
-    }
-}
+const PEERS: Set<&str> = Set("peers", 1 << 16, "a peer id");
 
-fn peers(reader: &mut Reader) -> Option<BTreeSet<PeerId>> {
-    (0..reader.array("peers", 1 << 16).ok()?)
-        .map(|_| PeerId::from_bytes(&reader.bytes("peer", 64).ok()?).ok())
-        .collect()
-}
-
-fn write_vector(writer: &mut Writer, vv: &VersionVector) {
-    writer.array(vv.len());
-    for (replica, seq) in vv.iter() {
-        writer.array(2).bytes(&replica.0).uint(seq);
-    }
-}
-
-fn vector(reader: &mut Reader) -> Option<VersionVector> {
-    (0..reader.array("vector", reader.left()).ok()?)
-        .map(|_| {
-            reader.array_of("entry", 2).ok()?;
-            Some((
-                ReplicaId(reader.bytes_of("writer").ok()?),
-                reader.uint("seq").ok()?,
-            ))
-        })
-        .collect()
+records! {
+    Request [database, wave: "a wave", asked: PEERS];
+    Survey [merged, reached: PEERS, absent: PEERS, common: Tail(Standard)];
 }

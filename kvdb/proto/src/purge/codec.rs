@@ -8,11 +8,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use crdt::codec::cbor::{Reader, Writer};
-use crdt::{DatabaseId, DatabaseName, ReplicaId, VersionVector};
-use sha2::{Digest as _, Sha256};
 
 use super::machine::{Phase, Purge};
 use super::{PurgeMachine, PurgeState, Request, Target};
+use crate::codec::{Field as _, Standard, checked, records, with_checksum};
 
 const FILE_VERSION: u64 = 1;
 
@@ -39,47 +38,17 @@ impl PurgeState {
     }
 }
 
+records! { Request [] "a request" [database, name: "a database name", horizon]; }
+
 impl Request {
     /// The request's bytes.
     pub fn encode(&self) -> Bytes {
-        let mut writer = Writer::with_capacity(128);
-        self.write(&mut writer);
-        writer.into_bytes()
+        Standard.encode(self)
     }
 
     /// Parses a request.
     pub fn decode(bytes: Bytes) -> Option<Self> {
-        let mut reader = Reader::new(bytes);
-        Self::read(&mut reader).filter(|_| reader.finish().is_ok())
-    }
-
-    fn write(&self, writer: &mut Writer) {
-        writer
-            .array(3)
-            .bytes(&self.database.0)
-            .text(self.name.as_str());
-        writer.array(self.horizon.len());
-        for (replica, seq) in self.horizon.iter() {
-            writer.array(2).bytes(&replica.0).uint(seq);
-        }
-    }
-
-    fn read(reader: &mut Reader) -> Option<Self> {
-        reader.array_of("a request", 3).ok()?;
-        let database = DatabaseId(reader.bytes_of("a database id").ok()?);
-        let name = reader.text("a database name", reader.left()).ok()?;
-        let name = DatabaseName::parse(std::str::from_utf8(&name).ok()?).ok()?;
-        let mut horizon = VersionVector::default();
-        for _ in 0..reader.array("a horizon", reader.left()).ok()? {
-            reader.array_of("a dot", 2).ok()?;
-            let replica = ReplicaId(reader.bytes_of("a replica").ok()?);
-            horizon.raise(replica, reader.uint("a seq").ok()?);
-        }
-        Some(Self {
-            database,
-            name,
-            horizon,
-        })
+        Standard.decode(bytes).ok()
     }
 }
 
@@ -93,7 +62,7 @@ impl PurgeMachine {
             .bytes(&self.remains.erased.to_be_bytes());
         writer.array(self.purges.len());
         for purge in self.purges.values() {
-            purge.request.write(writer.array(3));
+            Standard.write(&purge.request, writer.array(3));
             match purge.phase {
                 Phase::Erased(target) => {
                     let chunk = Some(target.last_chunk).filter(|chunk| *chunk != 0);
@@ -109,18 +78,12 @@ impl PurgeMachine {
             // No finished peers: each may start another purge while this node is down.
             writer.array(0);
         }
-        let checksum = Sha256::digest(writer.as_slice());
-        writer.raw(&checksum);
-        writer.into_bytes()
+        with_checksum(writer.as_slice()).into()
     }
 
     /// Restores a machine from [`Self::encode`].
     pub fn decode(bytes: &Bytes) -> Option<Self> {
-        let (body, checksum) = bytes.split_last_chunk::<32>()?;
-        if <[u8; 32]>::from(Sha256::digest(body)) != *checksum {
-            return None;
-        }
-        let mut reader = Reader::new(bytes.slice(..body.len()));
+        let mut reader = Reader::new(checked(bytes).ok()?);
         reader.array_of("the purge state", 3).ok()?;
         reader
             .uint("a version")
@@ -138,7 +101,7 @@ impl PurgeMachine {
 
 fn read_purge(reader: &mut Reader) -> Option<Purge> {
     reader.array_of("a purge", 3).ok()?;
-    let mut purge = Purge::new(Request::read(reader)?);
+    let mut purge = Purge::new(Standard.read(reader).ok()?);
     purge.phase = match reader.array("a phase", 4).ok()? {
         0 => Phase::Waiting,
         1 if reader.uint("a removal").ok()? == 0 => Phase::Removed(Duration::ZERO),

@@ -30,5 +30,5 @@ pub fn durable_into<R>(
 
 /// Appends the bytes of [`Frame::encode`].
 pub fn write_frame(frame: &Frame, writer: &mut Writer) {
-    frame.write(writer);
+    crate::codec::Messages::append(frame, writer);
 }

@@ -33,29 +33,26 @@
 //! | 3 rows | `[key, writer, seq, stamp, expiry or 0, checksum, value, generation if touched]` per sibling, winner first |
 
 use bytes::Bytes;
-use crdt::codec::cbor::{Reader, Writer};
-use crdt::limits::MAX_BLOCK_BYTES;
+use crdt::limits::{MAX_BLOCK_BYTES, MAX_CHUNK_BYTES};
 use crdt::{DatabaseId, Digest, ReplicaId};
 
-use super::ranges::{self, RangeFrame};
-use super::snapshot::{self, SnapshotFrame};
-use super::{WireError, database, digest, entries, flag, items, open, write_entries};
+use super::WireError;
+use super::ranges::RangeFrame::{self, Ask, Parts, Refused};
+use super::ranges::{PARTS, REFUSAL, SPAN};
+use super::snapshot::END_REASON;
+use super::snapshot::SnapshotFrame::{self, Chunk, End, Head, Taken, Want};
+use crate::codec::{
+    self, Blob, List, Messages as _, OneOf, Standard, Valid, encodings, invalid, messages, records,
+};
 use crate::replication::limits::{
     MAX_ERROR_TEXT_BYTES, MAX_FRAME_BLOCKS, MAX_FRAME_BYTES, MAX_FRAME_ENTRIES,
+    MAX_SNAPSHOT_HEAD_BYTES,
 };
 
 /// The version of the sync protocol that this node speaks.
 pub const PROTOCOL_VERSION: u64 = 1;
 
 const HELLO: u64 = 0;
-const OPEN: u64 = 1;
-const CLOSE: u64 = 2;
-const HAVE: u64 = 3;
-const HAVE_LIST: u64 = 4;
-const BLOCKS: u64 = 5;
-const ACK: u64 = 6;
-const DROPPED: u64 = 7;
-const ERROR: u64 = 8;
 
 /// The first frame of each side.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -114,26 +111,6 @@ pub enum ErrorCode {
     Limit,
     /// A code of a later version.
     Other(u64),
-}
-
-impl ErrorCode {
-    fn number(self) -> u64 {
-        match self {
-            Self::Version => 1,
-            Self::Protocol => 2,
-            Self::Limit => 3,
-            Self::Other(number) => number,
-        }
-    }
-
-    fn from_number(number: u64) -> Self {
-        match number {
-            1 => Self::Version,
-            2 => Self::Protocol,
-            3 => Self::Limit,
-            other => Self::Other(other),
-        }
-    }
 }
 
 /// One frame of the sync protocol.
@@ -223,83 +200,7 @@ impl Frame {
     /// The body without the length.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let mut writer = Writer::with_capacity(self.size_hint());
-        self.write(&mut writer);
-        writer.into_bytes()
-    }
-
-    pub(crate) fn write(&self, writer: &mut Writer) {
-        match self {
-            Self::Hello(hello) => {
-                writer
-                    .array(5)
-                    .uint(HELLO)
-                    .uint(hello.version)
-                    .uint(hello.features);
-                writer.uint(hello.max_frame_bytes).uint(hello.credit_bytes);
-            }
-            Self::Open(database) => write_name(writer, OPEN, database),
-            Self::Close(database) => write_name(writer, CLOSE, database),
-            Self::Dropped(database) => write_name(writer, DROPPED, database),
-            Self::Have {
-                database,
-                kind,
-                summary,
-            } => {
-                writer
-                    .array(7)
-                    .uint(HAVE)
-                    .bytes(&database.0)
-                    .uint(u64::from(*kind == HaveKind::Answer));
-                writer
-                    .bytes(&summary.vv_hash)
-                    .uint(summary.count)
-                    .bytes(&summary.heads_hash);
-                writer.bytes(&summary.digest.0.to_be_bytes());
-            }
-            Self::HaveList {
-                database,
-                entries,
-                last,
-            } => {
-                writer.array(4).uint(HAVE_LIST).bytes(&database.0);
-                writer.array(entries.len() * 3);
-                for entry in entries {
-                    writer
-                        .bytes(&entry.replica.0)
-                        .uint(entry.seq)
-                        .uint(entry.floor);
-                }
-                writer.uint(u64::from(*last));
-            }
-            Self::Blocks { database, blocks } => {
-                writer
-                    .array(3)
-                    .uint(BLOCKS)
-                    .bytes(&database.0)
-                    .array(blocks.len());
-                for block in blocks {
-                    writer.bytes(block);
-                }
-            }
-            Self::Ack {
-                database,
-                consumed,
-                durable,
-            } => {
-                writer.array(4).uint(ACK).bytes(&database.0).uint(*consumed);
-                write_entries(writer, durable);
-            }
-            Self::Snapshot(database, frame) => frame.encode(database, writer),
-            Self::Ranges(database, frame) => frame.encode(database, writer),
-            Self::Error { code, text } => {
-                writer
-                    .array(3)
-                    .uint(ERROR)
-                    .uint(code.number())
-                    .bytes(text.as_bytes());
-            }
-        }
+        self.to_bytes(self.size_hint())
     }
 
     /// Reads a body. The blocks in it are not verified.
@@ -307,73 +208,25 @@ impl Frame {
     /// # Errors
     /// When it is no frame of this version.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
-        let (mut reader, count, kind) = open(body)?;
-        let frame = match kind {
-            HELLO => {
-                let version = reader.uint("a version")?;
-                if version != PROTOCOL_VERSION {
-                    // Other versions may define the remaining fields differently.
-                    return Ok(Self::Hello(Hello {
-                        version,
-                        features: 0,
-                        max_frame_bytes: 0,
-                        credit_bytes: 0,
-                    }));
-                }
-                items(count, 5)?;
-                let (features, max_frame_bytes) =
-                    (reader.uint("features")?, reader.uint("a frame size")?);
-                Self::Hello(Hello {
-                    version,
-                    features,
-                    max_frame_bytes,
-                    credit_bytes: reader.uint("a credit")?,
-                })
+        let (mut input, _, kind) = codec::open(body.clone())?;
+        if kind == HELLO
+            && let version = input.uint("a version")?
+            && version != PROTOCOL_VERSION
+        {
+            // Other versions may define the remaining fields differently.
+            return Ok(Self::Hello(Hello {
+                version,
+                features: 0,
+                max_frame_bytes: 0,
+                credit_bytes: 0,
+            }));
+        }
+        match Self::from_bytes(body)? {
+            Self::Ranges(_, frame) if frame.exceeds_its_end() => {
+                Err(invalid("the end of the parts"))
             }
-            OPEN => Self::Open(read_name(&mut reader, count)?),
-            CLOSE => Self::Close(read_name(&mut reader, count)?),
-            DROPPED => Self::Dropped(read_name(&mut reader, count)?),
-            HAVE => read_have(&mut reader, count)?,
-            HAVE_LIST => {
-                items(count, 4)?;
-                let (database, entries) = (database(&mut reader)?, read_have_entries(&mut reader)?);
-                Self::HaveList {
-                    database,
-                    entries,
-                    last: flag(&mut reader, "a last flag")?,
-                }
-            }
-            BLOCKS => read_blocks(&mut reader, count)?,
-            ACK => {
-                items(count, 4)?;
-                let (database, consumed) = (database(&mut reader)?, reader.uint("consumed bytes")?);
-                Self::Ack {
-                    database,
-                    consumed,
-                    durable: entries(&mut reader)?,
-                }
-            }
-            ERROR => {
-                items(count, 3)?;
-                let code = ErrorCode::from_number(reader.uint("an error code")?);
-                let text = reader.bytes("an error text", MAX_ERROR_TEXT_BYTES)?;
-                Self::Error {
-                    code,
-                    text: String::from_utf8_lossy(&text).into_owned(),
-                }
-            }
-            snapshot::FIRST..=snapshot::LAST => {
-                let (database, frame) = SnapshotFrame::decode(&mut reader, count, kind)?;
-                Self::Snapshot(database, frame)
-            }
-            ranges::FIRST..=ranges::LAST => {
-                let (database, frame) = RangeFrame::decode(&mut reader, count, kind)?;
-                Self::Ranges(database, frame)
-            }
-            kind => return Err(WireError::UnknownKind { kind }),
-        };
-        reader.finish()?;
-        Ok(frame)
+            frame => Ok(frame),
+        }
     }
 
     /// About how many bytes the frame takes.
@@ -391,78 +244,62 @@ impl Frame {
     }
 }
 
-fn write_name(writer: &mut Writer, kind: u64, database: &DatabaseId) {
-    writer.array(2).uint(kind).bytes(&database.0);
+messages! { Frame:
+    0 (Self::Hello(hello)) [hello]
+    1 (Self::Open(database)) [database]
+    2 (Self::Close(database)) [database]
+    3 (Self::Have { database, kind, summary })
+        [database, kind: OneOf("a have kind", &[HaveKind::Question, HaveKind::Answer]), summary]
+    4 (Self::HaveList { database, entries, last }) [database, entries: HAVES, last: "a last flag"]
+    5 (Self::Blocks { database, blocks })
+        [database, blocks: Valid("the number of blocks", BLOCKS, |it: &Vec<_>| !it.is_empty())]
+    6 (Self::Ack { database, consumed, durable })
+        [database, consumed: "consumed bytes", durable: codec::entries(MAX_FRAME_ENTRIES)]
+    7 (Self::Dropped(database)) [database]
+    8 (Self::Error { code, text }) [code, text: Blob("an error text", MAX_ERROR_TEXT_BYTES)]
+    16 (Self::Snapshot(database, Want(None))) [database]
+    16 (Self::Snapshot(database, Want(Some(resume)))) [database, resume]
+    17 (Self::Snapshot(database, Head { index, head }))
+        [database, index: "a chunk", head: Blob("a head", MAX_SNAPSHOT_HEAD_BYTES)]
+    18 (Self::Snapshot(database, Chunk { name, hash, bytes }))
+        [database, name, hash: "a hash", bytes: Blob("a chunk", MAX_CHUNK_BYTES)]
+    19 (Self::Snapshot(database, Taken { id, index })) [database, id, index: "a chunk"]
+    20 (Self::Snapshot(database, End { id, reason })) [database, id, reason: END_REASON]
+    21 (Self::Ranges(database, Ask { number, span })) [database, number: "a number", span: SPAN]
+    22 (Self::Ranges(database, Parts { number, vv_hash, parts, through }))
+        [database, number: "a number", vv_hash: "a hash", parts: PARTS, through: "a key"]
+    23 (Self::Ranges(database, Refused { number, reason }))
+        [database, number: "a number", reason: REFUSAL]
 }
 
-fn read_name(reader: &mut Reader, count: usize) -> Result<DatabaseId, WireError> {
-    items(count, 2)?;
-    database(reader)
+records! {
+    Hello [version: "a version", features: "features", max_frame_bytes: "a size", credit_bytes: "a credit"];
+    Summary [vv_hash: "a hash", count: "a number of entries", heads_hash: "a hash", digest: "a digest"];
+    HaveEntry [replica: "a replica", seq: "a seq", floor: "a floor"];
 }
 
-fn read_have(reader: &mut Reader, count: usize) -> Result<Frame, WireError> {
-    items(count, 7)?;
-    let database = database(reader)?;
-    let kind = if flag(reader, "a have kind")? {
-        HaveKind::Answer
-    } else {
-        HaveKind::Question
-    };
-    let vv_hash = reader.bytes_of("a version vector hash")?;
-    let count = reader.uint("a number of entries")?;
-    let heads_hash = reader.bytes_of("a heads hash")?;
-    let digest = digest(reader)?;
-    Ok(Frame::Have {
-        database,
-        kind,
-        summary: Summary {
-            vv_hash,
-            count,
-            heads_hash,
-            digest,
-        },
-    })
+encodings! { |self, value, out, input|
+    Standard => ErrorCode, 1,
+        out.uint(match value {
+            ErrorCode::Version => 1,
+            ErrorCode::Protocol => 2,
+            ErrorCode::Limit => 3,
+            ErrorCode::Other(number) => *number,
+        }),
+        match input.uint("an error code")? {
+            1 => ErrorCode::Version,
+            2 => ErrorCode::Protocol,
+            3 => ErrorCode::Limit,
+            other => ErrorCode::Other(other),
+        };
 }
 
-/// `[replica, seq, floor, …]`, ascending, no seq 0, no floor above its seq.
-fn read_have_entries(reader: &mut Reader) -> Result<Vec<HaveEntry>, WireError> {
-    let items = reader.array("entries", 3 * MAX_FRAME_ENTRIES)?;
-    if items % 3 != 0 {
-        return Err(WireError::Value {
-            what: "the number of entries",
-        });
-    }
-    let mut entries: Vec<HaveEntry> = Vec::with_capacity(items / 3);
-    for _ in 0..items / 3 {
-        let replica = ReplicaId(reader.bytes_of("a replica")?);
-        let (seq, floor) = (reader.uint("a seq")?, reader.uint("a floor")?);
-        if seq == 0 || floor > seq || entries.last().is_some_and(|last| last.replica >= replica) {
-            return Err(WireError::Value { what: "an entry" });
-        }
-        entries.push(HaveEntry {
-            replica,
-            seq,
-            floor,
-        });
-    }
-    Ok(entries)
-}
-
-fn read_blocks(reader: &mut Reader, count: usize) -> Result<Frame, WireError> {
-    items(count, 3)?;
-    let database = database(reader)?;
-    let len = reader.array("blocks", MAX_FRAME_BLOCKS)?;
-    if len == 0 {
-        return Err(WireError::Value {
-            what: "the number of blocks",
-        });
-    }
-    let mut blocks = Vec::with_capacity(len);
-    for _ in 0..len {
-        blocks.push(reader.bytes("a block", MAX_BLOCK_BYTES)?);
-    }
-    Ok(Frame::Blocks { database, blocks })
-}
+const BLOCKS: List<Blob> = List("blocks", MAX_FRAME_BLOCKS, Blob("a block", MAX_BLOCK_BYTES));
+const HAVE_LIST: List<Standard> = List("entries", MAX_FRAME_ENTRIES, Standard);
+const HAVES: Valid<List<Standard>, Vec<HaveEntry>> = Valid("an entry", HAVE_LIST, |all| {
+    let is_valid = |it: &HaveEntry| it.seq > 0 && it.floor <= it.seq;
+    all.is_sorted_by(|a, b| a.replica < b.replica) && all.iter().all(is_valid)
+});
 
 #[cfg(test)]
 mod tests;

@@ -9,14 +9,12 @@
 //!   ids.
 
 use bytes::Bytes;
-use crdt::codec::cbor::{Reader, Writer};
 use crdt::{DatabaseId, Digest, Signed, Signer, Verifier};
 
-use super::{WireError, database, digest, items, open};
+use super::WireError;
+use crate::codec::{Blob, Boxed, Messages as _, Standard, messages, records, signed_part};
 use crate::replication::limits::{MAX_GOSSIP_BLOCK_BYTES, MAX_GOSSIP_MESSAGE_BYTES};
 
-const BLOCK: u64 = 0;
-const ANNOUNCE: u64 = 1;
 const CONTEXT: &[u8] = b"kvdb/announce/1";
 
 /// A signed summary of a node's replica.
@@ -51,23 +49,26 @@ pub enum Message {
     Announce(Box<Announce>),
 }
 
+messages! { Message:
+    0 (Self::Block(block)) [block: Blob("a block", MAX_GOSSIP_BLOCK_BYTES)]
+    1 (Self::Announce(announce)) [announce: Boxed(Standard)]
+}
+
+records! {
+    Announce [
+        database, publisher: "a public key", boot: "a boot id", counter: "a counter", heads_hash: "a hash",
+        vv_hash: "a hash", digest: "a digest", interval_ms: "an interval", signature: "a signature"
+    ];
+}
+
 impl Message {
     /// The message's bytes.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        match self {
-            Self::Block(block) => {
-                let mut writer = Writer::with_capacity(block.len() + 16);
-                writer.array(2).uint(BLOCK).bytes(block);
-                writer.into_bytes()
-            }
-            Self::Announce(announce) => {
-                let mut writer = Writer::with_capacity(300);
-                announce.write_body(&mut writer);
-                writer.bytes(&announce.signature);
-                writer.into_bytes()
-            }
-        }
+        self.to_bytes(match self {
+            Self::Block(block) => block.len() + 16,
+            Self::Announce(_) => 300,
+        })
     }
 
     /// Reads a message.
@@ -81,20 +82,7 @@ impl Message {
                 limit: MAX_GOSSIP_MESSAGE_BYTES,
             });
         }
-        let (mut reader, count, kind) = open(bytes)?;
-        let message = match kind {
-            BLOCK => {
-                items(count, 2)?;
-                Self::Block(reader.bytes("a block", MAX_GOSSIP_BLOCK_BYTES)?)
-            }
-            ANNOUNCE => {
-                items(count, 10)?;
-                Self::Announce(Box::new(Announce::read(&mut reader)?))
-            }
-            kind => return Err(WireError::UnknownKind { kind }),
-        };
-        reader.finish()?;
-        Ok(message)
+        Self::from_bytes(bytes)
     }
 }
 
@@ -119,38 +107,6 @@ impl Announce {
     }
 
     fn message(&self) -> Vec<u8> {
-        let mut writer = Writer::with_capacity(300);
-        writer.raw(CONTEXT);
-        self.write_body(&mut writer);
-        writer.as_slice().to_vec()
-    }
-
-    fn write_body(&self, writer: &mut Writer) {
-        writer
-            .array(10)
-            .uint(ANNOUNCE)
-            .bytes(&self.database.0)
-            .bytes(&self.publisher)
-            .uint(self.boot)
-            .uint(self.counter);
-        writer
-            .bytes(&self.heads_hash)
-            .bytes(&self.vv_hash)
-            .bytes(&self.digest.0.to_be_bytes());
-        writer.uint(self.interval_ms);
-    }
-
-    fn read(reader: &mut Reader) -> Result<Self, WireError> {
-        Ok(Self {
-            database: database(reader)?,
-            publisher: reader.bytes_of("a public key")?,
-            boot: reader.uint("a boot id")?,
-            counter: reader.uint("a counter")?,
-            heads_hash: reader.bytes_of("a heads hash")?,
-            vv_hash: reader.bytes_of("a version vector hash")?,
-            digest: digest(reader)?,
-            interval_ms: reader.uint("an interval")?,
-            signature: reader.bytes_of("a signature")?,
-        })
+        signed_part(CONTEXT, &Message::Announce(self.clone().into()).encode())
     }
 }

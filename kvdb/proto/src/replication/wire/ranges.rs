@@ -1,17 +1,9 @@
 //! Range reconciliation frames, kinds 21 to 23.
 
-use crdt::codec::cbor::{Reader, Writer};
-use crdt::limits::MAX_KEY_BYTES;
-use crdt::{DatabaseId, Digest, Key};
+use crdt::{Digest, Key};
 
-use super::{WireError, database, digest, items};
+use crate::codec::{List, OneOf, Standard, Valid, records};
 use crate::replication::limits::MAX_RANGE_PARTS;
-
-pub(super) const FIRST: u64 = ASK;
-pub(super) const LAST: u64 = REFUSED;
-const ASK: u64 = 21;
-const PARTS: u64 = 22;
-const REFUSED: u64 = 23;
 
 /// A key range with an exclusive lower bound and an inclusive upper bound.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
@@ -74,96 +66,9 @@ pub enum RangeFrame {
 }
 
 impl RangeFrame {
-    pub(super) fn encode(&self, database: &DatabaseId, out: &mut Writer) {
-        match self {
-            Self::Ask { number, span } => {
-                out.array(5)
-                    .uint(ASK)
-                    .bytes(&database.0)
-                    .uint(*number)
-                    .text(text(span.after.as_ref()));
-                out.text(text(span.through.as_ref()));
-            }
-            Self::Parts {
-                number,
-                vv_hash,
-                parts,
-                through,
-            } => {
-                out.array(6)
-                    .uint(PARTS)
-                    .bytes(&database.0)
-                    .uint(*number)
-                    .bytes(vv_hash)
-                    .array(parts.len() * 3);
-                for part in parts {
-                    out.text(part.through.as_str())
-                        .uint(part.keys)
-                        .bytes(&part.digest.0.to_be_bytes());
-                }
-                out.text(text(through.as_ref()));
-            }
-            Self::Refused { number, reason } => {
-                out.array(4)
-                    .uint(REFUSED)
-                    .bytes(&database.0)
-                    .uint(*number)
-                    .uint(match reason {
-                        RangeRefusal::Busy => 0,
-                        RangeRefusal::Unable => 1,
-                    });
-            }
-        }
-    }
-
-    pub(super) fn decode(
-        input: &mut Reader,
-        count: usize,
-        kind: u64,
-    ) -> Result<(DatabaseId, Self), WireError> {
-        let fields = match kind {
-            ASK => 5,
-            PARTS => 6,
-            _ => 4,
-        };
-        items(count, fields)?;
-        let (database, number) = (database(input)?, input.uint("a number")?);
-        let frame = match kind {
-            ASK => {
-                let span = Span {
-                    after: key(input)?,
-                    through: key(input)?,
-                };
-                if span.after.is_some() && span.through.is_some() && span.after >= span.through {
-                    return Err(WireError::Value { what: "a range" });
-                }
-                Self::Ask { number, span }
-            }
-            PARTS => {
-                let (vv_hash, parts) = (input.bytes_of("a version vector hash")?, parts(input)?);
-                let through = key(input)?;
-                if through.is_some() && parts.last().map(|part| &part.through) > through.as_ref() {
-                    return Err(WireError::Value {
-                        what: "the end of the parts",
-                    });
-                }
-                Self::Parts {
-                    number,
-                    vv_hash,
-                    parts,
-                    through,
-                }
-            }
-            _ => {
-                let reason = match input.uint("a reason")? {
-                    0 => RangeRefusal::Busy,
-                    1 => RangeRefusal::Unable,
-                    _ => return Err(WireError::Value { what: "a reason" }),
-                };
-                Self::Refused { number, reason }
-            }
-        };
-        Ok((database, frame))
+    pub(super) fn exceeds_its_end(&self) -> bool {
+        matches!(self, Self::Parts { parts, through: Some(end), .. }
+            if parts.last().is_some_and(|it| it.through > *end))
     }
 
     pub(super) fn size_hint(&self) -> usize {
@@ -182,43 +87,17 @@ impl RangeFrame {
     }
 }
 
-fn text(key: Option<&Key>) -> &str {
-    key.map_or("", Key::as_str)
+records! {
+    Span [after: "a key", through: "a key"];
+    Part [through: "a part's last key", keys: "a number of keys", digest: "a digest"];
 }
 
-/// A key, or the empty text for none.
-fn key(input: &mut Reader) -> Result<Option<Key>, WireError> {
-    let text = input.text("a key", MAX_KEY_BYTES)?;
-    if text.is_empty() {
-        return Ok(None);
-    }
-    Key::from_normal(&text)
-        .map(Some)
-        .map_err(|_| WireError::Value { what: "a key" })
-}
-
-/// `[last key, keys, digest, …]`, ascending, none empty.
-fn parts(input: &mut Reader) -> Result<Vec<Part>, WireError> {
-    let items = input.array("parts", 3 * MAX_RANGE_PARTS)?;
-    if items % 3 != 0 {
-        return Err(WireError::Value {
-            what: "the number of parts",
-        });
-    }
-    let mut parts: Vec<Part> = Vec::with_capacity(items / 3);
-    for _ in 0..items / 3 {
-        let through = key(input)?.ok_or(WireError::Value {
-            what: "a part's last key",
-        })?;
-        let (keys, digest) = (input.uint("a number of keys")?, digest(input)?);
-        if keys == 0 || parts.last().is_some_and(|last| last.through >= through) {
-            return Err(WireError::Value { what: "a part" });
-        }
-        parts.push(Part {
-            through,
-            keys,
-            digest,
-        });
-    }
-    Ok(parts)
-}
+pub(super) const SPAN: Valid<Standard, Span> = Valid("a range", Standard, |it| {
+    it.through.is_none() || it.after < it.through
+});
+pub(super) const PARTS: Valid<List<Standard>, Vec<Part>> =
+    Valid("a part", List("parts", MAX_RANGE_PARTS, Standard), |all| {
+        all.is_sorted_by(|a, b| a.through < b.through) && all.iter().all(|it| it.keys > 0)
+    });
+pub(super) const REFUSAL: OneOf<RangeRefusal> =
+    OneOf("a reason", &[RangeRefusal::Busy, RangeRefusal::Unable]);

@@ -1,20 +1,10 @@
 //! Snapshot frames, kinds 16 to 20: transfer a whole replica to a peer that needs compacted history.
 
 use bytes::Bytes;
-use crdt::codec::cbor::{Reader, Writer};
-use crdt::limits::MAX_CHUNK_BYTES;
-use crdt::{DatabaseId, SnapshotId};
+use crdt::SnapshotId;
 
-use super::{WireError, database, items};
-use crate::replication::limits::{MAX_PLACE_BYTES, MAX_SNAPSHOT_HEAD_BYTES};
-
-pub(super) const FIRST: u64 = WANT;
-pub(super) const LAST: u64 = END;
-const WANT: u64 = 16;
-const HEAD: u64 = 17;
-const CHUNK: u64 = 18;
-const TAKEN: u64 = 19;
-const END: u64 = 20;
+use crate::codec::{Blob, OneOf, Standard, records};
+use crate::replication::limits::MAX_PLACE_BYTES;
 
 /// The resume position of an interrupted snapshot transfer.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -89,112 +79,6 @@ pub enum SnapshotFrame {
 }
 
 impl SnapshotFrame {
-    pub(super) fn encode(&self, database: &DatabaseId, out: &mut Writer) {
-        match self {
-            Self::Want(None) => _ = out.array(2).uint(WANT).bytes(&database.0),
-            Self::Want(Some(resume)) => {
-                out.array(6).uint(WANT).bytes(&database.0);
-                write_id(out, &resume.id)
-                    .uint(resume.index)
-                    .bytes(&resume.at);
-            }
-            Self::Head { index, head } => {
-                _ = out
-                    .array(4)
-                    .uint(HEAD)
-                    .bytes(&database.0)
-                    .uint(*index)
-                    .bytes(head);
-            }
-            Self::Chunk { name, hash, bytes } => {
-                out.array(8).uint(CHUNK).bytes(&database.0);
-                write_id(out, &name.id)
-                    .uint(name.index)
-                    .bytes(&name.next)
-                    .bytes(hash)
-                    .bytes(bytes);
-            }
-            Self::Taken { id, index } => {
-                out.array(5).uint(TAKEN).bytes(&database.0);
-                write_id(out, id).uint(*index);
-            }
-            Self::End { id, reason } => {
-                out.array(5).uint(END).bytes(&database.0);
-                write_id(out, id).uint(match reason {
-                    EndReason::Joined => 0,
-                    EndReason::Unwanted => 1,
-                    EndReason::Busy => 2,
-                    EndReason::Unable => 3,
-                });
-            }
-        }
-    }
-
-    pub(super) fn decode(
-        input: &mut Reader,
-        count: usize,
-        kind: u64,
-    ) -> Result<(DatabaseId, Self), WireError> {
-        // Validate the field count before reading any field.
-        let fields = match (kind, count) {
-            (WANT, 2) => 2,
-            (WANT, _) => 6,
-            (HEAD, _) => 4,
-            (CHUNK, _) => 8,
-            _ => 5,
-        };
-        items(count, fields)?;
-        let database = database(input)?;
-        let frame = match kind {
-            WANT if count == 2 => Self::Want(None),
-            WANT => {
-                let (id, index) = (read_id(input)?, input.uint("a chunk")?);
-                Self::Want(Some(Resume {
-                    id,
-                    index,
-                    at: input.bytes("a place", MAX_PLACE_BYTES)?,
-                }))
-            }
-            HEAD => {
-                let index = input.uint("a chunk")?;
-                Self::Head {
-                    index,
-                    head: input.bytes("a head", MAX_SNAPSHOT_HEAD_BYTES)?,
-                }
-            }
-            CHUNK => {
-                let (id, index) = (read_id(input)?, input.uint("a chunk")?);
-                let name = ChunkName {
-                    id,
-                    index,
-                    next: input.bytes("a place", MAX_PLACE_BYTES)?,
-                };
-                let hash = input.bytes_of("a hash")?;
-                Self::Chunk {
-                    name,
-                    hash,
-                    bytes: input.bytes("a chunk", MAX_CHUNK_BYTES)?,
-                }
-            }
-            TAKEN => Self::Taken {
-                id: read_id(input)?,
-                index: input.uint("a chunk")?,
-            },
-            _ => {
-                let id = read_id(input)?;
-                let reason = match input.uint("a reason")? {
-                    0 => EndReason::Joined,
-                    1 => EndReason::Unwanted,
-                    2 => EndReason::Busy,
-                    3 => EndReason::Unable,
-                    _ => return Err(WireError::Value { what: "a reason" }),
-                };
-                Self::End { id, reason }
-            }
-        };
-        Ok((database, frame))
-    }
-
     pub(super) fn size_hint(&self) -> usize {
         match self {
             Self::Chunk { name, bytes, .. } => name.next.len() + bytes.len(),
@@ -205,13 +89,13 @@ impl SnapshotFrame {
     }
 }
 
-fn write_id<'a>(out: &'a mut Writer, id: &SnapshotId) -> &'a mut Writer {
-    out.uint(id.boot).uint(id.view)
+records! {
+    SnapshotId [boot: "a boot id", view: "a view"];
+    Resume [id, index: "a chunk", at: Blob("a place", MAX_PLACE_BYTES)];
+    ChunkName [id, index: "a chunk", next: Blob("a place", MAX_PLACE_BYTES)];
 }
 
-fn read_id(input: &mut Reader) -> Result<SnapshotId, WireError> {
-    Ok(SnapshotId {
-        boot: input.uint("a boot id")?,
-        view: input.uint("a view")?,
-    })
-}
+pub(super) const END_REASON: OneOf<EndReason> = {
+    use EndReason::{Busy, Joined, Unable, Unwanted};
+    OneOf("a reason", &[Joined, Unwanted, Busy, Unable])
+};
