@@ -57,4 +57,5 @@ pub mod internal {
         EdgeRules, Scope, edge_rules, may_replace, own_scope, recorded_request,
     };
     pub use crate::edge::unsent::{obstacles, unsent_writes};
+    pub use crate::format::ages::read_ages;
 }

@@ -1,11 +1,16 @@
 //! Turns write sets into one batch.
 
-use crdt::{HeadsChange, RowWrite, WriteSet};
+use crdt::{HeadsChange, RequestId, RowWrite, Stamp, WriteSet};
 use kvdb_proto::format::layout::{self, Family, Writer};
+use kvdb_proto::internal::read_ages;
 use rocksdb::{ColumnFamily, WriteBatch};
+use smallvec::SmallVec;
 
 use super::catalog::Numbers;
+use super::error::StoreError;
 use super::rocks::Inner;
+
+type Age = (Stamp, RequestId);
 
 /// Buffers for keys and records, used for every record of a commit.
 pub(super) struct Assembly<'a> {
@@ -33,12 +38,12 @@ impl<'a> Assembly<'a> {
     }
 
     /// Adds what a set writes under the numbers of its database, but for the steps of a snapshot.
-    pub(super) fn set(&mut self, set: &WriteSet, numbers: Numbers) {
+    pub(super) fn set(&mut self, set: &WriteSet, numbers: Numbers) -> Result<(), StoreError> {
         self.rows(&set.rows, numbers.rows);
         self.blocks(set, numbers.number);
         self.state(set, numbers.number);
-        self.requests(set, numbers.number);
         self.truncation(set, numbers.number);
+        self.requests(set, numbers.number)
     }
 
     pub(super) fn put(&mut self, family: &ColumnFamily) {
@@ -179,25 +184,55 @@ impl<'a> Assembly<'a> {
         }
     }
 
-    fn requests(&mut self, set: &WriteSet, number: u32) {
-        if set.requests.is_empty() && set.forgotten.is_empty() {
-            return;
-        }
+    fn requests(&mut self, set: &WriteSet, number: u32) -> Result<(), StoreError> {
         let requests = self.inner.family(Family::Requests);
-        let ages = self.inner.family(Family::Ages);
+        let mut ages = SmallVec::<[_; 64]>::new();
         for (request, stamp) in &set.forgotten {
             self.key.request_key(number, request);
             self.delete(requests);
-            self.key.age_key(number, *stamp, request);
-            self.delete(ages);
+            ages.push((*stamp, *request));
         }
+        ages.sort_unstable();
+        let kept = self.remove_ages(&ages, number)?;
+        ages.clear();
+        ages.extend(kept);
         for (request, record) in &set.requests {
             self.key.request_key(number, request);
             self.record.request(record);
             self.put(requests);
-            self.key.age_key(number, record.stamp, request);
-            self.record.version();
-            self.put(ages);
+            ages.push((record.stamp, *request));
         }
+        ages.sort_unstable();
+        // The requests of a block have its stamp, and share one record.
+        for group in ages.chunk_by(|a, b| a.0 == b.0) {
+            if let [(stamp, first), rest @ ..] = group {
+                self.key.age_key(number, *stamp, first);
+                self.record.version();
+                for (_, request) in rest {
+                    self.record.put(&request.0);
+                }
+                self.put(self.inner.family(Family::Ages));
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes the age records that list any of the sorted `gone`, and returns their other requests.
+    fn remove_ages(&mut self, gone: &[Age], number: u32) -> Result<Vec<Age>, StoreError> {
+        let (inner, mut kept) = (self.inner, Vec::new());
+        let is_gone = |age: &Age| gone.binary_search(age).is_ok();
+        for (stamp, last) in gone.chunk_by(|a, b| a.0 == b.0).filter_map(<[_]>::last) {
+            let mut key = |request| self.key.age_key(number, *stamp, request).bytes().to_vec();
+            let range = key(&RequestId([0; 16]))..[key(last), vec![0]].concat();
+            for group in inner.scan(Family::Ages, range, read_ages) {
+                let group = group?;
+                if let Some((_, first)) = group.first().filter(|_| group.iter().any(is_gone)) {
+                    self.key.age_key(number, *stamp, first);
+                    self.delete(inner.family(Family::Ages));
+                    kept.extend(group.iter().filter(|it| !is_gone(it)));
+                }
+            }
+        }
+        Ok(kept)
     }
 }

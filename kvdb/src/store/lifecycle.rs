@@ -40,8 +40,8 @@ impl RocksStore {
     /// As [`RocksStore::open`], except that no loss is accepted and no format is migrated.
     pub fn open_read_only(path: &Path, options: &StoreOptions) -> Result<Self, StoreOpenError> {
         let (directory, stage, format) = Directory::lock_shared(path)?;
-        // Format 2 only adds to format 1.
-        migrate::steps(path, if format == 1 { 2 } else { format }, &[])?;
+        // No migration changes a record, so none has to run.
+        migrate::steps(path, format, MIGRATIONS)?;
         let inner = Recovery {
             path,
             options,

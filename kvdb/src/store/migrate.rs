@@ -16,12 +16,16 @@ pub(super) struct Migration {
     pub(super) run: fn(&Inner) -> Result<(), StoreError>,
 }
 
-/// All steps, one for each older format that this program can still open. None yet: this is the first format.
-pub(super) const MIGRATIONS: &[Migration] = &[Migration {
-    from: 1,
-    what: "no record changes; older releases can no longer open the store",
-    run: |_| Ok(()),
-}];
+/// All steps, one for each older format that this program can still open.
+pub(super) const MIGRATIONS: &[Migration] = &[additive(1), additive(2)];
+
+const fn additive(from: u32) -> Migration {
+    Migration {
+        from,
+        what: "no record changes; older releases can no longer open the store",
+        run: |_| Ok(()),
+    }
+}
 
 /// The steps from a format to this one. Nothing is touched.
 ///

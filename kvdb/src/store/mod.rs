@@ -413,7 +413,7 @@ impl Store for RocksStore {
                 // No join goes on with what was built, and that may be what has filled the disk.
                 done.inspect_err(|_| inner.staging_area().forget(numbers.number, self.path()))?;
             }
-            assembly.set(set, **numbers);
+            assembly.set(set, **numbers)?;
             inner.expiry_gaps.before_write(set, numbers.rows);
         }
         let write = || {

@@ -13,6 +13,7 @@ use crdt::{
 use kvdb_proto::engine::types::LogChunk;
 use kvdb_proto::expiry::internal::{Gaps, IndexBound};
 use kvdb_proto::format::layout::{self, Family, Malformed, StateRecord, Writer};
+use kvdb_proto::internal::read_ages;
 
 use super::catalog::Numbers;
 use super::error::{Locate as _, StoreError};
@@ -387,7 +388,11 @@ impl View for RocksView<'_> {
 
     fn oldest_requests(&self) -> impl Iterator<Item = Result<(Stamp, RequestId), StoreError>> {
         let range = layout::number_range(self.numbers.number);
-        self.records(Family::Ages, range, Ascending, layout::read_age)
+        let groups = self.records(Family::Ages, range, Ascending, read_ages);
+        groups.flat_map(|group| match group {
+            Ok(group) => group.into_iter().map(Ok).collect(),
+            Err(error) => vec![Err(error)],
+        })
     }
 
     fn request(&self, request: &RequestId) -> Result<Option<RequestRecord>, StoreError> {

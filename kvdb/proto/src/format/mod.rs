@@ -6,6 +6,7 @@
     reason = "the format reference documents the fields, and decoders fail on malformed input"
 )]
 
+pub(crate) mod ages;
 pub mod catalog;
 #[cfg(any(test, feature = "fuzzing"))]
 #[doc(hidden)]

@@ -31,12 +31,12 @@ fn fail(_: &Inner) -> Result<(), StoreError> {
 }
 
 const GOOD: &[Migration] = &[Migration {
-    from: 1,
+    from: 2,
     what: "heads move",
     run: move_heads,
 }];
 const BAD: &[Migration] = &[Migration {
-    from: 1,
+    from: 2,
     what: "heads do not move",
     run: fail,
 }];
@@ -64,7 +64,7 @@ fn old() -> (TempDir, DatabaseId, crdt::Heads) {
         .unwrap();
     fixture.store.put_raw(Family::State, &HEADS, None).unwrap();
     let (dir, id) = fixture.close();
-    fs::write(dir.path().join("kvdb.format"), "kvdb-store 1 ready\n").unwrap();
+    fs::write(dir.path().join("kvdb.format"), "kvdb-store 2 ready\n").unwrap();
     (dir, id, heads)
 }
 
@@ -77,17 +77,31 @@ fn an_older_format_is_migrated_once_and_again_after_a_failure() {
     let (dir, id, heads) = old();
     let error = RocksStore::open_with(dir.path(), &StoreOptions::default(), BAD).unwrap_err();
     assert!(
-        matches!(error, StoreOpenError::Migration { from: 1, .. }),
+        matches!(error, StoreOpenError::Migration { from: 2, .. }),
         "{error}"
     );
-    assert_eq!(format(&dir), "kvdb-store 1 ready\n", "it is what it was");
+    assert_eq!(format(&dir), "kvdb-store 2 ready\n", "it is what it was");
     let store = RocksStore::open_with(dir.path(), &StoreOptions::default(), GOOD).unwrap();
     assert_eq!(store.view(&id).unwrap().state().unwrap().heads, heads);
     assert!(store.verify(&id).unwrap().is_sound());
-    assert_eq!(format(&dir), "kvdb-store 2 ready\n");
+    assert_eq!(format(&dir), "kvdb-store 3 ready\n");
     drop(store);
     // Migrated already: a step that would fail is not taken.
     assert!(RocksStore::open_with(dir.path(), &StoreOptions::default(), BAD).is_ok());
+}
+
+#[test]
+fn every_older_format_opens_read_only_and_keeps_its_number() {
+    let mut fixture = Fixture::new();
+    fixture.put("/a", b"1");
+    let (dir, id) = fixture.close();
+    for number in 1..crate::store::STORE_FORMAT {
+        let line = format!("kvdb-store {number} ready\n");
+        fs::write(dir.path().join("kvdb.format"), &line).unwrap();
+        let store = RocksStore::open_read_only(dir.path(), &StoreOptions::default()).unwrap();
+        assert!(store.verify(&id).unwrap().is_sound());
+        assert_eq!(format(&dir), line);
+    }
 }
 
 #[test]
@@ -114,7 +128,7 @@ fn an_older_format_without_a_way_to_this_one_is_refused_untouched() {
                 error,
                 StoreOpenError::OlderFormat {
                     found: 0,
-                    known: 2,
+                    known: 3,
                     ..
                 }
             ),

@@ -1,11 +1,13 @@
 //! Dropped databases and what is left of them.
 
-use crdt::{Change, Expiry, RequestId, Store as _};
+use crdt::{
+    Change, Expiry, Input, LocalOp, LocalWrite, RequestId, Stamp, Store as _, Token, View as _,
+};
 use kvdb_proto::format::layout;
 use rocksdb::FlushOptions;
 use tempfile::TempDir;
 
-use super::{Writer, name, open};
+use super::{Fixture, Writer, key, name, open, put};
 use crate::store::{Family, RocksStore};
 
 fn records(store: &RocksStore, family: Family, number: u32) -> usize {
@@ -160,4 +162,43 @@ fn s13_few_large_values_of_a_dropped_database_leave_the_disk() {
     store.drop_database(&name("large")).unwrap().unwrap();
     store.remove_dropped().unwrap();
     assert!(on_disk() < 100_000, "{} bytes are left", on_disk());
+}
+
+#[test]
+fn requests_of_a_block_share_an_age_record_until_the_last_is_forgotten() {
+    let mut fixture = Fixture::new();
+    let (writer, store) = (&mut fixture.writer, &mut fixture.store);
+    let database = writer.replica.database();
+    let number = store.numbers(&database).unwrap().number;
+    let block = |ids: [u8; 3]| {
+        let write = |id| LocalWrite {
+            token: Token(u64::from(id)),
+            request: Some(RequestId([id; 16])),
+            ops: vec![LocalOp::new(key(&format!("/{id}")), put(b"1"))],
+        };
+        Input::Write(ids.map(write).into())
+    };
+    let forget = |limit| Input::Forget {
+        token: Token(0),
+        before: Stamp(u64::MAX),
+        keep: 0,
+        limit,
+    };
+    for (input, groups, left) in [
+        (block([255, 0, 5]), 1, &[0, 5, 255][..]),
+        (block([1, 2, 3]), 2, &[0, 5, 255, 1, 2, 3]),
+        (forget(1), 2, &[5, 255, 1, 2, 3]),
+        (forget(4), 1, &[3]),
+        (forget(1), 0, &[]),
+    ] {
+        writer.step(store, input).unwrap();
+        let view = store.view(&database).unwrap();
+        let oldest: Vec<_> = view
+            .oldest_requests()
+            .map(|it| it.unwrap().1.0[0])
+            .collect();
+        assert_eq!(oldest, left);
+        assert_eq!(records(store, Family::Ages, number), groups);
+        assert_eq!(records(store, Family::Requests, number), left.len());
+    }
 }
