@@ -132,6 +132,8 @@ pub struct Registry {
     /// The current stage of each database with default settings, and the settings that it puts in force.
     staged: BTreeMap<DatabaseId, (Stage, Settings)>,
     claims: BTreeMap<DatabaseId, BTreeMap<PeerId, Claim>>,
+    /// Each database's claimants in routing order, which takes a hash of each.
+    ranked: BTreeMap<DatabaseId, Vec<PeerId>>,
     declined: BTreeMap<DatabaseId, BTreeSet<PeerId>>,
     offers: BTreeMap<DatabaseName, BTreeMap<PeerId, Offer>>,
     access: Arc<BTreeMap<String, Bytes>>,
@@ -202,7 +204,7 @@ impl Registry {
             ("claim", Some(peer)) => {
                 let (database, peer) = (parse_id(first)?, peer.parse().ok()?);
                 let claim = self.read(value, Claim::decode);
-                set_below(&mut self.claims, database, peer, claim);
+                self.set_claim(database, peer, claim);
                 Some(Touched::Databases(vec![database]))
             }
             ("declined", Some(peer)) => {
@@ -221,7 +223,7 @@ impl Registry {
             }
             ("offer", Some(peer)) => {
                 let (name, peer) = (DatabaseName::parse(first).ok()?, peer.parse().ok()?);
-                let offer = self.read(value, records::decode::<Offer>);
+                let offer = self.read(value, records::decode);
                 set_below(&mut self.offers, name.clone(), peer, offer);
                 self.update_layout(&name);
                 Some(self.all_generations(&name))
@@ -235,10 +237,7 @@ impl Registry {
                 Some(Touched::Nothing)
             }
             ("store", None) => {
-                let (peer, store) = (
-                    first.parse().ok()?,
-                    self.read(value, records::decode::<StoreRecord>),
-                );
+                let (peer, store) = (first.parse().ok()?, self.read(value, records::decode));
                 set(&mut self.stores, peer, store);
                 Some(Touched::Store(peer))
             }
@@ -509,6 +508,20 @@ impl Registry {
     #[must_use]
     pub fn claims(&self, database: &DatabaseId) -> &BTreeMap<PeerId, Claim> {
         self.claims.get(database).unwrap_or(&NO_CLAIMS)
+    }
+
+    fn set_claim(&mut self, database: DatabaseId, peer: PeerId, claim: Option<Claim>) {
+        set_below(&mut self.claims, database, peer, claim);
+        self.ranked.remove(&database);
+        if let Some(claims) = self.claims.get(&database) {
+            let equals = claims.keys().map(|peer| (*peer, 1)).collect();
+            self.ranked
+                .insert(database, crate::placement::order(&database, &equals));
+        }
+    }
+
+    pub(crate) fn ranked(&self, database: &DatabaseId) -> &[PeerId] {
+        self.ranked.get(database).map_or(&[], Vec::as_slice)
     }
 
     /// The members that declined the database for lack of disk space.

@@ -11,7 +11,7 @@ use crate::claims::Readiness;
 use crate::controller::context::{Context, Leases};
 use crate::registry::{Claim, ClaimState, Origin};
 use crate::wire::Report;
-use crate::{Durability, Moment, placement};
+use crate::{Durability, Moment};
 
 /// Queries that combine the registry and the membership with this node's own holdings.
 #[derive(Clone, Copy)]
@@ -29,24 +29,27 @@ impl View<'_> {
 
     pub(crate) fn each_ready_holder(self, database: &DatabaseId) -> impl Iterator<Item = PeerId> {
         let claims = self.cx.registry.claims(database).iter();
-        let counts =
-            |state: ClaimState| state == ClaimState::Ready || active(Mutation::FleetUnreadyCounts);
-        let ready = claims
-            .filter(move |(peer, claim)| counts(claim.state) && self.cx.membership.is_member(peer));
-        ready.map(|(peer, _)| *peer).filter(move |peer| {
-            *peer != self.cx.me || self.databases.readiness(database) == Readiness::Ready
-        })
+        claims
+            .filter_map(move |(peer, claim)| self.is_ready(database, peer, claim).then_some(*peer))
+    }
+
+    fn is_ready(self, database: &DatabaseId, peer: &PeerId, claim: &Claim) -> bool {
+        (claim.state == ClaimState::Ready || active(Mutation::FleetUnreadyCounts))
+            && self.cx.membership.is_member(peer)
+            && (*peer != self.cx.me || self.databases.readiness(database) == Readiness::Ready)
     }
 
     /// The live, ready holders in routing order, with draining holders last. The first is the decider.
     pub(crate) fn serving(self, database: &DatabaseId) -> Vec<PeerId> {
         let live = self.cx.membership.live();
-        let ready = self
-            .ready_holders(database)
-            .into_iter()
-            .filter(|peer| live.contains(peer))
-            .map(|peer| (peer, 1));
-        let mut order = placement::order(database, &ready.collect());
+        let claims = self.cx.registry.claims(database);
+        let mut order = self.cx.registry.ranked(database).to_vec();
+        order.retain(|peer| {
+            live.contains(peer)
+                && claims
+                    .get(peer)
+                    .is_some_and(|claim| self.is_ready(database, peer, claim))
+        });
         order.sort_by_key(|peer| !self.cx.topology.candidates.contains_key(peer));
         order
     }
