@@ -85,3 +85,25 @@ func TestUpdateWritesNothingIfTheChangeFails(t *testing.T) {
 		t.Errorf("got %v", err)
 	}
 }
+
+func TestCreateSendsThePartitioningAndReportsAnUnknownOutcome(t *testing.T) {
+	call, cancel := context.WithCancel(ctx)
+	db := mock(t, func(response http.ResponseWriter, request *http.Request) {
+		switch request.Method + " " + request.URL.Path + string(must(io.ReadAll(request.Body))) {
+		case `PUT /v1/databases/default{"partitions": 4, "partition_depth": 2}`:
+			response.WriteHeader(http.StatusCreated)
+			must(io.WriteString(response, `{}`))
+		case "PUT /v1/databases/default":
+			cancel()
+			<-request.Context().Done()
+		default:
+			http.NotFound(response, request)
+		}
+	})
+	if err := db.CreatePartitioned(ctx, 4, 2); err != nil {
+		t.Error(err)
+	}
+	if err := db.CreateDatabase(call); !errors.Is(err, kvdb.ErrMaybeWritten) {
+		t.Errorf("got %v", err)
+	}
+}

@@ -117,9 +117,13 @@ func refused(server string, status int, body []byte) *Error {
 }
 
 // final returns the error of a call, given that of its last attempt and whether any attempt may have been written.
-func final(last Error, request string, unknown bool) *Error {
+func final(last Error, call call, unknown bool) *Error {
+	request := call.params.Get("request")
 	last.Request = request
-	if request == "" {
+	if unknown && call.route == createRoute {
+		last.Outcome = MaybeWritten
+		last.cause = fmt.Errorf("%w; the database may have been created", last.cause)
+	} else if request == "" {
 		last.Outcome = NotWritten
 	} else if unknown && last.Outcome != Written {
 		// A refusal says nothing about an earlier attempt that is still in transit.

@@ -10,6 +10,7 @@ import (
 	"net/http/httptrace"
 	"net/url"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"time"
 )
@@ -90,11 +91,11 @@ func (c *Client) send(ctx context.Context, call call, read func(http.Header, *bo
 		tried = 0
 		pause := pauses.next()
 		if !err.Retry || pause >= time.Until(giveUp) {
-			return final(*err, call.params.Get("request"), unknown)
+			return final(*err, call, unknown)
 		}
 		if !sleep(ctx, pause) {
 			err.cause = fmt.Errorf("%w, after: %w", context.Cause(ctx), err.cause)
-			return final(*err, call.params.Get("request"), unknown)
+			return final(*err, call, unknown)
 		}
 	}
 }
@@ -103,7 +104,7 @@ func (c *Client) attempt(parent context.Context, server *server, call call, read
 	ctx, abort := c.bind(parent)
 	var sent atomic.Bool
 	trace := httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { sent.Store(true) }})
-	target := server.url + c.base + call.route + "?" + call.params.Encode()
+	target := server.url + strings.TrimSuffix(c.base+call.route, "/") + "?" + call.params.Encode()
 	request, err := http.NewRequestWithContext(trace, call.method, target, bytes.NewReader(call.body))
 	if err != nil {
 		abort(nil)
@@ -121,7 +122,7 @@ func (c *Client) attempt(parent context.Context, server *server, call call, read
 			c.fleet.CompareAndSwap(nil, &id)
 		}
 		stream := &body{response.Body, server, abort}
-		if response.StatusCode != http.StatusOK {
+		if response.StatusCode != http.StatusOK && response.StatusCode != http.StatusCreated {
 			content, _ := readAll(stream)
 			return refused(server.url, response.StatusCode, content)
 		}

@@ -67,3 +67,16 @@ def test_close_gives_a_waiting_write_its_outcome_and_request_id(node: Node) -> N
         error = write.exception(TIMEOUT)
     assert isinstance(error, kvdb.MaybeWritten)
     assert (error.request, error.retry) == ("ab" * 16, False)
+
+
+def test_database_is_created_with_its_partitioning(node: Node) -> None:
+    with kvdb.Client(node.url, database="events") as db, kvdb.Client(node.url, database="plain") as plain:
+        with pytest.raises(kvdb.Error, match="give both"):
+            db.create_database(partitions=4)
+        for _ in range(2):
+            db.create_database(partitions=4, partition_depth=2)
+            plain.create_database()
+        with pytest.raises(kvdb.Error, match="other partitioning"):
+            plain.create_database(partitions=4, partition_depth=2)
+        with pytest.raises(kvdb.Error, match="4 partitions at depth 2"):
+            db.batch([kvdb.Put("/u/1", "v"), kvdb.Put("/u/2", "v")])

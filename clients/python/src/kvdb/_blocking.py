@@ -185,6 +185,7 @@ class Client(Blocking[AsyncClient]):
     ) -> None:
         super().__init__(Runner(), AsyncClient(servers, database=database, token=token, tls=tls, retry_for=retry_for))
 
+    create_database = blocking(AsyncClient.create_database)
     get = blocking(AsyncClient.get)
     siblings = blocking(AsyncClient.siblings)
     put = blocking(AsyncClient.put)

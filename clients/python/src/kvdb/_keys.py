@@ -90,6 +90,18 @@ class Keys:
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
 
+    async def create_database(self, *, partitions: int | None = None, partition_depth: int | None = None) -> None:
+        """Creates the client's database unless it exists. Needs the scope `admin`.
+
+        With both arguments, a key's first `partition_depth` segments select one of its partitions. An existing database
+        must then have the same numbers.
+        """
+        body = None
+        if partitions is not None or partition_depth is not None:
+            body = json.dumps({"partitions": partitions, "partition_depth": partition_depth}).encode()
+        call = Call("PUT", "", {}, {"content-type": "application/json"}, body)
+        await self._transport.fetch(call, lambda _, created: json.loads(created)["id"])
+
     async def get(self, key: str, **options: Unpack[ReadOptions]) -> Entry | None:
         """Returns the key's winning value, or None if it is absent."""
 

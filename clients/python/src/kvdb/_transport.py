@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 
 import httpx
 
-from ._errors import Error, final, from_response
+from ._errors import Error, MaybeWritten, final, from_response
 
 T = TypeVar("T")
 Params = Mapping[str, str | int | None]
@@ -60,6 +60,7 @@ class Call:
 
     method: str
     route: str
+    """Below the database; empty to create it."""
     params: Params
     headers: Mapping[str, str] = field(default_factory=dict)
     body: bytes | None = None
@@ -251,6 +252,9 @@ class Transport:
                 pause, tried = next(pauses), 0
                 if not error.retry or monotonic() + pause >= give_up:
                     request = call.params.get("request")
+                    if unknown and not call.route:
+                        message = f"{error}; the database may have been created"
+                        raise MaybeWritten(message, error.code, "maybe_written", error.retry) from error.__cause__
                     raise final(error, None if request is None else str(request), unknown) from error.__cause__
             await asyncio.sleep(pause)
 
@@ -272,7 +276,7 @@ class Transport:
         try:
             request = httpx.Request(
                 call.method,
-                server.url + self._base + call.route,
+                server.url + (self._base + call.route).removesuffix("/"),
                 params={name: value for name, value in call.params.items() if value is not None},
                 headers={**self._headers, **call.headers},
                 content=call.body,
