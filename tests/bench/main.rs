@@ -17,6 +17,7 @@ mod fleet;
 mod leases;
 mod memory;
 mod ours;
+mod partitions;
 mod probe;
 mod quorum;
 mod report;

@@ -21,7 +21,9 @@ use rand::{Rng as _, SeedableRng as _};
 use tempfile::TempDir;
 
 use crate::report::{Bound, Report, median, quantile};
-use crate::{bare, busy, failover, fleet, leases, memory, ours, probe, quorum, scale, writers};
+use crate::{
+    bare, busy, failover, fleet, leases, memory, ours, partitions, probe, quorum, scale, writers,
+};
 
 pub(crate) struct Row {
     pub name: &'static str,
@@ -156,6 +158,10 @@ pub(crate) const ROWS: &[Row] = &[
     Row {
         name: "many-members",
         measure: scale::members,
+    },
+    Row {
+        name: "partitions",
+        measure: partitions::compare,
     },
     Row {
         name: "many-peers",
