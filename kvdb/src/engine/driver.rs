@@ -4,6 +4,8 @@
 //! commits. A buffered write that finds the engine idle and the queue empty runs its turn on the calling thread, because a
 //! thread handoff costs several times as much as the commit.
 
+mod siblings;
+
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, MutexGuard, OnceLock, PoisonError, TryLockError};
@@ -158,6 +160,14 @@ where
     /// # Errors
     /// When the system gives no thread.
     pub(crate) fn start(store: S, signer: Arc<dyn Signer + Send + Sync>) -> std::io::Result<Self> {
+        Self::start_with(store, signer, EventSender::default())
+    }
+
+    fn start_with(
+        store: S,
+        signer: Arc<dyn Signer + Send + Sync>,
+        news: EventSender,
+    ) -> std::io::Result<Self> {
         let inner = Arc::new(Inner {
             engine: std::sync::Mutex::new(Some(Engine::new(store.clone()))),
             inbox: Inbox::default(),
@@ -166,7 +176,7 @@ where
             in_flight: AtomicUsize::new(0),
             slow: AtomicBool::new(false),
             signer,
-            news: EventSender::default(),
+            news,
             poison: Mutex::default(),
             open: RwLock::default(),
             watchers_changed: AtomicBool::new(false),

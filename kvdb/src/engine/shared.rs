@@ -43,6 +43,10 @@ pub(crate) struct Shared {
     history: Mutex<History>,
     /// Held by the compaction under way.
     pub(crate) compacting: tokio::sync::Mutex<()>,
+    /// A partition's handles read-lock this while they call the engine, so that it does not change under them.
+    pub(crate) moving: tokio::sync::RwLock<()>,
+    /// The position of the data directory, if it has changed since the opening.
+    pub(crate) moved_to: Mutex<Option<usize>>,
     /// During an edge replica's rebase, the version vector from before it.
     pub(crate) rebasing: RwLock<Option<VersionVector>>,
     /// Counts changes, so that a waiter misses none.
@@ -134,6 +138,8 @@ impl Shared {
             history: Mutex::new(history),
             compacting: tokio::sync::Mutex::new(()),
             rebasing: RwLock::default(),
+            moving: tokio::sync::RwLock::default(),
+            moved_to: Mutex::default(),
             changed: watch::Sender::new(0),
         }
     }
