@@ -5,7 +5,7 @@
 mod access;
 mod commands;
 
-mod disks;
+pub(crate) mod disks;
 mod first_sync;
 
 mod import;

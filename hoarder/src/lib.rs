@@ -38,6 +38,7 @@ mod types;
 /// What the other crates of this workspace need. No part of the API: any release may change it.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::driver::disks::record_disk;
     pub use crate::fleet::causes::cause_of;
     pub use crate::fleet::internal::{join_group, responds, write_time};
     pub use crate::fleet::partitions::layouts_of;

@@ -53,6 +53,18 @@ pub(super) async fn check(node: &Node, directory: &Path, state: &mut State) -> R
     Ok(write(&path, current.concat()).await?)
 }
 
+/// Records the store of a data directory that a running member adds, so that its loss is noticed. Blocks the thread.
+///
+/// # Errors
+/// The file in `directory` cannot be updated.
+pub fn record_disk(directory: &Path, store: kvdb::store::StoreId) -> io::Result<()> {
+    let path = directory.join(FILE);
+    replace_file(
+        &path,
+        &format!("{}{store}\n", std::fs::read_to_string(&path)?),
+    )
+}
+
 /// Catching up restores lost blocks, but not rows that are missing below the version vector.
 async fn verify(node: &Node, info: &DatabaseInfo) -> Result<(), Failure> {
     let database = node.existing_database(&info.name).await?;
