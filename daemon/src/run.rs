@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use hoarder::join::{Bootstrap, Enrollment, JoinError};
 use hoarder::{DatabaseSettings, Fleet, FleetError, MemberName, Replica};
-use kvdb::internal::Partitions;
+use kvdb::internal::Disks;
 use kvdb::limits::MAX_OPEN_DATABASES;
 use kvdb::store::StoreOpenError;
 use kvdb::{
@@ -145,10 +145,7 @@ impl Daemon {
         options.await_access = Replica::is_enrolled(&directory)
             || (config.fleet.is_some() && (bootstrap.is_none() || Enrollment::exists(&directory)));
         let node = Node::open_with(options).await?;
-        let is_standalone = config.fleet.is_none() && !Replica::is_enrolled(&directory);
-        if !is_standalone {
-            Partitions(&node).rebalance(&drop).await;
-        }
+
         let invited = matches!(bootstrap, Some(Bootstrap::Join(_)));
         let alone = matches!(bootstrap, Some(Bootstrap::Found));
         let enrollment = enroll(&node, bootstrap, member_name.clone()).await?;
@@ -210,9 +207,7 @@ impl Daemon {
         if let Some(replica) = &replica {
             serve_replica(&app, replica);
         }
-        if is_standalone {
-            app.service.start_rebalancing().await;
-        }
+
         let (jobs, router) = redis::Router::start(Arc::clone(&app.service));
         let server = Server::start_with(listener, app, tls).map_err(no_http)?;
         let tls = server.tls.as_ref().map(watch::Sender::subscribe);
@@ -244,6 +239,25 @@ impl Daemon {
     /// If the configuration turns TLS on or off. Nothing is changed then.
     pub fn reload(&self, config: &DaemonConfig) -> Result<(), String> {
         self.server.reload(config)
+    }
+
+    /// Opens the data directories that are new in a configuration. Those before a failure stay added.
+    pub(crate) async fn add_directories(&self, config: &DaemonConfig) -> Result<(), String> {
+        let (node, is_member) = (self.node.clone(), self.fleet.is_some());
+        let directories = config.base.node.directories.clone();
+        let added = kvdb::task::spawn_blocking(move || {
+            let record = |store| {
+                if is_member {
+                    hoarder::internal::record_disk(node.data_dir(), store)
+                } else {
+                    Ok(())
+                }
+            };
+            directories
+                .iter()
+                .try_for_each(|it| Disks(&node).add(it, &record))
+        });
+        added.await.map_err(|error| error.to_string())?
     }
 
     /// The node.

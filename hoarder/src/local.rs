@@ -83,11 +83,6 @@ impl LocalCopies {
         handles.insert(database.name().clone(), database);
     }
 
-    /// As [`Partitions::rebalance`]. A moved partition serves again during the next move.
-    pub async fn rebalance(&self) {
-        Partitions(&self.node).rebalance(&|it| self.cache(it)).await;
-    }
-
     /// The copies that can have the selected keys.
     pub async fn select(
         &self,
@@ -111,13 +106,7 @@ impl LocalCopies {
     ) -> Result<Written, LocalError<WriteError>> {
         let layout = self.layout(name).map_err(OpenDatabaseError::from)?;
         let target = route_batch(name, layout.as_ref(), &batch).map_err(OpenDatabaseError::from)?;
-        if crdt::internal::partition::is_partition(target) {
-            match self.open(target).await?.batch(batch.clone()).await {
-                // The partition may be moving to another directory.
-                Err(WriteError::Closed) => {}
-                written => return written.map_err(LocalError::Call),
-            }
-        }
+
         self.open(target)
             .await?
             .batch(batch)

@@ -1,4 +1,4 @@
-//! Reloads certificates, tokens, quotas and the log filter on SIGHUP.
+//! Reloads certificates, tokens, quotas and the log filter on SIGHUP, and adds new data directories.
 
 use std::convert::Infallible;
 
@@ -20,7 +20,7 @@ impl Reloader {
         while hangups.recv().await.is_some() {
             match self.reload(daemon).await {
                 Ok(()) => tracing::info!(
-                    "reloaded certificates, tokens, quotas and the log filter; other settings need a restart"
+                    "reloaded certificates, tokens, quotas and the log filter; other settings need a restart, except new data directories"
                 ),
                 Err(error) => {
                     tracing::error!(error, "cannot reload; keeping the previous settings");
@@ -40,6 +40,10 @@ impl Reloader {
         let filter_error = self.log.set_filter(&config.base.log).err();
         for warning in config.warnings.iter().chain(&filter_error) {
             tracing::warn!("{warning}");
+        }
+        // A bad disk must not keep a token from being revoked.
+        if let Err(error) = daemon.add_directories(&config).await {
+            tracing::error!("{error}");
         }
         Ok(())
     }

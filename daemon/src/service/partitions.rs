@@ -119,16 +119,6 @@ impl Service {
             Err(PartitionError::NeedsPartition(it.partitioning()).into())
         })
     }
-
-    /// Moves a standalone node's partitions to new data directories in the background.
-    pub(crate) async fn start_rebalancing(&self) {
-        if self.layouts().all().next().is_some() {
-            // Cached handles keep the other databases available during a move.
-            drop(self.open_replicas().await);
-            let copies = self.copies.clone();
-            kvdb::task::spawn(async move { copies.rebalance().await });
-        }
-    }
 }
 
 pub(super) fn require_whole(name: &DatabaseName) -> Result<(), PartitionError> {

@@ -150,7 +150,7 @@ impl Builder {
             listen_on(network, self.listen.or(default));
         }
         let node = open_node(self.config).await?;
-        Box::pin(kvdb::internal::Partitions(&node).rebalance(&drop)).await;
+
         match Box::pin(start(&node, bootstrap, name, self.options)).await {
             Ok(mode) => Ok(Kvdb::new(node, mode, temporary.map(Arc::new))),
             Err(error) => {

@@ -68,14 +68,7 @@ impl Reader {
                     )
                     .await
             }
-            Source::Partitions(copies, _) => {
-                match read(copies.layout(&self.database)?).await {
-                    // A partition may be moving to another directory.
-                    Err(failure) if failure.kind == FailureKind::Closed => {}
-                    result => return result,
-                }
-                read(copies.layout(&self.database)?).await
-            }
+            Source::Partitions(copies, _) => read(copies.layout(&self.database)?).await,
         }
     }
 

@@ -46,6 +46,7 @@ const TIME_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 struct Inner {
+    is_partition: bool,
     name: DatabaseName,
     id: DatabaseId,
     shared: Arc<Shared>,
@@ -64,6 +65,7 @@ impl Database {
         shared.name.get_or_init(|| name.clone());
         Self(
             Arc::new(Inner {
+                is_partition: is_partition(&name),
                 name,
                 id,
                 shared,
@@ -187,6 +189,7 @@ impl Database {
         self.check_writable()?;
         self.prepare(std::slice::from_mut(&mut batch)).await?;
         let durability = batch.durability.unwrap_or(self.0.node.durability);
+        let _pinned = self.pin().await;
         let written = self
             .engine()
             .commit(self.0.id, batch.write, durability)
@@ -216,6 +219,7 @@ impl Database {
         for batch in &mut batches {
             batch.durability.get_or_insert(self.0.node.durability);
         }
+        let _pinned = self.pin().await;
         let written = self.engine().write_all(self.0.id, batches).await;
         written
             .into_iter()
@@ -275,7 +279,7 @@ impl Database {
     /// If the value is not in memory or cannot be read. Call [`Self::get`] on a blocking thread then.
     pub fn get_cached(&self, key: &Key) -> Result<Option<Entry>, NotCached> {
         let now = self.now();
-        let found = self.0.place.store.try_read(|store| {
+        let found = self.shard().store.try_read(|store| {
             let view = store.try_view(&self.0.id).ok_or(NotCached)?;
             let row = view.cached_row(key)?;
             let Some(winner) = row.winner(now) else {
@@ -371,7 +375,7 @@ impl Database {
     /// When the database is closed, or too many streams are open on this node.
     pub fn list_stream(&self, options: ListOptions) -> Result<ListStream, ReadError> {
         let node = &self.0.node;
-        let slots = if is_partition(self.name()) {
+        let slots = if self.0.is_partition {
             &node.partition_streams
         } else {
             &node.streams
@@ -498,6 +502,7 @@ impl Database {
     /// The final sync failed. The database is still closed.
     pub async fn close(&self) -> Result<(), CloseError> {
         self.0.node.compactor.finish(&[self.0.id]).await;
+        let _pinned = self.pin().await;
         let synced = self.engine().sync().await;
         match self.engine().close_database(self.0.id).await.and(synced) {
             Ok(()) | Err(WriteError::Closed) => Ok(()),
@@ -510,6 +515,7 @@ impl Database {
     /// # Errors
     /// The final sync failed. The database is still closed.
     pub async fn close_and_tell(&self) -> Result<crdt::VersionVector, CloseError> {
+        let _pinned = self.pin().await;
         let closed = self.engine().close_database(self.0.id).await;
         // Nothing is merged from here on, so that this sync covers everything.
         match self.engine().sync().await.and(closed) {
@@ -543,11 +549,25 @@ impl Database {
     }
 
     pub(super) fn engine(&self) -> &EngineHandle<RocksStore> {
-        &self.0.place.engine
+        &self.shard().engine
     }
 
     pub(crate) fn shard(&self) -> &Arc<Shard> {
+        if self.0.is_partition
+            && let Some(position) = *self.0.shared.moved_to.lock()
+            && let Some(shard) = self.0.node.shards.all().get(position)
+        {
+            return shard;
+        }
         &self.0.place
+    }
+
+    /// Keeps a partition in its directory during a call to the engine.
+    pub(super) async fn pin(&self) -> Option<tokio::sync::RwLockReadGuard<'_, ()>> {
+        if !self.0.is_partition {
+            return None;
+        }
+        Some(self.0.shared.moving.read().await)
     }
 
     pub(crate) fn node(&self) -> &Arc<node::Inner> {
@@ -573,7 +593,7 @@ impl Database {
             return Err(self.gone());
         }
         self.await_readable()?;
-        let found = self.0.place.store.read(read)?;
+        let found = self.shard().store.read(read)?;
         // Whole files of a copy that goes are deleted below whoever reads it.
         self.0.shared.gone().map_or(Ok(found), Err)
     }

@@ -44,6 +44,7 @@ impl Database {
     /// Merges valid blocks of this database, without a sync.
     #[doc(hidden)]
     pub async fn deliver(&self, blocks: Vec<Block>, source: Source) -> Result<(), WriteError> {
+        let _pinned = self.pin().await;
         self.shard()
             .engine
             .deliver(self.id(), blocks, source)

@@ -42,6 +42,7 @@ pub async fn commit_group(
     database: &Database,
     batches: Vec<Batch>,
 ) -> impl Iterator<Item = Result<Written, WriteError>> {
+    let _pinned = database.pin().await;
     let written = match database.check_writable() {
         Ok(()) => database.engine().write_all(database.id(), batches).await,
         Err(error) => batches.iter().map(|_| Err(error.clone())).collect(),

@@ -26,10 +26,10 @@ use crate::maintenance::clocks::Clocks;
 use crate::maintenance::compaction::Compactor;
 use crate::maintenance::health::{HealthHandle, HealthOptions, HealthTask};
 use crate::maintenance::purge::Purger;
-use crate::maintenance::{blocking, peer_addresses, peer_progress};
+use crate::maintenance::{blocking, peer_addresses, peer_progress, rebalance};
 use crate::options::{NodeConfig, NodeOptions};
 use crate::shards::{
-    DatabaseInfo, EngineBackend, MergedEvents, PlaceError, ShardStatus, Shards, Stores, identity,
+    DatabaseInfo, EngineBackend, PlaceError, Shard, ShardStatus, Shards, Stores, identity,
 };
 use crate::store::{DiskUse, RocksStore, StoreOptions, allowed_files};
 use crate::transport::{DialError, NetHandle, check_advertised, spawn_with};
@@ -194,12 +194,13 @@ impl Node {
         let listeners = network
             .as_ref()
             .map_or(0, |network| network.listeners().count());
-        let start = |network| {
-            let events = MergedEvents::of(&shards);
+        let start = |(network, first): (_, &Arc<Shard>)| {
+            let events = first.engine.news();
             let (discovery, paused) = (config.discovery, config.await_access);
             spawn_with(&network, discovery, paused, &keypair, backend, events)
         };
         let net = network
+            .zip(shards.all().first())
             .map(start)
             .transpose()
             .inspect_err(|_| shards.stop())?;
@@ -226,7 +227,8 @@ impl Node {
         let heal = crate::maintenance::reopen::run(Arc::clone(&shards), store_options, gone);
         let removal = crate::maintenance::removal::run(Arc::clone(&shards));
 
-        let lifecycle = Arc::default();
+        let (lifecycle, spanning) = (Arc::default(), Arc::default());
+        let moves = rebalance::run(&shards, &lifecycle, &spanning);
         let purger = Purger::load(Arc::clone(&shards), net.clone(), Arc::clone(&lifecycle)).await;
         let purging = Arc::clone(&purger).run();
         let health = HealthTask::new(shards.clone(), net.clone(), health, clocks.clone());
@@ -235,7 +237,9 @@ impl Node {
         let space = crate::maintenance::space::run(Arc::clone(&shards), Arc::clone(&compactor));
         let upkeep = crate::task::spawn(async {
             let (upkeep, monitor) = (upkeep.run(), monitor.run());
-            tokio::join!(upkeep, heal, removal, space, purging, monitor, comparing);
+            tokio::join!(
+                upkeep, heal, removal, space, purging, monitor, comparing, moves
+            );
         })
         .abort_handle();
         let node = Arc::new(Inner {
@@ -252,7 +256,7 @@ impl Node {
             lifecycle,
             upkeep,
             gone: is_gone,
-            spanning: Arc::default(),
+            spanning,
             partitions: parking_lot::RwLock::default(),
             partition_streams: Arc::new(Semaphore::new(
                 PARTITION_STREAMS_FACTOR * MAX_LIST_STREAMS,

@@ -1,30 +1,25 @@
-//! A node's partitioned databases: their layouts, atomic creation and drop, and their spread over the data directories.
+//! A node's partitioned databases: their layouts, and their atomic creation and drop.
 //!
 //! The partitions span stores, so an intent record makes a change atomic. While it exists, the name is hidden and its partitions
 //! are garbage, which the next start removes.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use crdt::DatabaseName;
 use crdt::internal::partition::{
     Layout, Layouts, base_name, is_partition, partition_range, partitioning_of,
 };
 use crdt::{PartitionError, Partitioning};
-use kvdb_proto::error::{ReadError, read_error};
+use kvdb_proto::error::ReadError;
 use kvdb_proto::limits::MAX_OPEN_DATABASES;
 
-use super::database::Database;
-use super::node::{Leaves, Node, drop_failed, remove_dropped, unlink};
+use super::node::{Leaves, Node, drop_failed, unlink};
 use crate::error::{DropError, OpenDatabaseError};
 use crate::maintenance::blocking;
-use crate::shards::PlaceError;
-use crate::store::RocksStore;
+use crate::shards::{BALANCED, PlaceError};
 
 /// `create NAME`, `drop NAME`, or empty.
 const INTENT: &str = "partitions.intent";
-/// Marks the data directories that have received their share.
-const BALANCED: &str = "partitions.balanced";
 
 /// The partitions in the stores' catalogues.
 #[derive(Debug, Default)]
@@ -244,64 +239,6 @@ impl Partitions<'_> {
             .await?;
         self.0.inner().partitions.write().set_intent(name, leaves);
         Ok(())
-    }
-
-    /// Gives new data directories their share of the partitions, one at a time. A partition's handles close when it moves, and
-    /// opening a database waits meanwhile. A fleet member or edge replica must call this before it starts.
-    pub async fn rebalance(self, reopened: &(dyn Fn(Database) + Sync)) {
-        if let Err(error) = self.try_rebalance(reopened).await {
-            tracing::warn!(%error, "cannot move partitions to a new data directory; the next start retries");
-        }
-    }
-
-    async fn try_rebalance(self, reopened: &(dyn Fn(Database) + Sync)) -> Result<(), ReadError> {
-        let is_due = |node: Node| {
-            let mut shards = node.inner().shards.all().iter();
-            shards.try_fold(false, |is_due, it| {
-                Ok(is_due || !it.read(RocksStore::local_records)?.contains_key(BALANCED))
-            })
-        };
-        let layouts = self.layouts();
-        if layouts.all().next().is_none() || !self.with_node(is_due).await? {
-            return Ok(());
-        }
-        for (name, _) in layouts.all() {
-            while self.move_one(name.clone(), reopened).await? {}
-        }
-        self.with_node(|node| node.set_local_flag(BALANCED)).await
-    }
-
-    async fn move_one(
-        self,
-        base: DatabaseName,
-        reopened: &(dyn Fn(Database) + Sync),
-    ) -> Result<bool, ReadError> {
-        let node = self.0.inner();
-        let no_backup = Arc::clone(&node.spanning).write_owned().await;
-        let lifecycle = Arc::clone(&node.lifecycle).lock_owned().await;
-        let Some(step) = self
-            .with_node(move |node| node.inner().shards.next_move(&base))
-            .await?
-        else {
-            return Ok(false);
-        };
-        let (name, id, engine) = (step.record.name.clone(), step.record.id, &step.from.engine);
-        tracing::info!(database = %name, to = %step.to.directory.display(), "moving a partition");
-        let was_open = engine.shared(&id).is_some();
-        engine
-            .close_database(id)
-            .await
-            .map_err(|error| read_error(&error))?;
-        let moved = self.with_node(move |node| {
-            let _held_even_if_cancelled = (lifecycle, no_backup);
-            node.inner().shards.relocate(&step)
-        });
-        let moved = moved.await;
-        remove_dropped(node);
-        if was_open && let Err(error) = self.0.existing_database(&name).await.map(reopened) {
-            tracing::warn!(database = %name, %error, "cannot reopen a partition");
-        }
-        moved.map(|()| true)
     }
 
     async fn is_stored(self, name: &DatabaseName) -> Result<bool, PlaceError> {

@@ -1,5 +1,6 @@
 //! What the layers above need to know about a node's disks.
 
+use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
 
 use crdt::DatabaseName;
@@ -8,12 +9,35 @@ use kvdb_proto::engine::internal::{Level, MAX_STEP_BYTES};
 use kvdb_proto::health::internal::Impairment;
 
 use super::node::Node;
+use crate::store::StoreId;
 
 /// A view of a node's disks.
 #[derive(Debug, Clone, Copy)]
 pub struct Disks<'a>(pub &'a Node);
 
 impl Disks<'_> {
+    /// Adds an empty data directory unless the node has it. `record` runs before any database can go there. Blocks the thread.
+    ///
+    /// # Errors
+    /// The directory cannot be opened, or has databases.
+    pub fn add(
+        self,
+        directory: &Path,
+        record: &dyn Fn(StoreId) -> std::io::Result<()>,
+    ) -> Result<(), String> {
+        let node = self.0.inner();
+        node.shards.add(directory, record).map_err(|error| {
+            format!(
+                "cannot add the data directory {}: {error}",
+                directory.display()
+            )
+        })?;
+        if let Some(net) = node.net() {
+            node.shards.use_policy_of(net);
+        }
+        Ok(())
+    }
+
     /// The current problems. Never waits for a disk.
     pub fn impairments(self) -> Vec<Impairment> {
         self.0.inner().shards.impairments()

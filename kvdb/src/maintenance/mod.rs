@@ -8,6 +8,7 @@ pub(crate) mod health;
 pub(crate) mod peer_addresses;
 pub(crate) mod peer_progress;
 pub(crate) mod purge;
+pub(crate) mod rebalance;
 pub(crate) mod removal;
 pub(crate) mod reopen;
 pub(crate) mod space;

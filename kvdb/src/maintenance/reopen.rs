@@ -41,7 +41,7 @@ pub(crate) async fn run(
     gone: watch::Sender<Option<String>>,
 ) {
     let mut backoff = Backoff::new(HEAL_INTERVAL, MAX_HEAL_INTERVAL);
-    let mut held = vec![0; shards.all().len()];
+    let mut held = [0; kvdb_proto::limits::MAX_SHARDS];
     loop {
         tokio::time::sleep(backoff.delay()).await;
         let mut ill = false;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::stream::{FuturesUnordered, StreamExt as _};
 use kvdb_proto::ReadError;
 use kvdb_proto::engine::internal::Level;
 use tokio::time::{sleep, timeout};
@@ -21,10 +21,15 @@ const LOW_INTERVAL: Duration = Duration::from_secs(10);
 /// Runs until it is aborted.
 pub(crate) async fn run(shards: Arc<Shards>, compactor: Arc<Compactor>) {
     let watch = |shard| futures::future::join(measure(shard), relieve(shard, &compactor));
-    tokio::join!(
-        join_all(shards.all().iter().map(watch)),
-        compactor.track_replication()
-    );
+    let watch_all = async {
+        let mut watched = FuturesUnordered::new();
+        loop {
+            // Directories may have been added.
+            watched.extend(shards.all().iter().skip(watched.len()).map(watch));
+            drop(timeout(INTERVAL, watched.next()).await);
+        }
+    };
+    tokio::join!(watch_all, compactor.track_replication());
 }
 
 /// Other programs and compactions change the free space too.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crdt::{Block, Cursor, DatabaseId, Dot, SnapshotId, SnapshotWrite, Source};
-use futures::future::select_all;
+
 use kvdb_proto::engine::types::{Delivery, EngineEvent, LogChunk, WriteError};
 use kvdb_proto::error::ReadError;
 use kvdb_proto::replication::backend::{
@@ -116,41 +116,8 @@ impl LogSource for EngineBackend {
     }
 }
 
-/// The news of all engines of a node.
-#[derive(Debug)]
-pub(crate) struct MergedEvents(Vec<EventReceiver>);
-
-impl MergedEvents {
-    pub(crate) fn of(shards: &Shards) -> Self {
-        Self(
-            shards
-                .all()
-                .iter()
-                .map(|shard| shard.engine.news())
-                .collect(),
-        )
-    }
-}
-
-impl EventSource for MergedEvents {
-    /// Ends with the last engine.
+impl EventSource for EventReceiver {
     async fn next(&mut self) -> Option<Vec<EngineEvent>> {
-        loop {
-            let (news, at) = match self.0.as_mut_slice() {
-                [] => return None,
-                [only] => (only.next().await, 0),
-                all => {
-                    let (news, at, _) =
-                        select_all(all.iter_mut().map(|feed| Box::pin(feed.next()))).await;
-                    (news, at)
-                }
-            };
-            if news.is_some() {
-                // Whoever was heard is asked last next time, so that a busy engine keeps no other one waiting.
-                self.0.rotate_left(at + 1);
-                return news;
-            }
-            self.0.remove(at);
-        }
+        Self::next(self).await
     }
 }

@@ -44,7 +44,7 @@ impl Shards {
     }
 
     fn observe_space(&self, findings: &mut Findings) {
-        for shard in &self.open {
+        for shard in self.all() {
             let space = shard.engine.gauge().space();
             let mut report = |reason, effect: String| {
                 let (directory, free) = (shard.directory.display(), space.free >> 20);
@@ -123,7 +123,7 @@ impl Shards {
                 });
             }
         }
-        for shard in &self.open {
+        for shard in self.all() {
             let busy = shard.store.try_read(RocksStore::busy_for).flatten();
             if let Some(busy) = busy.filter(|busy| *busy >= DISK_STALL_TIMEOUT) {
                 let (directory, seconds) = (shard.directory.display(), busy.as_secs());
@@ -175,7 +175,7 @@ impl Shards {
     /// Adds the databases that cannot be opened. May wait for a disk.
     pub(crate) fn observe_closed(&self, sample: &mut Sample) {
         let mut closed = 0;
-        for shard in &self.open {
+        for shard in self.all() {
             for record in shard.read(RocksStore::databases).unwrap_or_default() {
                 let name = record.name;
                 if let Some(cause) = shard.damage(&record.id) {

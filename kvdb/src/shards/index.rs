@@ -35,6 +35,16 @@ pub(super) fn read(home: &Path) -> Result<Option<ShardIndex>, String> {
     }
 }
 
+/// The data directories that the index in `home` lists, with their stores. Empty without an index.
+///
+/// # Errors
+/// The index is unreadable.
+pub fn indexed_directories(home: &Path) -> Result<Vec<(crate::store::StoreId, PathBuf)>, String> {
+    let index =
+        read(home).map_err(|error| format!("cannot read {}: {error}", path(home).display()))?;
+    Ok(index.unwrap_or_default().stores)
+}
+
 pub(super) fn path(home: &Path) -> PathBuf {
     home.join(FILE)
 }

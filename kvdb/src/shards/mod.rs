@@ -11,6 +11,7 @@ mod health;
 pub(crate) mod identity;
 mod impairments;
 mod index;
+mod list;
 pub(crate) mod markers;
 mod moving;
 mod open;
@@ -35,10 +36,12 @@ use crate::engine::shared::Shared;
 use crate::error::{DropError, OpenDatabaseError};
 use crate::store::{DatabaseRecord, RocksStore, StoreError, StoreId, StoreSlot, Usage};
 
-pub(crate) use backend::{EngineBackend, MergedEvents};
+pub(crate) use backend::EngineBackend;
 pub use health::DiskStats;
+pub use index::indexed_directories;
 pub use moving::{MoveError, MoveStep, Moved, move_database};
 pub(crate) use open::{Stores, store_path};
+pub(crate) use partitions::{BALANCED, Move};
 pub use status::{DatabaseInfo, ShardStatus};
 
 use kvdb_proto::format::shard_index::{Place, ShardIndex};
@@ -74,7 +77,13 @@ pub(crate) struct Lost {
 #[derive(Debug)]
 pub(crate) struct Shards {
     /// At least one.
-    open: Vec<Arc<Shard>>,
+    open: list::GrowingList<Arc<Shard>>,
+    /// For all stores together.
+    options: crate::store::StoreOptions,
+    /// Notified when a directory was added.
+    pub(crate) added: tokio::sync::Notify,
+    /// Write-locked while a database changes its catalogue, so that a search finds it exactly once. Taken after `notes`.
+    switching: parking_lot::RwLock<()>,
     lost: Vec<Lost>,
     /// Names that are in an earlier directory too, where they are served from; by the place in `open`. Whoever holds this waits for no
     /// store.
@@ -164,7 +173,7 @@ impl Shard {
 impl Shards {
     /// Tells admission which databases are reserved, and which peers are edge replicas.
     pub(crate) fn use_policy_of(&self, net: &crate::transport::NetHandle) {
-        for shard in &self.open {
+        for shard in self.all() {
             let gate = net.gate.clone();
             shard
                 .engine
@@ -184,7 +193,7 @@ impl Shards {
 
     /// Where an open database is.
     pub(crate) fn of(&self, database: &DatabaseId) -> Option<&Arc<Shard>> {
-        match self.open.as_slice() {
+        match self.all() {
             [only] => Some(only),
             all => all
                 .iter()
@@ -205,12 +214,15 @@ impl Shards {
         &self,
         name: &DatabaseName,
     ) -> Result<Option<(Arc<Shard>, DatabaseRecord)>, PlaceError> {
+        let _stable = self.switching.read();
         let mut failed = None;
+        let mut unserved = None;
         for (at, shard) in self.open.iter().enumerate() {
             match shard.read(|store| store.find_database(name)) {
                 Ok(Some(record)) if !self.is_shadowed(at, name) => {
                     return Ok(Some((Arc::clone(shard), record)));
                 }
+                Ok(Some(_)) if is_partition(name) => unserved = Some(shard),
                 Ok(_) => {}
                 Err(error) => failed = Some(error),
             }
@@ -219,6 +231,12 @@ impl Shards {
             return Err(PlaceError::Unavailable {
                 directory: lost.directory.clone(),
                 cause: lost.cause.clone(),
+            });
+        }
+        if let Some(shard) = unserved {
+            return Err(PlaceError::Unavailable {
+                directory: shard.directory.clone(),
+                cause: format!("the move of {name} has failed; restart the node"),
             });
         }
         failed.map_or(Ok(None), |error| Err(error.into()))
@@ -323,7 +341,7 @@ impl Shards {
 
     /// The one to which a new database goes: not one that refuses writes, unless all do.
     fn least_loaded(&self, name: &DatabaseName) -> Result<Arc<Shard>, ReadError> {
-        if let [only] = self.open.as_slice() {
+        if let [only] = self.all() {
             return Ok(Arc::clone(only));
         }
         let mut loads = Vec::new();
@@ -357,6 +375,7 @@ impl Shards {
         after: Option<&DatabaseName>,
         limit: usize,
     ) -> Result<Vec<DatabaseInfo>, ReadError> {
+        let _stable = self.switching.read();
         let mut all: BTreeMap<DatabaseName, DatabaseInfo> = BTreeMap::new();
         for lost in &self.lost {
             let later = |name: &&DatabaseName| after.is_none_or(|after| *name > after);
@@ -471,7 +490,7 @@ impl Shards {
     pub(crate) fn usage(&self) -> Result<Usage, ReadError> {
         let (mut sum, mut last) = (Usage::default(), None);
         let mut read = 0;
-        for shard in &self.open {
+        for shard in self.all() {
             match shard.read(RocksStore::usage) {
                 Ok(used) => {
                     read += 1;
@@ -554,7 +573,7 @@ impl Shards {
     /// Finishes what waits, syncs, and ends the engines.
     pub(crate) async fn close(&self) -> Result<(), WriteError> {
         let mut closed = Ok(());
-        for shard in &self.open {
+        for shard in self.all() {
             closed = closed.and(shard.engine.close().await);
         }
         closed
@@ -562,7 +581,7 @@ impl Shards {
 
     /// As [`Shards::close`]; blocks meanwhile, and lets go of the directories.
     pub(crate) fn stop(&self) {
-        for shard in &self.open {
+        for shard in self.all() {
             shard.engine.stop();
         }
         self.release();
@@ -570,7 +589,7 @@ impl Shards {
 
     /// Lets go of the directories once nobody reads.
     pub(crate) fn release(&self) {
-        for shard in &self.open {
+        for shard in self.all() {
             shard.store.release();
         }
     }

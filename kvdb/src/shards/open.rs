@@ -24,6 +24,7 @@ pub(crate) struct Stores {
     pub(super) lost: Vec<Lost>,
     /// Whether there are notes, or must be.
     known: bool,
+    options: StoreOptions,
 }
 
 /// Where the store of a data directory is.
@@ -51,13 +52,15 @@ impl Stores {
         let before = index::read(home).map_err(unreadable)?;
         let known = before.is_some() || directories.len() > 1;
         let before = before.unwrap_or_default();
-        let options = options.share(directories.len());
+
         let mut stores = Self {
             home: home.to_owned(),
             open: Vec::new(),
             lost: Vec::new(),
             known,
+            options: *options,
         };
+        let options = options.share(directories.len());
         let mut first = None;
         for directory in directories {
             let expected = before
@@ -129,26 +132,24 @@ impl Stores {
             open,
             lost,
             known,
+            options,
         } = self;
         let shadowed = if open.len() > 1 {
             shadowed(&open).map_err(|(at, error)| damaged(&at, error))?
         } else {
             BTreeSet::new()
         };
-        let mut shards = Vec::new();
+        let mut shards = Vec::<Arc<Shard>>::new();
         for (directory, store) in open {
-            let engine = EngineHandle::start(store.clone(), Arc::clone(signer))
-                .map_err(OpenError::Thread)?;
-            engine.gauge().watch(store.path().to_owned());
-            shards.push(Arc::new(Shard {
+            let engine = match shards.first() {
+                Some(first) => first.engine.start_sibling(store.clone()),
+                None => EngineHandle::start(store.clone(), Arc::clone(signer)),
+            };
+            shards.push(Shard::new(
                 directory,
-                id: store.id(),
-                lost_writes: store.accepted_loss().map(str::to_owned),
-                store: StoreSlot::new(store),
-                failing: Mutex::default(),
-                damaged: Mutex::default(),
-                engine,
-            }));
+                store,
+                engine.map_err(OpenError::Thread)?,
+            ));
         }
         let notes = if known {
             let path = index::path(&home);
@@ -166,13 +167,72 @@ impl Stores {
             None
         };
         Ok(Shards {
-            open: shards,
+            open: super::list::GrowingList::new(shards),
+            options,
+            added: tokio::sync::Notify::new(),
+            switching: parking_lot::RwLock::default(),
             lost,
             shadowed: Mutex::new(shadowed),
             home,
             notes: Mutex::new(notes),
             warn_below: 0.into(),
         })
+    }
+}
+
+impl Shard {
+    fn new(directory: PathBuf, store: RocksStore, engine: EngineHandle<RocksStore>) -> Arc<Self> {
+        engine.gauge().watch(store.path().to_owned());
+        Arc::new(Self {
+            directory,
+            id: store.id(),
+            lost_writes: store.accepted_loss().map(str::to_owned),
+            store: StoreSlot::new(store),
+            failing: Mutex::default(),
+            damaged: Mutex::default(),
+            engine,
+        })
+    }
+}
+
+impl Shards {
+    /// Adds an empty directory to a running node, unless it has that path. `record` runs before any database can go there.
+    pub(crate) fn add(
+        &self,
+        directory: &Path,
+        record: impl FnOnce(StoreId) -> std::io::Result<()>,
+    ) -> Result<(), Box<dyn std::error::Error>> {
+        let mut notes = self.notes.lock();
+        let mut directories: Vec<_> = self.status().into_iter().map(|it| it.directory).collect();
+        if directories.iter().any(|it| it == directory) {
+            return Ok(());
+        }
+        directories.push(directory.to_owned());
+        check(&directories)?;
+        let first = self.open.first().ok_or("the node is closed")?;
+        let records = first.read(RocksStore::local_records)?;
+        let store = open_one(directory, false, &self.options.share(directories.len()))?;
+        if store.count() > 0 {
+            return Err(
+                "it already has databases; use an empty directory, or restart the node".into(),
+            );
+        }
+        for (flag, _) in records
+            .iter()
+            .filter(|(name, value)| value.is_empty() && *name != super::BALANCED)
+        {
+            store.put_local_record(flag, &[], &[])?;
+        }
+        let mut index = super::index_of_shards(&self.open, &self.lost)?;
+        index.stores.push((store.id(), directory.to_owned()));
+        *notes = Some(IndexFile::write(&self.home, &index)?);
+        record(store.id())?;
+        let engine = first.engine.start_sibling(store.clone())?;
+        self.open
+            .push(Shard::new(directory.to_owned(), store, engine));
+        self.added.notify_one();
+        tracing::info!(directory = %directory.display(), "added a data directory");
+        Ok(())
     }
 }
 

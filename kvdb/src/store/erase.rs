@@ -16,7 +16,7 @@ use super::{RocksStore, StoreError, files};
 
 impl RocksStore {
     /// Removes from the store's files all values that were deleted before the call, in this database or with a dropped or
-    /// replaced copy of any database. Returns `false` if a reader, an incoming snapshot or shutdown prevented that; call it
+    /// replaced copy of any database. Returns `false` if a reader, an incoming snapshot, a move or shutdown prevented that; call it
     /// again later. A running backup keeps its own links to the old files until it ends.
     ///
     /// Blocks the thread while it rewrites the database's tables and all blob files, which databases share.
@@ -48,7 +48,13 @@ impl RocksStore {
     fn erase(&self, number: Option<u32>) -> Result<bool, StoreError> {
         let inner = &self.0.inner;
         let property = |name| inner.property(Family::Values, name);
+        // An arriving or departed copy may lack the deletes.
+        let is_moving = !self.0.departures.in_use().is_empty()
+            || super::catalog::arrivals(inner)?.iter().any(|it| !it.whole);
         self.remove_dropped()?;
+        if is_moving {
+            return Ok(false);
+        }
         let _one = self.0.reclaiming.lock();
         let deleted = inner.rocks().latest_sequence_number();
         // Compactions keep whatever a snapshot can see. The property is 0 without snapshots.

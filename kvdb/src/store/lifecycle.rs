@@ -116,6 +116,7 @@ impl RocksStore {
         Ok(Self(Arc::new(Shared {
             inner,
             numbers: RwLock::new(numbers),
+            departures: super::departures::Departures::default(),
             buffers: Mutex::default(),
             creating: Mutex::new(()),
             reclaiming: Mutex::new(()),

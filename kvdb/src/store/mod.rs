@@ -18,6 +18,7 @@ mod catalog;
 mod checkpoint;
 mod commit;
 mod conflicts;
+mod departures;
 mod directory;
 mod erase;
 mod error;
@@ -57,6 +58,7 @@ pub use directory::STORE_FORMAT;
 pub use error::{Failure, FailureKind, RecordKey, StoreError, StoreOpenError};
 pub use export::{ExportError, ExportView};
 pub use kvdb_proto::format::layout::Family;
+pub(crate) use moving::Copied;
 pub use options::StoreOptions;
 pub(crate) use options::allowed_files;
 pub use reclaim::{DiskUse, Reclaim};
@@ -92,7 +94,7 @@ struct Shared {
     numbers: RwLock<BTreeMap<DatabaseId, Arc<Numbers>>>,
     /// Held while a database is created, so that no number is given twice.
     creating: Mutex<()>,
-    /// For the keys and records of commits. Each stays as large as its largest record.
+    /// For keys and records; held throughout a commit. Each stays as large as its largest record.
     buffers: Mutex<[kvdb_proto::format::layout::Writer; 2]>,
     /// Held while files are rewritten.
     reclaiming: Mutex<()>,
@@ -105,6 +107,7 @@ struct Shared {
     /// Tells long-running readers to release the store, so that it can be reopened.
     recall: watch::Sender<()>,
     conflicts: conflicts::Conflicts,
+    departures: departures::Departures,
     id: StoreId,
     lost: Option<String>,
     directory: Directory,
@@ -286,7 +289,7 @@ impl RocksStore {
         let all = self.0.numbers.read();
         Ok(RocksView::pinned(
             &self.0.inner,
-            numbers_of(&all, database)?,
+            self.readable(&all, database)?,
         ))
     }
 
@@ -330,7 +333,7 @@ impl RocksStore {
     /// # Errors
     /// When the database is not in this store.
     pub fn stats(&self, database: &DatabaseId) -> Result<StoreStats, StoreError> {
-        let numbers = self.numbers(database)?;
+        let numbers = self.readable(&self.0.numbers.read(), database)?;
         let size = |family: Family| {
             let range = layout::number_range(removal::number_of(family, *numbers));
             self.0.inner.table_bytes(family, &range)
@@ -359,6 +362,15 @@ impl RocksStore {
         Some(RocksView::live(&self.0.inner, numbers))
     }
 
+    /// A reader may have chosen this store just before the database moved.
+    fn readable(
+        &self,
+        all: &BTreeMap<DatabaseId, Arc<Numbers>>,
+        database: &DatabaseId,
+    ) -> Result<Arc<Numbers>, StoreError> {
+        numbers_of(all, database).or_else(|error| self.0.departures.retired(database).ok_or(error))
+    }
+
     fn numbers(&self, database: &DatabaseId) -> Result<Arc<Numbers>, StoreError> {
         numbers_of(&self.0.numbers.read(), database)
     }
@@ -381,7 +393,8 @@ impl Store for RocksStore {
 
     /// Live reads, without a snapshot: each sees all commits made before it.
     fn view(&self, database: &DatabaseId) -> Result<RocksView<'_>, StoreError> {
-        Ok(RocksView::live(&self.0.inner, self.numbers(database)?))
+        let numbers = self.readable(&self.0.numbers.read(), database)?;
+        Ok(RocksView::live(&self.0.inner, numbers))
     }
 
     fn commit(&mut self, writes: &[WriteSet], durability: Durability) -> Result<(), StoreError> {
@@ -416,6 +429,7 @@ impl Store for RocksStore {
             assembly.set(set, **numbers)?;
             inner.expiry_gaps.before_write(set, numbers.rows);
         }
+        self.0.departures.record(writes, &assembly.batch);
         let write = || {
             let write = || inner.write(assembly.batch, durability);
             self.0.conflicts.commit(writes.iter().zip(&numbers), write)

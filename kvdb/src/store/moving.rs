@@ -1,17 +1,21 @@
 //! Moves a database between stores. After each step it is complete in exactly one catalogue.
+//!
+//! The source may commit during the copy. Replaying its puts and deletes between the chunks leaves each record
+//! with its latest value.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use crdt::{DatabaseName, Durability};
+use crdt::{DatabaseId, DatabaseName, Durability, Order};
 use kvdb_proto::format::layout::{self, Family};
 use kvdb_proto::limits::BUILD_BATCH_BYTES;
 use rocksdb::WriteBatch;
 
 use super::catalog::{self, Arrival, Numbers};
+use super::departures::Change;
 use super::error::{Locate as _, StoreError};
 use super::removal::{FAMILIES, number_of};
-use super::rocks::Inner;
+use super::rocks::{Inner, Snapshot};
 use super::{DatabaseRecord, RocksStore, StoreId};
 
 /// A record without the number that its key begins with, and its bytes.
@@ -19,7 +23,102 @@ type Pair = (Vec<u8>, Vec<u8>);
 
 /// A copy that can be taken into the catalogue.
 #[derive(Debug)]
-pub(crate) struct Copied(Arrival);
+pub(crate) struct Copied {
+    arrival: Arrival,
+    database: DatabaseId,
+    source: RocksStore,
+    target: RocksStore,
+    /// Keeps the source's copy readable after the move.
+    pub(crate) original: Arc<Numbers>,
+}
+
+impl Drop for Copied {
+    fn drop(&mut self) {
+        self.source.0.departures.unfollow();
+    }
+}
+
+impl Copied {
+    /// Replays the source's commits. `false` if the copy is useless: commits are missing, or the original is gone.
+    pub(crate) fn catch_up(&self) -> Result<bool, StoreError> {
+        let changes = {
+            let _no_commit = self.source.0.buffers.lock();
+            self.source.0.departures.take()
+        };
+        self.replay(changes)
+    }
+
+    fn key(&self, family: Family, suffix: &[u8]) -> Vec<u8> {
+        [
+            &number_of(family, numbers(&self.arrival)).to_be_bytes(),
+            suffix,
+        ]
+        .concat()
+    }
+
+    fn replay(&self, changes: Option<Vec<Change>>) -> Result<bool, StoreError> {
+        let is_same = self
+            .source
+            .numbers(&self.database)
+            .is_ok_and(|it| Arc::ptr_eq(&it, &self.original));
+        let Some(changes) = changes.filter(|_| is_same && self.source.failure().is_none()) else {
+            return Ok(false);
+        };
+        if !changes.is_empty() {
+            let (inner, mut batch) = (&self.target.0.inner, WriteBatch::default());
+            for (family, key, value) in changes {
+                let key = self.key(family, &key);
+                match value {
+                    Some(value) => batch.put_cf(inner.family(family), key, value),
+                    None => batch.delete_cf(inner.family(family), key),
+                }
+            }
+            inner.write(batch, Durability::Buffered)?;
+        }
+        Ok(true)
+    }
+
+    /// Compares both stores as of one commit, and calls `proceed` between chunks. `false` as for [`Self::catch_up`].
+    fn compare(
+        &self,
+        mut proceed: impl FnMut() -> Result<bool, StoreError>,
+    ) -> Result<bool, StoreError> {
+        let (here, there, new) = (
+            &self.target.0.inner,
+            &self.source.0.inner,
+            numbers(&self.arrival),
+        );
+        let (original, changes) = {
+            let _no_commit = self.source.0.buffers.lock();
+            (there.rocks().snapshot(), self.source.0.departures.take())
+        };
+        if !self.replay(changes)? {
+            return Ok(false);
+        }
+        let (copy, mut bytes) = (here.rocks().snapshot(), 0);
+        for family in FAMILIES {
+            let mut expected = pairs(there, Some(&original), family, *self.original, &[]);
+            let mut found = pairs(here, Some(&copy), family, new, &[]);
+            loop {
+                let pair = expected.next().transpose()?;
+                if pair != found.next().transpose()? {
+                    return Err(layout::Malformed("the copy differs from the original")
+                        .at(family, &new.number.to_be_bytes()));
+                }
+                let Some((key, value)) = pair else { break };
+                bytes += key.len() + value.len();
+                if bytes > BUILD_BATCH_BYTES {
+                    bytes = 0;
+                    if !proceed()? {
+                        return Ok(false);
+                    }
+                }
+            }
+        }
+        here.sync()?;
+        proceed()
+    }
+}
 
 /// A database that came from another store, which may have it still.
 #[derive(Debug, Clone)]
@@ -44,50 +143,53 @@ impl Arrived {
 
 impl RocksStore {
     /// Copies everything of a database from another store, and compares the copy. It is in no catalogue yet: a crash leaves
-    /// something that the next start removes. `None` when the caller gave up. The database must be closed.
+    /// something that the next start removes. `None` when the caller gave up, or [`Copied::catch_up`] failed. One at a time.
     pub(crate) fn copy_from(
         &self,
         from: &Self,
         record: &DatabaseRecord,
         on_bytes: &mut dyn FnMut(u64) -> ControlFlow<()>,
     ) -> Result<Option<Copied>, StoreError> {
-        let _creating = self.0.creating.lock();
         let (here, there) = (&self.0.inner, &from.0.inner);
-        // Of one with a damaged entry nothing would be found, and an empty one would arrive.
-        from.numbers(&record.id)?;
-        let arrival = catalog::begin_arrival(here, record, from.0.id)?;
-        let (old, new) = (record.numbers(), numbers(&arrival));
+        let copy = Copied {
+            // Of one with a damaged entry nothing would be found, and an empty one would arrive.
+            original: from.numbers(&record.id)?,
+            arrival: {
+                let _creating = self.0.creating.lock();
+                catalog::begin_arrival(here, record, from.0.id)?
+            },
+            database: record.id,
+            source: from.clone(),
+            target: self.clone(),
+        };
+        {
+            let _no_commit = from.0.buffers.lock();
+            from.0.departures.follow(there, record.id, *copy.original);
+        }
+        let mut proceed =
+            |bytes| Ok::<_, StoreError>(on_bytes(bytes).is_continue() && copy.catch_up()?);
         let mut copied = 0;
         for family in FAMILIES {
-            let mut batch = WriteBatch::default();
-            for pair in pairs(there, family, old) {
-                let (key, value) = pair?;
-                copied += (key.len() + value.len()) as u64;
-                let key = [&number_of(family, new).to_be_bytes()[..], &key].concat();
-                batch.put_cf(here.family(family), key, value);
-                if batch.size_in_bytes() > BUILD_BATCH_BYTES {
-                    here.write(std::mem::take(&mut batch), Durability::Buffered)?;
-                    if on_bytes(copied).is_break() {
-                        return Ok(None);
+            let mut next = Some(Vec::new());
+            // Each chunk needs a new iterator, which sees all that has been replayed.
+            while let Some(start) = next.take() {
+                let mut batch = WriteBatch::default();
+                for pair in pairs(there, None, family, *copy.original, &start) {
+                    let (key, value) = pair?;
+                    if batch.size_in_bytes() > BUILD_BATCH_BYTES {
+                        next = Some(key);
+                        break;
                     }
+                    copied += (key.len() + value.len()) as u64;
+                    batch.put_cf(here.family(family), copy.key(family, &key), value);
                 }
-            }
-            here.write(batch, Durability::Buffered)?;
-        }
-        here.sync()?;
-        if on_bytes(copied).is_break() {
-            return Ok(None);
-        }
-        for family in FAMILIES {
-            let mut here_too = pairs(here, family, new);
-            for pair in pairs(there, family, old) {
-                if here_too.next().transpose()? != Some(pair?) {
-                    return Err(layout::Malformed("the copy differs from the original")
-                        .at(family, &new.number.to_be_bytes()));
+                here.write(batch, Durability::Buffered)?;
+                if next.is_some() && !proceed(copied)? {
+                    return Ok(None);
                 }
             }
         }
-        Ok(Some(Copied(arrival)))
+        Ok(copy.compare(|| proceed(copied))?.then_some(copy))
     }
 
     /// Leaves incomplete copies to be removed. None may be in progress.
@@ -97,13 +199,13 @@ impl RocksStore {
 
     /// Takes a copy into the catalogue, in one synced write.
     pub(crate) fn arrive(&self, copied: &Copied) -> Result<Arrived, StoreError> {
-        let record = catalog::arrive(&self.0.inner, &copied.0, self.0.id)?;
+        let record = catalog::arrive(&self.0.inner, &copied.arrival, self.0.id)?;
         let mut all = self.0.numbers.write();
         all.insert(record.id, Arc::new(record.numbers()));
         Ok(Arrived {
             arrival: Arrival {
                 whole: true,
-                ..copied.0.clone()
+                ..copied.arrival.clone()
             },
         })
     }
@@ -123,6 +225,9 @@ impl RocksStore {
         let Some(record) = found.filter(|record| arrived.is(record)) else {
             return Ok(());
         };
+        if let Ok(numbers) = self.numbers(&record.id) {
+            self.0.departures.retire(record.id, &numbers);
+        }
         catalog::unlink_moved(&self.0.inner, &record)?;
         self.0.numbers.write().remove(&record.id);
         Ok(())
@@ -149,15 +254,17 @@ fn numbers(arrival: &Arrival) -> Numbers {
     }
 }
 
-/// All records of a database in one family, without the number.
-fn pairs(
-    inner: &Inner,
+/// A database's records in one family from `start` on, without the number.
+fn pairs<'a>(
+    inner: &'a Inner,
+    snapshot: Option<&'a Snapshot<'a>>,
     family: Family,
     numbers: Numbers,
+    start: &[u8],
 ) -> impl Iterator<Item = Result<Pair, StoreError>> {
-    inner.scan(
-        family,
-        layout::number_range(number_of(family, numbers)),
-        |key, value| Ok((key.get(4..).unwrap_or_default().to_vec(), value.to_vec())),
-    )
+    let mut range = layout::number_range(number_of(family, numbers));
+    range.start.extend(start);
+    inner.scan_at(snapshot, family, range, Order::Ascending, |key, value| {
+        Ok((key.get(4..).unwrap_or_default().to_vec(), value.to_vec()))
+    })
 }

@@ -101,7 +101,9 @@ impl RocksStore {
         let _one = self.0.reclaiming.lock();
         let inner = &self.0.inner;
         let replaced = inner.staging_area().removable();
-        let dropped = catalog::remainders(inner)?;
+        let mut dropped = catalog::remainders(inner)?;
+        let in_use = self.0.departures.in_use();
+        dropped.retain(|it| !in_use.contains(&it.number));
         if replaced.is_empty() && dropped.is_empty() {
             return Ok(());
         }
@@ -152,9 +154,9 @@ impl RocksStore {
         self.collect_blobs()
     }
 
-    /// Whether replaced rows are waiting for [`RocksStore::remove_dropped`]. Performs no I/O.
+    /// Whether replaced or moved rows are waiting for [`RocksStore::remove_dropped`]. Performs no I/O.
     pub(crate) fn has_replaced_rows(&self) -> bool {
-        !self.0.inner.staging_area().removable().is_empty()
+        !self.0.inner.staging_area().removable().is_empty() || self.0.departures.has_unused()
     }
 
     fn has_large_tables(&self, family: Family, range: &std::ops::Range<Vec<u8>>) -> bool {

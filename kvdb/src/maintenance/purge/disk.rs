@@ -138,13 +138,13 @@ impl Disk {
                 limit,
                 ..
             } => {
+                let _lifecycle = self.lifecycle.lock().await;
                 let shard = self.shard_of(database).await?;
                 let work = Work::Truncate {
                     database,
                     through,
                     limit,
                 };
-                let _lifecycle = self.lifecycle.lock().await;
                 return Ok(match shard.engine.maintain(database, work).await? {
                     Reply::Truncated(step) => StepResult::Truncated(step?.log_floor),
                     _ => StepResult::Blocked,
@@ -207,8 +207,8 @@ impl Disk {
     }
 
     async fn discard_staged(&self, database: DatabaseId) -> Result<(), CompactError> {
-        let shard = self.shard_of(database).await?;
         let _lifecycle = self.lifecycle.lock().await;
+        let shard = self.shard_of(database).await?;
         match (&self.net, shard.engine.shared(&database)) {
             // Replication must also forget its resume point.
             (Some(net), Some(_)) => net.discard_staged(database).await,

@@ -6,6 +6,7 @@ mod damage;
 mod expiry;
 mod lost_files;
 mod migrate;
+mod moving;
 mod open;
 mod padding;
 mod reads;

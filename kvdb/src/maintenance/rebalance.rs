@@ -1,0 +1,155 @@
+//! Gives new data directories their share of the partitions, one at a time. Handles, watches and listings outlive a move.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crdt::Backoff;
+use crdt::internal::partition::base_name;
+use kvdb_proto::error::{ReadError, read_error};
+use tokio::sync::{Mutex, RwLock};
+use tokio::time::{sleep, timeout};
+
+use super::blocking;
+use crate::shards::{BALANCED, Move, Shards};
+use crate::store::{Copied, RocksStore};
+
+const MIN_RETRY: Duration = Duration::from_secs(1);
+const MAX_RETRY: Duration = Duration::from_mins(10);
+/// Time between attempts to switch to a complete copy.
+const SWITCH_INTERVAL: Duration = Duration::from_millis(50);
+/// The longest wait for a lock, behind which calls queue.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time for a reader that has chosen the old directory to open its view there.
+const READER_GRACE: Duration = Duration::from_secs(5);
+
+/// Runs until it is aborted. The locks are the node's.
+pub(crate) fn run(
+    shards: &Arc<Shards>,
+    lifecycle: &Arc<Mutex<()>>,
+    spanning: &Arc<RwLock<()>>,
+) -> impl Future<Output = ()> + use<> {
+    Rebalancer {
+        shards: Arc::clone(shards),
+        lifecycle: Arc::clone(lifecycle),
+        spanning: Arc::clone(spanning),
+    }
+    .run()
+}
+
+struct Rebalancer {
+    shards: Arc<Shards>,
+    lifecycle: Arc<Mutex<()>>,
+    spanning: Arc<RwLock<()>>,
+}
+
+impl Rebalancer {
+    async fn run(self) {
+        let mut backoff = Backoff::new(MIN_RETRY, MAX_RETRY);
+        loop {
+            if let Err(error) = self.rebalance().await {
+                tracing::warn!(%error, "cannot move partitions to a new data directory; will retry");
+                drop(timeout(backoff.delay(), self.shards.added.notified()).await);
+                backoff.increase();
+            } else {
+                backoff.reset();
+                self.shards.added.notified().await;
+            }
+        }
+    }
+
+    async fn rebalance(&self) -> Result<(), ReadError> {
+        while self.shards.all().len() > 1 {
+            let shards = Arc::clone(&self.shards);
+            let Some(step) = blocking(move || plan(&shards)).await? else {
+                break;
+            };
+            let step = Arc::new(step);
+            let (database, to) = (&step.record.name, step.to.directory.display());
+            tracing::info!(%database, %to, "moving a partition");
+            if let Err(error) = self.perform(&step).await {
+                blocking(move || {
+                    step.to
+                        .read(|it| it.abandon_arrivals().and_then(|()| it.remove_dropped()))
+                })
+                .await?;
+                return Err(error);
+            }
+            tracing::info!(%database, %to, "moved a partition");
+        }
+        Ok(())
+    }
+
+    async fn perform(&self, step: &Arc<Move>) -> Result<(), ReadError> {
+        let interrupted = || ReadError::Store {
+            cause: "a disk is full or too slow, or the partition was replaced".to_owned(),
+        };
+        let task = Arc::clone(step);
+        let copied = Arc::new(
+            blocking(move || task.copy())
+                .await?
+                .ok_or_else(interrupted)?,
+        );
+        while !self.try_switch(step, &copied).await.unwrap_or(Ok(false))? {
+            sleep(SWITCH_INTERVAL).await;
+            let copied = Arc::clone(&copied);
+            if !blocking(move || copied.catch_up().map_err(|error| read_error(&error))).await? {
+                return Err(interrupted());
+            }
+        }
+        let original = Arc::clone(&copied.original);
+        crate::task::spawn(async move {
+            sleep(READER_GRACE).await;
+            drop(original);
+        });
+        Ok(())
+    }
+
+    /// `None` during a backup, compaction, repair or rebase.
+    async fn try_switch(
+        &self,
+        step: &Arc<Move>,
+        copied: &Arc<Copied>,
+    ) -> Option<Result<bool, ReadError>> {
+        let _no_backup = self.spanning.try_write().ok()?;
+        let _no_opening = timeout(LOCK_TIMEOUT, self.lifecycle.lock()).await.ok()?;
+        let shared = step.from.engine.shared(&step.record.id);
+        let _no_calls = match &shared {
+            Some(it) if it.rebasing.read().is_some() => return None,
+            Some(it) => Some((
+                it.compacting.try_lock().ok()?,
+                timeout(LOCK_TIMEOUT, it.moving.write()).await.ok()?,
+            )),
+            None => None,
+        };
+        let (shards, step, copied) = (
+            Arc::clone(&self.shards),
+            Arc::clone(step),
+            Arc::clone(copied),
+        );
+        Some(blocking(move || shards.switch(&step, &copied)).await)
+    }
+}
+
+/// The next move. Once none is left, marks the new directories, so that a later `db move` is not undone.
+fn plan(shards: &Shards) -> Result<Option<Move>, ReadError> {
+    let bases: BTreeSet<_> = shards.partitions().iter().map(base_name).collect();
+    for shard in shards.all() {
+        if bases.is_empty()
+            || shard
+                .read(RocksStore::local_records)?
+                .contains_key(BALANCED)
+        {
+            continue;
+        }
+        for base in &bases {
+            if let Some(step) = shards.next_move(base)? {
+                return Ok(Some(step));
+            }
+        }
+        if shard.accepts_data() {
+            shard.read(|store| store.put_local_record(BALANCED, &[], &[]))?;
+        }
+    }
+    Ok(None)
+}

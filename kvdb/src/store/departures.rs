@@ -1,0 +1,140 @@
+//! The source's side of a move: the commits that the target has yet to replay, and the copies that readers still use.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use crdt::{DatabaseId, WriteSet};
+use kvdb_proto::format::layout::Family;
+use parking_lot::Mutex;
+use rocksdb::{WriteBatch, WriteBatchIteratorCf};
+
+use super::catalog::Numbers;
+use super::removal::{FAMILIES, number_of};
+use super::rocks::Inner;
+
+/// A move starts over if its target falls this far behind.
+const MAX_JOURNAL_BYTES: usize = 64 << 20;
+
+/// A put or delete, with a key that lacks the database's number.
+pub(super) type Change = (Family, Vec<u8>, Option<Vec<u8>>);
+
+#[derive(Debug, Default)]
+pub(super) struct Departures {
+    journal: Mutex<Option<Journal>>,
+    moved: Mutex<Vec<(DatabaseId, Weak<Numbers>)>>,
+}
+
+#[derive(Debug)]
+struct Journal {
+    database: DatabaseId,
+    /// By RocksDB's id, each family and the prefix of the database's keys in it.
+    families: BTreeMap<u32, (Family, [u8; 4])>,
+    changes: Vec<Change>,
+    bytes: usize,
+}
+
+/// Visits the puts and deletes of a batch, and counts them.
+struct Visitor<F>(F, usize);
+
+impl<F: FnMut(u32, &[u8], Option<&[u8]>)> WriteBatchIteratorCf for Visitor<F> {
+    fn put_cf(&mut self, family: u32, key: &[u8], value: &[u8]) {
+        self.0(family, key, Some(value));
+        self.1 += 1;
+    }
+
+    fn delete_cf(&mut self, family: u32, key: &[u8]) {
+        self.0(family, key, None);
+        self.1 += 1;
+    }
+
+    fn merge_cf(&mut self, _: u32, _: &[u8], _: &[u8]) {}
+}
+
+/// Returns `false` if the batch has other operations too.
+fn visit(batch: &WriteBatch, each: impl FnMut(u32, &[u8], Option<&[u8]>)) -> bool {
+    let mut visitor = Visitor(each, 0);
+    batch.iterate_cf(&mut visitor);
+    visitor.1 == batch.len()
+}
+
+impl Departures {
+    /// Journals this database from now on. No commit may be in progress.
+    pub(super) fn follow(&self, inner: &Inner, database: DatabaseId, numbers: Numbers) {
+        let mut families = BTreeMap::new();
+        for family in FAMILIES {
+            // Only a batch reveals a family's id.
+            let (mut probe, prefix) = (
+                WriteBatch::default(),
+                number_of(family, numbers).to_be_bytes(),
+            );
+            probe.delete_cf(inner.family(family), prefix);
+            visit(&probe, |id, _, _| _ = families.insert(id, (family, prefix)));
+        }
+        *self.journal.lock() = Some(Journal {
+            database,
+            families,
+            changes: Vec::new(),
+            bytes: 0,
+        });
+    }
+
+    pub(super) fn unfollow(&self) {
+        *self.journal.lock() = None;
+    }
+
+    /// Journals a commit, or ends the journal if that is impossible.
+    pub(super) fn record(&self, sets: &[WriteSet], batch: &WriteBatch) {
+        self.journal.lock().take_if(|journal| {
+            let Some(set) = sets.iter().find(|it| it.database == journal.database) else {
+                return false;
+            };
+            let is_complete = visit(batch, |id, key, value| {
+                if let Some((family, prefix)) = journal.families.get(&id)
+                    && let Some(key) = key.strip_prefix(prefix)
+                {
+                    journal.bytes += size_of::<Change>() + key.len() + value.map_or(0, <[u8]>::len);
+                    journal
+                        .changes
+                        .push((*family, key.to_vec(), value.map(<[u8]>::to_vec)));
+                }
+            });
+            // A snapshot's steps also write outside the batch.
+            !is_complete || !set.snapshot.is_empty() || journal.bytes > MAX_JOURNAL_BYTES
+        });
+    }
+
+    /// The changes since the last call; `None` if any are missing. No commit may be in progress.
+    pub(super) fn take(&self) -> Option<Vec<Change>> {
+        self.journal.lock().as_mut().map(|journal| {
+            journal.bytes = 0;
+            std::mem::take(&mut journal.changes)
+        })
+    }
+
+    /// Keeps a copy readable for as long as its numbers have an owner.
+    pub(super) fn retire(&self, database: DatabaseId, numbers: &Arc<Numbers>) {
+        self.moved.lock().push((database, Arc::downgrade(numbers)));
+    }
+
+    pub(super) fn retired(&self, database: &DatabaseId) -> Option<Arc<Numbers>> {
+        self.moved
+            .lock()
+            .iter()
+            .rfind(|it| it.0 == *database)?
+            .1
+            .upgrade()
+    }
+
+    pub(super) fn has_unused(&self) -> bool {
+        self.moved.lock().iter().any(|it| it.1.strong_count() == 0)
+    }
+
+    /// The retired copies that must stay. Forgets the others.
+    pub(super) fn in_use(&self) -> Vec<u32> {
+        let mut used = Vec::new();
+        self.moved
+            .lock()
+            .retain(|(_, it)| it.upgrade().inspect(|it| used.push(it.number)).is_some());
+        used
+    }
+}
