@@ -727,7 +727,7 @@ pub(super) struct PeersArgs {
 
 #[derive(Args)]
 pub(super) struct VerifyArgs {
-    /// Verify the data directory of a stopped node
+    /// Verify a stopped node, including its further data directories
     #[arg(long, value_name = "DIR")]
     pub(super) data_dir: Option<PathBuf>,
     /// Only this database [default: all]

@@ -1,15 +1,16 @@
 //! The `verify` command.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
-use crdt::internal::partition::base_name;
-use kvdb::StoreOptions;
+use crdt::internal::partition::{Layout, base_name, partitioning_of};
 use kvdb::store::RocksStore;
+use kvdb::{DatabaseName, StoreOptions};
 use kvdb_client::api::{Comparison, Verified};
 
 use super::args::VerifyArgs;
 use super::failure::Failure;
-use super::output::{fields, print, print_lines};
+use super::output::{fields, note, print, print_lines};
 use super::progress::Progress;
 use crate::problem::Code;
 use crate::service::repair::report;
@@ -111,8 +112,7 @@ fn repair(args: &VerifyArgs) -> Result<(), Failure> {
     ))
 }
 
-/// Without a node: the directory must not be in use.
-fn offline(dir: &Path, args: &VerifyArgs) -> Result<Reports, Failure> {
+fn open(dir: &Path) -> Result<RocksStore, Failure> {
     let path = dir.join("store");
     if !path.join("kvdb.format").exists() {
         return Err(Failure::bad_input(format!(
@@ -120,28 +120,87 @@ fn offline(dir: &Path, args: &VerifyArgs) -> Result<Reports, Failure> {
             path.display()
         )));
     }
-    let store =
-        RocksStore::open_read_only(&path, &StoreOptions::default()).map_err(Failure::bad_input)?;
-    let mut records = store.databases().map_err(Failure::bad_input)?;
-    records.retain(|record| {
-        args.db
-            .as_ref()
-            .is_none_or(|name| *name == record.name || *name == base_name(&record.name))
-    });
-    if let (Some(name), true) = (&args.db, records.is_empty()) {
-        return Err(Failure::absent(format!("there is no database {name}")));
+    RocksStore::open_read_only(&path, &StoreOptions::default()).map_err(Failure::bad_input)
+}
+
+/// Covers all directories of a stopped node, if `home` is its first.
+fn offline(home: &Path, args: &VerifyArgs) -> Result<Reports, Failure> {
+    let first = open(home)?;
+    let mut others = kvdb::internal::indexed_directories(home).map_err(Failure::bad_input)?;
+    others.retain(|(id, _)| *id != first.id());
+    let others = others
+        .iter()
+        .rev()
+        .map(|(_, dir)| (dir.as_path(), open(dir)));
+    let (mut reports, mut unread, mut found) = (Reports::new(), Reports::new(), BTreeSet::new());
+    for (dir, store) in std::iter::once((home, Ok(first))).chain(others) {
+        let listed = store.and_then(|it| Ok((it.databases().map_err(Failure::bad_input)?, it)));
+        let (mut records, store) = match listed {
+            Ok(listed) => listed,
+            Err(failure) => {
+                unread.push((format!("directory {}", dir.display()), Err(failure)));
+                continue;
+            }
+        };
+        records.retain(|record| {
+            args.db
+                .as_ref()
+                .is_none_or(|name| *name == record.name || *name == base_name(&record.name))
+        });
+        let progress = Progress::items("verifying", "databases");
+        for (done, record) in (0..).zip(&records) {
+            progress.set(done, records.len() as u64);
+            let verified = store.verify(&record.id).map_err(Failure::bad_input);
+            reports.push((
+                record.name.to_string(),
+                verified.map(|found| report(&found)),
+            ));
+            found.insert(record.name.clone());
+        }
     }
-    let progress = Progress::items("verifying", "databases");
-    let mut reports = Reports::new();
-    for (done, record) in (0..).zip(&records) {
-        progress.set(done, records.len() as u64);
-        let verified = store.verify(&record.id).map_err(Failure::bad_input);
-        reports.push((
-            record.name.to_string(),
-            verified.map(|found| report(&found)),
-        ));
+    match &args.db {
+        Some(name) if found.contains(name) => return Ok(reports),
+        Some(name) if found.is_empty() && unread.is_empty() => {
+            return Err(Failure::absent(format!("there is no database {name}")));
+        }
+        _ => reports.append(&mut unread),
+    }
+    let is_member = home.join("fleet.state").exists();
+    for name in missing_partitions(&found) {
+        if is_member && args.db.is_none() {
+            note_not_held(name.as_str());
+        } else {
+            let advice = if is_member {
+                "verify it on a holder"
+            } else {
+                "give the node's data_dir, which lists its other directories"
+            };
+            reports.push((
+                name.to_string(),
+                Err(Failure::bad_input(format!(
+                    "partition {name} is not here; {advice}"
+                ))),
+            ));
+        }
     }
     Ok(reports)
+}
+
+fn missing_partitions(found: &BTreeSet<DatabaseName>) -> BTreeSet<DatabaseName> {
+    let layouts = found
+        .iter()
+        .filter_map(|it| Layout::new(&base_name(it), partitioning_of(it)?).ok());
+    layouts
+        .flat_map(|it| it.names().to_vec())
+        .filter(|it| !found.contains(it))
+        .collect()
+}
+
+/// Without `--db`, a member verifies its own copies.
+fn note_not_held(partition: &str) {
+    note(format!(
+        "{partition} was not verified: this member does not hold it"
+    ));
 }
 
 fn online(args: &VerifyArgs) -> Result<Reports, Failure> {
@@ -173,10 +232,15 @@ fn online(args: &VerifyArgs) -> Result<Reports, Failure> {
                 results.push((part.name, database.verify(args.from.as_deref())));
             }
         }
+        let is_partitioned = results.len() > 1;
         for (name, result) in results {
             match result {
                 // A fleet member holds only some of the databases.
-                Err(error) if args.db.is_none() && error.code() == Some(Code::NotHeldHere) => {}
+                Err(error) if args.db.is_none() && error.code() == Some(Code::NotHeldHere) => {
+                    if is_partitioned {
+                        note_not_held(&name);
+                    }
+                }
                 report => reports.push((name, report.map_err(Failure::from))),
             }
         }
