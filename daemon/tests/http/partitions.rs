@@ -1,5 +1,7 @@
 //! Partitioned databases: the same results as a plain one, and their lifecycle on real processes.
 
+mod storage;
+
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader};
 

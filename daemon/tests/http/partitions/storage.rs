@@ -1,0 +1,234 @@
+//! Partitions on several disks: moves under load and across crashes, offline verification, and a fleet's backups.
+
+use std::io::{BufRead as _, BufReader, Read as _};
+
+use harness::disk::{Call, Disk, Field, Loss, When};
+use harness::{Fleet, Node, Signal, http, stdout, wait_for, wait_ok};
+
+use super::{KVDB, LAYOUT, call, contents, fill};
+
+fn configure(node: &mut Node, directories: &[&str]) {
+    let paths: Vec<_> = directories.iter().map(|it| node.path(it)).collect();
+    let file = node.path("kvdb.toml");
+    std::fs::write(&file, format!("[store]\ndirectories = {paths:?}")).unwrap();
+    node.set("KVDB_CONFIG", file);
+    if node.is_running() {
+        node.signal(Signal::HUP);
+    }
+}
+
+fn moves(node: &Node) -> usize {
+    node.log().matches("moved a partition").count()
+}
+
+/// Whether an offline verification succeeds, and the number of sound partitions.
+fn verify(node: &Node, directory: &str) -> (bool, usize) {
+    let output = node
+        .cli(&["verify", "--db", "p", "--data-dir", directory])
+        .output()
+        .unwrap();
+    (
+        output.status.success(),
+        String::from_utf8_lossy(&output.stdout)
+            .matches(" sound")
+            .count(),
+    )
+}
+
+/// Adds a disk during writes, a watch and a listing, none of which may notice.
+fn add_disk_under_load(node: &mut Node) {
+    const LARGE: usize = 40;
+    let url = &node.url();
+    for n in 0..LARGE {
+        wait_ok("a put", || {
+            node.request(
+                "PUT",
+                &format!("/v1/databases/p/keys/large/{n}"),
+                "v".repeat(600_000),
+            )
+        });
+    }
+    let open = |path| {
+        let mut stream = BufReader::new(http::stream(url, path, "").unwrap());
+        stream.fill_buf().unwrap();
+        stream
+    };
+    let (mut listing, watch) = (
+        open("/v1/databases/p/list?prefix=/large"),
+        open("/v1/databases/p/watch?prefix=/u&from=now"),
+    );
+    let mut events = watch
+        .lines()
+        .map(Result::unwrap)
+        .inspect(|it| assert!(!it.starts_with("event:") || it == "event: put", "{it}"));
+    configure(node, &["second"]);
+    let mut written = 0;
+    wait_for("the moves", || {
+        let is_done = moves(node) == 2;
+        for n in written..written + 20 {
+            let path = format!("/p/keys/u/{}/{n}", n % 20);
+            let response = call(url, "PUT", &path, "v");
+            assert_eq!(response.status, 200, "{response:?}");
+            assert_eq!(call(url, "GET", &path, "").text(), "v");
+            assert!(events.any(|it| it.contains(&format!("/{n}\""))));
+        }
+        written += 20;
+        is_done
+    });
+    let mut listed = String::new();
+    listing.read_to_string(&mut listed).unwrap();
+    assert_eq!(listed.matches("/large/").count(), LARGE);
+    assert_eq!(
+        call(url, "GET", "/p/list?prefix=/u", "")
+            .text()
+            .matches("/u/")
+            .count(),
+        written
+    );
+}
+
+#[test]
+fn a_running_node_takes_a_new_disk_and_verify_covers_it() {
+    let mut node = Node::new(KVDB);
+    configure(&mut node, &[]);
+    node.start();
+    call(&node.url(), "PUT", "/p", LAYOUT);
+    configure(&mut node, &["log/below"]);
+    node.wait_until("the refusal", |it| {
+        it.log().contains("cannot add the data directory")
+    });
+    add_disk_under_load(&mut node);
+    node.kill();
+    assert_eq!(verify(&node, "data"), (true, 4));
+    assert_eq!(verify(&node, "second"), (false, 2));
+    std::fs::remove_dir_all(node.path("second")).unwrap();
+    assert_eq!(verify(&node, "data"), (false, 2));
+}
+
+#[test]
+fn a_running_member_takes_a_new_disk_and_notices_its_loss() {
+    let mut fleet = Fleet::new(KVDB, 2);
+    configure(&mut fleet[0], &[]);
+    fleet.start();
+    // Every write needs the member whose partitions move.
+    fleet.create(
+        "p",
+        r#"{"partitions": 4, "partition_depth": 2, "holders": 2, "durability": "require(2)"}"#,
+    );
+    wait_holders(&fleet);
+    add_disk_under_load(&mut fleet[0]);
+    fill(&fleet[1].url(), "p");
+    fleet.wait_converged("p");
+    let node = &mut fleet[0];
+    node.kill();
+    configure(node, &[]);
+    std::fs::remove_file(node.path("data/shards")).unwrap();
+    node.spawn();
+    node.wait_until("the warning", |it| {
+        it.log().contains("this member lost data")
+    });
+}
+
+fn wait_holders(fleet: &Fleet) {
+    for n in 0..4 {
+        fleet.wait_holders(&format!("p~4x2~0{n}"), |it| it.len() == 2);
+    }
+}
+
+#[test]
+#[ignore = "injects faults, on Linux"]
+fn a_crash_at_any_sync_of_a_move_loses_no_write() {
+    // Returns the number of syncs until the crash or the end of the move, and whether the crash hit the move.
+    let run = |syncs| {
+        let mut node = Node::new(KVDB);
+        let (disk, env) = Disk::below(node.path("data"), node.path("disk"));
+        node.env.extend(env.map(|(name, path)| (name, path.into())));
+        configure(&mut node, &[]);
+        node.start();
+        let url = &node.url();
+        call(url, "PUT", "/p", &LAYOUT.replace('4', "2"));
+        fill(url, "p");
+        let (expected, before) = (contents(url, "p"), disk.get(Field::Syncs));
+        disk.crash_at(
+            Call::Sync,
+            When::After,
+            syncs,
+            if syncs % 2 == 0 {
+                Loss::All
+            } else {
+                Loss::None
+            },
+        );
+        configure(&mut node, &["data/second"]);
+        wait_for("the crash or the move", || {
+            node.exit_status().is_some() || moves(&node) == 1
+        });
+        node.kill();
+        let (count, was_interrupted) = (
+            disk.get(Field::Syncs) - before,
+            node.log().contains("moving a partition") && moves(&node) == 0,
+        );
+        disk.heal();
+        node.start();
+        wait_for("the move", || {
+            call(url, "GET", "/p/partitions", "")
+                .text()
+                .contains("/second")
+        });
+        assert_eq!(contents(url, "p"), expected, "after {syncs} syncs");
+        node.kill();
+        assert_eq!(verify(&node, "data"), (true, 2), "after {syncs} syncs");
+        (count, was_interrupted)
+    };
+    // The earlier syncs create the new store.
+    let (total, _) = run(1_000);
+    assert!((total - 9..=total).filter(|it| run(*it).1).count() >= 5);
+}
+
+#[test]
+fn a_fleet_is_restored_from_backups_with_different_partitions() {
+    let mut fleet = Fleet::invited(KVDB, 3);
+    fleet.create(
+        "p",
+        r#"{"partitions": 4, "partition_depth": 2, "holders": 2}"#,
+    );
+    for n in 0..4 {
+        wait_for("the final placement", || {
+            fleet
+                .placement(0, &format!("p~4x2~0{n}"))
+                .is_some_and(|it| {
+                    let ready = harness::strings(&it["ready"]);
+                    ready.len() == 2
+                        && it["claims"][2].is_null()
+                        && harness::strings(&it["desired"])
+                            .iter()
+                            .all(|it| ready.contains(it))
+                })
+        });
+    }
+    wait_holders(&fleet);
+    fill(&fleet[0].url(), "p");
+    let expected = contents(&fleet[0].url(), "p");
+    for node in &fleet.nodes {
+        for other in fleet.nodes.iter().filter(|it| it.peer != node.peer) {
+            node.wait_saved(other);
+        }
+        stdout(node.cli(&["backup"]).arg(node.path("backup")));
+    }
+    fleet.nodes.iter_mut().for_each(Node::kill);
+    for node in &mut fleet.nodes {
+        std::fs::remove_dir_all(node.path("data")).unwrap();
+        stdout(&mut node.cli(&["restore", "backup", "data", "--keep-identity"]));
+        node.spawn_command(&mut node.server(&["up"]));
+    }
+    for node in &fleet.nodes {
+        let page = wait_ok("a listing", || node.get("/v1/databases/p/list-page")).json();
+        assert_eq!(page["keys"].as_array().unwrap().len(), expected.len());
+    }
+    for n in 0..20 {
+        wait_ok("a put", || {
+            fleet[n % 3].request("PUT", &format!("/v1/databases/p/keys/u/{n}"), "v")
+        });
+    }
+    assert_eq!(contents(&fleet[1].url(), "p"), expected);
+}
