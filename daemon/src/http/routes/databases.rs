@@ -96,7 +96,7 @@ async fn change_database(call: Call) -> Reply<api::DatabaseChanged> {
 
 fn settings_shape() -> String {
     let most = databases::MAX_HOLDERS;
-    format!(r#"{{"holders": n, "durability": word}}, with n from 1 to {most}"#)
+    format!(r#"{{"holders": n, "durability": word}}, with 1 to {most} holders"#)
 }
 
 /// Drops a database.
