@@ -64,7 +64,7 @@ pub mod internal {
     pub use crate::api::watch::{QuorumCheck, ServedWatch};
     pub use crate::batch::internal::{batch_of, op_of, write_of};
     pub use crate::clock::node::Clock;
-    pub use crate::shards::indexed_directories;
+    pub use crate::shards::{IndexedDirectory, indexed_directories};
     pub use crate::transport::{EventLoop, lacks_protocol};
     pub use crate::transport::{Exchange, is_current, is_outdated};
     pub use kvdb_proto::internal::RebaseError;

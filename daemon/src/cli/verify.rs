@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use crdt::internal::partition::{Layout, base_name, partitioning_of};
+use kvdb::internal::{IndexedDirectory, indexed_directories};
 use kvdb::store::RocksStore;
 use kvdb::{DatabaseName, StoreOptions};
 use kvdb_client::api::{Comparison, Verified};
@@ -123,15 +124,49 @@ fn open(dir: &Path) -> Result<RocksStore, Failure> {
     RocksStore::open_read_only(&path, &StoreOptions::default()).map_err(Failure::bad_input)
 }
 
+/// The directories besides `home`. A copy has none, because its index names those of the original.
+fn further_directories(home: &Path, first: &RocksStore) -> Result<Vec<IndexedDirectory>, Failure> {
+    let mut all = indexed_directories(home).map_err(Failure::bad_input)?;
+    let real = home.canonicalize().map_err(Failure::bad_input)?;
+    let is_home = |it: &IndexedDirectory| it.path.canonicalize().ok().map(|path| path == real);
+    if all.iter().any(|it| {
+        it.store == first.id() && is_home(it) == Some(false) && it.path.join("store").exists()
+    }) {
+        note(format!(
+            "{} is a copy, so only this directory is verified",
+            home.display()
+        ));
+        return Ok(Vec::new());
+    }
+    all.retain(|it| it.store != first.id() && !(is_home(it) == Some(true) && it.matches(first)));
+    Ok(all)
+}
+
+fn open_further(directory: &IndexedDirectory) -> Result<RocksStore, Failure> {
+    let path = directory.path.display();
+    note(format!("also verifying {path}"));
+    if directory.path.is_relative() && !directory.path.exists() {
+        return Err(Failure::bad_input(format!(
+            "the relative path {path} does not exist; run this in the node's working directory"
+        )));
+    }
+    let store = open(&directory.path)?;
+    if !directory.matches(&store) {
+        return Err(Failure::bad_input(format!(
+            "{path} has another store than the node left there; mount the right disk"
+        )));
+    }
+    Ok(store)
+}
+
 /// Covers all directories of a stopped node, if `home` is its first.
 fn offline(home: &Path, args: &VerifyArgs) -> Result<Reports, Failure> {
     let first = open(home)?;
-    let mut others = kvdb::internal::indexed_directories(home).map_err(Failure::bad_input)?;
-    others.retain(|(id, _)| *id != first.id());
+    let others = further_directories(home, &first)?;
     let others = others
         .iter()
         .rev()
-        .map(|(_, dir)| (dir.as_path(), open(dir)));
+        .map(|it| (it.path.as_path(), open_further(it)));
     let (mut reports, mut unread, mut found) = (Reports::new(), Reports::new(), BTreeSet::new());
     for (dir, store) in std::iter::once((home, Ok(first))).chain(others) {
         let listed = store.and_then(|it| Ok((it.databases().map_err(Failure::bad_input)?, it)));

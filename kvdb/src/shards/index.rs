@@ -15,6 +15,7 @@ use kvdb_proto::format::shard_index::{Place, ShardIndex, line};
 use kvdb_proto::limits::MAX_SHARD_NOTES;
 
 use crate::fs::write_synced;
+use crate::store::{RocksStore, StoreId};
 
 const FILE: &str = "shards";
 
@@ -35,14 +36,46 @@ pub(super) fn read(home: &Path) -> Result<Option<ShardIndex>, String> {
     }
 }
 
-/// The data directories that the index in `home` lists, with their stores. Empty without an index.
+/// A data directory as the index describes it.
+#[derive(Debug)]
+pub struct IndexedDirectory {
+    /// As configured, so possibly relative to the node's working directory.
+    pub path: PathBuf,
+    /// The id of its store.
+    pub store: StoreId,
+    databases: Vec<DatabaseName>,
+}
+
+impl IndexedDirectory {
+    pub(super) fn all(index: &ShardIndex) -> impl Iterator<Item = Self> {
+        index.stores.iter().map(|(store, path)| {
+            let live = index.of(*store).filter(|(_, place)| place.live);
+            Self {
+                path: path.clone(),
+                store: *store,
+                databases: live.map(|(name, _)| name.clone()).collect(),
+            }
+        })
+    }
+
+    /// Whether this is the directory's store. One that was repaired, or opened despite a loss, has a new id but the same databases.
+    pub fn matches(&self, store: &RocksStore) -> bool {
+        store.id() == self.store
+            || self
+                .databases
+                .iter()
+                .all(|name| matches!(store.has_database(name), Ok(true)))
+    }
+}
+
+/// The data directories that the index in `home` lists. Empty without an index.
 ///
 /// # Errors
 /// The index is unreadable.
-pub fn indexed_directories(home: &Path) -> Result<Vec<(crate::store::StoreId, PathBuf)>, String> {
+pub fn indexed_directories(home: &Path) -> Result<Vec<IndexedDirectory>, String> {
     let index =
         read(home).map_err(|error| format!("cannot read {}: {error}", path(home).display()))?;
-    Ok(index.unwrap_or_default().stores)
+    Ok(IndexedDirectory::all(&index.unwrap_or_default()).collect())
 }
 
 pub(super) fn path(home: &Path) -> PathBuf {
@@ -80,7 +113,6 @@ impl IndexFile {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::StoreId;
 
     fn known() -> ShardIndex {
         let store = StoreId([1; 16]);

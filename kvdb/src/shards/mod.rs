@@ -38,7 +38,7 @@ use crate::store::{DatabaseRecord, RocksStore, StoreError, StoreId, StoreSlot, U
 
 pub(crate) use backend::EngineBackend;
 pub use health::DiskStats;
-pub use index::indexed_directories;
+pub use index::{IndexedDirectory, indexed_directories};
 pub use moving::{MoveError, MoveStep, Moved, move_database};
 pub(crate) use open::{Stores, store_path};
 pub(crate) use partitions::{BALANCED, Move};

@@ -9,7 +9,7 @@ use kvdb_proto::format::shard_index::ShardIndex;
 use kvdb_proto::limits::MAX_SHARDS;
 use parking_lot::Mutex;
 
-use super::index::{self, IndexFile};
+use super::index::{self, IndexFile, IndexedDirectory};
 use super::moving::finish;
 use super::{Lost, Shard, Shards, markers};
 use crate::engine::EngineHandle;
@@ -104,20 +104,13 @@ impl Stores {
     fn compare(&self, before: &ShardIndex) -> Result<(), OpenError> {
         let here: BTreeSet<StoreId> = self.open.iter().map(|(_, store)| store.id()).collect();
         let lost: BTreeSet<StoreId> = self.lost.iter().map(|lost| lost.id).collect();
-        for (id, directory) in before
-            .stores
-            .iter()
-            .filter(|(id, _)| !here.contains(id) && !lost.contains(id))
+        for indexed in IndexedDirectory::all(before)
+            .filter(|it| !here.contains(&it.store) && !lost.contains(&it.store))
         {
-            // A store takes another id when it was repaired, or opened in spite of a loss: it has its databases still.
-            let same = self.open.iter().find(|(at, _)| at == directory);
-            let mut live = before.of(*id).filter(|(_, place)| place.live);
-            let all_there = same.is_some_and(|(_, store)| {
-                live.all(|(name, _)| matches!(store.has_database(name), Ok(true)))
-            });
-            if !all_there {
+            let same = self.open.iter().find(|(at, _)| *at == indexed.path);
+            if !same.is_some_and(|(_, store)| indexed.matches(store)) {
                 return Err(OpenError::MissingDirectory {
-                    directory: directory.clone(),
+                    directory: indexed.path,
                     notes: index::path(&self.home),
                 });
             }

@@ -1,6 +1,7 @@
 //! Partitions on several disks: moves under load and across crashes, offline verification, and a fleet's backups.
 
 use std::io::{BufRead as _, BufReader, Read as _};
+use std::process::Command;
 
 use harness::disk::{Call, Disk, Field, Loss, When};
 use harness::{Fleet, Node, Signal, http, stdout, wait_for, wait_ok};
@@ -101,8 +102,26 @@ fn a_running_node_takes_a_new_disk_and_verify_covers_it() {
     node.kill();
     assert_eq!(verify(&node, "data"), (true, 4));
     assert_eq!(verify(&node, "second"), (false, 2));
+    stdout(
+        Command::new("cp")
+            .arg("-R")
+            .args(["data", "copy"].map(|it| node.path(it))),
+    );
+    assert_eq!(verify(&node, "copy"), (false, 2));
     std::fs::remove_dir_all(node.path("second")).unwrap();
     assert_eq!(verify(&node, "data"), (false, 2));
+    let mut other = Node::new(KVDB);
+    other.start();
+    other.kill();
+    std::fs::rename(other.path("data"), node.path("second")).unwrap();
+    let output = node
+        .cli(&["verify", "--data-dir", "data"])
+        .output()
+        .unwrap();
+    assert!(
+        String::from_utf8_lossy(&output.stderr).contains("mount the right disk"),
+        "{output:?}"
+    );
 }
 
 #[test]
