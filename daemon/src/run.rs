@@ -241,8 +241,8 @@ impl Daemon {
         self.server.reload(config)
     }
 
-    /// Opens the data directories that are new in a configuration. Those before a failure stay added.
-    pub(crate) async fn add_directories(&self, config: &DaemonConfig) -> Result<(), String> {
+    /// Opens the data directories that are new in a configuration. Returns the failures.
+    pub(crate) async fn add_directories(&self, config: &DaemonConfig) -> Vec<String> {
         let (node, is_member) = (self.node.clone(), self.fleet.is_some());
         let directories = config.base.node.directories.clone();
         let added = kvdb::task::spawn_blocking(move || {
@@ -255,9 +255,10 @@ impl Daemon {
             };
             directories
                 .iter()
-                .try_for_each(|it| Disks(&node).add(it, &record))
+                .filter_map(|it| Disks(&node).add(it, &record).err())
+                .collect()
         });
-        added.await.map_err(|error| error.to_string())?
+        added.await.unwrap_or_else(|error| vec![error.to_string()])
     }
 
     /// The node.

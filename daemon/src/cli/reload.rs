@@ -42,7 +42,7 @@ impl Reloader {
             tracing::warn!("{warning}");
         }
         // A bad disk must not keep a token from being revoked.
-        if let Err(error) = daemon.add_directories(&config).await {
+        for error in daemon.add_directories(&config).await {
             tracing::error!("{error}");
         }
         Ok(())

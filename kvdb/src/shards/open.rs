@@ -198,7 +198,19 @@ impl Shards {
         let mut notes = self.notes.lock();
         let mut directories: Vec<_> = self.status().into_iter().map(|it| it.directory).collect();
         if directories.iter().any(|it| it == directory) {
+            // Retries a failed move without its backoff.
+            self.added.notify_one();
             return Ok(());
+        }
+        let existing = directory
+            .ancestors()
+            .find_map(|it| it.canonicalize().ok())
+            .unwrap_or_default();
+        let mut stores = directories
+            .iter()
+            .filter_map(|it| store_path(it).canonicalize().ok());
+        if let Some(store) = stores.find(|it| existing.starts_with(it)) {
+            return Err(format!("it is inside the store {}", store.display()).into());
         }
         directories.push(directory.to_owned());
         check(&directories)?;
@@ -259,7 +271,15 @@ fn open_one(
     options: &StoreOptions,
 ) -> Result<RocksStore, OpenError> {
     let path = store_path(directory);
-    if !markers::finish_restore(directory) {
+    let unusable = |source| OpenError::Directory {
+        path: directory.to_owned(),
+        source,
+    };
+    let has_marker = directory
+        .join(markers::RESTORING)
+        .try_exists()
+        .map_err(unusable)?;
+    if has_marker && !markers::finish_restore(directory) {
         return Err(OpenError::Unfinished {
             directory: directory.to_owned(),
         });
@@ -269,10 +289,7 @@ fn open_one(
             directory: directory.to_owned(),
         });
     }
-    std::fs::create_dir_all(directory).map_err(|source| OpenError::Directory {
-        path: directory.to_owned(),
-        source,
-    })?;
+    std::fs::create_dir_all(directory).map_err(unusable)?;
     let store = RocksStore::open(&path, options)?;
     // If this fails, the next backup reports it.
     let _ = markers::remove_checkpoint(&directory.join(markers::CHECKPOINT));

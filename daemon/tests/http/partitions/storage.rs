@@ -94,10 +94,10 @@ fn a_running_node_takes_a_new_disk_and_verify_covers_it() {
     configure(&mut node, &[]);
     node.start();
     call(&node.url(), "PUT", "/p", LAYOUT);
-    configure(&mut node, &["log/below"]);
-    node.wait_until("the refusal", |it| {
-        it.log().contains("cannot add the data directory")
-    });
+    configure(&mut node, &["log", "data/store/below"]);
+    for cause in ["Not a directory", "inside the store"] {
+        node.wait_until(cause, |it| it.log().contains(cause));
+    }
     add_disk_under_load(&mut node);
     node.kill();
     assert_eq!(verify(&node, "data"), (true, 4));
