@@ -1,6 +1,7 @@
 //! Gives new data directories their share of the partitions, one at a time. Handles, watches and listings outlive a move.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -59,12 +60,20 @@ impl Rebalancer {
     }
 
     async fn rebalance(&self) -> Result<(), ReadError> {
+        let mut has_warned = false;
         while self.shards.all().len() > 1 {
             let shards = Arc::clone(&self.shards);
-            let Some(step) = blocking(move || plan(&shards)).await? else {
-                break;
+            let step = match blocking(move || plan(&shards)).await? {
+                Plan::Move(step) => step,
+                Plan::Wait(directory) => {
+                    if !std::mem::replace(&mut has_warned, true) {
+                        tracing::warn!(directory = %directory.display(), "a new data directory is full or has failed; partitions move once it accepts writes");
+                    }
+                    sleep(MIN_RETRY).await;
+                    continue;
+                }
+                Plan::Done => break,
             };
-            let step = Arc::new(step);
             let (database, to) = (&step.record.name, step.to.directory.display());
             tracing::info!(%database, %to, "moving a partition");
             if let Err(error) = self.perform(&step).await {
@@ -131,8 +140,16 @@ impl Rebalancer {
     }
 }
 
+enum Plan {
+    Move(Arc<Move>),
+    /// This directory cannot take its share yet.
+    Wait(PathBuf),
+    Done,
+}
+
 /// The next move. Once none is left, marks the new directories, so that a later `db move` is not undone.
-fn plan(shards: &Shards) -> Result<Option<Move>, ReadError> {
+fn plan(shards: &Shards) -> Result<Plan, ReadError> {
+    let mut plan = Plan::Done;
     let bases: BTreeSet<_> = shards.partitions().iter().map(base_name).collect();
     for shard in shards.all() {
         if bases.is_empty()
@@ -142,14 +159,19 @@ fn plan(shards: &Shards) -> Result<Option<Move>, ReadError> {
         {
             continue;
         }
-        for base in &bases {
-            if let Some(step) = shards.next_move(base)? {
-                return Ok(Some(step));
+        if shard.accepts_data() {
+            for base in &bases {
+                if let Some(step) = shards.next_move(base)? {
+                    return Ok(Plan::Move(Arc::new(step)));
+                }
+            }
+            // The search skips a directory that has filled up meanwhile.
+            if shard.accepts_data() {
+                shard.read(|store| store.put_local_record(BALANCED, &[], &[]))?;
+                continue;
             }
         }
-        if shard.accepts_data() {
-            shard.read(|store| store.put_local_record(BALANCED, &[], &[]))?;
-        }
+        plan = Plan::Wait(shard.directory.clone());
     }
-    Ok(None)
+    Ok(plan)
 }

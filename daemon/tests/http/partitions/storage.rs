@@ -204,6 +204,31 @@ fn a_crash_at_any_sync_of_a_move_loses_no_write() {
     assert!((total - 9..=total).filter(|it| run(*it).1).count() >= 5);
 }
 
+/// A running node with the database, and a faulty disk for the directory `second`.
+fn node_with_spare_disk(layout: &str) -> (Node, Disk) {
+    let mut node = Node::new(KVDB);
+    let (disk, env) = Disk::below(node.path("second"), node.path("disk"));
+    node.env.extend(env.map(|(name, path)| (name, path.into())));
+    configure(&mut node, &[]);
+    node.start();
+    assert_eq!(call(&node.url(), "PUT", "/p", layout).status, 201);
+    (node, disk)
+}
+
+#[test]
+#[ignore = "injects faults, on Linux"]
+fn a_full_disk_gets_its_share_once_it_has_space() {
+    let (mut node, disk) = node_with_spare_disk(LAYOUT);
+    disk.set(Field::FreeBytes, 20 << 20);
+    disk.set(Field::Full, 1);
+    configure(&mut node, &["second"]);
+    node.wait_until("the warning", |it| {
+        it.log().contains("once it accepts writes")
+    });
+    disk.set(Field::FreeBytes, 1 << 40);
+    wait_for("the moves", || moves(&node) == 2);
+}
+
 #[test]
 fn a_fleet_is_restored_from_backups_with_different_partitions() {
     let mut fleet = Fleet::invited(KVDB, 3);
