@@ -230,6 +230,41 @@ fn a_full_disk_gets_its_share_once_it_has_space() {
 }
 
 #[test]
+#[ignore = "injects faults, on Linux"]
+fn writes_confirmed_during_moves_survive_kills() {
+    let (mut node, disk) = node_with_spare_disk(&LAYOUT.replace('4', "16"));
+    let (url, mut written) = (&node.url(), 0);
+    // Stretches each move over many writes.
+    disk.set(Field::SyncNs, 30_000_000);
+    configure(&mut node, &["second"]);
+    for moved in [1, 3, 5, 8] {
+        wait_for("the moves", || {
+            for _ in 0..8 {
+                let response = call(url, "PUT", &format!("/p/keys/u/{written}"), "v");
+                assert_eq!(response.status, 200, "{response:?}");
+                written += 1;
+            }
+            call(url, "GET", "/p/partitions", "")
+                .text()
+                .matches("/second")
+                .count()
+                >= moved
+        });
+        node.kill();
+        node.start();
+        assert_eq!(
+            call(url, "GET", "/p/list?prefix=/u", "")
+                .text()
+                .matches("/u/")
+                .count(),
+            written
+        );
+    }
+    node.kill();
+    assert_eq!(verify(&node, "data"), (true, 16));
+}
+
+#[test]
 fn a_fleet_is_restored_from_backups_with_different_partitions() {
     let mut fleet = Fleet::invited(KVDB, 3);
     fleet.create(
