@@ -15,12 +15,24 @@ const SIDES: [&str; 2] = ["partitioned", "plain"];
 const PARTITIONS: usize = 16;
 const BATCH: usize = 1_000;
 
-/// Seconds per call.
+/// Per call, with times in seconds.
 struct Cost {
     elapsed: f64,
     /// The CPU time of all members, and of the busiest.
     cpu: f64,
     busiest: f64,
+    /// The disk syncs of all members, which show how many writes share a commit.
+    syncs: f64,
+}
+
+fn syncs(node: &harness::Node) -> f64 {
+    let metrics = node.get("/metrics").expect("metrics").text();
+    let series = metrics
+        .lines()
+        .filter(|it| it.starts_with("kvdb_fsync_seconds_count"));
+    series
+        .filter_map(|it| it.rsplit(' ').next()?.parse::<f64>().ok())
+        .sum()
 }
 
 /// Runs calls, which get a number, on both sides in alternation.
@@ -34,10 +46,12 @@ fn measure(
     let (rounds, window) = if scale.quick {
         (1, Duration::from_millis(200))
     } else {
-        (3, Duration::from_millis(1_500))
+        (5, Duration::from_millis(1_500))
     };
     let cpu = || fleet.nodes.iter().map(|it| cpu_seconds(it.pid()));
+    let syncs = || fleet.nodes.iter().map(syncs).sum::<f64>();
     let run = |name| {
+        let synced = syncs();
         let (before, start) = (cpu().collect::<Vec<_>>(), Instant::now());
         let client = |first| {
             let members: Vec<_> = fleet
@@ -72,6 +86,7 @@ fn measure(
             elapsed: start.elapsed().as_secs_f64() / calls,
             cpu: used.iter().sum(),
             busiest: used.into_iter().fold(0.0, f64::max),
+            syncs: (syncs() - synced) / calls,
         }
     };
     (0..rounds).map(|_| SIDES.map(run)).collect()
@@ -173,7 +188,7 @@ pub(crate) fn compare(scale: &Scale, report: &mut Report) {
         put(db, format!("/u/7/{number}"))
     });
     add("entity-put", &puts, |it| it.cpu, Bound::AtMost(1.1));
-    for clients in [1, 32] {
+    let spread = [1, 32].map(|clients| {
         let puts = measure(fleet, scale, clients, |db, number| {
             put(db, format!("/u/{}/x", number % keys))
         });
@@ -189,5 +204,17 @@ pub(crate) fn compare(scale: &Scale, report: &mut Report) {
             |it| it.cpu,
             Bound::None,
         );
+        (clients, puts)
+    });
+    for (clients, puts) in spread {
+        for (at, side) in SIDES.iter().enumerate() {
+            let syncs = median(puts.iter().map(|it| it[at].syncs).collect());
+            report.add(
+                format!("partitions.put{clients}-syncs.{side}"),
+                syncs,
+                "per put",
+                Bound::None,
+            );
+        }
     }
 }
