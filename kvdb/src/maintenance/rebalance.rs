@@ -1,22 +1,21 @@
 //! Gives new data directories their share of the partitions, one at a time. Handles, watches and listings outlive a move.
 
-use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crdt::Backoff;
-use crdt::internal::partition::base_name;
 use kvdb_proto::error::{ReadError, read_error};
 use tokio::sync::{Mutex, RwLock};
 use tokio::time::{sleep, timeout};
 
 use super::blocking;
-use crate::shards::{BALANCED, Move, Shards};
-use crate::store::{Copied, RocksStore};
+use crate::shards::{Move, Plan, Shards};
+use crate::store::Copied;
 
 const MIN_RETRY: Duration = Duration::from_secs(1);
 const MAX_RETRY: Duration = Duration::from_mins(10);
+/// The longest time between checks whether a partition fits.
+const MAX_SPACE_INTERVAL: Duration = Duration::from_secs(30);
 /// Time between attempts to switch to a complete copy.
 const SWITCH_INTERVAL: Duration = Duration::from_millis(50);
 /// The longest wait for a lock, behind which calls queue.
@@ -60,16 +59,17 @@ impl Rebalancer {
     }
 
     async fn rebalance(&self) -> Result<(), ReadError> {
-        let mut has_warned = false;
+        let (mut has_warned, mut polls) = (false, Backoff::new(MIN_RETRY, MAX_SPACE_INTERVAL));
         while self.shards.all().len() > 1 {
             let shards = Arc::clone(&self.shards);
-            let step = match blocking(move || plan(&shards)).await? {
+            let step = match blocking(move || shards.plan()).await? {
                 Plan::Move(step) => step,
-                Plan::Wait(directory) => {
+                Plan::Wait(shard) => {
                     if !std::mem::replace(&mut has_warned, true) {
-                        tracing::warn!(directory = %directory.display(), "a new data directory is full or has failed; partitions move once it accepts writes");
+                        tracing::warn!(directory = %shard.directory.display(), "a new data directory cannot take its share of the partitions; waiting for space");
                     }
-                    sleep(MIN_RETRY).await;
+                    drop(timeout(polls.delay(), self.shards.added.notified()).await);
+                    polls.increase();
                     continue;
                 }
                 Plan::Done => break,
@@ -138,40 +138,4 @@ impl Rebalancer {
         );
         Some(blocking(move || shards.switch(&step, &copied)).await)
     }
-}
-
-enum Plan {
-    Move(Arc<Move>),
-    /// This directory cannot take its share yet.
-    Wait(PathBuf),
-    Done,
-}
-
-/// The next move. Once none is left, marks the new directories, so that a later `db move` is not undone.
-fn plan(shards: &Shards) -> Result<Plan, ReadError> {
-    let mut plan = Plan::Done;
-    let bases: BTreeSet<_> = shards.partitions().iter().map(base_name).collect();
-    for shard in shards.all() {
-        if bases.is_empty()
-            || shard
-                .read(RocksStore::local_records)?
-                .contains_key(BALANCED)
-        {
-            continue;
-        }
-        if shard.accepts_data() {
-            for base in &bases {
-                if let Some(step) = shards.next_move(base)? {
-                    return Ok(Plan::Move(Arc::new(step)));
-                }
-            }
-            // The search skips a directory that has filled up meanwhile.
-            if shard.accepts_data() {
-                shard.read(|store| store.put_local_record(BALANCED, &[], &[]))?;
-                continue;
-            }
-        }
-        plan = Plan::Wait(shard.directory.clone());
-    }
-    Ok(plan)
 }

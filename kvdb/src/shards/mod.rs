@@ -41,7 +41,7 @@ pub use health::DiskStats;
 pub use index::{IndexedDirectory, indexed_directories};
 pub use moving::{MoveError, MoveStep, Moved, move_database};
 pub(crate) use open::{Stores, store_path};
-pub(crate) use partitions::{BALANCED, Move};
+pub(crate) use partitions::{BALANCED, Move, Plan};
 pub use status::{DatabaseInfo, ShardStatus};
 
 use kvdb_proto::format::shard_index::{Place, ShardIndex};

@@ -25,6 +25,13 @@ pub(crate) struct Move {
     target: usize,
 }
 
+pub(crate) enum Plan {
+    Move(Arc<Move>),
+    /// This directory cannot take its share yet.
+    Wait(Arc<Shard>),
+    Done,
+}
+
 impl Move {
     /// Copies the partition while it serves. `None` if the move must start over.
     pub(crate) fn copy(&self) -> Result<Option<Copied>, ReadError> {
@@ -32,8 +39,12 @@ impl Move {
             self.from.read(|it| Ok(it.clone()))?,
             self.to.read(|it| Ok(it.clone()))?,
         );
+        let gauge = self.to.engine.gauge();
+        self.to.read(|it| it.adapt_to(gauge.measure()))?;
         let mut proceed = |_| {
-            if self.to.accepts_data() {
+            // The size was an estimate. Stop well before clients' writes are refused.
+            let space = gauge.measure();
+            if self.to.accepts_data() && space.free >= space.reserve * 3 / 2 {
                 ControlFlow::Continue(())
             } else {
                 ControlFlow::Break(())
@@ -58,7 +69,14 @@ impl Shard {
         Ok(records)
     }
 
-    pub(crate) fn accepts_data(&self) -> bool {
+    /// Whether the disk can take this much without becoming low on space.
+    fn fits(&self, bytes: u64) -> bool {
+        let space = self.engine.gauge().space();
+        self.accepts_data()
+            && (space.reserve == 0 || space.free.saturating_sub(bytes) >= 2 * space.reserve)
+    }
+
+    fn accepts_data(&self) -> bool {
         self.read(|_| Ok(())).is_ok()
             && self.engine.poison().is_none()
             && self.engine.gauge().space().level < Level::Full
@@ -90,8 +108,39 @@ impl Shards {
         names.into_iter().filter(is_partition).collect()
     }
 
-    /// A move from the directory with the most partitions to the one with the fewest, if they differ by two or more.
-    pub(crate) fn next_move(&self, base: &DatabaseName) -> Result<Option<Move>, ReadError> {
+    /// The next move. Once none is left, marks the new directories, so that a later `db move` is not undone.
+    pub(crate) fn plan(&self) -> Result<Plan, ReadError> {
+        let bases: BTreeSet<_> = self.partitions().iter().map(base_name).collect();
+        let (mut new, mut plan) = (Vec::new(), Plan::Done);
+        for shard in self.all() {
+            if !bases.is_empty()
+                && !shard
+                    .read(RocksStore::local_records)?
+                    .contains_key(BALANCED)
+            {
+                new.push(shard);
+            }
+        }
+        if new.is_empty() {
+            return Ok(plan);
+        }
+        for base in &bases {
+            match self.next_move(base, &new)? {
+                step @ Plan::Move(_) => return Ok(step),
+                wait @ Plan::Wait(_) => plan = wait,
+                Plan::Done => {}
+            }
+        }
+        if matches!(plan, Plan::Done) {
+            for shard in new {
+                shard.read(|store| store.put_local_record(BALANCED, &[], &[]))?;
+            }
+        }
+        Ok(plan)
+    }
+
+    /// A partition that fits into a `new` directory with at least two fewer than its own. The emptiest directory is served first.
+    fn next_move(&self, base: &DatabaseName, new: &[&Arc<Shard>]) -> Result<Plan, ReadError> {
         if !self.lost.is_empty() || !self.shadowed.lock().is_empty() {
             let cause = "a data directory is unavailable, or has a duplicate database".to_owned();
             return Err(ReadError::Store { cause });
@@ -103,21 +152,29 @@ impl Shards {
             .map(|(at, it)| Ok((it.partitions_of(base)?, it, at)));
         let mut held = held.collect::<Result<Vec<_>, ReadError>>()?;
         held.sort_by_key(|(records, ..)| records.len());
-        let ends = held
-            .pop()
-            .zip(held.iter().find(|(_, it, _)| it.accepts_data()));
-        Ok(
-            ends.and_then(|((mut most, from, source), (fewest, to, target))| {
-                let record = most.pop().filter(|_| most.len() > fewest.len())?;
-                Some(Move {
-                    record,
-                    from: Arc::clone(from),
-                    to: Arc::clone(to),
-                    target: *target,
-                    source,
-                })
-            }),
-        )
+        let mut plan = Plan::Done;
+        for &(ref few, to, target) in &held {
+            if !new.iter().any(|it| Arc::ptr_eq(it, to)) {
+                continue;
+            }
+            for &(ref many, from, source) in
+                held.iter().rev().filter(|it| it.0.len() > few.len() + 1)
+            {
+                for record in many.iter().rev() {
+                    if to.fits(from.read(|it| Ok(it.bytes_of(&record.id)))?.unwrap_or(0)) {
+                        return Ok(Plan::Move(Arc::new(Move {
+                            record: record.clone(),
+                            from: Arc::clone(from),
+                            to: Arc::clone(to),
+                            source,
+                            target,
+                        })));
+                    }
+                }
+                plan = Plan::Wait(Arc::clone(to));
+            }
+        }
+        Ok(plan)
     }
 
     /// Makes the copy the served one, by the steps of [`super::move_database`]. `false` if that is not possible now. The caller

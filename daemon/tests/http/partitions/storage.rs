@@ -204,36 +204,51 @@ fn a_crash_at_any_sync_of_a_move_loses_no_write() {
     assert!((total - 9..=total).filter(|it| run(*it).1).count() >= 5);
 }
 
-/// A running node with the database, and a faulty disk for the directory `second`.
-fn node_with_spare_disk(layout: &str) -> (Node, Disk) {
+#[test]
+#[cfg(target_os = "linux")]
+#[ignore = "needs root to mount a file system"]
+fn a_partition_waits_for_space_while_smaller_ones_move() {
     let mut node = Node::new(KVDB);
-    let (disk, env) = Disk::below(node.path("second"), node.path("disk"));
-    node.env.extend(env.map(|(name, path)| (name, path.into())));
+    // Leaves 4 MiB above twice the reserve. The mount ends with the node's namespace.
+    let mount = "mkdir second && mount -t tmpfs -o size=200m tmpfs second && fallocate -l 132M second/ballast && exec \"$@\"";
+    node.launcher = ["unshare", "-m", "sh", "-c", mount, "-"]
+        .map(String::from)
+        .into();
     configure(&mut node, &[]);
     node.start();
-    assert_eq!(call(&node.url(), "PUT", "/p", layout).status, 201);
-    (node, disk)
-}
-
-#[test]
-#[ignore = "injects faults, on Linux"]
-fn a_full_disk_gets_its_share_once_it_has_space() {
-    let (mut node, disk) = node_with_spare_disk(LAYOUT);
-    disk.set(Field::FreeBytes, 20 << 20);
-    disk.set(Field::Full, 1);
+    let url = &node.url();
+    for name in ["/large", "/small"] {
+        call(url, "PUT", name, &LAYOUT.replace('4', "2"));
+    }
+    for n in 0..30 {
+        let mut value = vec![0_u8; 500_000];
+        rand::fill(&mut value[..]);
+        wait_ok("a put", || {
+            node.request("PUT", &format!("/v1/databases/large/keys/u/{n}"), &value)
+        });
+    }
     configure(&mut node, &["second"]);
-    node.wait_until("the warning", |it| {
-        it.log().contains("once it accepts writes")
-    });
-    disk.set(Field::FreeBytes, 1 << 40);
-    wait_for("the moves", || moves(&node) == 2);
+    node.wait_until("the warning", |it| it.log().contains("waiting for space"));
+    assert_eq!(node.log().matches("moving a partition").count(), 1);
+    assert!(
+        call(url, "GET", "/small/partitions", "")
+            .text()
+            .contains("/second")
+    );
+    std::fs::remove_file(format!("/proc/{}/cwd/second/ballast", node.pid())).unwrap();
+    wait_for("the move", || moves(&node) == 2);
 }
 
 #[test]
 #[ignore = "injects faults, on Linux"]
 fn writes_confirmed_during_moves_survive_kills() {
-    let (mut node, disk) = node_with_spare_disk(&LAYOUT.replace('4', "16"));
+    let mut node = Node::new(KVDB);
+    let (disk, env) = Disk::below(node.path("second"), node.path("disk"));
+    node.env.extend(env.map(|(name, path)| (name, path.into())));
+    configure(&mut node, &[]);
+    node.start();
     let (url, mut written) = (&node.url(), 0);
+    call(url, "PUT", "/p", &LAYOUT.replace('4', "16"));
     // Stretches each move over many writes.
     disk.set(Field::SyncNs, 30_000_000);
     configure(&mut node, &["second"]);
