@@ -1,7 +1,7 @@
 //! The `verify` command.
 
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use crdt::internal::partition::{Layout, base_name, partitioning_of};
 use kvdb::internal::{IndexedDirectory, indexed_directories};
@@ -13,6 +13,7 @@ use super::args::VerifyArgs;
 use super::failure::Failure;
 use super::output::{fields, note, print, print_lines};
 use super::progress::Progress;
+use crate::config::{Settings, default_file};
 use crate::problem::Code;
 use crate::service::repair::report;
 
@@ -144,7 +145,7 @@ fn further_directories(home: &Path, first: &RocksStore) -> Result<Vec<IndexedDir
 
 fn open_further(directory: &IndexedDirectory) -> Result<RocksStore, Failure> {
     let path = directory.path.display();
-    note(format!("also verifying {path}"));
+
     if directory.path.is_relative() && !directory.path.exists() {
         return Err(Failure::bad_input(format!(
             "the relative path {path} does not exist; run this in the node's working directory"
@@ -159,6 +160,19 @@ fn open_further(directory: &IndexedDirectory) -> Result<RocksStore, Failure> {
     Ok(store)
 }
 
+/// Without an index, as after abandoning a disk, the default configuration file names the directories.
+fn unindexed_directories(home: &Path) -> Vec<PathBuf> {
+    let file = default_file(home);
+    if home.join("shards").exists() || !file.exists() {
+        return Vec::new();
+    }
+    let settings = Settings::read(&file)
+        .inspect_err(|error| note(format!("only {} is verified: {error}", home.display())));
+    let mut directories = settings.map(|it| it.directories()).unwrap_or_default();
+    directories.retain(|it| it.join("store").exists());
+    directories
+}
+
 /// Covers all directories of a stopped node, if `home` is its first.
 fn offline(home: &Path, args: &VerifyArgs) -> Result<Reports, Failure> {
     let first = open(home)?;
@@ -167,6 +181,10 @@ fn offline(home: &Path, args: &VerifyArgs) -> Result<Reports, Failure> {
         .iter()
         .rev()
         .map(|it| (it.path.as_path(), open_further(it)));
+    let unindexed = unindexed_directories(home);
+    let others = others
+        .chain(unindexed.iter().map(|it| (it.as_path(), open(it))))
+        .inspect(|(dir, _)| note(format!("also verifying {}", dir.display())));
     let (mut reports, mut unread, mut found) = (Reports::new(), Reports::new(), BTreeSet::new());
     for (dir, store) in std::iter::once((home, Ok(first))).chain(others) {
         let listed = store.and_then(|it| Ok((it.databases().map_err(Failure::bad_input)?, it)));

@@ -124,6 +124,10 @@ impl Settings {
         ]
     }
 
+    pub(crate) fn directories(&self) -> Vec<PathBuf> {
+        self.store.directories.get()
+    }
+
     /// The data directory, if this layer sets it.
     pub fn data_dir(&self) -> Option<&Path> {
         self.node.data_dir.given.as_deref()

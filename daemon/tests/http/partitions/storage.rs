@@ -108,6 +108,9 @@ fn a_running_node_takes_a_new_disk_and_verify_covers_it() {
             .args(["data", "copy"].map(|it| node.path(it))),
     );
     assert_eq!(verify(&node, "copy"), (false, 2));
+    std::fs::remove_file(node.path("copy/shards")).unwrap();
+    std::fs::copy(node.path("kvdb.toml"), node.path("copy/kvdb.toml")).unwrap();
+    assert_eq!(verify(&node, "copy"), (true, 4));
     std::fs::remove_dir_all(node.path("second")).unwrap();
     assert_eq!(verify(&node, "data"), (false, 2));
     let mut other = Node::new(KVDB);
