@@ -160,7 +160,7 @@ fn open_further(directory: &IndexedDirectory) -> Result<RocksStore, Failure> {
     Ok(store)
 }
 
-/// Without an index, as after abandoning a disk, the default configuration file names the directories.
+/// Without an index, as after a restore or abandoning a disk, the default configuration file names the directories.
 fn unindexed_directories(home: &Path) -> Vec<PathBuf> {
     let file = default_file(home);
     if home.join("shards").exists() || !file.exists() {
@@ -208,7 +208,12 @@ fn offline(home: &Path, args: &VerifyArgs) -> Result<Reports, Failure> {
                 record.name.to_string(),
                 verified.map(|found| report(&found)),
             ));
-            found.insert(record.name.clone());
+            if !found.insert(record.name.clone()) {
+                note(format!(
+                    "{} is in two directories; the next start resolves this if a move was interrupted",
+                    record.name
+                ));
+            }
         }
     }
     match &args.db {
