@@ -676,10 +676,11 @@ fn index_of_shards(open: &[Arc<Shard>], lost: &[Lost]) -> Result<ShardIndex, Rea
         known.stores.push((lost.id, lost.directory.clone()));
         for (name, place) in &lost.places {
             let here = known.places.get(name);
-            // One that is served counts where it is; of one that was dropped here too the later generation does.
-            if here
-                .is_none_or(|here| !here.live && (place.live || place.generation > here.generation))
-            {
+            // The lost directory keeps its databases. Of a name that was dropped in both, the later generation counts.
+            if here.is_none_or(|here| {
+                (place.live, place.generation) > (here.live, here.generation)
+                    || (place.live && place.generation == here.generation)
+            }) {
                 known.places.insert(name.clone(), *place);
             }
         }

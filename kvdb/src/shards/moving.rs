@@ -1,14 +1,15 @@
 //! Moves a database between the data directories of a stopped node.
 //!
 //! A move copies and verifies the records, then makes four synced writes: add to the new catalog with a marker, update `shards`,
-//! remove from the old catalog, clear the marker. Exactly one directory serves the database after each.
+//! remove from the old catalog, clear the marker. The update of `shards` commits the move: while two catalogs have the database,
+//! only the copy that `shards` names is served, even if its directory is missing.
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use crdt::DatabaseName;
 use crdt::internal::partition::{partition_range, partitioning_of};
-use kvdb_proto::format::shard_index::Place;
+use kvdb_proto::format::shard_index::{Place, ShardIndex};
 use thiserror::Error;
 
 use super::index::IndexFile;
@@ -148,7 +149,7 @@ pub fn move_database(
     };
     after(MoveStep::Compared)?;
     let arrived = target.arrive(&copied)?;
-    after(MoveStep::Arrived)?;
+
     if let Some(mut notes) = known_places(&stores)? {
         let place = Place {
             store: target.id(),
@@ -158,6 +159,7 @@ pub fn move_database(
         // Before it is gone from where it was: what the notes do not know could be made twice.
         notes.add(name, &place).map_err(MoveError::Notes)?;
     }
+    after(MoveStep::Arrived)?;
     after(MoveStep::Noted)?;
     source.give_up(&arrived)?;
     after(MoveStep::Left)?;
@@ -183,11 +185,26 @@ fn known_places(stores: &Stores) -> Result<Option<IndexFile>, MoveError> {
         .map_err(MoveError::Notes)
 }
 
-/// Start-up: a move that ended after the arrival goes to its end.
-pub(super) fn finish(open: &[(PathBuf, RocksStore)]) -> Result<(), (PathBuf, StoreError)> {
+/// Start-up: completes the interrupted moves that the index has committed, and undoes the others.
+pub(super) fn finish(
+    open: &[(PathBuf, RocksStore)],
+    index: &ShardIndex,
+) -> Result<(), (PathBuf, StoreError)> {
     for (directory, store) in open {
         let failed = |error| (directory.clone(), error);
         for arrived in store.arrived().map_err(failed)? {
+            if let Some(place) = index.places.get(arrived.name()).filter(|it| it.store != store.id())
+ && let Some((at, owner)) = open.iter().find(|(_, it)| it.id() == place.store)
+ // Never remove the only copy of a live database.
+ && (!place.live || owner.has_database(arrived.name()).map_err(|error| (at.clone(), error))?)
+            {
+                store
+                    .give_up(&arrived)
+                    .and_then(|()| store.end_arrival(&arrived))
+                    .map_err(failed)?;
+                tracing::info!(name = %arrived.name(), directory = %directory.display(), "undid an interrupted database move");
+                continue;
+            }
             // A source that is not here may come back, with its copy.
             let Some((at, source)) = open
                 .iter()

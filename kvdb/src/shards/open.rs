@@ -95,7 +95,7 @@ impl Stores {
         if !identity.exists() && stores.open.iter().any(|(_, store)| store.count() > 0) {
             tracing::warn!(file = %identity.display(), "the node has data but no identity, and takes a new peer id; this is expected only after a restore");
         }
-        finish(&stores.open).map_err(|(at, error)| damaged(&at, error))?;
+        finish(&stores.open, &before).map_err(|(at, error)| damaged(&at, error))?;
         Ok(stores)
     }
 
@@ -127,8 +127,8 @@ impl Stores {
             known,
             options,
         } = self;
-        let shadowed = if open.len() > 1 {
-            shadowed(&open).map_err(|(at, error)| damaged(&at, error))?
+        let shadowed = if open.len() + lost.len() > 1 {
+            shadowed(&open, &lost).map_err(|(at, error)| damaged(&at, error))?
         } else {
             BTreeSet::new()
         };
@@ -316,9 +316,10 @@ fn check(directories: &[PathBuf]) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// Names that an earlier directory has too. That one serves them: nothing is removed, since nobody knows which is right.
+/// Names that an earlier or lost directory has too. That one serves them: nothing is removed, since nobody knows which is right.
 fn shadowed(
     open: &[(PathBuf, RocksStore)],
+    lost: &[Lost],
 ) -> Result<BTreeSet<(usize, crdt::DatabaseName)>, (PathBuf, StoreError)> {
     let mut first = BTreeMap::new();
     let mut shadowed = BTreeSet::new();
@@ -327,7 +328,12 @@ fn shadowed(
             .databases()
             .map_err(|error| (directory.clone(), error))?
         {
-            if let Some(serving) = first.get(&record.name) {
+            let mut places = lost.iter().filter_map(|it| it.places.get(&record.name));
+            if places
+                .any(|it| it.live && it.generation >= record.generation && it.store != store.id())
+            {
+                shadowed.insert((at, record.name));
+            } else if let Some(serving) = first.get(&record.name) {
                 let serving: &PathBuf = serving;
                 tracing::error!(
                     name = %record.name, directory = %directory.display(), serving = %serving.display(),

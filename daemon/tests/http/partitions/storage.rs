@@ -170,7 +170,7 @@ fn a_crash_at_any_sync_of_a_move_loses_no_write() {
         let url = &node.url();
         call(url, "PUT", "/p", &LAYOUT.replace('4', "2"));
         fill(url, "p");
-        let (expected, before) = (contents(url, "p"), disk.get(Field::Syncs));
+        let (mut expected, before) = (contents(url, "p"), disk.get(Field::Syncs));
         disk.crash_at(
             Call::Sync,
             When::After,
@@ -191,6 +191,32 @@ fn a_crash_at_any_sync_of_a_move_loses_no_write() {
             node.log().contains("moving a partition") && moves(&node) == 0,
         );
         disk.heal();
+        if was_interrupted {
+            // Whatever the node confirms without the new disk must survive the disk's return.
+            let (second, away) = (node.path("data/second"), node.path("away"));
+            std::fs::rename(&second, &away).unwrap();
+            // The second start reads the index that the first has rewritten.
+            for _ in 0..2 {
+                node.spawn();
+                node.wait_up();
+                let keys: Vec<_> = expected.keys().step_by(2).cloned().collect();
+                for key in keys {
+                    let response = call(
+                        url,
+                        "DELETE",
+                        &format!("/p/keys{}", key.trim_matches('"')),
+                        "",
+                    );
+                    if response.status == 200 {
+                        expected.remove(&key);
+                    } else {
+                        assert!(response.text().contains("mounted"), "{response:?}");
+                    }
+                }
+                node.kill();
+            }
+            std::fs::rename(away, second).unwrap();
+        }
         node.start();
         wait_for("the move", || {
             call(url, "GET", "/p/partitions", "")
