@@ -6,11 +6,19 @@ use std::path::Path;
 
 /// Atomically replaces a file, readable only by its owner, and syncs it.
 pub(crate) fn write_synced(dir: &Path, path: &Path, bytes: &[u8]) -> std::io::Result<()> {
-    let scratch = path.with_extension("new");
-    let mut file = create_private_file(&scratch)?;
+    stage(path, bytes)?;
+    install_staged(dir, path)
+}
+
+/// The first half of [`write_synced`], which needs the space and leaves `path` unchanged.
+pub(crate) fn stage(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
+    let mut file = create_private_file(&path.with_extension("new"))?;
     file.write_all(bytes)?;
-    file.sync_all()?;
-    std::fs::rename(&scratch, path)?;
+    file.sync_all()
+}
+
+pub(crate) fn install_staged(dir: &Path, path: &Path) -> std::io::Result<()> {
+    std::fs::rename(path.with_extension("new"), path)?;
     File::open(dir)?.sync_all()
 }
 

@@ -14,7 +14,7 @@ use crdt::DatabaseName;
 use kvdb_proto::format::shard_index::{Place, ShardIndex, line};
 use kvdb_proto::limits::MAX_SHARD_NOTES;
 
-use crate::fs::write_synced;
+use crate::fs::{install_staged, stage};
 use crate::store::{RocksStore, StoreId};
 
 const FILE: &str = "shards";
@@ -85,8 +85,23 @@ pub(super) fn path(home: &Path) -> PathBuf {
 impl IndexFile {
     /// Writes the file anew, whole or not at all.
     pub(super) fn write(home: &Path, known: &ShardIndex) -> io::Result<Self> {
+        Self::stage(home, known)?;
+        Self::install(home, known)
+    }
+
+    pub(super) fn stage(home: &Path, known: &ShardIndex) -> io::Result<()> {
+        stage(&path(home), known.encode().as_bytes())
+    }
+
+    /// Forces a rewrite before the next addition.
+    pub(super) fn invalidate(&mut self) {
+        self.room = 0;
+    }
+
+    /// Replaces the file with the staged index. After a failure, either may be in place.
+    pub(super) fn install(home: &Path, known: &ShardIndex) -> io::Result<Self> {
         let path = path(home);
-        write_synced(home, &path, known.encode().as_bytes())?;
+        install_staged(home, &path)?;
         let file = OpenOptions::new().append(true).open(path)?;
         Ok(Self {
             file,

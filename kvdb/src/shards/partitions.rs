@@ -189,18 +189,21 @@ impl Shards {
             .places
             .entry(record.name.clone())
             .and_modify(|place| place.store = to.id);
+        // A full disk fails here, while the original can still continue.
+        IndexFile::stage(&self.home, &index).map_err(|error| read_error(&error))?;
         let mut switch = || {
             if !matches!(copied.catch_up(), Ok(true)) {
                 return Ok(false);
             }
-            // Even a failed arrival may be durable, and the next start would then discard the source with any later writes.
-            let old = (step.source, record.name.clone());
-            self.shadowed.lock().insert(old.clone());
+            // A failed write may be durable. Neither copy serves then, so they stay equal for a backup and for the next start.
+            let copies = [step.source, step.target].map(|at| (at, record.name.clone()));
+            self.shadowed.lock().extend(copies.clone());
+            notes.iter_mut().for_each(IndexFile::invalidate);
             let arrived = to.read(|store| store.arrive(copied))?;
             *notes =
-                Some(IndexFile::write(&self.home, &index).map_err(|error| read_error(&error))?);
+                Some(IndexFile::install(&self.home, &index).map_err(|error| read_error(&error))?);
             from.read(|store| store.give_up(&arrived))?;
-            self.shadowed.lock().remove(&old);
+            self.shadowed.lock().retain(|it| !copies.contains(it));
             // The next start repeats this if it fails.
             drop(to.read(|store| store.end_arrival(&arrived)));
             Ok(true)

@@ -309,6 +309,34 @@ fn writes_confirmed_during_moves_survive_kills() {
 }
 
 #[test]
+#[ignore = "injects faults, on Linux"]
+fn neither_copy_serves_between_a_failed_switch_and_the_restart() {
+    let mut node = Node::new(KVDB);
+    let (disk, env) = Disk::below(node.path("data/store"), node.path("disk"));
+    node.env.extend(env.map(|(name, path)| (name, path.into())));
+    configure(&mut node, &[]);
+    node.start();
+    let url = &node.url();
+    call(url, "PUT", "/p", &LAYOUT.replace('4', "2"));
+    fill(url, "p");
+    let expected = contents(url, "p");
+    // The source's next write gives up its copy.
+    disk.set(Field::Full, 1);
+    configure(&mut node, &["second"]);
+    node.wait_until("the failure", |it| {
+        it.log().contains("cannot move partitions")
+    });
+    disk.heal();
+    let response = call(url, "GET", "/p/list-page", "");
+    assert!(response.text().contains("restart the node"), "{response:?}");
+    node.kill();
+    node.start();
+    assert_eq!(contents(url, "p"), expected);
+    node.kill();
+    assert_eq!(verify(&node, "data"), (true, 2));
+}
+
+#[test]
 fn a_fleet_is_restored_from_backups_with_different_partitions() {
     let mut fleet = Fleet::invited(KVDB, 3);
     fleet.create(
