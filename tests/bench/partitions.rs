@@ -171,7 +171,7 @@ pub(crate) fn compare(scale: &Scale, report: &mut Report) {
         );
     };
     let lists = measure(fleet, scale, 1, |db, _| {
-        assert_eq!(db.list("/").expect("listed").flatten().count(), keys)
+        assert_eq!(db.list("/").expect("listed").flatten().count(), keys);
     });
     add("list", &lists, |it| it.elapsed, Bound::AtMost(2.0));
     let gets = measure(fleet, scale, 1, |db, _| {
@@ -185,12 +185,12 @@ pub(crate) fn compare(scale: &Scale, report: &mut Report) {
             .expect("written");
     };
     let puts = measure(fleet, scale, 1, |db, number| {
-        put(db, format!("/u/7/{number}"))
+        put(db, format!("/u/7/{number}"));
     });
     add("entity-put", &puts, |it| it.cpu, Bound::AtMost(1.1));
     let spread = [1, 32].map(|clients| {
         let puts = measure(fleet, scale, clients, |db, number| {
-            put(db, format!("/u/{}/x", number % keys))
+            put(db, format!("/u/{}/x", number % keys));
         });
         add(
             &format!("put{clients}-busiest"),

@@ -199,11 +199,8 @@ impl Node {
             let (discovery, paused) = (config.discovery, config.await_access);
             spawn_with(&network, discovery, paused, &keypair, backend, events)
         };
-        let net = network
-            .zip(shards.all().first())
-            .map(start)
-            .transpose()
-            .inspect_err(|_| shards.stop())?;
+        let net = network.zip(shards.all().first()).map(start).transpose();
+        let net = net.inspect_err(|_| shards.stop())?;
         if let Some(net) = &net {
             shards.use_policy_of(net);
             net.listening(listeners).await;
@@ -237,9 +234,8 @@ impl Node {
         let space = crate::maintenance::space::run(Arc::clone(&shards), Arc::clone(&compactor));
         let upkeep = crate::task::spawn(async {
             let (upkeep, monitor) = (upkeep.run(), monitor.run());
-            tokio::join!(
-                upkeep, heal, removal, space, purging, monitor, comparing, moves
-            );
+            let disks = async { tokio::join!(heal, removal, space, moves) };
+            tokio::join!(upkeep, disks, purging, monitor, comparing);
         })
         .abort_handle();
         let node = Arc::new(Inner {

@@ -13,7 +13,7 @@ use crate::shards::{Move, Plan, Shards};
 use crate::store::Copied;
 
 const MIN_RETRY: Duration = Duration::from_secs(1);
-const MAX_RETRY: Duration = Duration::from_mins(10);
+const MAX_RETRY: Duration = Duration::from_secs(600);
 /// The longest time between checks whether a partition fits.
 const MAX_SPACE_INTERVAL: Duration = Duration::from_secs(30);
 /// Time between attempts to switch to a complete copy.

@@ -196,14 +196,14 @@ impl Shards {
                 return Ok(false);
             }
             // A failed write may be durable. Neither copy serves then, so they stay equal for a backup and for the next start.
-            let copies = [step.source, step.target].map(|at| (at, record.name.clone()));
-            self.shadowed.lock().extend(copies.clone());
+            let both = [step.source, step.target].map(|at| (at, record.name.clone()));
+            self.shadowed.lock().extend(both.clone());
             notes.iter_mut().for_each(IndexFile::invalidate);
             let arrived = to.read(|store| store.arrive(copied))?;
             *notes =
                 Some(IndexFile::install(&self.home, &index).map_err(|error| read_error(&error))?);
             from.read(|store| store.give_up(&arrived))?;
-            self.shadowed.lock().retain(|it| !copies.contains(it));
+            self.shadowed.lock().retain(|it| !both.contains(it));
             // The next start repeats this if it fails.
             drop(to.read(|store| store.end_arrival(&arrived)));
             Ok(true)
