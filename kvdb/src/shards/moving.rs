@@ -193,10 +193,16 @@ pub(super) fn finish(
     for (directory, store) in open {
         let failed = |error| (directory.clone(), error);
         for arrived in store.arrived().map_err(failed)? {
-            if let Some(place) = index.places.get(arrived.name()).filter(|it| it.store != store.id())
- && let Some((at, owner)) = open.iter().find(|(_, it)| it.id() == place.store)
- // Never remove the only copy of a live database.
- && (!place.live || owner.has_database(arrived.name()).map_err(|error| (at.clone(), error))?)
+            // Never remove the only copy of a live database.
+            if let Some(place) = index
+                .places
+                .get(arrived.name())
+                .filter(|it| it.store != store.id())
+                && let Some((at, owner)) = open.iter().find(|(_, it)| it.id() == place.store)
+                && (!place.live
+                    || owner
+                        .has_database(arrived.name())
+                        .map_err(|error| (at.clone(), error))?)
             {
                 store
                     .give_up(&arrived)
