@@ -15,7 +15,7 @@
 //! | A higher copy; the recorded one is gone | Follows the lower copy's successors through the next 4,096 blocks of the log. If it has none left and the log shows no reason to keep the copy, it removes it |
 //! | A write that supersedes a copy which it removed | Applies that to the copy that counts |
 //! | A retried write among those successors | Assumes that the copy has seen that write's other copy. Only a higher stamp at the key then removes it |
-//! | Other copies among a snapshot's records | Applies the rule to its own blocks, in the commit after the switch and before watchers or quorum checks learn of it |
+//! | Other copies among a snapshot's records | Applies the rule to its own blocks, in the commit of the switch |
 //!
 //! A holder tracks its removals for 16,384 keys, in memory; after a restart or a snapshot it relies on the log and on the other holders.
 //!

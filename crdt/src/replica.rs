@@ -23,7 +23,7 @@ use crate::records::{PINNED_REQUESTS, Records, refusal_id};
 use crate::reissue::Reissues;
 use crate::row::Row;
 use crate::sign::Signer;
-use crate::snapshot::{Joined, SnapshotJoin};
+use crate::snapshot::Joined;
 use crate::step::{Step, Turn};
 use crate::store::{Meta, ReplicaState, RequestRecord, SnapshotWrite, View, VvEntry, seqs};
 use crate::touch::{Kind, ValueHashes};
@@ -73,7 +73,7 @@ pub struct Replica {
     removes_all_duplicates: bool,
     duplicates: Duplicates,
     inheritance: Inheritance,
-    reissues: Reissues,
+    pub(crate) reissues: Reissues,
     hashes: ValueHashes,
 }
 
@@ -1161,11 +1161,6 @@ pub fn handle_writes<V: View>(
     (replica.now, replica.public_key) = (env.now, env.signer.public_key());
     replica.write(writes, env, view, turn)?;
     replica.take_back(env, view, turn)
-}
-
-/// Takes over the reissued values that a join has brought together, between the switch and [`Replica::remove_duplicates`].
-pub fn adopt_findings(replica: &mut Replica, join: &mut SnapshotJoin) {
-    replica.reissues.findings = std::mem::take(&mut join.reissues.findings);
 }
 
 /// The response to a request that was refused before. It names a condition that fails now, if there is one.

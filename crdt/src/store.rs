@@ -174,6 +174,14 @@ pub trait View {
     /// When the store cannot read.
     fn built(&self, key: &Key) -> Result<Row, Self::Error>;
 
+    /// A separately stored value of a [built](Self::built) row. The default finds only those that the live row has too.
+    ///
+    /// # Errors
+    /// When the store cannot read.
+    fn built_value(&self, key: &Key, dot: &Dot) -> Result<Option<Bytes>, Self::Error> {
+        self.value(key, dot)
+    }
+
     /// The requests that the store keeps, the oldest stamps first. Ends after the first error.
     fn oldest_requests(&self) -> impl Iterator<Item = Result<(Stamp, RequestId), Self::Error>>;
 }
@@ -445,7 +453,7 @@ pub trait Store {
     /// When the database is not open in this store, or the store cannot read.
     fn view(&self, database: &DatabaseId) -> Result<Self::View<'_>, Self::Error>;
 
-    /// Writes the sets of several databases as one atomic batch.
+    /// Writes the sets of several databases as one atomic batch. A set that follows a switch of its database changes the new rows.
     ///
     /// # Errors
     /// If the write or sync fails. The state on disk is then unknown, and the store must be reopened.

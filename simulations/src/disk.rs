@@ -466,6 +466,10 @@ impl View for SimView<'_> {
         Ok(self.inner.staged_chunk(index)?)
     }
 
+    fn built_value(&self, key: &Key, dot: &Dot) -> Result<Option<Bytes>, DiskError> {
+        Ok(self.inner.built_value(key, dot)?)
+    }
+
     fn built(&self, key: &Key) -> Result<Row, DiskError> {
         self.row_read(key)?;
         Ok(self.inner.built(key)?)

@@ -7,6 +7,7 @@ mod codec;
 mod join;
 mod purpose;
 mod read;
+pub(crate) mod switch;
 
 use thiserror::Error;
 

@@ -381,6 +381,13 @@ impl View for MemoryView<'_> {
             .cloned())
     }
 
+    fn built_value(&self, key: &Key, dot: &Dot) -> Result<Option<Bytes>, MemoryStoreError> {
+        let built = self.0.built.as_ref();
+        Ok(built
+            .and_then(|it| it.values.get(&(key.clone(), *dot)))
+            .cloned())
+    }
+
     fn built(&self, key: &Key) -> Result<Row, MemoryStoreError> {
         let built = self.0.built.as_ref().filter(|built| built.sealed);
         Ok(built

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use crdt::ballots::Ballots;
-use crdt::internal::{Action, Manifest, Origin, Write, WriteOp, adopt_findings, handle_writes};
+use crdt::internal::{Action, Manifest, Origin, Write, WriteOp, handle_writes, switch_steps};
 use crdt::snapshot::{Purpose, SnapshotJoin, read_piece, snapshot_head};
 use crdt::testing::{FakeSigner, MemoryStore};
 use crdt::{
@@ -209,7 +209,7 @@ impl Node {
         loop {
             self.commit(step);
             meanwhile(self);
-            let mut before = self.replica.vv();
+            let before = self.replica.vv();
             let piece = join
                 .piece(&self.view(), &before, self.replica.meta().revision)
                 .unwrap();
@@ -217,18 +217,18 @@ impl Node {
                 step = self.replica.stage(piece.writes, piece.requests);
                 continue;
             };
-            let step = self.replica.switch(joined, piece.writes);
-            self.commit(step);
-            if purpose.replaces() {
+            let env = &mut Env {
+                now: self.now,
+                signer: &FakeSigner([self.number; 32]),
+                random: &mut || self.random.random(),
+            };
+            let (last, view) = ((joined, piece.writes), self.store.view(&DB).unwrap());
+            let steps = switch_steps(&mut self.replica, join, last, false, env, &view).unwrap();
+            Step::commit_all(steps.into(), &mut self.store, Durability::Sync).unwrap();
+            // A crash may follow at once.
+            if purpose.replaces() || self.random.random() {
                 self.replica = Self::open(self.number, &self.store);
-                before = crdt::VersionVector::default();
-            } else {
-                adopt_findings(&mut self.replica, &mut join);
             }
-            let theirs = join.into_duplicates(&before);
-            self.turn(|it, env, view, turn| {
-                it.remove_duplicates(&theirs, env, view, turn).unwrap();
-            });
             return;
         }
     }

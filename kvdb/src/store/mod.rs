@@ -426,7 +426,9 @@ impl Store for RocksStore {
                 // No join goes on with what was built, and that may be what has filled the disk.
                 done.inspect_err(|_| inner.staging_area().forget(numbers.number, self.path()))?;
             }
-            assembly.set(set, **numbers)?;
+            let next = switches.iter().find(|new| new.number == numbers.number);
+            let numbers = *next.unwrap_or(numbers);
+            assembly.set(set, numbers)?;
             inner.expiry_gaps.before_write(set, numbers.rows);
         }
         self.0.departures.record(writes, &assembly.batch);
@@ -444,8 +446,8 @@ impl Store for RocksStore {
             let mut current = self.0.numbers.write();
             write()?;
             for (set, old) in writes.iter().zip(numbers) {
-                if let Some(&new) = switches.iter().find(|new| new.number == old.number) {
-                    current.insert(set.database, Arc::new(new));
+                if let Some(at) = switches.iter().position(|new| new.number == old.number) {
+                    current.insert(set.database, Arc::new(switches.swap_remove(at)));
                     inner.staging_area().switched(old);
                 }
             }

@@ -446,6 +446,13 @@ impl View for RocksView<'_> {
         })
     }
 
+    fn built_value(&self, key: &Key, dot: &Dot) -> Result<Option<Bytes>, StoreError> {
+        let rows = self.inner.staging_area().sealed(self.numbers.number);
+        let rows = rows.ok_or(StoreError::NothingBuilt)?;
+        let write_key = |buffer: &mut Writer| _ = buffer.value_key(rows, key, dot);
+        self.get(Family::Values, write_key, layout::read_value)
+    }
+
     fn built(&self, key: &Key) -> Result<Row, StoreError> {
         let rows = self
             .inner

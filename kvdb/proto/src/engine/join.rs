@@ -1,12 +1,8 @@
 //! Applies staged snapshots incrementally between turns, so that writes are not blocked.
 
-use std::collections::BTreeMap;
-
+use crdt::internal::switch_steps;
 use crdt::snapshot::{JoinError, SnapshotJoin};
-use crdt::{
-    Committed, DatabaseId, Durability, Effect, Env, RequestId, RequestRecord, SnapshotWrite, Step,
-    Store, View,
-};
+use crdt::{Committed, DatabaseId, Durability, Effect, Env, SnapshotWrite, Store, View};
 
 use super::machine::{Advance, Engine, TurnEnv, TurnOutcome};
 use super::types::{SnapshotOutcome, WriteError};
@@ -108,7 +104,7 @@ impl<S: Store> Engine<S> {
         let rows = self.join_rows;
         let replica = self.open.get_mut(&database).ok_or(JoinFailure::Store)?;
         let (vv, revision) = (replica.vv(), replica.meta().revision);
-        let (mut join, piece) = {
+        let (join, piece) = {
             let view = self.store.view(&database).map_err(|_| JoinFailure::Store)?;
             let mut join = match join {
                 Some(join) => join,
@@ -141,11 +137,29 @@ impl<S: Store> Engine<S> {
             return Ok(Some(join));
         };
         let replaces = joined.replaces;
-        let step = replica.switch(joined, piece.writes);
-        crdt::internal::adopt_findings(replica, &mut join);
+        let is_watched = self.watched.contains(&database);
+        let env = &mut Env {
+            now: env.now,
+            signer: env.signer,
+            random: &mut *env.random,
+        };
+        let steps = self.store.view(&database).and_then(|view| {
+            switch_steps(
+                replica,
+                join,
+                (joined, piece.writes),
+                is_watched,
+                env,
+                &view,
+            )
+        });
+        let Ok(steps) = steps else {
+            self.read_anew(database);
+            return Err(JoinFailure::Store);
+        };
         // Synced, and with it all that was built and merged before.
         let committed = self
-            .commit([step].into(), Durability::Sync)
+            .commit(steps.into_iter().collect(), Durability::Sync)
             .map_err(|_| JoinFailure::Store)?;
         if replaces {
             // Whatever was known of it is void, what waits included.
@@ -155,18 +169,14 @@ impl<S: Store> Engine<S> {
             let replica = self.resume(database).map_err(|_| JoinFailure::Store)?;
             self.open.insert(database, replica);
             outcome.replaced.push(database);
-            // Request records outlast the replacement, and may name blocks that it has discarded.
-            let records = join.into_duplicates(&crdt::VersionVector::default());
-            if !records.is_empty() {
-                self.released(database, &records, env, outcome);
-            }
             return Ok(None);
         }
         for step in committed {
-            self.advanced(step, outcome);
+            if step.switched || !step.vv.is_empty() {
+                self.advanced(step, outcome);
+            }
         }
         outcome.durable = self.all_synced();
-        self.released(database, &join.into_duplicates(&vv), env, outcome);
         Ok(None)
     }
 
@@ -181,45 +191,6 @@ impl<S: Store> Engine<S> {
             })
             .collect();
         outcome.advanced.push(Advance::of(step, sealed));
-    }
-
-    /// Merges the blocks that waited for the snapshot and removes duplicates, in a commit of its own. If it fails, sync brings the
-    /// blocks again.
-    fn released(
-        &mut self,
-        database: DatabaseId,
-        duplicates: &BTreeMap<RequestId, RequestRecord>,
-        env: &mut TurnEnv<'_>,
-        outcome: &mut TurnOutcome,
-    ) {
-        let watched = self.watched.contains(&database);
-        let Some(replica) = self.open.get_mut(&database) else {
-            return;
-        };
-        let mut turn = replica.begin();
-        if watched {
-            turn = turn.watched(env.now);
-        }
-        let mut env = Env {
-            now: env.now,
-            signer: env.signer,
-            random: &mut *env.random,
-        };
-        let released = self.store.view(&database).and_then(|view| {
-            replica.release(&view, &mut turn)?;
-            replica.remove_duplicates(duplicates, &mut env, &view, &mut turn)
-        });
-        if released.is_err() {
-            return self.read_anew(database);
-        }
-        let step: Step = replica.finish(turn);
-        let committed = self.commit([step].into(), Durability::Buffered);
-        for step in committed.unwrap_or_default() {
-            if !step.vv.is_empty() {
-                self.owes_sync = true;
-                self.advanced(step, outcome);
-            }
-        }
     }
 
     /// What was built for a join that has begun is of no use to the next one, and an empty build takes its place. What is staged

@@ -450,7 +450,7 @@ fn siblings(rig: &Rig) -> Vec<Bytes> {
 }
 
 #[test]
-fn second_copy_of_a_request_is_removed_in_the_turn_that_joins_its_snapshot() {
+fn second_copy_of_a_request_is_removed_in_the_commit_that_switches_to_its_snapshot() {
     for replaced_at in [None, Some(0), Some(1)] {
         let mut rigs = [1, 2].map(|seed| holder_with_request(seed).0);
         if let Some(at) = replaced_at {
@@ -459,7 +459,13 @@ fn second_copy_of_a_request_is_removed_in_the_turn_that_joins_its_snapshot() {
         let [mut rig, sender] = rigs;
         rig.stage("one", &sender);
         while rig.engine.joining() {
+            let before = rig.commits.get().0;
             rig.turn(Vec::new());
+            assert_eq!(
+                rig.commits.get().0,
+                before + 1,
+                "a crash could come between two"
+            );
         }
         assert_eq!(siblings(&rig), [replaced_at.map_or("first", |_| "second")]);
     }

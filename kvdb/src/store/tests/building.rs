@@ -118,3 +118,53 @@ fn with_a_database_goes_what_was_being_built_of_it() {
         assert_eq!(built(), 0);
     }
 }
+
+#[test]
+fn step_in_the_commit_of_a_switch_changes_the_new_rows() {
+    let mut fixture = Fixture::new();
+    fixture.put("/a", b"1");
+    let ((a, row), database) = (fixture.row("/a"), fixture.writer.replica.database());
+    let (dot, value) = (row.siblings()[0].dot, bytes::Bytes::from("built"));
+    let apart = SnapshotWrite::Value {
+        key: key("/b"),
+        dot,
+        value: value.clone(),
+    };
+    fixture
+        .build(vec![
+            SnapshotWrite::Build,
+            apart,
+            SnapshotWrite::Append(vec![(a.clone(), row)]),
+            SnapshotWrite::Seal,
+        ])
+        .unwrap();
+    let (replica, view) = (
+        &mut fixture.writer.replica,
+        fixture.store.view(&database).unwrap(),
+    );
+    assert_eq!(view.built_value(&key("/b"), &dot).unwrap(), Some(value));
+
+    let switch = replica.stage(vec![SnapshotWrite::Switch { revision: 2 }], Vec::new());
+    let delete = crdt::LocalWrite {
+        token: crdt::Token(0),
+        request: None,
+        ops: vec![crdt::LocalOp::new(a, crdt::Change::Tombstone)],
+    };
+    let env = &mut crdt::Env {
+        now: crdt::WallTime(0),
+        signer: &crdt::testing::FakeSigner([1; 32]),
+        random: &mut || 1,
+    };
+    let mut turn = replica.begin();
+    replica
+        .handle(crdt::Input::Write(vec![delete]), env, &view, &mut turn)
+        .unwrap();
+    drop(view);
+    Step::commit_all(
+        vec![switch, replica.finish(turn)],
+        &mut fixture.store,
+        Durability::Sync,
+    )
+    .unwrap();
+    assert!(fixture.row("/a").1.is_empty());
+}

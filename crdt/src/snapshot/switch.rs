@@ -1,0 +1,150 @@
+//! Ends a join in one commit: the switch, and the blocks that remove the surplus values which it brings together.
+//!
+//! Only a comparison of both sides shows those, so after a crash between two commits they would stay.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::{Joined, SnapshotJoin};
+use crate::store::{ReplicaState, Staged, StoredBlock};
+use crate::{
+    BlockHash, Dot, Env, Expiry, Key, KeyRange, LogEntry, Order, Projection, Replica, RequestId,
+    RequestRecord, Row, SnapshotWrite, Stamp, Step, VersionVector, View, WallTime,
+};
+
+/// The steps for the last piece of a join. Commit them together. The second also merges the blocks that waited for the snapshot.
+///
+/// # Errors
+/// The view cannot be read; the replica must then be dropped.
+pub fn switch_steps<V: View>(
+    replica: &mut Replica,
+    mut join: SnapshotJoin,
+    (joined, writes): (Joined, Vec<SnapshotWrite>),
+    is_watched: bool,
+    env: &mut Env<'_>,
+    view: &V,
+) -> Result<[Step; 2], V::Error> {
+    let mut after = Switched {
+        before: view,
+        patched: BTreeMap::new(),
+        entry: LogEntry::switch(replica.meta().revision + 1),
+        keeps_history: !joined.replaces,
+    };
+    for write in &writes {
+        if let SnapshotWrite::Patch(rows) = write {
+            after
+                .patched
+                .extend(rows.iter().map(|it| (it.key.clone(), it.row.clone())));
+        }
+    }
+    // Request records outlast a replacement, and may name blocks that it discards.
+    let kept = if joined.replaces {
+        VersionVector::default()
+    } else {
+        replica.vv()
+    };
+    let switch = replica.switch(joined, writes);
+    replica.reissues.findings = std::mem::take(&mut join.reissues.findings);
+    let mut turn = replica.begin();
+    if is_watched {
+        turn = turn.watched(env.now);
+    }
+    if after.keeps_history {
+        replica.release(&after, &mut turn)?;
+    }
+    replica.remove_duplicates(&join.into_duplicates(&kept), env, &after, &mut turn)?;
+    Ok([switch, replica.finish(turn)])
+}
+
+/// What a merge reads, as the switch will leave it. Scans, the state and the staging area are those from before.
+struct Switched<'a, V> {
+    before: &'a V,
+    patched: BTreeMap<Key, Row>,
+    entry: LogEntry,
+    keeps_history: bool,
+}
+
+impl<V: View> View for Switched<'_, V> {
+    type Error = V::Error;
+
+    fn row(&self, key: &Key) -> Result<Row, V::Error> {
+        self.patched
+            .get(key)
+            .cloned()
+            .map_or_else(|| self.built(key), Ok)
+    }
+
+    fn value(&self, key: &Key, dot: &Dot) -> Result<Option<Bytes>, V::Error> {
+        match self.before.built_value(key, dot)? {
+            // The last piece has yet to copy it.
+            None => self.before.value(key, dot),
+            built => Ok(built),
+        }
+    }
+
+    fn block_hash(&self, dot: &Dot) -> Result<Option<BlockHash>, V::Error> {
+        if self.keeps_history {
+            self.before.block_hash(dot)
+        } else {
+            Ok(None)
+        }
+    }
+
+    fn block(&self, dot: &Dot) -> Result<Option<StoredBlock>, V::Error> {
+        if self.keeps_history {
+            self.before.block(dot)
+        } else {
+            Ok(None)
+        }
+    }
+
+    fn log(&self, from: u64) -> impl Iterator<Item = Result<LogEntry, V::Error>> {
+        let kept = self.before.log(from).take_while(|_| self.keeps_history);
+        kept.chain((from <= self.entry.revision).then_some(Ok(self.entry)))
+    }
+
+    fn scan(
+        &self,
+        range: KeyRange,
+        order: Order,
+        projection: Projection,
+    ) -> impl Iterator<Item = Result<(Key, Row), V::Error>> {
+        self.before.scan(range, order, projection)
+    }
+
+    fn expired(&self, until: WallTime) -> impl Iterator<Item = Result<(Expiry, Key), V::Error>> {
+        self.before.expired(until)
+    }
+
+    fn state(&self) -> Result<ReplicaState, V::Error> {
+        self.before.state()
+    }
+
+    fn request(&self, request: &RequestId) -> Result<Option<RequestRecord>, V::Error> {
+        self.before.request(request)
+    }
+
+    fn requests(
+        &self,
+        after: Option<RequestId>,
+    ) -> impl Iterator<Item = Result<(RequestId, RequestRecord), V::Error>> {
+        self.before.requests(after)
+    }
+
+    fn oldest_requests(&self) -> impl Iterator<Item = Result<(Stamp, RequestId), V::Error>> {
+        self.before.oldest_requests()
+    }
+
+    fn staged(&self) -> Result<Option<Staged>, V::Error> {
+        self.before.staged()
+    }
+
+    fn staged_chunk(&self, index: u64) -> Result<Option<(Bytes, Bytes)>, V::Error> {
+        self.before.staged_chunk(index)
+    }
+
+    fn built(&self, key: &Key) -> Result<Row, V::Error> {
+        self.before.built(key)
+    }
+}
