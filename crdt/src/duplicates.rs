@@ -70,6 +70,39 @@ impl<'a> Twin<'a> {
     }
 }
 
+/// Drops the twins that are other requests under the same id: each of the two puts a key that the other does not write.
+pub(crate) fn drop_reused_ids<V: View>(
+    block: &Block,
+    twins: &mut Vec<Twin<'_>>,
+    view: &V,
+    turn: &Turn,
+) -> Result<(), V::Error> {
+    let puts_more = |a: &[&Op], b: &[&Op]| {
+        a.iter()
+            .any(|op| is_put(op) && b.binary_search_by_key(&&op.key, |it| &it.key).is_err())
+    };
+    for dot in twins
+        .iter()
+        .map(|it| it.record.dot)
+        .collect::<BTreeSet<_>>()
+    {
+        if let Some(other) = turn.block(view, &dot)? {
+            twins.retain(|it| {
+                it.record.dot != dot || {
+                    let (ours, theirs) = (ops_at(block, it.ops), ops_at(&other, &it.record.ops));
+                    !(puts_more(&ours, &theirs) && puts_more(&theirs, &ours))
+                }
+            });
+        }
+    }
+    Ok(())
+}
+
+fn ops_at<'a>(block: &'a Block, indexes: &[u32]) -> Vec<&'a Op> {
+    let op = |at: &u32| block.ops().get(usize::try_from(*at).ok()?);
+    indexes.iter().filter_map(op).collect()
+}
+
 /// What a key's row no longer shows of its copies. It matters until the writes that raced with the retry have arrived.
 #[derive(Debug, Default)]
 struct Trace {
@@ -149,8 +182,7 @@ impl Duplicates {
             let Some(copy) = turn.block(view, &dot)? else {
                 continue;
             };
-            let op = |at: u32| copy.ops().get(usize::try_from(at).ok()?);
-            for op in ops.into_iter().filter_map(op) {
+            for op in ops_at(&copy, &ops) {
                 insert_bounded(&mut self.trace(&op.key).retried, rank_of(&copy));
             }
         }

@@ -8,7 +8,7 @@ use crate::clock::UNTIMED;
 use crate::clock::{Clock, Stamp, WallTime};
 use crate::database::DatabaseId;
 use crate::dot::{Author, Dot, ReplicaId, VersionVector};
-use crate::duplicates::{Duplicates, Twin};
+use crate::duplicates::{Duplicates, Twin, drop_reused_ids};
 use crate::effect::{Effect, OpOutcome, WriteOutcome, WriteRefusal};
 use crate::group::{Gathered, Group, Judged, seen_all};
 use crate::heads::Heads;
@@ -1080,6 +1080,7 @@ impl Replica {
         twins.retain(|it| {
             self.guards(&it.record.dot) || block.author().public_key == self.public_key
         });
+        drop_reused_ids(block, &mut twins, view, turn)?;
         self.reissues
             .observe(block, &self.merged, self.removes_all_duplicates, view, turn)?;
         self.reissues

@@ -155,11 +155,8 @@ impl Reissues {
                     continue;
                 };
                 for Op { key, .. } in other.ops().iter().filter(|it| manifest.covers(&it.key)) {
-                    if block
-                        .ops()
-                        .binary_search_by_key(&key, |it| &it.key)
-                        .is_err()
-                    {
+                    let at = block.ops().binary_search_by_key(&key, |it| &it.key);
+                    if !at.is_ok_and(|at| block.ops().get(at).is_some_and(is_put)) {
                         self.findings.add(key, original, true, None);
                     }
                 }

@@ -747,3 +747,51 @@ fn quota_limits_only_the_manifests_of_one_replica() {
     );
     assert!(quota.admit(greedy, blocks.last().unwrap()) && quota.admit(other, &blocks[0]));
 }
+
+/// The values that remain when each holder hears first from another till, with and without rebases.
+fn outcomes(write: impl Fn(&mut [Node; 2])) -> BTreeSet<Vec<String>> {
+    let outcome = |case: u8| {
+        let mut all = nodes(case.into());
+        let [a, b, tills @ .., _] = &mut all;
+        tills[1].now.0 += 1;
+        write(tills);
+        for (at, holder) in [&mut *a, &mut *b].into_iter().enumerate() {
+            if case >> at & 1 == 1 {
+                tills[at].rebase(holder, "/in");
+            }
+            holder.pull(&tills[at]);
+        }
+        a.pull(&tills[1]);
+        b.pull(&tills[0]);
+        converge(&mut all);
+        all[0].values()
+    };
+    (0..4).map(outcome).collect()
+}
+
+#[test]
+fn one_id_on_two_keys_names_two_requests() {
+    for values in outcomes(|[a, b]| {
+        a.attempt(request(1), "/in/x", put("x"));
+        b.attempt(request(1), "/in/y", put("y"));
+    }) {
+        assert_eq!(values, ["x", "y"]);
+    }
+}
+
+#[test]
+fn different_remains_of_one_batch_are_one_request() {
+    for values in outcomes(|tills| {
+        let keys = ["/in/a", "/in/b", "/in/kept"];
+        for (till, deleted) in tills.iter_mut().zip(keys) {
+            till.batch(
+                request(1),
+                keys.map(|it| WriteOp::new(it.parse().unwrap(), put(it)))
+                    .into(),
+            );
+            till.write(deleted, Action::Delete);
+        }
+    }) {
+        assert_eq!(values, ["/in/kept"]);
+    }
+}

@@ -41,22 +41,16 @@ struct Difference<'a> {
     touched: Vec<(Dot, Touch, &'a Sibling)>,
 }
 
-impl Difference<'_> {
-    fn op(&self, key: &Key, change: Change) -> Op {
-        let superseded = self
-            .removed
-            .iter()
-            .take(MAX_OP_SUPERSEDED)
-            .copied()
-            .collect();
-        Op {
-            key: key.clone(),
-            change,
-            superseded,
-            kept: Vec::new(),
-        }
+pub(super) fn delete(key: &Key, dots: &[Dot]) -> Op {
+    Op {
+        key: key.clone(),
+        change: Change::Tombstone,
+        superseded: dots.iter().take(MAX_OP_SUPERSEDED).copied().collect(),
+        kept: Vec::new(),
     }
 }
+
+type Records = BTreeMap<Option<RequestId>, Vec<Key>>;
 
 /// What remains of an original.
 #[derive(Default)]
@@ -64,7 +58,7 @@ struct Remains {
     stamp: Stamp,
     puts: Vec<Op>,
     /// The keys of each [`Record`].
-    records: BTreeMap<Option<RequestId>, Vec<Key>>,
+    records: Records,
     bytes: usize,
 }
 
@@ -164,13 +158,13 @@ impl<'a, V: View, I: Iterator<Item = Result<Bytes, RebaseError>>> Rebase<'a, V, 
         self.compare(&prefixes, &mut |key, found| {
             for (sibling, original, _) in &found.alive {
                 let value = sibling.value.clone().ok_or("the image is corrupt")?;
-                let put = found.op(
-                    key,
-                    Change::Put {
+                let put = Op {
+                    change: Change::Put {
                         value,
                         expiry: sibling.expiry,
                     },
-                );
+                    ..delete(key, &found.removed)
+                };
                 if let Some(remains) = pass.grow(*original, sibling.stamp, weight(&put)) {
                     remains.puts.push(put);
                 }
@@ -320,7 +314,6 @@ impl<'a, V: View, I: Iterator<Item = Result<Bytes, RebaseError>>> Rebase<'a, V, 
         env: &mut Env<'_>,
     ) -> Result<Vec<Block>, RebaseError> {
         let writer = self.new_writer(originals.keys().next_back().map(|it| it.replica), env);
-        let replica = writer.author.replica(&writer.database);
         let is_carried = |it: &Remains| !(it.puts.is_empty() && it.records.is_empty());
         let listed: Vec<_> = originals
             .iter()
@@ -350,20 +343,7 @@ impl<'a, V: View, I: Iterator<Item = Result<Bytes, RebaseError>>> Rebase<'a, V, 
                 op.kept.clone_from(kept);
                 kept.push(seq);
             }
-            for (request, keys) in remains.records {
-                let index = |key| {
-                    u32::try_from(draft.ops.binary_search_by_key(&key, |op| &op.key).ok()?).ok()
-                };
-                draft.answers.push(Answer {
-                    request: request.unwrap_or_else(|| updates_id(Dot { replica, seq })),
-                    ops: keys.iter().filter_map(index).collect(),
-                });
-            }
-            blocks.push(Block::seal(draft.clone(), env.signer).or_else(|_| {
-                // The block has outgrown its original. Later deletes supply the rest.
-                draft.ops.iter_mut().for_each(|op| op.superseded.clear());
-                Block::seal(draft, env.signer)
-            })?);
+            blocks.push(seal_reissue(draft, &remains.records, env)?);
         }
         Ok(blocks)
     }
@@ -377,7 +357,7 @@ impl<'a, V: View, I: Iterator<Item = Result<Bytes, RebaseError>>> Rebase<'a, V, 
         self.compare(&self.old.scope.prefixes.clone(), &mut |key, found| {
             let touch = found.touched.first();
             let touch = touch.map(|(dot, touch, _)| Op::touching(key.clone(), vec![*dot], *touch));
-            let delete = (!found.removed.is_empty()).then(|| found.op(key, Change::Tombstone));
+            let delete = (!found.removed.is_empty()).then(|| delete(key, &found.removed));
             if let Some(op) = delete.or(touch).filter(|_| bytes <= max_bytes) {
                 bytes += weight(&op);
                 ops.push(op);
@@ -396,4 +376,41 @@ impl<'a, V: View, I: Iterator<Item = Result<Bytes, RebaseError>>> Rebase<'a, V, 
         }
         Ok(blocks)
     }
+}
+
+/// Adds the requests to a draft with the remaining puts of an original.
+fn seal_reissue(mut draft: Draft, records: &Records, env: &Env<'_>) -> Result<Block, RebaseError> {
+    let (replica, seq) = (draft.author.replica(&draft.database), draft.seq);
+    let index = |ops: &[Op], key: &Key| {
+        u32::try_from(ops.binary_search_by_key(&key, |op| &op.key).ok()?).ok()
+    };
+    let seal = |mut draft: Draft| {
+        draft
+            .answers
+            .extend(records.iter().map(|(request, keys)| Answer {
+                request: request.unwrap_or_else(|| updates_id(Dot { replica, seq })),
+                ops: keys.iter().filter_map(|it| index(&draft.ops, it)).collect(),
+            }));
+        Block::seal(draft, env.signer)
+    };
+    // Two parts of one batch must not pass for two requests, so a delete of nothing but the manifest names each other key.
+    let remains = |key: &Key| index(&draft.ops, key).is_some();
+    let batches = records
+        .iter()
+        .filter(|it| it.0.is_some() && it.1.iter().any(remains));
+    let gone: BTreeSet<_> = batches
+        .flat_map(|it| it.1)
+        .filter(|it| !remains(it))
+        .collect();
+    let mut whole = draft.clone();
+    whole.ops.extend(
+        gone.into_iter()
+            .map(|key| delete(key, &[Dot { replica, seq: 1 }])),
+    );
+    whole.ops.sort_by(|a, b| a.key.cmp(&b.key));
+    Ok(seal(whole).or_else(|_| {
+        // The block has outgrown its original. Later deletes supply the rest.
+        draft.ops.iter_mut().for_each(|op| op.superseded.clear());
+        seal(draft)
+    })?)
 }
