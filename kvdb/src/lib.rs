@@ -67,6 +67,7 @@ pub mod internal {
     pub use crate::shards::{IndexedDirectory, indexed_directories};
     pub use crate::transport::{EventLoop, lacks_protocol};
     pub use crate::transport::{Exchange, is_current, is_outdated};
+    pub use kvdb_proto::internal::HeldDeletes;
     pub use kvdb_proto::internal::RebaseError;
 }
 

@@ -217,13 +217,30 @@ impl Manifests {
             if Manifest::is_stored_in(it) && self.get(&it.dot.replica).is_none() {
                 let stored = || view.value(&Key::ballots(), &it.dot).transpose();
                 let value = it.value.clone().map(Ok).or_else(stored).transpose()?;
-                self.insert(
-                    it.dot.replica,
-                    value.and_then(Manifest::decode).unwrap_or_default(),
-                );
+                self.add(it.dot.replica, value.unwrap_or_default());
             }
         }
         Ok(())
+    }
+
+    /// Adds a stored manifest.
+    pub fn add(&mut self, writer: ReplicaId, value: Bytes) {
+        self.insert(writer, Manifest::decode(value).unwrap_or_default());
+    }
+
+    /// No later block of a writer is a reissue or has one.
+    pub fn last_concerned(&self, writer: &ReplicaId) -> u64 {
+        let listing = self.by_original.get(writer).into_iter().flatten();
+        let runs = listing
+            .filter_map(|it| self.get(it))
+            .flat_map(|it| &it.runs);
+        let lasts = runs
+            .filter(|it| it.first.replica == *writer)
+            .map(|it| it.dot(it.len - 1).seq);
+        lasts
+            .chain(self.get(writer).map(|_| u64::MAX))
+            .max()
+            .unwrap_or(0)
     }
 
     /// A writer's manifest.

@@ -10,7 +10,7 @@ use futures::future::join_all;
 use hoarder_proto::internal::{CopySample, Edge, Request, Response, Schedule};
 use hoarder_proto::replicas::{POLL_INTERVAL, Poll};
 use kvdb::health::{Reason, Subject};
-use kvdb::internal::{EdgeCopy, Excluded, RebaseError};
+use kvdb::internal::{EdgeCopy, Excluded, HeldDeletes, RebaseError};
 use kvdb::task::spawn_blocking;
 use kvdb::{
     Access, Database, DatabaseId, DatabaseName, Dot, DropError, Multiaddr, Node, PeerId, PeerStatus,
@@ -36,6 +36,8 @@ pub(super) struct Driver {
     schedule: Schedule,
     rebase: JoinSet<Rebased>,
     excluded: BTreeMap<DatabaseName, u64>,
+    /// The last result of `release_deletes` for each copy; `None` after a failure.
+    held: BTreeMap<DatabaseId, Option<HeldDeletes>>,
     targets: BTreeMap<PeerId, Vec<Multiaddr>>,
     started: Instant,
     /// When the last poll began.
@@ -63,6 +65,7 @@ impl Driver {
             schedule: Schedule::default(),
             rebase: JoinSet::new(),
             excluded: BTreeMap::new(),
+            held: BTreeMap::new(),
             targets: BTreeMap::new(),
             started: now(),
             polled_at: Duration::ZERO,
@@ -107,6 +110,10 @@ impl Driver {
                 tracing::error!(%error, "cannot store the fleet's changes; retrying");
             }
             self.publish().await;
+            // A saved grant may be out of date.
+            if self.is_online() {
+                self.release_deletes().await;
+            }
             for (member, response) in &responses {
                 if let Some(database) = self.schedule.responded(*member, response) {
                     self.start_rebase(database, *member).await;
@@ -277,6 +284,26 @@ impl Driver {
         Ok(())
     }
 
+    async fn release_deletes(&mut self) {
+        let mut before = std::mem::take(&mut self.held);
+        for database in self.databases() {
+            let id = database.id();
+            if self.schedule.rebasing() == Some(id) {
+                continue;
+            }
+            let (last, site) = (before.remove(&id), self.edge.site_keys(self.node.peer_id()));
+            let was_failing = matches!(last, Some(None));
+            let held = self
+                .copy(&database)
+                .release_deletes(last.flatten(), site)
+                .await;
+            if !was_failing && let Err(error) = &held {
+                tracing::error!(database = %database.name(), %error, "cannot apply the deletes that a rebase has held; retrying");
+            }
+            self.held.insert(id, held.ok());
+        }
+    }
+
     async fn start_rebase(&mut self, id: DatabaseId, holder: PeerId) {
         let database = self.databases().into_iter().find(|it| it.id() == id);
         let scope = database
@@ -297,6 +324,7 @@ impl Driver {
 
     /// Saves the discarded blocks first, or after a restart the site would bring them back.
     async fn conclude(&mut self, rebased: Rebased) -> Result<(), RebaseError> {
+        self.held.clear();
         let (copy, discarded) = rebased?;
         self.edge.rebased(discarded);
         let (directory, edge) = (self.directory.clone(), self.edge.clone());

@@ -50,6 +50,7 @@ pub mod internal {
         pub use crate::codec::*;
     }
 
+    pub use crate::edge::held::{Discarded, HeldDeletes};
     pub use crate::edge::image::{Header, ImagePlan, decode_excluded, encode_excluded};
     pub use crate::edge::quota::ManifestQuota;
     pub use crate::edge::rebase::{Rebase, RebaseError};

@@ -16,7 +16,8 @@ use crdt::{
     SnapshotWrite, Source, Step, Store as _, Token, Touch, Turn, View, WallTime,
 };
 use kvdb_proto::internal::{
-    ImagePlan, ManifestQuota, Rebase, Scope, decode_excluded, encode_excluded, obstacles,
+    HeldDeletes, ImagePlan, ManifestQuota, Rebase, Scope, decode_excluded, encode_excluded,
+    obstacles,
 };
 use kvdb_proto::{ExcludedWrite, PeerId};
 use rand::rngs::StdRng;
@@ -55,6 +56,7 @@ struct Node {
     replica: Replica,
     random: StdRng,
     now: WallTime,
+    held: HeldDeletes,
 }
 
 /// Two holders and three replicas.
@@ -69,6 +71,7 @@ fn nodes(seed: u64) -> [Node; 5] {
             store,
             random,
             now: WallTime(1_000),
+            held: HeldDeletes::default(),
         }
     })
 }
@@ -274,6 +277,21 @@ impl Node {
             .excluded(report)
             .unwrap();
         assert!(!excluded.iter().any(|it| plan.scope.covers(&it.key)));
+        let discarded = Rebase::new(records(), &self.view()).unwrap().discarded();
+        self.held.add(discarded.unwrap());
+        self.held = HeldDeletes::read(self.held.records().map(Ok)).unwrap();
+        excluded
+    }
+
+    /// Returns the excluded deletes.
+    fn release_deletes(&mut self, prefixes: &str) -> Vec<ExcludedWrite> {
+        let (mut held, scope) = (std::mem::take(&mut self.held), scope(prefixes));
+        let site = (HOLDERS..5).map(|it| [it; 32]).collect();
+        let ((blocks, excluded), _) =
+            self.turn(|_, env, view, _| held.search(DB, Some(&scope), &site, view, env).unwrap());
+        assert!(blocks.iter().all(|it| scope.permits(it)));
+        self.held = held;
+        self.deliver(blocks);
         excluded
     }
 
@@ -369,6 +387,7 @@ fn converge(nodes: &mut [Node]) {
 fn check_history(seed: u64) {
     let (random, mut nodes) = (&mut StdRng::seed_from_u64(!seed), nodes(seed));
     let (mut model, mut exported, mut retried) = (Model::default(), BTreeSet::new(), Vec::new());
+    let mut reported = BTreeSet::new();
     let mut shown = [(); 5].map(|()| BTreeSet::new());
     for step in 0..random.random_range(10..90) {
         let chosen = [(); 3].map(|()| random.random_range(0..5));
@@ -382,11 +401,10 @@ fn check_history(seed: u64) {
             0..4 => model.write(node, step, random),
             4..9 if !is_holder && other.number < HOLDERS => {
                 let grant = ["/in", "/in/all", "/in/all /out"].choose(random).unwrap();
-                exported.extend(
-                    node.rebase(other, grant)
-                        .into_iter()
-                        .filter_map(|it| it.value),
-                );
+                for write in node.rebase(other, grant) {
+                    reported.insert(write.key.as_str().to_owned());
+                    exported.extend(write.value);
+                }
             }
             9 => node.join(other, Purpose::Join, |it| _ = it.fetch(third, 2)),
             10 if random.random() => node.compact(),
@@ -399,7 +417,10 @@ fn check_history(seed: u64) {
                 retried.push(key);
             }
             12 | 13 => _ = node.fetch(other, random.random_range(1..4)),
-            _ => node.pull(other),
+            _ => {
+                node.pull(other);
+                node.release_deletes("/");
+            }
         }
         let mut values = node.values();
         values.retain(|it| is_holder && !retried.contains(it));
@@ -415,6 +436,16 @@ fn check_history(seed: u64) {
         }
     }
     converge(&mut nodes);
+    for node in &mut nodes {
+        node.release_deletes("/");
+    }
+    converge(&mut nodes);
+    for value in nodes[0].values().iter().filter(|it| !retried.contains(it)) {
+        assert!(
+            model.alive.contains(value) || reported.iter().any(|key| value.starts_with(key)),
+            "seed {seed}: {value} was replaced, and no export says so"
+        );
+    }
     for (value, touch) in nodes[0]
         .entries("/in/all")
         .iter()
@@ -793,5 +824,37 @@ fn different_remains_of_one_batch_are_one_request() {
         }
     }) {
         assert_eq!(values, ["/in/kept"]);
+    }
+}
+
+#[test]
+fn excluded_delete_applies_or_is_exported_when_its_value_arrives() {
+    for case in 0..8 {
+        let [rebases_twice, is_reissued, is_granted] = [1, 2, 4].map(|it| case & it > 0);
+        let [mut holder, _, mut till, mut other, _] = nodes(case);
+        till.write("/out/a", put("deleted"));
+        till.write("/out/b", put("exported"));
+        other.pull(&till);
+        till.write("/out/a", Action::Delete);
+        till.compact();
+        if rebases_twice {
+            till.rebase(&holder, "/in /out");
+        }
+        assert_eq!(till.rebase(&holder, "/in").len(), 1);
+        let grant = if is_granted { "/out" } else { "/in" };
+        assert_eq!(till.release_deletes(grant), []);
+        other.write("/out/c", put("later"));
+        if is_reissued {
+            other.rebase(&holder, "/out");
+        }
+        holder.pull(&other);
+        till.pull(&holder);
+        let excluded = [(); 2].map(|()| till.release_deletes(grant).len());
+        assert_eq!(excluded, [usize::from(!is_granted), 0]);
+        holder.pull(&till);
+        assert_eq!(
+            holder.values(),
+            ["deleted", "exported", "later"][is_granted.into()..]
+        );
     }
 }

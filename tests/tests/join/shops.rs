@@ -328,3 +328,37 @@ fn writes_to_a_revoked_database_are_all_exported_and_stay_discarded() {
         assert_eq!(office.keys(), ["/later", "/pass", "/price"]);
     }
 }
+
+#[test]
+#[ignore = "slow"]
+fn excluded_delete_holds_when_another_till_sends_its_value() {
+    let mut office = office();
+    let [mut first, mut second] = [(); 2].map(|()| office.till("--replica default --site shop"));
+    wait_for("the tills to meet", || {
+        first.sh("peers").lines().count() == 2
+    });
+    office.0.stop();
+    first.sh("put /8/void v");
+    first.sh("put /9/void v");
+    wait_for("the other till", || second.has("/9/void"));
+    second.0.kill();
+    first.sh("rm /8/void");
+    first.refuses("purge /9/void --wait 1m", "is pending");
+    first.0.kill();
+    office.start(&["up"]);
+    office.sh("replicas grant shop --writable default:/7");
+    first.start(&["up"]);
+    first.run(&WAIT);
+    first.0.kill();
+    office.sh("replicas grant shop --writable default:/8,default:/9");
+    second.start(&["up"]);
+    second.run(&WAIT);
+    office.sh("replicas grant shop --writable default:/8");
+    first.start(&["up"]);
+    wait_for("the permitted delete", || {
+        office.keys() == ["/9/void", "/price"]
+    });
+    wait_for("the other delete", || {
+        first.sh("replicas excluded") == r#"{"delete":"/9/void"}"#
+    });
+}

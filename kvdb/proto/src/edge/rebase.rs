@@ -8,10 +8,11 @@ use bytes::Bytes;
 use crdt::internal::{Fate, Manifest, Manifests, encloses, updates_id};
 use crdt::limits::{MAX_OP_SUPERSEDED, MAX_UINT, MAX_WRITER_SIBLINGS};
 use crdt::{
-    Answer, Author, Block, Change, Dot, Draft, Env, Key, KeyRange, Op, Order, Prefix, Projection,
-    ReplicaId, RequestId, Row, Sibling, Stamp, Touch, VersionVector, View,
+    Answer, Author, Block, Change, DatabaseId, Dot, Draft, Env, Key, KeyRange, Op, Order, Prefix,
+    Projection, ReplicaId, RequestId, Row, Sibling, Stamp, Touch, VersionVector, View,
 };
 
+use super::held::Discarded;
 use super::image::{ExcludedWrite, Header, Image, Record};
 
 /// The memory charged for an op or a request, besides keys and values.
@@ -24,7 +25,7 @@ const MAX_DRAWS: usize = 4_096;
 /// A failure to read or write the copy or the image.
 pub type RebaseError = Box<dyn std::error::Error + Send + Sync>;
 
-fn weight(op: &Op) -> usize {
+pub(super) fn weight(op: &Op) -> usize {
     let value = match &op.change {
         Change::Put { value, .. } => value.len(),
         Change::Tombstone => 0,
@@ -90,6 +91,8 @@ pub struct Rebase<'a, V, I> {
     view: &'a V,
     current: VersionVector,
     manifests: Manifests,
+    /// The old copy's row of manifests.
+    reserved: Row,
 }
 
 impl<'a, V: View, I: Iterator<Item = Result<Bytes, RebaseError>>> Rebase<'a, V, I> {
@@ -101,15 +104,18 @@ impl<'a, V: View, I: Iterator<Item = Result<Bytes, RebaseError>>> Rebase<'a, V, 
         let old = Header::read(&mut records)?;
         let (mut image, mut manifests) = (Image::new(old.database, records), Manifests::default());
         manifests.read(&view.row(&Key::ballots())?, view)?;
-        if let Some((_, reserved)) = image.next_row(Key::is_reserved)? {
-            manifests.read(&reserved, view)?;
-        }
+        let reserved = image
+            .next_row(Key::is_reserved)?
+            .map(|it| it.1)
+            .unwrap_or_default();
+        manifests.read(&reserved, view)?;
         Ok(Self {
             old,
             image,
             view,
             current: view.state()?.merged(),
             manifests,
+            reserved,
         })
     }
 
@@ -133,6 +139,32 @@ impl<'a, V: View, I: Iterator<Item = Result<Bytes, RebaseError>>> Rebase<'a, V, 
                 .chain(found.alive.iter().map(|it| it.0));
             values.try_for_each(|it| report(ExcludedWrite::of(key, Some(it))))
         })
+    }
+
+    /// What the replica must remember once [`Self::next_blocks`] has none.
+    ///
+    /// # Errors
+    /// The image or the view cannot be read.
+    pub fn discarded(mut self) -> Result<Discarded, RebaseError> {
+        let is_lost = |it: &&Sibling| {
+            !self.current.covers(&it.dot) && self.manifests.get(&it.dot.replica).is_some()
+        };
+        let lost = self.reserved.siblings().iter().filter(is_lost);
+        let mut discarded = Discarded {
+            lost: self.old.merged.beyond(&self.current),
+            kept: self.current.clone(),
+            manifests: lost
+                .filter_map(|it| Some((it.dot.replica, it.value.clone()?)))
+                .collect(),
+            exported: BTreeSet::new(),
+        };
+        self.compare(&[Prefix::root()].into(), &mut |key, found| {
+            if found.alive.iter().any(|it| it.2 == Fate::Unknown) {
+                discarded.export(key);
+            }
+            Ok(())
+        })?;
+        Ok(discarded)
     }
 
     /// The next blocks for the differences within the grant, in about `max_bytes` of memory. Merge them and compare again, until
@@ -286,34 +318,17 @@ impl<'a, V: View, I: Iterator<Item = Result<Bytes, RebaseError>>> Rebase<'a, V, 
         found
     }
 
-    /// The empty first block of a new writer. If its id is `above` those of the originals, their late arrival changes no dot.
-    fn new_writer(&self, above: Option<ReplicaId>, env: &mut Env<'_>) -> Draft {
-        let (database, public_key) = (self.old.database, env.signer.public_key());
-        let mut draw = |_| Author {
-            public_key,
-            nonce: (env.random)() & MAX_UINT,
-        };
-        let author = (1..MAX_DRAWS)
-            .map(&mut draw)
-            .find(|it| Some(it.replica(&database)) > above);
-        Draft {
-            database,
-            author: author.unwrap_or_else(|| draw(0)),
-            seq: 1,
-            stamp: Manifest::STAMP,
-            parents: Vec::new(),
-            ops: Vec::new(),
-            answers: Vec::new(),
-        }
-    }
-
     fn reissue(
         &self,
         prefixes: &BTreeSet<Prefix>,
         originals: BTreeMap<Dot, Remains>,
         env: &mut Env<'_>,
     ) -> Result<Vec<Block>, RebaseError> {
-        let writer = self.new_writer(originals.keys().next_back().map(|it| it.replica), env);
+        let writer = new_writer(
+            self.old.database,
+            originals.keys().next_back().map(|it| it.replica),
+            env,
+        );
         let is_carried = |it: &Remains| !(it.puts.is_empty() && it.records.is_empty());
         let listed: Vec<_> = originals
             .iter()
@@ -364,17 +379,7 @@ impl<'a, V: View, I: Iterator<Item = Result<Bytes, RebaseError>>> Rebase<'a, V, 
             }
             Ok(())
         })?;
-        let (mut writer, mut blocks) = (self.new_writer(None, env), Vec::new());
-        while !ops.is_empty() {
-            let (mut draft, mut bytes) = (writer.clone(), 0);
-            while let Some(op) = ops.pop_if(|_| bytes < BLOCK_BYTES) {
-                bytes += weight(&op);
-                draft.ops.push(op);
-            }
-            blocks.push(Block::seal(draft, env.signer)?);
-            writer.seq += 1;
-        }
-        Ok(blocks)
+        seal_ops(self.old.database, ops, env)
     }
 }
 
@@ -413,4 +418,44 @@ fn seal_reissue(mut draft: Draft, records: &Records, env: &Env<'_>) -> Result<Bl
         draft.ops.iter_mut().for_each(|op| op.superseded.clear());
         seal(draft)
     })?)
+}
+
+/// The empty first block of a new writer. If its id is `above` those of the originals, their late arrival changes no dot.
+fn new_writer(database: DatabaseId, above: Option<ReplicaId>, env: &mut Env<'_>) -> Draft {
+    let public_key = env.signer.public_key();
+    let mut draw = |_| Author {
+        public_key,
+        nonce: (env.random)() & MAX_UINT,
+    };
+    let author = (1..MAX_DRAWS)
+        .map(&mut draw)
+        .find(|it| Some(it.replica(&database)) > above);
+    Draft {
+        database,
+        author: author.unwrap_or_else(|| draw(0)),
+        seq: 1,
+        stamp: Manifest::STAMP,
+        parents: Vec::new(),
+        ops: Vec::new(),
+        answers: Vec::new(),
+    }
+}
+
+/// Puts deletes and touches into the blocks of a new writer.
+pub(super) fn seal_ops(
+    database: DatabaseId,
+    mut ops: Vec<Op>,
+    env: &mut Env<'_>,
+) -> Result<Vec<Block>, RebaseError> {
+    let (mut writer, mut blocks) = (new_writer(database, None, env), Vec::new());
+    while !ops.is_empty() {
+        let (mut draft, mut bytes) = (writer.clone(), 0);
+        while let Some(op) = ops.pop_if(|_| bytes < BLOCK_BYTES) {
+            bytes += weight(&op);
+            draft.ops.push(op);
+        }
+        blocks.push(Block::seal(draft, env.signer)?);
+        writer.seq += 1;
+    }
+    Ok(blocks)
 }

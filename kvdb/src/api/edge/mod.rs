@@ -14,9 +14,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crdt::snapshot::Purpose;
-use crdt::{Dot, Env, SnapshotWrite, Source, VersionVector, View as _};
+use crdt::{Block, Dot, Env, SnapshotWrite, Source, VersionVector, View as _};
 use kvdb_proto::internal::{
-    Header, ImagePlan, Rebase, RebaseError, Scope, obstacles, unsent_writes,
+    Header, HeldDeletes, ImagePlan, Rebase, RebaseError, Scope, obstacles, unsent_writes,
 };
 use kvdb_proto::limits::REPAIR_COVER_WAIT;
 use kvdb_proto::replication::sync::RepairFailure;
@@ -261,38 +261,93 @@ impl EdgeCopy {
         Header::read(records::read(&self.image)?)
     }
 
+    fn with_env<T>(&self, call: impl FnOnce(&mut Env<'_>) -> T) -> T {
+        call(&mut Env {
+            now: self.database.now(),
+            signer: self.database.node().signer().as_ref(),
+            random: &mut rand::random::<u64>,
+        })
+    }
+
     async fn reissue(&self) -> Result<(), RebaseError> {
         loop {
             let pass = self.view(|this, view| {
-                let signer = this.database.node().signer();
                 let rebase = || Rebase::new(records::read(&this.image)?, view);
-                let mut env = Env {
-                    now: this.database.now(),
-                    signer: signer.as_ref(),
-                    random: &mut rand::random::<u64>,
-                };
-                let blocks = rebase()?.next_blocks(PASS_BYTES, &mut env)?;
+                let blocks = this.with_env(|env| rebase()?.next_blocks(PASS_BYTES, env))?;
                 if blocks.is_empty() {
-                    let name = this.database.name();
+                    let cause = Cause::Rebase(this.header()?.number);
                     this.excluded
-                        .add(name, Cause::Rebase(this.header()?.number), |it| {
-                            rebase()?.excluded(it)
-                        })?;
+                        .add(this.database.name(), cause, |it| rebase()?.excluded(it))?;
+                    let mut held = this.read_held()?;
+                    held.add(rebase()?.discarded()?);
+                    this.save_held(&held)?;
                 }
                 Ok(blocks)
             });
-            let mut blocks = pass.await?.into_iter().peekable();
-            if blocks.peek().is_none() {
+            let blocks = pass.await?;
+            if blocks.is_empty() {
                 return Ok(self.database.sync().await?);
             }
-            while blocks.peek().is_some() {
-                let (mut delivery, mut bytes) = (Vec::new(), 0);
-                while let Some(block) = blocks.next_if(|_| bytes < DELIVERY_BYTES) {
-                    bytes += block.bytes().len();
-                    delivery.push(block);
-                }
-                self.database.deliver(delivery, Source::SEALED_HERE).await?;
-            }
+            self.deliver(blocks).await?;
         }
+    }
+
+    async fn deliver(&self, blocks: Vec<Block>) -> Result<(), RebaseError> {
+        let mut blocks = blocks.into_iter().peekable();
+        while blocks.peek().is_some() {
+            let (mut delivery, mut bytes) = (Vec::new(), 0);
+            while let Some(block) = blocks.next_if(|_| bytes < DELIVERY_BYTES) {
+                bytes += block.bytes().len();
+                delivery.push(block);
+            }
+            self.database.deliver(delivery, Source::SEALED_HERE).await?;
+        }
+        Ok(())
+    }
+
+    fn read_held(&self) -> Result<HeldDeletes, RebaseError> {
+        let path = self.image.with_extension("held");
+        if !path.try_exists()? {
+            return Ok(HeldDeletes::default());
+        }
+        HeldDeletes::read(records::read(&path)?)
+    }
+
+    fn save_held(&self, held: &HeldDeletes) -> Result<(), RebaseError> {
+        let mut file = RecordWriter::create(self.image.with_extension("new"))?;
+        held.records().try_for_each(|it| file.push(&it))?;
+        file.commit(&self.image.with_extension("held"))
+    }
+
+    /// Applies or exports the [`HeldDeletes`] whose values have arrived. `cached` is the last result, unless a rebase has run since.
+    pub async fn release_deletes(
+        &self,
+        cached: Option<HeldDeletes>,
+        site: Site,
+    ) -> Result<HeldDeletes, RebaseError> {
+        if cached.as_ref().is_some_and(HeldDeletes::is_empty) {
+            return Ok(HeldDeletes::default());
+        }
+        let search = self.view(move |this, view| {
+            let mut held = cached.map_or_else(|| this.read_held(), Ok)?;
+            let (id, name, scope) = (
+                this.database.id(),
+                this.database.name(),
+                this.database.scope(),
+            );
+            let (blocks, excluded) =
+                this.with_env(|env| held.search(id, scope.as_ref(), &site, view, env))?;
+            if !excluded.is_empty() {
+                let cause = Cause::Rebase(this.excluded.next_number(name)?);
+                this.excluded.add(name, cause, |report| {
+                    excluded.into_iter().try_for_each(report)
+                })?;
+                this.save_held(&held)?;
+            }
+            Ok((held, blocks))
+        });
+        let (held, blocks) = search.await?;
+        self.deliver(blocks).await?;
+        Ok(held)
     }
 }

@@ -1,0 +1,210 @@
+//! Deletes that a rebase could neither send nor export, because the fleet lacked the value. Another node may still bring it.
+//!
+//! **The rule.** A value that the old copy knew and the new one did not was deleted, unless its key was exported with a value. If it
+//! arrives, the replica deletes it again, or exports that delete. This needs no history, which a purge may have erased.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use crdt::codec::cbor::{Reader, Writer};
+use crdt::internal::{Fate, Manifests};
+use crdt::limits::MAX_VALUE_BYTES;
+use crdt::{
+    Block, DatabaseId, Dot, Env, Key, KeyRange, Order, Prefix, Projection, ReplicaId, Row,
+    VersionVector, View,
+};
+use sha2::{Digest as _, Sha256};
+
+use super::image::ExcludedWrite;
+use super::rebase::{RebaseError, delete, seal_ops, weight};
+use super::scope::Scope;
+
+/// The oldest is forgotten.
+const MAX_REBASES: usize = 16;
+/// A rebase that exports so many keys holds no deletes.
+const MAX_EXPORTED: usize = 1 << 20;
+/// The memory for the results of one search.
+const SEARCH_BYTES: usize = 32 << 20;
+
+/// A purged or discarded key must not stay on disk.
+fn hash(key: &Key) -> [u8; 8] {
+    Sha256::digest(key.as_bytes())
+        .first_chunk()
+        .copied()
+        .unwrap_or_default()
+}
+
+/// What one rebase has discarded.
+#[derive(Debug, Default)]
+pub struct Discarded {
+    /// The old copy's version vector, where it exceeds `kept`.
+    pub(super) lost: VersionVector,
+    /// The new copy's.
+    pub(super) kept: VersionVector,
+    /// Those that only the old copy had.
+    pub(super) manifests: Vec<(ReplicaId, Bytes)>,
+    pub(super) exported: BTreeSet<[u8; 8]>,
+}
+
+impl Discarded {
+    pub(super) fn export(&mut self, key: &Key) {
+        if self.exported.len() < MAX_EXPORTED {
+            self.exported.insert(hash(key));
+        }
+    }
+
+    fn has_deleted(&self, key: &Key, dot: Dot, all: &Manifests) -> bool {
+        let knows = |merged| {
+            all.fate(key, all.original(key, dot), &Row::default(), merged) != Fate::Unknown
+        };
+        knows(&self.lost)
+            && !knows(&self.kept)
+            && self.exported.len() < MAX_EXPORTED
+            && !self.exported.contains(&hash(key))
+    }
+
+    fn encode(&self) -> Bytes {
+        let mut writer = Writer::default();
+        for merged in [&self.lost, &self.kept] {
+            writer.array(merged.len());
+            for (id, seq) in merged.iter() {
+                writer.bytes(&id.0).uint(seq);
+            }
+        }
+        writer.array(self.manifests.len());
+        for (id, manifest) in &self.manifests {
+            writer.bytes(&id.0).bytes(manifest);
+        }
+        for key in &self.exported {
+            writer.bytes(key);
+        }
+        writer.into_bytes()
+    }
+
+    fn decode(bytes: Bytes) -> Result<Self, RebaseError> {
+        let (mut reader, mut this) = (Reader::new(bytes), Self::default());
+        for merged in [&mut this.lost, &mut this.kept] {
+            for _ in 0..reader.array("writers", reader.left())? {
+                merged.raise(
+                    ReplicaId(reader.bytes_of("a writer")?),
+                    reader.uint("a seq")?,
+                );
+            }
+        }
+        for _ in 0..reader.array("manifests", reader.left())? {
+            let id = ReplicaId(reader.bytes_of("a writer")?);
+            this.manifests
+                .push((id, reader.bytes("a manifest", MAX_VALUE_BYTES)?));
+        }
+        while reader.left() > 0 {
+            this.exported.insert(reader.bytes_of("a key")?);
+        }
+        Ok(this)
+    }
+}
+
+/// The held deletes of one database.
+#[derive(Debug, Default)]
+pub struct HeldDeletes {
+    rebases: Vec<Discarded>,
+    manifests: Manifests,
+    /// The merged blocks that can hold a deleted value, and the grant, when a search last found nothing.
+    searched: Option<(VersionVector, Option<Scope>)>,
+}
+
+impl HeldDeletes {
+    /// Reverses [`Self::records`].
+    ///
+    /// # Errors
+    /// They are unreadable or malformed.
+    pub fn read(
+        records: impl Iterator<Item = Result<Bytes, RebaseError>>,
+    ) -> Result<Self, RebaseError> {
+        let mut this = Self::default();
+        for record in records {
+            this.add(Discarded::decode(record?)?);
+        }
+        Ok(this)
+    }
+
+    /// The stored form.
+    pub fn records(&self) -> impl Iterator<Item = Bytes> {
+        self.rebases.iter().map(Discarded::encode)
+    }
+
+    /// Whether no rebase has discarded anything.
+    pub fn is_empty(&self) -> bool {
+        self.rebases.is_empty()
+    }
+
+    /// Adds those of a rebase.
+    pub fn add(&mut self, rebase: Discarded) {
+        for (writer, manifest) in &rebase.manifests {
+            self.manifests.add(*writer, manifest.clone());
+        }
+        self.rebases
+            .extend((!rebase.lost.is_empty()).then_some(rebase));
+        self.rebases
+            .drain(..self.rebases.len().saturating_sub(MAX_REBASES));
+        self.searched = None;
+    }
+
+    /// Finds deleted values that have arrived. Returns blocks to merge, and the deletes of the `site`'s values that the grant
+    /// excludes; store those, and then [`Self::records`]. A `scope` of `None` is the whole database.
+    ///
+    /// # Errors
+    /// The view cannot be read.
+    pub fn search(
+        &mut self,
+        database: DatabaseId,
+        scope: Option<&Scope>,
+        site: &BTreeSet<[u8; 32]>,
+        view: &impl View,
+        env: &mut Env<'_>,
+    ) -> Result<(Vec<Block>, Vec<ExcludedWrite>), RebaseError> {
+        self.manifests.read(&view.row(&Key::ballots())?, view)?;
+        let state = view.state()?;
+        let mut arrived = VersionVector::default();
+        for (id, entry) in &state.vv {
+            let lost = self.rebases.iter().map(|it| it.lost.get(id)).max();
+            let relevant = lost.unwrap_or(0).max(self.manifests.last_concerned(id));
+            arrived.raise(*id, relevant.min(entry.seq));
+        }
+        let inputs = Some((arrived, scope.cloned()));
+        let (mut ops, mut excluded, mut bytes) = (Vec::new(), Vec::new(), 0);
+        if self.is_empty() || self.searched == inputs {
+            return Ok(Default::default());
+        }
+        let is_ours = |dot: &Dot| {
+            state
+                .vv
+                .get(&dot.replica)
+                .is_some_and(|it| site.contains(&it.author.public_key))
+        };
+        let mut rows = view.scan(
+            KeyRange::of(&Prefix::root()),
+            Order::Ascending,
+            Projection::Keys,
+        );
+        while bytes < SEARCH_BYTES
+            && let Some((key, row)) = rows.next().transpose()?
+        {
+            let is_deleted = |dot: &Dot| {
+                self.rebases
+                    .iter()
+                    .any(|it| it.has_deleted(&key, *dot, &self.manifests))
+            };
+            let op = delete(&key, &row.dots().filter(is_deleted).collect::<Vec<_>>());
+            if !op.superseded.is_empty() && scope.is_none_or(|it| it.covers(&key)) {
+                bytes += weight(&op);
+                ops.push(op);
+            } else if op.superseded.iter().any(is_ours) {
+                bytes += weight(&op);
+                excluded.push(ExcludedWrite::of(&key, None));
+                self.rebases.iter_mut().for_each(|it| it.export(&key));
+            }
+        }
+        self.searched = inputs.filter(|_| bytes == 0);
+        Ok((seal_ops(database, ops, env)?, excluded))
+    }
+}
