@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crdt::Backoff;
+use crdt::{Backoff, VersionVector};
 use futures::future::join_all;
 use hoarder_proto::internal::{CopySample, Edge, Request, Response, Schedule};
 use hoarder_proto::replicas::{POLL_INTERVAL, Poll};
@@ -268,19 +268,30 @@ impl Driver {
                     Err(error) => return Err(error.into()),
                 }
             }
-            for database in self.databases() {
-                if next.is_revoked(&database.id()) {
-                    let sent = measure(&self.node, &self.edge, &database, Evidence::Saved)
-                        .await
-                        .confirmed;
-                    let site = self.edge.site_keys(self.node.peer_id());
-                    self.copy(&database).exclude_unsent(sent, site).await?;
-                }
-            }
+            self.exclude_revoked(&next).await?;
             let (directory, edge) = (self.directory.clone(), next.clone());
             spawn_blocking(move || state::save(&directory, &edge)).await??;
         }
         (self.edge, self.saved) = (next, file);
+        Ok(())
+    }
+
+    /// Sets aside the site's unconfirmed writes to the databases that it can no longer send.
+    async fn exclude_revoked(&self, next: &Edge) -> Result<(), RebaseError> {
+        for copy in self.node.databases()? {
+            if !next.excludes_anew(&self.edge, &copy.id) {
+                continue;
+            }
+            let database = self.node.database_at(&copy.name, copy.generation).await?;
+            let mut sent = VersionVector::default();
+            if !self.edge.is_joining() {
+                sent = measure(&self.node, &self.edge, &database, Evidence::Saved)
+                    .await
+                    .confirmed;
+            }
+            let site = self.edge.site_keys(self.node.peer_id());
+            self.copy(&database).exclude_unsent(sent, site).await?;
+        }
         Ok(())
     }
 

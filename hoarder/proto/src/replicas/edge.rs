@@ -178,9 +178,13 @@ impl Edge {
         if let Some(grant) = self.grant() {
             limits.site = (grant.scope_of(me, BTreeSet::new()), self.site_keys(*me));
         }
-        limits
-            .own
-            .extend(self.past.revoked.iter().map(|id| (*id, Scope::default())));
+        limits.own.extend(
+            self.past
+                .revoked
+                .iter()
+                .filter(|id| self.is_revoked(id))
+                .map(|id| (*id, Scope::default())),
+        );
         for (name, generation) in self.follower.databases() {
             let id = DatabaseId::of(name, generation);
             limits
@@ -200,7 +204,15 @@ impl Edge {
 
     /// Whether a database has left the grant.
     pub fn is_revoked(&self, database: &DatabaseId) -> bool {
-        self.past.revoked.contains(database)
+        self.follower.assignment().is_some() && self.past.revoked.contains(database)
+    }
+
+    /// Whether a revoked database's unconfirmed writes must be listed in the step from `before`. Joining voids all confirmations,
+    /// since the fleet may have been restored, and only a granted database can get new ones.
+    pub fn excludes_anew(&self, before: &Self, database: &DatabaseId) -> bool {
+        self.is_revoked(database)
+            && !self.is_joining()
+            && (before.is_joining() || !before.is_revoked(database))
     }
 
     /// Whether a rebase has discarded a block.
@@ -233,6 +245,10 @@ impl Edge {
         let dropped = self.follower.receive(from, response.standing, now);
         let Some(assignment) = self.follower.assignment() else {
             self.terms = None;
+            // A restore can undo the removal.
+            for (name, generation) in before {
+                remember(&mut self.past.revoked, DatabaseId::of(&name, generation));
+            }
             return dropped;
         };
         if self.follower.has_accepted(from, now) {

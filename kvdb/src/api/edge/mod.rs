@@ -123,7 +123,7 @@ impl EdgeCopy {
             .await
     }
 
-    /// Sets the unsent writes aside, because the database has left the grant.
+    /// Sets the unsent writes aside, because the database has left the grant. They replace an earlier such list.
     pub async fn exclude_unsent(&self, sent: VersionVector, site: Site) -> Result<(), RebaseError> {
         self.database.sync().await?;
         let mark = self
@@ -132,6 +132,7 @@ impl EdgeCopy {
             .ok_or("a rebase is in progress")?;
         self.view(move |this, view| {
             let name = this.database.name();
+            this.excluded.readmit(name)?;
             let floors = view.state()?.floors;
             if mark
                 .iter()
