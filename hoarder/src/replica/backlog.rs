@@ -5,6 +5,7 @@ use std::io;
 use std::time::Duration;
 
 use crdt::VersionVector;
+use crdt::internal::partition::base_name;
 use hoarder_proto::internal::{CopySample, Edge};
 use kvdb::internal::{EdgeCopy, Excluded};
 use kvdb::task::spawn_blocking;
@@ -213,12 +214,12 @@ impl Replica {
         };
         if with_excluded(&self.node, in_copy).await? {
             let copies = self.node.databases().map_err(io::Error::other)?;
-            if let Some(copy) = copies.iter().find(|it| it.name == *database) {
+            for copy in copies.iter().filter(|it| base_name(&it.name) == *database) {
                 if !self.status().edge.is_revoked(&copy.id) {
                     return Ok(false);
                 }
                 self.node
-                    .remove_copy(database, copy.generation)
+                    .remove_copy(&copy.name, copy.generation)
                     .await
                     .map_err(io::Error::other)?;
             }

@@ -398,3 +398,30 @@ fn restore_sets_aside_the_writes_to_a_database_that_was_revoked_before() {
         assert!(office.has("/sale"));
     }
 }
+
+#[test]
+#[ignore = "slow"]
+fn discarded_writes_to_revoked_partitions_are_never_sent() {
+    let mut office = office();
+    office.sh("db create sales --partitions 2 --partition-depth 1");
+    let mut till = office.till("--replica default,sales --site shop");
+    wait_for("the partitions", || {
+        till.output(&["count", "--db", "sales"]).status.success()
+    });
+    office.0.stop();
+    till.sh("put /a v --db sales");
+    till.0.kill();
+    office.start(&["up"]);
+    office.sh("replicas grant shop --replica default --writable default");
+    till.start(&["up"]);
+    till.assert_fails(&WAIT, "has excluded writes");
+    till.sh("replicas excluded --db sales --discard 1");
+    office.sh("replicas grant shop --replica default,sales --writable default,sales");
+    wait_for("the grant", || {
+        till.output(&["put", "/b", "v", "--db", "sales"])
+            .status
+            .success()
+    });
+    till.run(&WAIT);
+    assert_eq!(office.sh("count --db sales"), "1");
+}
