@@ -15,7 +15,7 @@ use futures::future::{join_all, select_ok};
 use futures::stream::{self, Stream};
 use hoarder_proto::internal::Edge;
 use hoarder_proto::replicas::POLL_INTERVAL;
-use kvdb::{Database, DatabaseName, Multiaddr, Node, PeerId};
+use kvdb::{Database, DatabaseId, DatabaseName, Multiaddr, Node, PeerId};
 use tokio::sync::{Notify, watch};
 
 use crate::limits::RETRY_DELAY;
@@ -57,6 +57,8 @@ pub struct ReplicaStatus {
     /// Whether a member is connected.
     pub connected: bool,
     offline_since: Option<Instant>,
+    /// When each copy was last up to date, with no held delete to repeat.
+    settled: BTreeMap<DatabaseId, Instant>,
     edge: Arc<Edge>,
 }
 

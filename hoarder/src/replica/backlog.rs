@@ -164,9 +164,18 @@ impl Replica {
     pub async fn sent(&self, timeout: Duration) -> Result<(), NotSent> {
         let (_waiting, began, mut marks) = (self.waiters.subscribe(), now(), BTreeMap::new());
         while !self.status().removed {
+            let settled = self.status().settled;
             let samples = self.samples(Evidence::Live).await;
             let mut is_sent = samples.is_some();
             for (database, confirmed, unsent) in samples.into_iter().flatten() {
+                // A held delete is an earlier write too, but gets its dot only when its value has arrived.
+                if EdgeCopy::new(&database, self.node.data_dir()).holds_deletes()
+                    && settled.get(&database.id()).is_none_or(|at| *at < began)
+                {
+                    marks.remove(&database.id());
+                    is_sent = false;
+                    continue;
+                }
                 let mark = marks.entry(database.id()).or_insert_with(|| unsent.clone());
                 // A rebase gives the writes new dots.
                 if !database.merged().dominates(mark) {

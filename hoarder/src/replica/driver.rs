@@ -295,8 +295,17 @@ impl Driver {
         Ok(())
     }
 
+    fn has_synced_with_quorum(&self, database: &Database) -> bool {
+        let quorum = self.edge.quorum(database.name());
+        let holders = self.members().filter(|it| quorum.includes(&it.peer));
+        let synced = holders
+            .flat_map(|it| it.databases)
+            .filter(|it| it.database == database.id() && it.synced);
+        quorum.is_met_by(synced.count())
+    }
+
     async fn release_deletes(&mut self) {
-        let mut before = std::mem::take(&mut self.held);
+        let (mut before, mut settled) = (std::mem::take(&mut self.held), BTreeMap::new());
         for database in self.databases() {
             let id = database.id();
             if self.schedule.rebasing() == Some(id) {
@@ -304,6 +313,7 @@ impl Driver {
             }
             let (last, site) = (before.remove(&id), self.edge.site_keys(self.node.peer_id()));
             let was_failing = matches!(last, Some(None));
+            let synced_at = self.has_synced_with_quorum(&database).then(now);
             let held = self
                 .copy(&database)
                 .release_deletes(last.flatten(), site)
@@ -311,8 +321,12 @@ impl Driver {
             if !was_failing && let Err(error) = &held {
                 tracing::error!(database = %database.name(), %error, "cannot apply the deletes that a rebase has held; retrying");
             }
+            if held.as_ref().is_ok_and(HeldDeletes::is_settled) {
+                settled.extend(synced_at.map(|at| (id, at)));
+            }
             self.held.insert(id, held.ok());
         }
+        self.status.send_modify(|it| it.settled = settled);
     }
 
     async fn start_rebase(&mut self, id: DatabaseId, holder: PeerId) {
@@ -391,6 +405,7 @@ impl Driver {
         }
         self.report_health(&databases);
         let last_contact = follower.last_contact().map(|at| self.started + at);
+        let settled = self.status.borrow().settled.clone();
         self.status.send_replace(ReplicaStatus {
             removed: assignment.is_none(),
             read_only: assignment.is_none_or(|it| it.read_only),
@@ -398,6 +413,7 @@ impl Driver {
             last_contact,
             connected: self.members().any(|it| it.syncing),
             offline_since: (!self.is_online()).then(|| last_contact.unwrap_or(self.started)),
+            settled,
             edge: Arc::new(self.edge.clone()),
         });
     }

@@ -355,12 +355,9 @@ fn excluded_delete_holds_when_another_till_sends_its_value() {
     second.run(&WAIT);
     office.sh("replicas grant shop --writable default:/8");
     first.start(&["up"]);
-    wait_for("the permitted delete", || {
-        office.keys() == ["/9/void", "/price"]
-    });
-    wait_for("the other delete", || {
-        first.sh("replicas excluded") == r#"{"delete":"/9/void"}"#
-    });
+    first.assert_fails(&WAIT, "has excluded writes");
+    assert_eq!(office.keys(), ["/9/void", "/price"]);
+    assert_eq!(first.sh("replicas excluded"), r#"{"delete":"/9/void"}"#);
 }
 
 #[test]

@@ -47,6 +47,11 @@ pub struct Quorum {
 }
 
 impl Quorum {
+    /// Whether so many ready holders suffice.
+    pub fn is_met_by(&self, holders: usize) -> bool {
+        holders >= self.needed.max(1)
+    }
+
     /// Whether the member is a ready holder.
     pub fn includes(&self, member: &PeerId) -> bool {
         self.ready.contains(member)

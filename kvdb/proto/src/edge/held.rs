@@ -137,6 +137,11 @@ impl HeldDeletes {
         self.rebases.is_empty()
     }
 
+    /// Whether the last search found nothing to do.
+    pub fn is_settled(&self) -> bool {
+        self.is_empty() || self.searched.is_some()
+    }
+
     /// Adds those of a rebase.
     pub fn add(&mut self, rebase: Discarded) {
         for (writer, manifest) in &rebase.manifests {

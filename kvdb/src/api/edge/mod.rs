@@ -306,6 +306,11 @@ impl EdgeCopy {
         Ok(())
     }
 
+    /// Whether a rebase may have left [`HeldDeletes`].
+    pub fn holds_deletes(&self) -> bool {
+        self.image.with_extension("held").exists()
+    }
+
     fn read_held(&self) -> Result<HeldDeletes, RebaseError> {
         let path = self.image.with_extension("held");
         if !path.try_exists()? {
