@@ -422,3 +422,24 @@ fn discarded_writes_to_revoked_partitions_are_never_sent() {
     till.run(&WAIT);
     assert_eq!(office.sh("count --db sales"), "1");
 }
+
+#[test]
+#[ignore = "slow"]
+fn database_outside_a_new_grant_is_revoked_without_the_state_file() {
+    let office = office();
+    let mut till = office.till("--replica default --site shop");
+    till.sh("put /sale v");
+    for _ in 0..2 {
+        till.0.stop();
+        std::fs::remove_file(till.data().join("replica.state")).unwrap();
+        till.start(&join(&office.sh("invite --replica other --site moved")));
+        till.assert_fails(&WAIT, "has excluded writes");
+        assert!(!till.output(&["put", "/late", "v"]).status.success());
+        assert_eq!(
+            till.sh("replicas excluded"),
+            r#"{"put":"/sale","value":"v"}"#
+        );
+    }
+    till.sh("replicas excluded --discard 1");
+    till.run(&WAIT);
+}

@@ -215,6 +215,17 @@ impl Edge {
             && (before.is_joining() || !before.is_revoked(database))
     }
 
+    /// Records a local copy from an earlier grant, which a new state file does not know.
+    pub fn was_granted(&mut self, name: &DatabaseName, id: DatabaseId) {
+        if self
+            .follower
+            .assignment()
+            .is_none_or(|it| !it.databases.contains_key(name))
+        {
+            remember(&mut self.past.revoked, id);
+        }
+    }
+
     /// Whether a rebase has discarded a block.
     pub fn has_discarded(&self, dot: Dot) -> bool {
         self.past
