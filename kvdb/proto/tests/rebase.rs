@@ -858,3 +858,34 @@ fn excluded_delete_applies_or_is_exported_when_its_value_arrives() {
         );
     }
 }
+
+#[test]
+fn surplus_copy_of_a_request_stays_if_a_restore_has_lost_the_other() {
+    let [mut lost, mut restored, mut till, mut carrier, mut retrier] = nodes(0);
+    till.attempt(request(1), "/out/a", put("v"));
+    carrier.pull(&till);
+    retrier.now.0 += 1;
+    retrier.attempt(request(1), "/out/a", put("v"));
+    lost.pull(&retrier);
+    till.pull(&lost);
+    assert_eq!(till.rebase(&lost, "/in"), []);
+    assert_eq!(till.rebase(&restored, "/in").len(), 1);
+    restored.pull(&carrier);
+    till.pull(&restored);
+    till.release_deletes("/");
+    assert_eq!(till.values(), ["v"]);
+}
+
+#[test]
+fn export_of_a_held_delete_keeps_the_keys_other_value() {
+    let [mut holder, _, mut till, mut carrier, _] = nodes(0);
+    till.write("/out/a", put("deleted"));
+    carrier.pull(&till);
+    till.write("/out/a", Action::Delete);
+    till.rebase(&holder, "/in");
+    holder.write("/out/a", put("concurrent"));
+    holder.pull(&carrier);
+    till.pull(&holder);
+    let values = till.release_deletes("/in").into_iter().map(|it| it.value);
+    assert!(values.eq([Some("concurrent".into())]));
+}

@@ -1,7 +1,7 @@
 //! Deletes that a rebase could neither send nor export, because the fleet lacked the value. Another node may still bring it.
 //!
-//! **The rule.** A value that the old copy knew and the new one did not was deleted, unless its key was exported with a value. If it
-//! arrives, the replica deletes it again, or exports that delete. This needs no history, which a purge may have erased.
+//! **The rule.** A value that the old copy knew and the new one did not was deleted, unless its key was exported with a value, then or
+//! later. If it arrives, the replica deletes it again, or exports that delete. This needs no history, which a purge may have erased.
 
 use std::collections::BTreeSet;
 
@@ -48,8 +48,12 @@ pub struct Discarded {
 
 impl Discarded {
     pub(super) fn export(&mut self, key: &Key) {
+        self.export_hash(hash(key));
+    }
+
+    fn export_hash(&mut self, key: [u8; 8]) {
         if self.exported.len() < MAX_EXPORTED {
-            self.exported.insert(hash(key));
+            self.exported.insert(key);
         }
     }
 
@@ -144,6 +148,13 @@ impl HeldDeletes {
 
     /// Adds those of a rebase.
     pub fn add(&mut self, rebase: Discarded) {
+        // A value may have yielded to a copy of its request that a restored fleet has since lost.
+        for earlier in &mut self.rebases {
+            for key in &rebase.exported {
+                earlier.export_hash(*key);
+            }
+        }
+
         for (writer, manifest) in &rebase.manifests {
             self.manifests.add(*writer, manifest.clone());
         }
@@ -205,7 +216,15 @@ impl HeldDeletes {
                 ops.push(op);
             } else if op.superseded.iter().any(is_ours) {
                 bytes += weight(&op);
-                excluded.push(ExcludedWrite::of(&key, None));
+                // Importing a delete would remove the key's other values too.
+                let row = view.row(&key)?;
+                let winner = row.siblings().iter().find(|it| !is_deleted(&it.dot));
+                let mut write = ExcludedWrite::of(&key, winner);
+                write.value = winner
+                    .map(|it| crate::list::value(view, &key, it))
+                    .transpose()?;
+                bytes += write.value.as_ref().map_or(0, Bytes::len);
+                excluded.push(write);
                 self.rebases.iter_mut().for_each(|it| it.export(&key));
             }
         }
