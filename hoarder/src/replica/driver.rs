@@ -318,13 +318,10 @@ impl Driver {
             if self.schedule.rebasing() == Some(id) {
                 continue;
             }
-            let (last, site) = (before.remove(&id), self.edge.site_keys(self.node.peer_id()));
+            let last = before.remove(&id);
             let was_failing = matches!(last, Some(None));
             let synced_at = self.has_synced_with_quorum(&database).then(now);
-            let held = self
-                .copy(&database)
-                .release_deletes(last.flatten(), site)
-                .await;
+            let held = self.copy(&database).release_deletes(last.flatten()).await;
             if !was_failing && let Err(error) = &held {
                 tracing::error!(database = %database.name(), %error, "cannot apply the deletes that a rebase has held; retrying");
             }

@@ -286,9 +286,8 @@ impl Node {
     /// Returns the excluded deletes.
     fn release_deletes(&mut self, prefixes: &str) -> Vec<ExcludedWrite> {
         let (mut held, scope) = (std::mem::take(&mut self.held), scope(prefixes));
-        let site = (HOLDERS..5).map(|it| [it; 32]).collect();
         let ((blocks, excluded), _) =
-            self.turn(|_, env, view, _| held.search(DB, Some(&scope), &site, view, env).unwrap());
+            self.turn(|_, env, view, _| held.search(DB, Some(&scope), view, env).unwrap());
         assert!(blocks.iter().all(|it| scope.permits(it)));
         self.held = held;
         self.deliver(blocks);
@@ -888,4 +887,17 @@ fn export_of_a_held_delete_keeps_the_keys_other_value() {
     till.pull(&holder);
     let values = till.release_deletes("/in").into_iter().map(|it| it.value);
     assert!(values.eq([Some("concurrent".into())]));
+}
+
+#[test]
+fn held_delete_of_another_nodes_value_is_exported() {
+    let [mut lost, mut restored, mut till, ..] = nodes(0);
+    lost.write("/out/a", put("deleted"));
+    till.pull(&lost);
+    till.write("/out/a", Action::Delete);
+    assert_eq!(till.rebase(&restored, "/in"), []);
+    restored.pull(&lost);
+    till.pull(&restored);
+    let values = till.release_deletes("/in").into_iter().map(|it| it.value);
+    assert!(values.eq([None]));
 }

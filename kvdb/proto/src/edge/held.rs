@@ -165,7 +165,7 @@ impl HeldDeletes {
         self.searched = None;
     }
 
-    /// Finds deleted values that have arrived. Returns blocks to merge, and the deletes of the `site`'s values that the grant
+    /// Finds deleted values that have arrived. Returns blocks to merge, and the deletes that the grant
     /// excludes; store those, and then [`Self::records`]. A `scope` of `None` is the whole database.
     ///
     /// # Errors
@@ -174,7 +174,6 @@ impl HeldDeletes {
         &mut self,
         database: DatabaseId,
         scope: Option<&Scope>,
-        site: &BTreeSet<[u8; 32]>,
         view: &impl View,
         env: &mut Env<'_>,
     ) -> Result<(Vec<Block>, Vec<ExcludedWrite>), RebaseError> {
@@ -191,12 +190,7 @@ impl HeldDeletes {
         if self.is_empty() || self.searched == inputs {
             return Ok(Default::default());
         }
-        let is_ours = |dot: &Dot| {
-            state
-                .vv
-                .get(&dot.replica)
-                .is_some_and(|it| site.contains(&it.author.public_key))
-        };
+
         let mut rows = view.scan(
             KeyRange::of(&Prefix::root()),
             Order::Ascending,
@@ -214,7 +208,7 @@ impl HeldDeletes {
             if !op.superseded.is_empty() && scope.is_none_or(|it| it.covers(&key)) {
                 bytes += weight(&op);
                 ops.push(op);
-            } else if op.superseded.iter().any(is_ours) {
+            } else if !op.superseded.is_empty() {
                 bytes += weight(&op);
                 // Importing a delete would remove the key's other values too.
                 let row = view.row(&key)?;

@@ -353,7 +353,6 @@ impl EdgeCopy {
     pub async fn release_deletes(
         &self,
         cached: Option<HeldDeletes>,
-        site: Site,
     ) -> Result<HeldDeletes, RebaseError> {
         if cached.as_ref().is_some_and(HeldDeletes::is_empty) {
             return Ok(HeldDeletes::default());
@@ -366,7 +365,7 @@ impl EdgeCopy {
                 this.database.scope(),
             );
             let (blocks, excluded) =
-                this.with_env(|env| held.search(id, scope.as_ref(), &site, view, env))?;
+                this.with_env(|env| held.search(id, scope.as_ref(), view, env))?;
             if !excluded.is_empty() {
                 let cause = Cause::Rebase(this.excluded.next_number(name)?);
                 this.excluded.add(name, cause, |report| {
