@@ -443,3 +443,31 @@ fn database_outside_a_new_grant_is_revoked_without_the_state_file() {
     till.sh("replicas excluded --discard 1");
     till.run(&WAIT);
 }
+
+#[test]
+#[ignore = "slow"]
+fn corrupt_held_deletes_postpone_a_rebase_and_leave_the_copy_usable() {
+    let mut office = office();
+    let mut till = office.till("--replica default --site shop");
+    office.0.stop();
+    till.sh("put /8/a v");
+    till.0.stop();
+    let mark = till
+        .data()
+        .join("rebase")
+        .read_dir()
+        .unwrap()
+        .next()
+        .unwrap();
+    let held = mark.unwrap().path().with_extension("held");
+    std::fs::write(&held, "corrupt").unwrap();
+    office.start(&["up"]);
+    office.sh("replicas grant shop --writable default:/7");
+    till.start(&["up"]);
+    wait_for("the failure", || till.0.log().contains("the rebase failed"));
+    assert!(till.0.log().contains("delete the file"));
+    till.sh("put /7/a v");
+    std::fs::remove_file(held).unwrap();
+    till.assert_fails(&WAIT, "has excluded writes");
+    assert_eq!(office.keys(), ["/7/a", "/price"]);
+}

@@ -185,6 +185,8 @@ impl EdgeCopy {
         if self.is_interrupted() {
             return self.finish().await;
         }
+        // Once the copy is replaced, this failure would keep it unavailable.
+        self.view(|this, _| this.read_held()).await?;
         *shared.rebasing.write() = Some(shared.vv());
         let replaced = match engine.freeze(self.database.id(), true).await {
             Ok(()) => self.replace(holder, scope, site).await,
@@ -340,7 +342,9 @@ impl EdgeCopy {
         if !path.try_exists()? {
             return Ok(HeldDeletes::default());
         }
-        HeldDeletes::read(records::read(&path)?)
+        HeldDeletes::read(records::read(&path)?).map_err(|error| {
+            format!("{error}; delete the file to continue, though values that this replica has deleted may then return").into()
+        })
     }
 
     fn save_held(&self, held: &HeldDeletes) -> Result<(), RebaseError> {
