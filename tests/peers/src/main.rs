@@ -44,7 +44,7 @@ struct Args {
     #[arg(long, value_delimiter = ',')]
     rows: Vec<Row>,
     /// Measured time per row, system and round
-    #[arg(long = "seconds", value_name = "SECONDS", default_value = "2", value_parser = seconds)]
+    #[arg(long = "seconds", value_name = "SECONDS", default_value = "5", value_parser = seconds)]
     duration: Duration,
     /// Rounds, each with new clusters
     #[arg(long, default_value_t = 3, value_parser = value_parser!(u8).range(1..))]
