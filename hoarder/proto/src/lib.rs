@@ -91,7 +91,7 @@ pub mod internal {
         holders: u8,
     ) -> Vec<kvdb_proto::PeerId> {
         crate::placement::spread(
-            crate::placement::Draw::of(registry, database),
+            registry.draw(database),
             candidates,
             &BTreeMap::new(),
             holders,

@@ -7,12 +7,11 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use crdt::DatabaseId;
-use crdt::internal::partition::twin;
+
 use kvdb_proto::PeerId;
 use sha2::{Digest as _, Sha256};
 
 use crate::names::Zone;
-use crate::registry::Registry;
 
 /// Fractional bits of the logarithm.
 const FRACTION: u32 = 32;
@@ -24,15 +23,6 @@ pub(crate) enum Draw {
     /// An odd partition inverts the hashes of its predecessor (antithetic sampling). With 2N equal members, the two then share no
     /// holder, so no member has more than half of the partitions. Independent hashes often miss that bound.
     Opposite(DatabaseId),
-}
-
-impl Draw {
-    pub(crate) fn of(registry: &Registry, database: &DatabaseId) -> Self {
-        let twin = registry
-            .name_of(database)
-            .and_then(|(name, generation)| Some(DatabaseId::of(&twin(name)?, generation)));
-        twin.map_or(Self::Own(*database), Self::Opposite)
-    }
 }
 
 impl From<&DatabaseId> for Draw {

@@ -39,11 +39,13 @@ use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 use crdt::internal::partition::Layouts;
+use crdt::internal::partition::twin;
 use crdt::mutation::Defect;
 use crdt::{DatabaseId, DatabaseName, Key};
 use kvdb_proto::PeerId;
 
 use crate::names::{MemberName, Zone};
+use crate::placement::{self, Draw};
 
 use crate::wire::WireError;
 
@@ -516,8 +518,15 @@ impl Registry {
         if let Some(claims) = self.claims.get(&database) {
             let equals = claims.keys().map(|peer| (*peer, 1)).collect();
             self.ranked
-                .insert(database, crate::placement::order(&database, &equals));
+                .insert(database, placement::order(&database, &equals));
         }
+    }
+
+    pub(crate) fn draw(&self, database: &DatabaseId) -> Draw {
+        let twin = self
+            .name_of(database)
+            .and_then(|(name, generation)| Some(DatabaseId::of(&twin(name)?, generation)));
+        twin.map_or(Draw::Own(*database), Draw::Opposite)
     }
 
     pub(crate) fn ranked(&self, database: &DatabaseId) -> &[PeerId] {

@@ -52,7 +52,7 @@ impl Topology {
             ..
         } = self;
 
-        let draw = placement::Draw::of(registry, database);
+        let draw = registry.draw(database);
         let claims = registry.claims(database);
         let former = claims
             .iter()
