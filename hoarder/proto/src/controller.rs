@@ -44,7 +44,7 @@ use calls::{CallPath, CallState};
 use changes::{
     Admissions, Changes, Labels, Learners, Polls, Proposal, Recovery, admin, partitions,
 };
-use context::{Context, Leases, Outbox, Rpc};
+use context::{Context, Impairments, Leases, Outbox, Rpc};
 use holdings::{
     Databases, Growth, Holdings, Notices, Replicas, Requests, View, disk_space, eviction,
 };
@@ -517,6 +517,9 @@ impl Controller {
             Frame::Lookup { .. } => {}
             Frame::View { live, .. } => cx.membership.hint(&live),
             Frame::State { id, database } => {
+                if database == cx.registry_id {
+                    Impairments::inform(cx, from);
+                }
                 let id = self.calls.read_leases.grant(cx, database, from, id, now);
                 let report = self.view().report(&database);
                 self.cx.out.send(

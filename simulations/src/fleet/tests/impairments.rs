@@ -60,6 +60,19 @@ fn verdicts(fleet: &Harness, node: NodeId) -> ([bool; 3], String) {
 }
 
 #[test]
+fn restarted_holder_knows_the_full_disks_before_it_serves() {
+    let (mut fleet, db) = fleet();
+    let holders: [_; 3] = fleet.holders(db);
+    impair(&mut fleet, &holders, Impact::Full, db);
+    for node in holders {
+        fleet.restart(node);
+        fleet.until_exactly(30, |it| it.is_up(node) && it.is_ready(node, db));
+        assert_eq!(verdicts(&fleet, node).0, [true, false, false]);
+        fleet.run(5 * SECOND);
+    }
+}
+
+#[test]
 fn puts_are_refused_everywhere_while_no_quorum_has_space() {
     let (mut fleet, db) = fleet();
     let holders: [_; 3] = fleet.holders(db);

@@ -70,12 +70,28 @@ impl Impairments {
         if !is_due {
             return;
         }
-        let body = encode(&report);
-        for peer in cx.membership.live().clone() {
-            if peer != cx.me && cx.registry.protocol(&peer) >= Some(EXPIRY_LEVEL) {
-                cx.send_body(peer, cx.registry_id, body.clone());
-            }
-        }
         cx.impairments.record(cx.me, report, now);
+        for peer in cx.membership.live().clone() {
+            Self::send(cx, peer);
+        }
+    }
+
+    /// Precedes each report on the registry, so that a starting member knows the problems before it serves.
+    pub(crate) fn inform(cx: &mut Context, peer: PeerId) {
+        if cx.impairments.0.contains_key(&cx.me) {
+            Self::send(cx, peer);
+        }
+    }
+
+    fn send(cx: &mut Context, peer: PeerId) {
+        if peer != cx.me && cx.registry.protocol(&peer) >= Some(EXPIRY_LEVEL) {
+            let body = encode(
+                cx.impairments
+                    .0
+                    .get(&cx.me)
+                    .map_or(&[], |(_, report)| report),
+            );
+            cx.send_body(peer, cx.registry_id, body);
+        }
     }
 }
