@@ -76,9 +76,15 @@ impl Impairments {
         }
     }
 
-    /// Precedes each report on the registry, so that a starting member knows the problems before it serves.
+    /// Precedes each report on the registry, so that a starting member knows which calls to refuse before it serves.
     pub(crate) fn inform(cx: &mut Context, peer: PeerId) {
-        if cx.impairments.0.contains_key(&cx.me) {
+        let mut own = cx
+            .impairments
+            .0
+            .get(&cx.me)
+            .into_iter()
+            .flat_map(|(_, report)| report);
+        if own.any(|it| it.impact >= Impact::Full) {
             Self::send(cx, peer);
         }
     }
