@@ -275,7 +275,7 @@ async fn absent_peer_fills_the_history_until_it_returns_or_is_forgotten() {
         db.wait_for_holders(dot, 2, TIMEOUT).await.unwrap();
         b.close().await.unwrap();
         compact(&db, &CompactOptions::default()).await;
-                // During a compaction, the estimate is short by the blocks that it has just discarded.
+        // During a compaction, the estimate is short by the blocks that it has just discarded.
         put(&db, "/k", noise(0, 110_000)).await;
         assert_eq!(db.batch(request).await.unwrap().dot, Some(dot));
         let refused = db.put(&key("/k"), "x").await.unwrap_err();
