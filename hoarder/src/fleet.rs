@@ -38,7 +38,7 @@ pub(crate) mod reads;
 mod recovery;
 pub(crate) mod replicas;
 
-mod writes;
+pub(crate) mod writes;
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};

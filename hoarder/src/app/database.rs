@@ -15,6 +15,7 @@ use super::error::Unsettled;
 use super::swap::swap;
 use super::watch::{Watch, changes};
 use super::{BatchBuilder, Change, Error, ErrorKind, Event, Kvdb, Start, Update};
+use crate::fleet::writes::Mode;
 use crate::limits::RETRY_DELAY;
 use crate::local::LocalCopies;
 use crate::read::{ReadFailure, Reader, Sibling, StreamDemand};
@@ -176,7 +177,10 @@ impl Database {
             );
             return Err(ErrorKind::Invalid.because(cause));
         };
-        match self.send(write.batch.clone(), write.options).await {
+        match self
+            .send(write.batch.clone(), write.options, Mode::Retry)
+            .await
+        {
             Err(error) if error.kind() != ErrorKind::ConditionFailed => {
                 Err(error.leaving(write.clone()))
             }
@@ -193,9 +197,9 @@ impl Database {
             (Some(_), _) => {}
             (None, Backend::Member(_)) => batch = batch.request(new_request()),
             // An id costs a record, and a local write is in doubt only after a disk failure.
-            (None, _) => return self.send(batch, options).await,
+            (None, _) => return self.send(batch, options, Mode::Plain).await,
         }
-        match self.send(batch.clone(), options).await {
+        match self.send(batch.clone(), options, Mode::Plain).await {
             Err(error) if error.kind() == ErrorKind::MaybeWritten => {
                 Err(error.leaving(Unsettled {
                     database: self.name.clone(),
@@ -207,12 +211,17 @@ impl Database {
         }
     }
 
-    async fn send(&self, batch: Batch, options: WriteOptions) -> Result<Written, Error> {
+    async fn send(
+        &self,
+        batch: Batch,
+        options: WriteOptions,
+        mode: Mode,
+    ) -> Result<Written, Error> {
         match self.target()? {
             Target::Local(database) => Ok(database.batch(batch).await?),
             Target::LocalPartitions => Ok(self.copies.batch(&self.name, batch).await?),
             Target::Fleet(fleet) => {
-                let done = match fleet.batch(&self.name, batch, options).await {
+                let done = match fleet.write(&self.name, batch, options, mode).await {
                     Ok(done) => done,
                     Err(error) => return Err(Error::diagnosed(error, fleet, &self.name).await),
                 };
@@ -421,5 +430,35 @@ impl Database {
             Some(dot) => reader.at(dot, self.reads.deadline),
             None => reader,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn failed_condition_settles_a_retry_only_if_the_write_needs_a_quorum() {
+        let kvdb = Kvdb::temporary().found().open().await.unwrap();
+        let db = kvdb.database("d").await.unwrap();
+        db.put("/k", "first").await.unwrap();
+        for (attempt, kind) in [
+            (false, ErrorKind::ConditionFailed),
+            (true, ErrorKind::MaybeWritten),
+        ] {
+            let op = Op::put("/k".parse().unwrap(), "second").if_absent();
+            let error = ErrorKind::MaybeWritten
+                .because("no response")
+                .leaving(Unsettled {
+                    database: db.name.clone(),
+                    batch: Batch::from(op).request(new_request()),
+                    options: WriteOptions {
+                        attempt,
+                        ..WriteOptions::default()
+                    },
+                });
+            assert_eq!(db.retry(&error).await.unwrap_err().kind(), kind);
+        }
+        kvdb.close().await.unwrap();
     }
 }

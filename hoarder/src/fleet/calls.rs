@@ -195,7 +195,7 @@ impl<'a> Call<'a> {
             let retried = code == Code::Behind || (code.is_retried() && !gives_up);
             if !retried || self.remaining() <= reserve || !self.fleet.guard.allows() {
                 let code = match code {
-                    // An earlier attempt may have committed, unless holders have agreed on this refusal.
+                    // An earlier attempt may have committed, unless this refusal is final.
                     code if unknown && code.is_unwritten() && answer.holders.is_empty() => {
                         Code::Broken
                     }

@@ -20,7 +20,17 @@ use super::{Fleet, FleetError, Unconfirmed, WriteDone, WriteOptions, older_membe
 use crate::driver::{Command, new_request};
 use crate::limits::{MAX_CALL_BYTES, MAX_GROUP_WRITES, MAX_HOLDERS, RETRY_DELAY};
 use crate::local::route_batch;
-use crate::{Durability, UnconfirmedReason};
+use crate::{Durability, Refusal, UnconfirmedReason};
+
+/// How a batch is submitted.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Mode {
+    Plain,
+    /// See [`Fleet::ordered_batch`].
+    Ordered,
+    /// An earlier call may have written it, so a failed condition counts only if it is final.
+    Retry,
+}
 
 impl Fleet {
     /// Puts a value.
@@ -75,7 +85,7 @@ impl Fleet {
         batch: impl Into<Batch>,
         options: impl Into<WriteOptions>,
     ) -> Result<WriteDone, FleetError> {
-        self.write(database, batch.into(), options.into(), false)
+        self.write(database, batch.into(), options.into(), Mode::Plain)
             .await
     }
 
@@ -90,16 +100,16 @@ impl Fleet {
         batch: impl Into<Batch>,
         options: impl Into<WriteOptions>,
     ) -> Result<WriteDone, FleetError> {
-        self.write(database, batch.into(), options.into(), true)
+        self.write(database, batch.into(), options.into(), Mode::Ordered)
             .await
     }
 
-    async fn write(
+    pub(crate) async fn write(
         &self,
         database: &DatabaseName,
         batch: Batch,
         options: WriteOptions,
-        ordered: bool,
+        mode: Mode,
     ) -> Result<WriteDone, FleetError> {
         let (batch, options) = (&batch, &options);
         self.routed(database, FleetError::is_missing, |layout| async move {
@@ -108,9 +118,20 @@ impl Fleet {
                 route_batch(database, layout.as_ref(), batch)?,
                 options.deadline,
             )?;
-            let (request, operation) = self.prepare(batch, options, ordered, &call).await?;
+            let (request, operation) = self
+                .prepare(batch, options, mode == Mode::Ordered, &call)
+                .await?;
             let _turn = call.enter_window(&[&operation]).await?;
-            written(request, call.run(request, |_| operation.clone()).await?)
+            let response = call.run(request, |_| operation.clone()).await?;
+            let is_unsettled = mode == Mode::Retry && response.1.holders.is_empty();
+            match written(request, response) {
+                Err(FleetError::Refused(Refusal::Write(WriteRefusal::Condition { .. })))
+                    if is_unsettled =>
+                {
+                    Err(FleetError::Unknown { request })
+                }
+                result => result,
+            }
         })
         .await
     }

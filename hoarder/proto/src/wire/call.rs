@@ -107,7 +107,7 @@ pub struct Answer {
     pub stale: bool,
     /// The write's dot, if a block was committed.
     pub dot: Option<Dot>,
-    /// The holders that have it on disk.
+    /// The holders that have it on disk. A local caller gets them with a refusal only if no attempt of its request can take effect.
     pub holders: Vec<PeerId>,
     /// Why fewer holders than requested acknowledged the write. With `Done`, the durability allowed that.
     pub reason: Option<UnconfirmedReason>,

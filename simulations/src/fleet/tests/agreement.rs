@@ -294,3 +294,48 @@ fn surviving_holders_do_not_keep_preempting_each_other() {
         fleet.until(1, |it| tokens.iter().all(|token| it.code(*token).is_some()));
     }
 }
+
+#[test]
+fn failed_condition_is_final_only_if_no_holder_may_commit_the_write_alone() {
+    for (durability, attempt, is_final) in [
+        (Some(Durability::Prefer(2)), false, false),
+        (Some(Durability::Require(1)), false, false),
+        (Some(Durability::Local), false, false),
+        (None, true, false),
+        (None, false, true),
+    ] {
+        let (mut fleet, db) = Harness::with_quorum_of_two(1);
+        let op = || put_if(key(1), "v".into(), Condition::IfAbsent);
+        let first = fleet.send(0, db, 1, op());
+        let decider = fleet.await_done(first, 10).served_by;
+        let decider = fleet.node_of(decider);
+        fleet.run(SECOND);
+        fleet.pause(decider, 30 * SECOND);
+        // The first call leaves an attempt at the decider. The second knows nothing of it.
+        let [first, second] = [(); 2].map(|()| {
+            let write = Write {
+                durability,
+                attempt,
+                request: Some(1 << 41),
+                op: Some(op()),
+                conditional: true,
+            };
+            let token = fleet.write((decider + 1) % 3, db, write);
+            fleet.await_reply(token, 10)
+        });
+        assert_eq!(
+            first.0,
+            if is_final {
+                Code::Refused
+            } else {
+                Code::Broken
+            },
+            "{durability:?}"
+        );
+        assert_eq!(
+            (second.0, second.1.holders.is_empty()),
+            (Code::Refused, !is_final),
+            "{durability:?}"
+        );
+    }
+}

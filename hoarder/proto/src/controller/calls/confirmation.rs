@@ -1,11 +1,12 @@
 //! Calls that have been executed, and wait until enough holders have their result on disk. See [`crate::barrier`].
 
 use bytes::Bytes;
-use crdt::{DatabaseId, Dot, VersionVector, WriteRefusal};
+use crdt::{DatabaseId, Dot, VersionVector};
 use kvdb_proto::health::internal::Impact;
 
 use super::format_1;
 use super::forwarding::Forwarder;
+use super::rules::is_final;
 use super::state::{CallState, Confirming, Group};
 use crate::Moment;
 use crate::barrier::{Outcome, Refused, UnconfirmedReason};
@@ -13,7 +14,7 @@ use crate::claims::Readiness;
 use crate::controller::context::Context;
 use crate::controller::holdings::{Databases, Diagnosis, View};
 use crate::registry::ClaimState;
-use crate::routing::{Call, NOTHING};
+use crate::routing::{Call, NOTHING, Origin};
 use crate::wire::{Answer, Code, Refusal};
 
 /// Confirmations and responses during one input.
@@ -232,16 +233,13 @@ impl Confirmer<'_> {
             return;
         };
         // An unanswered earlier attempt may have committed, so the outcome is unknown. A refusal that holders have agreed on rules
-        // out every earlier proposal. Only a failed condition is recorded, and so also rules out attempts that are still in transit.
+        // out this node's earlier proposals, and a final one all attempts.
         let is_agreed = !answer.holders.is_empty();
-        let is_recorded = || {
-            let refusal = Refusal::decode(answer.payload.clone());
-            matches!(refusal, Ok(Refusal::Write(WriteRefusal::Condition { .. })))
-        };
-        let unknown = code.is_unwritten()
-            && self.state.calls.was_broken(number)
+        let is_provisional = code.is_unwritten()
             && call.is_write()
-            && !(is_agreed && (call.abandoned().next().is_none() || is_recorded()));
+            && !(is_agreed && is_final(self.view(), call, &answer));
+        let unknown =
+            is_provisional && call.unknown && (!is_agreed || call.abandoned().next().is_some());
         let decider = is_agreed.then_some(answer.served_by);
         self.state
             .paxos
@@ -262,7 +260,11 @@ impl Confirmer<'_> {
         }
         .withdraw(number);
         let origins = self.state.calls.end(number);
-        for (answer, origin) in std::iter::repeat_n(answer, origins.len()).zip(origins) {
+        for (mut answer, origin) in std::iter::repeat_n(answer, origins.len()).zip(origins) {
+            // The caller may have made earlier calls.
+            if is_provisional && matches!(origin, Origin::Here(_)) {
+                answer.holders.clear();
+            }
             self.cx.out.reply(origin, code, answer);
         }
     }

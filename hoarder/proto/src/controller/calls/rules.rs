@@ -1,5 +1,6 @@
 //! What a call needs before it may reach the store. These functions change nothing.
 
+use crdt::WriteRefusal;
 use crdt::mutation::Defect;
 use kvdb_proto::health::internal::Impact;
 
@@ -11,7 +12,7 @@ use crate::controller::context::Leases;
 use crate::controller::holdings::{Obstacles, View};
 use crate::limits::MAX_REROUTED_BYTES;
 use crate::routing::Call;
-use crate::wire::Operation;
+use crate::wire::{Answer, Operation, Refusal};
 
 /// What a holder does with a call that is routed to it.
 pub(super) enum Admission {
@@ -22,6 +23,25 @@ pub(super) enum Admission {
     /// Leaves it to a holder that reaches more.
     Detour,
     Refuse(Refused),
+}
+
+/// Whether no holder may commit a write without a write quorum.
+fn needs_quorum(view: View<'_>, call: &Call) -> bool {
+    matches!(call.operation, Operation::Write { attempt: false, .. })
+        && matches!(
+            view.durability(&call.database, call.durability()),
+            Durability::Require(needed) if needed >= view.databases.write_quorum(&call.database)
+        )
+}
+
+/// Whether a refusal that the holders have agreed on also stops the attempts in transit. Only a failed condition leaves a record,
+/// and only an attempt that needs a quorum is sure to find it.
+pub(super) fn is_final(view: View<'_>, call: &Call, refusal: &Answer) -> bool {
+    needs_quorum(view, call)
+        && matches!(
+            Refusal::decode(refusal.payload.clone()),
+            Ok(Refusal::Write(WriteRefusal::Condition { .. }))
+        )
 }
 
 pub(super) struct Rules<'a> {
@@ -147,23 +167,11 @@ impl Rules<'_> {
     /// Whether a call is decided by agreement. A conditional write that asks for less than the write quorum does without it while
     /// too few holders are reachable, and is then judged by one holder's copy.
     pub(super) fn needs_agreement(&self, call: &Call) -> bool {
-        let Operation::Write {
-            conditional: true,
-            durability,
-            attempt,
-            ..
-        } = call.operation
-        else {
-            return false;
-        };
-        let database = &call.database;
-        let is_strict = matches!(
-            self.view.durability(database, durability),
-            Durability::Require(needed) if !attempt && needed >= self.view.databases.write_quorum(database)
-        );
-        self.view.cx.is_upgraded_to_format_2
-            && (is_strict
-                || self.view.reachable_holders(database) >= paxos::quorum(self.view.cx, database))
+        let (view, database) = (self.view, &call.database);
+        call.is_conditional()
+            && view.cx.is_upgraded_to_format_2
+            && (needs_quorum(view, call)
+                || view.reachable_holders(database) >= paxos::quorum(view.cx, database))
     }
 
     /// Whether a local write must wait for a registry lease before it is forwarded, since the holder cannot check its credential.
