@@ -169,7 +169,13 @@ fn unindexed_directories(home: &Path) -> Vec<PathBuf> {
     let settings = Settings::read(&file)
         .inspect_err(|error| note(format!("only {} is verified: {error}", home.display())));
     let mut directories = settings.map(|it| it.directories()).unwrap_or_default();
-    directories.retain(|it| it.join("store").exists());
+    // The node creates a store at its next start.
+    for empty in directories.extract_if(.., |it| !it.join("store").exists()) {
+        note(format!(
+            "{} was not verified: it has no store; mount its disk, unless it is new",
+            empty.display()
+        ));
+    }
     directories
 }
 

@@ -18,6 +18,15 @@ fn configure(node: &mut Node, directories: &[&str]) {
     }
 }
 
+fn start_with_faults_below(directory: &str) -> (Node, Disk) {
+    let mut node = Node::new(KVDB);
+    let (disk, env) = Disk::below(node.path(directory), node.path("disk"));
+    node.env.extend(env.map(|(name, path)| (name, path.into())));
+    configure(&mut node, &[]);
+    node.start();
+    (node, disk)
+}
+
 fn moves(node: &Node) -> usize {
     node.log().matches("moved a partition").count()
 }
@@ -113,6 +122,11 @@ fn a_running_node_takes_a_new_disk_and_verify_covers_it() {
     assert_eq!(verify(&node, "copy"), (true, 4));
     std::fs::remove_dir_all(node.path("second")).unwrap();
     assert_eq!(verify(&node, "data"), (false, 2));
+    let output = node
+        .cli(&["verify", "--data-dir", "copy"])
+        .output()
+        .unwrap();
+    assert!(String::from_utf8_lossy(&output.stderr).contains("second was not verified"));
     let mut other = Node::new(KVDB);
     other.start();
     other.kill();
@@ -162,11 +176,7 @@ fn wait_holders(fleet: &Fleet) {
 fn a_crash_at_any_sync_of_a_move_loses_no_write() {
     // Returns the number of syncs until the crash or the end of the move, and whether the crash hit the move.
     let run = |syncs| {
-        let mut node = Node::new(KVDB);
-        let (disk, env) = Disk::below(node.path("data"), node.path("disk"));
-        node.env.extend(env.map(|(name, path)| (name, path.into())));
-        configure(&mut node, &[]);
-        node.start();
+        let (mut node, disk) = start_with_faults_below("data");
         let url = &node.url();
         call(url, "PUT", "/p", &LAYOUT.replace('4', "2"));
         fill(url, "p");
@@ -271,11 +281,7 @@ fn a_partition_waits_for_space_while_smaller_ones_move() {
 #[test]
 #[ignore = "injects faults, on Linux"]
 fn writes_confirmed_during_moves_survive_kills() {
-    let mut node = Node::new(KVDB);
-    let (disk, env) = Disk::below(node.path("second"), node.path("disk"));
-    node.env.extend(env.map(|(name, path)| (name, path.into())));
-    configure(&mut node, &[]);
-    node.start();
+    let (mut node, disk) = start_with_faults_below("second");
     let (url, mut written) = (&node.url(), 0);
     call(url, "PUT", "/p", &LAYOUT.replace('4', "16"));
     // Stretches each move over many writes.
@@ -311,11 +317,7 @@ fn writes_confirmed_during_moves_survive_kills() {
 #[test]
 #[ignore = "injects faults, on Linux"]
 fn neither_copy_serves_between_a_failed_switch_and_the_restart() {
-    let mut node = Node::new(KVDB);
-    let (disk, env) = Disk::below(node.path("data/store"), node.path("disk"));
-    node.env.extend(env.map(|(name, path)| (name, path.into())));
-    configure(&mut node, &[]);
-    node.start();
+    let (mut node, disk) = start_with_faults_below("data/store");
     let url = &node.url();
     call(url, "PUT", "/p", &LAYOUT.replace('4', "2"));
     fill(url, "p");
