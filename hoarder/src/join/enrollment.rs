@@ -7,7 +7,6 @@
 use std::io;
 use std::path::Path;
 
-use hoarder_proto::internal::Edge;
 use hoarder_proto::join::{FleetSecret, Roster, Token};
 use hoarder_proto::registry::{Registry, registry_id, registry_name};
 use kvdb::{Node, ReadError};
@@ -131,7 +130,8 @@ impl Enrollment {
             return Err(JoinError::UnknownIdentity);
         }
         if let Bootstrap::Join(token @ Token { replica: true, .. }) = &bootstrap {
-            let mut edge = Edge::default();
+            let mut edge = crate::replica::state::initial(directory)
+                .map_err(|cause| FleetError::Start { cause })?;
             edge.admitted(roster, Some(token.id()));
             crate::replica::state::save(directory, &edge).map_err(files::error(directory))?;
             return Ok(None);

@@ -256,13 +256,6 @@ impl Driver {
         for (member, response) in responses {
             dropped.extend(next.receive(*member, response.clone(), self.started.elapsed()));
         }
-        if self.edge.is_joining() && !next.is_joining() {
-            for copy in self.node.databases()? {
-                if EdgeCopy::was_granted(copy.id, self.node.data_dir()) {
-                    next.was_granted(&copy.name, copy.id);
-                }
-            }
-        }
         let file = next.encode_file();
         if file != self.saved {
             self.set_access(&next).await;
@@ -484,14 +477,9 @@ impl Driver {
                     format!("cannot update the excluded writes of {name}: {error}; check the disk");
                 FleetError::Start { cause }
             })?;
-        let database = self.node.database_at(name, generation).await.map_err(|error| {
+        self.node.database_at(name, generation).await.map_err(|error| {
             let cause = format!("cannot open generation {generation} of {name}: {error}; repair the local copy, or join again with an empty data directory");
             FleetError::Start { cause }
-        })?;
-        // A full disk must not prevent reads. The next start tries again.
-        if let Err(error) = self.copy(&database).mark_granted().await {
-            tracing::warn!(%name, %error, "cannot mark the database as granted");
-        }
-        Ok(database)
+        })
     }
 }

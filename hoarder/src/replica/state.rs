@@ -1,4 +1,4 @@
-//! The file `replica.state`.
+//! The files `replica.state` and `replica.past`.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -10,14 +10,31 @@ use hoarder_proto::replicas::MAX_STANDING_BYTES;
 use crate::driver::state::replace_file;
 
 pub(super) const FILE: &str = "replica.state";
+/// Has [`Edge::detached`], for when the operator deletes [`FILE`].
+const PAST: &str = "replica.past";
 
 pub(crate) fn save(directory: &Path, edge: &Edge) -> io::Result<()> {
+    replace_file(&directory.join(PAST), &edge.detached().encode_file())?;
     replace_file(&directory.join(FILE), &edge.encode_file())
 }
 
 pub(crate) fn load(directory: &Path) -> Result<Edge, String> {
-    let (path, mut bytes) = (directory.join(FILE), Vec::new());
-    let read = File::open(&path).and_then(|it| it.take(MAX_STANDING_BYTES).read_to_end(&mut bytes));
+    read(&directory.join(FILE))
+}
+
+/// The state from which a node without a state file joins.
+pub(crate) fn initial(directory: &Path) -> Result<Edge, String> {
+    let path = directory.join(PAST);
+    if path.exists() {
+        read(&path)
+    } else {
+        Ok(Edge::default())
+    }
+}
+
+fn read(path: &Path) -> Result<Edge, String> {
+    let mut bytes = Vec::new();
+    let read = File::open(path).and_then(|it| it.take(MAX_STANDING_BYTES).read_to_end(&mut bytes));
     let edge = read.and_then(|_| Edge::decode_file(&bytes).map_err(io::Error::other));
     edge.map_err(|error| {
         format!(

@@ -428,7 +428,12 @@ fn discarded_writes_to_revoked_partitions_are_never_sent() {
 fn database_outside_a_new_grant_is_revoked_without_the_state_file() {
     let office = office();
     let mut till = office.till("--replica default --site shop");
-    till.sh("put /sale v");
+    let mut other = office.till("--site shop");
+    other.sh("put /sale v");
+    wait_for("the tills to meet", || {
+        till.sh("peers").lines().count() == 2 && till.has("/sale")
+    });
+    other.0.stop();
     for _ in 0..2 {
         till.0.stop();
         std::fs::remove_file(till.data().join("replica.state")).unwrap();
@@ -452,14 +457,9 @@ fn corrupt_held_deletes_postpone_a_rebase_and_leave_the_copy_usable() {
     office.0.stop();
     till.sh("put /8/a v");
     till.0.stop();
-    let mark = till
-        .data()
-        .join("rebase")
-        .read_dir()
-        .unwrap()
-        .next()
-        .unwrap();
-    let held = mark.unwrap().path().with_extension("held");
+    let id = kvdb::DatabaseId::of(&"default".parse().unwrap(), 0);
+    let held = till.data().join(format!("rebase/{id}.held"));
+    std::fs::create_dir_all(held.parent().unwrap()).unwrap();
     std::fs::write(&held, "corrupt").unwrap();
     office.start(&["up"]);
     office.sh("replicas grant shop --writable default:/7");

@@ -215,17 +215,6 @@ impl Edge {
             && (before.is_joining() || !before.is_revoked(database))
     }
 
-    /// Records a local copy from an earlier grant, which a new state file does not know.
-    pub fn was_granted(&mut self, name: &DatabaseName, id: DatabaseId) {
-        if self
-            .follower
-            .assignment()
-            .is_none_or(|it| !it.databases.contains_key(name))
-        {
-            remember(&mut self.past.revoked, id);
-        }
-    }
-
     /// Whether a rebase has discarded a block.
     pub fn has_discarded(&self, dot: Dot) -> bool {
         self.past
@@ -309,6 +298,23 @@ impl Edge {
             });
         }
         sample
+    }
+
+    /// The state from which the replica joins another fleet. It has no members and no grant, but still knows which copies were
+    /// granted and whose writes they carry.
+    #[must_use]
+    pub fn detached(&self) -> Self {
+        let mut past = self.past.clone();
+        for (name, generation) in self.follower.databases() {
+            remember(&mut past.revoked, DatabaseId::of(name, generation));
+        }
+        for peer in self.site().into_keys() {
+            remember(&mut past.former, peer);
+        }
+        Self {
+            past,
+            ..Self::default()
+        }
     }
 
     /// The contents of `replica.state`.

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crdt::snapshot::Purpose;
-use crdt::{Block, DatabaseId, Dot, Env, SnapshotWrite, Source, VersionVector, View as _};
+use crdt::{Block, Dot, Env, SnapshotWrite, Source, VersionVector, View as _};
 use kvdb_proto::internal::{
     Header, HeldDeletes, ImagePlan, Rebase, RebaseError, Scope, obstacles, unsent_writes,
 };
@@ -34,14 +34,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 const PASS_BYTES: usize = 32 << 20;
 /// The size at which a delivery to the engine ends.
 const DELIVERY_BYTES: usize = 1 << 20;
-const GRANTED: &str = "granted";
 
 /// The public keys of a site's replicas.
 type Site = BTreeSet<[u8; 32]>;
-
-fn image_path(id: DatabaseId, directory: &Path) -> PathBuf {
-    directory.join("rebase").join(id.to_string())
-}
 
 /// An edge replica's copy of a database.
 #[derive(Debug, Clone)]
@@ -56,7 +51,7 @@ impl EdgeCopy {
     pub fn new(database: &Database, directory: &Path) -> Self {
         Self {
             database: database.clone(),
-            image: image_path(database.id(), directory),
+            image: directory.join("rebase").join(database.id().to_string()),
             excluded: Excluded::of(directory),
         }
     }
@@ -72,25 +67,6 @@ impl EdgeCopy {
             shard.read(|store| Ok(read(&this, &store.snapshot(&id)?)))?
         })
         .await?
-    }
-
-    /// Records that the copy is the fleet's, in case the replica's state file is deleted.
-    pub async fn mark_granted(&self) -> std::io::Result<()> {
-        let path = self.image.with_extension(GRANTED);
-        spawn_blocking(move || {
-            if !path.exists() {
-                path.parent()
-                    .map_or(Ok(()), crate::fs::create_private_dir)?;
-                crate::fs::create_private_file(&path)?;
-            }
-            Ok(())
-        })
-        .await?
-    }
-
-    /// Whether a copy has that mark.
-    pub fn was_granted(id: DatabaseId, directory: &Path) -> bool {
-        image_path(id, directory).with_extension(GRANTED).exists()
     }
 
     /// What each known peer last had on disk.
