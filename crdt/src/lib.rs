@@ -46,7 +46,7 @@ pub mod internal {
     pub use crate::inheritance::{keeps_expiry_of, updates_id};
     pub use crate::records::{PINNED_REQUESTS, refusal_id};
     pub use crate::reissue::manifest::{Fate, Manifest, Manifests, encloses};
-    pub use crate::replica::handle_writes;
+    pub use crate::replica::{Site, handle_writes, set_site};
     pub use crate::snapshot::switch::switch_steps;
     pub use crate::write::{Action, IfExpiry, Lifetime, Origin, Write, WriteOp};
 

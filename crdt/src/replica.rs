@@ -71,6 +71,8 @@ pub struct Replica {
     ahead: (u64, Option<ReplicaId>),
     /// Whether this replica removes the second copies of all requests, or only of those that it committed itself.
     removes_all_duplicates: bool,
+    /// See [`set_site`].
+    site: Option<Site>,
     duplicates: Duplicates,
     inheritance: Inheritance,
     pub(crate) reissues: Reissues,
@@ -106,6 +108,7 @@ impl Replica {
             conflicts: Conflicts::default(),
             ahead: (0, None),
             removes_all_duplicates: false,
+            site: None,
             duplicates: Duplicates::default(),
             inheritance: Inheritance::default(),
             reissues: Reissues::default(),
@@ -1078,11 +1081,25 @@ impl Replica {
         let (dot, stamp) = (block.dot(), block.stamp());
         let mut twins = self.records(view, turn).merge(block)?;
         twins.retain(|it| {
-            self.guards(&it.record.dot) || block.author().public_key == self.public_key
+            let other = self.vv.get(&it.record.dot.replica).map(|it| it.author);
+            let is_ours = |it: Author| {
+                it.public_key == self.public_key
+                    || self
+                        .site
+                        .as_ref()
+                        .is_some_and(|site| site.contains(&it.public_key))
+            };
+            self.removes_all_duplicates || is_ours(block.author()) || other.is_some_and(is_ours)
         });
         drop_reused_ids(block, &mut twins, view, turn)?;
-        self.reissues
-            .observe(block, &self.merged, self.removes_all_duplicates, view, turn)?;
+        self.reissues.observe(
+            block,
+            &twins,
+            &self.merged,
+            self.removes_all_duplicates,
+            view,
+            turn,
+        )?;
         self.reissues
             .take_twins(block, &mut twins, &self.merged, view, turn)?;
         let mut replaced = BTreeMap::new();
@@ -1146,6 +1163,14 @@ impl Replica {
         let is_own = |it: &VvEntry| it.author.public_key == self.public_key;
         self.removes_all_duplicates || self.vv.get(&copy.replica).is_some_and(is_own)
     }
+}
+
+/// The public keys of the edge replicas that share a grant.
+pub type Site = std::sync::Arc<BTreeSet<[u8; 32]>>;
+
+/// Lets a replica remove the surplus copies of its whole site's requests. Its rebase would reissue them without their request ids.
+pub fn set_site(replica: &mut Replica, site: Option<Site>) {
+    replica.site = site;
 }
 
 /// As [`Replica::handle`] for [`Input::Write`].

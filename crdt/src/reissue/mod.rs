@@ -7,6 +7,7 @@
 //! removes the lower dots of a live value. Such a block touches the dots that count, at the reserved key: that tells it from a
 //! delete, and makes it wait for them. `kvdb/proto/tests/rebase.rs` is the model.
 
+mod attempts;
 pub(crate) mod manifest;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -83,6 +84,7 @@ impl Reissues {
     pub(crate) fn observe<V: View>(
         &mut self,
         block: &Block,
+        twins: &[Twin<'_>],
         merged: &VersionVector,
         is_holder: bool,
         view: &V,
@@ -120,6 +122,13 @@ impl Reissues {
                         all.touch(key, original, row),
                     );
                 }
+            }
+        }
+        if !twins.is_empty() {
+            for (key, earlier, later) in attempts::find(block, twins, all, view, turn)? {
+                let touch = all.touch(key, earlier, &turn.row(view, key)?.row);
+                self.findings.add(key, later, false, touch);
+                self.findings.add(key, earlier, true, None);
             }
         }
         if is_holder {

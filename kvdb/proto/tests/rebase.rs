@@ -7,7 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use crdt::ballots::Ballots;
-use crdt::internal::{Action, Manifest, Origin, Write, WriteOp, handle_writes, switch_steps};
+use crdt::internal::{
+    Action, Manifest, Origin, Write, WriteOp, handle_writes, set_site, switch_steps,
+};
 use crdt::snapshot::{Purpose, SnapshotJoin, read_piece, snapshot_head};
 use crdt::testing::{FakeSigner, MemoryStore};
 use crdt::{
@@ -27,6 +29,10 @@ use rand::{RngExt as _, SeedableRng as _};
 const DB: DatabaseId = DatabaseId([7; 32]);
 const HOLDERS: u8 = 2;
 
+fn site() -> BTreeSet<[u8; 32]> {
+    (HOLDERS..5).map(|it| [it; 32]).collect()
+}
+
 fn scope(prefixes: &str) -> Scope {
     Scope::new(
         b"shop",
@@ -39,7 +45,7 @@ fn scope(prefixes: &str) -> Scope {
 
 #[expect(clippy::unnecessary_wraps, reason = "every caller needs an option")]
 fn request(number: u64) -> Option<RequestId> {
-    Some(scope("/").request(RequestId(u128::from(number).to_be_bytes())))
+    Some(scope("/").request(RequestId(u128::from(number).to_be_bytes()), &[]))
 }
 
 fn put(value: &str) -> Action {
@@ -81,6 +87,7 @@ impl Node {
         let state = store.view(&DB).unwrap().state().unwrap();
         let mut replica = Replica::resume(DB, state, PendingLimits::default());
         replica.remove_all_duplicates(number < HOLDERS);
+        set_site(&mut replica, Some(site().into()));
         replica
     }
 
@@ -238,12 +245,11 @@ impl Node {
 
     /// Returns the excluded writes.
     fn rebase(&mut self, holder: &Self, prefixes: &str) -> Vec<ExcludedWrite> {
-        let site = (HOLDERS..5).map(|it| [it; 32]).collect();
         let plan = ImagePlan {
             database: DB,
             number: 0,
             scope: scope(prefixes),
-            site,
+            site: site(),
             fleet: holder.replica.vv(),
         };
         let (mut image, mut excluded) = (Vec::new(), Vec::new());
@@ -386,7 +392,8 @@ fn converge(nodes: &mut [Node]) {
 fn check_history(seed: u64) {
     let (random, mut nodes) = (&mut StdRng::seed_from_u64(!seed), nodes(seed));
     let (mut model, mut exported, mut retried) = (Model::default(), BTreeSet::new(), Vec::new());
-    let mut reported = BTreeSet::new();
+    // In these histories, only a rebase takes a snapshot, and only replicas compact.
+    let (mut reported, keeps_history) = (BTreeSet::new(), seed % 4 == 3);
     let mut shown = [(); 5].map(|()| BTreeSet::new());
     for step in 0..random.random_range(10..90) {
         let chosen = [(); 3].map(|()| random.random_range(0..5));
@@ -405,17 +412,21 @@ fn check_history(seed: u64) {
                     exported.extend(write.value);
                 }
             }
-            9 => node.join(other, Purpose::Join, |it| _ = it.fetch(third, 2)),
-            10 if random.random() => node.compact(),
+            9 if !keeps_history => node.join(other, Purpose::Join, |it| _ = it.fetch(third, 2)),
+            10 if random.random() && !(keeps_history && is_holder) => node.compact(),
             10 => node.replica = Node::open(node.number, &node.store),
             11 | 16.. if !is_holder && other.number >= HOLDERS => {
-                let key = format!("/in/all/retried/{step}");
+                let key = format!(
+                    "{}/retried/{step}",
+                    ["/in/all", "/in/some", "/out"].choose(random).unwrap()
+                );
                 other.now = WallTime(node.now.0 + 1);
                 node.attempt(request(step), &key, put(&key));
                 other.attempt(request(step), &key, put(&key));
                 retried.push(key);
             }
             12 | 13 => _ = node.fetch(other, random.random_range(1..4)),
+            _ if keeps_history => _ = node.fetch(other, usize::MAX),
             _ => {
                 node.pull(other);
                 node.release_deletes("/");
@@ -432,6 +443,16 @@ fn check_history(seed: u64) {
                 shown[chosen[0]].insert(value),
                 "seed {seed}: a value has returned"
             );
+        }
+    }
+    if keeps_history {
+        // As under a prefix grant: a replica that cannot send blocks rebases.
+        let [a, b, tills @ ..] = &mut nodes;
+        a.pull(b);
+        for till in tills {
+            if !a.fetch(till, usize::MAX) {
+                till.rebase(a, "/in /out");
+            }
         }
     }
     converge(&mut nodes);
@@ -464,8 +485,9 @@ fn check_history(seed: u64) {
         let count = values.iter().filter(|it| *it == value).count();
         let is_excused = match count {
             0 => exported.contains(value.as_bytes()),
-            // Finding the second attempt of a request needs history.
-            _ => retried.contains(value),
+            // Finding the second attempt of a request needs a log with both. A replica without one cannot tell whether another
+            // rebase left an attempt out as surplus or as excluded, and keeps the value.
+            _ => retried.contains(value) && (!keeps_history || reported.contains(value)),
         };
         assert!(
             count == 1 || is_excused,
@@ -610,7 +632,7 @@ fn excluded_or_compacted_block_is_an_obstacle_once_the_rest_is_sent() {
 fn block_may_record_only_its_own_sites_requests() {
     let ([.., mut till], id) = (nodes(0), RequestId([5; 16]));
     let (own, other) = (scope("/in"), Scope::new(b"other", BTreeSet::new()));
-    let permitted = [id, other.request(id), own.request(id)].map(|request| {
+    let permitted = [id, other.request(id, &[]), own.request(id, &[])].map(|request| {
         till.attempt(Some(request), "/in/a", put(""));
         own.permits(till.blocks().last().unwrap())
     });
@@ -900,4 +922,47 @@ fn held_delete_of_another_nodes_value_is_exported() {
     till.pull(&restored);
     let values = till.release_deletes("/in").into_iter().map(|it| it.value);
     assert!(values.eq([None]));
+}
+
+#[test]
+fn attempts_count_once_if_a_third_replica_reissues_both() {
+    let [mut holder, _, mut carrier, mut tills @ ..] = nodes(0);
+    tills[1].now.0 += 1;
+    for till in &mut tills {
+        till.attempt(request(1), "/in/a", put("v"));
+        carrier.pull(till);
+    }
+    carrier.rebase(&holder, "/in");
+    holder.pull(&carrier);
+    assert_eq!(holder.values(), ["v"]);
+}
+
+#[test]
+fn attempts_count_once_if_both_are_reissued_without_history() {
+    for values in outcomes(|tills| {
+        for till in tills {
+            till.attempt(request(1), "/in/a", put("retried"));
+            till.attempt(request(till.number.into()), "/in/b", put("equal"));
+            till.compact();
+            till.rebase(&nodes(0)[0], "/in");
+        }
+    }) {
+        assert_eq!(values, ["equal", "equal", "retried"]);
+    }
+}
+
+#[test]
+fn record_that_was_reissued_without_its_value_hides_no_attempt() {
+    let [mut lost, mut restored, mut other, mut tills @ ..] = nodes(0);
+    tills[1].now.0 += 1;
+    for till in &mut tills {
+        till.attempt(request(1), "/out/a", put("v"));
+    }
+    lost.pull(&tills[1]);
+    other.rebase(&lost, "/in");
+    other.rebase(&restored, "/in");
+    for till in [&other, &tills[0], &tills[1]] {
+        restored.pull(till);
+    }
+    assert_eq!(restored.values(), ["v"]);
 }

@@ -103,7 +103,7 @@ impl Database {
         batches.iter_mut().try_for_each(|batch| {
             batch.write.origin = Origin::Edge;
             if let Some(id) = &mut batch.write.request {
-                *id = self.recorded_request(*id)?;
+                *id = self.recorded_request(*id, &batch.write.ops)?;
             }
             self.check_grant(batch.write.ops.iter().map(|op| Some(&op.key)))
         })

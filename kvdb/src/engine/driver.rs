@@ -869,7 +869,11 @@ impl<S: Store + Clone> Inner<S> {
             random: &mut random,
         };
         let poisoned = engine.poison().is_some();
-        engine.remove_all_duplicates(self.removes_all_duplicates.load(Ordering::Relaxed));
+        let is_holder = self.removes_all_duplicates.load(Ordering::Relaxed);
+        engine.remove_all_duplicates(is_holder);
+        if !is_holder && let Some(policy) = self.gauge.policy() {
+            kvdb_proto::internal::follow_site(engine, &policy);
+        }
         // A plain load in nearly every turn.
         if self.watchers_changed.load(Ordering::Relaxed)
             && self.watchers_changed.swap(false, Ordering::AcqRel)

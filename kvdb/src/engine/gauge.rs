@@ -50,6 +50,10 @@ impl Gauge {
         self.policy.get_or_init(|| policy);
     }
 
+    pub(crate) fn policy(&self) -> Option<Arc<Policy>> {
+        self.policy.get().map(|it| it())
+    }
+
     /// The last measurement.
     pub(crate) fn space(&self) -> Space {
         self.state.lock().space
@@ -117,7 +121,7 @@ impl Gauge {
             space = self.measure();
         }
         if space.level >= Level::Full || is_staging {
-            let policy = self.policy.get().map(|it| it()).unwrap_or_default();
+            let policy = self.policy().unwrap_or_default();
             // Screening reads the disk, for which the readers of this lock must not wait.
             let mut oversized = self.oversized.lock().clone();
             screened = space.screen(tasks, engine, &policy, (&mut oversized, self.uptime()));

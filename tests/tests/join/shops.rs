@@ -233,12 +233,13 @@ fn request_ids_are_the_sites_own_and_outlast_changes_of_its_grant() {
     wait_for("the member's request", || till.has("/hq/b"));
     regrant("default:/7", false);
     till.attempt("/7/b", 2);
+    till.attempt("/7/d", 3);
     till.attempt("/7/c", 3);
     wait_for("the replica's request", || office.has("/7/c"));
     office.attempt("/hq/c", 3);
     assert_eq!(
         office.keys(),
-        ["/7/a", "/7/b", "/7/c", "/hq/b", "/hq/c", "/price"]
+        ["/7/a", "/7/b", "/7/c", "/7/d", "/hq/b", "/hq/c", "/price"]
     );
     assert_eq!(till.attempt("/7/a", 1)["op"], "repeated");
     regrant("default", true);

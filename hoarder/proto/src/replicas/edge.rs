@@ -176,7 +176,10 @@ impl Edge {
         let limits = edge_rules(&mut rules);
         limits.discarded.extend(&self.past.discarded);
         if let Some(grant) = self.grant() {
-            limits.site = (grant.scope_of(me, BTreeSet::new()), self.site_keys(*me));
+            limits.site = (
+                grant.scope_of(me, BTreeSet::new()),
+                self.site_keys(*me).into(),
+            );
         }
         limits.own.extend(
             self.past

@@ -8,8 +8,8 @@ use crdt::internal::{keeps_expiry_of, updates_id};
 use crdt::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use crdt::snapshot::{Chunk, chunk_hash};
 use crdt::{
-    DatabaseId, Dot, Expiry, Key, Prefix, ReplicaId, RequestId, Row, Sibling, Stamp, VersionVector,
-    View,
+    Change, DatabaseId, Dot, Expiry, Key, Prefix, ReplicaId, RequestId, Row, Sibling, Stamp,
+    VersionVector, View,
 };
 
 use super::rebase::RebaseError;
@@ -237,15 +237,21 @@ impl ImagePlan {
     ) -> Result<Option<Bytes>, RebaseError> {
         let (dot, mut writer) = (record.dot, Writer::default());
         let (stored, is_request) = (block(view, &dot)?, request != updates_id(dot));
+        let op = |at: &u32| stored.as_ref()?.ops().get(usize::try_from(*at).ok()?);
+        let ops = record.ops.iter().filter_map(op);
+        let puts: Vec<_> = ops
+            .clone()
+            .filter(|it| it.change != Change::Tombstone)
+            .map(|it| &it.key)
+            .collect();
         writer
             .uint(is_request.into())
-            .bytes(&self.scope.request(request).0);
+            .bytes(&self.scope.request(request, &puts).0);
         writer
             .bytes(&dot.replica.0)
             .uint(dot.seq)
             .uint(record.stamp.0);
-        let key = |at: &u32| Some(&stored.as_ref()?.ops().get(usize::try_from(*at).ok()?)?.key);
-        for key in record.ops.iter().filter_map(key) {
+        for key in ops.map(|it| &it.key) {
             if is_request && !self.scope.covers(key) {
                 return Ok(None);
             }

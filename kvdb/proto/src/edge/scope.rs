@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crdt::internal::{Manifest, encloses, updates_id};
+use crdt::internal::{Action, Manifest, Site, WriteOp, encloses, updates_id};
 use crdt::{Block, DatabaseId, Dot, Key, Prefix, RequestId};
 use sha2::{Digest as _, Sha256};
 
 use crate::PeerId;
+use crate::engine::machine::Engine;
 use crate::replication::access::{AccessRules, Policy};
 
 /// What a replica may write in one database. The default permits nothing.
@@ -30,12 +31,19 @@ impl Scope {
         }
     }
 
-    /// The id under which a request is recorded. Mapping it again changes nothing.
-    pub fn request(&self, id: RequestId) -> RequestId {
+    /// The id under which a request is recorded. It covers the ascending `keys`, because a rebase or a snapshot leaves nothing else
+    /// to tell a retry from another write under the same id. Mapping it again changes nothing.
+    pub fn request(&self, id: RequestId, keys: &[&Key]) -> RequestId {
         if id.0.starts_with(&self.tag) {
             return id;
         }
-        let tagged = [&self.tag[..], &Sha256::digest(id.0)[..]].concat();
+        // Keys contain no NUL.
+        let hash = keys
+            .iter()
+            .fold(Sha256::new_with_prefix(id.0), |hash, key| {
+                hash.chain_update(key.as_bytes()).chain_update([0])
+            });
+        let tagged = [&self.tag[..], &hash.finalize()[..]].concat();
         RequestId(tagged.first_chunk().copied().unwrap_or_default())
     }
 
@@ -71,12 +79,17 @@ pub struct EdgeRules {
     /// Blocks that a rebase has discarded. Only a member may bring them back.
     pub discarded: BTreeSet<Dot>,
     /// The empty scope of this replica's site, and the keys that sign its writes.
-    pub site: (Scope, BTreeSet<[u8; 32]>),
+    pub site: (Scope, Site),
 }
 
 /// The limits within a set of rules.
 pub fn edge_rules(rules: &mut AccessRules) -> &mut EdgeRules {
     &mut rules.edge
+}
+
+/// Applies [`crdt::internal::set_site`] to every database.
+pub fn follow_site<S: crdt::Store>(engine: &mut Engine<S>, policy: &Policy) {
+    engine.site = Some(policy.rules.edge.site.1.clone());
 }
 
 /// The limit on this node's own writes, if there is one.
@@ -89,6 +102,21 @@ pub fn may_replace(policy: &Policy, peer: &PeerId, database: &DatabaseId) -> boo
     policy.may_write(peer, database) && policy.scope(peer, database).is_none()
 }
 
+/// The keys that a write puts, which every attempt's block has too; without any, all its keys.
+fn identifying_keys(ops: &[WriteOp]) -> Vec<&Key> {
+    let mut last = BTreeMap::new();
+    for op in ops {
+        let is_put = last.entry(&op.key).or_insert(false);
+        if !matches!(op.action, Action::Touch(_)) {
+            *is_put = op.action.value().is_some();
+        }
+    }
+    if last.values().any(|is_put| *is_put) {
+        last.retain(|_, is_put| *is_put);
+    }
+    last.into_keys().collect()
+}
+
 /// The id under which this replica records a request. That depends on the grant, but a retry keeps the id of its first attempt.
 /// `author` finds who has applied a request.
 ///
@@ -98,16 +126,21 @@ pub fn recorded_request<E>(
     policy: &Policy,
     database: &DatabaseId,
     id: RequestId,
+    ops: &[WriteOp],
     author: impl Fn(&RequestId) -> Result<Option<[u8; 32]>, E>,
 ) -> Result<RequestId, E> {
-    let (site, keys) = &policy.rules.edge.site;
-    let (current, other) = match own_scope(policy, database) {
-        Some(scope) => (scope.request(id), id),
-        None => (id, site.request(id)),
-    };
-    Ok(if author(&other)?.is_some_and(|it| keys.contains(&it)) {
-        other
+    let ((site, signers), scope) = (&policy.rules.edge.site, own_scope(policy, database));
+    let tagged = scope.unwrap_or(site).request(id, &identifying_keys(ops));
+    let (current, other) = if scope.is_some() {
+        (tagged, id)
     } else {
-        current
-    })
+        (id, tagged)
+    };
+    // A rebase tags a request without keys if it finds none of its puts.
+    for earlier in [other, site.request(id, &[])] {
+        if author(&earlier)?.is_some_and(|it| signers.contains(&it)) {
+            return Ok(earlier);
+        }
+    }
+    Ok(current)
 }

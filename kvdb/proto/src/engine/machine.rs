@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use crdt::internal::{Buffers, Write, drain, emptied, handle_writes};
+use crdt::internal::{Buffers, Site, Write, drain, emptied, handle_writes, set_site};
 use crdt::limits::MAX_JOIN_ROWS;
 use crdt::mutation::{Mutation, active};
 use crdt::snapshot::{Purpose, SnapshotJoin};
@@ -205,6 +205,7 @@ pub struct Engine<S> {
     /// Rows of a snapshot that are joined in one turn.
     pub(super) join_rows: usize,
     removes_all_duplicates: bool,
+    pub(crate) site: Option<Site>,
     pub(super) spare: Spare,
 }
 
@@ -246,6 +247,7 @@ impl<S: Store> Engine<S> {
             watched: BTreeSet::new(),
             join_rows: MAX_JOIN_ROWS,
             removes_all_duplicates: false,
+            site: None,
             spare: Spare::default(),
         }
     }
@@ -650,6 +652,7 @@ impl<S: Store> Engine<S> {
             part.refuse(&mut job, replies);
         }
         replica.remove_all_duplicates(self.removes_all_duplicates);
+        set_site(replica, self.site.clone());
         let mut turn = self.spare.replica.begin(replica);
         if self.watched.contains(&database) {
             turn = turn.watched(env.now);

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crdt::internal::WriteOp;
 use crdt::internal::encloses;
 use crdt::{Key, RequestId, Store as _, View as _};
 use kvdb_proto::internal::{Scope, own_scope, recorded_request};
@@ -21,7 +22,11 @@ impl Database {
     }
 
     /// See [`recorded_request`].
-    pub(crate) fn recorded_request(&self, request: RequestId) -> Result<RequestId, WriteError> {
+    pub(crate) fn recorded_request(
+        &self,
+        request: RequestId,
+        ops: &[WriteOp],
+    ) -> Result<RequestId, WriteError> {
         let (Some(net), id) = (self.node().net(), self.id()) else {
             return Ok(request);
         };
@@ -39,7 +44,7 @@ impl Database {
                     .map(|it| it.public_key))
             })
         };
-        recorded_request(&net.gate.policy(), &id, request, author).map_err(|error| {
+        recorded_request(&net.gate.policy(), &id, request, ops, author).map_err(|error| {
             WriteError::Read {
                 cause: error.to_string(),
             }

@@ -99,7 +99,10 @@ impl Harness {
             vec![put(key.parse().unwrap(), "sold")],
         );
         let (grant, peer) = (grant(node, key), self.peer(node));
-        let id = grant.scope(&peer, &name("prices")).unwrap().request(id);
+        let id = grant
+            .scope(&peer, &name("prices"))
+            .unwrap()
+            .request(id, &[&ops[0].key]);
         let question = self
             .world
             .question(sales(node), id, ops, crdt::Durability::Sync);
