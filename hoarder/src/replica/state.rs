@@ -25,10 +25,9 @@ pub(crate) fn load(directory: &Path) -> Result<Edge, String> {
 /// The state from which a node without a state file joins.
 pub(crate) fn initial(directory: &Path) -> Result<Edge, String> {
     let path = directory.join(PAST);
-    if path.exists() {
-        read(&path)
-    } else {
-        Ok(Edge::default())
+    match path.try_exists() {
+        Ok(false) => Ok(Edge::default()),
+        _ => read(&path),
     }
 }
 
