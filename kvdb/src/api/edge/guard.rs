@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use crdt::internal::WriteOp;
-use crdt::internal::encloses;
+use crdt::internal::{WriteOp, encloses};
 use crdt::{Key, RequestId, Store as _, View as _};
 use kvdb_proto::internal::{Scope, own_scope, recorded_request};
 use kvdb_proto::{ReadError, WriteError};
