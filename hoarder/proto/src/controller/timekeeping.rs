@@ -114,6 +114,7 @@ pub(super) fn heartbeat(cx: &mut Context, from: PeerId, system: WallTime, now: M
             system,
             time: system,
             standing: Standing::Guess,
+            is_agreed: false,
         };
         cx.clock.sample(from, report, now, now);
         cx.review_clock(now);

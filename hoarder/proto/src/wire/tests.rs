@@ -388,6 +388,7 @@ fn call_bodies_keep_their_bytes() {
         system: WallTime(3),
         time: WallTime(4),
         standing: Standing::Fixed,
+        is_agreed: true,
     };
     let all = [
         Message::Vote(vote).encode(),

@@ -7,6 +7,7 @@ use crdt::WallTime;
 /// How far a member's time binds the others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Standing {
+    /// The member has only its system clock.
     Guess,
     /// It rests on one clock.
     Provisional,
@@ -19,6 +20,8 @@ pub(crate) struct TimeReport {
     pub(crate) system: WallTime,
     pub(crate) time: WallTime,
     pub(crate) standing: Standing,
+    /// The member has the time, and no reason to doubt it.
+    pub(crate) is_agreed: bool,
 }
 
 /// A message with the id of its request.
@@ -30,9 +33,10 @@ pub(crate) enum TimeMessage {
 
 messages! { TimeMessage:
     7 (Self::Request(id)) [id: "an id"]
-    8 (Self::Response(id, TimeReport { system, time, standing })) [
+    8 (Self::Response(id, TimeReport { system, time, standing, is_agreed })) [
         id: "an id",
         standing: OneOf("a standing", &[Standing::Guess, Standing::Provisional, Standing::Fixed]),
+        is_agreed: OneOf("a flag", &[false, true]),
         system: "a clock", time: "a time"
     ]
 }

@@ -5,7 +5,7 @@
 //! 3. A member that has just started, or may have been suspended, takes the time from those that have it. If none has, the median
 //!    of their guesses becomes the time.
 //! 4. A time that rests on one clock is provisional. When a third member arrives, or both clocks of a pair disagree with it, it is
-//!    fixed if a lifetime counts from it, and otherwise given up.
+//!    fixed if a lifetime counts from it, and otherwise given up. Beside a fixed time, a provisional one is only a guess.
 //!
 //! Every clock is kept as an offset from this node's monotonic clock, in microseconds. `tests.rs` is the model.
 
@@ -191,9 +191,7 @@ impl FleetClock {
         let has_jumped = jump.abs() > micros(SUSPEND_THRESHOLD);
         // A step back may hide a suspend. A monotonic clock that leaps looks like a long pause.
         if has_jumped || micros(now.saturating_sub(at)) > FAR {
-            if let State::Agreed(last) = self.state {
-                self.state = State::Doubted { last, gained: 0 };
-            }
+            self.doubt();
             (self.doubted, self.first_sample, self.is_disputed) = (now, None, true);
             self.samples.clear();
         }
@@ -201,6 +199,12 @@ impl FleetClock {
             *gained = (*gained + jump).max(0);
         }
         Duration::from_micros(u64::try_from(jump.abs()).unwrap_or(u64::MAX))
+    }
+
+    fn doubt(&mut self) {
+        if let State::Agreed(last) = self.state {
+            self.state = State::Doubted { last, gained: 0 };
+        }
     }
 
     /// Records a member's response to a request that was sent at `asked`.
@@ -234,11 +238,12 @@ impl FleetClock {
         Some(TimeReport {
             system: wall(self.system?.0, now),
             time: wall(self.guess()?, now),
-            standing: match (self.is_agreed(), self.basis == Basis::Fixed) {
+            standing: match (self.last().is_some(), self.basis == Basis::Fixed) {
                 (false, _) => Standing::Guess,
                 (true, false) => Standing::Provisional,
                 (true, true) => Standing::Fixed,
             },
+            is_agreed: self.is_agreed(),
         })
     }
 
@@ -270,10 +275,10 @@ impl FleetClock {
         let Some(((system, _), guess)) = self.system.zip(self.guess()) else {
             return;
         };
-        let agreed = self
-            .samples
-            .values()
-            .filter(|it| it.report.standing != Standing::Guess);
+        let agreed = self.agreed(match self.basis {
+            Basis::Fixed => Standing::Fixed,
+            _ => Standing::Provisional,
+        });
         let mut times: Vec<_> = agreed.map(|it| it.bounds(it.report.time, now)).collect();
         times.extend(self.is_agreed().then_some(Bounds::exactly(guess)));
         let time = match (self.state, Bounds::ranked(&times, times.len() / 2)) {
@@ -309,6 +314,12 @@ impl FleetClock {
         };
     }
 
+    /// The samples of the members that have a time of this standing, and do not doubt it.
+    fn agreed(&self, standing: Standing) -> impl Iterator<Item = &Sample> {
+        let all = self.samples.values();
+        all.filter(move |it| it.report.is_agreed && it.report.standing == standing)
+    }
+
     fn has_sample(&self, standing: Standing) -> bool {
         self.samples
             .values()
@@ -326,9 +337,14 @@ impl FleetClock {
             self.last()
                 .is_some_and(|time| (it.low - CLOSE..=it.high + CLOSE).contains(&time))
         };
-        if self.has_sample(Standing::Fixed) || clocks.filter(confirms).count() > 1 {
+        if clocks.filter(confirms).count() > 1 {
             self.basis = Basis::Fixed;
         }
+        if self.basis != Basis::Fixed && self.agreed(Standing::Fixed).next().is_some() {
+            self.basis = Basis::Fixed;
+            self.doubt();
+        }
+        let has_heard_all = self.samples.len() + 1 >= members.min(SOURCES);
         match self.basis {
             Basis::Provisional if members > 2 || self.drift.abs() > SKEWED => {
                 self.basis = self.last().map_or(Basis::GivenUp, |_| Basis::Challenged);
@@ -336,7 +352,9 @@ impl FleetClock {
             // An older sample may predate a lifetime.
             Basis::Unused(since)
                 if self.samples.values().all(|it| it.asked >= since)
-                    && (self.has_sample(Standing::Guess) || now >= since + THIRD_CLOCK_TIMEOUT) =>
+                    && !self.has_sample(Standing::Fixed)
+                    && (has_heard_all && self.has_sample(Standing::Guess)
+                        || now >= since + THIRD_CLOCK_TIMEOUT) =>
             {
                 (self.basis, self.state) = (Basis::GivenUp, State::Unknown);
                 (self.first_sample, self.ahead_since) = (self.first_sample.and(Some(now)), None);

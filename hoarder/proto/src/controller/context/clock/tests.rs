@@ -82,6 +82,18 @@ impl Model {
         Some(time.0.cast_signed() - self.real)
     }
 
+    /// Lets one member ask another, and returns its error after the response.
+    fn ask(&mut self, from: usize, to: usize) -> Option<i64> {
+        let (id, asked) = (self.members[to].id, self.wake(from).1);
+        self.real += ROUND_TRIP_MS / 2;
+        let (clock, now) = self.wake(to);
+        let report = clock.report(now).unwrap();
+        self.real += ROUND_TRIP_MS / 2;
+        let (clock, now) = self.wake(from);
+        clock.sample(id, report, asked, now);
+        self.error(from)
+    }
+
     /// Lets the members ask each other once a second. Returns their errors after each response, and at the end.
     fn run(&mut self, seconds: usize) -> (Vec<i64>, Vec<Option<i64>>) {
         let up: Vec<_> = (0..self.members.len())
@@ -91,14 +103,7 @@ impl Model {
         for _ in 0..seconds {
             for &from in &up {
                 for &to in up.iter().filter(|to| **to != from) {
-                    let (id, asked) = (self.members[to].id, self.wake(from).1);
-                    self.real += ROUND_TRIP_MS / 2;
-                    let (clock, now) = self.wake(to);
-                    let report = clock.report(now).unwrap();
-                    self.real += ROUND_TRIP_MS / 2;
-                    let (clock, now) = self.wake(from);
-                    clock.sample(id, report, asked, now);
-                    errors.extend(self.error(from));
+                    errors.extend(self.ask(from, to));
                 }
             }
             self.real += 1_000;
@@ -248,6 +253,44 @@ fn growth_never_steps_back_a_time_that_a_lifetime_counts_from() {
                 "{error} {holder}: {errors:?}"
             );
         }
+    }
+}
+
+#[test]
+fn founders_time_is_kept_or_replaced_in_any_order_of_responses() {
+    for seed in 0..6_000_u64 {
+        let mut state = seed;
+        let mut below = |bound: usize| {
+            state = state
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1);
+            usize::try_from(state >> 40).unwrap() % bound
+        };
+        let error = ERRORS[below(ERRORS.len())];
+        // Rule 2 steps a time that is far behind, even if it is used.
+        let is_used = error > -5_000 && below(2) == 0;
+        let mut model = Model::new(&[error]);
+        for _ in 0..2 {
+            model.assert_ends_at(2, error);
+            model.add(0);
+        }
+        model.members[below(2)].has_lifetimes = is_used;
+        let (suspended_at, mut errors) = (below(20), Vec::new());
+        for step in 0..40 {
+            let from = below(3);
+            if step == suspended_at {
+                model.inject(Fault::Suspend(below(3), 50));
+            }
+            errors.extend(model.ask(from, (from + 1 + below(2)) % 3));
+        }
+        let (later, last) = model.run(3);
+        errors.extend(later);
+        let expected = if is_used { error } else { 0 };
+        let is_right = errors.iter().all(|it| (it - expected).abs() <= 100);
+        assert!(
+            is_right && !last.contains(&None),
+            "seed {seed}, expected {expected}: {errors:?} {last:?}"
+        );
     }
 }
 
