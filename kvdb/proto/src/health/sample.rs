@@ -119,6 +119,13 @@ impl Fault {
             cause: cause.to_owned(),
         }
     }
+
+    /// A refusal that is only inferred from a connection without a sync stream.
+    pub(crate) fn unanswered() -> Self {
+        let mut fault = Self::refused();
+        fault.cause.insert_str(0, "it is overloaded, or ");
+        fault
+    }
 }
 
 /// This node's and a peer's replica of one database.

@@ -45,10 +45,10 @@ impl<R> NetMachine<R> {
         for (id, record) in self.book.connected_peers() {
             let peer = peers.entry(*id).or_default();
             if !peer.connected && record.outgoing {
-                peer.fault = Some(Fault::refused());
+                peer.fault = Some(Fault::unanswered());
                 // Remembered, so that the refusal does not seem to end between two connections.
                 if now >= record.since + REFUSAL_TIMEOUT && !self.book.is_refused(id, now) {
-                    self.faults.insert(*id, Fault::refused(), now);
+                    self.faults.insert(*id, Fault::unanswered(), now);
                 }
             }
         }
