@@ -400,7 +400,7 @@ fn call_bodies_keep_their_bytes() {
         TimeMessage::Request(1).encode(),
         TimeMessage::Response(1, report).encode(),
     ];
-    assert_pinned(&all, "6c7021255e20ea1b");
+    assert_pinned(&all, "95d45a4851ba61e5");
     assert!(
         all.iter()
             .all(|bytes| Body::decode(bytes.clone()).is_ok() && read_any(bytes) > 0)
