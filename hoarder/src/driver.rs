@@ -105,6 +105,7 @@ pub(crate) async fn start(
     directory: PathBuf,
     options: Options,
     imports: Imports,
+    issuer: Option<PeerId>,
     counters: Arc<Counters>,
 ) -> Result<(mpsc::Sender<Command>, BoxFuture<'static, ()>), Failure> {
     let home = directory.clone();
@@ -136,6 +137,9 @@ pub(crate) async fn start(
     let mut controller = new_controller(&node, &state, options);
     controller.import_with(imports.settings);
     hoarder_proto::internal::enable_expiry_level(&mut controller);
+    if let Some(issuer) = issuer {
+        hoarder_proto::internal::admitted_by(&mut controller, issuer);
+    }
     if state.draining {
         // An empty controller has no actions yet.
         controller.handle(Input::Drain(true), Moment::ZERO);

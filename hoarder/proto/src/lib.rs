@@ -103,6 +103,11 @@ pub mod internal {
         controller.enable_expiry_level();
     }
 
+    /// Tells a new member who has admitted it, so that it does not replace that member's time unheard.
+    pub fn admitted_by(controller: &mut Controller, issuer: kvdb_proto::PeerId) {
+        controller.admitted_by(issuer);
+    }
+
     /// Whether every member can keep an expiry and evaluate a condition on one.
     pub fn has_expiry_level(controller: &Controller) -> bool {
         controller.has_expiry_level()

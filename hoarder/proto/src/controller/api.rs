@@ -44,6 +44,10 @@ impl Controller {
         self.cx.local.level = EXPIRY_LEVEL;
     }
 
+    pub(crate) fn admitted_by(&mut self, issuer: PeerId) {
+        self.cx.clock.await_verdict_of(issuer);
+    }
+
     pub(crate) fn has_expiry_level(&self) -> bool {
         self.cx.supports(EXPIRY_LEVEL)
     }

@@ -39,8 +39,14 @@ impl Timekeeping {
             RETRY
         };
         let live = cx.membership.live().iter();
-        let sources = live.filter(|it| cx.links.is_responsive(it) && !is_outdated(cx, it));
-        let sources: Vec<PeerId> = sources.take(SOURCES).copied().collect();
+        let responds = |it: &&PeerId| cx.links.is_responsive(it) && !is_outdated(cx, it);
+        let awaited = cx
+            .clock
+            .awaited()
+            .filter(|it| cx.is_reachable(it))
+            .filter(responds);
+        let sources = live.filter(responds).take(SOURCES).chain(awaited);
+        let sources: Vec<PeerId> = sources.copied().collect();
         self.asked.retain(|_, at| now < *at + interval);
         for peer in sources {
             if peer != cx.me && !self.asked.contains_key(&peer) {

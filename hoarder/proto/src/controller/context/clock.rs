@@ -5,14 +5,15 @@
 //! 3. A member that has just started, or may have been suspended, takes the time from those that have it. If none has, the median
 //!    of their guesses becomes the time.
 //! 4. A time that rests on one clock is provisional. When a third member arrives, or both clocks of a pair disagree with it, it is
-//!    fixed if a lifetime counts from it, and otherwise given up. Beside a fixed time, a provisional one is only a guess.
+//!    fixed if a lifetime counts from it, and otherwise given up. Beside a fixed time, a provisional one is only a guess. No member
+//!    replaces it while another that may have it is silent.
 //!
 //! Every clock is kept as an offset from this node's monotonic clock, in microseconds. `tests.rs` is the model.
 
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crdt::limits::MAX_UINT;
@@ -165,6 +166,8 @@ pub(crate) struct FleetClock {
     /// How far the time is ahead of the majority of the clocks.
     drift: i128,
     basis: Basis,
+    /// The members that may have a provisional time, and lifetimes that count from it.
+    awaited: BTreeSet<PeerId>,
     is_single: bool,
     is_disputed: bool,
 }
@@ -215,6 +218,11 @@ impl FleetClock {
             return;
         }
         if asked >= self.doubted {
+            match report.standing {
+                Standing::Guess => _ = self.awaited.remove(&peer),
+                Standing::Provisional => self.await_verdict_of(peer),
+                Standing::Fixed => {}
+            }
             let received = now;
             self.samples.insert(
                 peer,
@@ -226,6 +234,25 @@ impl FleetClock {
             );
             self.first_sample.get_or_insert(now);
         }
+    }
+
+    /// Records a member that may have a provisional time.
+    pub(crate) fn await_verdict_of(&mut self, peer: PeerId) {
+        self.awaited.insert(peer);
+    }
+
+    pub(crate) fn retain_members(&mut self, is_member: impl Fn(&PeerId) -> bool) {
+        self.awaited.retain(is_member);
+    }
+
+    /// The members whose verdict is needed.
+    pub(crate) fn awaited(&self) -> impl Iterator<Item = &PeerId> {
+        self.awaited.iter().filter(|_| self.basis != Basis::Fixed)
+    }
+
+    /// A member whose verdict is needed, and that has not responded recently.
+    fn silent(&self) -> Option<&PeerId> {
+        self.awaited().find(|it| !self.samples.contains_key(it))
     }
 
     /// Another member is reachable, so this one may no longer go by its own clock.
@@ -353,6 +380,7 @@ impl FleetClock {
             Basis::Unused(since)
                 if self.samples.values().all(|it| it.asked >= since)
                     && !self.has_sample(Standing::Fixed)
+                    && self.silent().is_none()
                     && (has_heard_all && self.has_sample(Standing::Guess)
                         || now >= since + THIRD_CLOCK_TIMEOUT) =>
             {
@@ -364,7 +392,7 @@ impl FleetClock {
         match self.basis {
             Basis::Provisional | Basis::Fixed => false,
             Basis::Challenged | Basis::Unused(_) => true,
-            Basis::GivenUp => self.has_sample(Standing::Provisional),
+            Basis::GivenUp => !self.awaited.is_empty(),
         }
     }
 
@@ -509,6 +537,11 @@ impl FleetClock {
     /// What is wrong with the clocks, if anything.
     pub(crate) fn problem(&self) -> Option<String> {
         if self.is_disputed && !self.samples.is_empty() {
+            if let Some(peer) = self.silent() {
+                return Some(format!(
+                    "the fleet's time depends on member {peer}, which does not respond; calls that involve a TTL fail here until it returns or is forgotten"
+                ));
+            }
             return Some("this node's clock disagrees with the other members', and there is no third clock to decide; calls that involve a TTL fail here until the clocks are synchronized".to_owned());
         }
         let ahead = self.system?.0 - self.last()?;

@@ -295,6 +295,29 @@ fn founders_time_is_kept_or_replaced_in_any_order_of_responses() {
 }
 
 #[test]
+fn silent_founders_time_stands_until_it_returns_or_is_forgotten() {
+    for (seconds_as_pair, returns) in [(0, true), (2, true), (0, false), (2, false)] {
+        let mut model = Model::new(&[YEAR_MS]);
+        let founder = model.members[0].id;
+        model.members[0].has_lifetimes = true;
+        for (at, seconds) in [(1, 1), (2, seconds_as_pair)] {
+            model.run(seconds);
+            model.add(0);
+            model.members[at].clock.await_verdict_of(founder);
+        }
+        model.down = Some(0);
+        assert_eq!(model.run(20), (Vec::new(), vec![None; 2]));
+        if returns {
+            model.down = None;
+        }
+        for member in &mut model.members {
+            member.clock.retain_members(|it| returns || *it != founder);
+        }
+        model.assert_ends_at(3, if returns { YEAR_MS } else { 0 });
+    }
+}
+
+#[test]
 fn pair_gives_up_an_unused_time_without_a_third_clock() {
     for is_corrected in [false, true] {
         let error = if is_corrected { YEAR_MS } else { 1_000 };
