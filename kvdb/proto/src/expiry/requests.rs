@@ -6,13 +6,13 @@
 //!
 //! The peers are those known to have the database, and all members of a fleet, since an absent one may have held it before this
 //! node did. A peer that is connected for ten minutes without opening the database is not awaited. The age is judged by a clock
-//! that other nodes have confirmed.
+//! that other nodes have confirmed, and that this node has seen run without a step for the whole retention.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crdt::mutation::Defect;
-use crdt::{DatabaseId, Stamp, VersionVector, View};
+use crdt::{DatabaseId, Stamp, VersionVector, View, WallTime};
 
 use super::{CleanupAction, Scan};
 use crate::PeerId;
@@ -22,6 +22,33 @@ use crate::replication::status::NetworkView;
 
 /// A peer that stays connected this long without opening a database on which it lags has handed it off.
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// A reading that is this much later than expected shows a step.
+const STEP: Duration = Duration::from_secs(60);
+
+/// The period in which this node has seen the time run steadily. A record with an earlier stamp may be no older than the period.
+#[derive(Debug, Default)]
+pub(super) struct SteadyTime {
+    since: WallTime,
+    last: Option<WallTime>,
+}
+
+impl SteadyTime {
+    /// Records a reading that was due at most `interval` after the last.
+    pub(super) fn observe(&mut self, now: WallTime, interval: Duration) {
+        let gap = self
+            .last
+            .replace(now)
+            .map(|it| Duration::from_millis(now.0.abs_diff(it.0)));
+        if gap.is_none_or(|it| it > interval.saturating_add(STEP)) {
+            self.since = now;
+        }
+    }
+
+    pub(super) fn start(&self) -> Stamp {
+        Stamp(self.since.0 << 16)
+    }
+}
 
 /// The progress of the peers that may have a second copy of a request: those `known` to have the database, and every member of the
 /// fleet, which may have held it before this node did.

@@ -156,6 +156,7 @@ pub struct CleanupMachine {
     pass: Option<VecDeque<Visit>>,
     idle: BTreeMap<DatabaseId, Rest>,
     replicas: ReplicaProgress,
+    steady: requests::SteadyTime,
 }
 
 impl CleanupMachine {
@@ -167,6 +168,7 @@ impl CleanupMachine {
             pass: Some(VecDeque::new()),
             idle: BTreeMap::new(),
             replicas: ReplicaProgress::default(),
+            steady: requests::SteadyTime::default(),
         }
     }
 
@@ -177,6 +179,7 @@ impl CleanupMachine {
         network: &impl NetworkView,
         now: WallTime,
     ) -> CleanupAction {
+        self.steady.observe(now, self.options.interval);
         let mut pass = self.pass.take();
         let visits = pass.get_or_insert_with(|| self.plan(open(), network, now));
         while let Some(visit) = visits.front_mut() {
@@ -299,10 +302,15 @@ impl CleanupMachine {
             } else {
                 WallTime(0)
             };
+            let before = Stamp(confirmed.0.saturating_sub(retention) << 16);
             return Some(CleanupAction::Scan(Scan {
                 database: visit.database,
                 responsible: visit.responsible,
-                before: Stamp(confirmed.0.saturating_sub(retention) << 16),
+                before: if before > self.steady.start() {
+                    before
+                } else {
+                    Stamp(0)
+                },
                 now: horizon,
 
                 until: cutoff(horizon, grace, visit.responsible),
@@ -329,7 +337,8 @@ impl CleanupMachine {
             visit.scanned = None;
             return Some(CleanupAction::Sleep(UPKEEP_PAUSE));
         }
-        let (expiry, request) = (scanned.first_expiry, scanned.oldest_request);
+        let expiry = scanned.first_expiry;
+        let request = scanned.oldest_request.map(|it| it.max(self.steady.start()));
         let rest = Rest::new(visit.revision, (expiry, grace), (request, retention));
         self.idle.insert(visit.database, rest);
         None

@@ -306,3 +306,29 @@ fn an_absent_peer_holds_back_a_bounded_number_of_records() {
     let next = next_discard((25, 20), |_| VersionVector::default());
     assert_eq!(next, Some((5, 20)));
 }
+
+struct NoPeers;
+
+impl crate::replication::status::NetworkView for NoPeers {
+    fn peers(&self) -> Vec<crate::replication::status::PeerStatus> {
+        Vec::new()
+    }
+
+    fn access(&self) -> std::sync::Arc<crate::replication::access::Policy> {
+        std::sync::Arc::default()
+    }
+}
+
+#[test]
+fn request_records_age_only_after_two_hours_without_a_step() {
+    let mut machine = CleanupMachine::new(peer(1), CleanupOptions::new(Duration::from_secs(60)));
+    let mut discards_at = |minute: u64| loop {
+        let (open, now) = (|| [(database("d"), 1)].into(), WallTime(minute * 60_000));
+        if let CleanupAction::Scan(scan) = machine.next(open, &NoPeers, now) {
+            return scan.before > Stamp(0);
+        }
+    };
+    for start in [10_000, 20_000, 5_000] {
+        assert_eq!((0..200).find(|it| discards_at(start + it)), Some(121));
+    }
+}
