@@ -416,14 +416,15 @@ fn check_history(seed: u64) {
             10 if random.random() && !(keeps_history && is_holder) => node.compact(),
             10 => node.replica = Node::open(node.number, &node.store),
             11 | 16.. if !is_holder && other.number >= HOLDERS => {
-                let key = format!(
-                    "{}/retried/{step}",
-                    ["/in/all", "/in/some", "/out"].choose(random).unwrap()
-                );
+                let keys: BTreeSet<_> = (0..2)
+                    .map(|_| ["/in/all", "/in/some", "/out"].choose(random).unwrap())
+                    .map(|prefix| format!("{prefix}/retried/{step}"))
+                    .collect();
+                let op = |key: &String| WriteOp::new(key.parse().unwrap(), put(key));
                 other.now = WallTime(node.now.0 + 1);
-                node.attempt(request(step), &key, put(&key));
-                other.attempt(request(step), &key, put(&key));
-                retried.push(key);
+                node.batch(request(step), keys.iter().map(op).collect());
+                other.batch(request(step), keys.iter().map(op).collect());
+                retried.extend(keys);
             }
             12 | 13 => _ = node.fetch(other, random.random_range(1..4)),
             _ if keeps_history => _ = node.fetch(other, usize::MAX),
@@ -845,6 +846,25 @@ fn different_remains_of_one_batch_are_one_request() {
         }
     }) {
         assert_eq!(values, ["/in/kept"]);
+    }
+}
+
+#[test]
+fn batch_counts_once_if_the_grant_excludes_part_of_it() {
+    for (deleter, deleted) in [(0, 1), (1, 1), (0, 2), (1, 2)] {
+        let keys = ["/in/a", "/in/b", "/out/a"];
+        for mut values in outcomes(|tills| {
+            for till in &mut *tills {
+                let ops = keys.map(|it| WriteOp::new(it.parse().unwrap(), put(it)));
+                till.batch(request(1), ops.into());
+            }
+            for key in &keys[..deleted] {
+                tills[deleter].write(key, Action::Delete);
+            }
+        }) {
+            values.pop_if(|it| it == "/out/a");
+            assert_eq!(values, keys[deleted..2], "deleted at {deleter}");
+        }
     }
 }
 

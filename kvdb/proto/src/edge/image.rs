@@ -148,7 +148,7 @@ pub(super) struct Record {
     pub(super) request: Option<RequestId>,
     pub(super) dot: Dot,
     pub(super) stamp: Stamp,
-    /// Ascending. Empty if the block is compacted.
+    /// Those within the grant, ascending. Empty if the block is compacted.
     pub(super) keys: Vec<Key>,
 }
 
@@ -228,7 +228,7 @@ impl ImagePlan {
         Ok(writers)
     }
 
-    /// Encodes a [`Record`], unless the grant excludes the request.
+    /// Encodes a [`Record`], unless the grant excludes all its keys.
     fn record(
         &self,
         view: &impl View,
@@ -251,10 +251,12 @@ impl ImagePlan {
             .bytes(&dot.replica.0)
             .uint(dot.seq)
             .uint(record.stamp.0);
-        for key in ops.map(|it| &it.key) {
-            if is_request && !self.scope.covers(key) {
-                return Ok(None);
-            }
+        let (granted, excluded): (Vec<_>, Vec<_>) =
+            ops.map(|it| &it.key).partition(|it| self.scope.covers(it));
+        if granted.is_empty() && !excluded.is_empty() {
+            return Ok(None);
+        }
+        for key in granted {
             if is_request
                 || view.row(key)?.dots().any(|it| it == dot)
                     && keeps_expiry_of(key, dot, &self.fleet, |it| block(view, it))?
