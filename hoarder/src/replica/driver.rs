@@ -55,6 +55,7 @@ impl Driver {
     ) -> Result<Self, String> {
         node.streams().ok_or("a replica needs a network")?;
         let edge = state::load(&directory)?;
+        state::repair(&directory, &edge);
         // The site must wait until an interrupted rebase is complete.
         node.set_access(edge.follower().rules()).await;
         let mut driver = Self {

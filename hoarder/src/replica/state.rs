@@ -22,12 +22,21 @@ pub(crate) fn load(directory: &Path) -> Result<Edge, String> {
     read(&directory.join(FILE))
 }
 
+/// Writes [`PAST`] again if it is missing or corrupt. A full disk must not prevent a start.
+pub(super) fn repair(directory: &Path, edge: &Edge) {
+    if read(&directory.join(PAST)).is_err()
+        && let Err(error) = save(directory, edge)
+    {
+        tracing::warn!(%error, "cannot rewrite {PAST}; check the disk");
+    }
+}
+
 /// The state from which a node without a state file joins.
 pub(crate) fn initial(directory: &Path) -> Result<Edge, String> {
     let path = directory.join(PAST);
     match path.try_exists() {
         Ok(false) => Ok(Edge::default()),
-        _ => read(&path),
+        _ => read(&path).map_err(|it| format!("{it} for all the earlier databases; any other becomes a local database, whose writes are neither sent nor reported")),
     }
 }
 
