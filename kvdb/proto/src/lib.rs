@@ -55,7 +55,8 @@ pub mod internal {
     pub use crate::edge::quota::ManifestQuota;
     pub use crate::edge::rebase::{Rebase, RebaseError};
     pub use crate::edge::scope::{
-        EdgeRules, Scope, edge_rules, follow_site, may_replace, own_scope, recorded_request,
+        EdgeRules, Scope, edge_rules, follow_site, is_in_site, may_replace, own_scope,
+        recorded_request,
     };
     pub use crate::edge::unsent::{obstacles, unsent_writes};
     pub use crate::format::ages::read_ages;

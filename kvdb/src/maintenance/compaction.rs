@@ -15,6 +15,7 @@ use kvdb_proto::engine::history::{HistoryOptions, Plan, RetentionInputs, plan_wi
 use kvdb_proto::engine::internal::HistoryLimit;
 use kvdb_proto::engine::types::WriteError;
 use kvdb_proto::error::ReadError;
+use kvdb_proto::internal::is_in_site;
 use kvdb_proto::limits::{COMPACT_PIECE_BLOCKS, RECLAIM_BYTES};
 use thiserror::Error;
 use tokio::sync::Notify;
@@ -40,7 +41,8 @@ pub struct CompactOptions {
     pub min_age: Option<Duration>,
     /// Maximum bytes of history to retain.
     pub max_bytes: Option<u64>,
-    /// Also discard unreplicated history. No rows are lost, but nodes that join later need a snapshot.
+    /// Also discard unreplicated history. No rows are lost, but nodes that join later need a snapshot. A replica of a site
+    /// ignores this.
     pub alone: bool,
 }
 
@@ -230,6 +232,14 @@ impl Compactor {
         reclaim: Reclaim,
         progress: &mut (impl FnMut(CompactProgress) + Send),
     ) -> Result<Compacted, CompactError> {
+        let keeps_unsent = self
+            .net
+            .as_ref()
+            .is_some_and(|it| is_in_site(&it.gate.policy()));
+        let options = &CompactOptions {
+            alone: options.alone && !keeps_unsent,
+            ..*options
+        };
         let _one = replica.compacting.lock().await;
         let mut done = self
             .discard(shard, id, replica, options, None, progress)

@@ -435,6 +435,9 @@ fn database_outside_a_new_grant_is_revoked_without_the_state_file() {
         till.sh("peers").lines().count() == 2 && till.has("/sale")
     });
     other.0.stop();
+    till.0.stop();
+    std::fs::write(till.data().join("replica.past"), "corrupt").unwrap();
+    till.start(&["up"]);
     for _ in 0..2 {
         till.0.stop();
         std::fs::remove_file(till.data().join("replica.state")).unwrap();
@@ -471,4 +474,36 @@ fn corrupt_held_deletes_postpone_a_rebase_and_leave_the_copy_usable() {
     std::fs::remove_file(held).unwrap();
     till.assert_fails(&WAIT, "has excluded writes");
     assert_eq!(office.keys(), ["/7/a", "/price"]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn retry_at_another_till_counts_once_under_another_grant() {
+    for (before, after) in [("default:/7", "default"), ("default", "default:/7")] {
+        let mut office = office();
+        let options = format!("--replica default --writable {before} --site shop");
+        let [mut till, mut other] = [(); 2].map(|()| office.till(&options));
+        till.run(&WAIT);
+        office.0.stop();
+        other.0.stop();
+        till.attempt("/7/kept", 1);
+        till.attempt("/7/deleted", 2);
+        till.sh("compact --min-age-seconds 0 --max-bytes 0 --alone");
+        till.0.kill();
+        office.start(&["up"]);
+        office.sh(&format!("replicas grant shop --writable {after}"));
+        other.start(&["up"]);
+        wait_for("the grant", || {
+            let path = "/v1/databases/default/keys/absent";
+            (other.0.request("DELETE", path, "").unwrap().status == 403) == (after != "default")
+        });
+        other.attempt("/7/kept", 1);
+        other.attempt("/7/deleted", 2);
+        other.sh("rm /7/deleted");
+        other.run(&WAIT);
+        till.start(&["up"]);
+        till.run(&WAIT);
+        assert_eq!(office.keys(), ["/7/kept", "/price"]);
+        assert_eq!(office.sh("siblings /7/kept").lines().count(), 1);
+    }
 }

@@ -176,6 +176,7 @@ impl Edge {
         let limits = edge_rules(&mut rules);
         limits.discarded.extend(&self.past.discarded);
         if let Some(grant) = self.grant() {
+            limits.is_in_site = grant.site.is_some();
             limits.site = (
                 grant.scope_of(me, BTreeSet::new()),
                 self.site_keys(*me).into(),

@@ -80,6 +80,8 @@ pub struct EdgeRules {
     pub discarded: BTreeSet<Dot>,
     /// The empty scope of this replica's site, and the keys that sign its writes.
     pub site: (Scope, Site),
+    /// Whether this replica was invited to a site.
+    pub is_in_site: bool,
 }
 
 /// The limits within a set of rules.
@@ -90,6 +92,11 @@ pub fn edge_rules(rules: &mut AccessRules) -> &mut EdgeRules {
 /// Applies [`crdt::internal::set_site`] to every database.
 pub fn follow_site<S: crdt::Store>(engine: &mut Engine<S>, policy: &Policy) {
     engine.site = Some(policy.rules.edge.site.1.clone());
+}
+
+/// Whether other replicas may have attempts of this node's requests. A rebase needs the unsent blocks to match them.
+pub fn is_in_site(policy: &Policy) -> bool {
+    policy.rules.edge.is_in_site
 }
 
 /// The limit on this node's own writes, if there is one.
@@ -117,8 +124,8 @@ fn identifying_keys(ops: &[WriteOp]) -> Vec<&Key> {
     last.into_keys().collect()
 }
 
-/// The id under which this replica records a request. That depends on the grant, but a retry keeps the id of its first attempt.
-/// `author` finds who has applied a request.
+/// The id under which this replica records a request. In a site it is always tagged, since the replicas may know different grants.
+/// Elsewhere that depends on the grant, but a retry keeps the id of its first attempt. `author` finds who has applied a request.
 ///
 /// # Errors
 /// Those of `author`.
@@ -131,7 +138,7 @@ pub fn recorded_request<E>(
 ) -> Result<RequestId, E> {
     let ((site, signers), scope) = (&policy.rules.edge.site, own_scope(policy, database));
     let tagged = scope.unwrap_or(site).request(id, &identifying_keys(ops));
-    let (current, other) = if scope.is_some() {
+    let (current, other) = if scope.is_some() || is_in_site(policy) {
         (tagged, id)
     } else {
         (id, tagged)
