@@ -459,7 +459,8 @@ impl Controller {
         self.respond_to_deferred(database);
         self.call_path().resume(database, now);
         eviction::evict(&mut self.cx, &mut self.databases, database, now);
-        self.growth.review(&self.cx, &self.databases, database, now);
+        let (cx, databases, leases) = (&mut self.cx, &mut self.databases, &mut self.leases);
+        self.growth.review(cx, databases, leases, database, now);
         self.call_path().confirmer().settle(database);
         let blocks_calls = self.calls.is_blocked(&database);
         self.holdings().index(database, blocks_calls);

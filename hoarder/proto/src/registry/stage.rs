@@ -11,7 +11,7 @@
 //! | 1 | 1 | The database is created in a fleet of one | |
 //! | 2 | 1 | A second member has started | |
 //! | 2 | 2 | Two holders are ready | Writes would wait for the copy |
-//! | 3 | 2 | A third member has started, and `/raised` covers the earlier writes | R would be 3 |
+//! | 3 | 2 | A third member has started, and the holders know that `/raised` covers the earlier writes | R would be 3 |
 
 use bytes::Bytes;
 use crdt::{DatabaseId, DatabaseName, Key};

@@ -69,6 +69,28 @@ fn database_grows_promptly_and_then_survives_its_founder() {
     }
 }
 
+/// Three ready holders are not enough: two joiners can both become ready while N is 2 and the read quorum is all three.
+#[test]
+fn database_survives_any_member_as_soon_as_three_of_three_holders_are_ready() {
+    for seed in seeds(16) {
+        for victim in 0..3 {
+            let mut fleet = founder(seed, None);
+            join(&mut fleet, 1);
+            join(&mut fleet, 2);
+            fleet.until_exactly(5, |fleet| {
+                let views = fleet.controllers().map(|it| it.database_view(&name("a")));
+                views
+                    .flatten()
+                    .any(|it| it.holders == 3 && it.ready.len() == 3)
+            });
+            fleet.crash(victim);
+            let survivor = (victim + 1) % 3;
+            fleet.assert_readable(survivor, db());
+            assert_eq!(copies_of_write(&mut fleet, survivor), 2);
+        }
+    }
+}
+
 #[test]
 fn writes_continue_while_a_joiner_copies_or_dies_copying() {
     let mut fleet = founder(1, None);

@@ -30,6 +30,8 @@ pub(crate) struct Database {
     pub(crate) lowering: Option<Box<(Sizes, Fence)>>,
     /// Holds back this node's first acknowledgement as a holder.
     pub(crate) admission: Option<Box<Fence>>,
+    /// Holds back the last stage of growth.
+    pub(crate) growth: Option<Box<Fence>>,
     /// Requests from members that are answered once this node has the blocks they name.
     pub(crate) questions: Vec<(PeerId, Cover)>,
     pub(crate) eviction: Option<Box<Eviction>>,
@@ -94,6 +96,7 @@ impl Database {
             sizes: None,
             lowering: None,
             admission: None,
+            growth: None,
             questions: Vec::new(),
 
             eviction: None,
@@ -200,7 +203,8 @@ impl Databases {
                 .as_deref()
                 .is_some_and(Fence::is_expiring)
         });
-        let fenced = is(|database| database.admission.is_some() || database.lowering.is_some());
+        let fenced =
+            is(|it| it.admission.is_some() || it.lowering.is_some() || it.growth.is_some());
         let surplus = !desired && is(|database| database.holding.has_data());
         let pending = is(|database| database.claim_retry.is_some() || database.eviction.is_some());
         let unsettled = joining || leaving || fenced || surplus || pending || blocks_calls;

@@ -1,6 +1,6 @@
 //! Advances databases with default settings to their next [`Stage`] as members join.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::DatabaseId;
 use kvdb_proto::PeerId;
@@ -8,7 +8,7 @@ use kvdb_proto::PeerId;
 use super::database::Databases;
 use super::view::View;
 use crate::Moment;
-use crate::controller::context::{BackgroundWrite, Context};
+use crate::controller::context::{BackgroundWrite, Context, Fence, Leases};
 use crate::recovery::MAX_BLOCK_CHANGES;
 use crate::registry::{PROTOCOL_LEVEL, Stage};
 
@@ -16,31 +16,43 @@ use crate::registry::{PROTOCOL_LEVEL, Stage};
 pub(crate) struct Growth {
     /// Databases below the last stage, which are reconciled when a member starts.
     pub(crate) unfinished: BTreeSet<DatabaseId>,
-    /// Databases whose next stage this node must record. They stay until the registry has it.
-    due: BTreeSet<DatabaseId>,
+    /// The stages that this node must record, with the versions of the settings. Each stays until the registry has it.
+    due: BTreeMap<DatabaseId, (Stage, u64)>,
     pub(crate) write: BackgroundWrite,
 }
 
 impl Growth {
     pub(crate) fn review(
         &mut self,
-        cx: &Context,
-        databases: &Databases,
+        cx: &mut Context,
+        databases: &mut Databases,
+        leases: &mut Leases,
         database: DatabaseId,
         now: Moment,
     ) {
+        let fence = databases.get_mut(&database).and_then(|it| it.growth.take());
         let unfinished = cx
             .registry
             .stage(&database)
             .is_some_and(|stage| stage < Stage::Full);
-        if unfinished && !cx.registry.is_dropped(&database) {
-            self.unfinished.insert(database);
-            if next_stage(cx, databases, &database, now).is_some() {
-                self.due.insert(database);
-            }
-        } else {
+        if !unfinished || cx.registry.is_dropped(&database) {
             self.unfinished.remove(&database);
+            return;
         }
+        self.unfinished.insert(database);
+        let next = next_stage(cx, databases, &database, now);
+        let Some(next @ (stage, _)) = next.filter(|it| self.due.get(&database) != Some(it)) else {
+            return;
+        };
+        // Three of three holders must survive this node, so the others need `/raised` first.
+        if stage == Stage::Full {
+            let mut fence = fence.unwrap_or_else(|| Box::new(Fence::new(cx.registry_mark())));
+            if !leases.pass_fence(cx, &database, &mut fence, now) {
+                databases.entry(database).growth = Some(fence);
+                return;
+            }
+        }
+        self.due.insert(database, next);
     }
 
     /// Records the stages that are due, many in one block.
@@ -48,10 +60,11 @@ impl Growth {
         if self.due.is_empty() || !self.write.may_start(now) {
             return;
         }
-        let batch: Vec<_> = self.due.iter().copied().take(MAX_BLOCK_CHANGES).collect();
+        let batch: Vec<_> = self.due.keys().copied().take(MAX_BLOCK_CHANGES).collect();
         let mut entries = Vec::new();
         for database in batch {
-            if let Some((stage, change)) = next_stage(cx, databases, &database, now) {
+            let next = next_stage(cx, databases, &database, now);
+            if let Some((stage, change)) = next.filter(|it| self.due.get(&database) == Some(it)) {
                 let (holders, durability) = stage.sizes();
                 tracing::info!(
                     database = cx.name(&database),
