@@ -108,6 +108,11 @@ pub mod internal {
         controller.admitted_by(issuer);
     }
 
+    /// Whether new databases get the default settings of a fleet that includes this member.
+    pub fn counts_in_defaults(controller: &Controller) -> bool {
+        controller.counts_in_defaults()
+    }
+
     /// Whether every member can keep an expiry and evaluate a condition on one.
     pub fn has_expiry_level(controller: &Controller) -> bool {
         controller.has_expiry_level()

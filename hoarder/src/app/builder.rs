@@ -6,13 +6,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hoarder_proto::internal::counts_in_defaults;
 use kvdb::{Multiaddr, NetworkKey, NetworkOptions, Node, NodeConfig, NodeOptions};
 use multiaddr::Protocol;
 
 use super::{Error, ErrorKind, Kvdb, Mode};
 use crate::join::{Bootstrap, Enrollment, Formation, Seed};
-use crate::limits::RETRY_DELAY;
-use crate::{FleetError, MemberName, Options, Replica, driver};
+use crate::limits::{DEFAULT_DEADLINE, RETRY_DELAY};
+use crate::{Fleet, FleetError, MemberName, Options, Replica, driver};
 
 const DEFAULT_PORT: u16 = 7071;
 /// How long a node waits for a dropped predecessor to release the directory and the port.
@@ -118,7 +119,8 @@ impl Builder {
         self
     }
 
-    /// Opens the node. Only a first start needs other nodes to be reachable.
+    /// Opens the node. Only a first start needs other nodes to be reachable. A fleet's second and third member then wait up to
+    /// 10 s for a majority to record their start, so that new databases count them.
     ///
     /// # Errors
     /// An argument is invalid, the directory or port stays [in use](Error::is_in_use) for 3 s, or the fleet does not admit the node.
@@ -202,15 +204,36 @@ async fn start(
     // Invalid options must not use up a token.
     options.members = [node.peer_id()].into();
     options.check(node.peer_id()).map_err(FleetError::from)?;
+    let joins = !matches!(bootstrap, Bootstrap::Found);
     let Some(enrollment) = Enrollment::obtain(node, bootstrap, name.clone()).await? else {
         let replica = Replica::start(node.clone(), node.data_dir().to_owned());
         return Ok(Mode::Replica(replica.await?));
     };
+    let is_new = enrollment.is_new();
     let fleet = enrollment
         .start_exclusive(node.clone(), options, None)
         .await?;
     if let Some(name) = name {
         fleet.set_name(name).await?;
     }
+    if joins && is_new {
+        wait_until_counted(&fleet).await?;
+    }
     Ok(Mode::Member(fleet))
+}
+
+/// Without this wait, a database that is created right after the join would confirm its first writes on one disk. A timeout is no
+/// error: the node is a member, and such a database grows later.
+async fn wait_until_counted(fleet: &Fleet) -> Result<(), FleetError> {
+    let started = driver::now();
+    while !fleet.look(|it, _| counts_in_defaults(it)).await? {
+        if started.elapsed() >= DEFAULT_DEADLINE {
+            tracing::warn!(
+                "a majority has not recorded this member's first start; check that the other members are reachable"
+            );
+            break;
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+    Ok(())
 }

@@ -196,6 +196,23 @@ async fn peers_with_one_key_sync_and_count_conflicts_across_restarts() {
     first.close().await.unwrap();
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_database_counts_every_member_that_has_opened() {
+    let mut members = vec![Kvdb::temporary().found().open().await.unwrap()];
+    for (holders, database) in [(2, "two"), (3, "three")] {
+        let token = members[0].invite().await.unwrap();
+        members.push(Kvdb::temporary().join(&token).open().await.unwrap());
+        members[0].database(database).await.unwrap();
+        let fleet = members[0].fleet().unwrap();
+        let view = fleet.look(move |it, _| it.database_view(&name(database)));
+        let view = view.await.unwrap().unwrap();
+        assert_eq!((view.holders, view.durability.needed()), (holders, 2));
+    }
+    for member in members {
+        member.close().await.unwrap();
+    }
+}
+
 #[test]
 fn till_example_syncs_its_offline_sales() {
     till::main().unwrap();

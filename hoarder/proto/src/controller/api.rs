@@ -203,6 +203,10 @@ impl Controller {
         self.cx.is_upgraded()
     }
 
+    pub(crate) fn counts_in_defaults(&self) -> bool {
+        self.cx.counts_in_defaults()
+    }
+
     /// The members that a new node starts with. It learns of the others from the registry.
     pub fn roster(&self) -> Vec<PeerId> {
         self.cx.membership.voters().copied().collect()

@@ -381,6 +381,13 @@ impl Context {
             .is_some_and(|stage| stage < Stage::Full && stage < Stage::fitting(members.count()))
     }
 
+    /// Whether a database that is created now, at any member, gets the defaults of a fleet that includes this node.
+    pub(crate) fn counts_in_defaults(&self) -> bool {
+        let others = self.membership.voters().filter(|peer| **peer != self.me);
+        Stage::fitting(others.count()) == Stage::Full
+            || (self.is_store_registered() && self.is_durable(&self.registry_mark()))
+    }
+
     /// The defaults for the size and protocol level of this fleet.
     pub(crate) fn default_settings(&self) -> NewSettings {
         if !self.is_upgraded() {
