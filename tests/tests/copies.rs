@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use crdt::{BlockHash, Dot, View as _};
+use harness::embedded::eventually;
 use kvdb::{Database, Multiaddr, Node};
 
 use crate::support::{buffered, converge, copy_dir, open_demo, open_store, put, seeded};
@@ -83,4 +84,26 @@ async fn cloned_and_rolled_back_directories_converge_without_reusing_dots() {
         check_dots(dir, &mut seen);
     }
     assert_eq!(seen.len(), 800);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clone_that_keeps_reconnecting_does_not_disconnect_the_original() {
+    let home = tempfile::tempdir().unwrap();
+    let [hub, original, clone] = ["hub", "original", "twin"].map(|name| home.path().join(name));
+    let (hub, _) = open(&hub, &[]).await;
+    open(&original, &[]).await.0.close().await.unwrap();
+    copy_dir(&original, &clone);
+    let connect = async |dir| {
+        let (node, _) = open(dir, &hub.listen_addresses()).await;
+        eventually("a ping", async || node.peers().first()?.round_trip).await;
+        node
+    };
+    let node = connect(&original).await;
+    for _ in 0..8 {
+        connect(&clone).await.close().await.unwrap();
+    }
+    let counters = node.network_counters();
+    assert_eq!((counters["connections"], node.peers().len()), (1, 1));
+    node.close().await.unwrap();
+    hub.close().await.unwrap();
 }

@@ -50,7 +50,11 @@ impl Pinger {
         }
     }
 
+    /// Pings the peer's older connections at once too, because they count as dead if newer ones keep responding before them.
     pub(super) fn connected(&mut self, peer: PeerId, id: ConnectionId, link: Link) {
+        for (_, older) in self.intervals.iter().filter(|(key, _)| key.0 == peer) {
+            older.send_replace(PING_INTERVAL);
+        }
         let (interval, receiver) = watch::channel(PING_INTERVAL);
         self.intervals.insert((peer, id), interval);
         self.update_intervals();
