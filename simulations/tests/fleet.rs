@@ -37,6 +37,12 @@ fn outdated_registry_causes_no_false_rollback() {
 }
 
 #[test]
+fn failed_quorum_check_does_not_refuse_a_forwarded_write() {
+    // A conditional write moves to another decider during its check, and takes effect there.
+    check("growth-override", 1_798_508_095_228..1_798_508_095_229);
+}
+
+#[test]
 fn member_paused_during_shutdown_restarts() {
     let script = "40 freeze 1 100\n40.01 farewell 1 2".to_owned();
     let scenario = Scenario {

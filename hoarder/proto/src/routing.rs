@@ -297,6 +297,13 @@ impl Calls {
         Some(true)
     }
 
+    /// As [`Self::answered`], but a final response also ends the attempt.
+    pub(crate) fn end_attempt(&mut self, number: u64, from: PeerId, code: Code) -> Option<bool> {
+        let reroutes = self.answered(number, from, code)?;
+        self.open.get_mut(&number)?.sent = None;
+        Some(reroutes)
+    }
+
     /// Records that the call is committed locally and awaits acknowledgements.
     pub fn waits(&mut self, number: u64, now: Moment) {
         if let Some(call) = self.open.get_mut(&number) {
@@ -618,6 +625,11 @@ impl Call {
 
     pub(crate) fn is_conditional(&self) -> bool {
         matches!(self.operation, Operation::Write { conditional, .. } if conditional)
+    }
+
+    /// Whether a forwarded attempt has neither been answered nor abandoned.
+    pub(crate) fn is_in_flight(&self) -> bool {
+        self.sent.is_some()
     }
 
     pub(crate) fn has_tried(&self, peer: &PeerId) -> bool {

@@ -238,8 +238,8 @@ impl Confirmer<'_> {
         let is_provisional = code.is_unwritten()
             && call.is_write()
             && !(is_agreed && is_final(self.view(), call, &answer));
-        let unknown =
-            is_provisional && call.unknown && (!is_agreed || call.abandoned().next().is_some());
+        let was_abandoned = call.unknown && (!is_agreed || call.abandoned().next().is_some());
+        let unknown = is_provisional && (was_abandoned || call.is_in_flight());
         let decider = is_agreed.then_some(answer.served_by);
         self.state
             .paxos

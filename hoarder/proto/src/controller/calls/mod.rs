@@ -363,7 +363,7 @@ impl CallPath<'_> {
         if code == Code::Underway {
             return self.state.calls.is_underway(call, from);
         }
-        let Some(reroutes) = self.state.calls.answered(call, from, code) else {
+        let Some(reroutes) = self.state.calls.end_attempt(call, from, code) else {
             return;
         };
         let answer = Answer::decode(body);

@@ -57,6 +57,10 @@ impl Pipeline<'_> {
 
     fn route(&mut self, group: &Group, now: Moment) -> Option<Phase> {
         let (call, database) = (self.state.calls.get(group.first)?, group.database);
+        // A check that the call has left can still end here. Only a response or a timeout ends a forwarded attempt.
+        if call.is_in_flight() {
+            return None;
+        }
         // The members would reject the calls of a forgotten node, and its copies are stale.
         if !self.cx.is_member() || call.needs_authorization {
             return self.end(group, Code::NotReady);
