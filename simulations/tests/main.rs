@@ -1,20 +1,8 @@
-//! Scenarios as named tests. `make sim` runs every scenario on further seeds.
+//! What `make sim` does not cover. It runs every scenario on seeds 0 and 1.
 
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "test helpers")]
 
-/// One test for each scenario, on two seeds.
-macro_rules! cases {
-    ($($(#[$attribute:meta])* $name:ident $scenario:literal)*) => {
-        $(#[test]
-        $(#[$attribute])*
-        fn $name() {
-            crate::check($scenario, 0..2);
-        })*
-    };
-}
-
 mod agreement_model;
-mod cases;
 mod cases_wide;
 mod chaos;
 mod determinism;
