@@ -65,7 +65,7 @@ spec:
                 matchLabels: {app.kubernetes.io/name: kvdb}
       containers:
         - name: kvdb
-          image: kvdb:0.3.0
+          image: kvdb:0.5.0
           args: [up]
           env:
             - {name: KVDB_FLEET_EXPECT, value: "3"}
