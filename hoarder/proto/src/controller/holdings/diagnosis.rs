@@ -27,21 +27,34 @@ impl Diagnosis<'_> {
                 "database {name} is waiting for the fleet's holders to merge this node's standalone copy"
             ));
         }
-        // A rolling restart must not continue while this holder is catching up.
-        let behind =
-            |id: &DatabaseId| databases.readiness(id) == Readiness::Stale && self.0.is_readable(id);
-        let database = databases.joining.iter().copied().find(behind).or_else(|| {
+        let mut known = databases.all.keys().copied();
+        let database = known.find(|id| self.is_catching_up(id)).or_else(|| {
             let (first, _) = cx.registry.all().next()?;
             cx.registry
                 .all()
                 .all(|(id, _)| !self.0.is_readable(&id))
                 .then_some(first)
         })?;
+        let cause = self.waiting_for(&database, now);
         Some(format!(
             "database {} is waiting for {}",
             cx.name(&database),
-            self.waiting_for(&database, now)?
+            cause.as_deref().unwrap_or("this node to catch up")
         ))
+    }
+
+    /// Whether quorums count on a copy that this node cannot serve yet, so that a rolling restart or replacement must wait.
+    fn is_catching_up(&self, database: &DatabaseId) -> bool {
+        let View { cx, databases } = self.0;
+        match databases.readiness(database) {
+            Readiness::Ready | Readiness::Leaving => false,
+            Readiness::Stale => self.0.is_readable(database),
+            // A lost copy counts even while the database is unavailable: the next disk may have the last one.
+            Readiness::None => {
+                let own = cx.registry.claims(database).get(&cx.me);
+                own.is_some_and(|claim| claim.ever_ready) && cx.registry.live(database).is_some()
+            }
+        }
     }
 
     pub(crate) fn waiting_for(&self, database: &DatabaseId, now: Moment) -> Option<String> {
