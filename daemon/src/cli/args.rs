@@ -669,7 +669,7 @@ pub(super) enum MembersCommand {
         #[command(flatten)]
         server: ServerArgs,
     },
-    /// Remove a member and its claims permanently
+    /// Remove a member permanently, unless a quorum needs it
     Forget {
         /// The member's peer id or name
         peer: String,

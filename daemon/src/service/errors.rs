@@ -407,7 +407,10 @@ impl From<RegistryError> for Problem {
             RegistryError::TooManyMembers => {
                 Self::bad_request(detail).with_limit(hoarder::limits::MAX_MEMBERS)
             }
-            RegistryError::NotReady | RegistryError::Away => Self::new(Code::NotReady, detail),
+            RegistryError::NotReady
+            | RegistryError::Away
+            | RegistryError::NoMajority
+            | RegistryError::NeededHolder { .. } => Self::new(Code::NotReady, detail),
             RegistryError::Unconfirmed => Self::new(Code::RegistryUnconfirmed, detail),
             _ => Self::new(Code::NoAnswer, detail),
         }

@@ -42,7 +42,7 @@ use crate::{Moment, StoreId};
 pub(crate) use calls::Batch;
 use calls::{CallPath, CallState};
 use changes::{
-    Admissions, Changes, Labels, Learners, Polls, Proposal, Recovery, admin, partitions,
+    Admissions, Changes, Labels, Learners, Polls, Proposal, Recovery, Removals, admin, partitions,
 };
 use context::{Context, Impairments, Leases, Outbox, Rpc};
 use holdings::{
@@ -72,6 +72,7 @@ pub struct Controller {
     calls: CallState,
     changes: Changes,
     admissions: Admissions,
+    removals: Removals,
     labels: Labels,
     polls: Polls,
     learners: Learners,
@@ -122,6 +123,7 @@ impl Controller {
             calls: CallState::new(first, now),
             changes: Changes::default(),
             admissions: Admissions::default(),
+            removals: Removals::default(),
             labels: Labels::default(),
             polls: Polls::default(),
             learners: Learners::default(),
@@ -363,8 +365,9 @@ impl Controller {
                 peer,
                 patience,
             } => {
-                let proposal = admin::forget(cx, peer);
-                self.changes.submit(cx, token, now + patience, proposal);
+                self.removals.request(token, peer, now + patience);
+                self.advance_changes(now);
+                self.advance_registry_sync(now);
             }
             Input::Compare { token, patience } => {
                 self.changes.await_sync(cx, token, now + patience);
@@ -787,6 +790,7 @@ impl Controller {
         self.admissions
             .advance(&mut self.cx, &mut self.changes, now);
         self.changes.advance(&mut self.cx, now);
+        self.removals.advance(&mut self.cx, &mut self.changes, now);
     }
 
     fn advance_registry_sync(&mut self, now: Moment) {

@@ -120,7 +120,7 @@ pub enum Input {
         /// How long the caller waits.
         patience: Duration,
     },
-    /// Remove a member permanently.
+    /// Remove a member permanently, unless a quorum needs it.
     Forget {
         /// Echoed in the response.
         token: u64,
@@ -299,6 +299,20 @@ pub enum RegistryError {
     /// The request does not fit the database's partitions; nothing was written.
     #[error(transparent)]
     Partition(#[from] crdt::PartitionError),
+    /// Without the member, too few of the others are up to form a majority; nothing was written.
+    #[error(
+        "without this member, the fleet would have no majority; first start or forget the members that are down; nothing was written"
+    )]
+    NoMajority,
+    /// Without the member, a database would lack a quorum; nothing was written.
+    #[error(
+        "a database needs this member for its quorum; start its holders, and drain the member first; if the member is lost for good, run `kvdb fleet recover`; nothing was written"
+    )]
+    #[non_exhaustive]
+    NeededHolder {
+        /// The first such database.
+        database: DatabaseId,
+    },
 }
 
 impl From<RegistryError> for JoinRefusal {

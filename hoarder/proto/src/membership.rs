@@ -18,7 +18,7 @@ use crate::limits::{
     DEAD_AFTER, INDIRECT_AFTER, LINK_PROBE_INTERVAL, MAX_BOOTS_PER_MEMBER, PROBE_HELPERS,
     PROBE_INTERVAL, SETTLE_WINDOW, SUSPECT_AFTER,
 };
-use crate::registry::half;
+use crate::registry::{half, majority};
 use crate::wire::Heartbeat;
 use crate::{Epoch, Moment};
 
@@ -618,6 +618,17 @@ impl Membership {
             .chain([&self.me])
             .filter(|peer| !self.newcomers.contains(*peer));
         has_share(share, old.map(is_such))
+    }
+
+    /// Whether these members would be a majority, as in [`Self::is_share`], once `removed` is forgotten.
+    pub(crate) fn is_majority_without(
+        &self,
+        removed: &PeerId,
+        is_such: impl Fn(&PeerId) -> bool,
+    ) -> bool {
+        let voters = || self.voters().filter(|peer| *peer != removed);
+        let old = voters().filter(|peer| !self.newcomers.contains(*peer));
+        has_share(majority, voters().map(&is_such)) && has_share(majority, old.map(&is_such))
     }
 
     /// Whether the peer belongs to the fleet.

@@ -198,7 +198,7 @@ impl Fleet {
     /// stops serving when it learns of the removal, and can rejoin only with a new identity.
     ///
     /// # Errors
-    /// [`FleetError::Registry`].
+    /// [`FleetError::Registry`], with [`RegistryError::NoMajority`] or [`RegistryError::NeededHolder`] if a quorum needs the member.
     pub async fn forget(&self, peer: PeerId) -> Result<(), FleetError> {
         self.ask(|reply| Command::Forget(peer, reply)).await??;
         Ok(())

@@ -48,8 +48,18 @@ pub async fn cause_of(
         | FleetError::Unconfirmed(_)
         | FleetError::Unknown { .. } => Some(database.clone()),
         FleetError::Registry(
-            RegistryError::NotReady | RegistryError::Unknown | RegistryError::Unconfirmed,
+            RegistryError::NotReady
+            | RegistryError::NoMajority
+            | RegistryError::Unknown
+            | RegistryError::Unconfirmed,
         ) => None,
+        &FleetError::Registry(RegistryError::NeededHolder { database, .. }) => {
+            let name = fleet.look(move |it, _| Some(it.registry().name_of(&database)?.0.clone()));
+            let name = name.await.ok()??;
+            return Some(format!(
+                "{name} has too few other holders up; see `kvdb placement {name}`"
+            ));
+        }
         _ => return None,
     };
     let cause = async {

@@ -16,6 +16,8 @@ use crate::{Controller, Fleet, FleetError, MemberState};
 const RECORD: &str = "fleet-predecessors";
 const PENDING: &str = "pending";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The pause after a refusal to forget a predecessor, which can last until an operator acts.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The work that remains after a node has joined by the fleet's secret.
 #[derive(Debug)]
@@ -123,6 +125,9 @@ async fn retire(fleet: &Fleet, peers: Vec<PeerId>) -> Result<bool, FleetError> {
         {
             let outcome = fleet.forget(peer).await;
             tracing::info!(%peer, ?outcome, "forgetting the member that this node replaces");
+            if outcome.is_err() {
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
             return Ok(false);
         }
     }

@@ -127,10 +127,6 @@ fn repeated_registry_change_stays_unconfirmed_until_a_majority_has_it() {
     };
     check(|fleet| fleet.create(0, "b", 2).1, RegistryError::Exists);
     check(|fleet| fleet.drop_database(0, "a"), RegistryError::NotThere);
-    check(
-        |fleet| fleet.forget(0, fleet.peer(4)),
-        RegistryError::NotThere,
-    );
 }
 
 #[test]

@@ -123,7 +123,9 @@ fn losing_members_and_restarting_does_not_weaken_a_database() {
     until_grown(&mut fleet, 10);
     for node in [2, 1] {
         fleet.crash(node);
-        fleet.forget(0, fleet.peer(node));
+        let forget = fleet.forget(0, fleet.peer(node));
+        // The read quorum needs the second.
+        assert_eq!(fleet.await_record(forget, 25).is_ok(), node == 2);
     }
     fleet.run(15 * SECOND);
     fleet.restart(0);

@@ -121,7 +121,9 @@ fn replica_does_not_complete_a_write_quorum() {
 
 #[test]
 fn removed_replica_and_forgotten_member_stop_syncing_and_learn_why() {
-    let (mut fleet, db) = Harness::with_database(2, 3, 3);
+    let mut fleet = Harness::running(2, 3);
+    let (db, _) = fleet.create_with_quorum(0, "a", 3, 2);
+    fleet.until_ready(db, 3, 90);
     let mut follower = fleet.start_edge(false, 0);
     fleet.follow(&mut follower, 5);
     let edge = fleet.peer(EDGE);

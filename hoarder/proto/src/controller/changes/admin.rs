@@ -1,7 +1,6 @@
-//! Validates an operator's requests: creating, dropping and reconfiguring databases, and removing members.
+//! Validates an operator's requests: creating, dropping and reconfiguring databases.
 
 use crdt::{DatabaseId, DatabaseName};
-use kvdb_proto::PeerId;
 
 use super::Proposal;
 use crate::Durability;
@@ -12,7 +11,6 @@ use crate::interface::{RecordDone, RegistryError};
 use crate::limits::{DEFAULT_WRITE_QUORUM, MAX_DATABASES, MAX_HOLDERS};
 use crate::registry::{
     NewSettings, REGISTRY_NAME, Settings, claim_key, database_key, dropped_key, encode_number,
-    forgotten_key,
 };
 
 fn check_holders(cx: &Context, holders: u8) -> Result<(), RegistryError> {
@@ -202,19 +200,4 @@ fn change_durability(
         }
     }
     Ok(())
-}
-
-pub(crate) fn forget(cx: &Context, peer: PeerId) -> Result<Proposal, RegistryError> {
-    if cx.registry.forgotten().contains(&peer) {
-        return Ok(Proposal::Redundant(RegistryError::NotThere));
-    }
-    if !cx.membership.is_member(&peer) || peer == cx.me {
-        return Err(RegistryError::NotThere);
-    }
-    Proposal::put(
-        RecordDone::Changed,
-        forgotten_key(&peer),
-        encode_number(0),
-        Vec::new(),
-    )
 }

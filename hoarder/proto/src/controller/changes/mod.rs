@@ -8,6 +8,7 @@ mod learners;
 pub(super) mod partitions;
 mod polls;
 mod recovery;
+mod removals;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,6 +27,7 @@ pub(super) use labels::Labels;
 pub(super) use learners::{Learners, member_entries};
 pub(super) use polls::Polls;
 pub(super) use recovery::{Recovery, is_reserved};
+pub(super) use removals::Removals;
 
 /// How long a change still waits once failed stores block it, for acknowledgements that are on their way.
 const BLOCKED_GRACE: Duration = Duration::from_millis(500);
@@ -141,6 +143,10 @@ impl Changes {
         };
         self.pending.insert(cx.out.id(), change);
         self.sync.want(round);
+    }
+
+    fn is_pending(&self, token: u64) -> bool {
+        self.pending.values().any(|change| change.token == token)
     }
 
     /// A registry write has ended; `mark` covers it if it succeeded.

@@ -1,6 +1,6 @@
 //! Registry sync: catching up with at least half of the members, which intersects every majority.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::VersionVector;
 use crdt::mutation::{Mutation, active};
@@ -20,6 +20,8 @@ pub(crate) struct RegistrySync {
     pub(crate) done: u64,
     /// When it began.
     done_at: Moment,
+    /// The members that responded in it, from a registered store.
+    pub(crate) responders: BTreeSet<PeerId>,
     /// The latest round that a waiter requires.
     wanted: u64,
     running: Option<Running>,
@@ -185,6 +187,10 @@ impl RegistrySync {
         if !enough && !active(Mutation::FleetComparesNothing) {
             return false;
         }
+        let answers = running.answers.iter();
+        self.responders = answers
+            .filter_map(|(peer, (_, registered))| registered.then_some(*peer))
+            .collect();
         self.done = running.number;
         self.done_at = running.started;
         self.running = None;
