@@ -22,6 +22,7 @@ mod quorums;
 mod readers;
 mod recovery;
 mod refusals;
+mod replacement;
 mod restarts;
 mod snapshots;
 mod status;

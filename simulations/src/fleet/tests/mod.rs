@@ -22,6 +22,7 @@ mod protocol;
 mod random_faults;
 mod reads;
 mod recovery;
+mod replacement;
 mod replicas;
 mod round_trips;
 mod shops;
