@@ -7,12 +7,15 @@
 #   standalone/after-backup      the same for the database that is only in the write-ahead log of `data`
 #   fleet/node-N/{data,backup}   three invited members that were backed up and then stopped together
 #   fleet/replica/data           an edge replica of `demo`, with the key /offline that it has not synced
+#   fleet/till/data              a replica in a site, whose grant was narrowed while it was offline, so that it has rebased. It has set
+#                                /till/b/excluded aside, and has not synced /till/a/offline; both are in `events`
 #   fleet/expected               `kvdb export --siblings` of each database
 #   fleet/members                the peer ids of nodes 1 to 3, one per line
 #   fleet/tokens/NAME            the secrets of the tokens `root`, `hosts` (reads /hosts in `demo`) and `revoked`
 #   fleet/token.json             `kvdb token list`
 #
 # `demo` and `quorum` have data of format version 2: touched values, and in the fleet also ballots and a block without ops.
+# `events` has four partitions, which need format version 3.
 #
 # The fixtures contain private keys and tokens. Never use them outside tests.
 # KVDB_GOLDEN_PORT is the first of the ten loopback ports used (7300); the test expects the default.
@@ -35,9 +38,15 @@ stop_nodes() {
   wait "${PIDS[@]}" 2>/dev/null || true
   PIDS=()
 }
+
+stop_last_node() {
+  kill "${PIDS[-1]}"
+  wait "${PIDS[-1]}"
+  unset 'PIDS[-1]'
+}
 trap 'stop_nodes KILL; rm -rf "$WORK"' EXIT
 
-# Node 0 is the standalone node; nodes 1 to 3 are the fleet, and node 4 is its replica.
+# Node 0 is the standalone node; nodes 1 to 3 are the fleet, and node 4 is each of its replicas in turn.
 at() { KVDB_SERVER="http://127.0.0.1:$((PORT + $1))" "$BINARY" "${@:2}"; }
 peer_address() { echo "/ip4/127.0.0.1/tcp/$((PORT + 5 + $1))"; }
 
@@ -91,6 +100,16 @@ fill() {
   at "$node" touch /large --ttl 36135d
 } >/dev/null
 
+fill_partitions() {
+  local node=$1 n
+  local -x KVDB_DB=events
+  retry at "$node" database create events --partitions 4 --partition-depth 2
+  for n in {10..29}; do retry at "$node" put "/user/$n/name" "user $n"; done
+  at "$node" rm /user/10/name
+  at "$node" put /user/11/lock taken --if-absent --ttl 36135d
+  printf '%s\n' '{"put":"/user/12/cart","value":"1"}' '{"delete":"/user/12/name"}' | at "$node" batch
+} >/dev/null
+
 export_databases() {
   local node=$1 to=$2 database
   mkdir "$to"
@@ -103,13 +122,14 @@ standalone() {
   start_node 0 standalone run
   for database in demo empty recreated dropped; do at 0 database create "$database"; done
   fill 0 demo
+  fill_partitions 0
   for database in recreated dropped; do
     at 0 put /old dropped --db "$database"
     at 0 drop "$database" --yes
   done
   at 0 database create recreated
   at 0 put /new 'second generation' --db recreated
-  export_databases 0 standalone/expected demo empty recreated
+  export_databases 0 standalone/expected demo empty events recreated
   at 0 backup standalone/backup
   at 0 database create recent
   at 0 put /recent 'only in the write-ahead log' --db recent
@@ -119,6 +139,25 @@ standalone() {
 
 has_ready_holders() { [ "$(at "$1" placement "$2" | sed -n 's/^  ready //p' | tr ',' ' ' | wc -w)" -eq "$3" ]; }
 has_expected_contents() { at "$1" export --siblings --db "$2" | cmp - "fleet/expected/$2.ndjson"; }
+has_excluded_write() { at 4 replicas excluded --db events | grep -F /till/b/excluded; }
+
+till() {
+  local members=("${PIDS[@]}")
+  start_node 4 fleet/till up --fleet-name till --join "$(at 1 invite --replica events --writable events:/till --site shop)"
+  retry at 4 put /till/a/synced 1 --db events
+  retry at 4 wait
+  stop_last_node
+  at 1 replicas grant shop --writable events:/till/a
+  # The till must write before it learns of its new grant.
+  kill -STOP "${members[@]}"
+  start_node 4 fleet/till up --fleet-name till
+  at 4 put /till/b/excluded 2 --db events
+  at 4 put /till/a/kept 3 --db events
+  kill -CONT "${members[@]}"
+  retry has_excluded_write
+  retry at 1 get /till/a/kept --db events
+  stop_last_node
+}
 
 fleet() {
   local node database
@@ -137,6 +176,8 @@ fleet() {
   at 1 drop dropped --yes
   fill 1 demo
   fill 2 quorum
+  fill_partitions 3
+  till
   for node in 1 2 3; do
     at "$node" put "/via/$node" "node $node" --db demo
     at "$node" put "/via/$node" "node $node" --db quorum --require 3
@@ -146,7 +187,7 @@ fleet() {
   start_node 4 fleet/replica up --fleet-name replica --join "$(at 1 invite --replica demo)"
   retry at 4 put /via/replica edge --db demo
   retry at 1 get /via/replica --db demo
-  export_databases 1 fleet/expected demo empty quorum
+  export_databases 1 fleet/expected demo empty events quorum
   retry has_expected_contents 4 demo
   mkdir fleet/tokens
   at 1 token create root --scope read,write,admin --require-tokens >fleet/tokens/root
@@ -157,7 +198,7 @@ fleet() {
   at 3 token revoke revoked
   at 3 token list --json >fleet/token.json
   for node in 1 2 3; do
-    for database in demo empty quorum; do retry has_expected_contents "$node" "$database"; done
+    for database in demo empty events quorum; do retry has_expected_contents "$node" "$database"; done
   done
   for node in 1 2 3; do at "$node" backup "fleet/node-$node/backup"; done
   at 1 placement
@@ -166,6 +207,9 @@ fleet() {
   start_node 4 fleet/replica up --fleet-name replica
   at 4 put /offline unsynced --db demo
   stop_nodes TERM
+  start_node 4 fleet/till up --fleet-name till
+  at 4 put /till/a/offline unsynced --db events
+  stop_nodes TERM
 }
 
 mkdir "$WORK/fixtures"
@@ -173,7 +217,7 @@ cd "$WORK/fixtures"
 standalone
 fleet
 # These files describe the machine, not the data. `peers` would make tests dial the ports of this run.
-find standalone/data fleet/{node-*,replica}/data \
+find standalone/data fleet/{node-*,replica,till}/data \
   \( -name 'LOG*' -o -name 'OPTIONS-*' -o -name LOCK -o -name kvdb.lock -o -name kvdb.toml -o -name peers \) -delete
 if grep -rlF "$WORK" .; then die 'the files above contain a path of this machine'; fi
 cp -R . "$OUTPUT"

@@ -15,6 +15,7 @@ use crate::support::open_store;
 
 /// The CLI's exit code for "nothing was written, try again".
 const RETRY: i32 = 3;
+const ABSENT: i32 = 1;
 /// The peer port of a fixture's first member; the others follow.
 const RECORDED_PORT: u16 = 7306;
 
@@ -25,24 +26,33 @@ struct Release {
     default_holders: u8,
     /// Whether the fleet was formed by invitation and requires tokens. Otherwise it has a configured member list.
     invited: bool,
+    /// Whether the standalone node and the fleet also have the partitioned database `events`.
+    partitioned: bool,
 }
 
 const V0_1: Release = Release {
     commit: "d7badaa",
     default_holders: 2,
     invited: false,
+    partitioned: false,
 };
 const V0_2: Release = Release {
     commit: "98b8e6a",
     default_holders: 3,
     invited: true,
+    partitioned: false,
 };
 const V0_3: Release = Release {
     commit: "a216ce64",
     ..V0_2
 };
-const RELEASES: [Release; 3] = [V0_1, V0_2, V0_3];
-const INVITED: [Release; 2] = [V0_2, V0_3];
+const V0_4: Release = Release {
+    commit: "c31955cd",
+    partitioned: true,
+    ..V0_3
+};
+const RELEASES: [Release; 4] = [V0_1, V0_2, V0_3, V0_4];
+const INVITED: [Release; 3] = [V0_2, V0_3, V0_4];
 
 fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
@@ -147,6 +157,14 @@ impl Release {
         fs::read_to_string(self.path(path)).unwrap()
     }
 
+    /// These databases, and `events` if the release has it.
+    fn with_events<'a>(self, databases: &[&'a str]) -> Vec<&'a str> {
+        let mut all = databases.to_vec();
+        all.extend(self.partitioned.then_some("events"));
+        all.sort_unstable();
+        all
+    }
+
     fn members(self) -> String {
         self.read("fleet/members").trim().replace('\n', ",")
     }
@@ -207,8 +225,12 @@ impl Release {
 
     fn assert_fleet_serves(self, nodes: &[Node; 3]) {
         for node in nodes {
-            self.assert_contents(node, "fleet/expected", &["demo", "empty", "quorum"]);
-            assert_databases(node, &["demo", "empty", "quorum"]);
+            self.assert_contents(
+                node,
+                "fleet/expected",
+                &self.with_events(&["demo", "empty", "quorum"]),
+            );
+            assert_databases(node, &self.with_events(&["demo", "empty", "quorum"]));
         }
         assert_writable(&nodes[0], "demo");
         assert_writable(&nodes[2], "quorum");
@@ -229,11 +251,14 @@ fn standalone_directory_keeps_its_contents_and_accepts_writes() {
     for release in RELEASES {
         let mut node = release.node("standalone", "data");
         node.start();
-        assert_databases(&node, &["demo", "empty", "recent", "recreated"]);
+        assert_databases(
+            &node,
+            &release.with_events(&["demo", "empty", "recent", "recreated"]),
+        );
         release.assert_contents(
             &node,
             "standalone/expected",
-            &["demo", "empty", "recreated"],
+            &release.with_events(&["demo", "empty", "recreated"]),
         );
         release.assert_contents(&node, "standalone/after-backup", &["recent"]);
         assert_writable(&node, "demo");
@@ -246,11 +271,11 @@ fn standalone_backup_restores_and_accepts_further_backups() {
     for release in RELEASES {
         let mut node = release.restored("standalone");
         node.start();
-        assert_databases(&node, &["demo", "empty", "recreated"]);
+        assert_databases(&node, &release.with_events(&["demo", "empty", "recreated"]));
         release.assert_contents(
             &node,
             "standalone/expected",
-            &["demo", "empty", "recreated"],
+            &release.with_events(&["demo", "empty", "recreated"]),
         );
         assert_writable(&node, "demo");
         assert!(cli(&node, &["backup", "backup"]).starts_with("backup=2 "));
@@ -301,7 +326,6 @@ fn invited_fleet_keeps_its_tokens() {
 
 #[test]
 fn edge_replica_keeps_its_grant_and_syncs_its_offline_write() {
-    const ABSENT: i32 = 1;
     for release in INVITED {
         let nodes = release.fleet();
         let mut replica = release.node("fleet/replica", "data");
@@ -319,11 +343,37 @@ fn edge_replica_keeps_its_grant_and_syncs_its_offline_write() {
     }
 }
 
+#[test]
+fn rebased_till_keeps_its_partitions_its_prefix_and_its_excluded_write() {
+    let nodes = V0_4.fleet();
+    let mut till = V0_4.node("fleet/till", "data");
+    relocate(&till, nodes.each_ref().map(|node| node.peer));
+    till.start();
+    let read = |node, key| cli_until(node, &["get", key, "--db", "events"], &[ABSENT, RETRY]);
+    assert_eq!(read(&nodes[1], "/till/a/offline"), "unsynced");
+    let excluded = cli(&till, &["replicas", "excluded", "--db", "events"]);
+    assert!(excluded.contains("/till/b/excluded"), "{excluded}");
+    let refused = till.request("PUT", "/v1/databases/events/keys/till/b/new", "1");
+    assert_eq!(refused.unwrap().status, 403);
+    // A get finds a key only if it still hashes to the same partition.
+    for user in 13..30 {
+        let name = cli(
+            &till,
+            &["get", &format!("/user/{user}/name"), "--db", "events"],
+        );
+        assert_eq!(name, format!("user {user}"));
+    }
+    cli(&nodes[1], &["rm", "/till/a/offline", "--db", "events"]);
+    V0_4.assert_contents(&nodes[1], "fleet/expected", &["events"]);
+    stop_and_verify(&mut till);
+}
+
 /// Reads the stores without a node, which would discard the request records as too old.
 #[test]
 fn stores_keep_their_touches_ballots_and_request_records() {
-    for number in 1..=3 {
-        let node = V0_3.node(&format!("fleet/node-{number}"), "data");
+    let members = |release| (1..=3).map(move |number| (release, number));
+    for (release, number) in [V0_3, V0_4].into_iter().flat_map(members) {
+        let node = release.node(&format!("fleet/node-{number}"), "data");
         let store = open_store(node.path("data"));
         for name in ["demo", "quorum"] {
             let database = store.open_database(&name.parse().unwrap()).unwrap().id;
@@ -333,7 +383,14 @@ fn stores_keep_their_touches_ballots_and_request_records() {
             let generations = ["/touched/extended", "/touched/twice", "/large", "/lock"]
                 .map(row)
                 .map(|row| row.generation(&dot(&row)));
-            assert_eq!(generations, [1, 2, 1, 0]);
+            if release.commit == V0_3.commit {
+                assert_eq!(generations, [1, 2, 1, 0]);
+            } else {
+                // A generation follows the expiry in milliseconds, here in the year 2125, or is 2^62 without one.
+                let years = generations.map(|ms| 1970 + ms / 31_556_952_000);
+                assert_eq!([years[0], years[2]], [2125; 2]);
+                assert_eq!([generations[1], generations[3]], [1 << 62, 0]);
+            }
 
             let ballots = Ballots::read(database, &view).unwrap();
             assert_eq!(
