@@ -7,7 +7,7 @@ import socket
 import subprocess
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -26,9 +26,24 @@ def program(name: str) -> str:
     return path
 
 
+def reserved_ports() -> Iterator[int]:
+    """Reserves blocks of ports by listening on the first of each, as tests/harness/src/ports.rs does."""
+    first, blocks, size = 10_000, 400, 50
+    with ExitStack() as reservations:
+        for block in range(blocks):
+            start = first + (os.getpid() + block) % blocks * size
+            try:
+                reservations.enter_context(socket.create_server(("127.0.0.1", start)))
+            except OSError:
+                continue
+            yield from range(start + 1, start + size)
+
+
+PORTS = reserved_ports()
+
+
 def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return int(listener.getsockname()[1])
+    return next(port for port in PORTS if not is_listening(port))
 
 
 def wait_until(condition: Callable[[], object]) -> None:

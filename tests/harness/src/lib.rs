@@ -1,6 +1,7 @@
 //! The harness of all integration tests and benchmarks: processes, fleets, faults and polling.
 //!
-//! Helpers panic on failure. A [`Node`] that is dropped during a panic prints the end of its log.
+//! Helpers panic on failure. A [`Node`] that is dropped during a panic prints the end of its log, and copies all of it
+//! to the directory `KVDB_TEST_LOGS`, if that is set.
 
 #![allow(
     clippy::unwrap_used,
@@ -17,6 +18,7 @@ pub mod embedded;
 mod fleet;
 pub mod http;
 mod node;
+mod ports;
 mod process;
 mod proxy;
 pub mod redis;
@@ -26,9 +28,9 @@ pub use clock::Clock;
 pub use demo::{key_path, wait_equal};
 pub use fleet::{Fleet, strings};
 pub use node::{Node, program};
+pub use ports::{free_port, free_ports};
 pub use process::{
-    Process, Signal, command, compile_c, cpu_seconds, free_port, loopback, memory, output,
-    resident, stdout,
+    Process, Signal, command, compile_c, cpu_seconds, loopback, memory, output, resident, stdout,
 };
 pub use proxy::Links;
 pub use wait::{Attempt, TIMEOUT, wait_for, wait_ok};

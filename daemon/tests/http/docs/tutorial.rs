@@ -2,7 +2,6 @@
 
 use std::fmt::Write as _;
 use std::fs::{self, File};
-use std::net::TcpListener;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -16,15 +15,6 @@ use super::page::Page;
 const BASE_PORT: &str = "PORT=7100";
 const PORT_COUNT: u16 = 20;
 const TIMEOUT: Duration = Duration::from_secs(300);
-
-/// Searches below the ephemeral range, so that no outgoing connection takes a port while its node restarts.
-fn free_base_port() -> u16 {
-    let candidates = (0..100).map(|_| rand::random_range(30_500..32_700));
-    let mut free = candidates.filter(|&base| {
-        (base..base + PORT_COUNT).all(|port| TcpListener::bind(("127.0.0.1", port)).is_ok())
-    });
-    free.next().expect("a range of free ports")
-}
 
 /// Whether the script succeeded. Its trace goes to `shell.log`.
 fn run(script: &str, dir: &Path) -> bool {
@@ -93,7 +83,10 @@ fn check(path: &str) {
         writeln!(script, "exec >{index}.out\n{}", block.code).unwrap();
     }
     assert!(script.contains(BASE_PORT));
-    let script = script.replace(BASE_PORT, &format!("PORT={}", free_base_port()));
+    let script = script.replace(
+        BASE_PORT,
+        &format!("PORT={}", harness::free_ports(PORT_COUNT)),
+    );
 
     let dir = tempfile::tempdir().unwrap();
     assert!(
