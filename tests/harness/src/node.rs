@@ -287,6 +287,11 @@ impl Drop for Node {
             let lines: Vec<_> = log.lines().collect();
             let tail = lines[lines.len().saturating_sub(LOG_LINES)..].join("\n");
             eprintln!("-- end of the log of {}\n{tail}", self.url());
+            if let Some(directory) = std::env::var_os("KVDB_TEST_LOGS") {
+                let thread = std::thread::current();
+                let name = format!("{}-{}.log", thread.name().unwrap_or("node"), self.http);
+                drop(std::fs::write(PathBuf::from(directory).join(name), &log));
+            }
         }
     }
 }
