@@ -8,7 +8,7 @@ from ._async import AsyncClient
 from ._blocking import Client, Lease, LocalMap, Registration, Watch
 from ._errors import ConditionFailed, Error, LeaseLost, MaybeWritten, Outcome
 from ._lease import AsyncLease, AsyncRegistration
-from ._model import Delete, Entry, Event, Put, Written
+from ._model import Backlog, Delete, Entry, Event, Put, Written
 from ._watch import AsyncLocalMap, AsyncWatch
 
 __all__ = [
@@ -17,6 +17,7 @@ __all__ = [
     "AsyncLocalMap",
     "AsyncRegistration",
     "AsyncWatch",
+    "Backlog",
     "Client",
     "ConditionFailed",
     "Delete",

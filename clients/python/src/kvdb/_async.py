@@ -21,7 +21,7 @@ MAX_RETRY_FOR = 3600
 
 
 class AsyncClient(Keys):
-    """A client of one database, for one event loop. Connections open on first use.
+    """A client of one database, for one event loop and one process. Connections open on first use.
 
     A write that is cancelled may still take effect. Give it a `request` id to be able to repeat it.
 
@@ -31,6 +31,8 @@ class AsyncClient(Keys):
         token: A bearer token.
         tls: Certificate authorities and a client certificate for `https` servers; by default the system's authorities.
         retry_for: How long a call starts new attempts after temporary failures. With 0, it tries each server once.
+        probe_timeout: How long a health probe may go unanswered before a waiting call leaves its server; by default 1 s,
+            or 6 s with one server. Raise it for links with long round trips.
     """
 
     def __init__(
@@ -41,8 +43,11 @@ class AsyncClient(Keys):
         token: str | None = None,
         tls: ssl.SSLContext | None = None,
         retry_for: Duration = 10,
+        probe_timeout: Duration | None = None,
     ) -> None:
-        super().__init__(Transport(servers, database, token, tls, seconds("retry_for", retry_for, 0, MAX_RETRY_FOR)))
+        retry_for = seconds("retry_for", retry_for, 0, MAX_RETRY_FOR)
+        probe_timeout = None if probe_timeout is None else seconds("probe_timeout", probe_timeout, 0.1, 60)
+        super().__init__(Transport(servers, database, token, tls, retry_for, probe_timeout))
 
     async def watch(self, prefix: str = "/", *, start: str = "list", exact: bool = False) -> AsyncWatch:
         """Watches the keys below a prefix, or with `exact` the one key of that name.

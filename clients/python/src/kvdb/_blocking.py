@@ -11,10 +11,11 @@ from contextlib import suppress
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, Unpack
 
 from ._async import AsyncClient
-from ._errors import Error
-from ._keys import ReadOptions, Swap
+from ._errors import Error, LeaseLost
+from ._keys import ListOptions, Swap
 from ._lease import AsyncLease, AsyncRegistration
 from ._model import MAX_TTL, Delete, Duration, Entry, Event, Value, seconds, to_bytes
+from ._transport import FORKED, Transport, when_dropped
 from ._watch import AsyncLocalMap, AsyncWatch, View
 
 P = ParamSpec("P")
@@ -23,12 +24,18 @@ Inner = TypeVar("Inner")
 
 
 class Runner:
-    """An event loop on a thread that starts with the first call."""
+    """An event loop on a thread that starts with the first call. It belongs to the process that created it."""
 
-    def __init__(self) -> None:
+    def __init__(self, transport: Transport) -> None:
+        self._transport = transport
+        self._pid = os.getpid()
         self._lock = threading.Lock()
-        self._running: tuple[asyncio.AbstractEventLoop, threading.Thread, int] | None = None
+        self._running: tuple[asyncio.AbstractEventLoop, threading.Thread] | None = None
         self.closed = False
+
+    @property
+    def forked(self) -> bool:
+        return self._pid != os.getpid()
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         try:
@@ -45,8 +52,8 @@ class Runner:
             future.cancel()
 
     def _submit(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
-        if self._running and self._running[2] != os.getpid():
-            raise Error("the client was used before this process was forked; create a new one")
+        if self.forked:
+            raise Error(FORKED)
         with self._lock:
             if self.closed:
                 raise Error("the client is closed")
@@ -54,8 +61,14 @@ class Runner:
                 loop = asyncio.new_event_loop()
                 thread = threading.Thread(target=self._serve, args=[loop], name="kvdb", daemon=True)
                 thread.start()
-                self._running = loop, thread, os.getpid()
+                self._running = loop, thread
+                when_dropped(self, loop, functools.partial(self._retire, loop, self._transport))
             return asyncio.run_coroutine_threadsafe(work, self._running[0])
+
+    @staticmethod
+    def _retire(loop: asyncio.AbstractEventLoop, transport: Transport) -> None:
+        # Leases and registrations continue without a reference to them.
+        loop.create_task(transport.close_when_idle()).add_done_callback(lambda _: loop.stop())
 
     @staticmethod
     def _serve(loop: asyncio.AbstractEventLoop) -> None:
@@ -67,20 +80,39 @@ class Runner:
         with self._lock:
             running, self._running, self.closed = self._running, None, True
         if running:
-            loop, thread, _ = running
+            loop, thread = running
             loop.call_soon_threadsafe(loop.stop)
             thread.join()
 
 
 class Blocking(Generic[Inner]):
-    def __init__(self, runner: Runner, inner: Inner) -> None:
-        self._runner = runner
-        self._inner = inner
+    """Wraps an asynchronous object. With `reopen`, a forked child gets an object of its own on first use."""
+
+    def __init__(self, runner: Runner, inner: Inner, reopen: Callable[[], tuple[Runner, Inner]] | None = None) -> None:
+        self._first = runner, inner
+        self._by_process = {os.getpid(): self._first}
+        self._reopen = reopen
+
+    def _own(self) -> tuple[Runner, Inner]:
+        pid = os.getpid()
+        if pid not in self._by_process and self._reopen:
+            # A lock could be inherited while it is held. If two threads race, one's object is dropped.
+            self._by_process.setdefault(pid, self._reopen())
+        return self._by_process.get(pid, self._first)
+
+    @property
+    def _runner(self) -> Runner:
+        return self._own()[0]
+
+    @property
+    def _inner(self) -> Inner:
+        return self._own()[1]
 
     def close(self) -> None:
-        """Does what the asynchronous `close` does. It has no effect once the client is closed."""
+        """Does what the asynchronous `close` does. It has no effect once the client is closed, or on another process."""
+        self._reopen = None
         inner: Any = self._inner
-        if not self._runner.closed:
+        if not self._runner.closed and not self._runner.forked:
             self._runner.run(inner.close())
 
     def __enter__(self) -> Self:
@@ -165,13 +197,17 @@ class Lease:
         return self
 
     def __exit__(self, failure: type[BaseException] | None, *_: object) -> None:
-        self._runner.run(self._inner.__aexit__(failure))
+        if not self._runner.forked:
+            self._runner.run(self._inner.__aexit__(failure))
+        elif failure is None:
+            raise LeaseLost(f"the lease on {self.key} belongs to the parent of this forked process")
 
 
 class Client(Blocking[AsyncClient]):
     """A client of one database, which threads can share. See `AsyncClient` for the arguments.
 
-    It runs a thread from its first call until it is closed.
+    It runs a thread from its first call until it is closed. In a forked child, the client and its local maps reconnect
+    on first use; watches, leases and registrations stay with the parent.
     """
 
     def __init__(
@@ -182,26 +218,39 @@ class Client(Blocking[AsyncClient]):
         token: str | None = None,
         tls: ssl.SSLContext | None = None,
         retry_for: Duration = 10,
+        probe_timeout: Duration | None = None,
     ) -> None:
-        super().__init__(Runner(), AsyncClient(servers, database=database, token=token, tls=tls, retry_for=retry_for))
+        urls = servers if isinstance(servers, str) else tuple(servers)
+
+        def connect() -> tuple[Runner, AsyncClient]:
+            inner = AsyncClient(
+                urls, database=database, token=token, tls=tls, retry_for=retry_for, probe_timeout=probe_timeout
+            )
+            return Runner(inner._transport), inner
+
+        super().__init__(*connect(), connect)
 
     create_database = blocking(AsyncClient.create_database)
     get = blocking(AsyncClient.get)
+    head = blocking(AsyncClient.head)
+    get_many = blocking(AsyncClient.get_many)
     siblings = blocking(AsyncClient.siblings)
     put = blocking(AsyncClient.put)
     delete = blocking(AsyncClient.delete)
     touch = blocking(AsyncClient.touch)
     batch = blocking(AsyncClient.batch)
+    write_many = blocking(AsyncClient.write_many)
+    delete_prefix = blocking(AsyncClient.delete_prefix)
+    backlog = blocking(AsyncClient.backlog)
+    wait_sent = blocking(AsyncClient.wait_sent)
 
     def list(
-        self, prefix: str = "/", *, after: str | None = None, reverse: bool = False, **options: Unpack[ReadOptions]
+        self, prefix: str = "/", *, after: str | None = None, reverse: bool = False, **options: Unpack[ListOptions]
     ) -> Iterator[Entry]:
         """Yields the entries below a prefix in key order. Each page of up to 1,000 is read from its own snapshot."""
-        while True:
-            entries, after = self._runner.run(self._inner._page(prefix, after, reverse, options))
-            yield from entries
-            if after is None:
-                return
+        listing = self._inner._listing(prefix, after, reverse, options)
+        while not listing.done:
+            yield from self._runner.run(listing.next_page())
 
     def update(
         self, key: str, change: Callable[[bytes | None], Value | None], *, ttl: Duration | None = None
@@ -227,7 +276,11 @@ class Client(Blocking[AsyncClient]):
 
     def local_map(self, prefix: str = "/") -> LocalMap:
         """Lists a prefix into memory, and keeps that copy current."""
-        return LocalMap(self._runner, self._runner.run(self._inner.local_map(prefix)))
+
+        def follow() -> tuple[Runner, AsyncLocalMap]:
+            return self._runner, self._runner.run(self._inner.local_map(prefix))
+
+        return LocalMap(*follow(), follow)
 
     def try_lock(self, key: str, ttl: Duration) -> Lease | None:
         """Takes a lock, or returns None if it is taken; see `AsyncClient.try_lock`."""
@@ -247,4 +300,5 @@ class Client(Blocking[AsyncClient]):
         try:
             super().close()
         finally:
-            self._runner.close()
+            if not self._runner.forked:
+                self._runner.close()

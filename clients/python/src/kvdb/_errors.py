@@ -1,6 +1,8 @@
 """Exceptions. An invalid argument raises `ValueError` or `TypeError` instead, before anything is sent."""
 
 import json
+import re
+import ssl
 from typing import Any, Literal
 
 Outcome = Literal["not_written", "maybe_written", "written"]
@@ -32,7 +34,17 @@ class Error(Exception):
 
 
 class ConditionFailed(Error):
-    """The condition did not hold, and no attempt of this call was written."""
+    """The condition did not hold, and no attempt of this call was written.
+
+    Attributes:
+        key: The key of the first op whose condition failed.
+        reason: `absent` if that key has no value, or `changed` if it has one that the condition does not allow.
+        current: The dot of that value.
+    """
+
+    key: str | None = None
+    reason: Literal["absent", "changed"] | None = None
+    current: str | None = None
 
 
 class MaybeWritten(Error):
@@ -43,10 +55,27 @@ class LeaseLost(Error):
     """The lease may have passed to another owner before its `with` block ended."""
 
 
+class Misconfigured(Error):
+    """An attempt that would fail again at this server until an operator acts. Callers see a plain `Error`."""
+
+
+def is_tls_refusal(error: OSError) -> bool:
+    """Whether the handshake was refused, so that no request ran. In TLS 1.3, that can arrive in place of a response."""
+    reasons = "CERTIFICATE|UNKNOWN_CA|DECRYPT_ERROR|HANDSHAKE_FAILURE|PROTOCOL_VERSION|WRONG_VERSION_NUMBER"
+    return isinstance(error, ssl.SSLError) and re.search(reasons, str(error)) is not None
+
+
 def from_problem(problem: Any) -> Error:
     status = problem["status"]
     retry = problem["retry"] or (status >= 500 and status != 501)
-    return Error(problem["detail"], problem["code"], problem["outcome"], retry)
+    if problem["code"] != "condition_failed":
+        return Error(problem["detail"], problem["code"], problem["outcome"], retry)
+    error = ConditionFailed(problem["detail"], problem["code"], problem["outcome"], retry)
+    # Servers name the key only in the text.
+    if named := re.match("the condition on (.*) does not hold: ", problem["detail"], re.DOTALL):
+        error.key, error.current = named[1], problem.get("current")
+        error.reason = "changed" if error.current else "absent"
+    return error
 
 
 def from_response(server: str, status: int, body: bytes) -> Error:
@@ -57,7 +86,9 @@ def from_response(server: str, status: int, body: bytes) -> Error:
             return Error(f"{server} rejected the request with status {status}; raise the proxy's size limit")
         # A proxy may have forwarded the request before it failed.
         outcome: Outcome = "maybe_written" if status >= 500 else "not_written"
-        return Error(f"unexpected status {status} from {server}; check that it is a kvdb node", None, outcome, True)
+        # Some proxies respond with 404 while they have no backend.
+        kind = Error if status >= 500 or status in (404, 408, 429) else Misconfigured
+        return kind(f"unexpected status {status} from {server}; check that it is a kvdb node", None, outcome, True)
 
 
 def final(last: Error, request: str | None, unknown: bool) -> Error:
@@ -70,5 +101,7 @@ def final(last: Error, request: str | None, unknown: bool) -> Error:
         # A refusal says nothing about an earlier attempt that is still in transit.
         message = f"{last}; request {request} may have been written"
         return MaybeWritten(message, last.code, "maybe_written", last.retry, request)
-    kind = ConditionFailed if last.code == "condition_failed" else Error
-    return kind(str(last), last.code, "not_written", last.retry, request)
+    if isinstance(last, ConditionFailed):
+        last.request = request
+        return last
+    return Error(str(last), last.code, "not_written", last.retry, request)

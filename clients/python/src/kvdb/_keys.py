@@ -8,10 +8,11 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from typing import Any, TypedDict, Unpack
 
-import httpx
-
-from ._errors import ConditionFailed, Error
+from ._errors import ConditionFailed, Error, from_problem
+from ._listing import Listing
+from ._many import MAX_MANY_ITEMS, Write, write_all
 from ._model import (
+    Backlog,
     Delete,
     Duration,
     Entry,
@@ -22,12 +23,15 @@ from ._model import (
     checked_dots,
     checked_key,
     decode_entry,
+    decode_written,
     encode_op,
+    normal_key,
     seconds,
     to_bytes,
     ttl_ms,
 )
-from ._transport import Call, Params, Transport, backoff
+from ._server import Headers
+from ._transport import JSON, Call, Params, Transport, backoff
 
 MAX_SWAP_ATTEMPTS = 200
 
@@ -41,6 +45,19 @@ class ReadOptions(TypedDict, total=False):
     """First wait for the write with this dot."""
     deadline: Duration | None
     """In a fleet, how long a member works on each attempt."""
+
+
+class ListOptions(ReadOptions, total=False):
+    start: str | None
+    """Begin at this key, inclusive. It costs one more request than `after`."""
+    limit: int | None
+    """Yield at most this many entries."""
+    keys_only: bool
+    """Leave the values empty."""
+    delimiter: bool
+    """Collapse deeper keys into common prefixes; see `Entry.is_prefix`."""
+    regex: str | None
+    """Yield only the keys that match."""
 
 
 class WriteOptions(TypedDict, total=False):
@@ -78,10 +95,13 @@ def seen_param(seen: Sequence[str] | None) -> str | None:
     return None if seen is None else ",".join(checked_dots(seen))
 
 
-def parse_written(_: httpx.Headers, body: bytes) -> Written:
-    result = json.loads(body)
-    dot = None if result.get("op") == "absent" else result["dot"]
-    return Written(dot, result.get("confirmed", True), result.get("durability"))
+def parse_written(_: Headers, body: bytes) -> Written:
+    return decode_written(json.loads(body))
+
+
+def parse_backlog(_: Headers, body: bytes) -> Backlog:
+    fields = json.loads(body)
+    return Backlog(fields["unsent_writes"], fields["offline_seconds"], fields["excluded_writes"])
 
 
 class Keys:
@@ -99,23 +119,53 @@ class Keys:
         body = None
         if partitions is not None or partition_depth is not None:
             body = json.dumps({"partitions": partitions, "partition_depth": partition_depth}).encode()
-        call = Call("PUT", "", {}, {"content-type": "application/json"}, body)
+        call = Call("PUT", "", {}, JSON, body, effect="the database may have been created")
         await self._transport.fetch(call, lambda _, created: json.loads(created)["id"])
 
     async def get(self, key: str, **options: Unpack[ReadOptions]) -> Entry | None:
         """Returns the key's winning value, or None if it is absent."""
+        return await self._get("GET", key, options)
 
-        def parse(headers: httpx.Headers, body: bytes) -> Entry:
-            expires = headers.get("kvdb-expires-ms")
-            return Entry(key, body, headers["kvdb-dot"], None if expires is None else int(expires))
+    async def head(self, key: str, **options: Unpack[ReadOptions]) -> Entry | None:
+        """Like `get`, but leaves the value empty and does not transfer it."""
+        return await self._get("HEAD", key, options)
 
-        call = Call("GET", "keys", {"key": checked_key(key), **option_params(options, ReadOptions)})
+    async def _get(self, method: str, key: str, options: ReadOptions) -> Entry | None:
+        def parse(headers: Headers, body: bytes) -> Entry:
+            expires = int(headers["kvdb-expires-ms"]) if "kvdb-expires-ms" in headers else None
+            size = len(body) or int(headers.get("content-length", 0))
+            return Entry(normal_key(key), body if method == "GET" else b"", headers["kvdb-dot"], expires, size=size)
+
+        call = Call(method, "keys", {"key": checked_key(key), **option_params(options, ReadOptions)})
         try:
             return await self._transport.fetch(call, parse)
         except Error as error:
             if error.code == "key_not_found":
                 return None
             raise
+
+    async def get_many(self, keys: Iterable[str], **options: Unpack[ReadOptions]) -> Sequence[Entry | None]:
+        """Returns what `get` would for each key, in order and in few requests. The values do not form a snapshot."""
+        if isinstance(keys, str):
+            raise TypeError("keys must be a sequence of keys, not one str")
+        names, params = [checked_key(key) for key in keys], option_params(options, ReadOptions)
+        entries: list[Entry | None] = []
+
+        def decode(key: str, result: Any) -> Entry | None:
+            if "error" in result:
+                raise from_problem(result["error"])
+            return None if "absent" in result else decode_entry(key, result["found"])
+
+        def parse(_: Headers, body: bytes) -> Sequence[Entry | None]:
+            # Large values end the results early.
+            if not (results := json.loads(body)["results"]):
+                raise ValueError("no results")
+            return [decode(page[index], result) for index, result in enumerate(results)]
+
+        while page := names[len(entries) : len(entries) + MAX_MANY_ITEMS]:
+            call = Call("POST", "get-many", params, JSON, json.dumps({"keys": page}).encode())
+            entries += await self._transport.fetch(call, parse)
+        return entries
 
     async def siblings(self, key: str, **options: Unpack[ReadOptions]) -> Sequence[Entry]:
         """Returns the key's concurrent values, winner first."""
@@ -125,27 +175,20 @@ class Keys:
         )
 
     async def list(
-        self, prefix: str = "/", *, after: str | None = None, reverse: bool = False, **options: Unpack[ReadOptions]
+        self, prefix: str = "/", *, after: str | None = None, reverse: bool = False, **options: Unpack[ListOptions]
     ) -> AsyncIterator[Entry]:
         """Yields the entries below a prefix in key order. Each page of up to 1,000 is read from its own snapshot."""
-        while True:
-            entries, after = await self._page(prefix, after, reverse, options)
-            for entry in entries:
+        listing = self._listing(prefix, after, reverse, options)
+        while not listing.done:
+            for entry in await listing.next_page():
                 yield entry
-            if after is None:
-                return
 
-    async def _page(
-        self, prefix: str, after: str | None, reverse: bool, options: ReadOptions
-    ) -> tuple[Sequence[Entry], str | None]:
-        def parse(_: httpx.Headers, body: bytes) -> tuple[Sequence[Entry], str | None]:
-            page = json.loads(body)
-            return [decode_entry(record["key"], record) for record in page["keys"]], page["next"]
-
-        params = {"prefix": checked_key(prefix), "after": after, "reverse": reverse}
-        return await self._transport.fetch(
-            Call("GET", "list-page", params | option_params(options, ReadOptions)), parse
-        )
+    def _listing(self, prefix: str, after: str | None, reverse: bool, options: ListOptions) -> Listing:
+        params = option_params(options, ListOptions)
+        start, limit = params.pop("start", None), params.pop("limit", None)
+        delimiter = "/" if options.get("delimiter") else None
+        params.update(prefix=checked_key(prefix), after=after, reverse=reverse, delimiter=delimiter)
+        return Listing(self._transport, params, start, limit)
 
     async def put(
         self,
@@ -184,7 +227,40 @@ class Keys:
     async def batch(self, ops: Iterable[Put | Delete], **options: Unpack[WriteOptions]) -> Written:
         """Applies all ops atomically, or none if a condition fails."""
         body = json.dumps({"ops": [encode_op(op) for op in ops]}).encode()
-        return await self._write("POST", "batch", {}, {"content-type": "application/json"}, body, options)
+        return await self._write("POST", "batch", {}, JSON, body, options)
+
+    async def write_many(
+        self, ops: Iterable[Put | Delete], *, durability: str | None = None, deadline: Duration | None = None
+    ) -> Sequence[Written | Error]:
+        """Applies any number of ops in few requests, neither atomically nor in order.
+
+        A failed op does not raise: its `Error` is returned in its place, so check every result.
+        """
+        params = option_params(WriteOptions(durability=durability, deadline=deadline), WriteOptions)
+        return await write_all(self._transport, [Write(op, new_request()) for op in ops], params)
+
+    async def delete_prefix(self, prefix: str) -> int:
+        """Deletes the keys below a prefix, and returns their number. A failed call may have deleted some of them."""
+        params, effect = {"prefix": checked_key(prefix)}, "some keys may have been deleted"
+        call = Call("POST", "delete-prefix", params, effect=effect, repeat="unless_written")
+        return await self._transport.fetch(call, lambda _, body: int(json.loads(body)["deleted"]))
+
+    async def backlog(self) -> Backlog:
+        """Reports what the server, an edge replica, has yet to send in all its databases."""
+        return await self._ask_replica("/v1/replica", {})
+
+    async def wait_sent(self, timeout: Duration) -> Backlog:  # noqa: ASYNC109 (the server applies it)
+        """Waits until the fleet has confirmed all earlier writes of the server, an edge replica.
+
+        Raises an `Error` with the code `not_held` after the timeout, which can be up to 60 s.
+        """
+        params = {"timeout_ms": round(seconds("timeout", timeout, 0, 60) * 1000)}
+        return await self._ask_replica("/v1/replica/wait", params)
+
+    async def _ask_replica(self, route: str, params: Params) -> Backlog:
+        if len(self._transport.servers) > 1:
+            raise ValueError("each replica has its own backlog; use a client with one server")
+        return await self._transport.fetch(Call("GET", route, params, urgent=True, repeat="never"), parse_backlog)
 
     async def _write(
         self,

@@ -8,7 +8,7 @@ from typing import NamedTuple, Self
 from ._errors import ConditionFailed, Error, LeaseLost, MaybeWritten
 from ._keys import Keys, condition, new_request, parse_written
 from ._model import Delete, ttl_ms
-from ._transport import Call, backoff, stop
+from ._transport import Call, backoff
 
 # The part of the TTL by which an owner gives up early, for clock error and for its own reaction.
 MARGIN = 0.2
@@ -81,6 +81,8 @@ class AsyncLease:
     @property
     def held(self) -> bool:
         """Whether the lease is certain to be valid now. This reads the clock, so it is right even after a pause."""
+        if self._reason is None and self._keys._transport.forked:
+            self._reason = "it belongs to the parent of this forked process"
         if self._reason is None and self._remaining() <= 0:
             self._reason = "no renewal succeeded in time"
         return self._reason is None
@@ -92,10 +94,12 @@ class AsyncLease:
 
     async def wait_lost(self) -> None:
         """Returns once the lease is released or may be lost: before it expires, even if a request hangs."""
-        await self._ended.wait()
+        if not self._keys._transport.forked:
+            await self._ended.wait()
 
     async def release(self) -> None:
         """Stops renewing, and deletes the key unless it has passed to another owner."""
+        self._keys._transport.check_process()
         self._end(RELEASED)
         try:
             await self._keys.delete(self.key, if_match=self.dot)
@@ -190,8 +194,10 @@ class AsyncRegistration:
 
     async def close(self) -> None:
         """Stops renewing, and deletes the key unless another writer has replaced it."""
-        await stop(self._task)
-        await self._lease.release()
+        if not self._lease._keys._transport.forked:
+            # Nothing waits before the renewals end, so a cancellation cannot leave them running.
+            self._task.cancel()
+            await self._lease.release()
 
     async def __aenter__(self) -> Self:
         return self

@@ -3,8 +3,8 @@
 import base64
 import math
 import re
-from collections.abc import Sequence
-from dataclasses import KW_ONLY, dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import KW_ONLY, dataclass, field
 from datetime import timedelta
 from typing import Any, Literal
 
@@ -21,6 +21,7 @@ class Entry:
     """A value. `dot` identifies its write in conditions, and `expires_ms` is Unix time by the server's clock.
 
     `author` is the peer id of the node that wrote it. Only `siblings` and `resolve` report it.
+    `size` is the length of the stored value, even where `head` or `keys_only` leaves `value` empty.
     """
 
     key: str
@@ -28,6 +29,25 @@ class Entry:
     dot: str
     expires_ms: int | None
     author: str | None = None
+    size: int = field(default=0, compare=False)
+
+    @property
+    def is_prefix(self) -> bool:
+        """Whether this is a common prefix in a listing with a delimiter, such as `/a/`. It has no value or dot."""
+        return self.key.endswith("/")
+
+
+@dataclass(frozen=True, slots=True)
+class Backlog:
+    """What an edge replica has yet to send.
+
+    `unsent_writes` counts the commits that the fleet has not confirmed, and is None while that is unknown.
+    `offline_seconds` is None while online. `excluded_writes` counts, by database, those that the grant no longer allows.
+    """
+
+    unsent_writes: int | None
+    offline_seconds: int | None
+    excluded_writes: Mapping[str, int]
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,6 +130,10 @@ def checked_key(key: str) -> str:
     return key
 
 
+def normal_key(key: str) -> str:
+    return "/" + "/".join(filter(None, checked_key(key).split("/")))
+
+
 def checked_dot(dot: str) -> str:
     if not isinstance(dot, str) or not re.fullmatch("[0-9a-f]+-[0-9]+", dot):
         raise ValueError(f"{dot!r} is not a dot; pass the dot of an entry or of a write")
@@ -147,4 +171,11 @@ def decode_value(record: Any) -> bytes:
 
 
 def decode_entry(key: str, record: Any) -> Entry:
-    return Entry(key, decode_value(record), record["dot"], record.get("expires_ms"), record.get("author"))
+    value = decode_value(record) if "value" in record else b""
+    size = record.get("length", len(value))
+    return Entry(normal_key(key), value, record["dot"], record.get("expires_ms"), record.get("author"), size)
+
+
+def decode_written(result: Any) -> Written:
+    dot = None if result.get("op") == "absent" else result["dot"]
+    return Written(dot, result.get("confirmed", True), result.get("durability"))

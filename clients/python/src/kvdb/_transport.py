@@ -1,38 +1,35 @@
-"""Requests, with failure detection, failover and retries.
-
-Silence alone does not distinguish a frozen server from a slow call. While a call waits, the transport probes `/healthz`, and
-abandons the server only if that goes unanswered too.
-"""
+"""Requests, with failover and retries."""
 
 import asyncio
-import math
+import os
 import random
 import re
 import ssl
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, contextmanager, nullcontext
-from dataclasses import dataclass, field
+import weakref
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
+from contextlib import nullcontext, suppress
+from dataclasses import dataclass, field, replace
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
+from urllib.parse import urlencode
 
-import httpx
-
-from ._errors import Error, MaybeWritten, final, from_response
+from ._errors import Error, MaybeWritten, Misconfigured, final, from_response, is_tls_refusal
+from ._server import Headers, Response, Server
 
 T = TypeVar("T")
 Params = Mapping[str, str | int | None]
 
-PROBE_AFTER = 0.6
 PROBE_TIMEOUT = 1.0
 # Longer, because a false alarm fails the attempt with nowhere else to go.
 SOLE_SERVER_PROBE_TIMEOUT = 6.0
-# Above the longest deadline of a server, and three keep-alives of a watch.
-RESPONSE_TIMEOUT = 75.0
-MAX_BODY_BYTES = 64 << 20
+# A server stops reading a larger request, so its refusal may be lost.
+MAX_VALUE_BYTES = 1 << 20
+MAX_REQUEST_BYTES = 8 << 20
+MAX_QUERY_BYTES = 64 << 10
 # Further calls queue, so that a burst neither stalls the event loop nor uses up a server's connections.
 MAX_CONCURRENT_CALLS = 32
-# OSError includes timeouts and TLS failures.
-NETWORK_ERRORS = (httpx.RequestError, OSError)
+JSON = {"content-type": "application/json"}
+FORKED = "this object was in use before the process was forked; create a new one"
 PARSE_ERRORS = (ValueError, LookupError, TypeError, AttributeError)
 
 
@@ -42,98 +39,21 @@ def backoff(first: float, longest: float) -> Iterator[float]:
         first = min(2 * first, longest)
 
 
-async def read_body(response: httpx.Response) -> bytes:
-    body = bytearray()
-    try:
-        async for chunk in response.aiter_bytes():
-            body += chunk
-            if len(body) > MAX_BODY_BYTES:
-                raise ValueError(f"more than {MAX_BODY_BYTES} bytes")
-    finally:
-        await response.aclose()
-    return bytes(body)
-
-
 @dataclass(frozen=True)
 class Call:
-    """A request that any server can take. Every write has the parameter `request`, which makes it safe to repeat."""
+    """A request that any server can take. The parameter `request` makes a write safe to repeat."""
 
     method: str
     route: str
-    """Below the database; empty to create it."""
+    """Below the database, unless it starts with a slash."""
     params: Params
     headers: Mapping[str, str] = field(default_factory=dict)
     body: bytes | None = None
     urgent: bool = False
     """The call does not queue behind others."""
-
-
-class Server:
-    """One server, and the calls that wait for it. They share one probe."""
-
-    def __init__(self, url: str, transport: "Transport", probe_timeout: float) -> None:
-        try:
-            parsed = httpx.URL(url)
-        except httpx.InvalidURL as error:
-            raise ValueError(f"the server {url!r} is malformed: {error}") from None
-        if parsed.userinfo:
-            raise ValueError("a server's URL cannot contain credentials; pass a token")
-        if parsed.scheme not in ("http", "https") or not parsed.host or "?" in url or "#" in url:
-            raise ValueError(f"the server {url!r} must be a URL such as http://127.0.0.1:7070")
-        if not 0 <= (parsed.port or 0) <= 65_535:
-            raise ValueError(f"the port of the server {url!r} is out of range")
-        self.url = url.rstrip("/")
-        self._transport = transport
-        self._probe_timeout = probe_timeout
-        self._waiting: dict[asyncio.Timeout, float] = {}
-        # When the first wait began that was cancelled since the last probe. Without it, callers with short timeouts
-        # would never leave a frozen server.
-        self._abandoned = math.inf
-        self._monitor: asyncio.Task[None] | None = None
-
-    @asynccontextmanager
-    async def guard(self) -> AsyncIterator[None]:
-        """Raises `TimeoutError` in place of waiting for a frozen server."""
-        async with asyncio.timeout(RESPONSE_TIMEOUT) as timeout:
-            if self._monitor is None or self._monitor.done():
-                self._monitor = self._transport.spawn(self._probe_while_waiting())
-            self._waiting[timeout] = monotonic()
-            try:
-                yield
-            except asyncio.CancelledError:
-                if not timeout.expired():
-                    self._abandoned = min(self._abandoned, self._waiting[timeout])
-                raise
-            finally:
-                del self._waiting[timeout]
-
-    async def _probe_while_waiting(self) -> None:
-        probed = 0.0
-        while (oldest := min(self._abandoned, next(iter(self._waiting.values()), math.inf))) < math.inf:
-            if (delay := max(oldest, probed) + PROBE_AFTER - monotonic()) > 0:
-                await asyncio.sleep(delay)
-                continue
-            self._abandoned = math.inf
-            if await self._is_frozen():
-                self._transport.fail_over(self)
-                self.abort()
-            probed = monotonic()
-
-    def abort(self) -> None:
-        """Makes every current wait time out."""
-        for timeout in self._waiting:
-            if not timeout.expired():
-                timeout.reschedule(0)
-
-    async def _is_frozen(self) -> bool:
-        try:
-            async with asyncio.timeout(self._probe_timeout):
-                with self._transport.pool() as pool:
-                    await read_body(await pool.handle_async_request(httpx.Request("GET", f"{self.url}/healthz")))
-        except (*NETWORK_ERRORS, ValueError) as error:
-            # A refusal is a sign of life: a server that shuts down stops listening, but finishes its requests.
-            return isinstance(error, TimeoutError | httpx.TimeoutException)
-        return False
+    effect: str | None = None
+    """For a write without a request id: what an unanswered attempt may have done."""
+    repeat: Literal["always", "unless_written", "never"] = "always"
 
 
 class Transport:
@@ -146,6 +66,7 @@ class Transport:
         token: str | None,
         tls: ssl.SSLContext | None,
         retry_for: float,
+        probe_timeout: float | None,
     ) -> None:
         urls = [url.strip() for url in (servers.split(",") if isinstance(servers, str) else servers)]
         if not any(urls):
@@ -156,8 +77,10 @@ class Transport:
             )
         if token and not re.fullmatch("[!-~]+", token):
             raise ValueError("the token must be printable ASCII without spaces or line breaks")
-        probe_timeout = PROBE_TIMEOUT if len(urls) > 1 else SOLE_SERVER_PROBE_TIMEOUT
-        self._servers = [Server(url, self, probe_timeout) for url in urls]
+        if tls is None and any(url.lower().startswith("https:") for url in urls):
+            tls = ssl.create_default_context()
+        probe_timeout = probe_timeout or (PROBE_TIMEOUT if len(urls) > 1 else SOLE_SERVER_PROBE_TIMEOUT)
+        self.servers = [Server(url, tls, probe_timeout, self.spawn, self.fail_over) for url in urls]
         self._current = 0
         self._base = f"/v1/databases/{database}/"
         self._headers = {"authorization": f"Bearer {token}"} if token else {}
@@ -169,23 +92,16 @@ class Transport:
         self._slots = asyncio.Semaphore(MAX_CONCURRENT_CALLS)
         self._calls = 0
         self._closed = False
-        if tls is None and any(url.lower().startswith("https:") for url in urls):
-            tls = ssl.create_default_context()
-        self._tls = tls or ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        self._pools: list[httpx.AsyncHTTPTransport] = []
+        self._pid: int | None = None
 
-    @contextmanager
-    def pool(self) -> Iterator[httpx.AsyncHTTPTransport]:
-        """Lends a connection pool to one request at a time. The connection of a watch stays in it afterwards.
+    @property
+    def forked(self) -> bool:
+        """Whether the connections and tasks belong to an ancestor of this process."""
+        return self._pid not in (None, os.getpid())
 
-        A shared pool offers each idle connection to all waiting requests, which makes concurrent calls very slow.
-        """
-        limits = httpx.Limits(max_connections=None, max_keepalive_connections=None)
-        pool = self._pools.pop() if self._pools else httpx.AsyncHTTPTransport(verify=self._tls, limits=limits)
-        try:
-            yield pool
-        finally:
-            self._pools.append(pool)
+    def check_process(self) -> None:
+        if self.forked:
+            raise Error(FORKED)
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Runs a task until it ends or the transport closes."""
@@ -196,16 +112,28 @@ class Transport:
             task.cancel()
         return task
 
+    async def stop(self, *tasks: asyncio.Task[None]) -> None:
+        """Cancels the tasks and waits for them."""
+        if not self.forked and (running := [task for task in tasks if task.cancel()]):
+            await asyncio.wait(running)
+
     async def close(self) -> None:
+        if self.forked:
+            return
         self._closed = True
-        await stop(*self._tasks)
+        for server in self.servers:
+            server.close()
+        await self.stop(*self._tasks)
         # Each call ends by itself, so that its error has the right outcome and request id.
-        while self._calls:
-            for server in self._servers:
-                server.abort()
-            await asyncio.sleep(0.01)
-        while self._pools:
-            await self._pools.pop().aclose()
+        while True:
+            await asyncio.sleep(0.01 if self._calls else 0)
+            if not self._calls:
+                return
+
+    async def close_when_idle(self) -> None:
+        while self._tasks:
+            await asyncio.wait(self._tasks)
+        await self.close()
 
     @property
     def has_other_members(self) -> bool:
@@ -214,99 +142,133 @@ class Transport:
 
     def fail_over(self, failed: Server) -> None:
         """Moves to the next server, unless another call already has."""
-        if self._servers[self._current] is failed:
-            self._current = (self._current + 1) % len(self._servers)
+        if self.servers[self._current] is failed:
+            self._current = (self._current + 1) % len(self.servers)
 
-    async def fetch(self, call: Call, parse: Callable[[httpx.Headers, bytes], T]) -> T:
-        async def read(_: Server, response: httpx.Response) -> T:
-            return parse(response.headers, await read_body(response))
+    async def fetch(self, call: Call, parse: Callable[[Headers, bytes], T]) -> T:
+        async def read(response: Response) -> T:
+            return parse(response.headers, await response.read_body())
 
         return await self.send(call, read)
 
-    async def send(self, call: Call, read: Callable[[Server, httpx.Response], Awaitable[T]]) -> T:
+    async def send(self, call: Call, read: Callable[[Response], Awaitable[T]]) -> T:
+        """Makes a call, with retries. If `read` returns, it has taken over the response."""
+        unknown = False
+
+        async def attempt(server: Server) -> T:
+            nonlocal unknown
+            try:
+                return await self.attempt(server, call, read)
+            except Error as error:
+                unknown |= error.outcome != "not_written"
+                raise
+
+        def may_repeat() -> bool:
+            return call.repeat == "always" or (call.repeat == "unless_written" and not unknown)
+
+        try:
+            return await self.retry(attempt, call.urgent, may_repeat)
+        except Error as error:
+            if unknown and call.effect:
+                message = f"{error}; {call.effect}"
+                raise MaybeWritten(message, error.code, "maybe_written", error.retry) from error.__cause__
+            request = call.params.get("request")
+            raise final(error, None if request is None else str(request), unknown) from error.__cause__
+
+    async def retry(
+        self,
+        attempt: Callable[[Server], Awaitable[T]],
+        urgent: bool = False,
+        may_repeat: Callable[[], bool] = lambda: True,
+    ) -> T:
         """Tries each server once, and then again with backoff while the failure is temporary and there is time."""
+        self.check_process()
+        self._pid = os.getpid()
+        give_up, pauses, tried = monotonic() + self._retry_for, backoff(0.02, 1), 0
+        usable = set(self.servers)
         self._calls += 1
         try:
-            return await self._retry(call, read)
+            while True:
+                try:
+                    async with nullcontext() if urgent else self._slots:
+                        server = self.servers[self._current]
+                        return await attempt(server)
+                except Error as error:
+                    tried += 1
+                    is_down = error.code in ("not_ready", "closed") or (error.code is None and error.retry)
+                    # Overload, a full disk or a lost link may affect only this member.
+                    if is_down or (error.retry and self.has_other_members):
+                        self.fail_over(server)
+                    if isinstance(error, Misconfigured):
+                        usable.discard(server)
+                    if not usable or not may_repeat():
+                        raise
+                    if is_down and tried < len(self.servers):
+                        continue
+                    pause, tried = next(pauses), 0
+                    if not error.retry or monotonic() + pause >= give_up:
+                        raise
+                await asyncio.sleep(pause)
         finally:
             self._calls -= 1
 
-    async def _retry(self, call: Call, read: Callable[[Server, httpx.Response], Awaitable[T]]) -> T:
-        give_up, pauses, tried, unknown = monotonic() + self._retry_for, backoff(0.02, 1), 0, False
-        while True:
-            try:
-                async with nullcontext() if call.urgent else self._slots:
-                    server = self._servers[self._current]
-                    with self.pool() as pool:
-                        return await self._attempt(pool, server, call, read)
-            except Error as error:
-                unknown |= error.outcome != "not_written"
-                tried += 1
-                if error.code in ("not_ready", "closed") or (error.code is None and error.retry):
-                    self.fail_over(server)
-                    if tried < len(self._servers):
-                        continue
-                elif error.retry and self.has_other_members:
-                    # Overload, a full disk or a lost link may affect only this member.
-                    self.fail_over(server)
-                pause, tried = next(pauses), 0
-                if not error.retry or monotonic() + pause >= give_up:
-                    request = call.params.get("request")
-                    if unknown and not call.route:
-                        message = f"{error}; the database may have been created"
-                        raise MaybeWritten(message, error.code, "maybe_written", error.retry) from error.__cause__
-                    raise final(error, None if request is None else str(request), unknown) from error.__cause__
-            await asyncio.sleep(pause)
+    def _target(self, call: Call) -> str:
+        """The path and query of a call that is within the limits."""
+        size = len(call.body or b"")
+        if call.route == "keys" and size > MAX_VALUE_BYTES:
+            raise Error(f"the value has {size} bytes; the limit is {MAX_VALUE_BYTES}", "value_too_long")
+        if size > MAX_REQUEST_BYTES:
+            raise Error(f"the request has {size} bytes; the limit is {MAX_REQUEST_BYTES}", "body_too_long")
+        given = {name: value for name, value in call.params.items() if value is not None}
+        query = urlencode({name: str(it).lower() if isinstance(it, bool) else it for name, it in given.items()})
+        if len(query) > MAX_QUERY_BYTES:
+            raise ValueError(f"the key or another argument is too long: the query has {len(query)} bytes")
+        path = call.route if call.route.startswith("/") else (self._base + call.route).removesuffix("/")
+        return f"{path}?{query}" if query else path
 
-    async def _attempt(
-        self,
-        pool: httpx.AsyncHTTPTransport,
-        server: Server,
-        call: Call,
-        read: Callable[[Server, httpx.Response], Awaitable[T]],
-    ) -> T:
+    async def attempt(self, server: Server, call: Call, read: Callable[[Response], Awaitable[T]]) -> T:
         if self._closed:
             raise Error("the client is closed")
-        sent = False
-
-        async def trace(step: str, _: object) -> None:
-            nonlocal sent
-            sent |= step.endswith("send_request_headers.started")
-
+        target, sent = self._target(call), False
         try:
-            request = httpx.Request(
-                call.method,
-                server.url + (self._base + call.route).removesuffix("/"),
-                params={name: value for name, value in call.params.items() if value is not None},
-                headers={**self._headers, **call.headers},
-                content=call.body,
-                extensions={"trace": trace},
-            )
-        except httpx.InvalidURL as error:
-            raise ValueError(f"the key or another argument is too long: {error}") from None
-        try:
-            async with server.guard():
-                response = await pool.handle_async_request(request)
-                if self._headers.get("kvdb-fleet") == "any" and not response.is_server_error:
+            response = await server.send(call.method, target, {**self._headers, **call.headers}, call.body or b"")
+            sent = True
+            try:
+                await response.read_head()
+                if self._headers.get("kvdb-fleet") == "any" and response.status < 500:
                     self._headers["kvdb-fleet"] = response.headers.get("kvdb-fleet", "any")
-                if response.is_success:
-                    return await read(server, response)
-                raise from_response(server.url, response.status_code, await read_body(response))
-        except NETWORK_ERRORS as error:
+                if response.status < 300:
+                    return await read(response)
+                body = await response.read_body()
+            except BaseException:
+                response.close()
+                raise
+        except OSError as error:
             cause = "it stopped responding" if isinstance(error, TimeoutError) else str(error) or type(error).__name__
             if self._closed:
                 raise Error("the client is closed", None, "maybe_written" if sent else "not_written") from None
+            if is_tls_refusal(error):
+                raise Misconfigured(f"cannot connect to {server.url}: {cause}", retry=True) from error
             if sent:
                 raise Error(f"no response from {server.url}: {cause}", None, "maybe_written", True) from error
             raise Error(f"cannot reach {server.url}: {cause}", retry=True) from error
         except PARSE_ERRORS as error:
             message = f"invalid response from {server.url} ({error!r}); check that it is a kvdb node"
             raise Error(message, None, "maybe_written", True) from error
+        if call.method == "HEAD":
+            # Only a body tells an absent key from an absent database.
+            return await self.attempt(server, replace(call, method="GET"), read)
+        raise from_response(server.url, response.status, body)
 
 
-async def stop(*tasks: asyncio.Task[None]) -> None:
-    """Cancels the tasks and waits for them. It insists, because a cancellation that races with a connect can be swallowed."""
-    while running := [task for task in tasks if not task.done()]:
-        for task in running:
-            task.cancel()
-        await asyncio.wait(running, timeout=1)
+def when_dropped(owner: object, loop: asyncio.AbstractEventLoop, action: Callable[[], object]) -> None:
+    """Runs the action on the loop once the owner is garbage, but not in a forked child."""
+    pid = os.getpid()
+
+    def schedule() -> None:
+        if pid == os.getpid():
+            # The loop may be closed.
+            with suppress(RuntimeError):
+                loop.call_soon_threadsafe(action)
+
+    weakref.finalize(owner, schedule).atexit = False

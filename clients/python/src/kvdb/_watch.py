@@ -4,31 +4,24 @@ import asyncio
 import json
 import logging
 from collections.abc import AsyncGenerator, ItemsView, Iterator, Mapping, ValuesView
-from contextlib import aclosing
+from contextlib import aclosing, closing
 from typing import Any, Self
-
-import httpx
 
 from ._errors import Error, from_problem
 from ._keys import Keys
 from ._model import Event, decode_value
-from ._transport import MAX_BODY_BYTES, NETWORK_ERRORS, PARSE_ERRORS, Call, Params, Server, Transport, backoff, stop
+from ._server import MAX_BODY_BYTES, Response
+from ._transport import PARSE_ERRORS, Call, Params, Transport, backoff, when_dropped
 
 MAX_QUEUED_EVENTS = 64
 log = logging.getLogger("kvdb")
 
-Connection = tuple[Server, httpx.Response]
 
-
-async def messages(server: Server, response: httpx.Response) -> AsyncGenerator[dict[str, str]]:
+async def messages(response: Response) -> AsyncGenerator[dict[str, str]]:
     """Yields the fields of each complete server-sent event."""
-    chunks, rest = response.aiter_bytes(), b""
+    rest = b""
     fields: dict[str, str] = {}
-    while True:
-        async with server.guard():
-            chunk = await anext(chunks, None)
-        if chunk is None:
-            return
+    while (chunk := await response.read_chunk()) is not None:
         *lines, rest = (rest + chunk).split(b"\n")
         if len(rest) > MAX_BODY_BYTES:
             raise ValueError(f"a line has more than {MAX_BODY_BYTES} bytes")
@@ -41,28 +34,29 @@ async def messages(server: Server, response: httpx.Response) -> AsyncGenerator[d
                 fields = {}
 
 
-class AsyncWatch:
-    """An asynchronous iterator of events. It reconnects for as long as failures are temporary, and raises any other."""
+class Follower:
+    """The task of a watch. It does not refer to its `AsyncWatch`, so that dropping that can end it."""
 
     def __init__(self, transport: Transport, params: Params, start: str) -> None:
         self._transport = transport
         self._params = params
         self._from = start
-        self._events: asyncio.Queue[Event] = asyncio.Queue(MAX_QUEUED_EVENTS)
-        self._changed = asyncio.Event()
-        self._closed = False
+        self.events: asyncio.Queue[Event] = asyncio.Queue(MAX_QUEUED_EVENTS)
+        self.changed = asyncio.Event()
 
-    async def _open(self) -> Self:
-        self._task = self._transport.spawn(self._run(await self._connect()))
-        self._task.add_done_callback(lambda _: self._changed.set())
-        return self
+    async def start(self) -> asyncio.Task[None]:
+        response = await self._connect()
+        task = self._transport.spawn(self._run(response))
+        # The task may be cancelled before its first step.
+        task.add_done_callback(lambda _: response.close())
+        task.add_done_callback(lambda _: self.changed.set())
+        return task
 
-    async def _connect(self) -> Connection:
-        async def keep(server: Server, response: httpx.Response) -> Connection:
+    async def _connect(self) -> Response:
+        async def keep(response: Response) -> Response:
             if not response.headers.get("content-type", "").startswith("text/event-stream"):
-                await response.aclose()
                 raise ValueError("not an event stream")
-            return server, response
+            return response
 
         try:
             return await self._transport.send(Call("GET", "watch", {**self._params, "from": self._from}), keep)
@@ -77,26 +71,28 @@ class AsyncWatch:
         await self._emit(Event("reset"))
 
     async def _emit(self, event: Event) -> None:
-        await self._events.put(event)
-        self._changed.set()
+        await self.events.put(event)
+        self.changed.set()
 
-    async def _run(self, connection: Connection) -> None:
+    async def _run(self, response: Response) -> None:
         while True:
-            await self._follow(*connection)
+            with closing(response):
+                await self._follow(response)
             for pause in backoff(0.1, 1):
                 await asyncio.sleep(pause)
                 try:
-                    connection = await self._connect()
+                    response = await self._connect()
                     break
                 except Error as error:
                     if not error.retry:
                         raise
                     log.warning("a watch cannot reconnect, and keeps trying: %s", error)
 
-    async def _follow(self, server: Server, response: httpx.Response) -> None:
+    async def _follow(self, response: Response) -> None:
         """Emits the events of one connection, and leaves the position to resume from."""
+        server = response.server
         try:
-            async with aclosing(response), aclosing(messages(server, response)) as stream:
+            async with aclosing(messages(response)) as stream:
                 async for fields in stream:
                     kind: Any = fields.get("event")
                     data: Any = json.loads(fields["data"]) if kind else None
@@ -114,30 +110,45 @@ class AsyncWatch:
                         key, dot, expires_ms = data.get("key", ""), data.get("dot"), data.get("expires_ms")
                         cursor = None if self._from in ("now", "list") else self._from
                         await self._emit(Event(kind, key, value, dot, expires_ms, cursor))
-        except NETWORK_ERRORS:
+        except OSError:
             self._transport.fail_over(server)
         except PARSE_ERRORS as error:
             raise Error(f"invalid event from {server.url} ({error!r}); check that it is a kvdb node") from error
         if self._from in ("now", "list"):
             await self._reset()
 
+
+class AsyncWatch:
+    """An asynchronous iterator of events. It reconnects for as long as failures are temporary, and raises any other."""
+
+    def __init__(self, transport: Transport, params: Params, start: str) -> None:
+        self._transport = transport
+        self._follower = Follower(transport, params, start)
+        self._closed = False
+
+    async def _open(self) -> Self:
+        self._task = await self._follower.start()
+        when_dropped(self, self._task.get_loop(), self._task.cancel)
+        return self
+
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> Event:
+        self._transport.check_process()
         while not self._closed and not self._task.cancelled():
-            if not self._events.empty():
-                return self._events.get_nowait()
+            if not self._follower.events.empty():
+                return self._follower.events.get_nowait()
             if self._task.done():
                 self._task.result()
-            self._changed.clear()
-            await self._changed.wait()
+            self._follower.changed.clear()
+            await self._follower.changed.wait()
         raise StopAsyncIteration
 
     async def close(self) -> None:
         """Ends the iteration."""
         self._closed = True
-        await stop(self._task)
+        await self._transport.stop(self._task)
 
     async def __aenter__(self) -> Self:
         return self
@@ -172,36 +183,22 @@ class View(Mapping[str, bytes]):
         return self.snapshot().values()
 
 
-class AsyncLocalMap(View):
-    """The values below a prefix, by their full keys.
-
-    During an outage it keeps its last contents. Once it is closed or has failed for good, reads raise `Error`.
-    """
+class Mirror:
+    """The task of a local map. Like `Follower`, it does not refer to its owner."""
 
     def __init__(self, keys: Keys, prefix: str) -> None:
         self._keys = keys
         self._prefix = prefix
-        self._values: dict[str, bytes] = {}
-        self._listed = asyncio.Event()
+        self.values: dict[str, bytes] = {}
+        self.listed = asyncio.Event()
 
-    async def _open(self) -> Self:
-        self._task = self._keys._transport.spawn(self._run())
-        self._task.add_done_callback(lambda _: self._listed.set())
-        try:
-            await self._listed.wait()
-            self._current()
-        except BaseException:
-            self._task.cancel()
-            raise
-        return self
-
-    async def _run(self) -> None:
+    async def run(self) -> None:
         while True:
             try:
                 async with await AsyncWatch(self._keys._transport, {"prefix": self._prefix}, "list")._open() as watch:
                     await self._apply(watch)
             except Error as error:
-                if not error.retry or not self._listed.is_set():
+                if not error.retry or not self.listed.is_set():
                     raise
                 log.warning("the map of %s is out of date, and keeps trying: %s", self._prefix, error)
             await asyncio.sleep(1)
@@ -213,8 +210,8 @@ class AsyncLocalMap(View):
             if event.kind == "reset":
                 values = {}
             elif event.kind == "listed":
-                self._values = values
-                self._listed.set()
+                self.values = values
+                self.listed.set()
             elif event.value is not None:
                 values[event.key] = event.value
             elif event.kind == "put" and (entry := await self._keys.get(event.key, at=event.dot)):
@@ -222,16 +219,42 @@ class AsyncLocalMap(View):
             else:
                 values.pop(event.key, None)
 
+
+class AsyncLocalMap(View):
+    """The values below a prefix, by their full keys.
+
+    During an outage it keeps its last contents. Once it is closed or has failed for good, reads raise `Error`.
+    """
+
+    def __init__(self, keys: Keys, prefix: str) -> None:
+        self._transport = keys._transport
+        self._mirror = Mirror(keys, prefix)
+
+    async def _open(self) -> Self:
+        self._transport.check_process()
+        listed = self._mirror.listed
+        self._task = self._transport.spawn(self._mirror.run())
+        self._task.add_done_callback(lambda _: listed.set())
+        when_dropped(self, self._task.get_loop(), self._task.cancel)
+        try:
+            await listed.wait()
+            self._current()
+        except BaseException:
+            self._task.cancel()
+            raise
+        return self
+
     def _current(self) -> dict[str, bytes]:
+        self._transport.check_process()
         if self._task.cancelled():
             raise Error("the map is closed")
         if self._task.done():
             self._task.result()
-        return self._values
+        return self._mirror.values
 
     async def close(self) -> None:
         """Stops the map's watch."""
-        await stop(self._task)
+        await self._transport.stop(self._task)
 
     async def __aenter__(self) -> Self:
         return self

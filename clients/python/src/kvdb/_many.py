@@ -1,0 +1,72 @@
+"""Independent writes that share requests. Each has its own request id, retries and outcome."""
+
+import json
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+
+from ._errors import Error, final, from_problem
+from ._model import Delete, Put, Written, decode_written, encode_op
+from ._server import Response, Server
+from ._transport import JSON, Call, Params, Transport
+
+MAX_MANY_ITEMS = 256
+# A larger write gets a request of its own.
+MAX_PAGE_BYTES = 1 << 20
+
+
+class Write:
+    def __init__(self, op: Put | Delete, request: str) -> None:
+        self.json = json.dumps({"op": encode_op(op), "request": request}).encode()
+        self.result: Written | Error = Error("not sent, because earlier writes of the call kept failing", retry=True)
+        self._request = request
+        self._unknown = False
+
+    def record(self, result: Written | Error) -> None:
+        if isinstance(result, Error):
+            self._unknown |= result.outcome != "not_written"
+            result = final(result, self._request, self._unknown)
+        self.result = result
+
+
+def pages(writes: Sequence[Write]) -> Iterator[list[Write]]:
+    page: list[Write] = []
+    size = 0
+    for write in writes:
+        if page and (len(page) == MAX_MANY_ITEMS or size + len(write.json) > MAX_PAGE_BYTES):
+            yield page
+            page, size = [], 0
+        page.append(write)
+        size += len(write.json)
+    if page:
+        yield page
+
+
+async def write_all(transport: Transport, writes: Sequence[Write], params: Params) -> Sequence[Written | Error]:
+    pending: list[Write] = []
+
+    async def read(response: Response) -> list[tuple[Write, Written | Error]]:
+        return [
+            (write, from_problem(result["error"]) if "error" in result else decode_written(result["written"]))
+            for write, result in zip(pending, json.loads(await response.read_body())["results"], strict=True)
+        ]
+
+    async def attempt(server: Server) -> None:
+        body = b'{"writes": [%b]}' % b",".join(write.json for write in pending)
+        try:
+            results = await transport.attempt(server, Call("POST", "write-many", params, JSON, body), read)
+        except Error as error:
+            results = [(write, error) for write in pending]
+        for write, result in results:
+            write.record(result)
+        temporary = {write: result for write, result in results if isinstance(result, Error) and result.retry}
+        pending[:] = temporary
+        if pending:
+            raise temporary[pending[0]]
+
+    transport.check_process()
+    # Each write has recorded its own error.
+    with suppress(Error):
+        for page in pages(writes):
+            pending[:] = page
+            await transport.retry(attempt)
+    return [write.result for write in writes]
