@@ -5,6 +5,7 @@
 package kvdb
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"net"
@@ -31,17 +32,21 @@ type Config struct {
 	RetryFor time.Duration
 	// NoRetry makes a call try each server only once.
 	NoRetry bool
+	// ProbeTimeout is how long a health probe may go unanswered before a waiting call leaves its server; if zero, 1 s,
+	// or 6 s with one server. Raise it for links with long round trips.
+	ProbeTimeout time.Duration
 }
 
 // Client is a client of one database. It is safe for concurrent use.
 type Client struct {
-	servers  []*server
-	current  atomic.Int32
-	fleet    atomic.Pointer[string]
-	base     string
-	token    string
-	retryFor time.Duration
-	http     *http.Transport
+	servers      []*server
+	current      atomic.Int32
+	fleet        atomic.Pointer[string]
+	base         string
+	token        string
+	retryFor     time.Duration
+	probeTimeout time.Duration
+	http         *http.Transport
 	// life ends when the client is closed.
 	life  context.Context
 	close context.CancelCauseFunc
@@ -67,19 +72,29 @@ func New(config Config) (*Client, error) {
 	// Attempts that begin further apart are not certain to take effect only once.
 	case config.RetryFor < 0 || config.RetryFor > time.Hour:
 		return nil, invalid("RetryFor must be between 0 and 1h, not %v", config.RetryFor)
+	case config.ProbeTimeout != 0 && (config.ProbeTimeout < 100*time.Millisecond || config.ProbeTimeout > time.Minute):
+		return nil, invalid("ProbeTimeout must be between 100ms and 1m, not %v", config.ProbeTimeout)
 	case config.NoRetry && config.RetryFor != 0:
 		return nil, invalid("NoRetry and RetryFor are mutually exclusive")
 	case !config.NoRetry && config.RetryFor == 0:
 		config.RetryFor = 10 * time.Second
 	}
+	if len(config.Servers) == 1 {
+		config.ProbeTimeout = cmp.Or(config.ProbeTimeout, soleServerProbeTimeout)
+	}
+	if config.TLS = config.TLS.Clone(); config.TLS != nil {
+		// net/http adds h2 to a configuration that it has used, but this transport speaks only HTTP/1.1.
+		config.TLS.NextProtos = []string{"http/1.1"}
+	}
 	c := &Client{
-		base:     "/v1/databases/" + config.Database + "/",
-		token:    config.Token,
-		retryFor: config.RetryFor,
+		base:         "/v1/databases/" + config.Database + "/",
+		token:        config.Token,
+		retryFor:     config.RetryFor,
+		probeTimeout: cmp.Or(config.ProbeTimeout, probeTimeout),
 		// No Proxy: web proxies from the environment are not meant for database traffic.
 		http: &http.Transport{
 			DialContext:         (&net.Dialer{Timeout: connectTimeout}).DialContext,
-			TLSClientConfig:     config.TLS.Clone(),
+			TLSClientConfig:     config.TLS,
 			TLSHandshakeTimeout: connectTimeout,
 			MaxIdleConnsPerHost: 64,
 			// A server closes idle connections after 30 s.

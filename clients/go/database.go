@@ -7,9 +7,6 @@ import (
 	"net/http"
 )
 
-// createRoute is the database's own path. Creating is safe to repeat without a request id.
-const createRoute = ""
-
 // CreateDatabase creates the client's database unless it exists. It needs the scope admin.
 func (c *Client) CreateDatabase(ctx context.Context) error {
 	return c.create(ctx, nil)
@@ -22,8 +19,8 @@ func (c *Client) CreatePartitioned(ctx context.Context, partitions, depth int) e
 }
 
 func (c *Client) create(ctx context.Context, body []byte) error {
-	header := http.Header{"Content-Type": {"application/json"}}
-	return c.fetch(ctx, call{http.MethodPut, createRoute, nil, header, body}, func(_ http.Header, created []byte) error {
+	call := call{method: http.MethodPut, header: jsonHeader, body: body, effect: "the database may have been created"}
+	return c.fetch(ctx, call, func(_ http.Header, created []byte) error {
 		return json.Unmarshal(created, &struct{}{})
 	})
 }

@@ -2,10 +2,13 @@ package kvdb
 
 import (
 	"context"
+	"crypto/tls"
 	"encoding/json"
 	"errors"
 	"fmt"
+	"net"
 	"net/http"
+	"regexp"
 )
 
 // Outcome says whether the write of a failed call exists.
@@ -17,6 +20,17 @@ const (
 	MaybeWritten Outcome = "maybe_written"
 	// Written means that the call failed after the write, for example because it is on too few disks so far.
 	Written Outcome = "written"
+)
+
+// Reason says why a condition failed.
+type Reason string
+
+// The reasons for a failed condition.
+const (
+	// ReasonAbsent means that the key has no value.
+	ReasonAbsent Reason = "absent"
+	// ReasonChanged means that the key has a value that the condition does not allow.
+	ReasonChanged Reason = "changed"
 )
 
 // Targets for [errors.Is].
@@ -43,8 +57,16 @@ type Error struct {
 	Retry bool
 	// Request is the request id of a write. Repeating the write with it takes effect at most once.
 	Request string
+	// Key is the key of the first op whose condition failed, if one did.
+	Key string
+	// Reason says why that condition failed.
+	Reason Reason
+	// Current is the dot of that key's value; empty if it has none.
+	Current string
 
 	cause error
+	// misconfigured means that the attempt would fail again at this server until an operator acts.
+	misconfigured bool
 }
 
 func (e *Error) Error() string {
@@ -93,18 +115,44 @@ func asError(err error) *Error {
 }
 
 type problem struct {
-	Status       int
-	Code, Detail string
-	Outcome      Outcome
-	Retry        bool
+	Status                int
+	Code, Detail, Current string
+	Outcome               Outcome
+	Retry                 bool
+}
+
+// Servers name the key of a failed condition only in the text.
+var conditionPattern = regexp.MustCompile(`(?s)^the condition on (.*) does not hold: `)
+
+func (p *problem) asError() *Error {
+	retry := p.Retry || (p.Status >= 500 && p.Status != http.StatusNotImplemented)
+	err := &Error{Code: p.Code, Outcome: p.Outcome, Retry: retry, cause: errors.New(p.Detail)}
+	if named := conditionPattern.FindStringSubmatch(p.Detail); named != nil {
+		err.Key, err.Reason, err.Current = named[1], ReasonChanged, p.Current
+		if p.Current == "" {
+			err.Reason = ReasonAbsent
+		}
+	}
+	return err
+}
+
+// crypto/tls does not export the type of a received alert.
+var handshakeAlertPattern = regexp.MustCompile(`certificate|error decrypting|handshake failure|protocol version`)
+
+// isTLSRefusal reports whether the handshake was refused, so that no request ran.
+// In TLS 1.3, that can arrive in place of a response.
+func isTLSRefusal(err error) bool {
+	var alert *net.OpError
+	var record tls.RecordHeaderError
+	return errors.As(err, new(*tls.CertificateVerificationError)) || (errors.As(err, &record) && record.Conn != nil) ||
+		(errors.As(err, &alert) && alert.Op == "remote error" && handshakeAlertPattern.MatchString(alert.Error()))
 }
 
 func refused(server string, status int, body []byte) *Error {
 	var p problem
 	switch {
 	case json.Unmarshal(body, &p) == nil && p.Code != "" && p.Outcome != "":
-		retry := p.Retry || (p.Status >= 500 && p.Status != http.StatusNotImplemented)
-		return &Error{Code: p.Code, Outcome: p.Outcome, Retry: retry, cause: errors.New(p.Detail)}
+		return p.asError()
 	case status == 413 || status == 414 || status == 431:
 		return invalid("%s rejected the request with status %d; raise the proxy's size limit", server, status)
 	}
@@ -113,17 +161,16 @@ func refused(server string, status int, body []byte) *Error {
 		// A proxy may have forwarded the request before it failed.
 		outcome = MaybeWritten
 	}
-	return temporary(outcome, "unexpected status %d from %s; check that it is a kvdb node", status, server)
+	err := temporary(outcome, "unexpected status %d from %s; check that it is a kvdb node", status, server)
+	// Some proxies respond with 404 while they have no backend.
+	err.misconfigured = status < 500 && status != 404 && status != 408 && status != 429
+	return err
 }
 
 // final returns the error of a call, given that of its last attempt and whether any attempt may have been written.
-func final(last Error, call call, unknown bool) *Error {
-	request := call.params.Get("request")
+func final(last Error, request string, unknown bool) *Error {
 	last.Request = request
-	if unknown && call.route == createRoute {
-		last.Outcome = MaybeWritten
-		last.cause = fmt.Errorf("%w; the database may have been created", last.cause)
-	} else if request == "" {
+	if request == "" {
 		last.Outcome = NotWritten
 	} else if unknown && last.Outcome != Written {
 		// A refusal says nothing about an earlier attempt that is still in transit.

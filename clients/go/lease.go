@@ -41,7 +41,8 @@ func (c *Client) TryLock(ctx context.Context, key string, ttl time.Duration) (*L
 	lease, err := c.acquire(ctx, key, []byte(uniqueID()), ttl, true)
 	// Even if an unanswered attempt takes the key later, nothing renews it, so it expires.
 	if err != nil && asError(err).Code == "condition_failed" {
-		return nil, &Error{Code: "condition_failed", Outcome: NotWritten, cause: fmt.Errorf("the lock %s is taken", key)}
+		taken, cause := asError(err), fmt.Errorf("the lock %s is taken", key)
+		return nil, &Error{Code: "condition_failed", Outcome: NotWritten, Key: taken.Key, Reason: taken.Reason, Current: taken.Current, cause: cause}
 	}
 	return lease, err
 }

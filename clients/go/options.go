@@ -70,6 +70,31 @@ func At(dot string) Option { return dots("at", dot) }
 // After starts a listing after this key.
 func After(key string) Option { return Option{name: "after", value: key} }
 
+// Start begins a listing at this key, inclusive. It costs one more request than [After].
+func Start(key string) Option {
+	if key != "" {
+		key = normalKey(key)
+	}
+	return Option{name: "start", value: key}
+}
+
+// Limit ends a listing after this many entries.
+func Limit(count int) Option {
+	if count < 1 {
+		return Option{err: invalid("the Limit must be at least 1, not %d", count)}
+	}
+	return Option{name: "limit", value: strconv.Itoa(count)}
+}
+
+// KeysOnly lists entries without their values.
+func KeysOnly() Option { return Option{name: "keys_only", value: "true"} }
+
+// Delimiter collapses the deeper keys of a listing into common prefixes; see [Entry.IsPrefix].
+func Delimiter() Option { return Option{name: "delimiter", value: "/"} }
+
+// Regex lists only the keys that match a regular expression.
+func Regex(pattern string) Option { return Option{name: "regex", value: pattern} }
+
 // Reverse lists in descending order.
 func Reverse() Option { return Option{name: "reverse", value: "true"} }
 

@@ -5,9 +5,9 @@ import (
 	"encoding/base64"
 	"encoding/json"
 	"errors"
-	"iter"
 	"net/http"
 	"strconv"
+	"strings"
 	"time"
 )
 
@@ -21,6 +21,15 @@ type Entry struct {
 	Expires time.Time
 	// Author is the peer id of the node that wrote the value. Only [Client.Siblings] and [Client.Resolve] report it.
 	Author string
+	// Size is the length of the stored value, even where [Client.Head] or [KeysOnly] leaves Value nil.
+	Size int
+}
+
+// IsPrefix reports whether this is a common prefix in a listing with a [Delimiter], such as /a/. It has only a key.
+func (e Entry) IsPrefix() bool { return strings.HasSuffix(e.Key, "/") }
+
+func normalKey(key string) string {
+	return "/" + strings.Join(strings.FieldsFunc(key, func(r rune) bool { return r == '/' }), "/")
 }
 
 // record is an entry in JSON.
@@ -30,6 +39,7 @@ func (r *record) UnmarshalJSON(text []byte) (err error) {
 	var fields struct {
 		Key, Dot, Author, Encoding string
 		Value                      *string
+		Length                     int
 		ExpiresMS                  *int64 `json:"expires_ms"`
 	}
 	if err := json.Unmarshal(text, &fields); err != nil {
@@ -45,29 +55,42 @@ func (r *record) UnmarshalJSON(text []byte) (err error) {
 			r.Value, err = base64.StdEncoding.DecodeString(*fields.Value)
 		}
 	}
+	r.Size = max(fields.Length, len(r.Value))
 	return err
 }
 
 var errNotKvdb = errors.New("check that it is a kvdb node")
 
-func (c *Client) readKey(ctx context.Context, route, key string, options []Option, parse func(http.Header, []byte) error) error {
+func (c *Client) readKey(ctx context.Context, method, route, key string, options []Option, parse func(http.Header, []byte) error) error {
 	params, err := collect(options, readOptions)
 	if err != nil {
 		return err
 	}
 	params.Set("key", key)
-	return c.fetch(ctx, call{method: http.MethodGet, route: route, params: params}, parse)
+	return c.fetch(ctx, call{method: method, route: route, params: params}, parse)
 }
 
 // Get returns the key's winning value, or [ErrNotFound].
 func (c *Client) Get(ctx context.Context, key string, options ...Option) (Entry, error) {
+	return c.get(ctx, http.MethodGet, key, options)
+}
+
+// Head is like [Client.Get], but does not transfer the value.
+func (c *Client) Head(ctx context.Context, key string, options ...Option) (Entry, error) {
+	entry, err := c.get(ctx, http.MethodHead, key, options)
+	entry.Value = nil
+	return entry, err
+}
+
+func (c *Client) get(ctx context.Context, method, key string, options []Option) (Entry, error) {
 	var entry Entry
-	err := c.readKey(ctx, "keys", key, options, func(header http.Header, body []byte) error {
+	err := c.readKey(ctx, method, "keys", key, options, func(header http.Header, body []byte) error {
 		dot := header.Get("kvdb-dot")
 		if dot == "" {
 			return errNotKvdb
 		}
-		entry = Entry{Key: key, Value: body, Dot: dot}
+		declared, _ := strconv.Atoi(header.Get("Content-Length"))
+		entry = Entry{Key: normalKey(key), Value: body, Dot: dot, Size: max(declared, len(body))}
 		if expires, err := strconv.ParseInt(header.Get("kvdb-expires-ms"), 10, 64); err == nil {
 			entry.Expires = time.UnixMilli(expires)
 		}
@@ -79,55 +102,16 @@ func (c *Client) Get(ctx context.Context, key string, options ...Option) (Entry,
 // Siblings returns the key's concurrent values, winner first, and none if the key is absent.
 func (c *Client) Siblings(ctx context.Context, key string, options ...Option) ([]Entry, error) {
 	var entries []Entry
-	err := c.readKey(ctx, "siblings", key, options, func(_ http.Header, body []byte) error {
+	err := c.readKey(ctx, http.MethodGet, "siblings", key, options, func(_ http.Header, body []byte) error {
 		var found struct{ Siblings []record }
 		if json.Unmarshal(body, &found) != nil || found.Siblings == nil {
 			return errNotKvdb
 		}
 		for _, sibling := range found.Siblings {
-			sibling.Key = key
+			sibling.Key = normalKey(key)
 			entries = append(entries, sibling.Entry)
 		}
 		return nil
 	})
 	return entries, err
-}
-
-// List yields the entries below a prefix in key order, and ends after an error.
-// Each page of up to 1,000 entries is read from its own snapshot. It also takes [After] and [Reverse].
-func (c *Client) List(ctx context.Context, prefix string, options ...Option) iter.Seq2[Entry, error] {
-	type page struct {
-		Keys []record
-		Next *string
-	}
-	return func(yield func(Entry, error) bool) {
-		params, err := collect(options, readOptions+"after reverse")
-		if err != nil {
-			yield(Entry{}, err)
-			return
-		}
-		params.Set("prefix", prefix)
-		for {
-			var found page
-			err := c.fetch(ctx, call{method: http.MethodGet, route: "list-page", params: params}, func(_ http.Header, body []byte) error {
-				if found = (page{}); json.Unmarshal(body, &found) != nil || found.Keys == nil {
-					return errNotKvdb
-				}
-				return nil
-			})
-			if err != nil {
-				yield(Entry{}, err)
-				return
-			}
-			for _, key := range found.Keys {
-				if !yield(key.Entry, nil) {
-					return
-				}
-			}
-			if found.Next == nil {
-				return
-			}
-			params.Set("after", *found.Next)
-		}
-	}
 }

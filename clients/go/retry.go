@@ -15,14 +15,61 @@ import (
 	"time"
 )
 
-const maxBodyBytes = 64 << 20
+const (
+	maxBodyBytes = 64 << 20
+	// A server stops reading a larger request, so its refusal may be lost.
+	maxValueBytes   = 1 << 20
+	maxRequestBytes = 8 << 20
+	maxQueryBytes   = 64 << 10
+)
 
-// call is a request that any server can take. Every write has the parameter "request", which makes it safe to repeat.
+var jsonHeader = http.Header{"Content-Type": {"application/json"}}
+
+// repeat says when a call may be attempted again.
+type repeat int
+
+const (
+	always repeat = iota
+	unlessWritten
+	never
+)
+
+// call is a request that any server can take. The parameter "request" makes a write safe to repeat.
 type call struct {
-	method, route string
-	params        url.Values
-	header        http.Header
-	body          []byte
+	method string
+	// route is below the database, unless it starts with a slash.
+	route  string
+	params url.Values
+	header http.Header
+	body   []byte
+	// effect says, for a write without a request id, what an unanswered attempt may have done.
+	effect string
+	repeat repeat
+}
+
+func post(route string, params url.Values, json []byte) call {
+	return call{method: http.MethodPost, route: route, params: params, header: jsonHeader, body: json}
+}
+
+// target returns the path and query of a call that is within the limits.
+func (c call) target(base string) (string, *Error) {
+	tooLong := func(part string, size, limit int) *Error {
+		err := invalid("the %s has %d bytes; the limit is %d", part, size, limit)
+		err.Code = part + "_too_long"
+		return err
+	}
+	query := c.params.Encode()
+	switch {
+	case c.route == "keys" && len(c.body) > maxValueBytes:
+		return "", tooLong("value", len(c.body), maxValueBytes)
+	case len(c.body) > maxRequestBytes:
+		return "", tooLong("body", len(c.body), maxRequestBytes)
+	case len(query) > maxQueryBytes:
+		return "", tooLong("query", len(query), maxQueryBytes)
+	case strings.HasPrefix(c.route, "/"):
+		base = ""
+	}
+	return strings.TrimSuffix(base+c.route, "/") + "?" + query, nil
 }
 
 type backoff struct{ delay, longest time.Duration }
@@ -50,13 +97,17 @@ func (c *Client) failOver(failed *server) {
 
 // fetch sends a call and parses its whole response.
 func (c *Client) fetch(ctx context.Context, call call, parse func(http.Header, []byte) error) error {
-	return c.send(ctx, call, func(header http.Header, body *body) error {
+	return c.send(ctx, call, whole(parse))
+}
+
+func whole(parse func(http.Header, []byte) error) func(http.Header, *body) error {
+	return func(header http.Header, body *body) error {
 		content, err := readAll(body)
 		if err != nil {
 			return err
 		}
 		return parse(header, content)
-	})
+	}
 }
 
 func readAll(body *body) ([]byte, error) {
@@ -68,50 +119,75 @@ func readAll(body *body) ([]byte, error) {
 	return content, err
 }
 
-// send tries each server once, and then again with backoff while the failure is temporary and there is time.
-// read gets the successful response, and owns its body.
+// send makes a call, with retries. read gets the successful response, and owns its body.
 func (c *Client) send(ctx context.Context, call call, read func(http.Header, *body) error) error {
-	giveUp, pauses := time.Now().Add(c.retryFor), backoff{20 * time.Millisecond, time.Second}
-	for tried, unknown := 1, false; ; tried++ {
-		server := c.servers[c.current.Load()]
+	unknown := false
+	err := c.retry(ctx, func(server *server) (*Error, bool) {
 		err := c.attempt(ctx, server, call, read)
+		unknown = unknown || (err != nil && err.Outcome != NotWritten)
+		return err, call.repeat == always || (call.repeat == unlessWritten && !unknown)
+	})
+	switch {
+	case err == nil:
+		return nil
+	case unknown && call.effect != "":
+		err.Outcome, err.cause = MaybeWritten, fmt.Errorf("%w; %s", err.cause, call.effect)
+		return err
+	}
+	return final(*err, call.params.Get("request"), unknown)
+}
+
+// retry tries each server once, and then again with backoff while the failure is temporary and there is time.
+func (c *Client) retry(ctx context.Context, attempt func(*server) (err *Error, again bool)) *Error {
+	giveUp, pauses := time.Now().Add(c.retryFor), backoff{20 * time.Millisecond, time.Second}
+	misconfigured := map[*server]bool{}
+	for tried := 1; ; tried++ {
+		server := c.servers[c.current.Load()]
+		err, again := attempt(server)
 		if err == nil {
 			return nil
 		}
-		unknown = unknown || err.Outcome != NotWritten
-		if err.Code == "not_ready" || err.Code == "closed" || (err.Code == "" && err.Retry) {
+		isDown := err.Code == "not_ready" || err.Code == "closed" || (err.Code == "" && err.Retry)
+		// Overload, a full disk or a lost link may affect only this member.
+		if isDown || (err.Retry && c.fleet.Load() != nil) {
 			c.failOver(server)
-			if tried < len(c.servers) {
-				continue
-			}
-		} else if err.Retry && c.fleet.Load() != nil {
-			// Overload, a full disk or a lost link may affect only this member.
-			c.failOver(server)
+		}
+		if err.misconfigured {
+			misconfigured[server] = true
+		}
+		if !again || len(misconfigured) == len(c.servers) {
+			return err
+		}
+		if isDown && tried < len(c.servers) {
+			continue
 		}
 		tried = 0
 		pause := pauses.next()
 		if !err.Retry || pause >= time.Until(giveUp) {
-			return final(*err, call, unknown)
+			return err
 		}
 		if !sleep(ctx, pause) {
 			err.cause = fmt.Errorf("%w, after: %w", context.Cause(ctx), err.cause)
-			return final(*err, call, unknown)
+			return err
 		}
 	}
 }
 
 func (c *Client) attempt(parent context.Context, server *server, call call, read func(http.Header, *body) error) *Error {
+	target, tooLong := call.target(c.base)
+	if tooLong != nil {
+		return tooLong
+	}
 	ctx, abort := c.bind(parent)
 	var sent atomic.Bool
 	trace := httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { sent.Store(true) }})
-	target := server.url + strings.TrimSuffix(c.base+call.route, "/") + "?" + call.params.Encode()
-	request, err := http.NewRequestWithContext(trace, call.method, target, bytes.NewReader(call.body))
+	request, err := http.NewRequestWithContext(trace, call.method, server.url+target, bytes.NewReader(call.body))
 	if err != nil {
 		abort(nil)
 		return invalid("invalid request: %w", err)
 	}
 	c.addHeaders(request.Header, call.header)
-	started, done := time.Now(), server.guard(abort)
+	started, done := time.Now(), server.guard(abort, len(call.body))
 	response, err := c.http.RoundTrip(request)
 	done()
 	if err != nil && parent.Err() != nil {
@@ -124,6 +200,11 @@ func (c *Client) attempt(parent context.Context, server *server, call call, read
 		stream := &body{response.Body, server, abort}
 		if response.StatusCode != http.StatusOK && response.StatusCode != http.StatusCreated {
 			content, _ := readAll(stream)
+			if call.method == http.MethodHead {
+				// Only a body tells an absent key from an absent database.
+				call.method = http.MethodGet
+				return c.attempt(parent, server, call, read)
+			}
 			return refused(server.url, response.StatusCode, content)
 		}
 		if err = read(response.Header, stream); err == nil {
@@ -132,7 +213,7 @@ func (c *Client) attempt(parent context.Context, server *server, call call, read
 	}
 	abort(nil)
 	failure := temporary(NotWritten, "cannot reach %s: %w", server.url, err)
-	if sent.Load() {
+	if failure.misconfigured = isTLSRefusal(err); sent.Load() && !failure.misconfigured {
 		failure = temporary(MaybeWritten, "no valid response from %s: %w", server.url, err)
 	}
 	for _, ctx := range []context.Context{c.life, parent} {

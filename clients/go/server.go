@@ -4,9 +4,10 @@ import (
 	"context"
 	"errors"
 	"io"
-	"net"
 	"net/http"
+	"net/http/httptrace"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -15,7 +16,13 @@ const (
 	probeTimeout = time.Second
 	// Longer, because a false alarm fails the attempt with nowhere else to go.
 	soleServerProbeTimeout = 6 * time.Second
-	connectTimeout         = 10 * time.Second
+	// Silence is counted in ticks, so that a paused process is not mistaken for a frozen server.
+	probeTick = 125 * time.Millisecond
+	// On a slow link, a probe queues behind the call's upload. Each step of this size adds one probe timeout.
+	uploadStepBytes       = 32 << 10
+	maxUploadProbeTimeout = 12 * time.Second
+	// Long enough for a resolver to pass over two dead name servers. Probes detect a dead host sooner.
+	connectTimeout = 30 * time.Second
 	// Above the longest deadline of a server, and three keep-alives of a watch.
 	responseTimeout = 75 * time.Second
 )
@@ -40,11 +47,15 @@ type server struct {
 type waiter struct {
 	since time.Time
 	abort context.CancelCauseFunc
+	// silence is how long probes have gone unanswered during this wait.
+	silence, maxSilence time.Duration
 }
 
 // guard calls abort if the server freezes before done is called.
-func (s *server) guard(abort context.CancelCauseFunc) (done func()) {
-	w := &waiter{time.Now(), abort}
+func (s *server) guard(abort context.CancelCauseFunc, uploadBytes int) (done func()) {
+	timeout := s.client.probeTimeout
+	extended := min(timeout*time.Duration(1+uploadBytes/uploadStepBytes), maxUploadProbeTimeout)
+	w := &waiter{since: time.Now(), abort: abort, maxSilence: max(timeout, extended)}
 	s.mutex.Lock()
 	defer s.mutex.Unlock()
 	s.waiting[w] = struct{}{}
@@ -85,18 +96,7 @@ func (s *server) probeWhileWaiting() {
 		if delay = probeAfter - longest; delay > 0 {
 			continue
 		}
-		frozen := s.isFrozen()
-		if frozen {
-			s.client.failOver(s)
-		}
-		s.mutex.Lock()
-		s.abandoned = time.Time{}
-		for w := range s.waiting {
-			if frozen || time.Since(w.since) > responseTimeout {
-				w.abort(errFrozen)
-			}
-		}
-		s.mutex.Unlock()
+		s.probe()
 		delay = probeAfter
 	}
 }
@@ -115,27 +115,65 @@ func (s *server) longestWait() (longest time.Duration, found bool) {
 	return longest, s.probing
 }
 
-func (s *server) isFrozen() bool {
-	timeout := probeTimeout
-	if len(s.client.servers) == 1 {
-		timeout = soleServerProbeTimeout
-	}
-	ctx, cancel := context.WithTimeout(s.client.life, timeout)
+// probe sends one probe, and aborts each call whose timeout passes before the response.
+func (s *server) probe() {
+	s.mutex.Lock()
+	abandoned := !s.abandoned.IsZero()
+	s.abandoned = time.Time{}
+	s.mutex.Unlock()
+	// A slow name server says nothing about this server, so silence counts only after the lookup.
+	var resolved atomic.Bool
+	ctx, cancel := context.WithCancel(httptrace.WithClientTrace(s.client.life, &httptrace.ClientTrace{
+		ConnectStart: func(string, string) { resolved.Store(true) },
+		GotConn:      func(httptrace.GotConnInfo) { resolved.Store(true) },
+	}))
 	defer cancel()
+	go func() {
+		defer cancel()
+		s.getHealth(ctx)
+	}()
+	for silence := time.Duration(0); sleep(ctx, probeTick); {
+		if !resolved.Load() {
+			continue
+		}
+		if silence += probeTick; abandoned && silence >= s.client.probeTimeout {
+			s.client.failOver(s)
+		}
+		if silence >= s.countSilence(false) {
+			return
+		}
+	}
+	s.countSilence(true)
+}
+
+// countSilence records a tick or a response, and returns the longest silence that a waiting call allows.
+func (s *server) countSilence(responded bool) time.Duration {
+	s.mutex.Lock()
+	defer s.mutex.Unlock()
+	longest := s.client.probeTimeout
+	for w := range s.waiting {
+		if w.silence += probeTick; responded {
+			w.silence = 0
+		}
+		if w.silence >= w.maxSilence || time.Since(w.since) > responseTimeout {
+			w.abort(errFrozen)
+		}
+		longest = max(longest, w.maxSilence)
+	}
+	return longest
+}
+
+// getHealth ignores errors. A refusal is a sign of life: a server that shuts down stops listening, but finishes its requests.
+func (s *server) getHealth(ctx context.Context) {
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, s.url+"/healthz", nil)
 	if err != nil {
-		return false
+		return
 	}
-	response, err := s.client.http.RoundTrip(request)
-	if err != nil {
-		// A refusal is a sign of life: a server that shuts down stops listening, but finishes its requests.
-		var failure net.Error
-		return errors.As(err, &failure) && failure.Timeout()
+	if response, err := s.client.http.RoundTrip(request); err == nil {
+		defer response.Body.Close()
+		// Reading the body keeps the connection for the next probe.
+		_, _ = io.CopyN(io.Discard, response.Body, 4096)
 	}
-	defer response.Body.Close()
-	// Reading the body keeps the connection for the next probe.
-	_, _ = io.CopyN(io.Discard, response.Body, 4096)
-	return false
 }
 
 // body is the body of a response, whose reads fail if its server freezes.
@@ -146,7 +184,7 @@ type body struct {
 }
 
 func (b *body) Read(buffer []byte) (int, error) {
-	defer b.server.guard(b.abort)()
+	defer b.server.guard(b.abort, 0)()
 	return b.source.Read(buffer)
 }
 

@@ -1,6 +1,7 @@
 package kvdb
 
 import (
+	"bytes"
 	"context"
 	"encoding/base64"
 	"encoding/json"
@@ -24,6 +25,20 @@ type Result struct {
 	Confirmed bool
 	// Durability is the level that a fleet applied; empty elsewhere.
 	Durability string
+}
+
+// receipt is a result in JSON.
+type receipt struct {
+	Dot, Op, Durability string
+	Ops                 []string
+	Confirmed           *bool
+}
+
+func (r receipt) result() Result {
+	if r.Op == "absent" {
+		r.Dot = ""
+	}
+	return Result{r.Dot, r.Confirmed == nil || *r.Confirmed, r.Durability}
 }
 
 // Put writes a value. It also takes [TTL], [IfAbsent], [IfMatch] and [Seen].
@@ -70,7 +85,7 @@ func (c *Client) writeKey(ctx context.Context, method, key string, value []byte,
 	params.Del("if_match")
 	params.Set("key", key)
 	// The transport may still read the body after an aborted attempt.
-	return c.write(ctx, call{method, "keys", params, header, slices.Clone(value)})
+	return c.write(ctx, call{method: method, route: "keys", params: params, header: header, body: slices.Clone(value)})
 }
 
 func (c *Client) write(ctx context.Context, call call) (Result, error) {
@@ -79,19 +94,11 @@ func (c *Client) write(ctx context.Context, call call) (Result, error) {
 	}
 	var result Result
 	err := c.fetch(ctx, call, func(_ http.Header, body []byte) error {
-		var written struct {
-			Dot, Op, Durability string
-			Ops                 []string
-			Confirmed           *bool
-		}
+		var written receipt
 		if json.Unmarshal(body, &written) != nil || (written.Op == "" && written.Ops == nil) {
 			return errNotKvdb
 		}
-		result.Confirmed = written.Confirmed == nil || *written.Confirmed
-		result.Durability = written.Durability
-		if written.Op != "absent" {
-			result.Dot = written.Dot
-		}
+		result = written.result()
 		return nil
 	})
 	return result, err
@@ -142,21 +149,27 @@ func (c *Client) Batch(ctx context.Context, ops []Op, options ...Option) (Result
 	if err != nil {
 		return Result{}, err
 	}
-	encoded := make([]map[string]any, len(ops))
+	encoded, err := encodeOps(ops)
+	if err != nil {
+		return Result{}, err
+	}
+	return c.write(ctx, post("batch", params, fmt.Appendf(nil, `{"ops":[%s]}`, bytes.Join(encoded, []byte(",")))))
+}
+
+func encodeOps(ops []Op) (encoded [][]byte, err error) {
+	encoded = make([][]byte, len(ops))
 	for index, op := range ops {
 		if op.err != nil {
-			return Result{}, op.err
+			return nil, op.err
 		}
 		if op.fields == nil {
-			return Result{}, invalid("op %d is empty; create it with PutOp or DeleteOp", index)
+			return nil, invalid("op %d is empty; create it with PutOp or DeleteOp", index)
 		}
-		encoded[index] = op.fields
+		if encoded[index], err = json.Marshal(op.fields); err != nil {
+			return nil, invalid("op %d is invalid: %w", index, err)
+		}
 	}
-	body, err := json.Marshal(map[string]any{"ops": encoded})
-	if err != nil {
-		return Result{}, invalid("invalid batch: %w", err)
-	}
-	return c.write(ctx, call{http.MethodPost, "batch", params, http.Header{"Content-Type": {"application/json"}}, body})
+	return encoded, nil
 }
 
 // Update replaces the key's winning value with the result of change by compare-and-swap, and returns the new value.

@@ -1,0 +1,108 @@
+package kvdb
+
+import (
+	"context"
+	"encoding/json"
+	"iter"
+	"maps"
+	"math"
+	"net/http"
+	"net/url"
+	"slices"
+	"strconv"
+	"strings"
+)
+
+const maxPageRecords = 1000
+
+// List yields the entries below a prefix in key order, and ends after an error.
+// Each page of up to 1,000 entries is read from its own snapshot.
+// It also takes [After], [Start], [Reverse], [Limit], [KeysOnly], [Delimiter] and [Regex].
+func (c *Client) List(ctx context.Context, prefix string, options ...Option) iter.Seq2[Entry, error] {
+	return func(yield func(Entry, error) bool) {
+		if err := c.list(ctx, prefix, options, yield); err != nil {
+			yield(Entry{}, err)
+		}
+	}
+}
+
+func (c *Client) list(ctx context.Context, prefix string, options []Option, yield func(Entry, error) bool) error {
+	params, err := collect(options, readOptions+"after start reverse limit keys_only delimiter regex")
+	if err != nil {
+		return err
+	}
+	start, direction, left := params.Get("start"), 1, math.MaxInt
+	params.Del("start")
+	params.Set("prefix", prefix)
+	if params.Has("reverse") {
+		direction = -1
+	}
+	if limit, err := strconv.Atoi(params.Get("limit")); err == nil {
+		left = limit
+	}
+	if start != "" && !params.Has("after") {
+		if err := c.seek(ctx, params, start); err != nil {
+			return err
+		}
+	}
+	for {
+		params.Set("limit", strconv.Itoa(min(left, maxPageRecords)))
+		entries, next, err := c.page(ctx, params)
+		if err != nil {
+			return err
+		}
+		slices.SortFunc(entries, func(a, b Entry) int { return direction * strings.Compare(a.Key, b.Key) })
+		for _, entry := range entries {
+			// A key may have been written just before the start, between the two requests.
+			coversStart := entry.IsPrefix() && strings.HasPrefix(start, entry.Key)
+			if start != "" && !coversStart && direction*strings.Compare(entry.Key, start) < 0 {
+				continue
+			}
+			if left--; !yield(entry, nil) || left == 0 {
+				return nil
+			}
+		}
+		if next == "" {
+			return nil
+		}
+		params.Set("after", next)
+	}
+}
+
+// seek sets "after" to the key that precedes start, because a server has no inclusive start.
+func (c *Client) seek(ctx context.Context, params url.Values, start string) error {
+	back := maps.Clone(params)
+	back.Del("delimiter")
+	back.Del("regex")
+	back.Set("after", start)
+	back.Set("reverse", strconv.FormatBool(!params.Has("reverse")))
+	back.Set("limit", "1")
+	back.Set("keys_only", "true")
+	before, _, err := c.page(ctx, back)
+	if len(before) > 0 {
+		params.Set("after", before[0].Key)
+	}
+	return err
+}
+
+func (c *Client) page(ctx context.Context, params url.Values) (entries []Entry, next string, err error) {
+	err = c.fetch(ctx, call{method: http.MethodGet, route: "list-page", params: params}, func(_ http.Header, body []byte) error {
+		var page struct {
+			Keys     []record
+			Prefixes []string
+			Next     string
+		}
+		if json.Unmarshal(body, &page) != nil || page.Keys == nil {
+			return errNotKvdb
+		}
+		for _, key := range page.Keys {
+			entries = append(entries, key.Entry)
+		}
+		for _, prefix := range page.Prefixes {
+			entries = append(entries, Entry{Key: prefix + "/"})
+		}
+		next = page.Next
+		return nil
+	})
+	return entries, next, err
+}

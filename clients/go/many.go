@@ -1,0 +1,199 @@
+package kvdb
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"fmt"
+	"net/http"
+	"net/url"
+	"unicode/utf8"
+)
+
+const (
+	maxManyItems = 256
+	// A larger write gets a request of its own.
+	maxPageBytes = 1 << 20
+)
+
+// GetMany returns the winning value of each key, in order and in few requests; nil if the key is absent.
+// The values do not form a snapshot.
+func (c *Client) GetMany(ctx context.Context, keys []string, options ...Option) ([]*Entry, error) {
+	params, err := collect(options, readOptions)
+	if err != nil {
+		return nil, err
+	}
+	for _, key := range keys {
+		if !utf8.ValidString(key) {
+			return nil, invalid("the key %q is not UTF-8", key)
+		}
+	}
+	entries := make([]*Entry, 0, len(keys))
+	for len(entries) < len(keys) {
+		page := keys[len(entries):min(len(entries)+maxManyItems, len(keys))]
+		body, _ := json.Marshal(map[string][]string{"keys": page})
+		var refusal error
+		err := c.fetch(ctx, post("get-many", params, body), func(_ http.Header, body []byte) error {
+			var got struct {
+				Results []struct {
+					Found *record
+					Error *problem
+				}
+			}
+			// Large values end the results early.
+			if json.Unmarshal(body, &got) != nil || len(got.Results) == 0 || len(got.Results) > len(page) {
+				return errNotKvdb
+			}
+			for index, result := range got.Results {
+				switch {
+				case result.Error != nil:
+					refusal = result.Error.asError()
+					return nil
+				case result.Found != nil:
+					result.Found.Key = normalKey(page[index])
+					entries = append(entries, &result.Found.Entry)
+				default:
+					entries = append(entries, nil)
+				}
+			}
+			return nil
+		})
+		if err != nil {
+			return nil, err
+		}
+		if refusal != nil {
+			return nil, refusal
+		}
+	}
+	return entries, nil
+}
+
+// WriteResult is the result of one op of [Client.WriteMany].
+type WriteResult struct {
+	Result
+	// Err is nil if the op succeeded.
+	Err error
+}
+
+// singleWrite is an op with its own request id, retries and outcome.
+type singleWrite struct {
+	result  *WriteResult
+	request string
+	json    []byte
+	unknown bool
+}
+
+func (w *singleWrite) fail(err *Error) {
+	w.unknown = w.unknown || err.Outcome != NotWritten
+	w.result.Err = final(*err, w.request, w.unknown)
+}
+
+// WriteMany applies any number of ops in few requests, neither atomically nor in order. It takes [Durability] and [Deadline].
+//
+// It returns a result for each op, and the error of the first that failed; others may have been written.
+// If an argument is invalid, it sends nothing and returns no results.
+func (c *Client) WriteMany(ctx context.Context, ops []Op, options ...Option) ([]WriteResult, error) {
+	params, err := collect(options, "durability deadline_ms")
+	if err != nil {
+		return nil, err
+	}
+	encoded, err := encodeOps(ops)
+	if err != nil {
+		return nil, err
+	}
+	results, writes := make([]WriteResult, len(ops)), make([]*singleWrite, len(ops))
+	for index, op := range encoded {
+		id := uniqueID()
+		writes[index] = &singleWrite{result: &results[index], request: id, json: fmt.Appendf(nil, `{"op":%s,"request":%q}`, op, id)}
+	}
+	for len(writes) > 0 {
+		count := pageLength(writes)
+		pending := writes[:count]
+		writes = writes[count:]
+		last := c.retry(ctx, func(server *server) (err *Error, again bool) {
+			pending, err = c.writePage(ctx, server, params, pending)
+			return err, true
+		})
+		if last == nil {
+			continue
+		}
+		if ctx.Err() != nil {
+			for _, write := range pending {
+				write.fail(ended(ctx))
+			}
+		}
+		for _, write := range writes {
+			write.fail(temporary(NotWritten, "not sent, because earlier writes of the call kept failing: %w", last.cause))
+		}
+		break
+	}
+	for _, result := range results {
+		if result.Err != nil {
+			return results, result.Err
+		}
+	}
+	return results, nil
+}
+
+func pageLength(writes []*singleWrite) int {
+	size := 0
+	for index, write := range writes {
+		if size += len(write.json); index == maxManyItems || (index > 0 && size > maxPageBytes) {
+			return index
+		}
+	}
+	return len(writes)
+}
+
+// writePage makes one attempt, and returns the writes that failed temporarily, with the error of one.
+func (c *Client) writePage(ctx context.Context, server *server, params url.Values, page []*singleWrite) (pending []*singleWrite, cause *Error) {
+	items := make([][]byte, len(page))
+	for index, write := range page {
+		items[index] = write.json
+	}
+	var got struct {
+		Results []struct {
+			Written *receipt
+			Error   *problem
+		}
+	}
+	body := fmt.Appendf(nil, `{"writes":[%s]}`, bytes.Join(items, []byte(",")))
+	failure := c.attempt(ctx, server, post("write-many", params, body), whole(func(_ http.Header, body []byte) error {
+		if json.Unmarshal(body, &got) != nil || len(got.Results) != len(page) {
+			return errNotKvdb
+		}
+		for _, result := range got.Results {
+			if result.Written == nil && result.Error == nil {
+				return errNotKvdb
+			}
+		}
+		return nil
+	}))
+	for index, write := range page {
+		err := failure
+		if err == nil && got.Results[index].Error != nil {
+			err = got.Results[index].Error.asError()
+		}
+		if err == nil {
+			*write.result = WriteResult{Result: got.Results[index].Written.result()}
+		} else if write.fail(err); err.Retry {
+			pending, cause = append(pending, write), err
+		}
+	}
+	return pending, cause
+}
+
+// DeletePrefix deletes the keys below a prefix, and returns their number. A failed call may have deleted some of them.
+func (c *Client) DeletePrefix(ctx context.Context, prefix string) (deleted int64, err error) {
+	call := post("delete-prefix", url.Values{"prefix": {prefix}}, nil)
+	call.effect, call.repeat = "some keys may have been deleted", unlessWritten
+	err = c.fetch(ctx, call, func(_ http.Header, body []byte) error {
+		var got struct{ Deleted *int64 }
+		if json.Unmarshal(body, &got) != nil || got.Deleted == nil {
+			return errNotKvdb
+		}
+		deleted = *got.Deleted
+		return nil
+	})
+	return deleted, err
+}

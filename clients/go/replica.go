@@ -1,0 +1,46 @@
+package kvdb
+
+import (
+	"context"
+	"encoding/json"
+	"net/http"
+	"time"
+)
+
+// Backlog is what an edge replica has yet to send.
+type Backlog struct {
+	// UnsentWrites counts the commits that the fleet has not confirmed; nil while that is unknown.
+	UnsentWrites *int64 `json:"unsent_writes"`
+	// OfflineSeconds is nil while the replica is online.
+	OfflineSeconds *int64 `json:"offline_seconds"`
+	// ExcludedWrites counts, by database, the writes that the grant no longer allows.
+	ExcludedWrites map[string]int64 `json:"excluded_writes"`
+}
+
+// Backlog reports what the server, an edge replica, has yet to send in all its databases.
+func (c *Client) Backlog(ctx context.Context) (Backlog, error) {
+	return c.askReplica(ctx, "/v1/replica")
+}
+
+// WaitSent waits until the fleet has confirmed all earlier writes of the server, an edge replica.
+// It fails with the code "not_held" after the timeout, which can be up to a minute.
+func (c *Client) WaitSent(ctx context.Context, timeout time.Duration) (Backlog, error) {
+	return c.askReplica(ctx, "/v1/replica/wait", duration("timeout_ms", "timeout", timeout, 0, time.Minute))
+}
+
+func (c *Client) askReplica(ctx context.Context, route string, options ...Option) (backlog Backlog, err error) {
+	if len(c.servers) > 1 {
+		return backlog, invalid("each replica has its own backlog; use a client with one server")
+	}
+	params, err := collect(options, "timeout_ms")
+	if err != nil {
+		return backlog, err
+	}
+	err = c.fetch(ctx, call{method: http.MethodGet, route: route, params: params, repeat: never}, func(_ http.Header, body []byte) error {
+		if json.Unmarshal(body, &backlog) != nil || backlog.ExcludedWrites == nil {
+			return errNotKvdb
+		}
+		return nil
+	})
+	return backlog, err
+}
