@@ -119,6 +119,7 @@ impl Client {
     ///
     /// While a call makes no progress, the client requests `/healthz` on a second connection and abandons the server if that
     /// times out. The default is [`PROBE_TIMEOUT`], or [`SOLE_SERVER_PROBE_TIMEOUT`] with one server.
+    /// Each 32 KiB of a request adds the timeout once more, up to 12 times or 12 s in all, because the probe may queue behind it.
     #[must_use]
     pub fn with_probe_timeout(mut self, probe: Option<Duration>) -> Self {
         self.timeouts.probe = probe;
@@ -181,7 +182,7 @@ impl Client {
         body: &[u8],
     ) -> Result<Response<Body>, ClientError> {
         self.run(&Call {
-            reads: method == Method::GET,
+            reads: matches!(method, Method::GET | Method::HEAD),
             method,
             path,
             kind,
@@ -202,22 +203,51 @@ impl Client {
         })
     }
 
+    /// Makes one attempt at a write with a JSON body.
+    pub(crate) fn post_once(
+        &self,
+        at: usize,
+        path: &str,
+        body: &[u8],
+    ) -> Result<Vec<u8>, ClientError> {
+        let call = Call {
+            reads: false,
+            method: Method::POST,
+            path,
+            kind: "application/json",
+            header: None,
+            body,
+        };
+        read_body(self.attempt(at, &call)?, false)
+    }
+
     pub(crate) fn attempts(&self, idempotent: bool) -> Attempts {
         Attempts::new(idempotent, self.servers.len(), self.retry_for)
     }
 
     fn run(&self, call: &Call<'_>) -> Result<Response<Body>, ClientError> {
-        let mut attempts = self.attempts(call.reads || call.path.contains("request="));
+        self.retry(call.reads || call.path.contains("request="), |at| {
+            self.attempt(at, call)
+        })
+    }
+
+    /// Repeats an attempt, which gets the index of its server, as the retry rules allow.
+    pub(crate) fn retry<T>(
+        &self,
+        idempotent: bool,
+        mut attempt: impl FnMut(usize) -> Result<T, ClientError>,
+    ) -> Result<T, ClientError> {
+        let mut attempts = self.attempts(idempotent);
         loop {
             let at = self.current_server();
-            let error = match self.attempt(at, call) {
+            let error = match attempt(at) {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
             if self.avoids(&error) {
                 self.fail_over(at);
             }
-            match attempts.failed(error)? {
+            match attempts.failed(at, error)? {
                 Retry::FailOver => self.fail_over(at),
                 Retry::After(delay) => std::thread::sleep(delay),
             }
@@ -247,7 +277,7 @@ impl Client {
                 "the server's address or the token is malformed: {error}"
             ))
         };
-        let sent = if call.method == Method::GET {
+        let sent = if matches!(call.method, Method::GET | Method::HEAD) {
             self.agent.run(request.body(()).map_err(bad)?)
         } else {
             self.agent.run(request.body(call.body).map_err(bad)?)
@@ -256,6 +286,16 @@ impl Client {
         self.fleet.observe(&response);
         if response.status().is_success() {
             Ok(response)
+        } else if call.method == Method::HEAD {
+            // Only a body tells an absent key from an absent database.
+            drop(response);
+            self.attempt(
+                at,
+                &Call {
+                    method: Method::GET,
+                    ..*call
+                },
+            )
         } else {
             Err(refused(response, reads))
         }
@@ -307,6 +347,7 @@ impl Client {
         body: &impl Serialize,
     ) -> Result<Response<Body>, ClientError> {
         let body = serde_json::to_vec(body).map_err(ClientError::bad_input)?;
+        ClientError::check_body(&body)?;
         self.send(method, path, "application/json", &body)
     }
 }

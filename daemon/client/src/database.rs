@@ -211,10 +211,14 @@ impl ListOptions {
     /// The route and query, relative to the database.
     pub(crate) fn url(&self) -> Url {
         let route = if self.conflicts { "conflicts" } else { "list" };
+        self.url_of(route, self.limit)
+    }
+
+    pub(crate) fn url_of(&self, route: &str, limit: Option<u32>) -> Url {
         Url::new(route)
             .with("prefix", &self.prefix)
             .optional("after", &self.after)
-            .optional("limit", self.limit)
+            .optional("limit", limit)
             .optional("regex", &self.regex)
             .optional("delimiter", self.delimiter.then_some('/'))
             .optional("reverse", self.reverse.then_some(true))
@@ -385,6 +389,7 @@ impl Database {
         options: &WriteOptions,
         query: &str,
     ) -> Result<Written, ClientError> {
+        ClientError::check_value(value)?;
         self.write(
             Method::PUT,
             &format!("{}/{}?{query}", self.path, key_path(key)),
@@ -545,6 +550,7 @@ impl Database {
         body: &[u8],
         options: &WriteOptions,
     ) -> Result<T, ClientError> {
+        ClientError::check_body(body)?;
         let header = options.header();
         let header = header.as_ref().map(|(name, value)| (*name, value.as_str()));
         self.client

@@ -5,7 +5,21 @@ use std::fmt::Display;
 use thiserror::Error;
 use ureq::http::StatusCode;
 
+use crate::limits::MAX_VALUE_BYTES;
 use crate::problem::{Code, Outcome, Problem};
+
+/// A server stops reading a larger request, so its refusal may be lost.
+const MAX_REQUEST_BYTES: usize = 8 << 20;
+
+/// The first condition of a write that did not hold.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct FailedCondition {
+    /// The key, in normal form.
+    pub key: String,
+    /// The dot of the key's value, or `None` if the condition failed because the key is absent.
+    pub current: Option<String>,
+}
 
 /// A failed request, with the outcome of its write and whether to retry.
 #[derive(Debug, Clone, Error)]
@@ -13,6 +27,8 @@ use crate::problem::{Code, Outcome, Problem};
 pub struct ClientError {
     message: String,
     request: Option<Box<str>>,
+    /// The attempt would fail again at this server until an operator acts.
+    pub(crate) misconfigured: bool,
     /// Whether the request's write exists.
     pub outcome: Outcome,
     /// Whether the same request may succeed later.
@@ -26,6 +42,7 @@ impl ClientError {
         Self {
             message: message.to_string(),
             request: None,
+            misconfigured: false,
             outcome,
             retry,
             problem: None,
@@ -71,7 +88,10 @@ impl ClientError {
     /// A refused TLS handshake. It is retryable, so that one server's expired certificate causes a failover.
     pub(crate) fn tls_rejection(server: &str, error: &std::io::Error) -> Option<Self> {
         let cause = crate::tls::rejection(error)?;
-        Some(Self::retry(format!("cannot connect to {server}: {cause}")))
+        Some(Self {
+            misconfigured: true,
+            ..Self::retry(format!("cannot connect to {server}: {cause}"))
+        })
     }
 
     /// The server or a proxy responded with an error status.
@@ -86,9 +106,13 @@ impl ClientError {
             Err(_) if matches!(status.as_u16(), 413 | 414 | 431) => Self::bad_input(format!(
                 "the request was rejected with {status}; raise the proxy's size limit or connect to the node directly"
             )),
-            Err(_) => Self::retry(format!(
-                "unexpected HTTP status {status}; check that the server is a kvdb node"
-            )),
+            Err(_) => Self {
+                // Some proxies respond with 404 while they have no backend.
+                misconfigured: !matches!(status.as_u16(), 404 | 408 | 429 | 500..),
+                ..Self::retry(format!(
+                    "unexpected HTTP status {status}; check that the server is a kvdb node"
+                ))
+            },
         }
     }
 
@@ -96,6 +120,37 @@ impl ClientError {
     pub(crate) fn invalid(reads: bool, cause: impl Display) -> Self {
         let message = format!("invalid response ({cause}); check that the server is a kvdb node");
         Self::unanswered(reads, message)
+    }
+
+    pub(crate) fn check_value(value: &[u8]) -> Result<(), Self> {
+        Self::check_size(Code::ValueTooLong, "value", value.len(), MAX_VALUE_BYTES)
+    }
+
+    pub(crate) fn check_body(body: &[u8]) -> Result<(), Self> {
+        Self::check_size(Code::BodyTooLong, "body", body.len(), MAX_REQUEST_BYTES)
+    }
+
+    fn check_size(code: Code, part: &str, size: usize, limit: usize) -> Result<(), Self> {
+        if size <= limit {
+            return Ok(());
+        }
+        let detail = format!("the {part} exceeds the limit of {limit} bytes");
+        Err(Self::from(Problem {
+            limit: Some(limit),
+            ..Problem::new(code, detail)
+        }))
+    }
+
+    /// The key whose condition failed, and its state at the time.
+    pub fn failed_condition(&self) -> Option<FailedCondition> {
+        let problem = self.problem.as_ref()?;
+        // Servers name the key only in the text.
+        let named = problem.detail.strip_prefix("the condition on ")?;
+        let current = problem.current.as_ref().and_then(|dot| dot.as_str());
+        Some(FailedCondition {
+            key: named.rsplit_once(" does not hold: ")?.0.to_owned(),
+            current: current.map(str::to_owned),
+        })
     }
 
     /// The node's error code, if it sent one.

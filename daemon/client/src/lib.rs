@@ -24,6 +24,7 @@ mod admin;
 pub mod api;
 #[cfg(feature = "async")]
 mod asynchronous;
+mod backlog;
 mod client;
 mod compat;
 mod conflicts;
@@ -31,11 +32,14 @@ mod database;
 pub mod encoding;
 mod error;
 mod fleet_id;
+mod host;
 mod invitations;
 mod lease;
 pub mod limits;
 mod local_map;
 mod many;
+mod metadata;
+mod page;
 mod partitions;
 pub mod problem;
 mod purge;
@@ -48,27 +52,30 @@ mod tokens;
 mod transport;
 mod url;
 mod watch;
+mod writes;
 
 pub use admin::{CompactOptions, Document};
 #[cfg(feature = "async")]
 pub use asynchronous::{
     AsyncClient, AsyncDatabase, AsyncLease, AsyncListing, AsyncRegistration, AsyncWatch,
 };
+pub use backlog::Backlog;
 pub use client::{Client, read_body, read_json};
 #[doc(hidden)]
 pub use compat::Told;
 pub use conflicts::Version;
 pub use crdt::{
     Claims, DatabaseName, Dot, InvalidClaim, Key, KeyBuilder, KeyError, PartitionError,
-    Partitioning,
+    Partitioning, Prefix,
 };
 pub use database::{
     Condition, Database, Durability, ListOptions, Op, ReadOptions, Value, WriteOptions, Written,
     encode, new_request,
 };
-pub use error::ClientError;
+pub use error::{ClientError, FailedCondition};
 pub use lease::{Lease, Registration};
 pub use local_map::LocalMap;
+pub use metadata::Metadata;
 pub use records::{End, Entry, Lines, Listing, Next, Record, Records};
 pub use tls::{TlsOptions, read_identity, read_roots};
 pub use ureq::Body;

@@ -1,5 +1,6 @@
 //! The retry and failover rules of the blocking and async clients.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
@@ -50,6 +51,8 @@ pub(crate) struct Attempts {
     servers: usize,
     /// Servers that have failed since the last pause.
     tried: usize,
+    /// Servers at which a retry is futile.
+    misconfigured: BTreeSet<usize>,
     /// An earlier attempt may have been written.
     unknown: bool,
     started: Instant,
@@ -63,6 +66,7 @@ impl Attempts {
             idempotent,
             servers,
             tried: 0,
+            misconfigured: BTreeSet::new(),
             unknown: false,
             started: Instant::now(),
             retry_for,
@@ -71,14 +75,20 @@ impl Attempts {
     }
 
     /// Decides how to continue after a failed attempt, or returns the call's final error.
-    pub(crate) fn failed(&mut self, error: ClientError) -> Result<Retry, ClientError> {
+    pub(crate) fn failed(
+        &mut self,
+        server: usize,
+        error: ClientError,
+    ) -> Result<Retry, ClientError> {
         let safe = self.idempotent || error.outcome == Outcome::NotWritten;
         let has_time = self.started.elapsed() + self.backoff.delay() < self.retry_for;
         self.unknown |= error.outcome != Outcome::NotWritten;
         self.tried += 1;
+        self.misconfigured
+            .extend(error.misconfigured.then_some(server));
         if safe && self.tried < self.servers && error.is_server_specific() {
             Ok(Retry::FailOver)
-        } else if safe && error.retry && has_time {
+        } else if safe && error.retry && has_time && self.misconfigured.len() < self.servers {
             self.tried = 0;
             Ok(Retry::After(self.backoff.next_delay()))
         } else if self.unknown {

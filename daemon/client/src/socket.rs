@@ -34,11 +34,13 @@ impl Endpoint {
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error("the server does not use TLS; use http://, or set its http.tls_cert")]
+pub(crate) struct NotTls;
+
 pub(crate) fn explain_handshake(error: io::Error) -> io::Error {
     match error.get_ref().and_then(|cause| cause.downcast_ref()) {
-        Some(rustls::Error::InvalidMessage(_)) => {
-            io::Error::other("the server does not use TLS; use http://, or set its http.tls_cert")
-        }
+        Some(rustls::Error::InvalidMessage(_)) => io::Error::other(NotTls),
         _ if error.kind() == io::ErrorKind::WouldBlock => {
             io::Error::new(io::ErrorKind::TimedOut, "the TLS handshake timed out")
         }

@@ -12,6 +12,7 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{AlertDescription as Alert, CertificateError, ClientConfig, Error, RootCertStore};
 
 use crate::ClientError;
+use crate::socket::NotTls;
 
 /// How to connect to `https://` servers. The default trusts the system's certificate authorities.
 #[derive(Debug, Clone, Default)]
@@ -139,9 +140,12 @@ pub(crate) fn server_name(host: &str) -> io::Result<ServerName<'static>> {
     ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(io::Error::other)
 }
 
-/// The cause and next step if either side refused the other's certificate, so that no request ran.
+/// The cause and next step if either side refused the handshake, so that no request ran.
 /// In TLS 1.3 the server's refusal arrives only in place of the first response.
 pub(crate) fn rejection(error: &io::Error) -> Option<String> {
+    if error.get_ref()?.is::<NotTls>() {
+        return Some(error.to_string());
+    }
     let error = error.get_ref()?.downcast_ref::<Error>()?;
     let next = match error {
         Error::InvalidCertificate(

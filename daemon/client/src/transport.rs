@@ -3,8 +3,10 @@
 //! Silence alone does not distinguish a frozen server from a long call. While a connection makes no progress, the transport
 //! requests `/healthz` from the same address on a second connection, and gives up only if that goes unanswered too.
 
+use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read as _, Write as _};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use ureq::config::Config;
@@ -15,12 +17,18 @@ use ureq::unversioned::transport::{
 };
 use ureq::{Agent, Error};
 
+use crate::host::Host;
 use crate::limits::{CONNECT_TIMEOUT, PROBE_AFTER, PROBE_INTERVAL};
 use crate::socket::{Endpoint, Socket};
 use crate::tls::{TlsOptions, rejection, server_name};
 
 /// Longest single blocking socket call; timeouts are checked between calls.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The capacity of [`ResolvedSocketAddrs`].
+const MAX_ADDRESSES: usize = 16;
+const UPLOAD_STEP_BYTES: usize = 32 << 10;
+const MAX_UPLOAD_STEPS: u32 = 12;
+const MAX_UPLOAD_PROBE_TIMEOUT: Duration = Duration::from_secs(12);
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Timeouts {
@@ -38,7 +46,6 @@ pub(crate) fn agent(timeouts: Timeouts, tls: &TlsOptions) -> Agent {
         .max_redirects(0)
         // Web proxies from the environment are not meant for database traffic.
         .proxy(None)
-        .timeout_resolve(Some(CONNECT_TIMEOUT))
         .timeout_per_write(Some(timeouts.response))
         .timeout_recv_response(Some(timeouts.response))
         .timeout_per_read(Some(timeouts.idle));
@@ -46,7 +53,7 @@ pub(crate) fn agent(timeouts: Timeouts, tls: &TlsOptions) -> Agent {
         probe_timeout: timeouts.probe,
         tls: tls.clone(),
     };
-    Agent::with_parts(config.build(), dialer, Lookup)
+    Agent::with_parts(config.build(), dialer, Lookup::default())
 }
 
 /// A failure before the whole request was sent, so the server cannot have executed it.
@@ -64,28 +71,27 @@ pub(crate) fn unsent_cause(error: &Error) -> Option<&Error> {
     error.get_ref()?.downcast_ref().map(|NotSent(cause)| cause)
 }
 
-#[derive(Debug)]
-struct Lookup;
+#[derive(Debug, Default)]
+struct Lookup(Mutex<BTreeMap<String, Arc<Host>>>);
 
 impl Resolver for Lookup {
-    fn resolve(
-        &self,
-        uri: &Uri,
-        config: &Config,
-        timeout: NextTimeout,
-    ) -> Result<ResolvedSocketAddrs, Error> {
-        // A lookup with a timeout costs a thread, and an IP address cannot block.
-        let is_address = uri
-            .host()
-            .is_some_and(|host| host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok());
-        let timeout = if is_address {
-            NextTimeout::default()
-        } else {
-            timeout
-        };
-        DefaultResolver::default()
-            .resolve(uri, config, timeout)
-            .map_err(not_sent)
+    fn resolve(&self, uri: &Uri, _: &Config, _: NextTimeout) -> Result<ResolvedSocketAddrs, Error> {
+        let name = (uri.scheme().zip(uri.authority()))
+            .and_then(|(scheme, authority)| DefaultResolver::host_and_port(scheme, authority))
+            .ok_or_else(|| Error::BadUri("no host".to_owned()))?;
+        let mut hosts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let host = Arc::clone(
+            hosts
+                .entry(name)
+                .or_insert_with_key(|name| Host::new(name.clone())),
+        );
+        drop(hosts);
+        let found = host.resolve().map_err(Error::Io).map_err(not_sent)?;
+        let mut addresses = self.empty();
+        for address in found.into_iter().take(MAX_ADDRESSES) {
+            addresses.push(address);
+        }
+        Ok(addresses)
     }
 }
 
@@ -126,6 +132,7 @@ impl Dialer {
         Ok(Connection {
             socket,
             buffers,
+            uploaded: 0,
             probe: self
                 .probe_timeout
                 .map(|timeout| Probe::new(endpoint, details.uri, timeout)),
@@ -186,14 +193,21 @@ impl Probe {
         }
     }
 
-    fn check(&self) -> io::Result<()> {
+    fn check(&self, timeout: Duration) -> io::Result<()> {
         let exchange = || {
-            let mut socket = self.endpoint.connect(self.timeout)?;
+            let mut socket = self.endpoint.connect(timeout)?;
             socket.write_all(self.request.as_bytes())?;
             socket.read(&mut [0; 1_024])
         };
-        judge_probe(exchange(), self.timeout)
+        judge_probe(exchange(), timeout)
     }
+}
+
+/// On a slow link, a probe queues behind the call's upload, so its timeout grows with that.
+pub(crate) fn probe_timeout(base: Duration, uploaded: usize) -> Duration {
+    let steps = u32::try_from(1 + uploaded / UPLOAD_STEP_BYTES).unwrap_or(u32::MAX);
+    let extended = base.saturating_mul(steps.min(MAX_UPLOAD_STEPS));
+    extended.min(MAX_UPLOAD_PROBE_TIMEOUT).max(base)
 }
 
 /// The pause between probes. Frequent probes pay off only with a short timeout.
@@ -225,6 +239,7 @@ fn is_timeout(error: &io::Error) -> bool {
 /// Repeats a socket call until it completes. The outer error is a stall: the timeout expired or a probe failed.
 fn complete(
     probe: Option<&Probe>,
+    uploaded: usize,
     timeout: NextTimeout,
     mut call: impl FnMut() -> io::Result<usize>,
 ) -> Result<io::Result<usize>, Error> {
@@ -244,7 +259,7 @@ fn complete(
         if let Some(probe) =
             probe.filter(|probe| began.elapsed() >= probe_at && probe.timeout < left)
         {
-            health = probe.check();
+            health = probe.check(probe_timeout(probe.timeout, uploaded).min(left));
             probe_at = began.elapsed() + probe_interval(probe.timeout);
         }
     }
@@ -255,6 +270,8 @@ struct Connection {
     socket: Socket,
     buffers: LazyBuffers,
     probe: Option<Probe>,
+    /// The bytes sent since the server last responded.
+    uploaded: usize,
 }
 
 impl Transport for Connection {
@@ -263,11 +280,15 @@ impl Transport for Connection {
     }
 
     fn transmit_output(&mut self, amount: usize, timeout: NextTimeout) -> Result<(), Error> {
+        self.uploaded += amount;
         let mut rest = self.buffers.output().get(..amount).unwrap_or_default();
         while !rest.is_empty() {
-            match complete(self.probe.as_ref(), timeout.for_write(), || {
-                self.socket.write(rest)
-            })
+            match complete(
+                self.probe.as_ref(),
+                self.uploaded,
+                timeout.for_write(),
+                || self.socket.write(rest),
+            )
             .map_err(not_sent)??
             {
                 0 => return Err(Error::Io(ErrorKind::WriteZero.into())),
@@ -276,16 +297,26 @@ impl Transport for Connection {
         }
         if self.socket.is_tls() {
             let flush = || self.socket.flush().map(|()| 0);
-            complete(self.probe.as_ref(), timeout.for_write(), flush).map_err(not_sent)??;
+            complete(
+                self.probe.as_ref(),
+                self.uploaded,
+                timeout.for_write(),
+                flush,
+            )
+            .map_err(not_sent)??;
         }
         Ok(())
     }
 
     fn await_input(&mut self, timeout: NextTimeout) -> Result<bool, Error> {
         let input = self.buffers.input_append_buf();
-        let amount = complete(self.probe.as_ref(), timeout.for_read(), || {
-            self.socket.read(input)
-        })??;
+        let amount = complete(
+            self.probe.as_ref(),
+            self.uploaded,
+            timeout.for_read(),
+            || self.socket.read(input),
+        )??;
+        self.uploaded = 0;
         self.buffers.input_appended(amount);
         Ok(amount > 0)
     }

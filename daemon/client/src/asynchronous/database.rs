@@ -6,16 +6,17 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use crdt::Key;
+use crdt::{Key, Prefix};
 use futures::future::try_join_all;
 use hyper::Method;
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 
 use super::coalesce::{Coalescer, LaneId, MAX_ITEM_BYTES};
 use super::router::{Attempt, Router};
 use super::server::Call;
 use super::streams::{AsyncListing, AsyncWatch};
-use crate::api::{BatchOp, BatchRequest, SingleWrite};
+use crate::api::{BatchOp, BatchRequest, ListPage, PrefixDeleted, SingleWrite};
 use crate::client::parse_json;
 use crate::database::key_path;
 use crate::encoding::Encoding;
@@ -24,9 +25,10 @@ use crate::problem::Code;
 use crate::swap::Swap;
 use crate::url::Url;
 use crate::watch::WatchState;
+use crate::writes::Writes;
 use crate::{
-    ClientError, Condition, ListOptions, Op, ReadOptions, Value, Version, WriteOptions, Written,
-    new_request,
+    ClientError, Condition, ListOptions, Metadata, Op, ReadOptions, Value, Version, WriteOptions,
+    Written, new_request,
 };
 
 /// An async handle to a database. Its methods have the results and errors of [`crate::Database`].
@@ -63,6 +65,20 @@ impl AsyncDatabase {
         options: &ReadOptions,
     ) -> Result<Option<Value>, ClientError> {
         self.router.retry(|| self.attempt_get(key, options)).await
+    }
+
+    /// As [`Self::get`], without transferring the value.
+    pub async fn head(
+        &self,
+        key: &Key,
+        options: &ReadOptions,
+    ) -> Result<Option<Metadata>, ClientError> {
+        let call = Call {
+            method: Method::HEAD,
+            ..Call::get(self.key_url(key, &options.query()))
+        };
+        let response = self.router.retry(|| self.router.fetch(&call)).await;
+        Metadata::read(response.map(|(headers, _)| headers))
     }
 
     /// Returns the value of each key, in order. The values do not form a snapshot.
@@ -131,6 +147,44 @@ impl AsyncDatabase {
         let path = self.router.path("batch?") + &options.batch_query()?;
         let call = Call::post(path, body, false);
         self.write_alone(&call).await
+    }
+
+    /// Applies independent ops: see [`crate::Database::write_many`].
+    pub async fn write_many(
+        &self,
+        ops: &[BatchOp],
+        options: &WriteOptions,
+    ) -> Result<Vec<Result<Written, ClientError>>, ClientError> {
+        let writes = Mutex::new(Writes::new(ops, options)?);
+        let url = Url::new("write-many").query(&options.confirmation_query());
+        let attempt = || async {
+            let body = writes.lock().body();
+            let (server, response) =
+                match body.map(|it| Call::post(self.router.path(&url), it, false)) {
+                    Ok(call) => self.router.fetch(&call).await,
+                    Err(error) => (self.router.server().index, Err(error)),
+                };
+            let result = writes.lock().record(response.map(|(_, body)| body));
+            (
+                server,
+                result.inspect_err(|error| self.router.failed(server, error)),
+            )
+        };
+        while writes.lock().next_page() {
+            if self.router.retry(attempt).await.is_err() {
+                break;
+            }
+        }
+        Ok(writes.into_inner().into_results())
+    }
+
+    /// Deletes all keys below a prefix. A failed call may have deleted some of them.
+    pub async fn delete_prefix(&self, prefix: &Prefix) -> Result<PrefixDeleted, ClientError> {
+        let url = Url::new("delete-prefix").with("prefix", prefix);
+        let call = Call::post(self.router.path(&url), Vec::new(), false);
+        self.router
+            .retry_with(false, || self.send_write(&call))
+            .await
     }
 
     /// Returns all values of a key, winner first, as [`crate::Database::versions`] does.
@@ -219,6 +273,25 @@ impl AsyncDatabase {
             .stream(&options.url())
             .await
             .map(AsyncListing::new)
+    }
+
+    /// Reads one page, from an inclusive start: see [`crate::Database::list_page`].
+    pub async fn list_page(
+        &self,
+        start: Option<&Key>,
+        options: &ListOptions,
+    ) -> Result<ListPage, ClientError> {
+        let mut options = options.clone();
+        if let Some(seek) = options.seek(start) {
+            options.after = self.page(&seek).await?.keys.pop().map(|record| record.key);
+        }
+        Ok(options.trim(self.page(&options).await?, start))
+    }
+
+    async fn page(&self, options: &ListOptions) -> Result<ListPage, ClientError> {
+        let call = Call::get(self.router.path(&options.page_url("list-page")?));
+        let (_, body) = self.router.retry(|| self.router.fetch(&call)).await?;
+        parse_json(&body, true)
     }
 
     /// Watches the keys below a prefix, connecting on the first [`AsyncWatch::next`]. `from` is

@@ -12,12 +12,15 @@ mod streams;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use crdt::DatabaseName;
 use parking_lot::Mutex;
 
-use crate::{Client, ClientError};
+use crate::client::parse_json;
+use crate::{Backlog, Client, ClientError, backlog};
 use router::{Router, Servers};
+use server::Call;
 
 pub use database::AsyncDatabase;
 pub use lease::{AsyncLease, AsyncRegistration};
@@ -89,6 +92,28 @@ impl AsyncClient {
         let database = AsyncDatabase::new(Router::new(Arc::clone(&self.servers), name));
         databases.insert(name.clone(), database.clone());
         database
+    }
+
+    /// Reports what the server, an edge replica, has yet to send.
+    ///
+    /// # Errors
+    /// As [`Client::backlog`].
+    pub async fn backlog(&self) -> Result<Backlog, ClientError> {
+        self.ask_replica(None).await
+    }
+
+    /// Waits until the fleet has confirmed all earlier writes of the server, an edge replica.
+    ///
+    /// # Errors
+    /// As [`Client::wait_sent`].
+    pub async fn wait_sent(&self, timeout: Duration) -> Result<Backlog, ClientError> {
+        self.ask_replica(Some(timeout)).await
+    }
+
+    async fn ask_replica(&self, wait: Option<Duration>) -> Result<Backlog, ClientError> {
+        let server = backlog::only(&self.servers.all)?;
+        let (_, body) = server.fetch(&Call::get(backlog::path(wait))).await?;
+        parse_json(&body, true)
     }
 }
 

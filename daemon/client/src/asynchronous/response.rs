@@ -35,7 +35,7 @@ impl Response {
     }
 
     async fn chunk(&mut self, idle: Duration) -> io::Result<Option<Bytes>> {
-        if let Some(frame) = self.server.guard(idle, self.message.frame()).await? {
+        if let Some(frame) = self.server.guard(idle, 0, self.message.frame()).await? {
             return Ok(Some(
                 frame.map_err(io_error)?.into_data().unwrap_or_default(),
             ));

@@ -27,7 +27,7 @@ pub(super) struct Servers {
     pub(super) settings: Client,
     pub(super) requests: Arc<Semaphore>,
     pub(super) queued_bytes: Arc<Semaphore>,
-    all: Vec<Arc<Server>>,
+    pub(super) all: Vec<Arc<Server>>,
 }
 
 impl Servers {
@@ -82,15 +82,24 @@ impl Router {
     }
 
     /// Repeats a read, or a write with a request id, as the retry rules allow.
-    pub(super) async fn retry<T, F: Future<Output = Attempt<T>>>(
+    pub(super) fn retry<T, F: Future<Output = Attempt<T>>>(
         &self,
         attempt: impl Fn() -> F,
+    ) -> impl Future<Output = Result<T, ClientError>> {
+        self.retry_with(true, attempt)
+    }
+
+    /// A call that is not idempotent is repeated only while no attempt may have been written.
+    pub(super) async fn retry_with<T, F: Future<Output = Attempt<T>>>(
+        &self,
+        idempotent: bool,
+        attempt: impl Fn() -> F,
     ) -> Result<T, ClientError> {
-        let mut attempts = self.servers.settings.attempts(true);
+        let mut attempts = self.servers.settings.attempts(idempotent);
         loop {
             match attempt().await {
                 (_, Ok(value)) => return Ok(value),
-                (server, Err(error)) => match attempts.failed(error)? {
+                (server, Err(error)) => match attempts.failed(server, error)? {
                     Retry::FailOver => self.fail_over(server),
                     Retry::After(delay) => sleep(delay).await,
                 },

@@ -3,6 +3,7 @@
 use std::error::Error as _;
 use std::fmt::Display;
 use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -21,9 +22,10 @@ use tokio_rustls::TlsConnector;
 
 use super::response::Response;
 use crate::fleet_id::FleetId;
+use crate::host::Host;
 use crate::limits::{CONNECT_TIMEOUT, PROBE_AFTER};
 use crate::socket::explain_handshake;
-use crate::transport::{Timeouts, judge_probe, probe_interval};
+use crate::transport::{Timeouts, judge_probe, probe_interval, probe_timeout};
 use crate::{Client, ClientError, tls};
 
 /// Well below the time after which a node closes an idle connection.
@@ -88,7 +90,7 @@ pub(super) struct Server {
     pub(super) peer: Mutex<Option<String>>,
     url: String,
     host: String,
-    port: u16,
+    addresses: Arc<Host>,
     /// A reverse proxy may serve the node below a path.
     base: String,
     headers: HeaderMap,
@@ -129,7 +131,7 @@ impl Server {
             peer: Mutex::default(),
             url: url.to_owned(),
             host: authority.host().trim_matches(['[', ']']).to_owned(),
-            port,
+            addresses: Host::new(format!("{}:{port}", authority.host())),
             base: uri.path().trim_end_matches('/').to_owned(),
             headers,
             fleet: settings.fleet.clone(),
@@ -160,14 +162,18 @@ impl Server {
 
     /// Sends a request once and waits for the start of a successful response.
     pub(super) async fn open(self: &Arc<Self>, call: &Call) -> Result<Response, ClientError> {
+        if call.method == Method::PUT {
+            ClientError::check_value(&call.body)?;
+        }
+        ClientError::check_body(&call.body)?;
         let (response, connection) = loop {
             let request = self.request(call).map_err(malformed)?;
-            let checkout = self.guard(CONNECT_TIMEOUT, self.checkout()).await;
-            let (mut connection, reused) = checkout
-                .flatten()
-                .map_err(|error| self.unreached(&error, call, false))?;
+            let checkout = self.checkout().await;
+            let (mut connection, reused) =
+                checkout.map_err(|error| self.unreached(&error, call, false))?;
             let sent = self.guard(
                 self.timeouts.response,
+                call.body.len(),
                 connection.sender.try_send_request(request),
             );
             let mut failure = match sent.await {
@@ -189,6 +195,10 @@ impl Server {
             return Ok(response);
         }
         let (_, body) = response.collect().await.unwrap_or_default();
+        if call.method == Method::HEAD {
+            // Only a body tells an absent key from an absent database.
+            return Box::pin(self.open(&Call::get(call.path.clone()))).await;
+        }
         Err(ClientError::refused(status, &body, call.reads))
     }
 
@@ -213,9 +223,14 @@ impl Server {
     async fn checkout(&self) -> io::Result<(Connection, bool)> {
         loop {
             let Some((mut connection, since)) = self.idle.lock().pop() else {
-                return Ok((Box::pin(self.connect()).await?, false));
+                return Ok((Box::pin(self.dial()).await?, false));
             };
-            if since.elapsed() < MAX_IDLE_TIME && connection.sender.ready().await.is_ok() {
+            if since.elapsed() < MAX_IDLE_TIME
+                && self
+                    .guard(CONNECT_TIMEOUT, 0, connection.sender.ready())
+                    .await?
+                    .is_ok()
+            {
                 return Ok((connection, true));
             }
         }
@@ -225,8 +240,15 @@ impl Server {
         self.idle.lock().push((connection, Instant::now()));
     }
 
-    async fn connect(&self) -> io::Result<Connection> {
-        let socket = TcpStream::connect((self.host.as_str(), self.port)).await?;
+    async fn dial(&self) -> io::Result<Connection> {
+        // A slow name server says nothing about this server, so the lookup has no guard.
+        let addresses = self.addresses.resolve_async().await?;
+        self.guard(CONNECT_TIMEOUT, 0, self.connect(&addresses))
+            .await?
+    }
+
+    async fn connect(&self, addresses: &[SocketAddr]) -> io::Result<Connection> {
+        let socket = TcpStream::connect(addresses).await?;
         socket.set_nodelay(true)?;
         let Some(connector) = &self.tls else {
             return handshake(socket).await;
@@ -239,11 +261,15 @@ impl Server {
     pub(super) async fn guard<T>(
         &self,
         limit: Duration,
+        uploaded: usize,
         work: impl Future<Output = T>,
     ) -> io::Result<T> {
         let stalled = async {
             sleep(PROBE_AFTER.min(limit)).await;
-            let frozen = Box::pin(timeout(limit.saturating_sub(PROBE_AFTER), self.frozen()));
+            let frozen = Box::pin(timeout(
+                limit.saturating_sub(PROBE_AFTER),
+                self.frozen(uploaded),
+            ));
             let expired =
                 |_| io::Error::new(ErrorKind::TimedOut, format!("timeout after {limit:?}"));
             frozen.await.unwrap_or_else(expired)
@@ -255,15 +281,16 @@ impl Server {
         }
     }
 
-    async fn frozen(&self) -> io::Error {
-        let Some(limit) = self.timeouts.probe else {
+    async fn frozen(&self, uploaded: usize) -> io::Error {
+        let Some(limit) = self.timeouts.probe.map(|it| probe_timeout(it, uploaded)) else {
             return std::future::pending().await;
         };
         let call = Call::get("/healthz".to_owned());
         loop {
+            let addresses = self.addresses.resolve_async().await;
             let probe = timeout(limit, async {
                 let request = self.request(&call).map_err(io::Error::other)?;
-                self.connect()
+                self.connect(&addresses?)
                     .await?
                     .sender
                     .send_request(request)

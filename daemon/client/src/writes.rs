@@ -1,0 +1,152 @@
+//! Independent writes that share requests. Each has its own request id, retries and outcome.
+
+use std::ops::Range;
+
+use crate::api::{BatchOp, SingleWrite, WriteResult, WriteResults};
+use crate::client::parse_json;
+use crate::limits::MAX_MANY_ITEMS;
+use crate::problem::Outcome;
+use crate::{ClientError, Database, WriteOptions, Written, new_request};
+
+/// A larger write gets a request of its own.
+const MAX_PAGE_BYTES: usize = 1 << 20;
+
+impl Database {
+    /// Applies any number of ops in few requests, neither atomically nor in order. Check the result of every op.
+    ///
+    /// # Errors
+    /// If an option of a single write is set: `condition`, `seen`, `ttl` or `request`. Nothing is sent then.
+    pub fn write_many(
+        &self,
+        ops: &[BatchOp],
+        options: &WriteOptions,
+    ) -> Result<Vec<Result<Written, ClientError>>, ClientError> {
+        let (client, mut writes) = (self.client(), Writes::new(ops, options)?);
+        let url = self.url("/write-many").query(&options.confirmation_query());
+        while writes.next_page() {
+            let attempt = |at| {
+                let response = writes
+                    .body()
+                    .and_then(|body| client.post_once(at, &url, &body));
+                writes.record(response)
+            };
+            if client.retry(true, attempt).is_err() {
+                break;
+            }
+        }
+        Ok(writes.into_results())
+    }
+}
+
+struct Write {
+    json: String,
+    request: String,
+    result: Result<Written, ClientError>,
+}
+
+impl Write {
+    fn is_pending(&self) -> bool {
+        self.result.as_ref().is_err_and(|error| error.retry)
+    }
+
+    fn record(&mut self, result: Result<Written, ClientError>) {
+        let unknown = matches!(&self.result, Err(error) if error.outcome != Outcome::NotWritten);
+        self.result = result
+            .map_err(|error| {
+                if unknown {
+                    error.after_unknown()
+                } else {
+                    error
+                }
+            })
+            .map_err(|error| error.of_write(&format!("request={}", self.request)));
+    }
+}
+
+/// The state of one call, without I/O.
+pub(crate) struct Writes {
+    all: Vec<Write>,
+    page: Range<usize>,
+}
+
+impl Writes {
+    pub(crate) fn new(ops: &[BatchOp], options: &WriteOptions) -> Result<Self, ClientError> {
+        if options.condition.is_some()
+            || !options.seen.is_empty()
+            || options.ttl.is_some()
+            || options.request.is_some()
+        {
+            return Err(ClientError::bad_input(
+                "condition, seen, ttl and request apply to one write and cannot be set on many",
+            ));
+        }
+        let encode = |op: &BatchOp| {
+            let request = new_request();
+            let write = SingleWrite {
+                op: op.clone(),
+                request: Some(request.clone()),
+            };
+            Ok(Write {
+                json: serde_json::to_string(&write).map_err(ClientError::bad_input)?,
+                request,
+                result: Err(ClientError::retry(
+                    "not sent, because earlier writes of the call kept failing",
+                )),
+            })
+        };
+        let all = ops.iter().map(encode).collect::<Result<_, ClientError>>()?;
+        Ok(Self { all, page: 0..0 })
+    }
+
+    /// Moves on to the writes of the next request, if any are left.
+    pub(crate) fn next_page(&mut self) -> bool {
+        let (start, mut bytes) = (self.page.end, 0);
+        let rest = self.all.iter().skip(start).take(MAX_MANY_ITEMS);
+        let fitting = rest.take_while(|write| {
+            bytes += write.json.len();
+            bytes <= MAX_PAGE_BYTES
+        });
+        self.page = start..start + fitting.count().max(1);
+        start < self.all.len()
+    }
+
+    fn pending(&mut self) -> impl Iterator<Item = &mut Write> {
+        let page = self.all.get_mut(self.page.clone()).unwrap_or_default();
+        page.iter_mut().filter(|write| write.is_pending())
+    }
+
+    /// The body of the page's next attempt.
+    pub(crate) fn body(&mut self) -> Result<Vec<u8>, ClientError> {
+        let items: Vec<_> = self.pending().map(|write| write.json.as_str()).collect();
+        let body = format!(r#"{{"writes":[{}]}}"#, items.join(",")).into_bytes();
+        ClientError::check_body(&body).map(|()| body)
+    }
+
+    /// Records an attempt, and fails if a write needs another.
+    pub(crate) fn record(
+        &mut self,
+        response: Result<Vec<u8>, ClientError>,
+    ) -> Result<(), ClientError> {
+        let count = self.pending().count();
+        let decode = |result| match result {
+            WriteResult::Written(response) => Ok(response.written),
+            WriteResult::Error(problem) => Err((*problem).into()),
+        };
+        let results = match response.and_then(|body| parse_json(&body, false)) {
+            Ok(WriteResults { results }) if results.len() == count => {
+                results.into_iter().map(decode).collect()
+            }
+            Ok(_) => vec![Err(ClientError::invalid(false, "wrong number of results")); count],
+            Err(error) => vec![Err(error); count],
+        };
+        for (write, result) in self.pending().zip(results) {
+            write.record(result);
+        }
+        self.pending()
+            .try_for_each(|write| write.result.clone().map(drop))
+    }
+
+    pub(crate) fn into_results(self) -> Vec<Result<Written, ClientError>> {
+        self.all.into_iter().map(|write| write.result).collect()
+    }
+}
