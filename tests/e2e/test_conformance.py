@@ -3,6 +3,7 @@
 Each case runs in all languages at once, on separate keys unless they compete, so that the suite pays for each fault only once.
 """
 
+import json
 import operator
 import secrets
 import socket
@@ -11,7 +12,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -214,6 +215,90 @@ def test_list_crosses_pages_in_both_directions(user: User) -> None:
     db("batch", ops=[put_op(key, key.encode()) for key in [*keys, user.prefix, user.prefix + "x/key"]])
     assert [entry["value"].decode() for entry in db("list", user.prefix)] == keys
     assert [entry["key"] for entry in db("list", user.prefix, reverse=True, after=keys[-1])] == keys[-2::-1]
+    assert [key for key, *_ in db("scan", user.prefix, start=keys[5], limit=1050)] == keys[5:1055]
+
+
+def test_listing_takes_a_start_a_limit_and_filters(user: User) -> None:
+    def names(start: str | None = None, **options: Any) -> str:
+        found = db("scan", user.prefix, start=start and user.key(start), **options)
+        return " ".join(key.removeprefix(user.key("")) for key, *_ in found)
+
+    db = user.connect()
+    db("batch", ops=[put_op(user.key(name), b"value") for name in ["a", "b", "b/1", "b/2", "c", "é"]])
+    assert db("scan", user.prefix, limit=1) == [[user.key("a"), 5, "value"]]
+    assert db("scan", user.prefix, limit=1, keys_only=True) == [[user.key("a"), 5, ""]]
+    assert (names(delimiter=True), names(delimiter=True, reverse=True, limit=4)) == ("a b b/ c é", "é c b/ b")
+    assert [names(start, limit=2) for start in ["a", "/b/", "bb", "é", "ü"]] == ["a b", "b b/1", "c é", "é", ""]
+    assert [names(start, limit=2, reverse=True) for start in ["0", "b", "bb", "é"]] == ["", "b a", "b/2 b/1", "é c"]
+    assert [names(start, delimiter=True) for start in ["b/2", "b/3"]] == ["b/ c é", "c é"]
+    assert names("b/1", delimiter=True, reverse=True) == "b/ b a"
+    assert names("b", regex="/[ac]$") == "c"
+    assert [len(db("scan", user.prefix, start=start)) for start in ["/!", "/~"]] == [6, 0]
+    with Proxy(user.fleet.admin) as proxy:
+        proxy.after_read = lambda: user.fleet.admin.put(user.key("bb"), b"just before the start")
+        db = user.connect([proxy.url])
+        assert names("c", limit=1) == "c"
+
+
+def test_head_tells_an_absent_key_from_a_failure(user: User) -> None:
+    db, key = user.connect(), user.key()
+    assert db("head", key) is None
+    for value in [b"", LARGE]:
+        dot = db("put", key, value, ttl_ms=HOUR_MS)["dot"]
+        assert db("head", key) == [dot, len(value), user.expires_ms()]
+    assert_refused(user.connect(database="missing").fails("head", key), "database_not_found")
+    assert_refused(user.connect(token="").fails("head", key), "unauthorized")
+
+
+def test_failed_condition_names_its_key_and_reason(user: User) -> None:
+    db, key, absent = user.connect(), user.key('"a\n does not hold: b'), user.key("absent")
+    dot = db("put", key, b"")["dot"]
+    assert db.fails("put", f"/{key}/", b"", if_absent=True).condition == [key, "changed", dot]
+    ops = [put_op(name, b"", if_match=dot) for name in [key, absent]]
+    assert db.fails("batch", ops=ops).condition == [absent, "absent", None]
+    assert db("get", f"/{key}/")["key"] == key
+
+
+def test_many_calls_are_split_into_requests_and_a_prefix_is_deleted(user: User) -> None:
+    db = user.connect(token=user.fleet.create_token(user.prefix[1:], database="default", prefix=user.prefix))
+    data = {user.key(f"many/{index}"): LARGE * 8 if index < 3 else b"%d" % index for index in range(270)}
+    dot = db("put", user.key("many"), b"kept")["dot"]
+    refused = [put_op(user.key("many"), b"", if_absent=True), put_op("/elsewhere", b"")]
+    taken, forbidden, *written = db("write_many", ops=[*refused, *map(put_op, data, data.values())])
+    assert_refused(CallError(forbidden), "forbidden")
+    assert taken["condition"] == [user.key("many"), "changed", dot]
+    absent, *found = db("get_many", keys=[user.key(), *data])
+    assert (absent, [entry["value"] for entry in found]) == (None, list(data.values()))
+    assert [entry["dot"] for entry in found] == [result["dot"] for result in written]
+    assert_refused(db.fails("get_many", keys=[user.key(), "/elsewhere"]), "forbidden")
+    assert (db("get_many", keys=[]), db("write_many", ops=[])) == ([], [])
+    assert db("delete_prefix", user.key("many")) == len(data)
+    assert values(db("list", user.prefix)) == {user.key("many"): b"kept"}
+
+
+def test_replica_reports_its_backlog_and_waits_until_it_is_sent(users: list[User], cluster: Cluster) -> None:
+    def case(user: User) -> Iterator[None]:
+        db = user.connect([replica.url], token=ADMIN_TOKEN, retry_ms=HOUR_MS)
+        db("put", user.key(), b"offline")
+        assert db("backlog")["unsent_writes"] >= 1
+        error = db.fails("backlog", timeout_ms=100)
+        assert (error.code, error.retry) == ("not_held", True)
+        assert "one server" in user.connect().fails("backlog").message
+        yield
+        backlog = db("backlog", timeout_ms=RETRY_MS)
+        assert (backlog["unsent_writes"], backlog["excluded_writes"]) == (0, {})
+        assert member.get(user.key()).content == b"offline"
+
+    (member,), replica = cluster.fleet(1), cluster.add(ADMIN_TOKEN)
+    replica.flags += ["--fleet-join", member.cli("invite", "--replica", "default").strip()]
+    replica.start()
+    member.put("/ready", b"")
+    wait_until(lambda: replica.get("/ready").ok)
+    step = in_steps(users, case)
+    assert member.process
+    with frozen(member.process):
+        step()
+    step()
 
 
 def test_update_keeps_siblings_and_resolve_merges_them(user: User) -> None:
@@ -313,9 +398,12 @@ def test_tls_verifies_both_sides(users: list[User], cluster: Cluster, tmp_path: 
         wait_until(lambda: is_created(db))
         db("put", user.key(), b"secret")
         assert db("watch", user.prefix)("next")["value"] == b"secret"
-        error = user.connect([url], token=ADMIN_TOKEN, retry_ms=0).fails("put", user.key(), b"")
+        # A client that retried would outlast the test.
+        error = user.connect([url, url], retry_ms=HOUR_MS).fails("put", user.key(), b"")
         assert (error.outcome, "certificate" in error.message) == ("not_written", True), error
-        user.connect([url], token=ADMIN_TOKEN, retry_ms=0, ca=ca).fails("put", user.key(), b"")
+        user.connect([url], token=ADMIN_TOKEN, retry_ms=HOUR_MS, ca=ca).fails("put", user.key(), b"")
+        user.connect([user.fleet.admin.url.replace("http:", "https:")], retry_ms=HOUR_MS).fails("get", user.key())
+        assert user.connect([url, user.fleet.admin.url])("get", user.key()) is None
         assert db("get", user.key())["value"] == b"secret"
 
     def is_created(db: Remote) -> bool:
@@ -361,6 +449,48 @@ def test_unanswered_write_is_maybe_written_and_can_be_repeated(user: User) -> No
     db("put", key, b"second", if_match=dot)
     assert db("put", key, b"first", if_absent=True, request=error.request)["dot"] == dot
     assert user.stored() == b"second"
+
+
+def test_each_of_many_writes_has_its_own_retries_and_outcome(user: User) -> None:
+    def refusal(code: str, status: int) -> dict[str, Any]:
+        problem = {"type": "", "title": "", "detail": "", "outcome": "not_written", "retry": status == 429}
+        return {"error": problem | {"code": code, "status": status}}
+
+    ops = [put_op(user.key(name), b"v", if_absent=True) for name in "ab"]
+    mixed = json.dumps({"results": [refusal("forbidden", 403), refusal("queue_full", 429)]}).encode()
+    with Proxy(user.fleet.admin, "lose_response", mixed) as proxy:
+        refused, written = user.connect([proxy.url])("write_many", ops=ops)
+    first, second, repeated = (request for request, _ in proxy.writes)
+    assert (refused["kind"], refused["request"], repeated) == ("maybe_written", first, second)
+    assert written["dot"] == user.connect()("get", user.key("b"))["dot"]
+    with Proxy(user.fleet.admin, b"no results") as proxy:
+        results = user.connect([proxy.url], retry_ms=0)("write_many", ops=ops * 129)
+    assert [result["outcome"] for result in results] == ["maybe_written"] * 256 + ["not_written"] * 2
+
+
+def test_unanswered_prefix_deletion_is_not_repeated(user: User) -> None:
+    with Proxy(user.fleet.admin, "lose_response") as proxy:
+        assert user.connect([proxy.url]).fails("delete_prefix", user.prefix).kind == "maybe_written"
+
+
+def test_redirect_fails_at_once_unless_another_server_may_work(user: User) -> None:
+    with Proxy(user.fleet.admin, "redirect") as moved, Proxy(user.fleet.admin, "bad_gateway") as flaky:
+        error = user.connect([moved.url]).fails("put", user.key(), b"")
+        assert (error.outcome, "308" in error.message) == ("not_written", True)
+        moved.then = "redirect"
+        user.connect([flaky.url, moved.url])("put", user.key(), b"v")
+
+
+def test_oversized_writes_are_refused_before_they_are_sent(user: User) -> None:
+    with Proxy(user.fleet.admin) as proxy:
+        db, ops = user.connect([proxy.url]), [put_op(user.key(), bytes(6 << 20))]
+        assert_refused(db.fails("put", user.key(), bytes((1 << 20) + 1)), "value_too_long")
+        assert_refused(db.fails("batch", ops=ops), "body_too_long")
+        refused, written = db("write_many", ops=[*ops, put_op(user.key(), b"v")])
+        assert_refused(CallError(refused), "body_too_long")
+        assert (len(proxy.writes), bool(written["dot"])) == (1, True)
+    # The server refuses this one before it has read the body.
+    assert_refused(user.connect(token="").fails("put", user.key(), bytes(1 << 20)), "unauthorized")
 
 
 def test_outcomes_are_true_without_enough_holders(users: list[User], fleet: Fleet) -> None:
@@ -424,6 +554,59 @@ def test_burst_of_concurrent_calls_is_written_completely(users: list[User]) -> N
         db, keys = user.connect(), [user.key(str(index)) for index in range(150)]
         db("put_all", keys=keys)
         assert values(db("list", user.prefix)) == {key: key.encode() for key in keys}
+
+    with meanwhile(users, case):
+        pass
+
+
+# Hosts
+
+
+def test_cancelled_calls_and_ended_watches_leave_no_connections(user: User) -> None:
+    db, before = user.connect([user.fleet.admin.url]), user.driver.sockets()
+    db("churn", user.key(), limit=40)
+    # Some idle connections remain for later calls.
+    wait_until(lambda: len(user.driver.sockets() - before) < 10)
+    assert db("get", user.key()) is None
+    db("watch", user.prefix)
+    user.driver.call("reset")
+    wait_until(lambda: user.driver.sockets() <= before)
+
+
+def test_slow_name_server_only_delays_calls(users: list[User], fleet: Fleet, tmp_path: Path) -> None:
+    def case(user: User) -> None:
+        looked_up = tmp_path / user.driver.language
+        variables = [f"LD_PRELOAD={library}", f"LOOKED_UP={looked_up}", "GODEBUG=netdns=cgo"]
+        driver = Driver(user.driver.language, ["env", *variables, *user.driver.command])
+        try:
+            # The write is slow too, so that probes need a connection of their own.
+            with Proxy(fleet.admin, then=lambda: time.sleep(3)) as proxy:
+                urls = [proxy.url.replace("127.0.0.1", "localhost")] * 2
+                replace(user, driver=driver).connect(urls, retry_ms=0)("put", user.key(), b"v")
+            assert looked_up.exists()
+        finally:
+            driver.kill()
+
+    library = tmp_path / "slow_resolver.so"
+    run(program("cc"), "-shared", "-fPIC", "-o", library, ROOT / "tests/e2e/conformance/slow_resolver.c", "-ldl")
+    with meanwhile(users, case):
+        pass
+
+
+@pytest.mark.parametrize("slow", ["upload", "download", "round_trip"])
+def test_slow_link_is_not_mistaken_for_a_frozen_server(users: list[User], fleet: Fleet, slow: str) -> None:
+    def case(user: User) -> None:
+        with Proxy(fleet.admin, then=lambda: time.sleep(2.2)) as proxy:
+            # Probes wait in the link's queue as long as the call does.
+            proxy.probe_delay = 2.2
+            options = {"probe_timeout_ms": 30_000} if slow == "round_trip" else {}
+            db = user.connect([proxy.url] * 2, retry_ms=0, **options)
+            if slow == "download":
+                proxy.download_time = 2.2
+                fleet.admin.put(user.key(), LARGE)
+                assert values(db("list", user.prefix)) == {user.key(): LARGE}
+            else:
+                db("put", user.key(), bytes(500_000 if slow == "upload" else 1))
 
     with meanwhile(users, case):
         pass

@@ -1,16 +1,19 @@
 """Behaviour of the Python clients that has no counterpart in other languages."""
 
 import asyncio
+import sys
+import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from pathlib import Path
 from typing import Any
 
 import kvdb
 import pytest
 
-from cluster import TIMEOUT, Node, wait_until
+from cluster import ROOT, TIMEOUT, Node, run, wait_until
 from conformance.faults import Proxy
 
 
@@ -80,3 +83,30 @@ def test_database_is_created_with_its_partitioning(node: Node) -> None:
             plain.create_database(partitions=4, partition_depth=2)
         with pytest.raises(kvdb.Error, match="4 partitions at depth 2"):
             db.batch([kvdb.Put("/u/1", "v"), kvdb.Put("/u/2", "v")])
+
+
+def test_forked_child_reconnects_and_leaves_its_parent_alone(node: Node) -> None:
+    paths = f"{Path(kvdb.__file__).parents[1]}:{ROOT}/tests/e2e"
+    run(sys.executable, "-m", "conformance.forking", node.url, PYTHONPATH=paths)
+
+
+def test_dropped_client_ends_its_thread_once_nothing_needs_it(node: Node) -> None:
+    before = set(threading.enumerate())
+    watch = kvdb.Client(node.url).watch(start="now")
+    node.put("/k", b"v")
+    assert next(watch).key == "/k"
+    del watch
+    wait_until(lambda: set(threading.enumerate()) <= before)
+
+
+def test_cancelled_close_still_ends_a_registration(node: Node) -> None:
+    async def cancel() -> None:
+        async with kvdb.AsyncClient(node.url) as db:
+            registration = await db.register("/service", "", ttl=3600)
+            closing = asyncio.create_task(registration.close())
+            await asyncio.sleep(0)
+            closing.cancel()
+            await asyncio.wait([closing])
+            assert not registration.registered
+
+    asyncio.run(cancel())

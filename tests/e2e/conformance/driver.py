@@ -1,17 +1,23 @@
 """Runs a client library in a driver process.
 
 To add a language, write a driver and list it in `commands`. A driver reads one JSON request per line from stdin, and writes
-`{"ok": RESULT}` or `{"error": {kind, code, outcome, retry, request, message}}` before it reads the next. `kind` is the class that
-the library's users would test for: `condition_failed`, `maybe_written` or `other`.
+`{"ok": RESULT}` or `{"error": {kind, code, outcome, retry, request, message, condition}}` before it reads the next.
+`condition` is null or `[key, reason, current]`. `kind` is the class that the library's users would test for:
+`condition_failed`, `maybe_written` or `other`.
 
 A request has an `op`, and `on` names the object to call. A result with a `handle` is a new object. Every `value` is in base64.
 
 | Object | op and fields | Result |
 | --- | --- | --- |
-| | connect: servers database token retry_ms ca cert cert_key | {handle} |
+| | connect: servers database token retry_ms probe_timeout_ms ca cert cert_key | {handle}; the TLS settings offer h2 if they can |
 | | reset | Closes all clients |
 | client | get, siblings: key READ | ENTRY or null; [ENTRY] |
 | | list: key after reverse READ | [ENTRY] |
+| | scan: as list, and start limit keys_only delimiter regex | [[key or prefix, size, value as text]] |
+| | head: key READ; get_many: keys READ | [dot, size, expires_ms] or null; [{value, dot} or null] |
+| | write_many: ops; delete_prefix: key | [{dot} or an error]; the number of keys |
+| | backlog: timeout_ms, with which it waits | {unsent_writes, offline_seconds, excluded_writes} |
+| | churn: key limit | That often, ends a watch at once, and cancels calls ever later |
 | | put: key value ttl_ms if_absent if_match seen WRITE | {dot, confirmed} |
 | | delete: key if_match seen WRITE; touch: key ttl_ms if_match WRITE | Whether the key had a value |
 | | batch: ops WRITE; an op is a put, a delete, or {op: fence, on} | {dot, confirmed} |
@@ -38,6 +44,7 @@ import shutil
 import subprocess
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -75,6 +82,7 @@ class CallError(Exception):
         self.retry: bool = error["retry"]
         self.request: str | None = error["request"]
         self.message: str = error["message"]
+        self.condition: list[str | None] | None = error["condition"]
 
 
 class Driver:
@@ -82,11 +90,11 @@ class Driver:
 
     def __init__(self, language: str, command: Sequence[str | Path]) -> None:
         self.language = language
-        self._command = command
+        self.command = command
         self.process = self._start()
 
     def _start(self) -> subprocess.Popen[bytes]:
-        return subprocess.Popen(self._command, env=ENVIRONMENT, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        return subprocess.Popen(self.command, env=ENVIRONMENT, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
 
     def call(self, op: str, **fields: Any) -> Any:
         assert self.process.stdin
@@ -110,6 +118,13 @@ class Driver:
         if fields.get("value") is not None:
             fields["value"] = base64.b64decode(fields["value"])
         return fields
+
+    def sockets(self) -> set[str]:
+        found = set()
+        for descriptor in Path(f"/proc/{self.process.pid}/fd").iterdir():
+            with suppress(FileNotFoundError):
+                found.add(str(descriptor.readlink()))
+        return {name for name in found if name.startswith("socket:")}
 
     def kill(self) -> None:
         self.process.kill()

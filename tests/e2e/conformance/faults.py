@@ -21,8 +21,8 @@ FILE_LIMIT = 1024
 LAUNCHER = ["sh", "-c", f'ulimit -n {FILE_LIMIT} && exec "$0" "$@"', str(BINARY)]
 
 Fault = Literal["kill", "freeze"]
-# A function runs before the write is forwarded.
-Action = Literal["forward", "lose_response", "bad_gateway", "hang"] | Callable[[], object]
+# A function runs before the write is forwarded. Bytes are the response, in place of the node's.
+Action = Literal["forward", "lose_response", "bad_gateway", "redirect", "hang"] | Callable[[], object] | bytes
 
 
 @contextmanager
@@ -95,7 +95,7 @@ class Fleet:
 
 
 class Proxy(ThreadingHTTPServer):
-    """Forwards calls, but no watches, to a node. It always responds to probes, so clients take it for alive."""
+    """Forwards calls, but no watches, to a node. It responds to probes itself, so clients take it for alive."""
 
     def __init__(self, node: Node, *script: Action, then: Action = "forward") -> None:
         super().__init__(("127.0.0.1", 0), ProxyHandler)
@@ -106,6 +106,9 @@ class Proxy(ThreadingHTTPServer):
         self.then = then
         self.writes: list[tuple[str, int]] = []
         """The request id of each forwarded write, and the node's status."""
+        self.probe_delay = 0.0
+        self.download_time = 0.0
+        self.after_read: Callable[[], object] = lambda: None
         self.closed = threading.Event()
         threading.Thread(target=self.serve_forever, args=[0.02], daemon=True).start()
 
@@ -121,6 +124,7 @@ class ProxyHandler(BaseHTTPRequestHandler):
     def forward(self) -> None:
         proxy, body = self.server, self.rfile.read(int(self.headers.get("content-length", 0)))
         if self.path == "/healthz":
+            proxy.closed.wait(proxy.probe_delay)
             return self.respond(200, {}, b"")
         url = urlsplit(self.path)
         is_write = self.command != "GET" and not url.path.endswith("/get-many")
@@ -128,6 +132,10 @@ class ProxyHandler(BaseHTTPRequestHandler):
         if callable(action):
             action()
             action = "forward"
+        if isinstance(action, bytes):
+            return self.respond(200, {}, action)
+        if action == "redirect":
+            return self.respond(308, {"location": proxy.url}, b"")
         if action == "hang":
             proxy.closed.wait()
             return None
@@ -136,8 +144,11 @@ class ProxyHandler(BaseHTTPRequestHandler):
             self.command, proxy.node.url + self.path, headers=headers, data=body, timeout=TIMEOUT
         )
         if is_write:
-            ids = parse_qs(url.query).get("request") or [write["request"] for write in json.loads(body)["writes"]]
+            many = json.loads(body)["writes"] if url.path.endswith("/write-many") else []
+            ids = parse_qs(url.query).get("request") or [write["request"] for write in many]
             proxy.writes.extend((request, response.status_code) for request in ids)
+        else:
+            proxy.after_read()
         if action == "forward":
             own = {name: value for name, value in response.headers.items() if name.startswith("kvdb-")}
             self.respond(response.status_code, own, response.content)
@@ -152,4 +163,7 @@ class ProxyHandler(BaseHTTPRequestHandler):
         for name, value in (headers | {"content-length": str(len(body))}).items():
             self.send_header(name, value)
         self.end_headers()
-        self.wfile.write(body)
+        step = len(body) // 50 + 1 if self.server.download_time else len(body) + 1
+        for start in range(0, len(body), step):
+            self.server.closed.wait(self.server.download_time / 50)
+            self.wfile.write(body[start : start + step])

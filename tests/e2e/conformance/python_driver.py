@@ -53,6 +53,8 @@ def connect(
     retry: float, ca: str | None = None, cert: str | None = None, cert_key: str | None = None, **options: Any
 ) -> Any:
     tls = ssl.create_default_context(cafile=ca) if ca else None
+    if tls:
+        tls.set_alpn_protocols(["h2", "http/1.1"])
     if tls and cert:
         tls.load_cert_chain(cert, cert_key)
     return (kvdb.Client if BLOCKING else kvdb.AsyncClient)(tls=tls, retry_for=retry, **options)
@@ -68,6 +70,18 @@ def concatenate(siblings: Sequence[kvdb.Entry]) -> bytes:
     return b"".join(sorted(sibling.value for sibling in siblings))
 
 
+async def churn(db: Any, key: str, limit: int) -> None:
+    for index in range(limit):
+        await done((await done(db.watch(key))).close())
+        await done((db.watch if index % 2 else db.local_map)(key))
+        for call in [] if BLOCKING else [db.get, db.watch, db.local_map]:
+            task = asyncio.create_task(call(key))
+            for _ in range(index):
+                await asyncio.sleep(0)
+            task.cancel()
+            await asyncio.wait([task])
+
+
 async def execute(op: str, on: Any, given: dict[str, Any]) -> Any:
     match op:
         case "connect":
@@ -77,13 +91,27 @@ async def execute(op: str, on: Any, given: dict[str, Any]) -> Any:
                 if isinstance(client, kvdb.Client | kvdb.AsyncClient):
                     await done(client.close())
             objects.clear()
-        case "get" | "siblings" | "put" | "delete" | "release" | "close":
+        case "get" | "get_many" | "siblings" | "put" | "delete" | "release" | "close":
             return await done(getattr(on, op)(**given))
         case "touch":
             return await done(on.touch(**{"ttl": None, **given}))
         case "list":
             entries = on.list(given.pop("key"), **given)
             return list(entries) if BLOCKING else [entry async for entry in entries]
+        case "scan":
+            return [[entry.key, entry.size, entry.value.decode()] for entry in await execute("list", on, given)]
+        case "head":
+            entry = await done(on.head(**given))
+            return entry and [entry.dot, entry.size, entry.expires_ms]
+        case "write_many":
+            results = await done(on.write_many(map(batch_op, given.pop("ops")), **given))
+            return [describe(result) if isinstance(result, kvdb.Error) else result for result in results]
+        case "delete_prefix":
+            return await done(on.delete_prefix(given["key"]))
+        case "backlog":
+            return await done(on.wait_sent(**given) if given else on.backlog())
+        case "churn":
+            await churn(on, **given)
         case "batch":
             return await done(on.batch(map(batch_op, given.pop("ops")), **given))
         case "update":
@@ -123,11 +151,14 @@ async def execute(op: str, on: Any, given: dict[str, Any]) -> Any:
 def describe(error: Exception) -> dict[str, Any]:
     known = error if isinstance(error, kvdb.Error) else kvdb.Error(str(error))
     kind = {kvdb.ConditionFailed: "condition_failed", kvdb.MaybeWritten: "maybe_written", kvdb.Error: "other"}
-    return {"kind": kind[type(known)], "message": str(known), **vars(known)}
+    condition = [known.key, known.reason, known.current] if isinstance(known, kvdb.ConditionFailed) else None
+    return {"kind": kind[type(known)], "condition": condition, "message": str(known), **vars(known)}
 
 
 def encode(result: Any) -> Any:
-    return base64.b64encode(result).decode() if isinstance(result, bytes) else dataclasses.asdict(result)
+    if isinstance(result, bytes):
+        return base64.b64encode(result).decode()
+    return {name: field for name, field in dataclasses.asdict(result).items() if name != "size"}
 
 
 async def main() -> None:

@@ -9,9 +9,9 @@ use kvdb_client::api::{BatchOp, BatchRequest};
 use kvdb_client::encoding::Encoding;
 use kvdb_client::problem::{Code, Outcome, Problem};
 use kvdb_client::{
-    AsyncDatabase, AsyncLease, AsyncRegistration, AsyncWatch, Client, ClientError, Condition,
-    Database, Durability, Key, Lease, ListOptions, LocalMap, Next, ReadOptions, Record,
-    Registration, TlsOptions, Version, Watch, WatchEvent, WriteOptions,
+    AsyncClient, AsyncDatabase, AsyncLease, AsyncRegistration, AsyncWatch, Client, ClientError,
+    Condition, Database, Durability, Key, Lease, ListOptions, LocalMap, Next, Prefix, ReadOptions,
+    Record, Registration, TlsOptions, Version, Watch, WatchEvent, WriteOptions,
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -30,7 +30,7 @@ enum Either<B, A> {
 type Db = Either<Database, AsyncDatabase>;
 
 enum Object {
-    Database(Db),
+    Database(Db, Box<Either<Client, AsyncClient>>),
     Watch(Box<Either<Watch, AsyncWatch>>),
     Map(LocalMap),
     Lease(Either<Lease, AsyncLease>),
@@ -110,7 +110,7 @@ impl<'a> Request<'a> {
     }
 }
 
-fn connect(request: Request<'_>) -> Result<Db> {
+fn connect(request: Request<'_>) -> Result<Object> {
     let mut tls = TlsOptions::default();
     if let Some(ca) = request.get::<&str>("ca") {
         tls = tls.with_ca_file(ca)?;
@@ -118,18 +118,24 @@ fn connect(request: Request<'_>) -> Result<Db> {
     if let Some(cert) = request.get::<&str>("cert") {
         tls = tls.with_identity_files(cert, request.text("cert_key"))?;
     }
-    let client = Client::new(request.get::<Vec<&str>>("servers").unwrap())?
+    let mut client = Client::new(request.get::<Vec<&str>>("servers").unwrap())?
         .with_tls(tls)
         .with_token(request.text("token"))
         .with_retries(request.time("retry_ms").unwrap());
+    if let Some(probe) = request.time("probe_timeout_ms") {
+        client = client.with_probe_timeout(Some(probe));
+    }
     let name = request
         .get("database")
         .unwrap_or("default")
         .parse()
         .unwrap();
     Ok(match std::env::args().nth(1).as_deref() {
-        Some("async") => Async(client.to_async()?.database(&name)),
-        _ => Blocking(client.database(&name)),
+        Some("async") => {
+            let client = client.to_async()?;
+            Object::Database(Async(client.database(&name)), Async(client).into())
+        }
+        _ => Object::Database(Blocking(client.database(&name)), Blocking(client).into()),
     })
 }
 
@@ -139,12 +145,71 @@ fn entry(record: Record) -> Value {
     json!({"key": record.key.unwrap_or_default(), "value": value, "dot": record.dot, "expires_ms": record.expires_ms, "author": null})
 }
 
-async fn list(db: &Db, request: Request<'_>) -> Result {
+fn list_options(request: Request<'_>) -> ListOptions {
     let mut options = ListOptions::default();
     options.prefix = request.get("key").unwrap();
     options.after = request.get("after");
     options.reverse = request.flag("reverse");
     options.read = request.read();
+    options.limit = request.get("limit");
+    options.keys_only = request.flag("keys_only");
+    options.delimiter = request.flag("delimiter");
+    options.regex.extend(request.get("regex"));
+    options
+}
+
+async fn scan(db: &Db, request: Request<'_>) -> Result {
+    let (mut options, mut found) = (list_options(request), Vec::new());
+    let start = Key::parse(request.text("start")).ok();
+    loop {
+        let page = call!(db, list_page(start.as_ref(), &options))?;
+        let count = u32::try_from(page.keys.len() + page.prefixes.len()).unwrap();
+        found.extend(
+            page.keys
+                .into_iter()
+                .map(|it| (it.key, it.length, it.value.unwrap_or_default())),
+        );
+        found.extend(
+            page.prefixes
+                .into_iter()
+                .map(|it| (it + "/", 0, String::new())),
+        );
+        (options.after, options.limit) = (page.next, options.limit.map(|it| it - count));
+        if options.after.is_none() || options.limit == Some(0) {
+            break;
+        }
+    }
+    found.sort();
+    if options.reverse {
+        found.reverse();
+    }
+    Ok(json!(found))
+}
+
+async fn get_many(db: &Db, request: Request<'_>) -> Result {
+    let keys: Vec<&str> = request.get("keys").unwrap();
+    let keys: Vec<_> = keys.iter().map(|it| Key::parse(it).unwrap()).collect();
+    let found = call!(db, get_many(&keys, &request.read()))?.into_iter();
+    Ok(found
+        .map(|it| it.map(|it| json!({"value": BASE64.encode(it.bytes), "dot": it.dot})))
+        .collect())
+}
+
+async fn churn(db: &Db, request: Request<'_>) -> Result {
+    let (key, read) = (request.key()?, request.read());
+    for round in 0..request.get("limit").unwrap() {
+        drop(create!(db, watch(key.as_str(), "now", false).connect()));
+        if let Async(db) = db {
+            let limit = Duration::from_micros(50 * round);
+            let _ = timeout(limit, db.get(&key, &read)).await;
+            let _ = timeout(limit, db.watch(key.as_str(), "now", false).connect()).await;
+        }
+    }
+    Ok(Value::Null)
+}
+
+async fn list(db: &Db, request: Request<'_>) -> Result {
+    let options = list_options(request);
     let (mut records, mut entries) = (create!(db, scan(&options)), Vec::new());
     while let Next::Record(record, _) = match &mut records {
         Blocking(records) => records.next()?,
@@ -174,6 +239,10 @@ async fn on_key(db: &Db, request: Request<'_>) -> Result {
             // A `Value` has no expiry.
             let expires_ms = siblings().await?.first().and_then(|it| it.expires_ms);
             json!(found.map(|it| show(&it.bytes, it.dot, expires_ms, None)))
+        }
+        ("head", _) => {
+            let found = call!(db, head(&key, &read))?;
+            json!(found.map(|it| (it.dot, it.size, it.expires_ms)))
         }
         ("siblings", _) => {
             let show = |it: Version| show(&it.value, it.dot.to_string(), it.expires_ms, it.author);
@@ -299,6 +368,21 @@ impl Driver {
                 }
             }
             "list" => return list(db, request).await,
+            "scan" => return scan(db, request).await,
+            "get_many" => return get_many(db, request).await,
+            "churn" => return churn(db, request).await,
+            "delete_prefix" => {
+                let prefix = Prefix::parse(path).unwrap();
+                return Ok(call!(db, delete_prefix(&prefix))?.deleted.into());
+            }
+            "write_many" => {
+                let ops = request.0["ops"].as_array().unwrap().iter();
+                let ops: Vec<_> = ops.map(|op| self.batch_op(Request(op))).collect();
+                let results = call!(db, write_many(&ops, &request.write()))?.into_iter();
+                return Ok(results
+                    .map(|it| it.map_or_else(|error| describe(&error), |it| json!(it)))
+                    .collect());
+            }
             "put_all" => return put_all(db, request.get("keys").unwrap()).await,
             "batch" => {
                 return self
@@ -319,7 +403,7 @@ impl Driver {
     async fn execute(&mut self, request: Request<'_>) -> Result {
         let Some(on) = request.get::<usize>("on") else {
             if request.text("op") == "connect" {
-                return Ok(self.keep(Object::Database(connect(request)?)));
+                return Ok(self.keep(connect(request)?));
             }
             self.0.clear();
             return Ok(Value::Null);
@@ -327,7 +411,14 @@ impl Driver {
         let until = request.time("until_ms").unwrap_or_default();
         let left = until.saturating_sub(UNIX_EPOCH.elapsed().unwrap());
         Ok(match (&mut self.0[on], request.text("op")) {
-            (Object::Database(db), _) => {
+            (Object::Database(_, client), "backlog") => {
+                let it = match request.time("timeout_ms") {
+                    Some(limit) => call!(&**client, wait_sent(limit))?,
+                    None => call!(&**client, backlog())?,
+                };
+                json!({"unsent_writes": it.unsent_writes, "offline_seconds": it.offline_seconds, "excluded_writes": it.excluded_writes})
+            }
+            (Object::Database(db, _), _) => {
                 let db = db.clone();
                 Box::pin(self.on_database(&db, request)).await?
             }
@@ -361,9 +452,13 @@ fn describe(error: &ClientError) -> Value {
         (Outcome::NotWritten, _) => "other",
         _ => "maybe_written",
     };
+    let condition = error.failed_condition().map(|it| {
+        let reason = it.current.as_ref().map_or("absent", |_| "changed");
+        (it.key, reason, it.current)
+    });
     json!({
         "kind": kind, "code": error.code(), "outcome": error.outcome, "retry": error.retry,
-        "request": error.request(), "message": error.to_string(),
+        "request": error.request(), "message": error.to_string(), "condition": condition,
     })
 }
 

@@ -27,10 +27,16 @@ type request struct {
 	Database, Token, CA, Cert             string
 	At, After, Start, Request, Durability *string
 	Stale, Confirmed, Reverse, Exact      bool
+	Regex                                 *string
+	Delimiter                             bool
+	Limit                                 int
 
 	CertKey  string  `json:"cert_key"`
 	IfAbsent bool    `json:"if_absent"`
 	IfMatch  *string `json:"if_match"`
+	KeysOnly bool    `json:"keys_only"`
+	Probe    int64   `json:"probe_timeout_ms"`
+	Timeout  *int64  `json:"timeout_ms"`
 	Retry    int64   `json:"retry_ms"`
 	Until    int64   `json:"until_ms"`
 	TTL      *int64  `json:"ttl_ms"`
@@ -105,9 +111,17 @@ func (r request) options() (options []kvdb.Option) {
 	flag(r.Exact, kvdb.Exact())
 	flag(r.IfAbsent, kvdb.IfAbsent())
 	flag(r.Seen != nil, kvdb.Seen(r.Seen...))
+	flag(r.KeysOnly, kvdb.KeysOnly())
+	flag(r.Delimiter, kvdb.Delimiter())
+	flag(r.Limit > 0, kvdb.Limit(r.Limit))
 	text(r.At, kvdb.At)
 	text(r.After, kvdb.After)
-	text(r.Start, kvdb.From)
+	if r.Op == "scan" {
+		text(r.Start, kvdb.Start)
+	} else {
+		text(r.Start, kvdb.From)
+	}
+	text(r.Regex, kvdb.Regex)
 	text(r.Request, kvdb.Request)
 	text(r.Durability, kvdb.Durability)
 	text(r.IfMatch, kvdb.IfMatch)
@@ -116,10 +130,25 @@ func (r request) options() (options []kvdb.Option) {
 	return options
 }
 
+func (r request) ops() (ops []kvdb.Op) {
+	for _, op := range r.Ops {
+		switch op.Op {
+		case "put":
+			ops = append(ops, kvdb.PutOp(op.Key, op.Value, op.options()...))
+		case "delete":
+			ops = append(ops, kvdb.DeleteOp(op.Key, op.options()...))
+		case "fence":
+			ops = append(ops, objects[op.On].(*kvdb.Lease).Fence())
+		}
+	}
+	return ops
+}
+
 func (r request) connect() (*kvdb.Client, error) {
 	config := kvdb.Config{Servers: r.Servers, Database: r.Database, Token: r.Token, RetryFor: ms(r.Retry), NoRetry: r.Retry == 0}
+	config.ProbeTimeout = ms(r.Probe)
 	if r.CA != "" {
-		config.TLS = &tls.Config{RootCAs: x509.NewCertPool()}
+		config.TLS = &tls.Config{RootCAs: x509.NewCertPool(), NextProtos: []string{"h2", "http/1.1"}}
 		config.TLS.RootCAs.AppendCertsFromPEM(must(os.ReadFile(r.CA)))
 	}
 	if r.Cert != "" {
@@ -220,13 +249,17 @@ func (r request) onClient(db *kvdb.Client) (any, error) {
 			entries = append(entries, entry(sibling))
 		}
 		return entries, err
-	case "list":
-		entries := []object{}
+	case "list", "scan":
+		entries := []any{}
 		for found, err := range db.List(ctx, r.Key, r.options()...) {
 			if err != nil {
 				return nil, err
 			}
-			entries = append(entries, entry(found))
+			if r.Op == "scan" {
+				entries = append(entries, []any{found.Key, found.Size, string(found.Value)})
+			} else {
+				entries = append(entries, entry(found))
+			}
 		}
 		return entries, nil
 	case "put":
@@ -254,18 +287,50 @@ func (r request) onClient(db *kvdb.Client) (any, error) {
 		r.TTL = nil
 		return db.Touch(ctx, r.Key, ttl, r.options()...)
 	case "batch":
-		var ops []kvdb.Op
-		for _, op := range r.Ops {
-			switch op.Op {
-			case "put":
-				ops = append(ops, kvdb.PutOp(op.Key, op.Value, op.options()...))
-			case "delete":
-				ops = append(ops, kvdb.DeleteOp(op.Key, op.options()...))
-			case "fence":
-				ops = append(ops, objects[op.On].(*kvdb.Lease).Fence())
+		return written(db.Batch(ctx, r.ops(), r.options()...))
+	case "head":
+		found, err := db.Head(ctx, r.Key, r.options()...)
+		if errors.Is(err, kvdb.ErrNotFound) {
+			return nil, nil
+		}
+		return []any{found.Dot, found.Size, entry(found)["expires_ms"]}, err
+	case "get_many":
+		found, err := db.GetMany(ctx, r.Keys, r.options()...)
+		entries := make([]object, len(found))
+		for index, each := range found {
+			if each != nil {
+				entries[index] = entry(*each)
 			}
 		}
-		return written(db.Batch(ctx, ops, r.options()...))
+		return entries, err
+	case "write_many":
+		results, err := db.WriteMany(ctx, r.ops(), r.options()...)
+		if results == nil {
+			return nil, err
+		}
+		shown := make([]any, len(results))
+		for index, each := range results {
+			if shown[index], err = written(each.Result, each.Err); err != nil {
+				shown[index] = describe(err)
+			}
+		}
+		return shown, nil
+	case "delete_prefix":
+		return db.DeletePrefix(ctx, r.Key)
+	case "backlog":
+		if r.Timeout != nil {
+			return db.WaitSent(ctx, ms(*r.Timeout))
+		}
+		return db.Backlog(ctx)
+	case "churn":
+		for round := range r.Limit {
+			must(db.Watch(ctx, r.Key)).Close()
+			short, cancel := context.WithTimeout(ctx, time.Duration(round)*50*time.Microsecond)
+			go db.Get(short, r.Key)
+			_, _ = db.LocalMap(short, r.Key)
+			cancel()
+		}
+		return nil, nil
 	case "update":
 		value, err := db.Update(ctx, r.Key, func(old *kvdb.Entry) ([]byte, error) {
 			if old == nil {
@@ -318,8 +383,12 @@ func describe(err error) object {
 	} else if errors.Is(err, kvdb.ErrMaybeWritten) {
 		kind = "maybe_written"
 	}
+	var condition []any
+	if known.Key != "" {
+		condition = []any{known.Key, known.Reason, orNull(known.Current)}
+	}
 	return object{
-		"kind": kind, "code": orNull(known.Code), "outcome": known.Outcome,
+		"kind": kind, "code": orNull(known.Code), "outcome": known.Outcome, "condition": condition,
 		"retry": known.Retry, "request": orNull(known.Request), "message": known.Error(),
 	}
 }
