@@ -206,13 +206,7 @@ impl World {
             random,
             now,
         );
-        let outdated = &self.fleet.directives.outdated;
-        if outdated.is_empty() {
-            hoarder_proto::internal::enable_expiry_level(&mut controller);
-        } else if opening > 1 || !outdated.contains(&id) {
-            // Only level 3 decides conditional writes together with level 2.
-            controller.enable_format_2();
-        }
+        self.set_level(id, opening > 1, &mut controller);
         if self.fleet.draining.contains(&id) {
             controller.handle(Input::Drain(true), now);
         }
@@ -262,6 +256,24 @@ impl World {
         self.run_member(id, |_, _| ());
         self.start_reads(id);
         self.tick_member(id, incarnation);
+    }
+
+    fn set_level(&mut self, id: NodeId, has_restarted: bool, controller: &mut Controller) {
+        let outdated = &self.fleet.directives.outdated;
+        let was_level_3 = self.fleet.directives.level_3.contains(&id);
+        if !outdated.is_empty() {
+            // Only level 3 decides conditional writes together with level 2.
+            if has_restarted || !outdated.contains(&id) {
+                controller.enable_format_2();
+            }
+        } else if was_level_3 && !has_restarted {
+            controller.enable_format_2();
+        } else {
+            hoarder_proto::internal::enable_expiry_level(controller);
+            if was_level_3 {
+                self.count("members_upgraded");
+            }
+        }
     }
 
     fn fleet_options(&self) -> Options {
