@@ -43,7 +43,7 @@ use crdt::{
     WallTime, WriteSet,
 };
 
-use crate::fleet::FleetObservation;
+use crate::fleet::{Directives, FleetObservation};
 use crate::observe::{Checker, End, NodeId, Observation, WorldView};
 use crate::scenario::Scenario;
 use crate::script::Script;
@@ -141,6 +141,7 @@ pub fn all(scenario: &Scenario) -> Vec<Box<dyn Checker>> {
     let retention = retention::Retention::new(scenario.upkeep.grace_ms);
     let mut all = Checkers::new();
     if scenario.fleet.members > 0 {
+        all.model.quorums.is_outdated = !Directives::of(&scenario.script).outdated.is_empty();
         all.checks.extend(fleet::all(scenario));
     }
     let all = all
@@ -291,6 +292,7 @@ impl Checkers {
             }
             self.each(|check, model| check.trimming(node, set, model))?;
             self.model.trim(node, set);
+            self.model.quorums.committed(node, set);
             self.each(|check, model| check.committed(node, set, model))?;
         }
         self.model.batch(node);
@@ -359,6 +361,7 @@ impl Checker for Checkers {
 
     fn observe(&mut self, at: Time, seen: &Observation<'_>, world: &WorldView<'_>) -> Verdict {
         self.model.now = at;
+        self.model.quorums.seen(seen);
         match seen {
             Observation::Committed { node, writes, .. } => {
                 self.committed(at, *node, writes, world)?;

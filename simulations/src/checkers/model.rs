@@ -249,6 +249,7 @@ pub struct Model {
     /// A cache of the last fold of each database, since most nodes have merged the same blocks.
     folded: RefCell<BTreeMap<DatabaseId, Folded>>,
     empty: Copy,
+    pub(super) quorums: super::fleet::quorums::Quorums,
 }
 
 impl Model {

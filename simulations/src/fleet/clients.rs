@@ -262,6 +262,10 @@ impl World {
             if self.fleet.directives.locks {
                 self.use_lock(node, &mut asked);
             }
+            if self.fleet.directives.explicit_quorum && asked.conditional {
+                let quorum = self.fleet.directives.quorum.map(Durability::Require);
+                asked.durability = asked.durability.or(quorum);
+            }
             self.fleet.asked.insert(fresh, asked);
         }
         self.ask_fleet(id);

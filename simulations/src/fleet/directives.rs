@@ -16,6 +16,7 @@
 //! locks                   # clients compete for a lock with a TTL, and node 0's clock keeps changing
 //! level-3 2               # node 2 runs at protocol level 3, that of 0.3.0, until it restarts
 //! outdated 2              # node 2 runs at level 2 until it restarts, and no node above level 3
+//! explicit-quorum         # conditional writes ask for the `quorum` with require(k), instead of by default
 //! edge 3 writable         # node 3 is an edge replica of all databases; or read-only
 //! max-open 1              # members close idle databases beyond this number
 //! quiet 20 80 reads       # from 20 s to 80 s clients only read; or do nothing
@@ -82,6 +83,7 @@ pub(crate) struct Directives {
     pub(crate) partitioned: bool,
     pub(crate) chain: bool,
     pub(crate) locks: bool,
+    pub(crate) explicit_quorum: bool,
     pub(crate) level_3: Vec<NodeId>,
     pub(crate) outdated: Vec<NodeId>,
     /// All clients move to new keys this often, so that no later write hides a lost value. 0 means never.
@@ -124,6 +126,7 @@ impl Directives {
             ["mix"] => self.mix = true,
             ["locks"] => self.locks = true,
             ["chain"] => self.chain = true,
+            ["explicit-quorum"] => self.explicit_quorum = true,
             ["level-3", node] => self.level_3.push(node.parse().ok()?),
             ["outdated", node] => self.outdated.push(node.parse().ok()?),
             ["move-keys", ms] => self.move_keys_ms = ms.parse().ok()?,

@@ -6,6 +6,7 @@ mod copies;
 mod ledger;
 mod liveness;
 mod once;
+pub(super) mod quorums;
 mod reads;
 mod ready;
 pub(super) mod recency;
@@ -33,10 +34,7 @@ pub(super) fn all(scenario: &Scenario) -> Vec<Box<dyn Check>> {
         Box::new(Confirmations::default()),
         Box::new(claims::Claims::new(scenario.fleet.members)),
         Box::new(once::Once::new(is_upgraded)),
-        Box::new(winner::Winner::new(
-            directives.expect.one_winner,
-            is_upgraded,
-        )),
+        Box::new(winner::Winner::new(directives.expect.one_winner)),
         Box::new(refusals::Refusals::new(is_upgraded)),
     ]
 }

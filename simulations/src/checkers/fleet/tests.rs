@@ -94,6 +94,53 @@ fn second_winner_is_reported_unless_faults_split_the_view() {
     assert_reports(wins(check, 4, "/once/1", 2), "has won");
 }
 
+fn creation(name: &crdt::DatabaseName, quorum: u8) -> crdt::WriteSet {
+    let settings = Settings {
+        holders: 3,
+        least: quorum,
+        durability: Durability::Require(quorum),
+        creator: PeerId::random(),
+        change: 0,
+    };
+    let mut set = empty_set();
+    set.database = registry_id();
+    let key = database_key(name, 0).unwrap();
+    set.rows.push(row_write(key, settings.encode()));
+    set
+}
+
+#[test]
+fn agreement_is_expected_from_the_write_quorum_up_and_after_an_upgrade() {
+    use Durability::{Local, Prefer, Require};
+    let name = crdt::DatabaseName::parse("a").unwrap();
+    let (node, database) = (NODE, DatabaseId::of(&name, 0));
+    let mut quorums = super::quorums::Quorums::default();
+    quorums.committed(node, &creation(&name, 2));
+    let expected = [Local, Prefer(3), Require(1), Require(2), Require(3)].map(|durability| {
+        let mut asked = put(1, "/once/1");
+        asked.durability = Some(durability);
+        quorums.needs_agreement(&database, &asked)
+    });
+    assert_eq!(expected, [false, false, false, true, true]);
+
+    quorums.is_outdated = true;
+    let expected = [1, 1, 2].map(|request| {
+        let (asked, began) = (&put(request, "/once/1"), crdt::WallTime(0));
+        quorums.seen(&Observation::Fleet(&FleetObservation::Asked {
+            node,
+            database,
+            asked,
+        }));
+        quorums.seen(&Observation::Fleet(&FleetObservation::Attempts {
+            node,
+            database,
+            began,
+        }));
+        quorums.needs_agreement(&database, asked)
+    });
+    assert_eq!(expected, [false, false, true]);
+}
+
 #[test]
 fn second_outcome_is_allowed_only_below_the_write_quorum() {
     use Durability::{Local, Prefer, Require};
@@ -107,17 +154,7 @@ fn second_outcome_is_allowed_only_below_the_write_quorum() {
         (3, None, false),
     ] {
         let (model, mut check) = (Model::default(), once::Once::default());
-        let settings = Settings {
-            holders: 3,
-            least: quorum,
-            durability: Require(quorum),
-            creator: PeerId::random(),
-            change: 0,
-        };
-        let mut set = empty_set();
-        set.database = registry_id();
-        let key = database_key(&name, 0).unwrap();
-        set.rows.push(row_write(key, settings.encode()));
+        let set = creation(&name, quorum);
         check.committed(NODE, &set, &model).unwrap();
         let asked = &Asked {
             durability,

@@ -19,14 +19,12 @@ pub(super) struct Winner {
     faults: bool,
     /// The rule also holds across views, which needs write quorums that intersect.
     across_views: bool,
-    is_upgraded: bool,
 }
 
 impl Winner {
-    pub(super) fn new(across_views: bool, is_upgraded: bool) -> Self {
+    pub(super) fn new(across_views: bool) -> Self {
         Self {
             across_views,
-            is_upgraded,
             ..Self::default()
         }
     }
@@ -37,7 +35,7 @@ impl Check for Winner {
         "one winner"
     }
 
-    fn seen(&mut self, seen: &Observation<'_>, _: &Model) -> Verdict {
+    fn seen(&mut self, seen: &Observation<'_>, model: &Model) -> Verdict {
         match seen {
             Observation::Fault { .. } => self.faults = true,
             Observation::Fleet(FleetObservation::Served {
@@ -52,7 +50,7 @@ impl Check for Winner {
             }) if asked.conditional
                 && matches!(durability, hoarder_proto::Durability::Require(2..)) =>
             {
-                let is_agreed = self.is_upgraded && asked.durability.is_none();
+                let is_agreed = model.quorums.needs_agreement(database, asked);
                 for op in asked
                     .ops
                     .iter()
