@@ -33,7 +33,7 @@ pub(super) fn all(scenario: &Scenario) -> Vec<Box<dyn Check>> {
         Box::new(liveness::Liveness::new(scenario)),
         Box::new(Confirmations::default()),
         Box::new(claims::Claims::new(scenario.fleet.members)),
-        Box::new(once::Once::new(is_upgraded)),
+        Box::new(once::Once::default()),
         Box::new(winner::Winner::new(directives.expect.one_winner)),
         Box::new(refusals::Refusals::new(is_upgraded)),
     ]

@@ -31,7 +31,6 @@ pub(super) struct Once {
     /// The database of each request's first attempt.
     databases: BTreeMap<RequestId, DatabaseId>,
     faults: bool,
-    is_upgraded: bool,
     /// How often engines were asked to commit each request. Proposals are not counted.
     submissions: BTreeMap<RequestId, u64>,
     /// Conditional writes that may do without agreement, and may be in a proposal too.
@@ -39,15 +38,8 @@ pub(super) struct Once {
 }
 
 impl Once {
-    pub(super) fn new(is_upgraded: bool) -> Self {
-        Self {
-            is_upgraded,
-            ..Self::default()
-        }
-    }
-
-    fn note_exemption(&mut self, database: &DatabaseId, asked: &Asked) {
-        if asked.conditional && (!self.is_upgraded || asked.durability.is_some()) {
+    fn note_exemption(&mut self, database: &DatabaseId, asked: &Asked, model: &Model) {
+        if asked.conditional && !model.quorums.needs_agreement(database, asked) {
             self.proposed.insert(asked.request);
             self.proposed.extend(refusal_id(asked.request, &asked.ops));
         }
@@ -103,7 +95,7 @@ impl Check for Once {
             Observation::Fleet(FleetObservation::Asked {
                 database, asked, ..
             }) => {
-                self.note_exemption(database, asked);
+                self.note_exemption(database, asked, model);
                 // A database that was dropped and created again has none of the records.
                 if self.databases.entry(asked.request).or_insert(*database) != database {
                     self.exempt.insert(asked.request);
@@ -119,7 +111,7 @@ impl Check for Once {
                 ..
             }) => {
                 // The write quorum may have risen since the call began.
-                self.note_exemption(database, asked);
+                self.note_exemption(database, asked, model);
                 let copy = model.copy(*node, *database);
                 let first = copy.answers.get(&asked.request);
                 // If one snapshot brings two outcomes, the node keeps its sender's choice, which the model cannot know.
@@ -132,6 +124,7 @@ impl Check for Once {
                         .is_some_and(|it| model.is_term(it))
                 };
                 let is_overtaken = asked.durability.is_some()
+                    && !model.quorums.needs_agreement(database, asked)
                     && is_proposed(dot)
                     && first.is_some_and(|it| !is_proposed(it));
                 // The response has the outcome of the commit, here or at a delegate. A higher copy may have arrived since.
