@@ -35,7 +35,7 @@ pub(super) fn all(scenario: &Scenario) -> Vec<Box<dyn Check>> {
         Box::new(claims::Claims::new(scenario.fleet.members)),
         Box::new(once::Once::default()),
         Box::new(winner::Winner::new(directives.expect.one_winner)),
-        Box::new(refusals::Refusals::new(is_upgraded)),
+        Box::new(refusals::Refusals::default()),
     ]
 }
 

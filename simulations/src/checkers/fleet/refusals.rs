@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use crdt::{RequestId, WriteRefusal};
+use crdt::{DatabaseId, RequestId, WriteRefusal};
 use hoarder_proto::wire::{Code, Refusal};
 
 use super::super::{Check, Merging, Model, Verdict};
@@ -13,6 +13,8 @@ use crate::observe::Observation;
 
 #[derive(Debug, Default)]
 struct Request {
+    /// The database of the latest call.
+    database: Option<DatabaseId>,
     /// Calls that have not ended as not written.
     undecided: u64,
     has_failed_condition: bool,
@@ -21,18 +23,7 @@ struct Request {
 
 #[derive(Debug, Default)]
 pub(super) struct Refusals {
-    /// Whether agreement decides conditional writes from the start.
-    agrees: bool,
     requests: BTreeMap<RequestId, Request>,
-}
-
-impl Refusals {
-    pub(super) fn new(agrees: bool) -> Self {
-        Self {
-            agrees,
-            ..Self::default()
-        }
-    }
 }
 
 impl Request {
@@ -61,8 +52,12 @@ impl Check for Refusals {
 
     fn seen(&mut self, seen: &Observation<'_>, model: &Model) -> Verdict {
         match seen {
-            Observation::Fleet(FleetObservation::Asked { asked, .. }) if asked.read.is_none() => {
-                self.requests.entry(asked.request).or_default().undecided += 1;
+            Observation::Fleet(FleetObservation::Asked {
+                database, asked, ..
+            }) if asked.read.is_none() => {
+                let request = self.requests.entry(asked.request).or_default();
+                request.database = Some(*database);
+                request.undecided += 1;
                 Ok(())
             }
             Observation::Fleet(FleetObservation::Answered {
@@ -76,9 +71,9 @@ impl Check for Refusals {
                 };
                 let refusal = Refusal::decode(answer.payload.clone());
                 request.undecided = request.undecided.saturating_sub(1);
-                request.has_failed_condition |= self.agrees
-                    && *code == Code::Refused
-                    && asked.durability.is_none()
+                let is_agreed = |it| model.quorums.needs_agreement(&it, asked);
+                request.has_failed_condition |= *code == Code::Refused
+                    && request.database.is_some_and(is_agreed)
                     && !model.is_forgotten(&asked.request)
                     && matches!(refusal, Ok(Refusal::Write(WriteRefusal::Condition { .. })));
                 request.check(&asked.request)
