@@ -6,6 +6,17 @@ use simulations::scenarios::load;
 
 use crate::check;
 
+/// Runs a seed that was chosen for a race. Any change to the protocol can change its schedule.
+fn check_race(race: &str, name: &str, seed: u64) {
+    let outcome = run(&load(name).unwrap(), seed, Extras::default());
+    assert_eq!(outcome.violation, None, "scenario {name}, seed {seed}");
+    assert!(
+        outcome.marks.contains_key(race),
+        "seed {seed} no longer reaches its race; replace it with the output of\n  \
+         cargo run --bin simulations -- find {race} --scenario {name}"
+    );
+}
+
 #[test]
 fn fleet_invariants_hold_under_random_faults() {
     check("chaos-fleet", 2..4);
@@ -26,19 +37,17 @@ fn scripted_wipe_among_random_faults_waits_until_it_is_survivable() {
 #[test]
 fn delegated_commit_acknowledges_only_what_is_on_disk() {
     // The third member starts late, so the read quorum is one, and the committer's disk is slow.
-    check("delegation", 47..48);
-}
-
-#[test]
-fn outdated_registry_causes_no_false_rollback() {
-    // A member hands a copy off and claims it again, unseen by a member whose store has failed.
-    check("swarm-fleet", 1_798_440_804_078..1_798_440_804_079);
+    check_race("race_delegation_ahead_of_disk", "delegation", 47);
 }
 
 #[test]
 fn failed_quorum_check_does_not_refuse_a_forwarded_write() {
     // A conditional write moves to another decider during its check, and takes effect there.
-    check("growth-override", 1_798_508_095_228..1_798_508_095_229);
+    check_race(
+        "race_check_failed_after_forwarding",
+        "growth-override",
+        1_798_508_095_228,
+    );
 }
 
 #[test]

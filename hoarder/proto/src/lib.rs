@@ -40,7 +40,7 @@ pub mod internal {
     pub use crate::wire::ops::{decode_write, encode_write};
     pub use crate::wire::selection::{decode_keys, encode_keys};
 
-    use std::collections::BTreeMap;
+    use std::collections::{BTreeMap, BTreeSet};
 
     use crate::Controller;
     use crate::agreement::{Plan, Task};
@@ -101,6 +101,11 @@ pub mod internal {
     /// Announces protocol level 4, whose driver must use [`run_task`] and [`decode_write`].
     pub fn enable_expiry_level(controller: &mut Controller) {
         controller.enable_expiry_level();
+    }
+
+    /// The coverage marks of the rare races that this member has met since its start.
+    pub fn races(controller: &Controller) -> &BTreeSet<&'static str> {
+        controller.races()
     }
 
     /// Tells a new member who has admitted it, so that it does not replace that member's time unheard.

@@ -65,6 +65,22 @@ pub struct RunArgs {
     pub fresh: Option<u64>,
 }
 
+/// Find the first seed that reaches a coverage mark
+#[derive(Debug, Parser)]
+#[command(name = "find")]
+pub(super) struct FindArgs {
+    /// The mark, as in a scenario's `reached`
+    pub(super) mark: String,
+    #[command(flatten)]
+    pub(super) which: Which,
+    /// One seed, or a range START..END (END is exclusive)
+    #[arg(long, default_value = "0..10000", value_parser = seeds)]
+    pub(super) seeds: Range<u64>,
+    /// Number of parallel runs (default: one per core)
+    #[arg(long)]
+    pub(super) jobs: Option<usize>,
+}
+
 /// Options of `replay`.
 #[derive(Debug, Args)]
 pub struct ReplayArgs {

@@ -1,4 +1,4 @@
-//! The command line: `run`, `replay`, `shrink`, `report`, `scale`, `scale-fleet`, `mutations`, `scenarios`, `faults`.
+//! The command line: `run`, `find`, `replay`, `shrink`, `report`, `scale`, `scale-fleet`, `mutations`, `scenarios`, `faults`.
 
 pub mod args;
 mod mutations;
@@ -17,7 +17,7 @@ use clap::{CommandFactory as _, FromArgMatches as _};
 use crate::faults::FAULTS;
 use crate::scenario::Scenario;
 use crate::scenarios;
-use args::{Cli, Command, ScaleFleetArgs};
+use args::{Cli, Command, FindArgs, ScaleFleetArgs};
 
 /// Why a command failed.
 #[derive(Debug, thiserror::Error)]
@@ -36,11 +36,13 @@ pub fn main() -> ExitCode {
     // `Command` is public and exhaustive, so it cannot gain a variant.
     let matches = Cli::command()
         .subcommand(ScaleFleetArgs::command())
+        .subcommand(FindArgs::command())
         .get_matches();
     let ended = match matches.subcommand() {
         Some(("scale-fleet", it)) => {
             ScaleFleetArgs::from_arg_matches(it).map(|args| scale_fleet::run(&args))
         }
+        Some(("find", it)) => FindArgs::from_arg_matches(it).map(|args| run::find(&args)),
         _ => Cli::from_arg_matches(&matches).map(|cli| execute(cli.command)),
     };
     let Err(failure) = ended.unwrap_or_else(|error| error.exit()) else {

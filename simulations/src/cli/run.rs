@@ -1,8 +1,8 @@
-//! `run` and `report`: many seeds.
+//! `run`, `find` and `report`: many seeds.
 
 use std::ops::Range;
 
-use super::args::{ReportArgs, RunArgs};
+use super::args::{FindArgs, ReportArgs, RunArgs};
 use super::progress::Progress;
 use super::{Failure, in_file, read_json, replay_command, scenario, write_json};
 use crate::observe::{Checker, Violation};
@@ -67,6 +67,35 @@ fn run_each(
     } else {
         Err(Failure::Found(failed.join("\n")))
     }
+}
+
+/// Prints the first seed that reaches a mark. A violation ends the search too, since it may be the bug that the mark stands for.
+pub(super) fn find(args: &FindArgs) -> Result<(), Failure> {
+    let (scenario, mark) = (scenario(&args.which)?, args.mark.as_str());
+    let seeds: Vec<_> = args.seeds.clone().collect();
+    let job = |seed| run_seed(&scenario, seed, Extras::default());
+    let (jobs, mut found) = (args.jobs.unwrap_or_else(pool::cores), Vec::new());
+    pool::run(&seeds, jobs, job, |seed, ended| {
+        match ended.ok().filter(|it| it.violation.is_none()) {
+            Some(outcome) if outcome.marks.get(mark).is_none_or(|times| *times == 0) => {}
+            passed => found.push((seed, passed.is_some())),
+        }
+        found.is_empty()
+    });
+    let (seed, passed) = found.into_iter().min().ok_or_else(|| {
+        Failure::Found(format!(
+            "no seed in {:?} reaches {mark}; try other --seeds",
+            args.seeds
+        ))
+    })?;
+    if !passed {
+        let replay = replay_command(&args.which.scenario, seed);
+        return Err(Failure::Found(format!(
+            "seed {seed} has a violation\n  {replay}"
+        )));
+    }
+    println!("{seed}");
+    Ok(())
 }
 
 /// Runs all seeds, writes the report files and compares the metrics with a baseline.

@@ -25,6 +25,7 @@ pub(super) struct Observed {
     at: Time,
     epoch: Option<Epoch>,
     ready: BTreeSet<DatabaseId>,
+    races: BTreeSet<&'static str>,
 }
 
 impl Observed {
@@ -33,6 +34,7 @@ impl Observed {
             at,
             epoch: None,
             ready: BTreeSet::new(),
+            races: BTreeSet::new(),
         }
     }
 }
@@ -58,6 +60,19 @@ impl World {
             self.observe_fleet(&FleetObservation::ViewChanged { node: id, live });
         }
         self.note_ready(id, was_paused);
+        self.note_races(id);
+    }
+
+    /// Counts each race once for each process that meets it.
+    fn note_races(&mut self, id: NodeId) {
+        let Some(member) = self.member_mut(id) else {
+            return;
+        };
+        let mut races = hoarder_proto::internal::races(member.machine.controller()).clone();
+        races.retain(|race| member.observed.races.insert(race));
+        for race in races {
+            self.count(race);
+        }
     }
 
     /// A member is about to delete its copy.

@@ -48,6 +48,10 @@ impl Controller {
         self.cx.clock.await_verdict_of(issuer);
     }
 
+    pub(crate) fn races(&self) -> &BTreeSet<&'static str> {
+        &self.cx.races
+    }
+
     pub(crate) fn has_expiry_level(&self) -> bool {
         self.cx.supports(EXPIRY_LEVEL)
     }

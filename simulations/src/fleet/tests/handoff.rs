@@ -184,3 +184,23 @@ fn surplus_holder_keeps_voting_while_another_holder_stores_nothing() {
     fleet.faults().lagging.clear();
     fleet.until(60, |fleet| !fleet.has_copy(0, db));
 }
+
+/// A holder hands its copy off and claims it again, unseen by another holder, which then misses what the old copy acknowledged.
+#[test]
+fn outdated_registry_causes_no_false_rollback() {
+    let (mut fleet, db) = Harness::with_database(1, 5, 3);
+    let [outdated, returning, _] = fleet.holders(db);
+    fleet.confirm(outdated, db, 3);
+    let store = fleet.store(returning);
+    fleet.faults().lagging.insert(outdated);
+    fleet.drain(returning);
+    fleet.until(120, |fleet| !fleet.has_copy(returning, db));
+    fleet.faults().copying.insert(returning);
+    fleet.input(returning, Input::Drain(false));
+    fleet.until(120, |fleet| fleet.has_copy(returning, db));
+    // The other members verify the copies of one that has restarted.
+    fleet.restart(returning);
+    fleet.until(60, |fleet| fleet.rollback_notices() > 0);
+    fleet.run(20 * SECOND);
+    assert_eq!(fleet.store(returning), store);
+}

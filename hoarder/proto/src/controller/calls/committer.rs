@@ -168,6 +168,11 @@ impl Committer {
                                 .push(Output::Commit(call, job.database, request, payload));
                         }
                         job.phase = Phase::Committing(BTreeMap::new(), VersionVector::default());
+                    } else if cx.read_quorum(&job.database) == 1
+                        && let Some(report) = &job.report
+                        && !cx.own(&job.database).dominates(&report.vv)
+                    {
+                        cx.races.insert("race_delegation_ahead_of_disk");
                     }
                     true
                 }

@@ -22,7 +22,7 @@ use crate::claims::{Holding, Readiness};
 use crate::controller::context::{Context, Leases};
 use crate::controller::holdings::{Databases, View};
 use crate::registry::FORMAT_2_LEVEL;
-use crate::routing::{Check, NOTHING, Route};
+use crate::routing::{Call, Check, NOTHING, Route};
 use crate::wire::ops::decode_write;
 use crate::wire::{Answer, Code, Message, Operation};
 use crate::{Input, Moment, Output};
@@ -378,7 +378,12 @@ impl Pipeline<'_> {
             match verdict {
                 Verdict::Execute => self.state.queue.push_back((call, Phase::Checked)),
                 Verdict::NotReady => self.state.reroute(call),
-                Verdict::NoQuorum => self.state.route_elsewhere(call),
+                Verdict::NoQuorum => {
+                    if self.state.calls.get(call).is_some_and(Call::is_in_flight) {
+                        self.cx.races.insert("race_check_failed_after_forwarding");
+                    }
+                    self.state.route_elsewhere(call);
+                }
             }
         }
     }

@@ -8,7 +8,7 @@ mod outbox;
 mod registry_sync;
 mod topology;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crdt::mutation::{Mutation, active};
@@ -91,6 +91,8 @@ pub(crate) struct Context {
     /// The databases to reconcile after the current input.
     pub(crate) reconcile: Reconcile,
     pub(crate) out: Outbox,
+    /// The rare races that this node has met, as coverage marks for the simulator. No decision depends on them.
+    pub(crate) races: BTreeSet<&'static str>,
 }
 
 impl Context {
@@ -131,6 +133,7 @@ impl Context {
             barrier: Barrier::new(me),
             reconcile: Reconcile::default(),
             out,
+            races: BTreeSet::new(),
         }
     }
 
