@@ -36,6 +36,10 @@ impl Cleanup {
 
     async fn clean_up(&self, surveys: &Surveys) {
         let mut machine = CleanupMachine::new(self.me, CleanupOptions::new(self.grace));
+        // Tests let hours pass by a restart with a later clock, which would otherwise begin the retention again.
+        if cfg!(debug_assertions) && std::env::var_os("KVDB_TEST_STEADY_TIME").is_some() {
+            internal::assume_steady_time(&mut machine, self.clocks.own.now());
+        }
         let mut waiting = BTreeSet::new();
         let network = Network(self.net.as_ref());
         loop {

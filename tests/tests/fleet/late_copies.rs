@@ -3,7 +3,7 @@
 use std::io::{BufRead as _, BufReader};
 use std::net::TcpStream;
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use harness::{Clock, Links, Node, http, key_path, wait_for, wait_ok};
 use serde_json::{Value, json};
@@ -16,6 +16,10 @@ const CLEANUP_PASS: Duration = Duration::from_secs(7);
 
 fn three_members() -> (DemoFleet, Links, Vec<Clock>) {
     let mut fleet = DemoFleet::with_defaults(3);
+    // Request records then age across a restart with a later clock.
+    for node in &mut fleet.nodes {
+        node.set("KVDB_TEST_STEADY_TIME", "1");
+    }
     let links = Links::install(&mut fleet);
     let clocks = fleet.nodes.iter_mut().map(Clock::of).collect();
     fleet.spawn_all();
@@ -143,14 +147,53 @@ fn replaced_value_stays_replaced_when_the_decider_has_a_fast_clock() {
     }
 }
 
-/// A watch that starts with a listing, and has sent its head.
-fn watch(node: &Node) -> BufReader<TcpStream> {
+/// A watch that has sent its head.
+fn watch(node: &Node, from: &str) -> BufReader<TcpStream> {
+    let path = format!("/v1/databases/demo/watch?from={from}");
     wait_for("a watch", || {
-        let socket = http::stream(&node.url(), "/v1/databases/demo/watch?from=list", "").ok()?;
+        let socket = http::stream(&node.url(), &path, "").ok()?;
         let (mut watch, mut status) = (BufReader::new(socket), String::new());
         watch.read_line(&mut status).ok()?;
         status.contains(" 200 ").then_some(watch)
     })
+}
+
+/// The lines of a watch up to the put of `/end`. A watch ends if its holder seems cut off, and is then resumed at its cursor.
+fn read_to_end_key(node: &Node, first: BufReader<TcpStream>) -> String {
+    let (mut first, mut cursor, mut text) = (Some(first), "list".to_owned(), String::new());
+    wait_for("the watch to deliver /end", || {
+        let stream = first.take().unwrap_or_else(|| watch(node, &cursor));
+        let deadline = Instant::now() + harness::TIMEOUT;
+        stream.lines().map(Result::unwrap).any(|line| {
+            assert!(Instant::now() < deadline, "no /end in {text}");
+            if let Some(id) = line.strip_prefix("id:") {
+                id.trim().clone_into(&mut cursor);
+            }
+            text.extend([&line, "\n"]);
+            line.contains("/end")
+        })
+    });
+    text
+}
+
+/// Shows that the restarts in the tests below do age request records.
+#[test]
+#[ignore = "slow"]
+fn request_is_forgotten_after_three_hours_if_every_member_has_it() {
+    let (mut fleet, _links, clocks) = three_members();
+    let request = format!("?request={:032}", 1);
+    fleet[0].confirm("/k", "first", &request);
+    fleet[0].confirm("/k", "second", "?durability=require(3)");
+    fleet.nodes.iter_mut().for_each(Node::kill);
+    for clock in &clocks {
+        clock.set_ahead(THREE_HOURS_MS);
+    }
+    fleet.spawn_all();
+    fleet.wait_settled(3);
+    wait_for("the request to apply again", || {
+        fleet[0].confirm("/k", "first", &request);
+        fleet.value(0, "/k") == "first"
+    });
 }
 
 /// Member 0 commits a put and is cut off. The others confirm the retry and a delete, and meet it again three hours later.
@@ -177,7 +220,7 @@ fn deleted_value_stays_deleted(is_running: bool) {
     started.iter_mut().for_each(Node::wait_up);
     fleet[1].confirm("/later", "", "");
     sleep(CLEANUP_PASS);
-    let mut watches = vec![watch(&fleet[1]), watch(&fleet[2])];
+    let mut watches = vec![watch(&fleet[1], "list"), watch(&fleet[2], "list")];
     links.heal();
     if !is_running {
         fleet[0].spawn();
@@ -190,18 +233,13 @@ fn deleted_value_stays_deleted(is_running: bool) {
         assert_eq!(read.status, 404, "{read:?}");
     };
     fleet.nodes.iter().for_each(assert_absent);
-    watches.push(watch(&fleet[0]));
+    watches.push(watch(&fleet[0], "list"));
     exchange_everything(&fleet);
     fleet.nodes.iter().for_each(assert_absent);
     fleet[1].confirm("/end", "", "");
     for (watch, at) in watches.into_iter().zip([1, 2, 0]) {
-        let mut events = watch.lines().map(Result::unwrap);
-        let found = events.find(|event| event.contains("obsolete") || event.contains("/end"));
-        // A watch may also end, when an overloaded machine makes its holder seem cut off.
-        assert!(
-            found.as_ref().is_none_or(|event| event.contains("/end")),
-            "member {at}: {found:?}"
-        );
+        let events = read_to_end_key(&fleet[at], watch);
+        assert!(!events.contains("obsolete"), "member {at}: {events}");
     }
 }
 
@@ -222,7 +260,7 @@ fn deleted_value_stays_deleted_after_an_outage_of_three_hours() {
 fn member_whose_clock_is_hours_ahead_applies_no_request_again() {
     let (mut fleet, links, clocks) = three_members();
     let request = format!("?request={:032}", 1);
-    fleet[0].confirm("/k", "first", &request);
+    let first = fleet[0].confirm("/k", "first", &request);
     fleet[0].confirm("/k", "second", "?durability=require(3)");
     fleet[0].kill();
     links.isolate(0);
@@ -232,6 +270,9 @@ fn member_whose_clock_is_hours_ahead_applies_no_request_again() {
     sleep(CLEANUP_PASS);
     links.heal();
     fleet.wait_settled(3);
+    // The other members would hide a second copy, so only the dot shows whether this one has kept its record.
+    let retry = fleet[0].confirm("/k", "first", &format!("{request}&durability=local"));
+    assert_eq!(retry.json()["dot"], first.json()["dot"].as_str().unwrap());
     fleet[0].confirm("/k", "first", &request);
     for at in fleet.members() {
         assert_eq!(fleet.value(at, "/k"), "second");

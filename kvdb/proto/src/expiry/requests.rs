@@ -34,6 +34,14 @@ pub(super) struct SteadyTime {
 }
 
 impl SteadyTime {
+    /// As if the time had never stepped before `now`.
+    pub(super) fn until(now: WallTime) -> Self {
+        Self {
+            since: WallTime(0),
+            last: Some(now),
+        }
+    }
+
     /// Records a reading that was due at most `interval` after the last.
     pub(super) fn observe(&mut self, now: WallTime, interval: Duration) {
         let gap = self

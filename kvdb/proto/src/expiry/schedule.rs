@@ -132,6 +132,11 @@ pub fn replicas_consulted(machine: &mut CleanupMachine, replicas: Vec<(PeerId, O
     }
 }
 
+/// For tests: lets request records age as if the node had been running until `now`.
+pub fn assume_steady_time(machine: &mut CleanupMachine, now: WallTime) {
+    machine.steady = requests::SteadyTime::until(now);
+}
+
 /// A database in the current pass.
 #[derive(Debug)]
 struct Visit {
