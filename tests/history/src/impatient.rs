@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::thread::{scope, sleep};
 use std::time::Duration;
 
-use harness::http;
+use harness::{http, wait_for};
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
@@ -85,6 +85,20 @@ impl Impatient<'_> {
         }
     }
 
+    /// Leaves a put at a holder that was just cut off, retries it at this client's member, and deletes the key. Only the request's
+    /// record then keeps the value from returning with the holder.
+    pub(crate) fn leave_late_copy(&self, cut_off: usize) {
+        let key = format!("/late{}{BURST_KEYS}0", self.workload.now());
+        let put = [self.write(key.clone(), Op::Put)];
+        // Without the quorum check, the holder commits as it would just before the cut.
+        attempt(self.workload, cut_off, &put, "&attempt=true");
+        for write in [put, [self.write(key, |_| Op::Delete)]] {
+            wait_for("a write without the holder", || {
+                attempt(self.workload, self.node, &write, "").is_empty()
+            });
+        }
+    }
+
     fn write(&self, key: String, op: impl FnOnce(String) -> Op) -> Write {
         let request = self.workload.request();
         let op = op(format!("#{request}"));
@@ -112,10 +126,10 @@ impl Impatient<'_> {
                 if hedges {
                     scope.spawn(|| {
                         sleep(pause);
-                        attempt(workload, other, &reordered)
+                        attempt(workload, other, &reordered, "")
                     });
                 }
-                attempt(workload, node, &writes)
+                attempt(workload, node, &writes, "")
             });
             reordered.retain(|write| failed.contains(&write.request));
             (writes, node) = (reordered, other);
@@ -124,11 +138,11 @@ impl Impatient<'_> {
 }
 
 /// Sends one `write-many`, and returns the requests that failed.
-fn attempt(workload: &Workload, node: usize, writes: &[Write]) -> Vec<u64> {
+fn attempt(workload: &Workload, node: usize, writes: &[Write], query: &str) -> Vec<u64> {
     let items: Vec<_> = writes.iter().map(Write::json).collect();
     let body = format!(r#"{{"writes":[{}]}}"#, items.join(","));
     let deadline_ms = DEADLINE / 1_000;
-    let path = format!("/v1/databases/default/write-many?deadline_ms={deadline_ms}");
+    let path = format!("/v1/databases/default/write-many?deadline_ms={deadline_ms}{query}");
     let (url, start) = (workload.urls.read()[node].clone(), workload.now());
     let response = http::request(&url, "POST", &path, &[], body.as_bytes());
     let response = response.map(|it| it.json()).unwrap_or_default();

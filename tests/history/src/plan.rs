@@ -1,7 +1,9 @@
 //! The features and the schedule that a seed selects.
 //!
 //! Contention (bursts, locks, leases, transactions) adds a member that holds nothing, and its clients retry elsewhere after at
-//! most 1 s. A run with `--upgrade-from` selects no contention, slow partitions (one-way, lag, long-partition) or faults of time.
+//! most 1 s. With `--upgrade-from`, a seed selects only what 0.3.0 supports, because the binary of 0.4.0 reports that version too.
+//! `--features` can name any feature.
+//!
 //! Nodes have default settings, except that faults of links route them through proxies and turn discovery and relays off, and
 //! that `offline-edge` shortens the delay before expired values are deleted to 2 s.
 
@@ -82,7 +84,7 @@ impl Feature {
     pub(crate) const CONTENDERS: [Self; 4] =
         [Self::Bursts, Self::Locks, Self::Transactions, Self::Leases];
     /// The faults that a schedule draws from.
-    const FAULTS: [Self; 13] = [
+    pub(crate) const FAULTS: [Self; 13] = [
         Self::Kill,
         Self::Freeze,
         Self::Cut,
@@ -106,7 +108,7 @@ impl Feature {
     ];
 
     /// Whether releases up to 0.3.0 lack the feature, or it provokes anomalies in them that no check can tell from new ones.
-    pub(crate) fn needs_current_release(self) -> bool {
+    fn needs_release_0_4(self) -> bool {
         Self::CONTENDERS.contains(&self)
             || Self::CLOCK_FAULTS.contains(&self)
             || matches!(
@@ -273,7 +275,7 @@ fn select_features(args: &Args, random: &mut StdRng) -> Vec<Feature> {
     features.retain(|feature| match feature {
         // Older releases have no Redis front end.
         Redis => args.seed % 2 == 1 && args.upgrade_from.is_none(),
-        _ if feature.needs_current_release() => own.random_bool(0.6) && args.upgrade_from.is_none(),
+        _ if feature.needs_release_0_4() => own.random_bool(0.6) && args.upgrade_from.is_none(),
         _ => random.random_bool(0.6),
     });
     if !args.features.is_empty() {

@@ -12,6 +12,7 @@ use kvdb_client::api::{DatabaseSettings, InviteRequest};
 use kvdb_client::{Client, ClientError, Condition, Key, Partitioning, WriteOptions};
 
 use crate::check::by_key;
+use crate::impatient::Impatient;
 use crate::plan::{Fault, Feature, Plan, SHORT_GRACE, Step};
 use crate::record::{Call, History, Op, Outage, Outcome, SECOND, Time};
 use crate::workload::{Workload, database, version};
@@ -66,6 +67,10 @@ pub(crate) fn run(args: &Args, plan: Plan) -> (History, Vec<String>) {
             "KVDB_EXPIRY_GRACE_SECONDS",
             SHORT_GRACE.as_secs().to_string(),
         );
+    }
+    if plan.has(Feature::LongPartition) {
+        // Request records then age across the restart. Only builds with debug assertions read this.
+        fleet = fleet.with("KVDB_TEST_STEADY_TIME", "1");
     }
     let link_faults = [
         Feature::Cut,
@@ -315,6 +320,15 @@ impl Run<'_> {
         self.lag(node, FADING.0);
         sleep(FADING.1);
         self.links.as_ref().unwrap().isolate(node);
+        let members = self.workload.plan.members;
+        if node < members {
+            let client = Impatient {
+                workload: &self.workload,
+                node: (node + 1) % members,
+                random: rand::SeedableRng::seed_from_u64(self.args.seed),
+            };
+            client.leave_late_copy(node);
+        }
         sleep(FAILOVER);
         self.fleet.nodes.iter_mut().for_each(Node::kill);
         self.workload.skip(LONG_PARTITION);

@@ -1,4 +1,4 @@
-//! Wrong histories of one key, which show that each check can fail.
+//! Wrong histories of one key, which show that each check can fail, and short runs of real fleets.
 
 use clap::{Parser as _, ValueEnum as _};
 use crdt::{Dot, ReplicaId};
@@ -318,54 +318,92 @@ fn printed_flags_repeat_the_plan() {
 }
 
 #[test]
-#[ignore = "takes over a minute"]
-#[cfg(target_os = "linux")]
-fn fleet_keeps_its_promises_under_all_basic_features_and_faults() {
-    let features = Feature::value_variants()
-        .iter()
-        .filter(|feature| **feature != Feature::Quiet && !feature.needs_current_release());
-    let features: Vec<_> = features.map(ToString::to_string).collect();
-    let args = args(&format!(
-        "--seed 1 --seconds 35 --features {}",
-        features.join(",")
-    ));
+fn upgrade_uses_every_feature_that_is_named() {
+    let mut args = args("--upgrade-from old");
+    args.features = Feature::value_variants().to_vec();
+    assert_eq!(Plan::new(&args).features, args.features);
+}
+
+/// The shortest run in which each of the faults occurs.
+fn short_run(features: &str) -> Args {
+    let mut args = args(&format!("--seed 1 --seconds 10 --features {features}"));
+    // The runs share their seed, and fail side by side.
+    args.out.push(features);
+    let faults = Feature::FAULTS.iter();
+    let faults = faults.filter(|it| args.features.contains(it)).count();
+    let is_fault = |step: &&Step| matches!(step, Step::Inject(..));
+    // Half of a run is quiet, and values must expire and be deleted in that time.
+    if args.features.contains(&Feature::Quiet) {
+        args.seconds = 30;
+    }
+    // Only a holder can have a late copy, and in a fleet of three every member is one.
+    while args.features.contains(&Feature::LongPartition) && Plan::new(&args).nodes > 3 {
+        args.seed += 1;
+        assert!(args.seed < 100, "these features need more than three nodes");
+    }
+    // No kind of fault repeats before all have occurred.
+    while Plan::new(&args).steps.iter().filter(is_fault).count() < faults {
+        args.seconds += 1;
+    }
+    args
+}
+
+fn assert_passes(features: &str) {
+    let args = short_run(features);
     let (history, passed) = run_and_report(&args);
-    assert!(passed);
-    assert!(history.outages.len() >= 5, "every kind of fault occurs");
-    let swapped = |call: &Call| {
-        matches!(
-            (&call.op, &call.outcome),
-            (Op::Swap(..), Outcome::Written(_))
-        )
-    };
-    assert!(history.calls.iter().any(swapped));
-    let incremented = |call: &Call| call.op == Op::Redis(Command::Incr) && !call.failed();
-    assert!(history.calls.iter().any(incremented));
-}
-
-#[test]
-#[ignore = "takes about a minute"]
-fn leases_last_as_granted_under_clock_errors() {
-    let (history, passed) = run_and_report(&args(
-        "--seed 1 --seconds 25 --features leases,small-skew,large-skew",
-    ));
-    assert!(passed && history.calls.iter().any(|call| !call.failed()));
-}
-
-#[test]
-#[ignore = "takes half a minute"]
-fn offline_replica_loses_nothing_within_a_narrowed_grant() {
-    let (history, passed) = run_and_report(&args(
-        "--seed 1 --seconds 1 --features narrow-grant,watches",
-    ));
     assert!(passed && !history.outages.is_empty());
+    for feature in args.features {
+        let shows = |call: &Call| match feature {
+            Feature::Counters => matches!(
+                (&call.op, &call.outcome),
+                (Op::Swap(..), Outcome::Written(_))
+            ),
+            Feature::Ttl => matches!(call.op, Op::ExpiringPut(..)),
+            Feature::Locks => matches!(call.op, Op::Unlock(_)),
+            Feature::Leases | Feature::OfflineEdge => matches!(call.op, Op::Renew(..)),
+            Feature::Transactions => matches!(call.op, Op::Move(_)),
+            Feature::Redis => call.op == Op::Redis(Command::Incr),
+            Feature::ConfirmedReads => call.op == Op::ConfirmedGet,
+            Feature::Watches => call.op == Op::Event,
+            _ => true,
+        };
+        let mut calls = history.calls.iter().filter(|call| !call.failed());
+        assert!(calls.any(shows), "no call of {feature} succeeded");
+    }
+}
+
+/// One test for each list of features.
+macro_rules! runs {
+    ($($name:ident $features:literal)*) => {
+        const RUNS: &[&str] = &[$($features),*];
+
+        $(#[test]
+        #[ignore = "slow; needs Linux"]
+        fn $name() {
+            assert_passes($features);
+        })*
+    };
+}
+
+runs! {
+    growing_fleet_keeps_its_promises_through_crashes
+        "plain,ttl,counters,retries,confirmed-reads,watches,purge,edge,redis,growth,kill,power-loss"
+    fleet_keeps_its_promises_through_freezes_and_link_faults
+        "plain,ttl,counters,retries,confirmed-reads,watches,purge,edge,redis,freeze,cut,delay"
+    contended_writes_are_safe_over_slow_links "bursts,locks,transactions,retries,one-way,lag"
+    late_copies_stay_hidden_after_a_long_partition "plain,retries,watches,long-partition"
+    leases_last_as_granted_under_clock_errors "leases,small-skew,large-skew,suspend"
+    expiry_spares_the_session_of_an_offline_replica "ttl,watches,quiet,offline-edge"
+    offline_replica_loses_nothing_within_a_narrowed_grant "narrow-grant,watches"
+    partitioned_database_keeps_the_same_promises "partitioned,plain,counters,retries,watches,redis,growth,kill"
 }
 
 #[test]
-#[ignore = "takes half a minute"]
-fn partitioned_database_keeps_the_same_promises() {
-    let (history, passed) = run_and_report(&args(
-        "--seed 1 --seconds 10 --features partitioned,plain,counters,retries,watches,redis,growth,kill",
-    ));
-    assert!(passed && history.calls.iter().any(|call| !call.failed()));
+fn runs_leave_out_no_feature() {
+    let mut missing = Feature::value_variants().to_vec();
+    for features in RUNS {
+        let plan = Plan::new(&short_run(features));
+        missing.retain(|feature| !plan.has(*feature));
+    }
+    assert_eq!(missing, []);
 }
