@@ -59,6 +59,21 @@ fn flags(text: &str) -> impl Iterator<Item = &str> {
         .filter(|word| word.starts_with("--"))
 }
 
+/// The help is the command reference. Its list of commands is written by hand, whereas the parser generates the man pages.
+#[test]
+fn help_lists_and_describes_every_command() {
+    let dir = tempfile::tempdir().unwrap();
+    let written = command(&[]).arg("man").arg(dir.path()).status().unwrap();
+    assert!(written.success());
+    let pages = std::fs::read_dir(dir.path()).unwrap();
+    let actual = pages.map(|page| page.unwrap().file_name().into_string().unwrap());
+    let described = commands()
+        .into_iter()
+        .filter(|(_, help)| !help.trim_start().starts_with("Usage:"))
+        .map(|(name, _)| format!("{}.1", name.replace(' ', "-")));
+    assert_same(&described.collect(), &actual.collect());
+}
+
 #[test]
 fn manual_names_only_real_commands_and_flags() {
     let commands = commands();
@@ -157,8 +172,9 @@ fn monitoring_page_has_every_health_reason_with_its_severity() {
     assert_same(&documented.collect(), &actual.collect());
 }
 
+/// `/metrics` is its own reference, so only `metrics.txt` can show that a metric was lost or renamed.
 #[test]
-fn every_metric_is_described_and_the_reference_names_only_real_ones() {
+fn every_metric_is_listed_and_described_and_the_reference_names_only_real_ones() {
     let node = TestNode::fleet(1).remove(0);
     // The request counter appears with its first sample.
     node.send("GET", "/healthz", &[], b"");
@@ -172,6 +188,7 @@ fn every_metric_is_described_and_the_reference_names_only_real_ones() {
         .filter_map(|line| line.strip_prefix("# HELP ")?.split_once(' '))
         .filter_map(|(name, help)| (help.len() > 1).then_some(name));
     assert_same(&described.collect(), &actual);
+    assert_same(&include_str!("metrics.txt").lines().collect(), &actual);
     for name in first_column(&Page::read("docs/reference/metrics.md")) {
         assert!(actual.contains(name), "no metric {name}");
     }
