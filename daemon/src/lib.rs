@@ -17,6 +17,9 @@ mod service;
 pub mod testing;
 
 pub use kvdb_client::encoding;
+#[cfg(any(all(test, feature = "lua"), feature = "fuzzing"))]
+#[doc(hidden)]
+pub use redis::fuzzing;
 
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/concepts/key-design.md")]

@@ -8,6 +8,8 @@ mod connection;
 mod data;
 mod errors;
 mod eval;
+#[cfg(any(all(test, feature = "lua"), feature = "fuzzing"))]
+pub mod fuzzing;
 mod glob;
 mod hash;
 mod info;

@@ -7,7 +7,7 @@ pub(super) mod doubts;
 #[cfg(feature = "lua")]
 mod lua;
 #[cfg(feature = "lua")]
-mod pattern;
+pub(super) mod pattern;
 
 #[cfg(not(feature = "lua"))]
 pub(super) use disabled::{check, run};

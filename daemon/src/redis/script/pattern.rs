@@ -8,7 +8,7 @@ const MAX_DEPTH: usize = 200;
 const STEPS_PER_CHARGE: usize = 4_096;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::EnumString)]
-pub(super) enum Mode {
+pub(in crate::redis) enum Mode {
     Plain,
     /// Plain unless the pattern has a special character.
     Find,
@@ -38,7 +38,7 @@ struct Search<'a> {
 }
 
 /// Counts up to `limit` matches from `at`. `None` if `charge` refuses, or the pattern nests too deeply.
-pub(super) fn rehearse(
+pub(in crate::redis) fn rehearse(
     text: &[u8],
     whole: &[u8],
     (mut at, limit, mode): (usize, usize, Mode),
