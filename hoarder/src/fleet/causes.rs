@@ -57,7 +57,7 @@ pub async fn cause_of(
             let name = fleet.look(move |it, _| Some(it.registry().name_of(&database)?.0.clone()));
             let name = name.await.ok()??;
             return Some(format!(
-                "{name} has too few other holders up; see `kvdb placement {name}`"
+                "{name} has too few other holders that are up and have space; see `kvdb placement {name}` and `kvdb status`"
             ));
         }
         _ => return None,

@@ -3,16 +3,21 @@
 //! Each request waits for a new registry sync, and counts only the members that responded to it. The failure detector would
 //! still count a member that has just died.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
+use std::time::Duration;
 
 use crdt::DatabaseId;
 use kvdb_proto::PeerId;
+use kvdb_proto::health::internal::Impact;
 
 use super::{Changes, Proposal};
 use crate::controller::context::Context;
 use crate::interface::{RecordDone, RegistryError};
 use crate::registry::{Claim, Live, encode_number, forgotten_key};
 use crate::{Durability, Moment, Output};
+
+/// How long a live member may take to respond before it counts as down.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]
 struct Removal {
@@ -25,8 +30,11 @@ struct Removal {
 #[derive(Debug, PartialEq, Eq)]
 enum Phase {
     Queued,
-    /// Waits for this round of the registry sync.
-    Syncing(u64),
+    /// Waits for this round of the registry sync, and for slow members until this time.
+    Syncing {
+        round: u64,
+        until: Moment,
+    },
     Submitted,
 }
 
@@ -66,11 +74,21 @@ impl Removals {
                 }
                 Phase::Queued => {
                     let round = changes.sync.next();
-                    first.phase = Phase::Syncing(round);
+                    let until = now + RESPONSE_TIMEOUT;
+                    first.phase = Phase::Syncing { round, until };
                     return changes.sync.want(round);
                 }
-                Phase::Syncing(round) if changes.sync.done < round => return,
-                Phase::Syncing(_) => propose(cx, first.peer, &changes.sync.responders),
+                Phase::Syncing { round, until } => {
+                    let is_up = |it: &PeerId| {
+                        cx.membership.is_member(it)
+                            && (*it == cx.me || changes.sync.has_responded(it, round))
+                    };
+                    let awaits_member = now < until && !cx.membership.live().iter().all(is_up);
+                    if changes.sync.done < round || awaits_member {
+                        return;
+                    }
+                    propose(cx, first.peer, is_up)
+                }
             };
             changes.submit(cx, first.token, first.deadline, proposal);
             first.phase = Phase::Submitted;
@@ -81,13 +99,11 @@ impl Removals {
 fn propose(
     cx: &Context,
     peer: PeerId,
-    responders: &BTreeSet<PeerId>,
+    is_up: impl Fn(&PeerId) -> bool + Copy,
 ) -> Result<Proposal, RegistryError> {
     if !cx.membership.is_member(&peer) || peer == cx.me {
         return Err(RegistryError::NotThere);
     }
-    let is_up =
-        |it: &PeerId| *it == cx.me || (responders.contains(it) && cx.membership.is_member(it));
     if !cx.membership.is_majority_without(&peer, is_up) {
         return Err(RegistryError::NoMajority);
     }
@@ -100,7 +116,7 @@ fn propose(
 }
 
 /// Whether the member is a holder, and the other holders that are up are no read quorum: it may then have the only copy of a
-/// confirmed write. A member that is up must also leave a write quorum. One that is down confirms no writes anyway.
+/// confirmed write. A member that accepts writes must also leave a write quorum; one that is down or full confirms none anyway.
 fn is_needed(
     cx: &Context,
     peer: &PeerId,
@@ -114,13 +130,18 @@ fn is_needed(
         claim.was_ready && registered.is_none_or(|it| it.store == claim.store)
     };
     let claims = cx.registry.claims(database);
-    let others = claims
-        .iter()
-        .filter(|(holder, claim)| *holder != peer && is_up(holder) && has_copy(holder, claim));
+    let others = claims.iter().filter_map(|(holder, claim)| {
+        (holder != peer && is_up(holder) && has_copy(holder, claim)).then_some(holder)
+    });
+    let accepts_writes = |holder: &&PeerId| {
+        let impairment = cx.impairments.of(holder, database);
+        is_up(holder) && impairment.is_none_or(|it| it.impact < Impact::Full)
+    };
     let write_quorum = match live.settings.durability {
-        Durability::Require(quorum) if is_up(peer) => usize::from(quorum),
+        Durability::Require(quorum) if accepts_writes(&peer) => usize::from(quorum),
         _ => 0,
     };
     claims.get(peer).is_some_and(|claim| claim.ever_ready)
-        && others.count() < cx.read_quorum(database).max(write_quorum)
+        && (others.clone().count() < cx.read_quorum(database)
+            || others.filter(accepts_writes).count() < write_quorum)
 }

@@ -1,6 +1,6 @@
 //! Registry sync: catching up with at least half of the members, which intersects every majority.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use crdt::VersionVector;
 use crdt::mutation::{Mutation, active};
@@ -20,8 +20,8 @@ pub(crate) struct RegistrySync {
     pub(crate) done: u64,
     /// When it began.
     done_at: Moment,
-    /// The members that responded in it, from a registered store.
-    pub(crate) responders: BTreeSet<PeerId>,
+    /// The latest round to which each member responded from a registered store, even after the round had ended.
+    responded: BTreeMap<PeerId, u64>,
     /// The latest round that a waiter requires.
     wanted: u64,
     running: Option<Running>,
@@ -108,6 +108,10 @@ impl RegistrySync {
 
     /// Records a response; `false` if it belongs to another round.
     pub(crate) fn report(&mut self, number: u64, from: PeerId, report: Option<Report>) -> bool {
+        if report.as_ref().is_some_and(|it| it.was_ready) {
+            let latest = self.responded.entry(from).or_default();
+            *latest = number.max(*latest);
+        }
         let Some(running) = self.running.as_mut().filter(|it| it.number == number) else {
             return false;
         };
@@ -115,6 +119,11 @@ impl RegistrySync {
             .answers
             .extend(report.map(|report| (from, (report.vv, report.was_ready))));
         true
+    }
+
+    /// Whether the member has responded to this round or a later one.
+    pub(crate) fn has_responded(&self, peer: &PeerId, round: u64) -> bool {
+        self.responded.get(peer).is_some_and(|it| *it >= round)
     }
 
     /// Whether the round needs changes that this member's store refuses.
@@ -187,10 +196,6 @@ impl RegistrySync {
         if !enough && !active(Mutation::FleetComparesNothing) {
             return false;
         }
-        let answers = running.answers.iter();
-        self.responders = answers
-            .filter_map(|(peer, (_, registered))| registered.then_some(*peer))
-            .collect();
         self.done = running.number;
         self.done_at = running.started;
         self.running = None;
