@@ -62,7 +62,7 @@ async fn readiness(service: &Service) -> Result<(), Problem> {
     let cause = service.edge_status().and_then(|it| it.not_ready).or(cause);
     let replacing = service.replacement.get().filter(|task| !task.is_finished());
     let cause = cause.or_else(|| {
-        replacing.map(|_| "this node is taking over the databases of the member that it replaces; see `kvdb placement`".to_owned())
+        replacing.map(|_| "this node is taking over the databases of the member that it replaces; `kvdb status` shows what they are waiting for".to_owned())
     });
     cause.map_or(Ok(()), |cause| Err(Problem::new(Code::NotCaughtUp, cause)))
 }

@@ -46,7 +46,8 @@ use changes::{
 };
 use context::{Context, Impairments, Leases, Outbox, Rpc};
 use holdings::{
-    Databases, Growth, Holdings, Notices, Replicas, Requests, View, disk_space, eviction,
+    Databases, Growth, Holdings, Notices, Predecessors, Replicas, Requests, View, disk_space,
+    eviction,
 };
 use liveness::Liveness;
 use timekeeping::Timekeeping;
@@ -73,6 +74,7 @@ pub struct Controller {
     changes: Changes,
     admissions: Admissions,
     removals: Removals,
+    predecessors: Predecessors,
     labels: Labels,
     polls: Polls,
     learners: Learners,
@@ -124,6 +126,7 @@ impl Controller {
             changes: Changes::default(),
             admissions: Admissions::default(),
             removals: Removals::default(),
+            predecessors: Predecessors::default(),
             labels: Labels::default(),
             polls: Polls::default(),
             learners: Learners::default(),
@@ -813,6 +816,8 @@ impl Controller {
         if std::mem::replace(&mut self.cx.local.store_checked, true) {
             return;
         }
+        let sync = &self.changes.sync;
+        self.predecessors = Predecessors::find(&self.cx, |it| sync.has_responded(it, sync.done));
         let record = self.cx.registry.store(&self.cx.me).copied();
         let older = record.is_some_and(|record| {
             record.store == self.cx.local.store && record.opening >= self.cx.local.opening

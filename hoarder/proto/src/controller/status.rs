@@ -109,7 +109,7 @@ impl Controller {
         let problem = self.cx.member_problem(now).map(str::to_owned);
         problem
             .or_else(|| Some(self.stall(now)?.1))
-            .or_else(|| Diagnosis(self.view()).unready_database(now))
+            .or_else(|| Diagnosis(self.view()).unready_database(&self.predecessors, now))
     }
 
     /// Why default calls fail at this member although it reaches a quorum.

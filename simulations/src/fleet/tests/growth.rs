@@ -29,7 +29,7 @@ fn founder(seed: u64, settings: Option<DatabaseSettings>) -> Harness {
     fleet
 }
 
-fn join(fleet: &mut Harness, node: NodeId) {
+pub(super) fn join(fleet: &mut Harness, node: NodeId) {
     fleet.world.fleet.members.insert(node);
     fleet.world.fleet.added.insert(node);
     let token = fleet.add_member(0, fleet.peer(node));

@@ -20,7 +20,7 @@ fn fleet() -> (Harness, DatabaseId) {
     (fleet, db)
 }
 
-fn impair(fleet: &mut Harness, nodes: &[NodeId], impact: Impact, database: DatabaseId) {
+pub(super) fn impair(fleet: &mut Harness, nodes: &[NodeId], impact: Impact, database: DatabaseId) {
     let impairment = Impairment {
         impact,
         databases: Some([database].into()),

@@ -2,8 +2,11 @@
 
 use crdt::DatabaseId;
 use hoarder_proto::controller::{RecordDone, RegistryError};
+use kvdb_proto::health::internal::Impact;
 
+use super::growth::join;
 use super::harness::{Harness, SECOND, seeds};
+use super::impairments::impair;
 use crate::observe::NodeId;
 
 fn placed(seed: u64, members: usize, holders: u8, quorum: u8) -> (Harness, DatabaseId) {
@@ -110,4 +113,51 @@ fn repeated_forget_stays_unconfirmed_until_a_majority_has_it() {
     fleet.faults().lagging.clear();
     fleet.run(60 * SECOND);
     assert_eq!(forget(&mut fleet, 0, 4), Err(RegistryError::NotThere));
+}
+
+#[test]
+fn next_member_can_be_lost_once_a_replacement_with_a_new_identity_is_ready() {
+    for seed in seeds(8) {
+        let mut fleet = Harness::with_founders(seed, 2, 4);
+        (0..2).for_each(|node| fleet.start(node));
+        fleet.run(15 * SECOND);
+        // The checker of claims expects every founder to remain a member.
+        join(&mut fleet, 2);
+        fleet.run(15 * SECOND);
+        let (db, _) = fleet.create_with_quorum(0, "a", 3, 2);
+        fleet.until_ready(db, 3, 90);
+        fleet.confirm(2, db, 2);
+        fleet.wipe(2);
+        if seed % 2 == 0 {
+            forget(&mut fleet, 0, 2).unwrap();
+            join(&mut fleet, 3);
+        } else {
+            join(&mut fleet, 3);
+            fleet.until(60, |fleet| passes_probe(fleet, 3));
+            forget(&mut fleet, 3, 2).unwrap();
+        }
+        assert!(passes_probe(&fleet, 0) && passes_probe(&fleet, 1));
+        fleet.until_exactly(90, |fleet| passes_probe(fleet, 3));
+        fleet.wipe(1);
+        fleet.run(10 * SECOND);
+        fleet.assert_readable(3, db);
+    }
+}
+
+#[test]
+fn full_holder_does_not_count_toward_the_remaining_write_quorum() {
+    let (mut fleet, db) = placed(4, 3, 3, 2);
+    impair(&mut fleet, &[2], Impact::Full, db);
+    assert!(is_needed(forget(&mut fleet, 0, 1)));
+    assert_eq!(forget(&mut fleet, 0, 2), Ok(RecordDone::Changed));
+}
+
+#[test]
+fn forget_waits_for_a_slow_holder() {
+    let (mut fleet, db) = placed(5, 5, 3, 2);
+    let [asked, slow, dead] = fleet.holders(db);
+    fleet.crash(dead);
+    fleet.run(10 * SECOND);
+    fleet.pause(slow, 2 * SECOND);
+    assert_eq!(forget(&mut fleet, asked, dead), Ok(RecordDone::Changed));
 }

@@ -5,6 +5,7 @@ use kvdb_proto::PeerId;
 use kvdb_proto::health::internal::Impact;
 
 use super::obstacles::Obstacles;
+use super::takeover::Predecessors;
 use super::view::View;
 use crate::Moment;
 use crate::claims::{Holding, Readiness};
@@ -18,7 +19,11 @@ impl Diagnosis<'_> {
     /// A database because of which this member should not be sent requests.
     ///
     /// One unavailable database among several does not count, or it would take every member out of a load balancer.
-    pub(crate) fn unready_database(&self, now: Moment) -> Option<String> {
+    pub(crate) fn unready_database(
+        &self,
+        predecessors: &Predecessors,
+        now: Moment,
+    ) -> Option<String> {
         let View { cx, databases } = self.0;
 
         let mut offers = cx.registry.offers_by(cx.me);
@@ -28,7 +33,8 @@ impl Diagnosis<'_> {
             ));
         }
         let mut known = databases.all.keys().copied();
-        let database = known.find(|id| self.is_catching_up(id)).or_else(|| {
+        let behind = known.find(|id| self.is_catching_up(id));
+        let database = behind.or_else(|| predecessors.unfinished(cx)).or_else(|| {
             let (first, _) = cx.registry.all().next()?;
             cx.registry
                 .all()
@@ -36,10 +42,12 @@ impl Diagnosis<'_> {
                 .then_some(first)
         })?;
         let cause = self.waiting_for(&database, now);
+        let mut parts = vec![cause.unwrap_or_else(|| "its holders to catch up".to_owned())];
+        parts.extend(self.impairments([cx.me], &database, Impact::Full));
         Some(format!(
             "database {} is waiting for {}",
             cx.name(&database),
-            cause.as_deref().unwrap_or("this node to catch up")
+            parts.join("; ")
         ))
     }
 

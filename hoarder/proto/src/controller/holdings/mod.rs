@@ -8,6 +8,7 @@ mod growth;
 mod obstacles;
 mod requests;
 mod rollback;
+mod takeover;
 mod view;
 
 use std::ops::Bound;
@@ -31,6 +32,7 @@ pub(super) use growth::Growth;
 pub(super) use obstacles::Obstacles;
 pub(super) use requests::Requests;
 pub(super) use rollback::{Notices, Replicas};
+pub(super) use takeover::Predecessors;
 pub(super) use view::View;
 
 /// The holdings during one input.
