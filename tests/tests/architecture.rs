@@ -130,3 +130,16 @@ fn only_drivers_use_rocksdb_the_swarm_and_clocks() {
         forbid("simulations/src", clock, &["cli/"]);
     }
 }
+
+#[test]
+fn packages_and_the_changelog_carry_the_version_of_the_binary() {
+    let version = env!("CARGO_PKG_VERSION");
+    for (path, text) in [
+        ("clients/python/pyproject.toml", "\nversion = \""),
+        ("packaging/kubernetes.yaml", "image: kvdb:"),
+        ("CHANGELOG.md", "# Changelog\n\n## "),
+    ] {
+        let file = fs::read_to_string(Path::new(ROOT).join(path)).unwrap();
+        assert!(file.contains(&format!("{text}{version}")), "{path}");
+    }
+}
