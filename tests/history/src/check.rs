@@ -79,6 +79,9 @@ impl Anomaly {
     }
 }
 
+/// A member forwards a call to a second holder after this time at the earliest. A busy machine causes that without a fault.
+const FAILOVER_US: u64 = 400_000;
+
 pub(crate) type Violation<'a> = (&'a Call, Anomaly);
 
 /// The calls of one key.
@@ -254,8 +257,8 @@ impl<'a> KeyHistory<'a> {
         Ok(())
     }
 
-    /// Every call shows a request with the dot of its first confirmation, or else of its first appearance. After a failed attempt,
-    /// a plain write may have a second dot until it is confirmed, and in the responses to its retries.
+    /// Every call shows a request with the dot of its first confirmation, or else of its first appearance. After a failed attempt or a
+    /// failover, a plain write may have a second dot until it is confirmed, and in the responses to its retries.
     pub(crate) fn check_once(&self, call: &Call) -> Result<(), Anomaly> {
         if matches!(call.outcome, Outcome::Rejected(_) | Outcome::Written(None))
             && self.write(call).and_then(Write::dot).is_some()
@@ -278,7 +281,9 @@ impl<'a> KeyHistory<'a> {
             if (!is_settled || matches!(call.op, Op::Event) || call.request == request)
                 && attempts.any(|it| {
                     !matches!(it.op, Op::Swap(..))
-                        && (it.failed() || self.history.overlaps_outage(it))
+                        && (it.failed()
+                            || it.end - it.start >= FAILOVER_US
+                            || self.history.overlaps_outage(it))
                 })
             {
                 continue;

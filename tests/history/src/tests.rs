@@ -150,6 +150,8 @@ fn requests_must_apply_once() {
          0-9 fault; 1-2 swap 1 x; 3-4 swap 1 x !1 => confirmed attempt
          1-2 put 1; 3-4 put 1' => applied twice
          1-2 put 1; 3-4 get 1 1' => applied twice
+         1-300 put 1; 200-201 get 1' => applied twice
+         1-600 put 1; 500-501 get 1' =>
          1-600 put 1; 700-701 get 1 1' => applied twice",
     );
 }
