@@ -1,16 +1,17 @@
 #!/usr/bin/env bash
 # Checks this checkout against every release, or those given as further arguments: commits, or `latest`.
 #
-#   compat.sh api       the library crates' public API has only grown, and equals the list in tests/compat/api.txt
-#   compat.sh list      updates that list
-#   compat.sh upgrade   a running fleet of the release, from 0.3.0 on, is upgraded under writes and loses no confirmed write
+#   compat.sh api          the library crates' public API has only grown
+#   compat.sh check-list   it equals the list in tests/compat/api.txt
+#   compat.sh list         updates that list
+#   compat.sh upgrade      a running fleet of the release, from 0.3.0 on, is upgraded under writes and loses no confirmed write
 #
 # KVDB_OLD_BINARY names the only `kvdb` to upgrade from; without it the binaries are built from git.
 # A release is built in the usual target directory with this checkout's dev profile, so that it shares RocksDB and most other
 # dependencies. Its binary and API description are cached there under compat/, as is cargo-semver-checks.
 set -euo pipefail
 
-RELEASES=(d7badaa 98b8e6a a216ce64)
+RELEASES=(d7badaa 98b8e6a a216ce64 c31955cd)
 if [ "${2:-}" = latest ]; then RELEASES=("${RELEASES[-1]}"); elif [ $# -gt 1 ]; then RELEASES=("${@:2}"); fi
 # Must read the rustdoc JSON of the toolchain.
 readonly SEMVER_CHECKS=0.48.0
@@ -36,7 +37,8 @@ extract_release() {
   sed -i -e "s/^\(version = \".*\)\"/\1+$release\"/" -e '/^\[profile/,$d' "$source/Cargo.toml"
   # The same features keep the dependencies shared.
   sed -i "s/^serde = .*/$(grep '^serde = ' "$ROOT/Cargo.toml")/" "$source/Cargo.toml"
-  sed -n '/^\[profile/,$p' "$ROOT/Cargo.toml" >>"$source/Cargo.toml"
+  # The release's own crates are built once and run briefly, so they stay unoptimized.
+  sed -n -e 's/{ incremental = true/{ opt-level = 0/' -e '/^\[profile/,$p' "$ROOT/Cargo.toml" >>"$source/Cargo.toml"
   cargo_in "$source" update --workspace --quiet
 }
 
@@ -75,8 +77,6 @@ api() {
     cargo install --debug --config profile.dev.debug=false --config profile.dev.debug-assertions=false \
       --locked --root "$tools" --target-dir "$WORK/tools" "cargo-semver-checks@$SEMVER_CHECKS"
   describe_checkout
-  diff -u "$ROOT/tests/compat/api.txt" "$WORK/api.txt" ||
-    die 'the public items differ from the list; move internals to an "internal" module, or run: make api-list'
   for release in "${RELEASES[@]}"; do
     # The JSON format depends on the toolchain.
     baseline="$CACHE/$release/inlined-api-$(cargo --version | cut -d' ' -f2)"
@@ -125,10 +125,15 @@ upgrade() {
 
 case "${1:-}" in
   api) api ;;
+  check-list)
+    describe_checkout
+    diff -u "$ROOT/tests/compat/api.txt" "$WORK/api.txt" ||
+      die 'the public items differ from the list; move internals to an "internal" module, or run: make api-list'
+    ;;
   list)
     describe_checkout
     cp "$WORK/api.txt" "$ROOT/tests/compat/api.txt"
     ;;
   upgrade) upgrade ;;
-  *) die 'usage: compat.sh api | list | upgrade [latest | COMMIT...]' ;;
+  *) die 'usage: compat.sh api | check-list | list | upgrade [latest | COMMIT...]' ;;
 esac

@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use crate::Crate;
+use crate::{Crate, signature};
 
-/// One line for each item, field, variant and inherent method. A re-export from another crate is one line.
+/// One line for each item, field, variant and inherent method, with its signature or its traits.
+/// A re-export from another crate is one line.
 pub(crate) fn public_items(api: &Crate) -> BTreeSet<String> {
     let mut list = List {
         api,
@@ -38,9 +39,27 @@ impl<'a> List<'a> {
         let path = format!("{parent}{name}");
         let is_open = item["attrs"].to_string().contains("non_exhaustive");
         let suffix = if is_open { ", non_exhaustive" } else { "" };
-        self.lines
-            .insert(format!("{path} ({}{suffix})", kind(item).0));
+        let (kind, details) = kind(item);
+        let signature = signature::of(kind, details) + &self.traits(details);
+        let line = format!("{path} ({kind}{suffix}) {signature}");
+        self.lines.insert(line.trim_end().to_owned());
         self.children(&format!("{path}::"), item);
+    }
+
+    /// The traits of a type. Blanket and unstable ones are left out, since they vary with dependencies and the toolchain.
+    fn traits(&self, details: &'a Value) -> String {
+        let impls = self.items(details, "/impls").map(|it| kind(it).1);
+        let own = impls.filter(|it| it["blanket_impl"].is_null() && it["is_negative"] == false);
+        let names = own.filter_map(|it| {
+            let name = signature::types(&it["trait"]);
+            let is_listed = match name.as_str() {
+                "" | "StructuralPartialEq" | "TrivialClone" => false,
+                "Send" | "Sync" => true,
+                _ => it["is_synthetic"] == false,
+            };
+            is_listed.then_some(name)
+        });
+        Vec::from_iter(names.collect::<BTreeSet<_>>()).join(" + ")
     }
 
     fn children(&mut self, path: &str, item: &'a Value) {

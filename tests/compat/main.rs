@@ -5,6 +5,7 @@
 //! the `internal` modules, which are no part of the API. `inline-api --list CRATE.json` prints the public items instead.
 
 mod list;
+mod signature;
 
 use std::collections::HashMap;
 use std::error::Error;
