@@ -1,7 +1,7 @@
 # Shortcuts for plain cargo commands.
 
 TARGET := $(or $(CARGO_TARGET_DIR),target)
-TEST := cargo test --locked --no-fail-fast
+CARGO_TEST := cargo test --locked --no-fail-fast
 # Packages and benchmarks use link-time optimization.
 DIST := cargo build --profile dist --locked
 SIM := $(TARGET)/release/simulations
@@ -13,13 +13,34 @@ BINARY ?=
 RELEASES ?=
 PEERS := --manifest-path tests/peers/Cargo.toml
 PEERS_TARGET := $(TARGET)/peers
-# Flags of `make history`, `make cost`, `make bench-peers` and `make bench-redis`.
+# Flags of `make t`, `make history`, `make cost`, `make bench-peers` and `make bench-redis`.
 ARGS ?=
 
-.PHONY: help setup demo demo-stop test test-full test-e2e dist test-dist test-git sim-build sim sim-fresh mutation-seeds history check check-quick compat api-list cost bench bench-peers bench-redis
+# The package of `make t`, and a part of the tests' names; empty for all of its quick tests.
+CRATE ?= tests
+TEST ?=
+
+# Most tests wait for other processes, so more run at once than a small machine has cores.
+export RUST_TEST_THREADS ?= 4
+
+# The ignored tests of each suite, as filters of cargo-nextest. `test-storage` takes the rest, so none is left out.
+FLEET := (test(/^(redis::)?(fleet|crash|released)::/) - package(simulations)) | package(hoarder) | package(history)
+NETWORK := test(/^(networks|hostile|transport)::/)
+EDGE := package(tests) & test(/^join::/)
+FLOODS := test(::floods::)
+SIMULATED := package(simulations)
+PYTEST := KVDB_TEST_BINARY=$(TARGET)/debug/kvdb tests/e2e/.venv/bin/pytest -n 3 --dist loadfile --durations 5
+CLIENT_TESTS := $(wildcard tests/e2e/test_conformance*.py) tests/e2e/test_snippets.py
+REDIS_TESTS := $(wildcard tests/e2e/test_redis*.py)
+SUITES = $(shell awk '/^[a-z]/ { print $$1 }' .ci/suites)
+
+# No target is a file.
+.PHONY: $(shell awk -F : '/^[a-z][a-z0-9-]*:/ { print $$1 }' Makefile)
+# Targets replace each other's programs in the target directory.
+.NOTPARALLEL:
 
 help: ## show this list
-	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "make %-14s %s\n", $$1, $$2}' Makefile
+	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## /{printf "make %-14s %s\n", $$1, $$2}' Makefile
 
 setup: ## install missing build dependencies other than Rust (Debian, Ubuntu)
 	@scripts/setup.sh
@@ -31,41 +52,88 @@ demo-stop: ## stop the demo fleet
 	@scripts/demo.sh stop
 
 test: setup ## run the quick tests
-	$(TEST)
+	$(CARGO_TEST)
 
-test-full: test ## also run the slow tests and fault injection (needs Linux and root)
-	$(TEST) --tests -- --ignored
+# tests/compat/Cargo.toml explains the second package.
+t: ## run one package's tests without rebuilding dependencies: CRATE=crdt TEST=part_of_a_name
+	$(if $(filter tests history,$(CRATE)),cargo build --locked --bin kvdb)
+	$(CARGO_TEST) -p $(CRATE) -p compat --tests -- $(if $(TEST),--include-ignored $(TEST)) $(ARGS)
 
-test-e2e: setup ## test with Chromium, nginx, Schemathesis, Python, Go and Redis clients (needs Linux and root; installs them)
+test-build: setup
+	$(CARGO_TEST) --no-run
+
+test-full: test ## also run all slow tests and fault injection (needs Linux and root)
+	scripts/nextest 'all()'
+
+test-fleet: setup ## run the slow fleet, crash and history tests (needs Linux and root)
+	scripts/nextest '$(FLEET)'
+
+test-network: setup
+	scripts/nextest '$(NETWORK)'
+
+test-edge: setup
+	scripts/nextest '$(EDGE)'
+
+test-floods: setup
+	scripts/nextest '$(FLOODS)'
+
+test-storage: setup
+	scripts/nextest 'not ($(FLEET) | $(NETWORK) | $(EDGE) | $(FLOODS) | $(SIMULATED))'
+
+e2e-build:
 	scripts/setup.sh --ci
-	$(TEST) --no-run --test http
-	cargo build --locked --example conformance
-	KVDB_TEST_BINARY=$(TARGET)/debug/kvdb tests/e2e/.venv/bin/pytest tests/e2e
+	cargo build --locked --bin kvdb --example conformance
+
+test-e2e: e2e-build ## test with Chromium, nginx, Schemathesis, Python, Go and Redis clients (needs Linux and root; installs them)
+	$(PYTEST) tests/e2e
+
+test-clients: e2e-build
+	$(PYTEST) $(CLIENT_TESTS)
+
+test-redis: e2e-build
+	$(PYTEST) $(REDIS_TESTS)
+
+test-web: e2e-build
+	$(PYTEST) tests/e2e $(addprefix --ignore ,$(CLIENT_TESTS) $(REDIS_TESTS))
 
 dist: $(if $(BINARY),,setup) ## build a tarball and a Debian package in dist/
 	$(if $(BINARY),,$(DIST) --bin kvdb)
 	scripts/dist.sh "$(or $(BINARY),$(TARGET)/dist/kvdb)" dist
 
 test-dist: setup ## package the test build, then install, run and remove it in a sandbox (needs root and scripts/setup.sh --ci)
-	$(if $(BINARY),,$(TEST) --no-run)
+	$(if $(BINARY),,cargo build --locked --bin kvdb)
 	scripts/test-dist.sh "$(or $(BINARY),$(TARGET)/debug/kvdb)"
 
 test-git: setup ## test `cargo install --git` and a dependency by git URL, on the last commit (needs jq)
 	scripts/test-git.sh
 
 sim-build: setup
+	scripts/build.sh simulations
+
+mutations-build: setup
 	KVDB_FEATURES=simulations/mutations scripts/build.sh simulations
 
-# `make test` runs seeds 0 and 1 of most scenarios.
-sim: sim-build ## simulate every scenario, and check that every mutation is caught, on fixed seeds
+sim: sim-short sim-long mutations ## simulate every scenario, and check that every mutation is caught, on fixed seeds
+
+sim-short: sim-build
+	$(SIM) run --scenario all --seeds 0..2
+
+sim-long: sim-seeds sim-cases
+
+sim-seeds: sim-build
 	$(SIM) run --scenario all --seeds 2..6
 	for scenario in chaos swarm swarm-fleet; do $(SIM) run --scenario $$scenario --seeds 6..36 || exit 1; done
+
+sim-cases: setup
+	scripts/nextest '$(SIMULATED)'
+
+mutations: mutations-build
 	$(SIM) mutations
 
 sim-fresh: sim-build ## simulate every scenario on random seeds, printed for replay (SEEDS=10 of each)
 	$(SIM) run --scenario all --fresh $(or $(SEEDS),10)
 
-mutation-seeds: sim-build ## update the seeds that catch each mutation, in simulations/mutations.md
+mutation-seeds: mutations-build ## update the seeds that catch each mutation, in simulations/mutations.md
 	$(SIM) mutations >$(TARGET)/mutations.md
 	mv $(TARGET)/mutations.md simulations/mutations.md
 
@@ -73,49 +141,84 @@ history: setup ## run a real fleet under a random workload and faults, and check
 	scripts/build.sh kvdb history
 	$(TARGET)/release/history $(ARGS)
 
-check: check-quick test sim ## run all pre-commit checks: lints, tests, simulations and a quick benchmark
-	scripts/build.sh bench kvdb
-	$(TARGET)/release/bench --quick --out /dev/null
+check: check-quick test sim-short ## run the pre-commit checks: lints, quick tests and short simulations
 
-check-quick: setup ## check formatting, lints, rustdoc and the wasm build of crdt; runs no tests
+check-release: ## run every check, against every release (needs Linux and root)
+	scripts/setup.sh --ci
+	$(MAKE) -k check test-fleet $(SUITES) bench-quick test-git
+
+check-quick: lint-format lint-clippy lint-api lint-mutations lint-peers lint-fuzz lint-doc lint-wasm lint-shell lint-lua lint-web lint-python lint-clients ## check formatting, lints, the list of public items and rustdoc; runs no tests
+
+lint-format: setup
 	cargo fmt --all --check
-	cargo clippy --all-targets --locked -- -D warnings
-	cargo clippy --bin simulations --features simulations/mutations --locked -- -D warnings
-	@scripts/setup.sh --peers
 	cargo fmt $(PEERS) --check
+
+lint-clippy: setup
+	cargo clippy --all-targets --locked --keep-going -- -D warnings
+
+lint-api: setup
+	scripts/compat.sh check-list
+
+lint-mutations: setup
+	cargo clippy --bin simulations --features simulations/mutations --locked -- -D warnings
+
+lint-peers:
+	@scripts/setup.sh --peers
 	cargo clippy $(PEERS) --target-dir $(PEERS_TARGET) --locked -- -D warnings
-	cargo check --manifest-path fuzz/Cargo.toml --locked
-	RUSTDOCFLAGS='-D warnings' cargo doc --no-deps --locked
+
+lint-fuzz: setup
+	@if command -v jq >/dev/null; then scripts/fuzz --check; else echo 'skipped: the fuzz targets, since jq is not installed'; fi
+
+lint-doc: setup
+	RUSTDOCFLAGS='-D warnings' cargo doc --no-deps --locked --keep-going
+
+lint-wasm:
 	@if rustup target list --installed 2>/dev/null | grep -qx wasm32-unknown-unknown; then \
 	  echo 'cargo build -p crdt --target wasm32-unknown-unknown'; \
 	  cargo build --release -p crdt --locked --target wasm32-unknown-unknown; \
 	else echo 'skipped: crdt for wasm32-unknown-unknown (rustup target add wasm32-unknown-unknown)'; fi
+
+lint-shell:
 	@if command -v shellcheck >/dev/null; then shellcheck scripts/* packaging/debian/p* clients/check .ci/run; \
 	else echo 'skipped: shellcheck is not installed'; fi
+
+lint-lua:
 	@if command -v luacheck >/dev/null; then luacheck --std lua51 daemon/src; else echo 'skipped: luacheck is not installed'; fi
+
+lint-web:
 	@for project in daemon/console tests/e2e/redis_clients; do \
 	  if [ -d $$project/node_modules ]; then npm --prefix $$project run check || exit 1; \
 	  else echo "skipped: tsc and Biome in $$project (scripts/setup.sh --ci)"; fi; \
 	done
+
+lint-python:
 	@if [ -d tests/e2e/.venv ]; then cd tests/e2e && .venv/bin/ruff format --check && .venv/bin/ruff check && .venv/bin/mypy .; \
 	else echo 'skipped: Ruff and mypy (scripts/setup.sh --ci)'; fi
+
+lint-clients:
 	@if [ -d tests/e2e/.venv ]; then clients/check; else echo 'skipped: the Python and Go clients (scripts/setup.sh --ci)'; fi
 
-compat: setup ## check the public API against every release, and a rolling upgrade from 0.3.0 (select with RELEASES=latest)
+compat: compat-api compat-upgrade ## check the public API against every release, and a rolling upgrade from 0.3.0 on (select with RELEASES=latest)
+
+compat-api: setup
 	scripts/compat.sh api $(RELEASES)
+
+compat-upgrade: setup
 	scripts/compat.sh upgrade $(RELEASES)
 
 api-list: setup ## update the list of public items, in tests/compat/api.txt
 	scripts/compat.sh list
 
-cost: ## count allocations, task polls, system calls and instructions per call; fails if one rose by a tenth (see ARGS=--help)
-	scripts/setup.sh --ci
-	$(TEST) --no-run --test http
+cost: e2e-build ## count allocations, task polls, system calls and instructions per call; fails if one rose by a tenth (see ARGS=--help)
 	KVDB_TEST_BINARY=$(TARGET)/debug/kvdb tests/e2e/.venv/bin/python tests/e2e/cost.py $(ARGS)
 
 bench: setup ## benchmark against plain RocksDB and measure failover (select with ROWS=get,list); writes bench-report.json
 	$(DIST) --bin bench --bin kvdb
 	$(TARGET)/dist/bench $(if $(ROWS),--rows $(ROWS)) --out bench-report.json
+
+bench-quick: setup
+	scripts/build.sh bench kvdb
+	$(TARGET)/release/bench --quick --out /dev/null
 
 bench-peers: ## benchmark against etcd and NATS KV (needs Linux and Go; see ARGS=--help); updates docs/benchmarks.md
 	@scripts/setup.sh --peers
