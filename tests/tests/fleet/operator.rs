@@ -132,11 +132,10 @@ fn operator_can_drain_change_holders_and_forget_a_member() {
                 .unwrap();
         (strings(&written["holders"]).len() == 3).then_some(())
     });
-    forget_holder(
-        &mut fleet,
-        asked,
-        three.into_iter().find(|at| *at != asked).unwrap(),
-    );
+    // The only holder of `demo` cannot be forgotten.
+    let needed = [asked, fleet.wait_holders(1)[0]];
+    let gone = three.into_iter().find(|at| !needed.contains(at)).unwrap();
+    forget_holder(&mut fleet, asked, gone);
 }
 
 /// One of three holders stops and never comes back.
