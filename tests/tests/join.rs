@@ -233,7 +233,14 @@ fn identical_nodes_form_one_fleet_with_extra_and_wiped_nodes() {
     hosts[3].wait_three_holders();
     hosts[3].run(&["put", "/a", "b"]);
 
-    let [wiped, ..] = &mut hosts;
+    let [wiped, others @ ..] = &mut hosts;
+    // The new node recognizes its predecessor by the addresses that the other members have saved.
+    let address = format!("/tcp/{}/", wiped.0.peer);
+    for other in others {
+        wait_for("the address to be saved", || {
+            fs::read_to_string(other.data().join("peers")).is_ok_and(|it| it.contains(&address))
+        });
+    }
     wiped.0.kill();
     fs::remove_dir_all(wiped.data()).unwrap();
     wiped.form(SECRET, &seeds);
