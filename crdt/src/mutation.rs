@@ -102,7 +102,7 @@ mutations! {
     FleetImageUnnoticed "fleet-image-unnoticed" "A rolled-back store goes undetected."
     FleetStoreIgnored "fleet-store-ignored" "A member's report counts even if its store changed."
     FleetSettlesAtOnce "fleet-settles-at-once" "A member claims databases without waiting for the settle window."
-    FleetLoweredAtOnce "fleet-lowered-at-once" "A lower holder count or write quorum takes effect before other members know of it."
+    FleetLoweredAtOnce "fleet-lowered-at-once" "A change of voters finishes before the other holders know of it."
     FleetUnseasonedCounts "fleet-unseasoned-counts" "An empty store counts in a registry sync."
     FleetWeakerRetry "fleet-weaker-retry" "A retry with stronger durability joins a weaker attempt."
     FleetPauseUnnoticed "fleet-pause-unnoticed" "A holder stays ready after a pause."
@@ -110,7 +110,7 @@ mutations! {
     FleetClaimHere "fleet-claim-here" "A claim counts before a majority has stored it."
     FleetReleasesUnasked "fleet-releases-unasked" "A hand-off accepts confirmations of earlier attempts."
     FleetNeverFreezes "fleet-never-freezes" "A member moves databases while fewer than half of the members are live."
-    FleetLeastRaised "fleet-least-raised" "The read quorum shrinks while a holder may still use the old write quorum."
+    FleetLeastRaised "fleet-least-raised" "A change of voters finishes before the new quorum has the earlier writes."
 }
 
 mutations! {
@@ -147,6 +147,8 @@ mutations! {
     CopiesByValue "copies-by-value" "The second copy of a request is removed if no sibling has its value."
     SmallSkewKept "fleet-small-skew-kept" "A member uses its own clock if that is within 5 s of the fleet's time."
     ReplicasUnawaited "expiry-replicas-unawaited" "A holder deletes expired values while an edge replica is offline."
+    DecisionNotAdopted "fleet-decision-not-adopted" "A new coordinator ignores its predecessor's proposal."
+    JointIgnored "fleet-joint-ignored" "During a change of voters, quorums hold only among the old voters."
 }
 
 #[cfg(not(feature = "mutations"))]

@@ -136,7 +136,7 @@ pub(crate) async fn start(
     Disks(&node).warn_below(options.reserve);
     let mut controller = new_controller(&node, &state, options);
     controller.import_with(imports.settings);
-    hoarder_proto::internal::enable_expiry_level(&mut controller);
+    hoarder_proto::internal::enable_voters_level(&mut controller);
     if let Some(issuer) = issuer {
         hoarder_proto::internal::admitted_by(&mut controller, issuer);
     }

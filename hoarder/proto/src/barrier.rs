@@ -6,6 +6,7 @@
 //! The holder commits up to 256 writes as a group and fsyncs while the block travels, so the holders' fsyncs overlap. Generated
 //! request ids start with the time, which keeps their inserts local.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::time::Duration;
@@ -16,6 +17,7 @@ use kvdb_proto::PeerId;
 use thiserror::Error;
 
 use crate::limits::{MAX_HOLDERS, MAX_WAITING_WRITES};
+use crate::registry::Configuration;
 use crate::{Epoch, Moment};
 
 /// The acknowledgements that a write waits for.
@@ -177,6 +179,41 @@ struct Wait {
     durability: Durability,
     deadline: Moment,
     agreement: Option<Agreement>,
+    /// Since when the write has had its acknowledgements, and has waited only for a registry lease.
+    acknowledged: Cell<Option<Moment>>,
+}
+
+/// What a confirmation needs in addition to its number of acknowledgements.
+pub(crate) struct Requirements<'a> {
+    /// This node may confirm writes.
+    pub(crate) is_ready: bool,
+    /// The holders of read leases, which must all acknowledge.
+    pub(crate) leased: &'a [PeerId],
+    pub(crate) quorum: Option<Quorum<'a>>,
+}
+
+/// A write that asks for W copies needs a write quorum of the configuration that was in force when it got them.
+pub(crate) struct Quorum<'a> {
+    pub(crate) configuration: &'a Configuration,
+    pub(crate) now: Moment,
+    /// Whether this node knows of every change of voters that took effect before a time.
+    pub(crate) is_current: &'a dyn Fn(Moment) -> bool,
+}
+
+impl Quorum<'_> {
+    fn confirms(&self, wait: &Wait, has: impl Fn(&PeerId) -> bool) -> bool {
+        if self
+            .configuration
+            .sets()
+            .all(|it| wait.durability.needed() < it.write)
+        {
+            return true;
+        }
+        let since = wait.acknowledged.get().unwrap_or(self.now);
+        let is_quorum = self.configuration.is_write_quorum(has);
+        wait.acknowledged.set(is_quorum.then_some(since));
+        is_quorum && (self.is_current)(since)
+    }
 }
 
 /// A waiting write's dot and call number. No-op writes use seq 0.
@@ -306,6 +343,7 @@ impl Barrier {
         agreement: Option<Agreement>,
     ) {
         let wait = Wait {
+            acknowledged: Cell::default(),
             all: None,
             writes,
             durability,
@@ -333,6 +371,7 @@ impl Barrier {
             lacking.merge(&merged.beyond(&acked));
         }
         let wait = Wait {
+            acknowledged: Cell::default(),
             all: Some(lacking),
             writes: 1,
             durability,
@@ -398,16 +437,21 @@ impl Barrier {
         holders: &BTreeSet<PeerId>,
         live: &BTreeSet<PeerId>,
     ) -> Vec<(u64, Outcome)> {
-        self.settle_with(database, &Vec::from_iter(holders.clone()), live, &[])
+        let required = Requirements {
+            is_ready: holders.contains(&self.me),
+            leased: &[],
+            quorum: None,
+        };
+        self.settle_with(database, &Vec::from_iter(holders.clone()), live, &required)
     }
 
-    /// As [`Self::settle`], but a confirmation also needs the acknowledgement of each of `required`.
+    /// As [`Self::settle`], with further requirements.
     pub(crate) fn settle_with(
         &mut self,
         database: &DatabaseId,
         holders: &[PeerId],
         live: &BTreeSet<PeerId>,
-        required: &[PeerId],
+        required: &Requirements<'_>,
     ) -> Vec<(u64, Outcome)> {
         let Some(acks) = self.databases.get_mut(database) else {
             return Vec::new();
@@ -443,12 +487,18 @@ impl Barrier {
                     Durability::Require(k) | Durability::Prefer(k) => {
                         let k =
                             usize::from(k) - usize::from(active(Mutation::FleetOneLess) && k > 1);
-                        let has = |peer| {
+                        let has = |peer: &PeerId| {
                             acks.durable
                                 .get(peer)
                                 .is_some_and(|vv| wait.is_covered(place, vv))
                         };
-                        count >= k && counts(&me) && has(&me) && required.iter().all(has)
+                        let confirms =
+                            |it: &Quorum<'_>| it.confirms(wait, |peer| counts(peer) && has(peer));
+                        required.quorum.as_ref().is_none_or(confirms)
+                            && count >= k
+                            && required.is_ready
+                            && has(&me)
+                            && required.leased.iter().all(has)
                     }
                 };
                 let hopeless = match (&wait.agreement, wait.durability) {

@@ -1,17 +1,17 @@
 //! The claim state machine: how one node joins, holds and hands off one database.
 //!
-//! **Invariant.** A write confirmed by the write quorum W was on the disks of W ready holders. The read quorum is
-//! `R = ever-ready claims − least + 1`, where [`least`](crate::registry::Live::least) is the lowest W that confirmed writes may
-//! still depend on. The quorums intersect, so a node that catches up with R claimants has every such write. A claimant counts
-//! towards R only while it has the store on which it was ready. A holder hands off only when N others have all its data.
+//! A claim is a member's own statement about its copy. The database's configuration says whether that copy counts; see
+//! `docs/design/voters.md`.
 //!
 //! **Becoming ready.** A joiner stores its claim on a majority of the members, *then* syncs the registry with at least half of
-//! them, and *then* requests the holders' version vectors. Of two concurrent joiners, at least one therefore sees the other. Its
-//! first ready claim counts only once a majority has stored it, and every holder has seen it or the holders' registry leases have
-//! expired.
+//! them, and *then* catches up with a read quorum. It counts itself only if it still has all that it acknowledged. A learner then
+//! waits to become a voter.
 //!
-//! **Leaving.** The holder tries its hand-off request first while it still serves: a leaving holder does not vote, so leaving
-//! beside a frozen holder would stall conditional writes.
+//! **Leaving.** A holder that no longer votes deletes its copy once N others have all of it.
+//!
+//! **Without agreement**, during an upgrade and in [`Holding::step`], every claimant that was ever ready votes. A joiner's first
+//! ready claim then counts only once a majority has stored it, and every holder has seen it or the holders' registry leases have
+//! expired.
 
 mod eviction;
 mod joining;
@@ -25,20 +25,20 @@ use crdt::{DatabaseId, VersionVector};
 use kvdb_proto::PeerId;
 
 use crate::limits::QUIET_TIME;
-use crate::registry::{Claim, ClaimState, Settings};
+use crate::registry::{Claim, ClaimState, Configuration, Holders, Settings};
 use crate::wire::{Cover, CoverAnswer, Report, Verdict};
 use crate::{Moment, StoreId};
 
+#[doc(hidden)]
 pub use eviction::Eviction;
 use joining::Joining;
 pub use joining::is_enough;
-pub(crate) use joining::read_quorum;
-use leaving::{Leaving, Probe};
+use leaving::Leaving;
 
 /// Timeouts of the claim protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClaimOptions {
-    /// How long a holder that placement no longer selects keeps serving, idle, before it hands off.
+    /// How long a holder that placement no longer selects keeps its copy before it hands off.
     pub quiet_time: Duration,
     /// Timeout of one hand-off attempt.
     pub leave_attempt: Duration,
@@ -112,6 +112,38 @@ pub struct Context<'a> {
     pub frozen: bool,
     /// A random number.
     pub random: u64,
+}
+
+/// A [`Context`] with the database's voters.
+struct Inputs<'a> {
+    context: &'a Context<'a>,
+    voters: Holders<'a>,
+    /// The members do not agree on voters, so a joiner becomes one by its own claim.
+    promotes_itself: bool,
+}
+
+impl<'a> std::ops::Deref for Inputs<'a> {
+    type Target = Context<'a>;
+
+    fn deref(&self) -> &Context<'a> {
+        self.context
+    }
+}
+
+impl Inputs<'_> {
+    fn is_agreed(&self) -> bool {
+        self.voters.configuration.is_agreed()
+    }
+
+    /// Whether the members have agreed on this node as a voter, so that it must keep a copy.
+    fn must_stay(&self) -> bool {
+        self.is_agreed() && self.voters.configuration.is_voter(&self.me)
+    }
+
+    /// Whether the members have agreed that this node takes calls.
+    fn is_promoted(&self) -> bool {
+        self.is_agreed() && self.voters.configuration.current.contains(&self.me)
+    }
 }
 
 /// An action that a holding requests.
@@ -189,8 +221,8 @@ pub struct Holding {
     caught_up: Option<Moment>,
     /// At the last step, this node's claim was ready on its current store.
     was_ready: bool,
-    /// A ready holder's check that the other holders respond, which precedes its hand-off.
-    probe: Option<Box<Probe>>,
+    /// At the last step, this ready holder was only completing its calls.
+    going: bool,
 }
 
 impl Holding {
@@ -208,7 +240,7 @@ impl Holding {
             gathering_since: None,
             caught_up: None,
             was_ready: false,
-            probe: None,
+            going: false,
         }
     }
 
@@ -236,15 +268,15 @@ impl Holding {
             .filter(|_| matches!(self.phase, Phase::Ready))
     }
 
-    /// Whether only running calls delay the hand-off. New calls must then go to other holders, or the hand-off would starve.
+    /// Whether this ready holder only completes its running calls. New calls must go to other holders.
     #[must_use]
     pub fn is_going(&self) -> bool {
-        self.probe.as_deref().is_some_and(Probe::has_passed)
+        self.going
     }
 
-    /// Whether the holding occupies a hand-off slot.
-    pub(crate) fn is_handing_off(&self) -> bool {
-        self.probe.is_some() || self.readiness() == Readiness::Leaving
+    /// Whether the joiner has caught up, and waits to become a voter.
+    pub(crate) fn has_caught_up(&self) -> bool {
+        matches!(self.phase, Phase::Joining(Joining::Announcing))
     }
 
     /// Whether the node is joining.
@@ -275,7 +307,7 @@ impl Holding {
                 Some("this node to catch up with the other holders")
             }
             Phase::Joining(Joining::Announcing) => {
-                Some("the other members to learn that this node is a holder")
+                Some("the members to agree that this node is a holder")
             }
             Phase::Leaving(_) => Some("the other holders to confirm this node's hand-off"),
             _ => None,
@@ -323,8 +355,6 @@ impl Holding {
     pub fn covered(&mut self, from: PeerId, answer: &CoverAnswer) {
         if let Phase::Leaving(leaving) = &mut self.phase {
             leaving.answered(from, answer);
-        } else if let Some(probe) = &mut self.probe {
-            probe.answered(from, answer);
         }
     }
 
@@ -354,6 +384,30 @@ impl Holding {
 
     /// Advances the state machine. Call it whenever the context may have changed; extra calls are harmless.
     pub fn step(&mut self, context: &Context<'_>) -> Vec<Want> {
+        let least = context.settings.map_or(1, |it| it.least);
+        self.step_under(
+            context,
+            &Configuration::derived(context.claims, least),
+            true,
+        )
+    }
+
+    /// As [`Self::step`], with these voters.
+    pub(crate) fn step_under(
+        &mut self,
+        context: &Context<'_>,
+        configuration: &Configuration,
+        promotes_itself: bool,
+    ) -> Vec<Want> {
+        let claims = context.claims;
+        let context = &Inputs {
+            context,
+            voters: Holders {
+                configuration,
+                claims,
+            },
+            promotes_itself,
+        };
         let mut wants = Vec::new();
         let own = context.claims.get(&context.me);
         self.was_ready =
@@ -373,16 +427,15 @@ impl Holding {
     }
 
     /// One pass; whether the phase has changed.
-    fn pass(&mut self, context: &Context<'_>, own: Option<&Claim>, wants: &mut Vec<Want>) -> bool {
-        // Only a serving holder that still wants to leave keeps its probe.
-        let probe = self.probe.take();
+    fn pass(&mut self, context: &Inputs<'_>, own: Option<&Claim>, wants: &mut Vec<Want>) -> bool {
+        self.going = false;
         if context.settings.is_none() {
             return self.dropped(own, wants);
         }
         match &mut self.phase {
             Phase::Idle => self.idle(context, own, wants),
             Phase::Joining(_) => self.join(context, own, wants),
-            Phase::Ready => self.serve(context, own, probe, wants),
+            Phase::Ready => self.serve(context, own, wants),
             Phase::Leaving(_) => self.leave(context, own, wants),
             // Retry a failed registry write, but do not repeat one in progress.
             Phase::Unclaiming | Phase::Withdrawing if own.is_some() => {
@@ -418,7 +471,7 @@ impl Holding {
         false
     }
 
-    fn idle(&mut self, context: &Context<'_>, own: Option<&Claim>, wants: &mut Vec<Want>) -> bool {
+    fn idle(&mut self, context: &Inputs<'_>, own: Option<&Claim>, wants: &mut Vec<Want>) -> bool {
         // Always resume an existing claim, because only a ready holder may release it.
         if own.is_some() {
             self.begin_joining();
@@ -427,7 +480,14 @@ impl Holding {
         if !context.may_move {
             return false;
         }
-        let served = context.claims.values().any(|claim| claim.ever_ready);
+        if context.must_stay() {
+            self.begin_joining();
+            return true;
+        }
+        if !context.is_agreed() && !context.promotes_itself {
+            return false;
+        }
+        let served = !context.voters.configuration.current.peers.is_empty();
         let creator = context.settings.map(|settings| settings.creator) == Some(context.me);
         if (context.desired && served) || (creator && !served) {
             if context.may_join {
@@ -438,26 +498,21 @@ impl Holding {
             return context.may_join;
         }
         let taken_over = ready_others(context).len() >= usize::from(context.holders);
-        if !(self.open && served && taken_over) {
-            return false;
-        }
-        if context.may_leave {
-            self.begin_leaving(context, wants);
-        } else {
-            wants.push(Want::RoomToLeave);
-        }
-        context.may_leave
+        self.open && served && taken_over && self.begin_leaving(context, wants)
     }
 
-    /// Whether placement has not selected this node for the whole quiet time.
-    fn is_quiet(&self, context: &Context<'_>) -> bool {
-        self.undesired
-            .is_some_and(|since| context.now >= since + context.options.quiet_time)
+    /// Whether no quorum depends on this node, and placement has not selected it for the whole quiet time.
+    fn is_surplus(&self, context: &Inputs<'_>) -> bool {
+        context.may_move
+            && !context.must_stay()
+            && self
+                .undesired
+                .is_some_and(|since| context.now >= since + context.options.quiet_time)
     }
 
     fn begin_joining(&mut self) {
         self.phase = Phase::Joining(Joining::Claiming);
-        self.probe = None;
+        self.going = false;
         self.ask_anew();
     }
 
@@ -469,13 +524,7 @@ impl Holding {
         self.generation += 1;
     }
 
-    fn serve(
-        &mut self,
-        context: &Context<'_>,
-        own: Option<&Claim>,
-        probe: Option<Box<Probe>>,
-        wants: &mut Vec<Want>,
-    ) -> bool {
+    fn serve(&mut self, context: &Inputs<'_>, own: Option<&Claim>, wants: &mut Vec<Want>) -> bool {
         let standing = own
             .is_some_and(|claim| claim.state == ClaimState::Ready && claim.store == context.store);
         if !standing || !context.healthy {
@@ -487,29 +536,34 @@ impl Holding {
             }
             return true;
         }
-        self.is_quiet(context)
-            && context.may_move
-            && is_next_to_leave(context)
-            && self.prepare_to_leave(context, probe, wants)
+        let leaves = self.is_surplus(context) && is_next_to_leave(context);
+        self.going = if context.is_agreed() {
+            !context.is_promoted()
+        } else {
+            leaves && context.may_leave
+        };
+        leaves && !context.in_use && self.begin_leaving(context, wants)
     }
 }
 
-/// Whether enough others serve, no other holder is leaving, and this node ranks last among those
-/// that want to. This only makes concurrent hand-offs rare; the protocol makes them safe.
-fn is_next_to_leave(context: &Context<'_>) -> bool {
+/// Whether enough others serve. Without agreement, holders also leave one at a time.
+fn is_next_to_leave(context: &Inputs<'_>) -> bool {
     let leaving = context
         .claims
         .iter()
         .any(|(peer, claim)| *peer != context.me && claim.state == ClaimState::Leaving);
-    !leaving && !context.yields && ready_others(context).len() >= usize::from(context.holders)
+    (context.is_agreed() || !(leaving || context.yields))
+        && ready_others(context).len() >= usize::from(context.holders)
 }
 
-/// The other live members with ready claims.
-fn ready_others(context: &Context<'_>) -> Vec<PeerId> {
-    let ready = |(peer, claim): (&PeerId, &Claim)| {
-        let counts =
-            *peer != context.me && claim.state == ClaimState::Ready && context.live.contains(peer);
-        counts.then_some(*peer)
-    };
-    context.claims.iter().filter_map(ready).collect()
+/// The other live members that serve.
+fn ready_others(context: &Inputs<'_>) -> Vec<PeerId> {
+    let others = context
+        .claims
+        .keys()
+        .copied()
+        .filter(|peer| *peer != context.me);
+    others
+        .filter(|peer| context.voters.serves(peer) && context.live.contains(peer))
+        .collect()
 }

@@ -6,7 +6,8 @@
 //! | `context` | Membership, the registry, acknowledgements, registry leases, the outbox |
 //! | `ring` | Which members of a large fleet exchange heartbeats |
 //! | `liveness` | Heartbeats and probes |
-//! | `holdings` | This node's claims, hand-offs and evictions |
+//! | `holdings` | This node's claims and hand-offs |
+//! | `voters` | Agreement on changes of voters |
 //! | `calls` | Reads and writes, from routing to confirmation |
 //! | `changes` | Changes to the registry, admission and recovery |
 
@@ -22,7 +23,9 @@ mod options;
 mod ring;
 mod status;
 mod timekeeping;
+mod voters;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crdt::mutation::{Defect, Mutation, active};
@@ -32,9 +35,10 @@ use kvdb_proto::PeerId;
 use crate::agreement::Done;
 use crate::claims::{Readiness, Want};
 use crate::limits::{
-    HOUSEKEEPING_INTERVAL, MAX_DEADLINE, MIN_LINK_TIMEOUT, REGISTRY_LEASE, SUSPEND_THRESHOLD,
+    HOUSEKEEPING_INTERVAL, LONG_PAUSE, MAX_DEADLINE, MIN_LINK_TIMEOUT, REGISTRY_LEASE,
+    SUSPEND_THRESHOLD,
 };
-use crate::registry::{Entries, NewSettings, Touched, is_growth_key};
+use crate::registry::{Entries, NewSettings, Touched};
 use crate::routing::Origin;
 use crate::wire::{Answer, Body, Code, Frame, Refusal, Report};
 use crate::{Moment, StoreId};
@@ -42,15 +46,13 @@ use crate::{Moment, StoreId};
 pub(crate) use calls::Batch;
 use calls::{CallPath, CallState};
 use changes::{
-    Admissions, Changes, Labels, Learners, Polls, Proposal, Recovery, Removals, admin, partitions,
+    Admissions, Changes, Labels, Polls, Proposal, Recovery, Removals, Request, admin, partitions,
 };
 use context::{Context, Impairments, Leases, Outbox, Rpc};
-use holdings::{
-    Databases, Growth, Holdings, Notices, Predecessors, Replicas, Requests, View, disk_space,
-    eviction,
-};
+use holdings::{Databases, Holdings, Notices, Replicas, Requests, Takeover, View, disk_space};
 use liveness::Liveness;
 use timekeeping::Timekeeping;
+use voters::Coordinator;
 
 pub use crate::interface::{Input, Output, RecordDone, RegistryError, Start};
 pub use crate::registry::DatabaseSettings;
@@ -66,7 +68,7 @@ pub struct Controller {
     liveness: Liveness,
     timekeeping: Timekeeping,
     databases: Databases,
-    growth: Growth,
+    coordinator: Coordinator,
     replicas: Replicas,
     notices: Notices,
     requests: Requests,
@@ -74,10 +76,9 @@ pub struct Controller {
     changes: Changes,
     admissions: Admissions,
     removals: Removals,
-    predecessors: Predecessors,
+    takeover: Takeover,
     labels: Labels,
     polls: Polls,
-    learners: Learners,
     recovery: Recovery,
     /// A database whose writes do not reach the disk.
     stalled_writes: Option<DatabaseId>,
@@ -118,7 +119,7 @@ impl Controller {
             liveness: Liveness::new(signer, verifier, now),
             timekeeping: Timekeeping::default(),
             databases,
-            growth: Growth::default(),
+            coordinator: Coordinator::default(),
             replicas: Replicas::default(),
             notices: Notices::default(),
             requests: Requests::default(),
@@ -126,10 +127,9 @@ impl Controller {
             changes: Changes::default(),
             admissions: Admissions::default(),
             removals: Removals::default(),
-            predecessors: Predecessors::default(),
+            takeover: Takeover::default(),
             labels: Labels::default(),
             polls: Polls::default(),
-            learners: Learners::default(),
             recovery: Recovery::default(),
             stalled_writes: None,
             last_tick: now,
@@ -209,7 +209,12 @@ impl Controller {
         if self.cx.clock.is_disputed() {
             self.timekeeping.ask(&mut self.cx, now);
         }
-        self.growth.record(&mut self.cx, &self.databases, now);
+        while std::mem::take(&mut self.coordinator.is_woken) {
+            let (cx, sync) = (&mut self.cx, &mut self.changes.sync);
+            self.coordinator
+                .advance(cx, &self.databases, &mut self.leases, sync);
+            self.advance_registry_sync(now);
+        }
         self.cx.out.take()
     }
 
@@ -267,6 +272,9 @@ impl Controller {
             self.invalidate_readiness();
             self.cx.membership.unsettle(now);
             self.holdings().want_all();
+        }
+        if pause >= LONG_PAUSE.min(self.cx.options.membership.dead_after) {
+            self.cx.interruption = Some((now, BTreeSet::new()));
         }
         if pause >= MIN_LINK_TIMEOUT {
             self.cx.links.stalled(now);
@@ -367,11 +375,7 @@ impl Controller {
                 token,
                 peer,
                 patience,
-            } => {
-                self.removals.request(token, peer, now + patience);
-                self.advance_changes(now);
-                self.advance_registry_sync(now);
-            }
+            } => self.request_removal((token, Request::Forget, peer), now + patience, now),
             Input::Compare { token, patience } => {
                 self.changes.await_sync(cx, token, now + patience);
                 self.advance_registry_sync(now);
@@ -416,9 +420,14 @@ impl Controller {
         self.advance_registry_sync(now);
         self.call_path().expire(now);
         self.advance_changes(now);
+        self.coordinator.is_woken = true;
+        self.cx.confirm_membership(self.cx.me, now);
+        if self.cx.interruption.is_some() && self.cx.local.store_checked {
+            self.leases.renew(&mut self.cx, now, now);
+        }
         if now >= self.next_housekeeping {
             self.next_housekeeping = now + HOUSEKEEPING_INTERVAL;
-            self.learners.promote(&mut self.cx);
+            self.cx.reconcile.want(self.cx.registry_id);
             self.labels.publish(&mut self.cx);
             self.polls.publish(&mut self.cx, now);
             self.recovery.advance(&mut self.cx, &self.databases, now);
@@ -434,13 +443,14 @@ impl Controller {
         if self.liveness.update_topology(&mut self.cx, zones, now) {
             self.timekeeping.ask(&mut self.cx, now);
             self.holdings().want_all();
+            self.cx.reconcile.want(self.cx.registry_id);
         }
     }
 
     /// Steps a database's holding, and resumes whatever waits for it.
     fn reconcile(&mut self, database: DatabaseId, now: Moment) {
         if database == self.cx.registry_id {
-            return;
+            return self.review_voters(database);
         }
         let before = self.holdings().prepare(database, now);
         if !changes::is_reserved(self.view(), &database) {
@@ -464,12 +474,16 @@ impl Controller {
         self.call_path().review_term(&database);
         self.respond_to_deferred(database);
         self.call_path().resume(database, now);
-        eviction::evict(&mut self.cx, &mut self.databases, database, now);
-        let (cx, databases, leases) = (&mut self.cx, &mut self.databases, &mut self.leases);
-        self.growth.review(cx, databases, leases, database, now);
+        self.review_voters(database);
+        self.takeover.review(&self.cx, &database);
         self.call_path().confirmer().settle(database);
         let blocks_calls = self.calls.is_blocked(&database);
         self.holdings().index(database, blocks_calls);
+    }
+
+    fn review_voters(&mut self, database: DatabaseId) {
+        let (cx, databases) = (&self.cx, &self.databases);
+        self.coordinator.review(View { cx, databases }, database);
     }
 
     fn respond_to_deferred(&mut self, database: DatabaseId) {
@@ -482,7 +496,10 @@ impl Controller {
     #[expect(clippy::too_many_lines, reason = "one arm per frame")]
     fn frame(&mut self, from: PeerId, frame: Frame, now: Moment) {
         // A forgotten member may still be connected.
-        if !self.cx.membership.is_member(&from) || from == self.cx.me {
+        if !self.cx.membership.is_member(&from)
+            || from == self.cx.me
+            || self.cx.is_locked_out(&from)
+        {
             return;
         }
         self.cx.clock.heard();
@@ -654,6 +671,7 @@ impl Controller {
             Rpc::Lease(asked) if database == cx.registry_id => {
                 if let Some(report) = report {
                     cx.links.measured(from, now.saturating_sub(asked));
+                    cx.confirm_membership(from, asked);
                     self.leases.report(from, asked, report);
                     self.advance_leases(now);
                 }
@@ -662,6 +680,7 @@ impl Controller {
                 .recovery
                 .report(cx, &self.databases, from, database, report, now),
             Rpc::Comparison(round) if database == cx.registry_id => {
+                cx.confirm_membership(from, Moment::ZERO);
                 let is_current = self.changes.sync.report(round, from, report);
                 if is_current {
                     self.finish_registry_sync(now);
@@ -671,13 +690,8 @@ impl Controller {
                 self.holdings()
                     .report(database, generation, (from, id), report);
             }
-            Rpc::Eviction(asked, attempt) if asked == database => {
-                if let Some(eviction) = self.databases.eviction_mut(&database)
-                    && eviction.attempt() == attempt
-                {
-                    eviction.report(from, report.as_ref());
-                }
-                cx.reconcile.want(database);
+            Rpc::Transfer(asked, transfer) if asked == database => {
+                self.coordinator.report(&database, transfer, from, report);
             }
             Rpc::Deciding(asked, attempt) if asked == database => self
                 .calls
@@ -697,9 +711,7 @@ impl Controller {
             self.finish_registry_sync(now);
             self.advance_changes(now);
             self.advance_leases(now);
-            self.holdings().want_claimed();
-            // Until promotion, every quorum needs half of the old members, which may be the founder alone.
-            return self.learners.promote(&mut self.cx);
+            return self.holdings().want_claimed();
         }
         self.call_path().confirmer().settle(database);
         if from == self.cx.me {
@@ -719,57 +731,65 @@ impl Controller {
         self.leases.advance(&self.cx.own(&self.cx.registry_id));
         for database in self.calls.calls.databases().collect::<Vec<_>>() {
             self.call_path().advance_check(database, now);
+            self.call_path().confirmer().settle(database);
             if self.calls.holds_writes(&database) {
                 self.cx.reconcile.want(database);
             }
         }
         self.call_path().advance_committer();
+        self.coordinator.is_woken = true;
         for database in &self.databases.fenced {
             self.cx.reconcile.want(*database);
         }
     }
 
     fn entries(&mut self, entries: &Entries, now: Moment) {
-        // Growth records cap the settings that they were written with, so they come first.
-        let growth = entries.iter().filter(|(key, _)| is_growth_key(key));
-        let others = entries.iter().filter(|(key, _)| !is_growth_key(key));
-        for (key, value) in growth.chain(others) {
+        // The records of one block take effect together.
+        let (mut databases, mut members) = (BTreeSet::new(), Vec::new());
+        for (key, value) in entries {
             let credentials = self.cx.registry.access().len();
-            let touched = self.cx.registry.apply(key, value.as_ref());
+            match self.cx.registry.apply(key, value.as_ref()) {
+                Touched::Databases(ids) => databases.extend(ids),
+                Touched::Nothing => {}
+                member => members.push(member),
+            }
             if self.cx.registry.access().len() < credentials {
                 self.call_path().reauthorize();
             }
-            let cx = &mut self.cx;
-            match touched {
-                Touched::Databases(databases) => {
-                    for database in databases {
-                        self.calls.refresh(&database);
-                        if self.holdings().touched(database) {
-                            self.call_path().confirmer().raise_waiting_writes(database);
-                        }
-                        self.replicas.claims_changed(&mut self.cx, database);
-                    }
-                }
-                Touched::Store(peer) => {
-                    self.replicas.store_changed(cx, peer);
-                    self.learners.update(cx);
-                    for database in &self.growth.unfinished {
-                        cx.reconcile.want(*database);
-                    }
-                    self.holdings().retry_joins();
-                }
-                Touched::Added(peer) if !cx.registry.forgotten().contains(&peer) => {
-                    self.learners.member_added(cx, peer, now);
-                    self.holdings().want_all();
-                }
-                Touched::Forgotten(peer) => {
-                    cx.membership.forget(&peer, now);
-                    tracing::info!(%peer, "node forgotten by an operator");
-                    self.learners.update(cx);
-                    self.holdings().want_all();
-                }
-                Touched::Added(_) | Touched::Nothing => {}
+        }
+        if databases.remove(&self.cx.registry_id) || !members.is_empty() {
+            for member in &members {
+                self.member_changed(member, now);
             }
+            changes::update_voters(&mut self.cx);
+            self.cx.reconcile.want(self.cx.registry_id);
+        }
+        for database in databases {
+            self.calls.refresh(&database);
+            self.holdings().touched(database);
+            self.call_path().confirmer().raise_waiting_writes(database);
+            self.replicas.claims_changed(&mut self.cx, database);
+        }
+        self.coordinator.is_woken = true;
+    }
+
+    fn member_changed(&mut self, touched: &Touched, now: Moment) {
+        let cx = &mut self.cx;
+        match *touched {
+            Touched::Store(peer) => {
+                self.replicas.store_changed(cx, peer);
+                self.holdings().retry_joins();
+            }
+            Touched::Added(peer) if !cx.registry.forgotten().contains(&peer) => {
+                changes::member_added(cx, peer, now);
+                self.holdings().want_all();
+            }
+            Touched::Forgotten(peer) => {
+                cx.membership.forget(&peer, now);
+                tracing::info!(%peer, "node forgotten by an operator");
+                self.holdings().want_all();
+            }
+            _ => {}
         }
     }
 
@@ -778,10 +798,10 @@ impl Controller {
         let mark: Option<VersionVector> =
             dot.map(|dot| [(dot.replica, dot.seq)].into_iter().collect());
         let next = now + dot.map_or(self.cx.options.claims.ask_again, |_| Duration::ZERO);
-        self.learners.written(token);
         self.labels.write.ended(token, next);
         self.polls.write.ended(token, next);
-        self.growth.write.ended(token, next);
+        self.coordinator.written(&mut self.cx, token, mark.as_ref());
+        self.removals.written(&mut self.cx, token, dot.is_some());
         self.recovery
             .written(&mut self.cx, &self.databases, token, dot.is_some(), now);
         self.holdings().written(token, mark.as_ref(), now);
@@ -793,7 +813,15 @@ impl Controller {
         self.admissions
             .advance(&mut self.cx, &mut self.changes, now);
         self.changes.advance(&mut self.cx, now);
-        self.removals.advance(&mut self.cx, &mut self.changes, now);
+        self.removals
+            .advance(&mut self.cx, &self.databases, &mut self.changes);
+    }
+
+    fn request_removal(&mut self, request: (u64, Request, PeerId), deadline: Moment, now: Moment) {
+        self.removals
+            .request(&mut self.changes, request, deadline, now);
+        self.advance_changes(now);
+        self.advance_registry_sync(now);
     }
 
     fn advance_registry_sync(&mut self, now: Moment) {
@@ -804,6 +832,7 @@ impl Controller {
     fn finish_registry_sync(&mut self, now: Moment) {
         if self.changes.sync.try_finish(&self.cx, now) {
             self.check_store();
+            self.coordinator.is_woken = true;
             let done = self.changes.sync.done;
             self.holdings().want_compared(done);
             self.advance_changes(now);
@@ -817,7 +846,7 @@ impl Controller {
             return;
         }
         let sync = &self.changes.sync;
-        self.predecessors = Predecessors::find(&self.cx, |it| sync.has_responded(it, sync.done));
+        self.takeover = Takeover::find(&self.cx, |it| sync.has_responded(it, sync.done));
         let record = self.cx.registry.store(&self.cx.me).copied();
         let older = record.is_some_and(|record| {
             record.store == self.cx.local.store && record.opening >= self.cx.local.opening

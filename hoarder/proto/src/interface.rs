@@ -306,13 +306,18 @@ pub enum RegistryError {
     NoMajority,
     /// Without the member, a database would lack a quorum; nothing was written.
     #[error(
-        "a database needs this member for its quorum; start its holders, and drain the member first; if the member is lost for good, run `kvdb fleet recover`; nothing was written"
+        "a database needs this member for its quorum; start its holders, add a member or lower its holders; if the member is lost for good, run `kvdb fleet recover`; nothing was written"
     )]
     #[non_exhaustive]
     NeededHolder {
         /// The first such database.
         database: DatabaseId,
     },
+    /// The member is still being drained, and is forgotten once no quorum needs it.
+    #[error(
+        "the member's databases are still moving, and it is forgotten once they have; see `kvdb placement`, or cancel with `kvdb members add`"
+    )]
+    Retiring,
 }
 
 impl From<RegistryError> for JoinRefusal {

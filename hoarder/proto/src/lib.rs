@@ -100,7 +100,49 @@ pub mod internal {
 
     /// Announces protocol level 4, whose driver must use [`run_task`] and [`decode_write`].
     pub fn enable_expiry_level(controller: &mut Controller) {
-        controller.enable_expiry_level();
+        controller.set_level(crate::registry::EXPIRY_LEVEL);
+    }
+
+    /// Announces protocol level 5, which asks no more of the driver than level 4.
+    pub fn enable_voters_level(controller: &mut Controller) {
+        controller.set_level(crate::registry::VOTERS_LEVEL);
+    }
+
+    /// The voters of a database or of the registry, each set with its write quorum. There are two sets during a change.
+    pub fn voters(
+        controller: &Controller,
+        database: &crdt::DatabaseId,
+    ) -> Vec<(Vec<kvdb_proto::PeerId>, u8)> {
+        let sets = controller.configuration(database).sets();
+        sets.map(|it| (it.peers.clone(), it.write)).collect()
+    }
+
+    /// How many more members can fail before a database's default calls do; `None` if they fail already.
+    pub fn survives(controller: &Controller, database: &crdt::DatabaseId) -> Option<usize> {
+        controller.survives(database)
+    }
+
+    /// Checks that no quorum needs a member now. The outcome is an [`Output::Record`](crate::Output::Record).
+    pub fn can_stop(
+        controller: &mut Controller,
+        token: u64,
+        peer: kvdb_proto::PeerId,
+        deadline: crate::Moment,
+    ) -> Vec<crate::Output> {
+        controller.can_stop(token, peer, deadline)
+    }
+
+    /// As [`Controller::begin_recovery`]. With `replaces_lost`, the databases without a copy start again empty.
+    ///
+    /// # Errors
+    /// Another recovery is running.
+    pub fn begin_recovery(
+        controller: &mut Controller,
+        forget: Option<BTreeSet<kvdb_proto::PeerId>>,
+        replaces_lost: bool,
+        now: crate::Moment,
+    ) -> Result<(), crate::recovery::RecoveryError> {
+        controller.begin_recovery_with(forget, replaces_lost, now)
     }
 
     /// The coverage marks of the rare races that this member has met since its start.

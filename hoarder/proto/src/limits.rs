@@ -45,6 +45,8 @@ pub const SUSPECT_AFTER: Duration = Duration::from_secs(3);
 pub const INDIRECT_AFTER: Duration = Duration::from_millis(4_500);
 /// Time without heartbeats or probe responses after which a member is dead; an eighth of it if its connection closed.
 pub const DEAD_AFTER: Duration = Duration::from_secs(6);
+/// A member that was paused for this long may have been forgotten meanwhile.
+pub(crate) const LONG_PAUSE: Duration = Duration::from_secs(2);
 /// Time between two probes of one member.
 pub const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of members that relay an indirect probe.
@@ -108,7 +110,7 @@ pub const SUSPEND_THRESHOLD: Duration = Duration::from_millis(20);
 /// Longest time that a `prefer` or `attempt` write waits for its quorum check.
 pub const BEST_EFFORT_CHECK: Duration = Duration::from_secs(1);
 
-/// How long a holder that placement no longer selects keeps serving, idle, before it hands off.
+/// How long a holder that placement no longer selects keeps its copy before it hands off.
 pub const QUIET_TIME: Duration = Duration::from_secs(30);
 /// Timeout of one hand-off attempt.
 pub const LEAVE_ATTEMPT: Duration = Duration::from_secs(10);

@@ -18,7 +18,7 @@ use crate::limits::{
     DEAD_AFTER, INDIRECT_AFTER, LINK_PROBE_INTERVAL, MAX_BOOTS_PER_MEMBER, PROBE_HELPERS,
     PROBE_INTERVAL, SETTLE_WINDOW, SUSPECT_AFTER,
 };
-use crate::registry::{half, majority};
+use crate::registry::{Voters, half};
 use crate::wire::Heartbeat;
 use crate::{Epoch, Moment};
 
@@ -133,6 +133,8 @@ pub struct Membership {
     newcomers: BTreeSet<PeerId>,
     /// Newcomers that have never started, and count in no majority.
     learners: BTreeSet<PeerId>,
+    /// The agreed voters of the registry, in two sets during a change. They replace the rule for newcomers.
+    agreed: Vec<Voters>,
     live: BTreeSet<PeerId>,
     /// The digest of the live members.
     epoch: Epoch,
@@ -201,6 +203,7 @@ impl Membership {
             members,
             newcomers: BTreeSet::new(),
             learners: BTreeSet::new(),
+            agreed: Vec::new(),
             epoch: epoch_of(&live),
             live,
             leaving: false,
@@ -374,7 +377,20 @@ impl Membership {
         self.learners = learners;
     }
 
-    /// The members that count in majorities.
+    pub(crate) fn peer_of(&self, key: &[u8; 32]) -> Option<&PeerId> {
+        self.known.get(key)
+    }
+
+    pub(crate) fn set_agreed(&mut self, sets: Vec<Voters>) {
+        self.agreed = sets;
+    }
+
+    /// The members that all others knew of under protocol level 4.
+    pub(crate) fn established(&self) -> impl Iterator<Item = &PeerId> {
+        self.voters().filter(|peer| !self.newcomers.contains(*peer))
+    }
+
+    /// The founders, and the added members that have started. Each votes in the registry, or is about to.
     pub(crate) fn voters(&self) -> impl Iterator<Item = &PeerId> {
         self.members
             .keys()
@@ -383,7 +399,7 @@ impl Membership {
     }
 
     fn is_alone(&self) -> bool {
-        self.voters().all(|peer| *peer == self.me)
+        self.is_share(|all| all, |peer| *peer == self.me)
     }
 
     /// When a member was last heard, live or not, and its last heartbeat.
@@ -598,9 +614,15 @@ impl Membership {
         self.members.len() + 1
     }
 
-    /// Whether at least `share(n)` of n members satisfy the predicate, both among all members and among those known to all.
+    /// Whether at least `share(n)` of the registry's n voters satisfy the predicate; during a change, both of the old and of the new.
     #[must_use]
     pub fn is_share(&self, share: fn(usize) -> usize, is_such: impl Fn(&PeerId) -> bool) -> bool {
+        if !self.agreed.is_empty() {
+            return self
+                .agreed
+                .iter()
+                .all(|it| it.count(&is_such) >= share(it.peers.len()));
+        }
         has_share(share, self.voters().map(&is_such))
             && (self.newcomers.is_empty() || self.is_share_of_old(share, is_such))
     }
@@ -612,23 +634,15 @@ impl Membership {
         share: fn(usize) -> usize,
         is_such: impl Fn(&PeerId) -> bool,
     ) -> bool {
+        if !self.agreed.is_empty() {
+            return self.is_share(share, is_such);
+        }
         let old = self
             .members
             .keys()
             .chain([&self.me])
             .filter(|peer| !self.newcomers.contains(*peer));
         has_share(share, old.map(is_such))
-    }
-
-    /// Whether these members would be a majority, as in [`Self::is_share`], once `removed` is forgotten.
-    pub(crate) fn is_majority_without(
-        &self,
-        removed: &PeerId,
-        is_such: impl Fn(&PeerId) -> bool,
-    ) -> bool {
-        let voters = || self.voters().filter(|peer| *peer != removed);
-        let old = voters().filter(|peer| !self.newcomers.contains(*peer));
-        has_share(majority, voters().map(&is_such)) && has_share(majority, old.map(&is_such))
     }
 
     /// Whether the peer belongs to the fleet.

@@ -9,8 +9,8 @@
 //! | holders, their disks, or a majority of the members are lost | when an operator applies a [`Plan`] |
 //!
 //! All three end in the same registry change. Each trusted copy gets a joining claim that counts as once ready, all other such
-//! claims are removed, and the database's `least` drops to 1. The read quorum is then *every* trusted copy, so each holder merges
-//! all of them before it serves. `least` rises again by the usual protocol.
+//! claims are removed, `least` drops to 1, and the agreed configuration is voided. The read quorum is then *every* trusted copy, so
+//! each holder merges all of them before it serves. The members record that configuration, and change it as usual.
 //!
 //! A restored or standalone copy announces itself with an [`Offer`]. While the database has ready holders, an offer gives the copy
 //! no standing: it only keeps the copy from being deleted until those holders have merged it.

@@ -3,8 +3,12 @@
 //! | key | value |
 //! | --- | --- |
 //! | `/database/<name>/<generation>` | settings |
-//! | `/growth/<database id>/<settings version>.<stage>` | those settings are defaults, and have reached this [`Stage`] |
-//! | `/raised/<database id>` | the settings version for which `least` was raised to the write quorum |
+//! | `/growth/<database id>/<settings version>.<stage>` | those settings are defaults, and began at this [`Stage`] |
+//! | `/raised/<database id>` | from protocol level 4: the settings version for which `least` was raised to the write quorum |
+//! | `/voters/<database id>/<number>` | a configuration of the database, or of the registry; the highest counts |
+//! | `/recovered/<database id>` | the id of the latest recovery, which voids earlier configurations |
+//! | `/decided/<number>` | the member that made this decision |
+//! | `/ballot/<number>/<round>.<id>` | a promise or a proposal for this decision |
 //! | `/dropped/<name>/<peer>` | generations below this one are dropped; the greatest of all peers counts |
 //! | `/claim/<database id>/<peer>` | that member's claim to hold the database |
 //! | `/declined/<database id>/<peer>` | that member lacks the disk space for the database |
@@ -14,14 +18,17 @@
 //! | `/protocol/<peer>` | the protocol level that member supports; 1 if absent |
 //! | `/name/<peer>` | that member's name |
 //! | `/zone/<peer>` | that member's zone |
-//! | `/member/<peer>` | added by an operator: 0, and 1 once all the others know of it |
+//! | `/member/<peer>` | added by an operator: 0; protocol level 4 wrote 1 once all the others knew of it |
 //! | `/replica/<peer>` | that edge replica's grant |
 //! | `/site/<name>` | the grant of that site's replicas |
 //! | `/synced/<peer>` | that edge replica's last sync |
 //! | `/invite/<id>` | an invitation; see [`crate::join`] |
 //! | `/redeemed/<id>/<peer>` | when that node used the invitation |
+//! | `/retiring/<peer>` | to be forgotten once no quorum needs it |
 //! | `/forgotten/<peer>` | permanently removed by an operator |
 
+mod configuration;
+pub(crate) mod decisions;
 mod grant;
 pub(crate) mod invitations;
 mod keys;
@@ -31,6 +38,7 @@ mod records;
 pub(crate) mod replicas;
 mod settings;
 mod stage;
+mod voters;
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,7 +48,6 @@ use std::sync::{Arc, LazyLock};
 use bytes::Bytes;
 use crdt::internal::partition::Layouts;
 use crdt::internal::partition::twin;
-use crdt::mutation::Defect;
 use crdt::{DatabaseId, DatabaseName, Key};
 use kvdb_proto::PeerId;
 
@@ -49,15 +56,17 @@ use crate::placement::{self, Draw};
 
 use crate::wire::WireError;
 
+pub(crate) use configuration::{Configuration, Holders, Voters};
+use decisions::{Ballot, Decisions};
 pub use grant::ReplicaGrant;
 use invitations::Invitations;
-use keys::parse_id;
 pub(crate) use keys::replica_key;
 pub use keys::{
     claim_key, database_key, declined_key, dropped_key, forgotten_key, member_key, protocol_key,
     raised_key, store_key,
 };
-pub(crate) use keys::{is_growth_key, name_key, zone_key};
+pub(crate) use keys::{name_key, recovered_key, retiring_key, zone_key};
+use keys::{parse_id, parse_number};
 pub use offer::{Offer, Origin, offer_key};
 use records::decode_number;
 pub use records::{Claim, ClaimState, Settings, StoreRecord, encode_number};
@@ -66,6 +75,7 @@ use replicas::{Grant, LastSync, Replicas};
 pub use settings::DatabaseSettings;
 pub(crate) use settings::NewSettings;
 pub use stage::Stage;
+use voters::Configurations;
 
 /// Registry entries by key; `None` deletes the key.
 pub type Entries = Vec<(Key, Option<Bytes>)>;
@@ -78,6 +88,8 @@ pub const PROTOCOL_LEVEL: u64 = 2;
 pub const FORMAT_2_LEVEL: u64 = 3;
 /// The level from which members exchange the fleet's time, and ops can keep an expiry or depend on one.
 pub(crate) const EXPIRY_LEVEL: u64 = 4;
+/// The level from which members agree on the voters of each database.
+pub(crate) const VOTERS_LEVEL: u64 = 5;
 
 /// [`REGISTRY_NAME`], parsed.
 #[must_use]
@@ -134,6 +146,9 @@ pub struct Registry {
     /// The current stage of each database with default settings, and the settings that it puts in force.
     staged: BTreeMap<DatabaseId, (Stage, Settings)>,
     claims: BTreeMap<DatabaseId, BTreeMap<PeerId, Claim>>,
+    configurations: Configurations,
+    pub(crate) decisions: Decisions,
+    retiring: BTreeSet<PeerId>,
     /// Each database's claimants in routing order, which takes a hash of each.
     ranked: BTreeMap<DatabaseId, Vec<PeerId>>,
     declined: BTreeMap<DatabaseId, BTreeSet<PeerId>>,
@@ -176,6 +191,11 @@ impl Registry {
     pub fn apply(&mut self, key: &Key, value: Option<&Bytes>) -> Touched {
         let touched = self.take(key, value);
         self.refused += u64::from(touched.is_none());
+        if let Some(Touched::Databases(databases)) = &touched {
+            for id in databases {
+                self.update_derived(*id);
+            }
+        }
         touched.unwrap_or(Touched::Nothing)
     }
 
@@ -279,7 +299,7 @@ impl Registry {
                     Touched::Nothing
                 })
             }
-            _ => None,
+            _ => self.take_agreement(kind, first, second, value),
         }
     }
 
@@ -290,10 +310,7 @@ impl Registry {
         value: Option<&Bytes>,
     ) -> Option<Touched> {
         let name = DatabaseName::parse(name).ok()?;
-        let generation: u64 = generation
-            .parse()
-            .ok()
-            .filter(|number: &u64| number.to_string() == generation)?;
+        let generation = parse_number(generation)?;
         let settings = self.read(value, Settings::decode);
         let id = DatabaseId::of(&name, generation);
         set(
@@ -304,7 +321,7 @@ impl Registry {
         self.counted(&name, |this| {
             set_below(&mut this.databases, name.clone(), generation, settings);
         });
-        Some(self.update_stage(id))
+        Some(Touched::Databases(vec![id]))
     }
 
     fn take_stage(&mut self, id: DatabaseId, text: &str, value: Option<&Bytes>) -> Option<Touched> {
@@ -313,18 +330,80 @@ impl Registry {
             Some(_) => self.stages.insert((id, change, stage)),
             None => self.stages.remove(&(id, change, stage)),
         };
-        Some(self.update_stage(id))
+        Some(Touched::Databases(vec![id]))
     }
 
-    fn update_stage(&mut self, id: DatabaseId) -> Touched {
+    fn take_agreement(
+        &mut self,
+        kind: &str,
+        first: &str,
+        second: Option<&str>,
+        value: Option<&Bytes>,
+    ) -> Option<Touched> {
+        let database = match (kind, second) {
+            ("voters", Some(number)) => {
+                let (id, number) = (parse_id(first)?, parse_number(number)?);
+                let record = self
+                    .read(value, Configuration::decode)
+                    .filter(|it| it.number == number);
+                set(
+                    &mut self.configurations.records,
+                    (id, number),
+                    record.map(Arc::new),
+                );
+                id
+            }
+            ("recovered", None) => {
+                let (id, recovery) = (parse_id(first)?, self.read(value, decode_number));
+                set(&mut self.configurations.recoveries, id, recovery);
+                id
+            }
+            ("decided", None) => {
+                let (number, peer) = (
+                    parse_number(first)?,
+                    self.read(value, decisions::decode_coordinator),
+                );
+                set(&mut self.decisions.decided, number, peer);
+                return Some(Touched::Nothing);
+            }
+            ("ballot", Some(rest)) => {
+                let (ballot, entries) = (
+                    Ballot::parse(first, rest)?,
+                    self.read(value, decisions::decode_proposal),
+                );
+                set(&mut self.decisions.ballots, ballot, entries);
+                return Some(Touched::Nothing);
+            }
+            ("retiring", None) => {
+                let peer = first.parse().ok()?;
+                self.retiring.remove(&peer);
+                self.retiring.extend(value.map(|_| peer));
+                registry_id()
+            }
+            _ => return None,
+        };
+        Some(Touched::Databases(vec![database]))
+    }
+
+    /// Updates the settings and the configuration in force.
+    fn update_derived(&mut self, id: DatabaseId) {
+        let agreed = self.configurations.latest(id);
         let current = self.ids.get(&id).and_then(|(name, generation)| {
             let settings = self.databases.get(name)?.get(generation)?;
             let version = (id, settings.change, Stage::Single)..=(id, settings.change, Stage::Full);
             let (.., stage) = self.stages.range(version).next_back()?;
-            Some((*stage, stage.apply(settings)))
+            Some(stage.in_force(settings, agreed.as_deref()))
         });
         set(&mut self.staged, id, current);
-        Touched::Databases(vec![id])
+        set(&mut self.configurations.in_force, id, agreed);
+        if let Some(live) = self.live(&id).filter(|_| self.agreed(&id).is_none()) {
+            let derived = Configuration {
+                holders: live.settings.holders,
+                copies: live.settings.write_quorum(),
+                ..Configuration::derived(self.claims(&id), live.least)
+            };
+            self.configurations.in_force.insert(id, Arc::new(derived));
+        }
     }
 
     fn take_replica(&mut self, kind: &str, id: &str, value: Option<&Bytes>) -> Option<Touched> {
@@ -443,17 +522,11 @@ impl Registry {
         settings: &'a Settings,
     ) -> Option<Live<'a>> {
         let settings = self.staged.get(id).map_or(settings, |(_, staged)| staged);
-        let raised = self.raised.get(id) == Some(&settings.change);
         let quorum = settings.write_quorum();
-        let least = if raised {
-            quorum
-        } else {
-            settings.least.min(quorum)
-        };
-        let least = if Defect::QuorumFromHolders.is_active() {
-            settings.holders
-        } else {
-            least
+        let least = match self.agreed(id) {
+            Some(configuration) => configuration.current.write.min(quorum),
+            None if self.raised.get(id) == Some(&settings.change) => quorum,
+            None => settings.least.min(quorum),
         };
         (generation >= self.dropped_below(name)).then_some(Live {
             name,
@@ -510,6 +583,28 @@ impl Registry {
     #[must_use]
     pub fn claims(&self, database: &DatabaseId) -> &BTreeMap<PeerId, Claim> {
         self.claims.get(database).unwrap_or(&NO_CLAIMS)
+    }
+
+    /// A database's voters and claims. An unknown database has neither.
+    pub(crate) fn holders(&self, database: &DatabaseId) -> Holders<'_> {
+        Holders {
+            configuration: self.configurations.get(database),
+            claims: self.claims(database),
+        }
+    }
+
+    pub(crate) fn agreed(&self, database: &DatabaseId) -> Option<&Configuration> {
+        Some(self.configurations.get(database)).filter(|it| it.is_agreed())
+    }
+
+    /// The entries by which the next decision replaces a configuration.
+    pub(crate) fn configuration_entries(
+        &self,
+        database: &DatabaseId,
+        new: Configuration,
+    ) -> Entries {
+        self.configurations
+            .replace(*database, self.decisions.next(), new)
     }
 
     fn set_claim(&mut self, database: DatabaseId, peer: PeerId, claim: Option<Claim>) {
@@ -605,6 +700,11 @@ impl Registry {
 
     pub(crate) fn zones(&self) -> &BTreeMap<PeerId, Zone> {
         &self.zones
+    }
+
+    /// The members that are forgotten as soon as no quorum needs them.
+    pub(crate) fn retiring(&self) -> &BTreeSet<PeerId> {
+        &self.retiring
     }
 
     /// The forgotten members.

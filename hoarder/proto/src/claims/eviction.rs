@@ -1,14 +1,11 @@
-//! Evicting dead members' claims and raising `least` to the write quorum. Both require that N ready holders have every block that
-//! any reachable claimant has.
+//! Evicting claims without agreement, for programs that step a [`Holding`](super::Holding) themselves. The controller does not use it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crdt::mutation::{Mutation, active};
 use crdt::{DatabaseId, VersionVector};
 use kvdb_proto::PeerId;
 
 use crate::Moment;
-use crate::limits::FAILOVER_TICK;
 use crate::registry::{Claim, Settings};
 use crate::wire::{Cover, CoverAnswer, Purpose, Report, Verdict};
 
@@ -27,10 +24,6 @@ pub struct Eviction {
     reachable: BTreeSet<PeerId>,
     asked: bool,
     yes: BTreeSet<PeerId>,
-    /// A holder could not confirm, for example because it was not ready yet.
-    refused: bool,
-    /// When the first of the consecutive attempts began.
-    first_started: Moment,
     ended: bool,
 }
 
@@ -56,8 +49,6 @@ impl Eviction {
             asked: false,
             yes: BTreeSet::new(),
             ended: false,
-            refused: false,
-            first_started: now,
         }
     }
 
@@ -65,35 +56,6 @@ impl Eviction {
     #[must_use]
     pub fn started(&self) -> Moment {
         self.started
-    }
-
-    pub(crate) fn attempt(&self) -> u64 {
-        self.attempt
-    }
-
-    /// Continues the backoff of the previous attempt.
-    pub(crate) fn following(mut self, previous: Option<&Self>) -> Self {
-        self.first_started = previous.map_or(self.started, |previous| previous.first_started);
-        self
-    }
-
-    /// Whether to start over before the timeout, because this attempt can no longer raise `least`. Usually a claimant had not
-    /// seen the new quorum yet. The delay doubles with each attempt.
-    pub(crate) fn should_retry_raise(
-        &self,
-        reachable: &BTreeSet<PeerId>,
-        settings: &Settings,
-        now: Moment,
-    ) -> bool {
-        let failed = self.refused
-            || self.change != settings.change
-            || self.reachable != *reachable
-            || self
-                .reports
-                .values()
-                .any(|(_, quorum)| *quorum < settings.write_quorum());
-        let delay = self.started.saturating_sub(self.first_started);
-        failed && now >= self.started + delay.max(FAILOVER_TICK)
     }
 
     /// The claimants to request reports from.
@@ -138,8 +100,6 @@ impl Eviction {
         }
         if answer.verdict == Verdict::Yes {
             self.yes.insert(from);
-        } else {
-            self.refused = true;
         }
     }
 
@@ -193,9 +153,7 @@ impl Eviction {
                 .get(peer)
                 .is_some_and(|(_, acts_on)| *acts_on >= settings.write_quorum())
         };
-        let all = self.change == settings.change
-            && claims.keys().all(|peer| *peer == self.me || acts(peer));
-        all || active(Mutation::FleetLeastRaised)
+        self.change == settings.change && claims.keys().all(|peer| *peer == self.me || acts(peer))
     }
 }
 

@@ -6,8 +6,8 @@ use crdt::VersionVector;
 use crdt::mutation::{Mutation, active};
 use kvdb_proto::PeerId;
 
-use super::{Context, Holding, Phase, Want};
-use crate::registry::{Claim, ClaimState};
+use super::{Holding, Inputs, Phase, Want, is_next_to_leave};
+use crate::registry::{Claim, ClaimState, Configuration, Holders};
 use crate::wire::Report;
 
 /// A joiner's progress. The stages run strictly in order.
@@ -19,7 +19,7 @@ pub(super) enum Joining {
     Comparing(u64),
     /// What enough others have is to be here.
     Gathering,
-    /// Waiting for a majority to record this store's first readiness.
+    /// Caught up, and waiting to become a voter.
     Announcing,
 }
 
@@ -27,7 +27,7 @@ impl Holding {
     /// One pass of a joiner; whether the phase or stage has changed.
     pub(super) fn join(
         &mut self,
-        context: &Context<'_>,
+        context: &Inputs<'_>,
         own: Option<&Claim>,
         wants: &mut Vec<Want>,
     ) -> bool {
@@ -38,6 +38,13 @@ impl Holding {
             wants.push(Want::Unclaim);
             self.phase = Phase::Withdrawing;
             return false;
+        }
+        if context.is_agreed()
+            && self.was_ready
+            && self.is_surplus(context)
+            && is_next_to_leave(context)
+        {
+            return self.begin_leaving(context, wants);
         }
         let next = match joining {
             Joining::Claiming => self.claiming(context, own, wants),
@@ -67,23 +74,23 @@ impl Holding {
         changed
     }
 
-    /// Whether placement no longer selects this joiner and it has never been ready.
-    fn gives_up(&self, context: &Context<'_>, own: Option<&Claim>) -> bool {
+    /// Whether placement no longer selects this joiner and it has nothing to hand off.
+    fn gives_up(&self, context: &Inputs<'_>, own: Option<&Claim>) -> bool {
         let creator = context.settings.map(|settings| settings.creator) == Some(context.me);
-        let quiet = self.is_quiet(context);
-        let served = context
-            .claims
-            .iter()
-            .any(|(peer, claim)| *peer != context.me && claim.ever_ready);
-        quiet
-            && context.may_move
-            && (served || !creator)
-            && own.is_some_and(|claim| !claim.ever_ready)
+        let served = !context.voters.configuration.current.peers.is_empty();
+        let is_empty = |claim: &Claim| {
+            if context.is_agreed() {
+                !self.was_ready
+            } else {
+                !claim.ever_ready
+            }
+        };
+        self.is_surplus(context) && (served || !creator) && own.is_some_and(is_empty)
     }
 
     fn claiming(
         &mut self,
-        context: &Context<'_>,
+        context: &Inputs<'_>,
         own: Option<&Claim>,
         wants: &mut Vec<Want>,
     ) -> Option<Phase> {
@@ -93,8 +100,8 @@ impl Holding {
             .filter(|claim| claim.store == context.store && claim.state != ClaimState::Leaving)
             .filter(|_| !emptied);
         match standing {
-            // A claim becomes ready only after a majority has recorded `was_ready`.
-            Some(claim) if claim.state == ClaimState::Ready || context.claim_durable => {
+            // A copy catches up only after a majority has recorded its claim.
+            Some(claim) if claim.was_ready || context.claim_durable => {
                 // Opening earlier could attribute a new store's acknowledgements to the old store.
                 if !self.open {
                     self.open = true;
@@ -110,7 +117,8 @@ impl Holding {
             None => {
                 let was_ready = !emptied
                     && own.is_some_and(|claim| claim.store == context.store && claim.was_ready);
-                let ever_ready = own.is_some_and(|claim| claim.ever_ready);
+                // A first voter may have served before a majority had its ready claim.
+                let ever_ready = own.is_some_and(|claim| claim.ever_ready || context.must_stay());
                 let claim = Claim {
                     state: ClaimState::Joining,
                     store: context.store,
@@ -125,7 +133,7 @@ impl Holding {
 
     fn gathering(
         &mut self,
-        context: &Context<'_>,
+        context: &Inputs<'_>,
         own: Option<&Claim>,
         wants: &mut Vec<Want>,
     ) -> Option<Phase> {
@@ -139,7 +147,10 @@ impl Holding {
             *peer != context.me
                 && there
                 && claim.was_ready
-                && !covers(&self.reports, peer, claim, context.durable)
+                && context.voters.configuration.is_voter(peer)
+                && !context
+                    .voters
+                    .is_merged(peer, &self.reports, context.durable)
         };
         let pending = patient && context.claims.iter().any(awaited);
         if context.healthy && !pending && self.has_enough(context, own) {
@@ -147,7 +158,13 @@ impl Holding {
                 return Some(Phase::Ready);
             }
             if !own.was_ready {
+                let state = if context.is_promoted() {
+                    ClaimState::Ready
+                } else {
+                    own.state
+                };
                 wants.push(Want::Claim(Claim {
+                    state,
                     was_ready: true,
                     ever_ready: true,
                     ..*own
@@ -174,32 +191,34 @@ impl Holding {
     }
 
     /// Whether this replica is known to have every confirmed write.
-    fn has_enough(&self, context: &Context<'_>, own: &Claim) -> bool {
+    fn has_enough(&self, context: &Inputs<'_>, own: &Claim) -> bool {
         let Some(settings) = context.settings else {
             return false;
         };
         if active(Mutation::FleetServesAtOnce) {
             return true;
         }
-        if !context.claims.values().any(|claim| claim.ever_ready) {
-            return settings.creator == context.me && self.others_yield(context);
+        let voters = context.voters;
+        if voters.configuration.current.peers.is_empty() {
+            return context.promotes_itself
+                && settings.creator == context.me
+                && self.others_yield(context);
         }
-        let own =
-            (own.was_ready && own.store == context.store) || active(Mutation::FleetAsksNobody);
-        is_enough(
-            context.claims,
-            &context.me,
-            own,
-            settings.least,
-            &self.reports,
-            context.durable,
-        )
+        voters.configuration.is_read_quorum(|peer| {
+            if *peer == context.me {
+                (voters.is_intact(peer) && own.store == context.store)
+                    || active(Mutation::FleetAsksNobody)
+            } else {
+                voters.has_not_started(peer)
+                    || voters.is_merged(peer, &self.reports, context.durable)
+            }
+        })
     }
 
     /// After concurrent creations of one name, only the creator whose settings won may be the first
     /// holder, and only once every rival has confirmed that it was not first and has seen those
     /// settings.
-    fn others_yield(&self, context: &Context<'_>) -> bool {
+    fn others_yield(&self, context: &Inputs<'_>) -> bool {
         let yields = |report: &Report| !report.was_ready && report.creator == Some(context.me);
         context
             .claims
@@ -224,47 +243,30 @@ pub fn is_enough(
     reports: &BTreeMap<PeerId, Option<Report>>,
     durable: &VersionVector,
 ) -> bool {
-    let others = claims.iter().filter(|(peer, claim)| {
-        *peer != me && claim.was_ready && covers(reports, peer, claim, durable)
-    });
-    others.count() + usize::from(counts_itself) >= read_quorum(claims, least)
+    let configuration = &Configuration::derived(claims, least);
+    let voters = Holders {
+        configuration,
+        claims,
+    };
+    let others = configuration
+        .current
+        .count(|peer| peer != me && voters.is_merged(peer, reports, durable));
+    others + usize::from(counts_itself) >= configuration.current.read()
 }
 
-/// The smallest number of holders that intersects every set of `least` holders, and at least one.
-pub(crate) fn read_quorum(claims: &BTreeMap<PeerId, Claim>, least: u8) -> usize {
-    let ever = claims.values().filter(|claim| claim.ever_ready).count();
-    (ever + 1).saturating_sub(usize::from(least)).max(1)
-}
-
-/// Whether the member still has the store it was ready on, and this replica covers it.
-fn covers(
-    reports: &BTreeMap<PeerId, Option<Report>>,
-    peer: &PeerId,
-    claim: &Claim,
-    durable: &VersionVector,
-) -> bool {
-    let report = reports.get(peer).and_then(Option::as_ref);
-    if active(Mutation::FleetStoreIgnored) {
-        return report.is_some_and(|report| durable.dominates(&report.vv));
-    }
-    report.is_some_and(|report| {
-        report.was_ready && report.store == claim.store && durable.dominates(&report.vv)
-    })
-}
-
-/// Waits for a majority to record `was_ready`, then marks the claim ready.
-fn announcing(context: &Context<'_>, own: Option<&Claim>, wants: &mut Vec<Want>) -> Option<Phase> {
+/// Marks the claim ready once this node is a voter.
+fn announcing(context: &Inputs<'_>, own: Option<&Claim>, wants: &mut Vec<Want>) -> Option<Phase> {
     let own = own?;
     if !own.was_ready {
         // The registry write failed, and other holders may have confirmed more writes since.
-        return context
-            .claim_durable
+        let is_requested = wants.iter().any(|it| matches!(it, Want::Claim(_)));
+        return (context.claim_durable && !is_requested)
             .then_some(Phase::Joining(Joining::Comparing(context.next_comparison)));
     }
     if own.state == ClaimState::Ready {
         return context.healthy.then_some(Phase::Ready);
     }
-    if context.claim_durable {
+    if context.is_promoted() || (context.promotes_itself && context.claim_durable) {
         wants.push(Want::Claim(Claim {
             state: ClaimState::Ready,
             ..*own
@@ -316,7 +318,7 @@ mod tests {
         for (claim_durable, wanted) in [(false, Vec::new()), (true, vec![Want::Compare(8)])] {
             let mut holding = Holding::new(DatabaseId([1; 32]), true);
             holding.phase = Phase::Joining(Joining::Announcing);
-            let wants = holding.step(&Context {
+            let wants = holding.step(&super::super::Context {
                 now: Moment::ZERO,
                 me,
                 store,

@@ -5,38 +5,11 @@ use std::collections::BTreeSet;
 use crdt::mutation::{Mutation, active};
 use kvdb_proto::PeerId;
 
-use super::{Context, Holding, Phase, Want, ready_others};
+use super::{Holding, Inputs, Phase, Want, ready_others};
 use crate::Moment;
 use crate::limits::MAX_LEAVE_ATTEMPTS;
 use crate::registry::{Claim, ClaimState};
 use crate::wire::{Cover, CoverAnswer, Purpose, Verdict};
-
-/// A trial of the hand-off, while the holder still serves.
-///
-/// A leaving holder no longer votes, yet its claim still raises the quorum. If another holder were frozen or its disk hung, the
-/// hand-off could not finish and conditional writes would stall until it was abandoned.
-#[derive(Debug)]
-pub(super) struct Probe {
-    started: Moment,
-    cover: Cover,
-    asked: Option<Moment>,
-    yes: BTreeSet<PeerId>,
-    passed: bool,
-}
-
-impl Probe {
-    pub(super) fn has_passed(&self) -> bool {
-        self.passed
-    }
-
-    pub(super) fn answered(&mut self, from: PeerId, answer: &CoverAnswer) {
-        let is_current =
-            answer.attempt == self.cover.attempt || active(Mutation::FleetReleasesUnasked);
-        if is_current && answer.verdict == Verdict::Yes {
-            self.yes.insert(from);
-        }
-    }
-}
 
 /// A hand-off in progress.
 #[derive(Debug)]
@@ -81,59 +54,19 @@ impl Leaving {
 }
 
 impl Holding {
-    /// Probes the other holders, then starts the hand-off once no call is executing here. Returns whether it has started.
-    pub(super) fn prepare_to_leave(
-        &mut self,
-        context: &Context<'_>,
-        probe: Option<Box<Probe>>,
-        wants: &mut Vec<Want>,
-    ) -> bool {
-        if probe.is_none() && !context.may_leave {
+    /// Starts the hand-off if a slot is free, and returns whether it did.
+    pub(super) fn begin_leaving(&mut self, context: &Inputs<'_>, wants: &mut Vec<Want>) -> bool {
+        if context.may_leave {
+            wants.push(Want::Freeze);
+            self.phase = Phase::Leaving(Leaving::new(context.now));
+        } else {
             wants.push(Want::RoomToLeave);
-            return false;
         }
-        let mut probe = probe.unwrap_or_else(|| {
-            Box::new(Probe {
-                started: context.now,
-                cover: self.cover(context, context.random),
-                asked: None,
-                yes: BTreeSet::new(),
-                passed: false,
-            })
-        });
-        let (yes, missing): (Vec<_>, Vec<_>) = ready_others(context)
-            .into_iter()
-            .partition(|peer| probe.yes.contains(peer));
-        probe.passed = yes.len() >= usize::from(context.holders);
-        if probe.passed && !context.in_use {
-            self.begin_leaving(context, wants);
-            return true;
-        }
-        if !probe.passed {
-            if context.now >= probe.started + context.options.leave_attempt {
-                // Free the slot, and wait for another quiet time.
-                self.undesired = Some(context.now);
-                return false;
-            }
-            if probe
-                .asked
-                .is_none_or(|at| context.now >= at + context.options.ask_again)
-            {
-                probe.asked = Some(context.now);
-                wants.push(Want::Cover(missing, probe.cover.clone()));
-            }
-        }
-        self.probe = Some(probe);
-        false
-    }
-
-    pub(super) fn begin_leaving(&mut self, context: &Context<'_>, wants: &mut Vec<Want>) {
-        wants.push(Want::Freeze);
-        self.phase = Phase::Leaving(Leaving::new(context.now));
+        context.may_leave
     }
 
     /// A request to confirm everything that is on this node's disk.
-    fn cover(&self, context: &Context<'_>, attempt: u64) -> Cover {
+    fn cover(&self, context: &Inputs<'_>, attempt: u64) -> Cover {
         Cover {
             attempt,
             database: self.database,
@@ -145,7 +78,7 @@ impl Holding {
     /// One step of a hand-off; returns whether the phase changed.
     pub(super) fn leave(
         &mut self,
-        context: &Context<'_>,
+        context: &Inputs<'_>,
         own: Option<&Claim>,
         wants: &mut Vec<Want>,
     ) -> bool {
@@ -164,7 +97,7 @@ impl Holding {
             .iter()
             .filter(|peer| others.contains(peer))
             .count();
-        if yes >= needed {
+        if yes >= needed && !context.must_stay() {
             if own.is_some() {
                 wants.push(Want::Unclaim);
             }
@@ -182,6 +115,7 @@ impl Holding {
             leaving.going_too.clear();
         }
         let stays = context.desired
+            || context.must_stay()
             || outranks
             || others.len() < needed
             || leaving.attempts >= MAX_LEAVE_ATTEMPTS;
@@ -210,7 +144,7 @@ impl Holding {
     }
 
     /// Abandons the hand-off. The holder missed writes while frozen, so it joins again.
-    fn stay(&mut self, context: &Context<'_>, own: Option<&Claim>, wants: &mut Vec<Want>) -> bool {
+    fn stay(&mut self, context: &Inputs<'_>, own: Option<&Claim>, wants: &mut Vec<Want>) -> bool {
         wants.push(Want::Thaw);
         // A new quiet time before the next try.
         self.undesired = (!context.desired).then_some(context.now);
@@ -229,7 +163,7 @@ mod tests {
 
     use crdt::{DatabaseId, VersionVector};
 
-    use super::super::{ClaimOptions, Readiness};
+    use super::super::{ClaimOptions, Context, Readiness};
     use super::*;
     use crate::registry::Settings;
     use crate::{Durability, StoreId};

@@ -40,8 +40,8 @@ impl Controller {
         self.cx.local.level = FORMAT_2_LEVEL;
     }
 
-    pub(crate) fn enable_expiry_level(&mut self) {
-        self.cx.local.level = EXPIRY_LEVEL;
+    pub(crate) fn set_level(&mut self, level: u64) {
+        self.cx.local.level = level;
     }
 
     pub(crate) fn admitted_by(&mut self, issuer: PeerId) {
@@ -153,6 +153,7 @@ impl Controller {
             && !self.cx.local.leaving
             && self.liveness.next_heartbeat <= self.cx.last;
         let busy = announces_drain
+            || self.coordinator.is_busy()
             || !self.calls.calls.is_empty()
             || self.calls.read_leases.is_lingering(self.cx.last)
             || self.cx.links.awaited().next().is_some()
@@ -293,6 +294,26 @@ impl Controller {
     #[must_use]
     pub fn serving(&self, database: &DatabaseId) -> Vec<PeerId> {
         self.view().serving(database)
+    }
+
+    pub(crate) fn survives(&self, database: &DatabaseId) -> Option<usize> {
+        let is_up = |it: &PeerId| {
+            self.is_reachable(it) && !(*it == self.cx.me && self.view().is_catching_up(database))
+        };
+        self.view().survives(database, is_up)
+    }
+
+    pub(crate) fn configuration(&self, database: &DatabaseId) -> &crate::registry::Configuration {
+        self.cx.configuration(database)
+    }
+
+    pub(crate) fn can_stop(&mut self, token: u64, peer: PeerId, deadline: Moment) -> Vec<Output> {
+        self.request_removal(
+            (token, changes::Request::CanStop, peer),
+            deadline,
+            self.cx.last,
+        );
+        self.cx.out.take()
     }
 
     /// The members that should hold a database.
@@ -630,7 +651,16 @@ impl Controller {
         forget: Option<BTreeSet<PeerId>>,
         now: Moment,
     ) -> Result<(), RecoveryError> {
-        self.recovery.begin(&self.cx, forget, now)
+        self.begin_recovery_with(forget, false, now)
+    }
+
+    pub(crate) fn begin_recovery_with(
+        &mut self,
+        forget: Option<BTreeSet<PeerId>>,
+        replaces_lost: bool,
+        now: Moment,
+    ) -> Result<(), RecoveryError> {
+        self.recovery.begin(&self.cx, forget, replaces_lost, now)
     }
 
     /// Tells a running recovery which peers have an open connection. It never takes those for lost.

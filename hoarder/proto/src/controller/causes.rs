@@ -10,6 +10,7 @@ use super::context::Impairments;
 use super::holdings::{Diagnosis, Obstacles};
 use crate::claims::{Holding, Readiness};
 use crate::limits::MAX_OPEN;
+use crate::registry::FORMAT_2_LEVEL;
 use crate::wire::Operation;
 use crate::{Moment, Output};
 
@@ -44,6 +45,7 @@ pub fn report_impairments(
     let mut stages = BTreeMap::<_, BTreeSet<_>>::new();
     for id in databases.joining.iter().take(MAX_OPEN) {
         if databases.readiness(id) == Readiness::Stale
+            && cx.configuration(id).is_voter(&cx.me)
             && let Some(stage) = databases.holding(id).and_then(Holding::waiting_for)
         {
             stages.entry(stage).or_default().insert(*id);
@@ -88,6 +90,10 @@ pub fn explain(
         Some(name) if controller.is_importing(name) => {
             parts.push("the holders are still merging a standalone node's copy".to_owned());
         }
+        // Conditional writes wait for these, whatever the holders do.
+        Some(_) if !cx.supports(FORMAT_2_LEVEL) && diagnosis.outdated().next().is_some() => {
+            parts.extend(diagnosis.outdated());
+        }
         Some(name) => {
             let (id, _) = cx.registry.current(name)?;
             parts.extend(
@@ -107,6 +113,7 @@ pub fn explain(
         None => {
             let absent = cx.membership.others().filter(|peer| !cx.is_reachable(peer));
             parts.extend(absent.map(|peer| format!("{peer} is unreachable")));
+            parts.extend(diagnosis.outdated());
             parts.extend(diagnosis.impairments(
                 cx.membership.live().clone(),
                 &cx.registry_id,

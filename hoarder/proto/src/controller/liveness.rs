@@ -86,6 +86,13 @@ impl Liveness {
 
     pub(super) fn receive_heartbeat(&mut self, cx: &mut Context, heartbeat: Bytes, now: Moment) {
         let beat = Heartbeat::decode(heartbeat.clone());
+        let sender = beat
+            .as_ref()
+            .ok()
+            .and_then(|it| cx.membership.peer_of(&it.member));
+        if sender.is_some_and(|it| cx.is_locked_out(it)) {
+            return;
+        }
         if cx.membership.beat(heartbeat, self.verifier.as_mut(), now) == Heard::Counted
             && let Ok(Heartbeat {
                 member,
@@ -141,13 +148,14 @@ impl Liveness {
         for peer in cx.membership.others().filter(|peer| !live.contains(peer)) {
             cx.dead_since.entry(peer).or_insert(now);
         }
-        let candidates = cx
+        let mut candidates = cx
             .membership
             .candidates(cx.options.capacity, cx.is_draining(), now);
+        candidates.retain(|peer, _| cx.stays(peer));
         let others = cx
             .membership
             .others()
-            .filter(|peer| !candidates.contains_key(peer));
+            .filter(|peer| !candidates.contains_key(peer) && cx.stays(peer));
         let absent = others
             .filter_map(|peer| Some((peer, absence(cx, &peer, now)?)))
             .collect();
@@ -158,6 +166,12 @@ impl Liveness {
             zones.clear();
         }
         let topology = Topology {
+            stores: live
+                .iter()
+                .map(|it| Some(cx.registry.store(it)?.store))
+                .collect(),
+            retiring: cx.registry.retiring().clone(),
+            agrees_on_voters: cx.agrees_on_voters(),
             live,
             candidates,
             absent,

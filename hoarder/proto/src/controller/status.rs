@@ -109,7 +109,7 @@ impl Controller {
         let problem = self.cx.member_problem(now).map(str::to_owned);
         problem
             .or_else(|| Some(self.stall(now)?.1))
-            .or_else(|| Diagnosis(self.view()).unready_database(&self.predecessors, now))
+            .or_else(|| Diagnosis(self.view()).unready_database(&self.takeover, now))
     }
 
     /// Why default calls fail at this member although it reaches a quorum.
@@ -161,7 +161,7 @@ impl Controller {
                 draining: if mine {
                     self.cx.is_draining()
                 } else {
-                    beat.is_some_and(|beat| beat.draining || beat.stuck)
+                    beat.is_some_and(|beat| beat.draining || beat.stuck) || !self.cx.stays(&peer)
                 },
                 capacity: if mine {
                     Some(self.cx.options.capacity)
@@ -181,7 +181,7 @@ impl Controller {
             database,
             name: live.name.clone(),
             generation: live.generation,
-            holders: live.settings.holders,
+            holders: self.databases.holders_of(&database),
             durability: live.settings.durability,
             desired: self.view().desired(&database),
             ready: self.view().serving(&database),
@@ -308,7 +308,7 @@ impl Controller {
         }
         let names = self.member_names();
         for (count, (id, live)) in (1..).zip(self.cx.registry.all_after(after)) {
-            let (name, holders) = (live.name, live.settings.holders);
+            let (name, holders) = (live.name, self.databases.holders_of(&id));
             let ready = self.view().reachable_holders(&id);
             if ready < usize::from(self.view().required_holders(&id))
                 || !self.view().is_readable(&id)

@@ -12,7 +12,7 @@ use crate::StoreId;
 use crate::limits::MAX_DATABASES;
 use crate::membership::Membership;
 use crate::registry::partitions::layouts;
-use crate::registry::{Claim, EXPIRY_LEVEL};
+use crate::registry::{EXPIRY_LEVEL, Holders};
 
 /// The progress of this node's offers.
 #[derive(Debug, Default)]
@@ -178,7 +178,7 @@ impl Adoption {
         let offers = offers(fleet, name, |offer| {
             offer.origin != Origin::Standalone && offer.generation == generation
         });
-        if !all_holders_restored(claims, &offers, membership) {
+        if !all_holders_restored(registry.holders(&id), &offers, membership) {
             return self.merge(fleet, name, id, open);
         }
         let copies = coordinate(fleet, &offers)?;
@@ -260,14 +260,15 @@ fn coordinate(
 
 /// Whether every holder's backup is present, and no member can have a better copy.
 fn all_holders_restored(
-    claims: &BTreeMap<PeerId, Claim>,
+    holders: Holders<'_>,
     offers: &BTreeMap<PeerId, Offer>,
     membership: &Membership,
 ) -> bool {
     // A restored member first moves its claim to its new store. That write must not race with the claim that trusts it.
     let waiting = |(peer, offer): (&PeerId, &Offer)| {
         membership.live().contains(peer)
-            && claims
+            && holders
+                .claims
                 .get(peer)
                 .is_none_or(|claim| claim.store == offer.store && !claim.was_ready)
     };
@@ -279,9 +280,12 @@ fn all_holders_restored(
         })
     };
     offers.iter().all(waiting)
-        && claims
+        && holders
+            .configuration
+            .current
+            .peers
             .iter()
-            .all(|(holder, claim)| !claim.ever_ready || restored(holder))
+            .all(|it| holders.is_starting(it) || restored(it))
 }
 
 fn withdraw(me: PeerId, name: &DatabaseName, reason: &str) -> Option<Entries> {

@@ -8,8 +8,7 @@ use thiserror::Error;
 
 use super::trust::{Trust, fit};
 use super::{Entries, MAX_BLOCK_CHANGES, Origin};
-use crate::claims::read_quorum;
-use crate::registry::{Claim, Live, Registry, encode_number, forgotten_key};
+use crate::registry::{Holders, Live, Registry, encode_number, forgotten_key};
 use crate::{Durability, StoreId};
 
 /// The changes that make a fleet serve again with the members that are reachable.
@@ -137,34 +136,30 @@ pub(super) struct Findings {
     pub(super) stores: BTreeMap<PeerId, StoreId>,
     /// For each database that may need recovery, the number of blocks in each reachable copy.
     pub(super) copies: BTreeMap<DatabaseId, BTreeMap<PeerId, u64>>,
+    /// The operator gives up the databases without a copy, and they start again empty.
+    pub(super) replaces_lost: bool,
 }
 
 impl Findings {
-    fn is_intact(&self, peer: &PeerId, claim: &Claim) -> bool {
-        claim.was_ready && self.stores.get(peer) == Some(&claim.store)
+    fn is_intact(&self, peer: &PeerId, voters: Holders<'_>) -> bool {
+        let store = voters.claims.get(peer).map(|claim| &claim.store);
+        voters.configuration.is_voter(peer)
+            && voters.is_intact(peer)
+            && store.is_some()
+            && self.stores.get(peer) == store
     }
 
     /// Whether the reachable members cannot serve default reads and writes of a database.
-    fn is_blocked(&self, live: &Live<'_>, claims: &BTreeMap<PeerId, Claim>) -> bool {
-        let readable = if claims.values().all(|claim| !claim.ever_ready) {
-            claims
-                .keys()
-                .chain([&live.settings.creator])
-                .all(|peer| self.stores.contains_key(peer))
-        } else {
-            claims
-                .iter()
-                .filter(|(peer, claim)| self.is_intact(peer, claim))
-                .count()
-                >= read_quorum(claims, live.least)
-        };
+    fn is_blocked(&self, live: &Live<'_>, voters: Holders<'_>) -> bool {
+        let readable = voters.configuration.current.peers.is_empty()
+            || voters.is_complete_with(|peer| self.is_intact(peer, voters));
         !readable
             || matches!(live.settings.durability, Durability::Require(quorum) if usize::from(quorum) > self.stores.len())
     }
 
     /// Whether a recovery would change the database.
-    pub(super) fn is_affected(&self, live: &Live<'_>, claims: &BTreeMap<PeerId, Claim>) -> bool {
-        self.is_blocked(live, claims) || usize::from(live.settings.holders) > self.stores.len()
+    pub(super) fn is_affected(&self, live: &Live<'_>, voters: Holders<'_>) -> bool {
+        self.is_blocked(live, voters) || usize::from(live.settings.holders) > self.stores.len()
     }
 
     pub(super) fn plan(
@@ -175,14 +170,14 @@ impl Findings {
     ) -> Plan {
         let (mut databases, mut needed) = (Vec::new(), majority_lost);
         for (id, live) in registry.all() {
-            let claims = registry.claims(&id);
+            let voters = registry.holders(&id);
             if let Some(copies) = self
                 .copies
                 .get(&id)
-                .filter(|_| self.is_affected(&live, claims))
+                .filter(|_| self.is_affected(&live, voters))
             {
-                let database = self.plan_database(registry, &live, claims, copies);
-                needed |= database.risk != Risk::NoCopy && self.is_blocked(&live, claims);
+                let database = self.plan_database(registry, &live, voters, copies);
+                needed |= database.risk != Risk::NoCopy && self.is_blocked(&live, voters);
                 databases.push(database);
             }
         }
@@ -201,16 +196,13 @@ impl Findings {
         &self,
         registry: &Registry,
         live: &Live<'_>,
-        claims: &BTreeMap<PeerId, Claim>,
+        voters: Holders<'_>,
         copies: &BTreeMap<PeerId, u64>,
     ) -> DatabasePlan {
         let trust = |(&peer, &blocks): (&PeerId, &u64)| {
             let store = *self.stores.get(&peer)?;
             let offer = registry.offers(live.name).get(&peer);
-            let kind = if claims
-                .get(&peer)
-                .is_some_and(|claim| self.is_intact(&peer, claim))
-            {
+            let kind = if self.is_intact(&peer, voters) {
                 CopyKind::Intact
             } else if offer
                 .is_some_and(|offer| offer.store == store && offer.origin != Origin::Standalone)
@@ -233,17 +225,19 @@ impl Findings {
                 .iter()
                 .any(|copy| copy.peer == *peer && copy.kind == CopyKind::Intact)
         };
-        let (intact, lost): (Vec<PeerId>, Vec<PeerId>) = claims
-            .iter()
-            .filter(|(_, claim)| claim.ever_ready)
-            .map(|(peer, _)| *peer)
-            .partition(is_intact);
+        let lost: Vec<_> = voters
+            .configuration
+            .voters()
+            .copied()
+            .filter(|it| !is_intact(it))
+            .collect();
         // A minority may not have heard that a database began to serve, so a creator that is gone counts as a lost copy.
         let risk = if trusted.is_empty()
+            && !self.replaces_lost
             && !(lost.is_empty() && self.stores.contains_key(&live.settings.creator))
         {
             Risk::NoCopy
-        } else if intact.len() >= read_quorum(claims, live.least) {
+        } else if voters.is_complete_with(is_intact) {
             Risk::UnconfirmedWrites
         } else {
             Risk::ConfirmedWrites

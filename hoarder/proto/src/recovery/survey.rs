@@ -17,6 +17,7 @@ use crate::wire::Report;
 pub(crate) struct Survey {
     /// A member that has neither responded nor sent a heartbeat by then is unreachable.
     roll_call_ends: Moment,
+    replaces_lost: bool,
     /// Peers with an open connection. One that is silent may be overloaded, and must not be forgotten.
     pub(crate) connected: BTreeSet<PeerId>,
     /// The members' reports of their registries.
@@ -30,9 +31,10 @@ pub(crate) struct Survey {
 }
 
 impl Survey {
-    pub(crate) fn new(roll_call_ends: Moment) -> Self {
+    pub(crate) fn new(roll_call_ends: Moment, replaces_lost: bool) -> Self {
         Self {
             roll_call_ends,
+            replaces_lost,
             ..Self::default()
         }
     }
@@ -140,10 +142,11 @@ impl Survey {
             let findings = Findings {
                 stores: stores.chain([(fleet.me(), fleet.store())]).collect(),
                 copies: BTreeMap::new(),
+                replaces_lost: self.replaces_lost,
             };
             let affected = registry
                 .all()
-                .filter(|(id, live)| findings.is_affected(live, registry.claims(id)));
+                .filter(|(id, live)| findings.is_affected(live, registry.holders(id)));
             self.queue = affected.map(|(id, _)| id).collect();
             self.findings = Some(findings);
         }

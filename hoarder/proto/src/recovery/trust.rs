@@ -6,7 +6,9 @@ use crdt::{DatabaseId, DatabaseName};
 use kvdb_proto::PeerId;
 
 use super::Entries;
-use crate::registry::{Claim, ClaimState, Registry, Settings, Stage, claim_key};
+use crate::registry::{
+    Claim, ClaimState, Registry, Settings, Stage, claim_key, encode_number, recovered_key,
+};
 use crate::{Durability, StoreId};
 
 /// A database and the copies from which it starts again.
@@ -23,7 +25,7 @@ pub(super) struct Trust<'a> {
 impl Trust<'_> {
     /// The entries to write in one block. `stays` says which peers are members afterwards; `change` is a random number.
     ///
-    /// Without copies the database starts empty at `me`, which is right only if it has never served.
+    /// Without copies the database starts empty.
     pub(super) fn changes(
         &self,
         registry: &Registry,
@@ -42,6 +44,9 @@ impl Trust<'_> {
             change,
         };
         let mut changes = Vec::new();
+        if registry.decisions.have_begun() {
+            changes.push((recovered_key(&id), Some(encode_number(change))));
+        }
         for (peer, store) in &self.copies {
             let claim = Claim {
                 state: ClaimState::Joining,

@@ -11,6 +11,12 @@ pub(super) fn parse_id(text: &str) -> Option<DatabaseId> {
     (!text.contains(char::is_uppercase)).then_some(id)
 }
 
+pub(super) fn parse_number(text: &str) -> Option<u64> {
+    text.parse()
+        .ok()
+        .filter(|number: &u64| number.to_string() == text)
+}
+
 fn key(text: &str) -> Option<Key> {
     Key::parse(text).ok()
 }
@@ -31,8 +37,16 @@ pub(super) fn growth_key(database: &DatabaseId, change: u64, stage: Stage) -> Op
     key(&format!("/growth/{database}/{change}.{}", stage as u8))
 }
 
-pub(crate) fn is_growth_key(key: &Key) -> bool {
-    key.as_str().starts_with("/growth/")
+pub(super) fn voters_key(database: &DatabaseId, number: u64) -> Option<Key> {
+    key(&format!("/voters/{database}/{number}"))
+}
+
+pub(crate) fn recovered_key(database: &DatabaseId) -> Option<Key> {
+    key(&format!("/recovered/{database}"))
+}
+
+pub(crate) fn retiring_key(peer: &PeerId) -> Option<Key> {
+    key(&format!("/retiring/{peer}"))
 }
 
 /// The key of a member's zone.

@@ -19,7 +19,7 @@ pub struct Settings {
     pub least: u8,
     /// The default durability of writes, which sets the write quorum.
     pub durability: Durability,
-    /// The member that created the database and is its first ready holder.
+    /// The member that created the database.
     pub creator: PeerId,
     /// A random id of this version of the settings, so that a `/raised` record applies to that version only.
     pub change: u64,

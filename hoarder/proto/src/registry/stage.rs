@@ -1,23 +1,13 @@
-//! The stages by which a database with default settings grows to three holders and a write quorum of two.
+//! The record that marks a database's settings as defaults, which follow the size of the fleet.
 //!
-//! Its settings record holds the final values from the start, and `/growth` records cap them. Each names one version of the
-//! settings, so an operator's change voids them all. They are never overwritten and the highest counts, so a concurrent or
-//! delayed record cannot weaken the database.
-//!
-//! The first ready holder records each stage:
-//!
-//! | N | W | Begins when | Otherwise |
-//! | --- | --- | --- | --- |
-//! | 1 | 1 | The database is created in a fleet of one | |
-//! | 2 | 1 | A second member has started | |
-//! | 2 | 2 | Two holders are ready | Writes would wait for the copy |
-//! | 3 | 2 | A third member has started, and the holders know that `/raised` covers the earlier writes | R would be 3 |
+//! It names one version of the settings, so an operator's change voids it. Its stage gives N and W until the members have agreed on
+//! the voters. Members of protocol level 4 add further stages, of which the highest counts.
 
 use bytes::Bytes;
 use crdt::{DatabaseId, DatabaseName, Key};
 
 use super::keys::{database_key, growth_key};
-use super::{Settings, encode_number};
+use super::{Configuration, Settings, encode_number};
 use crate::Durability;
 use crate::limits::{DEFAULT_WRITE_QUORUM, FAULT_TOLERANT_HOLDERS};
 
@@ -55,7 +45,20 @@ impl Stage {
         (holders, Durability::Require(quorum))
     }
 
-    /// The settings in force at this stage.
+    /// The stage and the settings in force.
+    pub(super) fn in_force(
+        self,
+        settings: &Settings,
+        agreed: Option<&Configuration>,
+    ) -> (Self, Settings) {
+        let stage = agreed.map_or(self, |it| Self::fitting(it.holders.into()));
+        let mut settings = stage.apply(settings);
+        if let Some(configuration) = agreed {
+            settings.durability = Durability::Require(configuration.copies);
+        }
+        (stage, settings)
+    }
+
     pub(super) fn apply(self, settings: &Settings) -> Settings {
         let (holders, durability) = self.sizes();
         Settings {

@@ -56,6 +56,53 @@ fn highest_stage_counts_and_only_for_its_version_of_the_settings() {
 }
 
 #[test]
+fn highest_configuration_counts_until_a_recovery_voids_it() {
+    let id = DatabaseId::of(&name("a"), 0);
+    let mut registry = Registry::default();
+    let mut apply = |entries: Entries| {
+        for (key, value) in entries {
+            registry.apply(&key, value.as_ref());
+        }
+        registry.holders(&id).configuration.current.clone()
+    };
+    let voters = |peer| Voters::new([member(peer)], 2);
+    let record = |number, peer| {
+        Configurations::default().replace(id, number, Configuration::of(voters(peer)))
+    };
+    apply(settings().entries(&name("a"), 0, None));
+    assert_eq!(
+        apply(vec![(
+            claim_key(&id, &member(1)).unwrap(),
+            Some(claim().encode())
+        )]),
+        voters(1)
+    );
+    assert_eq!(apply(record(10, 2)), voters(2));
+    assert_eq!(apply(record(9, 3)), voters(2));
+    assert_eq!(
+        apply(vec![(recovered_key(&id).unwrap(), Some(encode_number(5)))]),
+        voters(1)
+    );
+    assert_eq!(apply(record(11, 3)), voters(1));
+}
+
+#[test]
+fn configurations_have_golden_bytes_and_reject_truncation() {
+    let joint = Configuration {
+        number: 7,
+        next: Some(Voters::new([member(2)], 3)),
+        ..Configuration::of(Voters::new([member(1)], 2))
+    };
+    let (bytes, peer) = (joint.encode(), |it| hex::encode(member(it).to_bytes()));
+    assert_eq!(
+        hex::encode(&bytes),
+        format!("8a020700815826{}02000102815826{}03", peer(1), peer(2))
+    );
+    assert_eq!(Configuration::decode(&bytes), Ok(joint));
+    assert!((0..bytes.len()).all(|end| Configuration::decode(&bytes.slice(..end)).is_err()));
+}
+
+#[test]
 fn records_have_golden_bytes_and_round_trip() {
     let hex = |bytes: &Bytes| hex::encode(bytes);
     let peer = hex(&Bytes::from(member(1).to_bytes()));

@@ -7,7 +7,7 @@ use crdt::mutation::Defect;
 use crdt::{DatabaseId, RequestId, VersionVector, WallTime};
 use kvdb_proto::PeerId;
 
-use crate::claims::{Readiness, is_enough};
+use crate::claims::Readiness;
 use crate::controller::context::{Context, Leases};
 use crate::controller::holdings::Databases;
 use crate::limits::{DEFAULT_DEADLINE, MAX_CALLS};
@@ -140,7 +140,7 @@ impl Committer {
     pub(crate) fn advance(&mut self, cx: &mut Context, databases: &Databases, leases: &mut Leases) {
         let now = cx.last;
         self.0.retain(|first, job| {
-            let is_checked = job.is_checked(cx, databases, leases);
+            let is_checked = job.is_checked(cx, leases);
             match &mut job.phase {
                 Phase::Checking {
                     writes,
@@ -191,8 +191,8 @@ impl Committer {
 
 impl Job {
     /// The quorum check, with the reports that the sender took after the calls had begun.
-    fn is_checked(&self, cx: &Context, databases: &Databases, leases: &Leases) -> bool {
-        let (Phase::Checking { registry, .. }, Some(report), Some(live)) =
+    fn is_checked(&self, cx: &Context, leases: &Leases) -> bool {
+        let (Phase::Checking { registry, .. }, Some(report), Some(_)) =
             (&self.phase, &self.report, cx.registry.live(&self.database))
         else {
             return false;
@@ -204,17 +204,11 @@ impl Job {
             (*peer == self.from && knows_registry) || leases.is_valid(peer, cx.last)
         };
         let reports = [(self.from, Some(report.clone()))].into();
-        let (claims, own) = (cx.registry.claims(&self.database), cx.own(&self.database));
+        let (holders, own) = (cx.registry.holders(&self.database), cx.own(&self.database));
         // The response acknowledges the report, so even a read quorum of one must have it on disk.
-        let has_all = own.dominates(&report.vv)
-            && is_enough(claims, &cx.me, true, live.least, &reports, &own);
+        let has_all = own.dominates(&report.vv) && holders.has_caught_up(&cx.me, &reports, &own);
         (has_all || Defect::DelegationUnchecked.is_active())
-            && Leases::can_grant(
-                cx,
-                &self.database,
-                databases.write_quorum(&self.database),
-                vouches,
-            )
+            && Leases::can_grant(cx, &self.database, vouches)
     }
 
     fn respond(&self, cx: &mut Context, verdicts: Vec<WriteVerdict>) {

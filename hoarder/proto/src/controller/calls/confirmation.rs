@@ -1,6 +1,9 @@
 //! Calls that have been executed, and wait until enough holders have their result on disk. See [`crate::barrier`].
 
+use std::cell::Cell;
+
 use bytes::Bytes;
+use crdt::mutation::{Mutation, active};
 use crdt::{DatabaseId, Dot, VersionVector};
 use kvdb_proto::health::internal::Impact;
 
@@ -9,17 +12,17 @@ use super::forwarding::Forwarder;
 use super::rules::is_final;
 use super::state::{CallState, Confirming, Group};
 use crate::Moment;
-use crate::barrier::{Outcome, Refused, UnconfirmedReason};
+use crate::barrier::{Barrier, Outcome, Quorum, Refused, Requirements, UnconfirmedReason};
 use crate::claims::Readiness;
-use crate::controller::context::Context;
+use crate::controller::context::{Context, Leases};
 use crate::controller::holdings::{Databases, Diagnosis, View};
-use crate::registry::ClaimState;
 use crate::routing::{Call, NOTHING, Origin};
 use crate::wire::{Answer, Code, Refusal};
 
 /// Confirmations and responses during one input.
 pub(crate) struct Confirmer<'a> {
     pub(super) state: &'a mut CallState,
+    pub(super) leases: &'a mut Leases,
     pub(super) databases: &'a Databases,
     pub(super) cx: &'a mut Context,
 }
@@ -93,7 +96,8 @@ impl Confirmer<'_> {
             observed,
             at: now,
         });
-        let mut holders = self.view().ready_holders(&database);
+        let mut holders: std::collections::BTreeSet<_> =
+            self.cx.configuration(&database).voters().copied().collect();
         holders.extend(self.state.read_leases.holders(self.cx, &database));
         self.cx
             .barrier
@@ -101,7 +105,7 @@ impl Confirmer<'_> {
         self.settle(database);
     }
 
-    /// This node now reports the higher W, which promises that it confirms no more default writes with the lower one.
+    /// Default writes that are already waiting need a higher W too.
     pub(crate) fn raise_waiting_writes(&mut self, database: DatabaseId) {
         let is_default = |token| {
             self.state
@@ -120,14 +124,38 @@ impl Confirmer<'_> {
         if self.cx.barrier.waiting(&database) == 0 {
             return;
         }
-        let holders: smallvec::SmallVec<[_; 5]> =
-            self.view().each_ready_holder(&database).collect();
-        let required = self.state.read_leases.holders(self.cx, &database);
-        for (token, outcome) in
-            self.cx
-                .barrier
-                .settle_with(&database, &holders, self.cx.membership.live(), &required)
-        {
+        let mut barrier = std::mem::replace(&mut self.cx.barrier, Barrier::new(self.cx.me));
+        let (cx, lacks_lease) = (&*self.cx, Cell::new(false));
+        let holders = cx.registry.holders(&database);
+        let counts = |peer: &_| {
+            (holders.votes(peer) || active(Mutation::FleetUnreadyCounts))
+                && cx.membership.is_member(peer)
+        };
+        let voters: smallvec::SmallVec<[_; 5]> =
+            holders.claims.keys().copied().filter(counts).collect();
+        let is_current = |at| {
+            let is_covered = self.leases.covers(cx, &database, at);
+            lacks_lease.set(lacks_lease.get() || !is_covered);
+            is_covered
+        };
+        let quorum = Quorum {
+            configuration: holders.configuration,
+            now: cx.last,
+            is_current: &is_current,
+        };
+        let required = Requirements {
+            is_ready: cx.is_member() && self.databases.readiness(&database) == Readiness::Ready,
+            leased: &self.state.read_leases.holders(cx, &database),
+            quorum: Some(quorum).filter(|_| {
+                !active(Mutation::FleetOneLess) && !active(Mutation::FleetUnreadyCounts)
+            }),
+        };
+        let released = barrier.settle_with(&database, &voters, cx.membership.live(), &required);
+        self.cx.barrier = barrier;
+        if lacks_lease.get() {
+            self.leases.renew(self.cx, self.cx.last, self.cx.last);
+        }
+        for (token, outcome) in released {
             self.outcome(token, outcome);
         }
     }
@@ -147,11 +175,14 @@ impl Confirmer<'_> {
         }
         let (registry, this) = (&self.cx.registry, &self.cx.me);
         let ready = |database: &DatabaseId| {
-            let claims = registry
-                .claims(database)
-                .iter()
-                .filter(|(_, claim)| claim.state == ClaimState::Ready);
-            claims.map(|(peer, _)| *peer).chain([*this]).collect()
+            let holders = registry.holders(database);
+            holders
+                .claims
+                .keys()
+                .copied()
+                .filter(|peer| holders.votes(peer))
+                .chain([*this])
+                .collect()
         };
         for (_, token, outcome) in self.cx.barrier.expire(now, ready) {
             self.outcome(token, outcome);

@@ -11,7 +11,6 @@ use crdt::{DatabaseId, Dot, VersionVector};
 use kvdb_proto::PeerId;
 
 use crate::barrier::{Agreement, Durability, Outcome, UnconfirmedReason};
-use crate::claims::is_enough;
 use crate::controller::context::{Context, Rpc};
 use crate::controller::holdings::{Databases, View};
 use crate::limits::CHECK_RETRY;
@@ -277,15 +276,13 @@ fn advance_takeover(
     takeover: &mut Takeover,
     now: Moment,
 ) -> bool {
-    let Some(live) = cx.registry.live(&database) else {
-        return false;
-    };
-    let claims = cx.registry.claims(&database);
+    let holders = cx.registry.holders(&database);
     let own = cx.own(&database);
     // Every reachable holder is awaited, since a conditional write may have asked for less than the write quorum.
-    let others = claims
+    let others = holders
+        .claims
         .iter()
-        .filter(|(peer, claim)| **peer != cx.me && claim.was_ready && cx.is_reachable(peer));
+        .filter(|(peer, _)| **peer != cx.me && holders.votes(peer) && cx.is_reachable(peer));
     let others: Vec<PeerId> = others.map(|(peer, _)| *peer).collect();
     let responded = |peer: &PeerId| match takeover.reports.get(peer) {
         Some(report) => report
@@ -300,7 +297,7 @@ fn advance_takeover(
             .min(usize::from(databases.write_quorum(&database)) - 1);
     if confirmable
         && others.iter().all(responded)
-        && is_enough(claims, &cx.me, true, live.least, &takeover.reports, &own)
+        && holders.has_caught_up(&cx.me, &takeover.reports, &own)
     {
         return true;
     }

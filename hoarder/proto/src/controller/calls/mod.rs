@@ -58,6 +58,7 @@ impl CallPath<'_> {
 
     pub(super) fn confirmer(&mut self) -> Confirmer<'_> {
         Confirmer {
+            leases: self.leases,
             state: self.state,
             databases: self.databases,
             cx: self.cx,

@@ -237,7 +237,7 @@ impl Pipeline<'_> {
         };
         self.each(group, |it, call| it.state.calls.check_begins(call, check));
         let (call, database) = (self.state.calls.get(group.first)?, group.database);
-        let mut has_all = self.cx.read_quorum(&database) == 1;
+        let mut has_all = self.cx.reads_alone(&database);
         if !has_all && need != Need::Unleased && self.rules().may_use_read_lease(call) {
             let is_plain_write = call.is_write() && !call.is_conditional();
             self.state
@@ -245,8 +245,7 @@ impl Pipeline<'_> {
                 .renew(self.cx, database, is_plain_write, now);
             has_all = self.state.read_leases.is_held(self.cx, &database, now);
         }
-        let write_quorum = self.databases.write_quorum(&database);
-        let knows_registry = self.leases.covers(self.cx, &database, write_quorum, now);
+        let knows_registry = self.leases.covers(self.cx, &database, now);
         if need != Need::Unleased && has_all && knows_registry {
             self.leases.renew(self.cx, now, now);
             self.state.checks.skipped(&database);
@@ -494,6 +493,7 @@ impl Pipeline<'_> {
 
     pub(super) fn confirmer(&mut self) -> Confirmer<'_> {
         Confirmer {
+            leases: self.leases,
             state: self.state,
             databases: self.databases,
             cx: self.cx,

@@ -16,7 +16,7 @@ use kvdb_proto::PeerId;
 
 use super::state::Group;
 use crate::Moment;
-use crate::claims::{Readiness, is_enough};
+use crate::claims::Readiness;
 use crate::controller::context::{Context, Leases};
 use crate::controller::holdings::{Databases, Obstacles, View};
 use crate::limits::{BEST_EFFORT_CHECK, CHECK_RETRY, REGISTRY_LEASE, STALL_TIMEOUT};
@@ -180,10 +180,7 @@ impl Checks {
             return ended;
         };
         let ready = databases.readiness(&database) == Readiness::Ready;
-        while ready
-            && !round.waiters.is_empty()
-            && is_complete(cx, databases, leases, &database, round)
-        {
+        while ready && !round.waiters.is_empty() && is_complete(cx, leases, &database, round) {
             ended.extend(
                 round
                     .waiters
@@ -194,7 +191,7 @@ impl Checks {
         }
         let waited = now.saturating_sub(*self.waiting.get(&database).unwrap_or(&now));
         let hopeless = !ready
-            || !can_check(cx, databases, &database)
+            || !can_check(cx, &database)
             || Obstacles(View { cx, databases }).is_relieved(&database, waited);
         if hopeless || (!ended.is_empty() && round.waiters.is_empty()) {
             self.waiting.remove(&database);
@@ -224,46 +221,24 @@ impl Checks {
     }
 }
 
-fn is_complete(
-    cx: &Context,
-    databases: &Databases,
-    leases: &Leases,
-    database: &DatabaseId,
-    round: &Round,
-) -> bool {
-    let Some(live) = cx.registry.live(database) else {
+fn is_complete(cx: &Context, leases: &Leases, database: &DatabaseId, round: &Round) -> bool {
+    let holders = cx.registry.holders(database);
+    if Defect::CheckWaitsForAll.is_active() && round.reports.len() + 1 < holders.claims.len() {
         return false;
-    };
-    let least = if Defect::CheckWaitsForAll.is_active() {
-        1
-    } else {
-        live.least
-    };
-    is_enough(
-        cx.registry.claims(database),
-        &cx.me,
-        true,
-        least,
-        &round.reports,
-        &cx.own(database),
-    ) && leases.covers(
-        cx,
-        database,
-        databases.write_quorum(database),
-        round.lease(),
-    )
+    }
+    cx.registry.live(database).is_some()
+        && holders.has_caught_up(&cx.me, &round.reports, &cx.own(database))
+        && leases.covers(cx, database, round.lease())
 }
 
 /// Whether enough members respond for a check to complete.
-fn can_check(cx: &Context, databases: &Databases, database: &DatabaseId) -> bool {
+fn can_check(cx: &Context, database: &DatabaseId) -> bool {
     let responds = |peer: &PeerId| cx.membership.is_member(peer) && cx.links.is_responsive(peer);
-    let holders = cx
-        .registry
-        .claims(database)
-        .iter()
-        .filter(|(peer, claim)| claim.was_ready && responds(peer));
-    holders.count() >= cx.read_quorum(database)
-        && (View { cx, databases }).grants_lease(database, responds)
+    let holders = cx.registry.holders(database);
+    holders
+        .configuration
+        .is_read_quorum(|peer| holders.has_copy(peer) && responds(peer))
+        && Leases::can_grant(cx, database, responds)
 }
 
 fn request_reports(
@@ -280,12 +255,13 @@ fn request_reports(
     };
     round.asked = Some((id, now));
     leases.renew(cx, round.lease(), now);
-    if cx.read_quorum(&database) == 1 {
+    if cx.reads_alone(&database) {
         return;
     }
-    for (peer, claim) in cx.registry.claims(&database) {
+    let holders = cx.registry.holders(&database);
+    for peer in holders.configuration.voters() {
         if *peer != cx.me
-            && claim.was_ready
+            && holders.has_copy(peer)
             && !round.reports.contains_key(peer)
             && cx.links.is_responsive(peer)
         {

@@ -70,7 +70,7 @@ fn length(id: u64) -> Duration {
 
 /// How often the links to a database's claimants double its lease.
 fn doublings(cx: &Context, database: &DatabaseId) -> u32 {
-    let claimants = cx.registry.claims(database).keys();
+    let claimants = cx.registry.holders(database).participants();
     let longest = claimants.filter_map(|peer| cx.links.round_trip(peer)).max();
     let wanted = longest
         .filter(|_| cx.is_upgraded_to_format_2)
@@ -102,8 +102,8 @@ impl Held {
         self.request = Some((id, now));
         let others = cx
             .registry
-            .claims(&database)
-            .keys()
+            .holders(&database)
+            .participants()
             .filter(|peer| **peer != cx.me);
         if others.clone().all(|peer| cx.links.is_responsive(peer)) {
             for peer in others {
@@ -170,15 +170,14 @@ impl ReadLeases {
         let Some((held, own)) = held.zip(cx.barrier.acked(database, &cx.me)) else {
             return false;
         };
-        let claims = cx.registry.claims(database).iter();
-        claims
-            .filter(|(peer, _)| **peer != cx.me)
-            .all(|(peer, claim)| {
+        let holders = cx.registry.holders(database);
+        holders
+            .participants()
+            .filter(|peer| **peer != cx.me)
+            .all(|peer| {
                 held.grants.get(peer).is_some_and(|(end, report)| {
                     (now < *end || Defect::ReadLeaseNeverExpires.is_active())
-                        && claim.was_ready
-                        && report.was_ready
-                        && report.store == claim.store
+                        && holders.is_valid(peer, report)
                         && own.dominates(&report.vv)
                 })
             })
@@ -265,7 +264,12 @@ impl ReadLeases {
             return Vec::new();
         }
         if cx.last < self.inherited_until {
-            return cx.registry.claims(database).keys().copied().collect();
+            return cx
+                .registry
+                .holders(database)
+                .participants()
+                .copied()
+                .collect();
         }
         let promises = self.promised.get(database).into_iter().flatten();
         promises

@@ -4,8 +4,8 @@ use crdt::WriteRefusal;
 use crdt::mutation::Defect;
 use kvdb_proto::health::internal::Impact;
 
+use super::format_1;
 use super::quorum::Need;
-use super::{format_1, paxos};
 use crate::Moment;
 use crate::barrier::{Durability, Refused, admit};
 use crate::controller::context::Leases;
@@ -89,7 +89,8 @@ impl Rules<'_> {
                     .cx
                     .registry
                     .live(database)
-                    .map_or(1, |live| live.settings.write_quorum());
+                    .map_or(1, |live| live.settings.write_quorum())
+                    .min(view.databases.write_quorum(database));
                 let is_promised = durability != Durability::Local && durability.needed() >= quorum;
                 let need = if is_strict {
                     Need::Required
@@ -157,6 +158,7 @@ impl Rules<'_> {
             && own.is_none_or(|it| it.impact < Impact::Full)
             && !cx.clock.is_disputed()
             && cx.read_quorum(database) <= 2
+            && cx.configuration(database).next.is_none()
             && call.may_forward()
             && !call.unknown
             && call.delegate.is_none()
@@ -170,8 +172,7 @@ impl Rules<'_> {
         let (view, database) = (self.view, &call.database);
         call.is_conditional()
             && view.cx.is_upgraded_to_format_2
-            && (needs_quorum(view, call)
-                || view.reachable_holders(database) >= paxos::quorum(view.cx, database))
+            && (needs_quorum(view, call) || view.has_quorum(database, |_| true))
     }
 
     /// Whether a local write must wait for a registry lease before it is forwarded, since the holder cannot check its credential.
@@ -181,12 +182,8 @@ impl Rules<'_> {
         if !call.is_write() || !call.may_forward() || cx.registry.access().is_empty() {
             return false;
         }
-        let quorum = cx
-            .registry
-            .live(database)
-            .map_or(1, |live| live.settings.write_quorum());
-        !self.leases.covers(cx, database, quorum, now)
-            && Leases::can_grant(cx, database, quorum, |peer| cx.is_reachable(peer))
+        !self.leases.covers(cx, database, now)
+            && Leases::can_grant(cx, database, |peer| cx.is_reachable(peer))
     }
 
     /// The impairment that rules out a call. A retry of a recorded request needs no space for values.

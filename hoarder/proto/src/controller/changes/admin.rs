@@ -1,16 +1,17 @@
 //! Validates an operator's requests: creating, dropping and reconfiguring databases.
 
 use crdt::{DatabaseId, DatabaseName};
+use kvdb_proto::PeerId;
 
 use super::Proposal;
 use crate::Durability;
-use crate::claims::read_quorum;
 use crate::controller::context::Context;
 use crate::controller::holdings::{Databases, View};
 use crate::interface::{RecordDone, RegistryError};
-use crate::limits::{DEFAULT_WRITE_QUORUM, MAX_DATABASES, MAX_HOLDERS};
+use crate::limits::{MAX_DATABASES, MAX_HOLDERS};
 use crate::registry::{
-    NewSettings, REGISTRY_NAME, Settings, claim_key, database_key, dropped_key, encode_number,
+    NewSettings, REGISTRY_NAME, Settings, Voters, database_key, dropped_key, encode_number,
+    majority,
 };
 
 fn check_holders(cx: &Context, holders: u8) -> Result<(), RegistryError> {
@@ -105,42 +106,28 @@ pub(crate) fn set_holders(
     let Some((id, live)) = cx.registry.current(name) else {
         return absent(cx, name);
     };
-    let (claims, alive) = (cx.registry.claims(&id), cx.membership.live());
-    let (members, gone): (Vec<_>, Vec<_>) = claims
-        .iter()
-        .partition(|(peer, _)| cx.membership.is_member(peer));
-    let mut least = live.least;
-    let mut removed = Vec::new();
-    if holders < live.settings.holders {
-        // Each forgotten holder may have had a copy of a confirmed write. Its claim is removed
-        // at once, because too few members may remain for a normal eviction.
-        let lost = gone.iter().filter(|(_, claim)| claim.ever_ready).count();
-        least = least.saturating_sub(u8::try_from(lost).unwrap_or(u8::MAX));
-        removed = gone
-            .iter()
-            .filter_map(|(peer, _)| claim_key(&id, peer))
-            .collect();
-        // Do not reduce the holders while one is offline or recovering: its lost disk could
-        // then count as a whole quorum.
-        if least == 0
-            || members
-                .iter()
-                .any(|(peer, claim)| !alive.contains(peer) || claim.ever_ready != claim.was_ready)
-        {
-            return Err(RegistryError::Away);
-        }
+    let voters = cx.registry.holders(&id);
+    let is_away = |peer: &PeerId| {
+        cx.membership.is_member(peer)
+            && !(cx.membership.live().contains(peer) && voters.is_intact(peer))
+    };
+    // Placement could choose that holder to remain.
+    if holders < live.settings.holders && voters.configuration.voters().any(is_away) {
+        return Err(RegistryError::Away);
     }
+    let majority_of = |holders: u8| u8::try_from(majority(holders.into())).unwrap_or(holders);
     let kept = match live.settings.durability {
         // The result must not depend on how far the database has grown.
-        _ if cx.registry.stage(&id).is_some() => {
-            Durability::Require(DEFAULT_WRITE_QUORUM.min(holders))
-        }
+        _ if cx.registry.stage(&id).is_some() => Durability::Require(majority_of(holders)),
         // A durability that required all holders continues to require all.
         Durability::Require(k) if k == live.settings.holders => Durability::Require(holders),
         Durability::Prefer(k) if k == live.settings.holders => Durability::Prefer(holders),
+        Durability::Require(k) if k == majority_of(live.settings.holders) => {
+            Durability::Require(majority_of(holders))
+        }
         other => other,
     };
-    let (least, creator) = (least.min(holders), live.settings.creator);
+    let (least, creator) = (live.least.min(holders), live.settings.creator);
     let mut settings = Settings {
         holders,
         least,
@@ -152,7 +139,7 @@ pub(crate) fn set_holders(
         change_durability(cx, &id, &mut settings, durability)?;
     }
     let key = database_key(name, live.generation);
-    Proposal::put(RecordDone::Changed, key, settings.encode(), removed)
+    Proposal::put(RecordDone::Changed, key, settings.encode(), Vec::new())
 }
 
 pub(crate) fn set_durability(
@@ -192,9 +179,14 @@ fn change_durability(
     if settings.write_quorum() < settings.least {
         settings.least = settings.write_quorum();
         // A lower write quorum means a higher read quorum; without it the database would stop serving.
-        let claims = cx.registry.claims(id);
-        if claims.values().any(|claim| claim.ever_ready)
-            && cx.copies(id) < read_quorum(claims, settings.least)
+        let holders = cx.registry.holders(id);
+        let voters = holders.configuration.current.peers.iter().copied();
+        let voters = Voters::new(
+            voters.filter(|it| cx.membership.is_member(it)),
+            settings.least,
+        );
+        if !voters.peers.is_empty()
+            && !voters.is_read_quorum(|it| cx.is_reachable(it) && holders.is_intact(it))
         {
             return Err(RegistryError::Away);
         }

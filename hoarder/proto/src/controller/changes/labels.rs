@@ -42,6 +42,10 @@ impl Labels {
 
     /// Repeats a write that failed or was overtaken.
     pub(crate) fn publish(&mut self, cx: &mut Context) {
+        // A copy of this member registers its own store, so this one is registered again once the copy has stopped.
+        if cx.membership.is_twice(cx.last) && !cx.is_store_registered() {
+            self.recorded = None;
+        }
         if self.write.may_start(cx.last) {
             self.publish_now(cx);
         }
@@ -52,6 +56,11 @@ impl Labels {
     pub(crate) fn publish_now(&mut self, cx: &mut Context) {
         if cx.local.store_checked && cx.is_member() && !cx.membership.is_twice(cx.last) {
             self.write_own_records(cx);
+        } else if cx.is_locked_out(&cx.me) {
+            // The others do not respond to the first sync until they know of the upgrade.
+            let entry = protocol_key(&cx.me).map(|key| (key, Some(encode_number(cx.local.level))));
+            self.write
+                .started(cx.out.write_registry(Vec::from_iter(entry)));
         }
     }
 

@@ -1,91 +1,70 @@
-//! Adding members to a running fleet, using joint quorums.
-//!
-//! Members learn of an addition at different times and meanwhile disagree on the size of a majority. Until all old members know
-//! the new one, a quorum must hold among both the old members and all members. Any two quorums then intersect, however many
-//! members are added at once.
-//!
-//! That transition begins when the new member first starts. Until then it is a learner, so adding it cannot cost the majority.
+//! Adding members. A new member is a learner until the members agree that it votes.
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use crdt::VersionVector;
 use kvdb_proto::PeerId;
 
 use crate::controller::context::Context;
 use crate::interface::RegistryError;
 use crate::limits::MAX_MEMBERS;
 use crate::membership::public_key;
-use crate::registry::{Entries, encode_number, member_key};
+use crate::registry::{Configuration, Entries, Voters, encode_number, member_key, retiring_key};
 use crate::{Moment, Output};
 
-/// Added members that some existing members may not know yet.
-#[derive(Debug, Default)]
-pub(crate) struct Learners {
-    /// The registry state when this node learned of each member.
-    marks: BTreeMap<PeerId, VersionVector>,
-    /// The registry write that marks members as known to all.
-    writing: Option<u64>,
+/// Applies the addition of a member.
+pub(crate) fn member_added(cx: &mut Context, peer: PeerId, now: Moment) {
+    let known_to_all = cx.registry.added().get(&peer) == Some(&true);
+    if !cx.membership.is_member(&peer) {
+        tracing::info!(%peer, "member added");
+    }
+    update_voters(cx);
+    cx.membership.add(peer, known_to_all, now);
+    if peer != cx.me {
+        cx.out.push(Output::LetIn(peer));
+    }
 }
 
-impl Learners {
-    pub(crate) fn written(&mut self, token: u64) {
-        self.writing.take_if(|writing| *writing == token);
-    }
+/// Updates the voters of the registry, after a change of the members or of their configuration.
+pub(crate) fn update_voters(cx: &mut Context) {
+    let upgraded = cx.is_upgraded();
+    let added = cx.registry.added().iter();
+    let learners =
+        added.filter(|(peer, known)| upgraded && !**known && cx.registry.store(peer).is_none());
+    cx.membership
+        .set_learners(learners.map(|(peer, _)| *peer).collect());
+    cx.fleet = in_force(cx);
+    let agreed = cx.fleet.sets().filter(|_| cx.fleet.is_agreed());
+    cx.membership.set_agreed(agreed.cloned().collect());
+}
 
-    /// Applies the addition of a member.
-    pub(crate) fn member_added(&mut self, cx: &mut Context, peer: PeerId, now: Moment) {
-        let known_to_all = cx.registry.added().get(&peer) == Some(&true);
-        if !cx.membership.is_member(&peer) {
-            tracing::info!(%peer, "member added");
-        }
-        self.update(cx);
-        cx.membership.add(peer, known_to_all, now);
-        if peer != cx.me {
-            cx.out.push(Output::LetIn(peer));
-        }
-    }
-
-    /// Sorts the newcomers into learners and members in transition.
-    pub(crate) fn update(&mut self, cx: &mut Context) {
-        let upgraded = cx.is_upgraded();
-        let new = cx
-            .registry
-            .added()
+fn in_force(cx: &Context) -> Configuration {
+    let all = Voters::majority(cx.membership.voters().copied());
+    let Some(recorded) = cx.registry.agreed(&cx.registry_id) else {
+        // Protocol level 4 needs a quorum of the established members too, until they all know the new ones.
+        let old = Voters::majority(cx.membership.established().copied());
+        let next = Some(all).filter(|it| *it != old);
+        return Configuration {
+            next,
+            ..Configuration::of(old)
+        };
+    };
+    // Without a majority, an operator forgets members without agreement. A restore can even replace their identities.
+    let remaining = |set: &Voters| {
+        let peers = set
+            .peers
             .iter()
-            .filter(|(peer, known)| !**known && !cx.registry.forgotten().contains(peer));
-        let (learners, started): (BTreeSet<PeerId>, BTreeSet<PeerId>) = new
-            .map(|(peer, _)| *peer)
-            .partition(|peer| upgraded && cx.registry.store(peer).is_none());
-        self.marks.retain(|peer, _| started.contains(peer));
-        for peer in started {
-            let mark = cx.registry_mark();
-            self.marks.entry(peer).or_insert(mark);
-        }
-        cx.membership.set_learners(learners);
-    }
-
-    /// Marks the added members that all others now know. Only the first live member does this.
-    pub(crate) fn promote(&mut self, cx: &mut Context) {
-        if self.marks.is_empty()
-            || self.writing.is_some()
-            || cx.membership.live().first() != Some(&cx.me)
-        {
-            return;
-        }
-        let known = self.marks.iter().filter(|(_, mark)| {
-            cx.membership
-                .is_share_of_old(|old| old, |peer| cx.has_registry(peer, mark))
-        });
-        let changes: Vec<_> = known
-            .filter_map(|(peer, _)| Some((member_key(peer)?, Some(encode_number(1)))))
-            .collect();
-        if !changes.is_empty() {
-            self.writing = Some(cx.out.write_registry(changes));
-        }
+            .filter(|it| !cx.registry.forgotten().contains(it));
+        let set = Voters::majority(peers.copied());
+        let is_usable =
+            !set.peers.is_empty() && set.peers.iter().all(|it| cx.membership.is_member(it));
+        if is_usable { set } else { all.clone() }
+    };
+    Configuration {
+        number: recorded.number,
+        next: recorded.next.as_ref().map(remaining),
+        ..Configuration::of(remaining(&recorded.current))
     }
 }
 
-/// The entries that add a member; none if it was added before.
+/// The entries that add a member, or keep one that is retiring.
 pub(crate) fn member_entries(cx: &Context, peer: PeerId) -> Result<Entries, RegistryError> {
     if cx.registry.forgotten().contains(&peer) {
         return Err(RegistryError::Gone);
@@ -95,6 +74,9 @@ pub(crate) fn member_entries(cx: &Context, peer: PeerId) -> Result<Entries, Regi
     }
     if cx.membership.known() >= MAX_MEMBERS && !cx.membership.is_member(&peer) {
         return Err(RegistryError::TooManyMembers);
+    }
+    if cx.registry.retiring().contains(&peer) {
+        return Ok(Vec::from_iter(retiring_key(&peer).map(|key| (key, None))));
     }
     let key = member_key(&peer).filter(|_| !cx.registry.added().contains_key(&peer));
     Ok(Vec::from_iter(key.map(|key| (key, Some(encode_number(0))))))

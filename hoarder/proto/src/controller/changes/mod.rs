@@ -24,10 +24,10 @@ use crate::{Moment, Output};
 pub use admission::Admission;
 pub(super) use admission::{Admissions, invitations};
 pub(super) use labels::Labels;
-pub(super) use learners::{Learners, member_entries};
+pub(super) use learners::{member_added, member_entries, update_voters};
 pub(super) use polls::Polls;
 pub(super) use recovery::{Recovery, is_reserved};
-pub(super) use removals::Removals;
+pub(super) use removals::{Removals, Request};
 
 /// How long a change still waits once failed stores block it, for acknowledgements that are on their way.
 const BLOCKED_GRACE: Duration = Duration::from_millis(500);
@@ -143,10 +143,6 @@ impl Changes {
         };
         self.pending.insert(cx.out.id(), change);
         self.sync.want(round);
-    }
-
-    fn is_pending(&self, token: u64) -> bool {
-        self.pending.values().any(|change| change.token == token)
     }
 
     /// A registry write has ended; `mark` covers it if it succeeded.

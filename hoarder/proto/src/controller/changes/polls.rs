@@ -11,7 +11,7 @@ use crate::controller::context::{BackgroundWrite, Context};
 use crate::join::Roster;
 use crate::limits::MAX_SITE_REPLICAS;
 use crate::registry::replicas::{Grant, LastSync, synced_key};
-use crate::registry::{ClaimState, EXPIRY_LEVEL, Entries};
+use crate::registry::{EXPIRY_LEVEL, Entries};
 use crate::replicas::POLL_INTERVAL;
 use crate::replicas::terms::{Quorum, Report, Terms};
 
@@ -49,13 +49,14 @@ fn recorded(cx: &Context, peer: &PeerId) -> LastSync {
 }
 
 fn quorum(cx: &Context, name: &DatabaseName) -> Option<(DatabaseName, Quorum)> {
-    let (id, live) = cx.registry.current(name)?;
-    let claims = cx.registry.claims(&id).iter();
-    let ready =
-        claims.filter(|(peer, it)| it.state == ClaimState::Ready && cx.membership.is_member(peer));
+    let holders = cx.registry.holders(&cx.registry.current(name)?.0);
+    let ready = holders
+        .claims
+        .keys()
+        .filter(|peer| holders.serves(peer) && cx.membership.is_member(peer));
     let quorum = Quorum {
-        ready: ready.map(|(peer, _)| *peer).collect(),
-        needed: live.settings.write_quorum().into(),
+        ready: ready.copied().collect(),
+        needed: holders.configuration.copies.into(),
     };
     Some((name.clone(), quorum))
 }

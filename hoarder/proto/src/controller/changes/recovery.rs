@@ -50,13 +50,14 @@ impl Recovery {
         &mut self,
         cx: &Context,
         forget: Option<BTreeSet<PeerId>>,
+        replaces_lost: bool,
         now: Moment,
     ) -> Result<(), RecoveryError> {
         if self.run.is_some() {
             return Err(RecoveryError::Busy);
         }
         // A member that is only restarting has time to come back.
-        let survey = Survey::new(now + cx.options.membership.dead_after);
+        let survey = Survey::new(now + cx.options.membership.dead_after, replaces_lost);
         self.run = Some(Run {
             progress: now,
             stage: Stage::Surveying {
@@ -229,6 +230,7 @@ pub(crate) fn is_reserved(view: View<'_>, database: &DatabaseId) -> bool {
     };
     let claims = view.cx.registry.claims(database);
     if claims.contains_key(&view.cx.me)
+        || view.cx.configuration(database).is_voter(&view.cx.me)
         || (claims.is_empty() && live.settings.creator == view.cx.me)
     {
         return false;

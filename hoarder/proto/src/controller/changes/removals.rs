@@ -1,27 +1,33 @@
-//! Forgetting members, one at a time, and only if no quorum needs them.
+//! Whether a member may be stopped or forgotten.
 //!
 //! Each request waits for a new registry sync, and counts only the members that responded to it. The failure detector would
 //! still count a member that has just died.
 
-use std::collections::VecDeque;
 use std::time::Duration;
 
 use crdt::DatabaseId;
 use kvdb_proto::PeerId;
-use kvdb_proto::health::internal::Impact;
 
 use super::{Changes, Proposal};
 use crate::controller::context::Context;
+use crate::controller::holdings::{Databases, View};
 use crate::interface::{RecordDone, RegistryError};
-use crate::registry::{Claim, Live, encode_number, forgotten_key};
-use crate::{Durability, Moment, Output};
+use crate::registry::{Voters, encode_number, forgotten_key, majority, retiring_key};
+use crate::{Moment, Output};
 
-/// How long a live member may take to respond before it counts as down.
+/// How long a live member may take to respond before it counts as down. Longer than [`crate::limits::LONG_PAUSE`].
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Request {
+    CanStop,
+    Forget,
+}
 
 #[derive(Debug)]
 struct Removal {
     token: u64,
+    request: Request,
     peer: PeerId,
     deadline: Moment,
     phase: Phase,
@@ -29,119 +35,184 @@ struct Removal {
 
 #[derive(Debug, PartialEq, Eq)]
 enum Phase {
-    Queued,
     /// Waits for this round of the registry sync, and for slow members until this time.
-    Syncing {
-        round: u64,
-        until: Moment,
-    },
-    Submitted,
+    Syncing { round: u64, until: Moment },
+    /// This write marks the member as retiring or forgotten. The other requests wait, so that they do not count on it.
+    Writing(u64),
+    /// Waits until the member is forgotten.
+    Retiring,
 }
 
-/// The requests to forget a member, in the order of arrival.
+/// The requests, in the order of arrival.
 #[derive(Debug, Default)]
-pub(crate) struct Removals(VecDeque<Removal>);
+pub(crate) struct Removals(Vec<Removal>);
 
 impl Removals {
     /// Queues a request whose result is an [`Output::Record`] with `token`.
-    pub(crate) fn request(&mut self, token: u64, peer: PeerId, deadline: Moment) {
-        self.0.push_back(Removal {
+    pub(crate) fn request(
+        &mut self,
+        changes: &mut Changes,
+        (token, request, peer): (u64, Request, PeerId),
+        deadline: Moment,
+        now: Moment,
+    ) {
+        let (round, until) = (changes.sync.want_next(), now + RESPONSE_TIMEOUT);
+        let phase = Phase::Syncing { round, until };
+        self.0.push(Removal {
             token,
+            request,
             peer,
             deadline,
-            phase: Phase::Queued,
+            phase,
         });
     }
 
-    pub(crate) fn advance(&mut self, cx: &mut Context, changes: &mut Changes, now: Moment) {
-        self.0.retain(|it| {
-            let is_late = now >= it.deadline && it.phase != Phase::Submitted;
-            if is_late {
-                let refusal = Err(RegistryError::NotReady);
-                cx.out.push(Output::Record(it.token, refusal));
+    pub(crate) fn written(&mut self, cx: &mut Context, write: u64, succeeded: bool) {
+        self.0.retain_mut(|it| {
+            if it.phase != Phase::Writing(write) {
+                return true;
             }
-            !is_late
+            it.phase = Phase::Retiring;
+            if !succeeded {
+                cx.out
+                    .push(Output::Record(it.token, Err(RegistryError::Unknown)));
+            }
+            succeeded
         });
-        while let Some(first) = self.0.front_mut() {
-            let proposal = match first.phase {
-                Phase::Submitted if changes.is_pending(first.token) => return,
-                Phase::Submitted => {
-                    self.0.pop_front();
-                    continue;
+    }
+
+    pub(crate) fn advance(
+        &mut self,
+        cx: &mut Context,
+        databases: &Databases,
+        changes: &mut Changes,
+    ) {
+        let mut is_writing = self
+            .0
+            .iter()
+            .any(|it| matches!(it.phase, Phase::Writing(_)));
+        self.0.retain_mut(|it| {
+            let is_forgotten = cx.registry.forgotten().contains(&it.peer);
+            let outcome = match it.phase {
+                Phase::Syncing { .. } if is_forgotten => {
+                    Some(Ok(Proposal::Redundant(RegistryError::NotThere)))
                 }
-                _ if cx.registry.forgotten().contains(&first.peer) => {
-                    Ok(Proposal::Redundant(RegistryError::NotThere))
+                Phase::Retiring if is_forgotten => {
+                    Some(Ok(Proposal::Write(RecordDone::Changed, Vec::new())))
                 }
-                Phase::Queued => {
-                    let round = changes.sync.next();
-                    let until = now + RESPONSE_TIMEOUT;
-                    first.phase = Phase::Syncing { round, until };
-                    return changes.sync.want(round);
+                Phase::Syncing { .. } if cx.last >= it.deadline => {
+                    Some(Err(RegistryError::NotReady))
                 }
-                Phase::Syncing { round, until } => {
-                    let is_up = |it: &PeerId| {
-                        cx.membership.is_member(it)
-                            && (*it == cx.me || changes.sync.has_responded(it, round))
-                    };
-                    let awaits_member = now < until && !cx.membership.live().iter().all(is_up);
-                    if changes.sync.done < round || awaits_member {
-                        return;
-                    }
-                    propose(cx, first.peer, is_up)
+                Phase::Writing(_) if cx.last >= it.deadline => Some(Err(RegistryError::Unknown)),
+                Phase::Retiring if cx.last >= it.deadline => Some(Err(RegistryError::Retiring)),
+                Phase::Syncing { round, until } if !is_writing => {
+                    it.judge(cx, databases, changes, round, until).transpose()
+                }
+                _ => None,
+            };
+            is_writing |= matches!(it.phase, Phase::Writing(_));
+            outcome
+                .map(|outcome| changes.submit(cx, it.token, it.deadline, outcome))
+                .is_none()
+        });
+    }
+}
+
+impl Removal {
+    /// `None` while the request goes on.
+    fn judge(
+        &mut self,
+        cx: &mut Context,
+        databases: &Databases,
+        changes: &Changes,
+        round: u64,
+        until: Moment,
+    ) -> Result<Option<Proposal>, RegistryError> {
+        let (peer, view, sync) = (self.peer, View { cx, databases }, &changes.sync);
+        let is_up = |it: &PeerId| {
+            cx.membership.is_member(it) && (*it == cx.me || sync.has_responded(it, round))
+        };
+        if sync.done < round || (cx.last < until && !cx.membership.live().iter().all(is_up)) {
+            return Ok(None);
+        }
+        if !cx.is_member() {
+            return Err(RegistryError::NotReady);
+        }
+        if !cx.membership.is_member(&peer) || (peer == cx.me && self.request == Request::Forget) {
+            return Err(RegistryError::NotThere);
+        }
+        let mut all = cx
+            .registry
+            .all()
+            .map(|(id, _)| id)
+            .filter(|id| cx.configuration(id).is_voter(&peer));
+        let remains = |it: &PeerId| *it != peer && is_up(it);
+        if self.request == Request::CanStop {
+            let has_caught_up = |it: &PeerId, id: &DatabaseId| {
+                if *it == cx.me {
+                    !view.is_catching_up(id)
+                } else {
+                    sync.has_caught_up(it) || cx.is_outdated(it)
                 }
             };
-            changes.submit(cx, first.token, first.deadline, proposal);
-            first.phase = Phase::Submitted;
+            return match all.find(|id| {
+                view.survives(id, |it| remains(it) && has_caught_up(it, id))
+                    .is_none()
+            }) {
+                Some(database) => Err(RegistryError::NeededHolder { database }),
+                None if !cx.membership.is_share(majority, remains) => {
+                    Err(RegistryError::NoMajority)
+                }
+                None => Ok(Some(Proposal::Write(RecordDone::Compared, Vec::new()))),
+            };
         }
+        // Agreement needs a majority. Half of the members take the operator's word that the member has stopped.
+        let retires = cx.agrees_on_voters() && cx.membership.is_share(majority, is_up);
+        let stays = |it: &PeerId| *it != peer && cx.stays(it);
+        let keeps_majority =
+            |set: &Voters| set.count(|it| stays(it) && is_up(it)) >= majority(set.count(stays));
+        let all_started = Voters::majority(cx.membership.voters().copied());
+        if !(cx.fleet.sets().all(keeps_majority) || (retires && keeps_majority(&all_started))) {
+            return Err(RegistryError::NoMajority);
+        }
+        if let Some(database) = all.find(|id| is_needed(view, &peer, id, retires, is_up)) {
+            return Err(RegistryError::NeededHolder { database });
+        }
+        drop(all);
+        let key = if retires {
+            retiring_key(&peer)
+        } else {
+            forgotten_key(&peer)
+        };
+        let entry = key.map(|key| (key, Some(encode_number(0))));
+        self.phase = Phase::Writing(cx.out.write_registry(Vec::from_iter(entry)));
+        Ok(None)
     }
 }
 
-fn propose(
-    cx: &Context,
-    peer: PeerId,
-    is_up: impl Fn(&PeerId) -> bool + Copy,
-) -> Result<Proposal, RegistryError> {
-    if !cx.membership.is_member(&peer) || peer == cx.me {
-        return Err(RegistryError::NotThere);
-    }
-    if !cx.membership.is_majority_without(&peer, is_up) {
-        return Err(RegistryError::NoMajority);
-    }
-    let mut all = cx.registry.all();
-    if let Some((database, _)) = all.find(|(id, live)| is_needed(cx, &peer, id, live, is_up)) {
-        return Err(RegistryError::NeededHolder { database });
-    }
-    let key = forgotten_key(&peer);
-    Proposal::put(RecordDone::Changed, key, encode_number(0), Vec::new())
-}
-
-/// Whether the member is a holder, and the other holders that are up are no read quorum: it may then have the only copy of a
-/// confirmed write. A member that accepts writes must also leave a write quorum; one that is down or full confirms none anyway.
+/// Whether the voter may have the only copy of a confirmed write, and cannot hand it over. A member that accepts writes must also
+/// leave enough others for a write quorum; one that is down or full confirms none anyway.
 fn is_needed(
-    cx: &Context,
+    view: View<'_>,
     peer: &PeerId,
     database: &DatabaseId,
-    live: &Live<'_>,
+    retires: bool,
     is_up: impl Fn(&PeerId) -> bool,
 ) -> bool {
-    // A wiped member registers its new store before it has rewritten all its claims.
-    let has_copy = |holder: &PeerId, claim: &Claim| {
-        let registered = cx.registry.store(holder);
-        claim.was_ready && registered.is_none_or(|it| it.store == claim.store)
+    let (cx, holders) = (view.cx, view.cx.registry.holders(database));
+    let has_copy = |it: &PeerId| cx.has_copy(database, it) || holders.is_starting(it);
+    let accepts_writes = |it: &PeerId| is_up(it) && cx.accepts_writes(database, it);
+    let can_hold = |it: &&PeerId| {
+        let can_join = retires
+            && cx.topology.candidates.contains_key(it)
+            && !cx.registry.declined(database).contains(it);
+        *it != peer
+            && cx.stays(it)
+            && (can_join || (holders.configuration.is_voter(it) && has_copy(it)))
     };
-    let claims = cx.registry.claims(database);
-    let others = claims.iter().filter_map(|(holder, claim)| {
-        (holder != peer && is_up(holder) && has_copy(holder, claim)).then_some(holder)
-    });
-    let accepts_writes = |holder: &&PeerId| {
-        let impairment = cx.impairments.of(holder, database);
-        is_up(holder) && impairment.is_none_or(|it| it.impact < Impact::Full)
-    };
-    let write_quorum = match live.settings.durability {
-        Durability::Require(quorum) if accepts_writes(&peer) => usize::from(quorum),
-        _ => 0,
-    };
-    claims.get(peer).is_some_and(|claim| claim.ever_ready)
-        && (others.clone().count() < cx.read_quorum(database)
-            || others.filter(accepts_writes).count() < write_quorum)
+    let successors: Vec<_> = cx.membership.live().iter().filter(can_hold).collect();
+    let writable = successors.iter().filter(|it| accepts_writes(it)).count();
+    !holders.is_complete_with(|it| is_up(it) && has_copy(it) && (retires || it != peer))
+        || successors.is_empty()
+        || (accepts_writes(peer) && writable < view.required_holders(database).into())
 }

@@ -1,10 +1,9 @@
 //! Registry leases: how a holder knows the current holders and write quorum without asking on every call.
 //!
 //! A holder has a lease for [`REGISTRY_LEASE`] from the moment it asked for the registry versions of half of the members, or of
-//! a write quorum of holders, once it has merged those versions. A change that allows a write to be confirmed on other disks (a
-//! new holder, a lower quorum) waits behind a [`Fence`] until every claimant has seen it. Failing that, it waits until a majority
-//! of members and a read quorum of holders have it, which intersects every later lease, and then until earlier leases expire.
-//! Only the rates of monotonic clocks matter.
+//! a write quorum of voters, once it has merged those versions. A change of voters waits behind a [`Fence`] until every holder has
+//! seen it. Failing that, it waits until a majority of members and a read quorum of voters have it, which intersects every later
+//! lease, and then until earlier leases expire. Only the rates of monotonic clocks matter.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +14,7 @@ use kvdb_proto::PeerId;
 use super::{Context, Impairments, Rpc};
 use crate::Moment;
 use crate::limits::{LEASE_EXPIRY, REGISTRY_LEASE};
-use crate::registry::half;
+use crate::registry::{half, majority};
 use crate::wire::Report;
 
 /// The registry versions that other members reported.
@@ -43,8 +42,6 @@ pub(crate) struct Fence {
     asked: BTreeSet<PeerId>,
     /// Since when every new lease contains the change.
     since: Option<Moment>,
-    /// The claimants that have not seen it are all reachable.
-    awaits_response: bool,
 }
 
 impl Fence {
@@ -53,13 +50,16 @@ impl Fence {
             mark,
             asked: BTreeSet::new(),
             since: None,
-            awaits_response: true,
         }
     }
 
-    /// Whether only the passing of time can open the fence.
-    pub(crate) fn is_expiring(&self) -> bool {
-        self.since.is_some() && !self.awaits_response
+    /// Whether the member has stored the change, or need not.
+    pub(crate) fn has_reached(&self, cx: &Context, peer: &PeerId) -> bool {
+        cx.has_registry(peer, &self.mark) || !follows_registry(cx, peer)
+    }
+
+    pub(crate) fn is_durable(&self, cx: &Context) -> bool {
+        cx.is_durable(&self.mark)
     }
 }
 
@@ -104,31 +104,29 @@ impl Leases {
     }
 
     /// Whether this node knows every holder that could have acknowledged a write before `at`.
-    pub(crate) fn covers(
-        &self,
-        cx: &Context,
-        database: &DatabaseId,
-        write_quorum: u8,
-        at: Moment,
-    ) -> bool {
+    pub(crate) fn covers(&self, cx: &Context, database: &DatabaseId, at: Moment) -> bool {
         Defect::LeaseNeverExpires.is_active()
-            || Self::can_grant(cx, database, write_quorum, |peer| self.is_valid(peer, at))
+            || Self::can_grant(cx, database, |peer| self.is_valid(peer, at))
     }
 
     /// Whether these members, together with this node, are enough for a lease.
     pub(crate) fn can_grant(
         cx: &Context,
         database: &DatabaseId,
-        write_quorum: u8,
         counts: impl Fn(&PeerId) -> bool,
     ) -> bool {
         let counts = |peer: &PeerId| *peer == cx.me || counts(peer);
-        cx.membership.is_share(half, counts) || {
-            let claims = cx.registry.claims(database).iter();
-            let holders = claims.filter(|(peer, claim)| {
-                claim.was_ready && counts(peer) && follows_registry(cx, peer)
-            });
-            holders.count() >= usize::from(write_quorum)
+        let share = if cx.interruption.is_some() {
+            majority
+        } else {
+            half
+        };
+        cx.membership.is_share(share, counts) || {
+            let holders = cx.registry.holders(database);
+            let grants = |peer: &PeerId| {
+                holders.has_copy(peer) && counts(peer) && follows_registry(cx, peer)
+            };
+            holders.configuration.is_write_quorum(grants)
         }
     }
 
@@ -167,6 +165,19 @@ impl Leases {
         cx.out.request_report(peer, cx.registry_id, Rpc::Lease(now));
     }
 
+    /// The report must also be merged here: of two concurrent joiners, one then learns of the other and waits for it.
+    fn has_seen(&self, cx: &Context, fence: &Fence, peer: &PeerId) -> bool {
+        *peer == cx.me
+            || self
+                .merged(peer)
+                .is_some_and(|(_, it)| it.vv.dominates(&fence.mark))
+    }
+
+    /// Whether the member neither votes nor grants a lease without knowing the change.
+    pub(crate) fn is_aware(&self, cx: &Context, fence: &Fence, peer: &PeerId) -> bool {
+        self.has_seen(cx, fence, peer) || !follows_registry(cx, peer)
+    }
+
     /// Whether the change behind the fence may take effect.
     pub(crate) fn pass_fence(
         &mut self,
@@ -178,29 +189,17 @@ impl Leases {
         if !cx.is_durable(&fence.mark) {
             return false;
         }
-        // The report must also be merged here: of two concurrent joiners, one then learns of the other and waits for it.
-        let has_seen = |peer: &PeerId| {
-            *peer == cx.me
-                || self
-                    .merged(peer)
-                    .is_some_and(|(_, report)| report.vv.dominates(&fence.mark))
-        };
-        let claims = cx.registry.claims(database);
-        let unaware: Vec<PeerId> = claims
-            .keys()
-            .copied()
-            .filter(|peer| !has_seen(peer))
-            .collect();
+        let holders = cx.holders(database);
+        let mut unaware: Vec<PeerId> = holders.participants().copied().collect();
+        unaware.retain(|peer| !self.has_seen(cx, fence, peer));
         if unaware.is_empty() || fence.since.is_some_and(|since| now >= since + LEASE_EXPIRY) {
             return true;
         }
-        let aware = claims.iter().filter(|(peer, claim)| {
-            claim.ever_ready && (has_seen(peer) || !follows_registry(cx, peer))
-        });
-        if aware.count() >= cx.read_quorum(database) {
+        let is_aware =
+            |peer: &PeerId| self.is_aware(cx, fence, peer) || holders.has_not_started(peer);
+        if holders.configuration.current.is_read_quorum(is_aware) {
             fence.since.get_or_insert(now);
         }
-        fence.awaits_response = unaware.iter().all(|peer| cx.is_reachable(peer));
         for peer in unaware {
             if cx.has_registry(&peer, &fence.mark) && fence.asked.insert(peer) {
                 self.request(cx, peer, now);

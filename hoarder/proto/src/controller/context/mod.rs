@@ -15,18 +15,18 @@ use crdt::mutation::{Mutation, active};
 use crdt::{DatabaseId, VersionVector};
 use kvdb_proto::PeerId;
 use kvdb_proto::health::Reason;
+use kvdb_proto::health::internal::Impact;
 
 use super::options::Options;
 use crate::barrier::Barrier;
-use crate::claims::read_quorum;
 use crate::interface::Start;
 use crate::limits::BEAT_INTERVAL;
 use crate::links::Links;
 use crate::membership::{Action, Membership};
 use crate::reconcile::Reconcile;
 use crate::registry::{
-    DatabaseSettings, NewSettings, PROTOCOL_LEVEL, REGISTRY_NAME, Registry, Stage, half, majority,
-    registry_id,
+    Configuration, DatabaseSettings, EXPIRY_LEVEL, Holders, NewSettings, PROTOCOL_LEVEL,
+    REGISTRY_NAME, Registry, Stage, VOTERS_LEVEL, Voters, half, majority, registry_id,
 };
 use crate::replicas::ReplicaGrant;
 use crate::wire::{Frame, Message};
@@ -75,6 +75,11 @@ pub(crate) struct Context {
     /// The time of the latest input.
     pub(crate) last: Moment,
     pub(crate) membership: Membership,
+    /// The voters of the registry.
+    pub(crate) fleet: Configuration,
+    /// The latest start or long pause and the members that have responded since, until they are a majority. Half of the members
+    /// can forget a stopped one, so until then this node does not rely on the other half.
+    pub(crate) interruption: Option<(Moment, BTreeSet<PeerId>)>,
     pub(crate) dead_since: BTreeMap<PeerId, Moment>,
     pub(crate) links: Links,
     pub(crate) impairments: Impairments,
@@ -120,6 +125,8 @@ impl Context {
             },
             last: now,
             epoch: membership.epoch(),
+            fleet: Configuration::of(Voters::majority(membership.voters().copied())),
+            interruption: Some((Moment::ZERO, BTreeSet::new())),
             membership,
             dead_since: BTreeMap::new(),
             links: Links::default(),
@@ -178,7 +185,7 @@ impl Context {
 
     /// Whether this node's databases should move to other members.
     pub(crate) fn is_draining(&self) -> bool {
-        self.local.draining || self.is_stuck()
+        self.local.draining || self.is_stuck() || self.registry.retiring().contains(&self.me)
     }
 
     /// Whether the store has refused writes for `dead_after`. Clears only after the quiet time,
@@ -258,6 +265,47 @@ impl Context {
     /// Whether every member that has ever started supports this release's protocol level.
     pub(crate) fn is_upgraded(&self) -> bool {
         self.supports(PROTOCOL_LEVEL)
+    }
+
+    /// Whether voters change by agreement, which begins once no member is outdated. Programs that drive the controller at a
+    /// level below 4 cannot announce level 5, so for them it begins once all members have the same level.
+    pub(crate) fn agrees_on_voters(&self) -> bool {
+        let is_alike = |peer| {
+            self.registry
+                .protocol(&peer)
+                .is_none_or(|it| it == self.local.level)
+        };
+        self.registry.decisions.have_begun()
+            || self.supports(VOTERS_LEVEL)
+            || (self.local.level < EXPIRY_LEVEL && self.membership.others().all(is_alike))
+    }
+
+    /// Whether the member last ran a release that does not know the agreed voters.
+    pub(crate) fn is_outdated(&self, peer: &PeerId) -> bool {
+        self.local.level >= VOTERS_LEVEL
+            && self
+                .registry
+                .protocol(peer)
+                .is_some_and(|it| it < VOTERS_LEVEL)
+    }
+
+    /// Such a member would count other quorums, so it is treated as down once agreement has begun.
+    pub(crate) fn is_locked_out(&self, peer: &PeerId) -> bool {
+        self.is_outdated(peer) && self.registry.decisions.have_begun()
+    }
+
+    /// Whether the peer is a member that is not being forgotten.
+    pub(crate) fn stays(&self, peer: &PeerId) -> bool {
+        self.membership.is_member(peer) && !self.registry.retiring().contains(peer)
+    }
+
+    /// Records the response to a request that was sent no earlier than `asked`. Members do not respond to a forgotten node.
+    pub(crate) fn confirm_membership(&mut self, from: PeerId, asked: Moment) {
+        self.interruption.take_if(|(since, responded)| {
+            responded.extend(Some(from).filter(|_| asked >= *since));
+            self.membership
+                .is_share(majority, |it| *it == self.me || responded.contains(it))
+        });
     }
 
     pub(crate) fn supports(&self, level: u64) -> bool {
@@ -352,36 +400,60 @@ impl Context {
             .map_or(unlisted, |(name, _)| name.as_str())
     }
 
-    /// The reachable holders that still have their copy.
-    pub(crate) fn copies(&self, database: &DatabaseId) -> usize {
-        self.registry
-            .claims(database)
-            .iter()
-            .filter(|(peer, claim)| claim.was_ready && self.is_reachable(peer))
-            .count()
+    /// The voters and claims of a database, or the voters of the registry.
+    pub(crate) fn holders(&self, database: &DatabaseId) -> Holders<'_> {
+        let mut holders = self.registry.holders(database);
+        if *database == self.registry_id {
+            holders.configuration = &self.fleet;
+        }
+        holders
     }
 
-    /// How many holders together have every confirmed write.
+    pub(crate) fn configuration(&self, database: &DatabaseId) -> &Configuration {
+        self.holders(database).configuration
+    }
+
+    /// Whether a member has caught up, and keeps its copy. A wiped member registers its new store before it rewrites its claims.
+    pub(crate) fn has_copy(&self, database: &DatabaseId, peer: &PeerId) -> bool {
+        self.registry
+            .claims(database)
+            .get(peer)
+            .is_some_and(|claim| {
+                claim.was_ready
+                    && self
+                        .registry
+                        .store(peer)
+                        .is_none_or(|it| it.store == claim.store)
+            })
+    }
+
+    /// Whether a member has reported nothing that keeps it from storing values.
+    pub(crate) fn accepts_writes(&self, database: &DatabaseId, peer: &PeerId) -> bool {
+        self.impairments
+            .of(peer, database)
+            .is_none_or(|it| it.impact < Impact::Full)
+    }
+
+    /// The reachable voters that still have their copy.
+    pub(crate) fn copies(&self, database: &DatabaseId) -> usize {
+        let voters = &self.configuration(database).current;
+        voters.count(|peer| self.has_copy(database, peer) && self.is_reachable(peer))
+    }
+
+    /// How many of the current voters together have every confirmed write.
     pub(crate) fn read_quorum(&self, database: &DatabaseId) -> usize {
-        self.registry.live(database).map_or(1, |live| {
-            read_quorum(self.registry.claims(database), live.least)
-        })
+        self.configuration(database).current.read()
+    }
+
+    /// Whether every confirmed write needs this node's acknowledgement.
+    pub(crate) fn reads_alone(&self, database: &DatabaseId) -> bool {
+        self.configuration(database)
+            .is_read_quorum(|peer| *peer == self.me)
     }
 
     /// Whether this node has declined the database for lack of space.
     pub(crate) fn declines(&self, database: &DatabaseId) -> bool {
         self.registry.declined(database).contains(&self.me)
-    }
-
-    /// Whether the fleet has the members for a later stage of the database.
-    pub(crate) fn is_growing(&self, database: &DatabaseId) -> bool {
-        let declined = self.registry.declined(database);
-        let eligible =
-            |peer: &&PeerId| self.registry.store(peer).is_some() && !declined.contains(peer);
-        let members = self.topology.candidates.keys().filter(eligible);
-        self.registry
-            .stage(database)
-            .is_some_and(|stage| stage < Stage::Full && stage < Stage::fitting(members.count()))
     }
 
     /// Whether a database that is created now, at any member, gets the defaults of a fleet that includes this node.

@@ -23,8 +23,8 @@ pub(crate) enum Rpc {
     Survey,
     /// A joiner, at this generation of its catch-up.
     Holding(DatabaseId, u64),
-    /// The removal of dead claims.
-    Eviction(DatabaseId, u64),
+    /// A change of voters, by the id of its transfer.
+    Transfer(DatabaseId, u64),
     /// A takeover as decider, by its attempt.
     Deciding(DatabaseId, u64),
     /// A registry lease, requested at this time.

@@ -20,8 +20,9 @@ pub(crate) struct RegistrySync {
     pub(crate) done: u64,
     /// When it began.
     done_at: Moment,
-    /// The latest round to which each member responded from a registered store, even after the round had ended.
-    responded: BTreeMap<PeerId, u64>,
+    /// The latest round to which each member responded from a registered store, even after the round had ended, and whether it had
+    /// caught up on its databases.
+    responded: BTreeMap<PeerId, (u64, bool)>,
     /// The latest round that a waiter requires.
     wanted: u64,
     running: Option<Running>,
@@ -72,6 +73,12 @@ impl RegistrySync {
         self.wanted = self.wanted.max(number);
     }
 
+    /// Requests a round that starts after this call, and returns its number.
+    pub(crate) fn want_next(&mut self) -> u64 {
+        self.want(self.next());
+        self.next()
+    }
+
     /// Starts a round if one is needed, and sends the requests that are due.
     pub(crate) fn request(&mut self, cx: &mut Context, now: Moment) {
         if !cx.local.store_checked {
@@ -108,9 +115,9 @@ impl RegistrySync {
 
     /// Records a response; `false` if it belongs to another round.
     pub(crate) fn report(&mut self, number: u64, from: PeerId, report: Option<Report>) -> bool {
-        if report.as_ref().is_some_and(|it| it.was_ready) {
+        if let Some(report) = report.as_ref().filter(|it| it.was_ready) {
             let latest = self.responded.entry(from).or_default();
-            *latest = number.max(*latest);
+            *latest = (number, report.ready).max(*latest);
         }
         let Some(running) = self.running.as_mut().filter(|it| it.number == number) else {
             return false;
@@ -123,7 +130,12 @@ impl RegistrySync {
 
     /// Whether the member has responded to this round or a later one.
     pub(crate) fn has_responded(&self, peer: &PeerId, round: u64) -> bool {
-        self.responded.get(peer).is_some_and(|it| *it >= round)
+        self.responded.get(peer).is_some_and(|it| it.0 >= round)
+    }
+
+    /// Whether the member had caught up on its databases at its latest response.
+    pub(crate) fn has_caught_up(&self, peer: &PeerId) -> bool {
+        self.responded.get(peer).is_some_and(|it| it.1)
     }
 
     /// Whether the round needs changes that this member's store refuses.
@@ -171,7 +183,7 @@ impl RegistrySync {
             cx.membership
                 .voters()
                 .copied()
-                .filter(|peer| *peer != cx.me)
+                .filter(|peer| *peer != cx.me && (cx.fleet.is_voter(peer) || cx.is_reachable(peer)))
         };
         let all = others().all(|peer| covered.contains_key(&peer));
         // The first round waits for all members, since any may know that this store was rolled

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crdt::DatabaseId;
 use kvdb_proto::PeerId;
 
+use crate::StoreId;
 use crate::names::Zone;
 use crate::placement;
 use crate::registry::Registry;
@@ -19,6 +20,10 @@ pub(crate) struct Topology {
     pub(crate) absent: BTreeMap<PeerId, (u64, Absence)>,
     pub(crate) cuts: BTreeSet<(PeerId, PeerId)>,
     pub(crate) zones: BTreeMap<PeerId, Zone>,
+    /// The registered stores of the live members.
+    pub(crate) stores: Vec<Option<StoreId>>,
+    pub(crate) retiring: BTreeSet<PeerId>,
+    pub(crate) agrees_on_voters: bool,
     pub(crate) may_move: bool,
     pub(crate) problem: Option<&'static str>,
 }
@@ -54,10 +59,13 @@ impl Topology {
 
         let draw = registry.draw(database);
         let claims = registry.claims(database);
-        let former = claims
+        let voters = registry.holders(database);
+        let former = voters
+            .configuration
+            .current
+            .peers
             .iter()
-            .filter(|(_, claim)| claim.was_ready)
-            .map(|(peer, _)| peer);
+            .filter(|peer| voters.has_copy(peer));
         let present = former
             .clone()
             .filter(|peer| live.contains(peer) && !absent.contains_key(peer))

@@ -6,10 +6,10 @@ use std::ops::Bound;
 use crdt::{DatabaseId, VersionVector};
 use kvdb_proto::PeerId;
 
-use crate::claims::{Eviction, Holding, Readiness};
+use crate::claims::{Holding, Readiness};
 use crate::controller::context::{Context, Fence};
 use crate::limits::{DEFAULT_HOLDERS, RECONCILE_BATCH};
-use crate::registry::{Claim, Settings};
+use crate::registry::{Claim, Stage};
 use crate::wire::Cover;
 use crate::{Moment, Output};
 
@@ -26,15 +26,10 @@ pub(crate) struct Database {
     pub(crate) merging: Merging,
     /// N and W in force here; `None` until the settings are known.
     pub(crate) sizes: Option<Sizes>,
-    /// Holds back a lower N or W.
-    pub(crate) lowering: Option<Box<(Sizes, Fence)>>,
-    /// Holds back this node's first acknowledgement as a holder.
-    pub(crate) admission: Option<Box<Fence>>,
-    /// Holds back the last stage of growth.
-    pub(crate) growth: Option<Box<Fence>>,
+    /// Without agreement, holds back this node's first acknowledgement as a holder: a fence, and since when it has been open.
+    pub(crate) admission: Option<Box<(Fence, Option<Moment>)>>,
     /// Requests from members that are answered once this node has the blocks they name.
     pub(crate) questions: Vec<(PeerId, Cover)>,
-    pub(crate) eviction: Option<Box<Eviction>>,
     pub(crate) declined: Option<Declined>,
     /// The readiness last logged.
     pub(crate) logged: Readiness,
@@ -68,12 +63,37 @@ pub(crate) struct Sizes {
 }
 
 impl Sizes {
-    pub(crate) fn of(settings: &Settings) -> Self {
-        Self {
-            holders: settings.holders,
-            quorum: settings.write_quorum(),
+    /// The sizes in force, given those so far.
+    pub(super) fn of(cx: &Context, database: &DatabaseId, before: Option<Self>) -> Option<Self> {
+        let settings = cx.registry.live(database)?.settings;
+        let (mut holders, mut quorum) = (settings.holders, settings.write_quorum());
+        match cx.registry.agreed(database) {
+            // A higher W applies at once, unless it must wait for more voters. A lower one applies once it is agreed.
+            Some(it) if it.current.peers.len() < holders.into() => quorum = it.copies,
+            Some(it) => quorum = quorum.max(it.copies),
+            None => quorum = before.map_or(quorum, |it| it.quorum.max(quorum)),
         }
+        if cx
+            .registry
+            .stage(database)
+            .is_some_and(|it| it < Stage::Full)
+            && cx.agrees_on_voters()
+        {
+            let declined = cx.registry.declined(database);
+            let is_eligible =
+                |peer: &&PeerId| cx.registry.store(peer).is_some() && !declined.contains(peer);
+            let members = cx.topology.candidates.keys().filter(is_eligible);
+            holders = holders.max(Stage::fitting(members.count()).sizes().0);
+        }
+        Some(Self { holders, quorum })
     }
+}
+
+/// Whether a joiner can catch up.
+pub(super) fn has_sources(cx: &Context, database: &DatabaseId) -> bool {
+    let holders = cx.registry.holders(database);
+    holders.configuration.current.peers.is_empty()
+        || holders.is_complete_with(|peer| cx.membership.live().contains(peer))
 }
 
 /// A database that this node has no space for.
@@ -94,12 +114,8 @@ impl Database {
             joined: None,
             merging: Merging::Running,
             sizes: None,
-            lowering: None,
             admission: None,
-            growth: None,
             questions: Vec::new(),
-
-            eviction: None,
             declined: None,
             logged: Readiness::None,
         }
@@ -112,8 +128,8 @@ pub(crate) struct Databases {
     pub(crate) all: BTreeMap<DatabaseId, Database>,
     pub(crate) joining: BTreeSet<DatabaseId>,
     leaving: BTreeSet<DatabaseId>,
-    /// Joiners that have their copy and only wait for leases to expire; they free their slot.
-    copied: BTreeSet<DatabaseId>,
+    /// The joiners that take a slot: those that have not caught up, and have a read quorum to copy from.
+    copying: BTreeSet<DatabaseId>,
     /// Reconciled whenever a member's registry advances.
     pub(crate) fenced: BTreeSet<DatabaseId>,
     /// Reconciled on every tick and acknowledgement.
@@ -144,14 +160,6 @@ impl Databases {
         Some(&mut self.get_mut(id)?.holding)
     }
 
-    pub(crate) fn eviction(&self, id: &DatabaseId) -> Option<&Eviction> {
-        self.get(id)?.eviction.as_deref()
-    }
-
-    pub(crate) fn eviction_mut(&mut self, id: &DatabaseId) -> Option<&mut Eviction> {
-        self.get_mut(id)?.eviction.as_deref_mut()
-    }
-
     /// Whether the database is known and passes the test.
     pub(crate) fn is(&self, id: &DatabaseId, test: impl FnOnce(&Database) -> bool) -> bool {
         self.get(id).is_some_and(test)
@@ -176,7 +184,7 @@ impl Databases {
     }
 
     pub(crate) fn joins(&self) -> usize {
-        self.joining.len().saturating_sub(self.copied.len())
+        self.copying.len()
     }
 
     pub(crate) fn leaves(&self) -> usize {
@@ -193,26 +201,26 @@ impl Databases {
     }
 
     /// Updates the indexes after an entry changed or was removed.
-    pub(crate) fn index(&mut self, id: DatabaseId, desired: bool, blocks_calls: bool) {
+    pub(crate) fn index(
+        &mut self,
+        cx: &Context,
+        id: DatabaseId,
+        desired: bool,
+        blocks_calls: bool,
+    ) {
         let is = |test: fn(&Database) -> bool| self.all.get(&id).is_some_and(test);
         let joining = is(|database| database.holding.is_joining());
-        let leaving = is(|database| database.holding.is_handing_off());
-        let copied = is(|database| {
-            database
-                .admission
-                .as_deref()
-                .is_some_and(Fence::is_expiring)
-        });
-        let fenced =
-            is(|it| it.admission.is_some() || it.lowering.is_some() || it.growth.is_some());
+        let leaving = is(|database| database.holding.readiness() == Readiness::Leaving);
+        let copying = joining && !is(|it| it.holding.has_caught_up()) && has_sources(cx, &id);
+        let fenced = is(|it| it.admission.is_some());
         let surplus = !desired && is(|database| database.holding.has_data());
-        let pending = is(|database| database.claim_retry.is_some() || database.eviction.is_some());
+        let pending = is(|database| database.claim_retry.is_some());
         let unsettled = joining || leaving || fenced || surplus || pending || blocks_calls;
         for (set, member) in [
             (&mut self.joining, joining),
             (&mut self.leaving, leaving),
-            (&mut self.copied, copied),
-            (&mut self.fenced, fenced && !copied),
+            (&mut self.copying, copying),
+            (&mut self.fenced, fenced),
             (&mut self.unsettled, unsettled),
         ] {
             if member {

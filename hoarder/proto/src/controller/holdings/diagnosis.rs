@@ -5,7 +5,7 @@ use kvdb_proto::PeerId;
 use kvdb_proto::health::internal::Impact;
 
 use super::obstacles::Obstacles;
-use super::takeover::Predecessors;
+use super::takeover::Takeover;
 use super::view::View;
 use crate::Moment;
 use crate::claims::{Holding, Readiness};
@@ -19,11 +19,7 @@ impl Diagnosis<'_> {
     /// A database because of which this member should not be sent requests.
     ///
     /// One unavailable database among several does not count, or it would take every member out of a load balancer.
-    pub(crate) fn unready_database(
-        &self,
-        predecessors: &Predecessors,
-        now: Moment,
-    ) -> Option<String> {
+    pub(crate) fn unready_database(&self, takeover: &Takeover, now: Moment) -> Option<String> {
         let View { cx, databases } = self.0;
 
         let mut offers = cx.registry.offers_by(cx.me);
@@ -33,8 +29,8 @@ impl Diagnosis<'_> {
             ));
         }
         let mut known = databases.all.keys().copied();
-        let behind = known.find(|id| self.is_catching_up(id));
-        let database = behind.or_else(|| predecessors.unfinished(cx)).or_else(|| {
+        let behind = known.find(|id| self.0.is_catching_up(id));
+        let database = behind.or_else(|| takeover.unfinished(cx)).or_else(|| {
             let (first, _) = cx.registry.all().next()?;
             cx.registry
                 .all()
@@ -51,20 +47,6 @@ impl Diagnosis<'_> {
         ))
     }
 
-    /// Whether quorums count on a copy that this node cannot serve yet, so that a rolling restart or replacement must wait.
-    fn is_catching_up(&self, database: &DatabaseId) -> bool {
-        let View { cx, databases } = self.0;
-        match databases.readiness(database) {
-            Readiness::Ready | Readiness::Leaving => false,
-            Readiness::Stale => self.0.is_readable(database),
-            // A lost copy counts even while the database is unavailable: the next disk may have the last one.
-            Readiness::None => {
-                let own = cx.registry.claims(database).get(&cx.me);
-                own.is_some_and(|claim| claim.ever_ready) && cx.registry.live(database).is_some()
-            }
-        }
-    }
-
     pub(crate) fn waiting_for(&self, database: &DatabaseId, now: Moment) -> Option<String> {
         let View { cx, databases } = self.0;
         let settings = cx.registry.live(database)?.settings;
@@ -79,10 +61,18 @@ impl Diagnosis<'_> {
             } else {
                 ", once the membership has settled"
             };
-            return Some(format!(
-                "its creator {} to become the first holder{settling}",
-                settings.creator
-            ));
+            let first = if cx.agrees_on_voters() {
+                "its first holders to start".to_owned()
+            } else {
+                format!(
+                    "its creator {} to become the first holder",
+                    settings.creator
+                )
+            };
+            let parts = [first + settling]
+                .into_iter()
+                .chain(self.missing_holders(database));
+            return Some(parts.collect::<Vec<_>>().join("; "));
         }
         let copies = cx.copies(database);
         let quorum = cx.read_quorum(database);
@@ -107,12 +97,14 @@ impl Diagnosis<'_> {
             stage.to_owned()
         } else if ready < usize::from(needed) {
             format!("a write quorum ({ready} of {needed} holders ready)")
+        } else if !self.0.is_readable(database) && cx.interruption.is_some() {
+            "a majority of the members to confirm that this node is still a member".to_owned()
         } else if !self.0.is_readable(database) {
             "half of the members to be reachable".to_owned()
-        } else if ready < usize::from(settings.holders) {
+        } else if ready < usize::from(databases.holders_of(database)) {
             format!(
                 "full redundancy ({ready} of {} holders ready, still serving)",
-                settings.holders
+                databases.holders_of(database)
             )
         } else {
             return None;
@@ -143,6 +135,18 @@ impl Diagnosis<'_> {
                 Some(format!("{peer} {state}"))
             })
             .chain(declined.map(|peer| format!("{peer} declined it for lack of disk space")))
+            .chain(self.outdated())
+    }
+
+    /// The members for whose upgrade changes of holders wait.
+    pub(crate) fn outdated(&self) -> impl Iterator<Item = String> {
+        let outdated = self
+            .0
+            .cx
+            .membership
+            .others()
+            .filter(|it| self.0.cx.is_outdated(it));
+        outdated.map(|peer| format!("{peer} runs an older release; upgrade or forget it"))
     }
 
     /// What these members report about their copies, from this impact on.
@@ -225,9 +229,6 @@ impl Diagnosis<'_> {
             }
             Some(claim) if claim.was_ready => ("joining", "this node has a full copy"),
             Some(claim) if claim.ever_ready => ("joining", "the store is new or was restored"),
-            Some(_) if cx.registry.claims(id).is_empty() => {
-                ("joining", "this node created the database")
-            }
             Some(_) => ("joining", "placement selected this node"),
         };
         // These steps of a join pass within moments, and "holder is ready" follows them.

@@ -3,8 +3,6 @@
 mod database;
 mod diagnosis;
 pub(super) mod disk_space;
-pub(super) mod eviction;
-mod growth;
 mod obstacles;
 mod requests;
 mod rollback;
@@ -13,26 +11,24 @@ mod view;
 
 use std::ops::Bound;
 
-use crdt::mutation::{Mutation, active};
 use crdt::{DatabaseId, VersionVector};
 use kvdb_proto::PeerId;
 
 use super::context::{Context, Fence, Leases, SyncProgress};
 use crate::claims::{self, Holding, Readiness, Want};
-use crate::limits::MAX_WAITING_QUESTIONS;
-use crate::registry::{Claim, ClaimState, Settings, claim_key};
+use crate::limits::{MAX_WAITING_QUESTIONS, REGISTRY_LEASE};
+use crate::registry::{Claim, ClaimState, claim_key};
 use crate::wire::{Cover, CoverAnswer, Frame, Purpose, Report, Verdict};
 use crate::{Moment, Output};
 
-use database::{ClaimWrite, Merging, Sizes};
+use database::{ClaimWrite, Merging, Sizes, has_sources};
 
 pub(super) use database::Databases;
 pub(super) use diagnosis::Diagnosis;
-pub(super) use growth::Growth;
 pub(super) use obstacles::Obstacles;
 pub(super) use requests::Requests;
 pub(super) use rollback::{Notices, Replicas};
-pub(super) use takeover::Predecessors;
+pub(super) use takeover::Takeover;
 pub(super) use view::View;
 
 /// The holdings during one input.
@@ -51,18 +47,12 @@ impl Holdings<'_> {
         }
     }
 
-    /// Applies the changes that only waited for time or a fence, and returns the readiness before the step.
+    /// Applies the changes that only waited for time, and returns the readiness before the step.
     pub(super) fn prepare(&mut self, database: DatabaseId, now: Moment) -> Readiness {
         let state = self.databases.entry(database);
         state.claim_retry.take_if(|at| now >= *at);
-        if let Some((to, fence)) = state.lowering.as_deref_mut()
-            && (self.leases.pass_fence(self.cx, &database, fence, now)
-                || active(Mutation::FleetLoweredAtOnce))
-        {
-            state.sizes = Some(*to);
-            state.lowering = None;
-        }
-        state.holding.readiness()
+        self.update_sizes(database);
+        self.databases.readiness(&database)
     }
 
     /// Steps the claim state machine. `in_use` says whether calls are executing here.
@@ -87,15 +77,9 @@ impl Holdings<'_> {
         // A member whose store refuses writes can neither join nor hand off.
         let mut able = self.cx.membership.live().clone();
         able.retain(|peer| !self.cx.membership.is_stuck(peer, now));
-        let yields = claims.iter().any(|(peer, claim)| {
-            let ready = claim.state == ClaimState::Ready && able.contains(peer);
-            ready && *peer < self.cx.me && !desired.contains(peer)
-        });
-        // The next stage may select this node again.
-        let yields = yields || (self.cx.is_growing(&database) && !self.cx.is_draining());
         let declines = self.cx.declines(&database);
         let mut options = self.cx.options.claims;
-        if self.cx.local.draining || declines {
+        if self.cx.local.draining || declines || !self.cx.stays(&self.cx.me) {
             // A drain is deliberate and a full disk is urgent, so skip the quiet time.
             options.quiet_time = Moment::ZERO;
         }
@@ -107,10 +91,11 @@ impl Holdings<'_> {
         {
             // This node never held the database, so it hands off to the current holders without
             // waiting for a replacement.
-            let serves = |(peer, claim): &(&PeerId, &Claim)| {
-                **peer != self.cx.me && claim.state == ClaimState::Ready && able.contains(peer)
-            };
-            let serving = claims.iter().filter(serves).count();
+            let serving = self
+                .view()
+                .each_ready_holder(&database)
+                .filter(|it| able.contains(it))
+                .count();
             holders = holders.min(u8::try_from(serving).unwrap_or(u8::MAX)).max(1);
         }
         // A replica that cannot merge goes stale, so it serves only if no other can.
@@ -119,22 +104,19 @@ impl Holdings<'_> {
                 && self.view().serving(&database).iter().any(|peer| {
                     *peer != self.cx.me && self.cx.topology.candidates.contains_key(peer)
                 });
-        let settings = live.map(|live| Settings {
-            least: live.least,
-            ..live.settings.clone()
-        });
         let context = claims::Context {
             now,
             me: self.cx.me,
             store: self.cx.local.store,
             options: &options,
-            settings: settings.as_ref(),
+            settings: live.map(|live| live.settings),
             holders,
             claims,
             desired: desired.contains(&self.cx.me),
             live: &able,
             may_move: self.cx.may_move(now),
-            may_join: self.databases.joins() < self.cx.options.max_joining,
+            may_join: self.databases.joins() < self.cx.options.max_joining
+                && has_sources(self.cx, &database),
             may_leave: self.databases.leaves() < self.cx.options.max_leaving,
             healthy: self.cx.is_healthy(now)
                 && self.cx.local.store_checked
@@ -145,7 +127,8 @@ impl Holdings<'_> {
             next_comparison: sync.next,
             claim_durable,
             writing,
-            yields,
+            // Voters leave only by agreement.
+            yields: true,
             in_use,
             durable: &durable,
             frozen: self
@@ -159,8 +142,14 @@ impl Holdings<'_> {
             return Vec::new();
         }
         let state = self.databases.entry(database);
-        let wants = state.holding.step(&context);
-        state.admission.take_if(|_| !state.holding.is_joining());
+        let wants = state.holding.step_under(
+            &context,
+            self.cx.configuration(&database),
+            !self.cx.agrees_on_voters(),
+        );
+        state
+            .admission
+            .take_if(|_| !state.holding.is_joining() || self.cx.agrees_on_voters());
         wants
     }
 
@@ -174,16 +163,23 @@ impl Holdings<'_> {
         let own = self.cx.registry.claims(&database).get(&self.cx.me);
         let state = self.databases.entry(database);
         state.claim = ClaimWrite::Written(mark.clone());
-        if !own.is_some_and(|claim| claim.was_ready && claim.state == ClaimState::Joining) {
+        if self.cx.agrees_on_voters()
+            || !own.is_some_and(|claim| claim.was_ready && claim.state == ClaimState::Joining)
+        {
             return self.cx.is_durable(&mark);
         }
-        let mut fence = state
+        let (fence, opened) = &mut **state
             .admission
-            .take()
-            .unwrap_or_else(|| Box::new(Fence::new(mark)));
-        let open = self.leases.pass_fence(self.cx, &database, &mut fence, now);
-        self.databases.entry(database).admission = Some(fence);
-        open
+            .get_or_insert_with(|| Box::new((Fence::new(mark), None)));
+        if !self.leases.pass_fence(self.cx, &database, fence, now) {
+            return false;
+        }
+        // Agreement may begin at this moment. Either its first configuration has this claim, or these reports show its ballot.
+        let until = *opened.get_or_insert(now) + REGISTRY_LEASE;
+        self.leases.renew(self.cx, until, now);
+        self.cx.membership.is_share(crate::registry::half, |it| {
+            *it == self.cx.me || self.leases.is_valid(it, until)
+        })
     }
 
     /// Performs an action of the claim state machine, other than a registry sync.
@@ -191,6 +187,7 @@ impl Holdings<'_> {
         match want {
             Want::Open => self.cx.out.push(Output::Open(database)),
             Want::Compare(_) => {}
+            Want::RoomToJoin if !has_sources(self.cx, &database) => {}
             Want::Claim(_) if !self.cx.is_member() => {}
             Want::Claim(claim) => self.write_claim(database, Some(claim)),
             Want::Unclaim => self.write_claim(database, None),
@@ -235,7 +232,8 @@ impl Holdings<'_> {
             self.databases.all.remove(&database);
         }
         let desired = self.view().desired(&database).contains(&self.cx.me);
-        self.databases.index(database, desired, blocks_calls);
+        self.databases
+            .index(self.cx, database, desired, blocks_calls);
         // Wake one waiter per step; if it does not take the slot, its step wakes the next.
         if self.databases.joins() < self.cx.options.max_joining
             && let Some(next) = self.databases.to_join.pop_first()
@@ -290,45 +288,17 @@ impl Holdings<'_> {
         }
     }
 
-    /// A claim or the settings changed. Returns whether that raised the write quorum.
-    pub(super) fn touched(&mut self, database: DatabaseId) -> bool {
+    /// A claim, the voters or the settings changed.
+    pub(super) fn touched(&mut self, database: DatabaseId) {
         self.cx.reconcile.want(database);
         self.databases.entry(database).holding.ask_anew();
         self.note_trusted_claim(database);
-        self.update_sizes(database)
+        self.update_sizes(database);
     }
 
-    /// A higher N or W takes effect at once. A lower one waits behind a fence, so that readers know how few may have a write.
-    fn update_sizes(&mut self, database: DatabaseId) -> bool {
-        let Some(wanted) = self
-            .cx
-            .registry
-            .live(&database)
-            .map(|live| Sizes::of(live.settings))
-        else {
-            return false;
-        };
-        let mark = self.cx.registry_mark();
-        let state = self.databases.entry(database);
-        let sizes = state.sizes.get_or_insert(wanted);
-        let raised = wanted.quorum > sizes.quorum;
-        *sizes = Sizes {
-            holders: sizes.holders.max(wanted.holders),
-            quorum: sizes.quorum.max(wanted.quorum),
-        };
-        if *sizes == wanted {
-            state.lowering = None;
-        } else if state
-            .lowering
-            .as_deref()
-            .is_none_or(|(to, _)| *to != wanted)
-        {
-            state.lowering = Some(Box::new((wanted, Fence::new(mark))));
-        }
-        if raised {
-            state.eviction = None;
-        }
-        raised
+    fn update_sizes(&mut self, database: DatabaseId) {
+        let sizes = &mut self.databases.entry(database).sizes;
+        *sizes = Sizes::of(self.cx, &database, *sizes).or(*sizes);
     }
 
     /// A claim written by a recovery must reach a majority and pass its fence, like one that this node wrote as a joiner.
@@ -413,27 +383,17 @@ impl Holdings<'_> {
                         epoch: self.cx.epoch,
                         decider,
                     };
-                    if peer == self.cx.me {
-                        if let Some(eviction) = self.databases.eviction_mut(&database) {
-                            eviction.covered(peer, &answer);
-                        }
-                        self.cx.reconcile.want(database);
-                    } else {
-                        self.cx.out.send(peer, Frame::Covered(answer));
-                    }
+                    self.cx.out.send(peer, Frame::Covered(answer));
                 }
             }
         }
         self.databases.entry(database).questions = left;
     }
 
-    /// Records the response to a coverage request of a hand-off or an eviction.
+    /// Records the response to a coverage request of a hand-off.
     pub(super) fn covered(&mut self, from: PeerId, answer: &CoverAnswer) {
         if let Some(state) = self.databases.get_mut(&answer.database) {
             state.holding.covered(from, answer);
-            if let Some(eviction) = &mut state.eviction {
-                eviction.covered(from, answer);
-            }
         }
         self.cx.reconcile.want(answer.database);
     }
@@ -501,6 +461,7 @@ impl Holdings<'_> {
         for database in &self.databases.joining {
             if let Some(state) = self.databases.get(database)
                 && state.holding.awaits_claim()
+                && !(state.holding.has_caught_up() && self.cx.agrees_on_voters())
                 && state.admission.is_none()
                 && !matches!(&state.claim, ClaimWrite::Written(mark) if !self.cx.is_durable(mark))
             {

@@ -10,7 +10,6 @@ use super::view::View;
 use crate::Durability;
 use crate::claims::Readiness;
 use crate::limits::BEST_EFFORT_CHECK;
-use crate::registry::ClaimState;
 use crate::wire::Operation;
 use crate::wire::ops::decode_write;
 
@@ -24,13 +23,8 @@ impl Obstacles<'_> {
     /// The holders that may still respond.
     fn holders(&self, database: &DatabaseId) -> impl Iterator<Item = &PeerId> + Clone {
         let cx = self.0.cx;
-        cx.registry
-            .claims(database)
-            .iter()
-            .filter(move |(peer, claim)| {
-                claim.ever_ready && cx.membership.is_member(peer) && !cx.is_gone(peer, cx.last)
-            })
-            .map(|(peer, _)| peer)
+        let voters = cx.configuration(database).current.peers.iter();
+        voters.filter(move |peer| cx.membership.is_member(peer) && !cx.is_gone(peer, cx.last))
     }
 
     fn required(&self, database: &DatabaseId, asked: Option<Durability>) -> usize {
@@ -133,8 +127,10 @@ impl Obstacles<'_> {
         };
         let keeps_up = |peer| self.impact(peer, database) < Some(limit);
         !keeps_up(&cx.me)
-            && cx.registry.claims(database).iter().any(|(peer, claim)| {
-                claim.state == ClaimState::Ready && cx.is_reachable(peer) && keeps_up(peer)
+            && cx.registry.claims(database).keys().any(|peer| {
+                cx.registry.holders(database).serves(peer)
+                    && cx.is_reachable(peer)
+                    && keeps_up(peer)
             })
     }
 
@@ -155,12 +151,11 @@ impl Obstacles<'_> {
                     && matches!(self.0.durability(database, durability), Durability::Require(it) if it >= quorum)
             }
         };
-        let claims = cx.registry.claims(database).iter();
-        let copies = claims
-            .filter(|(_, claim)| claim.ever_ready)
-            .map(|(peer, _)| peer);
+        let holders = cx.registry.holders(database);
+        let copies = holders.configuration.current.peers.iter();
         let (lost, left): (Vec<&PeerId>, Vec<_>) = copies.partition(|peer| {
-            cx.is_gone(peer, cx.last) || self.impact(peer, database) == Some(Impact::Unreadable)
+            (cx.is_gone(peer, cx.last) && !holders.has_not_started(peer))
+                || self.impact(peer, database) == Some(Impact::Unreadable)
         });
         let needed = if needs_quorum {
             cx.read_quorum(database)

@@ -6,36 +6,51 @@ use crdt::DatabaseId;
 use kvdb_proto::PeerId;
 
 use crate::controller::context::Context;
-use crate::registry::ClaimState;
 
-/// The holders that were absent when this node started without its share of the databases.
+/// The databases that lacked a voter when this node started without its share of the databases.
 ///
 /// Established members have none, or one lost member would take all the others out of a load balancer.
 #[derive(Debug, Default)]
-pub(crate) struct Predecessors(BTreeSet<PeerId>);
+pub(crate) struct Takeover(BTreeSet<DatabaseId>);
 
-impl Predecessors {
+impl Takeover {
     /// Call it after the first registry sync.
     pub(crate) fn find(cx: &Context, has_responded: impl Fn(&PeerId) -> bool) -> Self {
-        let claims = || cx.registry.all().map(|(id, _)| cx.registry.claims(&id));
-        let mut own = claims().filter_map(|it| it.get(&cx.me)).peekable();
-        if own.peek().is_some() && own.all(|claim| claim.state != ClaimState::Joining) {
+        let all = || cx.registry.all().map(|(id, _)| id);
+        let mut own = all()
+            .filter(|id| cx.registry.claims(id).contains_key(&cx.me))
+            .peekable();
+        if own.peek().is_some() && own.all(|id| cx.configuration(&id).is_voter(&cx.me)) {
             return Self::default();
         }
-        let is_absent = |peer: &PeerId| !has_responded(peer) || !cx.membership.is_member(peer);
-        let holders = claims().flat_map(|it| it.keys().copied());
-        Self(holders.filter(is_absent).collect())
+        Self(
+            all()
+                .filter(|id| is_short(cx, id, |it| *it == cx.me || has_responded(it)))
+                .collect(),
+        )
     }
 
-    /// A database whose quorums still count a forgotten predecessor, although the fleet has the members to replace it.
-    pub(crate) fn unfinished(&self, cx: &Context) -> Option<DatabaseId> {
-        let mut forgotten = self.0.iter().filter(|it| !cx.membership.is_member(it));
-        forgotten.find_map(|peer| {
-            cx.registry.all().find_map(|(id, live)| {
-                let counts = cx.registry.claims(&id).get(peer)?.ever_ready;
-                let fits = usize::from(live.settings.holders) <= cx.membership.known();
-                (counts && fits).then_some(id)
-            })
-        })
+    pub(crate) fn review(&mut self, cx: &Context, database: &DatabaseId) {
+        if self.0.contains(database) && !is_short(cx, database, |it| cx.is_reachable(it)) {
+            self.0.remove(database);
+        }
     }
+
+    /// A database that still lacks the successor of a forgotten voter.
+    pub(crate) fn unfinished(&self, cx: &Context) -> Option<DatabaseId> {
+        self.0.iter().copied().find(|id| is_short(cx, id, |_| true))
+    }
+}
+
+/// Whether fewer than N members vote, although the fleet has enough.
+fn is_short(cx: &Context, database: &DatabaseId, counts: impl Fn(&PeerId) -> bool) -> bool {
+    let voters = cx
+        .configuration(database)
+        .current
+        .count(|it| cx.membership.is_member(it) && counts(it));
+    let holders = cx
+        .registry
+        .live(database)
+        .map_or(0, |live| live.settings.holders);
+    voters < cx.membership.voters().count().min(holders.into())
 }

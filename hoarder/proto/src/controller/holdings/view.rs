@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use crdt::mutation::{Mutation, active};
 use crdt::{DatabaseId, DatabaseName};
 use kvdb_proto::PeerId;
 
 use super::database::Databases;
-use crate::claims::Readiness;
+use crate::claims::{Holding, Readiness};
 use crate::controller::context::{Context, Leases};
-use crate::registry::{Claim, ClaimState, Origin};
+use crate::limits::DEFAULT_WRITE_QUORUM;
+use crate::registry::{Holders, Origin};
 use crate::wire::Report;
 use crate::{Durability, Moment};
 
@@ -21,20 +21,22 @@ pub(crate) struct View<'a> {
 }
 
 impl View<'_> {
-    /// The holders that count toward the barrier: those with ready claims, and this node only while
-    /// it is ready.
+    /// The voters with ready claims, and this node only while it is ready.
     pub(crate) fn ready_holders(self, database: &DatabaseId) -> BTreeSet<PeerId> {
         self.each_ready_holder(database).collect()
     }
 
     pub(crate) fn each_ready_holder(self, database: &DatabaseId) -> impl Iterator<Item = PeerId> {
-        let claims = self.cx.registry.claims(database).iter();
-        claims
-            .filter_map(move |(peer, claim)| self.is_ready(database, peer, claim).then_some(*peer))
+        let holders = self.cx.registry.holders(database);
+        holders
+            .claims
+            .keys()
+            .copied()
+            .filter(move |peer| self.is_ready(database, peer, holders))
     }
 
-    fn is_ready(self, database: &DatabaseId, peer: &PeerId, claim: &Claim) -> bool {
-        (claim.state == ClaimState::Ready || active(Mutation::FleetUnreadyCounts))
+    fn is_ready(self, database: &DatabaseId, peer: &PeerId, holders: Holders<'_>) -> bool {
+        holders.serves(peer)
             && self.cx.membership.is_member(peer)
             && (*peer != self.cx.me || self.databases.readiness(database) == Readiness::Ready)
     }
@@ -42,14 +44,9 @@ impl View<'_> {
     /// The live, ready holders in routing order, with draining holders last. The first is the decider.
     pub(crate) fn serving(self, database: &DatabaseId) -> Vec<PeerId> {
         let live = self.cx.membership.live();
-        let claims = self.cx.registry.claims(database);
+        let holders = self.cx.registry.holders(database);
         let mut order = self.cx.registry.ranked(database).to_vec();
-        order.retain(|peer| {
-            live.contains(peer)
-                && claims
-                    .get(peer)
-                    .is_some_and(|claim| self.is_ready(database, peer, claim))
-        });
+        order.retain(|peer| live.contains(peer) && self.is_ready(database, peer, holders));
         order.sort_by_key(|peer| !self.cx.topology.candidates.contains_key(peer));
         order
     }
@@ -65,6 +62,61 @@ impl View<'_> {
             .count()
     }
 
+    /// Whether the reachable ones of these members can decide a conditional write.
+    pub(crate) fn has_quorum(self, database: &DatabaseId, among: impl Fn(&PeerId) -> bool) -> bool {
+        let holders = self.cx.registry.holders(database);
+        holders
+            .configuration
+            .is_quorum(|it| among(it) && holders.votes(it) && self.cx.is_reachable(it))
+    }
+
+    /// How many more of the members that are up can fail before default calls do; `None` if they fail already.
+    pub(crate) fn survives(
+        self,
+        database: &DatabaseId,
+        is_up: impl Fn(&PeerId) -> bool,
+    ) -> Option<usize> {
+        let (cx, holders) = (self.cx, self.cx.registry.holders(database));
+        let counts = |peer: &PeerId| {
+            is_up(peer)
+                && holders.votes(peer)
+                && cx.has_copy(database, peer)
+                && cx.accepts_writes(database, peer)
+        };
+        if !matches!(self.durability(database, None), Durability::Require(_)) {
+            let sets = holders.configuration.sets();
+            return sets
+                .map(|it| it.count(counts).checked_sub(it.read()))
+                .min()?;
+        }
+        let copies = holders
+            .configuration
+            .current
+            .count(counts)
+            .checked_sub(self.databases.write_quorum(database).into());
+        holders.configuration.spare(counts).min(copies)
+    }
+
+    /// Whether quorums count on a copy that this node cannot serve yet, so that a rolling restart or replacement must wait.
+    pub(crate) fn is_catching_up(self, database: &DatabaseId) -> bool {
+        let (me, holders) = (&self.cx.me, self.cx.registry.holders(database));
+        let is_behind = match self.databases.readiness(database) {
+            Readiness::Ready | Readiness::Leaving => return false,
+            _ if self.databases.holding_is(database, Holding::has_caught_up)
+                && self.cx.is_healthy(self.cx.last)
+                && !self.cx.is_stuck() =>
+            {
+                false
+            }
+            Readiness::Stale => self.is_readable(database),
+            // A lost copy counts even while the database is unavailable: the next disk may have the last one.
+            Readiness::None => {
+                !holders.is_starting(me) && self.cx.registry.live(database).is_some()
+            }
+        };
+        is_behind && holders.configuration.current.contains(me)
+    }
+
     /// How many holders may confirm a write.
     pub(crate) fn able(self, database: &DatabaseId, now: Moment) -> usize {
         self.each_ready_holder(database)
@@ -78,25 +130,30 @@ impl View<'_> {
         if self.cx.membership.is_frozen() {
             return 0;
         }
+        let desired = self.desired(database);
         // A lower quorum that is about to take effect is as good as another holder.
-        if self
-            .databases
-            .is(database, |state| state.lowering.is_some())
-        {
-            return 1;
+        let is_lowering = self.wanted_quorum(database) < self.databases.write_quorum(database);
+        let holders = self.cx.registry.holders(database);
+        let joining = desired.iter().chain(holders.configuration.voters());
+        let is_joining = |peer: &&PeerId| {
+            !holders.serves(peer)
+                && self.cx.membership.is_member(peer)
+                && !self.cx.is_gone(peer, now)
+        };
+        joining.filter(is_joining).collect::<BTreeSet<_>>().len() + usize::from(is_lowering)
+    }
+
+    /// The write quorum that the settings ask for. By default it is two, unless the fleet has a single member.
+    pub(crate) fn wanted_quorum(self, database: &DatabaseId) -> u8 {
+        match self.cx.registry.stage(database) {
+            None => self
+                .cx
+                .registry
+                .live(database)
+                .map_or(1, |live| live.settings.write_quorum()),
+            Some(_) if self.cx.membership.voters().count() == 1 => 1,
+            Some(_) => DEFAULT_WRITE_QUORUM.min(self.databases.holders_of(database)),
         }
-        let claims = self.cx.registry.claims(database);
-        let joins = |claim: &Claim| claim.state == ClaimState::Joining;
-        let joining = claims
-            .iter()
-            .filter(|(peer, claim)| joins(claim) && !self.cx.is_gone(peer, now))
-            .count();
-        joining
-            + self
-                .desired(database)
-                .iter()
-                .filter(|peer| !claims.contains_key(peer))
-                .count()
     }
 
     /// The members that should hold a database.
@@ -108,20 +165,6 @@ impl View<'_> {
         self.cx
             .topology
             .desired(&self.cx.registry, database, holders, quorum)
-    }
-
-    /// Whether these members, together with this node, are enough for a registry lease.
-    pub(crate) fn grants_lease(
-        self,
-        database: &DatabaseId,
-        counts: impl Fn(&PeerId) -> bool,
-    ) -> bool {
-        Leases::can_grant(
-            self.cx,
-            database,
-            self.databases.write_quorum(database),
-            counts,
-        )
     }
 
     /// The durability of a write: its own, or else the database's with the write quorum in force.
@@ -155,7 +198,7 @@ impl View<'_> {
     pub(crate) fn is_readable(self, database: &DatabaseId) -> bool {
         self.reachable_holders(database) > 0
             && self.cx.copies(database) >= self.cx.read_quorum(database)
-            && self.grants_lease(database, |peer| self.cx.is_reachable(peer))
+            && Leases::can_grant(self.cx, database, |peer| self.cx.is_reachable(peer))
     }
 
     /// Whether calls for this name must wait, because the answer could miss keys that a standalone node has brought.
@@ -176,14 +219,20 @@ impl View<'_> {
             })
     }
 
-    /// This node's report on a database. For the registry, it says whether the store is registered.
+    /// This node's report on a database. For the registry, it says whether the store is registered, and whether the
+    /// node has caught up.
     pub(crate) fn report(self, database: &DatabaseId) -> Option<Report> {
         let vv = self.cx.own(database);
         if *database == self.cx.registry_id {
             return Some(Report {
                 store: self.cx.local.store,
                 was_ready: self.cx.is_store_registered(),
-                ready: false,
+                ready: self.cx.local.store_checked
+                    && !self
+                        .databases
+                        .joining
+                        .iter()
+                        .any(|it| self.is_catching_up(it)),
                 holders: 0,
                 creator: None,
                 vv,
@@ -197,7 +246,8 @@ impl View<'_> {
         // Until the store is checked, it may be a restored image.
         let same = self.cx.local.store_checked;
         let was_ready = same
-            && claim.is_some_and(|claim| claim.was_ready && claim.store == self.cx.local.store);
+            && self.cx.registry.holders(database).is_intact(&self.cx.me)
+            && claim.is_some_and(|claim| claim.store == self.cx.local.store);
         let ready = holding.readiness() == Readiness::Ready;
         let creator = self
             .cx

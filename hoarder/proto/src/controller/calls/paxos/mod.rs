@@ -22,7 +22,7 @@ use crate::wire::{Message, Report};
 
 use deciders::Deciders;
 use terms::Term;
-use votes::{Configuration, Polls};
+use votes::{ConfigurationId, Polls};
 
 /// This node's part in the agreement on each database.
 #[derive(Debug, Default)]
@@ -45,11 +45,6 @@ impl PaxosState {
     pub(crate) fn decider(&self, database: &DatabaseId) -> Option<PeerId> {
         self.deciders.get(database)
     }
-}
-
-/// The number of votes that decide a conditional write.
-pub(super) fn quorum(cx: &Context, database: &DatabaseId) -> usize {
-    Configuration::of(cx, database).map_or(usize::MAX, |it| it.quorum)
 }
 
 /// Agreement during one input. The caller then handles `released` and `chosen`.
@@ -108,9 +103,10 @@ impl Paxos<'_> {
         self.state.terms.get_mut(&database)
     }
 
-    fn as_decider(&self, database: &DatabaseId) -> Option<Configuration> {
-        let is_ready = self.databases.readiness(database) == Readiness::Ready;
-        Configuration::as_voter(self.view(), database).filter(|_| is_ready)
+    fn as_decider(&self, database: &DatabaseId) -> Option<ConfigurationId> {
+        let is_ready = self.databases.readiness(database) == Readiness::Ready
+            && self.cx.registry.holders(database).serves(&self.cx.me);
+        ConfigurationId::as_voter(self.view(), database).filter(|_| is_ready)
     }
 
     /// Ends a term whose configuration has changed, or whose decider is no longer ready.
@@ -288,7 +284,7 @@ impl Paxos<'_> {
             .insert(database, self.cx.last + SURVEY_DELAY);
         if before == Some(dot)
             && self.view().decider(&database) == Some(self.cx.me)
-            && self.view().reachable_holders(&database) >= quorum(self.cx, &database)
+            && self.view().has_quorum(&database, |_| true)
             && self.state.terms.get(&database).is_none_or(Term::is_idle)
         {
             self.resign(database, false);
@@ -326,9 +322,7 @@ impl Paxos<'_> {
             .overdue(view, |number| self.calls.get(number));
         // Another decider helps only if a quorum remains without this one.
         overdue.retain(|(_, database, peer)| {
-            let mut others = view.ready_holders(database);
-            others.retain(|it| it != peer && view.cx.is_reachable(it));
-            others.len() >= quorum(view.cx, database) && !Defect::DeciderNeverSuspected.is_active()
+            view.has_quorum(database, |it| it != peer) && !Defect::DeciderNeverSuspected.is_active()
         });
         for (_, database, peer) in &overdue {
             self.state.deciders.timed_out(view, *database, *peer);

@@ -7,7 +7,7 @@ use crdt::ballots::{self, Ballot};
 use crdt::{DatabaseId, Dot, RequestId};
 use kvdb_proto::PeerId;
 
-use super::votes::{Configuration, Polls};
+use super::votes::{ConfigurationId, Polls};
 use crate::Moment;
 use crate::agreement::{Kind, Outcome, Proposed};
 use crate::controller::context::Context;
@@ -20,7 +20,7 @@ type Write = (u64, RequestId, Bytes);
 /// This node's term as the decider of one database.
 #[derive(Debug)]
 pub(super) struct Term {
-    pub(super) configuration: Configuration,
+    pub(super) configuration: ConfigurationId,
     /// `None` until the promise is written.
     identity: Option<ballots::Term>,
     phase: Phase,
@@ -47,7 +47,7 @@ impl Term {
     pub(super) fn begin(
         cx: &mut Context,
         database: DatabaseId,
-        configuration: Configuration,
+        configuration: ConfigurationId,
         round: u64,
     ) -> Self {
         Self {
@@ -143,10 +143,11 @@ impl Term {
             Phase::Preparing(_, dot, reports) => {
                 let own = cx.own(&database);
                 let voted = |peer: &PeerId| polls.has_voted(&database, *dot, peer);
-                let merged = reports.iter().filter(|(peer, report)| {
-                    voted(peer) && report.vv.covers(dot) && own.dominates(&report.vv)
-                });
-                voted(&cx.me) && 1 + merged.count() >= self.configuration.quorum
+                let is_merged = |it: &Report| it.vv.covers(dot) && own.dominates(&it.vv);
+                let counts = |peer: &PeerId| {
+                    voted(peer) && (*peer == cx.me || reports.get(peer).is_some_and(is_merged))
+                };
+                voted(&cx.me) && cx.configuration(&database).is_quorum(counts)
             }
             Phase::Idle => true,
             Phase::Voting(proposed) => polls.is_chosen(&database, proposed.dot),

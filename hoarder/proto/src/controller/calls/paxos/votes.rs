@@ -15,33 +15,37 @@ use crate::agreement::{Kind, Outcome};
 use crate::claims::Readiness;
 use crate::controller::context::Context;
 use crate::controller::holdings::{Databases, View};
-use crate::registry::ClaimState;
+use crate::registry::Holders;
 use crate::wire::{Frame, Message, Vote};
 
-/// The voters of a database. A term lasts no longer than its configuration.
+/// A hash of a database's voters, their stores and their quorums. A term lasts no longer than its configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Configuration {
+pub(super) struct ConfigurationId {
     pub(super) id: [u8; 16],
-    /// Both a read and a write quorum, so it intersects the quorums of this and of adjacent configurations.
-    pub(super) quorum: usize,
 }
 
-impl Configuration {
-    pub(super) fn of(cx: &Context, database: &DatabaseId) -> Option<Self> {
-        let live = cx.registry.live(database)?;
-        let quorum = cx
-            .read_quorum(database)
-            .max(live.settings.write_quorum().into());
-        let mut hash = Sha256::new().chain_update([live.least, live.settings.write_quorum()]);
-        let claims = cx.registry.claims(database).iter();
-        for (peer, claim) in claims.filter(|(_, claim)| claim.ever_ready) {
+impl ConfigurationId {
+    fn of(cx: &Context, database: &DatabaseId) -> Option<Self> {
+        cx.registry.live(database)?;
+        let Holders {
+            configuration,
+            claims,
+        } = cx.registry.holders(database);
+        let mut hash =
+            Sha256::new().chain_update([configuration.current.write, configuration.copies]);
+        if configuration.is_agreed() {
+            hash.update(configuration.number.to_be_bytes());
+        }
+        for (peer, claim) in claims
+            .iter()
+            .filter(|(peer, claim)| claim.ever_ready && configuration.is_voter(peer))
+        {
             hash.update(peer.to_bytes());
             hash.update(claim.store.0);
             hash.update([u8::from(claim.was_ready)]);
         }
         Some(Self {
             id: *hash.finalize().first_chunk()?,
-            quorum,
         })
     }
 
@@ -50,7 +54,7 @@ impl Configuration {
         let View { cx, databases } = view;
         let claim = cx.registry.claims(database).get(&cx.me)?;
         let votes = cx.is_upgraded_to_format_2
-            && claim.state == ClaimState::Ready
+            && cx.registry.holders(database).votes(&cx.me)
             && claim.store == cx.local.store
             && cx.local.store_checked
             && !cx.is_stuck()
@@ -142,7 +146,16 @@ impl Polls {
             return;
         };
         let view = View { cx, databases };
-        let mut peers = peer.map_or_else(|| view.ready_holders(&database), |it| [it].into());
+        let mut peers: BTreeSet<_> = peer.map_or_else(
+            || {
+                cx.configuration(&database)
+                    .voters()
+                    .copied()
+                    .filter(|it| cx.membership.is_member(it))
+                    .collect()
+            },
+            |it| [it].into(),
+        );
         if vote.seq == 1 && vote.decider != cx.me {
             let (id, report) = (vote.report, view.report(&database));
             cx.out.send(
@@ -172,10 +185,13 @@ impl Polls {
         let Some(poll) = self.0.get_mut(&database).filter(is_open) else {
             return;
         };
-        let Some(quorum) = poll.quorum(View { cx, databases }, &database) else {
+        if !poll.may_vote(View { cx, databases }, &database) {
             return;
-        };
-        let is_chosen = poll.voters.len() >= quorum || Defect::ProposalMergedEarly.is_active();
+        }
+        let is_chosen = cx
+            .configuration(&database)
+            .is_quorum(|it| poll.voters.contains(it))
+            || Defect::ProposalMergedEarly.is_active();
         let durable = cx.barrier.acked(&database, &cx.me);
         match &mut poll.phase {
             Phase::Storing if durable.is_some_and(|vv| vv.covers(&poll.vote.dot())) => {
@@ -206,7 +222,7 @@ impl Polls {
         let Some(poll) = self.0.get_mut(&database) else {
             return;
         };
-        let may_vote = poll.quorum(View { cx, databases }, &database).is_some();
+        let may_vote = poll.may_vote(View { cx, databases }, &database);
         poll.phase = Phase::Storing;
         match outcome {
             Outcome::Merged => poll.phase = Phase::Chosen,
@@ -263,9 +279,8 @@ impl Polls {
 }
 
 impl Poll {
-    /// The quorum, if this node is a voter of the poll's configuration.
-    fn quorum(&self, view: View<'_>, database: &DatabaseId) -> Option<usize> {
-        let configuration = Configuration::as_voter(view, database)?;
-        (configuration.id == self.vote.configuration).then_some(configuration.quorum)
+    /// Whether this node is a voter of the poll's configuration.
+    fn may_vote(&self, view: View<'_>, database: &DatabaseId) -> bool {
+        ConfigurationId::as_voter(view, database).is_some_and(|it| it.id == self.vote.configuration)
     }
 }

@@ -1,0 +1,227 @@
+//! The next step toward the voters that placement and the settings ask for. These functions change nothing, and safety depends on
+//! none of their choices.
+
+use crdt::DatabaseId;
+use kvdb_proto::PeerId;
+
+use crate::controller::context::Context;
+use crate::controller::holdings::View;
+use crate::registry::{
+    Configuration, Entries, Voters, claim_key, encode_number, forgotten_key, majority, retiring_key,
+};
+
+/// What one decision does to a database or to the fleet.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Step {
+    /// Names the first voters of an empty database.
+    Found(Voters),
+    /// Records the configuration that is in force without agreement, after an upgrade or a recovery.
+    Record,
+    /// Enters a joint configuration.
+    Begin(Voters),
+    /// Leaves it for the new voters.
+    Finish(Voters),
+    /// Leaves it for the old voters.
+    Abandon,
+    /// Removes the claim of a member that is gone and does not vote.
+    Evict(PeerId),
+    /// Removes a retiring member that no quorum needs.
+    Forget(PeerId),
+}
+
+impl Step {
+    pub(super) fn of(view: View<'_>, database: &DatabaseId) -> Option<Self> {
+        let cx = view.cx;
+        if !cx.agrees_on_voters() || !cx.local.store_checked || !cx.is_member() {
+            None
+        } else if *database == cx.registry_id {
+            fleet_step(view)
+        } else {
+            database_step(view, database)
+        }
+    }
+
+    /// The entries of this step in the next decision.
+    pub(super) fn entries(&self, cx: &Context, database: &DatabaseId) -> Entries {
+        let mut new = cx.configuration(database).clone();
+        match self {
+            Self::Evict(peer) => {
+                return Vec::from_iter(claim_key(database, peer).map(|key| (key, None)));
+            }
+            Self::Forget(peer) => {
+                let forgotten = forgotten_key(peer).map(|key| (key, Some(encode_number(0))));
+                return forgotten
+                    .into_iter()
+                    .chain(retiring_key(peer).map(|key| (key, None)))
+                    .collect();
+            }
+            Self::Record => {}
+            Self::Begin(next) => new.next = Some(next.clone()),
+            Self::Abandon => new.next = None,
+            Self::Found(voters) | Self::Finish(voters) => {
+                new = Configuration {
+                    is_first: matches!(self, Self::Found(_)),
+                    holders: new
+                        .holders
+                        .max(voters.peers.len().try_into().unwrap_or(u8::MAX)),
+                    ..Configuration::of(voters.clone())
+                };
+            }
+        }
+        cx.registry.configuration_entries(database, new)
+    }
+}
+
+fn database_step(view: View<'_>, database: &DatabaseId) -> Option<Step> {
+    let cx = view.cx;
+    cx.registry.live(database)?;
+    cx.registry.agreed(&cx.registry_id)?;
+    let holders = cx.registry.holders(database);
+    let Configuration { current, next, .. } = holders.configuration;
+    if let Some(next) = next {
+        return Some(Step::Finish(next.clone()));
+    }
+    if !holders.configuration.is_agreed() && !current.peers.is_empty() {
+        return Some(Step::Record);
+    }
+    if !cx.may_move(cx.last) {
+        return None;
+    }
+    if current.peers.is_empty() {
+        let mut first = view.desired(database);
+        first.retain(|peer| cx.registry.store(peer).is_some());
+        // If every member is draining, the database must still start somewhere.
+        first.extend(Some(cx.me).filter(|_| first.is_empty()));
+        return with_quorum(view, database, first).map(Step::Found);
+    }
+    if !holders.is_complete_with(|peer| cx.membership.live().contains(peer)) {
+        return None;
+    }
+    let is_up = |peer: &PeerId| cx.membership.live().contains(peer) && holders.has_copy(peer);
+    let target = with_quorum(view, database, wanted_voters(view, database, is_up))?;
+    let is_due = target != *current || target.write != holders.configuration.copies;
+    if is_due && target.is_read_quorum(is_up) && target.meets_all_reads(is_up) {
+        return Some(Step::Begin(target));
+    }
+    let grace = cx.options.claims.dead_claim_grace;
+    let is_gone =
+        |peer: &PeerId| !cx.membership.is_member(peer) || cx.is_dead_for(peer, grace, cx.last);
+    let mut claimants = holders.claims.keys().copied();
+    claimants
+        .find(|peer| !current.contains(peer) && is_gone(peer))
+        .map(Step::Evict)
+}
+
+/// The desired holders that vote or have caught up. Other voters keep their places until learners are ready to take them.
+fn wanted_voters(
+    view: View<'_>,
+    database: &DatabaseId,
+    is_up: impl Fn(&PeerId) -> bool,
+) -> Vec<PeerId> {
+    let (cx, current) = (view.cx, &view.cx.configuration(database).current);
+    let (mut wanted, learners): (Vec<_>, Vec<_>) = view
+        .desired(database)
+        .into_iter()
+        .partition(|peer| current.contains(peer) || is_up(peer));
+    let mut others: Vec<_> = current
+        .peers
+        .iter()
+        .filter(|it| !wanted.contains(it))
+        .collect();
+    others.sort_by_key(|peer| {
+        (
+            !is_up(peer),
+            !cx.stays(peer),
+            !cx.topology.candidates.contains_key(peer),
+        )
+    });
+    for peer in others {
+        let is_short =
+            wanted.iter().filter(|it| is_up(it)).count() < view.required_holders(database).into();
+        let is_needed = is_up(peer) && (is_short || !learners.is_empty());
+        if wanted.len() < view.databases.holders_of(database).into()
+            && (cx.stays(peer) || is_needed)
+        {
+            wanted.push(*peer);
+        }
+    }
+    wanted
+}
+
+/// W is that of the settings once all N holders vote. On the way there, it rises no further than a majority.
+fn with_quorum(view: View<'_>, database: &DatabaseId, peers: Vec<PeerId>) -> Option<Voters> {
+    let (cx, holders) = (view.cx, view.databases.holders_of(database));
+    let wanted = view.wanted_quorum(database);
+    let write = if peers.len() < holders.into() {
+        let majority = u8::try_from(majority(peers.len())).ok()?;
+        wanted.min(majority.max(cx.configuration(database).copies))
+    } else {
+        wanted
+    };
+    (!peers.is_empty()).then(|| Voters::new(peers, write))
+}
+
+fn fleet_step(view: View<'_>) -> Option<Step> {
+    let (cx, current) = (view.cx, &view.cx.fleet.current);
+    let is_live = |peer: &PeerId| cx.membership.live().contains(peer);
+    let has_started = |peer: &PeerId| cx.registry.store(peer).is_some();
+    match cx.registry.agreed(&cx.registry_id) {
+        // A member announces its protocol level together with its store.
+        None => {
+            return cx
+                .membership
+                .live()
+                .iter()
+                .all(has_started)
+                .then_some(Step::Record);
+        }
+        Some(recorded) if !recorded.sets().eq(cx.fleet.sets()) => return Some(Step::Record),
+        Some(_) => {}
+    }
+    if let Some(next) = &cx.fleet.next {
+        return Some(Step::Finish(next.clone()));
+    }
+    let mut retiring = cx.registry.retiring().iter();
+    let leaving = retiring.find(|peer| cx.membership.is_member(peer) && is_drained(cx, peer));
+    if let Some(peer) = leaving.filter(|it| !current.contains(it)) {
+        return (*peer != cx.me).then_some(Step::Forget(*peer));
+    }
+    let mut added: Vec<_> = cx.membership.live().iter().collect();
+    added.retain(|peer| !current.contains(peer) && has_started(peer) && cx.stays(peer));
+    // A majority of two is both, so a second member that died while copying would block every change.
+    if let ([_], [second]) = (&current.peers[..], &added[..])
+        && is_copying(view, second)
+    {
+        added.clear();
+    }
+    let kept = current.peers.iter().filter(|peer| Some(*peer) != leaving);
+    let target = Voters::majority(kept.chain(added).copied());
+    (target != *current && target.count(is_live) >= target.write.into())
+        .then_some(Step::Begin(target))
+}
+
+/// Whether the member votes for no database, or is down and has no write that the other voters lack.
+fn is_drained(cx: &Context, peer: &PeerId) -> bool {
+    let is_live = |peer: &PeerId| cx.membership.live().contains(peer);
+    cx.registry.ids().all(|id| {
+        let holders = cx.registry.holders(&id);
+        !holders.configuration.is_voter(peer)
+            || cx.registry.is_dropped(&id)
+            || (!is_live(peer)
+                && holders.configuration.next.is_none()
+                && holders.is_complete_with(is_live))
+    })
+}
+
+fn is_copying(view: View<'_>, peer: &PeerId) -> bool {
+    let cx = view.cx;
+    // Placement includes a member from its first heartbeat on.
+    let is_unheard = *peer != cx.me && cx.membership.last_beat(peer, cx.last).is_none();
+    is_unheard
+        || !cx.reconcile.is_empty()
+        || cx.registry.ids().any(|id| {
+            !cx.has_copy(&id, peer)
+                && !cx.registry.is_dropped(&id)
+                && view.desired(&id).contains(peer)
+        })
+}

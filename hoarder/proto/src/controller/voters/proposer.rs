@@ -1,0 +1,154 @@
+//! Disk Paxos (Gafni and Lamport), with the members' registries as its disks.
+//!
+//! Both phases are alike: write a record, wait until a majority has stored it, sync with half of the members, and give up if that
+//! shows a higher ballot. Of two proposers, at least one sees the other. The other members only replicate the registry.
+
+use crdt::VersionVector;
+use crdt::mutation::Defect;
+
+use crate::Moment;
+use crate::controller::context::{Context, RegistrySync};
+use crate::limits::{FORWARD_PATIENCE, MIN_LINK_TIMEOUT};
+use crate::registry::Entries;
+use crate::registry::decisions::Ballot;
+
+/// How often the time that a ballot is left alone can double.
+const MAX_DOUBLINGS: u64 = 5;
+
+#[derive(Debug, Default)]
+pub(super) struct Proposer {
+    attempt: Option<Attempt>,
+    /// The highest open ballot, and until when this node does not preempt it.
+    rival: Option<(Ballot, Moment)>,
+    /// After a failed write.
+    not_before: Moment,
+}
+
+#[derive(Debug)]
+struct Attempt {
+    ballot: Ballot,
+    /// Empty in phase 1.
+    proposal: Entries,
+    /// The proposal is another ballot's, which may have been chosen.
+    is_adopted: bool,
+    stage: Stage,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Stage {
+    Writing(u64),
+    Replicating(VersionVector),
+    Syncing(u64),
+    /// No lower ballot can be chosen, so this node may propose anything.
+    Leading,
+    Concluding(u64),
+}
+
+impl Attempt {
+    fn begin(cx: &mut Context, ballot: Ballot, proposal: Entries, is_adopted: bool) -> Self {
+        let token = cx.out.write_registry(ballot.record(proposal.clone()));
+        Self {
+            ballot,
+            proposal,
+            is_adopted,
+            stage: Stage::Writing(token),
+        }
+    }
+}
+
+impl Proposer {
+    /// Starts phase 1 if necessary, and returns whether [`Self::propose`] may follow.
+    pub(super) fn lead(&mut self, cx: &mut Context) -> bool {
+        if self.attempt.is_none()
+            && cx.last >= self.not_before
+            && self.rival.is_none_or(|(_, until)| cx.last >= until)
+        {
+            let decisions = &cx.registry.decisions;
+            let highest = decisions.highest_ballot().map_or(0, |it| it.round);
+            let ballot = Ballot {
+                number: decisions.next(),
+                round: highest.saturating_add(1),
+                id: cx.out.random(),
+            };
+            self.attempt = Some(Attempt::begin(cx, ballot, Vec::new(), false));
+        }
+        self.attempt
+            .as_ref()
+            .is_some_and(|it| it.stage == Stage::Leading)
+    }
+
+    pub(super) fn propose(&mut self, cx: &mut Context, entries: Entries) {
+        if let Some(attempt) = self.attempt.as_mut().filter(|_| !entries.is_empty()) {
+            *attempt = Attempt::begin(cx, attempt.ballot, entries, false);
+        }
+    }
+
+    /// A registry write has ended; `mark` covers it if it succeeded.
+    pub(super) fn written(&mut self, cx: &mut Context, token: u64, mark: Option<&VersionVector>) {
+        let is_own = |it: &&mut Attempt| matches!(it.stage, Stage::Writing(own) | Stage::Concluding(own) if own == token);
+        let Some(attempt) = self.attempt.as_mut().filter(is_own) else {
+            return;
+        };
+        match (&attempt.stage, mark) {
+            (_, None) => {
+                self.attempt = None;
+                self.not_before = cx.last + cx.options.claims.ask_again;
+            }
+            (Stage::Writing(_), Some(mark)) => attempt.stage = Stage::Replicating(mark.clone()),
+            _ if attempt.is_adopted => self.attempt = None,
+            // A decision has one author. Only that process uses round 0 of the next, which therefore needs no phase 1.
+            _ => {
+                attempt.ballot.number = attempt.ballot.number.saturating_add(1);
+                attempt.ballot.round = 0;
+                attempt.stage = Stage::Leading;
+            }
+        }
+    }
+
+    /// Gives each new ballot time for both phases, and twice as much in each round, so that a duel ends on any link or disk.
+    fn observe(&mut self, cx: &mut Context) {
+        let highest = cx.registry.decisions.highest_ballot();
+        if highest != self.rival.map(|(ballot, _)| ballot) {
+            let slowest = cx
+                .membership
+                .live()
+                .iter()
+                .filter_map(|it| cx.links.round_trip(it))
+                .max();
+            let phases =
+                (slowest.unwrap_or_default() * 4).clamp(MIN_LINK_TIMEOUT, FORWARD_PATIENCE);
+            let time = phases + phases * u32::from(cx.out.random().to_le_bytes()[0]) / 256;
+            self.rival =
+                highest.map(|it| (it, cx.last + time * (1 << it.round.min(MAX_DOUBLINGS))));
+        }
+    }
+
+    pub(super) fn advance(&mut self, cx: &mut Context, sync: &mut RegistrySync) {
+        self.observe(cx);
+        let Some(attempt) = &mut self.attempt else {
+            return;
+        };
+        let decisions = &cx.registry.decisions;
+        match &attempt.stage {
+            Stage::Writing(_) | Stage::Concluding(_) => {}
+            _ if attempt.ballot.number != decisions.next() => self.attempt = None,
+            _ if decisions.highest_ballot() > Some(attempt.ballot) => self.attempt = None,
+            Stage::Replicating(mark) if cx.is_durable(mark) => {
+                attempt.stage = Stage::Syncing(sync.want_next());
+            }
+            Stage::Syncing(round) if sync.done >= *round => {
+                if !attempt.proposal.is_empty() {
+                    let block = decisions.conclude(cx.me, std::mem::take(&mut attempt.proposal));
+                    attempt.stage = Stage::Concluding(cx.out.write_registry(block));
+                } else if let Some(earlier) = decisions.highest_proposal().cloned()
+                    && !Defect::DecisionNotAdopted.is_active()
+                {
+                    *attempt = Attempt::begin(cx, attempt.ballot, earlier, true);
+                } else {
+                    attempt.stage = Stage::Leading;
+                }
+            }
+            Stage::Replicating(_) | Stage::Syncing(_) | Stage::Leading => {}
+        }
+    }
+}

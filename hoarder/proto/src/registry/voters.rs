@@ -1,0 +1,58 @@
+//! The index of the `/voters` and `/recovered` records.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crdt::DatabaseId;
+
+use super::keys::voters_key;
+use super::{Configuration, Entries, Voters};
+
+static NO_VOTERS: Configuration = Configuration::of(Voters {
+    peers: Vec::new(),
+    write: 1,
+});
+
+#[derive(Debug, Default, Clone, PartialEq, Eq)]
+pub(super) struct Configurations {
+    /// By number. With one key for each database, a delayed copy of an old decision could win against a newer one.
+    pub(super) records: BTreeMap<(DatabaseId, u64), Arc<Configuration>>,
+    pub(super) recoveries: BTreeMap<DatabaseId, u64>,
+    /// The [latest](Self::latest) record, or else the configuration that follows from the claims.
+    pub(super) in_force: BTreeMap<DatabaseId, Arc<Configuration>>,
+}
+
+impl Configurations {
+    pub(super) fn get(&self, database: &DatabaseId) -> &Configuration {
+        self.in_force.get(database).map_or(&NO_VOTERS, Arc::as_ref)
+    }
+
+    fn all(&self, id: DatabaseId) -> impl DoubleEndedIterator<Item = &Arc<Configuration>> {
+        self.records
+            .range((id, 0)..=(id, u64::MAX))
+            .map(|(_, it)| it)
+    }
+
+    fn recovery(&self, id: DatabaseId) -> u64 {
+        self.recoveries.get(&id).copied().unwrap_or(0)
+    }
+
+    /// The latest record that no recovery has voided.
+    pub(super) fn latest(&self, id: DatabaseId) -> Option<Arc<Configuration>> {
+        self.all(id)
+            .rfind(|it| it.recovery == self.recovery(id))
+            .cloned()
+    }
+
+    /// The entries that write a record and delete the earlier ones.
+    pub(super) fn replace(&self, id: DatabaseId, number: u64, mut new: Configuration) -> Entries {
+        (new.number, new.recovery) = (number, self.recovery(id));
+        let old = self
+            .all(id)
+            .map(|it| (it.number, None))
+            .filter(|it| it.0 < number);
+        old.chain([(number, Some(new.encode()))])
+            .filter_map(|(number, value)| Some((voters_key(&id, number)?, value)))
+            .collect()
+    }
+}
