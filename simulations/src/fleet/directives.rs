@@ -15,6 +15,7 @@
 //! chain                   # half of the conditional writes and reads go to keys that nothing else writes
 //! locks                   # clients compete for a lock with a TTL, and node 0's clock keeps changing
 //! level-3 2               # node 2 runs at protocol level 3, that of 0.3.0, until it restarts
+//! level-4 2               # likewise for level 4, that of 0.4.0
 //! outdated 2              # node 2 runs at level 2 until it restarts, and no node above level 3
 //! explicit-quorum         # conditional writes ask for the `quorum` with require(k), instead of by default
 //! edge 3 writable         # node 3 is an edge replica of all databases; or read-only
@@ -85,6 +86,7 @@ pub(crate) struct Directives {
     pub(crate) locks: bool,
     pub(crate) explicit_quorum: bool,
     pub(crate) level_3: Vec<NodeId>,
+    pub(crate) level_4: Vec<NodeId>,
     pub(crate) outdated: Vec<NodeId>,
     /// All clients move to new keys this often, so that no later write hides a lost value. 0 means never.
     pub(crate) move_keys_ms: u64,
@@ -127,6 +129,7 @@ impl Directives {
             ["locks"] => self.locks = true,
             ["chain"] => self.chain = true,
             ["explicit-quorum"] => self.explicit_quorum = true,
+            ["level-4", node] => self.level_4.push(node.parse().ok()?),
             ["level-3", node] => self.level_3.push(node.parse().ok()?),
             ["outdated", node] => self.outdated.push(node.parse().ok()?),
             ["move-keys", ms] => self.move_keys_ms = ms.parse().ok()?,

@@ -261,6 +261,7 @@ impl World {
     fn set_level(&mut self, id: NodeId, has_restarted: bool, controller: &mut Controller) {
         let outdated = &self.fleet.directives.outdated;
         let was_level_3 = self.fleet.directives.level_3.contains(&id);
+        let was_level_4 = self.fleet.directives.level_4.contains(&id);
         if !outdated.is_empty() {
             // Only level 3 decides conditional writes together with level 2.
             if has_restarted || !outdated.contains(&id) {
@@ -268,9 +269,11 @@ impl World {
             }
         } else if was_level_3 && !has_restarted {
             controller.enable_format_2();
-        } else {
+        } else if was_level_4 && !has_restarted {
             hoarder_proto::internal::enable_expiry_level(controller);
-            if was_level_3 {
+        } else {
+            hoarder_proto::internal::enable_voters_level(controller);
+            if was_level_3 || was_level_4 {
                 self.count("members_upgraded");
             }
         }

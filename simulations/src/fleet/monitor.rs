@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::DatabaseId;
 use hoarder_proto::claims::Readiness;
-
+use hoarder_proto::registry::registry_id;
 use hoarder_proto::wire::{Answer, Code};
 use hoarder_proto::{Controller, Durability, Epoch, PeerId};
 
@@ -411,6 +411,15 @@ impl World {
         })
     }
 
+    fn describe_voters(&self, controller: &Controller, database: &DatabaseId) -> String {
+        let describe = |(peers, quorum): &(Vec<PeerId>, u8)| {
+            let nodes: BTreeSet<_> = peers.iter().filter_map(|it| self.node_of(it)).collect();
+            format!("{quorum} of {nodes:?}")
+        };
+        let sets = hoarder_proto::internal::voters(controller, database);
+        sets.iter().map(describe).collect::<Vec<_>>().join(" and ")
+    }
+
     /// The fleet's state, for diagnosing a violation.
     #[must_use]
     pub fn describe_fleet(&self) -> String {
@@ -427,7 +436,11 @@ impl World {
                 .iter()
                 .filter_map(|peer| self.node_of(peer))
                 .collect();
-            let _ = writeln!(text, "n{id}: store {:?} live {live:?}", controller.store());
+            let _ = writeln!(
+                text,
+                "n{id}: live {live:?} voters {}",
+                self.describe_voters(controller, &registry_id())
+            );
             for (database, live) in controller.registry().all() {
                 let claims = controller
                     .registry()
@@ -459,11 +472,11 @@ impl World {
                     .map(|it| it.meta().revision);
                 let _ = writeln!(
                     text,
-                    "   {} k{} acts on {} least {}: {:?} has {has:?} desired {desired:?} claims {claims:?}",
+                    "   {} k{} acts on {} voters {}: {:?} has {has:?} desired {desired:?} claims {claims:?}",
                     live.name,
                     live.settings.holders,
                     controller.holders_of(&database),
-                    live.least,
+                    self.describe_voters(controller, &database),
                     controller.readiness(&database)
                 );
             }

@@ -3,6 +3,7 @@
 mod chain;
 mod claims;
 mod copies;
+mod decisions;
 mod ledger;
 mod liveness;
 mod once;
@@ -33,6 +34,7 @@ pub(super) fn all(scenario: &Scenario) -> Vec<Box<dyn Check>> {
         Box::new(liveness::Liveness::new(scenario)),
         Box::new(Confirmations::default()),
         Box::new(claims::Claims::new(scenario.fleet.members)),
+        Box::new(decisions::Decisions::default()),
         Box::new(once::Once::default()),
         Box::new(winner::Winner::new(directives.expect.one_winner)),
         Box::new(refusals::Refusals::default()),

@@ -53,22 +53,14 @@ fn concurrent_creates_of_one_name_yield_one_database() {
 }
 
 #[test]
-fn database_whose_creator_was_lost_can_be_dropped_and_recreated() {
+fn database_serves_although_its_creator_was_lost() {
     let mut fleet = Harness::running(16, 3);
-    let (old, _) = fleet.create(0, "a", 2);
-    // The record has reached the other members, but the creator's claim has not.
-    fleet.until_exactly(5, |fleet| fleet.knows(1, old) && fleet.knows(2, old));
+    let (db, _) = fleet.create(0, "a", 2);
+    // The record has reached the other members, but no claim has.
+    fleet.until_exactly(5, |fleet| fleet.knows(1, db) && fleet.knows(2, db));
     fleet.wipe(0);
-    fleet.run(20 * SECOND);
-    assert!(fleet.ready(old).is_empty(), "an empty copy is served");
-    let (_, create) = fleet.create(1, "a", 2);
-    assert_eq!(fleet.record(create), Some(Err(RegistryError::Exists)));
-    let drop = fleet.drop_database(1, "a");
-    fleet.await_record(drop, 25).unwrap();
-    let new = fleet.track("a", 1);
-    fleet.create(1, "a", 2);
-    fleet.until_ready(new, 2, 90);
-    fleet.confirm(2, new, 2);
+    fleet.until_ready(db, 2, 10);
+    fleet.confirm(2, db, 2);
 }
 
 #[test]

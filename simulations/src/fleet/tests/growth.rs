@@ -69,7 +69,6 @@ fn database_grows_promptly_and_then_survives_its_founder() {
     }
 }
 
-/// Three ready holders are not enough: two joiners can both become ready while N is 2 and the read quorum is all three.
 #[test]
 fn database_survives_any_member_as_soon_as_three_of_three_holders_are_ready() {
     for seed in seeds(16) {
@@ -100,12 +99,12 @@ fn writes_continue_while_a_joiner_copies_or_dies_copying() {
         for second in 0..20 {
             if second == 8 {
                 assert!(fleet.has_claim(0, joiner, db()));
+                assert_eq!(sizes(&fleet, 0), during);
                 fleet.crash(joiner);
             }
             assert_eq!(copies_of_write(&mut fleet, 0), usize::from(during.1));
             fleet.run(SECOND);
         }
-        assert_eq!(sizes(&fleet, 0), during);
         fleet.faults().copying.clear();
         fleet.start(joiner);
         fleet.until(20, |fleet| {
@@ -116,21 +115,21 @@ fn writes_continue_while_a_joiner_copies_or_dies_copying() {
 }
 
 #[test]
-fn losing_members_and_restarting_does_not_weaken_a_database() {
+fn only_forgetting_the_last_other_member_lowers_the_write_quorum() {
     let mut fleet = founder(2, None);
     join(&mut fleet, 1);
     join(&mut fleet, 2);
     until_grown(&mut fleet, 10);
     for node in [2, 1] {
         fleet.crash(node);
+        fleet.restart(0);
+        fleet.run(30 * SECOND);
+        assert_eq!(sizes(&fleet, 0), (3, 2));
         let forget = fleet.forget(0, fleet.peer(node));
-        // The read quorum needs the second.
-        assert_eq!(fleet.await_record(forget, 25).is_ok(), node == 2);
+        fleet.await_record(forget, 25).unwrap();
+        fleet.run(3 * SECOND);
     }
-    fleet.run(15 * SECOND);
-    fleet.restart(0);
-    fleet.run(30 * SECOND);
-    assert_eq!(sizes(&fleet, 0), (3, 2));
+    assert_eq!(copies_of_write(&mut fleet, 0), 1);
 }
 
 #[test]
@@ -185,10 +184,12 @@ fn imported_and_then_restored_database_still_grows() {
 fn failed_growth_write_is_retried() {
     let mut fleet = founder(6, None);
     join(&mut fleet, 1);
-    fleet.faults().failing_registry.insert(0, 0);
     fleet.faults().copying.insert(1);
+    fleet.until(3, |fleet| fleet.has_claim(0, 1, db()));
+    fleet.faults().failing_registry.extend([(0, 0), (1, 0)]);
+    fleet.faults().copying.clear();
     fleet.run(5 * SECOND);
-    assert_eq!(sizes(&fleet, 0), (1, 1));
+    assert_eq!(sizes(&fleet, 0), (2, 1));
     fleet.faults().failing_registry.clear();
-    fleet.until(3, |fleet| sizes(fleet, 0) == (2, 1));
+    fleet.until(3, |fleet| sizes(fleet, 0) == (2, 2));
 }

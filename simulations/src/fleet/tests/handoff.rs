@@ -159,19 +159,15 @@ fn leaving_holder_never_reports_a_smaller_version_vector() {
 }
 
 #[test]
-fn surplus_holder_keeps_voting_while_another_holder_stores_nothing() {
+fn conditional_writes_continue_through_a_drain_while_another_holder_stores_nothing() {
     let mut fleet = Harness::running(1, 5);
-    // The creator keeps a fourth copy for the quiet time if placement does not select it.
-    let db = (0..20)
-        .find_map(|number| {
-            let (db, _) = fleet.create_with_quorum(0, &format!("a{number}"), 3, 2);
-            fleet.run(3 * SECOND);
-            (fleet.ready(db).len() == 4).then_some(db)
-        })
-        .unwrap();
+    let (db, _) = fleet.create_with_quorum(0, "a", 3, 2);
+    fleet.until_placed(db, 5);
     let serving = fleet.controller(0).serving(&db);
     let (decider, slow) = (fleet.node_of(serving[0]), fleet.node_of(serving[1]));
+    let drained = fleet.node_of(serving[2]);
     fleet.faults().lagging.insert(slow);
+    fleet.drain(drained);
     for _ in 0..20 {
         let write = Write {
             conditional: true,
@@ -182,13 +178,15 @@ fn surplus_holder_keeps_voting_while_another_holder_stores_nothing() {
         fleet.run(SECOND);
     }
     fleet.faults().lagging.clear();
-    fleet.until(60, |fleet| !fleet.has_copy(0, db));
+    fleet.until(60, |fleet| !fleet.has_copy(drained, db));
 }
 
 /// A holder hands its copy off and claims it again, unseen by another holder, which then misses what the old copy acknowledged.
 #[test]
 fn outdated_registry_causes_no_false_rollback() {
-    let (mut fleet, db) = Harness::with_database(1, 5, 3);
+    let mut fleet = Harness::running(1, 5);
+    let (db, _) = fleet.create_with_quorum(0, "a", 3, 2);
+    fleet.until_placed(db, 5);
     let [outdated, returning, _] = fleet.holders(db);
     fleet.confirm(outdated, db, 3);
     let store = fleet.store(returning);
@@ -203,4 +201,36 @@ fn outdated_registry_causes_no_false_rollback() {
     fleet.until(60, |fleet| fleet.rollback_notices() > 0);
     fleet.run(20 * SECOND);
     assert_eq!(fleet.store(returning), store);
+}
+
+#[test]
+fn write_is_not_confirmed_by_voters_that_were_replaced_during_its_commit() {
+    let mut fleet = Harness::on_a_lan(1, 5);
+    fleet.members().for_each(|node| fleet.start(node));
+    fleet.run(15 * SECOND);
+    let (db, _) = fleet.create_with_quorum(0, "a", 3, 2);
+    fleet.until_placed(db, 5);
+    let [frozen, kept, drained] = fleet.holders(db);
+    let learners: Vec<_> = fleet
+        .members()
+        .filter(|it| !fleet.is_ready(*it, db))
+        .collect();
+    fleet.confirm(frozen, db, 2);
+    fleet.faults().copying.extend(&learners);
+    fleet.drain(frozen);
+    fleet.drain(drained);
+    fleet.run(3 * SECOND);
+    fleet.faults().stop_at_commit = Some((frozen, true));
+    fleet.faults().lagging.insert(frozen);
+    let write = fleet.write(frozen, db, Write::default());
+    fleet.run(100);
+    fleet.faults().copying.clear();
+    fleet.until(3, |it| {
+        !it.controller(kept).serving(&db).contains(&it.peer(frozen))
+    });
+    fleet
+        .faults()
+        .copying
+        .extend(learners.iter().chain([&drained]));
+    assert_eq!(fleet.await_reply(write, 15).0, Code::Unconfirmed);
 }

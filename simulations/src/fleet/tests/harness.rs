@@ -474,13 +474,21 @@ impl Harness {
 
     /// Reads all keys. The code is `Absent` if there are none.
     pub(super) fn read(&mut self, node: NodeId, database: DatabaseId, read: Read) -> Token {
+        self.read_key(node, database, &Key::parse("/keys").unwrap(), read)
+    }
+
+    pub(super) fn get(&mut self, node: NodeId, database: DatabaseId, key: &Key) -> Token {
+        self.read_key(node, database, key, Read::Default)
+    }
+
+    fn read_key(&mut self, node: NodeId, database: DatabaseId, key: &Key, read: Read) -> Token {
         let mut asked = self.next_call();
-        asked.read = Key::parse("/keys").ok();
+        asked.read = Some(key.clone());
         asked.stale = read == Read::Stale;
         let operation = Operation::Read {
             stale: asked.stale,
             confirmed: read == Read::Confirmed,
-            payload: "/keys".into(),
+            payload: key.as_str().to_owned().into(),
         };
         self.call(node, database, asked, operation)
     }

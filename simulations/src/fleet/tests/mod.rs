@@ -15,6 +15,7 @@ mod labels;
 mod large;
 mod local_copies;
 mod membership;
+mod operator;
 mod partitions;
 mod pauses;
 mod placement;
@@ -26,5 +27,6 @@ mod replacement;
 mod replicas;
 mod round_trips;
 mod shops;
+mod voters;
 
 pub(crate) use interceptor::Interceptor;

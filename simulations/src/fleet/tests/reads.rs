@@ -7,18 +7,10 @@ use super::harness::{Harness, Read, SECOND, Write, key, put};
 
 #[test]
 fn reads_wait_for_a_quorum_unless_they_are_stale() {
-    let (mut fleet, db) = Harness::with_database(1, 3, 2);
-    let [away, other] = fleet.holders(db);
-    let lagging = fleet.non_holder(db);
-    // A replacement that lingers makes three holders, so two can confirm a write without it.
-    fleet.world.scenario.fleet.quiet_ms = 3_600 * SECOND;
-    (0..3).for_each(|node| fleet.restart(node));
-    fleet.until_ready(db, 2, 60);
-    fleet.crash(away);
-    fleet.until(60, |fleet| fleet.is_ready(lagging, db));
-    fleet.start(away);
-    fleet.until_ready(db, 3, 60);
-    fleet.run(10 * SECOND);
+    let mut fleet = Harness::running(1, 3);
+    let (db, _) = fleet.create_with_quorum(0, "a", 3, 2);
+    fleet.until_placed(db, 5);
+    let [other, _, lagging] = fleet.holders(db);
     fleet.faults().lagging.insert(lagging);
     fleet.confirm(other, db, 2);
     let stale = fleet.read(lagging, db, Read::Stale);

@@ -2,10 +2,12 @@
 
 use crdt::DatabaseId;
 use hoarder_proto::controller::{RecordDone, RegistryError};
+use hoarder_proto::internal;
+use hoarder_proto::wire::Code;
 use kvdb_proto::health::internal::Impact;
 
 use super::growth::join;
-use super::harness::{Harness, SECOND, seeds};
+use super::harness::{Harness, Read, SECOND, TIMEOUT, seeds};
 use super::impairments::impair;
 use crate::observe::NodeId;
 
@@ -78,15 +80,13 @@ fn forgetting_any_members_at_once_leaves_a_quorum() {
 }
 
 #[test]
-fn sole_holder_can_be_forgotten_only_after_a_drain() {
+fn sole_holder_is_drained_before_it_is_forgotten() {
     let (mut fleet, db) = placed(2, 3, 1, 1);
     let ([holder], other) = (fleet.holders(db), fleet.non_holder(db));
-    assert!(is_needed(forget(&mut fleet, other, holder)));
     fleet.crash(holder);
     assert!(is_needed(forget(&mut fleet, other, holder)));
     fleet.start(holder);
-    fleet.drain(holder);
-    fleet.until(90, |fleet| !fleet.has_claim(other, holder, db));
+    fleet.until_ready(db, 1, 30);
     assert_eq!(forget(&mut fleet, other, holder), Ok(RecordDone::Changed));
     fleet.assert_readable(other, db);
 }
@@ -108,7 +108,7 @@ fn repeated_forget_stays_unconfirmed_until_a_majority_has_it() {
     let mut fleet = Harness::running(1, 5);
     fleet.faults().lagging.extend(1..5);
     for _ in 0..2 {
-        assert_eq!(forget(&mut fleet, 0, 4), Err(RegistryError::Unconfirmed));
+        assert_eq!(forget(&mut fleet, 0, 4), Err(RegistryError::Retiring));
     }
     fleet.faults().lagging.clear();
     fleet.run(60 * SECOND);
@@ -142,6 +142,69 @@ fn next_member_can_be_lost_once_a_replacement_with_a_new_identity_is_ready() {
         fleet.run(10 * SECOND);
         fleet.assert_readable(3, db);
     }
+}
+
+#[test]
+fn forgetting_holders_through_different_members_at_once_loses_nothing() {
+    for seed in seeds(6) {
+        let (mut fleet, db) = placed(seed, 5, 3, 2);
+        let (holders, other) = (fleet.holders::<3>(db), fleet.non_holder(db));
+        for at in 0..3 {
+            fleet.forget(holders[at], fleet.peer(holders[(at + 1) % 3]));
+        }
+        fleet.until(30, |it| it.controller(other).membership().known() == 2);
+        fleet.assert_readable(other, db);
+        fleet.confirm(other, db, 2);
+    }
+}
+
+#[test]
+fn forgotten_member_of_a_pair_serves_no_default_read_when_it_returns() {
+    for is_paused in [false, true] {
+        let (mut fleet, db) = placed(6, 2, 2, 2);
+        if is_paused {
+            fleet.pause(1, 5 * SECOND);
+        } else {
+            fleet.crash(1);
+        }
+        fleet.assert_readable(0, db);
+        forget(&mut fleet, 0, 1).unwrap();
+        fleet.isolate(0);
+        fleet.crash(0);
+        if !is_paused {
+            fleet.start(1);
+        }
+        for _ in 0..15 {
+            let read = fleet.read(1, db, Read::Default);
+            assert_ne!(fleet.await_reply(read, 20).0, Code::Done);
+            fleet.run(SECOND);
+        }
+    }
+}
+
+#[test]
+fn member_can_stop_only_while_the_other_holders_are_up_and_have_caught_up() {
+    let (mut fleet, db) = placed(7, 3, 3, 2);
+    let can_stop = |fleet: &mut Harness, node| {
+        let (token, peer) = (fleet.world.fleet.number(), fleet.peer(node));
+        fleet.world.run_controller(0, |it, now| {
+            ((), internal::can_stop(it, token, peer, now + TIMEOUT))
+        });
+        fleet.await_record(token, 15)
+    };
+    assert!(can_stop(&mut fleet, 0).is_ok());
+    assert_eq!(internal::survives(fleet.controller(0), &db), Some(1));
+    fleet.crash(2);
+    assert!(is_needed(can_stop(&mut fleet, 1)) && can_stop(&mut fleet, 2).is_ok());
+    assert_eq!(internal::survives(fleet.controller(0), &db), Some(0));
+    fleet.confirm(0, db, 2);
+    fleet.faults().copying.insert(2);
+    fleet.start(2);
+    fleet.run(5 * SECOND);
+    assert!(is_needed(can_stop(&mut fleet, 1)));
+    fleet.faults().copying.clear();
+    fleet.until(30, |it| passes_probe(it, 2));
+    assert!(can_stop(&mut fleet, 1).is_ok());
 }
 
 #[test]
