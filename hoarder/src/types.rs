@@ -1,6 +1,6 @@
 //! The options and results of fleet calls.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -154,6 +154,13 @@ impl AccessRecords {
         self.loaded |= loaded;
         changed
     }
+}
+
+/// The operator's choices for a recovery.
+pub(crate) struct RecoveryRequest {
+    /// `None` only plans.
+    pub(crate) forget: Option<BTreeSet<PeerId>>,
+    pub(crate) replace_lost: bool,
 }
 
 /// Decides whether a handle's caller is still authorized.

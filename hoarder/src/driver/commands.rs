@@ -1,6 +1,5 @@
 //! The commands that [`crate::Fleet`] handles send to the driver.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,8 +13,7 @@ use tokio::sync::oneshot;
 
 use super::{Driver, recovery};
 use crate::error::FleetError;
-
-use crate::types::{Guard, Placement, Serving};
+use crate::types::{Guard, Placement, RecoveryRequest, Serving};
 
 type RegistryReply = oneshot::Sender<Result<RecordDone, RegistryError>>;
 
@@ -48,7 +46,7 @@ pub(crate) enum Command {
     Add(PeerId, RegistryReply),
     Forget(PeerId, RegistryReply),
     Compare(Duration, RegistryReply),
-    Recover(Option<BTreeSet<PeerId>>, recovery::Reply),
+    Recover(RecoveryRequest, recovery::Reply),
     Change(Change, RegistryReply),
     Node(oneshot::Sender<kvdb::Node>),
     Run(Task),
@@ -159,7 +157,7 @@ impl Driver {
                 let input = Input::Compare { token, patience };
                 self.change(reply, input).await;
             }
-            Command::Recover(forget, reply) => self.begin_recovery(forget, reply),
+            Command::Recover(request, reply) => self.begin_recovery(request, reply),
             Command::Change(start, reply) => {
                 self.changes.insert(token, reply);
                 self.member.run(now, |it, _| ((), start(it, token, now)));

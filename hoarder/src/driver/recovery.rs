@@ -1,17 +1,18 @@
 //! The driver's part in recovery: answers the operator's request and runs migrations.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crdt::{DatabaseId, DatabaseName, VersionVector};
+use hoarder_proto::internal::begin_recovery;
 use hoarder_proto::member::Event;
 
-use kvdb::{Node, PeerId};
+use kvdb::Node;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
 use super::{Driver, migration};
 use crate::recovery::{Plan, RecoveryError};
+use crate::types::RecoveryRequest;
 
 /// Pause after a failed migration.
 const RETRY: Duration = Duration::from_secs(10);
@@ -27,9 +28,10 @@ pub(super) struct Tasks {
 }
 
 impl Driver {
-    pub(super) fn begin_recovery(&mut self, forget: Option<BTreeSet<PeerId>>, reply: Reply) {
+    pub(super) fn begin_recovery(&mut self, request: RecoveryRequest, reply: Reply) {
         let now = self.now();
-        match self.member.controller_mut().begin_recovery(forget, now) {
+        let controller = self.member.controller_mut();
+        match begin_recovery(controller, request.forget, request.replace_lost, now) {
             Ok(()) => self.recovery.caller = Some(reply),
             Err(error) => drop(reply.send(Err(error))),
         }

@@ -8,6 +8,7 @@ use super::{Fleet, FleetError};
 use crate::driver::{self, Command};
 use crate::limits::{DEFAULT_DEADLINE, RETRY_DELAY};
 use crate::recovery::{Plan, RecoveryError};
+use crate::types::RecoveryRequest;
 
 impl Fleet {
     /// Shows what [`Fleet::recover`] would do, and changes nothing. Needs no quorum. If a member is unreachable, this takes as
@@ -16,9 +17,7 @@ impl Fleet {
     /// # Errors
     /// See [`RecoveryError`].
     pub async fn recovery_plan(&self) -> Result<Plan, RecoveryError> {
-        self.ask(|reply| Command::Recover(None, reply))
-            .await
-            .unwrap_or(Err(RecoveryError::Closed))
+        self.run_recovery(None, false).await
     }
 
     /// Makes the fleet serve again after the loss of a majority or of holders, **possibly losing confirmed writes**. Plans anew,
@@ -34,7 +33,38 @@ impl Fleet {
     /// # Cancel safety
     /// Once polled, the recovery continues when the future is dropped.
     pub async fn recover(&self, forget: &BTreeSet<PeerId>) -> Result<Plan, RecoveryError> {
-        self.ask(|reply| Command::Recover(Some(forget.clone()), reply))
+        self.run_recovery(Some(forget.clone()), false).await
+    }
+
+    /// Shows what [`Fleet::recover_replacing_lost`] would do. The databases without a trusted copy would become empty.
+    ///
+    /// # Errors
+    /// See [`RecoveryError`].
+    pub async fn recovery_plan_replacing_lost(&self) -> Result<Plan, RecoveryError> {
+        self.run_recovery(None, true).await
+    }
+
+    /// As [`Fleet::recover`], but each database or partition without a reachable copy **starts again empty**.
+    ///
+    /// # Errors
+    /// See [`RecoveryError`].
+    pub async fn recover_replacing_lost(
+        &self,
+        forget: &BTreeSet<PeerId>,
+    ) -> Result<Plan, RecoveryError> {
+        self.run_recovery(Some(forget.clone()), true).await
+    }
+
+    async fn run_recovery(
+        &self,
+        forget: Option<BTreeSet<PeerId>>,
+        replace_lost: bool,
+    ) -> Result<Plan, RecoveryError> {
+        let request = RecoveryRequest {
+            forget,
+            replace_lost,
+        };
+        self.ask(|reply| Command::Recover(request, reply))
             .await
             .unwrap_or(Err(RecoveryError::Closed))
     }
