@@ -37,7 +37,7 @@ pub(crate) mod partitions;
 pub(crate) mod reads;
 mod recovery;
 pub(crate) mod replicas;
-
+pub(crate) mod tolerance;
 pub(crate) mod writes;
 
 use std::sync::atomic::Ordering::Relaxed;
@@ -72,6 +72,7 @@ pub use hoarder_proto::membership::{MemberState, MembershipOptions};
 pub use hoarder_proto::names::{MemberName, MemberNames, NameError, Zone};
 pub use hoarder_proto::replicas::ReplicaGrant;
 pub use hoarder_proto::{DatabaseSettings, PeerId, Refusal, UnconfirmedReason, limits};
+pub use tolerance::CanStop;
 
 /// A handle to a fleet member. Cloning is cheap. The member stops on [`Fleet::close`] or when the last handle is dropped.
 ///

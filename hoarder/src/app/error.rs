@@ -204,7 +204,7 @@ classify! {
         FleetError::Refused(Refusal::Write(WriteRefusal::Condition { .. })) => ConditionFailed,
         FleetError::Unconfirmed(_)
         | FleetError::Unknown { .. }
-        | FleetError::Registry(RegistryError::Unknown | RegistryError::Unconfirmed) => MaybeWritten,
+        | FleetError::Registry(RegistryError::Unknown | RegistryError::Unconfirmed | RegistryError::Retiring) => MaybeWritten,
         FleetError::NotReady
         | FleetError::NotEnoughHolders { .. }
         | FleetError::Behind { .. }

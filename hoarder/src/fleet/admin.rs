@@ -13,8 +13,8 @@ use crate::{Durability, MemberName, MemberNames, RegistryError, Zone};
 
 impl Fleet {
     /// Creates a database that grows to three holders and `require(2)` as members join, and then keeps serving when one fails.
-    /// It never shrinks by itself, and changing its holders or durability ends the growth. While a member runs release 0.1.0,
-    /// the database gets [`DatabaseSettings::default`] instead.
+    /// It drops to `require(1)` once all other members are forgotten. Changing its holders or durability ends the growth. While a
+    /// member runs release 0.1.0, the database gets [`DatabaseSettings::default`] instead.
     ///
     /// # Errors
     /// [`FleetError::Registry`].
@@ -73,7 +73,7 @@ impl Fleet {
     }
 
     /// Changes a database's holder count online. A durability that asked for all holders continues to ask for all. A database
-    /// from [`Fleet::create_default`] gets `require(2)`, or `require(1)` with one holder.
+    /// from [`Fleet::create_default`] gets a majority quorum, and a majority stays a majority.
     ///
     /// # Errors
     /// [`FleetError::Registry`].
@@ -116,7 +116,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// A database's default durability, as far as this member knows. Cheap enough to call for every write.
+    /// The default durability in force for a database, as far as this member knows. Cheap enough to call for every write.
     ///
     /// # Errors
     /// [`FleetError::NoDatabase`]; [`FleetError::NotReady`] if this member does not respond; [`FleetError::Closed`].
@@ -129,7 +129,7 @@ impl Fleet {
         let (name, shared) = (name.clone(), self.counters.clone());
         // Filling the cache on the driver's task cannot race with a registry change.
         let found = self.look(move |fleet, _| {
-            let durability = fleet.registry().current(&name)?.1.settings.durability;
+            let durability = fleet.durability(&fleet.registry().current(&name)?.0, None);
             shared.durabilities.write().insert(name, durability);
             Some(durability)
         });
@@ -197,8 +197,13 @@ impl Fleet {
     /// Removes a member permanently. Returns once a majority has stored the change. The member no longer counts in majorities,
     /// stops serving when it learns of the removal, and can rejoin only with a new identity.
     ///
+    /// A running member is drained first. A member that does not respond must really be stopped. A fleet that is left with one
+    /// member confirms default writes on one disk.
+    ///
     /// # Errors
     /// [`FleetError::Registry`], with [`RegistryError::NoMajority`] or [`RegistryError::NeededHolder`] if a quorum needs the member.
+    /// After [`RegistryError::Retiring`], the removal continues in the background unless [`Fleet::add_member`] cancels it. Repeat
+    /// the call to wait for it; [`RegistryError::NotThere`] then means that it is done.
     pub async fn forget(&self, peer: PeerId) -> Result<(), FleetError> {
         self.ask(|reply| Command::Forget(peer, reply)).await??;
         Ok(())
