@@ -120,7 +120,13 @@ impl Client {
         self.call(Method::PUT, &format!("/v1/fleet/members/{}", encode(peer)))
     }
 
-    /// Removes a member and its claims permanently.
+    /// Checks whether a member, given by peer id or name, can stop now without costing a quorum.
+    pub fn can_stop(&self, peer: &str) -> Result<Document<api::CanStop>, ClientError> {
+        self.get_json(&format!("/v1/fleet/members/{}/can-stop", encode(peer)))
+    }
+
+    /// Removes a member and its claims permanently. A running member is drained first. If that takes over 10 s, the call fails
+    /// with `no_answer` and the removal continues. Repeat it with the peer id; `no_member` then means that it is done.
     pub fn forget_member(&self, peer: &str) -> Result<api::MemberForgotten, ClientError> {
         let path = format!("/v1/fleet/members/{}/forget", encode(peer));
         self.call(Method::POST, &path)
@@ -152,6 +158,19 @@ impl Client {
         self.pages("/v1/fleet/placement")
     }
 
+    /// As [`Self::placement`], with the voters and the number of failures that the database survives.
+    pub fn full_placement(
+        &self,
+        name: &DatabaseName,
+    ) -> Result<Document<api::PlacementResponse>, ClientError> {
+        self.get_json(&format!("/v1/fleet/placement/{name}"))
+    }
+
+    /// As [`Self::full_placement`], for all databases.
+    pub fn full_placements(&self) -> Result<Vec<Document<api::PlacementResponse>>, ClientError> {
+        self.pages("/v1/fleet/placement")
+    }
+
     /// Lists all claims.
     pub fn claims(&self) -> Result<Vec<Document<api::Claim>>, ClientError> {
         self.pages("/v1/fleet/claims")
@@ -168,6 +187,26 @@ impl Client {
             forget: plan.forget,
         };
         self.call_with(Method::POST, "/v1/fleet/recovery", &request)
+    }
+
+    /// As [`Self::recovery_plan`], but the databases and partitions without a copy would start again empty.
+    pub fn recovery_plan_replacing_lost(&self) -> Result<api::RecoveryPlan, ClientError> {
+        self.get_json("/v1/fleet/recovery?replace_lost=true")
+    }
+
+    /// Applies a plan from [`Self::recovery_plan_replacing_lost`]. This cannot be undone.
+    pub fn recover_replacing_lost(
+        &self,
+        plan: api::RecoveryPlan,
+    ) -> Result<api::RecoveryPlan, ClientError> {
+        let request = api::RecoveryRequest {
+            forget: plan.forget,
+        };
+        self.call_with(
+            Method::POST,
+            "/v1/fleet/recovery?replace_lost=true",
+            &request,
+        )
     }
 
     fn pages<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>, ClientError> {

@@ -669,7 +669,19 @@ pub(super) enum MembersCommand {
         #[command(flatten)]
         server: ServerArgs,
     },
+    /// Check whether a member can stop now without costing a quorum
+    #[command(after_help = help::CAN_STOP)]
+    CanStop {
+        /// The member's peer id or name
+        peer: String,
+        /// Wait up to this long until it can
+        #[arg(long, value_name = "TIME", value_parser = duration)]
+        wait: Option<Duration>,
+        #[command(flatten)]
+        show: ShowArgs,
+    },
     /// Remove a member permanently, unless a quorum needs it
+    #[command(after_help = help::FORGET)]
     Forget {
         /// The member's peer id or name
         peer: String,
@@ -832,7 +844,8 @@ pub(super) enum DbCommand {
         /// The new number of holders
         #[arg(value_name = "K", value_parser = clap::value_parser!(u8).range(1..))]
         holders: u8,
-        /// Change the default durability in the same step, e.g. require(2)
+        /// Change the default durability in the same step, e.g. require(2) [default: a majority, if the database has default
+        /// settings or requires a majority now]
         #[arg(long)]
         durability: Option<String>,
         #[command(flatten)]

@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use crdt::internal::partition::{Layout, split};
-use kvdb_client::api::{Claim, DrainRequest, Member, Placement};
-use kvdb_client::{Client, Document};
+use kvdb_client::api::{Claim, DrainRequest, Member, Placement, PlacementResponse};
+use kvdb_client::problem::Code;
+use kvdb_client::{Client, ClientError, Document};
 
 use super::args::{DrainArgs, MembersArgs, MembersCommand, PlacementArgs, ShowArgs};
 use super::failure::Failure;
@@ -16,7 +17,7 @@ use super::output::{
 use super::progress::Progress;
 use super::table::Table;
 
-const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// `kvdb members`
 pub(super) fn members(args: &MembersArgs) -> Result<(), Failure> {
@@ -27,16 +28,91 @@ pub(super) fn members(args: &MembersArgs) -> Result<(), Failure> {
             server.client()?.add_member(peer)?;
             print(format!("member {peer} added"))
         }
+        Some(MembersCommand::CanStop { peer, wait, show }) => {
+            can_stop(peer, wait.unwrap_or_default(), show)
+        }
         Some(MembersCommand::Forget { peer, yes, server }) => {
             if !yes {
                 return Err(Failure::bad_input(format!(
-                    "this permanently removes {peer} and any writes that only it has; confirm with --yes"
+                    "this permanently removes {peer} and any writes that only it has; a running member is drained first, and one \
+                     that does not respond must really be stopped; a fleet left with one member confirms default writes on one \
+                     disk; confirm with --yes"
                 )));
             }
-            server.client()?.forget_member(peer)?;
+            forget(&server.client()?, peer)?;
             print(format!("member {peer} forgotten"))
         }
     }
+}
+
+fn can_stop(peer: &str, wait: Duration, show: &ShowArgs) -> Result<(), Failure> {
+    let (client, start) = (show.server.client()?, Instant::now());
+    let verdict = loop {
+        let result = client.can_stop(peer);
+        let is_final = result
+            .as_ref()
+            .map_or_else(|error| !error.retry, |it| it.can_stop);
+        if is_final || start.elapsed() >= wait {
+            break result?;
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    };
+    let printed = match (show.json, verdict.can_stop) {
+        (true, _) => print_json(&verdict),
+        (false, true) => print(format!("member {peer} can stop")),
+        (false, false) => Ok(()),
+    };
+    // A closed pipe counts as success, and must not turn a no into a yes.
+    if verdict.can_stop {
+        return printed;
+    }
+    let reason = or(verdict.reason.as_ref(), "a quorum needs it");
+    Err(Failure::retry(format!(
+        "member {peer} cannot stop now: {reason}"
+    )))
+}
+
+/// Forgets a member, and waits for as long as it drains.
+fn forget(client: &Client, member: &str) -> Result<(), Failure> {
+    let Err(error) = client.forget_member(member) else {
+        return Ok(());
+    };
+    // A forgotten member's name no longer resolves.
+    let Some(peer) = retiring_peer(&error) else {
+        return Err(error.into());
+    };
+    note(format!(
+        "member {member} is draining, and is forgotten once its databases have moved; see `kvdb placement`"
+    ));
+    loop {
+        // Another request would undo the cancellation.
+        let stays = |it: &Member| it.peer_id == peer && !it.draining;
+        if client
+            .members()
+            .is_ok_and(|all| all.members.iter().any(stays))
+        {
+            return Err(Failure::absent(format!(
+                "the removal of member {member} was cancelled"
+            )));
+        }
+        match client.forget_member(peer) {
+            Err(error) if retiring_peer(&error).is_some() => {}
+            Err(error) if error.code() != Some(Code::NoMember) => {
+                let failure = Failure::from(error.after_unknown());
+                return Err(failure.and("; the removal continues in the background"));
+            }
+            _ => return Ok(()),
+        }
+    }
+}
+
+/// The peer id of the member, if the error only says that it is still draining.
+fn retiring_peer(error: &ClientError) -> Option<&str> {
+    let problem = error
+        .problem
+        .as_ref()
+        .filter(|it| it.code == Code::NoAnswer)?;
+    Some(problem.detail.strip_prefix("draining ")?.split_once(':')?.0)
 }
 
 fn list_members(args: &ShowArgs) -> Result<(), Failure> {
@@ -84,11 +160,12 @@ pub(super) fn placement(args: &PlacementArgs) -> Result<(), Failure> {
     let client = args.show.server.client()?;
     let databases = match &args.database {
         Some(name) => {
-            let whole = client.placement(name)?;
+            let whole = client.full_placement(name)?;
             match whole
+                .placement
                 .claims
                 .first()
-                .filter(|it| it.name != whole.name)
+                .filter(|it| it.name != whole.placement.name)
                 .and_then(|it| split(&it.name))
             {
                 Some((_, partitioning, _)) => {
@@ -96,13 +173,13 @@ pub(super) fn placement(args: &PlacementArgs) -> Result<(), Failure> {
                     layout
                         .names()
                         .iter()
-                        .map(|it| client.placement(it))
+                        .map(|it| client.full_placement(it))
                         .collect::<Result<_, _>>()?
                 }
                 None => vec![whole],
             }
         }
-        None => client.placements()?,
+        None => client.full_placements()?,
     };
     if args.show.json {
         return print_json_list("databases", &databases);
@@ -110,25 +187,44 @@ pub(super) fn placement(args: &PlacementArgs) -> Result<(), Failure> {
     if is_terminal() {
         return placement_table(&databases);
     }
-    print_lines(databases.iter().flat_map(|db| placement_lines(db)))
+    print_lines(
+        databases
+            .iter()
+            .flat_map(|db| placement_lines(&db.placement)),
+    )
 }
 
-/// One row for each member that holds, should hold or has declined a database.
-fn placement_table(databases: &[Document<Placement>]) -> Result<(), Failure> {
+/// One row for each member that votes for, holds, should hold or has declined a database.
+fn placement_table(databases: &[Document<PlacementResponse>]) -> Result<(), Failure> {
     let mut table = Table::new([
         "DATABASE",
         "READY",
+        "SURVIVES",
         "DURABILITY",
         "MEMBER",
         "STATE",
+        "VOTER",
         "WANTED",
     ]);
-    for db in databases {
+    for full in databases {
+        let db = &full.placement;
+        let survives = or(full.survives.map(|it| or(it, "no quorum")), "-");
+        let voters: BTreeSet<_> = full.voters.iter().flat_map(|it| &it.peer_ids).collect();
         let ready = format!("{}/{}", db.ready.len(), db.holders);
         let mut members: BTreeSet<_> = db.desired.iter().chain(&db.declined).collect();
         members.extend(db.claims.iter().map(|claim| &claim.peer_id));
+        members.extend(&voters);
         if members.is_empty() {
-            table.row([&db.name, &ready, &db.durability, &"-", &"-", &"-"])?;
+            table.row([
+                &db.name,
+                &ready,
+                &survives,
+                &db.durability,
+                &"-",
+                &"-",
+                &"-",
+                &"-",
+            ])?;
         }
         for member in members {
             let state = match db.claims.iter().find(|claim| claim.peer_id == *member) {
@@ -137,8 +233,20 @@ fn placement_table(databases: &[Document<Placement>]) -> Result<(), Failure> {
                 None => "no claim",
             };
             let wanted = yes_no(db.desired.contains(member));
+            let voter = full
+                .survives
+                .map_or("-", |_| yes_no(voters.contains(member)));
             let member = db.member_names.get(member).unwrap_or(member);
-            table.row([&db.name, &ready, &db.durability, member, &state, &wanted])?;
+            table.row([
+                &db.name,
+                &ready,
+                &survives,
+                &db.durability,
+                member,
+                &state,
+                &voter,
+                &wanted,
+            ])?;
         }
     }
     table.flush()
@@ -271,6 +379,6 @@ fn wait_until_empty(client: &Client, peer: &str, timeout: Duration) -> Result<()
                 "member {peer} still holds {left} databases after {timeout:?}; {detail}"
             )));
         }
-        std::thread::sleep(DRAIN_POLL_INTERVAL);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }

@@ -188,9 +188,22 @@ Examples:
 
 pub(super) const MEMBERS: &str = "\
 Example, replacing a running member:
-  kvdb members add NEW_PEER        # then start the new node
-  kvdb drain OLD_PEER --wait 10m   # then stop the old node
-  kvdb members forget OLD_PEER --yes";
+  kvdb members add NEW_PEER            # then start the new node
+  kvdb members forget OLD_PEER --yes   # drains it first; then stop the old node";
+
+pub(super) const CAN_STOP: &str = "\
+Exit code 0 means yes. Exit code 3 means no, and the message gives the reason. The check reserves
+nothing, so stop one member at a time.
+
+Example, before restarting node-2:
+  kvdb members can-stop node-2 --wait 10m";
+
+pub(super) const FORGET: &str = "\
+A running member is drained first, and the command waits for that. If you interrupt it, the removal
+continues; `kvdb members add` then cancels it.
+
+A member that does not respond must really be stopped, not just cut off. A fleet that is left with
+one member confirms default writes on one disk.";
 
 pub(super) const BACKUP: &str = "\
 Backups are incremental. They contain the node's private identity key, so keep them secret.

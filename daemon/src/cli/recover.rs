@@ -10,7 +10,8 @@ use super::output::{fields, note, print, print_lines};
 const HELP: &str = "\
 Start every member that still has data, then run this on one of them. Without --yes it only shows the plan: the members it will
 forget, the copies it will trust, and what may be lost. Make sure that the members to forget are stopped: if they are only cut
-off from this one, they continue as a second fleet. Exit code 1 means that a database has no reachable copy.";
+off from this one, they continue as a second fleet. Exit code 1 means that a database has no reachable copy; see
+--replace-lost.";
 
 /// What an older state of a node or fleet brings back.
 pub(super) const UNDONE: &str = "revocations of tokens and invitations, removals of members and replicas, and purges; \
@@ -28,6 +29,9 @@ pub(super) struct RecoverArgs {
     /// Apply the plan; this cannot be undone
     #[arg(long)]
     yes: bool,
+    /// Give up the data of databases and partitions that have no reachable copy, and start them again empty
+    #[arg(long)]
+    replace_lost: bool,
     #[command(flatten)]
     show: ShowArgs,
 }
@@ -35,9 +39,17 @@ pub(super) struct RecoverArgs {
 /// `kvdb fleet recover`
 pub(super) fn recover(args: &RecoverArgs) -> Result<(), Failure> {
     let client = args.show.server.work_client()?;
-    let mut plan = client.recovery_plan()?;
+    let mut plan = if args.replace_lost {
+        client.recovery_plan_replacing_lost()?
+    } else {
+        client.recovery_plan()?
+    };
     if args.yes && plan.state == RecoveryState::Planned {
-        plan = client.recover(plan)?;
+        plan = if args.replace_lost {
+            client.recover_replacing_lost(plan)?
+        } else {
+            client.recover(plan)?
+        };
     }
     if args.show.json {
         print(serde_json::to_string(&plan).map_err(Failure::bad_input)?)?;
@@ -58,7 +70,7 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<(), Failure> {
         }
         0 => Ok(()),
         count => Err(Failure::absent(format!(
-            "databases that stay unavailable for lack of a copy: {count}; recovery may also undo {UNDONE}"
+            "databases that stay unavailable for lack of a copy: {count}; --replace-lost starts them again empty; recovery may also undo {UNDONE}"
         ))),
     }
 }
@@ -106,11 +118,14 @@ fn describe_database(database: &DatabaseRecovery) -> Vec<String> {
     }
     let risk = match database.risk {
         Risk::UnconfirmedWrites => "may lose: only writes that no write quorum confirmed",
+        Risk::ConfirmedWrites if database.trusted.is_empty() => {
+            "no copy: starts again EMPTY; all its data is lost, including CONFIRMED writes"
+        }
         Risk::ConfirmedWrites => {
             "may lose: CONFIRMED writes that reached none of the trusted copies"
         }
         Risk::NoCopy => {
-            "no copy: stays unavailable; start a holder, restore a holder's backup, or drop the database"
+            "no copy: stays unavailable; start a holder, restore a holder's backup, or drop the database; --replace-lost starts it again empty"
         }
     };
     lines.push(format!("  {risk}"));

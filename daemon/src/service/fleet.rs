@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use crdt::DatabaseId;
 use hoarder::controller::{DatabaseView, FleetStats, RegistryError};
+use hoarder::fleet::CanStop;
+use hoarder::internal::{survives, voters};
 use hoarder::membership::MemberState;
 use hoarder::recovery::{CopyKind, DatabasePlan, Plan, Risk};
 use hoarder::registry::ClaimState;
-use hoarder::{Fleet, FleetError, MemberNames};
+use hoarder::{Controller, Fleet, FleetError, MemberNames};
 use kvdb::{DatabaseName, PeerId};
 use kvdb_client::api::{self, RecoveryState};
 
@@ -125,12 +126,45 @@ pub(crate) async fn forget(caller: &Caller, peer: PeerId) -> Result<api::MemberF
             forgotten: true,
             peer_id: peer.to_string(),
         }),
-        Err(FleetError::Registry(RegistryError::NotThere)) => Err(Problem::new(
-            Code::NoMember,
-            format!("{peer} is not a fleet member; see `kvdb members`"),
-        )),
+        Err(FleetError::Registry(RegistryError::NotThere)) => Err(no_member(peer)),
+        Err(FleetError::Registry(error @ RegistryError::Retiring)) => {
+            // The set of codes is closed, so the CLI recognizes this case by the start of the text.
+            Err(Problem::new(
+                Code::NoAnswer,
+                format!("draining {peer}: {error}"),
+            ))
+        }
         Err(error) => in_registry(fleet, Err(error)).await,
     }
+}
+
+fn no_member(peer: PeerId) -> Problem {
+    let detail = format!("{peer} is not a fleet member; see `kvdb members`");
+    Problem::new(Code::NoMember, detail)
+}
+
+pub(crate) async fn can_stop(caller: &Caller, peer: PeerId) -> Result<api::CanStop, Problem> {
+    let fleet = caller.authorize(Scope::Read)?.fleet()?;
+    let verdict = match fleet.can_stop(peer).await {
+        Err(FleetError::Registry(RegistryError::NotThere)) => return Err(no_member(peer)),
+        result => in_registry(fleet, result).await?,
+    };
+    let mut response = api::CanStop::default();
+    response.peer_id = peer.to_string();
+    match verdict {
+        CanStop::Yes => response.can_stop = true,
+        CanStop::NeededBy(name) => {
+            response.database = Some(name.to_string());
+            response.reason = Some(format!(
+                "database {name} would lack a quorum; wait until its other holders are up and have caught up, or give it more holders; see `kvdb placement {name}`"
+            ));
+        }
+        _ => {
+            let reason = "no majority of the members would be up; start or add another member; see `kvdb members`";
+            response.reason = Some(reason.to_owned());
+        }
+    }
+    Ok(response)
 }
 
 /// Starts or stops draining a member, by default this one.
@@ -146,32 +180,36 @@ pub(crate) async fn drain(
     Ok(api::DrainState { draining, peer_id })
 }
 
-pub(crate) async fn placements(caller: &Caller, page: Page) -> Result<api::Placements, Problem> {
+pub(crate) async fn placements(
+    caller: &Caller,
+    page: Page,
+) -> Result<api::PlacementsResponse, Problem> {
     let fleet = caller.authorize(Scope::Read)?.fleet()?;
     let (views, next) = page.of_fleet(fleet).await?;
-    let names = fleet.member_names().await?;
-    let ids: Vec<_> = views.iter().map(|view| view.database).collect();
-    let automatic = automatic(fleet, ids).await?;
-    let databases = views
-        .iter()
-        .map(|view| describe_placement(view, &names, &automatic))
-        .collect();
-    Ok(api::Placements { databases, next })
+    let mut response = api::PlacementsResponse::default();
+    response.databases = describe_all(fleet, views).await?;
+    response.next = next;
+    Ok(response)
 }
 
 pub(crate) async fn placement(
     caller: &Caller,
     name: &DatabaseName,
-) -> Result<api::Placement, Problem> {
+) -> Result<api::PlacementResponse, Problem> {
     let service = caller.authorize_in(Scope::Read, name, Target::Database)?;
     let fleet = service.fleet()?;
-    let (first, names) = (view(fleet, name).await?, fleet.member_names().await?);
-    let automatic = automatic(fleet, vec![first.database]).await?;
-    let mut all = describe_placement(&first, &names, &automatic);
-    all.name = name.to_string();
-    // The members of all partitions. None counts as ready while a partition has no ready holder.
+    let mut views = vec![view(fleet, name).await?];
     for part in service.parts(name).await?.iter().skip(1) {
-        let part = describe_placement(&view(fleet, part).await?, &names, &automatic);
+        views.push(view(fleet, part).await?);
+    }
+    let mut parts = describe_all(fleet, views).await?.into_iter();
+    let mut whole = parts.next().ok_or(FleetError::NoDatabase)?;
+    whole.placement.name = name.to_string();
+    // The members of all partitions. None counts as ready while a partition has no ready holder.
+    for part in parts {
+        whole.survives = whole.survives.min(part.survives);
+        whole.voters.extend(part.voters);
+        let (all, part) = (&mut whole.placement, part.placement);
         let is_served = !all.ready.is_empty() && !part.ready.is_empty();
         for (union, more) in [
             (&mut all.desired, part.desired),
@@ -186,32 +224,64 @@ pub(crate) async fn placement(
         all.claims.extend(part.claims);
         all.member_names.extend(part.member_names);
     }
-    Ok(all)
+    Ok(whole)
 }
 
 pub(crate) async fn claims(caller: &Caller, page: Page) -> Result<api::Claims, Problem> {
-    let api::Placements { databases, next } = placements(caller, page).await?;
-    let claims = databases.into_iter().flat_map(|one| one.claims).collect();
+    let api::PlacementsResponse {
+        databases, next, ..
+    } = placements(caller, page).await?;
+    let claims = databases
+        .into_iter()
+        .flat_map(|one| one.placement.claims)
+        .collect();
     Ok(api::Claims { claims, next })
 }
 
-/// Selects the databases that have default settings.
-async fn automatic(
-    fleet: &Fleet,
-    ids: Vec<DatabaseId>,
-) -> Result<BTreeSet<DatabaseId>, FleetError> {
-    let selected = fleet.look(|fleet, _| {
-        let has_stage = |id: &DatabaseId| fleet.registry().stage(id).is_some();
-        ids.into_iter().filter(has_stage).collect()
-    });
-    selected.await
+/// What a [`DatabaseView`] lacks.
+struct Quorum {
+    automatic: bool,
+    survives: Option<usize>,
+    voters: Vec<(Vec<PeerId>, u8)>,
 }
 
-fn describe_placement(
-    view: &DatabaseView,
-    names: &MemberNames,
-    automatic: &BTreeSet<DatabaseId>,
-) -> api::Placement {
+impl Quorum {
+    fn of(fleet: &Controller, view: &DatabaseView) -> Self {
+        Self {
+            automatic: fleet.registry().stage(&view.database).is_some(),
+            survives: survives(fleet, &view.database),
+            voters: voters(fleet, &view.database),
+        }
+    }
+}
+
+async fn describe_all(
+    fleet: &Fleet,
+    views: Vec<DatabaseView>,
+) -> Result<Vec<api::PlacementResponse>, FleetError> {
+    let names = fleet.member_names().await?;
+    let all = fleet.look(|fleet, _| {
+        let all = views
+            .into_iter()
+            .map(|view| (Quorum::of(fleet, &view), view));
+        all.collect::<Vec<_>>()
+    });
+    let describe = |(quorum, view): (Quorum, DatabaseView)| {
+        let mut response = api::PlacementResponse::from(describe_placement(&view, &names, &quorum));
+        response.survives = Some(quorum.survives);
+        for (peers, write_quorum) in quorum.voters {
+            let mut set = api::Voters::default();
+            set.name = view.name.to_string();
+            set.peer_ids = strings(&peers);
+            set.write_quorum = write_quorum;
+            response.voters.push(set);
+        }
+        response
+    };
+    Ok(all.await?.into_iter().map(describe).collect())
+}
+
+fn describe_placement(view: &DatabaseView, names: &MemberNames, quorum: &Quorum) -> api::Placement {
     let claims = view.claims.iter().map(|(peer, claim)| api::Claim {
         member_name: names.get(peer),
         id: view.database.to_string(),
@@ -225,8 +295,9 @@ fn describe_placement(
     let claimants = view.claims.iter().map(|(peer, _)| peer);
     let members = claimants.chain(&view.desired).chain(&view.declined);
     api::Placement {
-        automatic: automatic.contains(&view.database),
+        automatic: quorum.automatic,
         member_names: members
+            .chain(quorum.voters.iter().flat_map(|(peers, _)| peers))
             .filter_map(|peer| Some((peer.to_string(), names.get(peer)?)))
             .collect(),
         claims: claims.collect(),
@@ -249,13 +320,20 @@ pub(super) fn claim_state(state: ClaimState) -> &'static str {
     }
 }
 
-pub(crate) async fn recovery_plan(caller: &Caller) -> Result<api::RecoveryPlan, Problem> {
+pub(crate) async fn recovery_plan(
+    caller: &Caller,
+    replace_lost: bool,
+) -> Result<api::RecoveryPlan, Problem> {
     let fleet = caller
         .after_startup()
         .await
         .authorize(Scope::Admin)?
         .fleet()?;
-    let plan = fleet.recovery_plan().await?;
+    let plan = if replace_lost {
+        fleet.recovery_plan_replacing_lost().await?
+    } else {
+        fleet.recovery_plan().await?
+    };
     Ok(describe_plan(&plan, RecoveryState::Planned))
 }
 
@@ -263,13 +341,18 @@ pub(crate) async fn recovery_plan(caller: &Caller) -> Result<api::RecoveryPlan, 
 pub(crate) async fn recover(
     caller: &Caller,
     forget: &BTreeSet<PeerId>,
+    replace_lost: bool,
 ) -> Result<api::RecoveryPlan, Problem> {
     let fleet = caller
         .after_startup()
         .await
         .authorize(Scope::Admin)?
         .fleet()?;
-    let plan = fleet.recover(forget).await?;
+    let plan = if replace_lost {
+        fleet.recover_replacing_lost(forget).await?
+    } else {
+        fleet.recover(forget).await?
+    };
     Ok(describe_plan(&plan, RecoveryState::Applied))
 }
 

@@ -4,6 +4,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use hoarder::FleetError;
+use hoarder::internal::LeastTolerance;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
@@ -13,6 +14,7 @@ const WRITE_BUCKETS_SECONDS: [f64; 12] = [
 ];
 
 pub(crate) struct Metrics {
+    pub(super) tolerance: LeastTolerance,
     pub(crate) connections_waited: Counter,
     pub(super) authentication_failures: Counter,
     /// How many databases have their own series.
@@ -45,6 +47,7 @@ pub(super) struct WriteCounts {
 impl Metrics {
     pub(super) fn new() -> Self {
         Self {
+            tolerance: LeastTolerance::default(),
             connections_waited: Counter::default(),
             authentication_failures: Counter::default(),
             database_labels: Mutex::new(kvdb::limits::MAX_OPEN_DATABASES),

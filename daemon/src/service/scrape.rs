@@ -12,6 +12,7 @@ use kvdb::ShardStatus;
 use kvdb::health::{Health, PeerHealth, Reason};
 use kvdb_client::api::{DatabaseStats, OpenDatabase, Quota};
 use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::ConstGauge;
 use strum::VariantArray as _;
 
 use super::auth::Caller;
@@ -42,6 +43,10 @@ pub(crate) async fn collect(caller: &Caller) -> Result<String, Problem> {
     replication(&health, &mut out);
     if let Some(member) = service.member() {
         fleet(member, &health, &mut out).await?;
+        tolerance(
+            service.metrics.tolerance.get(&member.fleet).await?,
+            &mut out,
+        );
         fleet_requests(member, &service.metrics, &mut out);
     }
     super::replicas::metrics(service, &mut out).await?;
@@ -328,6 +333,15 @@ async fn fleet(member: &Member, health: &Health, out: &mut Scrape) -> Result<(),
     out.metric("fleet_lost_frames_total", "Outgoing frames dropped")
         .by("why", [("full", full), ("unreached", unreached)]);
     Ok(())
+}
+
+fn tolerance(least: Option<i64>, out: &mut Scrape) {
+    let help = "Further member failures that every database survives; -1 if one lacks its quorum";
+    let metric = out.metric("fleet_failure_tolerance", help);
+    match least {
+        Some(least) => metric.encode(ConstGauge::new(least)),
+        None => metric.samples(std::iter::empty::<(_, u64)>()),
+    }
 }
 
 fn fleet_requests(member: &Member, metrics: &Metrics, out: &mut Scrape) {

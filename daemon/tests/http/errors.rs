@@ -46,6 +46,7 @@ const BAD_REQUESTS: &str = r#"
 409 no_fleet POST /v1/fleet/drain
 405 method_not_allowed GET /v1/fleet/drain
 400 bad_request POST /v1/fleet/members/x/forget
+400 bad_request GET /v1/fleet/members/x/can-stop
 409 no_fleet PUT …/keys/a?durability=require(2) v
 400 bad_request PUT …/keys/a?durability=require(9) v
 409 no_fleet PUT …/keys/a?deadline_ms=500 v

@@ -79,6 +79,18 @@ pub struct MemberForgotten {
     pub peer_id: String,
 }
 
+/// Whether a member can stop now without costing a quorum.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct CanStop {
+    pub can_stop: bool,
+    /// The first database or partition whose quorum needs the member.
+    pub database: Option<String>,
+    pub peer_id: String,
+    /// Why the member cannot stop.
+    pub reason: Option<String>,
+}
+
 /// Starts or stops draining a member. By default, the receiving member starts draining.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -121,6 +133,51 @@ pub struct Placement {
     pub member_names: BTreeMap<String, String>,
     pub name: String,
     pub ready: Vec<String>,
+}
+
+/// The response to `/v1/fleet/placement`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct PlacementsResponse {
+    pub databases: Vec<PlacementResponse>,
+    pub next: Option<String>,
+}
+
+/// A database's placement, with its voters and fault tolerance.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct PlacementResponse {
+    #[serde(flatten)]
+    pub placement: Placement,
+    /// How many more members can fail before default calls do; null if the database lacks a quorum now. A partitioned database
+    /// reports its weakest partition. Absent up to release 0.4.0.
+    #[serde(default, deserialize_with = "super::nullable")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<usize>)]
+    pub survives: Option<Option<usize>>,
+    /// One set for each partition, or two while its voters change. Calls then need a quorum of both.
+    #[serde(default)]
+    pub voters: Vec<Voters>,
+}
+
+impl From<Placement> for PlacementResponse {
+    fn from(placement: Placement) -> Self {
+        Self {
+            placement,
+            survives: None,
+            voters: Vec::new(),
+        }
+    }
+}
+
+/// The holders that count in a database's quorums.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct Voters {
+    /// The database or partition.
+    pub name: String,
+    pub peer_ids: Vec<String>,
+    pub write_quorum: u8,
 }
 
 /// The claims on a page of databases.

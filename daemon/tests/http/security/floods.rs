@@ -87,6 +87,7 @@ POST /v1/fleet/drain | {"draining":false} | 200
 POST /v1/fleet/invitations | {"uses":1000} | 200
 GET /v1/fleet/invitations | | 200
 DELETE /v1/fleet/invitations/{id} | | 404
+GET /v1/fleet/members/{peer}/can-stop | | 404
 PUT /v1/fleet/members/{peer} | | 200
 POST /v1/fleet/members/{peer}/forget | | 200
 DELETE keys/{key} | | 200
