@@ -13,6 +13,7 @@ def test_console_reports_killed_members_and_their_return(page: Page, cluster: Cl
     visit(page, first)
     expect(region(page, "Health")).to_contain_text("3 of 3 members live")
     expect(region(page, "Databases")).to_contain_text("3 of 3")
+    expect(region(page, "Databases")).to_contain_text("1 failure")
 
     third.kill()
     expect(region(page, "Nodes").get_by_role("row", name="node-3")).to_contain_text(re.compile("dead.*disconnected"))

@@ -13,8 +13,9 @@ import { getJson } from "./http.js";
  * @typedef {{peer_id: string, name: string | null, read_only: boolean, site: string | null,
  *   last_sync_seconds: number | null, excluded_writes: number}} Replica
  * @typedef {{name: string, keys: number | null, unavailable?: string | null}} DatabaseSummary
- * @typedef {{name: string, holders: number, durability: string,
- *   claims: {id: string, peer_id: string, state: string}[]}} Placement
+ * @typedef {{name: string, holders: number, durability: string, survives?: number | null,
+ *   voters?: {name: string, peer_ids: string[]}[],
+ *   claims: {id: string, name: string, peer_id: string, state: string}[]}} Placement
  * @typedef {{database: string, limit_bytes: number, used_bytes: number | null, refusals: number,
  *   missing: boolean}} Quota
  * @typedef {{after?: string, limit: number}} Page

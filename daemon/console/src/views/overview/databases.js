@@ -26,15 +26,18 @@ export function databasesCard(cluster, session, route) {
       cells: [link({ view: "keys", db: name }, name), keys === null ? NONE : integer(keys), conflicts, ...state],
     };
   });
-  const headings = ["Name", "Keys", "Conflicts", ...(cluster.fleet ? ["Copies", "Holders", "Durability"] : ["State"])];
+  const details = cluster.fleet ? ["Copies", "Survives", "Holders", "Durability"] : ["State"];
+  const headings = ["Name", "Keys", "Conflicts", ...details];
   return card("Databases", null, rows.length > 0 ? table(headings, rows) : noDatabases(), pager(route, cluster.next));
 }
 
 /** @type {(placement: Placement, members: Member[], session: Session) => Child[]} */
-function placementCells({ claims, holders, durability }, members, session) {
-  const copies = claims.map(({ id, peer_id, state }) => {
+function placementCells({ claims, holders, durability, survives, voters }, members, session) {
+  const copies = claims.map(({ id, name, peer_id, state }) => {
     const live = members.some((member) => member.peer_id === peer_id && member.standing === "live");
-    return { id, name: session.nameOf(peer_id), state: live ? state : "down" };
+    const votes = voters?.some((set) => set.name === name && set.peer_ids.includes(peer_id)) ?? true;
+    const role = state === "ready" && !votes ? "non-voter" : state;
+    return { id, name: session.nameOf(peer_id), state: live ? role : "down" };
   });
   copies.sort((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
   // A partitioned database is as safe as its weakest partition.
@@ -44,5 +47,13 @@ function placementCells({ claims, holders, durability }, members, session) {
   const names = [...distinct.values()].map(({ name, state }) =>
     state === "ready" ? badge("neutral", name) : badge(state === "down" ? "critical" : "info", `${name} ${state}`),
   );
-  return [badge(ready < holders ? "warning" : "ok", `${ready} of ${holders}`), row(names), h("code", {}, durability)];
+  const count = badge(ready < holders ? "warning" : "ok", `${ready} of ${holders}`);
+  return [count, tolerance(survives), row(names), h("code", {}, durability)];
+}
+
+/** @type {(survives: Placement["survives"]) => Child} */
+function tolerance(survives) {
+  if (survives === undefined) return NONE;
+  if (survives === null) return badge("critical", "no quorum");
+  return badge(survives > 0 ? "ok" : "warning", survives === 1 ? "1 failure" : `${survives} failures`);
 }
