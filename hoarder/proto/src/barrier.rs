@@ -17,7 +17,6 @@ use kvdb_proto::PeerId;
 use thiserror::Error;
 
 use crate::limits::{MAX_HOLDERS, MAX_WAITING_WRITES};
-use crate::registry::Configuration;
 use crate::{Epoch, Moment};
 
 /// The acknowledgements that a write waits for.
@@ -192,9 +191,14 @@ pub(crate) struct Requirements<'a> {
     pub(crate) quorum: Option<Quorum<'a>>,
 }
 
+/// A set of members, as a predicate.
+pub(crate) type Members<'a> = &'a dyn Fn(&PeerId) -> bool;
+
 /// A write that asks for W copies needs a write quorum of the configuration that was in force when it got them.
 pub(crate) struct Quorum<'a> {
-    pub(crate) configuration: &'a Configuration,
+    /// The lowest W of the configuration.
+    pub(crate) write: u8,
+    pub(crate) is_met: &'a dyn Fn(Members<'_>) -> bool,
     pub(crate) now: Moment,
     /// Whether this node knows of every change of voters that took effect before a time.
     pub(crate) is_current: &'a dyn Fn(Moment) -> bool,
@@ -202,15 +206,11 @@ pub(crate) struct Quorum<'a> {
 
 impl Quorum<'_> {
     fn confirms(&self, wait: &Wait, has: impl Fn(&PeerId) -> bool) -> bool {
-        if self
-            .configuration
-            .sets()
-            .all(|it| wait.durability.needed() < it.write)
-        {
+        if wait.durability.needed() < self.write {
             return true;
         }
         let since = wait.acknowledged.get().unwrap_or(self.now);
-        let is_quorum = self.configuration.is_write_quorum(has);
+        let is_quorum = (self.is_met)(&has);
         wait.acknowledged.set(is_quorum.then_some(since));
         is_quorum && (self.is_current)(since)
     }

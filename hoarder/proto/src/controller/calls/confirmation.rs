@@ -139,7 +139,13 @@ impl Confirmer<'_> {
             is_covered
         };
         let quorum = Quorum {
-            configuration: holders.configuration,
+            write: holders
+                .configuration
+                .sets()
+                .map(|it| it.write)
+                .min()
+                .unwrap_or(1),
+            is_met: &|has| holders.configuration.is_write_quorum(has),
             now: cx.last,
             is_current: &is_current,
         };
