@@ -301,7 +301,7 @@ pub enum RegistryError {
     Partition(#[from] crdt::PartitionError),
     /// Without the member, too few of the others are up to form a majority; nothing was written.
     #[error(
-        "without this member, the fleet would have no majority; first start or forget the members that are down; nothing was written"
+        "without this member, the fleet would have no majority; first start or forget the members that are down, and cancel unfinished removals with `kvdb members add`; nothing was written"
     )]
     NoMajority,
     /// Without the member, a database would lack a quorum; nothing was written.

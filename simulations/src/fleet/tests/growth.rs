@@ -133,6 +133,19 @@ fn only_forgetting_the_last_other_member_lowers_the_write_quorum() {
 }
 
 #[test]
+fn two_dead_learners_do_not_stop_the_founder() {
+    let mut fleet = founder(7, None);
+    fleet.faults().copying.extend([1, 2]);
+    (1..3).for_each(|node| join(&mut fleet, node));
+    fleet.run(5 * SECOND);
+    (1..3).for_each(|node| fleet.crash(node));
+    fleet.run(15 * SECOND);
+    assert_eq!(copies_of_write(&mut fleet, 0), 1);
+    let forget = fleet.forget(0, fleet.peer(1));
+    fleet.await_record(forget, 5).unwrap();
+}
+
+#[test]
 fn explicit_settings_do_not_grow() {
     let settings = DatabaseSettings {
         holders: 1,

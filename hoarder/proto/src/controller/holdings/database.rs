@@ -90,7 +90,7 @@ impl Sizes {
 }
 
 /// Whether a joiner can catch up.
-pub(super) fn has_sources(cx: &Context, database: &DatabaseId) -> bool {
+pub(crate) fn has_sources(cx: &Context, database: &DatabaseId) -> bool {
     let holders = cx.registry.holders(database);
     holders.configuration.current.peers.is_empty()
         || holders.is_complete_with(|peer| cx.membership.live().contains(peer))

@@ -21,9 +21,9 @@ use crate::registry::{Claim, ClaimState, claim_key};
 use crate::wire::{Cover, CoverAnswer, Frame, Purpose, Report, Verdict};
 use crate::{Moment, Output};
 
-use database::{ClaimWrite, Merging, Sizes, has_sources};
+use database::{ClaimWrite, Merging, Sizes};
 
-pub(super) use database::Databases;
+pub(super) use database::{Databases, has_sources};
 pub(super) use diagnosis::Diagnosis;
 pub(super) use obstacles::Obstacles;
 pub(super) use requests::Requests;

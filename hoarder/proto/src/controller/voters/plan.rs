@@ -5,7 +5,7 @@ use crdt::DatabaseId;
 use kvdb_proto::PeerId;
 
 use crate::controller::context::Context;
-use crate::controller::holdings::View;
+use crate::controller::holdings::{View, has_sources};
 use crate::registry::{
     Configuration, Entries, Voters, claim_key, encode_number, forgotten_key, majority, retiring_key,
 };
@@ -188,13 +188,22 @@ fn fleet_step(view: View<'_>) -> Option<Step> {
     }
     let mut added: Vec<_> = cx.membership.live().iter().collect();
     added.retain(|peer| !current.contains(peer) && has_started(peer) && cx.stays(peer));
-    // A majority of two is both, so a second member that died while copying would block every change.
-    if let ([_], [second]) = (&current.peers[..], &added[..])
-        && is_copying(view, second)
-    {
-        added.clear();
-    }
     let kept = current.peers.iter().filter(|peer| Some(*peer) != leaving);
+    // No majority may depend on members that are still copying, or their death would block every change.
+    let (up, needed) = (
+        kept.clone().filter(|it| is_live(it)).count(),
+        majority(kept.clone().count() + added.len()),
+    );
+    if up < needed {
+        let copied: Vec<_> = added
+            .iter()
+            .copied()
+            .filter(|it| !is_copying(view, it))
+            .collect();
+        if up + copied.len() < needed {
+            added = copied;
+        }
+    }
     let target = Voters::majority(kept.chain(added).copied());
     (target != *current && target.count(is_live) >= target.write.into())
         .then_some(Step::Begin(target))
@@ -223,5 +232,6 @@ fn is_copying(view: View<'_>, peer: &PeerId) -> bool {
             !cx.has_copy(&id, peer)
                 && !cx.registry.is_dropped(&id)
                 && view.desired(&id).contains(peer)
+                && has_sources(cx, &id)
         })
 }
