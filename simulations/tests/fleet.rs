@@ -6,17 +6,6 @@ use simulations::scenarios::load;
 
 use crate::check;
 
-/// Runs a seed that was chosen for a race. Any change to the protocol can change its schedule.
-fn check_race(race: &str, name: &str, seed: u64) {
-    let outcome = run(&load(name).unwrap(), seed, Extras::default());
-    assert_eq!(outcome.violation, None, "scenario {name}, seed {seed}");
-    assert!(
-        outcome.marks.contains_key(race),
-        "seed {seed} no longer reaches its race; replace it with the output of\n  \
-         cargo run --bin simulations -- find {race} --scenario {name}"
-    );
-}
-
 #[test]
 fn fleet_invariants_hold_under_random_faults() {
     check("chaos-fleet", 2..4);
@@ -32,22 +21,6 @@ fn scripted_wipe_among_random_faults_waits_until_it_is_survivable() {
     let outcome = run(&scenario, 0, Extras::default());
     assert_eq!(outcome.violation, None);
     assert_eq!(outcome.marks["scripted_wipes"], 2);
-}
-
-#[test]
-fn delegated_commit_acknowledges_only_what_is_on_disk() {
-    // The third member starts late, so the read quorum is one, and the committer's disk is slow.
-    check_race("race_delegation_ahead_of_disk", "delegation", 47);
-}
-
-#[test]
-fn failed_quorum_check_does_not_refuse_a_forwarded_write() {
-    // A conditional write moves to another decider during its check, and takes effect there.
-    check_race(
-        "race_check_failed_after_forwarding",
-        "growth-override",
-        1_798_508_095_228,
-    );
 }
 
 #[test]

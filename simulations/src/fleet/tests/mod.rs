@@ -20,6 +20,7 @@ mod partitions;
 mod pauses;
 mod placement;
 mod protocol;
+mod races;
 mod random_faults;
 mod reads;
 mod recovery;
