@@ -1,5 +1,6 @@
 //! A fleet of `kvdb` processes.
 
+use std::collections::BTreeSet;
 use std::ops::{Index, IndexMut, Range};
 use std::path::Path;
 
@@ -33,7 +34,11 @@ impl Fleet {
 
     /// Starts a fleet with `kvdb up`, and then `kvdb invite` and `kvdb up --join` for each other member.
     pub fn invited(program: impl AsRef<Path>, size: usize) -> Self {
-        let mut nodes: Vec<_> = (0..size).map(|_| Node::new(program.as_ref())).collect();
+        Self::invite_all((0..size).map(|_| Node::new(program.as_ref())).collect())
+    }
+
+    /// As [`Self::invited`], with these stopped nodes.
+    pub fn invite_all(mut nodes: Vec<Node>) -> Self {
         let (founder, others) = nodes.split_first_mut().unwrap();
         founder.spawn_command(&mut founder.server(&["up"]));
         founder.wait_up();
@@ -44,6 +49,26 @@ impl Fleet {
         nodes.iter_mut().for_each(Node::wait_up);
         let ids = nodes.iter().map(Node::peer_id).collect();
         Self { nodes, ids }
+    }
+
+    /// Starts one more member with an invitation from `issuer`, and waits until it responds.
+    #[track_caller]
+    pub fn join(&mut self, issuer: usize, mut node: Node) {
+        let token = stdout(&mut self[issuer].cli(&["invite"]));
+        node.spawn_command(&mut node.server(&["up", "--join", &token]));
+        node.wait_up();
+        self.ids.push(node.peer_id());
+        self.nodes.push(node);
+    }
+
+    /// Waits until no quorum needs a running member.
+    #[track_caller]
+    pub fn wait_can_stop(&self, member: usize) {
+        let path = format!("/v1/fleet/members/{}/can-stop", self.ids[member]);
+        wait_for(&path, || match self[member].json(&path) {
+            Some(verdict) if verdict["can_stop"] == true => Ok(()),
+            other => Err(other),
+        });
     }
 
     /// Sets a variable on every member.
@@ -106,13 +131,14 @@ impl Fleet {
         })
     }
 
-    /// As [`Self::wait_holders`], until exactly the desired holders are ready and their copies are equal.
+    /// As [`Self::wait_holders`], until exactly the desired holders are ready and vote, and their copies are equal.
     #[track_caller]
     pub fn wait_converged(&self, database: &str) -> Vec<usize> {
         let placed = |member, holders: &[usize]| {
             let view = self.placement(member, database).unwrap_or_default();
             let desired = strings(&view["desired"]);
             view["holders"] == holders.len()
+                && has_full_tolerance(&view)
                 && desired.len() == holders.len()
                 && holders
                     .iter()
@@ -149,6 +175,20 @@ impl IndexMut<usize> for Fleet {
     fn index_mut(&mut self, member: usize) -> &mut Node {
         &mut self.nodes[member]
     }
+}
+
+/// Whether a placement's voters are its desired holders, and it survives as many failures as their quorums allow. True for
+/// releases that report no voters.
+pub fn has_full_tolerance(placement: &Value) -> bool {
+    let desired = BTreeSet::from_iter(strings(&placement["desired"]));
+    let mut sets = placement["voters"].as_array().into_iter().flatten();
+    sets.all(|set| {
+        let write = set["write_quorum"].as_u64().unwrap();
+        let spare = (desired.len() as u64)
+            .saturating_sub(write)
+            .min(write.saturating_sub(1));
+        BTreeSet::from_iter(strings(&set["peer_ids"])) == desired && placement["survives"] == spare
+    })
 }
 
 /// The strings of a JSON array; none for any other value.

@@ -26,7 +26,7 @@ mod wait;
 
 pub use clock::Clock;
 pub use demo::{key_path, wait_equal};
-pub use fleet::{Fleet, strings};
+pub use fleet::{Fleet, has_full_tolerance, strings};
 pub use node::{Node, program};
 pub use ports::{free_port, free_ports};
 pub use process::{

@@ -65,6 +65,7 @@ fn replacing_all_members_under_load_loses_no_write() {
         assert_eq!(response.status, 200, "{response:?}");
         fleet.wait_ready(|ready| ready.len() == 3 && !ready.contains(&at));
         fleet.wait_no_claims(5, at);
+        fleet.wait_can_stop(at);
         fleet[at].stop();
         change_member(
             &fleet,
@@ -135,6 +136,7 @@ fn default_database_grows_from_one_member_and_survives_its_loss() {
             )
         );
     }
+    fleet.wait_can_stop(0);
     fleet[0].kill();
     for at in 0..3 {
         assert_eq!(fleet.value(2, &format!("/{at}")), "kept");

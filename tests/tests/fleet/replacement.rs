@@ -10,7 +10,7 @@ fn invited(size: usize) -> DemoFleet {
     let fleet = DemoFleet(Fleet::invited(program(), size));
     fleet.create("demo", "");
     fleet.wait_converged("default");
-    fleet.wait_holders(3);
+    fleet.wait_converged("demo");
     fleet
 }
 
