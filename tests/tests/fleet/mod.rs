@@ -26,6 +26,7 @@ mod replacement;
 mod restarts;
 mod snapshots;
 mod status;
+mod voters;
 mod watchers;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,7 +38,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use harness::http::Response;
-use harness::{Fleet, Node, http, key_path, strings, wait_for, wait_ok};
+use harness::{Fleet, Node, has_full_tolerance, http, key_path, strings, wait_for, wait_ok};
 use serde_json::{Value, json};
 
 /// The failure timeout, and the quiet time before a surplus copy is released, in milliseconds.
@@ -187,11 +188,14 @@ impl DemoFleet {
     }
 }
 
-/// Whether exactly the `count` desired holders are ready, and no other member has a claim.
+/// Whether exactly the `count` desired holders are ready and vote, and no other member has a claim.
 fn is_placed(view: &Value, count: usize) -> bool {
     let [desired, ready] =
         ["desired", "ready"].map(|field| BTreeSet::from_iter(strings(&view[field])));
-    desired == ready && ready.len() == count && view["claims"].as_array().unwrap().len() == count
+    desired == ready
+        && has_full_tolerance(view)
+        && ready.len() == count
+        && view["claims"].as_array().unwrap().len() == count
 }
 
 /// The members that have a write on disk.
