@@ -1,6 +1,6 @@
 //! The features and the schedule that a seed selects.
 //!
-//! Contention (bursts, locks, leases, transactions) adds a member that holds nothing, and its clients retry elsewhere after at
+//! Contention (bursts, locks, leases, transactions) or `drain` adds a member that holds nothing. Contenders retry elsewhere after at
 //! most 1 s. With `--upgrade-from`, a seed selects only what 0.3.0 supports, because the binary of 0.4.0 reports that version too.
 //! `--features` can name any feature.
 //!
@@ -76,7 +76,18 @@ pub(crate) enum Feature {
     OfflineEdge,
     /// An offline replica's grant shrinks, and it is killed as it rebases
     NarrowGrant,
+    /// Four partitions
     Partitioned,
+    /// 32 partitions
+    ManyPartitions,
+    /// A running or dead member is forgotten, and a new one joins
+    Replace,
+    /// A member drains for a while
+    Drain,
+    /// The holder count and the write quorum change for a while
+    Reconfigure,
+    /// The fleet shrinks to one or two members, and grows again
+    Shrink,
 }
 
 impl Feature {
@@ -84,7 +95,7 @@ impl Feature {
     pub(crate) const CONTENDERS: [Self; 4] =
         [Self::Bursts, Self::Locks, Self::Transactions, Self::Leases];
     /// The faults that a schedule draws from.
-    pub(crate) const FAULTS: [Self; 13] = [
+    pub(crate) const FAULTS: [Self; 17] = [
         Self::Kill,
         Self::Freeze,
         Self::Cut,
@@ -98,6 +109,10 @@ impl Feature {
         Self::Suspend,
         Self::OfflineEdge,
         Self::NarrowGrant,
+        Self::Replace,
+        Self::Drain,
+        Self::Reconfigure,
+        Self::Shrink,
     ];
     /// The faults that change a node's clocks.
     pub(crate) const CLOCK_FAULTS: [Self; 4] = [
@@ -118,6 +133,11 @@ impl Feature {
                     | Self::OfflineEdge
                     | Self::NarrowGrant
                     | Self::Partitioned
+                    | Self::ManyPartitions
+                    | Self::Replace
+                    | Self::Drain
+                    | Self::Reconfigure
+                    | Self::Shrink
             )
     }
 }
@@ -152,6 +172,18 @@ pub(crate) enum Fault {
     OfflineEdge,
     /// The edge replica's grant shrinks while it is cut off. It is killed on its return.
     NarrowGrant,
+    /// A member is forgotten, and a new one takes its addresses.
+    Replace {
+        node: usize,
+        is_running: bool,
+    },
+    Drain(usize),
+    Reconfigure {
+        holders: u8,
+        quorum: u8,
+    },
+    /// All but this many members are forgotten, and new ones take their addresses.
+    Shrink(usize),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -182,9 +214,9 @@ impl Plan {
         let mut random = StdRng::seed_from_u64(args.seed);
         let features = select_features(args, &mut random);
         let has = |feature| features.contains(&feature);
-        // Contenders need members that hold nothing.
+        // Contenders need members that hold nothing, and so does a drain.
         let contends = Feature::CONTENDERS.into_iter().any(has);
-        let members = random.random_range(3..=4) + usize::from(contends);
+        let members = random.random_range(3..=4) + usize::from(contends || has(Feature::Drain));
         let nodes = members + usize::from(has(Edge) || has(OfflineEdge) || has(NarrowGrant));
         let pause = |random: &mut StdRng| Duration::from_millis(random.random_range(500..8_000));
 
@@ -221,6 +253,17 @@ impl Plan {
                 (Suspend, _) => Fault::Suspend(node),
                 (OfflineEdge, _) => Fault::OfflineEdge,
                 (NarrowGrant, _) => Fault::NarrowGrant,
+                (Feature::Replace, is_running) => Fault::Replace {
+                    node: node % members,
+                    is_running,
+                },
+                (Feature::Drain, _) => Fault::Drain(node % members),
+                (Feature::Reconfigure, _) => {
+                    let holders = random.random_range(1..=members).try_into().unwrap();
+                    let quorum = random.random_range(1..=holders);
+                    Fault::Reconfigure { holders, quorum }
+                }
+                (Feature::Shrink, to_pair) => Fault::Shrink(1 + usize::from(to_pair)),
                 (_, true) => Fault::PowerLoss(node),
                 (_, false) => Fault::Blackout,
             });
@@ -275,6 +318,8 @@ fn select_features(args: &Args, random: &mut StdRng) -> Vec<Feature> {
     features.retain(|feature| match feature {
         // Older releases have no Redis front end.
         Redis => args.seed % 2 == 1 && args.upgrade_from.is_none(),
+        // Rarer, so that many runs keep a plain database.
+        Feature::ManyPartitions => own.random_bool(0.25) && args.upgrade_from.is_none(),
         _ if feature.needs_release_0_4() => own.random_bool(0.6) && args.upgrade_from.is_none(),
         _ => random.random_bool(0.6),
     });

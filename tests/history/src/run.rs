@@ -7,7 +7,7 @@ use std::thread::{JoinHandle, sleep, spawn};
 use std::time::{Duration, Instant};
 
 use harness::disk::Disk;
-use harness::{Clock, Fleet, Links, Node, wait_for};
+use harness::{Clock, Fleet, Links, Node, has_full_tolerance, wait_for};
 use kvdb_client::api::{DatabaseSettings, InviteRequest};
 use kvdb_client::{Client, ClientError, Condition, Key, Partitioning, WriteOptions};
 
@@ -16,7 +16,7 @@ use crate::impatient::Impatient;
 use crate::plan::{Fault, Feature, Plan, SHORT_GRACE, Step};
 use crate::record::{Call, History, Op, Outage, Outcome, SECOND, Time};
 use crate::workload::{Workload, database, version};
-use crate::{Args, grants, leases};
+use crate::{Args, grants, leases, operator};
 
 const CLIENTS_PER_MEMBER: usize = 2;
 /// Calls may still fail for this long after every member has served one again: a watch reconnects once a second.
@@ -36,8 +36,10 @@ const FAILOVER: Duration = Duration::from_secs(4);
 const CLEANUP_PASS: Duration = Duration::from_secs(7);
 
 /// The keys of a transaction share only their first segment.
-fn partitioning() -> Partitioning {
-    Partitioning::new(4, 1).unwrap()
+fn partitioning(plan: &Plan) -> Option<Partitioning> {
+    let counts = [(Feature::ManyPartitions, 32), (Feature::Partitioned, 4)];
+    let (_, count) = counts.into_iter().find(|it| plan.has(it.0))?;
+    Some(Partitioning::new(count, 1).unwrap())
 }
 
 struct Run<'a> {
@@ -133,33 +135,47 @@ impl Run<'_> {
         self.fleet.running().count()
     }
 
-    fn join(&mut self) {
-        let (node, mut command) = (self.started(), vec!["up".to_owned()]);
-        if node > 0 {
-            // The first bootstrap address, if there is any, is this node's proxy to the founder.
-            let proxies = self.fleet[node].env.get("KVDB_P2P_BOOTSTRAP");
-            let proxy = proxies.and_then(|proxies| proxies.to_str()?.split(',').next());
-            let request = InviteRequest {
-                addresses: proxy.into_iter().map(str::to_owned).collect(),
-                replica: (node == self.workload.plan.members).then(|| vec!["default".into()]),
-                ..InviteRequest::default()
-            };
-            let founder = Client::new([self.fleet[0].url()]).unwrap();
-            command.extend([
-                "--join".into(),
-                wait_for("an invitation", || founder.invite(&request)).token,
-            ]);
+    /// Starts an empty node with an invitation from the first other node.
+    fn invite(&mut self, node: usize) {
+        // The first bootstrap address, if there is any, is this node's proxy to the issuer.
+        let proxies = self.fleet[node].env.get("KVDB_P2P_BOOTSTRAP");
+        let proxy = proxies.and_then(|proxies| proxies.to_str()?.split(',').next());
+        let request = InviteRequest {
+            addresses: proxy.into_iter().map(str::to_owned).collect(),
+            replica: (node == self.workload.plan.members).then(|| vec!["default".into()]),
+            ..InviteRequest::default()
+        };
+        let issuer = Client::new([self.fleet[usize::from(node == 0)].url()]).unwrap();
+        let token = wait_for("an invitation", || issuer.invite(&request)).token;
+        self.spawn(node, &["up", "--join", &token]);
+    }
+
+    /// Forgets a member, and deletes its data and identity.
+    fn remove(&mut self, node: usize, is_running: bool) {
+        let peer = self.fleet[node].peer_id();
+        if !is_running {
+            self.fleet[node].kill();
         }
-        self.spawn(
-            node,
-            &command.iter().map(String::as_str).collect::<Vec<_>>(),
-        );
-        if node == 0 && self.workload.plan.has(Feature::Partitioned) {
+        operator::forget(&self.fleet[usize::from(node == 0)], &peer);
+        self.fleet[node].kill();
+        std::fs::remove_dir_all(self.fleet[node].path("data")).unwrap();
+    }
+
+    fn join(&mut self) {
+        let node = self.started();
+        if node == 0 {
+            self.spawn(node, &["up"]);
+        } else {
+            self.invite(node);
+        }
+        if node == 0
+            && let Some(partitioning) = partitioning(&self.workload.plan)
+        {
             self.fleet[0].wait_ready();
             let default = database([&self.fleet[0].url()]);
             wait_for("the partitioned database", || {
                 drop(default.drop_database());
-                default.create_partitioned(partitioning(), &DatabaseSettings::default())
+                default.create_partitioned(partitioning, &DatabaseSettings::default())
             });
         }
         self.wait_recovered();
@@ -239,10 +255,28 @@ impl Run<'_> {
                 nodes.for_each(|(disk, node)| disk.cut_power(node));
             }
             Fault::Upgrade(node) => self.upgrade(node),
+            Fault::Replace { node, is_running } => self.remove(node, is_running),
+            Fault::Drain(node) => operator::drain(&self.fleet[node], true),
+            Fault::Reconfigure { holders, quorum } => {
+                operator::reconfigure(&self.fleet[0], holders, quorum)
+            }
+            Fault::Shrink(to) => {
+                for node in (to..self.workload.plan.members).rev() {
+                    // A write quorum of two needs both running members of a pair.
+                    self.remove(node, node > 1);
+                }
+            }
         }
         sleep(time);
-        if let Fault::Skew(node, _) = fault {
-            self.set_clock(node, 0);
+        match fault {
+            Fault::Skew(node, _) => self.set_clock(node, 0),
+            Fault::Replace { node, .. } => self.invite(node),
+            Fault::Drain(node) => operator::drain(&self.fleet[node], false),
+            Fault::Reconfigure { .. } => operator::reconfigure(&self.fleet[1], 3, 2),
+            Fault::Shrink(to) => {
+                (to..self.workload.plan.members).for_each(|node| self.invite(node))
+            }
+            _ => {}
         }
         self.links.iter().for_each(Links::heal);
         for node in self.fleet.members() {
@@ -341,7 +375,7 @@ impl Run<'_> {
         sleep(CLEANUP_PASS);
     }
 
-    /// Waits until every member sees all others and the same ready holders, and every node evaluates a condition.
+    /// Waits until every member sees all others, the same ready holders and full fault tolerance, and every node evaluates a condition.
     fn wait_recovered(&mut self) {
         let started = self.started();
         self.fleet.nodes[..started]
@@ -378,6 +412,13 @@ impl Run<'_> {
                         .all(|view| (view.0, view.1) == (members, members.min(3)))
                 {
                     return Err(format!("live members and ready holders: {views:?}").into());
+                }
+                for node in &self.fleet.nodes[..members] {
+                    let page = node.json("/v1/fleet/placement").ok_or("no placement")?;
+                    let mut all = page["databases"].as_array().into_iter().flatten();
+                    if let Some(placement) = all.find(|it| !has_full_tolerance(it)) {
+                        return Err(format!("the voters are not settled: {placement}").into());
+                    }
                 }
                 let absent = WriteOptions {
                     condition: Some(Condition::IfAbsent),

@@ -398,6 +398,9 @@ runs! {
     expiry_spares_the_session_of_an_offline_replica "ttl,watches,quiet,offline-edge"
     offline_replica_loses_nothing_within_a_narrowed_grant "narrow-grant,watches"
     partitioned_database_keeps_the_same_promises "partitioned,plain,counters,retries,watches,redis,growth,kill"
+    changes_of_holders_keep_the_promises "plain,counters,retries,watches,replace,drain,reconfigure,shrink"
+    changes_of_holders_keep_the_promises_with_32_partitions
+        "many-partitions,plain,counters,retries,growth,replace,drain,reconfigure,shrink"
 }
 
 #[test]
