@@ -40,7 +40,7 @@ const LAYERS: [(&str, &[&str], &str); 4] = [
     (
         "hoarder/proto/src/controller",
         &["super", "crate::controller"],
-        "context liveness holdings calls changes",
+        "context liveness holdings voters calls changes",
     ),
 ];
 
