@@ -258,7 +258,7 @@ impl Run<'_> {
             Fault::Replace { node, is_running } => self.remove(node, is_running),
             Fault::Drain(node) => operator::drain(&self.fleet[node], true),
             Fault::Reconfigure { holders, quorum } => {
-                operator::reconfigure(&self.fleet[0], holders, quorum)
+                operator::reconfigure(&self.fleet[0], holders, quorum);
             }
             Fault::Shrink(to) => {
                 for node in (to..self.workload.plan.members).rev() {
@@ -274,7 +274,7 @@ impl Run<'_> {
             Fault::Drain(node) => operator::drain(&self.fleet[node], false),
             Fault::Reconfigure { .. } => operator::reconfigure(&self.fleet[1], 3, 2),
             Fault::Shrink(to) => {
-                (to..self.workload.plan.members).for_each(|node| self.invite(node))
+                (to..self.workload.plan.members).for_each(|node| self.invite(node));
             }
             _ => {}
         }
