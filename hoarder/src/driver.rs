@@ -332,7 +332,7 @@ impl Driver {
                     }
                     while let Some(command) = next {
                         if let Command::Close(reply) = command {
-                            return self.shut_down(reply).await;
+                            return Box::pin(self.shut_down(reply)).await;
                         }
                         self.command(command).await;
                         left -= 1;

@@ -6,7 +6,6 @@
 //! The holder commits up to 256 writes as a group and fsyncs while the block travels, so the holders' fsyncs overlap. Generated
 //! request ids start with the time, which keeps their inserts local.
 
-use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::time::Duration;
@@ -179,7 +178,7 @@ struct Wait {
     deadline: Moment,
     agreement: Option<Agreement>,
     /// Since when the write has had its acknowledgements, and has waited only for a registry lease.
-    acknowledged: Cell<Option<Moment>>,
+    acknowledged: Option<Moment>,
 }
 
 /// What a confirmation needs in addition to its number of acknowledgements.
@@ -205,14 +204,17 @@ pub(crate) struct Quorum<'a> {
 }
 
 impl Quorum<'_> {
-    fn confirms(&self, wait: &Wait, has: impl Fn(&PeerId) -> bool) -> bool {
-        if wait.durability.needed() < self.write {
+    fn confirms(
+        &self,
+        needed: u8,
+        acknowledged: &mut Option<Moment>,
+        has: impl Fn(&PeerId) -> bool,
+    ) -> bool {
+        if needed < self.write {
             return true;
         }
-        let since = wait.acknowledged.get().unwrap_or(self.now);
-        let is_quorum = (self.is_met)(&has);
-        wait.acknowledged.set(is_quorum.then_some(since));
-        is_quorum && (self.is_current)(since)
+        *acknowledged = (self.is_met)(&has).then(|| acknowledged.unwrap_or(self.now));
+        acknowledged.is_some_and(self.is_current)
     }
 }
 
@@ -343,7 +345,7 @@ impl Barrier {
         agreement: Option<Agreement>,
     ) {
         let wait = Wait {
-            acknowledged: Cell::default(),
+            acknowledged: None,
             all: None,
             writes,
             durability,
@@ -371,7 +373,7 @@ impl Barrier {
             lacking.merge(&merged.beyond(&acked));
         }
         let wait = Wait {
-            acknowledged: Cell::default(),
+            acknowledged: None,
             all: Some(lacking),
             writes: 1,
             durability,
@@ -463,7 +465,8 @@ impl Barrier {
         while let Some(replica) = writer {
             // Waits are sorted by dot, so stop at the last locally durable one.
             let reach = (replica, mine.get(&replica), u64::MAX);
-            for (place, wait) in acks.waits.range((replica, 0, 0)..=reach) {
+            for (place, wait) in acks.waits.range_mut((replica, 0, 0)..=reach) {
+                let mut acknowledged = wait.acknowledged;
                 // The local disk always counts if the write does not require ready holders.
                 let counts = |peer: &PeerId| {
                     holders.contains(peer) || (*peer == me && wait.durability == Durability::Local)
@@ -492,8 +495,11 @@ impl Barrier {
                                 .get(peer)
                                 .is_some_and(|vv| wait.is_covered(place, vv))
                         };
-                        let confirms =
-                            |it: &Quorum<'_>| it.confirms(wait, |peer| counts(peer) && has(peer));
+                        let confirms = |it: &Quorum<'_>| {
+                            it.confirms(wait.durability.needed(), &mut acknowledged, |peer| {
+                                counts(peer) && has(peer)
+                            })
+                        };
                         required.quorum.as_ref().is_none_or(confirms)
                             && count >= k
                             && required.is_ready
@@ -511,6 +517,7 @@ impl Barrier {
                     let unconfirmed = (!enough).then_some(UnconfirmedReason::Views);
                     released.push((*place, Outcome::new(place, have.collect(), unconfirmed)));
                 }
+                wait.acknowledged = acknowledged;
             }
             let after = (
                 Bound::Excluded((replica, u64::MAX, u64::MAX)),

@@ -14,6 +14,9 @@ use crate::wire::codec::{Blob, List, Messages as _, Standard, messages};
 /// Size at which a decision takes no further change. The driver reads records of up to 64 KiB.
 pub(crate) const MAX_DECISION_BYTES: usize = 32 << 10;
 
+/// The most old records that one decision deletes. The next ones delete the rest.
+const MAX_DELETIONS: usize = 1_024;
+
 /// One attempt to make a decision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Ballot {
@@ -117,11 +120,7 @@ impl Decisions {
     pub(crate) fn conclude(&self, me: PeerId, mut entries: Entries) -> Entries {
         let old = self.decided.keys().map(|number| decided_key(*number));
         let old = old.chain(self.ballots.keys().map(|it| it.key()));
-        entries.extend(
-            old.flatten()
-                .take(crate::recovery::MAX_BLOCK_CHANGES)
-                .map(|key| (key, None)),
-        );
+        entries.extend(old.flatten().take(MAX_DELETIONS).map(|key| (key, None)));
         let coordinator = Coordinator(me).to_bytes(0);
         entries.extend(decided_key(self.next()).map(|key| (key, Some(coordinator))));
         entries
