@@ -179,11 +179,12 @@ impl RegistrySync {
             }
         };
         let registered = cx.membership.is_share(half, counts);
+        // Learners too: this node may be a backup from before they became voters.
         let others = || {
             cx.membership
                 .voters()
                 .copied()
-                .filter(|peer| *peer != cx.me && (cx.fleet.is_voter(peer) || cx.is_reachable(peer)))
+                .filter(|peer| *peer != cx.me)
         };
         let all = others().all(|peer| covered.contains_key(&peer));
         // The first round waits for all members, since any may know that this store was rolled
