@@ -171,7 +171,7 @@ impl Liveness {
                 .map(|it| Some(cx.registry.store(it)?.store))
                 .collect(),
             retiring: cx.registry.retiring().clone(),
-            agrees_on_voters: cx.agrees_on_voters(),
+            has_agreed_voters: cx.fleet.is_agreed(),
             live,
             candidates,
             absent,

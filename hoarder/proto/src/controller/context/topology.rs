@@ -23,7 +23,7 @@ pub(crate) struct Topology {
     /// The registered stores of the live members.
     pub(crate) stores: Vec<Option<StoreId>>,
     pub(crate) retiring: BTreeSet<PeerId>,
-    pub(crate) agrees_on_voters: bool,
+    pub(crate) has_agreed_voters: bool,
     pub(crate) may_move: bool,
     pub(crate) problem: Option<&'static str>,
 }
