@@ -410,6 +410,7 @@ impl From<RegistryError> for Problem {
             RegistryError::NotReady
             | RegistryError::Away
             | RegistryError::NoMajority
+            | RegistryError::Outdated
             | RegistryError::NeededHolder { .. } => Self::new(Code::NotReady, detail),
             RegistryError::Unconfirmed => Self::new(Code::RegistryUnconfirmed, detail),
             _ => Self::new(Code::NoAnswer, detail),

@@ -318,6 +318,11 @@ pub enum RegistryError {
         "the member's databases are still moving, and it is forgotten once they have; see `kvdb placement`, or cancel with `kvdb members add`"
     )]
     Retiring,
+    /// A running holder cannot be drained before every member is upgraded; nothing was written.
+    #[error(
+        "the member cannot be drained until every member is upgraded; finish the upgrade first; nothing was written"
+    )]
+    Outdated,
 }
 
 impl From<RegistryError> for JoinRefusal {

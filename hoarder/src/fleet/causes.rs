@@ -50,6 +50,8 @@ pub async fn cause_of(
         FleetError::Registry(
             RegistryError::NotReady
             | RegistryError::NoMajority
+            | RegistryError::Outdated
+            | RegistryError::Retiring
             | RegistryError::Unknown
             | RegistryError::Unconfirmed,
         ) => None,

@@ -4,7 +4,7 @@ use crdt::DatabaseId;
 use hoarder_proto::DatabaseSettings;
 
 use super::harness::{Harness, SECOND, TIMEOUT, Write, name, seeds};
-use super::recovery::{install_standalone, restore_now};
+use super::recovery::{install_standalone, restore, restore_now};
 use crate::observe::NodeId;
 
 fn db() -> DatabaseId {
@@ -141,8 +141,58 @@ fn two_dead_learners_do_not_stop_the_founder() {
     (1..3).for_each(|node| fleet.crash(node));
     fleet.run(15 * SECOND);
     assert_eq!(copies_of_write(&mut fleet, 0), 1);
+    let (other, token) = (fleet.track("b", 0), fleet.world.fleet.number());
+    fleet.world.run_controller(0, |it, now| {
+        (
+            (),
+            it.create_database(token, &name("b"), None, now + TIMEOUT),
+        )
+    });
+    fleet.until_ready(other, 1, 5);
+    assert_eq!(fleet.controller(0).write_quorum(&other), 1);
     let forget = fleet.forget(0, fleet.peer(1));
     fleet.await_record(forget, 5).unwrap();
+}
+
+#[test]
+fn founder_restored_from_its_time_as_the_only_voter_catches_up() {
+    let mut fleet = founder(8, None);
+    fleet.faults().copying.insert(1);
+    join(&mut fleet, 1);
+    fleet.run(3 * SECOND);
+    let backup = fleet.image(0);
+    fleet.faults().copying.clear();
+    join(&mut fleet, 2);
+    until_grown(&mut fleet, 10);
+    copies_of_write(&mut fleet, 1);
+    restore(&mut fleet, 0, backup);
+    fleet.isolate(0);
+    fleet.start(0);
+    fleet.run(20 * SECOND);
+    assert!(!fleet.is_ready(0, db()));
+    fleet.reconnect();
+    until_grown(&mut fleet, 60);
+    fleet.assert_ready_holders_have(db(), &fleet.confirmed());
+}
+
+#[test]
+fn removal_waits_for_a_dead_successor_and_ends_when_that_is_forgotten() {
+    let mut fleet = founder(9, None);
+    join(&mut fleet, 1);
+    fleet.until(5, |it| sizes(it, 0) == (2, 2));
+    fleet.faults().copying.insert(2);
+    join(&mut fleet, 2);
+    fleet.run(3 * SECOND);
+    fleet.forget(0, fleet.peer(1));
+    fleet.run(SECOND);
+    fleet.crash(2);
+    fleet.run(20 * SECOND);
+    let is_draining = |it: &Harness| it.controller(1).figures(it.uptime(1)).draining;
+    assert!(is_draining(&fleet));
+    let forget = fleet.forget(0, fleet.peer(2));
+    fleet.await_record(forget, 5).unwrap();
+    fleet.until(5, |it| !is_draining(it));
+    assert_eq!(copies_of_write(&mut fleet, 0), 2);
 }
 
 #[test]

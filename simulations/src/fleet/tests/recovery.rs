@@ -96,7 +96,7 @@ pub(super) fn install_standalone(fleet: &mut Harness, node: NodeId) -> Dot {
     install(fleet, node, disk, Origin::Standalone).unwrap()
 }
 
-fn restore(fleet: &mut Harness, node: NodeId, backup: SimDisk) -> Option<Dot> {
+pub(super) fn restore(fleet: &mut Harness, node: NodeId, backup: SimDisk) -> Option<Dot> {
     install(fleet, node, backup, Origin::Backup(fleet.peer(node)))
 }
 

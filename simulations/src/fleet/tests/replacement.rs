@@ -224,3 +224,23 @@ fn forget_waits_for_a_slow_holder() {
     fleet.pause(slow, 2 * SECOND);
     assert_eq!(forget(&mut fleet, asked, dead), Ok(RecordDone::Changed));
 }
+
+#[test]
+fn drain_waits_for_the_last_upgrade_and_then_moves_all_databases_at_once() {
+    let mut fleet = Harness::stopped(8, 3);
+    fleet.world.fleet.directives.level_4.push(2);
+    fleet.members().for_each(|node| fleet.start(node));
+    fleet.run(15 * SECOND);
+    let databases: Vec<_> = (0..12)
+        .map(|it| fleet.create(0, &format!("a{it}"), 2).0)
+        .collect();
+    fleet.run(5 * SECOND);
+    fleet.confirm(0, databases[0], 2);
+    fleet.drain(0);
+    fleet.run(10 * SECOND);
+    assert_eq!(forget(&mut fleet, 1, 0), Err(RegistryError::Outdated));
+    fleet.restart(2);
+    fleet.reconnect();
+    fleet.until(5, |it| databases.iter().all(|db| !it.has_copy(0, *db)));
+    fleet.assert_readable(2, databases[0]);
+}

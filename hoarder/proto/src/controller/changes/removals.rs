@@ -166,8 +166,15 @@ impl Removal {
                 None => Ok(Some(Proposal::Write(RecordDone::Compared, Vec::new()))),
             };
         }
+        if !cx.stays(&peer) && cx.membership.is_share(majority, is_up) && is_up(&peer) {
+            self.phase = Phase::Retiring;
+            return Ok(None);
+        }
         // Agreement needs a majority. Half of the members take the operator's word that the member has stopped.
         let retires = cx.agrees_on_voters() && cx.membership.is_share(majority, is_up);
+        if !cx.agrees_on_voters() && is_up(&peer) && all.next().is_some() {
+            return Err(RegistryError::Outdated);
+        }
         let stays = |it: &PeerId| *it != peer && cx.stays(it);
         let keeps_majority =
             |set: &Voters| set.count(|it| stays(it) && is_up(it)) >= majority(set.count(stays));

@@ -20,7 +20,7 @@ use kvdb_proto::health::internal::Impact;
 use super::options::Options;
 use crate::barrier::Barrier;
 use crate::interface::Start;
-use crate::limits::BEAT_INTERVAL;
+use crate::limits::{BEAT_INTERVAL, MIN_LINK_TIMEOUT};
 use crate::links::Links;
 use crate::membership::{Action, Membership};
 use crate::reconcile::Reconcile;
@@ -369,6 +369,14 @@ impl Context {
         self.membership.live().contains(peer) && self.links.is_responsive(peer)
     }
 
+    /// Four round trips to the most distant reachable member, within the limits of a probe's timeout.
+    pub(crate) fn slowest_link(&self) -> Duration {
+        let reachable = self.membership.others().filter(|it| self.is_reachable(it));
+        reachable
+            .map(|it| self.links.timeout(&it))
+            .fold(MIN_LINK_TIMEOUT, Duration::max)
+    }
+
     pub(crate) fn probe_link(&mut self, peer: PeerId, now: Moment) {
         if peer != self.me
             && self.membership.is_member(&peer)
@@ -468,7 +476,8 @@ impl Context {
         if !self.is_upgraded() {
             return DatabaseSettings::default().into();
         }
-        let stage = Stage::fitting(self.membership.voters().count());
+        let counts = |it: &&PeerId| self.fleet.is_voter(it) || self.membership.live().contains(it);
+        let stage = Stage::fitting(self.membership.voters().filter(counts).count());
         let (holders, durability) = stage.sizes();
         NewSettings {
             holders,

@@ -95,10 +95,10 @@ impl Diagnosis<'_> {
             )
         } else if let Some(stage) = databases.holding(database).and_then(Holding::waiting_for) {
             stage.to_owned()
+        } else if ready > 0 && !self.0.is_readable(database) && cx.interruption.is_some() {
+            "a majority of the members to confirm that this node is still a member".to_owned()
         } else if ready < usize::from(needed) {
             format!("a write quorum ({ready} of {needed} holders ready)")
-        } else if !self.0.is_readable(database) && cx.interruption.is_some() {
-            "a majority of the members to confirm that this node is still a member".to_owned()
         } else if !self.0.is_readable(database) {
             "half of the members to be reachable".to_owned()
         } else if ready < usize::from(databases.holders_of(database)) {

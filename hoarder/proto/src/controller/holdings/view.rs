@@ -232,7 +232,7 @@ impl View<'_> {
                         .databases
                         .joining
                         .iter()
-                        .any(|it| self.is_catching_up(it)),
+                        .any(|it| self.is_catching_up(it) && self.is_readable(it)),
                 holders: 0,
                 creator: None,
                 vv,

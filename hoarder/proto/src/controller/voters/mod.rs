@@ -6,7 +6,6 @@ mod proposer;
 mod transfer;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::time::Duration;
 
 use crdt::mutation::{Mutation, active};
 use crdt::{DatabaseId, VersionVector};
@@ -25,8 +24,9 @@ use transfer::Transfer;
 
 /// Databases whose steps are verified at the same time.
 const MAX_RUNNING: usize = 256;
-/// How long a member leaves a step to each member that ranks before it. Longer than a fence takes.
-const TURN: Duration = Duration::from_secs(2);
+/// How long a member leaves a step to each member that ranks before it, in link timeouts. On fast links that is 2 s, which is
+/// longer than a fence takes.
+const TURN: u32 = 5;
 /// Bounds that wait in a large fleet.
 const MAX_TURNS: u32 = 8;
 
@@ -76,7 +76,11 @@ impl Job {
         Self {
             step,
             base: cx.configuration(database).number,
-            deadline: cx.last + cx.options.claims.leave_attempt,
+            deadline: cx.last
+                + cx.options
+                    .claims
+                    .leave_attempt
+                    .max(cx.slowest_link() * TURN),
             phase,
         }
     }
@@ -99,6 +103,10 @@ impl Job {
                     it.is_complete(cx, &database, next),
                     transfer::is_possible(cx, &database, next),
                 )
+            }
+            // A newcomer can still die while the step waits for its decision.
+            (Phase::Verified(Step::Finish(next)), _) => {
+                (true, transfer::is_possible(cx, &database, next))
             }
             _ => return true,
         };
@@ -293,5 +301,5 @@ fn is_own_turn(cx: &Context, since: Moment) -> bool {
         .voters()
         .filter(|peer| is_able(peer) && rank(peer) < rank(&cx.me));
     let turns = u32::try_from(before.count()).map_or(MAX_TURNS, |it| it.min(MAX_TURNS));
-    is_able(&cx.me) && cx.last >= since + TURN * turns
+    is_able(&cx.me) && cx.last >= since + cx.slowest_link() * TURN * turns
 }

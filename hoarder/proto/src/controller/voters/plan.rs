@@ -27,6 +27,8 @@ pub(super) enum Step {
     Evict(PeerId),
     /// Removes a retiring member that no quorum needs.
     Forget(PeerId),
+    /// Cancels a member's retirement, because other removals have left too few members.
+    Keep(PeerId),
 }
 
 impl Step {
@@ -55,6 +57,7 @@ impl Step {
                     .chain(retiring_key(peer).map(|key| (key, None)))
                     .collect();
             }
+            Self::Keep(peer) => return Vec::from_iter(retiring_key(peer).map(|key| (key, None))),
             Self::Record => {}
             Self::Begin(next) => new.next = Some(next.clone()),
             Self::Abandon => new.next = None,
@@ -135,10 +138,13 @@ fn wanted_voters(
             !cx.topology.candidates.contains_key(peer),
         )
     });
+    // A member that is down may only be restarting.
+    let is_expected = |it: &PeerId| !current.contains(it) && cx.registry.store(it).is_some();
+    let has_successor = !learners.is_empty() || cx.topology.absent.keys().any(is_expected);
     for peer in others {
         let is_short =
             wanted.iter().filter(|it| is_up(it)).count() < view.required_holders(database).into();
-        let is_needed = is_up(peer) && (is_short || !learners.is_empty());
+        let is_needed = is_up(peer) && (is_short || has_successor);
         if wanted.len() < view.databases.holders_of(database).into()
             && (cx.stays(peer) || is_needed)
         {
@@ -182,28 +188,22 @@ fn fleet_step(view: View<'_>) -> Option<Step> {
         return Some(Step::Finish(next.clone()));
     }
     let mut retiring = cx.registry.retiring().iter();
+    let is_usable = |it: &&PeerId| is_live(it) && cx.accepts_writes(&cx.registry_id, it);
+    if let Some(peer) = retiring
+        .clone()
+        .find(is_usable)
+        .filter(|_| lacks_members(view))
+    {
+        return Some(Step::Keep(*peer));
+    }
     let leaving = retiring.find(|peer| cx.membership.is_member(peer) && is_drained(cx, peer));
     if let Some(peer) = leaving.filter(|it| !current.contains(it)) {
         return (*peer != cx.me).then_some(Step::Forget(*peer));
     }
-    let mut added: Vec<_> = cx.membership.live().iter().collect();
-    added.retain(|peer| !current.contains(peer) && has_started(peer) && cx.stays(peer));
+    let added = cx.membership.live().iter().filter(|peer| {
+        !current.contains(peer) && has_started(peer) && cx.stays(peer) && !is_copying(view, peer)
+    });
     let kept = current.peers.iter().filter(|peer| Some(*peer) != leaving);
-    // No majority may depend on members that are still copying, or their death would block every change.
-    let (up, needed) = (
-        kept.clone().filter(|it| is_live(it)).count(),
-        majority(kept.clone().count() + added.len()),
-    );
-    if up < needed {
-        let copied: Vec<_> = added
-            .iter()
-            .copied()
-            .filter(|it| !is_copying(view, it))
-            .collect();
-        if up + copied.len() < needed {
-            added = copied;
-        }
-    }
     let target = Voters::majority(kept.chain(added).copied());
     (target != *current && target.count(is_live) >= target.write.into())
         .then_some(Step::Begin(target))
@@ -222,6 +222,16 @@ fn is_drained(cx: &Context, peer: &PeerId) -> bool {
     })
 }
 
+/// Whether a database lacks the members for its write quorum unless a retiring one stays.
+fn lacks_members(view: View<'_>) -> bool {
+    let cx = view.cx;
+    let staying = cx.membership.voters().filter(|it| cx.stays(it)).count();
+    cx.registry
+        .ids()
+        .any(|id| !cx.registry.is_dropped(&id) && staying < view.required_holders(&id).into())
+}
+
+/// Whether the member is a learner of some database, and has yet to catch up.
 fn is_copying(view: View<'_>, peer: &PeerId) -> bool {
     let cx = view.cx;
     // Placement includes a member from its first heartbeat on.
@@ -230,6 +240,7 @@ fn is_copying(view: View<'_>, peer: &PeerId) -> bool {
         || !cx.reconcile.is_empty()
         || cx.registry.ids().any(|id| {
             !cx.has_copy(&id, peer)
+                && !cx.configuration(&id).is_voter(peer)
                 && !cx.registry.is_dropped(&id)
                 && view.desired(&id).contains(peer)
                 && has_sources(cx, &id)

@@ -8,7 +8,6 @@ use crdt::mutation::Defect;
 
 use crate::Moment;
 use crate::controller::context::{Context, RegistrySync};
-use crate::limits::{FORWARD_PATIENCE, MIN_LINK_TIMEOUT};
 use crate::registry::Entries;
 use crate::registry::decisions::Ballot;
 
@@ -109,14 +108,7 @@ impl Proposer {
     fn observe(&mut self, cx: &mut Context) {
         let highest = cx.registry.decisions.highest_ballot();
         if highest != self.rival.map(|(ballot, _)| ballot) {
-            let slowest = cx
-                .membership
-                .live()
-                .iter()
-                .filter_map(|it| cx.links.round_trip(it))
-                .max();
-            let phases =
-                (slowest.unwrap_or_default() * 4).clamp(MIN_LINK_TIMEOUT, FORWARD_PATIENCE);
+            let phases = cx.slowest_link();
             let time = phases + phases * u32::from(cx.out.random().to_le_bytes()[0]) / 256;
             self.rival =
                 highest.map(|it| (it, cx.last + time * (1 << it.round.min(MAX_DOUBLINGS))));
