@@ -148,6 +148,7 @@ impl Daemon {
 
         let invited = matches!(bootstrap, Some(Bootstrap::Join(_)));
         let alone = matches!(bootstrap, Some(Bootstrap::Found));
+        let restored = matches!(kvdb::backup::restored_from(&directory), Ok(Some(_)));
         let enrollment = enroll(&node, bootstrap, member_name.clone()).await?;
         let founds = !invited && enrollment.as_ref().is_some_and(Enrollment::is_new);
         let replacement = enrollment.as_ref().and_then(|it| it.replacement(&node));
@@ -194,9 +195,13 @@ impl Daemon {
         app.create_databases(config.databases.clone());
         if let Some(fleet) = fleet.as_ref().filter(|_| founds) {
             await_databases(fleet, &config.databases).await;
-            if alone && let Err(problem) = app.service.founded().await {
-                tracing::warn!(problem.detail, "cannot record the founding of the fleet");
-            }
+        }
+        // A backup from before the fleet grew is a fleet of one too.
+        if alone
+            && (founds || restored)
+            && let Err(problem) = app.service.founded().await
+        {
+            tracing::warn!(problem.detail, "cannot record the founding of the fleet");
         }
         if let Some((replacement, fleet)) = replacement.zip(fleet.clone()) {
             let task = async move { drop(replacement.run(&fleet, anywhere).await) };

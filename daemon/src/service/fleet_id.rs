@@ -84,7 +84,7 @@ impl Service {
             return None;
         }
         let message = format!(
-            "this node has founded a new fleet, but {} dials it without an invitation; if its disk was wiped, empty it again and join the old fleet with a token from there, or else run `kvdb invite` here to confirm the new one",
+            "this node has founded a new fleet, but {} dials it without an invitation; if its disk was wiped or restored, empty it again and join the old fleet with a token from there, or else run `kvdb invite` here to confirm the new one",
             stranger?
         );
         Some((Reason::ForeignFleet, message))
