@@ -82,7 +82,17 @@ fn configure(
     settings: &DatabaseSettings,
     server: &ServerArgs,
 ) -> Result<(), Failure> {
-    let changed = server.client()?.database(name).configure(settings)?;
+    let client = server.client()?;
+    let changed = client.database(name).configure(settings)?;
+    // The write quorum follows the holders, and decides how many failures the database survives.
+    if settings.durability.is_none()
+        && let Ok(placement) = client.placement(name)
+    {
+        super::output::note(format!(
+            "database {name} is to have durability {}",
+            placement.durability
+        ));
+    }
     print(match changed.holders {
         Some(holders) => format!("database {name} is to have {holders} holders"),
         None => format!(
