@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use hoarder_proto::join::Roster;
 use kvdb::{Multiaddr, Node, PeerId};
-use kvdb_proto::discovery::address::ip;
+use kvdb_proto::discovery::address::{ip, is_relayed, without_peer};
 
 use crate::{Controller, Fleet, FleetError, MemberState};
 
@@ -111,9 +111,9 @@ impl Replacement {
 fn is_within(theirs: &[Multiaddr], own: &[Multiaddr]) -> bool {
     let mut direct = theirs
         .iter()
-        .filter(|address| ip(address).is_some())
+        .filter(|address| ip(address).is_some() && !is_relayed(address))
         .peekable();
-    direct.peek().is_some() && direct.all(|address| own.contains(address))
+    direct.peek().is_some() && direct.all(|address| own.contains(&without_peer(address)))
 }
 
 /// Forgets the members, and returns whether their claims are evicted.
@@ -141,4 +141,22 @@ async fn retire(fleet: &Fleet, peers: Vec<PeerId>) -> Result<bool, FleetError> {
         registry.all().all(|(id, _)| is_clear(id))
     });
     evicted.await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn predecessor_that_still_seems_connected_is_recognized() {
+        let (peer, own) = (PeerId::random(), "/ip4/10.0.0.1/tcp/7");
+        let dialled = format!("{own}/p2p/{peer}");
+        let relayed = format!("/ip4/10.0.0.2/tcp/7/p2p/{peer}/p2p-circuit");
+        let theirs = [&dialled, &relayed, own].map(|it| it.parse().unwrap());
+        assert!(is_within(&theirs, &[own.parse().unwrap()]));
+        assert!(!is_within(
+            &theirs,
+            &["/ip4/10.0.0.2/tcp/7".parse().unwrap()]
+        ));
+    }
 }

@@ -93,7 +93,9 @@ impl Server {
         let member = |id| (id, saved.remove(&id).unwrap_or_default());
         let mut roster: Roster = members.into_iter().map(member).collect();
         for status in self.node.peers() {
-            if let Some(addresses) = roster.get_mut(&status.peer) {
+            if let Some(addresses) = roster.get_mut(&status.peer)
+                && !status.addresses.is_empty()
+            {
                 *addresses = status.addresses;
             }
         }
