@@ -343,7 +343,8 @@ fn lack_of_members(client: &Client, node: Option<&str>) -> Option<String> {
         .filter(|it| it.peer_id != *drained && !it.draining);
     let others = others.count();
     let stuck = client.placements().ok()?.into_iter().find(|db| {
-        usize::from(db.holders) > others && db.claims.iter().any(|it| it.peer_id == *drained)
+        usize::from(db.holders) > others
+            && (db.desired.contains(drained) || db.claims.iter().any(|it| it.peer_id == *drained))
     })?;
     let lower = (others > 0).then(|| {
         format!(
@@ -365,8 +366,15 @@ fn wait_until_empty(client: &Client, peer: &str, timeout: Duration) -> Result<()
     let progress = Progress::items("draining", "databases");
     let mut total = 0;
     loop {
-        let claims = client.claims()?;
-        let left = claims.iter().filter(|claim| claim.peer_id == peer).count() as u64;
+        // A new database's first voters are named before they claim it.
+        let holds = |db: &&Document<PlacementResponse>| {
+            db.placement.claims.iter().any(|it| it.peer_id == peer)
+                || db
+                    .voters
+                    .iter()
+                    .any(|set| set.peer_ids.is_empty() || set.peer_ids.iter().any(|it| it == peer))
+        };
+        let left = client.full_placements()?.iter().filter(holds).count() as u64;
         total = left.max(total);
         progress.set(total - left, total);
         if left == 0 {

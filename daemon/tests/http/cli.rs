@@ -610,6 +610,7 @@ fn batch_takes_an_array_and_names_a_bad_field() {
 #[test]
 fn drain_without_a_spare_member_fails_at_once() {
     let fleet = TestNode::fleet(1);
+    stdout(&fleet[0], "db create new");
     let (code, line) = failed(&fleet[0].kvdb(&["drain", "--wait", "1m"], b""));
     assert!(code == 2 && line.contains("add a member"), "{line}");
     assert!(!stdout(&fleet[0], "members list").contains("draining"));
