@@ -3,6 +3,7 @@
 
 use crdt::DatabaseId;
 use hoarder_proto::Durability::Require;
+use hoarder_proto::limits::LEAVE_ATTEMPT;
 use hoarder_proto::wire::Code;
 
 use super::super::{Model, Verdict, lacking};
@@ -93,6 +94,11 @@ pub(super) fn count(
 ) -> Verdict {
     let disks = ledger.disks(database, except, model);
     for write in ledger.writes.get_mut(&database).into_iter().flatten() {
+        // A disk can be destroyed after it has confirmed this hand-off, while the leaving copy still made up the count.
+        let is_recent = |at| model.now.since(at).duration() <= LEAVE_ATTEMPT;
+        if except.is_some() && write.lost_at.is_some_and(is_recent) {
+            write.losses = write.losses.max(1);
+        }
         let (dot, k, losses) = (write.dot, usize::from(write.k), write.losses);
         let copies = disks.iter().filter(|(_, dots)| dots.contains(&dot)).count();
         if copies >= k {

@@ -18,6 +18,8 @@ pub(super) struct Confirmed {
     pub(super) k: u8,
     /// Copies that faults destroyed since the write was last on `k` disks.
     pub(super) losses: usize,
+    /// When a fault last destroyed a copy.
+    pub(super) lost_at: Option<Time>,
     /// Whether a write quorum confirmed it.
     quorum: bool,
 }
@@ -67,7 +69,7 @@ impl Ledger {
             } => {
                 self.nodes.remove(node);
                 for (database, copy) in model.databases(*node) {
-                    self.destroyed(*node, database, synced(copy));
+                    self.destroyed(*node, database, synced(copy), model.now);
                 }
             }
             Observation::Fleet(FleetObservation::Released { node, database }) => {
@@ -103,6 +105,7 @@ impl Ledger {
                     at: model.now,
                     k: *k.min(lowest).min(self.requested.get(database).unwrap_or(k)),
                     losses: named.iter().filter(lost).count(),
+                    lost_at: named.iter().find(lost).map(|_| model.now),
                     quorum: k >= holders || asked.durability.is_none(),
                 });
             }
@@ -111,9 +114,18 @@ impl Ledger {
     }
 
     /// Records the blocks that a fault took from a node's disk.
-    pub(super) fn destroyed(&mut self, node: NodeId, database: DatabaseId, lost: BTreeSet<Dot>) {
+    pub(super) fn destroyed(
+        &mut self,
+        node: NodeId,
+        database: DatabaseId,
+        lost: BTreeSet<Dot>,
+        now: Time,
+    ) {
         for write in self.writes.get_mut(&database).into_iter().flatten() {
-            write.losses += usize::from(lost.contains(&write.dot));
+            if lost.contains(&write.dot) {
+                write.losses += 1;
+                write.lost_at = Some(now);
+            }
         }
         self.destroyed
             .entry((node, database))

@@ -88,7 +88,7 @@ impl Check for Confirmations {
             self.releases
                 .destroyed(node, database, lost.clone(), model.now);
             lost.retain(|dot| !now.covers(dot));
-            self.ledger.destroyed(node, database, lost);
+            self.ledger.destroyed(node, database, lost, model.now);
         }
         copies::count(&mut self.ledger, database, None, model)
     }
