@@ -184,8 +184,12 @@ pub fn has_full_tolerance(placement: &Value) -> bool {
     let mut sets = placement["voters"].as_array().into_iter().flatten();
     sets.all(|set| {
         let write = set["write_quorum"].as_u64().unwrap();
+        let is_required = placement["durability"]
+            .as_str()
+            .unwrap()
+            .starts_with("require");
         let spare = (desired.len() as u64)
-            .saturating_sub(write)
+            .saturating_sub(if is_required { write } else { 1 })
             .min(write.saturating_sub(1));
         BTreeSet::from_iter(strings(&set["peer_ids"])) == desired && placement["survives"] == spare
     })
