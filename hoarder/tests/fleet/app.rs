@@ -131,7 +131,8 @@ async fn handle_behaves_alike_in_every_mode() {
     );
     assert_eq!(edge.invite().await.unwrap_err().kind(), ErrorKind::Invalid);
     let mut changes = edge.replica().unwrap().changes();
-    assert!(changes.next().await.unwrap().connected);
+    // The status is sampled, and can lag behind `synced`.
+    while !changes.next().await.unwrap().connected {}
     first
         .fleet()
         .unwrap()
