@@ -122,7 +122,9 @@ impl Rules<'_> {
         } else {
             view.prospects(database, now)
         };
+        // Fewer holders apply at once, and the lower write quorum only once it is agreed.
         let holders = view.databases.holders_of(database);
+        let holders = holders.max(view.databases.write_quorum(database));
         admit(
             durability,
             holders,
