@@ -122,14 +122,21 @@ fn wanted_voters(
     is_up: impl Fn(&PeerId) -> bool,
 ) -> Vec<PeerId> {
     let (cx, current) = (view.cx, &view.cx.configuration(database).current);
+    // A new member was named a first voter, and went down before it had a copy.
+    let is_void = |peer: &PeerId| {
+        cx.registry.holders(database).is_starting(peer)
+            && !cx.membership.live().contains(peer)
+            && !cx.fleet.current.contains(peer)
+    };
     let (mut wanted, learners): (Vec<_>, Vec<_>) = view
         .desired(database)
         .into_iter()
+        .filter(|peer| !is_void(peer))
         .partition(|peer| current.contains(peer) || is_up(peer));
     let mut others: Vec<_> = current
         .peers
         .iter()
-        .filter(|it| !wanted.contains(it))
+        .filter(|it| !wanted.contains(it) && !is_void(it))
         .collect();
     others.sort_by_key(|peer| {
         (
@@ -154,11 +161,14 @@ fn wanted_voters(
     wanted
 }
 
-/// W is that of the settings once all N holders vote. On the way there, it rises no further than a majority.
+/// W is that of the settings once all N holders vote. On the way there, it rises no further than a majority. With default settings,
+/// a sole voter writes alone, whether or not learners are on their way.
 fn with_quorum(view: View<'_>, database: &DatabaseId, peers: Vec<PeerId>) -> Option<Voters> {
     let (cx, holders) = (view.cx, view.databases.holders_of(database));
     let wanted = view.wanted_quorum(database);
-    let write = if peers.len() < holders.into() {
+    let write = if peers.len() == 1 && cx.registry.stage(database).is_some() {
+        1
+    } else if peers.len() < holders.into() {
         let majority = u8::try_from(majority(peers.len())).ok()?;
         wanted.min(majority.max(cx.configuration(database).copies))
     } else {
