@@ -312,3 +312,65 @@ fn can_stop_placement_and_the_gauge_follow_failures() {
     }
     assert_exit(&can_stop(&fleet, 0, "--wait=1m"), 0, "can stop");
 }
+
+#[test]
+#[ignore = "slow"]
+fn lowering_the_holders_below_the_write_quorum_rejects_no_write_as_invalid() {
+    let (fleet, _) = start(2, "");
+    fleet[1].freeze();
+    // The change is on one disk, and cannot be agreed on while the other member is frozen.
+    let mut change = fleet[0]
+        .cli(&["db", "holders", "demo", "1"])
+        .spawn()
+        .unwrap();
+    wait_for("the new setting", || {
+        fleet.placement(0).is_some_and(|it| it["holders"] == 1)
+    });
+    let put = fleet[0].put("/k", "v", "?deadline_ms=300").unwrap();
+    assert_eq!(put.status, 503, "{put:?}");
+    fleet[1].resume();
+    change.wait().unwrap();
+    write(&fleet[0], "new");
+}
+
+#[test]
+#[ignore = "slow; needs Linux"]
+fn survivor_of_a_pair_writes_although_a_third_member_died_while_copying() {
+    let (mut fleet, keys) = start(2, "");
+    let _disk = join_slowly(&mut fleet);
+    wait_claim(&fleet, 2, "joining");
+    fleet.nodes[1..].iter_mut().for_each(Node::kill);
+    wait_for("the forget", || forget(&fleet, 0, 1).status.success());
+    assert_serves(&fleet, &keys);
+}
+
+#[test]
+#[ignore = "slow; needs Linux"]
+fn database_serves_although_it_was_created_as_a_new_member_froze() {
+    let (mut fleet, _) = start(1, "");
+    let _disk = join_slowly(&mut fleet);
+    wait_claim(&fleet, 1, "joining");
+    fleet[1].freeze();
+    fleet.create("later", "");
+    wait_ok("a write", || {
+        fleet[0].request("PUT", "/v1/databases/later/keys/a", "1")
+    });
+}
+
+#[test]
+#[ignore = "slow; needs Linux"]
+fn successor_of_a_forgotten_member_is_unready_until_it_has_the_data() {
+    for size in [2, 3] {
+        let (mut fleet, _) = start(size, "");
+        fleet[1].kill();
+        wait_for("the forget", || forget(&fleet, 0, 1).status.success());
+        let disk = join_slowly(&mut fleet);
+        wait_claim(&fleet, size, "joining");
+        for _ in 0..20 {
+            std::thread::sleep(Duration::from_millis(100));
+            assert_ne!(fleet[size].get("/readyz").map(|it| it.status), Some(200));
+        }
+        disk.heal();
+        fleet[size].wait_ready();
+    }
+}

@@ -6,6 +6,7 @@ use crdt::DatabaseId;
 use kvdb_proto::PeerId;
 
 use crate::controller::context::Context;
+use crate::registry::Stage;
 
 /// The databases that lacked a voter when this node started without its share of the databases.
 ///
@@ -52,5 +53,14 @@ fn is_short(cx: &Context, database: &DatabaseId, counts: impl Fn(&PeerId) -> boo
         .registry
         .live(database)
         .map_or(0, |live| live.settings.holders);
-    voters < cx.membership.voters().count().min(holders.into())
+    if cx.registry.forgotten().is_empty() {
+        return voters < cx.membership.voters().count().min(holders.into());
+    }
+    // The lost member may have been forgotten first. The fleet has then shrunk, and does not count this node yet.
+    let members = cx.membership.voters().filter(|it| **it != cx.me).count() + 1;
+    let holders = cx
+        .registry
+        .stage(database)
+        .map_or(holders, |_| Stage::Full.sizes().0);
+    voters < members.min(holders.into())
 }
