@@ -104,6 +104,7 @@ enum Stage {
 pub struct Calls {
     /// Boxed, because calls are large and each removal shifts its neighbours.
     open: BTreeMap<u64, Box<Call>>,
+    /// The latest call of each request.
     by_request: BTreeMap<(DatabaseId, RequestId), u64>,
     next: u64,
     in_use: BTreeMap<DatabaseId, Use>,
@@ -157,11 +158,13 @@ impl Calls {
             .by_request
             .get(&(database, request))
             .and_then(|call| self.open.get_mut(call));
-        // Join only an identical call, since a retry may ask for more. The store deduplicates by
-        // request id.
-        if let Some(call) =
-            running.filter(|call| call.operation == operation || active(Mutation::FleetWeakerRetry))
-        {
+        // Join only an identical call, since a retry may ask for more. The store deduplicates by request id.
+        // A forwarded call never waits for another member, or two members with the same request could wait for each other.
+        let may_join = |call: &&mut Box<Call>| {
+            (call.operation == operation || active(Mutation::FleetWeakerRetry))
+                && !(call.is_in_flight() && matches!(origin, Origin::Member(..)))
+        };
+        if let Some(call) = running.filter(may_join) {
             call.origins.push(origin);
             // The first caller's deadline must not end the second caller's wait.
             call.deadline = call.deadline.max(deadline);
@@ -189,12 +192,10 @@ impl Calls {
             waits: None,
             check: None,
             outcomes: NOTHING,
-            stage: Stage::Routed,
+            is_check_only: false,
         };
         self.open.insert(self.next, Box::new(call));
-        self.by_request
-            .entry((database, request))
-            .or_insert(self.next);
+        self.by_request.insert((database, request), self.next);
         self.in_use.entry(database).or_default().all += 1;
         Begun::New(self.next)
     }
