@@ -257,8 +257,9 @@ impl Group {
                 plan.outcomes.push(outcome);
                 continue;
             }
+            let spared = spared(write, op, row, own, now);
             if let Action::Touch(lifetime) = op.action {
-                let touch = touch(&op.key, lifetime.expiry(now), row, now);
+                let touch = touch(&op.key, lifetime.expiry(now), row, &spared, now);
                 plan.outcomes.push(
                     touch
                         .as_ref()
@@ -271,7 +272,7 @@ impl Group {
                     .extend(touch.map(|touch| (index, touch, Kind::Seen)));
                 continue;
             }
-            let Some((outcome, superseded, kind)) = decide(op, row, mine, now) else {
+            let Some((outcome, superseded, kind)) = decide(op, row, mine, &spared, now) else {
                 return Ok(Judged::Closes);
             };
             plan.outcomes.push(outcome);
@@ -431,6 +432,26 @@ pub(crate) fn seen_all(row: &Row) -> Vec<Dot> {
     row.dots().skip(forgotten).take(MAX_OP_SUPERSEDED).collect()
 }
 
+/// The siblings that an agreed conditional op leaves alone. Its caller has seen only the winner, and a plain put can be confirmed
+/// although it lost against that. The term's own values are no plain puts.
+fn spared(
+    write: &Write,
+    op: &WriteOp,
+    row: &Row,
+    own: Option<ReplicaId>,
+    now: WallTime,
+) -> BTreeSet<Dot> {
+    if !matches!(write.origin, Origin::Proposal(_))
+        || !op.is_conditional()
+        || op.seen.is_some()
+        || Defect::UnseenPutReplaced.is_active()
+    {
+        return BTreeSet::new();
+    }
+    let losers = row.visible(now).skip(1).map(|it| it.dot);
+    losers.filter(|dot| Some(dot.replica) != own).collect()
+}
+
 /// The change of a put or delete that supersedes these siblings.
 fn change(op: &WriteOp, row: &Row, superseded: &[Dot], now: WallTime) -> Change {
     let (value, expiry) = match &op.action {
@@ -451,10 +472,17 @@ fn change(op: &WriteOp, row: &Row, superseded: &[Dot], now: WallTime) -> Change 
 }
 
 /// A touch of the unexpired values, if there are any.
-fn touch(key: &Key, expiry: Option<Expiry>, row: &Row, now: WallTime) -> Option<Op> {
+fn touch(
+    key: &Key,
+    expiry: Option<Expiry>,
+    row: &Row,
+    spared: &BTreeSet<Dot>,
+    now: WallTime,
+) -> Option<Op> {
     let dots: Vec<Dot> = row
         .visible(now)
         .map(|it| it.dot)
+        .filter(|dot| !spared.contains(dot))
         .take(MAX_OP_SUPERSEDED)
         .collect();
     let touch = Touch::after(dots.iter().filter_map(|dot| row.touch_of(dot)), expiry);
@@ -494,14 +522,17 @@ fn decide(
     op: &WriteOp,
     row: &Row,
     mine: Option<&Joined>,
+    spared: &BTreeSet<Dot>,
     now: WallTime,
 ) -> Option<(OpOutcome, Vec<Dot>, Kind)> {
     let seen = op.seen.as_deref();
-    let superseded = seen
+    let mut superseded = seen
         .filter(|_| !active(Mutation::SeenIgnored))
         .map_or_else(|| seen_all(row), |dots| seen_among(row, dots));
+    superseded.retain(|dot| !spared.contains(dot));
     let kind = match seen {
         Some(_) => Kind::Seen,
+        None if !spared.is_empty() => Kind::Seen,
         None if op.is_blind() => Kind::Plain,
         None => Kind::Conditional,
     };

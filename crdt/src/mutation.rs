@@ -149,6 +149,9 @@ mutations! {
     ReplicasUnawaited "expiry-replicas-unawaited" "A holder deletes expired values while an edge replica is offline."
     DecisionNotAdopted "fleet-decision-not-adopted" "A new coordinator ignores its predecessor's proposal."
     JointIgnored "fleet-joint-ignored" "During a change of voters, quorums hold only among the old voters."
+    DeleteUnordered "fleet-delete-unordered" "A default delete is committed without agreement."
+    UnseenPutReplaced "fleet-unseen-put-replaced" "A conditional write also replaces the siblings of the version that it names."
+    ReportOmitsMerged "fleet-report-omits-merged" "A voter reports its state before the chosen blocks that it has merged are on disk."
 }
 
 #[cfg(not(feature = "mutations"))]

@@ -30,6 +30,8 @@ pub enum Origin {
     /// As one of the holders that may attempt the request, which is recorded even if it changes nothing. The block is stamped no
     /// later than this time, so that it loses against later attempts however long its commit is delayed.
     Attempt(WallTime),
+    /// As `Attempt`, in a proposal. A conditional op then leaves the values of other writers that it was not checked against.
+    Proposal(WallTime),
 }
 
 /// One op of a write.
@@ -245,7 +247,7 @@ impl Write {
     /// When the attempt began, if it is one.
     pub(crate) fn began(&self) -> Option<WallTime> {
         match self.origin {
-            Origin::Attempt(began) => Some(began),
+            Origin::Attempt(began) | Origin::Proposal(began) => Some(began),
             Origin::Local | Origin::Edge => None,
         }
     }

@@ -32,6 +32,8 @@ struct Slot {
     expiry_set: bool,
     /// A result depends on the expiry that was read.
     expiry_used: bool,
+    /// The value that was read has siblings.
+    has_siblings: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -55,6 +57,7 @@ impl Workspace {
         let slot = |entry: Option<&Entry>| Slot {
             read: Some(Version::of(entry)),
             existed: entry.is_some(),
+            has_siblings: entry.is_some_and(|entry| entry.siblings > 1),
             value: entry.map(|entry| entry.value.clone()),
             expiry: entry.and_then(|entry| entry.expiry),
             ..Slot::default()
@@ -147,6 +150,10 @@ impl Workspace {
         let mut batch = Batch::new();
         for (key, slot) in self.slots {
             let keeps_expiry = !slot.expiry_set && matches!(slot.read, Some(Version::Present(..)));
+            // A deleted or expiring key must not show another value afterwards, which a conditional op would spare. An
+            // unconditional copy of the op therefore overrides it.
+            let is_put = slot.written && slot.value.is_some();
+            let affects_all = slot.has_siblings && slot.expiry_set && !is_put;
             let op = match (slot.written, slot.value, slot.expiry) {
                 (true, Some(value), _) if keeps_expiry => Op::put_keeping_expiry(key, value),
                 (true, Some(value), Some(expiry)) => Op::put_until(key, value, expiry),
@@ -157,6 +164,7 @@ impl Workspace {
                 // Deletes nothing, and only carries the condition.
                 (false, ..) => Op::delete(key).seen([]),
             };
+            let last = affects_all.then(|| op.clone());
             batch = batch.op(match slot.read {
                 None => op,
                 Some(Version::Absent) => op.if_absent(),
@@ -165,6 +173,7 @@ impl Workspace {
                 }
                 Some(Version::Present(dot, _)) => op.if_match(dot),
             });
+            batch = last.into_iter().fold(batch, Batch::op);
         }
         batch
     }

@@ -144,7 +144,7 @@ impl Task {
                             let write = Write {
                                 request: Some(*request),
                                 ops,
-                                origin: Origin::Attempt(self.began.unwrap_or(env.now)),
+                                origin: Origin::Proposal(self.began.unwrap_or(env.now)),
                             };
                             writes.push((Token(*call), write));
                         }
