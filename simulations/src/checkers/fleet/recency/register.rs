@@ -94,9 +94,18 @@ impl Register {
 
     /// Among the writes confirmed before `start`, one that must have replaced `write`.
     pub fn successor(&self, write: &Write, start: Position) -> Option<&Write> {
-        self.0
-            .values()
-            .find(|later| later.confirmed_before(start) && write.confirmed_before(later.started))
+        self.successors(write, start).next()
+    }
+
+    pub(crate) fn successors(
+        &self,
+        write: &Write,
+        start: Position,
+    ) -> impl Iterator<Item = &Write> {
+        let confirmed = write.confirmed.map(|(at, _)| at);
+        self.0.values().filter(move |later| {
+            later.confirmed_before(start) && confirmed.is_some_and(|at| at < later.started)
+        })
     }
 
     /// Checks an observation that reveals only the dot of the winner, or that the key is absent.

@@ -208,3 +208,26 @@ fn conditions_observe_the_latest_confirmed_write() {
         );
     }
 }
+
+#[test]
+fn if_match_replaces_only_the_version_that_it_names() {
+    let (mut history, update) = (Recency::default(), put_if(3, Condition::IfMatch(dot(2))));
+    history.start(&put(1)).start(&put(2));
+    for write in [put(1), put(2)] {
+        history.confirm(&write).unwrap();
+    }
+    history.start(&update).confirm(&update).unwrap();
+    history.assert_reads(&[&[3], &[3, 1]], &[&[3, 2], &[1]]);
+}
+
+#[test]
+fn if_match_excuses_no_value_that_another_write_has_replaced() {
+    let writes = [
+        put(1),
+        put(2),
+        put_if(3, Condition::IfMatch(dot(2))),
+        put(4),
+    ];
+    Recency::after(&writes[..3]).assert_reads(&[&[3]], &[&[3, 1]]);
+    Recency::after(&writes).assert_reads(&[&[4]], &[&[4, 3]]);
+}
