@@ -22,20 +22,21 @@ mod window;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
+use crdt::ballots::Ballots;
 use crdt::{DatabaseId, RequestId, Zip215};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use hoarder_proto::Moment;
 use hoarder_proto::controller::{Controller, Input, Options, RecordDone, RegistryError, Start};
-use hoarder_proto::internal::{Request, Response, layouts};
+use hoarder_proto::internal::{Callers, Request, Response, found_unfinished, layouts};
 use hoarder_proto::member::{self, Action, Found, Load, Member, Source};
 use hoarder_proto::registry::{Registry, registry_id};
-use hoarder_proto::wire::{Answer, Code, Frame};
-use kvdb::internal::{Disks, Replication};
+use hoarder_proto::wire::Frame;
+use kvdb::internal::{Disks, Replication, stored_ballots};
 use kvdb::{Database, Node, PeerId};
 use kvdb_proto::health::internal::Impact;
 use tokio::sync::{broadcast, mpsc, oneshot};
@@ -154,7 +155,7 @@ pub(crate) async fn start(
     let synced = first_sync::check(&node, &stored).await?;
     let mut access = access::AccessState::default();
     access.apply(&node, controller.access_rules(&stored)).await;
-    let found = load(&node, &stored, limit).await?;
+    let found = load(&node, &stored, &mut controller, limit).await?;
     let whole = (registry.merged(), entries);
     let mut driver = Driver {
         member: Member::new(
@@ -249,6 +250,7 @@ fn new_controller(node: &Node, state: &State, options: Options) -> Controller {
 async fn load(
     node: &Node,
     registry: &Registry,
+    controller: &mut Controller,
     mut slots: usize,
 ) -> Result<Vec<(DatabaseId, Found<Database>)>, Failure> {
     let (mut all, stored) = (Vec::new(), node.databases()?);
@@ -257,17 +259,23 @@ async fn load(
         slots = 0;
     }
     for info in stored {
+        let mut inspect = || {
+            let ballots = stored_ballots(node, &info.name)?;
+            let unfinished = ballots.as_ref().and_then(Ballots::unfinished);
+            if let Some(last) = unfinished.and_then(|(_, mut blocks)| blocks.pop()) {
+                found_unfinished(controller, info.id, last.dot());
+            }
+            Ok::<_, Failure>(ballots.as_ref().map(Ballots::merged))
+        };
         let found = match Load::of(&info.id, &info.name, &node.peer_id(), registry, slots > 0) {
             Load::Skip => continue,
             Load::Report => Ok(Found::Closed(None)),
-            Load::Inspect => node
-                .stored(&info.name)
-                .map(Found::Closed)
-                .map_err(Failure::from),
+            Load::Inspect => inspect().map(Found::Closed),
             Load::Open => {
                 let opened = node.database_at(&info.name, info.generation).await;
                 slots -= usize::from(opened.is_ok());
-                opened.map(Found::Open).map_err(Failure::from)
+                let opened = opened.map_err(Failure::from);
+                opened.and_then(|it| inspect().map(|_| Found::Open(it)))
             }
         };
         match found {

@@ -54,7 +54,7 @@ pub mod health {
 #[doc(hidden)]
 pub mod internal {
     pub use crate::api::edge::{EdgeCopy, Excluded};
-    pub use crate::api::member::{Replication, commit_group};
+    pub use crate::api::member::{Replication, commit_group, stored_ballots};
     pub use crate::api::node::PARTITION_STREAMS_FACTOR;
     pub use crate::api::partitions::Partitions;
     pub use crate::api::selection::SelectedKeys;

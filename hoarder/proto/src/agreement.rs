@@ -28,7 +28,11 @@ pub(crate) enum Kind {
     Promise(u64),
     Propose(Term, Vec<(u64, crdt::RequestId, Bytes)>),
     /// Merge the blocks of a chosen proposal.
-    Merge(Vec<Block>),
+    Merge {
+        blocks: Vec<Block>,
+        /// The member asks for their sync later.
+        defers_sync: bool,
+    },
     Inspect,
     /// As `Inspect`, but not worth opening the database for.
     Survey,
@@ -66,7 +70,8 @@ pub(crate) enum Outcome {
     Proposed(Proposed),
     /// The term is over, and nothing was written.
     Preempted(Option<(Ballot, PeerId)>),
-    Merged,
+    /// With the last block, if the member has to ask for its sync.
+    Merged(Option<Dot>),
     Inspected(Inspection),
     Recorded(bool),
 }
@@ -95,6 +100,10 @@ impl Task {
     /// The database.
     pub fn database(&self) -> DatabaseId {
         self.database
+    }
+
+    pub(crate) fn defers_sync(&self) -> bool {
+        matches!(self.kind, Kind::Merge { defers_sync, .. } if defers_sync)
     }
 
     /// Runs the task on a snapshot of its database. `decode` gives the ops in a call's payload.
@@ -176,9 +185,10 @@ impl Task {
                     });
                 }
             }
-            Kind::Merge(blocks) => {
+            Kind::Merge { blocks, .. } => {
                 plan.blocks.clone_from(blocks);
-                (plan.source, plan.outcome) = (Source::PROPOSAL, Outcome::Merged);
+                let unsynced = blocks.last().filter(|_| self.defers_sync()).map(Block::dot);
+                (plan.source, plan.outcome) = (Source::PROPOSAL, Outcome::Merged(unsynced));
             }
             Kind::Lookup(requests) => {
                 let record = requests.iter().find_map(|it| view.request(it).transpose());

@@ -6,6 +6,7 @@
 //! The holder commits up to 256 writes as a group and fsyncs while the block travels, so the holders' fsyncs overlap. Generated
 //! request ids start with the time, which keeps their inserts local.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::time::Duration;
@@ -228,6 +229,20 @@ fn dot_of(place: &Place) -> Option<Dot> {
     })
 }
 
+/// What each member has on disk, as blocks or within a chosen proposal.
+fn with_merged<'a>(
+    durable: &'a BTreeMap<PeerId, VersionVector>,
+    merged: &mut BTreeMap<PeerId, Dot>,
+) -> Cow<'a, BTreeMap<PeerId, VersionVector>> {
+    merged.retain(|peer, last| !durable.get(peer).is_some_and(|vv| vv.covers(last)));
+    let mut stored = Cow::Borrowed(durable);
+    for (peer, last) in merged {
+        let vv = stored.to_mut().entry(*peer).or_default();
+        vv.raise(last.replica, last.seq);
+    }
+    stored
+}
+
 impl Wait {
     fn is_covered(&self, place: &Place, by: &VersionVector) -> bool {
         self.all.as_ref().map_or_else(
@@ -240,6 +255,8 @@ impl Wait {
 #[derive(Debug, Default)]
 struct Acks {
     durable: BTreeMap<PeerId, VersionVector>,
+    /// The last block that each voter has merged from a proposal on its disk, until the block is durable too.
+    merged: BTreeMap<PeerId, Dot>,
     waits: BTreeMap<Place, Wait>,
     /// The sum over `waits`.
     writes: usize,
@@ -300,6 +317,29 @@ impl Barrier {
     pub fn forget(&mut self, database: &DatabaseId, peer: &PeerId) {
         if let Some(acks) = self.databases.get_mut(database) {
             acks.durable.remove(peer);
+            acks.merged.remove(peer);
+        }
+    }
+
+    /// Counts a voter as having the blocks of a chosen proposal, up to `last`.
+    pub(crate) fn ack_merged(&mut self, database: DatabaseId, from: PeerId, last: Dot) {
+        let acks = self.databases.entry(database).or_default();
+        acks.merged.insert(from, last);
+    }
+
+    /// Whether this node has a block on disk, by itself or within a chosen proposal.
+    pub(crate) fn is_stored_here(&self, database: &DatabaseId, dot: &Dot) -> bool {
+        self.databases.get(database).is_some_and(|acks| {
+            let includes = |last: &Dot| last.replica == dot.replica && last.seq >= dot.seq;
+            acks.durable.get(&self.me).is_some_and(|vv| vv.covers(dot))
+                || acks.merged.get(&self.me).is_some_and(includes)
+        })
+    }
+
+    /// Votes count only under the configuration in which they were cast.
+    pub(crate) fn forget_merged(&mut self, database: &DatabaseId) {
+        if let Some(acks) = self.databases.get_mut(database) {
+            acks.merged.clear();
         }
     }
 
@@ -459,7 +499,8 @@ impl Barrier {
             return Vec::new();
         };
         let (me, nothing) = (self.me, VersionVector::default());
-        let mine = acks.durable.get(&me).unwrap_or(&nothing);
+        let stored = with_merged(&acks.durable, &mut acks.merged);
+        let mine = stored.get(&me).unwrap_or(&nothing);
         let mut released = smallvec::SmallVec::<[_; 1]>::new();
         let mut writer = acks.waits.keys().next().map(|place| place.0);
         while let Some(replica) = writer {
@@ -471,8 +512,7 @@ impl Barrier {
                 let counts = |peer: &PeerId| {
                     holders.contains(peer) || (*peer == me && wait.durability == Durability::Local)
                 };
-                let have = acks
-                    .durable
+                let have = stored
                     .iter()
                     .filter(|(peer, vv)| counts(peer) && wait.is_covered(place, vv))
                     .map(|(peer, _)| *peer);
@@ -491,7 +531,7 @@ impl Barrier {
                         let k =
                             usize::from(k) - usize::from(active(Mutation::FleetOneLess) && k > 1);
                         let has = |peer: &PeerId| {
-                            acks.durable
+                            stored
                                 .get(peer)
                                 .is_some_and(|vv| wait.is_covered(place, vv))
                         };

@@ -252,6 +252,27 @@ impl Controller {
         self.cx.out.take()
     }
 
+    /// Records the last block of a proposal that is on this disk, and was unfinished at the start.
+    pub(crate) fn found_unfinished(&mut self, database: DatabaseId, last: Dot) {
+        self.cx.debts.inherit(database, last);
+    }
+
+    /// See [`calls::order_delete`].
+    pub(crate) fn order_delete(
+        &self,
+        database: &DatabaseId,
+        operation: &mut crate::wire::Operation,
+    ) {
+        if !self.has_format_1_members() {
+            calls::order_delete(self.view(), database, operation);
+        }
+    }
+
+    /// The databases that must be synced now.
+    pub(crate) fn take_due_syncs(&mut self, now: Moment) -> Vec<DatabaseId> {
+        self.cx.debts.take_due(now)
+    }
+
     pub(crate) fn recycle(&mut self, drained: Vec<Output>) {
         self.cx.out.recycle(drained);
     }
@@ -545,15 +566,9 @@ impl Controller {
                     Impairments::inform(cx, from);
                 }
                 let id = self.calls.read_leases.grant(cx, database, from, id, now);
-                let report = self.view().report(&database);
-                self.cx.out.send(
-                    from,
-                    Frame::StateIs {
-                        id,
-                        database,
-                        report,
-                    },
-                );
+                if !cx.debts.defer(&database, (from, id), now) {
+                    self.send_report(from, id, database);
+                }
             }
             Frame::StateIs {
                 id,
@@ -632,6 +647,16 @@ impl Controller {
     }
 
     /// Records that a member is alive. After a restart it may have less data than before, and has missed what was sent.
+    fn send_report(&mut self, to: PeerId, id: u64, database: DatabaseId) {
+        let report = self.view().report(&database);
+        let frame = Frame::StateIs {
+            id,
+            database,
+            report,
+        };
+        self.cx.out.send(to, frame);
+    }
+
     fn alive(&mut self, member: PeerId, boot: u64, now: Moment) {
         if !self.cx.membership.alive(&member, boot, now) {
             return;
@@ -715,6 +740,9 @@ impl Controller {
         }
         self.call_path().confirmer().settle(database);
         if from == self.cx.me {
+            for (peer, id) in self.cx.debts.repay(&database, vv) {
+                self.send_report(peer, id, database);
+            }
             self.call_path().synced(database, now);
         }
         // This runs twice per write, so reconcile only if something waits.
@@ -766,6 +794,7 @@ impl Controller {
         }
         for database in databases {
             self.calls.refresh(&database);
+            self.cx.barrier.forget_merged(&database);
             self.holdings().touched(database);
             self.call_path().confirmer().raise_waiting_writes(database);
             self.replicas.claims_changed(&mut self.cx, database);

@@ -72,6 +72,20 @@ pub mod internal {
         task.plan(view, env, |_, payload| decode_write(payload.clone()))
     }
 
+    /// Whether the driver may leave out the sync after a task, because the member asks for it later.
+    pub fn defers_sync(task: &Task) -> bool {
+        task.defers_sync()
+    }
+
+    /// Reports, before the member starts, the last block of an [unfinished](crdt::ballots::Ballots::unfinished) proposal on its disk.
+    pub fn found_unfinished(
+        controller: &mut Controller,
+        database: crdt::DatabaseId,
+        last: crdt::Dot,
+    ) {
+        controller.found_unfinished(database, last);
+    }
+
     /// As [`Controller::create_database`], in partitions.
     pub fn create_partitioned(
         controller: &mut Controller,
@@ -103,7 +117,7 @@ pub mod internal {
         controller.set_level(crate::registry::EXPIRY_LEVEL);
     }
 
-    /// Announces protocol level 5, which asks no more of the driver than level 4.
+    /// Announces protocol level 5, whose driver must also use [`found_unfinished`].
     pub fn enable_voters_level(controller: &mut Controller) {
         controller.set_level(crate::registry::VOTERS_LEVEL);
     }

@@ -103,6 +103,10 @@ pub const WRITER_IDLE: Duration = Duration::from_secs(1);
 pub const CHECK_RETRY: Duration = Duration::from_millis(200);
 /// How much longer than a probe a conditional write waits for its decider, before another holder takes over.
 pub const DECIDER_MARGIN: Duration = Duration::from_millis(200);
+/// How long a voter leaves the blocks of a chosen proposal unsynced, so that they can share the sync of the next proposal.
+pub(crate) const MERGE_SYNC_DELAY: Duration = Duration::from_millis(5);
+/// Most requests for a report on one database that wait for that sync.
+pub(crate) const MAX_DEFERRED_REPORTS: usize = 256;
 /// Time between a change to a database and the search for an abandoned proposal in it.
 pub const SURVEY_DELAY: Duration = Duration::from_secs(1);
 /// A jump of the wall clock by more than this may be a suspend, which the monotonic clock omits.

@@ -412,6 +412,9 @@ impl<H: Clone> Member<H> {
                 _ => self.copies(now).use_open(database, Work::Agree(task)),
             }
         }
+        for database in self.controller.take_due_syncs(now) {
+            self.copies(now).sync(&database);
+        }
         // A database that does not fit is declined before much of it has arrived.
         if opens {
             self.measure();

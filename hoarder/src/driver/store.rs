@@ -9,7 +9,7 @@ use crdt::internal::{Origin, Write};
 use crdt::{DatabaseId, DatabaseName, Key, Signer, WallTime};
 use hoarder_proto::agreement::Task;
 use hoarder_proto::controller::Input;
-use hoarder_proto::internal::{decode_write, run_task};
+use hoarder_proto::internal::{decode_write, defers_sync, run_task};
 use hoarder_proto::member::{self, Commit};
 
 use hoarder_proto::wire::{Code, Get, Refusal, encode_entry, encode_outcomes};
@@ -243,7 +243,9 @@ pub(super) fn agree(database: Database, task: Task, events: mpsc::Sender<Event>)
             plan.responses
                 .extend(results.map(|(call, result)| answer(&database, call, result)));
         }
-        database.sync_soon();
+        if !defers_sync(&task) {
+            database.sync_soon();
+        }
         member::Event::Agreed(task.finish(plan, &database.merged()))
     });
 }

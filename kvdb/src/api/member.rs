@@ -1,11 +1,12 @@
 //! What a fleet's driver needs from its node for each write.
 
-use crdt::{DatabaseId, VersionVector};
+use crdt::ballots::Ballots;
+use crdt::{DatabaseId, DatabaseName, VersionVector};
 use libp2p::PeerId;
 use tokio::sync::broadcast;
 
 use crate::transport::{EventLoop, NetHandle};
-use crate::{Batch, Database, Node, WriteError, Written};
+use crate::{Batch, Database, Node, ReadError, WriteError, Written};
 
 /// A node's replication, for a part of the same event loop.
 #[derive(Debug)]
@@ -35,6 +36,14 @@ impl Replication {
     pub fn changes(&self) -> broadcast::Receiver<DatabaseId> {
         self.0.durable.subscribe()
     }
+}
+
+/// The merged blocks and the state of agreement of a database, open or closed; `None` if it is not stored here.
+///
+/// # Errors
+/// The store cannot be read.
+pub fn stored_ballots(node: &Node, name: &DatabaseName) -> Result<Option<Ballots>, ReadError> {
+    node.stored_ballots(name)
 }
 
 /// As [`Database::batches`] on a member, but never commits on the calling thread.

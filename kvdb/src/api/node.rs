@@ -4,8 +4,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crdt::PartitionError;
+use crdt::ballots::Ballots;
 use crdt::internal::partition::is_partition;
-use crdt::{DatabaseId, DatabaseName, Durability, Store as _, View as _};
+use crdt::{DatabaseId, DatabaseName, Durability, Store as _};
 use futures::future::BoxFuture;
 use kvdb_proto::engine::types::WriteError;
 use kvdb_proto::error::{ReadError, read_error};
@@ -569,6 +570,10 @@ impl Node {
     /// # Errors
     /// The store cannot be read.
     pub fn stored(&self, name: &DatabaseName) -> Result<Option<crdt::VersionVector>, ReadError> {
+        Ok(self.stored_ballots(name)?.map(|it| it.merged()))
+    }
+
+    pub(crate) fn stored_ballots(&self, name: &DatabaseName) -> Result<Option<Ballots>, ReadError> {
         let found = match self.0.shards.find(name) {
             Ok(found) => found,
             Err(PlaceError::Unavailable { .. }) => None,
@@ -578,8 +583,8 @@ impl Node {
         let Some((shard, record)) = found else {
             return Ok(None);
         };
-        let state = shard.read(|store| store.view(&record.id)?.state())?;
-        Ok(Some(state.merged()))
+        let ballots = shard.read(|store| Ballots::read(record.id, &store.view(&record.id)?))?;
+        Ok(Some(ballots))
     }
 
     /// Free bytes available to this process on the database's disk or, for an unknown database, on the disk with the most.

@@ -220,8 +220,12 @@ impl World {
                     Load::Report => Found::Closed(None),
                     Load::Skip => return None,
                 };
+                if let Some(last) = self.unfinished(id, &database) {
+                    hoarder_proto::internal::found_unfinished(&mut controller, database, last);
+                }
                 Some((database, found))
-            });
+            })
+            .collect();
         let (revision, merged, entries) = store::entries(self, id).unwrap_or_default();
         let all = entries
             .iter()
@@ -230,7 +234,7 @@ impl World {
         let member = Member {
             machine: member::Member::new(
                 controller,
-                found.collect(),
+                found,
                 (merged, all.collect()),
                 is_shared,
                 now,

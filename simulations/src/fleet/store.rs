@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use crdt::ballots::Ballots;
 use crdt::{
-    Change, DatabaseId, Durability, Key, KeyRange, LocalOp, Order, Prefix, Projection, RequestId,
-    Store as _, VersionVector, View as _, WallTime,
+    Change, DatabaseId, Dot, Durability, Key, KeyRange, LocalOp, Order, Prefix, Projection,
+    RequestId, Store as _, VersionVector, View as _, WallTime,
 };
 use hoarder_proto::agreement::Task;
 use hoarder_proto::member::{self, Commit};
@@ -241,7 +242,9 @@ impl World {
         let finish = move |world: &mut Self| {
             let merged = world.stored(id, &handle).unwrap_or_default();
             drop(handle);
-            world.sync_soon(id);
+            if !hoarder_proto::internal::defers_sync(&task) {
+                world.sync_soon(id);
+            }
             world.member_event(id, member::Event::Agreed(task.finish(plan, &merged)));
         };
         match delivery {
@@ -267,6 +270,13 @@ impl World {
         let view = self.nodes.get(id)?.disk().contents().view(database).ok()?;
         let state = view.state().ok()?;
         Some(state.vv.iter().map(|it| (*it.0, it.1.seq)).collect())
+    }
+
+    /// The last block of the unfinished proposal on a node's disk.
+    pub(super) fn unfinished(&self, id: NodeId, database: &DatabaseId) -> Option<Dot> {
+        let view = self.nodes.get(id)?.disk().contents().view(database).ok()?;
+        let (_, blocks) = Ballots::read(*database, &view).ok()?.unfinished()?;
+        blocks.last().map(crdt::Block::dot)
     }
 
     /// Reads a key for a call.

@@ -162,6 +162,7 @@ impl Controller {
             .barrier
             .wake()
             .into_iter()
+            .chain(self.cx.debts.next_sync())
             .chain(busy.then(|| self.last_tick + FAILOVER_TICK))
             .chain(
                 self.cx

@@ -284,7 +284,7 @@ impl<H: Clone> Copies<'_, H> {
         }
     }
 
-    fn sync(&mut self, database: &DatabaseId) {
+    pub(super) fn sync(&mut self, database: &DatabaseId) {
         if let Some(handle) = self.state.handles.get(database)
             && !Defect::CheckNeverSyncs.is_active()
         {

@@ -35,12 +35,16 @@ pub(crate) enum Message {
     Preempted(Ballot, PeerId),
     /// The sender gets no result from this decider, so the recipient should take over.
     Suspect(PeerId),
+    /// The sender has voted for the proposal that ends with this block, under this configuration, and has merged it. Until the
+    /// block is on its disk, it completes no other member's quorum check. From protocol level 5.
+    Merged(Dot, [u8; 16]),
 }
 
 messages! { Message:
     2 (Self::Vote(vote)) [vote]
     3 (Self::Preempted(ballot, decider)) [decider, ballot]
     4 (Self::Suspect(decider)) [decider]
+    10 (Self::Merged(last, configuration)) [last, configuration: "a configuration"]
 }
 
 records! {

@@ -401,6 +401,9 @@ fn call_bodies_keep_their_bytes() {
         TimeMessage::Response(1, report).encode(),
     ];
     assert_pinned(&all, "95d45a4851ba61e5");
+    let merged = Message::Merged(vote.dot(), vote.configuration);
+    assert_pinned(&[merged.encode()], "c89c9f9d26a700eb");
+    assert_eq!(Body::decode(merged.encode()), Ok(Body::Agreement(merged)));
     assert!(
         all.iter()
             .all(|bytes| Body::decode(bytes.clone()).is_ok() && read_any(bytes) > 0)

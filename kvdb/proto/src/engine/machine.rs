@@ -767,9 +767,10 @@ impl<S: Store> Engine<S> {
                     set(replies, index_of(token), Reply::Truncated(Ok(done)));
                 }
                 (Effect::Sealed { block, .. }, _) => sealed.push(block),
-                (Effect::Merged { .. }, Some(delivery)) => {
+                (Effect::Merged { source, .. }, Some(delivery)) => {
                     delivery.merged += 1;
-                    self.owes_sync = true;
+                    // No peer has sent the blocks of a proposal, and the member decides when to sync them.
+                    self.owes_sync |= source != Source::PROPOSAL;
                 }
                 (Effect::Duplicate { .. }, Some(delivery)) => delivery.duplicates += 1,
                 (Effect::Held { .. }, Some(delivery)) => delivery.held += 1,

@@ -9,12 +9,12 @@ use super::harness::{Harness, Read, SECOND, Token, Write, key, put, seeds};
 use crate::fleet::clients::put_if;
 use crate::observe::NodeId;
 
-fn counter() -> Key {
+pub(super) fn counter() -> Key {
     Key::parse("/chain/0").unwrap()
 }
 
 impl Harness {
-    fn with_quorum_of_two(seed: u64) -> (Self, DatabaseId) {
+    pub(super) fn with_quorum_of_two(seed: u64) -> (Self, DatabaseId) {
         // The links are so short that no holder delegates its commits.
         let mut fleet = Self::with_latency(seed, 3, 3, 200);
         (0..3).for_each(|node| fleet.start(node));
@@ -45,7 +45,13 @@ impl Harness {
         )
     }
 
-    fn swap(&mut self, node: NodeId, db: DatabaseId, request: u64, from: Option<Dot>) -> Token {
+    pub(super) fn swap(
+        &mut self,
+        node: NodeId,
+        db: DatabaseId,
+        request: u64,
+        from: Option<Dot>,
+    ) -> Token {
         let condition = from.map_or(Condition::IfAbsent, Condition::IfMatch);
         self.send(
             node,
@@ -56,7 +62,7 @@ impl Harness {
     }
 
     /// Repeats a call that has failed, as a client would.
-    fn result(&mut self, call: impl Fn(&mut Self) -> Token) -> (Code, Option<Dot>) {
+    pub(super) fn result(&mut self, call: impl Fn(&mut Self) -> Token) -> (Code, Option<Dot>) {
         for _ in 0..20 {
             let token = call(self);
             let (code, answer) = self.await_reply(token, 10);

@@ -64,10 +64,7 @@ impl Confirmer<'_> {
             agreement,
         );
         // Otherwise a later acknowledgement releases the group.
-        if barrier
-            .acked(&database, &self.cx.me)
-            .is_some_and(|vv| vv.covers(&dot))
-        {
+        if barrier.is_stored_here(&database, &dot) {
             self.settle(database);
         }
     }

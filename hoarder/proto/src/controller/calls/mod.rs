@@ -94,6 +94,9 @@ impl CallPath<'_> {
     pub(super) fn message(&mut self, from: PeerId, database: DatabaseId, message: Message) {
         self.pipeline()
             .paxos(|it| it.receive(from, database, message));
+        if matches!(message, Message::Merged(..)) {
+            self.confirmer().settle(database);
+        }
     }
 
     /// This node's disk has more blocks.

@@ -160,10 +160,11 @@ impl Rules<'_> {
             && own.is_none_or(|it| it.impact < Impact::Full)
             && !cx.clock.is_disputed()
             && cx.read_quorum(database) <= 2
+            && !cx.debts.owes_sync(database)
             && cx.configuration(database).next.is_none()
             && call.may_forward()
             && !call.unknown
-            && call.delegate.is_none()
+            && !call.was_delegated
             && payload.len() <= MAX_REROUTED_BYTES
             && self.view.durability(database, *durability).needed() > 1
     }

@@ -2,6 +2,7 @@
 
 mod background_write;
 mod clock;
+mod debts;
 mod impairments;
 mod lease;
 mod outbox;
@@ -93,6 +94,7 @@ pub(crate) struct Context {
     pub(crate) registry_merged: VersionVector,
     /// What each member has on disk, and the writes that wait for it.
     pub(crate) barrier: Barrier,
+    pub(crate) debts: debts::Debts,
     /// The databases to reconcile after the current input.
     pub(crate) reconcile: Reconcile,
     pub(crate) out: Outbox,
@@ -138,6 +140,7 @@ impl Context {
             registry_id: registry_id(),
             registry_merged: VersionVector::default(),
             barrier: Barrier::new(me),
+            debts: debts::Debts::default(),
             reconcile: Reconcile::default(),
             out,
             races: BTreeSet::new(),
@@ -451,6 +454,24 @@ impl Context {
     /// How many of the current voters together have every confirmed write.
     pub(crate) fn read_quorum(&self, database: &DatabaseId) -> usize {
         self.configuration(database).current.read()
+    }
+
+    /// Whether a chosen proposal may be confirmed before its blocks are synced. Only if every read quorum can also finish a
+    /// proposal; otherwise a restart could stop reads that have their quorum.
+    pub(crate) fn confirms_merged(&self, database: &DatabaseId) -> bool {
+        let configuration = self.configuration(database);
+        configuration.is_agreed()
+            && configuration.current.read() >= usize::from(configuration.current.write)
+    }
+
+    /// Whether a power failure may have taken the merged blocks of a confirmed write from this voter.
+    pub(crate) fn may_have_lost_merge(&self, database: &DatabaseId) -> bool {
+        let has_voted = || {
+            let holders = self.registry.holders(database);
+            let claim = holders.claims.get(&self.me);
+            holders.votes(&self.me) && claim.is_some_and(|it| it.store == self.local.store)
+        };
+        self.debts.inherited(database).is_some() && self.confirms_merged(database) && has_voted()
     }
 
     /// Whether every confirmed write needs this node's acknowledgement.

@@ -121,6 +121,7 @@ impl Holdings<'_> {
             healthy: self.cx.is_healthy(now)
                 && self.cx.local.store_checked
                 && !relieved
+                && !self.cx.may_have_lost_merge(&database)
                 && !self.databases.is_paused(&database),
             compared: sync.done,
             compared_at: sync.done_at,
@@ -412,6 +413,7 @@ impl Holdings<'_> {
         state.holding.destroyed();
         state.merging = Merging::Running;
         self.cx.barrier.forget(&database, &self.cx.me);
+        self.cx.debts.remove(&database);
         self.cx.reconcile.want(database);
     }
 

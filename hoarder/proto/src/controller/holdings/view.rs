@@ -43,10 +43,22 @@ impl View<'_> {
 
     /// The live, ready holders in routing order, with draining holders last. The first is the decider.
     pub(crate) fn serving(self, database: &DatabaseId) -> Vec<PeerId> {
-        let live = self.cx.membership.live();
         let holders = self.cx.registry.holders(database);
+        self.live_in_order(database, |peer| self.is_ready(database, peer, holders))
+    }
+
+    /// Whether it falls to this node to finish an abandoned proposal. The others cannot see that it may be catching up.
+    pub(crate) fn finishes_proposals(self, database: &DatabaseId) -> bool {
+        let holders = self.cx.registry.holders(database);
+        self.live_in_order(database, |peer| holders.serves(peer))
+            .first()
+            == Some(&self.cx.me)
+    }
+
+    fn live_in_order(self, database: &DatabaseId, keep: impl Fn(&PeerId) -> bool) -> Vec<PeerId> {
+        let live = self.cx.membership.live();
         let mut order = self.cx.registry.ranked(database).to_vec();
-        order.retain(|peer| live.contains(peer) && self.is_ready(database, peer, holders));
+        order.retain(|peer| live.contains(peer) && keep(peer));
         order.sort_by_key(|peer| !self.cx.topology.candidates.contains_key(peer));
         order
     }
@@ -246,6 +258,7 @@ impl View<'_> {
         // Until the store is checked, it may be a restored image.
         let same = self.cx.local.store_checked;
         let was_ready = same
+            && !self.cx.may_have_lost_merge(database)
             && self.cx.registry.holders(database).is_intact(&self.cx.me)
             && claim.is_some_and(|claim| claim.store == self.cx.local.store);
         let ready = holding.readiness() == Readiness::Ready;

@@ -90,7 +90,9 @@ impl Transfer {
         next: &Voters,
     ) {
         let now = cx.last;
-        self.report(self.id, cx.me, View { cx, databases }.report(&database));
+        if !cx.debts.owes_sync(&database) {
+            self.report(self.id, cx.me, View { cx, databases }.report(&database));
+        }
         let (since, due) = self.asked.get_or_insert((now, now));
         if now < *due {
             return;

@@ -7,8 +7,9 @@ mod votes;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use crdt::ballots::Ballot;
 use crdt::mutation::{Defect, Mutation, active};
-use crdt::{DatabaseId, Dot, RequestId};
+use crdt::{Block, DatabaseId, Dot, RequestId};
 use kvdb_proto::PeerId;
 
 use crate::Moment;
@@ -34,8 +35,8 @@ pub(crate) struct PaxosState {
     surveys: BTreeMap<DatabaseId, Moment>,
     /// The tasks that do so.
     surveying: BTreeMap<DatabaseId, u64>,
-    /// The proposals that the last survey found.
-    unsettled: BTreeMap<DatabaseId, Dot>,
+    /// The proposals that the last survey found, each with the highest ballot.
+    unsettled: BTreeMap<DatabaseId, (Dot, Option<Ballot>)>,
     /// Calls that need a new route, and whether this node is unable to decide them.
     pub(super) released: Vec<(u64, bool)>,
     pub(super) chosen: Vec<Proposed>,
@@ -66,6 +67,9 @@ impl Paxos<'_> {
     /// Queues a call for the next proposal, and takes over first if necessary.
     pub(super) fn propose(&mut self, database: DatabaseId, write: (u64, RequestId, Bytes)) {
         self.review(database);
+        if !self.is_ready(&database) {
+            return self.state.released.push((write.0, true));
+        }
         // Another holder may have taken over during the call's quorum check.
         let is_elsewhere =
             |call| self.state.deciders.choose(self.view(), call, true) != Some(self.cx.me);
@@ -104,15 +108,20 @@ impl Paxos<'_> {
     }
 
     fn as_decider(&self, database: &DatabaseId) -> Option<ConfigurationId> {
-        let is_ready = self.databases.readiness(database) == Readiness::Ready
-            && self.cx.registry.holders(database).serves(&self.cx.me);
-        ConfigurationId::as_voter(self.view(), database).filter(|_| is_ready)
+        let serves = self.cx.registry.holders(database).serves(&self.cx.me);
+        ConfigurationId::as_voter(self.view(), database).filter(|_| serves)
     }
 
-    /// Ends a term whose configuration has changed, or whose decider is no longer ready.
+    /// A holder that is catching up decides no calls. It can still finish a proposal, which may be what it waits for.
+    fn is_ready(&self, database: &DatabaseId) -> bool {
+        self.databases.readiness(database) == Readiness::Ready
+    }
+
+    /// Ends a term whose configuration has changed, or whose decider is no longer ready for its calls.
     pub(super) fn review(&mut self, database: DatabaseId) {
         if let Some(term) = self.state.terms.get(&database)
-            && Some(term.configuration) != self.as_decider(&database)
+            && (Some(term.configuration) != self.as_decider(&database)
+                || (term.has_calls() && !self.is_ready(&database)))
         {
             self.resign(database, false);
         }
@@ -204,6 +213,12 @@ impl Paxos<'_> {
                     .deciders
                     .learn(self.calls, database, (ballot, decider));
             }
+            Message::Merged(last, configuration) => {
+                if ConfigurationId::of(self.cx, &database).is_some_and(|it| it.id == configuration)
+                {
+                    self.cx.barrier.ack_merged(database, from, last);
+                }
+            }
             Message::Suspect(decider) if decider == self.cx.me => {}
             Message::Suspect(decider) => self.state.deciders.suspect(database, decider),
         }
@@ -234,6 +249,12 @@ impl Paxos<'_> {
             outcome,
         }: Done,
     ) {
+        // Also if the poll has moved on meanwhile.
+        if let Outcome::Merged(Some(unsynced)) = outcome
+            && !self.cx.own(&database).covers(&unsynced)
+        {
+            self.cx.debts.merged(database, unsynced, self.cx.last);
+        }
         if self.state.polls.awaits(&database, id) {
             self.state
                 .polls
@@ -275,21 +296,59 @@ impl Paxos<'_> {
         if let Some(highest) = found.highest {
             self.state.deciders.learn(self.calls, database, highest);
         }
+        let unfinished = found.unfinished.as_ref().and_then(|it| it.1.last());
+        let has_lost =
+            |last: Dot| !found.merged.covers(&last) && unfinished.map(Block::dot) != Some(last);
+        if self.cx.debts.inherited(&database).is_some_and(has_lost) {
+            self.cx.debts.remove(&database);
+            self.cx.reconcile.want(database);
+        }
         let Some(dot) = found.unsettled else {
             return;
         };
-        self.state.unsettled.insert(database, dot);
+        let seen = (dot, found.highest.map(|it| it.0));
+        self.state.unsettled.insert(database, seen);
         self.state
             .surveys
             .insert(database, self.cx.last + SURVEY_DELAY);
-        if before == Some(dot)
-            && self.view().decider(&database) == Some(self.cx.me)
+        // A holder that waits for the proposal has more reason to finish it: the first does so at once, and any other if nobody has.
+        let (is_abandoned, is_first) = (
+            before == Some(seen),
+            self.view().finishes_proposals(&database),
+        );
+        let is_due = if self.cx.may_have_lost_merge(&database) {
+            is_abandoned || is_first
+        } else {
+            is_abandoned && is_first
+        };
+        if is_due
             && self.view().has_quorum(&database, |_| true)
             && self.state.terms.get(&database).is_none_or(Term::is_idle)
         {
             self.resign(database, false);
             self.take_over(database);
         }
+    }
+
+    fn start_surveys(&mut self, now: Moment) {
+        for database in self.cx.debts.databases() {
+            if self.cx.may_have_lost_merge(&database) && self.cx.local.store_checked {
+                self.state.surveys.entry(database).or_insert(now);
+            }
+        }
+        self.state.surveys.retain(|&database, at| {
+            if now < *at {
+                return true;
+            }
+            let kind = if self.cx.may_have_lost_merge(&database) {
+                Kind::Inspect
+            } else {
+                Kind::Survey
+            };
+            let task = self.cx.out.task(database, kind);
+            self.state.surveying.insert(database, task);
+            false
+        });
     }
 
     /// Repeats requests, starts surveys, and moves calls away from a decider that makes no progress.
@@ -304,14 +363,7 @@ impl Paxos<'_> {
                 .announce(self.cx, self.databases, database, None);
             self.advance(database);
         }
-        self.state.surveys.retain(|database, at| {
-            if now >= *at {
-                self.state
-                    .surveying
-                    .insert(*database, self.cx.out.task(*database, Kind::Survey));
-            }
-            now < *at
-        });
+        self.start_surveys(now);
         let view = View {
             cx: self.cx,
             databases: self.databases,

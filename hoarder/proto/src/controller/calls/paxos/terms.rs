@@ -69,6 +69,10 @@ impl Term {
         matches!(self.phase, Phase::Idle)
     }
 
+    pub(super) fn has_calls(&self) -> bool {
+        !(self.batch.is_empty() && self.queue.is_empty())
+    }
+
     pub(super) fn awaits(&self, task: u64) -> bool {
         matches!(self.phase, Phase::Writing(id) if id == task)
     }

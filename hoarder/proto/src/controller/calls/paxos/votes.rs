@@ -1,7 +1,7 @@
 //! Acceptors and learners. Each holder votes on the latest promise or proposal, and merges a proposal once a quorum has voted.
 //!
-//! Votes go to all holders, so a holder merges the blocks half a round trip before the decider does, and its acknowledgement
-//! follows its vote at once.
+//! Votes go to all holders, so a holder merges the blocks half a round trip before the decider does, and reports that right after
+//! its vote.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +25,7 @@ pub(super) struct ConfigurationId {
 }
 
 impl ConfigurationId {
-    fn of(cx: &Context, database: &DatabaseId) -> Option<Self> {
+    pub(super) fn of(cx: &Context, database: &DatabaseId) -> Option<Self> {
         cx.registry.live(database)?;
         let Holders {
             configuration,
@@ -81,7 +81,10 @@ enum Phase {
     Inspecting(u64),
     /// With the proposal's blocks that are not merged.
     Voted(Vec<Block>),
-    Merging(u64),
+    /// This task merges the blocks up to this one.
+    Merging(u64, Dot),
+    /// The decider has yet to learn that they are merged.
+    Merged(Dot),
     Chosen,
     Preempted(Ballot, PeerId),
 }
@@ -181,7 +184,12 @@ impl Polls {
         databases: &Databases,
         database: DatabaseId,
     ) {
-        let is_open = |poll: &&mut Poll| matches!(poll.phase, Phase::Storing | Phase::Voted(_));
+        let is_open = |poll: &&mut Poll| {
+            matches!(
+                poll.phase,
+                Phase::Storing | Phase::Voted(_) | Phase::Merged(_)
+            )
+        };
         let Some(poll) = self.0.get_mut(&database).filter(is_open) else {
             return;
         };
@@ -193,14 +201,32 @@ impl Polls {
             .is_quorum(|it| poll.voters.contains(it))
             || Defect::ProposalMergedEarly.is_active();
         let durable = cx.barrier.acked(&database, &cx.me);
+        let is_durable = |dot: &Dot| durable.is_some_and(|vv| vv.covers(dot));
+        let configuration = cx.configuration(&database);
+        let defers_sync = cx.confirms_merged(&database) && configuration.next.is_none();
         match &mut poll.phase {
-            Phase::Storing if durable.is_some_and(|vv| vv.covers(&poll.vote.dot())) => {
+            Phase::Storing if is_durable(&poll.vote.dot()) => {
                 poll.phase = Phase::Inspecting(cx.out.task(database, Kind::Inspect));
             }
-            Phase::Voted(blocks) if is_chosen && blocks.is_empty() => poll.phase = Phase::Chosen,
             Phase::Voted(blocks) if is_chosen => {
-                let merge = Kind::Merge(std::mem::take(blocks));
-                poll.phase = Phase::Merging(cx.out.task(database, merge));
+                let blocks = std::mem::take(blocks);
+                poll.phase = blocks.last().map(Block::dot).map_or(Phase::Chosen, |last| {
+                    let merge = Kind::Merge {
+                        blocks,
+                        defers_sync,
+                    };
+                    Phase::Merging(cx.out.task(database, merge), last)
+                });
+            }
+            // Replication would acknowledge the blocks only after a delay, since the decider has not sent them.
+            &mut Phase::Merged(last) if defers_sync || is_durable(&last) => {
+                poll.phase = Phase::Chosen;
+                if poll.vote.decider == cx.me {
+                    cx.barrier.ack_merged(database, cx.me, last);
+                } else if configuration.is_agreed() {
+                    let merged = Message::Merged(last, poll.vote.configuration);
+                    cx.send(poll.vote.decider, database, &merged);
+                }
             }
             _ => {}
         }
@@ -208,7 +234,7 @@ impl Polls {
 
     pub(super) fn awaits(&self, database: &DatabaseId, task: u64) -> bool {
         let phase = self.0.get(database).map(|poll| &poll.phase);
-        matches!(phase, Some(Phase::Inspecting(id) | Phase::Merging(id)) if *id == task)
+        matches!(phase, Some(Phase::Inspecting(id) | Phase::Merging(id, _)) if *id == task)
     }
 
     /// Handles the outcome of the task that the poll [awaits](Self::awaits). After a failure, the decider's next request repeats it.
@@ -223,10 +249,12 @@ impl Polls {
             return;
         };
         let may_vote = poll.may_vote(View { cx, databases }, &database);
-        poll.phase = Phase::Storing;
-        match outcome {
-            Outcome::Merged => poll.phase = Phase::Chosen,
-            Outcome::Inspected(found) if may_vote => match found.highest {
+        match (outcome, std::mem::replace(&mut poll.phase, Phase::Storing)) {
+            (Outcome::Merged(_), Phase::Merging(_, last)) => {
+                poll.phase = Phase::Merged(last);
+                self.advance(cx, databases, database);
+            }
+            (Outcome::Inspected(found), _) if may_vote => match found.highest {
                 Some((ballot, decider))
                     if ballot > poll.vote.ballot && !active(Mutation::FleetAllDecide) =>
                 {
@@ -260,9 +288,9 @@ impl Polls {
 
     /// Whether a quorum has voted for the record, and its blocks are merged here.
     pub(super) fn is_chosen(&self, database: &DatabaseId, dot: Dot) -> bool {
-        self.0
-            .get(database)
-            .is_some_and(|it| it.vote.dot() == dot && matches!(it.phase, Phase::Chosen))
+        self.0.get(database).is_some_and(|it| {
+            it.vote.dot() == dot && matches!(it.phase, Phase::Merged(_) | Phase::Chosen)
+        })
     }
 
     /// The highest ballot that the poll has met, with its decider.

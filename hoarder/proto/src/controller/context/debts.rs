@@ -1,0 +1,117 @@
+//! The disk syncs that a voter owes for chosen proposals.
+//!
+//! A conditional write is confirmed once a write quorum has its proposal on disk and its blocks merged. Quorum checks compare only
+//! what is on disk, so such a voter sends no report until it has synced the blocks. After a power failure it cannot know whether it
+//! had merged an unfinished proposal, and counts for no read until the holders have finished that. See `docs/design/agreement.md`.
+
+use std::collections::BTreeMap;
+
+use crdt::mutation::Defect;
+use crdt::{DatabaseId, Dot, VersionVector};
+use kvdb_proto::PeerId;
+
+use crate::Moment;
+use crate::limits::{MAX_DEFERRED_REPORTS, MERGE_SYNC_DELAY};
+
+/// A member, and the id of its request for a report.
+type Request = (PeerId, u64);
+
+#[derive(Debug)]
+struct Debt {
+    /// The last block of the proposal.
+    last: Dot,
+    cause: Cause,
+}
+
+#[derive(Debug)]
+enum Cause {
+    /// The blocks are merged.
+    Merged {
+        /// When to start a sync, unless one has been started.
+        due: Option<Moment>,
+        requests: Vec<Request>,
+    },
+    /// The proposal was unfinished at the start.
+    Inherited,
+}
+
+/// At most one debt for each database: a voter syncs the next proposal before it votes, and with it the blocks of the last.
+#[derive(Debug, Default)]
+pub(crate) struct Debts(BTreeMap<DatabaseId, Debt>);
+
+impl Debts {
+    pub(crate) fn inherit(&mut self, database: DatabaseId, last: Dot) {
+        let cause = Cause::Inherited;
+        self.0.insert(database, Debt { last, cause });
+    }
+
+    /// Records merged blocks. Their sync is delayed, since it would hold up that of a caller's next proposal.
+    pub(crate) fn merged(&mut self, database: DatabaseId, last: Dot, now: Moment) {
+        let requests = self.remove(&database);
+        let due = Some(now + MERGE_SYNC_DELAY);
+        let cause = Cause::Merged { due, requests };
+        self.0.insert(database, Debt { last, cause });
+    }
+
+    /// Whether a report would omit blocks that may be confirmed.
+    pub(crate) fn owes_sync(&self, database: &DatabaseId) -> bool {
+        let debt = self.0.get(database);
+        debt.is_some_and(|it| matches!(it.cause, Cause::Merged { .. }))
+    }
+
+    /// The last block of a proposal that was unfinished at the start.
+    pub(crate) fn inherited(&self, database: &DatabaseId) -> Option<Dot> {
+        let debt = self.0.get(database)?;
+        matches!(debt.cause, Cause::Inherited).then_some(debt.last)
+    }
+
+    pub(crate) fn databases(&self) -> impl Iterator<Item = DatabaseId> {
+        self.0.keys().copied()
+    }
+
+    /// Returns whether a request for a report must wait for the sync, which is then due. Requesters repeat the ones that are dropped.
+    pub(crate) fn defer(&mut self, database: &DatabaseId, request: Request, now: Moment) -> bool {
+        match self.0.get_mut(database).map(|it| &mut it.cause) {
+            Some(Cause::Merged { due, requests }) if !Defect::ReportOmitsMerged.is_active() => {
+                *due = due.and(Some(now));
+                if requests.len() < MAX_DEFERRED_REPORTS {
+                    requests.push(request);
+                }
+                true
+            }
+            _ => false,
+        }
+    }
+
+    /// Ends a debt that this node's disk covers, and returns the requests that waited for that.
+    pub(crate) fn repay(&mut self, database: &DatabaseId, durable: &VersionVector) -> Vec<Request> {
+        match self.0.get(database) {
+            Some(debt) if durable.covers(&debt.last) => self.remove(database),
+            _ => Vec::new(),
+        }
+    }
+
+    pub(crate) fn remove(&mut self, database: &DatabaseId) -> Vec<Request> {
+        match self.0.remove(database).map(|it| it.cause) {
+            Some(Cause::Merged { requests, .. }) => requests,
+            Some(Cause::Inherited) | None => Vec::new(),
+        }
+    }
+
+    pub(crate) fn next_sync(&self) -> Option<Moment> {
+        let due = |debt: &Debt| match debt.cause {
+            Cause::Merged { due, .. } => due,
+            Cause::Inherited => None,
+        };
+        self.0.values().filter_map(due).min()
+    }
+
+    /// The databases that the driver must sync now.
+    pub(crate) fn take_due(&mut self, now: Moment) -> Vec<DatabaseId> {
+        let take = |(database, debt): (&DatabaseId, &mut Debt)| match &mut debt.cause {
+            Cause::Merged { due, .. } => due.take_if(|at| now >= *at).map(|_| *database),
+            Cause::Inherited => None,
+        };
+        self.0.iter_mut().filter_map(take).collect()
+    }
+}
