@@ -1,5 +1,5 @@
 //! A write confirmed under `require(k)` is on the k disks that the response names. It then stays on k disks, less those that
-//! faults have destroyed since it was last on k.
+//! faults have destroyed since it was last on k. A disk can have a conditional write within its chosen proposal.
 
 use crdt::DatabaseId;
 use hoarder_proto::Durability::Require;
@@ -100,7 +100,10 @@ pub(super) fn count(
             write.losses = write.losses.max(1);
         }
         let (dot, k, losses) = (write.dot, usize::from(write.k), write.losses);
-        let copies = disks.iter().filter(|(_, dots)| dots.contains(&dot)).count();
+        let copies = disks
+            .iter()
+            .filter(|(_, dots)| write.is_among(dots))
+            .count();
         if copies >= k {
             write.losses = 0;
         } else if copies + losses < k {

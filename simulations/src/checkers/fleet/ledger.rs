@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crdt::{DatabaseId, Dot};
+use crdt::{Block, DatabaseId, Dot, Key};
 use hoarder_proto::Durability;
 
 use super::super::{Copy, Model};
@@ -13,6 +13,8 @@ use crate::time::Time;
 #[derive(Debug, Clone)]
 pub(super) struct Confirmed {
     pub(super) dot: Dot,
+    /// The proposal that contains the block, if agreement has ordered it.
+    proposal: Option<Dot>,
     pub(super) at: Time,
     /// The number of disks that must have the write, less `losses`.
     pub(super) k: u8,
@@ -25,6 +27,11 @@ pub(super) struct Confirmed {
 }
 
 impl Confirmed {
+    /// Whether a disk with these blocks has the write.
+    pub(super) fn is_among(&self, dots: &BTreeSet<Dot>) -> bool {
+        dots.contains(&self.dot) || self.proposal.is_some_and(|it| dots.contains(&it))
+    }
+
     pub(super) fn must_survive(&self) -> bool {
         self.losses < usize::from(self.k)
     }
@@ -50,6 +57,17 @@ pub(super) struct Ledger {
 /// The blocks of a copy that survive a power loss.
 pub(super) fn synced(copy: &Copy) -> BTreeSet<Dot> {
     copy.order.iter().take(copy.synced).copied().collect()
+}
+
+/// The record that contains a block of a term. It is the term's last block before it that only writes the reserved key.
+fn proposal_of(database: DatabaseId, dot: Dot, model: &Model) -> Option<Dot> {
+    let block = |seq| model.blocks.get(&(database, Dot { seq, ..dot }));
+    let is_record = |it: &&Block| {
+        it.answers().is_empty() && matches!(it.ops(), [op] if op.key == Key::ballots())
+    };
+    block(1).filter(is_record)?;
+    let mut earlier = (1..dot.seq).rev().map_while(block);
+    earlier.find(is_record).map(Block::dot)
 }
 
 fn contains(dots: &DotsByCopy, node: NodeId, database: DatabaseId, dot: &Dot) -> bool {
@@ -99,9 +117,12 @@ impl Ledger {
                 ..
             }) if !self.dropped.contains(database) => {
                 // A disk may have been destroyed while its acknowledgement was in flight.
-                let lost = |node: &&NodeId| contains(&self.destroyed, **node, *database, dot);
+                let proposal = proposal_of(*database, *dot, model);
+                let stored = proposal.as_ref().unwrap_or(dot);
+                let lost = |node: &&NodeId| contains(&self.destroyed, **node, *database, stored);
                 self.writes.entry(*database).or_default().push(Confirmed {
                     dot: *dot,
+                    proposal,
                     at: model.now,
                     k: *k.min(lowest).min(self.requested.get(database).unwrap_or(k)),
                     losses: named.iter().filter(lost).count(),
@@ -122,7 +143,7 @@ impl Ledger {
         now: Time,
     ) {
         for write in self.writes.get_mut(&database).into_iter().flatten() {
-            if lost.contains(&write.dot) {
+            if write.is_among(&lost) {
                 write.losses += 1;
                 write.lost_at = Some(now);
             }
@@ -151,6 +172,7 @@ impl Ledger {
         model: &Model,
     ) -> bool {
         let copy = model.copy(node, database);
+        let dot = &proposal_of(database, *dot, model).unwrap_or(*dot);
         copy.order.iter().take(copy.synced).any(|it| it == dot)
             || contains(&self.released, node, database, dot)
             || contains(&self.destroyed, node, database, dot)
