@@ -35,11 +35,11 @@ use kvdb_proto::PeerId;
 use crate::agreement::Done;
 use crate::claims::{Readiness, Want};
 use crate::limits::{
-    HOUSEKEEPING_INTERVAL, LONG_PAUSE, MAX_DEADLINE, MIN_LINK_TIMEOUT, REGISTRY_LEASE,
-    SUSPEND_THRESHOLD,
+    CLIENT_FAILOVER, HOUSEKEEPING_INTERVAL, LONG_PAUSE, MAX_DEADLINE, MIN_LINK_TIMEOUT,
+    REGISTRY_LEASE, SUSPEND_THRESHOLD,
 };
 use crate::registry::{Entries, NewSettings, Touched};
-use crate::routing::Origin;
+use crate::routing::{self, Origin};
 use crate::wire::{Answer, Body, Code, Frame, Refusal, Report};
 use crate::{Moment, StoreId};
 
@@ -331,6 +331,9 @@ impl Controller {
                 self.call_path()
                     .call(origin, request, database, operation, deadline);
             }
+            // A conditional write can leave for another decider during its commit.
+            Input::Committed(call, ..) | Input::Needless(call, ..) | Input::Answered(call, ..)
+                if !self.calls.calls.wake(call, routing::Waiting::Store) => {}
             Input::Committed(call, dot, payload) => {
                 self.calls.committed(call, dot, payload);
             }

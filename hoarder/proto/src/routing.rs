@@ -58,17 +58,16 @@ pub struct Call {
     tried: BTreeSet<PeerId>,
     /// The last member that timed out with its connection still open, and may yet execute the call.
     silent: Option<PeerId>,
-    /// The holder that the call was forwarded to, and the attempt's deadline.
-    sent: Option<(PeerId, Moment)>,
+    pub(crate) waiting: Waiting,
     /// An earlier attempt may have committed.
     pub(crate) unknown: bool,
     /// The call is routed to this node.
     pub here: bool,
     /// It could not be carried out here.
     unable: bool,
-    /// The holder that was asked to commit it for this node.
-    pub(crate) delegate: Option<PeerId>,
-    /// A credential was removed during its current attempt, so only its caller may start another.
+    /// Another holder was asked to commit it for this node.
+    pub(crate) was_delegated: bool,
+    /// A credential was removed or the node was paused during its current attempt, so only its caller may start another.
     pub(crate) needs_authorization: bool,
     /// The local copy is known to have the outcome of its request.
     pub(crate) is_recorded: bool,
@@ -78,7 +77,8 @@ pub struct Call {
     pub(crate) check: Option<Check>,
     /// What the store reported for the ops of a write.
     pub(crate) outcomes: Bytes,
-    stage: Stage,
+    /// Only a quorum check for a local reader: never forwarded, and never reaches the store.
+    pub(crate) is_check_only: bool,
 }
 
 /// A write's quorum check, which gives it its stamp.
@@ -89,14 +89,39 @@ pub(crate) struct Check {
     pub(crate) is_required: bool,
 }
 
-/// How far a call has come at this node.
+/// The one place where a call waits. The tables of those places only index calls: an event moves a call on if it still waits there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Stage {
-    Routed,
-    /// Waits here, and has not reached the store.
-    Held,
-    /// Only a quorum check for a local reader: never forwarded, and never reaches the store.
-    CheckOnly,
+pub(crate) enum Waiting {
+    /// For its next step, within the current input.
+    Step,
+    /// For the holder that it was forwarded to, until this time.
+    Reply(PeerId, Moment),
+    /// For enough holders, or for a lease.
+    Holders,
+    /// For its quorum check.
+    Check,
+    /// For this inspection of the local copy.
+    Inspection(u64),
+    /// To be sent to this holder, which commits it for this node.
+    Delegation(PeerId),
+    /// For the next proposal of this node's term.
+    Term,
+    /// For the local read or commit.
+    Store,
+    /// For a proposal or a delegated commit, which may take effect even after the attempt has ended.
+    Verdict,
+    /// For enough holders to have its result on disk.
+    Barrier,
+}
+
+impl Waiting {
+    /// The call waits at this node, and has had no effect in its current attempt.
+    fn is_held(self) -> bool {
+        matches!(
+            self,
+            Self::Holders | Self::Check | Self::Inspection(_) | Self::Delegation(_) | Self::Term
+        )
+    }
 }
 
 /// All calls of one node.
@@ -182,11 +207,11 @@ impl Calls {
             deadline,
             tried: BTreeSet::new(),
             silent: None,
-            sent: None,
+            waiting: Waiting::Step,
             unknown: false,
             here: false,
             unable: false,
-            delegate: None,
+            was_delegated: false,
             needs_authorization: false,
             is_recorded: false,
             waits: None,
@@ -271,9 +296,13 @@ impl Calls {
         if let Some(uses) = self.in_use.get_mut(&call.database) {
             uses.here = uses.here + usize::from(call.here) - usize::from(was_here);
         }
-        if let Route::Forward(peer) = route {
-            call.sent = Some((peer, (now + FORWARD_PATIENCE).min(call.deadline)));
-        }
+        call.unknown |= call.is_in_flight();
+        call.waiting = match route {
+            Route::Forward(peer) => {
+                Waiting::Reply(peer, (now + FORWARD_PATIENCE).min(call.deadline))
+            }
+            Route::Here { .. } | Route::End(_) => Waiting::Step,
+        };
         route
     }
 
@@ -287,12 +316,12 @@ impl Calls {
     /// Records a response and returns whether to reroute the call; `None` unless the call is waiting for `from`.
     pub fn answered(&mut self, number: u64, from: PeerId, code: Code) -> Option<bool> {
         let call = self.open.get_mut(&number)?;
-        let (peer, _) = call.sent.filter(|(peer, _)| *peer == from)?;
+        let peer = call.forwarded_to().filter(|peer| *peer == from)?;
         if !code.is_retried() {
             self.choice.served(call.database, peer);
             return Some(false);
         }
-        call.sent = None;
+        call.waiting = Waiting::Step;
         call.tried.insert(peer);
         call.unknown |= code == Code::Broken;
         Some(true)
@@ -301,14 +330,14 @@ impl Calls {
     /// As [`Self::answered`], but a final response also ends the attempt.
     pub(crate) fn end_attempt(&mut self, number: u64, from: PeerId, code: Code) -> Option<bool> {
         let reroutes = self.answered(number, from, code)?;
-        self.open.get_mut(&number)?.sent = None;
+        self.open.get_mut(&number)?.waiting = Waiting::Step;
         Some(reroutes)
     }
 
     /// Records that the call is committed locally and awaits acknowledgements.
     pub fn waits(&mut self, number: u64, now: Moment) {
         if let Some(call) = self.open.get_mut(&number) {
-            call.waits = Some(now + UNDERWAY_INTERVAL);
+            (call.waiting, call.waits) = (Waiting::Barrier, Some(now + UNDERWAY_INTERVAL));
         }
     }
 
@@ -337,29 +366,32 @@ impl Calls {
         }
     }
 
-    /// The call waits here before it reaches the store.
-    pub(crate) fn hold(&mut self, number: u64, now: Moment) {
-        let Some(call) = self
-            .open
-            .get_mut(&number)
-            .filter(|call| !call.is_check_only())
-        else {
+    /// The call waits at this node.
+    pub(crate) fn wait(&mut self, number: u64, waiting: Waiting, now: Moment) {
+        let Some(call) = self.open.get_mut(&number) else {
             return;
         };
-        call.stage = Stage::Held;
-        // A read may as well be retried at another holder; a write would be applied twice.
-        if call.is_write() {
-            call.waits.get_or_insert(now + UNDERWAY_INTERVAL);
-        }
+        call.waiting = waiting;
+        call.unknown |= waiting == Waiting::Verdict;
+        call.was_delegated |= matches!(waiting, Waiting::Delegation(_));
+        // A read may as well be retried at another holder; a write would be applied twice. A store that hangs must not keep either.
+        let reports = call.is_write() && waiting != Waiting::Store;
+        call.waits = reports.then(|| call.waits.unwrap_or(now + UNDERWAY_INTERVAL));
     }
 
-    /// Marks the writes of local callers after a credential was removed, and returns those that wait here.
+    /// Ends a wait, and returns whether the call was in it.
+    pub(crate) fn wake(&mut self, number: u64, from: Waiting) -> bool {
+        let call = self.open.get_mut(&number).filter(|it| it.waiting == from);
+        call.map(|it| it.waiting = Waiting::Step).is_some()
+    }
+
+    /// Marks the writes of local callers after a credential was removed or a pause, and returns those that wait here.
     pub(crate) fn deauthorize(&mut self) -> Vec<u64> {
         let mut held = Vec::new();
         for (number, call) in &mut self.open {
             if call.is_write() && call.may_forward() {
                 call.needs_authorization = true;
-                held.extend((call.stage == Stage::Held && call.sent.is_none()).then_some(*number));
+                held.extend(call.waiting.is_held().then_some(*number));
             }
         }
         held
@@ -369,29 +401,6 @@ impl Calls {
     pub(crate) fn detach(&mut self, number: u64) {
         if let Some(call) = self.open.get_mut(&number) {
             call.origins.clear();
-        }
-    }
-
-    /// The call goes to the store.
-    pub(crate) fn release(&mut self, number: u64) {
-        if let Some(call) = self.open.get_mut(&number) {
-            call.stage = Stage::Routed;
-            call.waits = None;
-        }
-    }
-
-    /// The call is in a proposal or a delegation, which may take effect even after this attempt has ended.
-    pub(crate) fn propose(&mut self, number: u64, now: Moment) {
-        if let Some(call) = self.open.get_mut(&number) {
-            (call.stage, call.unknown) = (Stage::Routed, true);
-            call.waits.get_or_insert(now + UNDERWAY_INTERVAL);
-        }
-    }
-
-    /// The call waits here to be delegated.
-    pub(crate) fn delegate(&mut self, number: u64, to: PeerId) {
-        if let Some(call) = self.open.get_mut(&number) {
-            (call.stage, call.delegate) = (Stage::Held, Some(to));
         }
     }
 
@@ -411,7 +420,7 @@ impl Calls {
 
     pub(crate) fn check_only(&mut self, number: u64) {
         if let Some(call) = self.open.get_mut(&number) {
-            call.stage = Stage::CheckOnly;
+            call.is_check_only = true;
         }
     }
 
@@ -424,10 +433,10 @@ impl Calls {
     pub(crate) fn forwarded(&self) -> impl Iterator<Item = (u64, PeerId)> {
         self.open
             .iter()
-            .filter_map(|(number, call)| Some((*number, call.sent?.0)))
+            .filter_map(|(number, call)| Some((*number, call.forwarded_to()?)))
     }
 
-    /// Stops waiting for the member that a call was forwarded to.
+    /// Ends a call's wait after a timeout.
     pub(crate) fn abandon(&mut self, number: u64) {
         if let Some(call) = self.open.get_mut(&number) {
             call.timed_out(number, &mut self.choice);
@@ -447,7 +456,7 @@ impl Calls {
     pub(crate) fn withdrawn(&mut self, origin: Origin, database: DatabaseId, request: RequestId) {
         if let Some(&number) = self.by_request.get(&(database, request))
             && let Some(call) = self.open.get_mut(&number)
-            && call.stage == Stage::Held
+            && call.waiting.is_held()
         {
             call.origins.retain(|waiting| *waiting != origin);
             if call.origins.is_empty() {
@@ -483,7 +492,7 @@ impl Calls {
     /// Records a progress notice from the holder, which extends the forwarding timeout to the call's deadline.
     pub fn is_underway(&mut self, number: u64, from: PeerId) {
         if let Some(call) = self.open.get_mut(&number)
-            && let Some((peer, until)) = &mut call.sent
+            && let Waiting::Reply(peer, until) = &mut call.waiting
             && *peer == from
         {
             *until = call.deadline;
@@ -495,7 +504,7 @@ impl Calls {
         let lost = self
             .open
             .iter_mut()
-            .filter(|(_, call)| call.sent.is_some_and(|(to, _)| to == *peer));
+            .filter(|(_, call)| call.forwarded_to() == Some(*peer));
         lost.map(|(number, call)| call.broken(*number, &mut self.choice))
             .collect()
     }
@@ -507,7 +516,7 @@ impl Calls {
         for (&number, call) in &mut self.open {
             if now >= call.deadline {
                 ended.push(number);
-            } else if call.sent.is_some_and(|(_, until)| now >= until) {
+            } else if matches!(call.waiting, Waiting::Reply(_, until) if now >= until) {
                 late.push(call.timed_out(number, &mut self.choice));
             }
         }
@@ -550,7 +559,7 @@ impl Calls {
         let writes_here = |call: &Call| call.is_executing() && call.is_write();
         self.open
             .get(&number)
-            .is_some_and(|call| call.unknown || call.sent.is_some() || writes_here(call))
+            .is_some_and(|call| call.unknown || call.is_in_flight() || writes_here(call))
     }
 
     /// Whether calls use the database.
@@ -582,9 +591,7 @@ impl Call {
     /// All that decides the path of a call. `None` if that also depends on its earlier attempts or its payload.
     pub(crate) fn class(&self) -> Option<impl PartialEq + use<>> {
         let is_first_attempt = self.tried.is_empty()
-            && self.sent.is_none()
-            && self.delegate.is_none()
-            && !(self.unknown || self.unable || self.needs_authorization);
+            && !(self.unknown || self.was_delegated || self.unable || self.needs_authorization);
         let flags = match self.operation {
             Operation::Read {
                 stale, confirmed, ..
@@ -616,10 +623,6 @@ impl Call {
         }
     }
 
-    pub(crate) fn is_check_only(&self) -> bool {
-        self.stage == Stage::CheckOnly
-    }
-
     pub(crate) fn is_write(&self) -> bool {
         matches!(self.operation, Operation::Write { .. })
     }
@@ -630,7 +633,14 @@ impl Call {
 
     /// Whether a forwarded attempt has neither been answered nor abandoned.
     pub(crate) fn is_in_flight(&self) -> bool {
-        self.sent.is_some()
+        self.forwarded_to().is_some()
+    }
+
+    fn forwarded_to(&self) -> Option<PeerId> {
+        match self.waiting {
+            Waiting::Reply(peer, _) => Some(peer),
+            _ => None,
+        }
     }
 
     pub(crate) fn has_tried(&self, peer: &PeerId) -> bool {
@@ -642,7 +652,7 @@ impl Call {
     }
 
     pub(crate) fn may_forward(&self) -> bool {
-        !self.is_check_only()
+        !self.is_check_only
             && self
                 .origins
                 .iter()
@@ -660,19 +670,19 @@ impl Call {
     }
 
     fn timed_out(&mut self, number: u64, choice: &mut Choice) -> u64 {
-        self.silent = self.sent.map(|(peer, _)| peer).or(self.silent);
+        self.silent = self.forwarded_to().or(self.silent);
         self.broken(number, choice)
     }
 
     fn is_executing(&self) -> bool {
-        self.here && self.stage == Stage::Routed
+        self.here && !self.waiting.is_held() && !self.is_check_only
     }
 
     fn broken(&mut self, number: u64, choice: &mut Choice) -> u64 {
-        if let Some((peer, until)) = self.sent.take() {
+        self.unknown |= self.waiting != Waiting::Step && !self.waiting.is_held();
+        if let Waiting::Reply(peer, until) = std::mem::replace(&mut self.waiting, Waiting::Step) {
             choice.failed.insert(peer, until + FORWARD_PATIENCE);
             self.tried.insert(peer);
-            self.unknown = true;
         }
         number
     }

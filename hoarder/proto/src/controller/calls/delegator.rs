@@ -41,7 +41,7 @@ use crate::limits::{
     BUSY_PERIOD, BUSY_WRITES, DELEGATION_BACKOFF, DISTANT_LINK, MAX_GROUP_BYTES, MAX_GROUP_WRITES,
 };
 use crate::registry::EXPIRY_LEVEL;
-use crate::routing::Calls;
+use crate::routing::{Calls, Waiting};
 use crate::wire::{Delegation, Frame, Operation, Report};
 
 /// Writes that go to one holder together.
@@ -184,7 +184,7 @@ impl Delegator {
                     bytes += payload.len();
                     writes.push((call.request, payload.clone()));
                     numbers.push(number);
-                    calls.propose(number, cx.last);
+                    calls.wait(number, Waiting::Verdict, cx.last);
                 }
             }
             if writes.is_empty() {

@@ -27,7 +27,7 @@ use crate::agreement::{self, Done};
 use crate::barrier::Durability;
 use crate::claims::Readiness;
 use crate::limits::{DEFAULT_DEADLINE, MAX_CALLS};
-use crate::routing::{Begun, NOTHING, Origin};
+use crate::routing::{Begun, NOTHING, Origin, Waiting};
 use crate::wire::{Answer, Code, Delegation, Frame, Message, Operation, Refusal, Report};
 
 use confirmation::Confirmer;
@@ -192,6 +192,9 @@ impl CallPath<'_> {
         let Some((call, purpose)) = self.state.inspections.remove(&done.id) else {
             return self.pipeline().paxos(|it| it.done(done));
         };
+        if !self.state.calls.wake(call, Waiting::Inspection(done.id)) {
+            return;
+        }
         match (purpose, done.outcome) {
             (Inspecting::WriteBack(code, payload), agreement::Outcome::Inspected(found)) => {
                 self.confirmer()
@@ -302,7 +305,9 @@ impl CallPath<'_> {
     /// Routes the held writes again, and advances the quorum check.
     pub(super) fn resume(&mut self, database: DatabaseId, now: Moment) {
         for call in self.state.held.remove(&database).unwrap_or_default() {
-            self.state.reroute(call);
+            if self.state.calls.wake(call, Waiting::Holders) {
+                self.state.reroute(call);
+            }
         }
         self.run(now);
         self.advance_check(database, now);

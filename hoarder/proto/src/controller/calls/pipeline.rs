@@ -22,7 +22,7 @@ use crate::claims::{Holding, Readiness};
 use crate::controller::context::{Context, Leases};
 use crate::controller::holdings::{Databases, View};
 use crate::registry::FORMAT_2_LEVEL;
-use crate::routing::{Call, Check, NOTHING, Route};
+use crate::routing::{Call, Check, NOTHING, Route, Waiting};
 use crate::wire::ops::decode_write;
 use crate::wire::{Answer, Code, Message, Operation};
 use crate::{Input, Moment, Output};
@@ -44,7 +44,7 @@ impl Pipeline<'_> {
                     Phase::Route => self.route(&group, now),
                     Phase::Admit { stale } => self.admit(&group, stale, now),
                     Phase::Check(need) => self.check(&group, need, now),
-                    Phase::Checked => self.check_clock(&group, now),
+                    Phase::Checked => self.check_clock(&group),
                     Phase::Execute => self.each(&group, |it, call| it.execute(call, now)),
                     Phase::Confirm(dot) => {
                         self.confirmer().committed(group, dot, now);
@@ -57,10 +57,7 @@ impl Pipeline<'_> {
 
     fn route(&mut self, group: &Group, now: Moment) -> Option<Phase> {
         let (call, database) = (self.state.calls.get(group.first)?, group.database);
-        // A check that the call has left can still end here. Only a response or a timeout ends a forwarded attempt.
-        if call.is_in_flight() {
-            return None;
-        }
+        debug_assert!(!call.is_in_flight(), "a forwarded call waits for its reply");
         // The members would reject the calls of a forgotten node, and its copies are stale.
         if !self.cx.is_member() || call.needs_authorization {
             return self.end(group, Code::NotReady);
@@ -198,7 +195,6 @@ impl Pipeline<'_> {
                     Kind::Lookup(ids.collect()),
                     Inspecting::Request(impact),
                 );
-                self.state.calls.hold(group.first, now);
                 None
             }
             // This node has not looked for the request's record, so the sender must try the next holder.
@@ -257,9 +253,13 @@ impl Pipeline<'_> {
         {
             self.leases.renew(self.cx, now, now);
             self.state.read_leases.wrote(database, Some(to), now);
-            return self.each(group, |it, call| it.state.calls.delegate(call, to));
+            return self.each(group, |it, call| {
+                it.state.calls.wait(call, Waiting::Delegation(to), now);
+            });
         }
-        self.each(group, |it, call| it.state.calls.hold(call, now));
+        self.each(group, |it, call| {
+            it.state.calls.wait(call, Waiting::Check, now);
+        });
         if self.state.checks.wait(group, need, now) {
             self.advance_check(database, now);
         }
@@ -283,12 +283,11 @@ impl Pipeline<'_> {
             .offer(view, (&group.calls, group.database), knows_registry, rank)
     }
 
-    fn check_clock(&mut self, group: &Group, now: Moment) -> Option<Phase> {
+    fn check_clock(&mut self, group: &Group) -> Option<Phase> {
         if !self.cx.clock.is_disputed() {
             return Some(Phase::Execute);
         }
         self.each(group, |it, call| {
-            it.state.calls.hold(call, now);
             it.inspect(call, group.database, Kind::Inspect, Inspecting::Clock);
         })
     }
@@ -300,16 +299,14 @@ impl Pipeline<'_> {
         };
         let database = call.database;
         let output = match &call.operation {
-            _ if call.is_check_only() => return self.confirmer().finish_empty(number, Code::Done),
+            _ if call.is_check_only => return self.confirmer().finish_empty(number, Code::Done),
             _ if now > call.deadline => {
                 return self.confirmer().finish_empty(number, Code::NotReady);
             }
-            // It has moved on to another decider.
-            _ if !call.here => return,
             Operation::Write { payload, .. } if self.rules().needs_agreement(call) => {
                 let write = (number, call.request, payload.clone());
                 self.state.read_leases.wrote(database, None, now);
-                self.state.calls.hold(number, now);
+                self.state.calls.wait(number, Waiting::Term, now);
                 return self.paxos(|it| it.propose(database, write));
             }
             _ if self.state.format_1.lacks_term(self.view(), call) => {
@@ -321,7 +318,7 @@ impl Pipeline<'_> {
                 Output::Commit(number, database, call.request, payload.clone())
             }
         };
-        self.state.calls.release(number);
+        self.state.calls.wait(number, Waiting::Store, now);
         self.cx.out.push(output);
     }
 
@@ -362,10 +359,16 @@ impl Pipeline<'_> {
             }
         }
         for (call, is_unable) in std::mem::take(&mut self.state.paxos.released) {
-            if is_unable {
-                self.state.calls.unable(call);
+            let calls = &mut self.state.calls;
+            if [Waiting::Term, Waiting::Verdict, Waiting::Step]
+                .iter()
+                .any(|it| calls.wake(call, *it))
+            {
+                if is_unable {
+                    calls.unable(call);
+                }
+                self.state.reroute(call);
             }
-            self.state.reroute(call);
         }
         result
     }
@@ -374,15 +377,18 @@ impl Pipeline<'_> {
         let CallState { checks, calls, .. } = &mut *self.state;
         let ended = checks.advance(self.cx, self.databases, self.leases, calls, database, now);
         for (call, verdict) in ended {
+            if !self.state.calls.wake(call, Waiting::Check) {
+                if verdict == Verdict::NoQuorum
+                    && self.state.calls.get(call).is_some_and(Call::is_in_flight)
+                {
+                    self.cx.races.insert("race_check_failed_after_forwarding");
+                }
+                continue;
+            }
             match verdict {
                 Verdict::Execute => self.state.queue.push_back((call, Phase::Checked)),
                 Verdict::NotReady => self.state.reroute(call),
-                Verdict::NoQuorum => {
-                    if self.state.calls.get(call).is_some_and(Call::is_in_flight) {
-                        self.cx.races.insert("race_check_failed_after_forwarding");
-                    }
-                    self.state.route_elsewhere(call);
-                }
+                Verdict::NoQuorum => self.state.route_elsewhere(call),
             }
         }
     }
@@ -447,6 +453,9 @@ impl Pipeline<'_> {
 
     fn inspect(&mut self, call: u64, database: DatabaseId, kind: Kind, purpose: Inspecting) {
         let task = self.cx.out.task(database, kind);
+        self.state
+            .calls
+            .wait(call, Waiting::Inspection(task), self.cx.last);
         self.state.inspections.insert(task, (call, purpose));
     }
 

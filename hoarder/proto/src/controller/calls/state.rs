@@ -14,7 +14,7 @@ use super::paxos::PaxosState;
 use super::quorum::{Checks, Need};
 use super::read_lease::ReadLeases;
 use crate::controller::context::Context;
-use crate::routing::{Call, Calls};
+use crate::routing::{Call, Calls, Waiting};
 use crate::wire::Code;
 use crate::{Durability, Moment};
 
@@ -165,7 +165,7 @@ impl CallState {
 
     /// Keeps a write uncommitted until the database is next reconciled. If it times out, the caller knows it was not written.
     pub(super) fn hold(&mut self, call: u64, database: DatabaseId, now: Moment) {
-        self.calls.hold(call, now);
+        self.calls.wait(call, Waiting::Holders, now);
         self.held.entry(database).or_default().push(call);
     }
 

@@ -12,7 +12,7 @@ use crate::Moment;
 use crate::agreement::{Kind, Outcome, Proposed};
 use crate::controller::context::Context;
 use crate::limits::{CHECK_RETRY, MAX_GROUP_BYTES, MAX_GROUP_WRITES};
-use crate::routing::Calls;
+use crate::routing::{Calls, Waiting};
 use crate::wire::{Report, Vote};
 
 type Write = (u64, RequestId, Bytes);
@@ -171,8 +171,8 @@ impl Term {
             && bytes < MAX_GROUP_BYTES
             && let Some(write) = self.queue.pop_front()
         {
-            if calls.get(write.0).is_some_and(|call| call.here) {
-                calls.propose(write.0, cx.last);
+            if calls.wake(write.0, Waiting::Term) {
+                calls.wait(write.0, Waiting::Verdict, cx.last);
                 bytes += write.2.len();
                 self.batch.push(write);
             }
