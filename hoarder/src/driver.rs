@@ -44,9 +44,9 @@ use tokio::task::JoinHandle;
 
 use crate::error::FleetError;
 use crate::limits::{MAX_OPEN, MEMBER_TICK, RETRY_DELAY};
-use crate::types::{AccessRecords, Serving};
+use crate::types::{AccessRecords, Guard, Serving};
 
-pub(crate) use commands::Command;
+pub(crate) use commands::{Command, Reply};
 pub(crate) use import::Imports;
 use links::Links;
 pub(crate) use links::{DroppedFrames, put, receive, send};
@@ -96,8 +96,6 @@ pub(crate) struct Counters {
     pub(crate) access: tokio::sync::watch::Sender<AccessRecords>,
     /// Trusted only while another member has confirmed the time.
     pub(crate) clock: kvdb::internal::Clock,
-    /// Also true for a member that is alone, and has no better clock than its own.
-    pub(crate) has_own_time: AtomicBool,
 }
 
 /// Starts the driver. Returns its command queue and a future that resolves when it ends.
@@ -302,7 +300,7 @@ struct Driver {
     records: RegistryReader,
     access: access::AccessState,
     recovery: recovery::Tasks,
-    callers: BTreeMap<u64, oneshot::Sender<(Code, Answer)>>,
+    callers: BTreeMap<u64, (Reply, Guard)>,
     readers: BTreeMap<u64, oneshot::Sender<Result<Serving, FleetError>>>,
     changes: BTreeMap<u64, oneshot::Sender<Result<RecordDone, RegistryError>>>,
     token: u64,
@@ -324,10 +322,12 @@ impl Driver {
         let mut alarm = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
         let mut disk_changes = 0;
         loop {
-            let deadline = self
-                .controller()
-                .deadline()
-                .map(|at| (self.started + at).into());
+            let deadlines = [
+                self.controller().deadline(),
+                Callers::deadline(&self.member),
+            ];
+            let deadline = deadlines.into_iter().flatten().min();
+            let deadline = deadline.map(|at| (self.started + at).into());
             // Registering a timer can cost a system call, so an unchanged one is kept.
             if let Some(at) = deadline.filter(|at| *at != alarm.deadline()) {
                 alarm.as_mut().reset(at);
@@ -363,7 +363,7 @@ impl Driver {
                     }
                     self.handle(member::Event::Changed(changed.ok())).await;
                 }
-                () = &mut alarm, if deadline.is_some() => self.input(Input::Tick(wall_ms())).await,
+                () = &mut alarm, if deadline.is_some() => self.wake().await,
                 _ = ticks.tick() => {
                     self.poll_recovery();
                     let (refuses, wall_ms) = (self.report_impairments().await, wall_ms());
@@ -378,6 +378,19 @@ impl Driver {
                 self.drive().await;
             }
         }
+    }
+
+    async fn wake(&mut self) {
+        let now = self.observe_clock();
+        if self.controller().deadline().is_some_and(|at| now >= at) {
+            self.input(Input::Tick(wall_ms())).await;
+        }
+        let is_wanted = |token| {
+            let caller = self.callers.get(&token);
+            caller.is_some_and(|(reply, guard)| !reply.is_closed() && guard.allows())
+        };
+        Callers(&mut self.member).resume(now, is_wanted);
+        self.drive().await;
     }
 
     /// While writes wait for their commit, yields once, so that callers that were just answered can join it.
@@ -475,7 +488,6 @@ impl Driver {
         } else {
             self.counters.clock.doubt(current);
         }
-        self.counters.has_own_time.store(!time.is_disputed, Relaxed);
     }
 
     async fn perform(&mut self, action: Action<Database>, polled: Moment) {
@@ -544,7 +556,11 @@ impl Driver {
                     self.measuring = Some(store::measure(node.clone(), databases, events.clone()));
                 }
             }
-            Action::Reply(token, code, answer) => respond(&mut self.callers, token, (code, answer)),
+            Action::Reply(token, code, answer) => {
+                if let Some((caller, _)) = self.callers.remove(&token) {
+                    let _ = caller.send((code, answer));
+                }
+            }
             Action::Record(token, outcome) => respond(&mut self.changes, token, outcome),
             Action::Located(token, source) => respond(&mut self.readers, token, serving(source)),
         }

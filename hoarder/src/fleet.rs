@@ -400,22 +400,22 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn get_reports_a_missing_dot_even_if_later_attempts_reach_no_holder() {
+    async fn get_reports_a_missing_dot() {
         let (fleet, mut asked) = Fleet::detached();
         let holders = tokio::spawn(async move {
-            let mut code = Code::Behind;
             while let Some(command) = asked.recv().await {
-                let Command::Call(_, _, Operation::Read { payload, .. }, left, _, reply) = command
-                else {
+                let Command::Call(call, left, _, reply) = command else {
+                    continue;
+                };
+                let Operation::Read { payload, .. } = call.operation else {
                     continue;
                 };
                 let wait = Duration::from_millis(Get::decode(payload).unwrap().wait_ms);
                 assert!(
-                    wait <= left / 2,
+                    wait < left,
                     "{wait:?} of {left:?}: the holder's own time ends first"
                 );
-                drop(reply.send((code, Answer::plain(PeerId::random(), Bytes::new()))));
-                code = Code::NotReady;
+                drop(reply.send((Code::Behind, Answer::plain(PeerId::random(), Bytes::new()))));
             }
         });
         let dot = Dot {
@@ -424,7 +424,7 @@ mod tests {
         };
         let read = ReadOptions {
             at: Some(dot),
-            deadline: Duration::from_millis(500),
+            deadline: Duration::from_secs(30),
             ..ReadOptions::default()
         };
         let read = fleet

@@ -40,15 +40,17 @@ mod types;
 pub mod internal {
     pub use crate::driver::disks::record_disk;
     pub use crate::fleet::causes::cause_of;
-    pub use crate::fleet::internal::{join_group, responds, write_time};
+    pub use crate::fleet::internal::{join_group, responds, write, write_each, write_time};
     pub use crate::fleet::partitions::layouts_of;
     pub use crate::fleet::replicas::change_grant;
     pub use crate::fleet::tolerance::LeastTolerance;
+    pub use crate::fleet::writes::WriteFailure;
     pub use crate::local::{LocalCopies, LocalError};
     pub use crate::read::partitions::add_stats;
     pub use crate::read::snapshot::list_keys;
     pub use crate::replica::{backlog::confirms, edge_of};
-    pub use hoarder_proto::internal::{Grant, LastSync, replica_states, site_grant};
+    pub use hoarder_proto::internal::{Fault, Offer, Resolution, Round, Sequel, Ticket, Verdict};
+    pub use hoarder_proto::internal::{Grant, LastSync, Outcome, replica_states, site_grant};
     pub use hoarder_proto::internal::{has_expiry_level, likely_decider, survives, voters};
     pub use hoarder_proto::registry::registry_name;
 }

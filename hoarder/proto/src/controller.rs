@@ -297,6 +297,9 @@ impl Controller {
         if pause >= LONG_PAUSE.min(self.cx.options.membership.dead_after) {
             self.cx.interruption = Some((now, BTreeSet::new()));
         }
+        if pause >= CLIENT_FAILOVER {
+            self.call_path().reauthorize();
+        }
         if pause >= MIN_LINK_TIMEOUT {
             self.cx.links.stalled(now);
             self.calls.restart_checks();

@@ -31,7 +31,7 @@ pub mod wire;
 pub mod internal {
     pub use crate::controller::causes::{explain, is_futile, report_impairments};
     pub use crate::controller::edge::{change_grant, replica_states, respond_to_poll, site_grant};
-
+    pub use crate::member::callers::{Callers, Outcome, Submission};
     pub use crate::registry::partitions::layouts;
     pub use crate::registry::replicas::{Grant, LastSync};
     pub use crate::replicas::edge::Edge;

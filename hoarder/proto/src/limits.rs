@@ -45,6 +45,8 @@ pub const SUSPECT_AFTER: Duration = Duration::from_secs(3);
 pub const INDIRECT_AFTER: Duration = Duration::from_millis(4_500);
 /// Time without heartbeats or probe responses after which a member is dead; an eighth of it if its connection closed.
 pub const DEAD_AFTER: Duration = Duration::from_secs(6);
+/// The clients of a member that was paused for this long may have moved on.
+pub(crate) const CLIENT_FAILOVER: Duration = Duration::from_millis(1_250);
 /// A member that was paused for this long may have been forgotten meanwhile.
 pub(crate) const LONG_PAUSE: Duration = Duration::from_secs(2);
 /// Time between two probes of one member.

@@ -4,6 +4,7 @@
 //! of [`Member::poll`] until it returns none. [`Member::flush`] follows each burst of events. Calls that are passed without a poll
 //! between them advance as a group.
 
+pub(crate) mod callers;
 mod commits;
 mod copies;
 mod handle_cache;
@@ -25,6 +26,7 @@ use crate::replicas::{Poll, Standing};
 use crate::wire::{Code, Frame, Refusal};
 use crate::{Controller, Input, Moment, Output};
 
+use callers::{CallerState, Callers};
 use copies::{Copies, CopyState, WAKE, Work};
 use queue::{Queue, Step, is_groupable};
 
@@ -36,6 +38,7 @@ pub struct Member<H> {
     controller: Controller,
     copies: CopyState<H>,
     queue: Queue<H>,
+    callers: CallerState,
     /// Local readers that wait for their quorum check, by token.
     readers: BTreeMap<u64, DatabaseId>,
     registry_id: DatabaseId,
@@ -95,6 +98,7 @@ impl<H: Clone> Member<H> {
                 steps: VecDeque::new(),
                 actions: Vec::new(),
             },
+            callers: CallerState::default(),
             readers: BTreeMap::new(),
             spare_states: Vec::new(),
             registry_id: registry_id(),
@@ -351,6 +355,7 @@ impl<H: Clone> Member<H> {
         let time = self.controller.time(now);
         self.time = self.controller.time(Moment::ZERO);
         self.queue.actions.insert(0, Action::SetTime(time));
+        Callers(self).time_set(time.is_disputed);
     }
 
     fn step(&mut self, step: Step, now: Moment) {
@@ -432,7 +437,10 @@ impl<H: Clone> Member<H> {
                 return Some(Action::WriteRegistry(token, entries));
             }
             Output::SetStore(store) => return Some(Action::SetStore(store)),
-            Output::Record(token, outcome) => return Some(Action::Record(token, outcome)),
+            Output::Record(token, outcome) => {
+                let is_sync = Callers(self).synced(token, outcome.is_ok(), now);
+                return (!is_sync).then_some(Action::Record(token, outcome));
+            }
             Output::Open(database) | Output::Thaw(database) => copies.open(database),
             Output::Freeze(database, number) => copies.freeze(database, number),
             Output::Destroy(database) => copies.destroy(database),
@@ -443,7 +451,7 @@ impl<H: Clone> Member<H> {
                 copies.use_open(database, Work::Read(call, payload));
             }
             Output::Reply(token, code, answer) => match self.readers.remove(&token) {
-                None => return Some(Action::Reply(token, code, answer)),
+                None => Callers(self).replied(token, code, answer, now),
                 Some(database) if code == Code::Done => self.locate_ready(token, database, now),
                 Some(database) => {
                     let source = match self.controller.registry().live(&database) {

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
+use hoarder_proto::internal::Outcome;
 use kvdb::{
     Batch, DatabaseName, Entry, ListItem, ListOptions, Node, Op, PeerId, Prefix, WriteError,
-    Written,
+    WriteRefusal, Written,
 };
 use tempfile::TempDir;
 
@@ -15,12 +16,13 @@ use super::error::Unsettled;
 use super::swap::swap;
 use super::watch::{Watch, changes};
 use super::{BatchBuilder, Change, Error, ErrorKind, Event, Kvdb, Start, Update};
-use crate::fleet::writes::Mode;
 use crate::limits::RETRY_DELAY;
 use crate::local::LocalCopies;
 use crate::read::{ReadFailure, Reader, Sibling, StreamDemand};
 use crate::replica::are_synced;
-use crate::{Fleet, FleetError, ReadOptions, Replica, WriteOptions, new_request};
+use crate::{
+    Fleet, FleetError, ReadOptions, Refusal, Replica, WriteDone, WriteOptions, new_request,
+};
 
 /// A listing or watch. An error is the last item.
 pub type Stream<T> = BoxStream<'static, Result<T, Error>>;
@@ -177,10 +179,7 @@ impl Database {
             );
             return Err(ErrorKind::Invalid.because(cause));
         };
-        match self
-            .send(write.batch.clone(), write.options, Mode::Retry)
-            .await
-        {
+        match self.send(write.batch.clone(), write.options, true).await {
             Err(error) if error.kind() != ErrorKind::ConditionFailed => {
                 Err(error.leaving(write.clone()))
             }
@@ -197,9 +196,9 @@ impl Database {
             (Some(_), _) => {}
             (None, Backend::Member(_)) => batch = batch.request(new_request()),
             // An id costs a record, and a local write is in doubt only after a disk failure.
-            (None, _) => return self.send(batch, options, Mode::Plain).await,
+            (None, _) => return self.send(batch, options, false).await,
         }
-        match self.send(batch.clone(), options, Mode::Plain).await {
+        match self.send(batch.clone(), options, false).await {
             Err(error) if error.kind() == ErrorKind::MaybeWritten => {
                 Err(error.leaving(Unsettled {
                     database: self.name.clone(),
@@ -211,22 +210,31 @@ impl Database {
         }
     }
 
+    /// If an earlier call may have written the batch, a failed condition counts only if it is final.
     async fn send(
         &self,
         batch: Batch,
         options: WriteOptions,
-        mode: Mode,
+        is_retry: bool,
     ) -> Result<Written, Error> {
         match self.target()? {
             Target::Local(database) => Ok(database.batch(batch).await?),
             Target::LocalPartitions => Ok(self.copies.batch(&self.name, batch).await?),
             Target::Fleet(fleet) => {
-                let done = match fleet.write(&self.name, batch, options, mode).await {
-                    Ok(done) => done,
-                    Err(error) => return Err(Error::diagnosed(error, fleet, &self.name).await),
+                let earlier = batch.request_id().filter(|_| is_retry);
+                let failure = match fleet.write(&self.name, batch, options, false).await {
+                    Ok(WriteDone { dot, ops, .. }) => return Ok(Written { dot, ops }),
+                    Err(failure) => failure,
                 };
-                let (dot, ops) = (done.dot, done.ops);
-                Ok(Written { dot, ops })
+                let error = match (earlier, failure.outcome, failure.error) {
+                    (
+                        Some(request),
+                        Outcome::NotWritten,
+                        FleetError::Refused(Refusal::Write(WriteRefusal::Condition { .. })),
+                    ) => FleetError::Unknown { request },
+                    (.., error) => error,
+                };
+                Err(Error::diagnosed(error, fleet, &self.name).await)
             }
         }
     }

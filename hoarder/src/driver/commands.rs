@@ -3,35 +3,32 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use crdt::{DatabaseName, RequestId};
+use crdt::DatabaseName;
 use hoarder_proto::controller::{RecordDone, RegistryError};
-use hoarder_proto::member::{Event, Freshness};
-use hoarder_proto::wire::{Answer, Code, Operation};
+use hoarder_proto::internal::{Callers, Submission};
+use hoarder_proto::member::Freshness;
+use hoarder_proto::wire::{Answer, Code};
 use hoarder_proto::{Controller, DatabaseSettings, Durability, Input, Moment, Output};
 use kvdb::PeerId;
 use tokio::sync::oneshot;
 
 use super::{Driver, recovery};
+use crate::WriteOptions;
 use crate::error::FleetError;
 use crate::types::{Guard, Placement, RecoveryRequest, Serving};
 
 type RegistryReply = oneshot::Sender<Result<RecordDone, RegistryError>>;
 
-/// One attempt of a call, with the channel for its response.
-type Attempt = (RequestId, Operation, oneshot::Sender<(Code, Answer)>);
+/// The channel for the response to a call.
+pub(crate) type Reply = oneshot::Sender<(Code, Answer)>;
 
 /// A request, with the channel for its result.
 pub(crate) enum Command {
-    Call(
-        DatabaseName,
-        RequestId,
-        Operation,
-        Duration,
-        Guard,
-        oneshot::Sender<(Code, Answer)>,
-    ),
-    /// Calls that share a database and a timeout, and so can share a group commit.
-    Calls(DatabaseName, Duration, Guard, Vec<Attempt>),
+    Call(Submission, Duration, Guard, Reply),
+    /// Calls that can share a group commit.
+    Calls(Duration, Guard, Vec<(Submission, Reply)>),
+    /// Waits for the time from which a write with these options counts a time to live.
+    Time(DatabaseName, WriteOptions, Reply),
     Locate(
         DatabaseName,
         Freshness,
@@ -78,11 +75,19 @@ impl Driver {
         let (token, now) = (self.token, self.observe_clock());
         let patience = crate::limits::DEFAULT_DEADLINE;
         match command {
-            Command::Call(name, request, operation, patience, guard, reply) => {
-                return self.call(&name, patience, &guard, [(request, operation, reply)], now);
+            Command::Call(call, timeout, guard, reply) => {
+                return self.call(call, timeout, guard, reply, now);
             }
-            Command::Calls(name, timeout, guard, attempts) => {
-                return self.call(&name, timeout, &guard, attempts, now);
+            Command::Calls(timeout, guard, calls) => {
+                for (call, reply) in calls {
+                    self.call(call, timeout, guard.clone(), reply, now);
+                }
+                return;
+            }
+            Command::Time(name, options, reply) => {
+                self.callers.insert(token, (reply, Guard::default()));
+                let write = (&name, options.durability, options.attempt);
+                Callers(&mut self.member).await_time(token, write, now + options.deadline);
             }
             Command::Locate(name, freshness, reply) => {
                 self.readers.insert(token, reply);
@@ -123,15 +128,7 @@ impl Driver {
                 };
                 self.change(reply, input).await;
             }
-            Command::Placement(name, reply) => {
-                let current = self.controller().registry().current(&name);
-                let placement = current.map(|(database, _)| Placement {
-                    database,
-                    desired: self.controller().desired(&database),
-                    ready: self.controller().serving(&database),
-                });
-                let _ = reply.send(placement.ok_or(FleetError::NoDatabase));
-            }
+            Command::Placement(name, reply) => drop(reply.send(self.placement(&name))),
             Command::Drain(draining, reply) => {
                 let remembered = self.state.drain(draining).await;
                 self.input(Input::Drain(draining)).await;
@@ -169,36 +166,31 @@ impl Driver {
         self.drive().await;
     }
 
+    fn placement(&self, name: &DatabaseName) -> Result<Placement, FleetError> {
+        let current = self.controller().registry().current(name);
+        let (database, _) = current.ok_or(FleetError::NoDatabase)?;
+        Ok(Placement {
+            database,
+            desired: self.controller().desired(&database),
+            ready: self.controller().serving(&database),
+        })
+    }
+
     fn call(
         &mut self,
-        name: &DatabaseName,
+        call: Submission,
         timeout: Duration,
-        guard: &Guard,
-        attempts: impl IntoIterator<Item = Attempt>,
+        guard: Guard,
+        reply: Reply,
         now: Moment,
     ) {
-        let database = self.member.resolve(name);
-        for (request, operation, reply) in attempts {
-            let allowed = guard.allows().then_some(()).ok_or(Code::NotReady);
-            match allowed.and(database) {
-                Ok(database) => {
-                    self.token += 1;
-                    self.callers.insert(self.token, reply);
-                    let call = Input::Call {
-                        token: self.token,
-                        request,
-                        database,
-                        operation,
-                        patience: timeout,
-                    };
-                    self.member.handle(Event::Input(call), now);
-                }
-                Err(code) => {
-                    let answer = Answer::plain(self.node.peer_id(), Bytes::new());
-                    drop(reply.send((code, answer)));
-                }
-            }
+        if !guard.allows() {
+            let answer = Answer::plain(self.node.peer_id(), Bytes::new());
+            return drop(reply.send((Code::NotReady, answer)));
         }
+        self.token += 1;
+        self.callers.insert(self.token, (reply, guard));
+        Callers(&mut self.member).submit(self.token, call, timeout, now);
     }
 
     async fn change(&mut self, reply: RegistryReply, input: Input) {

@@ -1,16 +1,17 @@
-//! Calls, which the controller routes to a holder: their retries, and single-key reads.
+//! Calls, which the member routes to a holder: their deadlines, and single-key reads.
 
 use std::time::{Duration, Instant};
 
-use crdt::{DatabaseName, Key, RequestId};
-use futures::future::{BoxFuture, FutureExt as _};
+use crdt::{DatabaseName, Key};
+use futures::future::BoxFuture;
+use hoarder_proto::internal::Submission;
 use hoarder_proto::wire::{Answer, Code, Get, Operation, decode_entry};
 use tokio::sync::SemaphorePermit;
 
 use super::{Fleet, FleetError, ReadDone, ReadOptions};
 use crate::Refusal;
 use crate::driver::{self, Command, new_request};
-use crate::limits::{ANSWER_GRACE, DOT_PATIENCE, MAX_DEADLINE, RETRY_DELAY, WAY_BACK};
+use crate::limits::{ANSWER_GRACE, DOT_PATIENCE, MAX_DEADLINE, RETRY_DELAY};
 
 /// The final response to a call, and the time that it took.
 pub(super) type Response = (Code, Answer, Duration);
@@ -24,18 +25,25 @@ impl Fleet {
         options: ReadOptions,
     ) -> Result<ReadDone, FleetError> {
         let at = options.at;
-        let operation = |left: Duration| {
-            // End well before the holder's deadline, so that it can report the missing dot.
-            let wait_ms = u64::try_from((left / 2).min(DOT_PATIENCE).as_millis()).unwrap_or(0);
-            let key = key.clone();
-            Operation::Read {
+        let call = Call::new(self, database, options.deadline)?;
+        // End well before the holder's deadline, so that it can report the missing dot.
+        let wait = (call.timeout / 2).min(DOT_PATIENCE);
+        let get = Get {
+            key: key.clone(),
+            at,
+            wait_ms: u64::try_from(wait.as_millis()).unwrap_or(0),
+        };
+        let read = Submission {
+            name: database.clone(),
+            request: new_request(),
+            operation: Operation::Read {
                 stale: options.stale,
                 confirmed: options.confirmed,
-                payload: Get { key, at, wait_ms }.encode(),
-            }
+                payload: get.encode(),
+            },
+            deletes: false,
         };
-        let call = Call::new(self, database, options.deadline)?;
-        let (code, answer, took) = call.run(new_request(), operation).await?;
+        let (code, answer, took) = call.run(read).await?;
         let entry = match (code, at) {
             (Code::Done, _) => {
                 Some(decode_entry(key, answer.payload).map_err(|_| FleetError::NotReady)?)
@@ -121,95 +129,22 @@ impl<'a> Call<'a> {
         })
     }
 
-    /// Runs a call, retrying with the same request id while no holder is ready. `operation` receives the remaining time.
-    pub(super) async fn run(
-        &self,
-        request: RequestId,
-        operation: impl Fn(Duration) -> Operation + Send + Sync,
-    ) -> Result<Response, FleetError> {
-        let first = self.attempt(request, &operation).await?;
-        self.finish(request, operation, first).await
-    }
-
-    /// As [`Self::run`], given the response to the first attempt.
-    pub(super) async fn finish(
-        &self,
-        request: RequestId,
-        operation: impl Fn(Duration) -> Operation + Send + Sync,
-        (code, answer): (Code, Answer),
-    ) -> Result<Response, FleetError> {
-        if code == Code::Done {
-            return Ok((code, answer, self.began.elapsed()));
-        }
-        // Boxed to keep the future of a successful call small.
-        self.retry(request, operation, (code, answer)).boxed().await
-    }
-
-    async fn attempt(
-        &self,
-        request: RequestId,
-        operation: impl Fn(Duration) -> Operation + Send + Sync,
-    ) -> Result<(Code, Answer), FleetError> {
-        let left = self.remaining();
-        let operation = operation(left);
-        let silent = match operation {
-            Operation::Write { .. } => FleetError::Unknown { request },
+    /// Passes a call to the member, which retries it while no holder is ready.
+    pub(super) async fn run(&self, call: Submission) -> Result<Response, FleetError> {
+        let silent = match call.operation {
+            Operation::Write { .. } => FleetError::Unknown {
+                request: call.request,
+            },
             Operation::Read { .. } => FleetError::NotReady,
         };
-        let (database, guard) = (self.database.clone(), self.fleet.guard.clone());
-        let command = |reply| Command::Call(database, request, operation, left, guard, reply);
+        let (left, guard) = (self.remaining(), self.fleet.guard.clone());
+        let command = |reply| Command::Call(call, left, guard, reply);
         let response = self.fleet.ask_or(silent.clone(), command);
-        self.within(response).await.ok_or(silent)?
+        Ok(self.ended(self.within(response).await.ok_or(silent)??))
     }
 
-    async fn retry(
-        &self,
-        request: RequestId,
-        operation: impl Fn(Duration) -> Operation + Send + Sync,
-        (mut code, mut answer): (Code, Answer),
-    ) -> Result<Response, FleetError> {
-        let write = matches!(operation(self.timeout), Operation::Write { .. });
-        // A write forwarded with no time left for its response would turn "not written" into "unknown".
-        let reserve = if write {
-            RETRY_DELAY + WAY_BACK.min(self.timeout / 4)
-        } else {
-            RETRY_DELAY
-        };
-        let (mut unknown, mut behind, mut compared) = (false, false, false);
-        let mut was_futile = false;
-        loop {
-            // As in `ask_synced`, but for no longer than the caller waits.
-            if code == Code::NoDatabase && !compared {
-                compared = self.fleet.sync_registry(self.remaining()).await.is_ok();
-                code = Code::NotReady;
-            }
-            unknown |= write && code == Code::Broken;
-            behind |= code == Code::Behind;
-            // The obstacle may be newer than the response, and one more attempt names it.
-            let is_futile = code.is_retried()
-                && self
-                    .fleet
-                    .is_futile(self.database, operation(self.timeout))
-                    .await;
-            let gives_up = std::mem::replace(&mut was_futile, is_futile) && is_futile;
-            let retried = code == Code::Behind || (code.is_retried() && !gives_up);
-            if !retried || self.remaining() <= reserve || !self.fleet.guard.allows() {
-                let code = match code {
-                    // An earlier attempt may have committed, unless this refusal is final.
-                    code if unknown && code.is_unwritten() && answer.holders.is_empty() => {
-                        Code::Broken
-                    }
-                    // A holder was reached, and lacked the dot.
-                    code if behind && code.is_retried() => Code::Behind,
-                    code => code,
-                };
-                return Ok((code, answer, self.began.elapsed()));
-            }
-            if !is_futile || code == Code::Behind {
-                tokio::time::sleep(RETRY_DELAY).await;
-            }
-            (code, answer) = self.attempt(request, &operation).await?;
-        }
+    pub(super) fn ended(&self, (code, answer): (Code, Answer)) -> Response {
+        (code, answer, self.began.elapsed())
     }
 }
 

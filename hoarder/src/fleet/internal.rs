@@ -1,13 +1,38 @@
-//! What the daemon needs to evaluate transactions.
+//! What the daemon needs for writes and transactions.
 
 use std::time::Duration;
 
 use crdt::{DatabaseName, WallTime};
 use futures::future::join_all;
-use kvdb::PeerId;
+use kvdb::{Batch, PeerId};
 
 use super::calls::Call;
-use super::{Fleet, WriteOptions};
+use super::writes::WriteFailure;
+use super::{Fleet, WriteDone, WriteOptions};
+
+/// As [`Fleet::batch`] or [`Fleet::ordered_batch`].
+///
+/// # Errors
+/// As those, with the write's outcome.
+pub async fn write(
+    fleet: &Fleet,
+    database: &DatabaseName,
+    batch: Batch,
+    options: WriteOptions,
+    ordered: bool,
+) -> Result<WriteDone, WriteFailure> {
+    fleet.write(database, batch, options, ordered).await
+}
+
+/// As [`Fleet::batches`], with the outcome of each failed write.
+pub async fn write_each(
+    fleet: &Fleet,
+    database: &DatabaseName,
+    batches: &[Batch],
+    options: WriteOptions,
+) -> Vec<Result<WriteDone, WriteFailure>> {
+    fleet.write_each(database, batches, options).await
+}
 
 /// The time from which a write with the database's durability counts a time to live; `None` if it stays unknown.
 pub async fn write_time(

@@ -1,15 +1,14 @@
 //! Writes: their validation, encoding and results.
 
 use std::pin::Pin;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
-use crdt::internal::WriteOp;
 use crdt::internal::partition::is_partition;
+use crdt::internal::{Action, WriteOp};
 use crdt::{DatabaseName, Key, RequestId, WallTime};
-use futures::future::{FutureExt as _, MaybeDone, join_all, maybe_done};
-use hoarder_proto::internal::encode_write;
+use futures::future::{FutureExt as _, MaybeDone, OptionFuture, join_all, maybe_done};
+use hoarder_proto::internal::{Outcome, Submission, encode_write};
 use hoarder_proto::wire::{Code, Operation, decode_outcomes};
 use kvdb::internal::write_of;
 use kvdb::{Batch, Op, WriteRefusal};
@@ -20,16 +19,33 @@ use super::{Fleet, FleetError, Unconfirmed, WriteDone, WriteOptions, older_membe
 use crate::driver::{Command, new_request};
 use crate::limits::{MAX_CALL_BYTES, MAX_GROUP_WRITES, MAX_HOLDERS, RETRY_DELAY};
 use crate::local::route_batch;
-use crate::{Durability, Refusal, UnconfirmedReason};
+use crate::{Durability, UnconfirmedReason};
 
-/// How a batch is submitted.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Mode {
-    Plain,
-    /// See [`Fleet::ordered_batch`].
-    Ordered,
-    /// An earlier call may have written it, so a failed condition counts only if it is final.
-    Retry,
+/// A failed write.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WriteFailure {
+    /// The cause.
+    pub error: FleetError,
+    /// Unlike the cause, this says whether a refusal is final.
+    pub outcome: Outcome,
+}
+
+impl<E: Into<FleetError>> From<E> for WriteFailure {
+    fn from(error: E) -> Self {
+        let error = error.into();
+        let outcome = match error {
+            FleetError::Unconfirmed(_) => Outcome::Unconfirmed,
+            FleetError::Unknown { .. } => Outcome::Unknown,
+            _ => Outcome::NotWritten,
+        };
+        Self { error, outcome }
+    }
+}
+
+impl WriteFailure {
+    fn is_missing(&self) -> bool {
+        self.error.is_missing()
+    }
 }
 
 impl Fleet {
@@ -48,7 +64,7 @@ impl Fleet {
             .await
     }
 
-    /// Deletes the values that the serving holder has at the key. With default options, that includes all confirmed ones.
+    /// Deletes the key's values. With default options, that includes all confirmed ones, and no conditional write undoes it.
     ///
     /// # Errors
     /// As [`Fleet::batch`].
@@ -68,8 +84,8 @@ impl Fleet {
     /// A batch without a request id gets a random one. Any holder that has the first attempt returns its outcome to a retry. If a
     /// retry is committed a second time, the holders remove the surplus copy as they merge it.
     ///
-    /// With the database's durability, the holders agree on a batch with conditions, touches or kept expiries before it takes
-    /// effect. Such batches and confirmed reads are linearizable for keys that nothing else writes.
+    /// With the database's durability, the holders agree on a batch with conditions, deletes, touches or kept expiries before it
+    /// takes effect. Such batches and confirmed reads are linearizable, except that a concurrent plain put can remain as a sibling.
     ///
     /// # Errors
     /// See [`FleetError`]; each variant says whether the write may exist.
@@ -85,8 +101,8 @@ impl Fleet {
         batch: impl Into<Batch>,
         options: impl Into<WriteOptions>,
     ) -> Result<WriteDone, FleetError> {
-        self.write(database, batch.into(), options.into(), Mode::Plain)
-            .await
+        let written = self.write(database, batch.into(), options.into(), false);
+        written.await.map_err(|it| it.error)
     }
 
     /// As [`Fleet::batch`], but the holders agree on the batch even if it has no conditions. It is then never concurrent with a
@@ -100,8 +116,8 @@ impl Fleet {
         batch: impl Into<Batch>,
         options: impl Into<WriteOptions>,
     ) -> Result<WriteDone, FleetError> {
-        self.write(database, batch.into(), options.into(), Mode::Ordered)
-            .await
+        let written = self.write(database, batch.into(), options.into(), true);
+        written.await.map_err(|it| it.error)
     }
 
     pub(crate) async fn write(
@@ -109,29 +125,18 @@ impl Fleet {
         database: &DatabaseName,
         batch: Batch,
         options: WriteOptions,
-        mode: Mode,
-    ) -> Result<WriteDone, FleetError> {
+        ordered: bool,
+    ) -> Result<WriteDone, WriteFailure> {
         let (batch, options) = (&batch, &options);
-        self.routed(database, FleetError::is_missing, |layout| async move {
+        self.routed(database, WriteFailure::is_missing, |layout| async move {
             let call = Call::new(
                 self,
                 route_batch(database, layout.as_ref(), batch)?,
                 options.deadline,
             )?;
-            let (request, operation) = self
-                .prepare(batch, options, mode == Mode::Ordered, &call)
-                .await?;
-            let _turn = call.enter_window(&[&operation]).await?;
-            let response = call.run(request, |_| operation.clone()).await?;
-            let is_unsettled = mode == Mode::Retry && response.1.holders.is_empty();
-            match written(request, response) {
-                Err(FleetError::Refused(Refusal::Write(WriteRefusal::Condition { .. })))
-                    if is_unsettled =>
-                {
-                    Err(FleetError::Unknown { request })
-                }
-                result => result,
-            }
+            let write = self.prepare(batch, options, ordered, &call).await?;
+            let _turn = call.enter_window(&[&write.operation]).await?;
+            written(write.request, call.run(write).await?)
         })
         .await
     }
@@ -143,7 +148,7 @@ impl Fleet {
         options: &WriteOptions,
         ordered: bool,
         call: &Call<'_>,
-    ) -> Result<(RequestId, Operation), FleetError> {
+    ) -> Result<Submission, FleetError> {
         let (ops, mut now) = (&write_of(batch).ops, WallTime(0));
         if ops.iter().any(|op| op.action.sets_expiry()) {
             now = match self.counters.clock.trusted() {
@@ -155,38 +160,26 @@ impl Fleet {
         if ops.iter().any(older_members::may_refuse)
             && let Some(batch) = self.adapt(batch, call).await?
         {
-            return encode(&batch, options, ordered, now);
+            return encode(call.database, &batch, options, ordered, now);
         }
-        encode(batch, options, ordered, now)
+        encode(call.database, batch, options, ordered, now)
     }
 
-    /// Only a write that needs no other member may count from a clock that no other member has confirmed.
+    /// Waits for half of the remaining time at most.
     pub(super) async fn await_time(
         &self,
         options: &WriteOptions,
         call: &Call<'_>,
     ) -> Result<WallTime, FleetError> {
-        let durability = match options.durability {
-            Some(asked) => asked,
-            None => call
-                .within(self.durability(call.database))
-                .await
-                .ok_or(FleetError::NotReady)??,
+        let options = WriteOptions {
+            deadline: call.remaining() / 2,
+            ..*options
         };
-        let works_alone = options.attempt || !matches!(durability, Durability::Require(2..));
-        let (clock, reserve) = (&self.counters.clock, call.remaining() / 2);
-        while call.remaining() > reserve {
-            let own =
-                (works_alone && self.counters.has_own_time.load(Relaxed)).then(|| clock.now());
-            if let Some(time) = clock
-                .wait(own.map_or(RETRY_DELAY.min(reserve), |_| Duration::ZERO))
-                .await
-                .or(own)
-            {
-                return Ok(time);
-            }
+        let asked = self.ask(|reply| Command::Time(call.database.clone(), options, reply));
+        match call.within(asked).await.transpose()? {
+            Some((Code::Done, _)) => Ok(self.counters.clock.now()),
+            _ => Err(FleetError::NotReady),
         }
-        Err(FleetError::NotReady)
     }
 
     /// Gives the key's values a new time to live, or none; see [`Op::touch`]. The result has no dot if the key is absent.
@@ -215,123 +208,103 @@ impl Fleet {
         batches: &[Batch],
         options: impl Into<WriteOptions>,
     ) -> Vec<Result<WriteDone, FleetError>> {
-        let options = options.into();
-        if self.layout(database) == Ok(None) && !is_partition(database) {
-            let results = self.write_groups(database, batches, options).await;
-            if !results
-                .iter()
-                .any(|it| it.as_ref().is_err_and(FleetError::is_missing))
-                || self.latest_layout(database).await == Ok(None)
-            {
-                return results;
-            }
-            let retries =
-                results
-                    .into_iter()
-                    .zip(batches.to_vec())
-                    .map(|(result, batch)| async move {
-                        match result {
-                            Err(FleetError::NoDatabase) => {
-                                self.batch(database, batch, options).await
-                            }
-                            result => result,
-                        }
-                    });
-            return join_all(retries).await;
-        }
-        join_all(
-            batches
-                .iter()
-                .map(|it| self.batch(database, it.clone(), options)),
-        )
-        .await
+        let results = self.write_each(database, batches, options.into()).await;
+        let results = results.into_iter().map(|it| it.map_err(|it| it.error));
+        results.collect()
     }
 
-    async fn write_groups(
+    pub(super) async fn write_each(
         &self,
         database: &DatabaseName,
         batches: &[Batch],
         options: WriteOptions,
-    ) -> Vec<Result<WriteDone, FleetError>> {
+    ) -> Vec<Result<WriteDone, WriteFailure>> {
+        let alone = |batch: &Batch| self.write(database, batch.clone(), options, false);
+        if self.layout(database) != Ok(None) || is_partition(database) {
+            return join_all(batches.iter().map(alone)).await;
+        }
         let groups = batches.chunks(MAX_GROUP_WRITES);
         let groups = groups.map(|group| self.write_group(database, group, &options));
-        join_all(groups).await.into_iter().flatten().collect()
+        let results: Vec<_> = join_all(groups).await.into_iter().flatten().collect();
+        let is_missing = |it: &Result<_, _>| it.as_ref().is_err_and(WriteFailure::is_missing);
+        if !results.iter().any(is_missing) || self.latest_layout(database).await == Ok(None) {
+            return results;
+        }
+        let retry = |(result, batch): (Result<WriteDone, WriteFailure>, &Batch)| {
+            let again = is_missing(&result).then(|| alone(batch));
+            async { OptionFuture::from(again).await.unwrap_or(result) }
+        };
+        let retries: Vec<_> = results.into_iter().zip(batches).map(retry).collect();
+        join_all(retries).await
     }
 
-    /// Submits the first attempts in one command. Each write then retries on its own.
+    /// Submits the writes in one command.
     async fn write_group(
         &self,
         database: &DatabaseName,
         batches: &[Batch],
         options: &WriteOptions,
-    ) -> Vec<Result<WriteDone, FleetError>> {
+    ) -> Vec<Result<WriteDone, WriteFailure>> {
         let call = match Call::new(self, database, options.deadline) {
             Ok(call) => call,
-            Err(error) => return vec![Err(error); batches.len()],
+            Err(error) => return vec![Err(error.into()); batches.len()],
         };
-        let mut attempts = Vec::with_capacity(batches.len());
+        let mut calls = Vec::with_capacity(batches.len());
         let mut admitted = Vec::with_capacity(batches.len());
         for batch in batches {
             admitted.push(self.prepare(batch, options, false, &call).await);
         }
-        let operations: Vec<_> = admitted.iter().flatten().map(|(_, it)| it).collect();
+        let operations: Vec<_> = admitted.iter().flatten().map(|it| &it.operation).collect();
         let _turn = match call.enter_window(&operations).await {
             Ok(turn) => turn,
-            Err(error) => return vec![Err(error); batches.len()],
+            Err(error) => return vec![Err(error.into()); batches.len()],
         };
-        let submit = |write: Result<(RequestId, Operation), FleetError>| {
-            let (request, operation) = write?;
-            let (reply, response) = oneshot::channel();
-            attempts.push((request, operation.clone(), reply));
-            Ok((request, operation, maybe_done(response)))
+        let submit = |write: Result<Submission, FleetError>| {
+            let (write, (reply, response)) = (write?, oneshot::channel());
+            let request = write.request;
+            calls.push((write, reply));
+            Ok((request, maybe_done(response)))
         };
         let mut writes: Vec<Result<_, FleetError>> = admitted.into_iter().map(submit).collect();
-        let command = Command::Calls(
-            database.clone(),
-            call.remaining(),
-            self.guard.clone(),
-            attempts,
-        );
+        let command = Command::Calls(call.remaining(), self.guard.clone(), calls);
         let unsent = match tokio::time::timeout(call.remaining(), self.commands.send(command)).await
         {
             Ok(sent) => sent.err().map(|_| FleetError::Closed),
             Err(_) => Some(FleetError::NotReady),
         };
         if let Some(error) = unsent {
-            let fail = |write: Result<_, _>| write.and(Err(error.clone()));
+            let fail = |write: Result<_, _>| Ok(write.and(Err(error.clone()))?);
             return writes.into_iter().map(fail).collect();
         }
         // Responses mostly arrive in order, so waiting for the last one first takes a single wakeup.
         let responses = async {
-            for (_, _, response) in writes.iter_mut().flatten().rev() {
+            for (_, response) in writes.iter_mut().flatten().rev() {
                 response.await;
             }
         };
-        // A slow write must not delay the retry of another for long.
+        // A slow write must not add much to the time that the others report.
         let _ = tokio::time::timeout(RETRY_DELAY.min(call.remaining() / 4), responses).await;
-        let finish = |write: Result<(_, Operation, MaybeDone<oneshot::Receiver<_>>), _>| async {
-            let (request, operation, mut response) = write?;
-            let first = async {
+        let finish = |write: Result<(_, MaybeDone<oneshot::Receiver<_>>), FleetError>| async {
+            let (request, mut response) = write?;
+            let reply = async {
                 (&mut response).await;
                 Pin::new(&mut response).take_output()?.ok()
             };
             let unknown = FleetError::Unknown { request };
-            let first = call.within(first).await.flatten().ok_or(unknown)?;
-            written(
-                request,
-                call.finish(request, |_| operation.clone(), first).await?,
-            )
+            let reply = call.within(reply).await.flatten().ok_or(unknown)?;
+            written(request, call.ended(reply))
         };
         super::internal::join_group(writes.into_iter().map(finish)).await
     }
 }
 
 fn encode(
+    database: &DatabaseName,
     batch: &Batch,
     options: &WriteOptions,
     conditional: bool,
     now: WallTime,
-) -> Result<(RequestId, Operation), FleetError> {
+) -> Result<Submission, FleetError> {
     if let Some(refusal) = write_of(batch).exceeded_limit() {
         return Err(FleetError::Refused(refusal.into()));
     }
@@ -353,14 +326,23 @@ fn encode(
         stale: options.stale,
         payload,
     };
-    Ok((batch.request_id().unwrap_or_else(new_request), operation))
+    Ok(Submission {
+        name: database.clone(),
+        request: batch.request_id().unwrap_or_else(new_request),
+        operation,
+        deletes: write_of(batch)
+            .ops
+            .iter()
+            .any(|it| it.action == Action::Delete),
+    })
 }
 
-fn written(request: RequestId, (code, answer, took): Response) -> Result<WriteDone, FleetError> {
-    match code {
-        Code::Done => Ok(WriteDone {
+fn written(request: RequestId, (code, answer, took): Response) -> Result<WriteDone, WriteFailure> {
+    let (outcome, unknown) = (Outcome::of(code, &answer), FleetError::Unknown { request });
+    match outcome {
+        Outcome::Confirmed => Ok(WriteDone {
             dot: answer.dot,
-            ops: decode_outcomes(answer.payload).map_err(|_| FleetError::Unknown { request })?,
+            ops: decode_outcomes(answer.payload).map_err(|_| unknown)?,
             holders: answer.holders,
             confirmed: answer.reason.is_none(),
             served_by: answer.served_by,
@@ -368,15 +350,20 @@ fn written(request: RequestId, (code, answer, took): Response) -> Result<WriteDo
             request,
             took,
         }),
-        Code::Unconfirmed => Err(FleetError::Unconfirmed(Box::new(Unconfirmed {
+        Outcome::Unconfirmed => Err(FleetError::Unconfirmed(Box::new(Unconfirmed {
             dot: answer.dot,
             holders: answer.holders,
             served_by: answer.served_by,
             reason: answer.reason.unwrap_or(UnconfirmedReason::Deadline),
             request,
             took,
-        }))),
-        code => Err(failure(code, answer).unwrap_or(FleetError::Unknown { request })),
+        }))
+        .into()),
+        Outcome::Unknown => Err(unknown.into()),
+        Outcome::NotWritten | Outcome::Refused => {
+            let error = failure(code, answer).ok_or(unknown)?;
+            Err(WriteFailure { error, outcome })
+        }
     }
 }
 
@@ -398,25 +385,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn grouped_writes_fail_and_retry_independently() {
+    async fn grouped_writes_end_independently() {
         let (fleet, mut commands) = Fleet::detached();
         let driver = tokio::spawn(async move {
-            let Some(Command::Calls(.., attempts)) = commands.recv().await else {
+            let Some(Command::Calls(.., calls)) = commands.recv().await else {
                 panic!("the writes were not submitted together")
             };
-            let attempts: Vec<_> = attempts.into_iter().map(|(.., reply)| reply).collect();
-            let [done, retried, lost, slow] = attempts.try_into().unwrap();
+            let replies: Vec<_> = calls.into_iter().map(|(_, reply)| reply).collect();
+            let [done, other, lost, slow] = replies.try_into().unwrap();
             done.send(response(Code::Done)).unwrap();
-            retried.send(response(Code::NotReady)).unwrap();
             drop(lost);
-            // The slow write ends only after the other's retry.
-            loop {
-                if let Command::Call(_, request, .., reply) = commands.recv().await.unwrap() {
-                    assert_eq!(request, RequestId([3; 16]));
-                    reply.send(response(Code::Done)).unwrap();
-                    return slow.send(response(Code::Unconfirmed)).unwrap();
-                }
-            }
+            tokio::time::sleep(2 * RETRY_DELAY).await;
+            other.send(response(Code::Done)).unwrap();
+            slow.send(response(Code::Unconfirmed)).unwrap();
         });
         let batches = [put(1, 1), put(2, 2 << 20), put(3, 1), put(4, 1), put(5, 1)];
         let name = "a".parse().unwrap();
@@ -426,14 +407,14 @@ mod tests {
         let [
             Ok(done),
             Err(FleetError::Refused(_)),
-            Ok(retried),
+            Ok(other),
             Err(FleetError::Unknown { request }),
             Err(FleetError::Unconfirmed(slow)),
         ] = &results[..]
         else {
             panic!("{results:?}")
         };
-        let requests = [done.request, retried.request, *request, slow.request];
+        let requests = [done.request, other.request, *request, slow.request];
         assert_eq!(requests, [1, 3, 4, 5].map(|id| RequestId([id; 16])));
         driver.await.unwrap();
     }

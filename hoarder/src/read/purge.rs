@@ -1,7 +1,7 @@
 //! Prefix deletion and purge through any member.
 //!
-//! A holder lists the deletes after a quorum check, and the requester commits them as ordinary
-//! writes. A holder that has merged them then starts the purge, which the nodes spread themselves.
+//! A holder lists the keys after a quorum check, and the requester deletes them with ordinary
+//! writes. A holder that has merged those then starts the purge, which the nodes spread themselves.
 
 use std::time::Duration;
 
@@ -215,14 +215,11 @@ impl Fleet {
         let mut deleted = 0;
         let mut written = VersionVector::default();
         while let Some(Record::Deletes(ops)) = listing.value.try_next().await? {
+            // Not only the listed values: a conditional write may have replaced one since, and carried its contents on.
             let batch = ops
                 .into_iter()
-                .fold(Batch::new(), |batch, op| batch.op(op.into()));
+                .fold(Batch::new(), |batch, op| batch.delete(op.key));
             let done = self.batch(database, batch, options).await?;
-            // On another holder, `Absent` can mean that the listed value has not arrived yet.
-            if done.served_by != listing.served_by && done.ops.contains(&OpOutcome::Absent) {
-                return Err(holder_changed());
-            }
             deleted += done
                 .ops
                 .iter()

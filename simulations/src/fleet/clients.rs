@@ -6,7 +6,7 @@ use bytes::Bytes;
 use crdt::internal::partition::{base_name, partitioning_of};
 use crdt::{Change, Condition, Dot, Expiry, Key, LocalOp, RequestId, Terms, WriteRefusal};
 use hoarder_proto::controller::{RecordDone, RegistryError};
-use hoarder_proto::internal::create_partitioned;
+use hoarder_proto::internal::{Submission, create_partitioned};
 use hoarder_proto::wire::{Answer, Code, Operation, Refusal};
 use hoarder_proto::{Durability, Input};
 
@@ -374,6 +374,32 @@ impl World {
         };
         self.queue_input(node, input);
         true
+    }
+
+    /// A client's call in the form that the real driver submits.
+    pub(super) fn submission(&self, call: &Input) -> Option<Submission> {
+        let Input::Call {
+            token,
+            request,
+            operation,
+            ..
+        } = call
+        else {
+            return None;
+        };
+        let (client, _) = self.fleet.tokens.get(token)?;
+        let attempt = self.fleet.clients.get(*client)?.attempt.as_ref()?;
+        let asked = self
+            .fleet
+            .asked
+            .get(&attempt.asked)
+            .filter(|it| it.request == *request)?;
+        Some(Submission {
+            name: self.fleet.names.get(asked.name)?.clone(),
+            request: *request,
+            operation: operation.clone(),
+            deletes: asked.deletes(),
+        })
     }
 
     /// Retries at another member.
@@ -792,6 +818,11 @@ impl FleetClient {
 }
 
 impl Asked {
+    pub(crate) fn deletes(&self) -> bool {
+        let deletes = |op: &LocalOp| op.change == Change::Tombstone && op.touches().is_none();
+        self.ops.iter().any(deletes)
+    }
+
     pub(crate) fn is_confirmed_read(&self) -> bool {
         let is_chain = self.read.as_ref().is_some_and(|key| key.as_str() == CHAIN);
         self.read.is_some()

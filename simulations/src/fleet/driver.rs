@@ -8,6 +8,7 @@ use bytes::Bytes;
 use crdt::testing::{FakeSigner, FakeVerifier};
 use crdt::{DatabaseId, DatabaseName};
 use hoarder_proto::controller::{FleetTime, Options, Start};
+use hoarder_proto::internal::Callers;
 use hoarder_proto::limits::{BEST_EFFORT_CHECK, MEMBER_TICK};
 use hoarder_proto::member::{self, Action, Found, Freshness, Load};
 use hoarder_proto::registry::{Registry, registry_id};
@@ -246,6 +247,7 @@ impl World {
             dirty: BTreeSet::new(),
             wake_at: None,
             calls: Vec::new(),
+            generations: BTreeMap::new(),
             groups: BTreeMap::new(),
             observed: Observed::new(self.now),
             expiry_check: None,
@@ -342,8 +344,9 @@ impl World {
 
     /// The controller's next deadline in the world's time.
     fn member_deadline(&self, id: NodeId) -> Option<Time> {
-        let process = self.nodes.get(id)?.process()?;
-        Some(process.started + Time::from_duration(self.controller(id)?.deadline()?))
+        let (process, member) = (self.nodes.get(id)?.process()?, &self.member(id)?.machine);
+        let deadlines = [member.controller().deadline(), Callers::deadline(member)];
+        Some(process.started + Time::from_duration(deadlines.into_iter().flatten().min()?))
     }
 
     /// Schedules a tick for the controller's deadline, unless an earlier one is scheduled.
@@ -379,8 +382,16 @@ impl World {
                 .member_deadline(id)
                 .is_some_and(|deadline| deadline <= now)
         };
-        if is_due(self) {
-            self.fleet_input(id, Input::Tick(self.wall_ms(id)));
+        let uptime = self.since_start(id).duration();
+        let is_tick_due = |it: &Controller| it.deadline().is_some_and(|at| uptime >= at);
+        // A retry can make a tick due, and a retry that turns out to be futile is followed by one more at once.
+        for _ in 0..3 {
+            if self.controller(id).is_some_and(is_tick_due) {
+                self.fleet_input(id, Input::Tick(self.wall_ms(id)));
+            }
+            if is_due(self) {
+                self.resume_calls(id);
+            }
         }
         if is_due(self) {
             self.note_violation(
@@ -455,13 +466,56 @@ impl World {
                 if calls.len() > 1 {
                     world.count("call_groups");
                 }
-                world.run_member(id, |member, now| {
-                    for call in calls {
-                        member.handle(member::Event::Input(call), now);
-                    }
-                });
+                world.submit_calls(id, calls);
             });
         }
+    }
+
+    /// The member retries the calls of clients. Probes and scripts make single attempts.
+    fn submit_calls(&mut self, id: NodeId, calls: Vec<Input>) {
+        let calls: Vec<_> = calls
+            .into_iter()
+            .map(|it| (self.submission(&it), it))
+            .collect();
+        for (_, call) in calls.iter().filter(|it| it.0.is_some()) {
+            if let (
+                &Input::Call {
+                    token, database, ..
+                },
+                Some(member),
+            ) = (call, self.member_mut(id))
+            {
+                member.generations.insert(token, database);
+            }
+        }
+        self.run_member(id, |member, now| {
+            for call in calls {
+                match call {
+                    (
+                        Some(submission),
+                        Input::Call {
+                            token, patience, ..
+                        },
+                    ) => {
+                        Callers(member).submit(token, submission, patience, now);
+                    }
+                    (_, call) => member.handle(member::Event::Input(call), now),
+                }
+            }
+        });
+    }
+
+    /// The checkers attribute a call to the generation that its client saw, so it is not retried in another.
+    fn resume_calls(&mut self, id: NodeId) {
+        let Some(member) = self.member(id) else {
+            return;
+        };
+        let registry = member.machine.controller().registry();
+        let mut wanted = member.generations.clone();
+        wanted.retain(|_, database| registry.live(database).is_some());
+        self.run_member(id, |member, now| {
+            Callers(member).resume(now, |token| wanted.contains_key(&token));
+        });
     }
 
     pub(super) fn member_event(&mut self, id: NodeId, event: member::Event<Handle>) {
@@ -593,6 +647,9 @@ impl World {
                 }
             }
             Action::Reply(token, code, answer) => {
+                if let Some(member) = self.member_mut(id) {
+                    member.generations.remove(&token);
+                }
                 self.served(id, code, &answer);
                 self.fleet_answer(id, token, code, &answer);
             }

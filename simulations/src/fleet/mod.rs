@@ -144,6 +144,8 @@ pub(crate) struct Member {
     dirty: BTreeSet<DatabaseId>,
     /// When the timer for the controller's deadline fires.
     wake_at: Option<Time>,
+    /// The database of each call that the member retries, by token.
+    generations: BTreeMap<u64, DatabaseId>,
     /// The group commits in progress.
     groups: BTreeMap<DatabaseId, store::Group>,
     observed: monitor::Observed,

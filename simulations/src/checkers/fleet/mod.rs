@@ -2,6 +2,7 @@
 
 mod chain;
 mod claims;
+mod composition;
 mod copies;
 mod decisions;
 mod ledger;
@@ -38,6 +39,7 @@ pub(super) fn all(scenario: &Scenario) -> Vec<Box<dyn Check>> {
         Box::new(once::Once::default()),
         Box::new(winner::Winner::new(directives.expect.one_winner)),
         Box::new(refusals::Refusals::default()),
+        Box::new(composition::Composition::default()),
     ]
 }
 

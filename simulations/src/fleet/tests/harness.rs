@@ -9,6 +9,7 @@ use crdt::{
 };
 use hoarder_proto::claims::Readiness;
 use hoarder_proto::controller::RecordDone;
+use hoarder_proto::internal::{Callers, Submission};
 use hoarder_proto::registry::ClaimState;
 use hoarder_proto::wire::{Answer, Code, Operation};
 use hoarder_proto::{Controller, Durability, Input, PeerId, StoreId};
@@ -67,6 +68,15 @@ pub(super) struct Write {
     pub(super) conditional: bool,
     /// Commit even if too few holders are live.
     pub(super) attempt: bool,
+}
+
+/// A call for [`Harness::submit_call`].
+pub(super) enum Submitted {
+    Get(Key),
+    Write {
+        ops: Vec<LocalOp>,
+        conditional: bool,
+    },
 }
 
 impl Write {
@@ -470,6 +480,70 @@ impl Harness {
             payload: Bytes::copy_from_slice(&asked.number.to_be_bytes()),
         };
         self.call(node, database, asked, operation)
+    }
+
+    /// Submits a call as the real driver does, so that the member retries it.
+    pub(super) fn submit_call(
+        &mut self,
+        node: NodeId,
+        db: DatabaseId,
+        id: u64,
+        call: Submitted,
+    ) -> Token {
+        let mut asked = self.next_call();
+        asked.request = request(id);
+        let operation = match call {
+            Submitted::Get(key) => {
+                let payload = key.as_str().to_owned().into();
+                asked.read = Some(key);
+                Operation::Read {
+                    stale: false,
+                    confirmed: false,
+                    payload,
+                }
+            }
+            Submitted::Write { ops, conditional } => {
+                (asked.ops, asked.conditional) = (ops, conditional);
+                let payload = Bytes::copy_from_slice(&asked.number.to_be_bytes());
+                Operation::Write {
+                    durability: None,
+                    conditional,
+                    attempt: false,
+                    stale: false,
+                    payload,
+                }
+            }
+        };
+        let name = self
+            .controller(node)
+            .registry()
+            .name_of(&db)
+            .unwrap()
+            .0
+            .clone();
+        let call = Submission {
+            name,
+            request: asked.request,
+            operation,
+            deletes: asked.deletes(),
+        };
+        let token = self.world.fleet.number();
+        self.world
+            .observe_fleet(&crate::fleet::FleetObservation::Asked {
+                node,
+                database: db,
+                asked: &asked,
+            });
+        self.world.fleet.asked.insert(asked.number, asked);
+        self.world
+            .member_mut(node)
+            .unwrap()
+            .generations
+            .insert(token, db);
+        self.world.run_member(node, |member, now| {
+            Callers(member).submit(token, call, Duration::from_secs(10), now);
+        });
+        token
     }
 
     /// Reads all keys. The code is `Absent` if there are none.

@@ -37,6 +37,7 @@ use state::{Inspecting, Phase};
 
 pub(crate) use delegator::Batch;
 pub(super) use forwarding::forwarding_order;
+pub(super) use rules::order_delete;
 pub(super) use state::CallState;
 
 /// The calls during one input. They read the holdings, and never change them. Methods only queue the calls that can
@@ -410,7 +411,7 @@ impl CallPath<'_> {
         }
     }
 
-    /// A credential was removed. Returns the waiting writes to their callers, which may no longer be authorized.
+    /// Returns the waiting writes to their callers, which may no longer be authorized, or after a pause no longer be there.
     pub(super) fn reauthorize(&mut self) {
         for call in self.state.calls.deauthorize() {
             self.confirmer().finish_empty(call, Code::NotReady);

@@ -1,7 +1,7 @@
 //! What a call needs before it may reach the store. These functions change nothing.
 
-use crdt::WriteRefusal;
 use crdt::mutation::Defect;
+use crdt::{DatabaseId, WriteRefusal};
 use kvdb_proto::health::internal::Impact;
 
 use super::format_1;
@@ -26,18 +26,36 @@ pub(super) enum Admission {
 }
 
 /// Whether no holder may commit a write without a write quorum.
-fn needs_quorum(view: View<'_>, call: &Call) -> bool {
-    matches!(call.operation, Operation::Write { attempt: false, .. })
-        && matches!(
-            view.durability(&call.database, call.durability()),
-            Durability::Require(needed) if needed >= view.databases.write_quorum(&call.database)
-        )
+fn needs_quorum(view: View<'_>, database: &DatabaseId, operation: &Operation) -> bool {
+    let &Operation::Write {
+        attempt: false,
+        durability,
+        ..
+    } = operation
+    else {
+        return false;
+    };
+    matches!(
+        view.durability(database, durability),
+        Durability::Require(needed) if needed >= view.databases.write_quorum(database)
+    )
+}
+
+/// Submits a write that deletes to agreement, if it needs a quorum anyway. A plain delete removes only the values that its holder
+/// has, so a concurrent conditional write would replace the same value, and survive.
+pub(crate) fn order_delete(view: View<'_>, database: &DatabaseId, operation: &mut Operation) {
+    if needs_quorum(view, database, operation)
+        && !Defect::DeleteUnordered.is_active()
+        && let Operation::Write { conditional, .. } = operation
+    {
+        *conditional = true;
+    }
 }
 
 /// Whether a refusal that the holders have agreed on also stops the attempts in transit. Only a failed condition leaves a record,
 /// and only an attempt that needs a quorum is sure to find it.
 pub(super) fn is_final(view: View<'_>, call: &Call, refusal: &Answer) -> bool {
-    needs_quorum(view, call)
+    needs_quorum(view, &call.database, &call.operation)
         && matches!(
             Refusal::decode(refusal.payload.clone()),
             Ok(Refusal::Write(WriteRefusal::Condition { .. }))
@@ -175,7 +193,8 @@ impl Rules<'_> {
         let (view, database) = (self.view, &call.database);
         call.is_conditional()
             && view.cx.is_upgraded_to_format_2
-            && (needs_quorum(view, call) || view.has_quorum(database, |_| true))
+            && (needs_quorum(view, database, &call.operation)
+                || view.has_quorum(database, |_| true))
     }
 
     /// Whether a local write must wait for a registry lease before it is forwarded, since the holder cannot check its credential.

@@ -1,0 +1,326 @@
+//! Local calls, from their submission to their [`Outcome`]: each attempt is one call of the controller, with the same request id.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use crdt::{DatabaseId, DatabaseName, RequestId};
+
+use super::queue::Step;
+use super::{Action, Member};
+use crate::controller::causes::is_futile;
+use crate::limits::{RETRY_DELAY, WAY_BACK};
+use crate::wire::{Answer, Code, Operation};
+use crate::{Durability, Input, Moment};
+
+/// What became of a write.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Outcome {
+    /// It has the durability that it asked for.
+    Confirmed,
+    /// It is committed, on too few disks so far.
+    Unconfirmed,
+    /// It may take effect.
+    Unknown,
+    /// This call has no effect. An earlier one with the same request id may have.
+    NotWritten,
+    /// The holders have recorded that its condition failed, so no call with its request id takes effect.
+    Refused,
+}
+
+impl Outcome {
+    /// The outcome of a write that ended with this reply.
+    pub fn of(code: Code, answer: &Answer) -> Self {
+        match code {
+            Code::Done => Self::Confirmed,
+            Code::Unconfirmed => Self::Unconfirmed,
+            _ if !code.is_unwritten() => Self::Unknown,
+            _ if answer.holders.is_empty() => Self::NotWritten,
+            _ => Self::Refused,
+        }
+    }
+}
+
+/// A read or write of a local caller.
+#[derive(Debug)]
+pub struct Submission {
+    /// A plain database, or one partition.
+    pub name: DatabaseName,
+    /// The same for all attempts.
+    pub request: RequestId,
+    /// What to do.
+    pub operation: Operation,
+    /// It is a write that deletes a key.
+    pub deletes: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Waiting {
+    /// For the controller's reply.
+    Attempt(Option<DatabaseId>),
+    /// The database may be too new for the local registry.
+    RegistrySync,
+    /// For its next attempt. Without one, it ends with this code.
+    Retry(Code),
+}
+
+#[derive(Debug)]
+struct Caller {
+    call: Submission,
+    deadline: Moment,
+    /// No attempt begins this close to the deadline.
+    reserve: Duration,
+    waiting: Waiting,
+    earlier: Attempts,
+    has_synced: bool,
+    was_futile: bool,
+}
+
+/// What the attempts so far add to the reply to the last.
+#[derive(Debug, Default)]
+struct Attempts {
+    /// The generation in which one may have been written.
+    in_doubt: Option<DatabaseId>,
+    /// A holder was reached, and lacked the dot that a read waits for.
+    was_behind: bool,
+}
+
+impl Attempts {
+    fn qualify(&self, code: Code, answer: &Answer) -> Code {
+        match Outcome::of(code, answer) {
+            Outcome::NotWritten if self.in_doubt.is_some() => Code::Broken,
+            _ if self.was_behind && code.is_retried() => Code::Behind,
+            _ => code,
+        }
+    }
+}
+
+/// A write that needs the fleet's time, to count a time to live from.
+#[derive(Debug)]
+struct TimeWait {
+    deadline: Moment,
+    /// It needs no other member, so a clock that none has confirmed will do.
+    works_alone: bool,
+}
+
+/// The local callers, by their tokens.
+#[derive(Debug, Default)]
+pub(super) struct CallerState {
+    calls: BTreeMap<u64, Caller>,
+    times: BTreeMap<u64, TimeWait>,
+    /// When each retry is due, or each wait for the time ends.
+    timers: BTreeSet<(Moment, u64)>,
+}
+
+/// A member's local callers. Each gets one [`Action::Reply`] with its token, which no other request in progress may have.
+#[derive(Debug)]
+pub struct Callers<'a, H>(pub &'a mut Member<H>);
+
+impl<H: Clone> Callers<'_, H> {
+    /// Starts a call, which is retried while no holder is ready.
+    pub fn submit(&mut self, token: u64, call: Submission, timeout: Duration, now: Moment) {
+        // A write forwarded with no time left for its response would turn "not written" into "unknown".
+        let way_back = match call.operation {
+            Operation::Write { .. } => WAY_BACK.min(timeout / 4),
+            Operation::Read { .. } => Duration::ZERO,
+        };
+        let caller = Caller {
+            call,
+            deadline: now + timeout,
+            reserve: RETRY_DELAY + way_back,
+            waiting: Waiting::Retry(Code::NotReady),
+            earlier: Attempts::default(),
+            has_synced: false,
+            was_futile: false,
+        };
+        self.attempt(token, caller, now);
+    }
+
+    /// Replies with `Done` once a write may count a time to live from the node's time, or with `NotReady` at the deadline.
+    pub fn await_time(
+        &mut self,
+        token: u64,
+        (name, durability, attempt): (&DatabaseName, Option<Durability>, bool),
+        deadline: Moment,
+    ) {
+        let member = &mut *self.0;
+        let database = member.resolve(name).ok();
+        let durability = durability.or(database.map(|it| member.controller.durability(&it, None)));
+        let works_alone = attempt || !matches!(durability, None | Some(Durability::Require(2..)));
+        let wait = TimeWait {
+            deadline,
+            works_alone,
+        };
+        member.callers.times.insert(token, wait);
+        member.callers.timers.insert((deadline, token));
+        member.queue.steps.push_back(Step::SetTime);
+    }
+
+    /// When [`Self::resume`] is due.
+    pub fn deadline(member: &Member<H>) -> Option<Moment> {
+        member.callers.timers.first().map(|(at, _)| *at)
+    }
+
+    /// Starts the retries that are due. `is_wanted` says whether a caller is still there, and still authorized.
+    pub fn resume(&mut self, now: Moment, is_wanted: impl Fn(u64) -> bool) {
+        while Self::deadline(self.0).is_some_and(|at| now >= at)
+            && let Some((_, token)) = self.0.callers.timers.pop_first()
+        {
+            if self.0.callers.times.remove(&token).is_some() {
+                self.reply(token, Code::NotReady);
+            } else if let Some(caller) = self.0.callers.calls.remove(&token) {
+                match caller.waiting {
+                    Waiting::Retry(code) if now >= caller.deadline || !is_wanted(token) => {
+                        self.end(token, &caller, code, self.empty());
+                    }
+                    _ => self.attempt(token, caller, now),
+                }
+            }
+        }
+    }
+
+    fn attempt(&mut self, token: u64, mut caller: Caller, now: Moment) {
+        let resolved = self.0.resolve(&caller.call.name);
+        caller.waiting = Waiting::Attempt(resolved.ok());
+        let database = match resolved {
+            // The name was dropped and created again, and the write would take effect in both generations.
+            Ok(database) if caller.earlier.in_doubt.is_some_and(|it| it != database) => {
+                return self.end(token, &caller, Code::NoDatabase, self.empty());
+            }
+            Ok(database) => database,
+            Err(code) => return self.continue_after(token, caller, (code, self.empty()), now),
+        };
+        if caller.call.deletes {
+            let controller = &self.0.controller;
+            controller.order_delete(&database, &mut caller.call.operation);
+        }
+        self.0.queue.input(Input::Call {
+            token,
+            request: caller.call.request,
+            database,
+            operation: caller.call.operation.clone(),
+            patience: caller.deadline.saturating_sub(now),
+        });
+        self.0.callers.calls.insert(token, caller);
+    }
+
+    /// Handles the controller's reply to an attempt, or to a call that the driver has passed to it directly.
+    pub(super) fn replied(&mut self, token: u64, code: Code, answer: Answer, now: Moment) {
+        match self.0.callers.calls.remove(&token) {
+            Some(caller) => self.continue_after(token, caller, (code, answer), now),
+            None => self
+                .0
+                .queue
+                .actions
+                .push(Action::Reply(token, code, answer)),
+        }
+    }
+
+    /// Handles the end of a registry operation, and returns whether it was a caller's sync.
+    pub(super) fn synced(&mut self, token: u64, is_ok: bool, now: Moment) -> bool {
+        let Some(mut caller) = self.0.callers.calls.remove(&token) else {
+            return false;
+        };
+        caller.has_synced = is_ok;
+        self.continue_after(token, caller, (Code::NotReady, self.empty()), now);
+        true
+    }
+
+    /// Follows an [`Action::SetTime`].
+    pub(super) fn time_set(&mut self, is_disputed: bool) {
+        let is_agreed = self.0.controller.is_time_agreed();
+        for (token, wait) in std::mem::take(&mut self.0.callers.times) {
+            if is_agreed || (wait.works_alone && !is_disputed) {
+                self.0.callers.timers.remove(&(wait.deadline, token));
+                self.reply(token, Code::Done);
+            } else {
+                self.0.callers.times.insert(token, wait);
+            }
+        }
+    }
+
+    fn continue_after(
+        &mut self,
+        token: u64,
+        mut caller: Caller,
+        (code, answer): (Code, Answer),
+        now: Moment,
+    ) {
+        let left = caller.deadline.saturating_sub(now);
+        let Submission {
+            name, operation, ..
+        } = &caller.call;
+        if let (Code::Broken, Operation::Write { .. }, Waiting::Attempt(database)) =
+            (code, operation, caller.waiting)
+        {
+            caller.earlier.in_doubt = database;
+        }
+        caller.earlier.was_behind |= code == Code::Behind;
+        if code == Code::NoDatabase && !caller.has_synced {
+            caller.waiting = Waiting::RegistrySync;
+            let patience = left;
+            self.0.queue.input(Input::Compare { token, patience });
+        } else {
+            // The obstacle may be newer than the response, and one more attempt names it.
+            let is_futile =
+                code.is_retried() && is_futile(&self.0.controller, name, operation, now);
+            let gives_up = std::mem::replace(&mut caller.was_futile, is_futile) && is_futile;
+            if !(code == Code::Behind || code.is_retried()) || gives_up || left <= caller.reserve {
+                return self.end(token, &caller, code, answer);
+            }
+            caller.waiting = Waiting::Retry(code);
+            let delay = if is_futile {
+                Duration::ZERO
+            } else {
+                RETRY_DELAY
+            };
+            self.0.callers.timers.insert((now + delay, token));
+        }
+        self.0.callers.calls.insert(token, caller);
+    }
+
+    fn end(&mut self, token: u64, caller: &Caller, code: Code, answer: Answer) {
+        let code = caller.earlier.qualify(code, &answer);
+        self.0
+            .queue
+            .actions
+            .push(Action::Reply(token, code, answer));
+    }
+
+    fn reply(&mut self, token: u64, code: Code) {
+        let reply = Action::Reply(token, code, self.empty());
+        self.0.queue.actions.push(reply);
+    }
+
+    fn empty(&self) -> Answer {
+        Answer::plain(self.0.controller.me(), Bytes::new())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::member as peer;
+
+    #[test]
+    fn only_a_final_refusal_rules_out_an_earlier_attempt() {
+        let attempts = Attempts {
+            in_doubt: Some(DatabaseId([1; 32])),
+            was_behind: false,
+        };
+        let mut answer = Answer::plain(peer(1), Bytes::new());
+        assert_eq!(attempts.qualify(Code::Refused, &answer), Code::Broken);
+        answer.holders.push(peer(1));
+        assert_eq!(attempts.qualify(Code::Refused, &answer), Code::Refused);
+    }
+
+    #[test]
+    fn read_reports_a_missing_dot_even_if_later_attempts_reach_no_holder() {
+        let attempts = Attempts {
+            in_doubt: None,
+            was_behind: true,
+        };
+        let answer = Answer::plain(peer(1), Bytes::new());
+        assert_eq!(attempts.qualify(Code::NotReady, &answer), Code::Behind);
+    }
+}

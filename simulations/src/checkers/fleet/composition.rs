@@ -1,0 +1,94 @@
+//! Deletes and conditional writes with the database's durability have one order, and undo no plain put that they have not seen.
+//!
+//! If two of them replaced the same value, neither followed the other, and a put would survive a delete that no order allows it to.
+
+use std::collections::BTreeMap;
+
+use crdt::{Block, Change, Condition, DatabaseId, Dot, Key, LocalOp, Op, RequestId};
+
+use super::super::{Check, Merging, Model, Verdict};
+use crate::fleet::FleetObservation;
+use crate::observe::Observation;
+
+#[derive(Debug, Default)]
+pub(super) struct Composition {
+    /// The ops of the requests that agreement must order.
+    ordered: BTreeMap<RequestId, Vec<LocalOp>>,
+    /// The ordered block that has replaced each value.
+    successors: BTreeMap<(DatabaseId, Key, Dot), Dot>,
+    spared: u64,
+}
+
+impl Composition {
+    fn check(&mut self, block: &Block, op: &Op, asked: &LocalOp, merging: &Merging<'_>) -> Verdict {
+        let (dot, key) = (block.dot(), &op.key);
+        for replaced in &op.superseded {
+            let value = (merging.database, key.clone(), *replaced);
+            let first = *self.successors.entry(value).or_insert(dot);
+            if first != dot {
+                return Err(format!(
+                    "{first} and {dot} both replace {replaced} at {key}"
+                ));
+            }
+        }
+        let Some(Condition::IfMatch(named)) = asked.terms.as_ref().and_then(|it| it.condition)
+        else {
+            return Ok(());
+        };
+        let siblings = merging.before.alive.get(key).into_iter().flatten();
+        for (sibling, put) in siblings.filter(|(it, _)| **it != named && it.replica != dot.replica)
+        {
+            if !op.superseded.contains(sibling) {
+                self.spared += 1;
+            } else if put.expiry.is_none() {
+                return Err(format!(
+                    "{dot} depends on {named} at {key}, and also replaces {sibling}"
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Check for Composition {
+    fn name(&self) -> &'static str {
+        "plain and conditional writes compose"
+    }
+
+    fn merging(&mut self, merging: &Merging<'_>, _: &Model) -> Verdict {
+        let block = merging.block;
+        for answer in block.answers() {
+            let ops = answer
+                .ops
+                .iter()
+                .filter_map(|at| block.ops().get(*at as usize));
+            for op in ops.filter(|op| op.touch().is_none()) {
+                let asked = self.ordered.get(&answer.request).into_iter().flatten();
+                let is_it = |it: &&LocalOp| {
+                    it.key == op.key
+                        && (it.change == Change::Tombstone) == (op.change == Change::Tombstone)
+                };
+                if let Some(asked) = asked.rev().find(is_it).cloned() {
+                    self.check(block, op, &asked, merging)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn seen(&mut self, seen: &Observation<'_>, model: &Model) -> Verdict {
+        if let Observation::Fleet(FleetObservation::Asked {
+            database, asked, ..
+        }) = seen
+            && (asked.conditional || asked.deletes())
+            && model.quorums.needs_agreement(database, asked)
+        {
+            self.ordered.insert(asked.request, asked.ops.clone());
+        }
+        Ok(())
+    }
+
+    fn marks(&self) -> Vec<(&'static str, u64)> {
+        vec![("siblings_spared", self.spared)]
+    }
+}

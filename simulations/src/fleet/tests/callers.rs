@@ -1,0 +1,63 @@
+//! Local calls, which their member retries.
+
+use hoarder_proto::internal::{Callers, Outcome};
+use hoarder_proto::wire::Code;
+
+use super::agreement::counter;
+use super::harness::{Harness, SECOND, Submitted, key, name, put};
+use crate::fleet::clients::put_if;
+
+fn plain(id: u64) -> Submitted {
+    let (ops, conditional) = (vec![put(key(id), "v")], false);
+    Submitted::Write { ops, conditional }
+}
+
+#[test]
+fn call_is_retried_until_a_holder_is_ready() {
+    let (mut fleet, db) = Harness::with_quorum_of_two(1);
+    fleet.restart(0);
+    fleet.until_exactly(10, |it| it.world.controller(0).is_some());
+    let write = fleet.submit_call(0, db, 1, plain(1));
+    fleet.await_done(write, 10);
+}
+
+#[test]
+fn failed_condition_is_final() {
+    let (mut fleet, db) = Harness::with_quorum_of_two(1);
+    let outcomes = [(0, 1), (1, 2), (2, 2)].map(|(node, id)| {
+        let ops = vec![put_if(counter(), "v".into(), crdt::Condition::IfAbsent)];
+        let call = Submitted::Write {
+            ops,
+            conditional: true,
+        };
+        let write = fleet.submit_call(node, db, id, call);
+        let (code, answer) = fleet.await_reply(write, 10);
+        Outcome::of(code, &answer)
+    });
+    assert_eq!(
+        outcomes,
+        [Outcome::Confirmed, Outcome::Refused, Outcome::Refused]
+    );
+}
+
+#[test]
+fn isolated_member_has_a_time_only_for_writes_that_need_no_other() {
+    let (mut fleet, _) = Harness::with_quorum_of_two(1);
+    let wait = |fleet: &mut Harness, attempt| {
+        let token = fleet.world.fleet.number();
+        fleet.world.run_member(0, |member, now| {
+            let deadline = now + std::time::Duration::from_secs(2);
+            Callers(member).await_time(token, (&name("a"), None, attempt), deadline);
+        });
+        fleet.await_reply(token, 3).0
+    };
+    assert_eq!(wait(&mut fleet, false), Code::Done);
+    fleet.crash(0);
+    fleet.isolate(0);
+    fleet.start(0);
+    fleet.run(30 * SECOND);
+    assert_eq!(
+        [false, true].map(|it| wait(&mut fleet, it)),
+        [Code::NotReady, Code::Done]
+    );
+}
