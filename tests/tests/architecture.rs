@@ -34,7 +34,7 @@ const LAYERS: [(&str, &[&str], &str); 4] = [
     (
         "hoarder/proto/src",
         &["crate"],
-        "names barrier read wire placement registry membership links reconcile claims routing \
+        "names sequencing barrier read wire placement registry membership links reconcile claims routing \
          replicas join recovery interface replay controller member",
     ),
     (

@@ -12,6 +12,8 @@ impl From<Problem> for Error {
         let detail = &problem.detail;
         let text = match problem.code {
             _ if problem.outcome != Outcome::NotWritten => {
+                // A Redis client has no request id.
+                let detail = detail.replace("; retry with the same request id", "");
                 format!("UNCONFIRMED the write may exist: {detail}")
             }
             Code::Unauthorized => format!("NOAUTH {detail}"),

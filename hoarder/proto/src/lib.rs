@@ -24,6 +24,7 @@ pub mod registry;
 pub mod replay;
 pub mod replicas;
 pub mod routing;
+mod sequencing;
 pub mod wire;
 
 /// What the other crates of this workspace need. No part of the API: any release may change it.
@@ -37,6 +38,7 @@ pub mod internal {
     pub use crate::replicas::edge::Edge;
     pub use crate::replicas::schedule::{CopySample, Schedule};
     pub use crate::replicas::terms::{Report, Request, Response};
+    pub use crate::sequencing::{Fault, Offer, Resolution, Round, Sequel, Ticket, Verdict};
     pub use crate::wire::ops::{decode_write, encode_write};
     pub use crate::wire::selection::{decode_keys, encode_keys};
 

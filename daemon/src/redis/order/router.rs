@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use hoarder::internal::Resolution;
 use hoarder::limits::FORWARD_PATIENCE;
 use kvdb::{DatabaseName, PeerId, WriteError};
 use parking_lot::Mutex;
@@ -18,7 +19,7 @@ use super::link::Link;
 use super::message::{PROTOCOL, Submit};
 use super::sequencer::{Entry, Sequencers};
 use super::ticket::{Ticket, Verdict};
-use crate::problem::{Code, Outcome, Problem};
+use crate::problem::{Code, Problem};
 use crate::redis::command::Command;
 use crate::redis::job::{Job, Output};
 use crate::service::budget::Charge;
@@ -128,7 +129,8 @@ impl Router {
             .flat_map(Command::keys)
             .chain(job.watched.keys());
         let database = &self.service.route(client.database, keys)?;
-        let client = Transaction { database, ..client };
+        let caller = &client.caller.clone().for_change(Instant::now(), None);
+        let client = Transaction { caller, database };
         client.check_token().await?;
         if let Some(link) = self.decider(database).await.and_then(|it| self.link(it)) {
             let submit = Submit::new(
@@ -150,28 +152,23 @@ impl Router {
             };
             self.sequencers.submit(&self.service, database, entry);
             let verdict = timeout_at((end + VERDICT_GRACE).into(), verdict).await;
-            match (verdict.ok().and_then(Result::ok), ticket.close()) {
-                (Some(Verdict::Committed), Some((offer, memory))) => {
-                    return Ok((offer.output, memory));
-                }
-                (Some(Verdict::Failed(problem)), _) => return Err(problem),
-                (Some(Verdict::Declined), _) => {
+            let verdict = verdict.ok().and_then(Result::ok);
+            let late = || {
+                let detail = "the write did not finish before the deadline; see `kvdb status`";
+                Problem::new(Code::NotReady, detail)
+            };
+            // There is no other member to try, and no time to settle a write.
+            match (ticket.close(verdict.clone()), verdict) {
+                (Resolution::Reply(replies), _) => return Ok(replies),
+                (_, Some(Verdict::Failed(problem))) => return Err(problem),
+                (_, Some(Verdict::Declined)) => {
                     let wait = end.saturating_duration_since(Instant::now()) / 2;
                     Box::pin(client.time(wait))
                         .await
                         .ok_or(WriteError::TimeUnknown)?;
                 }
-                (_, accepted) => {
-                    let problem = Problem::new(
-                        Code::NotReady,
-                        "the write did not finish before the deadline; see `kvdb status`",
-                    );
-                    return Err(if accepted.is_some() {
-                        problem.maybe_written()
-                    } else {
-                        problem
-                    });
-                }
+                (Resolution::Settle(..), _) => return Err(late().maybe_written()),
+                _ => return Err(late()),
             }
         }
     }
@@ -192,36 +189,17 @@ impl Router {
         )
         .await;
         let verdict = verdict.inspect_err(|_| link.closed.cancel());
-        let accepted = ticket.close();
-        let is_committed = match verdict {
-            Ok(Some(Ok(Verdict::Committed))) => true,
-            Ok(Some(Ok(Verdict::Declined))) => false,
-            Ok(Some(Ok(Verdict::Failed(problem)))) if problem.outcome == Outcome::NotWritten => {
-                // Any other failure may be the decider's own.
-                if problem.status < 500 && problem.code != Code::QueueFull {
-                    return Err(problem);
-                }
-                false
+        match ticket.close(verdict.ok().flatten().and_then(Result::ok)) {
+            Resolution::Reply(replies) => Ok(Some(replies)),
+            Resolution::Again => Ok(None),
+            Resolution::Fail(problem) => Err(problem),
+            Resolution::Settle(request, replies) => {
+                let caller = &Caller::agent(&self.service, []);
+                let agent = Transaction { caller, ..client };
+                let committed = Box::pin(agent.settle(request, end)).await?;
+                tracing::debug!(committed, "settled a write whose decider did not respond");
+                Ok(committed.then_some(replies))
             }
-            _ => match accepted.as_ref().and_then(|(offer, _)| offer.request) {
-                None => false,
-                Some(request) => {
-                    let caller = &Caller::agent(&self.service, []);
-                    let committed = Box::pin(
-                        Transaction {
-                            caller,
-                            database: client.database,
-                        }
-                        .settle(request, end),
-                    )
-                    .await?;
-                    tracing::debug!(committed, "settled a write whose decider did not respond");
-                    committed
-                }
-            },
-        };
-        Ok(accepted
-            .filter(|_| is_committed)
-            .map(|(offer, memory)| (offer.output, memory)))
+        }
     }
 }

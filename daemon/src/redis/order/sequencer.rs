@@ -13,13 +13,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
+use hoarder::internal::{Fault, Sequel};
 use kvdb::DatabaseName;
 use parking_lot::Mutex;
 
-use super::ticket::{Offer, Owner, Verdict};
-use crate::problem::{Code, Outcome, Problem};
+use super::ticket::{Offer, Owner, Verdict, fault};
+use crate::problem::{Code, Problem};
 use crate::redis::command;
-use crate::redis::errors::is_specific;
 use crate::redis::job::{Job, Output};
 use crate::redis::limits::{MAX_JOB_CPU, MAX_REPLY_BYTES, MAX_RUN_BYTES};
 use crate::redis::meter::{Abort, Allowance};
@@ -29,8 +29,6 @@ use crate::service::{Caller, Service, blocking, node};
 
 /// Most new jobs that wait for one database.
 const MAX_WAITING: usize = 16_384;
-/// How often a round starts again after a conflict with another writer, before it is split.
-const MAX_CONFLICTS: u8 = 3;
 /// How long a round waits for the fleet's time. Jobs that need it then wait on their own.
 const TIME_WAIT: Duration = Duration::from_millis(5);
 
@@ -88,21 +86,7 @@ impl Sequencers {
     }
 }
 
-struct Round {
-    entries: Vec<Entry>,
-    allowance: Allowance,
-    conflicts: u8,
-}
-
-impl Round {
-    fn new(entries: Vec<Entry>, allowance: Allowance) -> Self {
-        Self {
-            entries,
-            allowance,
-            conflicts: 0,
-        }
-    }
-}
+type Round = hoarder::internal::Round<Entry>;
 
 enum Evaluated {
     Done(Output),
@@ -127,82 +111,76 @@ impl Sequencer {
             &self.database,
             self.again.is_empty() && self.slow.is_empty(),
         ) {
-            self.play(Round::new(entries, Allowance::Shared)).await;
+            self.play(Round::new(entries), Allowance::Shared).await;
             if let Some(round) = self.again.pop_front() {
-                self.play(round).await;
+                self.play(round, Allowance::Shared).await;
             }
             if let Some(round) = self.slow.pop_front() {
-                self.play(round).await;
+                self.play(round, Allowance::Full).await;
             }
         }
     }
 
-    fn queue(&mut self, round: Round) {
-        match round.allowance {
-            _ if round.entries.is_empty() => {}
+    fn queue(&mut self, round: Round, allowance: Allowance) {
+        match allowance {
+            _ if round.jobs.is_empty() => {}
             Allowance::Shared => self.again.push_back(round),
             Allowance::Full => self.slow.push_back(round),
         }
     }
 
-    async fn play(&mut self, mut round: Round) {
-        if round.entries.iter().any(|it| it.job.needs_upgrade())
+    async fn play(&mut self, mut round: Round, allowance: Allowance) {
+        if round.jobs.iter().any(|it| it.job.needs_upgrade())
             && let Err(problem) = self
                 .service
                 .require_upgrade("scripts, hashes, RENAME and WATCH")
                 .await
         {
-            for entry in round.entries.extract_if(.., |it| it.job.needs_upgrade()) {
+            for entry in round.jobs.extract_if(.., |it| it.job.needs_upgrade()) {
                 entry.owner.finish(Verdict::Failed(problem.clone()));
             }
         }
-        round.entries.retain(|entry| {
+        round.jobs.retain(|entry| {
             let valid = entry
                 .caller
                 .check_valid()
                 .map_err(|it| entry.owner.finish(Verdict::Failed(it)));
             valid.is_ok() && entry.owner.is_waiting()
         });
-        if round.entries.is_empty() {
+        if round.jobs.is_empty() {
             return;
         }
-        let agent = Caller::agent(
-            &self.service,
-            round.entries.iter().map(|it| it.caller.clone()),
-        );
-        let verdict = match self.attempt(&agent, &mut round).await {
-            Ok(true) => Verdict::Committed,
-            Ok(false) => return self.queue(round),
-            Err(problem) if problem.outcome != Outcome::NotWritten => Verdict::Failed(problem),
-            Err(_) if agent.check_valid().is_err() => return self.queue(round),
-            Err(problem)
-                if problem.code == Code::ConditionFailed && round.conflicts < MAX_CONFLICTS =>
-            {
-                round.conflicts += 1;
-                return self.queue(round);
+        let agent = Caller::agent(&self.service, round.jobs.iter().map(|it| it.caller.clone()));
+        let (jobs, verdict) = match self.attempt(&agent, &mut round, allowance).await {
+            Ok(true) => (round.jobs, Verdict::Committed),
+            Ok(false) => return self.queue(round, allowance),
+            Err(problem) if fault(&problem) != Fault::Unknown && agent.check_valid().is_err() => {
+                return self.queue(round, allowance);
             }
-            Err(problem) if is_specific(&problem) && round.entries.len() > 1 => {
-                let half = Round {
-                    entries: round.entries.split_off(round.entries.len() / 2),
-                    ..round
-                };
-                self.queue(round);
-                return self.queue(half);
-            }
-            Err(problem) => Verdict::Failed(problem),
+            Err(problem) => match round.failed(fault(&problem)) {
+                Sequel::Again(rounds) => {
+                    return rounds.into_iter().for_each(|it| self.queue(it, allowance));
+                }
+                Sequel::Fail(jobs) => (jobs, Verdict::Failed(problem)),
+            },
         };
-        for entry in round.entries {
+        for entry in jobs {
             entry.owner.finish(verdict.clone());
         }
     }
 
     /// Leaves in the round the jobs that the result applies to. Returns `false` if an offer was refused, and nothing written.
-    async fn attempt(&mut self, caller: &Caller, round: &mut Round) -> Result<bool, Problem> {
+    async fn attempt(
+        &mut self,
+        caller: &Caller,
+        round: &mut Round,
+        allowance: Allowance,
+    ) -> Result<bool, Problem> {
         let transaction = Transaction {
             caller,
             database: &self.database.clone(),
         };
-        let jobs: Vec<_> = round.entries.iter().map(|it| Arc::clone(&it.job)).collect();
+        let jobs: Vec<_> = round.jobs.iter().map(|it| Arc::clone(&it.job)).collect();
         let keys: BTreeSet<_> = jobs.iter().flat_map(|it| it.reads()).collect();
         let keys: Vec<_> = keys.into_iter().cloned().collect();
         let values = command::values(jobs.iter().flat_map(|it| it.commands()));
@@ -212,7 +190,7 @@ impl Sequencer {
             keys.iter().zip(&found.entries),
             time.unwrap_or_else(|| node::time(caller)),
         );
-        let (is_costly, allowance) = (jobs.iter().any(|it| it.is_costly()), round.allowance);
+        let is_costly = jobs.iter().any(|it| it.is_costly());
         let work = move || {
             (
                 evaluate(&jobs, &mut space, allowance, time.is_some()),
@@ -228,26 +206,25 @@ impl Sequencer {
         let id = hoarder::new_request();
         let request = space.has_effect().then_some(id);
         let (mut votes, mut postponed) = (Vec::new(), Vec::new());
-        for (entry, result) in std::mem::take(&mut round.entries).into_iter().zip(results) {
+        for (entry, result) in std::mem::take(&mut round.jobs).into_iter().zip(results) {
             match result {
                 Evaluated::Done(output) => {
                     votes.push(entry.owner.offer(Offer { request, output }));
-                    round.entries.push(entry);
+                    round.jobs.push(entry);
                 }
                 Evaluated::Aborted(Abort::Exhausted) if allowance == Allowance::Shared => {
-                    self.queue(Round::new(vec![entry], Allowance::Full));
+                    self.queue(Round::new(vec![entry]), Allowance::Full);
                 }
                 Evaluated::Aborted(abort) => entry.owner.finish(Verdict::Failed(abort.into())),
                 Evaluated::Postponed => postponed.push(entry),
                 Evaluated::NeedsTime => entry.owner.finish(Verdict::Declined),
             }
         }
-        self.queue(Round::new(postponed, allowance));
-        let (offered, mut votes) = (votes.len(), join_all(votes).await.into_iter());
-        for entry in round.entries.extract_if(.., |_| votes.next() != Some(true)) {
-            entry.owner.finish(Verdict::Declined);
-        }
-        if round.entries.len() < offered || offered == 0 {
+        self.queue(Round::new(postponed), allowance);
+        if let Err(declined) = round.count_votes(join_all(votes).await) {
+            for entry in declined {
+                entry.owner.finish(Verdict::Declined);
+            }
             return Ok(false);
         }
         transaction.commit(space, id).await.map(|()| true)

@@ -1,45 +1,29 @@
-//! A job's state at its client's node.
-//!
-//! A sequencer commits a job only under an offer that the ticket has accepted, and makes another offer only if that commit can
-//! never happen. The last accepted offer is therefore the only one that may take effect.
-//!
-//! ```text
-//! client's member                    decider
-//! job ─────────────────────────────▶ read, evaluate
-//! keep the replies ◀──────────────── offer: the replies, if request R commits
-//! accept ──────────────────────────▶ commit R
-//! reply ◀─────────────────────────── committed
-//! ```
-//!
-//! A member that loses the decider accepts no more offers. If it has accepted one, it sends an empty write with the same request
-//! id. The holders agree on one write for each id, so either R has committed and the kept replies are right, or R never will and
-//! the job runs again. Without the offer, the member would know neither the id nor the replies; storing the replies instead would
-//! put every returned value into the log.
+//! Drives a job's [ticket](protocol::Ticket) at its client's node.
 
 use futures::future::{BoxFuture, FutureExt as _, ready};
-use kvdb::RequestId;
+use hoarder::internal::{self as protocol, Fault};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::problem::Problem;
+use crate::problem::{Code, Outcome, Problem};
+use crate::redis::errors::is_specific;
 use crate::redis::job::Output;
 use crate::service::Caller;
 use crate::service::budget::{Charge, Resource};
 
-/// The replies that a job has if a write commits.
-pub(super) struct Offer {
-    /// `None` if the write changes nothing.
-    pub(super) request: Option<RequestId>,
-    pub(super) output: Output,
-}
+pub(super) type Offer = protocol::Offer<Output>;
+pub(super) type Verdict = protocol::Verdict<Problem>;
+/// A job's replies, and the memory that they take.
+pub(super) type Replies = (Output, Charge);
 
-#[derive(Clone)]
-pub(super) enum Verdict {
-    /// The last offer holds.
-    Committed,
-    /// The job had no effect, and may run elsewhere or once the time is known.
-    Declined,
-    Failed(Problem),
+pub(super) fn fault(problem: &Problem) -> Fault {
+    match problem.code {
+        _ if problem.outcome != Outcome::NotWritten => Fault::Unknown,
+        Code::ConditionFailed => Fault::Conflict,
+        _ if !is_specific(problem) => Fault::Member,
+        _ if problem.status < 500 => Fault::Job,
+        _ => Fault::JobHere,
+    }
 }
 
 /// A ticket, or a stream to it.
@@ -55,56 +39,46 @@ pub(super) struct Ticket {
     state: Mutex<State>,
 }
 
-#[derive(Default)]
 struct State {
-    /// `None` once the ticket accepts no more offers.
+    ticket: protocol::Ticket<Replies>,
+    /// `None` once the verdict is sent.
     verdict: Option<oneshot::Sender<Verdict>>,
-    accepted: Option<(Offer, Charge)>,
 }
 
 impl Ticket {
     pub(super) fn new(caller: &Caller) -> (std::sync::Arc<Self>, oneshot::Receiver<Verdict>) {
         let (sender, verdict) = oneshot::channel();
         let state = Mutex::new(State {
+            ticket: protocol::Ticket::Open(None),
             verdict: Some(sender),
-            accepted: None,
         });
-        (
-            Self {
-                caller: caller.clone(),
-                state,
-            }
-            .into(),
-            verdict,
-        )
+        let caller = caller.clone();
+        (Self { caller, state }.into(), verdict)
     }
 
-    pub(super) fn accept(&self, offer: Offer) -> bool {
+    pub(super) fn accept(&self, Offer { request, output }: Offer) -> bool {
         let mut state = self.state.lock();
-        let Some(verdict) = state.verdict.take() else {
+        if state.verdict.is_none() {
             return false;
-        };
-        state.accepted = None;
-        let mut memory = self.caller.charge(Resource::Bytes);
-        match self
-            .caller
-            .check_valid()
-            .and_then(|()| memory.try_set(offer.output.size()))
-        {
-            Ok(()) => {
-                *state = State {
-                    verdict: Some(verdict),
-                    accepted: Some((offer, memory)),
-                }
-            }
-            Err(problem) => drop(verdict.send(Verdict::Failed(problem))),
         }
-        state.accepted.is_some()
+        // A new offer voids the last, whose memory it needs.
+        state.ticket = protocol::Ticket::Open(None);
+        let mut memory = self.caller.charge(Resource::Bytes);
+        let valid = self.caller.check_valid();
+        if let Err(problem) = valid.and_then(|()| memory.try_set(output.size())) {
+            drop(state);
+            self.finish(Verdict::Failed(problem));
+            return false;
+        }
+        let output = (output, memory);
+        state.ticket.accept(protocol::Offer { request, output })
     }
 
-    /// Refuses all later offers, and returns the last accepted one.
-    pub(super) fn close(&self) -> Option<(Offer, Charge)> {
-        std::mem::take(&mut *self.state.lock()).accepted
+    /// Refuses all later offers.
+    pub(super) fn close(&self, verdict: Option<Verdict>) -> protocol::Resolution<Replies, Problem> {
+        let mut state = self.state.lock();
+        state.verdict = None;
+        state.ticket.close(verdict, fault)
     }
 }
 

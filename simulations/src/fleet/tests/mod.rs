@@ -1,6 +1,7 @@
 //! Fleet cases that control a simulated world step by step, with every checker enabled.
 
 mod agreement;
+mod callers;
 mod confirmation;
 mod databases;
 mod disk_loss;
@@ -15,6 +16,7 @@ mod labels;
 mod large;
 mod local_copies;
 mod membership;
+mod merged_proposals;
 mod operator;
 mod partitions;
 mod pauses;
@@ -27,6 +29,7 @@ mod recovery;
 mod replacement;
 mod replicas;
 mod round_trips;
+mod sequencing;
 mod shops;
 mod voters;
 
