@@ -2,6 +2,7 @@
 
 use std::fmt::Display;
 
+use serde::Deserialize;
 use thiserror::Error;
 use ureq::http::StatusCode;
 
@@ -21,6 +22,24 @@ pub struct FailedCondition {
     pub current: Option<String>,
 }
 
+/// A problem document, with the field that the released type lacks.
+#[derive(Deserialize)]
+pub(crate) struct WriteProblem {
+    #[serde(flatten)]
+    problem: Problem,
+    #[serde(default, rename = "final")]
+    is_final: bool,
+}
+
+impl WriteProblem {
+    pub(crate) fn into_error(self) -> ClientError {
+        ClientError {
+            is_final: self.is_final,
+            ..self.problem.into()
+        }
+    }
+}
+
 /// A failed request, with the outcome of its write and whether to retry.
 #[derive(Debug, Clone, Error)]
 #[error("{message}")]
@@ -29,6 +48,8 @@ pub struct ClientError {
     request: Option<Box<str>>,
     /// The attempt would fail again at this server until an operator acts.
     pub(crate) misconfigured: bool,
+    /// No attempt of the write can take effect.
+    is_final: bool,
     /// Whether the request's write exists.
     pub outcome: Outcome,
     /// Whether the same request may succeed later.
@@ -43,6 +64,7 @@ impl ClientError {
             message: message.to_string(),
             request: None,
             misconfigured: false,
+            is_final: false,
             outcome,
             retry,
             problem: None,
@@ -96,8 +118,8 @@ impl ClientError {
 
     /// The server or a proxy responded with an error status.
     pub(crate) fn refused(status: StatusCode, body: &[u8], reads: bool) -> Self {
-        match serde_json::from_slice::<Problem>(body) {
-            Ok(problem) => problem.into(),
+        match serde_json::from_slice::<WriteProblem>(body) {
+            Ok(problem) => problem.into_error(),
             // A proxy may have forwarded the request.
             Err(_) if status.is_server_error() && !reads => Self::unanswered(
                 false,
@@ -182,10 +204,16 @@ impl ClientError {
         })
     }
 
-    /// Records that an earlier attempt had an unknown outcome, so the write may exist even if this attempt was rejected.
+    /// Whether a condition failed, and the fleet has ruled out all attempts with this request id, also unanswered ones.
+    pub fn is_final(&self) -> bool {
+        self.is_final
+    }
+
+    /// Records that an earlier attempt had an unknown outcome, so the write may exist unless this refusal is
+    /// [final](Self::is_final).
     #[must_use]
     pub fn after_unknown(mut self) -> Self {
-        if self.outcome == Outcome::NotWritten {
+        if self.outcome == Outcome::NotWritten && !self.is_final {
             self.outcome = Outcome::MaybeWritten;
             self.message
                 .push_str("; an earlier attempt may have been written");

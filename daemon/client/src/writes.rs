@@ -2,8 +2,11 @@
 
 use std::ops::Range;
 
-use crate::api::{BatchOp, SingleWrite, WriteResult, WriteResults};
+use serde::Deserialize;
+
+use crate::api::{BatchOp, SingleWrite, WriteResponse};
 use crate::client::parse_json;
+use crate::error::WriteProblem;
 use crate::limits::MAX_MANY_ITEMS;
 use crate::problem::Outcome;
 use crate::{ClientError, Database, WriteOptions, Written, new_request};
@@ -128,17 +131,8 @@ impl Writes {
         response: Result<Vec<u8>, ClientError>,
     ) -> Result<(), ClientError> {
         let count = self.pending().count();
-        let decode = |result| match result {
-            WriteResult::Written(response) => Ok(response.written),
-            WriteResult::Error(problem) => Err((*problem).into()),
-        };
-        let results = match response.and_then(|body| parse_json(&body, false)) {
-            Ok(WriteResults { results }) if results.len() == count => {
-                results.into_iter().map(decode).collect()
-            }
-            Ok(_) => vec![Err(ClientError::invalid(false, "wrong number of results")); count],
-            Err(error) => vec![Err(error); count],
-        };
+        let results = response.and_then(|body| decode_results(&body, count));
+        let results = results.unwrap_or_else(|error| vec![Err(error); count]);
         for (write, result) in self.pending().zip(results) {
             write.record(result);
         }
@@ -149,4 +143,30 @@ impl Writes {
     pub(crate) fn into_results(self) -> Vec<Result<Written, ClientError>> {
         self.all.into_iter().map(|write| write.result).collect()
     }
+}
+
+/// Parses [`WriteResults`](crate::api::WriteResults), and whether each failed condition is final.
+pub(crate) fn decode_results(
+    body: &[u8],
+    count: usize,
+) -> Result<Vec<Result<Written, ClientError>>, ClientError> {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    enum Item {
+        Written(Box<WriteResponse>),
+        Error(Box<WriteProblem>),
+    }
+    #[derive(Deserialize)]
+    struct Items {
+        results: Vec<Item>,
+    }
+    let Items { results } = parse_json(body, false)?;
+    if results.len() != count {
+        return Err(ClientError::invalid(false, "wrong number of results"));
+    }
+    let decode = |result| match result {
+        Item::Written(response) => Ok(response.written),
+        Item::Error(problem) => Err(problem.into_error()),
+    };
+    Ok(results.into_iter().map(decode).collect())
 }

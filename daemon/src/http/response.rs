@@ -14,6 +14,7 @@ use crate::limits::STREAM_CHUNK_BYTES;
 use crate::problem::{Code, Problem};
 use crate::service::ReadProblem;
 use crate::service::read::Served;
+use crate::service::write::WriteProblem;
 
 pub(super) const NDJSON: &str = "application/x-ndjson";
 pub(super) const PROBLEM_JSON: &str = "application/problem+json";
@@ -69,23 +70,33 @@ pub(super) fn json_list<T: Serialize + 'static>(
 
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
-        let status = StatusCode::from_u16(self.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-        let mut response = (status, Json(&self)).into_response();
-        let headers = response.headers_mut();
-        headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(PROBLEM_JSON));
-        if self.code == Code::Unauthorized {
-            headers.insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
-        }
-        if let Some(current) = &self.current
-            && let Some(dot) = current.as_str()
-        {
-            headers.insert(header::ETAG, etag(dot));
-        }
-        if self.retry && status != StatusCode::REQUEST_TIMEOUT {
-            headers.insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
-        }
-        response
+        problem_response(&self, &self)
     }
+}
+
+impl IntoResponse for WriteProblem {
+    fn into_response(self) -> Response {
+        problem_response(&self.problem, &self)
+    }
+}
+
+fn problem_response(problem: &Problem, body: &impl Serialize) -> Response {
+    let status = StatusCode::from_u16(problem.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    let mut response = (status, Json(body)).into_response();
+    let headers = response.headers_mut();
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(PROBLEM_JSON));
+    if problem.code == Code::Unauthorized {
+        headers.insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+    }
+    if let Some(current) = &problem.current
+        && let Some(dot) = current.as_str()
+    {
+        headers.insert(header::ETAG, etag(dot));
+    }
+    if problem.retry && status != StatusCode::REQUEST_TIMEOUT {
+        headers.insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
+    }
+    response
 }
 
 impl IntoResponse for ReadProblem {

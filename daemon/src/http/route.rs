@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use utoipa::openapi::path::{Operation, Parameter, ParameterBuilder, ParameterIn};
-use utoipa::openapi::schema::{ObjectBuilder, Type};
+use utoipa::openapi::schema::{ObjectBuilder, Schema, Type};
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityRequirement, SecurityScheme};
 use utoipa::openapi::{Content, Paths, Ref, RefOr, Required, ResponseBuilder};
 use utoipa::{OpenApi, PartialSchema as _};
@@ -98,7 +98,17 @@ struct Document;
 /// A path that ends in `/{key}` takes the rest of the request's path as the key. It is also served
 /// without that segment, for `?key=`.
 pub(super) fn build(declared: impl IntoIterator<Item = Route>) -> OpenApiRouter {
-    let mut router = OpenApiRouter::with_openapi(Document::openapi());
+    let mut document = Document::openapi();
+    // The released type cannot gain a field.
+    let schemas = &mut document.components.get_or_insert_default().schemas;
+    if let Some(RefOr::T(Schema::Object(problem))) = schemas.get_mut("Problem") {
+        let about = "After a failed condition of a write: whether no call with its request id can take effect.";
+        let field = ObjectBuilder::new()
+            .schema_type(Type::Boolean)
+            .description(Some(about));
+        problem.properties.insert("final".into(), field.into());
+    }
+    let mut router = OpenApiRouter::with_openapi(document);
     for route in declared {
         let endpoints = route.endpoints();
         let (schemas, paths, methods) = route.handler;

@@ -7,7 +7,7 @@ use super::budget::Resource;
 use super::grant::Target;
 use super::read::{Read, ReadResult};
 use super::receipt::Receipt;
-use super::write::Write;
+use super::write::{Write, WriteProblem};
 use crate::config::Scope;
 use crate::encoding::Encoding;
 use crate::problem::Problem;
@@ -87,16 +87,16 @@ impl Write<'_> {
         let mut responses = self.each(service, admitted).await.into_iter();
         let results = verdicts.into_iter().filter_map(|verdict| match verdict {
             Ok(()) => responses.next(),
-            Err(problem) => Some(Err(problem)),
+            Err(problem) => Some(Err(problem.into())),
         });
         let results = results.map(|result| match result {
             Ok(written) => WriteResult::Written(written),
-            Err(problem) => WriteResult::Error(problem.0.into()),
+            Err(problem) => WriteResult::Error(problem),
         });
         let results: Vec<_> = results.collect();
         let status = |result: &WriteResult| match result {
             WriteResult::Written(_) => 200,
-            WriteResult::Error(problem) => problem.status,
+            WriteResult::Error(it) => it.problem.status,
         };
         service.metrics.items("write_many", &results, status);
         Ok(WriteResults { results })
@@ -114,5 +114,5 @@ pub(crate) struct WriteResults {
 #[expect(clippy::large_enum_variant, reason = "the large one is the usual one")]
 enum WriteResult {
     Written(Receipt),
-    Error(Box<kvdb_client::problem::Problem>),
+    Error(WriteProblem),
 }

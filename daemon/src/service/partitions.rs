@@ -141,7 +141,7 @@ impl Write<'_> {
             .await?
             .filter(|_| !ops.is_empty())
         else {
-            return self.batch(batch).await;
+            return self.batch(batch).await.map_err(|it| *it.problem);
         };
         if ops
             .iter()
@@ -170,8 +170,8 @@ impl Write<'_> {
                 request,
                 ..*self
             };
-            let response = write.submit(service, batch, false).await?;
-            Ok::<_, Problem>((write.database, response))
+            let response = write.submit(service, batch, false).await;
+            Ok::<_, Problem>((write.database, response.map_err(|it| *it.problem)?))
         }))
         .await;
         let is_unwritten = results.iter().all(|it| {

@@ -3,12 +3,14 @@
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
+use hoarder::internal::{Outcome, WriteFailure, write_each};
 use hoarder::limits::MAX_HOLDERS;
 use hoarder::{FleetError, WriteDone};
 use kvdb::internal::write_of;
 use kvdb::{Batch, DatabaseName, Op, RequestId};
 
 use kvdb_client::Durability;
+use serde::Serialize;
 
 use super::auth::Caller;
 use super::backend::{Member, Service};
@@ -29,14 +31,32 @@ pub(crate) struct Write<'a> {
     pub(crate) attempt: bool,
 }
 
+/// A failed write.
+#[derive(Serialize)]
+pub(crate) struct WriteProblem {
+    #[serde(flatten)]
+    pub(crate) problem: Box<Problem>,
+    /// After a failed condition: whether that also rules out earlier calls with the same request id.
+    #[serde(rename = "final", skip_serializing_if = "Option::is_none")]
+    is_final: Option<bool>,
+}
+
+impl<E: Into<Problem>> From<E> for WriteProblem {
+    fn from(error: E) -> Self {
+        let problem = Box::new(error.into());
+        let is_final = (problem.code == Code::ConditionFailed).then_some(false);
+        Self { problem, is_final }
+    }
+}
+
 impl Write<'_> {
     /// Puts or deletes one key.
-    pub(crate) async fn one(&self, op: Op) -> Result<Receipt, Problem> {
+    pub(crate) async fn one(&self, op: Op) -> Result<Receipt, WriteProblem> {
         self.batch(op.into()).await.map(single)
     }
 
     /// Writes a batch atomically.
-    pub(crate) async fn batch(&self, batch: Batch) -> Result<Receipt, Problem> {
+    pub(crate) async fn batch(&self, batch: Batch) -> Result<Receipt, WriteProblem> {
         self.caller.after_first_sync(self.deadline).await?;
         let service = self.admit(&batch).await?;
         self.submit(service, batch, false).await
@@ -60,19 +80,16 @@ impl Write<'_> {
         service: &Service,
         batch: Batch,
         ordered: bool,
-    ) -> Result<Receipt, Problem> {
+    ) -> Result<Receipt, WriteProblem> {
         let Some(member) = service.member() else {
-            return self.standalone(service, batch).await;
+            return Ok(self.standalone(service, batch).await?);
         };
         let began = Instant::now();
         let (request, batch) = self.for_fleet(batch, self.request);
         let options = self.fleet_options(member);
         let fleet = self.caller.guard(member);
-        let outcome = if ordered {
-            fleet.ordered_batch(&self.database, batch, options).await
-        } else {
-            fleet.batch(&self.database, batch, options).await
-        };
+        let outcome =
+            hoarder::internal::write(&fleet, &self.database, batch, options, ordered).await;
         self.fleet_response(service, member, (request, began), outcome)
             .await
     }
@@ -82,7 +99,7 @@ impl Write<'_> {
         &self,
         service: &Service,
         writes: Vec<(Batch, Option<RequestId>)>,
-    ) -> Vec<Result<Receipt, Problem>> {
+    ) -> Vec<Result<Receipt, WriteProblem>> {
         let Some(member) = service.member() else {
             let write = |(batch, request)| async move {
                 let database = self.database.clone();
@@ -185,18 +202,24 @@ impl Write<'_> {
         service: &Service,
         member: &Member,
         (request, began): (RequestId, Instant),
-        outcome: Result<WriteDone, FleetError>,
-    ) -> Result<Receipt, Problem> {
+        outcome: Result<WriteDone, WriteFailure>,
+    ) -> Result<Receipt, WriteProblem> {
+        let is_final = matches!(&outcome, Err(it) if it.outcome == Outcome::Refused);
+        let outcome = outcome.map_err(|it| it.error);
         let took = outcome
             .as_ref()
             .map_or_else(|_| began.elapsed(), |done| done.took);
         service.metrics.fleet_write(outcome.as_ref().err(), took);
+        if matches!(outcome, Err(FleetError::NotReady)) {
+            self.caller.check_window()?;
+        }
         let mut done = match diagnosed(&member.fleet, &self.database, outcome).await {
             Ok(done) => done,
             Err(problem) => {
-                return Err(
-                    problem.with_request(format!("{:032x}", u128::from_be_bytes(request.0)))
-                );
+                let id = format!("{:032x}", u128::from_be_bytes(request.0));
+                let mut failure = WriteProblem::from(problem.with_request(id));
+                failure.is_final = failure.is_final.and(Some(is_final));
+                return Err(failure);
             }
         };
         done.request = request;

@@ -12,12 +12,13 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::router::{Attempt, Router};
 use super::server::{Call, Server};
-use crate::api::{GetResults, WriteResult, WriteResults};
+use crate::api::GetResults;
 use crate::client::parse_json;
 use crate::database::{SERVED_BY, header};
 use crate::limits::MAX_MANY_ITEMS;
 use crate::many::lacks_route;
 use crate::problem::{Code, Outcome};
+use crate::writes::decode_results;
 use crate::{ClientError, Value, Written};
 
 /// Requests in flight per lane. A second hides the round trip; more would make requests smaller.
@@ -64,15 +65,7 @@ impl Coalesced for Written {
     const OPENING: &str = r#"{"writes":["#;
 
     fn decode(body: &[u8], count: usize, _: Option<String>) -> Decoded<Self> {
-        let WriteResults { results } = parse_json(body, false)?;
-        if results.len() != count {
-            return Err(ClientError::invalid(false, "wrong number of results"));
-        }
-        let results = results.into_iter().map(|result| match result {
-            WriteResult::Written(response) => Ok(response.written),
-            WriteResult::Error(problem) => Err((*problem).into()),
-        });
-        let results: Vec<_> = results.collect();
+        let results = decode_results(body, count)?;
         let served_by = results
             .iter()
             .flatten()

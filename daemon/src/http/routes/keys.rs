@@ -24,7 +24,7 @@ use crate::limits::{MAX_BATCH_BODY_BYTES, MAX_TTL_MS, MAX_VALUE_BYTES};
 use crate::problem::{Code, Problem};
 use crate::service::read::ReadResult;
 use crate::service::receipt::{Form, Receipt};
-use crate::service::write::parse_durability;
+use crate::service::write::{WriteProblem, parse_durability};
 
 const SEEN: Param = param("seen", Text, "Comma-separated dots to replace");
 const TTL: Param = param("ttl_ms", Number(1, MAX_TTL_MS), "Time to live").or_header("kvdb-ttl-ms");
@@ -133,11 +133,11 @@ fn value(entry: Entry, request: &HeaderMap) -> Response {
 #[utoipa::path(put, path = "/v1/databases/{db}/keys/{key}",
     request_body(content((inline(Binary) = "application/octet-stream"))),
     responses((status = 200, body = api::WriteResponse, headers(("etag"), ("kvdb-dot")))))]
-pub(super) async fn put(call: Call) -> Result<Response, Problem> {
+pub(super) async fn put(call: Call) -> Result<Response, WriteProblem> {
     // A resumed upload (`curl -C`) would replace the value with its last part.
     if call.headers.contains_key(header::CONTENT_RANGE) {
         let detail = "content-range is not supported; put the whole value";
-        return Err(Problem::bad_request(detail));
+        return Err(Problem::bad_request(detail).into());
     }
     let constrain = preconditions(&call)?;
     let write = write(&call)?;
@@ -149,12 +149,10 @@ pub(super) async fn put(call: Call) -> Result<Response, Problem> {
 
 /// Sets or removes the expiry of a key without rewriting its value, which keeps its `ETag`. The dot is null if the key is absent.
 #[utoipa::path(patch, path = "/v1/databases/{db}/keys/{key}", responses((status = 200, body = api::WriteResponse)))]
-async fn touch(call: Call) -> Result<Response, Problem> {
+async fn touch(call: Call) -> Result<Response, WriteProblem> {
     let lifetime = lifetime(&call)?.unwrap_or(Lifetime::Forever);
     if (lifetime == Lifetime::Forever) != call.params.flag(NO_TTL) {
-        return Err(Problem::bad_request(
-            "give one of ttl_ms, expires_ms and no_ttl=true",
-        ));
+        return Err(Problem::bad_request("give one of ttl_ms, expires_ms and no_ttl=true").into());
     }
     let op = preconditions(&call)?(op_of(WriteOp::new(key(&call)?, Action::Touch(lifetime))));
     let mut response = write(&call)?.one(op).await?;
@@ -165,7 +163,7 @@ async fn touch(call: Call) -> Result<Response, Problem> {
 /// Deletes a key. The dot is null if the key was absent.
 #[utoipa::path(delete, path = "/v1/databases/{db}/keys/{key}",
     responses((status = 200, body = api::WriteResponse)))]
-async fn delete(call: Call) -> Result<Response, Problem> {
+async fn delete(call: Call) -> Result<Response, WriteProblem> {
     let constrain = preconditions(&call)?;
     let op = constrain(Op::delete(key(&call)?));
     write(&call)?.one(op).await.map(written)
@@ -176,7 +174,7 @@ async fn delete(call: Call) -> Result<Response, Problem> {
     request_body(content(
         (BatchRequest = "application/json"), (BatchOp = "application/x-ndjson"))),
     responses((status = 200, body = api::WriteResponse)))]
-async fn batch(call: Call) -> Result<Response, Problem> {
+async fn batch(call: Call) -> Result<Response, WriteProblem> {
     let mut write = write(&call)?;
     let kind = call.headers.get(header::CONTENT_TYPE);
     let parse = match kind.map_or("application/json", |kind| kind.to_str().unwrap_or("?")) {
@@ -185,7 +183,8 @@ async fn batch(call: Call) -> Result<Response, Problem> {
         kind => {
             return Err(Problem::bad_request(format!(
                 "unsupported content-type {kind:?}; use application/json or {NDJSON}"
-            )));
+            ))
+            .into());
         }
     };
     let body = call.body(MAX_BATCH_BODY_BYTES, Code::BodyTooLong).await?;
@@ -202,11 +201,12 @@ async fn batch(call: Call) -> Result<Response, Problem> {
         if *write.durability.get_or_insert(durability) != durability {
             return Err(Problem::bad_request(format!(
                 "durability {word:?} in the body conflicts with the header or query parameter"
-            )));
+            ))
+            .into());
         }
     }
     if call.params.flag(SPLIT) {
-        return Box::pin(write.split(batch)).await.map(written);
+        return Ok(written(Box::pin(write.split(batch)).await?));
     }
     write.batch(batch).await.map(written)
 }
