@@ -10,6 +10,7 @@ use ureq::http::{Method, Request, Response};
 use ureq::{Agent, Body, Error};
 
 use crate::database::Database;
+use crate::delay::{NOT_AFTER, not_after};
 use crate::error::ClientError;
 use crate::fleet_id::FleetId;
 use crate::limits::{
@@ -29,6 +30,7 @@ pub struct Client {
     at: Arc<CurrentServer>,
     pub(crate) fleet: FleetId,
     pub(crate) token: Option<Arc<str>>,
+    pub(crate) max_delay: Option<Duration>,
     retry_for: Duration,
 }
 
@@ -85,6 +87,7 @@ impl Client {
             fleet: FleetId::new(servers.len()),
             servers,
             token: None,
+            max_delay: None,
             retry_for: Duration::ZERO,
         })
     }
@@ -132,6 +135,15 @@ impl Client {
     #[must_use]
     pub fn with_retries(self, retry_for: Duration) -> Self {
         Self { retry_for, ..self }
+    }
+
+    /// Makes the server refuse each attempt of a change that it has not carried out within `max_delay`, wherever the request was
+    /// held up. A deletion of a prefix stops then. This costs one more request per attempt, for the server's time, and needs
+    /// release 0.5.0.
+    #[must_use]
+    pub fn with_max_delay(self, max_delay: Duration) -> Self {
+        let max_delay = Some(max_delay);
+        Self { max_delay, ..self }
     }
 
     /// Index of the server that requests go to.
@@ -262,6 +274,19 @@ impl Client {
             .uri(format!("{server}{}", call.path));
         if let Some((name, value)) = call.header {
             request = request.header(name, value);
+        }
+        if let Some(delay) = self.max_delay.filter(|_| !reads) {
+            let health = Call {
+                reads: true,
+                method: Method::GET,
+                path: "/healthz",
+                kind: "",
+                header: None,
+                body: &[],
+            };
+            let health = self.attempt(at, &health)?;
+            request = request.header(NOT_AFTER, not_after(health.headers(), delay)?);
+            read_body(health, true)?;
         }
         if let Some(token) = &self.token {
             request = request.header("authorization", format!("Bearer {token}"));

@@ -29,6 +29,7 @@ mod client;
 mod compat;
 mod conflicts;
 mod database;
+mod delay;
 pub mod encoding;
 mod error;
 mod fleet_id;

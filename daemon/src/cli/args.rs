@@ -182,6 +182,9 @@ pub(super) struct ServerArgs {
     /// Bearer token; prefer the variable, because other local users can see flags
     #[arg(long, env = "KVDB_TOKEN", hide_env_values = true)]
     pub(super) token: Option<String>,
+    /// Let no change take effect later than this after it was sent, such as 5s [default: no limit]
+    #[arg(long, env = "KVDB_MAX_DELAY", value_name = "DURATION", value_parser = duration)]
+    pub(super) max_delay: Option<Duration>,
     #[command(flatten)]
     pub(super) tls: super::tls::TlsArgs,
 }
@@ -209,6 +212,10 @@ impl ServerArgs {
             format!("{scheme}{}", server.trim())
         }))?
         .with_tls(self.tls.options()?);
+        let client = self
+            .max_delay
+            .into_iter()
+            .fold(client, Client::with_max_delay);
         client.choose_fleet()?;
         Ok(self
             .token

@@ -2,11 +2,13 @@
 
 use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};
+use std::time::Instant;
 
 use axum::extract::{FromRequest, Request};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, Uri, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri, header};
 use bytes::Bytes;
+use crdt::WallTime;
 use kvdb::DatabaseName;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
@@ -25,6 +27,7 @@ use crate::service::grant::Target;
 
 /// Parsing a larger body on the async runtime would delay other requests.
 const MAX_INLINE_BYTES: usize = 128 << 10;
+const NOT_AFTER: HeaderName = HeaderName::from_static("kvdb-not-after-ms");
 
 /// What a route accepts.
 #[derive(Clone, Default)]
@@ -146,6 +149,18 @@ impl Exchange {
     }
 }
 
+fn not_after(headers: &HeaderMap) -> Result<Option<WallTime>, Problem> {
+    let parse = |value: &HeaderValue| {
+        let time = value.to_str().ok().and_then(|it| it.parse().ok());
+        time.map(WallTime).ok_or_else(|| {
+            Problem::bad_request(format!(
+                "{NOT_AFTER} must be a Unix time in milliseconds, by the kvdb-time-ms of /healthz"
+            ))
+        })
+    };
+    headers.get(NOT_AFTER).map(parse).transpose()
+}
+
 fn path_part<'a>(
     endpoint: &Endpoint,
     uri: &'a Uri,
@@ -188,8 +203,14 @@ impl Call {
         exchange.endpoint.get_or_init(|| Arc::clone(endpoint));
         let query = head.uri.query().unwrap_or_default();
         let params = Params::new(&endpoint.params, query, &head.headers);
+        let is_change = !head.method.is_safe() && endpoint.scope != Some(Scope::Read);
+        let received = is_change.then(Instant::now);
         let admitted = exchange.admit(endpoint, &head, params.as_ref().ok());
-        let caller = admitted.await?.clone();
+        let mut caller = admitted.await?.clone();
+        if let Some(received) = received {
+            caller = caller.for_change(received, not_after(&head.headers)?);
+            caller.check_window()?;
+        }
         if !endpoint.conditional {
             conditions::reject(&head.method, &head.headers)?;
         }

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crdt::WallTime;
 use hoarder::Fleet;
 use kvdb::{DatabaseName, RequestId};
 use sha2::{Digest as _, Sha256};
@@ -15,6 +16,7 @@ use super::backend::{Member, Service};
 use super::budget::Usage;
 use super::credential::{Credential, SECRET_PREFIX, Source};
 use super::grant::{Grant, Target};
+use super::timeliness::Window;
 use crate::config::Scope;
 use crate::limits::{REJECTION_LOG_INTERVAL, STARTUP_SYNC_GRACE};
 use crate::problem::{Code, Problem};
@@ -27,6 +29,8 @@ pub(crate) struct Caller {
     identity: Identity,
     /// Set if the API is open here, but the client has a stored token's secret. The fleet's first token may still be on its way.
     lookup: Option<Lookup>,
+    /// Set for a request that changes something.
+    window: Option<Window>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -67,7 +71,35 @@ impl Caller {
             service,
             identity,
             lookup,
+            window: None,
         }
+    }
+
+    /// The caller of a change that arrived at `received`, and must not take effect after `not_after` by the node's time.
+    pub(crate) fn for_change(mut self, received: Instant, not_after: Option<WallTime>) -> Self {
+        let end = not_after.and_then(|end| {
+            // Read first, so that a pause between the two shortens the window.
+            let now = Instant::now();
+            let left = end.0.saturating_sub(self.service.node.time().0);
+            now.checked_add(Duration::from_millis(left))
+        });
+        self.window = Some(Window { received, end });
+        self
+    }
+
+    /// Fails if the client may have moved on.
+    pub(crate) fn check_window(&self) -> Result<(), Problem> {
+        let pauses = self.service.member().map(|it| &*it.pauses);
+        self.window
+            .map_or(Ok(()), |it| it.check(pauses, Instant::now()))
+    }
+
+    /// Shortens a call's deadline to the client's bound, since a call can take effect until its deadline.
+    pub(super) fn limit(&self, deadline: Duration) -> Duration {
+        self.window.and_then(|it| it.end).map_or(deadline, |end| {
+            let left = end.saturating_duration_since(Instant::now());
+            deadline.min(left.max(Duration::from_millis(1)))
+        })
     }
 
     /// Whether the client got in only because the API is open.
@@ -258,10 +290,8 @@ impl Caller {
     pub(super) fn credential(&self) -> Result<&Credential, Problem> {
         let (code, detail) = match &self.identity {
             Identity::Client(token) => {
-                return token
-                    .check_valid()
-                    .map(|()| &**token)
-                    .map_err(|it| self.refusal(it));
+                token.check_valid().map_err(|it| self.refusal(it))?;
+                return self.check_window().map(|()| &**token);
             }
             Identity::Agent(tokens) => {
                 tokens.iter().try_for_each(|it| it.check_valid())?;

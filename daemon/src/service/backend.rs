@@ -19,6 +19,7 @@ use super::errors::{blocking, in_database};
 use super::metrics::Metrics;
 use super::quota::Quotas;
 use super::strings;
+use super::timeliness::Pauses;
 use super::token_store::TokenStore;
 use crate::config::{DatabaseDefaults, FleetConfig, Token};
 use crate::problem::{Code, Problem};
@@ -56,6 +57,7 @@ pub(super) struct Member {
     pub(super) default_holders: u8,
     pub(super) defaults: DatabaseDefaults,
     pub(super) deadline: Duration,
+    pub(super) pauses: Arc<Pauses>,
 }
 
 impl Service {
@@ -73,6 +75,7 @@ impl Service {
             default_holders: config.holders,
             defaults,
             deadline: config.deadline,
+            pauses: Pauses::start(),
         });
         Self {
             metrics: Metrics::new(),

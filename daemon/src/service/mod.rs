@@ -38,6 +38,7 @@ pub(crate) mod repair;
 pub(crate) mod replicas;
 pub(crate) mod scrape;
 pub(crate) mod snapshot;
+mod timeliness;
 mod token_store;
 pub(crate) mod tokens;
 pub(crate) mod transaction;

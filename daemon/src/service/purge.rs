@@ -33,7 +33,7 @@ pub(crate) async fn delete_prefix(
     let deleted = match service.member() {
         Some(member) => {
             let fleet = caller.guard(member);
-            let deleted = fleet.delete_prefix(name, prefix, options(member));
+            let deleted = fleet.delete_prefix(name, prefix, options(caller, member));
             deleted.await.map_err(|error| fleet_problem(name, error))?
         }
         None => service.local(service.copies.delete_prefix(name, prefix).await)?,
@@ -57,7 +57,7 @@ pub(crate) async fn purge(
     Ok(describe(&match service.member() {
         Some(member) => {
             let fleet = caller.guard(member);
-            let report = fleet.purge(name, selection, options(member), wait);
+            let report = fleet.purge(name, selection, options(caller, member), wait);
             report.await.map_err(|error| fleet_problem(name, error))?
         }
         None => service.local(service.copies.purge(name, &selection, wait).await)?,
@@ -80,9 +80,9 @@ pub(crate) async fn status(
     }))
 }
 
-fn options(member: &Member) -> WriteOptions {
+fn options(caller: &Caller, member: &Member) -> WriteOptions {
     WriteOptions {
-        deadline: member.deadline,
+        deadline: caller.limit(member.deadline),
         ..WriteOptions::default()
     }
 }

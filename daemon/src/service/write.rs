@@ -66,7 +66,8 @@ impl Write<'_> {
     pub(crate) async fn ordered(&self, batch: Batch) -> Result<Receipt, Problem> {
         self.caller.after_first_sync(self.deadline).await?;
         let service = self.admit(&batch).await?;
-        let written = self.submit(service, batch, true).await?;
+        let written = self.submit(service, batch, true).await;
+        let written = written.map_err(|it| *it.problem)?;
         if written.fleet.as_ref().is_some_and(|it| !it.confirmed) {
             let detail =
                 "too few holders have the write; it is committed and will keep replicating";
@@ -118,7 +119,7 @@ impl Write<'_> {
         let (requests, batches): (Vec<_>, Vec<_>) = writes.into_iter().map(identify).unzip();
         let options = self.fleet_options(member);
         let fleet = self.caller.guard(member);
-        let outcomes = fleet.batches(&self.database, &batches, options).await;
+        let outcomes = write_each(&fleet, &self.database, &batches, options).await;
         let respond = |(request, outcome)| async move {
             self.fleet_response(service, member, (request, began), outcome)
                 .await
@@ -192,7 +193,7 @@ impl Write<'_> {
         hoarder::WriteOptions {
             durability: self.durability.map(fleet_durability),
             attempt: self.attempt,
-            deadline: self.deadline.unwrap_or(member.deadline),
+            deadline: self.caller.limit(self.deadline.unwrap_or(member.deadline)),
             ..Default::default()
         }
     }

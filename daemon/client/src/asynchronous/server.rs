@@ -21,6 +21,7 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 
 use super::response::Response;
+use crate::delay::{NOT_AFTER, not_after};
 use crate::fleet_id::FleetId;
 use crate::host::Host;
 use crate::limits::{CONNECT_TIMEOUT, PROBE_AFTER};
@@ -95,6 +96,7 @@ pub(super) struct Server {
     base: String,
     headers: HeaderMap,
     fleet: FleetId,
+    max_delay: Option<Duration>,
     tls: Option<TlsConnector>,
     idle: Mutex<Vec<(Connection, Instant)>>,
     legacy_since: Mutex<Option<Instant>>,
@@ -135,6 +137,7 @@ impl Server {
             base: uri.path().trim_end_matches('/').to_owned(),
             headers,
             fleet: settings.fleet.clone(),
+            max_delay: settings.max_delay,
             tls: tls.map_err(ClientError::bad_input)?.map(Into::into),
             idle: Mutex::default(),
             legacy_since: Mutex::default(),
@@ -166,8 +169,15 @@ impl Server {
             ClientError::check_value(&call.body)?;
         }
         ClientError::check_body(&call.body)?;
+        let mut bound = None;
+        if let Some(delay) = self.max_delay.filter(|_| !call.reads) {
+            let health = Call::get("/healthz".to_owned());
+            let (headers, _) = Box::pin(self.fetch(&health)).await?;
+            bound = Some((NOT_AFTER, not_after(&headers, delay)?));
+        }
         let (response, connection) = loop {
-            let request = self.request(call).map_err(malformed)?;
+            let mut request = self.request(call).map_err(malformed)?;
+            request.headers_mut().extend(bound.clone());
             let checkout = self.checkout().await;
             let (mut connection, reused) =
                 checkout.map_err(|error| self.unreached(&error, call, false))?;

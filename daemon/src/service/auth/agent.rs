@@ -41,6 +41,7 @@ impl Caller {
             service: Arc::clone(service),
             identity: Identity::Agent(tokens.into()),
             lookup: None,
+            window: None,
         }
     }
 
@@ -76,6 +77,7 @@ impl Caller {
             service: Arc::clone(service),
             identity,
             lookup: None,
+            window: None,
         })
     }
 }
