@@ -1,5 +1,6 @@
 //! Fleets of `kvdb run` processes on real sockets and disks.
 
+mod composition;
 mod connectivity;
 mod discovery;
 mod disk_space;
@@ -12,9 +13,11 @@ mod growth;
 mod guarantees;
 mod handoff;
 mod late_copies;
+mod late_requests;
 mod lifetimes;
 mod open_limit;
 mod operator;
+mod outcomes;
 mod outsiders;
 mod partitions;
 mod purge;

@@ -1,0 +1,117 @@
+//! A request that was held up takes no effect once its client has moved on.
+
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+use std::time::Duration;
+
+use harness::redis::{self, Connection};
+use harness::{Node, http, key_path, wait_for, wait_ok};
+
+use super::DemoFleet;
+
+fn fleet() -> DemoFleet {
+    let mut fleet = DemoFleet::with_defaults(3).with("KVDB_REDIS_DATABASES", "demo");
+    redis::enable(&mut fleet[0]);
+    fleet.spawn_all();
+    fleet.wait_settled(3);
+    fleet
+}
+
+/// Leaves a request in a frozen node's socket. The connection stays open, as a proxy's can.
+fn send(node: &Node, method: &str, path: &str) -> TcpStream {
+    let mut stream = TcpStream::connect(node.url().trim_start_matches("http://")).unwrap();
+    let head = "host: localhost\r\nconnection: close\r\ncontent-length: 0";
+    write!(stream, "{method} {path} HTTP/1.1\r\n{head}\r\n\r\n").unwrap();
+    stream
+}
+
+#[track_caller]
+fn assert_refused(mut stream: TcpStream) {
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).unwrap();
+    let problem = http::parse(&response, "POST").unwrap().json();
+    assert_eq!(
+        (&problem["code"], &problem["outcome"]),
+        (&"not_ready".into(), &"not_written".into()),
+        "{problem}"
+    );
+}
+
+#[test]
+#[ignore = "slow"]
+fn late_prefix_deletion_spares_the_keys_written_after_it_failed() {
+    let fleet = fleet();
+    fleet[1].import("/p", 0, 10);
+    fleet[0].freeze();
+    let servers = [0, 1, 2].map(|at| fleet[at].url()).join(",");
+    let late = fleet[1].client(&["rm", "-r", "/p", "--server", &servers]);
+    assert_eq!(late.status.code(), Some(4), "{late:?}");
+    let purge = send(
+        &fleet[0],
+        "POST",
+        "/v1/databases/demo/purge?prefix=/p&wait=0",
+    );
+    wait_for("the deletion", || {
+        fleet[1].client(&["rm", "-r", "/p"]).status.success()
+    });
+    fleet[1].import("/p", 0, 2_000);
+    fleet[0].resume();
+    assert_refused(purge);
+    fleet[0].confirm("/later", "v", "");
+    let holders = fleet.wait_converged("demo");
+    assert_eq!(fleet[holders[0]].state().unwrap().0, 2_001);
+}
+
+#[test]
+#[ignore = "slow"]
+fn late_changes_leave_a_database_alone_that_was_created_again() {
+    let fleet = fleet();
+    let mut redis = Connection::to(&fleet[0]);
+    fleet[0].freeze();
+    let id = format!("?request={:032}", 1);
+    let put = send(&fleet[0], "PUT", &(key_path("/k") + &id));
+    let drop = send(&fleet[0], "DELETE", "/v1/databases/demo");
+    redis.send(&redis::encode(["SET", "r", "v"])).unwrap();
+    // The time after which a client fails over.
+    std::thread::sleep(Duration::from_millis(1_600));
+    fleet[1].confirm("/k", "", &id);
+    wait_ok("the drop", || {
+        fleet[1].request("DELETE", "/v1/databases/demo", "")
+    });
+    wait_ok("the creation", || {
+        fleet[1].request("PUT", "/v1/databases/demo", "")
+    });
+    fleet[1].confirm("/new", "v", "");
+    fleet[0].resume();
+    [put, drop].into_iter().for_each(assert_refused);
+    let reply = redis.receive().unwrap();
+    assert!(reply.contains("paused"), "{reply}");
+    fleet[0].confirm("/later", "v", "");
+    let holders = fleet.wait_converged("demo");
+    assert_eq!(fleet[holders[0]].state().unwrap().0, 2);
+}
+
+#[test]
+#[ignore = "slow"]
+fn change_is_refused_after_the_bound_that_its_client_has_set() {
+    let fleet = fleet();
+    let node = &fleet[0];
+    let health = node.get("/healthz").unwrap();
+    let now: u64 = health.header("kvdb-time-ms").unwrap().parse().unwrap();
+    let status = |method, path: &str, bound: &str| {
+        let headers = [("kvdb-not-after-ms", bound)];
+        http::request(&node.url(), method, path, &headers, b"")
+            .unwrap()
+            .status
+    };
+    let (key, past) = (key_path("/k"), now.to_string());
+    assert_eq!(status("PUT", &key, "soon"), 400);
+    assert_eq!(status("PUT", &key, &past), 503);
+    assert_eq!(status("DELETE", "/v1/databases/demo", &past), 503);
+    assert_eq!(status("GET", &key, &past), 404);
+    assert_eq!(status("PUT", &key, &u64::MAX.to_string()), 200);
+    for (delay, code) in [("0s", 3), ("1m", 0)] {
+        let put = node.client(&["put", "/cli", "v", "--max-delay", delay]);
+        assert_eq!(put.status.code(), Some(code), "{put:?}");
+    }
+}
