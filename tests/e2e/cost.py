@@ -11,18 +11,20 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import closing
+from functools import partial
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import NamedTuple
 
-from cluster import BINARY, ROOT, TIMEOUT, Cluster, program, run
+from cluster import BINARY, ROOT, TIMEOUT, Cluster, Node, program, run, wait_until
 
 BASELINE = Path(__file__).with_suffix(".json")
 TOLERANCE = 1.1
-COLUMNS = ["allocations", "task polls", "system calls", "instructions"]
+COLUMNS = ["allocations", "task polls", "system calls", "disk syncs", "instructions"]
 CALLEES = {
     "allocations": re.compile(r"mi_(m|z|re)alloc_aligned\b"),
     "task polls": re.compile(r"tokio::runtime::task::state::State::transition_to_running\b"),
+    "disk syncs": re.compile(r"(__)?fdatasync\b"),
     "clock reads": re.compile(r"clock_gettime|.*::clock_gettime_via_syscall"),
 }
 VALUE = "v" * 100
@@ -38,6 +40,7 @@ class Workload(NamedTuple):
     microseconds: int
     # The method, path and body of the call with a number.
     request: Callable[[int], tuple[str, str, str | None]]
+    headers: str = ""
 
 
 def group(number: int) -> str:
@@ -48,6 +51,9 @@ WORKLOADS = {
     "put": Workload(150, 1, 2000, lambda number: ("PUT", f"keys/one/{number:024}", VALUE)),
     "put in write-many": Workload(16, GROUP, 5000, lambda number: ("POST", "write-many", group(number))),
     "get": Workload(400, 1, 100, lambda _: ("GET", f"keys/one/{0:024}", None)),
+    "put if absent": Workload(
+        100, 1, 2000, lambda number: ("PUT", f"keys/new/{number:024}", VALUE), "if-none-match: *\r\n"
+    ),
 }
 
 
@@ -94,6 +100,11 @@ def await_idle(pids: list[str]) -> None:
         time.sleep(0.005)
 
 
+def may_stop(node: Node) -> bool:
+    response = node.request("GET", f"/v1/fleet/members/{node.directory.name}/can-stop")
+    return response.ok and bool(response.json()["can_stop"])
+
+
 def measure(cluster: Cluster, profiles: Path, options: list[str]) -> Counts:
     library, clock = cluster.directory / "stepped.so", Clock(cluster.directory / "clock")
     run("cc", "-O2", "-Wall", "-Wextra", "-Werror", "-shared", "-fPIC", "-o", library, ROOT / "tests/c/stepped.c")
@@ -102,6 +113,9 @@ def measure(cluster: Cluster, profiles: Path, options: list[str]) -> Counts:
     launcher += ["--instr-atstart=no", "--collect-systime=yes", "--compress-strings=no", *options]
     nodes = cluster.fleet(3, launcher=[*launcher, f"--callgrind-out-file={profiles}/%p", BINARY])
     pids = [str(node.process.pid) for node in nodes if node.process]
+    # Agreement on the voters can take long under valgrind, and must not count toward the calls.
+    for node in nodes:
+        wait_until(partial(may_stop, node))
     # Lets the fleet settle at full speed.
     time.sleep(3)
     clock.stop()
@@ -114,7 +128,7 @@ def measure(cluster: Cluster, profiles: Path, options: list[str]) -> Counts:
                 # Discards the warm-up; `--zero` would reset only the call counts.
                 run("callgrind_control", "--dump", *pids)
             method, path, body = workload.request(number)
-            head = f"{method} /v1/databases/default/{path} HTTP/1.1\r\nhost: localhost\r\n"
+            head = f"{method} /v1/databases/default/{path} HTTP/1.1\r\nhost: localhost\r\n{workload.headers}"
             if body:
                 head += f"content-type: application/json\r\ncontent-length: {len(body)}\r\n"
             clock.advance(workload.microseconds)
@@ -134,7 +148,7 @@ def measure(cluster: Cluster, profiles: Path, options: list[str]) -> Counts:
             await_idle(pids)
         run("callgrind_control", "--dump", *pids)
         total = sum((read_profile(profiles / f"{pid}.{2 * dump}") for pid in pids), Counter[str]())
-        if not all(total[column] for column in COLUMNS):
+        if not all(total[column] for column in COLUMNS if body or column != "disk syncs"):
             sys.exit(f"a count is zero; {BINARY} needs its symbols: {total}")
         counts[name] = {column: round(total[column] / workload.calls / workload.keys_per_call, 2) for column in COLUMNS}
     return counts
