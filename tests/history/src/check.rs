@@ -6,6 +6,7 @@
 //! | Redis | `INCR`, `SET`, `SET NX`, `GETDEL`, scripts with hashes and `RENAME`, and `WATCH` transactions of one key are linearizable. A command with an unknown outcome takes effect once or never |
 //! | Recency | A read sees every write confirmed before it began, and no value that was replaced or refused. The simulator shares these rules |
 //! | Contended keys | A key becomes absent only by a delete. A value that was confirmed and then replaced or deleted never returns under any dot, in reads or watches. A refused value never appears |
+//! | Mixed keys | Real-time order explains every result of plain and conditional writes to one key, except that a plain put can remain as a sibling. See [the rules](crate::mixed) |
 //! | Transactions | `MGET` finds a value that transactions move between two keys exactly once |
 //! | Once | A request has one dot in all responses, reads and events |
 //! | Expiry | A value disappears neither before nor after its TTL, within 50 ms |
@@ -21,7 +22,7 @@ use simulations::checkers::register::{self, Observer, Register, Write};
 use thiserror::Error;
 
 use crate::record::{Call, History, Op, Outcome, Time, Version};
-use crate::{contended, grants, impatient, leases, linearizable, redis, transactions};
+use crate::{contended, grants, impatient, leases, linearizable, mixed, redis, transactions};
 
 /// Expiry times are rounded to milliseconds and follow the wall clock, which may slew.
 const EXPIRY_TOLERANCE: Time = 50_000;
@@ -38,6 +39,14 @@ pub(crate) enum Anomaly {
     RetryEvaluated,
     #[error("sees #{0}, which was refused")]
     Refused(u64),
+    #[error("sees #{0}, which #{1} replaced")]
+    Replaced(u64, u64),
+    #[error("sees #{0}, which #{1} must have deleted or prevented")]
+    Undeleted(u64, u64),
+    #[error("succeeds although #{0} succeeded on the same condition")]
+    BothSucceeded(u64),
+    #[error("disagrees with the winner of its key")]
+    WrongWinner,
     #[error("sees half of a transaction")]
     Torn,
     #[error("sees #{0} after its TTL")]
@@ -68,9 +77,12 @@ impl Anomaly {
     /// The requests that the message names.
     pub(crate) fn requests(&self) -> Vec<u64> {
         match *self {
-            Self::Recency(register::Anomaly::Obsolete { write, by, .. }) => vec![write, by],
+            Self::Recency(register::Anomaly::Obsolete { write, by, .. })
+            | Self::Replaced(write, by)
+            | Self::Undeleted(write, by) => vec![write, by],
             Self::Recency(register::Anomaly::Lost(put))
             | Self::AppliedTwice(put)
+            | Self::BothSucceeded(put)
             | Self::TwoOwners(put)
             | Self::EarlyExpiry(put)
             | Self::Refused(put) => vec![put],
@@ -122,6 +134,8 @@ fn writes(calls: &[&Call]) -> Register {
         let confirmed = match call.outcome {
             Outcome::Written(dot) => Some((call.end, dot)),
             Outcome::Unknown(_) => None,
+            // A purge deletes the key first, and can fail afterwards.
+            Outcome::Failed(_) if call.op == Op::Purge => None,
             // A 412 is final, also after an attempt with an unknown outcome.
             Outcome::Rejected(_) => {
                 writes.retain(|_, write| write.number != call.request || write.confirmed.is_some());
@@ -157,6 +171,8 @@ impl<'a> KeyHistory<'a> {
             leases::violations(&self.calls)
         } else if is_impatient {
             contended::violations(self)
+        } else if key.contains(mixed::KEYS) {
+            mixed::violations(self)
         } else if key.starts_with(transactions::KEYS) {
             let torn = transactions::torn_reads(&self.calls).into_iter();
             torn.map(|call| (call, Anomaly::Torn)).collect()
@@ -279,12 +295,8 @@ impl<'a> KeyHistory<'a> {
                 .values()
                 .any(|write| write.number == request && write.confirmed_before(call.start));
             if (!is_settled || matches!(call.op, Op::Event) || call.request == request)
-                && attempts.any(|it| {
-                    !matches!(it.op, Op::Swap(..))
-                        && (it.failed()
-                            || it.end - it.start >= FAILOVER_US
-                            || self.history.overlaps_outage(it))
-                })
+                && attempts
+                    .any(|it| !matches!(it.op, Op::Swap(..)) && self.may_have_failed_over(it))
             {
                 continue;
             }
@@ -299,6 +311,10 @@ impl<'a> KeyHistory<'a> {
             }
         }
         Ok(())
+    }
+
+    pub(crate) fn may_have_failed_over(&self, call: &Call) -> bool {
+        call.failed() || call.end - call.start >= FAILOVER_US || self.history.overlaps_outage(call)
     }
 
     /// An early expiry is a lost put. This checks the opposite.

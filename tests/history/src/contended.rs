@@ -22,7 +22,7 @@ pub(crate) fn violations<'a>(key: &KeyHistory<'a>) -> Vec<Violation<'a>> {
 }
 
 /// The put of a value that a call saw.
-fn put_of<'k>(key: &'k KeyHistory<'_>, value: &str) -> Result<&'k Write, Anomaly> {
+pub(crate) fn put_of<'k>(key: &'k KeyHistory<'_>, value: &str) -> Result<&'k Write, Anomaly> {
     let put = key.register.put_of(value.as_bytes());
     put.map_err(|invented| match key.writer(value) {
         Some(refused) => Anomaly::Refused(refused.request),

@@ -19,7 +19,7 @@ pub(crate) const KEYS: &str = "/leases/";
 /// Longer than a small clock error, so that a wrong clock shortens a grant instead of voiding it.
 pub(crate) const TTL: Time = 5 * SECOND;
 /// Outlasts any run, including the hours that it skips.
-const LONG_TTL: Time = 1_000 * 3_600 * SECOND;
+pub(crate) const LONG_TTL: Time = 1_000 * 3_600 * SECOND;
 /// Several, so that some grant runs out during each fault.
 const LOCKS: usize = 4;
 /// How far the members' times may differ: a few round trips on a busy machine.

@@ -14,6 +14,7 @@ mod grants;
 mod impatient;
 mod leases;
 mod linearizable;
+mod mixed;
 mod operator;
 mod plan;
 mod record;

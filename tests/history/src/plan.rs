@@ -1,8 +1,8 @@
 //! The features and the schedule that a seed selects.
 //!
-//! Contention (bursts, locks, leases, transactions) or `drain` adds a member that holds nothing. Contenders retry elsewhere after at
-//! most 1 s. With `--upgrade-from`, a seed selects only what 0.3.0 supports, because the binary of 0.4.0 reports that version too.
-//! `--features` can name any feature.
+//! Contention (bursts, locks, leases, transactions, mixed) or `drain` adds a member that holds nothing. Bursts, locks and
+//! leases give up on a member after 1 s. With `--upgrade-from`, a seed selects only what 0.3.0 supports, because the binary
+//! of 0.4.0 reports that version too. `--features` can name any feature.
 //!
 //! Nodes have default settings, except that faults of links route them through proxies and turn discovery and relays off, and
 //! that `offline-edge` shortens the delay before expired values are deleted to 2 s.
@@ -88,12 +88,19 @@ pub(crate) enum Feature {
     Reconfigure,
     /// The fleet shrinks to one or two members, and grows again
     Shrink,
+    /// Plain and conditional writes, touches and purges of the same keys
+    Mixed,
 }
 
 impl Feature {
     /// The workloads that have a client of their own at each member.
-    pub(crate) const CONTENDERS: [Self; 4] =
-        [Self::Bursts, Self::Locks, Self::Transactions, Self::Leases];
+    pub(crate) const CONTENDERS: [Self; 5] = [
+        Self::Bursts,
+        Self::Locks,
+        Self::Transactions,
+        Self::Leases,
+        Self::Mixed,
+    ];
     /// The faults that a schedule draws from.
     pub(crate) const FAULTS: [Self; 17] = [
         Self::Kill,

@@ -30,10 +30,13 @@ pub(crate) enum Op {
     Acquire(String, Time),
     /// A touch that gives this version a new TTL.
     Renew(Version, Time),
+    /// An unconditional touch, with its TTL.
+    Touch(Time),
     Purge,
     Get,
     ConfirmedGet,
     Siblings,
+    ConfirmedSiblings,
     /// One key of a listing after the run.
     Listed,
     Event,

@@ -5,7 +5,7 @@ use crdt::{Dot, ReplicaId};
 
 use crate::plan::{Fault, Feature, Plan, Step};
 use crate::record::{Call, Command, History, Op, Outage, Outcome};
-use crate::{Args, check, draw, run_and_report};
+use crate::{Args, check, draw, mixed, run_and_report};
 
 /// Parses calls of the form `START-END OP ARGUMENTS`, in milliseconds. Request N writes the value N with the dot N, and its
 /// second copy is `N'`. A write ends in `?` if its outcome is unknown, `!` if it failed,
@@ -44,6 +44,10 @@ fn parse(text: &str) -> History {
             "acquire" => Op::Acquire(value(), time(4)),
             "renew" => Op::Renew(version(words[5]).unwrap(), time(4)),
             "delete" => Op::Delete,
+            "unlock" => Op::Unlock(version(words[4]).unwrap()),
+            "purge" => Op::Purge,
+            "touch" => Op::Touch(1),
+            "siblings" => Op::ConfirmedSiblings,
             "get" => Op::Get,
             "confirmed" => Op::ConfirmedGet,
             "list" => Op::Listed,
@@ -56,7 +60,7 @@ fn parse(text: &str) -> History {
             .extend((op == Op::Event && history.watches.is_empty()).then_some(0));
         let writes = matches!(
             words[2],
-            "put" | "ttl" | "swap" | "delete" | "acquire" | "renew"
+            "put" | "ttl" | "swap" | "delete" | "acquire" | "renew" | "unlock" | "purge" | "touch"
         );
         let outcome = match words[words.len() - 1].split_at(1) {
             ("?", "") => Outcome::Unknown(String::new()),
@@ -88,8 +92,17 @@ fn parse(text: &str) -> History {
 /// Each line is `CALLS => TEXT`. The report contains the text, and is empty if the text is.
 #[track_caller]
 fn assert_reports(cases: &str) {
+    assert_reports_at(None, cases);
+}
+
+/// As [`assert_reports`], for a key that selects other checks.
+#[track_caller]
+fn assert_reports_at(key: Option<&str>, cases: &str) {
     for (calls, expected) in cases.lines().map(|case| case.split_once("=>").unwrap()) {
-        let (history, expected) = (parse(calls.trim()), expected.trim());
+        let (mut history, expected) = (parse(calls.trim()), expected.trim());
+        for call in &mut history.calls {
+            call.key = key.unwrap_or(&call.key).into();
+        }
         let key = &check::by_key(&history)[0];
         let mut report = String::new();
         for violation in key.violations() {
@@ -296,6 +309,79 @@ fn reads_must_see_whole_transactions() {
 }
 
 #[test]
+fn mixed_writes_must_replace_confirmed_values() {
+    assert_reports_at(
+        Some(mixed::KEYS),
+        "1-3 put 1; 2-4 put 2; 5-6 siblings 2 1 =>
+         1-2 put 1; 3-4 put 2; 5-6 siblings 2 1 => #1, which #2 replaced
+         1-2 put 1; 3-6 put 2; 4-5 swap 3 1; 7-8 siblings 3 2 =>
+         1-2 put 1; 3-4 put 2; 5-6 swap 3 1 => #1, which #2 replaced
+         1-2 put 1; 3-4 confirmed 1; 5-6 swap 2 1; 7-8 swap 3 2 !1 => #1, which #2 replaced
+         0-9 fault; 1-2 put 1; 3-4 put 2 ?; 5-6 confirmed 1; 7-8 confirmed 2 =>
+         0-9 fault; 1-2 put 1; 3-4 put 2 ?; 5-6 confirmed 2; 7-8 confirmed 1 => #2 replaced
+         0-9 fault; 1-2 put 1; 3-4 confirmed 1' =>
+         0-9 fault; 1-2 put 1; 3-4 swap 2 1; 5-6 siblings 2 1' => #2 replaced
+         1-2 put 1; 3-4 swap 2 0 !1; 5-6 confirmed 2 => which was refused",
+    );
+}
+
+#[test]
+fn racing_update_must_not_undo_a_delete() {
+    assert_reports_at(
+        Some(mixed::KEYS),
+        "1-2 put 1; 3-6 delete 2; 4-5 swap 3 1; 7-8 confirmed =>
+         1-2 put 1; 3-6 delete 2; 4-5 swap 3 1; 7-8 confirmed 3 => #2 must have deleted
+         1-2 put 1; 3-8 purge 2; 4-5 swap 3 1; 6-7 swap 4 3; 9-10 swap 5 4 => #4, which #2 must
+         1-4 put 1; 3-7 delete 2; 5-6 swap 3 1; 8-9 confirmed 3 =>
+         3-6 delete 2; 4-5 swap 3 none; 7-8 confirmed 3 =>
+         1-2 put 1; 3-4 unlock 2 1; 5-6 touch 3; 7-8 confirmed 1 => #2 must have deleted
+         0-9 fault; 1-2 put 1; 3-4 delete 2 ?; 5-6 confirmed 1; 7-8 confirmed =>
+         0-9 fault; 1-2 put 1 ?; 3-4 confirmed 1; 5-6 delete 2; 7-8 confirmed 1 => #2 must",
+    );
+}
+
+#[test]
+fn conditional_writes_must_spare_plain_siblings() {
+    assert_reports_at(
+        Some(mixed::KEYS),
+        "1-2 put 1; 3-6 put 2; 4-5 swap 3 1; 7-8 swap 4 3; 9-10 siblings 4 2 =>
+         1-2 put 1; 3-6 put 2; 4-5 swap 3 1; 7-8 swap 4 3; 9-10 siblings 4 => put #2
+         1-2 put 1; 3-6 put 2; 4-5 swap 3 1; 7-8 swap 4 3; 9-10 confirmed 4 =>
+         1-2 put 1; 3-6 put 2; 4-5 swap 3 1; 7-8 unlock 4 3; 9-10 confirmed 2 =>
+         1-2 put 1; 3-6 put 2; 4-5 swap 3 1; 7-8 unlock 4 3; 9-10 touch => put #2
+         1-2 put 1; 3-6 put 2; 4-5 swap 3 1; 7-8 swap 4 2; 9-10 siblings 4 =>
+         1-3 put 1; 2-4 put 2; 5-6 siblings 1 =>
+         1-3 put 1; 2-4 put 2; 5-6 siblings => misses
+         1-2 delete; 3-4 put 1; 5-6 swap 2 none => put #1
+         0-9 fault; 1-2 purge !; 3-4 put 1; 5-6 siblings =>",
+    );
+}
+
+#[test]
+fn one_condition_must_admit_one_write() {
+    assert_reports_at(
+        Some(mixed::KEYS),
+        "1-2 put 1; 3-5 swap 2 1; 4-6 unlock 3 1 => on the same condition
+         0-9 fault; 1-2 put 1; 3-5 swap 2 1 ?; 4-6 swap 3 1 =>
+         0-9 fault; 1-2 put 1; 3-5 swap 2 1 ?; 4-6 swap 3 1; 7-8 confirmed 2 => same condition
+         1-2 put 1; 3-4 swap 2 1; 5-6 swap 2 1 =>
+         1-4 swap 1 none; 2-5 swap 2 none => on the same condition
+         1-4 swap 1 none; 2-5 swap 2 none; 3-6 delete 3 =>",
+    );
+}
+
+#[test]
+fn reads_and_conditions_must_use_the_winner() {
+    assert_reports_at(
+        Some(mixed::KEYS),
+        "1-3 put 1; 2-4 put 2; 5-6 siblings 2 1; 7-8 swap 3 2; 9-10 siblings 3 1 =>
+         1-3 put 1; 2-4 put 2; 5-6 siblings 2 1; 7-8 swap 3 1; 9-10 siblings 3 2 => the winner
+         1-2 put 1; 3-4 swap 2 1 !1 => the winner
+         0-9 fault; 1-2 put 1; 3-4 swap 2 1 !1 =>",
+    );
+}
+
+#[test]
 fn calls_must_succeed_without_a_fault() {
     assert_reports(
         "1-3 fault; 2-4 get ! =>
@@ -360,6 +446,7 @@ fn assert_passes(features: &str) {
                 (&call.op, &call.outcome),
                 (Op::Swap(..), Outcome::Written(_))
             ),
+            Feature::Mixed => matches!(call.op, Op::Touch(_)),
             Feature::Ttl => matches!(call.op, Op::ExpiringPut(..)),
             Feature::Locks => matches!(call.op, Op::Unlock(_)),
             Feature::Leases | Feature::OfflineEdge => matches!(call.op, Op::Renew(..)),
@@ -393,6 +480,7 @@ runs! {
     fleet_keeps_its_promises_through_freezes_and_link_faults
         "plain,ttl,counters,retries,confirmed-reads,watches,purge,edge,redis,freeze,cut,delay"
     contended_writes_are_safe_over_slow_links "bursts,locks,transactions,retries,one-way,lag"
+    plain_and_conditional_writes_compose "mixed,retries,watches,kill,freeze,cut"
     late_copies_stay_hidden_after_a_long_partition "plain,retries,watches,long-partition"
     leases_last_as_granted_under_clock_errors "leases,small-skew,large-skew,suspend"
     expiry_spares_the_session_of_an_offline_replica "ttl,watches,quiet,offline-edge"

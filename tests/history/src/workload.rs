@@ -18,7 +18,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use crate::impatient::Impatient;
 use crate::plan::{Feature, Plan};
 use crate::record::{Call, History, Op, Outcome, SECOND, Time, Version};
-use crate::{leases, redis, transactions};
+use crate::{leases, mixed, redis, transactions};
 
 /// Clients move to new keys after this many writes. That keeps each key's history short, and limits how long a write with an
 /// unknown outcome can excuse a lost one.
@@ -192,13 +192,17 @@ impl Workload {
         let mut contender = leases::Contender::default();
         let (moves, mut forward) = (kind == Feature::Transactions && node == 0, false);
         while !self.stopped.load(SeqCst) {
-            let pause = client.random.random_range(0..if moves { 10 } else { 400 });
+            let is_rapid = moves || kind == Feature::Mixed;
+            let pause = client
+                .random
+                .random_range(0..if is_rapid { 10 } else { 400 });
             sleep(Duration::from_millis(pause));
             let _requesting = self.requesting.read();
             match kind {
                 _ if self.quiet.load(SeqCst) => {}
                 Feature::Bursts => client.burst(),
                 Feature::Locks => client.lock(),
+                Feature::Mixed => mixed::step(self, node, &mut client.random),
                 Feature::Leases => contender.step(self, node, &mut client.random),
                 _ => {
                     forward = !forward;
@@ -230,7 +234,7 @@ impl Workload {
     }
 
     /// Sends a request. With `retries`, it repeats a write that failed, and now and then one that succeeded.
-    fn call(
+    pub(crate) fn call(
         &self,
         own: &Database,
         (request, mut node, key): (u64, usize, &str),
@@ -240,7 +244,7 @@ impl Workload {
         let retries = self.plan.has(Feature::Retries)
             && matches!(
                 op,
-                Op::Put(_) | Op::ExpiringPut(..) | Op::Swap(..) | Op::Delete
+                Op::Put(_) | Op::ExpiringPut(..) | Op::Swap(..) | Op::Delete | Op::Unlock(_)
             );
         let (id, mut target, mut attempts) = (new_request(), own.clone(), 0);
         loop {
@@ -307,7 +311,7 @@ impl Workload {
 
 fn send(database: &Database, key: &Key, op: &Op, id: &str) -> Result<Outcome, ClientError> {
     let read = ReadOptions {
-        confirmed: *op == Op::ConfirmedGet,
+        confirmed: matches!(op, Op::ConfirmedGet | Op::ConfirmedSiblings),
         ..ReadOptions::default()
     };
     let mut write = WriteOptions {
@@ -328,6 +332,15 @@ fn send(database: &Database, key: &Key, op: &Op, id: &str) -> Result<Outcome, Cl
             database.put(key, value.as_bytes(), &write)?
         }
         Op::Delete => database.delete(key, &write)?,
+        Op::Unlock((dot, _)) => {
+            write.condition = Some(Condition::IfMatch(*dot));
+            database.delete(key, &write)?
+        }
+        Op::Touch(ttl) => database.touch(key, Some(Duration::from_micros(*ttl)), &write)?,
+        Op::Renew((dot, _), ttl) => {
+            write.condition = Some(Condition::IfMatch(*dot));
+            database.touch(key, Some(Duration::from_micros(*ttl)), &write)?
+        }
         Op::Purge => {
             return database
                 .purge(key, Duration::ZERO)
@@ -347,17 +360,19 @@ fn fetch(
     read: &ReadOptions,
 ) -> Result<Outcome, ClientError> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    Ok(Outcome::Saw(if *op == Op::Siblings {
-        let versions = database.versions(key, read)?.into_iter();
-        versions
-            .map(|found| (found.dot, text(&found.value)))
-            .collect()
-    } else {
-        let value = database.get(key, read)?.into_iter();
-        value
-            .map(|found| (found.dot.parse().unwrap(), text(&found.bytes)))
-            .collect()
-    }))
+    Ok(Outcome::Saw(
+        if matches!(op, Op::Siblings | Op::ConfirmedSiblings) {
+            let versions = database.versions(key, read)?.into_iter();
+            versions
+                .map(|found| (found.dot, text(&found.value)))
+                .collect()
+        } else {
+            let value = database.get(key, read)?.into_iter();
+            value
+                .map(|found| (found.dot.parse().unwrap(), text(&found.bytes)))
+                .collect()
+        },
+    ))
 }
 
 pub(crate) fn failure(error: &ClientError) -> Outcome {

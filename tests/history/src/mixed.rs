@@ -1,0 +1,288 @@
+//! Plain and conditional writes on the same keys, checked with rules on real-time order.
+//!
+//! A key is a set of siblings, and clients cannot know which overlapping values a plain put replaced. Each rule therefore reports
+//! only what no order of the calls explains. A write with an unknown outcome may take effect at any later time, or never.
+//!
+//! | Rule | Violation |
+//! | --- | --- |
+//! | Replaced | A call sees a value after a write that had to replace it: a plain put that began after its confirmation, or a conditional write that named it |
+//! | Deleted | A call sees a value after a delete or purge that began after its confirmation, or after that of a value from which `If-Match` puts derived it |
+//! | Lost | A call misses a confirmed value, and no sequence of writes that may have replaced each other leads from it to a visible value or a delete |
+//! | Exclusive | Two conditional writes replace the same version, or two if-absent puts succeed without a delete between them |
+//! | Winner | A read or condition selects a value while a sibling outranks it, or a 412 names the version that the condition expected |
+
+use std::iter::successors;
+
+use crdt::Dot;
+use rand::RngExt as _;
+use rand::rngs::StdRng;
+use simulations::checkers::register;
+
+use crate::check::{Anomaly, KeyHistory, Violation};
+use crate::contended;
+use crate::leases::LONG_TTL;
+use crate::record::{Call, Op, Outcome, SECOND, Time, Version};
+use crate::workload::{Workload, database};
+
+/// Part of every key of this workload.
+pub(crate) const KEYS: &str = "/mixed/";
+/// All clients move to new keys this often, which limits how long a write with an unknown outcome can excuse a lost one.
+const GENERATION: Time = 2 * SECOND;
+/// A plain put that races with one update loses against it, and only the next update can drop it.
+const UPDATES_IN_A_ROW: usize = 6;
+
+/// Reads a key and changes it. Unconditional writes are rare, because each excuses the loss of all earlier values.
+pub(crate) fn step(workload: &Workload, node: usize, random: &mut StdRng) {
+    let generation = workload.now() / GENERATION;
+    let key = format!("/{generation}{KEYS}{}", random.random_range(0..2));
+    let own = database([&workload.urls.read()[node]]);
+    let (choice, reads_siblings) = (random.random_range(0..100), random.random_bool(0.7));
+    // A value is the number of its request, which reports name.
+    let value = || format!("#{}", workload.request());
+    let mut call = |op: Op| {
+        let request = op
+            .value()
+            .map_or_else(|| workload.request(), |it| it[1..].parse().unwrap());
+        workload.call(&own, (request, node, &key), &op, random)
+    };
+    let Outcome::Saw(versions) = call(if reads_siblings {
+        Op::ConfirmedSiblings
+    } else {
+        Op::ConfirmedGet
+    }) else {
+        return;
+    };
+    let op = match (choice, versions.into_iter().next()) {
+        (..22, _) => {
+            call(Op::Put(value()));
+            // The put must stay through the updates that follow, and the next unconditional write would hide its loss.
+            for _ in 1..UPDATES_IN_A_ROW {
+                call(Op::ConfirmedSiblings);
+            }
+            return;
+        }
+        (22..27, _) => Op::Delete,
+        (27..30, _) => Op::Purge,
+        (30..34, _) => Op::Touch(LONG_TTL),
+        (34..36, Some(winner)) => Op::Renew(winner, LONG_TTL),
+        (36..42, Some(winner)) => Op::Unlock(winner),
+        (_, mut from) => {
+            for new in std::iter::repeat_with(value).take(UPDATES_IN_A_ROW) {
+                let Outcome::Written(Some(dot)) = call(Op::Swap(from, new.clone())) else {
+                    break;
+                };
+                from = Some((dot, new));
+            }
+            return;
+        }
+    };
+    call(op);
+}
+
+/// A request that may have changed the key. Times that are not known are [`Time::MAX`].
+struct Write<'a> {
+    request: u64,
+    op: &'a Op,
+    start: Time,
+    confirmed: Time,
+    /// Its confirmation, or the end of an earlier `confirmed` read of its value.
+    effective: Time,
+}
+
+impl Write<'_> {
+    fn named(&self) -> Option<&Version> {
+        match self.op {
+            Op::Swap(from, _) => from.as_ref(),
+            Op::Unlock(version) => Some(version),
+            _ => None,
+        }
+    }
+
+    fn may_replace(&self, put: &Self) -> bool {
+        let applies = match self.named() {
+            Some((_, value)) => put.op.value() == Some(value) || matches!(put.op, Op::Swap(..)),
+            None => !matches!(self.op, Op::Swap(..)),
+        };
+        applies && put.start <= self.confirmed
+    }
+}
+
+struct Checker<'k, 'a> {
+    key: &'k KeyHistory<'a>,
+    writes: Vec<Write<'a>>,
+}
+
+pub(crate) fn violations<'a>(key: &KeyHistory<'a>) -> Vec<Violation<'a>> {
+    let write = |write: &register::Write| {
+        let op = &key.calls.iter().find(|it| it.request == write.number)?.op;
+        let confirmed = write.confirmed.map_or(Time::MAX, |(at, _)| at);
+        Some(Write {
+            request: write.number,
+            op,
+            start: write.started,
+            confirmed,
+            effective: confirmed.min(first_read(key, |it| op.value() == Some(&it.1))),
+        })
+    };
+    let writes = key.register.0.values().filter_map(write).collect();
+    let checker = Checker { key, writes };
+    let check = |call: &&'a Call| Some((*call, checker.check(call).err()?));
+    key.calls.iter().filter_map(check).collect()
+}
+
+/// The end of the first `confirmed` read of such a version, which is on a write quorum from then on.
+fn first_read(key: &KeyHistory<'_>, matches: impl Fn(&Version) -> bool) -> Time {
+    let is_confirmed = |call: &&&Call| matches!(call.op, Op::ConfirmedGet | Op::ConfirmedSiblings);
+    let mut reads = key.calls.iter().filter(is_confirmed);
+    let first = reads.find(|call| call.saw().iter().any(&matches));
+    first.map_or(Time::MAX, |call| call.end)
+}
+
+impl Checker<'_, '_> {
+    fn put_of(&self, value: &str) -> Option<&Write<'_>> {
+        self.writes.iter().find(|it| it.op.value() == Some(value))
+    }
+
+    fn check(&self, call: &Call) -> Result<(), Anomaly> {
+        // A retry can return the outcome of the first attempt.
+        let attempts = self
+            .key
+            .calls
+            .iter()
+            .filter(|it| it.request == call.request);
+        let start = attempts.map(|it| it.start).min().unwrap_or(call.start);
+        let seen = match (&call.op, &call.outcome) {
+            (Op::Event | Op::Reset, _) => return Ok(()),
+            (_, Outcome::Saw(versions)) => versions.clone(),
+            (Op::Swap(from, _), Outcome::Written(_)) => Vec::from_iter(from.clone()),
+            (Op::Unlock(named) | Op::Renew(named, _), Outcome::Written(_)) => vec![named.clone()],
+            (Op::Delete | Op::Touch(_), Outcome::Written(None)) => Vec::new(),
+            (op, Outcome::Rejected(current)) => {
+                let expected = match op {
+                    Op::Swap(Some(it), _) | Op::Unlock(it) | Op::Renew(it, _) => Some(it.0),
+                    _ => None,
+                };
+                // After a failover, a recorded refusal is repeated although the condition may hold by now.
+                if expected == *current {
+                    let is_repeat = start < call.start || self.key.may_have_failed_over(call);
+                    return is_repeat.then_some(()).ok_or(Anomaly::WrongWinner);
+                }
+                // A 412 can name a dot whose value no client saw.
+                match current.map(|dot| self.version_of(dot)) {
+                    Some(None) => return Ok(()),
+                    version => Vec::from_iter(version.flatten()),
+                }
+            }
+            _ => return Ok(()),
+        };
+        for version in &seen {
+            contended::put_of(self.key, &version.1)?;
+            self.check_not_removed(version, start)?;
+        }
+        // Other calls show only the winner.
+        if call.op == Op::ConfirmedSiblings || seen.is_empty() {
+            let mut lost = self.unexplained(&seen, call.end).into_iter();
+            if let Some(put) = lost.find(|put| put.effective < start) {
+                return Err(register::Anomaly::Lost(put.request).into());
+            }
+        }
+        if let Some(winner) = seen.first() {
+            self.check_winner(winner, start, call.end)?;
+        }
+        self.check_exclusive(call)?;
+        match self.key.check_once(call) {
+            // A plain put that failed over can have two dots.
+            Err(Anomaly::AppliedTwice(request)) if self.is_plain_put(request) => Ok(()),
+            result => result,
+        }
+    }
+
+    fn is_plain_put(&self, request: u64) -> bool {
+        let mut writes = self.writes.iter();
+        writes.any(|it| it.request == request && matches!(it.op, Op::Put(_)))
+    }
+
+    /// Plain puts in one group share a dot, so their responses do not tell which value it has.
+    fn version_of(&self, dot: Dot) -> Option<Version> {
+        let version = |call: &&Call| match (&call.op, &call.outcome) {
+            (Op::Swap(_, value), Outcome::Written(Some(it))) if *it == dot => {
+                Some((dot, value.clone()))
+            }
+            _ => call.saw().iter().find(|it| it.0 == dot).cloned(),
+        };
+        self.key.calls.iter().find_map(version)
+    }
+
+    /// A read confirms only the copy that it saw.
+    fn confirmed(&self, version: &Version) -> Time {
+        let put = self.put_of(&version.1);
+        first_read(self.key, |it| it == version).min(put.map_or(Time::MAX, |it| it.confirmed))
+    }
+
+    fn check_not_removed(&self, version: &Version, start: Time) -> Result<(), Anomaly> {
+        let Some(put) = self.put_of(&version.1) else {
+            return Ok(());
+        };
+        let confirmed = self.confirmed(version);
+        let origin = successors(Some(version), |it| self.put_of(&it.1)?.named()).last();
+        let origin = self.confirmed(origin.unwrap_or(version)).min(confirmed);
+        let removes = |write: &&Write<'_>| match (write.op, write.named()) {
+            (Op::Put(_), _) => confirmed < write.start,
+            (Op::Delete | Op::Purge, _) => origin < write.start,
+            (_, Some(named)) => {
+                named == version || named.1 == version.1 && put.confirmed < write.start
+            }
+            _ => false,
+        };
+        let mut earlier = self.writes.iter().filter(|it| it.effective < start);
+        earlier.find(removes).map_or(Ok(()), |write| {
+            Err(match write.op.value() {
+                Some(_) => Anomaly::Replaced(put.request, write.request),
+                None => Anomaly::Undeleted(put.request, write.request),
+            })
+        })
+    }
+
+    /// The puts that must be among the siblings at `end` if they have taken effect, but are not among `seen`.
+    fn unexplained(&self, seen: &[Version], end: Time) -> Vec<&Write<'_>> {
+        let is_seen = |value| seen.iter().any(|it| it.1 == value);
+        let begun = self.writes.iter().filter(|it| it.start <= end);
+        let (mut explained, mut missing): (Vec<_>, Vec<_>) =
+            begun.partition(|it| it.op.value().is_none_or(is_seen));
+        while let Some(write) = explained.pop() {
+            explained.extend(missing.extract_if(.., |put| write.may_replace(put)));
+        }
+        missing
+    }
+
+    /// Stamps do not change, so a sibling that outranks `winner` before a call and still exists after it does so during the call.
+    fn check_winner(&self, winner: &Version, start: Time, end: Time) -> Result<(), Anomaly> {
+        let calls = || self.key.calls.iter().filter(|it| it.op != Op::Event);
+        let earlier = calls().filter(|it| it.end < start && it.saw().contains(winner));
+        let mut higher = earlier.flat_map(|it| it.saw().iter().take_while(|it| *it != winner));
+        if higher.any(|sibling| calls().any(|it| end < it.start && it.saw().contains(sibling))) {
+            return Err(Anomaly::WrongWinner);
+        }
+        Ok(())
+    }
+
+    fn check_exclusive(&self, call: &Call) -> Result<(), Anomaly> {
+        let has_succeeded = |it: &&Write<'_>| {
+            matches!(it.op, Op::Swap(..) | Op::Unlock(_)) && it.effective < Time::MAX
+        };
+        let succeeded = || self.writes.iter().filter(has_succeeded);
+        let Some(own) = succeeded().find(|it| it.request == call.request) else {
+            return Ok(());
+        };
+        let outlasts = |put: &Write<'_>, other: &Write<'_>| {
+            let present = self.unexplained(&[], other.effective);
+            other.effective < put.start || present.iter().any(|it| it.request == put.request)
+        };
+        let mut rivals = succeeded().filter(|it| it.request != own.request);
+        let rival = rivals.find(|it| {
+            it.named() == own.named()
+                && (own.named().is_some() || outlasts(own, it) && outlasts(it, own))
+        });
+        rival.map_or(Ok(()), |it| Err(Anomaly::BothSucceeded(it.request)))
+    }
+}
