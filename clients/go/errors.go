@@ -63,6 +63,8 @@ type Error struct {
 	Reason Reason
 	// Current is the dot of that key's value; empty if it has none.
 	Current string
+	// Final means that a condition failed and no attempt with this request id can take effect, even an unanswered one.
+	Final bool
 
 	cause error
 	// misconfigured means that the attempt would fail again at this server until an operator acts.
@@ -118,7 +120,7 @@ type problem struct {
 	Status                int
 	Code, Detail, Current string
 	Outcome               Outcome
-	Retry                 bool
+	Retry, Final          bool
 }
 
 // Servers name the key of a failed condition only in the text.
@@ -127,6 +129,7 @@ var conditionPattern = regexp.MustCompile(`(?s)^the condition on (.*) does not h
 func (p *problem) asError() *Error {
 	retry := p.Retry || (p.Status >= 500 && p.Status != http.StatusNotImplemented)
 	err := &Error{Code: p.Code, Outcome: p.Outcome, Retry: retry, cause: errors.New(p.Detail)}
+	err.Final = p.Final && p.Code == "condition_failed"
 	if named := conditionPattern.FindStringSubmatch(p.Detail); named != nil {
 		err.Key, err.Reason, err.Current = named[1], ReasonChanged, p.Current
 		if p.Current == "" {
@@ -172,8 +175,8 @@ func final(last Error, request string, unknown bool) *Error {
 	last.Request = request
 	if request == "" {
 		last.Outcome = NotWritten
-	} else if unknown && last.Outcome != Written {
-		// A refusal says nothing about an earlier attempt that is still in transit.
+	} else if unknown && last.Outcome != Written && !last.Final {
+		// Any other refusal says nothing about an earlier attempt that is still in transit.
 		last.Outcome = MaybeWritten
 		last.cause = fmt.Errorf("%w; request %s may have been written", last.cause, request)
 	}

@@ -42,7 +42,7 @@ func (c *Client) TryLock(ctx context.Context, key string, ttl time.Duration) (*L
 	// Even if an unanswered attempt takes the key later, nothing renews it, so it expires.
 	if err != nil && asError(err).Code == "condition_failed" {
 		taken, cause := asError(err), fmt.Errorf("the lock %s is taken", key)
-		return nil, &Error{Code: "condition_failed", Outcome: NotWritten, Key: taken.Key, Reason: taken.Reason, Current: taken.Current, cause: cause}
+		return nil, &Error{Code: "condition_failed", Outcome: NotWritten, Key: taken.Key, Reason: taken.Reason, Current: taken.Current, Final: taken.Final, cause: cause}
 	}
 	return lease, err
 }

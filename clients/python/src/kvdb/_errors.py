@@ -16,6 +16,7 @@ class Error(Exception):
         outcome: Whether the call's write exists.
         retry: Whether the same call may succeed later.
         request: The request id of a write. Repeating the write with it takes effect at most once.
+        final: Whether a condition failed and no attempt with this request id can take effect, even an unanswered one.
     """
 
     def __init__(
@@ -31,6 +32,7 @@ class Error(Exception):
         self.outcome = outcome
         self.retry = retry
         self.request = request
+        self.final = False
 
 
 class ConditionFailed(Error):
@@ -71,6 +73,7 @@ def from_problem(problem: Any) -> Error:
     if problem["code"] != "condition_failed":
         return Error(problem["detail"], problem["code"], problem["outcome"], retry)
     error = ConditionFailed(problem["detail"], problem["code"], problem["outcome"], retry)
+    error.final = problem.get("final") is True
     # Servers name the key only in the text.
     if named := re.match("the condition on (.*) does not hold: ", problem["detail"], re.DOTALL):
         error.key, error.current = named[1], problem.get("current")
@@ -97,8 +100,8 @@ def final(last: Error, request: str | None, unknown: bool) -> Error:
         return Error(str(last), last.code, retry=last.retry)
     if unknown and last.outcome == "written":
         return MaybeWritten(str(last), last.code, "written", last.retry, request)
-    if unknown:
-        # A refusal says nothing about an earlier attempt that is still in transit.
+    if unknown and not last.final:
+        # Any other refusal says nothing about an earlier attempt that is still in transit.
         message = f"{last}; request {request} may have been written"
         return MaybeWritten(message, last.code, "maybe_written", last.retry, request)
     if isinstance(last, ConditionFailed):
