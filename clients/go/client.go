@@ -35,6 +35,9 @@ type Config struct {
 	// ProbeTimeout is how long a health probe may go unanswered before a waiting call leaves its server; if zero, 1 s,
 	// or 6 s with one server. Raise it for links with long round trips.
 	ProbeTimeout time.Duration
+	// MaxDelay makes the server refuse an attempt of a change that it has not carried out within this time, wherever the
+	// request was held up; no limit if zero. It costs one more request per attempt, and needs kvdb 0.5.0.
+	MaxDelay time.Duration
 }
 
 // Client is a client of one database. It is safe for concurrent use.
@@ -46,6 +49,7 @@ type Client struct {
 	token        string
 	retryFor     time.Duration
 	probeTimeout time.Duration
+	maxDelay     time.Duration
 	http         *http.Transport
 	// life ends when the client is closed.
 	life  context.Context
@@ -74,6 +78,8 @@ func New(config Config) (*Client, error) {
 		return nil, invalid("RetryFor must be between 0 and 1h, not %v", config.RetryFor)
 	case config.ProbeTimeout != 0 && (config.ProbeTimeout < 100*time.Millisecond || config.ProbeTimeout > time.Minute):
 		return nil, invalid("ProbeTimeout must be between 100ms and 1m, not %v", config.ProbeTimeout)
+	case config.MaxDelay < 0:
+		return nil, invalid("MaxDelay must be at least 0, not %v", config.MaxDelay)
 	case config.NoRetry && config.RetryFor != 0:
 		return nil, invalid("NoRetry and RetryFor are mutually exclusive")
 	case !config.NoRetry && config.RetryFor == 0:
@@ -91,6 +97,7 @@ func New(config Config) (*Client, error) {
 		token:        config.Token,
 		retryFor:     config.RetryFor,
 		probeTimeout: cmp.Or(config.ProbeTimeout, probeTimeout),
+		maxDelay:     config.MaxDelay,
 		// No Proxy: web proxies from the environment are not meant for database traffic.
 		http: &http.Transport{
 			DialContext:         (&net.Dialer{Timeout: connectTimeout}).DialContext,

@@ -42,6 +42,7 @@ func TestBadArgumentIsNamedBeforeAnythingIsSent(t *testing.T) {
 	for message, err := range map[string]error{
 		"no server given":     errorOf(kvdb.New(kvdb.Config{})),
 		"RetryFor must be":    errorOf(kvdb.New(kvdb.Config{Servers: servers, RetryFor: -1})),
+		"MaxDelay must be":    errorOf(kvdb.New(kvdb.Config{Servers: servers, MaxDelay: -1})),
 		"printable ASCII":     errorOf(kvdb.New(kvdb.Config{Servers: servers, Token: "secret\n"})),
 		"database name":       errorOf(kvdb.New(kvdb.Config{Servers: servers, Database: "a/b"})),
 		"TTL must be between": errorOf(db.Touch(ctx, "/k", -time.Second)),

@@ -10,6 +10,7 @@ import (
 	"net/http/httptrace"
 	"net/url"
 	"slices"
+	"strconv"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -49,6 +50,10 @@ type call struct {
 
 func post(route string, params url.Values, json []byte) call {
 	return call{method: http.MethodPost, route: route, params: params, header: jsonHeader, body: json}
+}
+
+func (c call) isChange() bool {
+	return c.method != http.MethodGet && c.method != http.MethodHead && c.route != "get-many"
 }
 
 // target returns the path and query of a call that is within the limits.
@@ -173,10 +178,36 @@ func (c *Client) retry(ctx context.Context, attempt func(*server) (err *Error, a
 	}
 }
 
+// notAfter returns the time, by the server's clock, after which it must refuse an attempt that starts now.
+func (c *Client) notAfter(ctx context.Context, server *server) (string, *Error) {
+	var text string
+	failure := c.attempt(ctx, server, call{method: http.MethodGet, route: "/healthz"}, whole(func(header http.Header, _ []byte) error {
+		text = header.Get("kvdb-time-ms")
+		return nil
+	}))
+	if failure != nil {
+		// The change itself has not been sent.
+		failure.Outcome = NotWritten
+		return "", failure
+	}
+	now, err := strconv.ParseUint(text, 10, 63)
+	if err != nil {
+		return "", invalid("cannot apply MaxDelay, since %s/healthz has no valid kvdb-time-ms header; upgrade the server, or check the proxy", server.url)
+	}
+	return strconv.FormatUint(now+uint64(c.maxDelay.Milliseconds()), 10), nil
+}
+
 func (c *Client) attempt(parent context.Context, server *server, call call, read func(http.Header, *body) error) *Error {
 	target, tooLong := call.target(c.base)
 	if tooLong != nil {
 		return tooLong
+	}
+	var notAfter string
+	if c.maxDelay > 0 && call.isChange() {
+		var failure *Error
+		if notAfter, failure = c.notAfter(parent, server); failure != nil {
+			return failure
+		}
 	}
 	ctx, abort := c.bind(parent)
 	var sent atomic.Bool
@@ -187,6 +218,9 @@ func (c *Client) attempt(parent context.Context, server *server, call call, read
 		return invalid("invalid request: %w", err)
 	}
 	c.addHeaders(request.Header, call.header)
+	if notAfter != "" {
+		request.Header.Set("kvdb-not-after-ms", notAfter)
+	}
 	started, done := time.Now(), server.guard(abort, len(call.body))
 	response, err := c.http.RoundTrip(request)
 	done()

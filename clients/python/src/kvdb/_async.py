@@ -33,6 +33,8 @@ class AsyncClient(Keys):
         retry_for: How long a call starts new attempts after temporary failures. With 0, it tries each server once.
         probe_timeout: How long a health probe may go unanswered before a waiting call leaves its server; by default 1 s,
             or 6 s with one server. Raise it for links with long round trips.
+        max_delay: Makes the server refuse an attempt of a change that it has not carried out within this time, wherever
+            the request was held up; by default no limit. It costs one more request per attempt, and needs kvdb 0.5.0.
     """
 
     def __init__(
@@ -44,10 +46,12 @@ class AsyncClient(Keys):
         tls: ssl.SSLContext | None = None,
         retry_for: Duration = 10,
         probe_timeout: Duration | None = None,
+        max_delay: Duration | None = None,
     ) -> None:
         retry_for = seconds("retry_for", retry_for, 0, MAX_RETRY_FOR)
         probe_timeout = None if probe_timeout is None else seconds("probe_timeout", probe_timeout, 0.1, 60)
-        super().__init__(Transport(servers, database, token, tls, retry_for, probe_timeout))
+        max_delay = None if max_delay is None else seconds("max_delay", max_delay, 0, MAX_TTL)
+        super().__init__(Transport(servers, database, token, tls, retry_for, probe_timeout, max_delay))
 
     async def watch(self, prefix: str = "/", *, start: str = "list", exact: bool = False) -> AsyncWatch:
         """Watches the keys below a prefix, or with `exact` the one key of that name.

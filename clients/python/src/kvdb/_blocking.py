@@ -219,12 +219,19 @@ class Client(Blocking[AsyncClient]):
         tls: ssl.SSLContext | None = None,
         retry_for: Duration = 10,
         probe_timeout: Duration | None = None,
+        max_delay: Duration | None = None,
     ) -> None:
         urls = servers if isinstance(servers, str) else tuple(servers)
 
         def connect() -> tuple[Runner, AsyncClient]:
             inner = AsyncClient(
-                urls, database=database, token=token, tls=tls, retry_for=retry_for, probe_timeout=probe_timeout
+                urls,
+                database=database,
+                token=token,
+                tls=tls,
+                retry_for=retry_for,
+                probe_timeout=probe_timeout,
+                max_delay=max_delay,
             )
             return Runner(inner._transport), inner
 

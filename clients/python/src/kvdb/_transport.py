@@ -55,6 +55,10 @@ class Call:
     """For a write without a request id: what an unanswered attempt may have done."""
     repeat: Literal["always", "unless_written", "never"] = "always"
 
+    @property
+    def is_change(self) -> bool:
+        return self.method not in ("GET", "HEAD") and self.route != "get-many"
+
 
 class Transport:
     """The connections to one database through several servers, and the background tasks that use them."""
@@ -67,6 +71,7 @@ class Transport:
         tls: ssl.SSLContext | None,
         retry_for: float,
         probe_timeout: float | None,
+        max_delay: float | None,
     ) -> None:
         urls = [url.strip() for url in (servers.split(",") if isinstance(servers, str) else servers)]
         if not any(urls):
@@ -88,6 +93,7 @@ class Transport:
             # Replaced by the id of the first fleet that responds. Servers of any other then refuse this client.
             self._headers["kvdb-fleet"] = "any"
         self._retry_for = retry_for
+        self._max_delay = max_delay
         self._tasks: set[asyncio.Task[None]] = set()
         self._slots = asyncio.Semaphore(MAX_CONCURRENT_CALLS)
         self._calls = 0
@@ -226,10 +232,31 @@ class Transport:
         path = call.route if call.route.startswith("/") else (self._base + call.route).removesuffix("/")
         return f"{path}?{query}" if query else path
 
+    async def _not_after(self, server: Server, max_delay: float) -> str:
+        """The time, by the server's clock, after which it must refuse an attempt that starts now."""
+
+        async def read(response: Response) -> str:
+            await response.read_body()
+            return response.headers.get("kvdb-time-ms", "")
+
+        try:
+            now = await self.attempt(server, Call("GET", "/healthz", {}), read)
+        except Error as error:
+            # The change itself has not been sent.
+            error.outcome = "not_written"
+            raise
+        if not re.fullmatch("[0-9]{1,18}", now):
+            cause = f"{server.url}/healthz has no valid kvdb-time-ms header"
+            raise Error(f"cannot apply max_delay, since {cause}; upgrade the server, or check the proxy")
+        return str(int(now) + round(max_delay * 1000))
+
     async def attempt(self, server: Server, call: Call, read: Callable[[Response], Awaitable[T]]) -> T:
         if self._closed:
             raise Error("the client is closed")
         target, sent = self._target(call), False
+        if self._max_delay is not None and call.is_change:
+            not_after = await self._not_after(server, self._max_delay)
+            call = replace(call, headers={**call.headers, "kvdb-not-after-ms": not_after})
         try:
             response = await server.send(call.method, target, {**self._headers, **call.headers}, call.body or b"")
             sent = True
