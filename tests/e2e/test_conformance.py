@@ -7,6 +7,7 @@ import json
 import operator
 import secrets
 import socket
+import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -19,7 +20,7 @@ from typing import Any
 
 import pytest
 
-from cluster import ADMIN_TOKEN, ROOT, TIMEOUT, Cluster, program, run, wait_until
+from cluster import ADMIN_TOKEN, BINARY, ENVIRONMENT, ROOT, TIMEOUT, Cluster, program, run, wait_until
 from conformance.driver import LANGUAGES, CallError, Driver, Remote, commands
 from conformance.faults import Fault, Fleet, Proxy, frozen
 from conformance.packages import Packages
@@ -466,6 +467,95 @@ def test_each_of_many_writes_has_its_own_retries_and_outcome(user: User) -> None
     with Proxy(user.fleet.admin, b"no results") as proxy:
         results = user.connect([proxy.url], retry_ms=0)("write_many", ops=ops * 129)
     assert [result["outcome"] for result in results] == ["maybe_written"] * 256 + ["not_written"] * 2
+
+
+def test_update_continues_after_a_lost_412(user: User) -> None:
+    admin, key = user.fleet.admin, user.key()
+    with Proxy(admin, "lose_response") as proxy:
+        proxy.after_read = lambda: None if proxy.writes else admin.put(key, b"other")
+        assert user.connect([proxy.url])("update", key, b"!") == {"value": b"other!"}
+    lost, repeated, new = (request for request, _ in proxy.writes)
+    assert (lost == repeated != new, user.stored()) == (True, b"other!")
+
+
+def fail_condition_twice(user: User, op: str, **options: Any) -> CallError:
+    """Returns the error of a conditional put whose first 412 is lost."""
+    dot = user.connect()("put", user.key(), b"taken", durability="require(3)")["dot"]
+    with Proxy(user.fleet.admin, "lose_response") as proxy:
+        db = user.connect([proxy.url])
+        if op == "put":
+            error = db.fails(op, user.key(), b"v", if_absent=True, **options)
+        else:
+            error = CallError(db(op, ops=[put_op(user.key(), b"v", if_absent=True)], **options)[0])
+    assert [request for request, _ in proxy.writes] == [error.request] * 2
+    assert user.connect()("get", user.key())["dot"] == dot
+    return error
+
+
+@pytest.mark.parametrize("op", ["put", "write_many"])
+def test_final_412_after_a_lost_response_is_a_failed_condition(user: User, op: str) -> None:
+    error = fail_condition_twice(user, op)
+    assert_refused(error, "condition_failed")
+    assert error.final
+    assert (error.condition or [])[:2] == [user.key(), "changed"]
+
+
+@pytest.mark.parametrize("op", ["put", "write_many"])
+def test_non_final_412_after_a_lost_response_is_maybe_written(user: User, op: str) -> None:
+    # Without a quorum, another holder could still commit the first attempt.
+    error = fail_condition_twice(user, op, durability="local")
+    assert (error.kind, error.code, error.final) == ("maybe_written", "condition_failed", False)
+
+
+def test_412_of_an_older_server_is_not_final(user: User) -> None:
+    problem = {"type": "", "title": "", "detail": "", "outcome": "not_written", "retry": False}
+    response = json.dumps({"results": [{"error": problem | {"code": "condition_failed", "status": 412}}]}).encode()
+    with Proxy(user.fleet.admin, "lose_response", response) as proxy:
+        (result,) = user.connect([proxy.url])("write_many", ops=[put_op(user.key(), b"v", if_absent=True)])
+    assert (result["kind"], result["code"], result["final"]) == ("maybe_written", "condition_failed", False)
+
+
+def test_cli_reports_a_failed_condition_after_a_lost_412(fleet: Fleet) -> None:
+    fleet.admin.put("/cli", b"taken")
+    with Proxy(fleet.nodes[0], "lose_response") as proxy:
+        flags = ["--if-absent", "--server", f"{proxy.url},{fleet.admin.url}", "--token", fleet.token]
+        command = [str(BINARY), "put", "/cli", "v", *flags]
+        done = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True, timeout=TIMEOUT, check=False)
+    assert [status for _, status in proxy.writes] == [412]
+    assert (done.returncode, "does not hold" in done.stderr) == (1, True), done.stderr
+
+
+def test_change_held_for_longer_than_max_delay_has_no_effect(user: User) -> None:
+    def hold() -> None:
+        time.sleep(0.6)
+
+    user.fleet.admin.put(user.key(), b"old")
+    with Proxy(user.fleet.admin, hold, hold, hold, hold) as proxy:
+        proxy.health = "forward"
+        db = user.connect([proxy.url], max_delay_ms=500, retry_ms=0)
+        errors = [db.fails("put", user.key(), b"late"), db.fails("delete_prefix", user.prefix)]
+        errors += map(CallError, db("write_many", ops=[put_op(user.key(), b"late")]))
+        for error in errors:
+            assert (error.code, error.outcome, error.retry) == ("not_ready", "not_written", True), error
+        assert user.stored() == b"old"
+        # The retry needs a new bound.
+        user.connect([proxy.url], max_delay_ms=500)("put", user.key(), b"new")
+    assert (proxy.script, user.stored()) == ([], b"new")
+
+
+def test_max_delay_sends_no_change_without_the_time_of_its_server(user: User) -> None:
+    with Proxy(user.fleet.admin) as proxy:
+        # A client that retried would outlast the test.
+        db = user.connect([proxy.url], max_delay_ms=HOUR_MS, retry_ms=HOUR_MS)
+        error = db.fails("put", user.key(), b"")
+        assert_refused(error, None)
+        assert "kvdb-time-ms" in error.message
+        assert (db("get", user.key()), db("get_many", keys=[user.key()])) == (None, [None])
+        proxy.health = "bad_gateway"
+        error = user.connect([proxy.url], max_delay_ms=HOUR_MS, retry_ms=0).fails("put", user.key(), b"")
+        assert (error.kind, error.outcome, error.retry) == ("other", "not_written", True)
+        user.connect([proxy.url, user.fleet.admin.url], max_delay_ms=HOUR_MS)("put", user.key(), b"v")
+    assert (proxy.writes, user.stored()) == ([], b"v")
 
 
 def test_unanswered_prefix_deletion_is_not_repeated(user: User) -> None:

@@ -1,6 +1,7 @@
 """Behaviour of the Python clients that has no counterpart in other languages."""
 
 import asyncio
+import math
 import sys
 import threading
 import time
@@ -33,6 +34,13 @@ def test_arguments_of_the_wrong_type_are_named(node: Node) -> None:
                 call()
         assert db.update("/k", lambda _: None) is None
         assert list(db.list()) == []
+
+
+@pytest.mark.parametrize("client", [kvdb.Client, kvdb.AsyncClient])
+def test_negative_or_non_finite_max_delay_is_rejected(client: Callable[..., object]) -> None:
+    for delay in [-0.001, timedelta(seconds=-1), math.inf, math.nan]:
+        with pytest.raises(ValueError, match="max_delay must be"):
+            client("http://127.0.0.1:1", max_delay=delay)
 
 
 def test_with_block_releases_a_lock_and_reports_its_loss(node: Node) -> None:

@@ -1,15 +1,15 @@
 """Runs a client library in a driver process.
 
 To add a language, write a driver and list it in `commands`. A driver reads one JSON request per line from stdin, and writes
-`{"ok": RESULT}` or `{"error": {kind, code, outcome, retry, request, message, condition}}` before it reads the next.
-`condition` is null or `[key, reason, current]`. `kind` is the class that the library's users would test for:
+`{"ok": RESULT}` or `{"error": {kind, code, outcome, retry, final, request, message, condition}}` before it reads the
+next. `condition` is null or `[key, reason, current]`. `kind` is the class that the library's users would test for:
 `condition_failed`, `maybe_written` or `other`.
 
 A request has an `op`, and `on` names the object to call. A result with a `handle` is a new object. Every `value` is in base64.
 
 | Object | op and fields | Result |
 | --- | --- | --- |
-| | connect: servers database token retry_ms probe_timeout_ms ca cert cert_key | {handle}; the TLS settings offer h2 if they can |
+| | connect: servers database token retry_ms probe_timeout_ms max_delay_ms ca cert cert_key | {handle}; the TLS settings offer h2 if they can |
 | | reset | Closes all clients |
 | client | get, siblings: key READ | ENTRY or null; [ENTRY] |
 | | list: key after reverse READ | [ENTRY] |
@@ -80,6 +80,7 @@ class CallError(Exception):
         self.code: str | None = error["code"]
         self.outcome: str = error["outcome"]
         self.retry: bool = error["retry"]
+        self.final: bool = error["final"]
         self.request: str | None = error["request"]
         self.message: str = error["message"]
         self.condition: list[str | None] | None = error["condition"]

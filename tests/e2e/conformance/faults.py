@@ -106,6 +106,8 @@ class Proxy(ThreadingHTTPServer):
         self.then = then
         self.writes: list[tuple[str, int]] = []
         """The request id of each forwarded write, and the node's status."""
+        self.health: Literal["respond", "forward", "bad_gateway"] = "respond"
+        """What to do with `/healthz`. The proxy's own response lacks the node's time."""
         self.probe_delay = 0.0
         self.download_time = 0.0
         self.after_read: Callable[[], object] = lambda: None
@@ -123,10 +125,10 @@ class ProxyHandler(BaseHTTPRequestHandler):
 
     def forward(self) -> None:
         proxy, body = self.server, self.rfile.read(int(self.headers.get("content-length", 0)))
-        if self.path == "/healthz":
-            proxy.closed.wait(proxy.probe_delay)
-            return self.respond(200, {}, b"")
         url = urlsplit(self.path)
+        if url.path == "/healthz" and proxy.health != "forward":
+            proxy.closed.wait(proxy.probe_delay)
+            return self.respond(200 if proxy.health == "respond" else 502, {}, b"")
         is_write = self.command != "GET" and not url.path.endswith("/get-many")
         action = "forward" if not is_write else proxy.script.pop(0) if proxy.script else proxy.then
         if callable(action):

@@ -97,7 +97,9 @@ impl<'a> Request<'a> {
     }
 
     fn write(self) -> WriteOptions {
-        let mut levels = (1..=3).flat_map(|k| [Durability::Require(k), Durability::Prefer(k)]);
+        let mut levels = (1..=3)
+            .flat_map(|k| [Durability::Require(k), Durability::Prefer(k)])
+            .chain([Durability::Local]);
         let if_match = self.text("if_match").parse().ok().map(Condition::IfMatch);
         WriteOptions {
             durability: levels.find(|it| it.to_string() == self.text("durability")),
@@ -124,6 +126,9 @@ fn connect(request: Request<'_>) -> Result<Object> {
         .with_retries(request.time("retry_ms").unwrap());
     if let Some(probe) = request.time("probe_timeout_ms") {
         client = client.with_probe_timeout(Some(probe));
+    }
+    if let Some(delay) = request.time("max_delay_ms") {
+        client = client.with_max_delay(delay);
     }
     let name = request
         .get("database")
@@ -459,6 +464,7 @@ fn describe(error: &ClientError) -> Value {
     json!({
         "kind": kind, "code": error.code(), "outcome": error.outcome, "retry": error.retry,
         "request": error.request(), "message": error.to_string(), "condition": condition,
+        "final": error.is_final(),
     })
 }
 

@@ -36,6 +36,7 @@ type request struct {
 	IfMatch  *string `json:"if_match"`
 	KeysOnly bool    `json:"keys_only"`
 	Probe    int64   `json:"probe_timeout_ms"`
+	MaxDelay int64   `json:"max_delay_ms"`
 	Timeout  *int64  `json:"timeout_ms"`
 	Retry    int64   `json:"retry_ms"`
 	Until    int64   `json:"until_ms"`
@@ -146,7 +147,7 @@ func (r request) ops() (ops []kvdb.Op) {
 
 func (r request) connect() (*kvdb.Client, error) {
 	config := kvdb.Config{Servers: r.Servers, Database: r.Database, Token: r.Token, RetryFor: ms(r.Retry), NoRetry: r.Retry == 0}
-	config.ProbeTimeout = ms(r.Probe)
+	config.ProbeTimeout, config.MaxDelay = ms(r.Probe), ms(r.MaxDelay)
 	if r.CA != "" {
 		config.TLS = &tls.Config{RootCAs: x509.NewCertPool(), NextProtos: []string{"h2", "http/1.1"}}
 		config.TLS.RootCAs.AppendCertsFromPEM(must(os.ReadFile(r.CA)))
@@ -390,6 +391,7 @@ func describe(err error) object {
 	return object{
 		"kind": kind, "code": orNull(known.Code), "outcome": known.Outcome, "condition": condition,
 		"retry": known.Retry, "request": orNull(known.Request), "message": known.Error(),
+		"final": known.Final,
 	}
 }
 
