@@ -29,6 +29,7 @@ enum Either<B, A> {
 
 type Db = Either<Database, AsyncDatabase>;
 
+#[expect(clippy::large_enum_variant, reason = "a test creates few")]
 enum Object {
     Database(Db, Box<Either<Client, AsyncClient>>),
     Watch(Box<Either<Watch, AsyncWatch>>),
