@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crdt::{DatabaseId, VersionVector};
 use libp2p_identity::PeerId;
 
+use super::session::Session;
 use super::{Frame, Local, Moment, Output, Policy, SyncMachine};
 use crate::replication::limits::{MAX_DROPPED_DATABASES, MAX_KNOWN_HOLDERS};
 
@@ -13,6 +14,25 @@ use crate::replication::limits::{MAX_DROPPED_DATABASES, MAX_KNOWN_HOLDERS};
 pub(super) struct OfflinePeers(BTreeMap<DatabaseId, BTreeMap<PeerId, (Moment, VersionVector)>>);
 
 impl OfflinePeers {
+    /// Records the peer of a session that ends. Before its version vector has arrived, its acknowledgements can be incomplete, so
+    /// they replace no earlier record. They still show that it has a copy.
+    pub(super) fn session_ended(
+        &mut self,
+        session: &Session,
+        local: &Local,
+        access: &Policy,
+        now: Moment,
+    ) {
+        let (database, peer, durable) = (session.database, session.peer, &session.durable.entries);
+        let is_recorded = self
+            .0
+            .get(&database)
+            .is_some_and(|it| it.contains_key(&peer));
+        if session.sender.knows_peer() || !(is_recorded || durable.is_empty()) {
+            self.remember(database, peer, durable, local, access, now);
+        }
+    }
+
     /// Records a peer's progress, capped at the local version vector. At the limit, evicts the peer
     /// that has been offline longest, edge replicas first.
     pub(super) fn remember(

@@ -535,19 +535,9 @@ impl SyncMachine {
         }
         // Keep peer progress, because the database may be reopened.
         if let Some(local) = self.locals.remove(&database) {
-            for session in self
-                .sessions
-                .values()
-                .filter(|session| session.database == database && session.sender.knows_peer())
-            {
-                self.offline.remember(
-                    database,
-                    session.peer,
-                    &session.durable.entries,
-                    &local,
-                    &self.access,
-                    self.now,
-                );
+            for session in self.sessions.values().filter(|it| it.database == database) {
+                self.offline
+                    .session_ended(session, &local, &self.access, self.now);
             }
         }
         let peers: Vec<PeerId> = self.peers.keys().copied().collect();

@@ -414,20 +414,9 @@ impl SyncMachine {
                 self.timers.remove(&(timer, id));
             }
             self.admission.ended(id, session.receiver.withheld_until);
-            // Keep the earlier record if the peer never sent its version vector.
-            if let Some(local) = self
-                .locals
-                .get(&database)
-                .filter(|_| session.sender.knows_peer())
-            {
-                self.offline.remember(
-                    database,
-                    with,
-                    &session.durable.entries,
-                    local,
-                    &self.access,
-                    self.now,
-                );
+            if let Some(local) = self.locals.get(&database) {
+                self.offline
+                    .session_ended(&session, local, &self.access, self.now);
             }
         }
         if let Some(ranks) = self.ranks.get_mut(&database) {

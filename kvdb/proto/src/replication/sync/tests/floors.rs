@@ -227,6 +227,36 @@ fn a_writer_below_the_floor_does_not_make_others_read_their_whole_log_again_and_
 }
 
 #[test]
+fn peer_that_has_acknowledged_a_block_is_remembered_whenever_it_disconnects() {
+    let mut acknowledged = 0;
+    for steps in 0..20 {
+        let mut world = World::of(2);
+        let (db, other) = (database("d"), world.nodes[1].id);
+        (0..2).for_each(|n| world.open(n, db));
+        world.connect(0, 1);
+        world.put(0, db, "/a", 1);
+        world.settle();
+        world.disconnect(0, 1);
+        assert!(world.nodes[0].machine.forget_holder(&db, Some(&other)));
+        world.connect(0, 1);
+        for _ in 0..steps {
+            world.step();
+        }
+        let connected = world.nodes[0].machine.holders(&db);
+        world.disconnect(0, 1);
+        if connected.values().any(|it| !it.is_empty()) {
+            acknowledged += 1;
+            assert_eq!(
+                world.nodes[0].machine.holders(&db),
+                connected,
+                "after {steps} steps"
+            );
+        }
+    }
+    assert!(acknowledged > 0);
+}
+
+#[test]
 fn offline_peer_keeps_its_last_acknowledged_progress() {
     let mut world = World::of(2);
     let (db, other) = (database("d"), world.nodes[1].id);
