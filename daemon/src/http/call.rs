@@ -90,6 +90,8 @@ pub(super) struct Exchange {
     caller: Result<Caller, Problem>,
     /// Replaces a provisional caller.
     confirmed: OnceLock<Caller>,
+    /// Set for an administrative change.
+    changer: OnceLock<Caller>,
 }
 
 impl Exchange {
@@ -100,7 +102,20 @@ impl Exchange {
             slot: Mutex::default(),
             caller,
             confirmed: OnceLock::new(),
+            changer: OnceLock::new(),
         }
+    }
+
+    /// Fails if an administrative change in progress must take no further step. Writes check that before each attempt.
+    pub(super) fn check_window(&self) -> Result<(), Problem> {
+        let checked = self.changer.get().map_or(Ok(()), Caller::check_window);
+        checked.map_err(|it| {
+            let detail = format!(
+                "the change was stopped, and may have been made: {}",
+                it.detail
+            );
+            Problem::new(Code::NoAnswer, detail)
+        })
     }
 
     pub(super) fn caller(&self) -> Result<&Caller, Problem> {
@@ -210,6 +225,9 @@ impl Call {
         if let Some(received) = received {
             caller = caller.for_change(received, not_after(&head.headers)?);
             caller.check_window()?;
+            if endpoint.scope == Some(Scope::Admin) {
+                exchange.changer.get_or_init(|| caller.clone());
+            }
         }
         if !endpoint.conditional {
             conditions::reject(&head.method, &head.headers)?;

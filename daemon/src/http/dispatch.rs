@@ -1,7 +1,10 @@
 //! Passes a request to its route, or reports that there is none.
 
+use std::future::poll_fn;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::{Arc, LazyLock};
+use std::task::Poll;
 
 use axum::Router;
 use axum::body::Body;
@@ -81,9 +84,13 @@ async fn route(exchange: Arc<Exchange>, mut request: Request<Body>) -> Response 
     if let Some(endpoint) = routes::direct::find(&request) {
         return routes::direct::serve(endpoint, exchange, request).await;
     }
-    request.extensions_mut().insert(exchange);
-    let Ok(response) = ROUTER.clone().oneshot(request).await;
-    response
+    request.extensions_mut().insert(Arc::clone(&exchange));
+    let mut response = pin!(ROUTER.clone().oneshot(request));
+    poll_fn(|context| match exchange.check_window() {
+        Ok(()) => response.as_mut().poll(context).map(|Ok(it)| it),
+        Err(problem) => Poll::Ready(problem.into_response()),
+    })
+    .await
 }
 
 /// Replaces the router's empty 404 or 405 with a problem document.

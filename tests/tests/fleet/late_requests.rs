@@ -66,12 +66,19 @@ fn late_prefix_deletion_spares_the_keys_written_after_it_failed() {
 #[ignore = "slow"]
 fn late_changes_leave_a_database_alone_that_was_created_again() {
     let fleet = fleet();
-    let mut redis = Connection::to(&fleet[0]);
+    let (mut redis, mut flusher) = (Connection::to(&fleet[0]), Connection::to(&fleet[0]));
+    // This drop is in progress at the freeze: it waits for a registry sync, since the database does not exist yet.
+    (1..3).for_each(|at| fleet[at].freeze());
+    let mut begun = send(&fleet[0], "DELETE", "/v1/databases/later");
+    std::thread::sleep(Duration::from_millis(100));
     fleet[0].freeze();
+    std::thread::sleep(Duration::from_millis(100));
+    (1..3).for_each(|at| fleet[at].resume());
     let id = format!("?request={:032}", 1);
     let put = send(&fleet[0], "PUT", &(key_path("/k") + &id));
     let drop = send(&fleet[0], "DELETE", "/v1/databases/demo");
     redis.send(&redis::encode(["SET", "r", "v"])).unwrap();
+    flusher.send(&redis::encode(["FLUSHDB"])).unwrap();
     // The time after which a client fails over.
     std::thread::sleep(Duration::from_millis(1_600));
     fleet[1].confirm("/k", "", &id);
@@ -82,10 +89,17 @@ fn late_changes_leave_a_database_alone_that_was_created_again() {
         fleet[1].request("PUT", "/v1/databases/demo", "")
     });
     fleet[1].confirm("/new", "v", "");
+    wait_ok("another creation", || {
+        fleet[1].request("PUT", "/v1/databases/later", "")
+    });
     fleet[0].resume();
     [put, drop].into_iter().for_each(assert_refused);
-    let reply = redis.receive().unwrap();
-    assert!(reply.contains("paused"), "{reply}");
+    let mut response = String::new();
+    begun.read_to_string(&mut response).unwrap();
+    assert!(response.starts_with("HTTP/1.1 503"), "{response}");
+    for reply in [redis.receive().unwrap(), flusher.receive().unwrap()] {
+        assert!(reply.contains("paused"), "{reply}");
+    }
     fleet[0].confirm("/later", "v", "");
     let holders = fleet.wait_converged("demo");
     assert_eq!(fleet[holders[0]].state().unwrap().0, 2);
