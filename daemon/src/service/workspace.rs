@@ -150,10 +150,10 @@ impl Workspace {
         let mut batch = Batch::new();
         for (key, slot) in self.slots {
             let keeps_expiry = !slot.expiry_set && matches!(slot.read, Some(Version::Present(..)));
-            // A deleted or expiring key must not show another value afterwards, which a conditional op would spare. An
-            // unconditional copy of the op therefore overrides it.
-            let is_put = slot.written && slot.value.is_some();
-            let affects_all = slot.has_siblings && slot.expiry_set && !is_put;
+            // A deleted or expiring key must not show another value afterwards, which a conditional op would spare. The op
+            // is then unconditional, and another one carries the condition.
+            let guard =
+                (slot.has_siblings && slot.expiry_set).then(|| Op::delete(key.clone()).seen([]));
             let op = match (slot.written, slot.value, slot.expiry) {
                 (true, Some(value), _) if keeps_expiry => Op::put_keeping_expiry(key, value),
                 (true, Some(value), Some(expiry)) => Op::put_until(key, value, expiry),
@@ -164,7 +164,10 @@ impl Workspace {
                 // Deletes nothing, and only carries the condition.
                 (false, ..) => Op::delete(key).seen([]),
             };
-            let last = affects_all.then(|| op.clone());
+            let (op, last) = match guard {
+                Some(guard) => (guard, Some(op)),
+                None => (op, None),
+            };
             batch = batch.op(match slot.read {
                 None => op,
                 Some(Version::Absent) => op.if_absent(),

@@ -115,9 +115,13 @@ fn if_match_spares_a_sibling_and_redis_del_and_expire_do_not() {
     assert_eq!(fleet.value(0, "/s"), "first");
 
     let mut client = Connection::to(node);
-    for command in ["DEL s", "PEXPIRE s 1"] {
+    for (command, reply) in [
+        ("DEL s", ":1"),
+        ("PEXPIRE s 1", ":1"),
+        ("SET s v XX PX 1", "+OK"),
+    ] {
         conflict();
-        assert_eq!(client.ask(command), ":1");
+        assert_eq!(client.ask(command), reply);
         thread::sleep(std::time::Duration::from_millis(20));
         assert_absent(node, 0);
     }
