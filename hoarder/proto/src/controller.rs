@@ -36,10 +36,10 @@ use crate::agreement::Done;
 use crate::claims::{Readiness, Want};
 use crate::limits::{
     CLIENT_FAILOVER, HOUSEKEEPING_INTERVAL, LONG_PAUSE, MAX_DEADLINE, MIN_LINK_TIMEOUT,
-    REGISTRY_LEASE, SUSPEND_THRESHOLD,
+    PAUSE_BACKLOG, REGISTRY_LEASE, SUSPEND_THRESHOLD,
 };
 use crate::registry::{Entries, NewSettings, Touched};
-use crate::routing::{self, Origin};
+use crate::routing::{self, NOTHING, Origin};
 use crate::wire::{Answer, Body, Code, Frame, Refusal, Report};
 use crate::{Moment, StoreId};
 
@@ -82,6 +82,8 @@ pub struct Controller {
     recovery: Recovery,
     /// A database whose writes do not reach the disk.
     stalled_writes: Option<DatabaseId>,
+    /// The end and the length of the latest pause.
+    pause: Option<(Moment, Duration)>,
     last_tick: Moment,
     next_housekeeping: Moment,
 }
@@ -132,6 +134,7 @@ impl Controller {
             polls: Polls::default(),
             recovery: Recovery::default(),
             stalled_writes: None,
+            pause: None,
             last_tick: now,
             next_housekeeping: now,
         }
@@ -298,6 +301,7 @@ impl Controller {
             self.cx.interruption = Some((now, BTreeSet::new()));
         }
         if pause >= CLIENT_FAILOVER {
+            self.pause = Some((now, pause));
             self.call_path().reauthorize();
         }
         if pause >= MIN_LINK_TIMEOUT {
@@ -635,8 +639,15 @@ impl Controller {
                     liveness::send_view(cx, from, 0);
                 }
                 let (me, deadline) = (cx.me, crate::barrier::deadline(deadline_ms, now));
+                // The frame states the time that was left when it was sent, and may have waited throughout a pause.
+                let waited = self.pause.filter(|(end, _)| now < *end + PAUSE_BACKLOG);
+                let deadline = deadline.saturating_sub(waited.unwrap_or_default().1);
                 let mut path = self.call_path();
                 match operation {
+                    Ok(_) if waited.is_some() && deadline <= now => {
+                        let answer = Answer::plain(me, NOTHING);
+                        path.cx.out.reply(origin, Code::NotReady, answer);
+                    }
                     Ok(operation) => path.call(origin, request, database, operation, deadline),
                     Err(error) => {
                         let refusal = Refusal::from(error).encode();

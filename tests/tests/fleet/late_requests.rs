@@ -107,6 +107,30 @@ fn late_changes_leave_a_database_alone_that_was_created_again() {
 
 #[test]
 #[ignore = "slow"]
+fn forwarded_delete_that_expired_at_a_frozen_holder_spares_a_later_put() {
+    let fleet = fleet();
+    // One of the three is the holder that the others forward deletes to.
+    for frozen in 0..3 {
+        let (node, key) = (&fleet[(frozen + 1) % 3], format!("/k{frozen}"));
+        fleet.wait_settled(3);
+        node.confirm(&key, "old", "");
+        fleet[frozen].freeze();
+        std::thread::sleep(Duration::from_millis(20));
+        let health = node.get("/healthz").unwrap();
+        let now: u64 = health.header("kvdb-time-ms").unwrap().parse().unwrap();
+        let bound = [("kvdb-not-after-ms", &*(now + 200).to_string())];
+        http::request(&node.url(), "DELETE", &key_path(&key), &bound, b"").unwrap();
+        std::thread::sleep(Duration::from_millis(1_500));
+        node.confirm(&key, "new", "");
+        fleet[frozen].resume();
+        fleet[frozen].confirm("/later", "v", "");
+        fleet.wait_converged("demo");
+        assert_eq!(fleet.value(frozen, &key), "new");
+    }
+}
+
+#[test]
+#[ignore = "slow"]
 fn change_is_refused_after_the_bound_that_its_client_has_set() {
     let fleet = fleet();
     let node = &fleet[0];
