@@ -1,6 +1,7 @@
 //! A connection's loop: run what has arrived, send the replies, and wait for more.
 
 use std::io;
+use std::time::Instant;
 
 use futures::future::OptionFuture;
 use tokio_util::sync::CancellationToken;
@@ -48,6 +49,13 @@ async fn converse(session: &mut Session, stop: &CancellationToken) -> Result<(),
         })?;
         if let Some(request) = request {
             session.handle(request).await?;
+            // A pipeline that waited during a pause can take longer to read than the node refuses changes.
+            if session.has_pending_writes()
+                && !session.wire.input.is_empty()
+                && let Some(login) = &session.client.login
+            {
+                login.caller.check_pause(Instant::now())?;
+            }
             continue;
         }
         if session.has_pending_writes()

@@ -94,6 +94,13 @@ impl Caller {
             .map_or(Ok(()), |it| it.check(pauses, Instant::now()))
     }
 
+    /// Fails if a change that arrived at `received` may have waited during a pause.
+    pub(crate) fn check_pause(&self, received: Instant) -> Result<(), Problem> {
+        let pauses = self.service.member().map(|it| &*it.pauses);
+        let end = None;
+        Window { received, end }.check(pauses, received)
+    }
+
     /// Shortens a call's deadline to the client's bound, since a call can take effect until its deadline.
     pub(super) fn limit(&self, deadline: Duration) -> Duration {
         self.window.and_then(|it| it.end).map_or(deadline, |end| {

@@ -43,6 +43,8 @@ fn late_prefix_deletion_spares_the_keys_written_after_it_failed() {
     let fleet = fleet();
     fleet[1].import("/p", 0, 10);
     fleet[0].freeze();
+    // The signal takes effect asynchronously.
+    std::thread::sleep(Duration::from_millis(100));
     let servers = [0, 1, 2].map(|at| fleet[at].url()).join(",");
     let late = fleet[1].client(&["rm", "-r", "/p", "--server", &servers]);
     assert_eq!(late.status.code(), Some(4), "{late:?}");
