@@ -50,7 +50,8 @@ def group(number: int) -> str:
 WORKLOADS = {
     "put": Workload(150, 1, 2000, lambda number: ("PUT", f"keys/one/{number:024}", VALUE)),
     "put in write-many": Workload(16, GROUP, 5000, lambda number: ("POST", "write-many", group(number))),
-    "get": Workload(400, 1, 100, lambda _: ("GET", f"keys/one/{0:024}", None)),
+    # No time passes: a single heartbeat among these calls would add a tenth to their counts.
+    "get": Workload(400, 1, 0, lambda _: ("GET", f"keys/one/{0:024}", None)),
     "put if absent": Workload(
         100, 1, 2000, lambda number: ("PUT", f"keys/new/{number:024}", VALUE), "if-none-match: *\r\n"
     ),
