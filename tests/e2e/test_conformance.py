@@ -487,7 +487,10 @@ def fail_condition_twice(user: User, op: str, **options: Any) -> CallError:
             error = db.fails(op, user.key(), b"v", if_absent=True, **options)
         else:
             error = CallError(db(op, ops=[put_op(user.key(), b"v", if_absent=True)], **options)[0])
-    assert [request for request, _ in proxy.writes] == [error.request] * 2
+    lost, repeated = (request for request, _ in proxy.writes)
+    assert lost == repeated is not None
+    # The Rust client reports the id only of a write that may exist.
+    assert error.request == lost or (error.request, error.outcome) == (None, "not_written")
     assert user.connect()("get", user.key())["dot"] == dot
     return error
 
