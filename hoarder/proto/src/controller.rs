@@ -663,7 +663,6 @@ impl Controller {
         }
     }
 
-    /// Records that a member is alive. After a restart it may have less data than before, and has missed what was sent.
     fn send_report(&mut self, to: PeerId, id: u64, database: DatabaseId) {
         let report = self.view().report(&database);
         let frame = Frame::StateIs {
@@ -674,6 +673,7 @@ impl Controller {
         self.cx.out.send(to, frame);
     }
 
+    /// Records that a member is alive. After a restart it may have less data than before, and has missed what was sent.
     fn alive(&mut self, member: PeerId, boot: u64, now: Moment) {
         if !self.cx.membership.alive(&member, boot, now) {
             return;
