@@ -109,8 +109,8 @@ impl Controller {
         now: Moment,
     ) -> Self {
         let mut databases = Databases::default();
-        // Ids must not collide with those of an earlier run, whose responses may still arrive.
-        let first = start.boot >> 1;
+        // Ids must not collide with those of an earlier run, whose responses may still arrive. The top bits are left for tags.
+        let first = start.boot >> 3;
         let cx = Context::new(&start, options, Outbox::new(first, random), now);
         for database in start.databases {
             databases.found(database);
@@ -576,7 +576,10 @@ impl Controller {
                     Impairments::inform(cx, from);
                 }
                 let id = self.calls.read_leases.grant(cx, database, from, id, now);
-                if !cx.debts.defer(&database, (from, id), now) {
+                if !cx
+                    .debts
+                    .defer(&database, (from, id), calls::is_check(id), now)
+                {
                     self.send_report(from, id, database);
                 }
             }

@@ -108,7 +108,7 @@ pub const CHECK_RETRY: Duration = Duration::from_millis(200);
 /// How much longer than a probe a conditional write waits for its decider, before another holder takes over.
 pub const DECIDER_MARGIN: Duration = Duration::from_millis(200);
 /// How long a voter leaves the blocks of a chosen proposal unsynced, so that they can share the sync of the next proposal.
-pub(crate) const MERGE_SYNC_DELAY: Duration = Duration::from_millis(5);
+pub(crate) const MERGE_SYNC_DELAY: Duration = Duration::from_millis(20);
 /// Most requests for a report on one database that wait for that sync.
 pub(crate) const MAX_DEFERRED_REPORTS: usize = 256;
 /// Time between a change to a database and the search for an abandoned proposal in it.

@@ -1,6 +1,7 @@
 //! A conditional write is confirmed before its merged blocks are synced.
 
-use hoarder_proto::wire::Code;
+use hoarder_proto::wire::{Code, Frame};
+use hoarder_proto::{Input, Output};
 
 use super::agreement::counter;
 use super::harness::{Harness, SECOND, Submitted, seeds};
@@ -73,4 +74,26 @@ fn holder_that_missed_a_confirmed_swap_reads_it_although_the_voters_have_not_syn
         .remove(0);
     assert_eq!(Some(winner.dot), fleet.await_done(swap, 1).dot);
     fleet.run(5 * SECOND);
+}
+#[test]
+fn voter_reports_at_once_only_for_a_check_of_the_decider() {
+    // A plain request is that of a holder which is catching up, as the decider would after the loss of its disk.
+    const CHECK: u64 = 1 << 61;
+    let responses = seeds(12).map(|seed| {
+        let (mut fleet, database, decider, _) = just_confirmed(seed);
+        [1, 2].map(|step| {
+            let (voter, other) = ((decider + step) % 3, (decider + 3 - step) % 3);
+            [(decider, CHECK), (decider, 1), (other, CHECK)].map(|(from, id)| {
+                let request = Input::Frame(fleet.peer(from), Frame::State { id, database });
+                let now = fleet.uptime(voter);
+                let outputs = fleet.controller_mut(voter).handle(request, now);
+                let is_report = |it: &Output| matches!(it, Output::Send(_, Frame::StateIs { .. }));
+                outputs.iter().any(is_report)
+            })
+        })
+    });
+    // A voter that has not merged the blocks, or has synced them, responds to all.
+    let owing: std::collections::BTreeSet<_> =
+        responses.flatten().filter(|it| *it != [true; 3]).collect();
+    assert_eq!(owing, [[true, false, false]].into());
 }

@@ -37,6 +37,7 @@ use state::{Inspecting, Phase};
 
 pub(crate) use delegator::Batch;
 pub(super) use forwarding::forwarding_order;
+pub(super) use read_lease::is_check;
 pub(super) use rules::order_delete;
 pub(super) use state::CallState;
 

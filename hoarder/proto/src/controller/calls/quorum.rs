@@ -14,6 +14,7 @@ use crdt::DatabaseId;
 use crdt::mutation::Defect;
 use kvdb_proto::PeerId;
 
+use super::read_lease::check_id;
 use super::state::Group;
 use crate::Moment;
 use crate::claims::Readiness;
@@ -251,7 +252,7 @@ fn request_reports(
     let id = match round.asked {
         Some((_, at)) if now < at + CHECK_RETRY => return,
         Some((id, _)) => id,
-        None => cx.out.id(),
+        None => check_id(cx.out.id()),
     };
     round.asked = Some((id, now));
     leases.renew(cx, round.lease(), now);

@@ -25,11 +25,14 @@ use crate::limits::{
 };
 use crate::wire::{Frame, Report};
 
-/// Set in the id of a `State` frame that requests a lease. Ordinary ids never reach it.
+/// Set in the id of a `State` frame that requests a lease. Ordinary ids never reach these bits.
 const REQUEST: u64 = 3 << 61;
 
 /// Takes its place for a longer lease, whose doublings are in the two bits above [`GRANTED`].
 const LONG_REQUEST: u64 = 2 << 61;
+
+/// Takes its place for a quorum check that requests no lease.
+const CHECK: u64 = 1 << 61;
 
 /// Added to the id of the response to grant it. A member without leases only echoes the id.
 const GRANTED: u64 = 1;
@@ -62,6 +65,15 @@ fn factor(id: u64) -> Option<u32> {
         LONG_REQUEST => Some(1 << (id >> 1 & 3)),
         _ => None,
     }
+}
+
+pub(super) fn check_id(id: u64) -> u64 {
+    CHECK | id
+}
+
+/// Whether a `State` frame with this id is for the calls of a ready holder. Meaningless below protocol level 5.
+pub(crate) fn is_check(id: u64) -> bool {
+    id & REQUEST != 0
 }
 
 fn length(id: u64) -> Duration {

@@ -1,8 +1,9 @@
 //! The disk syncs that a voter owes for chosen proposals.
 //!
 //! A conditional write is confirmed once a write quorum has its proposal on disk and its blocks merged. Quorum checks compare only
-//! what is on disk, so such a voter sends no report until it has synced the blocks. After a power failure it cannot know whether it
-//! had merged an unfinished proposal, and counts for no read until the holders have finished that. See `docs/design/agreement.md`.
+//! what is on disk, so such a voter sends no report until it has synced the blocks, except for a check of the decider, which merges
+//! them before it confirms. After a power failure a voter cannot know whether it had merged an unfinished proposal, and counts for no
+//! read until the holders have finished that. See `docs/design/agreement.md`.
 
 use std::collections::BTreeMap;
 
@@ -27,6 +28,8 @@ struct Debt {
 enum Cause {
     /// The blocks are merged.
     Merged {
+        /// The holder that confirms the proposal, unless this node no longer knows it.
+        decider: Option<PeerId>,
         /// When to start a sync, unless one has been started.
         due: Option<Moment>,
         requests: Vec<Request>,
@@ -46,10 +49,20 @@ impl Debts {
     }
 
     /// Records merged blocks. Their sync is delayed, since it would hold up that of a caller's next proposal.
-    pub(crate) fn merged(&mut self, database: DatabaseId, last: Dot, now: Moment) {
+    pub(crate) fn merged(
+        &mut self,
+        database: DatabaseId,
+        last: Dot,
+        decider: Option<PeerId>,
+        now: Moment,
+    ) {
         let requests = self.remove(&database);
         let due = Some(now + MERGE_SYNC_DELAY);
-        let cause = Cause::Merged { due, requests };
+        let cause = Cause::Merged {
+            decider,
+            due,
+            requests,
+        };
         self.0.insert(database, Debt { last, cause });
     }
 
@@ -70,9 +83,17 @@ impl Debts {
     }
 
     /// Returns whether a request for a report must wait for the sync, which is then due. Requesters repeat the ones that are dropped.
-    pub(crate) fn defer(&mut self, database: &DatabaseId, request: Request, now: Moment) -> bool {
+    /// Only a ready holder runs a quorum check; a decider that has lost its disk makes other requests, which wait.
+    pub(crate) fn defer(
+        &mut self,
+        database: &DatabaseId,
+        request: Request,
+        is_check: bool,
+        now: Moment,
+    ) -> bool {
         match self.0.get_mut(database).map(|it| &mut it.cause) {
-            Some(Cause::Merged { due, requests }) if !Defect::ReportOmitsMerged.is_active() => {
+            Some(Cause::Merged { decider, .. }) if is_check && *decider == Some(request.0) => false,
+            Some(Cause::Merged { due, requests, .. }) if !Defect::ReportOmitsMerged.is_active() => {
                 *due = due.and(Some(now));
                 if requests.len() < MAX_DEFERRED_REPORTS {
                     requests.push(request);

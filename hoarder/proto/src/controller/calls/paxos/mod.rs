@@ -253,7 +253,10 @@ impl Paxos<'_> {
         if let Outcome::Merged(Some(unsynced)) = outcome
             && !self.cx.own(&database).covers(&unsynced)
         {
-            self.cx.debts.merged(database, unsynced, self.cx.last);
+            let decider = self.state.polls.decider(&database, id);
+            self.cx
+                .debts
+                .merged(database, unsynced, decider, self.cx.last);
         }
         if self.state.polls.awaits(&database, id) {
             self.state

@@ -237,6 +237,12 @@ impl Polls {
         matches!(phase, Some(Phase::Inspecting(id) | Phase::Merging(id, _)) if *id == task)
     }
 
+    /// The decider of the poll that awaits this task.
+    pub(super) fn decider(&self, database: &DatabaseId, task: u64) -> Option<PeerId> {
+        let poll = self.0.get(database).filter(|_| self.awaits(database, task));
+        poll.map(|it| it.vote.decider)
+    }
+
     /// Handles the outcome of the task that the poll [awaits](Self::awaits). After a failure, the decider's next request repeats it.
     pub(super) fn done(
         &mut self,
