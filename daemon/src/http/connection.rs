@@ -15,17 +15,11 @@ use tokio::time::{Instant, sleep};
 
 use super::app::App;
 use super::head_timer::HeadTimer;
-use super::stall::{Stall, StallGuard, Timeouts};
+use super::stall::{Pending, Stall, StallGuard, Timeouts};
 use crate::limits::{HEAD_TIMEOUT, MAX_HEAD_BYTES, NEW_CONNECTION_GRACE};
 
 /// Chooses the write timeouts from a response's headers.
 pub(super) type StallPolicy = fn(&HeaderMap) -> Timeouts;
-
-/// Whether a request changes nothing, so that it can be cancelled at any point.
-pub(super) fn is_read<B>(request: &hyper::Request<B>) -> bool {
-    let mut segments = request.uri().path().split('/');
-    request.method().is_safe() || (segments.nth(4) == Some("get-many") && segments.next().is_none())
-}
 
 /// What the connections of a server share.
 pub(super) struct Shared {
@@ -106,7 +100,7 @@ impl Connection {
         let client = self.client;
         let (stream, stall) = StallGuard::new(stream, self.shared.stall());
         let service = service_fn(|request: hyper::Request<hyper::body::Incoming>| async {
-            stall.lock().begin(is_read(&request));
+            stall.lock().begin(Pending::of(&request));
             // An empty body needs no allocation.
             let request = request.map(|body| {
                 if hyper::body::Body::is_end_stream(&body) {

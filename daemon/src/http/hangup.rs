@@ -1,9 +1,10 @@
-//! Detects clients that disconnect from an idle stream or a waiting read.
+//! Detects clients that disconnect from an idle stream, a waiting read or a running deletion.
 //!
 //! A client may close its sending side and still expect a response, so the server does not abort on
 //! end of input. A full close looks the same until a write fails, which would let an idle watch keep
 //! its slot. A stream therefore ends once the input has ended and nothing was sent for a while. A read that has
-//! yet to respond cannot be resumed, so it ends only if another client also needs its slot.
+//! yet to respond cannot be resumed, so it ends only if another client also needs its slot. A deletion ends at once, unless
+//! the input ended together with the request.
 
 use std::io::{self, ErrorKind};
 use std::pin::Pin;

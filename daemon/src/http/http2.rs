@@ -21,9 +21,9 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::body::Queued;
-use super::connection::{Connection, Shared, is_read};
+use super::connection::{Connection, Shared};
 use super::guard;
-use super::stall::Stall;
+use super::stall::{Pending, Stall};
 use crate::limits::{
     HEAD_TIMEOUT, MAX_HEAD_BYTES, MAX_HTTP2_STREAMS, STREAM_CHUNK_BYTES, UNCHARGED_BYTES,
 };
@@ -65,7 +65,7 @@ pub(super) async fn serve(mut connection: Connection, stream: impl AsyncRead + A
         // This runs on arrival, and the future only once the stream has a slot.
         let request = charge_window(&shared, request);
         async move {
-            let mut response = if is_read(&request) {
+            let mut response = if Pending::of(&request).is_some() {
                 shared.app.answer_from(client, request).await
             } else {
                 // A reset drops this future but does not stop a write, which must keep its share of the budgets.

@@ -12,12 +12,12 @@ use futures::future::{BoxFuture, FutureExt as _};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::hangup::HangupDetector;
 use crate::limits::{
     ANSWER_STALL_TIMEOUT, CROWDED_STALL_TIMEOUT, CROWDED_STREAM_STALL_TIMEOUT,
-    CROWDED_WATCH_STALL_TIMEOUT, HALF_CLOSED_IDLE_TIMEOUT, REVOKED_STALL_TIMEOUT,
+    CROWDED_WATCH_STALL_TIMEOUT, HALF_CLOSE_DELAY, HALF_CLOSED_IDLE_TIMEOUT, REVOKED_STALL_TIMEOUT,
     STREAM_STALL_TIMEOUT, WATCH_STALL_TIMEOUT,
 };
 use crate::service::{Caller, StreamDemand, StreamKind};
@@ -56,12 +56,31 @@ impl Timeouts {
     }
 }
 
+/// A request without a response yet, which is cancelled once its client has gone.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Pending {
+    Read,
+    /// A prefix deletion or a purge, with its arrival. It would otherwise go on to delete what the client writes next.
+    Deletion(Instant),
+}
+
+impl Pending {
+    pub(super) fn of<B>(request: &hyper::Request<B>) -> Option<Self> {
+        let mut segments = request.uri().path().split('/');
+        match (segments.nth(4), segments.next()) {
+            _ if request.method().is_safe() => Some(Self::Read),
+            (Some("get-many"), None) => Some(Self::Read),
+            (Some("delete-prefix" | "purge"), None) => Some(Self::Deletion(Instant::now())),
+            _ => None,
+        }
+    }
+}
+
 /// Decides when to give up on a client that has stopped reading its current response.
 #[derive(Clone)]
 pub(super) struct Stall {
     pub(super) timeouts: Timeouts,
-    /// The current request changes nothing and has no response yet.
-    is_pending_read: bool,
+    pending: Option<Pending>,
     caller: Option<Caller>,
     demand: StreamDemand,
     /// Signals that a client is waiting for a connection.
@@ -72,26 +91,30 @@ impl Stall {
     pub(super) fn new(demand: StreamDemand, crowded: watch::Sender<()>) -> Self {
         Self {
             timeouts: Timeouts::DEFAULT,
-            is_pending_read: false,
+            pending: None,
             caller: None,
             demand,
             crowded,
         }
     }
 
-    pub(super) fn begin(&mut self, is_read: bool) {
-        (self.timeouts, self.is_pending_read) = (Timeouts::DEFAULT, is_read);
+    pub(super) fn begin(&mut self, pending: Option<Pending>) {
+        (self.timeouts, self.pending) = (Timeouts::DEFAULT, pending);
     }
 
     pub(super) fn respond(&mut self, timeouts: Timeouts, response: &mut Response) {
         (self.timeouts, self.caller) = (timeouts, response.extensions_mut().remove());
-        self.is_pending_read = false;
+        self.pending = None;
     }
 
     /// Resolves when a client whose input has ended counts as gone.
     async fn abandoned(self) {
-        sleep(HALF_CLOSED_IDLE_TIMEOUT).await;
-        if self.is_pending_read {
+        match self.pending {
+            Some(Pending::Deletion(arrival)) if arrival.elapsed() > HALF_CLOSE_DELAY => return,
+            Some(Pending::Deletion(_)) => std::future::pending().await,
+            _ => sleep(HALF_CLOSED_IDLE_TIMEOUT).await,
+        }
+        if self.pending.is_some() {
             let mut crowded = self.crowded.subscribe();
             tokio::select! {
                 () = self.demand.wanted(StreamKind::Listing) => {}
@@ -217,7 +240,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for StallGuard<S> {
             ..
         } = &mut *self;
         let stall = stall.lock();
-        if stall.is_pending_read || stall.timeouts.stream.is_some() {
+        if stall.pending.is_some() || stall.timeouts.stream.is_some() {
             let timeout = || stall.clone().abandoned().boxed();
             hangup.probe(Pin::new(&mut *stream), context, timeout)?;
         }

@@ -29,7 +29,7 @@ pub enum DeleteFailure {
     #[error("some keys may be deleted, so repeat the operation; it stopped at: {0}")]
     Read(#[from] ReadFailure),
     /// A batch of deletes failed. Repeat the call to finish.
-    #[error("some keys may be deleted, so repeat the operation; it stopped at: {0}")]
+    #[error("some keys may be deleted, so repeat the operation; it stopped at: {}", .0.to_string().replace("; nothing was written", ""))]
     Write(#[from] FleetError),
 }
 
