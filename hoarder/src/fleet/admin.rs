@@ -67,8 +67,10 @@ impl Fleet {
     /// # Errors
     /// [`FleetError::Registry`].
     pub async fn drop_database(&self, name: &DatabaseName) -> Result<(), FleetError> {
-        self.ask_synced(|reply| Command::Drop(name.clone(), reply))
-            .await?;
+        // A member that is cut off would otherwise store a drop that takes effect whenever it returns.
+        self.sync_registry(DEFAULT_DEADLINE).await?;
+        self.ask(|reply| Command::Drop(name.clone(), reply))
+            .await??;
         Ok(())
     }
 
