@@ -46,6 +46,8 @@ type call struct {
 	// effect says, for a write without a request id, what an unanswered attempt may have done.
 	effect string
 	repeat repeat
+	// began is set once an attempt may have been written. The server refuses a retry if the database was dropped since.
+	began time.Time
 }
 
 func post(route string, params url.Values, json []byte) call {
@@ -126,8 +128,11 @@ func readAll(body *body) ([]byte, error) {
 
 // send makes a call, with retries. read gets the successful response, and owns its body.
 func (c *Client) send(ctx context.Context, call call, read func(http.Header, *body) error) error {
-	unknown := false
+	unknown, began := false, time.Now()
 	err := c.retry(ctx, func(server *server) (*Error, bool) {
+		if unknown && call.isChange() {
+			call.began = began
+		}
 		err := c.attempt(ctx, server, call, read)
 		unknown = unknown || (err != nil && err.Outcome != NotWritten)
 		return err, call.repeat == always || (call.repeat == unlessWritten && !unknown)
@@ -220,6 +225,9 @@ func (c *Client) attempt(parent context.Context, server *server, call call, read
 	c.addHeaders(request.Header, call.header)
 	if notAfter != "" {
 		request.Header.Set("kvdb-not-after-ms", notAfter)
+	}
+	if !call.began.IsZero() {
+		request.Header.Set("kvdb-retry-age-ms", strconv.FormatInt(time.Since(call.began).Milliseconds(), 10))
 	}
 	started, done := time.Now(), server.guard(abort, len(call.body))
 	response, err := c.http.RoundTrip(request)

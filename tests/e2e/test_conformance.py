@@ -546,6 +546,22 @@ def test_change_held_for_longer_than_max_delay_has_no_effect(user: User) -> None
     assert (proxy.script, user.stored()) == ([], b"new")
 
 
+def test_retry_takes_no_effect_in_a_database_that_was_created_again(user: User) -> None:
+    admin, name = user.fleet.admin, user.prefix[1:]
+    path = f"/v1/databases/{name}"
+
+    def recreate() -> None:
+        admin.json("DELETE", path)
+        admin.json("PUT", path)
+
+    admin.json("PUT", path)
+    with Proxy(admin, "lose_response", recreate) as proxy:
+        assert user.connect([proxy.url], database=name).fails("put", user.key(), b"v").kind == "maybe_written"
+    assert [status for _, status in proxy.writes] == [200, 404]
+    assert user.connect(database=name)("get", user.key()) is None
+    admin.json("DELETE", path)
+
+
 def test_max_delay_sends_no_change_without_the_time_of_its_server(user: User) -> None:
     with Proxy(user.fleet.admin) as proxy:
         # A client that retried would outlast the test.

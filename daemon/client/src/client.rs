@@ -1,7 +1,7 @@
 //! HTTP requests and failover between servers.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crdt::DatabaseName;
 use serde::Serialize;
@@ -10,7 +10,7 @@ use ureq::http::{Method, Request, Response};
 use ureq::{Agent, Body, Error};
 
 use crate::database::Database;
-use crate::delay::{NOT_AFTER, not_after};
+use crate::delay::{NOT_AFTER, not_after, retry_age};
 use crate::error::ClientError;
 use crate::fleet_id::FleetId;
 use crate::limits::{
@@ -218,7 +218,7 @@ impl Client {
     /// Makes one attempt at a write with a JSON body.
     pub(crate) fn post_once(
         &self,
-        at: usize,
+        (at, began): (usize, Option<Instant>),
         path: &str,
         body: &[u8],
     ) -> Result<Vec<u8>, ClientError> {
@@ -230,7 +230,7 @@ impl Client {
             header: None,
             body,
         };
-        read_body(self.attempt(at, &call)?, false)
+        read_body(self.attempt((at, began), &call)?, false)
     }
 
     pub(crate) fn attempts(&self, idempotent: bool) -> Attempts {
@@ -243,16 +243,16 @@ impl Client {
         })
     }
 
-    /// Repeats an attempt, which gets the index of its server, as the retry rules allow.
+    /// Repeats an attempt, which gets the index of its server and [`Attempts::in_doubt_since`], as the retry rules allow.
     pub(crate) fn retry<T>(
         &self,
         idempotent: bool,
-        mut attempt: impl FnMut(usize) -> Result<T, ClientError>,
+        mut attempt: impl FnMut((usize, Option<Instant>)) -> Result<T, ClientError>,
     ) -> Result<T, ClientError> {
         let mut attempts = self.attempts(idempotent);
         loop {
             let at = self.current_server();
-            let error = match attempt(at) {
+            let error = match attempt((at, attempts.in_doubt_since())) {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
@@ -266,7 +266,11 @@ impl Client {
         }
     }
 
-    fn attempt(&self, at: usize, call: &Call<'_>) -> Result<Response<Body>, ClientError> {
+    fn attempt(
+        &self,
+        (at, began): (usize, Option<Instant>),
+        call: &Call<'_>,
+    ) -> Result<Response<Body>, ClientError> {
         let server = self.servers.get(at).map_or("", String::as_str);
         let reads = call.reads;
         let mut request = Request::builder()
@@ -284,7 +288,7 @@ impl Client {
                 header: None,
                 body: &[],
             };
-            let health = self.attempt(at, &health)?;
+            let health = self.attempt((at, None), &health)?;
             request = request.header(NOT_AFTER, not_after(health.headers(), delay)?);
             read_body(health, true)?;
         }
@@ -296,6 +300,7 @@ impl Client {
         }
         if let Some(headers) = request.headers_mut() {
             self.fleet.expect(headers);
+            headers.extend(began.filter(|_| !reads).map(retry_age));
         }
         let bad = |error| {
             ClientError::bad_input(format!(
@@ -315,7 +320,7 @@ impl Client {
             // Only a body tells an absent key from an absent database.
             drop(response);
             self.attempt(
-                at,
+                (at, None),
                 &Call {
                     method: Method::GET,
                     ..*call

@@ -74,6 +74,11 @@ impl Attempts {
         }
     }
 
+    /// The start of the call, once an attempt may have been written.
+    pub(crate) fn in_doubt_since(&self) -> Option<Instant> {
+        self.unknown.then_some(self.started)
+    }
+
     /// Decides how to continue after a failed attempt, or returns the call's final error.
     pub(crate) fn failed(
         &mut self,

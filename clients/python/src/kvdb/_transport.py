@@ -159,10 +159,14 @@ class Transport:
 
     async def send(self, call: Call, read: Callable[[Response], Awaitable[T]]) -> T:
         """Makes a call, with retries. If `read` returns, it has taken over the response."""
-        unknown = False
+        unknown, began = False, monotonic()
 
         async def attempt(server: Server) -> T:
-            nonlocal unknown
+            nonlocal unknown, call
+            if unknown and call.is_change:
+                # The server refuses a retry if the database has been dropped since the first attempt.
+                age = str(round((monotonic() - began) * 1000))
+                call = replace(call, headers={**call.headers, "kvdb-retry-age-ms": age})
             try:
                 return await self.attempt(server, call, read)
             except Error as error:

@@ -4,6 +4,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Instant;
 
 use bytes::Bytes;
 use crdt::{Key, Prefix};
@@ -124,6 +125,7 @@ impl AsyncDatabase {
             path: self.key_url(key, &options.touch_query(ttl)),
             header: options.header(),
             body: Bytes::new(),
+            began: None,
         };
         self.write_alone(&call).await
     }
@@ -157,21 +159,22 @@ impl AsyncDatabase {
     ) -> Result<Vec<Result<Written, ClientError>>, ClientError> {
         let writes = Mutex::new(Writes::new(ops, options)?);
         let url = Url::new("write-many").query(&options.confirmation_query());
-        let attempt = || async {
-            let body = writes.lock().body();
+        let (url, pending) = (&url, &writes);
+        let attempt = |began| async move {
+            let body = pending.lock().body();
             let (server, response) =
-                match body.map(|it| Call::post(self.router.path(&url), it, false)) {
-                    Ok(call) => self.router.fetch(&call).await,
+                match body.map(|it| Call::post(self.router.path(url), it, false)) {
+                    Ok(call) => self.router.fetch(&Call { began, ..call }).await,
                     Err(error) => (self.router.server().index, Err(error)),
                 };
-            let result = writes.lock().record(response.map(|(_, body)| body));
+            let result = pending.lock().record(response.map(|(_, body)| body));
             (
                 server,
                 result.inspect_err(|error| self.router.failed(server, error)),
             )
         };
         while writes.lock().next_page() {
-            if self.router.retry(attempt).await.is_err() {
+            if self.router.retry_with(true, attempt).await.is_err() {
                 break;
             }
         }
@@ -183,7 +186,7 @@ impl AsyncDatabase {
         let url = Url::new("delete-prefix").with("prefix", prefix);
         let call = Call::post(self.router.path(&url), Vec::new(), false);
         self.router
-            .retry_with(false, || self.send_write(&call))
+            .retry_with(false, |_| self.send_write(&call))
             .await
     }
 
@@ -249,6 +252,7 @@ impl AsyncDatabase {
                 path: self.key_url(key, &query),
                 header: options.header(),
                 body: Bytes::copy_from_slice(&value),
+                began: None,
             };
             let written = self.write_alone(&call).await;
             match swap.pause(written)? {
@@ -351,7 +355,9 @@ impl AsyncDatabase {
         let mut options = options.clone();
         options.request.get_or_insert_with(new_request);
         self.router
-            .retry(|| self.attempt_write(key, value, &options))
+            .retry_with(true, |began| {
+                self.attempt_write(key, value, &options, began)
+            })
             .await
             .map_err(|error| error.of_write(&options.query()))
     }
@@ -361,12 +367,15 @@ impl AsyncDatabase {
         key: &Key,
         value: Option<&[u8]>,
         options: &WriteOptions,
+        began: Option<Instant>,
     ) -> Attempt<Written> {
         let lane = LaneId {
             query: options.confirmation_query(),
             conditional: options.condition.is_some(),
         };
-        if let Some(json) = encode_write(key, value, options)
+        // The age of a retry applies to its whole request.
+        if began.is_none()
+            && let Some(json) = encode_write(key, value, options)
             && let Some(attempt) = self.writes.attempt(lane, json).await
         {
             return attempt;
@@ -377,6 +386,7 @@ impl AsyncDatabase {
             path: self.key_url(key, &options.query()),
             header: options.header(),
             body: Bytes::copy_from_slice(value.unwrap_or_default()),
+            began,
         };
         self.send_write(&call).await
     }
@@ -386,7 +396,14 @@ impl AsyncDatabase {
         &self,
         call: &Call,
     ) -> Result<T, ClientError> {
-        let written = self.router.retry(|| self.send_write(call)).await;
+        let attempt = |began| async move {
+            self.send_write(&Call {
+                began,
+                ..call.clone()
+            })
+            .await
+        };
+        let written = self.router.retry_with(true, attempt).await;
         written.map_err(|error| error.of_write(&call.path))
     }
 

@@ -184,6 +184,7 @@ async fn send(database: &AsyncDatabase, write: Write) -> Reply {
         path: database.key_url(&write.key, &write.options.query()),
         header: write.options.header(),
         body: write.value.into(),
+        began: None,
     };
     database.write_alone(&call).await
 }

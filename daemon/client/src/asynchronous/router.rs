@@ -81,23 +81,24 @@ impl Router {
         self.servers.settings.fail_over(failed);
     }
 
-    /// Repeats a read, or a write with a request id, as the retry rules allow.
+    /// Repeats a read as the retry rules allow.
     pub(super) fn retry<T, F: Future<Output = Attempt<T>>>(
         &self,
         attempt: impl Fn() -> F,
     ) -> impl Future<Output = Result<T, ClientError>> {
-        self.retry_with(true, attempt)
+        self.retry_with(true, move |_| attempt())
     }
 
-    /// A call that is not idempotent is repeated only while no attempt may have been written.
+    /// A call that is not idempotent is repeated only while no attempt may have been written. Once one may have, the next gets the
+    /// start of the call.
     pub(super) async fn retry_with<T, F: Future<Output = Attempt<T>>>(
         &self,
         idempotent: bool,
-        attempt: impl Fn() -> F,
+        attempt: impl Fn(Option<Instant>) -> F,
     ) -> Result<T, ClientError> {
         let mut attempts = self.servers.settings.attempts(idempotent);
         loop {
-            match attempt().await {
+            match attempt(attempts.in_doubt_since()).await {
                 (_, Ok(value)) => return Ok(value),
                 (server, Err(error)) => match attempts.failed(server, error)? {
                     Retry::FailOver => self.fail_over(server),

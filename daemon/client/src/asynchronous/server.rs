@@ -21,7 +21,7 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 
 use super::response::Response;
-use crate::delay::{NOT_AFTER, not_after};
+use crate::delay::{NOT_AFTER, not_after, retry_age};
 use crate::fleet_id::FleetId;
 use crate::host::Host;
 use crate::limits::{CONNECT_TIMEOUT, PROBE_AFTER};
@@ -61,6 +61,8 @@ pub(super) struct Call {
     pub(super) path: String,
     pub(super) header: Option<(&'static str, String)>,
     pub(super) body: Bytes,
+    /// The start of the write that this request retries.
+    pub(super) began: Option<Instant>,
 }
 
 impl Call {
@@ -79,6 +81,7 @@ impl Call {
             path,
             header: Some(("content-type", "application/json".to_owned())),
             body: json.into(),
+            began: None,
         }
     }
 }
@@ -218,6 +221,7 @@ impl Server {
         *request.uri_mut() = [&*self.base, &call.path].concat().try_into()?;
         *request.headers_mut() = self.headers.clone();
         self.fleet.expect(request.headers_mut());
+        request.headers_mut().extend(call.began.map(retry_age));
         if let Some((name, value)) = &call.header {
             request.headers_mut().insert(*name, value.parse()?);
         }
