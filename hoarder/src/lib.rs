@@ -40,7 +40,9 @@ mod types;
 pub mod internal {
     pub use crate::driver::disks::record_disk;
     pub use crate::fleet::causes::cause_of;
-    pub use crate::fleet::internal::{join_group, responds, write, write_each, write_time};
+    pub use crate::fleet::internal::{
+        continuing, join_group, responds, write, write_each, write_time,
+    };
     pub use crate::fleet::partitions::layouts_of;
     pub use crate::fleet::replicas::change_grant;
     pub use crate::fleet::tolerance::LeastTolerance;

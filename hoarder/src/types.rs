@@ -163,13 +163,18 @@ pub(crate) struct RecoveryRequest {
     pub(crate) replace_lost: bool,
 }
 
-/// Decides whether a handle's caller is still authorized.
+/// Decides whether a handle's writes may still take effect.
 #[derive(Clone, Default)]
-pub(crate) struct Guard(pub(crate) Option<Arc<dyn Fn() -> bool + Send + Sync>>);
+pub(crate) struct Guard {
+    /// Whether the caller is still authorized.
+    pub(crate) allows: Option<Arc<dyn Fn() -> bool + Send + Sync>>,
+    /// The start of the operation that the writes repeat or continue.
+    pub(crate) began: Option<std::time::Instant>,
+}
 
 impl Guard {
     pub(crate) fn allows(&self) -> bool {
-        self.0.as_ref().is_none_or(|allows| allows())
+        self.allows.as_ref().is_none_or(|allows| allows())
     }
 }
 

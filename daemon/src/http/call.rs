@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use axum::extract::{FromRequest, Request};
 use axum::http::request::Parts;
@@ -28,6 +28,7 @@ use crate::service::grant::Target;
 /// Parsing a larger body on the async runtime would delay other requests.
 const MAX_INLINE_BYTES: usize = 128 << 10;
 const NOT_AFTER: HeaderName = HeaderName::from_static("kvdb-not-after-ms");
+const RETRY_AGE: HeaderName = HeaderName::from_static("kvdb-retry-age-ms");
 
 /// What a route accepts.
 #[derive(Clone, Default)]
@@ -164,16 +165,13 @@ impl Exchange {
     }
 }
 
-fn not_after(headers: &HeaderMap) -> Result<Option<WallTime>, Problem> {
+/// Parses a header whose value is in milliseconds. `meaning` describes it in the error.
+fn millis(headers: &HeaderMap, name: &HeaderName, meaning: &str) -> Result<Option<u64>, Problem> {
     let parse = |value: &HeaderValue| {
-        let time = value.to_str().ok().and_then(|it| it.parse().ok());
-        time.map(WallTime).ok_or_else(|| {
-            Problem::bad_request(format!(
-                "{NOT_AFTER} must be a Unix time in milliseconds, by the kvdb-time-ms of /healthz"
-            ))
-        })
+        let number = value.to_str().ok().and_then(|it| it.parse().ok());
+        number.ok_or_else(|| Problem::bad_request(format!("{name} must be {meaning}")))
     };
-    headers.get(NOT_AFTER).map(parse).transpose()
+    headers.get(name).map(parse).transpose()
 }
 
 fn path_part<'a>(
@@ -223,7 +221,14 @@ impl Call {
         let admitted = exchange.admit(endpoint, &head, params.as_ref().ok());
         let mut caller = admitted.await?.clone();
         if let Some(received) = received {
-            caller = caller.for_change(received, not_after(&head.headers)?);
+            let time = "a Unix time in milliseconds, by the kvdb-time-ms of /healthz";
+            let not_after = millis(&head.headers, &NOT_AFTER, time)?.map(WallTime);
+            let age = millis(
+                &head.headers,
+                &RETRY_AGE,
+                "the milliseconds since the first attempt",
+            )?;
+            caller = caller.for_change(received, not_after, age.map(Duration::from_millis));
             caller.check_window()?;
             if endpoint.scope == Some(Scope::Admin) {
                 exchange.changer.get_or_init(|| caller.clone());

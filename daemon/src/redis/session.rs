@@ -623,7 +623,7 @@ async fn flush(
     let (token, client) = (caller.name(), tracing::field::display(client.address));
     tracing::info!(target: "kvdb::audit", token, action = "redis_flushdb", %database, allowed = allowed.is_ok(), client, "admin request");
     allowed?;
-    let caller = &caller.clone().for_change(Instant::now(), None);
+    let caller = &caller.clone().for_change(Instant::now(), None, None);
     purge::delete_prefix(caller, database, &Prefix::root()).await?;
     Ok(Reply::OK)
 }

@@ -16,7 +16,7 @@ use super::backend::{Member, Service};
 use super::budget::Usage;
 use super::credential::{Credential, SECRET_PREFIX, Source};
 use super::grant::{Grant, Target};
-use super::timeliness::Window;
+use super::timeliness::{RETRY_WINDOW, Window};
 use crate::config::Scope;
 use crate::limits::{REJECTION_LOG_INTERVAL, STARTUP_SYNC_GRACE};
 use crate::problem::{Code, Problem};
@@ -76,15 +76,35 @@ impl Caller {
     }
 
     /// The caller of a change that arrived at `received`, and must not take effect after `not_after` by the node's time.
-    pub(crate) fn for_change(mut self, received: Instant, not_after: Option<WallTime>) -> Self {
+    /// A retry has the `age` of its first attempt.
+    pub(crate) fn for_change(
+        mut self,
+        received: Instant,
+        not_after: Option<WallTime>,
+        age: Option<Duration>,
+    ) -> Self {
         let end = not_after.and_then(|end| {
             // Read first, so that a pause between the two shortens the window.
             let now = Instant::now();
             let left = end.0.saturating_sub(self.service.node.time().0);
             now.checked_add(Duration::from_millis(left))
         });
-        self.window = Some(Window { received, end });
+        let began = age.map(|it| {
+            received
+                .checked_sub(it.min(RETRY_WINDOW))
+                .unwrap_or(self.service.started)
+        });
+        self.window = Some(Window {
+            received,
+            end,
+            began,
+        });
         self
+    }
+
+    /// When the client began the call that this request retries.
+    pub(super) fn began(&self) -> Option<Instant> {
+        self.window?.began
     }
 
     /// Fails if the client may have moved on.
@@ -97,8 +117,7 @@ impl Caller {
     /// Fails if a change that arrived at `received` may have waited during a pause.
     pub(crate) fn check_pause(&self, received: Instant) -> Result<(), Problem> {
         let pauses = self.service.member().map(|it| &*it.pauses);
-        let end = None;
-        Window { received, end }.check(pauses, received)
+        Window::at(received).check(pauses, received)
     }
 
     /// Shortens a call's deadline to the client's bound, since a call can take effect until its deadline.
@@ -201,10 +220,11 @@ impl Caller {
     /// The fleet, for writes that are authorized again before every attempt, against the latest registry.
     pub(super) fn guard(&self, member: &Member) -> Fleet {
         let caller = self.clone();
-        member.fleet.guarded(move || {
+        let fleet = member.fleet.guarded(move || {
             caller.service.tokens.load_fleet();
             caller.check_valid().is_ok()
-        })
+        });
+        hoarder::internal::continuing(fleet, self.began())
     }
 
     fn source(&self) -> Option<Source> {

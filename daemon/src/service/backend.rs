@@ -19,7 +19,7 @@ use super::errors::{blocking, in_database};
 use super::metrics::Metrics;
 use super::quota::Quotas;
 use super::strings;
-use super::timeliness::Pauses;
+use super::timeliness::{Drops, Pauses};
 use super::token_store::TokenStore;
 use crate::config::{DatabaseDefaults, FleetConfig, Token};
 use crate::problem::{Code, Problem};
@@ -49,6 +49,7 @@ pub(crate) struct Service {
     pub(crate) replacement: OnceLock<JoinHandle<()>>,
     /// The databases of a node that is not a member.
     pub(super) copies: LocalCopies,
+    pub(super) drops: Drops,
 }
 
 /// The additional state of a fleet member.
@@ -79,6 +80,7 @@ impl Service {
         });
         Self {
             metrics: Metrics::new(),
+            drops: Drops::default(),
             budget: Budget::new(file_limit()),
             quotas: Quotas::default(),
             certificates: Mutex::default(),

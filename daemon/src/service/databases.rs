@@ -404,7 +404,10 @@ pub(crate) async fn drop(
         Some(member) => {
             diagnosed(&member.fleet, name, member.fleet.drop_database(name).await).await?;
         }
-        None => service.node.drop_database(name).await?,
+        None => {
+            service.drops.record(name);
+            service.node.drop_database(name).await?;
+        }
     }
     Ok(api::DatabaseDropped {
         dropped: true,

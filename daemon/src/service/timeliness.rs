@@ -4,9 +4,11 @@
 //! cannot tell such a request from a new one, so after a pause it refuses all changes for a moment. A client can also set a bound
 //! by the node's time, which covers delays in the network and in proxies.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kvdb::DatabaseName;
 use parking_lot::Mutex;
 
 use crate::problem::{Code, Problem};
@@ -16,6 +18,9 @@ const TICK: Duration = Duration::from_millis(250);
 const PAUSE: Duration = Duration::from_millis(1_250);
 /// The time that it may take to read the requests that arrived during a pause.
 const BACKLOG: Duration = Duration::from_secs(1);
+
+/// The attempts of a request take effect once if they begin within this time.
+pub(super) const RETRY_WINDOW: Duration = Duration::from_secs(3_600);
 
 /// Detects the pauses of this process.
 pub(super) struct Pauses(Mutex<Observed>);
@@ -60,9 +65,19 @@ pub(super) struct Window {
     pub(super) received: Instant,
     /// The client's bound.
     pub(super) end: Option<Instant>,
+    /// When the client began the call, if an earlier attempt may have been written.
+    pub(super) began: Option<Instant>,
 }
 
 impl Window {
+    pub(super) fn at(received: Instant) -> Self {
+        Self {
+            received,
+            end: None,
+            began: None,
+        }
+    }
+
     /// `pauses` is `None` outside a fleet, where a client has no other server to move on to.
     pub(super) fn check(self, pauses: Option<&Pauses>, now: Instant) -> Result<(), Problem> {
         let detail = match pauses.and_then(|it| it.latest(now)) {
@@ -78,6 +93,30 @@ impl Window {
     }
 }
 
+/// When a standalone node dropped each name, as long as a retry may need it. A member keeps these itself.
+#[derive(Default)]
+pub(super) struct Drops(Mutex<HashMap<DatabaseName, Instant>>);
+
+impl Drops {
+    pub(super) fn record(&self, name: &DatabaseName) {
+        let mut drops = self.0.lock();
+        drops.retain(|_, at| at.elapsed() < RETRY_WINDOW);
+        drops.insert(name.clone(), Instant::now());
+    }
+
+    pub(super) fn any_since(&self, name: &DatabaseName, began: Instant) -> bool {
+        self.0.lock().get(name).is_some_and(|at| *at > began)
+    }
+}
+
+/// The refusal of a retry that would take effect in a second generation.
+pub(super) fn dropped(name: &DatabaseName) -> Problem {
+    let detail = format!(
+        "database {name} does not exist, or was dropped after the first attempt of this request"
+    );
+    Problem::new(Code::DatabaseNotFound, detail)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -87,8 +126,7 @@ mod tests {
         let start = Instant::now();
         let (pauses, at) = (Pauses::since(start), |ms| start + Duration::from_millis(ms));
         let may_act = |received, now| {
-            let (received, end) = (at(received), None);
-            Window { received, end }
+            Window::at(at(received))
                 .check(Some(&pauses), at(now))
                 .is_ok()
         };

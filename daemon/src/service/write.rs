@@ -17,6 +17,7 @@ use super::backend::{Member, Service};
 use super::errors::diagnosed;
 use super::grant::Target;
 use super::receipt::{Form, Receipt};
+use super::timeliness::dropped;
 use crate::config::Scope;
 use crate::problem::{Code, Problem};
 
@@ -170,6 +171,10 @@ impl Write<'_> {
                 return Err(Problem::new(Code::NoFleet, detail));
             }
         };
+        let began = self.caller.began();
+        if began.is_some_and(|it| service.drops.any_since(&self.database, it)) {
+            return Err(dropped(&self.database));
+        }
         if let Some(request) = self.request {
             batch = batch.request(self.caller.request_id(request));
         }
@@ -211,8 +216,12 @@ impl Write<'_> {
             .as_ref()
             .map_or_else(|_| began.elapsed(), |done| done.took);
         service.metrics.fleet_write(outcome.as_ref().err(), took);
-        if matches!(outcome, Err(FleetError::NotReady)) {
-            self.caller.check_window()?;
+        match outcome {
+            Err(FleetError::NotReady) => self.caller.check_window()?,
+            Err(FleetError::NoDatabase) if self.caller.began().is_some() => {
+                return Err(dropped(&self.database).into());
+            }
+            _ => {}
         }
         let mut done = match diagnosed(&member.fleet, &self.database, outcome).await {
             Ok(done) => done,

@@ -543,3 +543,18 @@ fn writes_and_waits_report_their_outcome(mode: Mode) {
         "what was there is open again"
     );
 }
+
+in_both_modes!(retry_is_refused_in_a_database_that_was_created_again);
+fn retry_is_refused_in_a_database_that_was_created_again(mode: Mode) {
+    let node = mode.start();
+    let put = |age| {
+        let headers = [("kvdb-retry-age-ms", age)];
+        node.send("PUT", "/v1/databases/again/keys/k", &headers, b"v")
+    };
+    let change = |method| node.send(method, "/v1/databases/again", &[], b"").status;
+    assert_eq!((change("PUT"), put("60000").status), (201, 200));
+    assert_eq!((change("DELETE"), change("PUT")), (200, 201));
+    let refused = put("60000").json();
+    assert_eq!(refused["code"], "database_not_found", "{refused}");
+    assert_eq!((put("old").status, put("0").status), (400, 200));
+}

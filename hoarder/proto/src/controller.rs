@@ -25,22 +25,23 @@ mod status;
 mod timekeeping;
 mod voters;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use crdt::internal::partition::base_name;
 use crdt::mutation::{Defect, Mutation, active};
-use crdt::{DatabaseId, Dot, RequestId, Signer, Verifier, VersionVector};
+use crdt::{DatabaseId, DatabaseName, Dot, RequestId, Signer, Verifier, VersionVector};
 use kvdb_proto::PeerId;
 
 use crate::agreement::Done;
 use crate::claims::{Readiness, Want};
 use crate::limits::{
     CLIENT_FAILOVER, HOUSEKEEPING_INTERVAL, LONG_PAUSE, MAX_DEADLINE, MIN_LINK_TIMEOUT,
-    PAUSE_BACKLOG, REGISTRY_LEASE, SUSPEND_THRESHOLD,
+    REGISTRY_LEASE, RETRY_WINDOW, SUSPEND_THRESHOLD,
 };
-use crate::registry::{Entries, NewSettings, Touched};
-use crate::routing::{self, NOTHING, Origin};
-use crate::wire::{Answer, Body, Code, Frame, Refusal, Report};
+use crate::registry::{Entries, NewSettings, Touched, dropped_name};
+use crate::routing::{self, Origin};
+use crate::wire::{Body, Frame, Report};
 use crate::{Moment, StoreId};
 
 pub(crate) use calls::Batch;
@@ -82,8 +83,8 @@ pub struct Controller {
     recovery: Recovery,
     /// A database whose writes do not reach the disk.
     stalled_writes: Option<DatabaseId>,
-    /// The end and the length of the latest pause.
-    pause: Option<(Moment, Duration)>,
+    /// When this node learned of each name's recent drop. `None` while the stored registry is loading.
+    drops: Option<BTreeMap<DatabaseName, Moment>>,
     last_tick: Moment,
     next_housekeeping: Moment,
 }
@@ -134,7 +135,7 @@ impl Controller {
             polls: Polls::default(),
             recovery: Recovery::default(),
             stalled_writes: None,
-            pause: None,
+            drops: None,
             last_tick: now,
             next_housekeeping: now,
         }
@@ -271,6 +272,14 @@ impl Controller {
         }
     }
 
+    /// Whether this node has learned since then that the name, or the one that it is a partition of, was dropped.
+    pub(crate) fn was_dropped_since(&self, name: &DatabaseName, since: Moment) -> bool {
+        let drops = self.drops.as_ref();
+        drops
+            .and_then(|it| it.get(&base_name(name)))
+            .is_some_and(|at| *at > since)
+    }
+
     /// The databases that must be synced now.
     pub(crate) fn take_due_syncs(&mut self, now: Moment) -> Vec<DatabaseId> {
         self.cx.debts.take_due(now)
@@ -301,7 +310,6 @@ impl Controller {
             self.cx.interruption = Some((now, BTreeSet::new()));
         }
         if pause >= CLIENT_FAILOVER {
-            self.pause = Some((now, pause));
             self.call_path().reauthorize();
         }
         if pause >= MIN_LINK_TIMEOUT {
@@ -458,6 +466,8 @@ impl Controller {
         }
         if now >= self.next_housekeeping {
             self.next_housekeeping = now + HOUSEKEEPING_INTERVAL;
+            let drops = self.drops.get_or_insert_default();
+            drops.retain(|_, at| now < *at + RETRY_WINDOW);
             self.cx.reconcile.want(self.cx.registry_id);
             self.labels.publish(&mut self.cx);
             self.polls.publish(&mut self.cx, now);
@@ -622,7 +632,7 @@ impl Controller {
                     liveness::observe_link(cx, from, &frame, now);
                 }
                 let operation = match body {
-                    Ok(Body::Operation(operation)) => Ok(operation),
+                    Ok(Body::Operation(operation, not_after)) => Ok((operation, not_after)),
                     Err(error) => Err(error),
                     Ok(Body::Withdrawal) => {
                         return self.calls.calls.withdrawn(origin, database, request);
@@ -641,24 +651,9 @@ impl Controller {
                 if epoch != cx.epoch {
                     liveness::send_view(cx, from, 0);
                 }
-                let (me, deadline) = (cx.me, crate::barrier::deadline(deadline_ms, now));
-                // The frame states the time that was left when it was sent, and may have waited throughout a pause.
-                let waited = self.pause.filter(|(end, _)| now < *end + PAUSE_BACKLOG);
-                let deadline = deadline.saturating_sub(waited.unwrap_or_default().1);
-                let mut path = self.call_path();
-                match operation {
-                    Ok(_) if waited.is_some() && deadline <= now => {
-                        let answer = Answer::plain(me, NOTHING);
-                        path.cx.out.reply(origin, Code::NotReady, answer);
-                    }
-                    Ok(operation) => path.call(origin, request, database, operation, deadline),
-                    Err(error) => {
-                        let refusal = Refusal::from(error).encode();
-                        path.cx
-                            .out
-                            .reply(origin, Code::Refused, Answer::plain(me, refusal));
-                    }
-                }
+                let left = Duration::from_millis(deadline_ms);
+                self.call_path()
+                    .forwarded(origin, request, database, operation, left, now);
             }
             Frame::Reply { call, code, body } => {
                 self.call_path().replied(from, call, code, body);
@@ -796,10 +791,16 @@ impl Controller {
         let (mut databases, mut members) = (BTreeSet::new(), Vec::new());
         for (key, value) in entries {
             let credentials = self.cx.registry.access().len();
+            let dropped = dropped_name(key).map(|it| (self.cx.registry.dropped_below(&it), it));
             match self.cx.registry.apply(key, value.as_ref()) {
                 Touched::Databases(ids) => databases.extend(ids),
                 Touched::Nothing => {}
                 member => members.push(member),
+            }
+            if let Some(((before, name), drops)) = dropped.zip(self.drops.as_mut())
+                && self.cx.registry.dropped_below(&name) > before
+            {
+                drops.insert(base_name(&name), now);
             }
             if self.cx.registry.access().len() < credentials {
                 self.call_path().reauthorize();

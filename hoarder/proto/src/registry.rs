@@ -60,6 +60,7 @@ pub(crate) use configuration::{Configuration, Holders, Voters};
 use decisions::{Ballot, Decisions};
 pub use grant::ReplicaGrant;
 use invitations::Invitations;
+pub(crate) use keys::dropped_name;
 pub(crate) use keys::replica_key;
 pub use keys::{
     claim_key, database_key, declined_key, dropped_key, forgotten_key, member_key, protocol_key,

@@ -178,7 +178,7 @@ impl Driver {
 
     fn call(
         &mut self,
-        call: Submission,
+        mut call: Submission,
         timeout: Duration,
         guard: Guard,
         reply: Reply,
@@ -188,6 +188,8 @@ impl Driver {
             let answer = Answer::plain(self.node.peer_id(), Bytes::new());
             return drop(reply.send((Code::NotReady, answer)));
         }
+        let age = |began| super::now().saturating_duration_since(began);
+        call.began = guard.began.map(|it| now.saturating_sub(age(it)));
         self.token += 1;
         self.callers.insert(self.token, (reply, guard));
         Callers(&mut self.member).submit(self.token, call, timeout, now);

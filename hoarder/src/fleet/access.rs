@@ -10,7 +10,6 @@ use tokio::sync::watch;
 use super::{AccessRecords, Fleet, FleetError};
 use crate::driver::Command;
 use crate::limits::DEFAULT_DEADLINE;
-use crate::types::Guard;
 
 impl Fleet {
     /// A handle that calls `allows` before every attempt of a write, and ends the write if it returns false: with
@@ -20,10 +19,9 @@ impl Fleet {
     /// `allows` must not block.
     #[must_use]
     pub fn guarded(&self, allows: impl Fn() -> bool + Send + Sync + 'static) -> Self {
-        Self {
-            guard: Guard(Some(Arc::new(allows))),
-            ..self.clone()
-        }
+        let mut fleet = self.clone();
+        fleet.guard.allows = Some(Arc::new(allows));
+        fleet
     }
 
     /// Follows the access records. The value is up to date when one of the calls below returns.

@@ -1,6 +1,6 @@
 //! What the daemon needs for writes and transactions.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crdt::{DatabaseName, WallTime};
 use futures::future::join_all;
@@ -22,6 +22,13 @@ pub async fn write(
     ordered: bool,
 ) -> Result<WriteDone, WriteFailure> {
     fleet.write(database, batch, options, ordered).await
+}
+
+/// A handle whose writes fail with `NoDatabase` if their database was dropped after `began`, even if it exists again.
+#[must_use]
+pub fn continuing(mut fleet: Fleet, began: Option<Instant>) -> Fleet {
+    fleet.guard.began = fleet.guard.began.or(began);
+    fleet
 }
 
 /// As [`Fleet::batches`], with the outcome of each failed write.

@@ -14,6 +14,7 @@ use kvdb::{Batch, Database, Deletion, PeerId, PurgeReport, Selection};
 use thiserror::Error;
 
 use super::{FailureKind, Only, ReadFailure, ReadStream, replica};
+use crate::internal::continuing;
 use crate::limits::MAX_DEADLINE;
 use crate::local::{merge_reports, selected};
 use crate::{Fleet, FleetError, ReadOptions, WriteOptions};
@@ -212,6 +213,7 @@ impl Fleet {
             .open_plain(Query::Deletes(selection), &Only::All)
             .await;
         let mut listing = listing.map_err(DeleteFailure::NotStarted)?;
+        let fleet = continuing(self.clone(), Some(crate::driver::now()));
         let mut deleted = 0;
         let mut written = VersionVector::default();
         while let Some(Record::Deletes(ops)) = listing.value.try_next().await? {
@@ -219,7 +221,7 @@ impl Fleet {
             let batch = ops
                 .into_iter()
                 .fold(Batch::new(), |batch, op| batch.delete(op.key));
-            let done = self.batch(database, batch, options).await?;
+            let done = fleet.batch(database, batch, options).await?;
             deleted += done
                 .ops
                 .iter()

@@ -399,6 +399,7 @@ impl World {
             request: *request,
             operation: operation.clone(),
             deletes: asked.deletes(),
+            began: None,
         })
     }
 

@@ -52,6 +52,8 @@ pub struct Submission {
     pub operation: Operation,
     /// It is a write that deletes a key.
     pub deletes: bool,
+    /// It repeats or continues a write that began then, and must not reach a database that was created again since.
+    pub began: Option<Moment>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -182,9 +184,13 @@ impl<H: Clone> Callers<'_, H> {
     fn attempt(&mut self, token: u64, mut caller: Caller, now: Moment) {
         let resolved = self.0.resolve(&caller.call.name);
         caller.waiting = Waiting::Attempt(resolved.ok());
+        let Submission { name, began, .. } = &caller.call;
+        let was_dropped = began.is_some_and(|it| self.0.controller.was_dropped_since(name, it));
         let database = match resolved {
             // The name was dropped and created again, and the write would take effect in both generations.
-            Ok(database) if caller.earlier.in_doubt.is_some_and(|it| it != database) => {
+            Ok(database)
+                if was_dropped || caller.earlier.in_doubt.is_some_and(|it| it != database) =>
+            {
                 return self.end(token, &caller, Code::NoDatabase, self.empty());
             }
             Ok(database) => database,

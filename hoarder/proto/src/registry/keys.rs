@@ -60,6 +60,12 @@ pub fn dropped_key(name: &DatabaseName, peer: &PeerId) -> Option<Key> {
     key(&format!("/dropped/{name}/{peer}"))
 }
 
+/// The inverse of [`dropped_key`].
+pub(crate) fn dropped_name(key: &Key) -> Option<DatabaseName> {
+    let (name, _) = key.as_str().strip_prefix("/dropped/")?.split_once('/')?;
+    DatabaseName::parse(name).ok()
+}
+
 /// The key of a claim.
 #[must_use]
 pub fn claim_key(database: &DatabaseId, peer: &PeerId) -> Option<Key> {

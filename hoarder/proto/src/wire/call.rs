@@ -1,7 +1,7 @@
 //! The bodies of `Call` and `Reply` frames.
 
 use bytes::Bytes;
-use crdt::Dot;
+use crdt::{Dot, WallTime};
 use kvdb_proto::PeerId;
 use kvdb_proto::health::internal::Impairment;
 
@@ -14,7 +14,8 @@ use crate::barrier::UnconfirmedReason::{self, Deadline, Dropped, Views};
 /// The body of a `Call` frame. Only an operation gets a reply.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Body {
-    Operation(Operation),
+    /// With the fleet's time after which a write must not begin to commit.
+    Operation(Operation, Option<WallTime>),
     /// The sender has given up on the call. The body is empty.
     Withdrawal,
     Agreement(Message),
@@ -38,8 +39,26 @@ impl Body {
             Self::Time(TimeMessage::read(kind, width, input)?)
         } else if Impairments::KINDS.contains(&kind) {
             Self::Impairments(Impairments::read(kind, width, input)?.0.into_owned())
+        } else if BoundedWrite::KINDS.contains(&kind) {
+            let write = BoundedWrite::read(kind, width, input)?;
+            let BoundedWrite {
+                not_after,
+                durability,
+                conditional,
+                attempt,
+                stale,
+                payload,
+            } = write;
+            let write = Operation::Write {
+                durability,
+                conditional,
+                attempt,
+                stale,
+                payload,
+            };
+            Self::Operation(write, Some(not_after))
         } else {
-            Self::Operation(Operation::read(kind, width, input)?)
+            Self::Operation(Operation::read(kind, width, input)?, None)
         };
         reader.finish()?;
         Ok(body)
@@ -82,7 +101,48 @@ messages! { Operation:
     ]
 }
 
+/// An [`Operation::Write`] with its deadline by the fleet's time, which no delay on the way extends. From protocol level 5.
+struct BoundedWrite {
+    not_after: WallTime,
+    durability: Option<Durability>,
+    conditional: bool,
+    attempt: bool,
+    stale: bool,
+    payload: Bytes,
+}
+
+messages! { BoundedWrite:
+    11 (Self { not_after, durability, conditional, attempt, stale, payload }) [
+        not_after: "a time", durability, conditional: "conditional", attempt: "attempt", stale: "stale", payload: PAYLOAD
+    ]
+}
+
 impl Operation {
+    /// As [`Self::encode`], with the bound of a write.
+    pub(crate) fn encode_bounded(&self, not_after: Option<WallTime>) -> Bytes {
+        match (self.clone(), not_after) {
+            (
+                Self::Write {
+                    durability,
+                    conditional,
+                    attempt,
+                    stale,
+                    payload,
+                },
+                Some(not_after),
+            ) => BoundedWrite {
+                not_after,
+                durability,
+                conditional,
+                attempt,
+                stale,
+                payload,
+            }
+            .to_bytes(64),
+            _ => self.encode(),
+        }
+    }
+
     /// The body's bytes.
     #[must_use]
     pub fn encode(&self) -> Bytes {

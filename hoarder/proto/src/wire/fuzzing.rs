@@ -29,6 +29,7 @@ pub fn read_any(data: &[u8]) -> usize {
         Ok(Body::Agreement(message)) => Some(message.encode()),
         Ok(Body::Delegation(message)) => Some(message.encode()),
         Ok(Body::Time(message)) => Some(message.encode()),
+        Ok(Body::Operation(write, bound @ Some(_))) => Some(write.encode_bounded(bound)),
         _ => None,
     };
     let mut accepted = 0;

@@ -404,6 +404,16 @@ fn call_bodies_keep_their_bytes() {
     let merged = Message::Merged(vote.dot(), vote.configuration);
     assert_pinned(&[merged.encode()], "c89c9f9d26a700eb");
     assert_eq!(Body::decode(merged.encode()), Ok(Body::Agreement(merged)));
+    let write = Operation::Write {
+        durability: None,
+        conditional: true,
+        attempt: false,
+        stale: false,
+        payload: "v".into(),
+    };
+    let (bound, bounded) = (Some(WallTime(4)), write.encode_bounded(Some(WallTime(4))));
+    assert_pinned(std::slice::from_ref(&bounded), "2890b24e74be37f7");
+    assert_eq!(Body::decode(bounded), Ok(Body::Operation(write, bound)));
     assert!(
         all.iter()
             .all(|bytes| Body::decode(bytes.clone()).is_ok() && read_any(bytes) > 0)

@@ -490,6 +490,18 @@ impl Harness {
         id: u64,
         call: Submitted,
     ) -> Token {
+        self.submit_with(node, db, (id, call), Duration::from_secs(10), None)
+    }
+
+    /// As [`Self::submit_call`], with a timeout, and the age of the first attempt if the client is retrying.
+    pub(super) fn submit_with(
+        &mut self,
+        node: NodeId,
+        db: DatabaseId,
+        (id, call): (u64, Submitted),
+        timeout: Duration,
+        age: Option<Duration>,
+    ) -> Token {
         let mut asked = self.next_call();
         asked.request = request(id);
         let operation = match call {
@@ -526,6 +538,7 @@ impl Harness {
             request: asked.request,
             operation,
             deletes: asked.deletes(),
+            began: None,
         };
         let token = self.world.fleet.number();
         self.world
@@ -541,7 +554,8 @@ impl Harness {
             .generations
             .insert(token, db);
         self.world.run_member(node, |member, now| {
-            Callers(member).submit(token, call, Duration::from_secs(10), now);
+            let began = age.map(|it| now.saturating_sub(it));
+            Callers(member).submit(token, Submission { began, ..call }, timeout, now);
         });
         token
     }

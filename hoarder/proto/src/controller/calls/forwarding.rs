@@ -11,6 +11,7 @@ use crate::controller::context::Context;
 use crate::controller::holdings::{Databases, View};
 use crate::limits::{MAX_REROUTED_BYTES, WAY_BACK};
 use crate::membership::Action;
+use crate::registry::VOTERS_LEVEL;
 use crate::routing::{Calls, NOTHING};
 use crate::wire::{Frame, Operation};
 
@@ -48,18 +49,26 @@ impl Forwarder<'_> {
         let Some(call) = self.calls.get(number) else {
             return;
         };
+        // Leave time for the holder's response, which is more informative than a timeout.
+        let way_back = WAY_BACK.min(call.deadline.saturating_sub(now) / 4);
+        let deadline = call.deadline.saturating_sub(way_back);
+        let level = self
+            .cx
+            .registry
+            .protocol(&peer)
+            .min(Some(self.cx.local.level));
+        let not_after = self
+            .cx
+            .clock
+            .shared(deadline)
+            .filter(|_| level >= Some(VOTERS_LEVEL));
         let frame = Frame::Call {
             call: number,
             epoch: self.cx.epoch,
-            // Leave time for the holder's response, which is more informative than a timeout.
-            deadline_ms: left(
-                call.deadline
-                    .saturating_sub(WAY_BACK.min(call.deadline.saturating_sub(now) / 4)),
-                now,
-            ),
+            deadline_ms: left(deadline, now),
             request: call.request.0,
             database: call.database,
-            body: call.operation.encode(),
+            body: call.operation.encode_bounded(not_after),
         };
         self.cx.out.send(peer, frame);
     }

@@ -16,8 +16,10 @@ mod read_lease;
 mod rules;
 mod state;
 
+use std::time::Duration;
+
 use bytes::Bytes;
-use crdt::{DatabaseId, RequestId, VersionVector};
+use crdt::{DatabaseId, RequestId, VersionVector, WallTime};
 use kvdb_proto::PeerId;
 
 use super::context::{Context, Leases};
@@ -26,9 +28,11 @@ use crate::Moment;
 use crate::agreement::{self, Done};
 use crate::barrier::Durability;
 use crate::claims::Readiness;
-use crate::limits::{DEFAULT_DEADLINE, MAX_CALLS};
+use crate::limits::{DEFAULT_DEADLINE, MAX_CALLS, MAX_DEADLINE};
 use crate::routing::{Begun, NOTHING, Origin, Waiting};
-use crate::wire::{Answer, Code, Delegation, Frame, Message, Operation, Refusal, Report};
+use crate::wire::{
+    Answer, Code, Delegation, Frame, Message, Operation, Refusal, Report, WireError,
+};
 
 use confirmation::Confirmer;
 use pipeline::Pipeline;
@@ -234,6 +238,33 @@ impl CallPath<'_> {
         if let Some(call) = self.begin_call(origin, request, database, operation, deadline) {
             self.state.reroute(call);
         }
+    }
+
+    /// Starts another member's call. `left` is the time that it had when it was sent, which may be long ago.
+    pub(crate) fn forwarded(
+        &mut self,
+        origin: Origin,
+        request: RequestId,
+        database: DatabaseId,
+        body: Result<(Operation, Option<WallTime>), WireError>,
+        left: Duration,
+        now: Moment,
+    ) {
+        let (code, payload) = match body {
+            Ok((operation, not_after)) => {
+                let times = not_after.zip(self.cx.clock.shared(now));
+                let bound = times.map_or(u64::MAX, |(end, time)| end.0.saturating_sub(time.0));
+                if bound > 0 {
+                    let left = left.min(MAX_DEADLINE).min(Duration::from_millis(bound));
+                    return self.call(origin, request, database, operation, now + left);
+                }
+                (Code::NotReady, NOTHING)
+            }
+            Err(error) => (Code::Refused, Refusal::from(error).encode()),
+        };
+        self.cx
+            .out
+            .reply(origin, code, Answer::plain(self.cx.me, payload));
     }
 
     /// Registers a quorum check for a reader of the local copy.

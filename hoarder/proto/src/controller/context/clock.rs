@@ -534,6 +534,13 @@ impl FleetClock {
         Some(self.time(moment).reference.unwrap_or(system))
     }
 
+    /// The time at a moment, if other members count from the same one.
+    pub(crate) fn shared(&self, moment: Moment) -> Option<WallTime> {
+        let time = self.last().and(self.guess());
+        time.filter(|_| self.basis == Basis::Fixed)
+            .map(|it| wall(it, moment))
+    }
+
     /// What is wrong with the clocks, if anything.
     pub(crate) fn problem(&self) -> Option<String> {
         if self.is_disputed && !self.samples.is_empty() {

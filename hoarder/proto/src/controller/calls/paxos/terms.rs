@@ -171,7 +171,9 @@ impl Term {
             && bytes < MAX_GROUP_BYTES
             && let Some(write) = self.queue.pop_front()
         {
-            if calls.wake(write.0, Waiting::Term) {
+            // A late call stays where it is until the next tick ends it.
+            let is_timely = calls.get(write.0).is_some_and(|it| cx.last <= it.deadline);
+            if is_timely && calls.wake(write.0, Waiting::Term) {
                 calls.wait(write.0, Waiting::Verdict, cx.last);
                 bytes += write.2.len();
                 self.batch.push(write);
