@@ -133,6 +133,66 @@ fn forwarded_delete_that_expired_at_a_frozen_holder_spares_a_later_put() {
 
 #[test]
 #[ignore = "slow"]
+fn prefix_deletion_stops_with_its_client_unless_that_only_half_closed() {
+    let fleet = fleet();
+    let path = "/v1/databases/demo/delete-prefix?prefix=/p";
+    fleet[0].import("/p", 0, 10);
+    // Without a quorum, the deletion waits.
+    (1..3).for_each(|at| fleet[at].freeze());
+    std::thread::sleep(Duration::from_millis(100));
+    let abandoned = send(&fleet[0], "POST", path);
+    std::thread::sleep(Duration::from_millis(300));
+    drop(abandoned);
+    std::thread::sleep(Duration::from_millis(200));
+    (1..3).for_each(|at| fleet[at].resume());
+    fleet[0].confirm("/later", "v", "");
+    let holders = fleet.wait_converged("demo");
+    assert_eq!(fleet[holders[0]].state().unwrap().0, 11);
+
+    let (mut patient, mut response) = (send(&fleet[0], "POST", path), String::new());
+    patient.shutdown(std::net::Shutdown::Write).unwrap();
+    patient.read_to_string(&mut response).unwrap();
+    assert!(response.contains(r#""deleted":10"#), "{response}");
+}
+
+#[test]
+#[ignore = "slow"]
+fn member_without_a_majority_stores_no_drop() {
+    let mut fleet = fleet();
+    fleet[0].confirm("/k", "v", "");
+    (1..3).for_each(|at| fleet[at].kill());
+    assert_refused(send(&fleet[0], "DELETE", "/v1/databases/demo"));
+    (1..3).for_each(|at| fleet[at].spawn());
+    fleet.wait_settled(3);
+    assert_eq!(fleet.value(0, "/k"), "v");
+}
+
+#[test]
+#[ignore = "slow"]
+fn pipeline_that_waited_in_a_frozen_member_is_not_executed() {
+    let fleet = fleet();
+    let mut redis = Connection::to(&fleet[0]);
+    fleet[0].freeze();
+    std::thread::sleep(Duration::from_millis(100));
+    redis
+        .send(&redis::encode(["SET", "r", "v"]).repeat(100))
+        .unwrap();
+    std::thread::sleep(Duration::from_millis(1_600));
+    fleet[0].resume();
+    let replies = std::iter::from_fn(|| redis.receive().ok()).take(100);
+    let replies: Vec<_> = replies.collect();
+    assert!(replies.len() < 100, "the connection stays open");
+    assert!(
+        replies.iter().all(|it| it.contains("paused")),
+        "{replies:?}"
+    );
+    fleet[0].confirm("/later", "v", "");
+    let holders = fleet.wait_converged("demo");
+    assert_eq!(fleet[holders[0]].state().unwrap().0, 1);
+}
+
+#[test]
+#[ignore = "slow"]
 fn change_is_refused_after_the_bound_that_its_client_has_set() {
     let fleet = fleet();
     let node = &fleet[0];
