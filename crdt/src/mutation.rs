@@ -152,6 +152,7 @@ mutations! {
     DeleteUnordered "fleet-delete-unordered" "A default delete is committed without agreement."
     UnseenPutReplaced "fleet-unseen-put-replaced" "A conditional write also replaces the siblings of the version that it names."
     ReportOmitsMerged "fleet-report-omits-merged" "A voter reports its state before the chosen blocks that it has merged are on disk."
+    OutageTrusted "fleet-outage-trusted" "Values expire at once by the length of an outage that the system clocks suggest."
 }
 
 #[cfg(not(feature = "mutations"))]

@@ -104,7 +104,6 @@ pub(crate) async fn start(
     directory: PathBuf,
     options: Options,
     imports: Imports,
-    issuer: Option<PeerId>,
     counters: Arc<Counters>,
 ) -> Result<(mpsc::Sender<Command>, BoxFuture<'static, ()>), Failure> {
     let home = directory.clone();
@@ -136,9 +135,8 @@ pub(crate) async fn start(
     let mut controller = new_controller(&node, &state, options);
     controller.import_with(imports.settings);
     hoarder_proto::internal::enable_voters_level(&mut controller);
-    if let Some(issuer) = issuer {
-        hoarder_proto::internal::admitted_by(&mut controller, issuer);
-    }
+    let saved = counters.clock.join_fleet(node.data_dir());
+    hoarder_proto::internal::resume_time(&mut controller, saved, started.elapsed());
     if state.draining {
         // An empty controller has no actions yet.
         controller.handle(Input::Drain(true), Moment::ZERO);
@@ -184,7 +182,6 @@ pub(crate) async fn start(
         declined: 0,
         is_member: true,
     };
-    driver.counters.clock.doubt(None);
     driver.observe_clock();
     driver.drive().await;
     driver.publish_access_records(synced);
@@ -428,7 +425,14 @@ impl Driver {
     /// Precedes each command and event, since the machine may have been suspended before it.
     fn observe_clock(&mut self) -> Moment {
         let now = self.now();
-        self.member.observe_clock(wall_ms(), now);
+        let (clock, started) = (&self.counters.clock, self.started);
+        let by_boot_clock = || (clock.current(), started.elapsed());
+        hoarder_proto::internal::observe_clocks(
+            self.member.controller_mut(),
+            wall_ms(),
+            now,
+            by_boot_clock,
+        );
         now
     }
 
@@ -483,10 +487,11 @@ impl Driver {
     fn set_time(&self, time: hoarder_proto::controller::FleetTime, polled: Moment) {
         let late = u64::try_from(self.now().saturating_sub(polled).as_millis()).unwrap_or(0);
         let current = time.reference.map(|it| crdt::WallTime(it.0 + late));
+        let terms = hoarder_proto::internal::time_terms(self.controller());
         if self.controller().is_time_agreed() {
-            self.counters.clock.set(current);
+            self.counters.clock.set(current, terms);
         } else {
-            self.counters.clock.doubt(current);
+            self.counters.clock.doubt(current, terms);
         }
     }
 

@@ -222,6 +222,12 @@ pub(crate) mod internal {
         &batch.write
     }
 
+    /// A batch's ops, to change them.
+    pub fn ops_mut(batch: &mut Batch) -> &mut [WriteOp] {
+        batch.local_ops.take();
+        &mut batch.write.ops
+    }
+
     /// A batch with these contents.
     pub fn batch_of(write: Write) -> Batch {
         Batch {

@@ -1,6 +1,7 @@
 //! Clock access outside the drivers.
 
 pub(crate) mod node;
+pub(crate) mod saved;
 
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

@@ -62,11 +62,12 @@ pub mod internal {
     pub use crate::api::time::{as_of, clock_of, hides_expired};
     pub use crate::api::unreplicated::unreplicated_bytes;
     pub use crate::api::watch::{QuorumCheck, ServedWatch};
-    pub use crate::batch::internal::{batch_of, op_of, write_of};
+    pub use crate::batch::internal::{batch_of, op_of, ops_mut, write_of};
     pub use crate::clock::node::Clock;
     pub use crate::shards::{IndexedDirectory, indexed_directories};
     pub use crate::transport::{EventLoop, lacks_protocol};
     pub use crate::transport::{Exchange, is_current, is_outdated};
+    pub use kvdb_proto::clock::internal::Offset;
     pub use kvdb_proto::internal::HeldDeletes;
     pub use kvdb_proto::internal::RebaseError;
 }

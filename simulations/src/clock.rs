@@ -1,7 +1,7 @@
 //! A node's wall clock, with offset, steps and drift. Its monotonic clock is virtual time, and stops only in a suspend.
 
 use crdt::WallTime;
-use kvdb_proto::clock::internal::{NodeTime, Reading};
+use kvdb_proto::clock::internal::{Anchor, NodeTime, Offset, Reading, Resumed, SAVED_AGE};
 
 use crate::time::Time;
 
@@ -17,6 +17,8 @@ pub struct NodeClock {
     since: Time,
     /// The time of the running process.
     pub(crate) time: NodeTime,
+    /// The time on the node's disk, and whether the machine has run since without a restart.
+    pub(crate) saved: Option<(Anchor, bool)>,
 }
 
 impl NodeClock {
@@ -28,6 +30,7 @@ impl NodeClock {
             drift_ppm,
             since: Time::ZERO,
             time: NodeTime::default(),
+            saved: None,
         }
     }
 
@@ -40,6 +43,28 @@ impl NodeClock {
     /// The time, if a lifetime may count from it.
     pub(crate) fn trusted(&self, now: Time) -> Option<WallTime> {
         self.time.trusted(self.reading(now))
+    }
+
+    /// Saves the time as rarely as a real member may.
+    pub(crate) fn save(&mut self, now: Time) {
+        let Some(anchor) = self.time.to_save(self.reading(now)) else {
+            return;
+        };
+        let is_current = |(old, is_same_boot): (Anchor, bool)| {
+            is_same_boot
+                && old.predicts(&anchor)
+                && now < Time(old.at.boot_us) + Time::from_duration(SAVED_AGE / 2)
+        };
+        if !self.saved.is_some_and(is_current) {
+            self.saved = Some((anchor, true));
+        }
+    }
+
+    pub(crate) fn resumed(&self, now: Time) -> Resumed {
+        self.saved
+            .map_or(Resumed::Unsaved(Offset(0)), |(anchor, is_same_boot)| {
+                anchor.resume(is_same_boot, self.reading(now))
+            })
     }
 
     pub(crate) fn reading(&self, now: Time) -> Reading {

@@ -520,6 +520,11 @@ impl World {
         };
         node.stop();
         node.clock.time = kvdb_proto::clock::internal::NodeTime::default();
+        node.clock.saved = match how {
+            End::Process | End::Gone => node.clock.saved,
+            End::Power | End::Restored => node.clock.saved.map(|it| (it.0, false)),
+            End::Disk => None,
+        };
         node.gone |= how == End::Gone;
         let disk = node.disk_mut();
         let batches = disk.history().len();

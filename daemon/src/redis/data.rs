@@ -42,6 +42,10 @@ impl<'a> Keyspace<'a> {
         }
     }
 
+    fn time(self) -> (crdt::WallTime, kvdb::internal::Offset) {
+        (node::time(self.caller), node::offset(self.caller))
+    }
+
     fn transaction(self) -> Transaction<'a> {
         Transaction {
             caller: self.caller,
@@ -76,10 +80,7 @@ impl<'a> Keyspace<'a> {
                 Command::Inspect(_, Property::Value) => {
                     string(read.1.as_ref().map(|it| it.value.clone())).map(Reply::from)
                 }
-                _ => eval(
-                    command,
-                    &mut Workspace::new([read], node::time(self.caller)),
-                ),
+                _ => eval(command, &mut Workspace::new([read], self.time())),
             });
         let replies = replies.map(Reply::from).collect();
         Ok((
@@ -160,7 +161,7 @@ impl<'a> Keyspace<'a> {
             .read()
             .snapshot(&keys, command::values(job.commands()))
             .await?;
-        let mut space = Workspace::new(keys.iter().zip(&found.entries), node::time(self.caller));
+        let mut space = Workspace::new(keys.iter().zip(&found.entries), self.time());
         let is_costly = job.is_costly();
         let mut run = move || Ok(job.run(&mut space, Allowance::Full)?);
         let output = if is_costly {

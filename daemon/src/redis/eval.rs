@@ -30,7 +30,8 @@ pub(super) fn eval(command: &Command, space: &mut Workspace) -> Result<Reply, Er
         Command::Rename { keys, only_new } => rename(space, keys, *only_new)?,
         Command::Script(_) => return Err(refused("scripts cannot be nested")),
         Command::Time => {
-            let parts = [space.now() / 1_000, space.now() % 1_000 * 1_000];
+            let now = space.offset.to_system(space.now());
+            let parts = [now / 1_000, now % 1_000 * 1_000];
             Reply::Array(parts.map(|it| Reply::text(it.to_string())).into())
         }
         Command::Exists(keys) => {
@@ -126,9 +127,11 @@ fn inspect(space: &mut Workspace, key: &Key, property: Property) -> Result<Reply
         (Property::Expiry { .. }, None) => Reply::Integer(-2),
         (Property::Expiry { unit, absolute }, Some(_)) => {
             space.expiry(key).map_or(Reply::Integer(-1), |expiry| {
-                let ms = expiry
-                    .unix_ms()
-                    .saturating_sub(if absolute { 0 } else { space.now() });
+                let ms = if absolute {
+                    space.offset.to_system(expiry.unix_ms())
+                } else {
+                    expiry.unix_ms().saturating_sub(space.now())
+                };
                 Reply::number((ms + unit / 2) / unit)
             })
         }
@@ -171,7 +174,10 @@ fn expire(space: &mut Workspace, key: &Key, lifetime: Lifetime, only_if: ExpireI
         Lifetime::For(ms) => space
             .now()
             .saturating_add_signed(ms.min(MAX_TTL_MS.cast_signed())),
-        Lifetime::Until(ms) => u64::try_from(ms).unwrap_or(0).min(space.now() + MAX_TTL_MS),
+        Lifetime::Until(ms) => space
+            .offset
+            .to_fleet(u64::try_from(ms).unwrap_or(0))
+            .min(space.now() + MAX_TTL_MS),
     };
     if only_if != ExpireIf::default() {
         let old = space.expiry(key).map_or(NEVER, Expiry::unix_ms);

@@ -86,7 +86,7 @@ impl Caller {
         let end = not_after.and_then(|end| {
             // Read first, so that a pause between the two shortens the window.
             let now = Instant::now();
-            let left = end.0.saturating_sub(self.service.node.time().0);
+            let left = end.0.saturating_sub(super::node::shown_time(&self));
             now.checked_add(Duration::from_millis(left))
         });
         let began = age.map(|it| {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crdt::internal::partition::is_partition;
 use hoarder::internal::{confirms, edge_of};
 use hoarder::{ExcludedWrite, FleetError, NotSent, Replica};
-use kvdb::{DatabaseName, Dot, Expiry, OpenDatabaseError};
+use kvdb::{DatabaseName, Dot, OpenDatabaseError};
 use kvdb_client::api;
 use kvdb_client::api::internal::{BatchOp, ExcludedWrites, ReplicaProgress};
 use kvdb_client::encoding::Encoding;
@@ -80,7 +80,7 @@ pub(crate) async fn excluded(
             delete: value.is_none().then(|| write.key.to_string()),
             encoding: encoding.filter(|it| *it != Encoding::Utf8),
             value,
-            expires_ms: write.expiry.map(Expiry::unix_ms),
+            expires_ms: super::node::offset(caller).shown(write.expiry),
             ..BatchOp::default()
         }
     };

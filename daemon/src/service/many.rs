@@ -1,16 +1,18 @@
 //! Many independent gets or writes, each with its own authorization and result.
 
-use kvdb::{Batch, Entry, Expiry, Key, Op, RequestId};
+use kvdb::{Batch, Entry, Key, Op, RequestId};
 use kvdb_client::api::{FoundValue, GetResult, GetResults};
 
 use super::budget::Resource;
 use super::grant::Target;
+use super::node;
 use super::read::{Read, ReadResult};
 use super::receipt::Receipt;
 use super::write::{Write, WriteProblem};
 use crate::config::Scope;
 use crate::encoding::Encoding;
 use crate::problem::Problem;
+use kvdb::internal::Offset;
 
 impl Read<'_> {
     /// Reads as many of the keys as fit in one response.
@@ -30,9 +32,9 @@ impl Read<'_> {
         let bytes = found.value.iter().flatten().map(|it| it.value.len()).sum();
         self.caller.charge(Resource::Bytes).try_set(bytes)?;
         Ok(found.map(|entries| {
-            let mut entries = entries.into_iter();
+            let (mut entries, offset) = (entries.into_iter(), node::offset(self.caller));
             let results = keys.into_iter().map_while(|key| match key {
-                Ok(_) => entries.next().map(get_result),
+                Ok(_) => entries.next().map(|it| get_result(it, offset)),
                 Err(problem) => Some(GetResult::Error(problem.0.into())),
             });
             let results: Vec<_> = results.collect();
@@ -47,7 +49,7 @@ impl Read<'_> {
     }
 }
 
-fn get_result(entry: Option<Entry>) -> GetResult {
+fn get_result(entry: Option<Entry>, offset: Offset) -> GetResult {
     let Some(entry) = entry else {
         return GetResult::Absent {};
     };
@@ -55,7 +57,7 @@ fn get_result(entry: Option<Entry>) -> GetResult {
     GetResult::Found(FoundValue {
         dot: entry.dot.to_string(),
         encoding,
-        expires_ms: entry.expiry.map(Expiry::unix_ms),
+        expires_ms: offset.shown(entry.expiry),
         siblings: entry.siblings,
         stamp: entry.stamp.to_string(),
         value,

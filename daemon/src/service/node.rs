@@ -254,7 +254,17 @@ pub(crate) async fn dial(caller: &Caller, address: Multiaddr) -> Result<api::Dia
     })
 }
 
-/// The time by which values expire.
+/// The time from which lifetimes count.
 pub(crate) fn time(caller: &Caller) -> crdt::WallTime {
-    caller.unauthenticated().node.time()
+    kvdb::internal::clock_of(&caller.unauthenticated().node).current()
+}
+
+/// Converts between that time and the absolute times that clients give and see.
+pub(crate) fn offset(caller: &Caller) -> kvdb::internal::Offset {
+    kvdb::internal::clock_of(&caller.unauthenticated().node).offset()
+}
+
+/// The time that clients see, in Unix milliseconds.
+pub(crate) fn shown_time(caller: &Caller) -> u64 {
+    offset(caller).to_system(time(caller).0)
 }

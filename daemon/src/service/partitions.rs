@@ -170,7 +170,9 @@ impl Write<'_> {
                 request,
                 ..*self
             };
-            let response = write.submit(service, batch, false).await;
+            let response = write
+                .submit(service, write.in_fleet_time(batch), false)
+                .await;
             Ok::<_, Problem>((write.database, response.map_err(|it| *it.problem)?))
         }))
         .await;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt as _};
 use hoarder::read::{self, ReadFailure, ReadStream, Reader, ReplicaStats};
-use kvdb::{After, DatabaseName, Dot, Entry, Expiry, Key, ListItem, ListOptions, Patterns, PeerId};
+use kvdb::{After, DatabaseName, Dot, Entry, Key, ListItem, ListOptions, Patterns, PeerId};
 use kvdb_client::api::{self, ListLine};
 use kvdb_client::{End, ReadOptions};
 
@@ -13,11 +13,13 @@ use super::backend::Service;
 use super::budget::{Charge, Resource};
 use super::errors::ReadProblem;
 use super::grant::Target;
+use super::node;
 use super::strings;
 use crate::config::Scope;
 use crate::encoding::Encoding;
 use crate::limits::{DEFAULT_WAIT_MS, MAX_VALUE_BYTES};
 use crate::problem::Problem;
+use kvdb::internal::Offset;
 
 /// A listing's memory in multiples of its current value: the store reads ahead, and the value is encoded.
 const LISTING_COPIES: usize = 6;
@@ -115,7 +117,8 @@ impl Read<'_> {
         options.limit = limit.map(|limit| limit.saturating_add(1));
         options.keys_only = values == Values::Omitted;
         let items = self.served(service, reader.list(options).await)?;
-        Ok(items.map(|items| list_lines(charged(items, charges), limit, values)))
+        let offset = node::offset(self.caller);
+        Ok(items.map(|items| list_lines(charged(items, charges), limit, values, offset)))
     }
 
     pub(crate) async fn siblings(&self, key: &Key) -> ReadResult<BoxStream<'static, api::Sibling>> {
@@ -130,9 +133,10 @@ impl Read<'_> {
         let found = reader.siblings(key).await;
         let found = self.served(service, found)?;
         memory.try_set(found.value.iter().map(|it| it.entry.value.len()).sum())?;
+        let offset = node::offset(self.caller);
         let encode = move |one| {
             let _held_by_the_stream = &memory;
-            sibling(&one)
+            sibling(&one, offset)
         };
         Ok(found.map(|all| stream::iter(all).map(encode).boxed()))
     }
@@ -293,6 +297,7 @@ fn list_lines(
     items: BoxStream<'static, Result<ListItem, Problem>>,
     limit: Option<usize>,
     values: Values,
+    offset: Offset,
 ) -> BoxStream<'static, ListLine> {
     let start = Some((items, 0, None::<After>));
     let lines = stream::unfold(start, move |state| async move {
@@ -302,7 +307,7 @@ fn list_lines(
             Some(Ok(_)) if limit == Some(count) => last.map(|last| last.to_string()),
             Some(Ok(item)) => {
                 let state = (items, count + 1, Some(item.position()));
-                return Some((list_line(item, values), Some(state)));
+                return Some((list_line(item, values, offset), Some(state)));
             }
             Some(Err(Problem(error))) => return Some((ListLine::Error { error }, None)),
         };
@@ -312,7 +317,7 @@ fn list_lines(
     lines.boxed()
 }
 
-fn list_line(item: ListItem, values: Values) -> ListLine {
+fn list_line(item: ListItem, values: Values, offset: Offset) -> ListLine {
     match item {
         ListItem::CommonPrefix(prefix) => ListLine::Prefix {
             prefix: prefix.as_str().to_owned(),
@@ -322,7 +327,7 @@ fn list_line(item: ListItem, values: Values) -> ListLine {
             ListLine::Key(api::KeyRecord {
                 dot: entry.dot.to_string(),
                 encoding,
-                expires_ms: entry.expiry.map(Expiry::unix_ms),
+                expires_ms: offset.shown(entry.expiry),
                 key: entry.key.as_str().to_owned(),
                 length: entry.len,
                 siblings: entry.siblings,
@@ -333,13 +338,13 @@ fn list_line(item: ListItem, values: Values) -> ListLine {
     }
 }
 
-fn sibling(read::Sibling { entry, author }: &read::Sibling) -> api::Sibling {
+fn sibling(read::Sibling { entry, author }: &read::Sibling, offset: Offset) -> api::Sibling {
     let (encoding, value) = Encoding::encode(&entry.value);
     api::Sibling {
         author: author.map(|peer| peer.to_string()),
         dot: entry.dot.to_string(),
         encoding,
-        expires_ms: entry.expiry.map(Expiry::unix_ms),
+        expires_ms: offset.shown(entry.expiry),
         stamp: entry.stamp.to_string(),
         value,
     }
@@ -383,7 +388,9 @@ mod tests {
             served_by: None,
         };
         let items = stream::iter([Ok(prefix), Err(failure.into())]).boxed();
-        let lines: Vec<_> = list_lines(items, None, Values::Auto).collect().await;
+        let lines: Vec<_> = list_lines(items, None, Values::Auto, Offset(0))
+            .collect()
+            .await;
         let prefix = "/a".to_owned();
         let error = Problem::new(Code::ReadFailed, "bad sector").0;
         assert_eq!(

@@ -2,7 +2,7 @@
 
 use futures::stream::{self, BoxStream, StreamExt as _};
 use hoarder::read::{FailureKind, ReadStream, Served, WatchUpdate};
-use kvdb::{Expiry, Prefix, Selection, WatchChange, WatchCursor, WatchFrom, WatchOptions};
+use kvdb::{Prefix, Selection, WatchChange, WatchCursor, WatchFrom, WatchOptions};
 use kvdb_client::api::{DeletedKey, KeyRecord, Reason, WatchData};
 use tokio::sync::watch;
 
@@ -11,6 +11,7 @@ use super::grant::Target;
 use super::peer_text;
 use super::read::{Read, ReadResult, Values};
 use crate::problem::Problem;
+use kvdb::internal::{Clock, clock_of};
 
 pub(crate) struct Watch {
     pub(crate) selection: Selection,
@@ -98,6 +99,7 @@ pub(crate) async fn open(read: &Read<'_>, watch: Watch) -> ReadResult<BoxStream<
             updates,
             stopping: service.stopping.subscribe(),
             values: watch.values,
+            clock: clock_of(&service.node).clone(),
             in_fleet,
             reset,
             listed: 0,
@@ -113,6 +115,7 @@ struct Events {
     updates: ReadStream<Served<WatchUpdate>>,
     stopping: watch::Receiver<bool>,
     values: Values,
+    clock: Clock,
     in_fleet: bool,
     /// Report the first update, which only has a position, as a reset.
     reset: bool,
@@ -175,7 +178,7 @@ impl Events {
                 WatchData::Put(KeyRecord {
                     dot: put.dot.to_string(),
                     encoding,
-                    expires_ms: update.expiry.map(Expiry::unix_ms),
+                    expires_ms: self.clock.offset().shown(update.expiry),
                     key: put.key.as_str().to_owned(),
                     length: put.len,
                     siblings: put.siblings,

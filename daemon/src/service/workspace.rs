@@ -4,10 +4,13 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use crdt::WallTime;
+use kvdb::internal::Offset;
 use kvdb::{Batch, Dot, Entry, Expiry, Key, Op};
 
 pub(crate) struct Workspace {
     now: WallTime,
+    /// Converts the absolute times that clients give and see.
+    pub(crate) offset: Offset,
     /// A result depends on the time.
     pub(crate) time_used: bool,
     /// The size of all values that were put.
@@ -52,7 +55,7 @@ impl Workspace {
     /// Keys other than these may only be put.
     pub(crate) fn new<'a>(
         read: impl IntoIterator<Item = (&'a Key, &'a Option<Entry>)>,
-        now: WallTime,
+        (now, offset): (WallTime, Offset),
     ) -> Self {
         let slot = |entry: Option<&Entry>| Slot {
             read: Some(Version::of(entry)),
@@ -64,6 +67,7 @@ impl Workspace {
         };
         Self {
             now,
+            offset,
             time_used: false,
             bytes_put: 0,
             slots: read
@@ -73,7 +77,7 @@ impl Workspace {
         }
     }
 
-    /// In Unix milliseconds.
+    /// In milliseconds, by the fleet's time.
     pub(crate) fn now(&mut self) -> u64 {
         self.time_used = true;
         self.now.0

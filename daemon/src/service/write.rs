@@ -2,11 +2,12 @@
 
 use std::time::{Duration, Instant};
 
+use crdt::internal::{Action, IfExpiry, Lifetime};
 use futures::future::join_all;
 use hoarder::internal::{Outcome, WriteFailure, write_each};
 use hoarder::limits::MAX_HOLDERS;
 use hoarder::{FleetError, WriteDone};
-use kvdb::internal::write_of;
+use kvdb::internal::{ops_mut, write_of};
 use kvdb::{Batch, DatabaseName, Op, RequestId};
 
 use kvdb_client::Durability;
@@ -60,7 +61,25 @@ impl Write<'_> {
     pub(crate) async fn batch(&self, batch: Batch) -> Result<Receipt, WriteProblem> {
         self.caller.after_first_sync(self.deadline).await?;
         let service = self.admit(&batch).await?;
-        self.submit(service, batch, false).await
+        self.submit(service, self.in_fleet_time(batch), false).await
+    }
+
+    /// Converts a client's absolute times.
+    pub(super) fn in_fleet_time(&self, mut batch: Batch) -> Batch {
+        let offset = super::node::offset(self.caller);
+        if offset.0 != 0 {
+            for op in ops_mut(&mut batch) {
+                if let Action::Put(_, Lifetime::Until(it)) | Action::Touch(Lifetime::Until(it)) =
+                    &mut op.action
+                {
+                    *it = offset.stored(*it);
+                }
+                if let Some(IfExpiry(Some(it))) = &mut op.if_expiry {
+                    *it = offset.stored(*it);
+                }
+            }
+        }
+        batch
     }
 
     /// As [`Self::batch`], but a fleet orders it with the conditional writes. Succeeds only if the write is confirmed.
@@ -102,6 +121,9 @@ impl Write<'_> {
         service: &Service,
         writes: Vec<(Batch, Option<RequestId>)>,
     ) -> Vec<Result<Receipt, WriteProblem>> {
+        let writes = writes
+            .into_iter()
+            .map(|(batch, request)| (self.in_fleet_time(batch), request));
         let Some(member) = service.member() else {
             let write = |(batch, request)| async move {
                 let database = self.database.clone();
@@ -113,11 +135,11 @@ impl Write<'_> {
                 write.submit(service, batch, false).await.map(single)
             };
             // The scheduler's budget would otherwise interrupt the submission of a large request.
-            return tokio::task::unconstrained(join_all(writes.into_iter().map(write))).await;
+            return tokio::task::unconstrained(join_all(writes.map(write))).await;
         };
         let began = Instant::now();
         let identify = |(batch, request)| self.for_fleet(batch, request);
-        let (requests, batches): (Vec<_>, Vec<_>) = writes.into_iter().map(identify).unzip();
+        let (requests, batches): (Vec<_>, Vec<_>) = writes.map(identify).unzip();
         let options = self.fleet_options(member);
         let fleet = self.caller.guard(member);
         let outcomes = write_each(&fleet, &self.database, &batches, options).await;

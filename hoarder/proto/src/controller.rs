@@ -30,11 +30,11 @@ use std::time::Duration;
 
 use crdt::internal::partition::base_name;
 use crdt::mutation::{Defect, Mutation, active};
-use crdt::{DatabaseId, DatabaseName, Dot, RequestId, Signer, Verifier, VersionVector};
+use crdt::{DatabaseId, DatabaseName, Dot, RequestId, Signer, Verifier, VersionVector, WallTime};
 use kvdb_proto::PeerId;
 
 use crate::agreement::Done;
-use crate::claims::{Readiness, Want};
+use crate::claims::Want;
 use crate::limits::{
     CLIENT_FAILOVER, HOUSEKEEPING_INTERVAL, LONG_PAUSE, MAX_DEADLINE, MIN_LINK_TIMEOUT,
     REGISTRY_LEASE, RETRY_WINDOW, SUSPEND_THRESHOLD,
@@ -229,8 +229,13 @@ impl Controller {
 
     /// Records the system clock. It keeps running in a suspend, so a jump counts as a pause. A large one may also be a step that
     /// hides a longer suspend.
-    pub(crate) fn observe_clock(&mut self, wall_ms: u64, now: Moment) {
-        let jump = self.cx.clock.observe(wall_ms, now);
+    pub(crate) fn observe_clock(
+        &mut self,
+        wall_ms: u64,
+        now: Moment,
+        by_boot_clock: impl FnOnce() -> Option<(WallTime, Moment)>,
+    ) {
+        let jump = self.cx.clock.observe(wall_ms, now, by_boot_clock);
         if jump > SUSPEND_THRESHOLD && !Defect::SuspendUnnoticed.is_active() {
             self.calls.read_leases.release_all();
             self.calls.restart_checks();
@@ -249,10 +254,8 @@ impl Controller {
     }
 
     pub(crate) fn task_done(&mut self, done: Done, now: Moment) -> Vec<Output> {
-        if !self.timekeeping.task_done(&mut self.cx, &done) {
-            self.call_path().task_done(done, now);
-            self.call_path().run(now);
-        }
+        self.call_path().task_done(done, now);
+        self.call_path().run(now);
         self.cx.out.take()
     }
 
@@ -441,15 +444,6 @@ impl Controller {
 
     fn tick(&mut self, wall_ms: u64, now: Moment) {
         self.cx.review_clock(now);
-        let has_data = |it: &DatabaseId| {
-            matches!(
-                self.databases.readiness(it),
-                Readiness::Ready | Readiness::Stale
-            )
-        };
-        let copies = self.databases.all.keys().copied().filter(has_data);
-        self.timekeeping
-            .search(&mut self.cx, &self.calls.calls, copies);
         self.liveness.tick(&mut self.cx, wall_ms, now);
         self.timekeeping.ask(&mut self.cx, now);
         self.last_tick = now;

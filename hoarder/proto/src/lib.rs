@@ -44,8 +44,10 @@ pub mod internal {
 
     use std::collections::{BTreeMap, BTreeSet};
 
-    use crate::Controller;
+    use kvdb_proto::clock::internal::{Resumed, Terms};
+
     use crate::agreement::{Plan, Task};
+    use crate::{Controller, Moment};
 
     /// Gives a drained list of actions back to the member, which fills it again.
     pub fn recycle_actions<H: Clone>(
@@ -166,9 +168,25 @@ pub mod internal {
         controller.races()
     }
 
-    /// Tells a new member who has admitted it, so that it does not replace that member's time unheard.
-    pub fn admitted_by(controller: &mut Controller, issuer: kvdb_proto::PeerId) {
-        controller.admitted_by(issuer);
+    /// Passes the saved time to a member that is about to start. Read it before `now`.
+    pub fn resume_time(controller: &mut Controller, resumed: Resumed, now: Moment) {
+        controller.resume_time(resumed, now);
+    }
+
+    /// The terms that go with an [`Action::SetTime`](crate::member::Action::SetTime).
+    pub fn time_terms(controller: &Controller) -> Terms {
+        controller.time_terms()
+    }
+
+    /// As [`Member::observe_clock`](crate::member::Member::observe_clock), for a driver whose node keeps the time through a
+    /// suspend. If there may have been one, `by_boot_clock` reads that time, and then the monotonic clock.
+    pub fn observe_clocks(
+        controller: &mut Controller,
+        wall_ms: u64,
+        now: Moment,
+        by_boot_clock: impl FnOnce() -> (crdt::WallTime, Moment),
+    ) {
+        controller.observe_clock(wall_ms, now, || Some(by_boot_clock()));
     }
 
     /// Whether new databases get the default settings of a fleet that includes this member.

@@ -25,6 +25,7 @@ use crate::registry::{Entries, Registry, registry_id};
 use crate::replicas::{Poll, Standing};
 use crate::wire::{Code, Frame, Refusal};
 use crate::{Controller, Input, Moment, Output};
+use kvdb_proto::clock::internal::Terms;
 
 use callers::{CallerState, Callers};
 use copies::{Copies, CopyState, WAKE, Work};
@@ -43,7 +44,7 @@ pub struct Member<H> {
     readers: BTreeMap<u64, DatabaseId>,
     registry_id: DatabaseId,
     /// The last [`Action::SetTime`], as of the start of the monotonic clock.
-    time: FleetTime,
+    time: (FleetTime, Terms),
     pub(crate) spare_states: Vec<(PeerId, VersionVector)>,
 }
 
@@ -102,10 +103,13 @@ impl<H: Clone> Member<H> {
             readers: BTreeMap::new(),
             spare_states: Vec::new(),
             registry_id: registry_id(),
-            time: FleetTime {
-                reference: None,
-                is_disputed: false,
-            },
+            time: (
+                FleetTime {
+                    reference: None,
+                    is_disputed: false,
+                },
+                Terms::default(),
+            ),
         };
         for (database, found) in found {
             match found {
@@ -153,7 +157,7 @@ impl<H: Clone> Member<H> {
 
     /// Records the system clock, uncorrected. Call it whenever the driver wakes up, before anything else.
     pub fn observe_clock(&mut self, wall_ms: u64, now: Moment) {
-        self.controller.observe_clock(wall_ms, now);
+        self.controller.observe_clock(wall_ms, now, || None);
     }
 
     /// Accepts an event.
@@ -340,7 +344,7 @@ impl<H: Clone> Member<H> {
             self.controller.notice_pause(now);
             self.step(step, now);
         }
-        if self.controller.time(Moment::ZERO) != self.time {
+        if self.time_at_start() != self.time {
             self.set_time(now);
         }
         std::mem::take(&mut self.queue.actions)
@@ -350,10 +354,17 @@ impl<H: Clone> Member<H> {
         kvdb_proto::replication::internal::recycle(&mut self.queue.actions, drained);
     }
 
+    fn time_at_start(&self) -> (FleetTime, Terms) {
+        (
+            self.controller.time(Moment::ZERO),
+            self.controller.time_terms(),
+        )
+    }
+
     /// The time must be set before any read that relies on it.
     fn set_time(&mut self, now: Moment) {
         let time = self.controller.time(now);
-        self.time = self.controller.time(Moment::ZERO);
+        self.time = self.time_at_start();
         self.queue.actions.insert(0, Action::SetTime(time));
         Callers(self).time_set(time.is_disputed);
     }

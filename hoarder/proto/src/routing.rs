@@ -156,11 +156,6 @@ pub enum Begun {
 }
 
 impl Calls {
-    /// Whether a write in progress gives a value a lifetime.
-    pub(crate) fn any_sets_expiry(&self) -> bool {
-        self.open.values().any(|call| matches!(&call.operation, Operation::Write { payload, .. } if crate::wire::sets_expiry(payload)))
-    }
-
     /// Creates an empty table whose first call gets `number + 1`.
     #[must_use]
     pub fn after(number: u64) -> Self {

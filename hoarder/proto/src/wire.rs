@@ -30,7 +30,6 @@ pub use frame::{Code, Cover, CoverAnswer, Frame, Purpose, Report, Verdict, frame
 #[cfg(any(test, feature = "fuzzing"))]
 pub use fuzzing::read_any;
 pub use heartbeat::Heartbeat;
-pub(crate) use ops::sets_expiry;
 pub use ops::{decode_ops, encode_ops};
 pub use payload::Refusal;
 pub use payload::{Get, decode_entry, decode_outcomes, encode_entry, encode_outcomes};

@@ -177,7 +177,7 @@ impl Fleet {
         };
         let asked = self.ask(|reply| Command::Time(call.database.clone(), options, reply));
         match call.within(asked).await.transpose()? {
-            Some((Code::Done, _)) => Ok(self.counters.clock.now()),
+            Some((Code::Done, _)) => Ok(self.counters.clock.current()),
             _ => Err(FleetError::NotReady),
         }
     }

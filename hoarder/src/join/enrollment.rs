@@ -9,7 +9,7 @@ use std::path::Path;
 
 use hoarder_proto::join::{FleetSecret, Roster, Token};
 use hoarder_proto::registry::{Registry, registry_id, registry_name};
-use kvdb::{Node, PeerId, ReadError};
+use kvdb::{Node, ReadError};
 
 use super::rejoin::rejoin;
 use super::{Bootstrap, JoinError, Replacement, files, formation, redeem, replacement};
@@ -24,8 +24,6 @@ const PRIVATE: &str = "fleet-private";
 pub struct Enrollment {
     roster: Roster,
     secret: Option<FleetSecret>,
-    /// The member that has just admitted this node.
-    issuer: Option<PeerId>,
     is_new: bool,
 }
 
@@ -142,15 +140,13 @@ impl Enrollment {
         if stored.as_ref() != Some(&roster) {
             files::write_roster(directory, &roster).await?;
         }
-        let (secret, issuer) = match bootstrap {
-            Bootstrap::Form(formation) => (Some(formation.secret), None),
-            Bootstrap::Join(token) if is_new => (None, Some(token.issuer)),
-            _ => (None, None),
+        let secret = match bootstrap {
+            Bootstrap::Form(formation) => Some(formation.secret),
+            _ => None,
         };
         Ok(Some(Self {
             roster,
             secret,
-            issuer,
             is_new,
         }))
     }
@@ -195,15 +191,8 @@ impl Enrollment {
     ) -> Result<Fleet, FleetError> {
         options.members = self.roster.keys().copied().collect();
         let directory = node.data_dir().to_owned();
-        let fleet = Fleet::start_with(
-            node.clone(),
-            directory,
-            options,
-            imports,
-            self.secret,
-            self.issuer,
-        )
-        .await?;
+        let fleet =
+            Fleet::start_with(node.clone(), directory, options, imports, self.secret).await?;
         let others = fleet.look(|fleet, _| fleet.membership().others().collect::<Vec<_>>());
         for peer in others.await? {
             if let Some(addresses) = self.roster.remove(&peer) {

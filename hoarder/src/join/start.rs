@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures::FutureExt as _;
-use kvdb::{Node, PeerId};
+use kvdb::Node;
 
 use super::{FleetSecret, server};
 use crate::driver::{self, Counters, Imports};
@@ -27,7 +27,7 @@ impl Fleet {
         directory: PathBuf,
         options: Options,
     ) -> Result<Self, FleetError> {
-        Self::start_with(node, directory, options, Imports::default(), None, None).await
+        Self::start_with(node, directory, options, Imports::default(), None).await
     }
 
     /// As [`Fleet::start`], for a node without private databases: every start imports the local databases that the fleet does not
@@ -42,7 +42,7 @@ impl Fleet {
         settings: Option<DatabaseSettings>,
     ) -> Result<Self, FleetError> {
         let imports = Imports::exclusive(settings)?;
-        Self::start_with(node, directory, options, imports, None, None).await
+        Self::start_with(node, directory, options, imports, None).await
     }
 
     pub(super) async fn start_with(
@@ -51,7 +51,6 @@ impl Fleet {
         options: Options,
         imports: Imports,
         secret: Option<FleetSecret>,
-        issuer: Option<PeerId>,
     ) -> Result<Self, FleetError> {
         options.check(node.peer_id())?;
         if node.is_open_to_all() {
@@ -73,7 +72,6 @@ impl Fleet {
             directory,
             options,
             imports,
-            issuer,
             Arc::clone(&counters),
         ))
         .await;

@@ -136,7 +136,7 @@ impl Fleet {
     /// A read judges expiry by the time before that check, so it has every touch that was confirmed in time. A renewal may also be
     /// undecided, so a confirmed read hides a value only after a later proposal, which finishes or outranks that renewal.
     async fn checked_replica(&self, request: &Request) -> Result<(Database, bool), ReadFailure> {
-        let before = self.counters.clock.trusted();
+        let before = self.counters.clock.known();
         let (database, stale) = self.caught_up_replica(request).await?;
         let keys = match &request.query {
             _ if !request.needs_quorum_check() || request.at.is_some() && !request.confirmed => {

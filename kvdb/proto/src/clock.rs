@@ -1,6 +1,7 @@
 //! Correcting a wrong system clock.
 //!
-//! On `/kvdb/clock/1`: the responder sends its time in Unix milliseconds as a u64, and closes the stream.
+//! On `/kvdb/clock/1`: the responder sends its time in Unix milliseconds as a u64, and closes the stream. From release 0.5.0, an
+//! i64 follows the time: how many milliseconds the members' system clocks are ahead of it.
 
 #[doc(hidden)]
 pub mod internal;

@@ -8,7 +8,8 @@ use super::node::Node;
 use crate::clock::Clock;
 
 impl Node {
-    /// The time by which this node's values expire: the fleet's, or on a standalone node the system clock's.
+    /// The time by which this node's values expire: the fleet's, or on a standalone node the system clock's. The fleet's does
+    /// not follow a correction of the system clocks, so base an absolute [`Expiry`](crate::Expiry) on this time.
     pub fn time(&self) -> WallTime {
         clock_of(self).for_reads()
     }

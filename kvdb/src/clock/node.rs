@@ -1,16 +1,17 @@
 //! Drives a node's [`NodeTime`].
 
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crdt::WallTime;
-use kvdb_proto::clock::internal::{Anchor, NodeTime, Reading};
+use kvdb_proto::clock::internal::{Anchor, NodeTime, Offset, Reading, Resumed, Terms};
 use parking_lot::RwLock;
 use rustix::time::{ClockId, clock_gettime};
 
-/// Has the fleet's time and the system clock in milliseconds, the boot clock in microseconds, and the machine's boot id.
-const FILE: &str = "fleet-time";
+use super::saved;
+
 /// Time between checks whether the time has become known.
 const POLL: Duration = Duration::from_millis(5);
 
@@ -21,8 +22,11 @@ pub struct Clock(Arc<Inner>);
 #[derive(Debug, Default)]
 struct Inner {
     time: RwLock<NodeTime>,
-    /// The data directory, once the node is known to be an edge replica.
-    edge: OnceLock<PathBuf>,
+    /// The data directory, once the node is known to have a fleet's time.
+    home: OnceLock<PathBuf>,
+    edge: OnceLock<()>,
+    /// A value may expire soon.
+    is_in_use: AtomicBool,
 }
 
 fn read() -> Reading {
@@ -35,10 +39,6 @@ fn read() -> Reading {
         system: super::wall_time(),
         boot_us: boot.tv_sec.unsigned_abs() * 1_000_000 + boot.tv_nsec.unsigned_abs() / 1_000,
     }
-}
-
-fn boot_id() -> Option<String> {
-    std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()
 }
 
 impl Clock {
@@ -57,9 +57,31 @@ impl Clock {
         }
     }
 
-    /// The time, if a lifetime may count from it.
+    /// The time that a lifetime would count from. It is ahead of [`Self::now`] only while expiry is held back.
+    pub fn current(&self) -> WallTime {
+        let time = self.0.time.read();
+        if self.is_edge() {
+            time.latest(read())
+        } else {
+            time.current(read())
+        }
+    }
+
+    /// [`Self::now`], unless it is in doubt.
+    pub fn known(&self) -> Option<WallTime> {
+        let time = self.0.time.read();
+        time.trusted(read()).map(|it| time.terms().passed(it))
+    }
+
+    /// The time for a new lifetime, unless it is in doubt.
     pub fn trusted(&self) -> Option<WallTime> {
+        self.mark_in_use();
         self.0.time.read().trusted(read())
+    }
+
+    /// Converts the absolute times that clients give and see.
+    pub fn offset(&self) -> Offset {
+        self.0.time.read().terms().offset
     }
 
     /// Waits for [`Self::trusted`].
@@ -75,48 +97,60 @@ impl Clock {
     }
 
     /// See [`NodeTime::set`].
-    pub fn set(&self, time: Option<WallTime>) {
-        self.0.time.write().set(time, read());
+    pub fn set(&self, time: Option<WallTime>, terms: Terms) {
+        self.0.time.write().set(time, terms, read());
     }
 
     /// See [`NodeTime::doubt`].
-    pub fn doubt(&self, guess: Option<WallTime>) {
-        self.0.time.write().doubt(guess, read());
+    pub fn doubt(&self, guess: Option<WallTime>, terms: Terms) {
+        self.0.time.write().doubt(guess, terms, read());
+    }
+
+    pub(super) fn has_fleet(&self) -> bool {
+        self.0.home.get().is_some()
     }
 
     pub(crate) fn is_edge(&self) -> bool {
         self.0.edge.get().is_some()
     }
 
+    /// Makes this a member's clock, which is saved in `home`, and returns what was saved there. Blocks on disk I/O.
+    pub fn join_fleet(&self, home: &Path) -> Resumed {
+        self.0.home.get_or_init(|| home.to_owned());
+        self.doubt(None, Terms::default());
+        match saved::load(home) {
+            Some((anchor, is_same_boot)) => anchor.resume(is_same_boot, read()),
+            None => Resumed::Unsaved(saved::restored_offset(home)),
+        }
+    }
+
     /// Makes this an edge replica's clock, which continues from the time saved in `home`. Only the first call has an effect.
     pub(crate) fn follow_fleet(&self, home: &Path) {
         self.0.edge.get_or_init(|| {
-            match load(home) {
-                Some(time) => *self.0.time.write() = time,
-                None => self.doubt(None),
+            match saved::load(home) {
+                Some((anchor, is_same_boot)) => {
+                    let has_battery = !is_same_boot && saved::has_battery_clock();
+                    *self.0.time.write() =
+                        NodeTime::resume(anchor, is_same_boot, has_battery, read());
+                }
+                None => self.doubt(None, Terms::default()),
             }
-            home.to_owned()
+            self.0.home.get_or_init(|| home.to_owned());
         });
     }
 
-    /// Saves an edge replica's time, unless it is in doubt. Blocks on disk I/O.
-    pub(crate) fn save(&self) -> std::io::Result<()> {
-        let at = read();
-        let Some((home, time)) = self.0.edge.get().zip(self.0.time.read().trusted(at)) else {
-            return Ok(());
-        };
-        let boot = boot_id().unwrap_or_default();
-        let text = format!("{} {} {} {boot}", time.0, at.system.0, at.boot_us);
-        crate::fs::write_synced(home, &home.join(FILE), text.as_bytes())
+    /// Asks for frequent saves, so that a value which expires does not return after a power failure.
+    pub(crate) fn mark_in_use(&self) {
+        self.0.is_in_use.store(true, Relaxed);
     }
-}
 
-fn load(home: &Path) -> Option<NodeTime> {
-    let text = std::fs::read_to_string(home.join(FILE)).ok()?;
-    let mut fields = text.split(' ');
-    let mut number = || fields.next()?.parse().ok();
-    let (time, system, boot_us) = (WallTime(number()?), WallTime(number()?), number()?);
-    let is_same_boot = Some(fields.next()?) == boot_id().as_deref();
-    let at = Reading { system, boot_us };
-    Some(NodeTime::resume(Anchor { time, at }, is_same_boot, read()))
+    pub(super) fn take_in_use(&self) -> bool {
+        self.0.is_in_use.swap(false, Relaxed)
+    }
+
+    /// The fleet's time and the directory to save it in, unless the node has none or doubts it.
+    pub(crate) fn to_save(&self) -> Option<(Anchor, PathBuf)> {
+        let home = self.0.home.get()?;
+        Some((self.0.time.read().to_save(read())?, home.clone()))
+    }
 }

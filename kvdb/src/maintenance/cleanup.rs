@@ -4,13 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crdt::DatabaseId;
+use crdt::{DatabaseId, Expiry};
 use futures::future::{OptionFuture, join_all};
 use kvdb_proto::expiry::{CleanupAction, CleanupMachine, CleanupOptions, Scan, Scanned, internal};
 use kvdb_proto::{ReadError, WriteError};
 use libp2p::PeerId;
 
 use super::Network;
+use crate::clock::saved::BUSY_TIME;
 use crate::shards::{Shard, Shards};
 use crate::transport::NetHandle;
 use crate::transport::survey::Surveys;
@@ -41,11 +42,31 @@ impl Cleanup {
             internal::assume_steady_time(&mut machine, self.clocks.own.now());
         }
         let mut waiting = BTreeSet::new();
+        let mut first_expiries = BTreeMap::new();
         let network = Network(self.net.as_ref());
         loop {
             match machine.next(|| self.revisions(), &network, self.clocks.own.now()) {
-                CleanupAction::Sleep(pause) => tokio::time::sleep(pause).await,
-                CleanupAction::Scan(scan) => machine.scanned(self.scan(scan).await),
+                CleanupAction::Sleep(pause) => {
+                    first_expiries.retain(|id, it: &mut Option<Expiry>| {
+                        it.is_some() && self.shards.of(id).is_some()
+                    });
+                    let first = first_expiries
+                        .values()
+                        .flatten()
+                        .map(|it| it.unix_ms())
+                        .min();
+                    let soon = Duration::from_millis(self.clocks.own.now().0) + BUSY_TIME;
+                    if first.is_some_and(|it| Duration::from_millis(it) < soon) {
+                        self.clocks.own.mark_in_use();
+                    }
+                    tokio::time::sleep(pause).await;
+                }
+                CleanupAction::Scan(scan) => {
+                    let scanned = self.scan(scan).await;
+                    let first = scanned.as_ref().ok().and_then(internal::first_expiry);
+                    first_expiries.insert(scan.database, first);
+                    machine.scanned(scanned);
+                }
                 CleanupAction::Consult(database) => {
                     let replicas = self.consult_replicas(database).await;
                     let (horizon, absent) = self.consult(database, surveys).await.unzip();
@@ -97,7 +118,7 @@ impl Cleanup {
         surveys: &Surveys,
     ) -> Option<(crdt::WallTime, BTreeSet<PeerId>)> {
         let shared = self.shards.of(&database)?.engine.shared(&database)?;
-        let now = self.clocks.own.trusted()?;
+        let now = self.clocks.own.known()?;
         let fleet = self.clocks.fleet.read().clone();
         if let Some(fleet) = fleet
             && let Some(allowed) = fleet(database).await

@@ -8,6 +8,7 @@ use crdt::{DatabaseId, VersionVector, WallTime};
 use futures::future::{BoxFuture, join_all};
 use futures::{AsyncReadExt as _, AsyncWriteExt as _, StreamExt as _};
 use kvdb_proto::clock::PROTOCOL;
+use kvdb_proto::clock::internal::{Offset, Terms};
 use kvdb_proto::limits::CLOCK_TOLERANCE_MS;
 use libp2p::PeerId;
 use tokio::time::timeout;
@@ -25,8 +26,6 @@ const SAMPLES: usize = 4;
 const POLL: Duration = Duration::from_secs(1);
 /// The same while an edge replica lacks the time.
 const URGENT_POLL: Duration = Duration::from_millis(100);
-/// Time between saves of an edge replica's time. A clock that goes back by less during a reboot is not detected.
-const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Asks the fleet whether this member may delete a database's expired values. `None` means that the database is not the fleet's.
 pub type ExpiryCheck = Box<dyn Fn(DatabaseId) -> BoxFuture<'static, Option<bool>> + Send + Sync>;
@@ -49,6 +48,10 @@ impl std::fmt::Debug for Clocks {
 
 /// A peer's time. `Ok(None)` if it is too old to tell.
 pub(super) async fn ask(net: &NetHandle, peer: PeerId) -> Result<Option<WallTime>, ()> {
+    Ok(ask_with_offset(net, peer).await?.map(|it| it.0))
+}
+
+async fn ask_with_offset(net: &NetHandle, peer: PeerId) -> Result<Option<(WallTime, Offset)>, ()> {
     let exchange = async {
         let mut stream = match net.streams().negotiate(peer, PROTOCOL).await {
             Err(OpenError::Unsupported(_)) => return Ok(None),
@@ -56,15 +59,24 @@ pub(super) async fn ask(net: &NetHandle, peer: PeerId) -> Result<Option<WallTime
         };
         let mut time = [0; 8];
         stream.read_exact(&mut time).await.map_err(drop)?;
-        Ok(Some(WallTime(u64::from_be_bytes(time))))
+        let mut offset = [0; 8];
+        let offset = match stream.read_exact(&mut offset).await {
+            Ok(()) => i64::from_be_bytes(offset),
+            Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => 0,
+            Err(_) => return Err(()),
+        };
+        Ok(Some((WallTime(u64::from_be_bytes(time)), Offset(offset))))
     };
     timeout(TIMEOUT, exchange).await.map_err(drop)?
 }
 
-async fn respond(mut stream: impl futures::AsyncWrite + Unpin, time: Option<WallTime>) {
-    let Some(time) = time else { return };
+async fn respond(mut stream: impl futures::AsyncWrite + Unpin, own: Clock) {
+    if own.known().is_none() {
+        return;
+    }
+    let response = [own.current().0.to_be_bytes(), own.offset().0.to_be_bytes()];
     let respond = async {
-        stream.write_all(&time.0.to_be_bytes()).await?;
+        stream.write_all(response.as_flattened()).await?;
         stream.close().await
     };
     // The peer treats a failure as no response.
@@ -79,7 +91,7 @@ impl Clocks {
     /// How many milliseconds the system clock is ahead of the other nodes'.
     pub(crate) fn ahead_ms(&self) -> i64 {
         match *self.fleet.read() {
-            Some(_) => ahead_of(self.own.now()),
+            Some(_) => ahead_of(self.own.current()).saturating_sub(self.own.offset().0),
             None => self.ahead_ms.load(Relaxed),
         }
     }
@@ -94,8 +106,12 @@ impl Clocks {
         })
     }
 
-    /// Serves and compares clocks until it is aborted.
+    /// Saves, serves and compares clocks until it is aborted.
     pub(crate) async fn run(self: Arc<Self>, net: Option<NetHandle>) {
+        tokio::join!(clock::saved::run(self.own.clone()), self.exchange(net));
+    }
+
+    async fn exchange(&self, net: Option<NetHandle>) {
         let Some((incoming, net)) =
             net.and_then(|net| Some((net.streams().accept_queued(PROTOCOL)?, net)))
         else {
@@ -103,29 +119,20 @@ impl Clocks {
         };
         let own = self.own.clone();
         let serve =
-            incoming.for_each_concurrent(64, move |(_, stream)| respond(stream, own.trusted()));
+            incoming.for_each_concurrent(64, move |(_, stream)| respond(stream, own.clone()));
         tokio::join!(serve, self.compare(&net));
     }
 
     async fn compare(&self, net: &NetHandle) {
         let mut last: Option<(std::time::Instant, WallTime)> = None;
-        let mut saved: Option<std::time::Instant> = None;
         while self.fleet.read().is_none() {
             let is_current = last.is_some_and(|(at, time)| {
                 let elapsed = i64::try_from(at.elapsed().as_millis()).unwrap_or(i64::MAX);
                 at.elapsed() < INTERVAL && ahead_of(time).abs_diff(elapsed) <= CLOCK_TOLERANCE_MS
             });
-            let is_doubted = self.own.trusted().is_none();
+            let is_doubted = self.own.known().is_none();
             if (is_doubted || !is_current) && self.sample(net).await {
                 last = Some((clock::now(), system_time()));
-                saved.take_if(|_| is_doubted);
-            }
-            if self.own.is_edge() && saved.is_none_or(|at| at.elapsed() >= SAVE_INTERVAL) {
-                saved = Some(clock::now());
-                let own = self.own.clone();
-                if let Ok(Err(error)) = crate::task::spawn_blocking(move || own.save()).await {
-                    tracing::warn!(%error, "cannot save the fleet's time");
-                }
             }
             tokio::select! {
                 () = tokio::time::sleep(if is_doubted { URGENT_POLL } else { POLL }) => {}
@@ -142,8 +149,11 @@ impl Clocks {
         let peers = peers
             .filter(|peer| policy.counts_as_copy(peer))
             .take(SAMPLES);
-        let offset = |peer| async move { Ok::<_, ()>(ask(net, peer).await?.map(ahead_of)) };
-        let responses: Vec<_> = join_all(peers.map(offset))
+        let compare = |peer| async move {
+            let response = ask_with_offset(net, peer).await?;
+            Ok::<_, ()>(response.map(|(time, offset)| (ahead_of(time), offset)))
+        };
+        let responses: Vec<_> = join_all(peers.map(compare))
             .await
             .into_iter()
             .flatten()
@@ -152,15 +162,19 @@ impl Clocks {
         let ahead = responses
             .iter()
             .flatten()
+            .map(|(ahead, offset)| ahead.saturating_sub(offset.0))
             .min_by_key(|it| it.unsigned_abs());
-        self.ahead_ms.store(ahead.copied().unwrap_or(0), Relaxed);
+        self.ahead_ms.store(ahead.unwrap_or(0), Relaxed);
         // An edge replica's peers are members. A delay only makes their time look earlier, and a member of 0.2.0 reports none.
         if self.own.is_edge() && !responses.is_empty() {
-            let least = responses.iter().flatten().min().copied().unwrap_or(0);
+            let least = responses.iter().flatten().min_by_key(|it| it.0);
+            let (least, offset) = least.copied().unwrap_or_default();
             let time = system_time()
                 .0
                 .saturating_add_signed(least.saturating_neg());
-            self.own.set(Some(WallTime(time)));
+            let holdback = None;
+            self.own
+                .set(Some(WallTime(time)), Terms { offset, holdback });
         }
         !responses.is_empty()
     }

@@ -13,7 +13,8 @@
 //! ttl 30                  # this percentage of the puts below /keys expires
 //! touch 10                # this percentage of the writes below /keys is a touch
 //! chain                   # half of the conditional writes and reads go to keys that nothing else writes
-//! locks                   # clients compete for a lock with a TTL, and node 0's clock keeps changing
+//! locks                   # clients compete for a lock of 3 s, and the clocks keep changing
+//! locks 20                # the same, with a lock of 20 s
 //! level-3 2               # node 2 runs at protocol level 3, that of 0.3.0, until it restarts
 //! level-4 2               # likewise for level 4, that of 0.4.0
 //! outdated 2              # node 2 runs at level 2 until it restarts, and no node above level 3
@@ -84,6 +85,7 @@ pub(crate) struct Directives {
     pub(crate) partitioned: bool,
     pub(crate) chain: bool,
     pub(crate) locks: bool,
+    pub(crate) lock_seconds: Option<u64>,
     pub(crate) explicit_quorum: bool,
     pub(crate) level_3: Vec<NodeId>,
     pub(crate) level_4: Vec<NodeId>,
@@ -127,6 +129,9 @@ impl Directives {
             ["partitioned"] => self.partitioned = true,
             ["mix"] => self.mix = true,
             ["locks"] => self.locks = true,
+            ["locks", seconds] => {
+                (self.locks, self.lock_seconds) = (true, Some(seconds.parse().ok()?));
+            }
             ["chain"] => self.chain = true,
             ["explicit-quorum"] => self.explicit_quorum = true,
             ["level-4", node] => self.level_4.push(node.parse().ok()?),

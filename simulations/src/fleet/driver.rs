@@ -14,6 +14,7 @@ use hoarder_proto::member::{self, Action, Found, Freshness, Load};
 use hoarder_proto::registry::{Registry, registry_id};
 use hoarder_proto::wire::{Answer, Frame};
 use hoarder_proto::{Controller, Input, Moment, Output, PeerId, StoreId};
+use kvdb_proto::clock::internal::Resumed;
 use kvdb_proto::health::internal::{Impact, Impairment};
 
 use super::monitor::Observed;
@@ -208,6 +209,13 @@ impl World {
             now,
         );
         self.set_level(id, opening > 1, &mut controller);
+        if let Some(saved) = self.nodes.get(id).map(|it| it.clock.resumed(self.now)) {
+            let has_time =
+                |it: &NodeId| self.controller(*it).is_some_and(Controller::is_time_agreed);
+            self.fleet.locks.had_outage |=
+                matches!(saved, Resumed::Estimated(..)) && !self.fleet.members.iter().any(has_time);
+            hoarder_proto::internal::resume_time(&mut controller, saved, now);
+        }
         if self.fleet.draining.contains(&id) {
             controller.handle(Input::Drain(true), now);
         }
@@ -543,8 +551,12 @@ impl World {
     ) -> Option<T> {
         let now = self.since_start(id).duration();
         let wall_ms = self.wall_ms(id);
+        let clock = self.nodes.get(id)?.clock;
+        let time = clock.time.current(clock.reading(self.now));
         let machine = &mut self.member_mut(id)?.machine;
-        machine.observe_clock(wall_ms, now);
+        hoarder_proto::internal::observe_clocks(machine.controller_mut(), wall_ms, now, || {
+            (time, now)
+        });
         machine.controller_mut().notice_pause(now);
         let result = call(machine, now);
         while let Some(Member { machine, .. }) = self.member_mut(id) {
@@ -671,12 +683,14 @@ impl World {
 
     fn set_time(&mut self, id: NodeId, time: FleetTime) {
         let is_doubted = self.controller(id).is_none_or(|it| !it.is_time_agreed());
-        if let Some(node) = self.nodes.get_mut(id) {
+        let terms = self.controller(id).map(hoarder_proto::internal::time_terms);
+        if let Some((node, terms)) = self.nodes.get_mut(id).zip(terms) {
             let reading = node.clock.reading(self.now);
             if is_doubted {
-                node.clock.time.doubt(time.reference, reading);
+                node.clock.time.doubt(time.reference, terms, reading);
             } else {
-                node.clock.time.set(time.reference, reading);
+                node.clock.time.set(time.reference, terms, reading);
+                node.clock.save(self.now);
             }
         }
         if let Some(member) = self.member_mut(id) {

@@ -38,9 +38,11 @@ impl World {
                 continue;
             };
             if let Some((time, node)) = self.ask_time(id, member).zip(self.nodes.get_mut(id)) {
-                node.clock
-                    .time
-                    .set(Some(time), node.clock.reading(self.now));
+                node.clock.time.set(
+                    Some(time),
+                    kvdb_proto::clock::internal::Terms::default(),
+                    node.clock.reading(self.now),
+                );
             }
             match self.poll_standing(id, member) {
                 Some(Standing::Unknown) => _ = self.grant_edge(member),

@@ -1,5 +1,5 @@
 //! The `locks` directive: clients compete for a lock, an edge replica keeps a session alive, and node 0's clock keeps changing.
-//! Lifetimes are checked against real time.
+//! Sometimes all clocks are set at once. Lifetimes are checked against real time.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,6 @@ const TTL_MS: u64 = 3_000;
 /// The permitted error of a lifetime: a slow round trip.
 const SLACK_MS: u64 = 250;
 const SHORTEST: Time = Time::ms(TTL_MS - SLACK_MS);
-const LONGEST: Time = Time::ms(TTL_MS + SLACK_MS);
 const CLOCK_ERRORS_MS: [i64; 8] = [
     0,
     1_000,
@@ -50,16 +49,19 @@ pub(crate) struct Locks {
     /// The end of the session's acknowledged lifetime.
     session_until: Time,
     clock_error_ms: i64,
+    shared_error_ms: i64,
+    /// No member has kept the time through a power failure, so values may live longer.
+    pub(crate) had_outage: bool,
 }
 
 impl Locks {
-    fn granted(&mut self, dot: Dot, began: Time, now: Time) -> Result<(), String> {
+    fn granted(&mut self, dot: Dot, began: Time, ttl_ms: u64, now: Time) -> Result<(), String> {
         let grant = self.grants.entry(dot).or_insert(Grant {
             confirmed: now,
             safe_until: Time::ZERO,
-            over_at: began + LONGEST,
+            over_at: began + Time::ms(ttl_ms + SLACK_MS),
         });
-        grant.safe_until = began + SHORTEST;
+        grant.safe_until = began + Time::ms(ttl_ms - SLACK_MS);
         let (from, to) = (grant.confirmed, grant.safe_until);
         let mut others = self.grants.iter().filter(|it| *it.0 != dot);
         match others.find(|(_, it)| it.confirmed.max(from) < it.safe_until.min(to)) {
@@ -70,6 +72,13 @@ impl Locks {
 }
 
 impl World {
+    fn lock_ttl_ms(&self) -> u64 {
+        self.fleet
+            .directives
+            .lock_seconds
+            .map_or(TTL_MS, |it| it.max(1) * 1_000)
+    }
+
     /// Turns a call into an attempt to take or renew the lock, if its member knows the time.
     pub(super) fn use_lock(&mut self, node: NodeId, asked: &mut Asked) -> Option<()> {
         let locks = &mut self.fleet.locks;
@@ -78,9 +87,17 @@ impl World {
             let step = error - std::mem::replace(&mut locks.clock_error_ms, error);
             self.nodes.first_mut()?.clock.step(self.now, step);
         }
+        if self.random.below(30) == 0 {
+            let error = *self.random.pick(&CLOCK_ERRORS_MS)? * 15;
+            let step = error - std::mem::replace(&mut locks.shared_error_ms, error);
+            self.nodes
+                .iter_mut()
+                .for_each(|it| it.clock.step(self.now, step));
+            self.count("all_clocks_set");
+        }
         self.member(node).filter(|it| !it.is_time_disputed)?;
         let time = self.nodes.get(node)?.clock.trusted(self.now)?;
-        let locks = &mut self.fleet.locks;
+        let (ttl_ms, locks) = (self.lock_ttl_ms(), &mut self.fleet.locks);
         // Owners sometimes vanish, so that the lock expires.
         let owned = locks
             .owners
@@ -88,10 +105,10 @@ impl World {
             .filter(|_| self.random.below(5) > 0);
         let action = match owned.and_then(|dot| locks.grants.get_mut(&dot)) {
             Some(grant) => {
-                grant.over_at = self.now + LONGEST;
-                Action::Touch(Lifetime::For(TTL_MS))
+                grant.over_at = self.now + Time::ms(ttl_ms + SLACK_MS);
+                Action::Touch(Lifetime::For(ttl_ms))
             }
-            None => Action::Put(asked.number.to_string().into(), Lifetime::For(TTL_MS)),
+            None => Action::Put(asked.number.to_string().into(), Lifetime::For(ttl_ms)),
         };
         let mut op = WriteOp::new(Key::parse("/lock").ok()?, action);
         op.condition = Some(owned.map_or(Condition::IfAbsent, Condition::IfMatch));
@@ -107,21 +124,23 @@ impl World {
         code: Code,
         answer: &Answer,
     ) -> Option<()> {
-        let (locks, now) = (&mut self.fleet.locks, self.now);
+        let (ttl_ms, locks, now) = (self.lock_ttl_ms(), &mut self.fleet.locks, self.now);
         let (began, renews) = *locks.calls.get(&asked.number)?;
         let (event, verdict) = match (code, Refusal::decode(answer.payload.clone())) {
             (Code::Done, _) => {
                 let dot = renews.or(answer.dot)?;
                 locks.owners.insert(asked.client, dot);
                 let event = renews.map_or("locks_taken", |_| "locks_renewed");
-                (event, locks.granted(dot, began, now))
+                (event, locks.granted(dot, began, ttl_ms, now))
             }
             (Code::Refused, Ok(Refusal::Write(WriteRefusal::Condition { current, .. }))) => {
                 let dot = renews.or(current)?;
                 let grant = locks.grants.get(&dot)?;
                 let verdict = match renews {
                     Some(_) if now < grant.safe_until => Err(format!("{dot} lost the lock early")),
-                    None if began > grant.over_at => Err(format!("{dot} kept the lock too long")),
+                    None if began > grant.over_at && !locks.had_outage => {
+                        Err(format!("{dot} kept the lock too long"))
+                    }
                     _ => Ok(()),
                 };
                 ("locks_refused", verdict)

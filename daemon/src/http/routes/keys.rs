@@ -22,9 +22,11 @@ use crate::http::response::{NDJSON, SERVED_BY, etag, json, json_list, presized, 
 use crate::http::route::{KEY, Route, route};
 use crate::limits::{MAX_BATCH_BODY_BYTES, MAX_TTL_MS, MAX_VALUE_BYTES};
 use crate::problem::{Code, Problem};
+use crate::service::node;
 use crate::service::read::ReadResult;
 use crate::service::receipt::{Form, Receipt};
 use crate::service::write::{WriteProblem, parse_durability};
+use kvdb::internal::Offset;
 
 const SEEN: Param = param("seen", Text, "Comma-separated dots to replace");
 const TTL: Param = param("ttl_ms", Number(1, MAX_TTL_MS), "Time to live").or_header("kvdb-ttl-ms");
@@ -106,11 +108,11 @@ pub(super) async fn get(call: Call) -> ReadResult<Result<Response, Problem>> {
         let absent = || Problem::new(Code::KeyNotFound, format!("key {key} not found"));
         let entry = entry.ok_or_else(absent)?;
         conditions::check_read(&call.headers, entry.dot)?;
-        Ok(value(entry, &call.headers))
+        Ok(value(entry, &call.headers, node::offset(&call.caller)))
     }))
 }
 
-fn value(entry: Entry, request: &HeaderMap) -> Response {
+fn value(entry: Entry, request: &HeaderMap, offset: Offset) -> Response {
     let dot = text_header(entry.dot);
     let text = dot.to_str().unwrap_or_default();
     let mut response = if conditions::is_cached(request, text) {
@@ -123,8 +125,8 @@ fn value(entry: Entry, request: &HeaderMap) -> Response {
     headers.insert(DOT, dot);
     headers.insert(STAMP, text_header(entry.stamp));
     headers.insert(SIBLINGS, text_header(entry.siblings));
-    if let Some(expiry) = entry.expiry {
-        headers.insert(EXPIRES_AT, text_header(expiry.unix_ms()));
+    if let Some(expiry) = offset.shown(entry.expiry) {
+        headers.insert(EXPIRES_AT, text_header(expiry));
     }
     response
 }

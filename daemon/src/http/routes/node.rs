@@ -28,7 +28,10 @@ pub(super) fn all() -> Vec<Route> {
 /// Succeeds while the process runs.
 #[utoipa::path(get, path = "/healthz", responses((status = 200, body = String, headers(("kvdb-time-ms" = u64)))))]
 async fn health(call: Call) -> ([(&'static str, u64); 1], &'static str) {
-    ([("kvdb-time-ms", node::time(&call.caller).0)], "alive\n")
+    (
+        [("kvdb-time-ms", node::shown_time(&call.caller))],
+        "alive\n",
+    )
 }
 
 /// Succeeds if the node accepts writes and has caught up.

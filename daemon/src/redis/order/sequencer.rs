@@ -188,7 +188,10 @@ impl Sequencer {
         let time = transaction.time(TIME_WAIT).await;
         let mut space = Workspace::new(
             keys.iter().zip(&found.entries),
-            time.unwrap_or_else(|| node::time(caller)),
+            (
+                time.unwrap_or_else(|| node::time(caller)),
+                node::offset(caller),
+            ),
         );
         let is_costly = jobs.iter().any(|it| it.is_costly());
         let work = move || {

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use crdt::mutation::Defect;
 use crdt::{DatabaseId, DatabaseName, Key, WallTime};
 use kvdb_proto::PeerId;
+use kvdb_proto::clock::internal::{Resumed, Terms};
 use kvdb_proto::replication::access::AccessRules;
 
 use super::calls::forwarding_order;
@@ -44,8 +45,12 @@ impl Controller {
         self.cx.local.level = level;
     }
 
-    pub(crate) fn admitted_by(&mut self, issuer: PeerId) {
-        self.cx.clock.await_verdict_of(issuer);
+    pub(crate) fn resume_time(&mut self, resumed: Resumed, now: Moment) {
+        self.cx.clock.resume(resumed, now);
+    }
+
+    pub(crate) fn time_terms(&self) -> Terms {
+        self.cx.clock.terms()
     }
 
     pub(crate) fn races(&self) -> &BTreeSet<&'static str> {

@@ -33,7 +33,6 @@ pub fn report_impairments(
             kvdb_proto::health::Reason::DiskFault => "writes do not reach the disk".to_owned(),
             _ => "cannot catch up with a read quorum; check its disk and links".to_owned(),
         }),
-        cx.clock.problem().filter(|_| cx.clock.is_disputed()),
     ];
     report.extend(
         problems

@@ -1,16 +1,14 @@
-//! Collects the samples for the fleet's time, and searches for the lifetimes that count from a challenged one.
+//! Collects the samples for the fleet's time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crdt::{DatabaseId, WallTime};
+use crdt::WallTime;
 use kvdb_proto::PeerId;
 
 use super::context::{Context, Rpc, SOURCES};
 use crate::Moment;
-use crate::agreement::{Done, Kind, Outcome};
-use crate::registry::EXPIRY_LEVEL;
-use crate::routing::Calls;
+use crate::registry::{EXPIRY_LEVEL, VOTERS_LEVEL};
 use crate::wire::{Standing, TimeMessage, TimeReport};
 
 /// Time between requests while this member lacks the time.
@@ -20,8 +18,6 @@ const RETRY: Duration = Duration::from_millis(250);
 pub(super) struct Timekeeping {
     /// When each source was last asked.
     asked: BTreeMap<PeerId, Moment>,
-    /// The inspection in progress, and the copies that remain.
-    search: Option<(u64, Vec<DatabaseId>)>,
 }
 
 /// Whether a member shows its clock only in heartbeats.
@@ -40,13 +36,7 @@ impl Timekeeping {
         };
         let live = cx.membership.live().iter();
         let responds = |it: &&PeerId| cx.links.is_responsive(it) && !is_outdated(cx, it);
-        let awaited = cx
-            .clock
-            .awaited()
-            .filter(|it| cx.is_reachable(it))
-            .filter(responds);
-        let sources = live.filter(responds).take(SOURCES).chain(awaited);
-        let sources: Vec<PeerId> = sources.copied().collect();
+        let sources: Vec<PeerId> = live.filter(responds).take(SOURCES).copied().collect();
         self.asked.retain(|_, at| now < *at + interval);
         for peer in sources {
             if peer != cx.me && !self.asked.contains_key(&peer) {
@@ -54,36 +44,6 @@ impl Timekeeping {
                 let request = TimeMessage::Request(cx.out.begin_rpc(Rpc::Time(now)));
                 cx.send_body(peer, cx.registry_id, request.encode());
             }
-        }
-    }
-
-    /// Starts the search if the time is challenged. An offline edge replica may have lifetimes that no member knows.
-    pub(super) fn search(
-        &mut self,
-        cx: &mut Context,
-        calls: &Calls,
-        copies: impl Iterator<Item = DatabaseId>,
-    ) {
-        if cx.clock.is_challenged() && self.search.is_none() {
-            let is_used = calls.any_sets_expiry() || cx.edge_replicas().next().is_some();
-            self.inspect_next(cx, is_used, copies.collect());
-        }
-    }
-
-    /// Returns whether the task belongs to the search. A copy that cannot be read may have lifetimes.
-    pub(super) fn task_done(&mut self, cx: &mut Context, done: &Done) -> bool {
-        let Some((_, rest)) = self.search.take_if(|it| it.0 == done.id) else {
-            return false;
-        };
-        let has_none = matches!(&done.outcome, Outcome::Inspected(found) if found.expiry.is_none());
-        self.inspect_next(cx, !has_none, rest);
-        true
-    }
-
-    fn inspect_next(&mut self, cx: &mut Context, is_used: bool, mut rest: Vec<DatabaseId>) {
-        match rest.pop().filter(|_| !is_used && cx.clock.is_challenged()) {
-            Some(database) => self.search = Some((cx.out.task(database, Kind::Inspect), rest)),
-            None => cx.clock.searched(is_used, cx.last),
         }
     }
 
@@ -96,7 +56,12 @@ impl Timekeeping {
 pub(super) fn receive(cx: &mut Context, from: PeerId, message: TimeMessage, now: Moment) {
     match message {
         TimeMessage::Request(id) => {
-            if let Some(report) = cx.clock.report(now) {
+            if let Some(mut report) = cx.clock.report(now) {
+                let is_older = cx
+                    .registry
+                    .protocol(&from)
+                    .is_some_and(|it| it < VOTERS_LEVEL);
+                report.holdback.take_if(|_| is_older);
                 cx.send_body(
                     from,
                     cx.registry_id,
@@ -119,8 +84,9 @@ pub(super) fn heartbeat(cx: &mut Context, from: PeerId, system: WallTime, now: M
         let report = TimeReport {
             system,
             time: system,
-            standing: Standing::Guess,
+            standing: Standing::Unsaved,
             is_agreed: false,
+            holdback: None,
         };
         cx.clock.sample(from, report, now, now);
         cx.review_clock(now);

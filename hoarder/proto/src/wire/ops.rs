@@ -62,11 +62,6 @@ pub fn decode_write(bytes: Bytes) -> Result<Vec<WriteOp>, WireError> {
     Ok(List("ops", MAX_BLOCK_OPS, Op(WallTime(0))).decode(bytes)?)
 }
 
-/// Whether an encoded write gives a value a lifetime.
-pub(crate) fn sets_expiry(write: &Bytes) -> bool {
-    decode_write(write.clone()).is_ok_and(|ops| ops.iter().any(|it| it.action.sets_expiry()))
-}
-
 fn write_op(op: &WriteOp, now: WallTime, out: &mut Writer) {
     out.array(FIELDS + usize::from(op.if_expiry.is_some()));
     Standard.write(&op.key, out);

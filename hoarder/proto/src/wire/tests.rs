@@ -387,8 +387,9 @@ fn call_bodies_keep_their_bytes() {
     let report = TimeReport {
         system: WallTime(3),
         time: WallTime(4),
-        standing: Standing::Fixed,
+        standing: Standing::Measured,
         is_agreed: true,
+        holdback: None,
     };
     let all = [
         Message::Vote(vote).encode(),
@@ -401,6 +402,10 @@ fn call_bodies_keep_their_bytes() {
         TimeMessage::Response(1, report).encode(),
     ];
     assert_pinned(&all, "95d45a4851ba61e5");
+    let (until, lag_ms) = (WallTime(5), 6);
+    let holdback = Some(kvdb_proto::clock::internal::Holdback { until, lag_ms });
+    let held = TimeMessage::Response(1, TimeReport { holdback, ..report });
+    assert_eq!(Body::decode(held.encode()), Ok(Body::Time(held)));
     let merged = Message::Merged(vote.dot(), vote.configuration);
     assert_pinned(&[merged.encode()], "c89c9f9d26a700eb");
     assert_eq!(Body::decode(merged.encode()), Ok(Body::Agreement(merged)));

@@ -3,16 +3,23 @@
 use super::codec::{Messages as _, OneOf, messages};
 use bytes::Bytes;
 use crdt::WallTime;
+use kvdb_proto::clock::internal::Holdback;
 
-/// How far a member's time binds the others.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// What a member's time rests on, worst first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Standing {
     /// The member has only its system clock.
-    Guess,
-    /// It rests on one clock.
-    Provisional,
-    Fixed,
+    Unsaved,
+    /// A saved time, and the system clock since. At protocol level 4, a founder's unconfirmed time.
+    Estimated,
+    Measured,
 }
+
+const STANDING: OneOf<Standing> = OneOf(
+    "a standing",
+    &[Standing::Unsaved, Standing::Estimated, Standing::Measured],
+);
+const FLAG: OneOf<bool> = OneOf("a flag", &[false, true]);
 
 /// A member's clocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,6 +29,8 @@ pub(crate) struct TimeReport {
     pub(crate) standing: Standing,
     /// The member has the time, and no reason to doubt it.
     pub(crate) is_agreed: bool,
+    /// From protocol level 5.
+    pub(crate) holdback: Option<Holdback>,
 }
 
 /// A message with the id of its request.
@@ -33,11 +42,14 @@ pub(crate) enum TimeMessage {
 
 messages! { TimeMessage:
     7 (Self::Request(id)) [id: "an id"]
-    8 (Self::Response(id, TimeReport { system, time, standing, is_agreed })) [
-        id: "an id",
-        standing: OneOf("a standing", &[Standing::Guess, Standing::Provisional, Standing::Fixed]),
-        is_agreed: OneOf("a flag", &[false, true]),
-        system: "a clock", time: "a time"
+    8 (Self::Response(id, TimeReport { system, time, standing, is_agreed, holdback: None })) [
+        id: "an id", standing: STANDING, is_agreed: FLAG, system: "a clock", time: "a time"
+    ]
+    12 (Self::Response(id, TimeReport {
+        system, time, standing, is_agreed, holdback: Some(Holdback { until, lag_ms })
+    })) [
+        id: "an id", standing: STANDING, is_agreed: FLAG, system: "a clock", time: "a time",
+        until: "a time", lag_ms: "a lag"
     ]
 }
 

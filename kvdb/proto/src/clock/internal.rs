@@ -3,12 +3,19 @@
 //! **The rule.** The time advances with the boot clock, which nobody sets and which runs through a suspend. Lifetimes count from
 //! it only while nothing suggests that the boot clock has missed time.
 
-use crdt::WallTime;
+use std::time::Duration;
+
+use crdt::limits::MAX_UINT;
+use crdt::{Expiry, WallTime};
 
 use crate::limits::CLOCK_TOLERANCE_MS;
 
+/// While values are expiring, the saved time is never older than this.
+pub const SAVED_AGE: Duration = Duration::from_secs(2);
 /// If the system clock gains this much on the boot clock, either it was set or a virtual machine was paused.
 const JUMP_MS: u64 = 1_000;
+/// A saved time that is further off is saved again.
+const DRIFT_MS: u64 = 100;
 
 /// The machine's clocks at one moment.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -19,6 +26,69 @@ pub struct Reading {
     pub boot_us: u64,
 }
 
+/// How many milliseconds the system clocks are ahead of the fleet's time. Converts the absolute times that clients give and see.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Offset(pub i64);
+
+impl Offset {
+    /// The Unix milliseconds of a fleet's time.
+    pub fn to_system(self, time: u64) -> u64 {
+        time.saturating_add_signed(self.0).min(MAX_UINT)
+    }
+
+    /// The inverse of [`Self::to_system`].
+    pub fn to_fleet(self, unix_ms: u64) -> u64 {
+        Self(self.0.saturating_neg()).to_system(unix_ms)
+    }
+
+    /// The expiry that a client sees.
+    pub fn shown(self, expiry: Option<Expiry>) -> Option<u64> {
+        expiry.map(|it| self.to_system(it.unix_ms()).max(1))
+    }
+
+    /// The expiry that is stored for a client's.
+    pub fn stored(self, given: Expiry) -> Expiry {
+        Expiry::at_unix_ms(self.to_fleet(given.unix_ms()).max(1)).unwrap_or(given)
+    }
+}
+
+/// Holds back expiry after an outage whose length is only an estimate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Holdback {
+    /// Its end, by the fleet's time.
+    pub until: WallTime,
+    /// The part of the estimate that no monotonic clock has measured.
+    pub lag_ms: u64,
+}
+
+/// How a node uses the fleet's time.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Terms {
+    /// See [`Offset`].
+    pub offset: Offset,
+    /// See [`Holdback`].
+    pub holdback: Option<Holdback>,
+}
+
+impl Terms {
+    /// The time by which values have expired.
+    pub fn passed(&self, time: WallTime) -> WallTime {
+        let holdback = self.holdback.filter(|it| time < it.until);
+        WallTime(time.0.saturating_sub(holdback.map_or(0, |it| it.lag_ms)))
+    }
+}
+
+/// What a member knows of the fleet's time at its start.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Resumed {
+    /// It has no saved time. A restored backup can have an offset.
+    Unsaved(Offset),
+    /// The boot clock has measured the time since the save.
+    Measured(WallTime, Terms),
+    /// The machine has restarted. The system clock gives this estimate; the holdback reaches down to the saved time.
+    Estimated(WallTime, Terms),
+}
+
 /// The fleet's time at one reading.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Anchor {
@@ -26,9 +96,36 @@ pub struct Anchor {
     pub time: WallTime,
     /// The machine's clocks at that time.
     pub at: Reading,
+    /// The terms at that time.
+    pub terms: Terms,
 }
 
 impl Anchor {
+    /// Continues a member's saved time.
+    pub fn resume(&self, is_same_boot: bool, now: Reading) -> Resumed {
+        if is_same_boot {
+            return Resumed::Measured(WallTime(self.by_boot_clock(now)), self.terms);
+        }
+        let estimate = self.by_system_clock(now).max(self.time.0).min(MAX_UINT);
+        let holdback = Some(Holdback {
+            until: WallTime(MAX_UINT),
+            lag_ms: estimate.saturating_sub(self.terms.passed(self.time).0),
+        });
+        Resumed::Estimated(
+            WallTime(estimate),
+            Terms {
+                holdback,
+                ..self.terms
+            },
+        )
+    }
+
+    /// Whether a restart would continue from both in the same way. Not if a clock was set between them.
+    pub fn predicts(&self, later: &Self) -> bool {
+        let times = [self.by_boot_clock(later.at), self.by_system_clock(later.at)];
+        self.terms == later.terms && times.iter().all(|it| it.abs_diff(later.time.0) <= DRIFT_MS)
+    }
+
     fn by_boot_clock(&self, now: Reading) -> u64 {
         let elapsed_ms = now.boot_us.saturating_sub(self.at.boot_us) / 1_000;
         self.time.0.saturating_add(elapsed_ms)
@@ -42,8 +139,8 @@ impl Anchor {
     /// The later time that the system clock suggests. One that was set to the fleet's time suggests none.
     fn jumped_to(&self, now: Reading) -> Option<WallTime> {
         let (time, later) = (self.by_boot_clock(now), self.by_system_clock(now));
-        let has_jumped =
-            later.saturating_sub(time) > JUMP_MS && now.system.0.abs_diff(time) > JUMP_MS;
+        let error = now.system.0.abs_diff(self.terms.offset.to_system(time));
+        let has_jumped = later.saturating_sub(time) > JUMP_MS && error > JUMP_MS;
         has_jumped.then_some(WallTime(later))
     }
 }
@@ -58,60 +155,88 @@ pub struct NodeTime {
 }
 
 impl NodeTime {
-    /// Continues from a saved anchor. Across a reboot only the system clock shows the downtime, and it is believed if it was right
-    /// and has not gone back.
-    pub fn resume(saved: Anchor, is_same_boot: bool, now: Reading) -> Self {
-        let was_right = saved.time.0.abs_diff(saved.at.system.0) <= CLOCK_TOLERANCE_MS;
-        let time = WallTime(saved.by_system_clock(now))
-            .min(now.system)
-            .max(saved.time);
+    /// Continues an edge replica's saved time. Across a reboot only the system clock shows the downtime. It is believed if it was
+    /// right, has not gone back, and `has_battery`; without one it may have resumed where it stopped.
+    pub fn resume(saved: Anchor, is_same_boot: bool, has_battery: bool, now: Reading) -> Self {
+        let offset = saved.terms.offset;
+        let error = offset.to_system(saved.time.0).abs_diff(saved.at.system.0);
+        let is_believed =
+            has_battery && error <= CLOCK_TOLERANCE_MS && now.system >= saved.at.system;
+        let time = saved
+            .by_system_clock(now)
+            .min(offset.to_fleet(now.system.0));
+        let time = WallTime(time).max(saved.time);
         Self {
             anchor: Some(if is_same_boot {
                 saved
             } else {
-                Anchor { time, at: now }
+                Anchor {
+                    time,
+                    at: now,
+                    ..saved
+                }
             }),
             floor: saved.time,
-            is_doubted: !(is_same_boot || was_right && now.system >= saved.at.system),
+            is_doubted: !(is_same_boot || is_believed),
         }
     }
 
     /// Adopts the fleet's time, or the system clock's.
-    pub fn set(&mut self, time: Option<WallTime>, now: Reading) {
+    pub fn set(&mut self, time: Option<WallTime>, terms: Terms, now: Reading) {
         let is_small =
             |old: &WallTime| time.is_some_and(|new| old.0.abs_diff(new.0) <= CLOCK_TOLERANCE_MS);
         let floor = self.anchor.and(self.trusted(now)).filter(is_small);
         *self = Self {
-            anchor: time.map(|time| Anchor { time, at: now }),
+            anchor: time.map(|time| Anchor {
+                time,
+                at: now,
+                terms,
+            }),
             floor: floor.unwrap_or_default(),
             is_doubted: false,
         };
     }
 
     /// Refuses lifetimes until the next [`Self::set`]. A node that never had the fleet's time uses `guess` meanwhile.
-    pub fn doubt(&mut self, guess: Option<WallTime>, now: Reading) {
+    pub fn doubt(&mut self, guess: Option<WallTime>, terms: Terms, now: Reading) {
         if self.floor == WallTime(0) {
-            self.set(guess, now);
+            self.set(guess, terms, now);
         }
         self.is_doubted = true;
     }
 
-    /// The time for stamps and expiry.
-    pub fn now(&self, now: Reading) -> WallTime {
+    /// The terms in force.
+    pub fn terms(&self) -> Terms {
+        self.anchor.map(|it| it.terms).unwrap_or_default()
+    }
+
+    /// The time that a lifetime would count from.
+    pub fn current(&self, now: Reading) -> WallTime {
         let time = self.anchor.map(|it| WallTime(it.by_boot_clock(now)));
         time.unwrap_or(now.system).max(self.floor)
+    }
+
+    /// The time for stamps and expiry.
+    pub fn now(&self, now: Reading) -> WallTime {
+        self.terms().passed(self.current(now))
     }
 
     /// The latest time that may be right.
     pub fn latest(&self, now: Reading) -> WallTime {
         let jumped = self.anchor.and_then(|it| it.jumped_to(now));
-        jumped.unwrap_or_default().max(self.now(now))
+        jumped.unwrap_or_default().max(self.current(now))
     }
 
     /// The time, if a lifetime may count from it.
     pub fn trusted(&self, now: Reading) -> Option<WallTime> {
-        let time = self.now(now);
+        let time = self.current(now);
         (!self.is_doubted && self.latest(now) == time).then_some(time)
+    }
+
+    /// What to save; nothing if the time is in doubt, or the system clock's.
+    pub fn to_save(&self, at: Reading) -> Option<Anchor> {
+        let (time, terms) = (self.trusted(at)?, self.anchor?.terms);
+        Some(Anchor { time, at, terms })
     }
 }
 
@@ -135,7 +260,7 @@ mod tests {
 
     fn synced(error: i64) -> NodeTime {
         let mut node = NodeTime::default();
-        node.set(Some(time(0)), reading(error, 0));
+        node.set(Some(time(0)), Terms::default(), reading(error, 0));
         node
     }
 
@@ -160,26 +285,28 @@ mod tests {
     #[test]
     fn small_correction_holds_the_time_still() {
         let mut node = synced(0);
-        node.set(Some(time(900)), reading(1_000, 1_000));
+        node.set(Some(time(900)), Terms::default(), reading(1_000, 1_000));
         let times = [1_000, 1_050, 1_200].map(|ms| node.now(reading(ms, ms)));
         assert_eq!(times, [1_000, 1_000, 1_100].map(time));
     }
 
     #[test]
     fn restart_trusts_only_a_plausible_clock() {
-        for (error, is_same_boot, system, trusted) in [
-            (0, true, -HOUR, true),
-            (0, true, 2 * HOUR, false),
-            (0, false, HOUR, true),
-            (0, false, -1, false),
-            (HOUR, false, 2 * HOUR, false),
+        for (error, is_same_boot, has_battery, system, trusted) in [
+            (0, true, false, -HOUR, true),
+            (0, true, true, 2 * HOUR, false),
+            (0, false, true, HOUR, true),
+            (0, false, false, 1_000, false),
+            (0, false, true, -1, false),
+            (HOUR, false, true, 2 * HOUR, false),
         ] {
             let saved = Anchor {
                 time: time(0),
                 at: reading(error, 0),
+                terms: Terms::default(),
             };
             let now = reading(system, HOUR);
-            let node = NodeTime::resume(saved, is_same_boot, now);
+            let node = NodeTime::resume(saved, is_same_boot, has_battery, now);
             assert_eq!(node.trusted(now), trusted.then_some(time(HOUR)));
             assert!(node.now(now) >= saved.time);
         }

@@ -36,7 +36,7 @@ pub mod internal {
     pub use super::gaps::{Gaps, IndexBound};
     pub use super::replicas::writable_replicas;
     pub use super::requests::awaited;
-    pub use super::schedule::{assume_steady_time, replicas_consulted, scan};
+    pub use super::schedule::{assume_steady_time, first_expiry, replicas_consulted, scan};
 }
 
 /// Whether this node is responsible for deleting a database's expired values. One of the connected nodes that have it open

@@ -132,6 +132,11 @@ pub fn replicas_consulted(machine: &mut CleanupMachine, replicas: Vec<(PeerId, O
     }
 }
 
+/// The earliest expiry that a scan has found.
+pub fn first_expiry(scanned: &Scanned) -> Option<Expiry> {
+    scanned.first_expiry
+}
+
 /// For tests: lets request records age as if the node had been running until `now`.
 pub fn assume_steady_time(machine: &mut CleanupMachine, now: WallTime) {
     machine.steady = requests::SteadyTime::until(now);

@@ -21,6 +21,7 @@ use crate::clock::wall_time;
 use crate::shards::markers::{CHECKPOINT, remove_checkpoint};
 use crate::shards::{Shard, Shards, identity};
 use crate::store::STORE_FORMAT;
+use kvdb_proto::clock::internal::Offset;
 
 pub use kvdb_proto::format::manifest::BACKUP_FORMAT;
 use kvdb_proto::format::manifest::{Hash, Manifest, StoredFile, StoredShard};
@@ -177,7 +178,7 @@ fn info(number: u64, manifest: &Manifest) -> BackupInfo {
 /// Backs up all data directories. Blocks the thread.
 pub(crate) fn back_up(
     shards: &Shards,
-    peer: PeerId,
+    (peer, offset): (PeerId, Offset),
     to: &Path,
     keep: usize,
     told: &mut dyn FnMut(BackupProgress) -> Result<(), BackupError>,
@@ -200,7 +201,7 @@ pub(crate) fn back_up(
     super::peer_addresses::copy_to_store(shards);
     let mut views = Vec::new();
     for shard in shards.all() {
-        views.push((shard, View::open(shard)?));
+        views.push((shard, View::open(shard, offset)?));
     }
     let of = views
         .iter()
@@ -253,7 +254,7 @@ struct View {
 }
 
 impl View {
-    fn open(shard: &Shard) -> Result<Self, BackupError> {
+    fn open(shard: &Shard, offset: Offset) -> Result<Self, BackupError> {
         let path = shard.directory.join(CHECKPOINT);
         remove_checkpoint(&path).map_err(failed(&path))?;
         // The links would otherwise expose the files of a private store.
@@ -271,6 +272,7 @@ impl View {
                     cause: error.to_string(),
                 },
             })?;
+        crate::clock::saved::back_up_offset(&path, offset).map_err(failed(&path))?;
         for entry in fs::read_dir(&path).map_err(failed(&path))? {
             let entry = entry.map_err(failed(&path))?;
             let len = entry.metadata().map_err(failed(&path))?.len();

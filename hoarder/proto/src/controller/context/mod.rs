@@ -348,8 +348,6 @@ impl Context {
             is_alone: self.membership.live().len() <= 1,
             sample_age: self.time_interval() * 3,
         };
-        self.clock
-            .retain_members(|it| self.membership.is_member(it));
         self.clock.review(census, now);
     }
 

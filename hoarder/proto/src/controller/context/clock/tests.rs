@@ -1,21 +1,29 @@
-//! A model of the fleet's time: three real clock machines under every short sequence of faults. Only member 0's system clock is
-//! ever wrong, and at most one member is down.
+//! A model of the fleet's time: real clock machines under every short sequence of faults, of one member or of all at once.
+
+use kvdb_proto::clock::internal::{Anchor, NodeTime, Reading};
 
 use super::*;
 
 const EPOCH_MS: i64 = 1 << 40;
-const YEAR_MS: i64 = 365 * 86_400_000;
+const HOUR_MS: i64 = 3_600_000;
+const YEAR_MS: i64 = 365 * 24 * HOUR_MS;
 const ROUND_TRIP_MS: i64 = 4;
-const ERRORS: [i64; 7] = [0, 1_000, -1_000, 50_000, -50_000, YEAR_MS, -YEAR_MS];
+/// Each handover can lose a round trip, and the system clocks slew the time by 1 ms a second.
+const SLACK_MS: i64 = 30;
+const ERRORS: [i64; 7] = [0, 1_000, -1_000, 60_000, -60_000, YEAR_MS, -YEAR_MS];
+
+/// The members that a fault affects: one, or all.
+type Victims = Option<usize>;
 
 #[derive(Debug, Clone, Copy)]
 enum Fault {
-    SetClock(i64),
+    SetClock(Victims, i64),
     /// Starts the member that is down, and stops this one.
     Stop(Option<usize>),
-    Restart(usize),
-    Suspend(usize, i64),
-    SuspendAll(i64),
+    Restart(Victims),
+    /// The machine is off for this long.
+    Reboot(Victims, i64),
+    Suspend(Victims, i64),
     /// Restarts a member while the others are paused.
     PauseAndRestart(usize),
 }
@@ -23,10 +31,36 @@ enum Fault {
 struct Member {
     id: PeerId,
     clock: FleetClock,
+    time: NodeTime,
+    saved: Option<Anchor>,
     error: i64,
-    has_lifetimes: bool,
-    /// The real time at which the monotonic clock was zero.
+    /// The real times at which the monotonic clock and the boot clock were zero.
     origin: i64,
+    booted: i64,
+}
+
+impl Member {
+    fn read(&self, real: i64) -> (Reading, Moment) {
+        let reading = Reading {
+            system: WallTime((real + self.error).unsigned_abs()),
+            boot_us: (real - self.booted).unsigned_abs() * 1_000,
+        };
+        (
+            reading,
+            Moment::from_millis((real - self.origin).unsigned_abs()),
+        )
+    }
+
+    fn restart(&mut self, real: i64, is_same_boot: bool) {
+        (self.clock, self.time, self.origin) = (FleetClock::default(), NodeTime::default(), real);
+        if !is_same_boot {
+            self.booted = real;
+        }
+        if let Some(saved) = self.saved {
+            let resumed = saved.resume(is_same_boot, self.read(real).0);
+            self.clock.resume(resumed, Moment::ZERO);
+        }
+    }
 }
 
 struct Model {
@@ -37,9 +71,10 @@ struct Model {
 
 impl Model {
     fn new(errors: &[i64]) -> Self {
+        let (members, down) = (Vec::new(), None);
         let mut model = Self {
-            members: Vec::new(),
-            down: None,
+            members,
+            down,
             real: EPOCH_MS,
         };
         for error in errors {
@@ -49,16 +84,18 @@ impl Model {
     }
 
     fn add(&mut self, error: i64) {
-        let (id, clock, origin) = (PeerId::random(), FleetClock::default(), self.real);
         self.members.push(Member {
-            id,
-            clock,
+            id: PeerId::random(),
+            clock: FleetClock::default(),
+            time: NodeTime::default(),
+            saved: None,
             error,
-            has_lifetimes: false,
-            origin,
+            origin: self.real,
+            booted: self.real,
         });
     }
 
+    /// Does what a driver does for each event.
     fn wake(&mut self, at: usize) -> (&mut FleetClock, Moment) {
         let census = Census {
             members: self.members.len(),
@@ -66,16 +103,22 @@ impl Model {
             sample_age: Duration::from_secs(3),
         };
         let member = &mut self.members[at];
-        let now = Moment::from_millis((self.real - member.origin).unsigned_abs());
-        member
-            .clock
-            .observe((self.real + member.error).unsigned_abs(), now);
-        member.clock.review(census, now);
-        member.clock.searched(member.has_lifetimes, now);
-        (&mut member.clock, now)
+        let (reading, now) = member.read(self.real);
+        let Member {
+            clock, time, saved, ..
+        } = member;
+        clock.observe(reading.system.0, now, || Some((time.current(reading), now)));
+        clock.review(census, now);
+        if clock.is_agreed() {
+            time.set(clock.time(now).reference, clock.terms(), reading);
+            *saved = time.to_save(reading);
+        } else {
+            time.doubt(clock.time(now).reference, clock.terms(), reading);
+        }
+        (clock, now)
     }
 
-    /// How far a member's time is ahead, unless it is disputed.
+    /// How far the time by which a member's values expire is ahead, unless it is disputed.
     fn error(&mut self, at: usize) -> Option<i64> {
         let (clock, now) = self.wake(at);
         let time = clock.at(now).filter(|_| !clock.is_disputed())?;
@@ -87,120 +130,201 @@ impl Model {
         let (id, asked) = (self.members[to].id, self.wake(from).1);
         self.real += ROUND_TRIP_MS / 2;
         let (clock, now) = self.wake(to);
-        let report = clock.report(now).unwrap();
+        let report = clock.report(now)?;
         self.real += ROUND_TRIP_MS / 2;
         let (clock, now) = self.wake(from);
         clock.sample(id, report, asked, now);
         self.error(from)
     }
 
-    /// Lets the members ask each other once a second. Returns their errors after each response, and at the end.
-    fn run(&mut self, seconds: usize) -> (Vec<i64>, Vec<Option<i64>>) {
-        let up: Vec<_> = (0..self.members.len())
-            .filter(|at| Some(*at) != self.down)
-            .collect();
-        let mut errors = Vec::new();
+    /// Lets the members ask each other once a second. Returns their errors after each response and at the end, when all must
+    /// have the time.
+    #[track_caller]
+    fn run(&mut self, seconds: usize) -> Vec<i64> {
+        let up = (0..self.members.len()).filter(|at| Some(*at) != self.down);
+        let (up, mut errors): (Vec<_>, _) = (up.collect(), Vec::new());
         for _ in 0..seconds {
             for &from in &up {
+                self.wake(from);
                 for &to in up.iter().filter(|to| **to != from) {
                     errors.extend(self.ask(from, to));
                 }
             }
             self.real += 1_000;
         }
-        (errors, up.into_iter().map(|at| self.error(at)).collect())
+        for at in up {
+            errors.push(self.error(at).expect("a member lacks the time"));
+        }
+        errors
     }
 
     fn inject(&mut self, fault: Fault) {
+        if let Fault::Reboot(_, ms) | Fault::Suspend(_, ms) = fault {
+            self.real += ms;
+        }
+        let real = self.real;
+        let mut each = |victims: Victims, change: &dyn Fn(&mut Member)| {
+            let all = self.members.iter_mut().enumerate();
+            all.filter(|it| victims.is_none_or(|at| at == it.0))
+                .for_each(|it| change(it.1));
+        };
         match fault {
-            Fault::SetClock(error) => self.members[0].error = error,
+            Fault::SetClock(victims, error) => each(victims, &|it| it.error = error),
+            Fault::Restart(victims) => each(victims, &|it| it.restart(real, true)),
+            Fault::Reboot(victims, _) => each(victims, &|it| it.restart(real, false)),
+            Fault::Suspend(victims, ms) => each(victims, &|it| it.origin += ms),
             Fault::Stop(next) => {
                 if let Some(at) = std::mem::replace(&mut self.down, next) {
-                    self.inject(Fault::Restart(at));
+                    self.inject(Fault::Restart(Some(at)));
                 }
-            }
-            Fault::Restart(at) => {
-                (self.members[at].clock, self.members[at].origin) =
-                    (FleetClock::default(), self.real);
-            }
-            Fault::Suspend(at, ms) => {
-                self.real += ms;
-                self.members[at].origin += ms;
             }
             Fault::PauseAndRestart(at) => {
                 self.real += 6_000;
-                self.inject(Fault::Restart(at));
-            }
-            Fault::SuspendAll(ms) => {
-                self.real += ms;
-                self.members.iter_mut().for_each(|it| it.origin += ms);
+                self.inject(Fault::Restart(Some(at)));
             }
         }
     }
 
     #[track_caller]
-    fn assert_ends_at(&mut self, seconds: usize, expected: i64) {
-        let errors = self.run(seconds).1;
-        let is_near =
-            |it: &Option<i64>| it.is_some_and(|it| (it - expected).abs() <= 3 * ROUND_TRIP_MS);
-        assert!(errors.iter().all(is_near), "{errors:?}");
+    fn assert_stays_at(&mut self, seconds: usize, expected: i64) {
+        let errors = self.run(seconds);
+        let is_near = |it: &i64| (it - expected).abs() <= SLACK_MS;
+        assert!(errors.iter().all(is_near), "{expected}: {errors:?}");
+    }
+
+    /// Fails unless clients see a time that is this far ahead.
+    #[track_caller]
+    fn assert_shows(&mut self, expected: i64) {
+        for at in 0..self.members.len() {
+            let (clock, now) = self.wake(at);
+            let shown = clock.terms().offset.to_system(clock.shared(now).unwrap().0);
+            let error = shown.cast_signed() - self.real;
+            assert!((error - expected).abs() <= 5_000, "{expected}: {error}");
+        }
     }
 }
 
 #[test]
-fn one_wrong_clock_never_moves_the_time() {
-    let mut faults = vec![Fault::Stop(None), Fault::SuspendAll(3_600_000)];
-    faults.extend(ERRORS.map(Fault::SetClock));
-    for at in 0..3 {
-        faults.extend([
-            Fault::Stop(Some(at)),
-            Fault::Restart(at),
-            Fault::PauseAndRestart(at),
-        ]);
-        faults.extend([2_000, 60_000].map(|ms| Fault::Suspend(at, ms)));
+fn no_system_clock_moves_the_time_unless_all_machines_restart() {
+    let mut faults = vec![
+        Fault::Stop(None),
+        Fault::Stop(Some(0)),
+        Fault::Stop(Some(2)),
+    ];
+    faults.extend([
+        Fault::PauseAndRestart(0),
+        Fault::PauseAndRestart(1),
+        Fault::Reboot(Some(0), 500),
+    ]);
+    for victims in [None, Some(0), Some(1)] {
+        faults.extend([0, 60_000, -YEAR_MS].map(|it| Fault::SetClock(victims, it)));
+        faults.extend([Fault::Restart(victims), Fault::Suspend(victims, 3_000)]);
     }
     let count = faults.len();
-    for error in [0, -4_000, YEAR_MS] {
+    for error in [0, YEAR_MS] {
         for number in 0..count.pow(3) {
             let sequence = [1, count, count * count].map(|unit| faults[number / unit % count]);
             let mut model = Model::new(&[error, 0, 0]);
-            model.assert_ends_at(1, 0);
+            model.assert_stays_at(2, 0);
             for fault in sequence {
                 model.inject(fault);
-                let (errors, last) = model.run(3);
-                // Each handover can lose a round trip, until the majority of the clocks makes up for it.
-                let is_exact = errors.iter().all(|it| it.abs() <= 3 * ROUND_TRIP_MS);
-                assert!(
-                    is_exact && !last.contains(&None),
-                    "{error} {sequence:?}: {errors:?} {last:?}"
-                );
+                let errors = model.run(6);
+                let is_exact = errors.iter().all(|it| it.abs() <= SLACK_MS);
+                assert!(is_exact, "{error} {sequence:?}: {errors:?}");
             }
         }
     }
 }
 
 #[test]
-fn majority_of_clocks_slews_the_time_and_steps_it_only_forward() {
-    for (error, after_100_s) in [
-        (3_000, 100),
-        (-3_000, -100),
-        (-YEAR_MS, -100),
-        (60_000, 60_000),
+fn outage_counts_only_after_a_minute_whatever_the_clocks_show() {
+    for (members, down) in [(1, None), (2, None), (3, None), (3, Some(2))] {
+        for (error, outage) in ERRORS.into_iter().flat_map(|it| [(it, 0), (it, HOUR_MS)]) {
+            let mut model = Model::new(&vec![0; members]);
+            model.assert_stays_at(2, 0);
+            model.inject(Fault::SetClock(None, error));
+            model.inject(Fault::Reboot(None, outage));
+            model.down = down;
+            // The time continues where it was saved, so nothing expires early and nothing returns.
+            let errors = model.run(55);
+            let is_held = |it: &i64| (it + outage).abs() <= 55 + SLACK_MS;
+            assert!(
+                errors.iter().all(is_held),
+                "{members} {error} {outage}: {errors:?}"
+            );
+            let (last, expected) = (*model.run(15).last().unwrap(), error.max(-outage));
+            assert!(
+                (last - expected).abs() <= 70 + SLACK_MS,
+                "{members} {error} {outage}: {last}"
+            );
+        }
+    }
+}
+
+#[test]
+fn one_wrong_clock_does_not_lengthen_an_outage() {
+    for (down, error, expected) in [
+        (None, YEAR_MS, 0),
+        (None, -YEAR_MS, 0),
+        (Some(2), 8_000, 0),
+        (Some(2), -8_000, -8_000),
     ] {
         let mut model = Model::new(&[0; 3]);
+        model.assert_stays_at(2, 0);
+        model.inject(Fault::SetClock(Some(0), error));
+        model.inject(Fault::Reboot(None, HOUR_MS));
+        model.down = down;
+        let last = *model.run(70).last().unwrap();
+        assert!((last - expected).abs() <= 70 + SLACK_MS, "{error}: {last}");
+    }
+}
+
+#[test]
+fn holdback_outlasts_restarts() {
+    for fault in [
+        Fault::Restart(Some(0)),
+        Fault::Restart(None),
+        Fault::Reboot(None, 0),
+    ] {
+        let mut model = Model::new(&[0; 3]);
+        model.assert_stays_at(2, 0);
+        model.inject(Fault::SetClock(None, HOUR_MS));
+        model.inject(Fault::Reboot(None, 0));
+        model.assert_stays_at(6, 0);
+        model.inject(fault);
+        model.assert_stays_at(6, 0);
+    }
+}
+
+#[test]
+fn majority_of_clocks_slews_the_time_or_changes_the_offset() {
+    for (error, after_100_s) in [(3_000, 100), (-3_000, -100), (-YEAR_MS, 0), (60_000, 0)] {
+        let mut model = Model::new(&[0; 3]);
         for at in 0..2 {
-            model.assert_ends_at(2, 0);
+            model.assert_stays_at(2, 0);
             model.members[at].error = error;
         }
-        model.assert_ends_at(100, after_100_s);
+        let last = *model.run(100).last().unwrap();
+        assert!((last - after_100_s).abs() <= SLACK_MS, "{error}: {last}");
+        model.assert_shows(error);
+        model.inject(Fault::SetClock(None, 0));
+        model.run(3);
+        assert!(
+            model
+                .members
+                .iter()
+                .all(|it| it.clock.terms() == Terms::default())
+        );
     }
 }
 
 #[test]
 fn clocks_that_are_wrong_in_turn_are_no_majority() {
     let mut model = Model::new(&[0; 3]);
+    model.run(1);
     for turn in 0..9 {
-        model.assert_ends_at(1, 0);
+        model.assert_stays_at(1, 0);
+        model.assert_shows(0);
         model.members[turn % 3].error = 0;
         model.members[(turn + 1) % 3].error = YEAR_MS;
     }
@@ -210,146 +334,36 @@ fn clocks_that_are_wrong_in_turn_are_no_majority() {
 fn monotonic_clock_that_runs_fast_or_leaps_is_outvoted() {
     let mut model = Model::new(&[0; 3]);
     for gain in [80; 20].into_iter().chain([YEAR_MS, 0]) {
-        model.assert_ends_at(1, 0);
+        model.run(1);
+        assert!((0..3).all(|at| model.error(at).unwrap().abs() <= SLACK_MS));
         model.members[0].origin -= gain;
         model.members[0].error += gain;
     }
 }
 
 #[test]
-fn third_member_outvotes_a_founder_with_a_wrong_clock() {
+fn founders_time_outlives_it_and_clients_see_that_of_the_majority() {
     for error in ERRORS {
         let mut model = Model::new(&[error]);
         for _ in 0..2 {
-            model.assert_ends_at(2, error);
+            model.assert_stays_at(2, error);
             model.add(0);
         }
-        // Among three, no member uses the wrong time even briefly.
-        let errors = model.run(3).0;
-        assert!(
-            errors.iter().all(|it| it.abs() <= 3 * ROUND_TRIP_MS),
-            "{errors:?}"
-        );
-        model.assert_ends_at(1, 0);
-    }
-}
-
-#[test]
-fn growth_never_steps_back_a_time_that_a_lifetime_counts_from() {
-    for error in [-4_000, 1_000, 50_000, YEAR_MS] {
-        for holder in 0..2 {
-            let mut model = Model::new(&[error]);
-            for _ in 0..2 {
-                model.assert_ends_at(2, error);
-                model.add(0);
-            }
-            model.members[holder].has_lifetimes = true;
-            let (errors, last) = model.run(10);
-            let is_kept = errors
-                .iter()
-                .all(|it| (it - error).abs() <= 10 + 3 * ROUND_TRIP_MS);
-            assert!(
-                is_kept && !last.contains(&None),
-                "{error} {holder}: {errors:?}"
-            );
-        }
-    }
-}
-
-#[test]
-fn founders_time_is_kept_or_replaced_in_any_order_of_responses() {
-    for seed in 0..6_000_u64 {
-        let mut state = seed;
-        let mut below = |bound: usize| {
-            state = state
-                .wrapping_mul(6_364_136_223_846_793_005)
-                .wrapping_add(1);
-            usize::try_from(state >> 40).unwrap() % bound
-        };
-        let error = ERRORS[below(ERRORS.len())];
-        // Rule 2 steps a time that is far behind, even if it is used.
-        let is_used = error > -5_000 && below(2) == 0;
-        let mut model = Model::new(&[error]);
-        for _ in 0..2 {
-            model.assert_ends_at(2, error);
-            model.add(0);
-        }
-        model.members[below(2)].has_lifetimes = is_used;
-        let (suspended_at, mut errors) = (below(20), Vec::new());
-        for step in 0..40 {
-            let from = below(3);
-            if step == suspended_at {
-                model.inject(Fault::Suspend(below(3), 50));
-            }
-            errors.extend(model.ask(from, (from + 1 + below(2)) % 3));
-        }
-        let (later, last) = model.run(3);
-        errors.extend(later);
-        let expected = if is_used { error } else { 0 };
-        let is_right = errors.iter().all(|it| (it - expected).abs() <= 100);
-        assert!(
-            is_right && !last.contains(&None),
-            "seed {seed}, expected {expected}: {errors:?} {last:?}"
-        );
-    }
-}
-
-#[test]
-fn silent_founders_time_stands_until_it_returns_or_is_forgotten() {
-    for (seconds_as_pair, returns) in [(0, true), (2, true), (0, false), (2, false)] {
-        let mut model = Model::new(&[YEAR_MS]);
-        let founder = model.members[0].id;
-        model.members[0].has_lifetimes = true;
-        for (at, seconds) in [(1, 1), (2, seconds_as_pair)] {
-            model.run(seconds);
-            model.add(0);
-            model.members[at].clock.await_verdict_of(founder);
-        }
+        model.assert_stays_at(3, error);
+        model.assert_shows(0);
         model.down = Some(0);
-        assert_eq!(model.run(20), (Vec::new(), vec![None; 2]));
-        if returns {
-            model.down = None;
-        }
-        for member in &mut model.members {
-            member.clock.retain_members(|it| returns || *it != founder);
-        }
-        model.assert_ends_at(3, if returns { YEAR_MS } else { 0 });
+        model.inject(Fault::Restart(None));
+        model.assert_stays_at(2, error);
     }
 }
 
 #[test]
-fn pair_gives_up_an_unused_time_without_a_third_clock() {
-    for is_corrected in [false, true] {
-        let error = if is_corrected { YEAR_MS } else { 1_000 };
-        let mut model = Model::new(&[error]);
-        model.run(1);
-        model.add(0);
-        model.assert_ends_at(2, error);
-        if is_corrected {
-            model.inject(Fault::SetClock(0));
-        } else {
-            model.add(0);
-            model.down = Some(2);
-        }
-        model.assert_ends_at(12, 0);
-    }
-}
-
-#[test]
-fn two_distant_guesses_wait_for_a_third() {
-    let mut model = Model::new(&[-50_000, 0, 0]);
-    model.down = Some(2);
-    assert_eq!(model.run(20), (Vec::new(), vec![None; 2]));
-    model.inject(Fault::Stop(None));
-    model.assert_ends_at(1, 0);
-}
-
-#[test]
-fn clock_that_is_set_back_does_not_hide_a_suspend() {
+fn paused_virtual_machine_takes_the_time_from_the_others() {
     let mut model = Model::new(&[0; 3]);
-    model.assert_ends_at(2, 0);
-    model.inject(Fault::Suspend(0, 3_000));
-    model.inject(Fault::SetClock(-4_000));
+    model.assert_stays_at(2, 0);
+    model.inject(Fault::Suspend(Some(0), 3_000));
+    model.members[0].booted += 3_000;
+    model.inject(Fault::SetClock(Some(0), -4_000));
     assert_eq!(model.error(0), None);
-    model.assert_ends_at(1, 0);
+    model.assert_stays_at(1, 0);
 }

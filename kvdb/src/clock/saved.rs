@@ -1,0 +1,155 @@
+//! Keeps the fleet's time across restarts and backups.
+
+use std::path::Path;
+use std::time::Duration;
+
+use crdt::WallTime;
+use kvdb_proto::clock::internal::{Anchor, Holdback, Offset, Reading, SAVED_AGE, Terms};
+use kvdb_proto::limits::CLOCK_TOLERANCE_MS;
+
+use super::Clock;
+
+/// See `docs/reference/formats.md` for both files.
+const FILE: &str = "fleet-time";
+const OFFSET_FILE: &str = "time-offset";
+/// Time between saves while no value is about to expire.
+const IDLE_INTERVAL: Duration = Duration::from_secs(60);
+/// How long a member saves often after it has granted a lifetime, or found one that ends within this time.
+pub(crate) const BUSY_TIME: Duration = Duration::from_secs(15);
+/// Time between checks until the first save.
+const FIRST_POLL: Duration = Duration::from_millis(200);
+
+fn boot_id() -> Option<String> {
+    let id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id");
+    Some(id.ok()?.trim().to_owned())
+}
+
+/// Whether the system clock agrees with a hardware clock. One without a battery restarts at a fixed date.
+pub(super) fn has_battery_clock() -> bool {
+    let hardware = std::fs::read_to_string("/sys/class/rtc/rtc0/since_epoch").ok();
+    let seconds = hardware.and_then(|it| it.trim().parse::<u64>().ok());
+    let error = seconds.map(|it| it.saturating_mul(1_000).abs_diff(super::wall_time().0));
+    cfg!(target_os = "macos") || error.is_some_and(|it| it <= CLOCK_TOLERANCE_MS)
+}
+
+fn encode(anchor: &Anchor, boot: Option<&str>) -> String {
+    let Anchor { time, at, terms } = anchor;
+    let (until, lag) = terms.holdback.map_or((0, 0), |it| (it.until.0, it.lag_ms));
+    let (time, system, offset) = (time.0, at.system.0, terms.offset.0);
+    format!(
+        "{time} {system} {} {} {offset} {until} {lag}\n",
+        at.boot_us,
+        boot.unwrap_or("-")
+    )
+}
+
+/// Also returns the boot id. Release 0.4.0 wrote nothing after that.
+fn decode(text: &str) -> Option<(Anchor, &str)> {
+    let fields: Vec<_> = text.split_whitespace().collect();
+    let field = |at: usize| fields.get(at).copied();
+    let number = |at| field(at)?.parse::<u64>().ok();
+    let holdback = number(5).zip(number(6)).filter(|it| it.0 > 0);
+    let anchor = Anchor {
+        time: WallTime(number(0)?),
+        at: Reading {
+            system: WallTime(number(1)?),
+            boot_us: number(2)?,
+        },
+        terms: Terms {
+            offset: Offset(field(4).map_or(Ok(0), str::parse).ok()?),
+            holdback: holdback.map(|(until, lag_ms)| Holdback {
+                until: WallTime(until),
+                lag_ms,
+            }),
+        },
+    };
+    Some((anchor, field(3).unwrap_or_default()))
+}
+
+/// The saved time, and whether the machine has run since without a restart.
+pub(super) fn load(home: &Path) -> Option<(Anchor, bool)> {
+    let text = std::fs::read(home.join(FILE)).ok()?;
+    let Some((anchor, boot)) = str::from_utf8(&text).ok().and_then(decode) else {
+        tracing::warn!(
+            "ignoring corrupt file `{FILE}`; the time comes from the other members or the system clock"
+        );
+        return None;
+    };
+    Some((anchor, Some(boot) == boot_id().as_deref()))
+}
+
+/// Adds the offset to a backup's copy of a store, whose expiries would otherwise shift by as much.
+pub(crate) fn back_up_offset(store: &Path, offset: Offset) -> std::io::Result<()> {
+    if offset == Offset::default() {
+        return Ok(());
+    }
+    std::fs::write(store.join(OFFSET_FILE), offset.0.to_string())
+}
+
+pub(super) fn restored_offset(home: &Path) -> Offset {
+    let text = std::fs::read_to_string(crate::shards::store_path(home).join(OFFSET_FILE));
+    Offset(text.ok().and_then(|it| it.parse().ok()).unwrap_or(0))
+}
+
+/// Saves the time of a member or an edge replica, until it is aborted.
+pub(crate) async fn run(clock: Clock) {
+    let (mut last, mut used, mut is_failing) = (None::<(std::time::Instant, Anchor)>, None, false);
+    loop {
+        let began = super::now();
+        // Devices have flash memory, and no rival depends on their time.
+        if clock.take_in_use() && !clock.is_edge() {
+            used = Some(began);
+        }
+        let is_busy = used.is_some_and(|it| began < it + BUSY_TIME);
+        let due = clock.to_save().filter(|(anchor, _)| {
+            is_busy
+                || last.is_none_or(|(at, it)| began >= at + IDLE_INTERVAL || !it.predicts(anchor))
+        });
+        if let Some((anchor, home)) = due {
+            let write = move || {
+                let text = encode(&anchor, boot_id().as_deref());
+                crate::fs::write_synced(&home, &home.join(FILE), text.as_bytes())
+            };
+            let error = crate::task::spawn_blocking(write)
+                .await
+                .ok()
+                .and_then(Result::err);
+            if !std::mem::replace(&mut is_failing, error.is_some())
+                && let Some(error) = error
+            {
+                tracing::warn!(%error, "cannot save the fleet's time");
+            }
+            last = Some((began, anchor));
+        }
+        let is_awaited = last.is_none() && clock.has_fleet();
+        let pause = if is_awaited {
+            FIRST_POLL
+        } else {
+            SAVED_AGE / 2
+        };
+        tokio::time::sleep_until((began + pause).into()).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn file_keeps_the_terms_and_the_released_form_still_loads() {
+        let (released, boot) = decode("7 9 11 abc\n").unwrap();
+        assert_eq!(
+            (released.time.0, released.terms, boot),
+            (7, Terms::default(), "abc")
+        );
+        let text = "7 9 11 abc -2 60 5\n";
+        let (anchor, boot) = decode(text).unwrap();
+        assert_eq!(anchor.terms.passed(anchor.time), WallTime(2));
+        assert_eq!(encode(&anchor, Some(boot)), text);
+        assert!(
+            ["", "7 9", "7 9 11 abc x"]
+                .iter()
+                .all(|it| decode(it).is_none())
+        );
+    }
+}
