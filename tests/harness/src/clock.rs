@@ -27,6 +27,19 @@ impl Clock {
         self.0.write_all_at(&ms.to_ne_bytes(), 0).unwrap();
     }
 
+    /// Makes a stopped node believe that its machine has restarted.
+    pub fn reboot(node: &Node) {
+        let path = node.path("data/fleet-time");
+        let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
+        let saved = std::fs::read_to_string(&path).unwrap();
+        std::fs::write(path, saved.replace(boot.trim(), "earlier")).unwrap();
+    }
+
+    /// Makes a stopped node forget the fleet's time, so that a later system clock lets hours pass.
+    pub fn forget_time(node: &Node) {
+        std::fs::remove_file(node.path("data/fleet-time")).ok();
+    }
+
     /// Hides a pause from the monotonic clock, as a suspend does.
     pub fn hide(&self, pause: Duration) {
         let ms = i64::try_from(pause.as_millis()).unwrap();

@@ -70,6 +70,8 @@ pub(crate) enum Feature {
     SmallSkew,
     /// One wall clock is 20 s to a year off
     LargeSkew,
+    /// All wall clocks are 20 s to a year off, with or without a restart of all nodes
+    SharedSkew,
     /// A freeze that the monotonic clock does not count
     Suspend,
     /// An offline replica renews a session until after the members have deleted it
@@ -102,7 +104,7 @@ impl Feature {
         Self::Mixed,
     ];
     /// The faults that a schedule draws from.
-    pub(crate) const FAULTS: [Self; 17] = [
+    pub(crate) const FAULTS: [Self; 18] = [
         Self::Kill,
         Self::Freeze,
         Self::Cut,
@@ -120,10 +122,12 @@ impl Feature {
         Self::Drain,
         Self::Reconfigure,
         Self::Shrink,
+        Self::SharedSkew,
     ];
     /// The faults that change a node's clocks.
-    pub(crate) const CLOCK_FAULTS: [Self; 4] = [
+    pub(crate) const CLOCK_FAULTS: [Self; 5] = [
         Self::LongPartition,
+        Self::SharedSkew,
         Self::SmallSkew,
         Self::LargeSkew,
         Self::Suspend,
@@ -173,6 +177,11 @@ pub(crate) enum Fault {
     Upgrade(usize),
     /// A node's wall clock is this many milliseconds ahead.
     Skew(usize, i64),
+    /// All wall clocks are this many milliseconds ahead, and all nodes may restart.
+    SharedSkew {
+        ms: i64,
+        restarts: bool,
+    },
     /// A freeze that the node's monotonic clock does not count.
     Suspend(usize),
     /// The edge replica renews a session while it is cut off.
@@ -257,6 +266,7 @@ impl Plan {
                 (LongPartition, is_running) => Fault::LongPartition { node, is_running },
                 (SmallSkew, ahead) => skew(ahead, random.random_range(1_000..=4_000)),
                 (LargeSkew, ahead) => skew(ahead, *LARGE_SKEWS.choose(&mut random).unwrap()),
+                (Feature::SharedSkew, restarts) => shared_skew(restarts, &mut random),
                 (Suspend, _) => Fault::Suspend(node),
                 (OfflineEdge, _) => Fault::OfflineEdge,
                 (NarrowGrant, _) => Fault::NarrowGrant,
@@ -278,7 +288,14 @@ impl Plan {
             match fault {
                 // Healing delivers all bytes at once, and with them the withdrawals of the delayed calls.
                 Some(Fault::Lag(_, delay)) => outage = outage.max(2 * delay),
-                Some(Fault::Skew(..)) => outage += LEASE,
+                Some(
+                    Fault::Skew(..)
+                    | Fault::SharedSkew {
+                        restarts: false, ..
+                    },
+                ) => outage += LEASE,
+                // Locks must outlast the restart.
+                Some(Fault::SharedSkew { .. }) => outage = Duration::ZERO,
                 // The members delete the session meanwhile.
                 Some(Fault::OfflineEdge) => outage += LEASE + 3 * SHORT_GRACE,
                 _ => {}
@@ -315,6 +332,12 @@ impl Plan {
     pub(crate) fn has(&self, feature: Feature) -> bool {
         self.features.contains(&feature)
     }
+}
+
+fn shared_skew(restarts: bool, random: &mut StdRng) -> Fault {
+    // Only a step forward could shorten a lifetime.
+    let ms = LARGE_SKEWS.choose(random).unwrap() * [1, 1, -1].choose(random).unwrap();
+    Fault::SharedSkew { ms, restarts }
 }
 
 fn select_features(args: &Args, random: &mut StdRng) -> Vec<Feature> {

@@ -233,6 +233,16 @@ impl Run<'_> {
             Fault::Kill(node) => self.fleet[node].kill(),
             Fault::Freeze(node) => self.fleet[node].freeze(),
             Fault::Skew(node, ms) => self.set_clock(node, ms),
+            Fault::SharedSkew { ms, restarts } => {
+                self.fleet
+                    .nodes
+                    .iter_mut()
+                    .filter(|_| restarts)
+                    .for_each(Node::kill);
+                self.fleet
+                    .members()
+                    .for_each(|node| self.set_clock(node, ms));
+            }
             Fault::Suspend(node) => self.suspend(node, std::mem::take(&mut time)),
             Fault::OfflineEdge => {
                 let disconnect = || links().isolate(self.workload.plan.members);
@@ -287,6 +297,11 @@ impl Run<'_> {
             }
         }
         self.wait_recovered();
+        if matches!(fault, Fault::SharedSkew { .. }) {
+            self.fleet
+                .members()
+                .for_each(|node| self.set_clock(node, 0));
+        }
         let (label, end) = (format!("{fault:?}"), self.workload.now() + RECOVERY_MARGIN);
         self.workload
             .history
@@ -365,6 +380,7 @@ impl Run<'_> {
         }
         sleep(FAILOVER);
         self.fleet.nodes.iter_mut().for_each(Node::kill);
+        self.fleet.nodes.iter().for_each(Clock::forget_time);
         self.workload.skip(LONG_PARTITION);
         for at in self.fleet.members() {
             self.set_clock(at, 0);

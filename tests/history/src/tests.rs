@@ -482,7 +482,7 @@ runs! {
     contended_writes_are_safe_over_slow_links "bursts,locks,transactions,retries,one-way,lag"
     plain_and_conditional_writes_compose "mixed,retries,watches,kill,freeze,cut"
     late_copies_stay_hidden_after_a_long_partition "plain,retries,watches,long-partition"
-    leases_last_as_granted_under_clock_errors "leases,small-skew,large-skew,suspend"
+    leases_last_as_granted_under_clock_errors "leases,small-skew,large-skew,shared-skew,suspend"
     expiry_spares_the_session_of_an_offline_replica "ttl,watches,quiet,offline-edge"
     offline_replica_loses_nothing_within_a_narrowed_grant "narrow-grant,watches"
     partitioned_database_keeps_the_same_promises "partitioned,plain,counters,retries,watches,redis,growth,kill"

@@ -185,6 +185,7 @@ fn request_is_forgotten_after_three_hours_if_every_member_has_it() {
     fleet[0].confirm("/k", "first", &request);
     fleet[0].confirm("/k", "second", "?durability=require(3)");
     fleet.nodes.iter_mut().for_each(Node::kill);
+    fleet.nodes.iter().for_each(Clock::forget_time);
     for clock in &clocks {
         clock.set_ahead(THREE_HOURS_MS);
     }
@@ -212,6 +213,7 @@ fn deleted_value_stays_deleted(is_running: bool) {
     for node in &fleet.nodes {
         std::fs::remove_file(node.path("data/holders")).ok();
     }
+    fleet.nodes.iter().for_each(Clock::forget_time);
     for clock in &clocks {
         clock.set_ahead(THREE_HOURS_MS);
     }
@@ -264,6 +266,7 @@ fn member_whose_clock_is_hours_ahead_applies_no_request_again() {
     fleet[0].confirm("/k", "second", "?durability=require(3)");
     fleet[0].kill();
     links.isolate(0);
+    Clock::forget_time(&fleet[0]);
     clocks[0].set_ahead(THREE_HOURS_MS);
     fleet[0].spawn();
     fleet[0].wait_up();

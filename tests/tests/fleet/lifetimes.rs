@@ -1,4 +1,4 @@
-//! Values last as long as they were granted, whatever one clock says and whatever races with their renewal.
+//! Values last as long as they were granted, whatever the clocks say and whatever races with their renewal.
 
 use std::thread;
 use std::time::{Duration, SystemTime};
@@ -60,6 +60,99 @@ fn one_wrong_clock_changes_no_lifetime_also_while_a_member_is_down() {
     assert_exact(&fleet);
     fleet[2].start();
     assert_exact(&fleet);
+}
+
+fn with_clocks(members: usize) -> (DemoFleet, impl Fn(i64)) {
+    let mut fleet = DemoFleet::with_defaults(members).with("KVDB_REDIS_DATABASES", "demo");
+    redis::enable(&mut fleet[0]);
+    let clocks: Vec<_> = fleet.nodes.iter_mut().map(Clock::of).collect();
+    fleet.spawn_all();
+    fleet.wait_settled(members);
+    (fleet, move |ms| {
+        for clock in &clocks {
+            clock.set_ahead(ms);
+        }
+    })
+}
+
+/// The status of an attempt to take a lock.
+fn take(node: &Node, key: &str, ttl_ms: u64) -> u16 {
+    let target = format!("{key}?ttl_ms={ttl_ms}");
+    wait_for("a decision", || {
+        Some(send(node, "PUT", &target, &[("if-none-match", "*")]).status).filter(|it| *it < 500)
+    })
+}
+
+#[track_caller]
+fn wait_shown(node: &Node, ahead: i64) {
+    wait_for("the corrected time", || {
+        let health = node.get("/healthz").unwrap();
+        let time: u64 = health.header("kvdb-time-ms").unwrap().parse().unwrap();
+        time.abs_diff(now_ms().saturating_add_signed(ahead)) < 2_000
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn correction_of_all_clocks_neither_frees_nor_revives_a_lock() {
+    for members in [1, 3] {
+        let (mut fleet, set_clocks) = with_clocks(members);
+        assert_eq!(take(&fleet[0], "/held", 600_000), 200);
+        for (ahead, key) in [
+            (2 * HOUR_MS.cast_signed(), "/a"),
+            (-HOUR_MS.cast_signed(), "/b"),
+        ] {
+            assert_eq!(take(&fleet[0], key, 1_000), 200);
+            set_clocks(ahead);
+            wait_shown(&fleet[0], ahead);
+            assert_eq!(take(&fleet[0], "/held", 1_000), 412);
+            wait_for("the expiry", || {
+                send(&fleet[0], "GET", key, &[]).status == 404
+            });
+            // Clients give and see absolute times by the corrected clocks.
+            let end = (now_ms() + 600_000).saturating_add_signed(ahead);
+            fleet[0].confirm("/k", "v", &format!("?expires_ms={end}"));
+            assert_eq!(expiry(&fleet[0], "/k"), Some(end));
+            let touch = format!("/k?expires_ms={}&if_expires_ms={end}", end + 1);
+            assert_eq!(send(&fleet[0], "PATCH", &touch, &[]).status, 200);
+            let mut client = Connection::to(&fleet[0]);
+            let replies = client.ask(&format!("SET r v PXAT {end}; PEXPIRETIME r"));
+            assert!(replies.ends_with(&format!(":{end}")), "{replies}");
+            let left: u64 = client.ask("TTL r")[1..].parse().unwrap();
+            assert!((500..=602).contains(&left), "{left}");
+
+            fleet.nodes.iter_mut().for_each(Node::kill);
+            set_clocks(-2 * ahead);
+            fleet.spawn_all();
+            fleet.wait_settled(members);
+            assert_eq!(take(&fleet[0], "/held", 1_000), 412);
+            assert_eq!(send(&fleet[0], "GET", key, &[]).status, 404);
+        }
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn lock_survives_a_power_failure_after_which_all_clocks_are_ahead() {
+    let (mut fleet, set_clocks) = with_clocks(3);
+    assert_eq!(take(&fleet[0], "/held", 60_000), 200);
+    wait_for("the saved times", || {
+        fleet
+            .nodes
+            .iter()
+            .all(|it| it.path("data/fleet-time").exists())
+    });
+    fleet.nodes.iter_mut().for_each(Node::kill);
+    fleet.nodes.iter().for_each(Clock::reboot);
+    set_clocks(2 * HOUR_MS.cast_signed());
+    // A quorum is enough.
+    (0..2).for_each(|at| fleet[at].spawn());
+    (0..2).for_each(|at| fleet[at].wait_up());
+    for at in 0..2 {
+        assert_eq!(take(&fleet[at], "/held", 1_000), 412);
+    }
+    assert_eq!(take(&fleet[0], "/new", 1_000), 200);
+    wait_shown(&fleet[0], 2 * HOUR_MS.cast_signed());
 }
 
 #[test]

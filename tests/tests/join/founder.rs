@@ -10,8 +10,8 @@ const HOUR_MS: i64 = 3_600_000;
 
 #[test]
 #[ignore = "slow"]
-fn founders_time_is_replaced_only_if_no_value_has_an_expiry() {
-    for (ttl, hours_ahead) in [(&[][..], 0), (&["--ttl", "1h"], 24)] {
+fn founders_wrong_clock_changes_no_lifetime_and_clients_see_the_others_time() {
+    for ttl in [&[][..], &["--ttl", "1h"]] {
         let mut founder = Host::new();
         let clock = Clock::of(&mut founder.0);
         clock.set_ahead(24 * HOUR_MS);
@@ -27,11 +27,13 @@ fn founders_time_is_replaced_only_if_no_value_has_an_expiry() {
                     .status
                     .success()
             });
-            let read = host.0.get("/v1/databases/default/keys/late").unwrap();
-            let expiry =
-                Duration::from_millis(read.header("kvdb-expires-ms").unwrap().parse().unwrap());
-            let left = expiry.saturating_sub(SystemTime::UNIX_EPOCH.elapsed().unwrap());
-            assert_eq!(left.as_secs() / 3_600, hours_ahead);
+            wait_for("the others' clocks", || {
+                let read = host.0.get("/v1/databases/default/keys/late").unwrap();
+                let expiry =
+                    Duration::from_millis(read.header("kvdb-expires-ms").unwrap().parse().unwrap());
+                let left = expiry.saturating_sub(SystemTime::UNIX_EPOCH.elapsed().unwrap());
+                (25..=30).contains(&(left.as_secs() / 60))
+            });
             assert!(host.has("/early"));
         }
     }

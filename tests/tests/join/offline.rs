@@ -92,3 +92,21 @@ fn offline_replica_gives_the_proper_lifetime_or_refuses() {
     wait_for("the fleet's time", || replica.has("/pass"));
     assert_proper(&replica);
 }
+
+#[test]
+#[ignore = "slow"]
+fn replica_without_a_battery_clock_refuses_lifetimes_after_a_reboot() {
+    let (mut member, mut replica, clock) = member_and_replica();
+    member.0.stop();
+    replica.0.kill();
+    // Its clock resumes where it stopped, and so differs from any hardware clock by more than the tolerance.
+    std::thread::sleep(Duration::from_secs(8));
+    Clock::reboot(&replica.0);
+    clock.set_ahead(-7_500);
+    replica.start(&["up"]);
+    let put = ["put", "/pass", "v", "--ttl", "1h"];
+    replica.assert_fails(&put, "does not know the fleet's time");
+    replica.run(&["put", "/sale", "v"]);
+    member.start(&MEMBER);
+    wait_for("the fleet's time", || replica.output(&put).status.success());
+}
