@@ -80,7 +80,7 @@ impl Service {
         });
         Self {
             metrics: Metrics::new(),
-            drops: Drops::default(),
+            drops: Drops::load(node.data_dir()),
             budget: Budget::new(file_limit()),
             quotas: Quotas::default(),
             certificates: Mutex::default(),

@@ -405,7 +405,7 @@ pub(crate) async fn drop(
             diagnosed(&member.fleet, name, member.fleet.drop_database(name).await).await?;
         }
         None => {
-            service.drops.record(name);
+            service.drops.record(name).await;
             service.node.drop_database(name).await?;
         }
     }

@@ -4,13 +4,15 @@
 //! cannot tell such a request from a new one, so after a pause it refuses all changes for a moment. A client can also set a bound
 //! by the node's time, which covers delays in the network and in proxies.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kvdb::DatabaseName;
 use parking_lot::Mutex;
 
+use super::credential::unix_ms;
 use crate::problem::{Code, Problem};
 
 const TICK: Duration = Duration::from_millis(250);
@@ -93,20 +95,41 @@ impl Window {
     }
 }
 
-/// When a standalone node dropped each name, as long as a retry may need it. A member keeps these itself.
-#[derive(Default)]
-pub(super) struct Drops(Mutex<HashMap<DatabaseName, Instant>>);
+/// When a standalone node dropped each name, in Unix milliseconds, as long as a retry may need it. A fleet's registry has its own.
+pub(super) struct Drops {
+    path: PathBuf,
+    times: Mutex<BTreeMap<String, u64>>,
+}
 
 impl Drops {
-    pub(super) fn record(&self, name: &DatabaseName) {
-        let mut drops = self.0.lock();
-        drops.retain(|_, at| at.elapsed() < RETRY_WINDOW);
-        drops.insert(name.clone(), Instant::now());
+    pub(super) fn load(home: &Path) -> Self {
+        let path = home.join("drops");
+        let stored = std::fs::read(&path).ok();
+        let times = stored.and_then(|it| serde_json::from_slice(&it).ok());
+        let times = Mutex::new(times.unwrap_or_default());
+        Self { path, times }
+    }
+
+    /// A full disk must not prevent the drop, so the record may last only until the next restart.
+    pub(super) async fn record(&self, name: &DatabaseName) {
+        let json = {
+            let mut times = self.times.lock();
+            times.retain(|_, at| age(*at) < RETRY_WINDOW);
+            times.insert(name.to_string(), unix_ms());
+            serde_json::to_vec(&*times).unwrap_or_default()
+        };
+        let path = self.path.clone();
+        drop(kvdb::task::spawn_blocking(move || std::fs::write(path, json)).await);
     }
 
     pub(super) fn any_since(&self, name: &DatabaseName, began: Instant) -> bool {
-        self.0.lock().get(name).is_some_and(|at| *at > began)
+        let at = self.times.lock().get(name.as_str()).copied();
+        at.is_some_and(|it| it <= unix_ms() && age(it) < began.elapsed())
     }
+}
+
+fn age(at: u64) -> Duration {
+    Duration::from_millis(unix_ms().saturating_sub(at))
 }
 
 /// The refusal of a retry that would take effect in a second generation.

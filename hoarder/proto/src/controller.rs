@@ -25,10 +25,9 @@ mod status;
 mod timekeeping;
 mod voters;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crdt::internal::partition::base_name;
 use crdt::mutation::{Defect, Mutation, active};
 use crdt::{DatabaseId, DatabaseName, Dot, RequestId, Signer, Verifier, VersionVector, WallTime};
 use kvdb_proto::PeerId;
@@ -37,9 +36,9 @@ use crate::agreement::Done;
 use crate::claims::Want;
 use crate::limits::{
     CLIENT_FAILOVER, HOUSEKEEPING_INTERVAL, LONG_PAUSE, MAX_DEADLINE, MIN_LINK_TIMEOUT,
-    REGISTRY_LEASE, RETRY_WINDOW, SUSPEND_THRESHOLD,
+    REGISTRY_LEASE, SUSPEND_THRESHOLD,
 };
-use crate::registry::{Entries, NewSettings, Touched, dropped_name};
+use crate::registry::{Entries, NewSettings, Touched};
 use crate::routing::{self, Origin};
 use crate::wire::{Body, Frame, Report};
 use crate::{Moment, StoreId};
@@ -83,8 +82,6 @@ pub struct Controller {
     recovery: Recovery,
     /// A database whose writes do not reach the disk.
     stalled_writes: Option<DatabaseId>,
-    /// When this node learned of each name's recent drop. `None` while the stored registry is loading.
-    drops: Option<BTreeMap<DatabaseName, Moment>>,
     last_tick: Moment,
     next_housekeeping: Moment,
 }
@@ -135,7 +132,6 @@ impl Controller {
             polls: Polls::default(),
             recovery: Recovery::default(),
             stalled_writes: None,
-            drops: None,
             last_tick: now,
             next_housekeeping: now,
         }
@@ -275,12 +271,16 @@ impl Controller {
         }
     }
 
-    /// Whether this node has learned since then that the name, or the one that it is a partition of, was dropped.
-    pub(crate) fn was_dropped_since(&self, name: &DatabaseName, since: Moment) -> bool {
-        let drops = self.drops.as_ref();
-        drops
-            .and_then(|it| it.get(&base_name(name)))
-            .is_some_and(|at| *at > since)
+    /// Whether the name was dropped and created again after `age` before `moment`.
+    pub(crate) fn was_recreated(&self, name: &DatabaseName, moment: Moment, age: Duration) -> bool {
+        let times = self
+            .cx
+            .registry
+            .recreated(name)
+            .zip(self.cx.clock.current(moment));
+        times.is_some_and(|(created, time)| {
+            Duration::from_millis(created.0).saturating_add(age) > Duration::from_millis(time.0)
+        })
     }
 
     /// The databases that must be synced now.
@@ -460,8 +460,6 @@ impl Controller {
         }
         if now >= self.next_housekeeping {
             self.next_housekeeping = now + HOUSEKEEPING_INTERVAL;
-            let drops = self.drops.get_or_insert_default();
-            drops.retain(|_, at| now < *at + RETRY_WINDOW);
             self.cx.reconcile.want(self.cx.registry_id);
             self.labels.publish(&mut self.cx);
             self.polls.publish(&mut self.cx, now);
@@ -785,16 +783,10 @@ impl Controller {
         let (mut databases, mut members) = (BTreeSet::new(), Vec::new());
         for (key, value) in entries {
             let credentials = self.cx.registry.access().len();
-            let dropped = dropped_name(key).map(|it| (self.cx.registry.dropped_below(&it), it));
             match self.cx.registry.apply(key, value.as_ref()) {
                 Touched::Databases(ids) => databases.extend(ids),
                 Touched::Nothing => {}
                 member => members.push(member),
-            }
-            if let Some(((before, name), drops)) = dropped.zip(self.drops.as_mut())
-                && self.cx.registry.dropped_below(&name) > before
-            {
-                drops.insert(base_name(&name), now);
             }
             if self.cx.registry.access().len() < credentials {
                 self.call_path().reauthorize();

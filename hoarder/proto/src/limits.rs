@@ -47,8 +47,6 @@ pub const INDIRECT_AFTER: Duration = Duration::from_millis(4_500);
 pub const DEAD_AFTER: Duration = Duration::from_secs(6);
 /// The clients of a member that was paused for this long may have moved on.
 pub(crate) const CLIENT_FAILOVER: Duration = Duration::from_millis(1_250);
-/// The attempts of a request take effect once if they begin within this time.
-pub(crate) const RETRY_WINDOW: Duration = Duration::from_secs(3_600);
 /// A member that was paused for this long may have been forgotten meanwhile.
 pub(crate) const LONG_PAUSE: Duration = Duration::from_secs(2);
 /// Time between two probes of one member.

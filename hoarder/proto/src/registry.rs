@@ -47,6 +47,7 @@ use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 use crdt::internal::partition::Layouts;
+use crdt::internal::partition::base_name;
 use crdt::internal::partition::twin;
 use crdt::{DatabaseId, DatabaseName, Key};
 use kvdb_proto::PeerId;
@@ -60,7 +61,7 @@ pub(crate) use configuration::{Configuration, Holders, Voters};
 use decisions::{Ballot, Decisions};
 pub use grant::ReplicaGrant;
 use invitations::Invitations;
-pub(crate) use keys::dropped_name;
+pub(crate) use keys::recreated_key;
 pub(crate) use keys::replica_key;
 pub use keys::{
     claim_key, database_key, declined_key, dropped_key, forgotten_key, member_key, protocol_key,
@@ -141,6 +142,7 @@ pub struct Registry {
     ids: BTreeMap<DatabaseId, (DatabaseName, u64)>,
     layouts: Arc<Layouts>,
     dropped: BTreeMap<DatabaseName, BTreeMap<PeerId, u64>>,
+    recreated: BTreeMap<DatabaseName, u64>,
     raised: BTreeMap<DatabaseId, u64>,
     /// The stages recorded for each version of a database's settings.
     stages: BTreeSet<(DatabaseId, u64, Stage)>,
@@ -218,6 +220,11 @@ impl Registry {
                     set_below(&mut this.dropped, name.clone(), peer, below);
                 });
                 Some(self.all_generations(&name))
+            }
+            ("recreated", None) => {
+                let time = self.read(value, decode_number);
+                set(&mut self.recreated, DatabaseName::parse(first).ok()?, time);
+                Some(Touched::Nothing)
             }
             ("raised", None) => {
                 let (database, change) = (parse_id(first)?, self.read(value, decode_number));
@@ -497,6 +504,17 @@ impl Registry {
             .copied()
             .max()
             .unwrap_or(0)
+    }
+
+    /// Whether a name was ever dropped, as a plain or as a partitioned database.
+    pub(crate) fn was_dropped(&self, name: &DatabaseName) -> bool {
+        let base = base_name(name);
+        self.dropped.keys().any(|it| base_name(it) == base)
+    }
+
+    /// When a name that had been dropped was last created, by the fleet's time.
+    pub(crate) fn recreated(&self, name: &DatabaseName) -> Option<crdt::WallTime> {
+        self.recreated.get(name).copied().map(crdt::WallTime)
     }
 
     /// The database of this name, if there is one that was not dropped.

@@ -189,7 +189,7 @@ impl Driver {
             return drop(reply.send((Code::NotReady, answer)));
         }
         let age = |began| super::now().saturating_duration_since(began);
-        call.began = guard.began.map(|it| now.saturating_sub(age(it)));
+        call.age = guard.began.map(age);
         self.token += 1;
         self.callers.insert(self.token, (reply, guard));
         Callers(&mut self.member).submit(self.token, call, timeout, now);

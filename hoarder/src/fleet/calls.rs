@@ -42,7 +42,7 @@ impl Fleet {
                 payload: get.encode(),
             },
             deletes: false,
-            began: None,
+            age: None,
         };
         let (code, answer, took) = call.run(read).await?;
         let entry = match (code, at) {

@@ -24,7 +24,7 @@ pub async fn write(
     fleet.write(database, batch, options, ordered).await
 }
 
-/// A handle whose writes fail with `NoDatabase` if their database was dropped after `began`, even if it exists again.
+/// A handle whose writes fail with `NoDatabase` if their database was dropped and created again after `began`.
 #[must_use]
 pub fn continuing(mut fleet: Fleet, began: Option<Instant>) -> Fleet {
     fleet.guard.began = fleet.guard.began.or(began);

@@ -334,7 +334,7 @@ fn encode(
             .ops
             .iter()
             .any(|it| it.action == Action::Delete),
-        began: None,
+        age: None,
     })
 }
 

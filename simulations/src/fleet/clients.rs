@@ -399,7 +399,7 @@ impl World {
             request: *request,
             operation: operation.clone(),
             deletes: asked.deletes(),
-            began: None,
+            age: None,
         })
     }
 

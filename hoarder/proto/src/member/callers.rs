@@ -52,8 +52,8 @@ pub struct Submission {
     pub operation: Operation,
     /// It is a write that deletes a key.
     pub deletes: bool,
-    /// It repeats or continues a write that began then, and must not reach a database that was created again since.
-    pub began: Option<Moment>,
+    /// It repeats or continues a write that began this long ago, and must not reach a database that was created again since.
+    pub age: Option<Duration>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,6 +69,7 @@ enum Waiting {
 #[derive(Debug)]
 struct Caller {
     call: Submission,
+    submitted: Moment,
     deadline: Moment,
     /// No attempt begins this close to the deadline.
     reserve: Duration,
@@ -128,6 +129,7 @@ impl<H: Clone> Callers<'_, H> {
         };
         let caller = Caller {
             call,
+            submitted: now,
             deadline: now + timeout,
             reserve: RETRY_DELAY + way_back,
             waiting: Waiting::Retry(Code::NotReady),
@@ -184,12 +186,13 @@ impl<H: Clone> Callers<'_, H> {
     fn attempt(&mut self, token: u64, mut caller: Caller, now: Moment) {
         let resolved = self.0.resolve(&caller.call.name);
         caller.waiting = Waiting::Attempt(resolved.ok());
-        let Submission { name, began, .. } = &caller.call;
-        let was_dropped = began.is_some_and(|it| self.0.controller.was_dropped_since(name, it));
+        let Submission { name, age, .. } = &caller.call;
+        let was_recreated =
+            age.is_some_and(|it| self.0.controller.was_recreated(name, caller.submitted, it));
         let database = match resolved {
             // The name was dropped and created again, and the write would take effect in both generations.
             Ok(database)
-                if was_dropped || caller.earlier.in_doubt.is_some_and(|it| it != database) =>
+                if was_recreated || caller.earlier.in_doubt.is_some_and(|it| it != database) =>
             {
                 return self.end(token, &caller, Code::NoDatabase, self.empty());
             }

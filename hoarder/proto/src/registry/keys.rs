@@ -60,10 +60,9 @@ pub fn dropped_key(name: &DatabaseName, peer: &PeerId) -> Option<Key> {
     key(&format!("/dropped/{name}/{peer}"))
 }
 
-/// The inverse of [`dropped_key`].
-pub(crate) fn dropped_name(key: &Key) -> Option<DatabaseName> {
-    let (name, _) = key.as_str().strip_prefix("/dropped/")?.split_once('/')?;
-    DatabaseName::parse(name).ok()
+/// The key of the time at which a dropped name was created again.
+pub(crate) fn recreated_key(name: &DatabaseName) -> Option<Key> {
+    key(&format!("/recreated/{name}"))
 }
 
 /// The key of a claim.

@@ -47,6 +47,8 @@ fn retry_is_refused_if_its_database_was_dropped_after_the_first_attempt() {
     let db = fleet.track("a", 1);
     fleet.until_ready(db, 3, 60);
     fleet.run(2 * SECOND);
+    fleet.restart(0);
+    fleet.until_exactly(10, |it| it.world.controller(0).is_some());
     let codes = [90, 1].map(|age| {
         let [timeout, age] = [10, age].map(Duration::from_secs);
         let write = fleet.submit_with(0, db, (1, plain(1)), timeout, Some(age));

@@ -538,7 +538,7 @@ impl Harness {
             request: asked.request,
             operation,
             deletes: asked.deletes(),
-            began: None,
+            age: None,
         };
         let token = self.world.fleet.number();
         self.world
@@ -554,8 +554,7 @@ impl Harness {
             .generations
             .insert(token, db);
         self.world.run_member(node, |member, now| {
-            let began = age.map(|it| now.saturating_sub(it));
-            Callers(member).submit(token, Submission { began, ..call }, timeout, now);
+            Callers(member).submit(token, Submission { age, ..call }, timeout, now);
         });
         token
     }

@@ -10,8 +10,8 @@ use crate::controller::holdings::{Databases, View};
 use crate::interface::{RecordDone, RegistryError};
 use crate::limits::{MAX_DATABASES, MAX_HOLDERS};
 use crate::registry::{
-    NewSettings, REGISTRY_NAME, Settings, Voters, database_key, dropped_key, encode_number,
-    majority,
+    NewSettings, REGISTRY_NAME, Settings, VOTERS_LEVEL, Voters, database_key, dropped_key,
+    encode_number, majority, recreated_key,
 };
 
 fn check_holders(cx: &Context, holders: u8) -> Result<(), RegistryError> {
@@ -77,7 +77,15 @@ pub(crate) fn create(
     settings.least = settings.write_quorum();
     let id = DatabaseId::of(name, generation);
 
-    let entries = settings.entries(name, generation, stage);
+    let mut entries = settings.entries(name, generation, stage);
+    // Lets every member refuse the retry of a write to an earlier generation.
+    if cx.supports(VOTERS_LEVEL) && cx.registry.was_dropped(name) {
+        let time = cx
+            .clock
+            .current(cx.last)
+            .map(|it| Some(encode_number(it.0)));
+        entries.extend(recreated_key(name).zip(time));
+    }
     Ok(Proposal::Write(RecordDone::Created(id), entries))
 }
 

@@ -440,13 +440,15 @@ impl FleetClock {
                 .all(|it| wall(it, now).0 < expiry.unix_ms())
     }
 
+    /// The time that a lifetime would count from at a moment.
+    pub(crate) fn current(&self, moment: Moment) -> Option<WallTime> {
+        let system = wall(self.system?.0, moment);
+        Some(self.time(moment).reference.unwrap_or(system))
+    }
+
     /// The time for stamps and expiry at a moment.
     pub(crate) fn at(&self, moment: Moment) -> Option<WallTime> {
-        let system = wall(self.system?.0, moment);
-        Some(
-            self.terms
-                .passed(self.time(moment).reference.unwrap_or(system)),
-        )
+        Some(self.terms.passed(self.current(moment)?))
     }
 
     /// The time at a moment, if other members count from the same one.
