@@ -43,8 +43,6 @@ pub const WATCH_STALL_TIMEOUT: Duration = Duration::from_secs(600);
 pub const CROWDED_STREAM_STALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// Stall timeout of a watch while others are rejected for lack of slots.
 pub const CROWDED_WATCH_STALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// A client that closes the sending side of its connection this soon after a request still waits for the response.
-pub(crate) const HALF_CLOSE_DELAY: Duration = Duration::from_millis(50);
 /// How long a stream or a pending read may be idle after its client has closed the sending side of the connection.
 pub(crate) const HALF_CLOSED_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Stall timeout of all other responses.

@@ -4,7 +4,7 @@
 //! end of input. A full close looks the same until a write fails, which would let an idle watch keep
 //! its slot. A stream therefore ends once the input has ended and nothing was sent for a while. A read that has
 //! yet to respond cannot be resumed, so it ends only if another client also needs its slot. A deletion ends at once, unless
-//! the input ended together with the request.
+//! its client may be one that half-closes.
 
 use std::io::{self, ErrorKind};
 use std::pin::Pin;

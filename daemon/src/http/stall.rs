@@ -12,12 +12,12 @@ use futures::future::{BoxFuture, FutureExt as _};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::hangup::HangupDetector;
 use crate::limits::{
     ANSWER_STALL_TIMEOUT, CROWDED_STALL_TIMEOUT, CROWDED_STREAM_STALL_TIMEOUT,
-    CROWDED_WATCH_STALL_TIMEOUT, HALF_CLOSE_DELAY, HALF_CLOSED_IDLE_TIMEOUT, REVOKED_STALL_TIMEOUT,
+    CROWDED_WATCH_STALL_TIMEOUT, HALF_CLOSED_IDLE_TIMEOUT, REVOKED_STALL_TIMEOUT,
     STREAM_STALL_TIMEOUT, WATCH_STALL_TIMEOUT,
 };
 use crate::service::{Caller, StreamDemand, StreamKind};
@@ -60,19 +60,22 @@ impl Timeouts {
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Pending {
     Read,
-    /// A prefix deletion or a purge, with its arrival. It would otherwise go on to delete what the client writes next.
-    Deletion(Instant),
+    /// A prefix deletion, a purge or a drop, which would otherwise go on to delete what the client writes next.
+    Deletion,
 }
 
 impl Pending {
     pub(super) fn of<B>(request: &hyper::Request<B>) -> Option<Self> {
-        let mut segments = request.uri().path().split('/');
-        match (segments.nth(4), segments.next()) {
-            _ if request.method().is_safe() => Some(Self::Read),
-            (Some("get-many"), None) => Some(Self::Read),
-            (Some("delete-prefix" | "purge"), None) => Some(Self::Deletion(Instant::now())),
-            _ => None,
-        }
+        let (method, mut segments) = (request.method(), request.uri().path().split('/'));
+        let deletes = match [2, 0, 0, 0].map(|skipped| segments.nth(skipped)) {
+            _ if method.is_safe() => return Some(Self::Read),
+            [.., Some("get-many"), None] => return Some(Self::Read),
+            [.., Some("delete-prefix" | "purge"), None] => true,
+            [Some("databases"), Some(_), None, _] => method == hyper::Method::DELETE,
+            _ => false,
+        };
+        // HTTP libraries name themselves, and never half-close. A script that uses netcat does the opposite.
+        (deletes && request.headers().contains_key(header::USER_AGENT)).then_some(Self::Deletion)
     }
 }
 
@@ -109,11 +112,10 @@ impl Stall {
 
     /// Resolves when a client whose input has ended counts as gone.
     async fn abandoned(self) {
-        match self.pending {
-            Some(Pending::Deletion(arrival)) if arrival.elapsed() > HALF_CLOSE_DELAY => return,
-            Some(Pending::Deletion(_)) => std::future::pending().await,
-            _ => sleep(HALF_CLOSED_IDLE_TIMEOUT).await,
+        if matches!(self.pending, Some(Pending::Deletion)) {
+            return;
         }
+        sleep(HALF_CLOSED_IDLE_TIMEOUT).await;
         if self.pending.is_some() {
             let mut crowded = self.crowded.subscribe();
             tokio::select! {

@@ -133,22 +133,24 @@ fn forwarded_delete_that_expired_at_a_frozen_holder_spares_a_later_put() {
 
 #[test]
 #[ignore = "slow"]
-fn prefix_deletion_stops_with_its_client_unless_that_only_half_closed() {
+fn deletion_stops_with_its_client_unless_that_may_only_half_close() {
     let fleet = fleet();
     let path = "/v1/databases/demo/delete-prefix?prefix=/p";
     fleet[0].import("/p", 0, 10);
-    // Without a quorum, the deletion waits.
-    (1..3).for_each(|at| fleet[at].freeze());
-    std::thread::sleep(Duration::from_millis(100));
-    let abandoned = send(&fleet[0], "POST", path);
-    std::thread::sleep(Duration::from_millis(300));
-    drop(abandoned);
-    std::thread::sleep(Duration::from_millis(200));
-    (1..3).for_each(|at| fleet[at].resume());
-    fleet[0].confirm("/later", "v", "");
-    let holders = fleet.wait_converged("demo");
-    assert_eq!(fleet[holders[0]].state().unwrap().0, 11);
-
+    for args in [&["rm", "-r", "/p"][..], &["db", "drop", "demo", "--yes"]] {
+        // Without a quorum, the deletion waits.
+        (1..3).for_each(|at| fleet[at].freeze());
+        std::thread::sleep(Duration::from_millis(100));
+        let mut cli = fleet[0].cli(args).env("KVDB_DB", "demo").spawn().unwrap();
+        std::thread::sleep(Duration::from_millis(500));
+        cli.kill().unwrap();
+        assert_eq!(cli.wait().unwrap().code(), None, "{args:?} did not wait");
+        std::thread::sleep(Duration::from_millis(200));
+        (1..3).for_each(|at| fleet[at].resume());
+        fleet[0].confirm("/later", "v", "");
+        let holders = fleet.wait_converged("demo");
+        assert_eq!(fleet[holders[0]].state().unwrap().0, 11);
+    }
     let (mut patient, mut response) = (send(&fleet[0], "POST", path), String::new());
     patient.shutdown(std::net::Shutdown::Write).unwrap();
     patient.read_to_string(&mut response).unwrap();

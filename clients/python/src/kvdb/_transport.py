@@ -89,6 +89,8 @@ class Transport:
         self._current = 0
         self._base = f"/v1/databases/{database}/"
         self._headers = {"authorization": f"Bearer {token}"} if token else {}
+        # The server stops a deletion whose client has gone only if it names itself.
+        self._headers["user-agent"] = "kvdb-python"
         if len(urls) > 1:
             # Replaced by the id of the first fleet that responds. Servers of any other then refuse this client.
             self._headers["kvdb-fleet"] = "any"

@@ -125,6 +125,7 @@ impl Server {
         };
         let mut headers = HeaderMap::new();
         headers.insert(header::HOST, authority.as_str().parse().map_err(malformed)?);
+        headers.insert(header::USER_AGENT, HeaderValue::from_static("kvdb-client"));
         if let Some(token) = &settings.token {
             let bearer = HeaderValue::try_from(format!("Bearer {token}"));
             headers.insert(header::AUTHORIZATION, bearer.map_err(malformed)?);
