@@ -52,7 +52,7 @@ impl Offset {
     }
 }
 
-/// Holds back expiry after an outage whose length is only an estimate.
+/// Holds back expiry after an outage whose length is only an estimate. After its end, it still identifies that estimate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Holdback {
     /// Its end, by the fleet's time.

@@ -4,7 +4,8 @@
 //! 2. A majority of the system clocks slews it. If they are far from it, only the offset for clients' absolute times changes.
 //! 3. A member that has just started, or may have been suspended, takes the time from those that have it. If none has, it continues
 //!    from the saved times: by a boot clock, or else by the lower median of the system clocks' estimates.
-//! 4. For a minute after such an estimate, values expire only by the time that has certainly passed.
+//! 4. For a minute after such an estimate, values expire only by the time that has certainly passed. Members that missed the
+//!    estimate follow those that made it.
 //!
 //! Every clock is kept as an offset from this node's monotonic clock, in microseconds. `tests.rs` is the model.
 
@@ -267,17 +268,13 @@ impl FleetClock {
             return;
         };
         let agreed = self.samples.values().filter(|it| it.report.is_agreed);
-        let mut times: Vec<_> = agreed
-            .clone()
-            .map(|it| it.bounds(it.report.time, now))
-            .collect();
-        times.extend(self.is_agreed().then_some(Bounds::exactly(guess)));
-        let holdbacks = agreed.filter_map(|it| it.report.holdback);
-        let own = self
-            .terms
-            .holdback
-            .filter(|_| !matches!(self.state, State::Estimated(_)));
+        let holdbacks = agreed.clone().filter_map(|it| it.report.holdback);
+        let own = self.terms.holdback.filter(|_| self.is_agreed());
         let latest = holdbacks.chain(own).max_by_key(|it| (it.until, it.lag_ms));
+        // A member that was cut off during the latest estimate has another time than the lifetimes since then count from.
+        let current = agreed.filter(|it| it.report.holdback == latest);
+        let mut times: Vec<_> = current.map(|it| it.bounds(it.report.time, now)).collect();
+        times.extend((self.is_agreed() && own == latest).then_some(Bounds::exactly(guess)));
         let result = match Bounds::ranked(&times, times.len() / 2) {
             _ if Defect::ClockTrusted.is_active() => Some((system, None)),
             Some(median) if self.is_agreed() => {
@@ -289,7 +286,7 @@ impl FleetClock {
         if let Some((time, holdback)) = result {
             let time = self.steer(time, census.members, now);
             self.state = State::Agreed(time);
-            self.terms.holdback = holdback.filter(|it| wall(time, now) < it.until);
+            self.terms.holdback = holdback;
         }
         self.reviewed = now;
         // A member that stays alone has no better clock than its own.
@@ -382,14 +379,9 @@ impl FleetClock {
             }
             Standing::Estimated => {
                 let time = median.choose(guess).max(passed);
-                let holdback = Holdback {
-                    until: wall(time + HOLDBACK, now),
-                    lag_ms: millis(time - passed).unsigned_abs(),
-                };
-                (
-                    time,
-                    Some(holdback).filter(|_| !Defect::OutageTrusted.is_active()),
-                )
+                let lag = (time - passed) * i128::from(!Defect::OutageTrusted.is_active());
+                let (until, lag_ms) = (wall(time + HOLDBACK, now), millis(lag).unsigned_abs());
+                (time, Some(Holdback { until, lag_ms }))
             }
         })
     }

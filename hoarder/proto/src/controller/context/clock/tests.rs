@@ -280,6 +280,29 @@ fn one_wrong_clock_does_not_lengthen_an_outage() {
 }
 
 #[test]
+fn member_that_was_cut_off_during_an_outage_of_the_others_takes_their_time() {
+    let mut model = Model::new(&[0; 3]);
+    model.assert_stays_at(2, 0);
+    model.down = Some(0);
+    model.real += 4_000;
+    for at in 1..3 {
+        model.inject(Fault::SetClock(Some(at), -4_000));
+        model.inject(Fault::Reboot(Some(at), 0));
+    }
+    for _ in 0..70 {
+        // It keeps running, so it never doubts its time.
+        model.wake(0);
+        model.real += 1_000;
+        model.ask(1, 2);
+        model.ask(2, 1);
+    }
+    let lagging = model.error(1).unwrap();
+    assert!(lagging < -3_500);
+    model.down = Some(2);
+    model.assert_stays_at(3, lagging);
+}
+
+#[test]
 fn holdback_outlasts_restarts() {
     for fault in [
         Fault::Restart(Some(0)),
