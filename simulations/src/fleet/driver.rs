@@ -14,7 +14,6 @@ use hoarder_proto::member::{self, Action, Found, Freshness, Load};
 use hoarder_proto::registry::{Registry, registry_id};
 use hoarder_proto::wire::{Answer, Frame};
 use hoarder_proto::{Controller, Input, Moment, Output, PeerId, StoreId};
-use kvdb_proto::clock::internal::Resumed;
 use kvdb_proto::health::internal::{Impact, Impairment};
 
 use super::monitor::Observed;
@@ -210,10 +209,6 @@ impl World {
         );
         self.set_level(id, opening > 1, &mut controller);
         if let Some(saved) = self.nodes.get(id).map(|it| it.clock.resumed(self.now)) {
-            let has_time =
-                |it: &NodeId| self.controller(*it).is_some_and(Controller::is_time_agreed);
-            self.fleet.locks.had_outage |=
-                matches!(saved, Resumed::Estimated(..)) && !self.fleet.members.iter().any(has_time);
             hoarder_proto::internal::resume_time(&mut controller, saved, now);
         }
         if self.fleet.draining.contains(&id) {
@@ -684,6 +679,7 @@ impl World {
     fn set_time(&mut self, id: NodeId, time: FleetTime) {
         let is_doubted = self.controller(id).is_none_or(|it| !it.is_time_agreed());
         let terms = self.controller(id).map(hoarder_proto::internal::time_terms);
+        self.fleet.locks.had_outage |= !is_doubted && terms.is_some_and(|it| it.holdback.is_some());
         if let Some((node, terms)) = self.nodes.get_mut(id).zip(terms) {
             let reading = node.clock.reading(self.now);
             if is_doubted {

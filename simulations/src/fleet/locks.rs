@@ -50,7 +50,7 @@ pub(crate) struct Locks {
     session_until: Time,
     clock_error_ms: i64,
     shared_error_ms: i64,
-    /// No member has kept the time through a power failure, so values may live longer.
+    /// Members have estimated the length of a power failure, so values may live longer.
     pub(crate) had_outage: bool,
 }
 
