@@ -27,9 +27,9 @@ impl Clock {
         self.0.write_all_at(&ms.to_ne_bytes(), 0).unwrap();
     }
 
-    /// Makes a stopped node believe that its machine has restarted.
-    pub fn reboot(node: &Node) {
-        let path = node.path("data/fleet-time");
+    /// Makes the stopped node with this data directory believe that its machine has restarted.
+    pub fn reboot(data: &std::path::Path) {
+        let path = data.join("fleet-time");
         let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
         let saved = std::fs::read_to_string(&path).unwrap();
         std::fs::write(path, saved.replace(boot.trim(), "earlier")).unwrap();

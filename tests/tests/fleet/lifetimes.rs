@@ -143,7 +143,9 @@ fn lock_survives_a_power_failure_after_which_all_clocks_are_ahead() {
             .all(|it| it.path("data/fleet-time").exists())
     });
     fleet.nodes.iter_mut().for_each(Node::kill);
-    fleet.nodes.iter().for_each(Clock::reboot);
+    for node in &fleet.nodes {
+        Clock::reboot(&node.path("data"));
+    }
     set_clocks(2 * HOUR_MS.cast_signed());
     // A quorum is enough.
     (0..2).for_each(|at| fleet[at].spawn());

@@ -101,7 +101,7 @@ fn replica_without_a_battery_clock_refuses_lifetimes_after_a_reboot() {
     replica.0.kill();
     // Its clock resumes where it stopped, and so differs from any hardware clock by more than the tolerance.
     std::thread::sleep(Duration::from_secs(8));
-    Clock::reboot(&replica.0);
+    Clock::reboot(&replica.data());
     clock.set_ahead(-7_500);
     replica.start(&["up"]);
     let put = ["put", "/pass", "v", "--ttl", "1h"];

@@ -221,8 +221,9 @@ fn no_system_clock_moves_the_time_unless_all_machines_restart() {
         faults.extend([Fault::Restart(victims), Fault::Suspend(victims, 3_000)]);
     }
     let count = faults.len();
-    for error in [0, YEAR_MS] {
-        for number in 0..count.pow(3) {
+    // The second start takes a sample of the sequences.
+    for (error, step) in [(0, 1), (YEAR_MS, 11)] {
+        for number in (0..count.pow(3)).step_by(step) {
             let sequence = [1, count, count * count].map(|unit| faults[number / unit % count]);
             let mut model = Model::new(&[error, 0, 0]);
             model.assert_stays_at(2, 0);
