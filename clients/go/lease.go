@@ -4,8 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -13,6 +15,12 @@ const (
 	minLeaseTTL = time.Second
 	// Timers stop while the machine is suspended, so none is longer than this.
 	longestTimer = time.Second
+	// cleanupTime is how long a failed or cancelled call tries to free its lock. Long enough to leave a frozen member.
+	cleanupTime = 3 * time.Second
+	// maxLockWatch bounds the delay that a stalled watch can cause a waiter.
+	maxLockWatch = 10 * time.Second
+	// Keeps every fencing number within an int64.
+	fencingLimit = 1e18
 )
 
 // elapsed reads both clocks: the monotonic one stops during a suspend, and the wall clock can be set back.
@@ -27,6 +35,8 @@ type Lease struct {
 	ttl      time.Duration
 	ctx      context.Context
 	end      context.CancelCauseFunc
+	// number is the fencing number, or 0 before the first use.
+	number atomic.Int64
 
 	mutex sync.Mutex
 	// sent is the earliest time at which the current lifetime can have begun on the server.
@@ -34,11 +44,17 @@ type Lease struct {
 }
 
 // TryLock takes a lock, or returns [ErrConditionFailed] if it is taken. If the owner dies, the lock is free after the TTL.
-// The context limits only this call.
+// The context limits only this call. A call that fails or is cancelled takes up to 3 s more to free the lock that it may
+// have taken.
 //
 // In a fleet, the database's durability must be require(k). Other nodes exclude only their own clients.
 func (c *Client) TryLock(ctx context.Context, key string, ttl time.Duration) (*Lease, error) {
-	lease, err := c.acquire(ctx, key, []byte(uniqueID()), ttl, true)
+	return c.TryLockWithValue(ctx, key, []byte(uniqueID()), ttl)
+}
+
+// TryLockWithValue is like [Client.TryLock], with a value such as a leader's address. Others get or watch the key to read it.
+func (c *Client) TryLockWithValue(ctx context.Context, key string, value []byte, ttl time.Duration) (*Lease, error) {
+	lease, err := c.acquire(ctx, key, value, ttl, true)
 	// Even if an unanswered attempt takes the key later, nothing renews it, so it expires.
 	if err != nil && asError(err).Code == "condition_failed" {
 		taken, cause := asError(err), fmt.Errorf("the lock %s is taken", key)
@@ -49,34 +65,84 @@ func (c *Client) TryLock(ctx context.Context, key string, ttl time.Duration) (*L
 
 // Lock is like [Client.TryLock], but waits while the lock is taken, in no order among waiters.
 func (c *Client) Lock(ctx context.Context, key string, ttl time.Duration) (*Lease, error) {
-	for pauses := (backoff{20 * time.Millisecond, time.Second}); ; {
-		lease, err := c.TryLock(ctx, key, ttl)
+	return c.LockWithValue(ctx, key, []byte(uniqueID()), ttl)
+}
+
+// LockWithValue is like [Client.TryLockWithValue], but waits as [Client.Lock] does.
+func (c *Client) LockWithValue(ctx context.Context, key string, value []byte, ttl time.Duration) (*Lease, error) {
+	polling := backoff{20 * time.Millisecond, time.Second}
+	for pauses := polling; ; {
+		lease, err := c.TryLockWithValue(ctx, key, value, ttl)
 		if !errors.Is(err, ErrConditionFailed) {
 			return lease, err
 		}
-		if !sleep(ctx, pauses.next()) {
+		if c.watchLock(ctx, key) {
+			pauses = polling
+		} else if !sleep(ctx, pauses.next()) {
 			return nil, invalid("the lock %s is still taken: %w", key, context.Cause(ctx))
 		}
 	}
+}
+
+// watchLock reports whether a taken lock changed in time. After a failure, as with a token that cannot read, the caller polls.
+func (c *Client) watchLock(ctx context.Context, key string) bool {
+	ctx, cancel := context.WithTimeout(ctx, maxLockWatch)
+	defer cancel()
+	watch, err := c.Watch(ctx, key, Exact())
+	if err != nil {
+		return false
+	}
+	defer watch.Close()
+	next := func() EventKind { return (<-watch.Events()).Kind }
+	if next() != EventPut || next() != EventListed {
+		return false
+	}
+	kind := next()
+	return kind == EventPut || kind == EventDelete
 }
 
 func (c *Client) acquire(ctx context.Context, key string, value []byte, ttl time.Duration, exclusive bool) (*Lease, error) {
 	if ttl < minLeaseTTL {
 		return nil, invalid("the TTL of a lease must be at least %v, not %v", minLeaseTTL, ttl)
 	}
-	options := []Option{TTL(ttl)}
+	options := []Option{TTL(ttl), Request(uniqueID())}
 	if exclusive {
 		options = append(options, IfAbsent())
 	}
+	put := func(ctx context.Context) (Result, error) { return c.Put(ctx, key, value, options...) }
+	lease, err := c.obtain(ctx, key, put, ttl, exclusive)
+	if !exclusive || !errors.Is(err, ErrMaybeWritten) || asError(err).Code == "condition_failed" {
+		return lease, err
+	}
+	failure, state := *asError(err), "may stay taken until it expires"
+	if c.undo(ctx, key, put) {
+		failure.Outcome, failure.Request, state = NotWritten, "", "was not left taken"
+	}
+	failure.cause = fmt.Errorf("%w; %s %s", failure.cause, key, state)
+	return nil, &failure
+}
+
+// undo repeats a put to learn its dot, and deletes that value. It reports whether the put is certain to be without effect.
+func (c *Client) undo(ctx context.Context, key string, put func(context.Context) (Result, error)) bool {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanupTime)
+	defer cancel()
+	written, err := put(ctx)
+	if err == nil {
+		_, err = c.Delete(ctx, key, IfMatch(written.Dot))
+	}
+	return err == nil || asError(err).Code == "condition_failed"
+}
+
+func (c *Client) obtain(ctx context.Context, key string, write func(context.Context) (Result, error), ttl time.Duration, exclusive bool) (*Lease, error) {
 	sent := time.Now()
-	put, err := c.Put(ctx, key, value, options...)
+	put, err := write(ctx)
 	if err != nil {
 		return nil, err
 	}
 	// With any other durability, each side of a partition would grant the lock.
 	if exclusive && put.Durability != "" && !strings.HasPrefix(put.Durability, "require(") {
-		const format = "a lock needs a database with the durability require(k), not %s; %s was written and will expire"
-		return nil, &Error{Outcome: Written, cause: fmt.Errorf(format, put.Durability, key)}
+		const format = "a lock needs a database with the durability require(k), not %s"
+		return nil, &Error{Outcome: Written, cause: fmt.Errorf(format, put.Durability)}
 	}
 	// Retries have used up much of the lifetime, which counts from the first attempt.
 	if elapsed(sent) > ttl/3 {
@@ -87,7 +153,7 @@ func (c *Client) acquire(ctx context.Context, key string, value []byte, ttl time
 				return nil, &Error{Code: failure.Code, Outcome: NotWritten, cause: fmt.Errorf("%s expired while it was acquired", key)}
 			}
 			failure.Outcome, failure.Request = Written, ""
-			failure.cause = fmt.Errorf("%s was written and will expire, but cannot be renewed: %w", key, failure.cause)
+			failure.cause = fmt.Errorf("%s was written, but cannot be renewed: %w", key, failure.cause)
 			return nil, &failure
 		}
 	}
@@ -118,13 +184,51 @@ func (l *Lease) Dot() string { return l.dot }
 // Fence returns an op that changes nothing, and makes its batch fail unless the key still belongs to this lease.
 func (l *Lease) Fence() Op { return DeleteOp(l.key, IfMatch(l.dot), Seen()) }
 
-// Release stops renewing, and deletes the key unless it has passed to another owner.
+// FencingNumber returns a number that is higher than that of every earlier owner, with which another system can reject their
+// requests.
+//
+// The first call increments the key fencing-number below the lock's key, which is never deleted. It returns
+// [ErrConditionFailed] if the lock's key no longer belongs to this lease. Later calls return the same number.
+func (l *Lease) FencingNumber(ctx context.Context) (int64, error) {
+	if number := l.number.Load(); number != 0 {
+		return number, nil
+	}
+	var last uint64
+	counter := l.key + "/fencing-number"
+	_, err := l.client.Update(ctx, counter, func(old *Entry) (_ []byte, err error) {
+		if last = 0; old != nil {
+			last, err = strconv.ParseUint(strings.TrimSpace(string(old.Value)), 10, 64)
+		}
+		if err != nil || last >= fencingLimit {
+			return nil, fmt.Errorf("%s must hold a number of up to 18 digits; put the highest fencing number in use there", counter)
+		}
+		return strconv.AppendUint(nil, last+1, 10), nil
+	})
+	if err != nil {
+		return 0, err
+	}
+	// Still the owner, so this increment precedes the next owner's. One batch could not span partitions.
+	if _, err := l.client.Batch(ctx, []Op{l.Fence()}); err != nil {
+		return 0, err
+	}
+	l.number.CompareAndSwap(0, int64(last)+1)
+	return l.number.Load(), nil
+}
+
+// Release stops renewing, and deletes the key unless it has passed to another owner. If the context has ended, as it often
+// has in a deferred call, it keeps trying for up to 3 s.
 func (l *Lease) Release(ctx context.Context) error {
 	// A lease that has lapsed keeps that as its cause.
 	if l.Held() {
 		l.end(ErrClosed)
 	}
-	if _, err := l.client.Delete(ctx, l.key, IfMatch(l.dot)); err != nil && asError(err).Code != "condition_failed" {
+	_, err := l.client.Delete(ctx, l.key, IfMatch(l.dot))
+	if err != nil && ctx.Err() != nil {
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanupTime)
+		defer cancel()
+		_, err = l.client.Delete(ctx, l.key, IfMatch(l.dot))
+	}
+	if err != nil && asError(err).Code != "condition_failed" {
 		return err
 	}
 	return nil

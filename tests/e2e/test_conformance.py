@@ -821,12 +821,100 @@ def test_lock_excludes_others_until_it_is_released(user: User) -> None:
     assert (user.stored(), user.stored("lock")) == (b"first", None)
 
 
+def test_lock_carries_a_value(user: User) -> None:
+    db = user.connect()
+    for op, value in {"lock": b"host:1", "try_lock": b"\xff"}.items():
+        lease = db(op, user.key(), value, ttl_ms=HOUR_MS)
+        assert (db("try_lock", user.key(), b"rival", ttl_ms=HOUR_MS), user.stored()) == (None, value)
+        lease("release")
+    # Without a fencing number, no key remains.
+    assert db("list", user.prefix) == []
+
+
+def test_fencing_number_rises_with_each_owner_in_any_language(users: list[User], fleet: Fleet) -> None:
+    # At this depth, a lock and its counter are different entities.
+    fleet.admin.json("PUT", "/v1/databases/fenced", json={"partitions": 4, "partition_depth": 3})
+    token, key = fleet.create_token("fenced", database="fenced", prefix="/locks"), "/locks/a"
+    numbers = []
+    for user in users:
+        db = user.connect(database="fenced", token=token)
+        deposed = db("lock", key, ttl_ms=HOUR_MS)
+        db("delete", key)
+        lease = db("lock", key, ttl_ms=HOUR_MS)
+        numbers.append(lease("fencing_number"))
+        assert_refused(deposed.fails("fencing_number"), "condition_failed")
+        assert (lease("fencing_number"), lease("held")) == (numbers[-1], True)
+        lease("release")
+    assert (numbers[0], numbers) == (1, sorted(set(numbers)))
+    assert list(values(db("list", "/locks"))) == [f"{key}/fencing-number"]
+    fleet.admin.json("DELETE", "/v1/databases/fenced")
+
+
+def test_fencing_number_continues_from_a_valid_counter_only(user: User) -> None:
+    db, counter = user.connect(), user.key("lock/fencing-number")
+    lease = db("lock", user.key("lock"), ttl_ms=HOUR_MS)
+    for invalid in [b"", b"many", b"-1", b"1" + b"0" * 18]:
+        db("put", counter, invalid)
+        assert f"{counter} must hold a number" in lease.fails("fencing_number").message
+    db("put", counter, b"1000\n")
+    assert lease("fencing_number") == 1001
+
+
+def test_waiter_watches_instead_of_polling(user: User) -> None:
+    assert user.fleet.admin.request("PUT", "keys", params={"key": user.key()}).ok
+    with Proxy(user.fleet.admin) as proxy, ThreadPoolExecutor() as threads:
+        db = user.connect([proxy.url])
+        waiting = threads.submit(db, "lock", user.key(), ttl_ms=HOUR_MS)
+        try:
+            wait_until(lambda: proxy.watches or len(proxy.writes) > 1)
+        finally:
+            assert user.fleet.admin.request("DELETE", "keys", params={"key": user.key()}).ok
+        assert waiting.result()("held")
+        assert [status for _, status in proxy.writes] == [412, 200]
+        wait_until(lambda: not proxy.watches)
+
+
+def test_waiter_gets_an_expired_lock_even_if_it_cannot_watch(users: list[User], fleet: Fleet) -> None:
+    def case(user: User) -> None:
+        for name, token in tokens.items():
+            user.connect()("put", user.key(name), b"dead owner", ttl_ms=1000)
+            assert user.connect(token=token)("lock", user.key(name), ttl_ms=HOUR_MS)("held")
+
+    tokens = {"watching": fleet.token, "polling": fleet.create_token("write-only", scopes=["write"])}
+    with meanwhile(users, case):
+        pass
+
+
+def test_failed_lock_call_frees_the_lock(user: User) -> None:
+    with Proxy(user.fleet.admin, "lose_response") as proxy:
+        error = user.connect([proxy.url], retry_ms=0).fails("lock", user.key(), ttl_ms=HOUR_MS)
+    assert (error.outcome, error.retry, user.stored()) == ("not_written", True, None)
+
+
+@pytest.mark.parametrize("user", ["python", "asyncio", "go", "tokio"], indirect=True)
+def test_cancelled_lock_calls_leave_nothing_behind(user: User) -> None:
+    with Proxy(user.fleet.admin, "withhold_response") as proxy:
+        db = user.connect([proxy.url])
+        db("cancelled_lock", user.key(), ttl_ms=HOUR_MS, wait_ms=1000)
+        # The put, its repetition and the delete.
+        wait_until(lambda: len(proxy.writes) == 3)
+        assert user.stored() is None
+        lease = db("lock", user.key(), ttl_ms=HOUR_MS)
+        db("cancelled_lock", user.key(), ttl_ms=HOUR_MS, wait_ms=1000)
+        wait_until(lambda: not proxy.watches)
+        assert lease("held")
+        proxy.script.append("hang")
+        lease("cancelled_release", wait_ms=1000)
+        wait_until(lambda: user.stored() is None)
+
+
 def test_lock_refuses_a_database_that_writes_without_a_quorum(users: list[User], fleet: Fleet) -> None:
     for name, durability in {"local": "local", "prefer": "prefer(2)"}.items():
         fleet.admin.json("PUT", f"/v1/databases/{name}", json={"holders": 3, "durability": durability})
         for user in users:
             error = user.connect(database=name).fails("lock", user.key(), ttl_ms=HOUR_MS)
             assert (f"require(k), not {durability}" in error.message, error.retry) == (True, False), error
+            assert_refused(error, None)
         fleet.admin.json("DELETE", f"/v1/databases/{name}")
 
 
@@ -834,6 +922,7 @@ def test_lock_never_has_two_owners_while_members_fail(users: list[User], fleet: 
     lock, counter, finished = users[0].key("lock"), users[0].key(), threading.Event()
     owner = threading.Lock()
     turns: list[str] = []
+    numbers = [0]
 
     def compete(user: User) -> None:
         first = users.index(user) % 3
@@ -844,6 +933,7 @@ def test_lock_never_has_two_owners_while_members_fail(users: list[User], fleet: 
             count = int((db("get", counter) or {"value": b"0"})["value"])
             assert count == len(turns)
             db("batch", ops=[fence_op(lease), put_op(counter, b"%d" % (count + 1))])
+            numbers.append(lease("fencing_number"))
             turns.append(user.prefix)
             owner.release()
             lease("release")
@@ -862,6 +952,7 @@ def test_lock_never_has_two_owners_while_members_fail(users: list[User], fleet: 
         finally:
             finished.set()
     assert users[0].stored() == b"%d" % len(turns)
+    assert numbers == sorted(set(numbers))
 
 
 def test_leases_outlast_failed_members_and_a_cut_off_owner_is_told_and_fenced(users: list[User], fleet: Fleet) -> None:

@@ -26,10 +26,12 @@ A request has an `op`, and `on` names the object to call. A result with a `handl
 | | put_all: keys | Puts each key as its own value, concurrently |
 | | cancelled_get: key wait_ms | Whether a get finished before it was cancelled |
 | | watch: key start exact; local_map: key; register: key value ttl_ms | {handle} |
-| | try_lock: key ttl_ms; lock: key ttl_ms wait_ms | {handle, dot}, or null if it is taken |
+| | try_lock: key value ttl_ms; lock: key value ttl_ms wait_ms | {handle, dot}, or null if it is taken |
+| | cancelled_lock: key ttl_ms wait_ms | Cancels the call after that time |
 | watch | next | {kind, key, value, dot, expires_ms, cursor}, or null at the end |
 | map | snapshot | [{key, value}] |
 | lease | held; wait_lost: until_ms; release | Whether it is held; whether the owner was told by that Unix time |
+| | fencing_number; cancelled_release: wait_ms | The number; cancels the call after that time |
 | registration | held | Whether it is registered |
 | all but a lease | close | |
 

@@ -2,12 +2,13 @@
 
 import json
 import os
+import select
 import signal
 import socket
 import subprocess
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Literal
 from urllib.parse import parse_qs, urlsplit
@@ -22,7 +23,11 @@ LAUNCHER = ["sh", "-c", f'ulimit -n {FILE_LIMIT} && exec "$0" "$@"', str(BINARY)
 
 Fault = Literal["kill", "freeze"]
 # A function runs before the write is forwarded. Bytes are the response, in place of the node's.
-Action = Literal["forward", "lose_response", "bad_gateway", "redirect", "hang"] | Callable[[], object] | bytes
+Action = (
+    Literal["forward", "lose_response", "withhold_response", "bad_gateway", "redirect", "hang"]
+    | Callable[[], object]
+    | bytes
+)
 
 
 @contextmanager
@@ -95,7 +100,7 @@ class Fleet:
 
 
 class Proxy(ThreadingHTTPServer):
-    """Forwards calls, but no watches, to a node. It responds to probes itself, so clients take it for alive."""
+    """Forwards calls to a node. It responds to probes itself, so clients take it for alive."""
 
     def __init__(self, node: Node, *script: Action, then: Action = "forward") -> None:
         super().__init__(("127.0.0.1", 0), ProxyHandler)
@@ -106,6 +111,8 @@ class Proxy(ThreadingHTTPServer):
         self.then = then
         self.writes: list[tuple[str, int]] = []
         """The request id of each forwarded write, and the node's status."""
+        self.watches: set[object] = set()
+        """The open watches that have delivered their listing."""
         self.health: Literal["respond", "forward", "bad_gateway"] = "respond"
         """What to do with `/healthz`. The proxy's own response lacks the node's time."""
         self.probe_delay = 0.0
@@ -129,6 +136,8 @@ class ProxyHandler(BaseHTTPRequestHandler):
         if url.path == "/healthz" and proxy.health != "forward":
             proxy.closed.wait(proxy.probe_delay)
             return self.respond(200 if proxy.health == "respond" else 502, {}, b"")
+        if url.path.endswith("/watch"):
+            return self.relay_watch()
         is_write = self.command != "GET" and not url.path.endswith("/get-many")
         action = "forward" if not is_write else proxy.script.pop(0) if proxy.script else proxy.then
         if callable(action):
@@ -154,11 +163,25 @@ class ProxyHandler(BaseHTTPRequestHandler):
         if action == "forward":
             own = {name: value for name, value in response.headers.items() if name.startswith("kvdb-")}
             self.respond(response.status_code, own, response.content)
+        elif action == "withhold_response":
+            proxy.closed.wait()
         elif action == "bad_gateway":
             self.respond(502, {}, b"<html>Bad Gateway</html>")
         return None
 
     do_GET = do_PUT = do_POST = do_PATCH = do_DELETE = forward
+
+    def relay_watch(self) -> None:
+        """Copies the node's response until either side disconnects."""
+        address = urlsplit(self.server.node.url)
+        headers = "".join(f"{name}: {value}\r\n" for name, value in self.headers.items() if name.lower() != "host")
+        with socket.create_connection((address.hostname, address.port), TIMEOUT) as node, suppress(ConnectionError):
+            node.sendall(f"{self.requestline}\r\nhost: {address.netloc}\r\n{headers}\r\n".encode())
+            while select.select([node, self.connection], [], [])[0] == [node] and (data := node.recv(65536)):
+                self.wfile.write(data)
+                if b"listed" in data:
+                    self.server.watches.add(self)
+        self.server.watches.discard(self)
 
     def respond(self, status: int, headers: dict[str, str], body: bytes) -> None:
         self.send_response_only(status)

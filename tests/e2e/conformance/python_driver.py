@@ -5,11 +5,13 @@ import base64
 import dataclasses
 import inspect
 import json
+import signal
 import ssl
 import sys
 import time
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import Any
 
 import kvdb
@@ -29,6 +31,18 @@ async def finishes(work: Awaitable[object], seconds: float) -> bool:
     except TimeoutError:
         return False
     return True
+
+
+async def cancel(call: Callable[[], Any], seconds: float) -> None:
+    """Cancels a call after a time, or interrupts it as Ctrl-C does."""
+    if not BLOCKING:
+        await finishes(call(), seconds)
+        return
+    signal.signal(signal.SIGALRM, signal.default_int_handler)
+    signal.setitimer(signal.ITIMER_REAL, seconds)
+    with suppress(KeyboardInterrupt):
+        call()
+    signal.alarm(0)
 
 
 def keep(new: Any) -> dict[str, Any] | None:
@@ -91,7 +105,7 @@ async def execute(op: str, on: Any, given: dict[str, Any]) -> Any:
                 if isinstance(client, kvdb.Client | kvdb.AsyncClient):
                     await done(client.close())
             objects.clear()
-        case "get" | "get_many" | "siblings" | "put" | "delete" | "release" | "close":
+        case "get" | "get_many" | "siblings" | "put" | "delete" | "release" | "fencing_number" | "close":
             return await done(getattr(on, op)(**given))
         case "touch":
             return await done(on.touch(**{"ttl": None, **given}))
@@ -127,6 +141,10 @@ async def execute(op: str, on: Any, given: dict[str, Any]) -> Any:
             await asyncio.gather(*(on.put(key, key) for key in given["keys"]))
         case "cancelled_get":
             return await finishes(on.get(given["key"]), given["wait"])
+        case "cancelled_lock":
+            await cancel(lambda: on.lock(given["key"], given["ttl"]), given["wait"])
+        case "cancelled_release":
+            await cancel(on.release, given["wait"])
         case "watch" | "local_map" | "register" | "try_lock" | "lock":
             try:
                 return keep(await done(getattr(on, op)(given.pop("key"), **given)))

@@ -321,6 +321,14 @@ impl Driver {
         json!({"handle": self.0.len() - 1, "dot": dot})
     }
 
+    fn keep_lease(&mut self, lease: Either<Option<Lease>, Option<AsyncLease>>) -> Value {
+        match lease {
+            Blocking(Some(lease)) => self.keep(Object::Lease(Blocking(lease))),
+            Async(Some(lease)) => self.keep(Object::Lease(Async(lease))),
+            _ => Value::Null,
+        }
+    }
+
     fn batch_op(&self, op: Request<'_>) -> BatchOp {
         let is_put = op.text("op") == "put";
         match op.get::<usize>("on").map(|on| &self.0[on]) {
@@ -365,13 +373,27 @@ impl Driver {
                 db,
                 register(&request.key()?, &request.value(), ttl)
             )),
+            "lock" | "try_lock" if request.0["value"].is_string() => {
+                let (key, value) = (request.key()?, request.value());
+                let wait = wait.unwrap_or(match request.text("op") {
+                    "lock" => Duration::MAX,
+                    _ => Duration::ZERO,
+                });
+                return Ok(
+                    self.keep_lease(create!(db, try_lock_with_value(&key, &value, ttl, wait)))
+                );
+            }
+            "cancelled_lock" => {
+                let (Async(db), key) = (db, request.key()?) else {
+                    panic!("a blocking call cannot be cancelled")
+                };
+                let lease = timeout(wait.unwrap(), db.lock(&key, ttl)).await;
+                return Ok(self.keep_lease(Async(lease.ok().transpose()?)));
+            }
             "lock" if wait.is_none() => Object::Lease(create!(db, lock(&request.key()?, ttl))),
             "lock" | "try_lock" => {
-                match create!(db, try_lock(&request.key()?, ttl, wait.unwrap_or_default())) {
-                    Blocking(Some(lease)) => Object::Lease(Blocking(lease)),
-                    Async(Some(lease)) => Object::Lease(Async(lease)),
-                    _ => return Ok(Value::Null),
-                }
+                let wait = wait.unwrap_or_default();
+                return Ok(self.keep_lease(create!(db, try_lock(&request.key()?, ttl, wait))));
             }
             "list" => return list(db, request).await,
             "scan" => return scan(db, request).await,
@@ -438,6 +460,11 @@ impl Driver {
             (Object::Lease(Blocking(it)), "wait_lost") => json!(it.wait_lost(left).is_some()),
             (Object::Lease(Async(it)), "wait_lost") => {
                 json!(timeout(left, it.lost()).await.is_ok())
+            }
+            (Object::Lease(it), "fencing_number") => json!(call!(it, fencing_number())?),
+            (Object::Lease(Async(it)), "cancelled_release") => {
+                let limit = request.time("wait_ms").unwrap();
+                json!(timeout(limit, it.release()).await.is_ok())
             }
             (Object::Lease(it), "release") => json!(call!(it, release())?),
             (Object::Registration(Blocking(it)), "held") => json!(it.check().is_ok()),

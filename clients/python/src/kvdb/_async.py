@@ -5,6 +5,7 @@ import math
 import secrets
 import ssl
 from collections.abc import Sequence
+from contextlib import suppress
 from time import monotonic
 from typing import Self
 
@@ -16,6 +17,8 @@ from ._transport import Transport, backoff
 from ._watch import AsyncLocalMap, AsyncWatch
 
 MIN_LEASE_TTL = 1
+# Bounds the delay that a stalled watch can cause a waiter.
+MAX_LOCK_WATCH = 10
 # Attempts that begin further apart are not certain to take effect only once.
 MAX_RETRY_FOR = 3600
 
@@ -64,30 +67,51 @@ class AsyncClient(Keys):
         """Lists a prefix into memory, and keeps that copy current."""
         return await AsyncLocalMap(self, checked_key(prefix))._open()
 
-    async def try_lock(self, key: str, ttl: Duration) -> AsyncLease | None:
+    async def try_lock(self, key: str, ttl: Duration, *, value: Value | None = None) -> AsyncLease | None:
         """Takes a lock, or returns None if it is taken. If the owner dies, the lock is free after `ttl`.
+
+        Others get or watch the key to read its `value`, such as a leader's address. A call that fails or is cancelled
+        takes up to 3 s to free the lock that it may have taken.
 
         In a fleet, the database's durability must be `require(k)`. Other nodes exclude only their own clients.
         """
         ttl = seconds("ttl", ttl, MIN_LEASE_TTL, MAX_TTL)
+        value = to_bytes(secrets.token_hex(16) if value is None else value)
         try:
-            return await AsyncLease._acquire(self, key, secrets.token_hex(16).encode(), ttl, exclusive=True)
+            return await AsyncLease._acquire(self, key, value, ttl, exclusive=True)
         except Error as error:
             # Even if an unanswered attempt takes the key later, nothing renews it, so it expires.
             if error.code == "condition_failed":
                 return None
             raise
 
-    async def lock(self, key: str, ttl: Duration, *, wait: Duration | None = None) -> AsyncLease:
+    async def lock(
+        self, key: str, ttl: Duration, *, wait: Duration | None = None, value: Value | None = None
+    ) -> AsyncLease:
         """Waits for a lock, in no order among waiters. Raises `TimeoutError` if it is still taken after `wait`."""
         give_up = math.inf if wait is None else monotonic() + seconds("wait", wait, 0, math.inf)
         pauses = backoff(0.02, 1)
         while True:
-            if lease := await self.try_lock(key, ttl):
+            if lease := await self.try_lock(key, ttl, value=value):
                 return lease
             if monotonic() >= give_up:
                 raise TimeoutError(f"the lock {key} is still taken")
-            await asyncio.sleep(min(next(pauses), give_up - monotonic()))
+            if await self._watch_lock(key, min(MAX_LOCK_WATCH, give_up - monotonic())):
+                pauses = backoff(0.02, 1)
+            else:
+                await asyncio.sleep(min(next(pauses), give_up - monotonic()))
+
+    async def _watch_lock(self, key: str, limit: float) -> bool:
+        """Returns whether a taken lock changed in time. After a failure, as with a token that cannot read, the caller polls."""
+        with suppress(Error, TimeoutError):
+            watch = AsyncWatch(self._transport, {"key": key, "keys_only": True}, "list")
+            async with asyncio.timeout(limit), await watch._open():
+                for kinds in ["put"], ["listed"], ["put", "delete"]:
+                    event = await anext(watch, None)
+                    if event is None or event.kind not in kinds:
+                        return False
+                return True
+        return False
 
     async def register(self, key: str, value: Value, ttl: Duration) -> AsyncRegistration:
         """Puts a key, replacing any value, and keeps it alive. Give each instance of a service its own key."""

@@ -21,6 +21,7 @@ from ._watch import AsyncLocalMap, AsyncWatch, View
 P = ParamSpec("P")
 T = TypeVar("T")
 Inner = TypeVar("Inner")
+Acquired = TypeVar("Acquired", bound=AsyncLease | None)
 
 
 class Runner:
@@ -173,6 +174,7 @@ class Lease:
         self.dot: str = inner.dot
         self.fence: Delete = inner.fence
 
+    fencing_number = blocking(AsyncLease.fencing_number)
     release = blocking(AsyncLease.release)
 
     @property
@@ -289,14 +291,36 @@ class Client(Blocking[AsyncClient]):
 
         return LocalMap(*follow(), follow)
 
-    def try_lock(self, key: str, ttl: Duration) -> Lease | None:
+    def try_lock(self, key: str, ttl: Duration, *, value: Value | None = None) -> Lease | None:
         """Takes a lock, or returns None if it is taken; see `AsyncClient.try_lock`."""
-        lease = self._runner.run(self._inner.try_lock(key, ttl))
+        lease = self._acquire(lambda: self._inner.try_lock(key, ttl, value=value))
         return None if lease is None else Lease(self._runner, lease)
 
-    def lock(self, key: str, ttl: Duration, *, wait: Duration | None = None) -> Lease:
+    def lock(self, key: str, ttl: Duration, *, wait: Duration | None = None, value: Value | None = None) -> Lease:
         """Waits for a lock, in no order among waiters. Raises `TimeoutError` if it is still taken after `wait`."""
-        return Lease(self._runner, self._runner.run(self._inner.lock(key, ttl, wait=wait)))
+        return Lease(self._runner, self._acquire(lambda: self._inner.lock(key, ttl, wait=wait, value=value)))
+
+    def _acquire(self, call: Callable[[], Coroutine[Any, Any, Acquired]]) -> Acquired:
+        """If the caller is interrupted, as by Ctrl-C, waits for the call to end and releases the lease that it got."""
+        tasks: list[asyncio.Task[Acquired]] = []
+
+        async def acquire() -> Acquired:
+            tasks.append(asyncio.create_task(call()))
+            return await asyncio.shield(tasks[0])
+
+        async def abandon() -> None:
+            for task in tasks:
+                task.cancel()
+                await asyncio.wait([task])
+                if not task.cancelled() and not task.exception() and isinstance(lease := task.result(), AsyncLease):
+                    await lease.release()
+
+        try:
+            return self._runner.run(acquire())
+        except BaseException:
+            with suppress(Error):
+                self._runner.run(abandon())
+            raise
 
     def register(self, key: str, value: Value, ttl: Duration) -> Registration:
         """Puts a key, replacing any value, and keeps it alive. Give each instance of a service its own key."""

@@ -2,18 +2,23 @@
 
 import asyncio
 import logging
+import re
 import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import NamedTuple, Self
 
 from ._errors import ConditionFailed, Error, LeaseLost, MaybeWritten
 from ._keys import Keys, condition, new_request, parse_written
-from ._model import Delete, ttl_ms
+from ._model import Delete, Written, ttl_ms
 from ._transport import Call, backoff
 
 # The part of the TTL by which an owner gives up early, for clock error and for its own reaction.
 MARGIN = 0.2
 # Timers stop while the machine is suspended, so none is longer than this.
 LONGEST_TIMER = 1
+# How long a failed or cancelled call tries to free its lock. Long enough to leave a frozen member.
+CLEANUP_TIME = 3
 RELEASED = "it was released"
 log = logging.getLogger("kvdb")
 
@@ -32,6 +37,18 @@ class Instant(NamedTuple):
         return max(time.monotonic() - self.monotonic, time.time() - self.wall)
 
 
+async def undo(keys: Keys, key: str, put: Callable[[], Awaitable[Written]]) -> bool:
+    """Repeats a put to learn its dot, and deletes that value. Returns whether the put is certain to be without effect."""
+    try:
+        async with asyncio.timeout(CLEANUP_TIME):
+            if (dot := (await put()).dot) is None:
+                return False
+            await keys.delete(key, if_match=dot)
+    except (Error, TimeoutError) as error:
+        return isinstance(error, Error) and error.code == "condition_failed"
+    return True
+
+
 class AsyncLease:
     """Ownership of a key, which is renewed every third of its TTL. A lost lease stays lost.
 
@@ -47,6 +64,7 @@ class AsyncLease:
         # The lifetime on the server began no earlier than this.
         self._sent = sent
         self._reason: str | None = None
+        self._number: int | None = None
         self._ended = asyncio.Event()
         self._task = keys._transport.spawn(self._renew())
         self._task.add_done_callback(lambda _: self._end("the client was closed"))
@@ -54,14 +72,37 @@ class AsyncLease:
 
     @classmethod
     async def _acquire(cls, keys: Keys, key: str, value: bytes, ttl: float, exclusive: bool) -> Self:
+        request = new_request()
+
+        def put() -> Awaitable[Written]:
+            return keys.put(key, value, ttl=ttl, if_absent=exclusive, request=request)
+
+        try:
+            return await cls._obtain(keys, key, put, ttl, exclusive)
+        except asyncio.CancelledError:
+            if exclusive:
+                await undo(keys, key, put)
+            raise
+        except MaybeWritten as error:
+            if not exclusive or error.code == "condition_failed":
+                raise
+            if await undo(keys, key, put):
+                raise Error(f"{error}; {key} was not left taken", error.code, retry=error.retry) from error
+            error.args = (f"{error}; {key} may stay taken until it expires",)
+            raise
+
+    @classmethod
+    async def _obtain(
+        cls, keys: Keys, key: str, put: Callable[[], Awaitable[Written]], ttl: float, exclusive: bool
+    ) -> Self:
         sent = Instant.now()
-        written = await keys.put(key, value, ttl=ttl, if_absent=exclusive)
+        written = await put()
         if (dot := written.dot) is None:
             raise Error(f"the put of {key} returned no dot; check that the server is a kvdb node")
         # With any other durability, each side of a partition would grant the lock.
         if exclusive and written.durability and not written.durability.startswith("require("):
             message = f"a lock needs a database with the durability require(k), not {written.durability}"
-            raise MaybeWritten(f"{message}; {key} was written and will expire", None, "written")
+            raise MaybeWritten(message, None, "written")
         # Retries have used up much of the lifetime, which counts from the first attempt.
         if sent.elapsed() > ttl / 3:
             sent = Instant.now()
@@ -70,7 +111,7 @@ class AsyncLease:
             except Error as error:
                 if error.code == "condition_failed":
                     raise ConditionFailed(f"{key} expired while it was acquired", error.code) from None
-                message = f"{key} was written and will expire, but cannot be renewed: {error}"
+                message = f"{key} was written, but cannot be renewed: {error}"
                 raise MaybeWritten(message, error.code, "written", error.retry) from error
         lease = cls(keys, key, dot, ttl, sent)
         if not lease.held:
@@ -92,6 +133,28 @@ class AsyncLease:
         """An op that changes nothing, and makes its batch fail unless the key still belongs to this lease."""
         return Delete(self.key, if_match=self.dot, seen=())
 
+    async def fencing_number(self) -> int:
+        """A number that is higher than that of every earlier owner, with which another system can reject their requests.
+
+        The first call increments the key `fencing-number` below the lock's key, which is never deleted. It raises
+        `ConditionFailed` if the lock's key no longer belongs to this lease. Later calls return the same number.
+        """
+        counter = f"{self.key}/fencing-number"
+
+        def increment(old: bytes | None) -> bytes:
+            if old is not None and not re.fullmatch(rb"[0-9]{1,18}", old.strip()):
+                raise Error(
+                    f"{counter} must hold a number of up to 18 digits; put the highest fencing number in use there"
+                )
+            return b"%d" % (int(old or 0) + 1)
+
+        if self._number is None:
+            number = int(await self._keys.update(counter, increment) or 0)
+            # Still the owner, so this increment precedes the next owner's. One batch could not span partitions.
+            await self._keys.batch([self.fence])
+            self._number = self._number or number
+        return self._number
+
     async def wait_lost(self) -> None:
         """Returns once the lease is released or may be lost: before it expires, even if a request hangs."""
         if not self._keys._transport.forked:
@@ -103,6 +166,11 @@ class AsyncLease:
         self._end(RELEASED)
         try:
             await self._keys.delete(self.key, if_match=self.dot)
+        except asyncio.CancelledError:
+            with suppress(Error, TimeoutError):
+                async with asyncio.timeout(CLEANUP_TIME):
+                    await self._keys.delete(self.key, if_match=self.dot)
+            raise
         except Error as error:
             if error.code != "condition_failed":
                 raise

@@ -2,7 +2,7 @@
 
 #![expect(clippy::missing_errors_doc, reason = "as in the blocking client")]
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crdt::{Dot, Key};
@@ -12,14 +12,15 @@ use tokio::time::{sleep, timeout};
 
 use super::AsyncDatabase;
 use super::server::Call;
-use crate::api::BatchOp;
-use crate::lease::tenure::{Action, Kind, Reply, Spec, Tenure, Write, unless_taken};
-use crate::lease::{now, pauses};
-use crate::{ClientError, new_request};
+use crate::api::{BatchOp, BatchRequest};
+use crate::lease::counter::Counter;
+use crate::lease::now;
+use crate::lease::tenure::{Action, CLEANUP_TIME, Kind, Reply, Spec, Tenure, Write, unless_taken};
+use crate::lease::waiter::Waiter;
+use crate::{ClientError, Method, ReadOptions, WriteOptions, new_request};
 
 impl AsyncDatabase {
-    /// Takes a lock: see [`crate::Database::lock`]. A cancelled call may leave the lock taken for one TTL, so limit the wait with
-    /// [`Self::try_lock`].
+    /// Takes a lock: see [`crate::Database::lock`]. If the call is cancelled, a task frees the lock that it may have taken.
     pub async fn lock(&self, key: &Key, ttl: Duration) -> Result<AsyncLease, ClientError> {
         loop {
             if let Some(lease) = self.try_lock(key, ttl, Duration::MAX).await? {
@@ -35,14 +36,29 @@ impl AsyncDatabase {
         ttl: Duration,
         wait: Duration,
     ) -> Result<Option<AsyncLease>, ClientError> {
-        let spec = Spec::new(Kind::Lock, key, new_request().as_bytes(), ttl)?;
-        for pause in std::iter::once(Duration::ZERO).chain(pauses(wait)) {
-            sleep(pause).await;
+        self.try_lock_with_value(key, new_request().as_bytes(), ttl, wait)
+            .await
+    }
+
+    /// As [`Self::try_lock`], with a value: see [`crate::Database::try_lock_with_value`].
+    pub async fn try_lock_with_value(
+        &self,
+        key: &Key,
+        value: &[u8],
+        ttl: Duration,
+        wait: Duration,
+    ) -> Result<Option<AsyncLease>, ClientError> {
+        let (spec, mut waiter) = (Spec::new(Kind::Lock, key, value, ttl)?, Waiter::new(wait));
+        loop {
             if let Some(tenure) = unless_taken(acquire(self, &spec).await)? {
                 return Ok(Some(AsyncLease::start(self, tenure)));
             }
+            let Some(limit) = waiter.watch() else {
+                return Ok(None);
+            };
+            let watched = timeout(limit, watch_lock(self, key, &mut waiter)).await;
+            sleep(watched.unwrap_or_else(|_| waiter.pause())).await;
         }
-        Ok(None)
     }
 
     /// Puts a key and keeps it alive: see [`crate::Database::register`].
@@ -68,6 +84,7 @@ impl AsyncLease {
             database: database.clone(),
             tenure: Mutex::new(tenure),
             changed: Notify::new(),
+            number: OnceLock::new(),
         });
         tokio::spawn(Arc::clone(&keeper).run());
         Self(keeper)
@@ -99,10 +116,30 @@ impl AsyncLease {
         self.0.tenure.lock().fence()
     }
 
-    /// Stops renewing, and deletes the key unless it has passed to another owner.
+    /// A number that is higher than that of every earlier owner: see [`crate::Lease::fencing_number`].
+    pub async fn fencing_number(&self) -> Result<u64, ClientError> {
+        if let Some(number) = self.0.number.get() {
+            return Ok(*number);
+        }
+        let (database, options) = (&self.0.database, WriteOptions::default());
+        let counter = self.0.tenure.lock().counter()?;
+        let updated = database.update(&counter.key, &options, Counter::increment);
+        let number = counter.number(updated.await?.as_deref())?;
+        let check = BatchRequest {
+            ops: vec![self.fence()],
+            durability: None,
+        };
+        database.apply(&check, &options).await?;
+        Ok(*self.0.number.get_or_init(|| number))
+    }
+
+    /// Stops renewing, and deletes the key unless it has passed to another owner. If the call is cancelled, a task finishes it.
     pub async fn release(&self) -> Result<(), ClientError> {
-        let delete = self.0.change(Tenure::release);
-        unless_taken(send(&self.0.database, delete).await).map(drop)
+        let (database, delete) = (&self.0.database, self.0.change(Tenure::release));
+        let mut on_cancel = Cleanup(database, Some(&delete));
+        let reply = send(database, delete.clone()).await;
+        on_cancel.disarm();
+        unless_taken(reply).map(drop)
     }
 }
 
@@ -134,6 +171,7 @@ struct Keeper {
     database: AsyncDatabase,
     tenure: Mutex<Tenure>,
     changed: Notify,
+    number: OnceLock<u64>,
 }
 
 impl Keeper {
@@ -168,9 +206,62 @@ impl Keeper {
     }
 }
 
+/// Watches a taken lock, and returns the pause before the next attempt.
+async fn watch_lock(database: &AsyncDatabase, key: &Key, waiter: &mut Waiter) -> Duration {
+    let mut watch = database.watch_key(key, "list", true, &ReadOptions::default());
+    loop {
+        if let Some(pause) = waiter.received(watch.next().await) {
+            return pause;
+        }
+    }
+}
+
+/// Spawns [`free`] if its call is cancelled during this write.
+struct Cleanup<'a>(&'a AsyncDatabase, Option<&'a Write>);
+
+impl Cleanup<'_> {
+    fn disarm(&mut self) {
+        self.1 = None;
+    }
+}
+
+impl Drop for Cleanup<'_> {
+    fn drop(&mut self) {
+        if let (Some(write), Ok(runtime)) = (self.1, tokio::runtime::Handle::try_current()) {
+            runtime.spawn(free(self.0.clone(), write.clone()));
+        }
+    }
+}
+
+/// Repeats a delete, or repeats a put to learn its dot and deletes that value. Returns whether the value is certain to be gone.
+async fn free(database: AsyncDatabase, write: Write) -> bool {
+    let delete = async {
+        let receipt = send(&database, write.clone()).await?;
+        if write.method == Method::PUT {
+            send(&database, write.inverse(&receipt)?).await?;
+        }
+        Ok(())
+    };
+    let deleted = timeout(CLEANUP_TIME, delete).await;
+    deleted.is_ok_and(|deleted| unless_taken(deleted).is_ok())
+}
+
 async fn acquire(database: &AsyncDatabase, spec: &Spec) -> Result<Tenure, ClientError> {
+    let put = spec.put(new_request());
+    let mut on_cancel = Cleanup(database, spec.is_lock().then_some(&put));
+    let result = match obtain(database, spec, put.clone()).await {
+        Err(error) if spec.needs_undo(&error) => {
+            Err(spec.after_undo(error, free(database.clone(), put.clone()).await))
+        }
+        result => result,
+    };
+    on_cancel.disarm();
+    result
+}
+
+async fn obtain(database: &AsyncDatabase, spec: &Spec, put: Write) -> Result<Tenure, ClientError> {
     let sent = now();
-    let mut tenure = spec.granted(send(database, spec.put()).await?, sent)?;
+    let mut tenure = spec.granted(&send(database, put).await?, sent)?;
     if let Some(touch) = tenure.confirmation(now()) {
         tenure.confirmed(send(database, touch).await, now())?;
     }

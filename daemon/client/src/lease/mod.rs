@@ -1,34 +1,23 @@
 //! Locks and service registrations of the blocking client. A thread drives each [`Tenure`].
 
+pub(crate) mod counter;
 pub(crate) mod tenure;
+pub(crate) mod waiter;
 
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
-use crdt::{Backoff, Dot, Key};
+use crdt::{Dot, Key};
 
-use crate::api::BatchOp;
-use crate::{ClientError, Database, new_request};
-use tenure::{Action, Kind, Moment, Reply, Spec, Tenure, Write, unless_taken};
-
-const CONTENTION: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
+use crate::api::{BatchOp, BatchRequest};
+use crate::watch::WatchState;
+use crate::{ClientError, Database, Lines, Method, ReadOptions, WriteOptions, new_request};
+use counter::Counter;
+use tenure::{Action, CLEANUP_TIME, Kind, Moment, Reply, Spec, Tenure, Write, unless_taken};
+use waiter::Waiter;
 
 pub(crate) fn now() -> Moment {
     Moment(Instant::now(), SystemTime::now())
-}
-
-/// The random pauses between attempts at a taken lock, until `wait` has passed.
-pub(crate) fn pauses(wait: Duration) -> impl Iterator<Item = Duration> {
-    let (started, mut backoff) = (Instant::now(), CONTENTION);
-    std::iter::from_fn(move || {
-        let left = wait.checked_sub(started.elapsed())?;
-        Some(
-            backoff
-                .next_delay()
-                .mul_f64(rand::random_range(0.5..1.0))
-                .min(left),
-        )
-    })
 }
 
 impl Database {
@@ -47,8 +36,8 @@ impl Database {
     /// ```
     ///
     /// # Errors
-    /// As [`Self::put`], or if the TTL is under a second, or a fleet database's durability is not `require(k)`. A key that a failed
-    /// call leaves behind expires.
+    /// As [`Self::put`], or if the TTL is under a second, or a fleet database's durability is not `require(k)`. A failed call
+    /// frees the lock that it may have taken. If that fails too, the error's outcome says so, and the lock expires.
     pub fn lock(&self, key: &Key, ttl: Duration) -> Result<Lease, ClientError> {
         loop {
             if let Some(lease) = self.try_lock(key, ttl, Duration::MAX)? {
@@ -67,14 +56,31 @@ impl Database {
         ttl: Duration,
         wait: Duration,
     ) -> Result<Option<Lease>, ClientError> {
-        let spec = Spec::new(Kind::Lock, key, new_request().as_bytes(), ttl)?;
-        for pause in std::iter::once(Duration::ZERO).chain(pauses(wait)) {
-            std::thread::sleep(pause);
+        self.try_lock_with_value(key, new_request().as_bytes(), ttl, wait)
+    }
+
+    /// As [`Self::try_lock`], with a value such as a leader's address. Others get or watch the key to read it. A `wait` of
+    /// [`Duration::MAX`] has no limit.
+    ///
+    /// # Errors
+    /// As [`Self::lock`].
+    pub fn try_lock_with_value(
+        &self,
+        key: &Key,
+        value: &[u8],
+        ttl: Duration,
+        wait: Duration,
+    ) -> Result<Option<Lease>, ClientError> {
+        let (spec, mut waiter) = (Spec::new(Kind::Lock, key, value, ttl)?, Waiter::new(wait));
+        loop {
             if let Some(lease) = unless_taken(Lease::start(self, &spec))? {
                 return Ok(Some(lease));
             }
+            let Some(limit) = waiter.watch() else {
+                return Ok(None);
+            };
+            std::thread::sleep(watch_lock(self, key, limit, &mut waiter));
         }
-        Ok(None)
     }
 
     /// Puts a key, replacing any value, and keeps it alive. Give each instance of a service its own key.
@@ -109,6 +115,7 @@ impl Lease {
             tenure: Mutex::new(acquire(database, spec)?),
             database: database.clone(),
             changed: Condvar::new(),
+            number: OnceLock::new(),
         });
         let lease = Self(Arc::clone(&keeper));
         std::thread::spawn(move || keeper.run());
@@ -141,6 +148,29 @@ impl Lease {
     /// An op for [`Database::apply`] that changes nothing, and fails its batch unless the key still belongs to this lease.
     pub fn fence(&self) -> BatchOp {
         self.0.tenure().fence()
+    }
+
+    /// A number that is higher than that of every earlier owner, with which another system can reject their requests.
+    ///
+    /// The first call increments the key `fencing-number` below the lock's key, which is never deleted. Later calls return the
+    /// same number without a request.
+    ///
+    /// # Errors
+    /// As [`Database::update`], or a failed condition if the key no longer belongs to this lease. The call can be repeated.
+    pub fn fencing_number(&self) -> Result<u64, ClientError> {
+        if let Some(number) = self.0.number.get() {
+            return Ok(*number);
+        }
+        let (database, options) = (&self.0.database, WriteOptions::default());
+        let counter = self.0.tenure().counter()?;
+        let updated = database.update(&counter.key, &options, Counter::increment)?;
+        let number = counter.number(updated.as_deref())?;
+        let check = BatchRequest {
+            ops: vec![self.fence()],
+            durability: None,
+        };
+        database.apply(&check, &options)?;
+        Ok(*self.0.number.get_or_init(|| number))
     }
 
     /// Stops renewing, and deletes the key unless it has passed to another owner.
@@ -187,6 +217,7 @@ struct Keeper {
     database: Database,
     tenure: Mutex<Tenure>,
     changed: Condvar,
+    number: OnceLock<u64>,
 }
 
 impl Keeper {
@@ -225,9 +256,43 @@ impl Keeper {
     }
 }
 
+/// Watches a taken lock for about `limit` at most, and returns the pause before the next attempt.
+fn watch_lock(database: &Database, key: &Key, limit: Duration, waiter: &mut Waiter) -> Duration {
+    // A `Watch` has no time limit.
+    let database = database.clone().with_retries(Duration::ZERO);
+    let database = database.with_timeouts(limit, limit);
+    let mut state = WatchState::new(("key", key.as_str()), "list", true, &ReadOptions::default());
+    let Ok(response) = database.send(Method::GET, &state.url(), "", &[]) else {
+        return waiter.pause();
+    };
+    let mut lines = Lines::new(response.into_body().into_reader());
+    loop {
+        let event = state.read(lines.next(), || ());
+        if let Some(pause) = event.and_then(|event| waiter.received(event)) {
+            return pause;
+        }
+    }
+}
+
 fn acquire(database: &Database, spec: &Spec) -> Result<Tenure, ClientError> {
+    let put = spec.put(new_request());
+    match obtain(database, spec, &put) {
+        Err(error) if spec.needs_undo(&error) => Err(spec.after_undo(error, undo(database, &put))),
+        result => result,
+    }
+}
+
+/// Repeats a put to learn its dot, and deletes that value. Returns whether the put is certain to be without effect.
+fn undo(database: &Database, put: &Write) -> bool {
+    let database = database.clone().with_retries(CLEANUP_TIME);
+    let database = database.with_timeouts(CLEANUP_TIME, CLEANUP_TIME);
+    let deleted = send(&database, put).and_then(|receipt| send(&database, &put.inverse(&receipt)?));
+    unless_taken(deleted).is_ok()
+}
+
+fn obtain(database: &Database, spec: &Spec, put: &Write) -> Result<Tenure, ClientError> {
     let sent = now();
-    let mut tenure = spec.granted(send(database, &spec.put())?, sent)?;
+    let mut tenure = spec.granted(&send(database, put)?, sent)?;
     if let Some(touch) = tenure.confirmation(now()) {
         tenure.confirmed(send(database, &touch), now())?;
     }

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant, SystemTime};
 use crdt::{Backoff, Dot, Key};
 use serde::Deserialize;
 
+use super::counter::Counter;
 use crate::api::BatchOp;
 use crate::problem::{Code, Outcome};
 use crate::{ClientError, Condition, Method, WriteOptions};
@@ -19,6 +20,8 @@ const MAX_TIMER: Duration = Duration::from_secs(1);
 const RETRY: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 const MIN_DEADLINE: Duration = Duration::from_millis(500);
 const MAX_DEADLINE: Duration = Duration::from_secs(10);
+/// How long a failed or cancelled call tries to free its lock. Long enough to leave a frozen member.
+pub(crate) const CLEANUP_TIME: Duration = Duration::from_secs(3);
 
 /// A reading of both clocks: the monotonic one stops during a suspend, and the wall clock can be set back.
 #[derive(Debug, Clone, Copy)]
@@ -32,11 +35,31 @@ impl Moment {
 }
 
 /// A put, touch or delete of the lease's key.
+#[derive(Clone)]
 pub(crate) struct Write {
     pub(crate) method: Method,
     pub(crate) key: Key,
     pub(crate) value: Vec<u8>,
     pub(crate) options: WriteOptions,
+}
+
+impl Write {
+    /// The delete of the value that this put wrote.
+    pub(crate) fn inverse(&self, receipt: &Receipt) -> Result<Self, ClientError> {
+        Ok(Self::delete(&self.key, receipt.dot()?))
+    }
+
+    fn delete(key: &Key, dot: Dot) -> Self {
+        Self {
+            method: Method::DELETE,
+            key: key.clone(),
+            value: Vec::new(),
+            options: WriteOptions {
+                condition: Some(Condition::IfMatch(dot)),
+                ..WriteOptions::default()
+            },
+        }
+    }
 }
 
 /// The response to a [`Write`].
@@ -45,6 +68,13 @@ pub(crate) struct Receipt {
     dot: Option<String>,
     /// Present only in a fleet.
     durability: Option<String>,
+}
+
+impl Receipt {
+    fn dot(&self) -> Result<Dot, ClientError> {
+        let dot = self.dot.as_ref().and_then(|dot| dot.parse().ok());
+        dot.ok_or_else(|| ClientError::invalid(false, "no dot"))
+    }
 }
 
 pub(crate) type Reply = Result<Receipt, ClientError>;
@@ -78,6 +108,7 @@ impl Spec {
                 "the TTL of a lease must be at least {MIN_TTL:?}, not {ttl:?}"
             )));
         }
+        ClientError::check_value(value)?;
         Ok(Self {
             kind,
             key: key.clone(),
@@ -86,19 +117,44 @@ impl Spec {
         })
     }
 
-    pub(crate) fn put(&self) -> Write {
+    /// A put that can be repeated to learn its dot.
+    pub(crate) fn put(&self, request: String) -> Write {
         let mut put = self.write(
             Method::PUT,
             (self.kind == Kind::Lock).then_some(Condition::IfAbsent),
         );
         put.value.clone_from(&self.value);
+        put.options.request = Some(request);
         put
+    }
+
+    pub(crate) fn is_lock(&self) -> bool {
+        self.kind == Kind::Lock
+    }
+
+    /// Whether an acquisition that failed with this error may have left the lock taken.
+    pub(crate) fn needs_undo(&self, error: &ClientError) -> bool {
+        self.is_lock()
+            && error.outcome != Outcome::NotWritten
+            && error.code() != Some(Code::ConditionFailed)
+    }
+
+    /// The error of a failed acquisition, after the attempt to undo it.
+    pub(crate) fn after_undo(&self, cause: ClientError, undone: bool) -> ClientError {
+        let (state, outcome) = if undone {
+            ("was not left taken", Outcome::NotWritten)
+        } else {
+            ("may stay taken until it expires", cause.outcome)
+        };
+        let mut error = ClientError::retry(format!("{cause}; {} {state}", self.key));
+        (error.outcome, error.retry, error.problem) = (outcome, cause.retry, cause.problem);
+        error
     }
 
     fn write(&self, method: Method, condition: Option<Condition>) -> Write {
         let options = WriteOptions {
             condition,
-            ttl: (method != Method::DELETE).then_some(self.ttl),
+            ttl: Some(self.ttl),
             ..WriteOptions::default()
         };
         Write {
@@ -110,20 +166,19 @@ impl Spec {
     }
 
     /// Starts the tenure of a put that was first sent at `sent`.
-    pub(crate) fn granted(&self, receipt: Receipt, sent: Moment) -> Result<Tenure, ClientError> {
+    pub(crate) fn granted(&self, receipt: &Receipt, sent: Moment) -> Result<Tenure, ClientError> {
         // With any other durability, each side of a partition would grant the lock.
         if let Some(durability) = &receipt.durability
-            && self.kind == Kind::Lock
+            && self.is_lock()
             && !durability.starts_with("require(")
         {
             let cause =
                 format!("a lock needs a database with the durability require(k), not {durability}");
-            return Err(self.abandoned(cause, false));
+            return Err(abandoned(cause, false));
         }
-        let dot = receipt.dot.and_then(|dot| dot.parse().ok());
         Ok(Tenure {
             spec: self.clone(),
-            dot: dot.ok_or_else(|| ClientError::invalid(false, "no dot"))?,
+            dot: receipt.dot()?,
             in_fleet: receipt.durability.is_some(),
             phase: Phase::Held {
                 since: sent,
@@ -133,13 +188,13 @@ impl Spec {
             pause: None,
         })
     }
+}
 
-    fn abandoned(&self, cause: impl Display, retry: bool) -> ClientError {
-        let mut error =
-            ClientError::retry(format!("{cause}; {} was written and will expire", self.key));
-        (error.outcome, error.retry) = (Outcome::Written, retry);
-        error
-    }
+/// The error of an acquisition whose put succeeded.
+fn abandoned(cause: impl Display, retry: bool) -> ClientError {
+    let mut error = ClientError::retry(cause);
+    (error.outcome, error.retry) = (Outcome::Written, retry);
+    error
 }
 
 /// Turns a failed condition into `None`: the key has another owner, or none.
@@ -200,7 +255,7 @@ impl Tenure {
     pub(crate) fn confirmed(&mut self, reply: Reply, now: Moment) -> Result<(), ClientError> {
         match reply.and_then(|_| self.check(now)) {
             Err(error) if error.code() != Some(Code::ConditionFailed) => {
-                Err(self.spec.abandoned(error, true))
+                Err(abandoned(error, true))
             }
             checked => checked.map(drop),
         }
@@ -229,7 +284,7 @@ impl Tenure {
         match (&mut self.phase, self.pause.take()) {
             (Phase::Dropped, _) => Action::Stop(Some(self.release())),
             (Phase::Released, _) => Action::Stop(None),
-            (Phase::Lost(_), _) if self.spec.kind == Kind::Lock => Action::Stop(None),
+            (Phase::Lost(_), _) if self.spec.is_lock() => Action::Stop(None),
             (_, Some(pause)) => Action::Wait(pause),
             (Phase::Lost(_), None) => Action::Acquire(self.spec.clone()),
             (Phase::Held { since, renewal }, None) => {
@@ -275,14 +330,17 @@ impl Tenure {
     /// Ends the lease, and returns the delete of its value.
     pub(crate) fn release(&mut self) -> Write {
         self.phase = Phase::Released;
-        self.spec
-            .write(Method::DELETE, Some(Condition::IfMatch(self.dot)))
+        Write::delete(&self.spec.key, self.dot)
     }
 
     pub(crate) fn dropped(&mut self) {
         if !matches!(self.phase, Phase::Released) {
             self.phase = Phase::Dropped;
         }
+    }
+
+    pub(crate) fn counter(&self) -> Result<Counter, ClientError> {
+        Counter::of(&self.spec.key)
     }
 
     /// A conditional delete of no sibling.
@@ -344,7 +402,7 @@ mod tests {
 
     fn acquired(kind: Kind) -> Tenure {
         let spec = Spec::new(kind, &"/k".parse().unwrap(), b"", Duration::from_secs(30));
-        spec.unwrap().granted(receipt(1), at(0)).unwrap()
+        spec.unwrap().granted(&receipt(1), at(0)).unwrap()
     }
 
     fn renewal(tenure: &mut Tenure, seconds: u64) -> Option<String> {
@@ -398,7 +456,7 @@ mod tests {
             panic!("not put again")
         };
         service.release();
-        service.reacquired(spec.granted(receipt(7), at(24)));
+        service.reacquired(spec.granted(&receipt(7), at(24)));
         let Action::Stop(Some(delete)) = service.next(at(25), new_request) else {
             panic!("not deleted")
         };

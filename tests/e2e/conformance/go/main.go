@@ -213,6 +213,12 @@ func (r request) onLease(lease *kvdb.Lease) (any, error) {
 		return lease.Held(), nil
 	case "release":
 		return nil, lease.Release(ctx)
+	case "cancelled_release":
+		limited, cancel := context.WithTimeout(ctx, ms(*r.Wait))
+		defer cancel()
+		return nil, lease.Release(limited)
+	case "fencing_number":
+		return lease.FencingNumber(ctx)
 	case "wait_lost":
 		select {
 		case <-lease.Context().Done():
@@ -359,10 +365,15 @@ func (r request) onClient(db *kvdb.Client) (any, error) {
 		return keep(db.LocalMap(ctx, r.Key))
 	case "register":
 		return keep(db.Register(ctx, r.Key, r.Value, ms(*r.TTL)))
-	case "try_lock", "lock":
-		take, taken := db.Lock, context.DeadlineExceeded
+	case "try_lock", "lock", "cancelled_lock":
+		take, withValue, taken := db.Lock, db.LockWithValue, context.DeadlineExceeded
 		if r.Op == "try_lock" {
-			take, taken = db.TryLock, kvdb.ErrConditionFailed
+			take, withValue, taken = db.TryLock, db.TryLockWithValue, kvdb.ErrConditionFailed
+		}
+		if r.Value != nil {
+			take = func(ctx context.Context, key string, ttl time.Duration) (*kvdb.Lease, error) {
+				return withValue(ctx, key, r.Value, ttl)
+			}
 		}
 		lease, err := take(ctx, r.Key, ms(*r.TTL))
 		if errors.Is(err, taken) {
