@@ -18,7 +18,6 @@ mod help;
 mod import;
 mod input;
 mod invite;
-mod job;
 mod key;
 mod lint;
 mod list;

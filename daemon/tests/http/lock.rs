@@ -1,19 +1,33 @@
-//! `kvdb lock`, and leases on a standalone node. The conformance suite covers fleets.
+//! `kvdb lock`, and leases on a standalone node. The end-to-end tests cover fleets and terminals.
 
+use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
+use std::process::Command;
 use std::time::Duration;
 
 use harness::{Process, wait_for};
-use kvdb_client::Client;
-use rustix::process::Signal;
+use kvdb_client::{Client, ReadOptions};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
 use crate::support::{TestNode, command, failed};
 
 /// A shell and its child, which both hold the output open, and print again only if they survive.
-const BUSY: &str = "(echo started; sleep 60; echo survived); echo survived";
+const BUSY: &str = "(echo started; sh -c 'sleep 60; echo survived'; echo survived); echo survived";
+/// As [`BUSY`], but the child has neither the shell's session nor a parent.
+const DETACHED: &str =
+    "setsid -f sh -c 'echo started; sleep 60; echo survived'; sleep 60; echo survived";
+
+fn lock(node: &TestNode, ttl: &str, script: &str) -> Command {
+    let mut lock = command(&["lock", "/l", "--ttl", ttl, "--", "sh", "-c", script]);
+    lock.env("KVDB_SERVER", node.url());
+    lock
+}
 
 fn spawn(node: &TestNode, ttl: &str, script: &str) -> Process {
-    let mut lock = command(&["lock", "/l", "--ttl", ttl, "--", "sh", "-c", script]);
-    Process::piped(lock.env("KVDB_SERVER", node.url()))
+    Process::piped(&mut lock(node, ttl, script))
+}
+
+fn pid(id: &str) -> Pid {
+    Pid::from_raw(id.parse().unwrap()).unwrap()
 }
 
 fn is_free(node: &TestNode) -> bool {
@@ -50,15 +64,196 @@ fn bad_input_leaves_the_lock_free() {
 }
 
 #[test]
-fn command_ends_with_a_signalled_owner() {
+fn job_ends_with_a_signalled_owner() {
     let node = TestNode::start();
-    for (signal, code) in [(Signal::TERM, Some(143)), (Signal::KILL, None)] {
-        let mut owner = spawn(&node, "1h", BUSY);
+    let cases = [(Signal::TERM, Some(143)), (Signal::KILL, None)];
+    for (script, (signal, code)) in [BUSY, DETACHED]
+        .into_iter()
+        .flat_map(|it| cases.map(|case| (it, case)))
+    {
+        let mut owner = Process::piped(lock(&node, "1h", script).process_group(0));
         owner.read_line().unwrap();
-        owner.signal(signal);
+        kill_process_group(pid(&owner.id().to_string()), signal).unwrap();
         assert_eq!((owner.read_line(), owner.wait().code()), (None, code));
-        assert_eq!(is_free(&node), code.is_some());
+        assert!(is_free(&node));
     }
+}
+
+#[test]
+fn lock_is_held_until_the_last_process_ends() {
+    let node = TestNode::start();
+    // The worker waits for the command to end, and then for input.
+    let worker = "while kill -0 $0 2>/dev/null; do sleep 0.01; done; echo alone; read -r _ <&3; echo done; read -r _ <&3";
+    let script = format!("setsid -f sh -c '{worker}' $$ 3<&0; exit 7");
+    let mut owner = spawn(&node, "1h", &script);
+    assert_eq!(owner.read_line().unwrap(), "alone");
+    let rival = node.kvdb(&["lock", "/l", "--wait", "200ms", "--", "true"], b"");
+    assert_eq!(failed(&rival).0, 1);
+    assert_eq!(owner.exchange(""), "done");
+    assert!(owner.wait().code() == Some(7) && is_free(&node));
+}
+
+#[test]
+fn worker_keeps_the_lock_while_it_handles_sigterm() {
+    let node = TestNode::start();
+    let worker =
+        r#"trap "echo stopping; read -r _; exit" TERM; echo started; while :; do sleep 0.01; done"#;
+    let mut owner = spawn(&node, "1h", &format!("sh -c '{worker}'; true"));
+    owner.read_line().unwrap();
+    owner.signal(Signal::TERM);
+    assert_eq!(owner.read_line().unwrap(), "stopping");
+    let rival = node.kvdb(&["lock", "/l", "--wait", "200ms", "--", "true"], b"");
+    assert_eq!(failed(&rival).0, 1);
+    assert!(owner.wait().code() == Some(143) && is_free(&node));
+}
+
+#[test]
+fn other_signals_reach_only_the_command() {
+    let node = TestNode::start();
+    let script = r#"for s in HUP QUIT USR1 USR2 ALRM; do trap "echo $s" $s; done
+        sleep 60 & echo started; while wait $!; [ $? -gt 128 ] && kill -0 $!; do :; done"#;
+    let mut owner = spawn(&node, "1h", script);
+    owner.read_line().unwrap();
+    for (signal, name) in [
+        (Signal::HUP, "HUP"),
+        (Signal::QUIT, "QUIT"),
+        (Signal::USR1, "USR1"),
+        (Signal::USR2, "USR2"),
+        (Signal::ALARM, "ALRM"),
+    ] {
+        owner.signal(signal);
+        assert_eq!(owner.read_line().as_deref(), Some(name));
+    }
+    owner.signal(Signal::TERM);
+    assert!(owner.wait().code() == Some(143) && is_free(&node));
+}
+
+#[test]
+fn job_inherits_ignored_signals_and_no_others() {
+    let node = TestNode::start();
+    let probe = "grep -E '^Sig(Ign|Blk)' /proc/self/status";
+    let script = format!(r#"trap '' HUP; {probe}; "$0" lock /l -- {probe}"#);
+    let mut shell = harness::command("sh");
+    shell.args(["-c", &script, env!("CARGO_BIN_EXE_kvdb")]);
+    let output = harness::stdout(shell.env("KVDB_SERVER", node.url()).env("KVDB_DB", "d"));
+    // Higher signals belong to the C library.
+    let masks: Vec<_> = output
+        .lines()
+        .map(|line| u64::from_str_radix(&line[8..], 16).unwrap() & 0x7fff_ffff)
+        .collect();
+    assert_eq!(masks[..2], masks[2..]);
+}
+
+#[test]
+fn paused_owner_keeps_its_lock() {
+    let node = TestNode::start();
+    let client = Client::new([node.url()]).unwrap();
+    let (database, key) = (
+        client.database(&"d".parse().unwrap()),
+        "/l".parse().unwrap(),
+    );
+    let expiry = || {
+        database
+            .get_with_expiry(&key, &ReadOptions::default())
+            .unwrap()
+            .expect("the lock is held")
+            .1
+    };
+    let mut owner = spawn(&node, "6s", "echo $PPID; read -r _; exit 7");
+    let supervisor = pid(&owner.read_line().unwrap());
+    for process in [supervisor, pid(&owner.id().to_string())] {
+        kill_process(process, Signal::STOP).unwrap();
+        let before = expiry();
+        wait_for("a renewal", || expiry() > before);
+    }
+    owner.signal(Signal::CONT);
+    assert_eq!(owner.wait().code(), Some(7));
+}
+
+#[test]
+fn job_ends_with_a_killed_supervisor() {
+    let node = TestNode::start();
+    let mut owner = spawn(&node, "1h", &format!("echo $PPID; {DETACHED}"));
+    let supervisor = pid(&owner.read_line().unwrap());
+    owner.read_line().unwrap();
+    kill_process(supervisor, Signal::KILL).unwrap();
+    assert_eq!((owner.read_line(), owner.wait().code()), (None, Some(4)));
+}
+
+#[test]
+fn deleted_lock_kills_the_job_before_the_next_renewal() {
+    let node = TestNode::start();
+    let mut owner = spawn(&node, "1h", &format!("trap '' TERM; {DETACHED}"));
+    owner.read_line().unwrap();
+    assert!(node.kvdb(&["rm", "/l"], b"").status.success());
+    assert_eq!((owner.read_line(), owner.wait().code()), (None, Some(4)));
+}
+
+#[test]
+fn unrenewed_lock_terminates_and_then_kills_the_job() {
+    let node = TestNode::start();
+    let worker =
+        r#"trap "echo terminated" TERM; echo started; for _ in $(seq 600); do sleep 0.1; done"#;
+    let mut owner = spawn(
+        &node,
+        "8s",
+        &format!("setsid -f sh -c '{worker}'; sleep 60"),
+    );
+    owner.read_line().unwrap();
+    drop(node);
+    assert_eq!(owner.read_line().as_deref(), Some("terminated"));
+    assert_eq!((owner.wait().code(), owner.read_line()), (Some(4), None));
+}
+
+#[test]
+fn signal_ends_a_waiter_without_running_its_command() {
+    let node = TestNode::start();
+    let mut owner = spawn(&node, "1h", "echo started; read -r _; echo released");
+    owner.read_line().unwrap();
+    let mut waiter = spawn(&node, "1h", "echo started");
+    let children = format!("/proc/{0}/task/{0}/children", waiter.id());
+    wait_for("the supervisor", || {
+        !std::fs::read(&children).unwrap().is_empty()
+    });
+    waiter.signal(Signal::TERM);
+    assert_eq!(
+        (waiter.wait().signal(), waiter.read_line()),
+        (Some(15), None)
+    );
+    assert_eq!(owner.exchange(""), "released");
+    assert!(owner.wait().success() && is_free(&node));
+}
+
+#[test]
+fn lock_carries_a_value_and_a_rising_number() {
+    let node = TestNode::start();
+    let script = r#"echo $KVDB_LOCK_NUMBER $("$0" get /l)"#;
+    let args = [
+        "lock",
+        "/l",
+        "--value",
+        "host:1",
+        "--fencing-number",
+        "--",
+        "sh",
+        "-c",
+        script,
+        env!("CARGO_BIN_EXE_kvdb"),
+    ];
+    for expected in ["1 host:1\n", "2 host:1\n"] {
+        assert_eq!(node.kvdb(&args, b"").stdout, expected.as_bytes());
+    }
+    assert!(
+        node.kvdb(&["put", "/l/fencing-number", "many"], b"")
+            .status
+            .success()
+    );
+    let (code, message) = failed(&node.kvdb(&args, b""));
+    assert!(
+        code == 2 && message.contains("/l/fencing-number must hold a number"),
+        "{message}"
+    );
+    assert!(is_free(&node));
 }
 
 #[test]

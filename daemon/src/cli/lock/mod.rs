@@ -1,0 +1,86 @@
+//! The `lock` command: runs a job while it holds a lease.
+//!
+//! The job is the command and all its descendants. It starts after the lock is acquired, and all of it has ended before the lock is
+//! released or can expire. This is the work of a supervisor, a second process that the shell's signals do not reach:
+//!
+//! ```text
+//! shell ── kvdb (relay.rs) ── supervisor (supervisor.rs) ── job (job.rs)
+//! ```
+
+mod job;
+mod relay;
+mod supervisor;
+
+use std::ffi::OsString;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::Args;
+use nix::sys::signal::Signal;
+
+use super::args::{ClientArgs, duration};
+use super::failure::Failure;
+use relay::Link;
+use supervisor::Supervisor;
+
+pub(super) const EXAMPLES: &str =
+    "The lock is held until the command and all processes that it started have ended.
+If the lock cannot be renewed, they get SIGTERM, and SIGKILL a tenth of the TTL later.
+If it is deleted or replaced, or kvdb is killed, they get SIGKILL at once.
+KVDB_LOCK_FENCE holds an op that fails a batch unless the lock is still held.
+
+The exit code is the command's, or 1 if the lock stayed taken, or 4 if it was lost.
+
+Examples:
+  kvdb lock /locks/migrate -- ./migrate.sh
+  kvdb lock /locks/report --wait 0s -- make report
+  kvdb lock /leader --value 10.0.0.7:8080 --fencing-number -- ./server
+  kvdb lock /locks/a -- sh -c '(printenv KVDB_LOCK_FENCE; cat ops.ndjson) | kvdb batch'";
+
+const FENCING_NUMBER_HELP: &str = "Set KVDB_LOCK_NUMBER to a number that rises with each owner; it is counted in KEY/fencing-number";
+
+#[derive(Args)]
+pub(super) struct LockArgs {
+    /// The lock's key, a path such as /locks/migrate
+    key: String,
+    /// The program and its arguments
+    #[arg(trailing_var_arg = true, required = true)]
+    command: Vec<OsString>,
+    /// How long the lock lasts without a renewal; at least 1s
+    #[arg(long, value_name = "TIME", value_parser = duration, default_value = "30s")]
+    ttl: Duration,
+    /// Give up if the lock is still taken after this time [default: no limit]
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    wait: Option<Duration>,
+    /// The key's value while the lock is held, such as a leader's address [default: a random id]
+    #[arg(long, value_name = "TEXT")]
+    value: Option<OsString>,
+    #[arg(long, help = FENCING_NUMBER_HELP)]
+    fencing_number: bool,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+/// How the supervisor ends. The `kvdb` process then does the same.
+enum End {
+    Code(u8),
+    Signal(Signal),
+}
+
+/// `kvdb lock`
+pub(super) fn lock(args: &LockArgs) -> Result<ExitCode, Failure> {
+    let key = super::key::parse(&args.key)?;
+    job::adopt_orphans().map_err(unsupervised)?;
+    let end = match Link::inherited().map_err(unsupervised)? {
+        None => relay::run()?,
+        Some(link) => Supervisor::new(args, key, link)?.run()?,
+    };
+    Ok(match end {
+        End::Code(code) => ExitCode::from(code),
+        End::Signal(signal) => relay::die_of(signal),
+    })
+}
+
+fn unsupervised(error: impl std::fmt::Display) -> Failure {
+    Failure::bad_input(format!("cannot supervise the command: {error}"))
+}

@@ -1,0 +1,199 @@
+//! The process that the user started. It passes its signals to the supervisor through a pipe, and ends as the supervisor does.
+//!
+//! Both processes block these signals instead of handling them, so the job inherits the caller's dispositions, as under `nohup`.
+
+use std::fs::File;
+use std::io::{self, PipeWriter, Read as _, Write as _};
+use std::os::fd::{AsRawFd as _, RawFd};
+use std::os::unix::process::CommandExt as _;
+use std::process::{Command, ExitCode};
+use std::{env, thread};
+
+use nix::errno::Errno;
+use nix::sys::signal::{SigSet, Signal, kill, raise};
+use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
+use nix::unistd::Pid;
+use rustix::io::{FdFlags, fcntl_setfd};
+
+use super::{End, job, unsupervised};
+use crate::cli::failure::{Exit, Failure};
+
+/// Any other fatal signal ends this process, and the supervisor then kills the job.
+const FORWARDED: [Signal; 7] = [
+    Signal::SIGHUP,
+    Signal::SIGINT,
+    Signal::SIGQUIT,
+    Signal::SIGTERM,
+    Signal::SIGUSR1,
+    Signal::SIGUSR2,
+    Signal::SIGALRM,
+];
+/// Lacks "kvdb", so that `pkill -9 kvdb` leaves the supervisor to kill the job.
+const NAME: &std::ffi::CStr = c"lock-supervisor";
+
+#[derive(Clone, Copy)]
+pub(super) struct Received {
+    pub(super) signal: Signal,
+    pub(super) from_terminal: bool,
+}
+
+/// The supervisor's end of the pipe.
+pub(super) struct Link(File);
+
+impl Link {
+    /// Names the pipe's descriptor, and thereby makes a process the supervisor.
+    pub(super) const VARIABLE: &str = "KVDB_LOCK_SUPERVISOR";
+
+    pub(super) fn inherited() -> io::Result<Option<Self>> {
+        let Ok(descriptor) = env::var(Self::VARIABLE) else {
+            return Ok(None);
+        };
+        let descriptor: RawFd = descriptor.parse().map_err(io::Error::other)?;
+        let pipe = File::open(format!("{DESCRIPTORS}/{descriptor}"))?;
+        nix::unistd::close(descriptor)?;
+        #[cfg(target_os = "linux")]
+        nix::sys::prctl::set_name(NAME)?;
+        Ok(Some(Self(pipe)))
+    }
+
+    /// Returns once the other process is gone.
+    pub(super) fn for_each(mut self, mut handle: impl FnMut(Received)) {
+        let mut message = [0; 2];
+        while self.0.read_exact(&mut message).is_ok() {
+            if let Ok(signal) = Signal::try_from(i32::from(message[0])) {
+                handle(Received {
+                    signal,
+                    from_terminal: message[1] != 0,
+                });
+            }
+        }
+    }
+}
+
+pub(super) fn run() -> Result<End, Failure> {
+    let supervisor = start().map_err(unsupervised)?;
+    loop {
+        match waitpid(None, Some(WaitPidFlag::WUNTRACED)) {
+            Ok(status) if status.pid() != Some(supervisor) => {}
+            Ok(WaitStatus::Exited(_, code)) => return Ok(End::Code(job::low_byte(code))),
+            // It blocks these, so it has raised the signal itself.
+            Ok(WaitStatus::Signaled(_, signal, _)) if FORWARDED.contains(&signal) => {
+                return Ok(End::Signal(signal));
+            }
+            // The job would outlast the lock.
+            Ok(WaitStatus::Stopped(_, Signal::SIGSTOP)) => drop(kill(supervisor, Signal::SIGCONT)),
+            Ok(WaitStatus::Stopped(..)) | Err(Errno::EINTR) => {}
+            _ => {
+                job::kill_descendants();
+                let message =
+                    "the lock's supervisor died; the command was stopped, and the lock will expire";
+                return Err(Failure::new(Exit::Unknown, message));
+            }
+        }
+    }
+}
+
+/// Repeats this command line in a child process.
+fn start() -> io::Result<Pid> {
+    let ignored = ignored_signals()?;
+    let is_ignored = move |signal: Signal| ignored >> (signal as i32 - 1) & 1 == 1;
+    if is_ignored(Signal::SIGCHLD) {
+        return Err(io::Error::other("the caller must not ignore SIGCHLD"));
+    }
+    let signals: SigSet = FORWARDED.into_iter().collect();
+    signals.thread_block()?;
+    let mut next = receiver(signals)?;
+    let (link, pipe) = io::pipe()?;
+    fcntl_setfd(&link, FdFlags::empty())?;
+    let supervisor = Command::new(program()?)
+        .arg0(&*NAME.to_string_lossy())
+        .args(env::args_os().skip(1))
+        .env(Link::VARIABLE, link.as_raw_fd().to_string())
+        .spawn()?;
+    thread::spawn(move || {
+        while let Ok(received) = next() {
+            if !is_ignored(received.signal) {
+                send(&pipe, received);
+            }
+        }
+    });
+    Ok(Pid::from_raw(supervisor.id().cast_signed()))
+}
+
+fn send(mut pipe: &PipeWriter, received: Received) {
+    // A failure means that the supervisor has ended.
+    drop(pipe.write_all(&[received.signal as u8, received.from_terminal.into()]));
+}
+
+/// Ends this process with a signal, which tells a calling script to stop too.
+pub(super) fn die_of(signal: Signal) -> ExitCode {
+    let _ = SigSet::from(signal)
+        .thread_unblock()
+        .and_then(|()| raise(signal));
+    // The first process of a container survives that.
+    ExitCode::from(128 + signal as u8)
+}
+
+#[cfg(target_os = "linux")]
+use linux::{DESCRIPTORS, ignored_signals, program, receiver};
+#[cfg(not(target_os = "linux"))]
+use other::{DESCRIPTORS, ignored_signals, program, receiver};
+
+#[cfg(target_os = "linux")]
+mod linux {
+    use nix::sys::signalfd::{SfdFlags, SignalFd};
+
+    use super::{Errno, Received, SigSet, Signal, io};
+
+    pub(super) const DESCRIPTORS: &str = "/proc/self/fd";
+
+    /// Works even if an upgrade has replaced the file.
+    #[expect(clippy::unnecessary_wraps, reason = "other systems can fail")]
+    pub(super) fn program() -> io::Result<&'static str> {
+        Ok("/proc/self/exe")
+    }
+
+    /// A mask of the ignored signals, which Linux still queues while they are blocked.
+    pub(super) fn ignored_signals() -> io::Result<u128> {
+        let status = std::fs::read_to_string("/proc/self/status")?;
+        let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+        u128::from_str_radix(mask.unwrap_or("0").trim(), 16).map_err(io::Error::other)
+    }
+
+    pub(super) fn receiver(signals: SigSet) -> io::Result<impl FnMut() -> nix::Result<Received>> {
+        let source = SignalFd::with_flags(&signals, SfdFlags::SFD_CLOEXEC)?;
+        Ok(move || {
+            let info = source.read_signal()?.ok_or(Errno::EAGAIN)?;
+            Ok(Received {
+                signal: Signal::try_from(info.ssi_signo.cast_signed())?,
+                from_terminal: info.ssi_code == nix::libc::SI_KERNEL,
+            })
+        })
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+#[expect(clippy::unnecessary_wraps, reason = "Linux can fail")]
+mod other {
+    pub(super) use std::env::current_exe as program;
+
+    use super::{Received, SigSet, Signal, io, job};
+
+    pub(super) const DESCRIPTORS: &str = "/dev/fd";
+
+    pub(super) fn ignored_signals() -> io::Result<u128> {
+        Ok(0)
+    }
+
+    /// The sender is unknown, so a signal that has a key is taken to come from the terminal.
+    pub(super) fn receiver(signals: SigSet) -> io::Result<impl FnMut() -> nix::Result<Received>> {
+        Ok(move || {
+            let signal = signals.wait()?;
+            let has_key = matches!(signal, Signal::SIGINT | Signal::SIGQUIT);
+            Ok(Received {
+                signal,
+                from_terminal: has_key && job::has_terminal(),
+            })
+        })
+    }
+}
