@@ -28,7 +28,10 @@ func elapsed(since time.Time) time.Duration {
 	return max(time.Since(since), time.Since(since.Round(0)))
 }
 
-// Lease is the ownership of a key, which is renewed every third of its TTL. A lost lease stays lost.
+// After a power failure of all members, a lease must be renewed within a minute, in case their clocks are wrong.
+const longestInterval = 20 * time.Second
+
+// Lease is the ownership of a key, which is renewed every third of its TTL or 20 s. A lost lease stays lost.
 type Lease struct {
 	client   *Client
 	key, dot string
@@ -259,7 +262,7 @@ func (l *Lease) expire() {
 
 func (l *Lease) renew(sent time.Time) {
 	for l.Held() {
-		if delay := l.ttl/3 - elapsed(sent); delay > 0 {
+		if delay := min(l.ttl/3, longestInterval) - elapsed(sent); delay > 0 {
 			sleep(l.ctx, min(delay, longestTimer))
 			continue
 		}

@@ -17,6 +17,8 @@ from ._transport import Call, backoff
 MARGIN = 0.2
 # Timers stop while the machine is suspended, so none is longer than this.
 LONGEST_TIMER = 1
+# After a power failure of all members, a lease must be renewed within a minute, in case their clocks are wrong.
+LONGEST_INTERVAL = 20
 # How long a failed or cancelled call tries to free its lock. Long enough to leave a frozen member.
 CLEANUP_TIME = 3
 RELEASED = "it was released"
@@ -50,7 +52,7 @@ async def undo(keys: Keys, key: str, put: Callable[[], Awaitable[Written]]) -> b
 
 
 class AsyncLease:
-    """Ownership of a key, which is renewed every third of its TTL. A lost lease stays lost.
+    """Ownership of a key, which is renewed every third of its TTL or 20 s. A lost lease stays lost.
 
     Leaving a `with` block releases it, and raises `LeaseLost` if it did not last. Renewals run on the client's event loop,
     so code that blocks the loop can lose the lease.
@@ -194,7 +196,7 @@ class AsyncLease:
 
     async def _renew(self) -> None:
         while True:
-            if (delay := self._ttl / 3 - self._sent.elapsed()) > 0:
+            if (delay := min(self._ttl / 3, LONGEST_INTERVAL) - self._sent.elapsed()) > 0:
                 await asyncio.sleep(min(delay, LONGEST_TIMER))
                 continue
             sent = Instant.now()

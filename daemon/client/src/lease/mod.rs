@@ -97,7 +97,7 @@ impl Database {
     }
 }
 
-/// The ownership of a lock, renewed every third of its TTL. Without a renewal, it ends for good a fifth of the TTL before the key
+/// The ownership of a lock, renewed every third of its TTL or 20 s. Without a renewal, it ends for good a fifth of the TTL before the key
 /// can expire.
 ///
 /// In a fleet, at most one lease on a key is held at a time, if the members' clocks differ by less than a fifth of the TTL and

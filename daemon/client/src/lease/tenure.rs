@@ -1,7 +1,7 @@
 //! When a lease is renewed, lost and released, without I/O.
 //!
 //! A lifetime counts from the first attempt of the write that set it, since the server cannot have started it earlier. The owner
-//! renews after a third of it, and gives up a fifth before its end, to allow for clock error and its own reaction.
+//! renews after a third of it or 20 s, and gives up a fifth before its end, to allow for clock error and its own reaction.
 
 use std::fmt::Display;
 use std::time::{Duration, Instant, SystemTime};
@@ -18,6 +18,8 @@ const MIN_TTL: Duration = Duration::from_secs(1);
 /// Timers stop while the machine is suspended, so none is longer than this.
 const MAX_TIMER: Duration = Duration::from_secs(1);
 const RETRY: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
+/// After a power failure of all members, a lease must be renewed within a minute, in case their clocks are wrong.
+const MAX_INTERVAL: Duration = Duration::from_secs(20);
 const MIN_DEADLINE: Duration = Duration::from_millis(500);
 const MAX_DEADLINE: Duration = Duration::from_secs(10);
 /// How long a failed or cancelled call tries to free its lock. Long enough to leave a frozen member.
@@ -288,7 +290,9 @@ impl Tenure {
             (_, Some(pause)) => Action::Wait(pause),
             (Phase::Lost(_), None) => Action::Acquire(self.spec.clone()),
             (Phase::Held { since, renewal }, None) => {
-                let due = (self.spec.ttl / 3).saturating_sub(now.since(*since));
+                let due = (self.spec.ttl / 3)
+                    .min(MAX_INTERVAL)
+                    .saturating_sub(now.since(*since));
                 if !due.is_zero() {
                     return Action::Wait(due.min(MAX_TIMER));
                 }
@@ -424,6 +428,18 @@ mod tests {
         );
         lock.renewed(Ok(receipt(2)), at(17));
         assert!(lock.check(at(33)).is_ok() && lock.check(at(34)).is_err());
+    }
+
+    #[test]
+    fn long_lock_is_renewed_every_20_seconds() {
+        let spec = Spec::new(
+            Kind::Lock,
+            &"/k".parse().unwrap(),
+            b"",
+            Duration::from_secs(600),
+        );
+        let mut lock = spec.unwrap().granted(&receipt(1), at(0)).unwrap();
+        assert!(renewal(&mut lock, 19).is_none() && renewal(&mut lock, 20).is_some());
     }
 
     #[test]
