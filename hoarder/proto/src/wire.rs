@@ -33,7 +33,7 @@ pub use heartbeat::Heartbeat;
 pub use ops::{decode_ops, encode_ops};
 pub use payload::Refusal;
 pub use payload::{Get, decode_entry, decode_outcomes, encode_entry, encode_outcomes};
-pub(crate) use time::{Standing, TimeMessage, TimeReport};
+pub(crate) use time::{ReportedTerms, Standing, TimeMessage, TimeReport};
 
 use crate::limits::MAX_FRAME_BYTES;
 

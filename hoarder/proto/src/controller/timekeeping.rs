@@ -61,7 +61,7 @@ pub(super) fn receive(cx: &mut Context, from: PeerId, message: TimeMessage, now:
                     .registry
                     .protocol(&from)
                     .is_some_and(|it| it < VOTERS_LEVEL);
-                report.holdback.take_if(|_| is_older);
+                report.terms.take_if(|_| is_older);
                 cx.send_body(
                     from,
                     cx.registry_id,
@@ -86,7 +86,7 @@ pub(super) fn heartbeat(cx: &mut Context, from: PeerId, system: WallTime, now: M
             time: system,
             standing: Standing::Unsaved,
             is_agreed: false,
-            holdback: None,
+            terms: None,
         };
         cx.clock.sample(from, report, now, now);
         cx.review_clock(now);

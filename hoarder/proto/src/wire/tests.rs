@@ -389,7 +389,7 @@ fn call_bodies_keep_their_bytes() {
         time: WallTime(4),
         standing: Standing::Measured,
         is_agreed: true,
-        holdback: None,
+        terms: None,
     };
     let all = [
         Message::Vote(vote).encode(),
@@ -402,9 +402,13 @@ fn call_bodies_keep_their_bytes() {
         TimeMessage::Response(1, report).encode(),
     ];
     assert_pinned(&all, "95d45a4851ba61e5");
-    let (until, lag_ms) = (WallTime(5), 6);
-    let holdback = Some(kvdb_proto::clock::internal::Holdback { until, lag_ms });
-    let held = TimeMessage::Response(1, TimeReport { holdback, ..report });
+    let (shown, until, lag_ms) = (WallTime(2), WallTime(5), 6);
+    let terms = Some(ReportedTerms {
+        shown,
+        until,
+        lag_ms,
+    });
+    let held = TimeMessage::Response(1, TimeReport { terms, ..report });
     assert_eq!(Body::decode(held.encode()), Ok(Body::Time(held)));
     let merged = Message::Merged(vote.dot(), vote.configuration);
     assert_pinned(&[merged.encode()], "c89c9f9d26a700eb");

@@ -3,7 +3,7 @@
 use super::codec::{Messages as _, OneOf, messages};
 use bytes::Bytes;
 use crdt::WallTime;
-use kvdb_proto::clock::internal::Holdback;
+use kvdb_proto::clock::internal::{Holdback, Offset, Terms};
 
 /// What a member's time rests on, worst first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -29,8 +29,46 @@ pub(crate) struct TimeReport {
     pub(crate) standing: Standing,
     /// The member has the time, and no reason to doubt it.
     pub(crate) is_agreed: bool,
-    /// From protocol level 5.
-    pub(crate) holdback: Option<Holdback>,
+    /// From protocol level 5, unless they are the default.
+    pub(crate) terms: Option<ReportedTerms>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ReportedTerms {
+    /// The time plus the offset.
+    pub(crate) shown: WallTime,
+    /// The end of the latest holdback, or 0.
+    pub(crate) until: WallTime,
+    pub(crate) lag_ms: u64,
+}
+
+impl ReportedTerms {
+    pub(crate) fn of(time: WallTime, terms: Terms) -> Option<Self> {
+        let (until, lag_ms) = terms
+            .holdback
+            .map(|it| (it.until, it.lag_ms))
+            .unwrap_or_default();
+        let shown = WallTime(terms.offset.to_system(time.0));
+        (terms != Terms::default()).then_some(Self {
+            shown,
+            until,
+            lag_ms,
+        })
+    }
+}
+
+impl TimeReport {
+    pub(crate) fn offset(&self) -> Offset {
+        Offset(
+            self.terms
+                .map_or(0, |it| it.shown.0.wrapping_sub(self.time.0).cast_signed()),
+        )
+    }
+
+    pub(crate) fn holdback(&self) -> Option<Holdback> {
+        let ReportedTerms { until, lag_ms, .. } = self.terms?;
+        (until.0 > 0).then_some(Holdback { until, lag_ms })
+    }
 }
 
 /// A message with the id of its request.
@@ -42,14 +80,14 @@ pub(crate) enum TimeMessage {
 
 messages! { TimeMessage:
     7 (Self::Request(id)) [id: "an id"]
-    8 (Self::Response(id, TimeReport { system, time, standing, is_agreed, holdback: None })) [
+    8 (Self::Response(id, TimeReport { system, time, standing, is_agreed, terms: None })) [
         id: "an id", standing: STANDING, is_agreed: FLAG, system: "a clock", time: "a time"
     ]
     12 (Self::Response(id, TimeReport {
-        system, time, standing, is_agreed, holdback: Some(Holdback { until, lag_ms })
+        system, time, standing, is_agreed, terms: Some(ReportedTerms { shown, until, lag_ms })
     })) [
         id: "an id", standing: STANDING, is_agreed: FLAG, system: "a clock", time: "a time",
-        until: "a time", lag_ms: "a lag"
+        shown: "a time", until: "a time", lag_ms: "a lag"
     ]
 }
 

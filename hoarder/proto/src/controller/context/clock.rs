@@ -24,7 +24,7 @@ use kvdb_proto::limits::CLOCK_TOLERANCE_MS;
 
 use crate::Moment;
 use crate::limits::{SETTLE_WINDOW, SUSPEND_THRESHOLD};
-use crate::wire::{Standing, TimeReport};
+use crate::wire::{ReportedTerms, Standing, TimeReport};
 
 /// The number of members that the others ask for the time.
 pub(crate) const SOURCES: usize = 5;
@@ -235,9 +235,10 @@ impl FleetClock {
     /// The response to another member's request. After a reboot there is none until the saved time has passed every time that the
     /// member may have used.
     pub(crate) fn report(&self, now: Moment) -> Option<TimeReport> {
+        let time = wall(self.guess()?, now);
         Some(TimeReport {
             system: wall(self.system?.0, now),
-            time: wall(self.guess()?, now),
+            time,
             standing: match self.state {
                 State::Unsaved => Standing::Unsaved,
                 State::Estimated(_) if now < SAVED_AGE => return None,
@@ -245,7 +246,7 @@ impl FleetClock {
                 State::Measured(_) | State::Agreed(_) => Standing::Measured,
             },
             is_agreed: self.is_agreed(),
-            holdback: self.terms.holdback,
+            terms: ReportedTerms::of(time, self.terms),
         })
     }
 
@@ -268,11 +269,17 @@ impl FleetClock {
             return;
         };
         let agreed = self.samples.values().filter(|it| it.report.is_agreed);
-        let holdbacks = agreed.clone().filter_map(|it| it.report.holdback);
+        let holdbacks = agreed.clone().filter_map(|it| it.report.holdback());
         let own = self.terms.holdback.filter(|_| self.is_agreed());
         let latest = holdbacks.chain(own).max_by_key(|it| (it.until, it.lag_ms));
         // A member that was cut off during the latest estimate has another time than the lifetimes since then count from.
-        let current = agreed.filter(|it| it.report.holdback == latest);
+        let current = agreed.filter(|it| it.report.holdback() == latest);
+        // A member first converts as the others do. Of two roundings of one offset, the lower counts.
+        let own_offset = self.terms.offset.0;
+        let offsets = current.clone().map(|it| it.report.offset().0);
+        let offsets = offsets
+            .filter(|it| !self.is_agreed() || own_offset.checked_sub(*it) == Some(millis(SECOND)));
+        self.terms.offset = Offset(offsets.min().unwrap_or(own_offset));
         let mut times: Vec<_> = current.map(|it| it.bounds(it.report.time, now)).collect();
         times.extend((self.is_agreed() && own == latest).then_some(Bounds::exactly(guess)));
         let result = match Bounds::ranked(&times, times.len() / 2) {
@@ -341,8 +348,9 @@ impl FleetClock {
     fn found(&self, members: usize, now: Moment) -> Option<(i128, Option<Holdback>)> {
         let (own, guess) = (self.report(now)?, self.guess()?);
         let (mut guesses, mut holdbacks) =
-            (vec![Bounds::exactly(guess)], Vec::from_iter(own.holdback));
-        let lag = |report: &TimeReport| report.holdback.map_or(0, |it| i128::from(it.lag_ms) * MS);
+            (vec![Bounds::exactly(guess)], Vec::from_iter(own.holdback()));
+        let lag =
+            |report: &TimeReport| report.holdback().map_or(0, |it| i128::from(it.lag_ms) * MS);
         let (mut passed, mut is_confirmed) = (guess - lag(&own), false);
         for sample in self.samples.values() {
             let (report, bounds) = (sample.report, sample.bounds(sample.report.time, now));
@@ -351,7 +359,7 @@ impl FleetClock {
             } else if report.standing == own.standing {
                 is_confirmed |= (bounds.low - CLOSE..=bounds.high + CLOSE).contains(&guess);
                 passed = passed.max(bounds.low - lag(&report));
-                holdbacks.extend(report.holdback);
+                holdbacks.extend(report.holdback());
                 guesses.push(bounds);
             } else if own.standing == Standing::Estimated {
                 let Bounds { low, high } = sample.bounds(report.system, now);

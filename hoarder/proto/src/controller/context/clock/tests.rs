@@ -375,6 +375,11 @@ fn founders_time_outlives_it_and_clients_see_that_of_the_majority() {
         }
         model.assert_stays_at(3, error);
         model.assert_shows(0);
+        // One response is no majority of the clocks.
+        model.add(0);
+        model.ask(3, 0);
+        model.assert_shows(0);
+        model.run(2);
         model.down = Some(0);
         model.inject(Fault::Restart(None));
         model.assert_stays_at(2, error);
