@@ -3,7 +3,7 @@
 //! 1. A member that has the time advances it with its monotonic clock, and keeps it at the upper median of the members that have it.
 //! 2. A majority of the system clocks slews it. If they are far from it, only the offset for clients' absolute times changes.
 //! 3. A member that has just started, or may have been suspended, takes the time from those that have it. If none has, it continues
-//!    from the saved times: by a boot clock, or else by the lower median of the system clocks' estimates.
+//!    from the saved times: by a boot clock, or else as far as a majority of the system clocks has come.
 //! 4. For a minute after such an estimate, values expire only by the time that has certainly passed. Members that missed the
 //!    estimate follow those that made it.
 //!
@@ -24,6 +24,7 @@ use kvdb_proto::limits::CLOCK_TOLERANCE_MS;
 
 use crate::Moment;
 use crate::limits::{SETTLE_WINDOW, SUSPEND_THRESHOLD};
+use crate::registry::{half, majority};
 use crate::wire::{ReportedTerms, Standing, TimeReport};
 
 /// The number of members that the others ask for the time.
@@ -270,7 +271,8 @@ impl FleetClock {
         };
         let agreed = self.samples.values().filter(|it| it.report.is_agreed);
         let holdbacks = agreed.clone().filter_map(|it| it.report.holdback());
-        let own = self.terms.holdback.filter(|_| self.is_agreed());
+        let is_measured = matches!(self.state, State::Measured(_) | State::Agreed(_));
+        let own = self.terms.holdback.filter(|_| is_measured);
         let latest = holdbacks.chain(own).max_by_key(|it| (it.until, it.lag_ms));
         // A member that was cut off during the latest estimate has another time than the lifetimes since then count from.
         let current = agreed.filter(|it| it.report.holdback() == latest);
@@ -337,7 +339,7 @@ impl FleetClock {
             low,
             high: low + MS,
         });
-        let majority = members.min(SOURCES).max(clocks.len()) / 2 + 1;
+        let majority = majority(members.min(SOURCES).max(clocks.len()));
         Some(Bounds {
             low: Bounds::ranked(&clocks, clocks.len().checked_sub(majority)?)?.low,
             high: Bounds::ranked(&clocks, majority - 1)?.high,
@@ -347,46 +349,49 @@ impl FleetClock {
     /// Rules 3 and 4, when no member has the time. Only the members with the best standing decide, and the others follow them.
     fn found(&self, members: usize, now: Moment) -> Option<(i128, Option<Holdback>)> {
         let (own, guess) = (self.report(now)?, self.guess()?);
-        let (mut guesses, mut holdbacks) =
-            (vec![Bounds::exactly(guess)], Vec::from_iter(own.holdback()));
-        let lag =
-            |report: &TimeReport| report.holdback().map_or(0, |it| i128::from(it.lag_ms) * MS);
+        // A measured time is void if the member has missed a later estimate.
+        let rank = |it: &TimeReport| (it.standing, it.holdback().map(|it| it.until));
+        let lag = |it: &TimeReport| it.holdback().map_or(0, |it| i128::from(it.lag_ms) * MS);
+        let mut guesses = vec![Bounds::exactly(guess)];
         let (mut passed, mut is_confirmed) = (guess - lag(&own), false);
         for sample in self.samples.values() {
             let (report, bounds) = (sample.report, sample.bounds(sample.report.time, now));
-            if report.standing > own.standing {
+            if rank(&report) > rank(&own) {
                 return None;
-            } else if report.standing == own.standing {
+            } else if rank(&report) == rank(&own) {
                 is_confirmed |= (bounds.low - CLOSE..=bounds.high + CLOSE).contains(&guess);
                 passed = passed.max(bounds.low - lag(&report));
-                holdbacks.extend(report.holdback());
                 guesses.push(bounds);
             } else if own.standing == Standing::Estimated {
                 let Bounds { low, high } = sample.bounds(report.system, now);
-                guesses.push(Bounds {
-                    low: low - self.shift(),
-                    high: high - self.shift(),
-                });
+                let (low, high) = (low - self.shift(), high - self.shift());
+                guesses.push(Bounds { low, high });
             }
         }
-        // A member that is yet to respond may have the time.
-        let is_complete = self.samples.len() + 1 >= members.min(SOURCES)
-            || (is_confirmed && own.standing == Standing::Measured)
-            || self
-                .first_sample
-                .is_some_and(|it| now >= it + DOUBT_TIMEOUT && !self.samples.is_empty());
-        let median = Bounds::ranked(&guesses, (guesses.len() - 1) / 2).filter(|_| is_complete)?;
+        // A member that is yet to respond may have the time. No rebooted member serves without half of the members either.
+        let (heard, sources) = (self.samples.len() + 1, members.min(SOURCES));
+        let needed = match own.standing {
+            Standing::Estimated => half(sources).max(2),
+            Standing::Unsaved | Standing::Measured => 2,
+        };
+        let has_waited = self
+            .first_sample
+            .is_some_and(|it| now >= it + DOUBT_TIMEOUT);
+        let is_sure = is_confirmed && own.standing == Standing::Measured;
+        if heard < sources && !is_sure && !(has_waited && heard >= needed) {
+            return None;
+        }
         Some(match own.standing {
-            Standing::Unsaved => (median.choose(guess), None),
-            Standing::Measured => {
-                let latest = guesses.iter().map(|it| it.low).max()?;
-                (
-                    latest,
-                    holdbacks.into_iter().max_by_key(|it| (it.until, it.lag_ms)),
-                )
+            Standing::Unsaved => {
+                let median = Bounds::ranked(&guesses, (guesses.len() - 1) / 2)?;
+                (median.choose(guess), None)
             }
+            Standing::Measured => (guesses.iter().map(|it| it.low).max()?, own.holdback()),
             Standing::Estimated => {
-                let time = median.choose(guess).max(passed);
+                let doubters = guesses.len().saturating_sub(majority(sources.max(heard)));
+                let time = Bounds::ranked(&guesses, doubters)?
+                    .choose(guess)
+                    .max(passed);
                 let lag = (time - passed) * i128::from(!Defect::OutageTrusted.is_active());
                 let (until, lag_ms) = (wall(time + HOLDBACK, now), millis(lag).unsigned_abs());
                 (time, Some(Holdback { until, lag_ms }))

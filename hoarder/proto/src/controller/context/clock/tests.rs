@@ -304,6 +304,42 @@ fn member_that_was_cut_off_during_an_outage_of_the_others_takes_their_time() {
 }
 
 #[test]
+fn member_that_was_stopped_during_an_outage_of_the_others_takes_their_time() {
+    let mut model = Model::new(&[0; 3]);
+    model.assert_stays_at(2, 0);
+    model.down = Some(0);
+    for at in 1..3 {
+        model.inject(Fault::SetClock(Some(at), -20_000));
+        model.inject(Fault::Reboot(Some(at), 10_000));
+    }
+    model.assert_stays_at(6, -20_000);
+    model.down = None;
+    model.inject(Fault::SetClock(None, 0));
+    model.inject(Fault::Restart(None));
+    model.assert_stays_at(3, -20_000);
+}
+
+#[test]
+fn minority_that_returns_first_does_not_lengthen_an_outage() {
+    let mut model = Model::new(&[0; 5]);
+    model.assert_stays_at(2, 0);
+    (0..2).for_each(|at| model.inject(Fault::SetClock(Some(at), HOUR_MS)));
+    model.inject(Fault::Reboot(None, 0));
+    for returned in [2, 3] {
+        for _ in 0..6 {
+            model.real += 1_000;
+            for (from, to) in
+                (0..returned).flat_map(|it| (1..returned).map(move |by| (it, (it + by) % returned)))
+            {
+                model.ask(from, to);
+            }
+        }
+        assert_eq!(model.error(0).is_some(), returned == 3);
+    }
+    model.assert_stays_at(65, 0);
+}
+
+#[test]
 fn holdback_outlasts_restarts() {
     for fault in [
         Fault::Restart(Some(0)),
