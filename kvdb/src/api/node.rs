@@ -208,6 +208,7 @@ impl Node {
             restore_peers(net, &home).await?;
         }
         let clocks = Arc::<Clocks>::default();
+        clocks.own.inherit_offset(&home);
         for shard in shards.all() {
             shard.engine.use_clock(&clocks.own);
         }

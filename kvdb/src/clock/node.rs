@@ -114,13 +114,21 @@ impl Clock {
         self.0.edge.get().is_some()
     }
 
+    /// Keeps the meaning of a fleet's expiries on a node that opens its data without joining it. Blocks on disk I/O.
+    pub(crate) fn inherit_offset(&self, home: &Path) {
+        let saved = saved::load(home).map(|it| it.0.terms.offset);
+        let (offset, holdback) = (saved.unwrap_or_else(|| saved::restored_offset(home)), None);
+        self.set(None, Terms { offset, holdback });
+    }
+
     /// Makes this a member's clock, which is saved in `home`, and returns what was saved there. Blocks on disk I/O.
     pub fn join_fleet(&self, home: &Path) -> Resumed {
         self.0.home.get_or_init(|| home.to_owned());
-        self.doubt(None, Terms::default());
+        let terms = self.0.time.read().terms();
+        self.doubt(None, terms);
         match saved::load(home) {
             Some((anchor, is_same_boot)) => anchor.resume(is_same_boot, read()),
-            None => Resumed::Unsaved(saved::restored_offset(home)),
+            None => Resumed::Unsaved(terms.offset),
         }
     }
 

@@ -133,6 +133,30 @@ fn correction_of_all_clocks_neither_frees_nor_revives_a_lock() {
 
 #[test]
 #[ignore = "slow"]
+fn backup_keeps_the_expiries_after_a_correction_of_the_clocks() {
+    let (fleet, set_clocks) = with_clocks(1);
+    let ahead = HOUR_MS.cast_signed();
+    set_clocks(ahead);
+    wait_shown(&fleet[0], ahead);
+    fleet[0].confirm("/k", "v", "?ttl_ms=600000");
+    let (backup, mut reader) = (fleet[0].path("backup"), Node::demo());
+    let run = |command: &mut std::process::Command| {
+        let output = harness::output(command, "");
+        assert!(output.status.success(), "{output:?}");
+    };
+    run(fleet[0].cli(&["backup"]).arg(&backup));
+    run(reader
+        .cli(&["restore"])
+        .arg(&backup)
+        .arg("--data-dir")
+        .arg(reader.path("data")));
+    Clock::of(&mut reader).set_ahead(ahead);
+    reader.set("KVDB_P2P_ENABLED", "false").start();
+    assert_eq!(expiry(&reader, "/k"), expiry(&fleet[0], "/k"));
+}
+
+#[test]
+#[ignore = "slow"]
 fn lock_survives_a_power_failure_after_which_all_clocks_are_ahead() {
     let (mut fleet, set_clocks) = with_clocks(3);
     assert_eq!(take(&fleet[0], "/held", 60_000), 200);

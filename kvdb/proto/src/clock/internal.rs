@@ -151,6 +151,7 @@ pub struct NodeTime {
     anchor: Option<Anchor>,
     /// A time that was in use. After a small correction, the time stands still here instead of stepping back.
     floor: WallTime,
+    terms: Terms,
     is_doubted: bool,
 }
 
@@ -177,11 +178,12 @@ impl NodeTime {
                 }
             }),
             floor: saved.time,
+            terms: saved.terms,
             is_doubted: !(is_same_boot || is_believed),
         }
     }
 
-    /// Adopts the fleet's time, or the system clock's.
+    /// Adopts the fleet's time, or the system clock's less the offset.
     pub fn set(&mut self, time: Option<WallTime>, terms: Terms, now: Reading) {
         let is_small =
             |old: &WallTime| time.is_some_and(|new| old.0.abs_diff(new.0) <= CLOCK_TOLERANCE_MS);
@@ -193,6 +195,7 @@ impl NodeTime {
                 terms,
             }),
             floor: floor.unwrap_or_default(),
+            terms,
             is_doubted: false,
         };
     }
@@ -207,13 +210,14 @@ impl NodeTime {
 
     /// The terms in force.
     pub fn terms(&self) -> Terms {
-        self.anchor.map(|it| it.terms).unwrap_or_default()
+        self.terms
     }
 
     /// The time that a lifetime would count from.
     pub fn current(&self, now: Reading) -> WallTime {
         let time = self.anchor.map(|it| WallTime(it.by_boot_clock(now)));
-        time.unwrap_or(now.system).max(self.floor)
+        time.unwrap_or(WallTime(self.terms.offset.to_fleet(now.system.0)))
+            .max(self.floor)
     }
 
     /// The time for stamps and expiry.
