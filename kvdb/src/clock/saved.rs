@@ -1,5 +1,6 @@
 //! Keeps the fleet's time across restarts and backups.
 
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::time::Duration;
 
@@ -12,6 +13,9 @@ use super::Clock;
 /// See `docs/reference/formats.md` for both files.
 const FILE: &str = "fleet-time";
 const OFFSET_FILE: &str = "time-offset";
+const FILE_BYTES: usize = 192;
+/// Time between saves on an edge replica while a value is about to expire. Devices have flash memory, and no rival depends on them.
+const EDGE_INTERVAL: Duration = Duration::from_secs(5);
 /// Time between saves while no value is about to expire.
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a member saves often after it has granted a lifetime, or found one that ends within this time.
@@ -66,6 +70,19 @@ fn decode(text: &str) -> Option<(Anchor, &str)> {
     Some((anchor, field(3).unwrap_or_default()))
 }
 
+/// Overwrites the file within one sector, which is atomic and needs no free space.
+fn save(home: &Path, anchor: &Anchor) -> std::io::Result<()> {
+    let text = format!("{:FILE_BYTES$}", encode(anchor, boot_id().as_deref()));
+    let path = home.join(FILE);
+    match std::fs::File::options().write(true).open(&path) {
+        Ok(file) if file.metadata()?.len() == text.len() as u64 => {
+            file.write_all_at(text.as_bytes(), 0)?;
+            file.sync_data()
+        }
+        _ => crate::fs::write_synced(home, &path, text.as_bytes()),
+    }
+}
+
 /// The saved time, and whether the machine has run since without a restart.
 pub(super) fn load(home: &Path) -> Option<(Anchor, bool)> {
     let text = std::fs::read(home.join(FILE)).ok()?;
@@ -96,20 +113,19 @@ pub(crate) async fn run(clock: Clock) {
     let (mut last, mut used, mut is_failing) = (None::<(std::time::Instant, Anchor)>, None, false);
     loop {
         let began = super::now();
-        // Devices have flash memory, and no rival depends on their time.
-        if clock.take_in_use() && !clock.is_edge() {
+        if clock.take_in_use() {
             used = Some(began);
         }
-        let is_busy = used.is_some_and(|it| began < it + BUSY_TIME);
+        let interval = match used.is_some_and(|it| began < it + BUSY_TIME) {
+            true if clock.is_edge() => EDGE_INTERVAL,
+            true => Duration::ZERO,
+            false => IDLE_INTERVAL,
+        };
         let due = clock.to_save().filter(|(anchor, _)| {
-            is_busy
-                || last.is_none_or(|(at, it)| began >= at + IDLE_INTERVAL || !it.predicts(anchor))
+            last.is_none_or(|(at, it)| began >= at + interval || !it.predicts(anchor))
         });
         if let Some((anchor, home)) = due {
-            let write = move || {
-                let text = encode(&anchor, boot_id().as_deref());
-                crate::fs::write_synced(&home, &home.join(FILE), text.as_bytes())
-            };
+            let write = move || save(&home, &anchor);
             let error = crate::task::spawn_blocking(write)
                 .await
                 .ok()
