@@ -125,14 +125,22 @@ impl Clocks {
 
     async fn compare(&self, net: &NetHandle) {
         let mut last: Option<(std::time::Instant, WallTime)> = None;
+        let mut interval = INTERVAL;
         while self.fleet.read().is_none() {
-            let is_current = last.is_some_and(|(at, time)| {
+            let has_jumped = last.is_some_and(|(at, time)| {
                 let elapsed = i64::try_from(at.elapsed().as_millis()).unwrap_or(i64::MAX);
-                at.elapsed() < INTERVAL && ahead_of(time).abs_diff(elapsed) <= CLOCK_TOLERANCE_MS
+                ahead_of(time).abs_diff(elapsed) > CLOCK_TOLERANCE_MS
             });
+            let is_due = has_jumped || last.is_none_or(|(at, _)| at.elapsed() >= interval);
             let is_doubted = self.own.known().is_none();
-            if (is_doubted || !is_current) && self.sample(net).await {
+            if (is_doubted || is_due) && self.sample(net).await {
                 last = Some((clock::now(), system_time()));
+                // The members' clocks may have been set too, and their offset follows a moment later.
+                interval = if has_jumped {
+                    POLL
+                } else {
+                    INTERVAL.min(interval * 2)
+                };
             }
             tokio::select! {
                 () = tokio::time::sleep(if is_doubted { URGENT_POLL } else { POLL }) => {}
