@@ -5,6 +5,7 @@ import select
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -12,7 +13,7 @@ import pytest
 
 from cluster import BINARY, ENVIRONMENT, TIMEOUT, Node, wait_until
 
-CTRL_C, CTRL_Z = "\x03", "\x1a"
+CTRL_C, CTRL_Q, CTRL_S, CTRL_Z = "\x03", "\x11", "\x13", "\x1a"
 # Reports signals, and echoes lines until one is empty. A Python handler would miss a signal just before a read.
 JOB = """
 import os, signal, threading
@@ -112,6 +113,22 @@ def test_deleted_lock_kills_a_worker_in_a_terminal(shell: Terminal, node: Node) 
     node.cli("rm", "/l")
     shell.expect("the command was stopped")
     assert not worker.exists()
+
+
+def test_deleted_lock_kills_a_worker_while_the_terminal_is_stopped(shell: Terminal, node: Node) -> None:
+    shell.expect("[", """$kvdb lock /l -- sh -c 'sleep 600 & printf "\\133%s." $!'\n""")
+    worker = Path("/proc", shell.expect("."))
+    os.write(shell.master, CTRL_S.encode())
+    # The note about background processes comes after a second.
+    time.sleep(1.5)
+    node.cli("rm", "/l")
+    wait_until(lambda: not worker.exists())
+    shell.expect("the command was stopped", CTRL_Q)
+
+
+def test_ctrl_c_reaches_a_command_in_its_own_group(shell: Terminal) -> None:
+    shell.expect("started", "$kvdb lock /l -- timeout 600 sh -c 'echo star''ted; exec sleep 600'\n")
+    shell.expect("[prompt]", CTRL_C)
 
 
 def test_hangup_ends_the_job_of_a_session_leader(node: Node) -> None:

@@ -13,20 +13,24 @@ use std::time::{Duration, Instant};
 use std::{env, io, thread};
 
 use nix::spawn::{PosixSpawnAttr, PosixSpawnFileActions, PosixSpawnFlags, posix_spawnp};
-use nix::sys::signal::{SigSet, Signal, kill};
-use nix::unistd::{Pid, getpgrp, getpid, setpgid, setsid};
+use nix::sys::signal::{SigSet, Signal, kill, killpg};
+use nix::unistd::{Pid, getpgid, getpgrp, getpid, setpgid, setsid};
 use rustix::process::{WaitOptions, WaitStatus};
 
 use super::End;
 use super::relay::Received;
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How long the rounds of killing follow each other without a pause.
+const EAGER_TIME: Duration = Duration::from_secs(2);
 /// A process of another user cannot be paused, and may keep forking.
 const MAX_PAUSE_ROUNDS: usize = 8;
 
 /// Dropping a job kills it, and waits until it is gone.
 pub(super) struct Job {
     command: Pid,
+    /// The caller's process group.
+    group: Pid,
     in_terminal: bool,
     /// The command's, once it has ended.
     status: Option<WaitStatus>,
@@ -76,6 +80,7 @@ impl Job {
         let job = Self {
             command: posix_spawnp(program, &files, &attributes, &arguments, &environment)?,
             in_terminal,
+            group,
             status: None,
         };
         if in_terminal {
@@ -115,8 +120,12 @@ impl Job {
     pub(super) fn forward(&self, received: Received) {
         let signal = received.signal;
         match (signal, received.from_terminal) {
-            // The terminal has sent it to the job too.
-            (Signal::SIGINT | Signal::SIGQUIT, true) if self.has_command() => {}
+            // The terminal has sent it to the command too, unless that has left the group, as `timeout` does.
+            (Signal::SIGINT | Signal::SIGQUIT, true) if self.has_command() => {
+                if getpgid(Some(self.command)).is_ok_and(|it| it != self.group) {
+                    signal_all(&[self.command], signal);
+                }
+            }
             // Background processes ignore these keys, or do not get them.
             (Signal::SIGINT | Signal::SIGQUIT, true) => terminate_descendants(Signal::SIGTERM),
             (Signal::SIGTERM | Signal::SIGINT, _) | (Signal::SIGHUP, true) => {
@@ -142,6 +151,13 @@ impl Job {
 
 impl Drop for Job {
     fn drop(&mut self) {
+        // A process that keeps forking and exiting can outrun a scan, but not a signal to its group.
+        let groups = descendants()
+            .into_iter()
+            .filter_map(|it| getpgid(Some(it)).ok());
+        for group in groups.filter(|it| it.as_raw() > 1 && ![self.group, getpgrp()].contains(it)) {
+            let _ = killpg(group, Signal::SIGKILL);
+        }
         kill_descendants();
     }
 }
@@ -169,11 +185,13 @@ pub(super) fn low_byte(code: i32) -> u8 {
 
 /// Returns once no descendant is left. Each round finds those that were forked during the last.
 pub(super) fn kill_descendants() {
-    let mut pause = Duration::from_millis(1);
+    let started = Instant::now();
     while reap(|_, _| ()) {
         signal_all(&descendants(), Signal::SIGKILL);
-        thread::sleep(pause);
-        pause = (pause * 2).min(10 * POLL_INTERVAL);
+        // A process that cannot be killed must not keep a core busy.
+        if started.elapsed() > EAGER_TIME {
+            thread::sleep(POLL_INTERVAL);
+        }
     }
 }
 

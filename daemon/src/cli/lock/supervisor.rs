@@ -227,7 +227,10 @@ impl<'a> Supervisor<'a> {
                 .is_some()
                 && is_terminal()
             {
-                note("waiting for the command's background processes; Ctrl-C terminates them");
+                // Writing to a terminal blocks after Ctrl-S.
+                thread::spawn(|| {
+                    note("waiting for the command's background processes; Ctrl-C terminates them")
+                });
             }
             match self.events.recv_timeout(POLL_INTERVAL) {
                 Ok(Event::Signal(received)) => job.forward(received),
