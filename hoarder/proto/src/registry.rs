@@ -202,6 +202,15 @@ impl Registry {
         touched.unwrap_or(Touched::Nothing)
     }
 
+    fn take_drop(&mut self, name: &str, peer: &str, value: Option<&Bytes>) -> Option<Touched> {
+        let (name, peer) = (DatabaseName::parse(name).ok()?, peer.parse().ok()?);
+        let below = self.read(value, decode_number);
+        self.counted(&name, |this| {
+            set_below(&mut this.dropped, name.clone(), peer, below);
+        });
+        Some(self.all_generations(&name))
+    }
+
     fn take(&mut self, key: &Key, value: Option<&Bytes>) -> Option<Touched> {
         let mut parts = key.as_str().strip_prefix('/')?.split('/');
         let (kind, first, second) = (parts.next()?, parts.next()?, parts.next());
@@ -213,14 +222,7 @@ impl Registry {
             ("database", Some("0")) if first == REGISTRY_NAME => None,
             ("database", Some(generation)) => self.take_settings(first, generation, value),
             ("growth", Some(stage)) => self.take_stage(parse_id(first)?, stage, value),
-            ("dropped", Some(peer)) => {
-                let (name, peer) = (DatabaseName::parse(first).ok()?, peer.parse().ok()?);
-                let below = self.read(value, decode_number);
-                self.counted(&name, |this| {
-                    set_below(&mut this.dropped, name.clone(), peer, below);
-                });
-                Some(self.all_generations(&name))
-            }
+            ("dropped", Some(peer)) => self.take_drop(first, peer, value),
             ("recreated", None) => {
                 let time = self.read(value, decode_number);
                 set(&mut self.recreated, DatabaseName::parse(first).ok()?, time);
