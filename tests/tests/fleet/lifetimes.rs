@@ -145,11 +145,7 @@ fn backup_keeps_the_expiries_after_a_correction_of_the_clocks() {
         assert!(output.status.success(), "{output:?}");
     };
     run(fleet[0].cli(&["backup"]).arg(&backup));
-    run(reader
-        .cli(&["restore"])
-        .arg(&backup)
-        .arg("--data-dir")
-        .arg(reader.path("data")));
+    run(reader.cli(&["restore"]).arg(&backup).arg("data"));
     Clock::of(&mut reader).set_ahead(ahead);
     reader.set("KVDB_P2P_ENABLED", "false").start();
     assert_eq!(expiry(&reader, "/k"), expiry(&fleet[0], "/k"));

@@ -229,7 +229,7 @@ impl<'a> Supervisor<'a> {
             {
                 // Writing to a terminal blocks after Ctrl-S.
                 thread::spawn(|| {
-                    note("waiting for the command's background processes; Ctrl-C terminates them")
+                    note("waiting for the command's background processes; Ctrl-C terminates them");
                 });
             }
             match self.events.recv_timeout(POLL_INTERVAL) {

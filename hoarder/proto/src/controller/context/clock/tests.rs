@@ -308,9 +308,10 @@ fn member_that_was_stopped_during_an_outage_of_the_others_takes_their_time() {
     let mut model = Model::new(&[0; 3]);
     model.assert_stays_at(2, 0);
     model.down = Some(0);
+    model.real += 20_000;
     for at in 1..3 {
         model.inject(Fault::SetClock(Some(at), -20_000));
-        model.inject(Fault::Reboot(Some(at), 10_000));
+        model.inject(Fault::Reboot(Some(at), 0));
     }
     model.assert_stays_at(6, -20_000);
     model.down = None;
