@@ -7,6 +7,8 @@ use kvdb_proto::engine::machine::Work;
 
 use super::request;
 use crate::node::Sender;
+use kvdb_proto::clock::internal::Terms;
+
 use crate::observe::NodeId;
 use crate::time::Time;
 use crate::world::World;
@@ -27,6 +29,12 @@ impl World {
             ..Assignment::default()
         });
         let standing = self.fleet.edge.clone().unwrap_or(enrolled);
+        if let Some(clock) = self.nodes.get_mut(id).map(|it| &mut it.clock) {
+            // A real replica grants no lifetime by its bare system clock either.
+            clock
+                .time
+                .doubt(None, Terms::default(), clock.reading(self.now));
+        }
         self.poll_members(id, Follower::new(standing));
     }
 
@@ -38,11 +46,9 @@ impl World {
                 continue;
             };
             if let Some((time, node)) = self.ask_time(id, member).zip(self.nodes.get_mut(id)) {
-                node.clock.time.set(
-                    Some(time),
-                    kvdb_proto::clock::internal::Terms::default(),
-                    node.clock.reading(self.now),
-                );
+                node.clock
+                    .time
+                    .set(Some(time), Terms::default(), node.clock.reading(self.now));
             }
             match self.poll_standing(id, member) {
                 Some(Standing::Unknown) => _ = self.grant_edge(member),
