@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::time::Instant;
 
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
@@ -80,6 +81,8 @@ pub(super) struct LaneId {
     pub(super) query: String,
     /// Conditional writes can wait seconds for their decider, and must not delay other writes.
     pub(super) conditional: bool,
+    /// A request of retries has the age of its oldest, which must not apply to new writes.
+    pub(super) is_retry: bool,
 }
 
 struct Lane<T> {
@@ -89,6 +92,8 @@ struct Lane<T> {
 
 struct Item<T> {
     json: Vec<u8>,
+    /// The start of the write that it retries.
+    began: Option<Instant>,
     reply: oneshot::Sender<Option<Attempt<T>>>,
     _space: OwnedSemaphorePermit,
 }
@@ -109,7 +114,12 @@ impl<T: Coalesced> Coalescer<T> {
     }
 
     /// Makes one attempt. `None` means that it had no effect and needs a request of its own.
-    pub(super) async fn attempt(self: &Arc<Self>, id: LaneId, json: Vec<u8>) -> Option<Attempt<T>> {
+    pub(super) async fn attempt(
+        self: &Arc<Self>,
+        id: LaneId,
+        json: Vec<u8>,
+        began: Option<Instant>,
+    ) -> Option<Attempt<T>> {
         if json.len() > MAX_ITEM_BYTES || self.router.server().is_legacy() {
             return None;
         }
@@ -118,6 +128,7 @@ impl<T: Coalesced> Coalescer<T> {
         let (reply, replied) = oneshot::channel();
         let item = Item {
             json,
+            began,
             reply,
             _space: space.await.ok()?,
         };
@@ -215,7 +226,9 @@ impl<T: Coalesced> Sender<T> {
         body.pop();
         body.extend(b"]}");
         let path = self.coalescer.router.path(T::ROUTE) + "?" + &self.id.query;
-        let (headers, body) = server.fetch(&Call::post(path, body, T::READS)).await?;
+        let began = items.iter().filter_map(|item| item.began).min();
+        let call = Call::post(path, body, T::READS);
+        let (headers, body) = server.fetch(&Call { began, ..call }).await?;
         T::decode(&body, items.len(), header(&headers, SERVED_BY))
     }
 

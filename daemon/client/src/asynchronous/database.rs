@@ -332,9 +332,10 @@ impl AsyncDatabase {
         let lane = LaneId {
             query: options.query(),
             conditional: false,
+            is_retry: false,
         };
         if let Ok(json) = serde_json::to_vec(key.as_str())
-            && let Some(attempt) = self.gets.attempt(lane, json).await
+            && let Some(attempt) = self.gets.attempt(lane, json, None).await
         {
             return attempt;
         }
@@ -372,11 +373,10 @@ impl AsyncDatabase {
         let lane = LaneId {
             query: options.confirmation_query(),
             conditional: options.condition.is_some(),
+            is_retry: began.is_some(),
         };
-        // The age of a retry applies to its whole request.
-        if began.is_none()
-            && let Some(json) = encode_write(key, value, options)
-            && let Some(attempt) = self.writes.attempt(lane, json).await
+        if let Some(json) = encode_write(key, value, options)
+            && let Some(attempt) = self.writes.attempt(lane, json, began).await
         {
             return attempt;
         }

@@ -121,7 +121,8 @@ fn retries_reuse_the_request_id_and_remember_unknown_outcomes() -> Result {
     );
     // A write without a request id is not repeated.
     assert_eq!(db.drop_database().unwrap_err().code(), Some(Code::NoAnswer));
-    let [first, second, _] = server.join().unwrap();
+    let [first, mut second, _] = server.join().unwrap();
+    assert!(second.pop().unwrap().starts_with("kvdb-retry-age-ms: "));
     assert_eq!(first, second);
     Ok(())
 }
