@@ -36,9 +36,9 @@ class Terminal:
         self.master, slave = os.openpty()
         variables = {"KVDB_SERVER": node.url, "kvdb": str(BINARY), "python": sys.executable, "job": JOB}
         variables |= {"PS1": "[prompt]", "TERM": "dumb", "HISTFILE": "", "LC_ALL": "C"}
-        self.process = subprocess.Popen(
-            ["setsid", "--ctty", *command], stdin=slave, stdout=slave, stderr=slave, env=ENVIRONMENT | variables
-        )
+        # A runner under `nohup` would pass on its ignored signals.
+        command = ("env", "--default-signal", "setsid", "--ctty", *command)
+        self.process = subprocess.Popen(command, stdin=slave, stdout=slave, stderr=slave, env=ENVIRONMENT | variables)
         os.close(slave)
         self.unread = ""
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use harness::{Process, wait_for};
 use kvdb_client::{Client, ReadOptions};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+use tokio::signal::unix::{SignalKind, signal};
 
 use crate::support::{TestNode, command, failed};
 
@@ -112,6 +113,10 @@ fn other_signals_reach_only_the_command() {
     let node = TestNode::start();
     let script = r#"for s in HUP QUIT USR1 USR2 ALRM; do trap "echo $s" $s; done
         sleep 60 & echo started; while wait $!; [ $? -gt 128 ] && kill -0 $!; do :; done"#;
+    // A runner under `nohup` would pass on its ignored signals, but a handled one is reset.
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let _entered = runtime.enter();
+    let _handlers = [SignalKind::hangup(), SignalKind::quit()].map(|it| signal(it).unwrap());
     let mut owner = spawn(&node, "1h", script);
     owner.read_line().unwrap();
     for (signal, name) in [
