@@ -13,7 +13,7 @@ use crate::time::Time;
 #[derive(Debug, Clone)]
 pub(super) struct Confirmed {
     pub(super) dot: Dot,
-    /// The proposal that contains the block, if agreement has ordered it. A write that needs every holder waits for its block too.
+    /// The proposal that contains the block, if agreement has ordered it. A write that needs all of several holders waits for its block too.
     proposal: Option<Dot>,
     pub(super) at: Time,
     /// The number of disks that must have the write, less `losses`.
@@ -117,7 +117,8 @@ impl Ledger {
                 ..
             }) if !self.dropped.contains(database) => {
                 // A disk may have been destroyed while its acknowledgement was in flight.
-                let proposal = proposal_of(*database, *dot, model).filter(|_| k < holders);
+                let proposal =
+                    proposal_of(*database, *dot, model).filter(|_| k < holders || *holders == 1);
                 let stored = proposal.as_ref().unwrap_or(dot);
                 let lost = |node: &&NodeId| contains(&self.destroyed, **node, *database, stored);
                 self.writes.entry(*database).or_default().push(Confirmed {
