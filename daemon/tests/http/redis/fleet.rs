@@ -295,9 +295,14 @@ fn failover_neither_repeats_nor_loses_a_command() {
     let fleet = fleet(4);
     let mut counts = Vec::new();
     for (phase, is_fatal) in (1..).zip([false, false, false, true]) {
-        let touched = fleet[0]
-            .request("PUT", "/v1/databases/default/keys/probe?keep_ttl=true", "1")
-            .unwrap();
+        // The member that was frozen in the last phase refuses changes for a second.
+        let touch = |node: &Node| {
+            harness::wait_ok("a write", || {
+                node.request("PUT", "/v1/databases/default/keys/probe?keep_ttl=true", "1")
+            })
+        };
+        fleet.members().for_each(|it| drop(touch(&fleet[it])));
+        let touched = touch(&fleet[0]);
         let decider = fleet.index_of(touched.json()["served_by"].as_str().unwrap());
         let others = fleet
             .members()
