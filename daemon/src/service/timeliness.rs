@@ -119,7 +119,10 @@ impl Drops {
             serde_json::to_vec(&*times).unwrap_or_default()
         };
         let path = self.path.clone();
-        drop(kvdb::task::spawn_blocking(move || std::fs::write(path, json)).await);
+        if let Ok(Err(error)) = kvdb::task::spawn_blocking(move || std::fs::write(path, json)).await
+        {
+            tracing::warn!(%name, %error, "cannot record the drop; after a restart, a late retry may reach a new database of this name");
+        }
     }
 
     pub(super) fn any_since(&self, name: &DatabaseName, began: Instant) -> bool {

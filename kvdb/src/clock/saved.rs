@@ -83,9 +83,19 @@ fn save(home: &Path, anchor: &Anchor) -> std::io::Result<()> {
     }
 }
 
+/// A node must start without these files too, so a failure is only logged.
+fn read(path: &Path) -> Option<Vec<u8>> {
+    let report = |error: &std::io::Error| {
+        if error.kind() != std::io::ErrorKind::NotFound {
+            tracing::warn!(path = %path.display(), %error, "cannot read the saved time; expiries may shift");
+        }
+    };
+    std::fs::read(path).inspect_err(report).ok()
+}
+
 /// The saved time, and whether the machine has run since without a restart.
 pub(super) fn load(home: &Path) -> Option<(Anchor, bool)> {
-    let text = std::fs::read(home.join(FILE)).ok()?;
+    let text = read(&home.join(FILE))?;
     let Some((anchor, boot)) = str::from_utf8(&text).ok().and_then(decode) else {
         tracing::warn!(
             "ignoring corrupt file `{FILE}`; the time comes from the other members or the system clock"
@@ -104,8 +114,9 @@ pub(crate) fn back_up_offset(store: &Path, offset: Offset) -> std::io::Result<()
 }
 
 pub(super) fn restored_offset(home: &Path) -> Offset {
-    let text = std::fs::read_to_string(crate::shards::store_path(home).join(OFFSET_FILE));
-    Offset(text.ok().and_then(|it| it.parse().ok()).unwrap_or(0))
+    let text = read(&crate::shards::store_path(home).join(OFFSET_FILE));
+    let offset = text.and_then(|it| str::from_utf8(&it).ok()?.parse().ok());
+    Offset(offset.unwrap_or(0))
 }
 
 /// Saves the time of a member or an edge replica, until it is aborted.
