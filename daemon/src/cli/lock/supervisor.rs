@@ -25,7 +25,7 @@ const RECHECK: Duration = Duration::from_secs(10);
 const RECHECK_UNWATCHED: Duration = Duration::from_secs(1);
 /// How long an interrupted waiter lets its attempt finish, in order to release the lock.
 const CLEANUP_TIME: Duration = Duration::from_secs(3);
-/// How long the job may outlast its command before the user is told.
+/// How long the job may outlast its command before a note reports that.
 const QUIET_TIME: Duration = Duration::from_secs(1);
 
 enum Event {
