@@ -5,7 +5,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use crdt::WallTime;
-use kvdb_proto::clock::internal::{Anchor, Holdback, Offset, Reading, SAVED_AGE, Terms};
+use kvdb_proto::clock::internal::{
+    Anchor, EDGE_SAVED_AGE, Holdback, Offset, Reading, SAVED_AGE, Terms,
+};
 use kvdb_proto::limits::CLOCK_TOLERANCE_MS;
 
 use super::Clock;
@@ -14,8 +16,8 @@ use super::Clock;
 const FILE: &str = "fleet-time";
 const OFFSET_FILE: &str = "time-offset";
 const FILE_BYTES: usize = 192;
-/// Time between saves on an edge replica while a value is about to expire. Devices have flash memory, and no rival depends on them.
-const EDGE_INTERVAL: Duration = Duration::from_secs(5);
+/// Time between saves on an edge replica while a value is about to expire.
+const EDGE_INTERVAL: Duration = EDGE_SAVED_AGE.saturating_sub(SAVED_AGE);
 /// Time between saves while no value is about to expire.
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a member saves often after it has granted a lifetime, or found one that ends within this time.

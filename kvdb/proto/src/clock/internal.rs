@@ -12,6 +12,8 @@ use crate::limits::CLOCK_TOLERANCE_MS;
 
 /// While values are expiring, the saved time is never older than this.
 pub const SAVED_AGE: Duration = Duration::from_secs(2);
+/// The same on an edge replica, which saves less often to spare its flash memory.
+pub const EDGE_SAVED_AGE: Duration = Duration::from_secs(7);
 /// If the system clock gains this much on the boot clock, either it was set or a virtual machine was paused.
 const JUMP_MS: u64 = 1_000;
 /// A saved time that is further off is saved again.
@@ -166,7 +168,10 @@ impl NodeTime {
         let time = saved
             .by_system_clock(now)
             .min(offset.to_fleet(now.system.0));
-        let time = WallTime(time).max(saved.time);
+        // The machine's uptime has certainly passed, and covers what expired after the last save.
+        let uptime = Duration::from_micros(now.boot_us).min(EDGE_SAVED_AGE);
+        let uptime_ms = uptime.as_secs() * 1_000 * u64::from(!is_believed);
+        let time = WallTime(time.max(saved.time.0.saturating_add(uptime_ms)));
         Self {
             anchor: Some(if is_same_boot {
                 saved
@@ -292,6 +297,16 @@ mod tests {
         node.set(Some(time(900)), Terms::default(), reading(1_000, 1_000));
         let times = [1_000, 1_050, 1_200].map(|ms| node.now(reading(ms, ms)));
         assert_eq!(times, [1_000, 1_000, 1_100].map(time));
+    }
+
+    #[test]
+    fn value_that_expired_after_the_last_save_stays_expired_after_a_reboot() {
+        let saved = synced(0).to_save(reading(0, 0)).unwrap();
+        for (uptime, passed) in [(20_000, 7_000), (3_000, 3_000)] {
+            let now = reading(-HOUR, uptime);
+            let node = NodeTime::resume(saved, false, false, now);
+            assert_eq!(node.now(now), time(passed));
+        }
     }
 
     #[test]
