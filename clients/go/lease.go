@@ -28,8 +28,8 @@ func elapsed(since time.Time) time.Duration {
 	return max(time.Since(since), time.Since(since.Round(0)))
 }
 
-// After a power failure of all members, a lease must be renewed within a minute, in case their clocks are wrong.
-const longestInterval = 20 * time.Second
+// term is how long an owner relies on a renewal. After a power failure of all members, wrong clocks can end a longer lifetime early.
+func term(ttl time.Duration) time.Duration { return min(ttl, time.Minute) }
 
 // Lease is the ownership of a key, which is renewed every third of its TTL or 20 s. A lost lease stays lost.
 type Lease struct {
@@ -148,7 +148,7 @@ func (c *Client) obtain(ctx context.Context, key string, write func(context.Cont
 		return nil, &Error{Outcome: Written, cause: fmt.Errorf(format, put.Durability)}
 	}
 	// Retries have used up much of the lifetime, which counts from the first attempt.
-	if elapsed(sent) > ttl/3 {
+	if elapsed(sent) > term(ttl)/3 {
 		sent = time.Now()
 		if _, err := c.Touch(ctx, key, ttl, IfMatch(put.Dot)); err != nil {
 			failure := *asError(err)
@@ -237,8 +237,8 @@ func (l *Lease) Release(ctx context.Context) error {
 	return nil
 }
 
-// remaining leaves out a fifth of the TTL, for clock error and for the owner's reaction. It needs the mutex.
-func (l *Lease) remaining() time.Duration { return l.ttl - l.ttl/5 - elapsed(l.sent) }
+// remaining leaves out a fifth of the term, for clock error and for the owner's reaction. It needs the mutex.
+func (l *Lease) remaining() time.Duration { return term(l.ttl)/5*4 - elapsed(l.sent) }
 
 // check needs the mutex.
 func (l *Lease) check() bool {
@@ -262,7 +262,7 @@ func (l *Lease) expire() {
 
 func (l *Lease) renew(sent time.Time) {
 	for l.Held() {
-		if delay := min(l.ttl/3, longestInterval) - elapsed(sent); delay > 0 {
+		if delay := term(l.ttl)/3 - elapsed(sent); delay > 0 {
 			sleep(l.ctx, min(delay, longestTimer))
 			continue
 		}

@@ -17,8 +17,8 @@ from ._transport import Call, backoff
 MARGIN = 0.2
 # Timers stop while the machine is suspended, so none is longer than this.
 LONGEST_TIMER = 1
-# After a power failure of all members, a lease must be renewed within a minute, in case their clocks are wrong.
-LONGEST_INTERVAL = 20
+# How long an owner relies on a renewal. After a power failure of all members, wrong clocks can end a longer lifetime early.
+LONGEST_TERM = 60
 # How long a failed or cancelled call tries to free its lock. Long enough to leave a frozen member.
 CLEANUP_TIME = 3
 RELEASED = "it was released"
@@ -106,7 +106,7 @@ class AsyncLease:
             message = f"a lock needs a database with the durability require(k), not {written.durability}"
             raise MaybeWritten(message, None, "written")
         # Retries have used up much of the lifetime, which counts from the first attempt.
-        if sent.elapsed() > ttl / 3:
+        if sent.elapsed() > min(ttl, LONGEST_TERM) / 3:
             sent = Instant.now()
             try:
                 await keys.touch(key, ttl, if_match=dot)
@@ -178,7 +178,7 @@ class AsyncLease:
                 raise
 
     def _remaining(self) -> float:
-        return self._ttl * (1 - MARGIN) - self._sent.elapsed()
+        return min(self._ttl, LONGEST_TERM) * (1 - MARGIN) - self._sent.elapsed()
 
     def _check(self) -> None:
         """Ends the lease at its deadline, whatever the renewal is waiting for."""
@@ -196,7 +196,7 @@ class AsyncLease:
 
     async def _renew(self) -> None:
         while True:
-            if (delay := min(self._ttl / 3, LONGEST_INTERVAL) - self._sent.elapsed()) > 0:
+            if (delay := min(self._ttl, LONGEST_TERM) / 3 - self._sent.elapsed()) > 0:
                 await asyncio.sleep(min(delay, LONGEST_TIMER))
                 continue
             sent = Instant.now()

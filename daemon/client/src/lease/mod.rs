@@ -97,10 +97,10 @@ impl Database {
     }
 }
 
-/// The ownership of a lock, renewed every third of its TTL or 20 s. Without a renewal, it ends for good a fifth of the TTL before the key
-/// can expire.
+/// The ownership of a lock. It relies on each renewal for a term: the TTL, but at most a minute. It renews after a third of the term, and
+/// without a renewal ends for good after four fifths.
 ///
-/// In a fleet, at most one lease on a key is held at a time, if the members' clocks differ by less than a fifth of the TTL and
+/// In a fleet, at most one lease on a key is held at a time, if a round trip between members is below a fifth of the term and
 /// nothing else writes the key. A standalone node or edge replica excludes only its own clients. An owner can pause between a
 /// check and a write, so add [`Self::fence`] to its batches.
 ///

@@ -1,7 +1,8 @@
 //! When a lease is renewed, lost and released, without I/O.
 //!
 //! A lifetime counts from the first attempt of the write that set it, since the server cannot have started it earlier. The owner
-//! renews after a third of it or 20 s, and gives up a fifth before its end, to allow for clock error and its own reaction.
+//! relies on it for a *term* of at most a minute. It renews after a third of the term, and gives up a fifth before its end,
+//! to allow for clock error and its own reaction.
 
 use std::fmt::Display;
 use std::time::{Duration, Instant, SystemTime};
@@ -18,8 +19,8 @@ const MIN_TTL: Duration = Duration::from_secs(1);
 /// Timers stop while the machine is suspended, so none is longer than this.
 const MAX_TIMER: Duration = Duration::from_secs(1);
 const RETRY: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
-/// After a power failure of all members, a lease must be renewed within a minute, in case their clocks are wrong.
-const MAX_INTERVAL: Duration = Duration::from_secs(20);
+/// After a power failure of all members, wrong clocks can end a longer lifetime early.
+const MAX_TERM: Duration = Duration::from_secs(60);
 const MIN_DEADLINE: Duration = Duration::from_millis(500);
 const MAX_DEADLINE: Duration = Duration::from_secs(10);
 /// How long a failed or cancelled call tries to free its lock. Long enough to leave a frozen member.
@@ -128,6 +129,10 @@ impl Spec {
         put.value.clone_from(&self.value);
         put.options.request = Some(request);
         put
+    }
+
+    fn term(&self) -> Duration {
+        self.ttl.min(MAX_TERM)
     }
 
     pub(crate) fn is_lock(&self) -> bool {
@@ -248,7 +253,7 @@ impl Tenure {
     /// The touch that must precede any use of a new lease, if retries of its put have used up much of the lifetime.
     pub(crate) fn confirmation(&mut self, now: Moment) -> Option<Write> {
         match &mut self.phase {
-            Phase::Held { since, .. } if now.since(*since) > self.spec.ttl / 3 => *since = now,
+            Phase::Held { since, .. } if now.since(*since) > self.spec.term() / 3 => *since = now,
             _ => return None,
         }
         Some(self.touch(None))
@@ -267,7 +272,7 @@ impl Tenure {
     pub(crate) fn check(&mut self, now: Moment) -> Result<Duration, ClientError> {
         match &self.phase {
             Phase::Held { since, .. } => {
-                let left = (self.spec.ttl / 5 * 4).saturating_sub(now.since(*since));
+                let left = (self.spec.term() / 5 * 4).saturating_sub(now.since(*since));
                 if left.is_zero() {
                     return Err(self.lose("no renewal succeeded in time"));
                 }
@@ -290,9 +295,7 @@ impl Tenure {
             (_, Some(pause)) => Action::Wait(pause),
             (Phase::Lost(_), None) => Action::Acquire(self.spec.clone()),
             (Phase::Held { since, renewal }, None) => {
-                let due = (self.spec.ttl / 3)
-                    .min(MAX_INTERVAL)
-                    .saturating_sub(now.since(*since));
+                let due = (self.spec.term() / 3).saturating_sub(now.since(*since));
                 if !due.is_zero() {
                     return Action::Wait(due.min(MAX_TIMER));
                 }
@@ -431,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn long_lock_is_renewed_every_20_seconds() {
+    fn long_lock_is_trusted_for_a_minute() {
         let spec = Spec::new(
             Kind::Lock,
             &"/k".parse().unwrap(),
@@ -440,6 +443,7 @@ mod tests {
         );
         let mut lock = spec.unwrap().granted(&receipt(1), at(0)).unwrap();
         assert!(renewal(&mut lock, 19).is_none() && renewal(&mut lock, 20).is_some());
+        assert!(lock.check(at(47)).is_ok() && lock.check(at(48)).is_err());
     }
 
     #[test]

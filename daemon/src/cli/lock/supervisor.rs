@@ -17,6 +17,8 @@ use super::{End, LockArgs, unsupervised};
 use crate::cli::failure::{Exit, Failure};
 use crate::cli::output::{is_terminal, note};
 
+/// A lease relies on a renewal for at most this long, whatever its TTL.
+const MAX_TERM: Duration = Duration::from_secs(60);
 /// How long an outage may last before a waiter gives up.
 const RETRY_FOR: Duration = Duration::from_secs(30);
 /// Bounds the delay that a stalled watch can cause a waiter.
@@ -245,11 +247,11 @@ impl<'a> Supervisor<'a> {
         }
     }
 
-    /// The time that a job has left to end by itself. The key lasts for a fifth of the TTL after any moment at which the lease was
+    /// The time that a job has left to end by itself. The key lasts for a fifth of the term after any moment at which the lease was
     /// held, and half of that is for killing. A suspend stops the monotonic clock, and may have used it all up.
     fn grace(&self, held_at: (Instant, SystemTime)) -> Duration {
         let wall = held_at.1.elapsed().unwrap_or_default();
-        (self.args.ttl / 10).saturating_sub(held_at.0.elapsed().max(wall))
+        (self.args.ttl.min(MAX_TERM) / 10).saturating_sub(held_at.0.elapsed().max(wall))
     }
 
     /// Reads the key, since a watch can repeat old events.
