@@ -18,7 +18,15 @@ impl<R> NetMachine<R> {
     #[must_use]
     pub fn copies_and_replicas(&self, database: &DatabaseId) -> [Vec<VersionVector>; 2] {
         let (mut copies, mut replicas) = (Vec::new(), Vec::new());
-        for (peer, durable) in self.holders(database) {
+        let holders = self.holders(database);
+        // Only some absent peers are remembered, and any other replica may need all the history.
+        let mut granted = self.access().replicas_of(*database);
+        replicas.extend(
+            granted
+                .any(|it| !holders.contains_key(&it))
+                .then(VersionVector::default),
+        );
+        for (peer, durable) in holders {
             if self.access().counts_as_copy(&peer) {
                 copies.push(durable);
             } else {
