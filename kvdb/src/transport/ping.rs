@@ -3,16 +3,21 @@
 //! libp2p-ping has one fixed interval, but a peer's older connections must answer within seconds when it connects again.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{AsyncReadExt as _, AsyncWriteExt as _};
-use kvdb_proto::discovery::limits::{MAX_PING_INTERVAL, PING_INTERVAL, PING_TIMEOUT};
+use kvdb_proto::discovery::limits::{
+    MAX_PING_INTERVAL, PING_INTERVAL, PING_TIMEOUT, UNACKNOWLEDGED_TIMEOUT,
+};
+use kvdb_proto::replication::access::{Access, LocalRole};
 use libp2p::swarm::ConnectionId;
 use libp2p::{PeerId, Stream};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, timeout, timeout_at};
 
+use super::gate::GateControl;
 use super::links::{Link, Links};
 
 const PROTOCOL: &str = "/ipfs/ping/1.0.0";
@@ -21,21 +26,29 @@ const PINGS_PER_INTERVAL: u32 = 3;
 /// Inbound streams served per peer: one for each connection that it may have.
 const STREAMS_PER_PEER: usize = 4;
 
+/// The interval at which an edge replica pings members. NAT routers keep a UDP mapping for 30 s.
+const EDGE_INTERVAL: Duration = Duration::from_secs(25);
+/// The same in the other direction.
+const MEMBER_INTERVAL: Duration = Duration::from_secs(300);
+/// On such a link, a ping may wait behind a snapshot's chunks.
+const EDGE_TIMEOUT: Duration = Duration::from_secs(90);
+
 /// A round-trip time, or `None` if the connection has stopped responding.
 pub(super) type Pong = (PeerId, ConnectionId, Option<Duration>);
 
 /// Pings every connection. Dropping it ends all tasks.
 pub(super) struct Pinger {
-    /// Each connection's interval. Its task ends when the sender is dropped.
-    intervals: BTreeMap<(PeerId, ConnectionId), watch::Sender<Duration>>,
+    /// Each connection's interval; `None` while its peer has another. Its task ends when the sender is dropped.
+    intervals: BTreeMap<(PeerId, ConnectionId), watch::Sender<Option<Duration>>>,
     started: Instant,
+    gate: Arc<GateControl>,
     sender: mpsc::Sender<Pong>,
     pub(super) pongs: mpsc::Receiver<Pong>,
     _server: JoinSet<()>,
 }
 
 impl Pinger {
-    pub(super) fn new(links: &Links) -> Self {
+    pub(super) fn new(links: &Links, gate: Arc<GateControl>) -> Self {
         let (sender, pongs) = mpsc::channel(64);
         let mut server = JoinSet::new();
         if let Some(incoming) = links.listen(PROTOCOL) {
@@ -44,6 +57,7 @@ impl Pinger {
         Self {
             intervals: BTreeMap::new(),
             started: Instant::now(),
+            gate,
             sender,
             pongs,
             _server: server,
@@ -51,20 +65,31 @@ impl Pinger {
     }
 
     /// Pings the peer's older connections at once too, because they count as dead if newer ones keep responding before them.
-    pub(super) fn connected(&mut self, peer: PeerId, id: ConnectionId, link: Link) {
+    pub(super) fn connected(&mut self, peer: PeerId, id: ConnectionId, link: Link, is_quic: bool) {
         for (_, older) in self.intervals.iter().filter(|(key, _)| key.0 == peer) {
-            older.send_replace(PING_INTERVAL);
+            older.send_replace(None);
         }
-        let (interval, receiver) = watch::channel(PING_INTERVAL);
+        let (interval, receiver) = watch::channel(Some(PING_INTERVAL));
         self.intervals.insert((peer, id), interval);
         self.update_intervals();
-        crate::task::spawn(run(
-            link,
-            (peer, id),
-            self.started,
-            receiver,
-            self.sender.clone(),
-        ));
+        let policy = self.gate.policy();
+        let edge_interval = match (policy.rules.role, policy.of(&peer)) {
+            (LocalRole::Full, Access::Replica { .. }) => Some(MEMBER_INTERVAL),
+            (LocalRole::Full, _) | (_, Access::Replica { .. }) => None,
+            _ => Some(EDGE_INTERVAL),
+        };
+        let schedule = Schedule {
+            started: self.started,
+            interval: receiver,
+            edge_interval,
+            timeout: match edge_interval {
+                Some(_) => EDGE_TIMEOUT,
+                // A QUIC stream does not wait behind the others.
+                None if is_quic => UNACKNOWLEDGED_TIMEOUT,
+                None => PING_TIMEOUT,
+            },
+        };
+        crate::task::spawn(run(link, (peer, id), schedule, self.sender.clone()));
     }
 
     pub(super) fn closed(&mut self, peer: PeerId, id: ConnectionId) {
@@ -79,42 +104,49 @@ impl Pinger {
             (PING_INTERVAL * (count / PINGS_PER_INTERVAL)).clamp(PING_INTERVAL, MAX_PING_INTERVAL);
         let all: Vec<_> = self.intervals.iter().collect();
         for same_peer in all.chunk_by(|(a, _), (b, _)| a.0 == b.0) {
-            let new = if same_peer.len() > 1 {
-                PING_INTERVAL
-            } else {
-                usual
-            };
+            let new = (same_peer.len() == 1).then_some(usual);
             for (_, interval) in same_peer {
                 interval.send_if_modified(|old| {
-                    std::mem::replace(old, new) > new && new == PING_INTERVAL
+                    std::mem::replace(old, new) > new && new <= Some(PING_INTERVAL)
                 });
             }
         }
     }
 }
 
+struct Schedule {
+    started: Instant,
+    interval: watch::Receiver<Option<Duration>>,
+    /// Replaces the interval between an edge replica and a member, whose link may be metered.
+    edge_interval: Option<Duration>,
+    timeout: Duration,
+}
+
 async fn run(
     link: Link,
     (peer, id): (PeerId, ConnectionId),
-    started: Instant,
-    mut interval: watch::Receiver<Duration>,
+    mut schedule: Schedule,
     pongs: mpsc::Sender<Pong>,
 ) {
-    let (mut stream, mut answered) = (None, Instant::now());
+    let (mut stream, mut unanswered) = (None, None);
     loop {
-        // The floor spares the connections of a node that was paused itself.
-        let deadline = (answered + PING_TIMEOUT).max(Instant::now() + MAX_PING_INTERVAL);
-        let time = timeout_at(deadline, ping(&link, &mut stream)).await;
-        let time = time.ok().flatten();
-        if time.is_some() {
-            answered = Instant::now();
-        }
-        if time.is_some() || answered.elapsed() >= PING_TIMEOUT {
+        let deadline = *unanswered.get_or_insert_with(Instant::now) + schedule.timeout;
+        let mut exchange = Box::pin(ping(&link, &mut stream));
+        let time = match timeout_at(deadline, &mut exchange).await {
+            Ok(time) => time,
+            // This node may have been paused itself.
+            Err(_) => timeout(PING_INTERVAL, &mut exchange).await.ok().flatten(),
+        };
+        drop(exchange);
+        unanswered.take_if(|_| time.is_some());
+        if time.is_some() || Instant::now() >= deadline {
             // Fails only if the network has ended.
             let _ = pongs.send((peer, id, time)).await;
         }
-        let pause = until_next_round(started.elapsed(), *interval.borrow());
-        if let Ok(Err(_)) = timeout(pause, interval.changed()).await {
+        let usual = schedule.interval.borrow().filter(|_| time.is_some());
+        let interval = usual.map_or(PING_INTERVAL, |it| schedule.edge_interval.unwrap_or(it));
+        let pause = until_next_round(schedule.started.elapsed(), interval);
+        if let Ok(Err(_)) = timeout(pause, schedule.interval.changed()).await {
             return;
         }
     }

@@ -24,6 +24,10 @@ const STREAM_WINDOW_BYTES: u32 = 512 << 10;
 /// Streams that may be left unread before QUIC's connection window stops the others: a member's 512 forwarded reads, and spare.
 const STALLED_STREAMS: u32 = 640;
 
+/// Longer than the intervals of pings, so that an idle connection of an edge replica carries only those.
+const KEEPALIVE: std::time::Duration = std::time::Duration::from_secs(30);
+const QUIC_IDLE_TIMEOUT_MS: u32 = 40_000;
+
 type Stack = Boxed<(PeerId, StreamMuxerBox)>;
 
 pub(super) fn build(
@@ -52,6 +56,8 @@ pub(super) fn build(
     if key.is_none() {
         let mut config = quic::Config::new(identity);
         config.max_concurrent_stream_limit = MAX_STREAMS.into();
+        config.keep_alive_interval = KEEPALIVE;
+        config.max_idle_timeout = QUIC_IDLE_TIMEOUT_MS;
         config.max_stream_data = STREAM_WINDOW_BYTES;
         config.max_connection_data = STALLED_STREAMS * STREAM_WINDOW_BYTES;
         let quic = quic::tokio::Transport::new(config)
@@ -107,9 +113,8 @@ fn resolving(inner: Stack) -> io::Result<Stack> {
 #[cfg(target_os = "linux")]
 fn with_user_timeout(socket: tcp::tokio::TcpStream) -> tcp::tokio::TcpStream {
     let timeout = kvdb_proto::discovery::limits::UNACKNOWLEDGED_TIMEOUT;
-    // Pings are too rare for this at a node with many connections.
     let keepalive = socket2::TcpKeepalive::new()
-        .with_time(timeout / 2)
+        .with_time(KEEPALIVE)
         .with_interval(timeout / 10);
     let options = socket2::SockRef::from(&socket.0);
     let result = options.set_tcp_user_timeout(Some(timeout));

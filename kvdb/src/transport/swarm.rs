@@ -52,6 +52,8 @@ const MESH_UPKEEP: Duration = Duration::from_secs(5);
 const DUPLICATE_CACHE: Duration = Duration::from_secs(120);
 // An honest node is never above the limit of its peers.
 const _: () = assert!(kvdb_proto::limits::MAX_OPEN_DATABASES <= MAX_SUBSCRIPTIONS);
+/// Peers announce changes of their addresses at once, so this only repairs a lost announcement.
+const IDENTIFY_INTERVAL: Duration = Duration::from_secs(3_600);
 /// Disables a timeout of libp2p.
 const NEVER: Duration = Duration::from_secs(10 * 365 * 24 * 3_600);
 
@@ -179,6 +181,7 @@ impl Network {
             .with_agent_version(agent)
             // `Presence` chooses the addresses to announce, and discovery those to dial.
             .with_hide_listen_addrs(true)
+            .with_interval(IDENTIFY_INTERVAL)
             .with_cache_size(0);
         let restricted = options.allow.is_some() || options.network_key.is_some();
         let relays = discovery.relay && (restricted || discovery.open_relay);
@@ -216,7 +219,7 @@ impl Network {
         twins::serve(&swarm.behaviour().links, swarm.behaviour().control());
         Ok(Self {
             event_loop,
-            pinger: Pinger::new(&swarm.behaviour().links),
+            pinger: Pinger::new(&swarm.behaviour().links, swarm.behaviour().control()),
             swarm: OnWake::new(swarm),
             presence,
             events,
@@ -273,11 +276,17 @@ impl Network {
                 peer_id,
                 connection_id: id,
                 num_established,
+                ref endpoint,
                 ..
             } => {
                 let mut links = self.links().to(peer_id).into_iter();
                 if let Some(link) = links.find(|link| link.1 == id) {
-                    self.pinger.connected(peer_id, id, link);
+                    self.pinger.connected(
+                        peer_id,
+                        id,
+                        link,
+                        is_quic(endpoint.get_remote_address()),
+                    );
                 }
                 if num_established.get() > 1 {
                     let check = twins::check(self.links(), peer_id);

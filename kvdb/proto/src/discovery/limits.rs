@@ -40,5 +40,5 @@ pub const MAX_PING_INTERVAL: Duration = Duration::from_secs(20);
 pub const PING_TIMEOUT: Duration = Duration::from_secs(45);
 /// When a peer connects again, its older connections must answer a ping within this time.
 pub const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(4);
-/// A TCP connection fails when sent data stays unacknowledged for this long. Equals QUIC's idle timeout.
+/// A connection fails when sent data stays unacknowledged for this long. Over QUIC, only pings between peers count.
 pub const UNACKNOWLEDGED_TIMEOUT: Duration = Duration::from_secs(10);
