@@ -47,7 +47,8 @@ pub mod internal {
     pub use crate::records::{PINNED_REQUESTS, refusal_id};
     pub use crate::reissue::manifest::{Fate, Manifest, Manifests, encloses};
     pub use crate::replica::{Site, handle_writes, set_site};
-    pub use crate::snapshot::switch::switch_steps;
+    pub use crate::snapshot::purpose::{is_rebase, rebase_head};
+    pub use crate::snapshot::switch::{built_vv, switch_steps};
     pub use crate::write::{Action, IfExpiry, Lifetime, Origin, Write, WriteOp};
 
     /// The names of partitions, and the routing of keys to them.

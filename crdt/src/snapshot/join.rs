@@ -79,6 +79,7 @@ pub struct SnapshotJoin {
     database: DatabaseId,
     head: SnapshotHead,
     purpose: Purpose,
+    is_rebase: bool,
     vv: BTreeMap<ReplicaId, VvEntry>,
     their_vv: VersionVector,
     heads: BTreeMap<Dot, Head>,
@@ -159,11 +160,13 @@ impl SnapshotJoin {
     /// # Errors
     /// If the header is malformed or exceeds the snapshot limits.
     pub fn new(database: DatabaseId, head: Bytes, revision: u64) -> Result<Self, SnapshotError> {
+        let is_rebase = super::purpose::is_rebase(&head);
         let (purpose, head) = Purpose::unwrap(head)?;
         Ok(Self {
             database,
             head: SnapshotHead::decode(head)?,
             purpose,
+            is_rebase,
             vv: BTreeMap::new(),
             their_vv: VersionVector::default(),
             heads: BTreeMap::new(),
@@ -197,6 +200,10 @@ impl SnapshotJoin {
     pub fn into_duplicates(mut self, vv: &VersionVector) -> BTreeMap<RequestId, RequestRecord> {
         self.duplicates.retain(|_, theirs| !vv.covers(&theirs.dot));
         self.duplicates
+    }
+
+    pub(super) fn built_vv(&self) -> Option<&VersionVector> {
+        (self.is_rebase && matches!(self.phase, Phase::CatchUp(_))).then_some(&self.their_vv)
     }
 
     /// The revision after which the log must be retained until the join ends.

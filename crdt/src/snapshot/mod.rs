@@ -5,7 +5,7 @@
 
 mod codec;
 mod join;
-mod purpose;
+pub(crate) mod purpose;
 mod read;
 pub(crate) mod switch;
 

@@ -8,6 +8,23 @@ use crate::codec::cbor::{Reader, Writer};
 /// Room for a head within its wrapping.
 const MAX_HEAD_BYTES: usize = 128;
 
+/// The purpose of a replacement that waits, once it is built, for an edge replica to switch to it.
+const REBASE: u64 = 3;
+
+/// As [`Purpose::wrap`], for a rebase.
+pub fn rebase_head(head: &[u8]) -> Bytes {
+    let mut out = Writer::with_capacity(head.len() + 8);
+    out.array(2).uint(REBASE).bytes(head);
+    out.into_bytes()
+}
+
+/// Whether a staged header is from [`rebase_head`].
+pub fn is_rebase(staged: &Bytes) -> bool {
+    let mut input = Reader::new(staged.clone());
+    input.array_of("a staged head", 2).is_ok()
+        && input.uint("a purpose").is_ok_and(|it| it == REBASE)
+}
+
 /// How a snapshot is applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum Purpose {
@@ -53,7 +70,7 @@ impl Purpose {
         input.array_of("a staged head", 2)?;
         let purpose = match input.uint("a purpose")? {
             1 => Self::Replace,
-            2 => Self::ReplaceAndLose,
+            2 | REBASE => Self::ReplaceAndLose,
             _ => return Err(SnapshotError::Value { what: "a purpose" }),
         };
         let head = input.bytes("a head", MAX_HEAD_BYTES)?;

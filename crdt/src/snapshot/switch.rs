@@ -57,6 +57,11 @@ pub fn switch_steps<V: View>(
     Ok([switch, replica.finish(turn)])
 }
 
+/// The version vector of a rebase's snapshot, once its rows are built.
+pub fn built_vv(join: &SnapshotJoin) -> Option<&VersionVector> {
+    join.built_vv()
+}
+
 /// What a merge reads, as the switch will leave it. Scans, the state and the staging area are those from before.
 struct Switched<'a, V> {
     before: &'a V,

@@ -377,6 +377,11 @@ impl<B: Backend> Driver<B> {
         }
         let durable = input.tells_durable();
         let mut machine = self.machine.lock();
+        if matches!(input, Input::Tick) && machine.access().rules.role != crate::LocalRole::Full {
+            for (peer, _) in self.links.iter().filter(|(_, it)| it.progress.take()) {
+                kvdb_proto::replication::internal::frame_progressed(&mut machine, peer);
+            }
+        }
         let from = if let Input::Stream(peer, ..) = &input {
             Some(*peer)
         } else {
@@ -822,6 +827,15 @@ impl<B: Backend> Driver<B> {
             Command::Probe(address, reply) => self.network.probe(address, reply),
             Command::DiscardStaged(database) => {
                 let outputs = self.machine.lock().discard_staged(database);
+                self.execute(outputs);
+            }
+            Command::Download(database, holder) => {
+                let outputs = kvdb_proto::replication::internal::download(
+                    &mut self.machine.lock(),
+                    database,
+                    holder,
+                    self.now(),
+                );
                 self.execute(outputs);
             }
             Command::Observe(probes, reply) => {

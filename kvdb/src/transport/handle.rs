@@ -158,6 +158,7 @@ pub(super) enum Command {
     Discover(discovery::Event),
     Dropped(Vec<DatabaseId>),
     DiscardStaged(DatabaseId),
+    Download(DatabaseId, Option<PeerId>),
     /// Schedules anti-entropy rounds and takes a health sample.
     Observe(Vec<(PeerId, DatabaseId)>, oneshot::Sender<NetworkSample>),
 
@@ -225,6 +226,10 @@ impl NetHandle {
             peer.connected_for += age;
         }
         peers
+    }
+
+    pub(crate) fn is_connected(&self, peer: &PeerId) -> bool {
+        self.shared.lock().peers.iter().any(|it| it.peer == *peer)
     }
 
     /// Whether no peer is known to be ahead. Peers that were ahead when they disconnected, and
@@ -406,6 +411,16 @@ impl NetHandle {
         drop(self.commands.send(Command::DiscardStaged(database)).await);
     }
 
+    /// See [`kvdb_proto::replication::internal::download`].
+    pub(crate) async fn download(&self, database: DatabaseId, holder: Option<PeerId>) {
+        // Fails only if the network has stopped.
+        drop(
+            self.commands
+                .send(Command::Download(database, holder))
+                .await,
+        );
+    }
+
     /// The first log revision pinned by an outgoing snapshot.
     pub async fn pinned(&self, database: DatabaseId) -> Option<u64> {
         self.call(move |machine| machine.pinned(&database)).await?
@@ -478,7 +493,7 @@ impl NetHandle {
     }
 
     /// Runs a function on the driver's task; `None` if the network has stopped.
-    pub(super) async fn call<T: Send + 'static>(
+    pub(crate) async fn call<T: Send + 'static>(
         &self,
         call: impl FnOnce(&mut Machine) -> T + Send + 'static,
     ) -> Option<T> {

@@ -17,6 +17,7 @@ mod options;
 mod ping;
 pub(crate) mod purge;
 mod routing;
+mod slow_frames;
 mod stack;
 mod streams;
 pub(crate) mod survey;

@@ -23,6 +23,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::timeout;
 
 use super::EventLoop;
+use super::slow_frames::{Progress, SlowFrames};
 use super::verifier::BlockVerifier;
 
 /// Written blocks are reported in steps, because each report wakes the driver. The unreported rest
@@ -71,6 +72,7 @@ pub(super) struct Link {
     /// The same of all links.
     all: Arc<AtomicUsize>,
     reader: AbortHandle,
+    pub(super) progress: Progress,
     /// Dropping this starts the writer's flush timeout.
     _alive: oneshot::Sender<()>,
 }
@@ -125,8 +127,9 @@ impl Link {
         };
         let (alive, gone) = oneshot::channel();
         event_loop.serve(peer, writer.run(BufWriter::new(writing), queue, gone));
+        let reading = SlowFrames::new(BufReader::with_capacity(64 << 10, reading));
+        let progress = reading.progress();
         let reader = event_loop.serve(peer, async move {
-            let reading = BufReader::with_capacity(64 << 10, reading);
             if let Err(error) = read(reading, peer, epoch, &reports, &verifier).await {
                 let event = match error {
                     ReadError::Wire(error) => StreamEvent::Garbage(error.to_string()),
@@ -143,6 +146,7 @@ impl Link {
             pause: None.into(),
             all,
             reader,
+            progress,
             _alive: alive,
         }
     }
@@ -294,7 +298,7 @@ async fn patiently<T>(io: impl Future<Output = std::io::Result<T>>) -> std::io::
 }
 
 async fn read<R: AsyncRead + Unpin>(
-    mut stream: R,
+    mut stream: SlowFrames<R>,
     peer: PeerId,
     epoch: u64,
     reports: &Reports,
@@ -305,6 +309,7 @@ async fn read<R: AsyncRead + Unpin>(
     let mut spare = BytesMut::new();
     loop {
         let body = read_body(&mut spare, &mut stream, wait.take(), FRAME_TIMEOUT).await?;
+        stream.frame_ended();
         let event = match Frame::decode(body)? {
             Frame::Snapshot(database, SnapshotFrame::Chunk { name, hash, bytes }) => {
                 let permits = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
@@ -680,7 +685,7 @@ mod tests {
             (mpsc::channel(room + 10), BlockVerifier::default());
         // Without tokio's budget it goes on until it has to wait.
         let reader = tokio::task::coop::unconstrained(read(
-            stream,
+            SlowFrames::new(stream),
             PeerId::random(),
             1,
             &reports,

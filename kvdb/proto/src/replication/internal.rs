@@ -1,8 +1,11 @@
-//! Lets drivers reuse buffers. No part of the API: any release may change it.
+//! What only this workspace's drivers need. No part of the API: any release may change it.
+
+use std::collections::BTreeMap;
 
 use crdt::codec::cbor::Writer;
 use crdt::{DatabaseId, VersionVector};
 
+use super::Moment;
 use super::machine::{NetMachine, Output};
 use super::wire::Frame;
 use crate::PeerId;
@@ -31,4 +34,42 @@ pub fn durable_into<R>(
 /// Appends the bytes of [`Frame::encode`].
 pub fn write_frame(frame: &Frame, writer: &mut Writer) {
     crate::codec::Messages::append(frame, writer);
+}
+
+/// Downloads a holder's copy for a rebase, or without a holder discards the download.
+pub fn download<R>(
+    machine: &mut NetMachine<R>,
+    database: DatabaseId,
+    holder: Option<PeerId>,
+    now: Moment,
+) -> Vec<Output<R>> {
+    machine.call_sync(now, |sync| match holder {
+        Some(holder) => sync.rebase(database, holder),
+        None => sync.abandon_rebase(database),
+    })
+}
+
+/// Reports that a frame is arriving slowly.
+pub fn frame_progressed<R>(machine: &mut NetMachine<R>, peer: &PeerId) {
+    machine.sync.frame_progressed(peer);
+}
+
+/// What the network knows about an edge replica's copy.
+#[derive(Debug, Clone, Default)]
+pub struct Sessions {
+    /// What each peer with a session has on disk, and whether the copy has caught up with that peer.
+    pub open: BTreeMap<PeerId, (VersionVector, bool)>,
+    /// The last acknowledgements of all known peers.
+    pub acknowledged: BTreeMap<PeerId, VersionVector>,
+    /// A [`download`] is wanted or staged.
+    pub is_downloading: bool,
+}
+
+/// The sessions of a database.
+pub fn sessions<R>(machine: &NetMachine<R>, database: &DatabaseId) -> Sessions {
+    Sessions {
+        open: machine.sync.progress(database),
+        acknowledged: machine.holders(database),
+        is_downloading: machine.sync.is_rebasing(database),
+    }
 }

@@ -192,8 +192,8 @@ pub const MAX_SNAPSHOTS_SERVED: usize = 2;
 pub const MAX_SNAPSHOT_VIEWS: usize = 8;
 /// How long a snapshot view and the later history are retained for a stalled receiver.
 pub const SNAPSHOT_KEEP: Duration = Duration::from_secs(600);
-/// Maximum average time per chunk before a receiver is dropped; equivalent to 70 kbit/s.
-pub const SNAPSHOT_CHUNK_TIME: Duration = Duration::from_secs(30);
+/// Maximum average time per chunk before a receiver is dropped; equivalent to 35 kbit/s.
+pub const SNAPSHOT_CHUNK_TIME: Duration = Duration::from_secs(60);
 /// Timeout for a stalled sender, and for a stalled receiver that blocks others.
 pub const SNAPSHOT_STALL: Duration = Duration::from_secs(60);
 /// Time to wait for a disconnected snapshot sender before trying another peer.
@@ -241,6 +241,12 @@ pub(crate) const WIDE_PEERS: usize = 2 * MAX_FEEDS_PER_DATABASE;
 pub(crate) const WIDE_ACK_DELAY: Duration = Duration::from_secs(2);
 /// How long a session that has relayed a block keeps the short delays.
 pub(crate) const RELAY_MEMORY: Duration = Duration::from_secs(5);
+/// How long an edge replica's source may make no progress.
+pub(crate) const SOURCE_CHECK: Duration = Duration::from_secs(3);
+/// The rate at which a slow link still counts as working: 32 kbit/s.
+pub(crate) const SLOWEST_BYTES_PER_SECOND: u64 = 4_000;
+/// Other frames can wait behind one of this size for a noticeable time.
+pub(crate) const BULK_FRAME_BYTES: u64 = 8 << 10;
 /// Databases whose gossip a fleet member joins. It feeds the few holders of the others directly.
 pub(crate) const MAX_MEMBER_TOPICS: usize = 64;
 /// Time between the edge replicas that a node starts syncing with, after a burst.

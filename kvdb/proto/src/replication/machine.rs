@@ -316,7 +316,7 @@ struct Linked {
 /// The replication of one node.
 pub struct NetMachine<R> {
     me: PeerId,
-    sync: SyncMachine,
+    pub(super) sync: SyncMachine,
     gossip: GossipMachine,
     book: PeerBook,
     links: BTreeMap<PeerId, Linked>,
@@ -549,6 +549,18 @@ impl<R> NetMachine<R> {
         now: Moment,
     ) -> Vec<Output<R>> {
         for output in self.sync.repair(database, peer, purpose) {
+            self.sync_output(output);
+        }
+        self.handle(Input::Tick, now)
+    }
+
+    /// Runs a call of the sync machine.
+    pub(super) fn call_sync(
+        &mut self,
+        now: Moment,
+        call: impl FnOnce(&mut SyncMachine) -> Vec<super::sync::Output>,
+    ) -> Vec<Output<R>> {
+        for output in call(&mut self.sync) {
             self.sync_output(output);
         }
         self.handle(Input::Tick, now)

@@ -24,11 +24,15 @@ impl SyncMachine {
     /// Drops the blocks that a replica may not send, and those that would wait for them. Neither is misbehaviour: the replica
     /// relays other nodes' blocks, and may not know its current grant.
     pub(super) fn enforce_grant(&mut self, id: SessionId, blocks: &mut Vec<Block>) {
+        let is_rebasing = self
+            .sessions
+            .get(&id)
+            .is_some_and(|it| self.is_rebasing(&it.database));
         let Some(session) = self.sessions.get_mut(&id) else {
             return;
         };
         let (peer, database) = (&session.peer, &session.database);
-        if !self.access.may_write(peer, database) {
+        if is_rebasing || !self.access.may_write(peer, database) {
             return blocks.clear();
         }
         let (scope, discarded) = (

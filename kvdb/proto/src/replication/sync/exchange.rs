@@ -2,7 +2,7 @@
 
 use super::edge::wants_all;
 use super::round::Request;
-use super::session::{Lag, Session};
+use super::session::{Duty, Lag, Session};
 use super::{
     DatabaseId, Frame, Local, Locals, Misbehaviour, Moment, PeerId, Progress, Report, SessionId,
     SyncMachine,
@@ -31,6 +31,9 @@ impl SyncMachine {
         };
         session.round.due = None;
         session.round.announced = None;
+        if session.duty == Duty::Standby {
+            return;
+        }
         if session.round.request == Request::Idle {
             session.round.request = Request::Sent;
             session.round.requested_at = Some(self.now);
@@ -65,6 +68,7 @@ impl SyncMachine {
     }
 
     pub(super) fn have(&mut self, id: SessionId, kind: HaveKind, theirs: &Summary) {
+        self.activate(id);
         let Some(session) = self.sessions.get_mut(&id) else {
             return;
         };
@@ -155,6 +159,7 @@ impl SyncMachine {
             return;
         }
         self.agrees(database, peer);
+        self.renew_truncated(database);
         if !before {
             self.report(Report::Synced(peer, database));
         }

@@ -1,12 +1,13 @@
 //! Streaming blocks both ways: reading the log, credit, round robin, acknowledgements.
 
 use super::round::raise_bounded;
+use super::session::Lag;
 use super::{
-    Block, DatabaseId, Delivery, Dot, Frame, Local, LogChunk, Misbehaviour, Mutation, Output,
+    Block, DatabaseId, Delivery, Dot, Duty, Frame, Local, LogChunk, Misbehaviour, Mutation, Output,
     PeerId, ReplicaId, Report, SessionId, SyncMachine, active,
 };
 use crate::replication::limits::{
-    MAX_CREDIT_DELAY, MAX_FRAME_ENTRIES, MAX_SYNC_DELAY, PEER_QUEUE_BYTES,
+    BULK_FRAME_BYTES, MAX_CREDIT_DELAY, MAX_FRAME_ENTRIES, MAX_SYNC_DELAY, PEER_QUEUE_BYTES,
 };
 use crate::replication::pop_due;
 
@@ -155,7 +156,15 @@ impl SyncMachine {
                 session.sender.assumed.raise(*replica, *seq);
             }
         }
+        let (database, pulls) = (session.database, session.pulls);
+        let is_first = !std::mem::replace(&mut session.has_acknowledged, true);
+        if pulls && session.duty == Duty::Standby && (is_first || !session.is_synced()) {
+            session.lag = Lag::between(local, &session.durable);
+        }
         self.make_ready(id);
+        if pulls {
+            self.review_source(database);
+        }
     }
 
     pub(super) fn blocks(&mut self, from: PeerId, database: DatabaseId, mut blocks: Vec<Block>) {
@@ -186,6 +195,10 @@ impl SyncMachine {
             raise_bounded(&mut session.reported, replica, seq, local);
         }
         session.receiver.received_at = Some(self.now);
+        if let Some(peer) = self.peers.get_mut(&from) {
+            peer.arrivals.frames += 1;
+            peer.arrivals.bulk += u64::from(bytes >= BULK_FRAME_BYTES);
+        }
         if let Some(how) = wrong {
             self.misbehaved(from, how);
             return;
@@ -313,7 +326,7 @@ impl SyncMachine {
         }
     }
 
-    fn send_ack(&mut self, id: SessionId) {
+    pub(super) fn send_ack(&mut self, id: SessionId) {
         let Some(session) = self.sessions.get_mut(&id) else {
             return;
         };

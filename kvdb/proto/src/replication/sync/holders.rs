@@ -28,7 +28,7 @@ impl OfflinePeers {
             .0
             .get(&database)
             .is_some_and(|it| it.contains_key(&peer));
-        if session.sender.knows_peer() || !(is_recorded || durable.is_empty()) {
+        if session.knows_progress() || !(is_recorded || durable.is_empty()) {
             self.remember(database, peer, durable, local, access, now);
         }
     }
@@ -122,6 +122,18 @@ impl SyncMachine {
             .map(|it| (it.peer, it.durable.entries.clone()))
     }
 
+    /// What each peer with a session has on disk, and whether this node has caught up with it.
+    pub(crate) fn progress(
+        &self,
+        database: &DatabaseId,
+    ) -> BTreeMap<PeerId, (VersionVector, bool)> {
+        let ids = self.ranked_sessions(database).into_iter();
+        ids.filter_map(|id| self.sessions.get(&id))
+            .filter(|it| it.has_acknowledged || it.knows_progress())
+            .map(|it| (it.peer, (it.durable.entries.clone(), it.is_synced())))
+            .collect()
+    }
+
     /// Loads persisted peer progress without overwriting newer state.
     pub fn recall(&mut self, holders: Holders) {
         for (database, peers) in holders {
@@ -176,7 +188,7 @@ impl SyncMachine {
             let Some(session) = self.sessions.get(id) else {
                 continue;
             };
-            if session.sender.knows_peer() || !holders.contains_key(&session.peer) {
+            if session.knows_progress() || !holders.contains_key(&session.peer) {
                 holders.insert(session.peer, session.durable.entries.clone());
             }
         }

@@ -23,6 +23,7 @@ mod round;
 mod sender;
 mod session;
 mod snapshot;
+mod source;
 #[cfg(test)]
 mod tests;
 
@@ -38,7 +39,7 @@ use sha2::{Digest as _, Sha256};
 use thiserror::Error;
 
 use super::Moment;
-use super::access::Policy;
+use super::access::{LocalRole, Policy};
 use super::limits::{MAX_QUESTIONS_PER_SECOND, SYNC_CREDIT_BYTES};
 use super::local::{Local, Locals};
 use super::ranges::{RangeRead, RangeTask};
@@ -51,9 +52,10 @@ use holders::OfflinePeers;
 use peer::Peer;
 use ranges::Comparisons;
 pub use ranges::{CompareState, Comparison, RangeReader, Side};
-use session::Session;
+use session::{Duty, Session};
 use snapshot::Snapshots;
 pub use snapshot::{OpenedView, ReadChunk, RepairFailure};
+use source::SourceWatch;
 
 /// One session: a database with a peer, from the moment that both have it open. Never used twice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -322,6 +324,8 @@ pub struct SyncMachine {
     /// however often the peer reopens it.
     reads: BTreeMap<SessionId, (PeerId, DatabaseId)>,
     snapshots: Snapshots,
+    /// On an edge replica, the databases whose source is being checked.
+    sources: BTreeMap<DatabaseId, SourceWatch>,
     comparisons: Comparisons,
     admission: Admission,
     /// The virtual time of the rate limit on returning edge replicas.
@@ -350,6 +354,7 @@ impl SyncMachine {
             dropped: BTreeSet::new(),
             reads: BTreeMap::new(),
             snapshots: Snapshots::new(boot),
+            sources: BTreeMap::new(),
             comparisons: Comparisons::default(),
             admission: Admission::default(),
             replicas_started: Moment::ZERO,
@@ -387,6 +392,7 @@ impl SyncMachine {
                 self.offer_tick();
                 self.release_credit_tick();
                 self.snapshot_tick();
+                self.source_tick();
                 self.compare_tick();
             }
         }
@@ -405,6 +411,7 @@ impl SyncMachine {
         let timers = timers
             .chain(self.flushes.first().map(|(at, _)| *at))
             .chain(self.admission.wake())
+            .chain(self.sources.values().filter_map(|it| it.due))
             .chain(self.snapshots.wake());
         timers.chain(self.comparisons.wake(&self.peers)).min()
     }
@@ -527,6 +534,7 @@ impl SyncMachine {
             self.send_durable(id, &durable);
             self.schedule_flush(id);
         }
+        self.review_source(database);
     }
 
     fn closed(&mut self, database: DatabaseId) {

@@ -44,7 +44,7 @@ impl SyncMachine {
                             };
                             theirs = theirs.iter().map(shared).collect();
                         }
-                        pair.theirs = session.sender.knows_peer().then_some(theirs);
+                        pair.theirs = session.knows_progress().then_some(theirs);
                         pair.needs_snapshot =
                             session.below_floor || session.sender.needs_snapshot();
                     }

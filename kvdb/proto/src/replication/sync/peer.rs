@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::session::Lag;
+use super::source::Arrivals;
 use super::*;
-use crate::replication::access::{Access, LocalRole};
+use crate::replication::access::Access;
 use crate::replication::limits::{
     FIRST_QUESTION_WAIT, MAX_FEEDS_PER_DATABASE, MAX_FRAME_BYTES, MAX_SESSIONS_PER_SECOND,
     MAX_STRANGE_DATABASES, MAX_SYNC_CREDIT_BYTES, WIDE_PEERS,
@@ -18,14 +20,19 @@ pub(super) struct RequestCounts {
     sessions: u32,
 }
 
-/// A bit of [`Hello::features`].
+/// The bits of [`Hello::features`].
 const READS_FORMAT_2: u64 = 1;
+const OFFERS_STANDBY: u64 = 2;
+const WANTS_STANDBY: u64 = 4;
 
 /// The stream with one peer.
 #[derive(Debug, Default)]
 pub(super) struct Peer {
     /// The peer's first frame.
     pub(super) hello: Option<Hello>,
+    /// The features in this node's first frame.
+    features: u64,
+    pub(super) arrivals: Arrivals,
     /// Databases for which the peer has sent `Open` since its last `Close`.
     pub(super) remote_open: BTreeSet<DatabaseId>,
     /// `remote_open` reached its limit for databases that are not open locally.
@@ -81,12 +88,22 @@ impl SyncMachine {
             return;
         }
         self.peer_down(&id);
-        self.peers.insert(id, Peer::default());
+        let standby = match self.access.of(&id) {
+            Access::Member if self.access.rules.role != LocalRole::Full => WANTS_STANDBY,
+            Access::Replica { .. } if self.access.rules.role == LocalRole::Full => OFFERS_STANDBY,
+            _ => 0,
+        };
+        let features = READS_FORMAT_2 | standby;
+        let peer = Peer {
+            features,
+            ..Peer::default()
+        };
+        self.peers.insert(id, peer);
         self.send(
             id,
             Frame::Hello(Hello {
                 version: PROTOCOL_VERSION,
-                features: READS_FORMAT_2,
+                features,
                 max_frame_bytes: MAX_FRAME_BYTES as u64,
                 credit_bytes: SYNC_CREDIT_BYTES,
             }),
@@ -108,9 +125,10 @@ impl SyncMachine {
     }
 
     pub(super) fn frame(&mut self, from: PeerId, frame: Frame) {
-        let Some(peer) = self.peers.get(&from) else {
+        let Some(peer) = self.peers.get_mut(&from) else {
             return;
         };
+        peer.arrivals.frames += 1;
         if matches!(&frame, Frame::Open(database) if peer.closing.contains_key(database)) {
             return;
         }
@@ -376,10 +394,18 @@ impl SyncMachine {
         self.next_session += 1;
         let id = SessionId(self.next_session);
         peer.sessions.insert(database, id);
-        self.sessions.insert(
-            id,
-            Session::new(with, database, hello.credit_bytes.min(SYNC_CREDIT_BYTES)),
-        );
+        let mut session = Session::new(with, database, hello.credit_bytes.min(SYNC_CREDIT_BYTES));
+        let agrees = |ours, theirs| peer.features & ours != 0 && hello.features & theirs != 0;
+        session.pulls = agrees(WANTS_STANDBY, OFFERS_STANDBY);
+        let is_standby = session.pulls || agrees(OFFERS_STANDBY, WANTS_STANDBY);
+        if is_standby {
+            session.duty = Duty::Standby;
+        }
+        if is_standby && !session.pulls {
+            // The replica's blocks come through its source.
+            session.lag = Lag::Synced;
+        }
+        self.sessions.insert(id, session);
         self.ranks
             .entry(database)
             .or_default()
@@ -392,7 +418,11 @@ impl SyncMachine {
             session.sender.live = !self.access.is_read_only();
         }
         self.send_durable(id, &durable);
-        if self.me < with {
+        if is_standby {
+            if durable.is_empty() {
+                self.send_ack(id);
+            }
+        } else if self.me < with {
             self.start_round(id);
         } else {
             self.set_timer(id, self.now + FIRST_QUESTION_WAIT);
@@ -427,6 +457,7 @@ impl SyncMachine {
         }
         if !matches!(self.access.of(&with), Access::Replica { .. }) {
             self.rank(database);
+            self.review_source(database);
         }
     }
 

@@ -59,6 +59,12 @@ impl Default for Round {
     }
 }
 
+impl Round {
+    pub(super) fn is_awaited(&self) -> bool {
+        self.request != Request::Idle
+    }
+}
+
 /// This node's summary request. At most one is outstanding, so none accumulate on a stalled link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Request {

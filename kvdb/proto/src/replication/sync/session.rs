@@ -11,10 +11,22 @@ use super::sender::Sender;
 use crate::replication::Moment;
 use crate::replication::local::Local;
 
+/// What a session carries; see `source`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Duty {
+    Exchange,
+    Standby,
+}
+
 #[derive(Debug)]
 pub(super) struct Session {
     pub(super) peer: PeerId,
     pub(super) database: DatabaseId,
+    pub(super) duty: Duty,
+    /// This node is an edge replica, and the peer a member that waits to be chosen as its source.
+    pub(super) pulls: bool,
+    /// The peer's first acknowledgement has arrived.
+    pub(super) has_acknowledged: bool,
     pub(super) receiver: ReceiveWindow,
     pub(super) sender: Sender,
     pub(super) ack: PendingAck,
@@ -37,6 +49,9 @@ impl Session {
         Self {
             peer,
             database,
+            duty: Duty::Exchange,
+            pulls: false,
+            has_acknowledged: false,
             receiver: ReceiveWindow::default(),
             sender: Sender::new(credit),
             ack: PendingAck::default(),
@@ -48,6 +63,11 @@ impl Session {
             reported: VersionVector::default(),
             admitted: VersionVector::default(),
         }
+    }
+
+    /// Whether `durable` is all that the peer has on disk.
+    pub(super) fn knows_progress(&self) -> bool {
+        self.sender.knows_peer() || (self.duty == Duty::Standby && self.has_acknowledged)
     }
 
     pub(super) fn is_synced(&self) -> bool {

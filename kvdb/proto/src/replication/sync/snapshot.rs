@@ -94,6 +94,8 @@ pub(super) struct Snapshots {
     joining_from: BTreeMap<DatabaseId, (PeerId, SnapshotId)>,
     /// Transfers that replace the local replica.
     repairs: BTreeMap<DatabaseId, Purpose>,
+    /// Databases that download a copy to rebase onto, each with the holder once that is known.
+    rebases: BTreeMap<DatabaseId, Option<PeerId>>,
     failed: BTreeMap<DatabaseId, Failures>,
     /// When to request a snapshot from any peer, unless the original sender resumes first.
     due: BTreeMap<DatabaseId, Moment>,
@@ -164,6 +166,8 @@ struct Receiving {
     queue: VecDeque<SnapshotWrite>,
     /// When the last frame arrived.
     received_at: Moment,
+    /// The sender's count of bulk arrivals at the last check for a stall.
+    bulk: u64,
 }
 
 impl Snapshots {
@@ -493,10 +497,10 @@ impl SyncMachine {
 
     /// Discards a staged snapshot, unless it is being received or joined.
     pub fn discard_staged(&mut self, database: DatabaseId) -> Option<Output> {
-        let busy = self.takes_snapshot(&database) || self.snapshots.writing.contains_key(&database);
-        if busy || !self.locals.contains_key(&database) {
+        if self.is_busy(&database) || !self.locals.contains_key(&database) {
             return None;
         }
+        self.snapshots.rebases.remove(&database);
         // Views count from 1, so no transfer has this id.
         let id = SnapshotId { boot: 0, view: 0 };
         self.snapshots.staged.remove(&database);
@@ -512,7 +516,7 @@ impl SyncMachine {
     /// outcome.
     pub fn repair(&mut self, database: DatabaseId, peer: PeerId, purpose: Purpose) -> Vec<Output> {
         let session = self.session_id(&peer, &database);
-        let busy = self.takes_snapshot(&database) || self.snapshots.writing.contains_key(&database);
+        let busy = self.is_busy(&database) || self.is_rebasing(&database);
         match session {
             _ if busy => self
                 .out
@@ -533,6 +537,61 @@ impl SyncMachine {
         std::mem::take(&mut self.out)
     }
 
+    fn is_busy(&self, database: &DatabaseId) -> bool {
+        self.takes_snapshot(database) || self.snapshots.writing.contains_key(database)
+    }
+
+    /// Whether a copy to rebase onto is wanted or staged. The database takes no blocks meanwhile, since the copy would lack them.
+    pub(crate) fn is_rebasing(&self, database: &DatabaseId) -> bool {
+        self.snapshots.rebases.contains_key(database)
+    }
+
+    /// Downloads a holder's copy for a rebase, unless another snapshot is in progress. The transfer resumes like any other.
+    pub(crate) fn rebase(&mut self, database: DatabaseId, holder: PeerId) -> Vec<Output> {
+        let is_new = !self.is_rebasing(&database);
+        if self.locals.contains_key(&database) && !(is_new && self.is_busy(&database)) {
+            self.snapshots
+                .staged
+                .retain(|id, _| !is_new || *id != database);
+            self.snapshots.rebases.insert(database, Some(holder));
+            if let Some(source) = self.source(&database).map(|(_, it)| it.peer) {
+                self.restart_session(source, database);
+            }
+            self.resume_rebase(database);
+        }
+        std::mem::take(&mut self.out)
+    }
+
+    pub(super) fn resume_rebase(&mut self, database: DatabaseId) {
+        let holder = self.snapshots.rebases.get(&database).copied().flatten();
+        let is_paused = self.snapshots.due.contains_key(&database);
+        if let Some(session) = holder.and_then(|it| self.session_id(&it, &database))
+            && !(is_paused || self.is_busy(&database))
+        {
+            self.want_snapshot(session);
+        }
+    }
+
+    /// Discards the copy of [`Self::rebase`], unless a part of it is being written.
+    pub(crate) fn abandon_rebase(&mut self, database: DatabaseId) -> Vec<Output> {
+        if self.is_rebasing(&database) && !self.snapshots.writing.contains_key(&database) {
+            if let Some(Receiving {
+                peer, id: Some(id), ..
+            }) = self.snapshots.receiving.remove(&database)
+            {
+                self.send_end(peer, database, id, EndReason::Unwanted);
+            }
+            self.snapshots.joining.remove(&database);
+            let discard = self.discard_staged(database);
+            self.out.extend(discard);
+            for id in self.ranked_sessions(&database) {
+                self.start_round(id);
+            }
+            self.review_source(database);
+        }
+        std::mem::take(&mut self.out)
+    }
+
     /// Reports a repair's outcome; `false` if no repair was running.
     fn repaired(&mut self, database: DatabaseId, outcome: Result<(), RepairFailure>) -> bool {
         if self.snapshots.repairs.remove(&database).is_none() {
@@ -549,7 +608,7 @@ impl SyncMachine {
         let Some(&Session { peer, database, .. }) = self.sessions.get(&session) else {
             return;
         };
-        if self.takes_snapshot(&database) {
+        if self.takes_snapshot(&database) || self.is_rebasing(&database) {
             return;
         }
         // The sender of the staged part may reconnect.
@@ -586,6 +645,7 @@ impl SyncMachine {
             ended: false,
             queue: VecDeque::new(),
             received_at: self.now,
+            bulk: self.peers.get(&peer).map_or(0, |it| it.arrivals.bulk),
         };
         self.snapshots.receiving.insert(database, receiving);
         let resume = self
@@ -641,9 +701,14 @@ impl SyncMachine {
                 .get(&database)
                 .copied()
                 .unwrap_or_default();
-            receiving.queue.push_back(SnapshotWrite::Begin {
-                head: purpose.wrap(bytes),
-            });
+            let staged = if self.snapshots.rebases.contains_key(&database) {
+                crdt::internal::rebase_head(&bytes)
+            } else {
+                purpose.wrap(bytes)
+            };
+            receiving
+                .queue
+                .push_back(SnapshotWrite::Begin { head: staged });
             self.snapshots.resume_at(database, head.id, 0, Bytes::new());
             self.stage_next(database);
         }
@@ -731,6 +796,8 @@ impl SyncMachine {
         let Some(written) = written else {
             self.snapshots.receiving.remove(&database);
             self.snapshots.staged.remove(&database);
+            self.snapshots.rebases.remove(&database);
+            self.review_source(database);
             self.repaired(database, Err(RepairFailure::Unable));
             if let Some(peer) = peer {
                 // The store may have space later, which no round would notice.
@@ -763,6 +830,7 @@ impl SyncMachine {
     pub(super) fn snapshot_outcome(&mut self, database: DatabaseId, outcome: &SnapshotOutcome) {
         self.snapshots.joining.remove(&database);
         self.snapshots.staged.remove(&database);
+        self.snapshots.rebases.remove(&database);
         if self
             .snapshots
             .receiving
@@ -809,6 +877,7 @@ impl SyncMachine {
         for id in self.ranked_sessions(&database) {
             self.start_round(id);
         }
+        self.review_source(database);
     }
 
     // Both.
@@ -858,11 +927,14 @@ impl SyncMachine {
     /// itself.
     pub(super) fn staged_at_opening(&mut self, database: DatabaseId, staged: Option<&Staged>) {
         let Some(staged) = staged else { return };
+        let mut head = staged.head.clone();
+        if crdt::internal::is_rebase(&head) {
+            self.snapshots.rebases.insert(database, None);
+            head = Purpose::unwrap(head).map(|it| it.1).unwrap_or_default();
+        }
         if staged.is_complete() {
             self.snapshots.joining.insert(database);
-        } else if let (Ok(head), Some(at)) =
-            (SnapshotHead::decode(staged.head.clone()), &staged.next)
-        {
+        } else if let (Ok(head), Some(at)) = (SnapshotHead::decode(head), &staged.next) {
             self.snapshots
                 .resume_at(database, head.id, staged.chunks, at.clone());
         }
@@ -882,7 +954,9 @@ impl SyncMachine {
             .is_some_and(|one| one.session == session)
         {
             self.snapshots.receiving.remove(&database);
-            if !self.repaired(database, Err(RepairFailure::NotConnected)) {
+            if !self.repaired(database, Err(RepairFailure::NotConnected))
+                && !self.is_rebasing(&database)
+            {
                 self.snapshots
                     .due
                     .insert(database, self.now + SNAPSHOT_PATIENCE);
@@ -908,12 +982,22 @@ impl SyncMachine {
         self.snapshots.joining_from.remove(&database);
         self.snapshots.due.remove(&database);
         self.snapshots.failed.remove(&database);
+        self.snapshots.rebases.remove(&database);
     }
 
     pub(super) fn snapshot_tick(&mut self) {
         let now = self.now;
         for id in self.snapshots.served(|one| one.expires_at() <= now) {
             self.abort_serving(id);
+        }
+        for one in self.snapshots.receiving.values_mut() {
+            // On a slow link a chunk takes long, and longer behind those of other databases.
+            let bulk = self.peers.get(&one.peer).map_or(0, |it| it.arrivals.bulk);
+            if one.received_at + SNAPSHOT_STALL <= now
+                && std::mem::replace(&mut one.bulk, bulk) != bulk
+            {
+                one.received_at = now;
+            }
         }
         let stalled = self
             .snapshots
@@ -949,6 +1033,10 @@ impl SyncMachine {
             }
             if let Some(until) = self.snapshots.backoff(&database, now) {
                 self.snapshots.due.insert(database, until);
+                continue;
+            }
+            if self.is_rebasing(&database) {
+                self.resume_rebase(database);
                 continue;
             }
             // Use the nearest peer that can serve a snapshot; otherwise the next round finds one.

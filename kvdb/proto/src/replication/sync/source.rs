@@ -1,0 +1,193 @@
+//! Lets each block cross an edge replica's link once.
+//!
+//! **The rule.** A session between an edge replica and a member starts on *standby*, where it carries only acknowledgements. The
+//! replica starts rounds with one holder of each database, its *source*, and the members spread its blocks among themselves. It
+//! changes the source if that makes no progress from one check to the next.
+
+use crdt::{Backoff, DatabaseId, VersionVector};
+
+use super::session::{Duty, Lag, Session};
+use super::{Moment, PeerId, SessionId, SyncMachine};
+use crate::replication::limits::{MAX_SYNC_GAP, SLOWEST_BYTES_PER_SECOND, SOURCE_CHECK};
+
+/// Counts what has arrived from a peer.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Arrivals {
+    pub(super) frames: u64,
+    /// Large frames, and parts of slow ones. Other frames may be waiting behind them.
+    pub(super) bulk: u64,
+}
+
+/// What a source had yet to do at a check.
+#[derive(Debug)]
+struct Pending {
+    source: SessionId,
+    arrivals: Arrivals,
+    owes_response: bool,
+    /// The blocks of the other holders, which the source must deliver.
+    offered: VersionVector,
+    /// The local blocks that the source has, and must spread.
+    taken: VersionVector,
+}
+
+/// The checks of one database's source. They run only while it has something to do.
+#[derive(Debug)]
+pub(super) struct SourceWatch {
+    pub(super) due: Option<Moment>,
+    pending: Option<Pending>,
+    /// Grows with each change, in case no source can do better.
+    interval: Backoff,
+}
+
+impl Default for SourceWatch {
+    fn default() -> Self {
+        Self {
+            due: None,
+            pending: None,
+            interval: Backoff::new(SOURCE_CHECK, MAX_SYNC_GAP),
+        }
+    }
+}
+
+impl SyncMachine {
+    /// Records that part of a slow frame has arrived.
+    pub(crate) fn frame_progressed(&mut self, peer: &PeerId) {
+        if let Some(peer) = self.peers.get_mut(peer) {
+            peer.arrivals.bulk += 1;
+        }
+    }
+
+    /// A database's sessions in which this node is the edge replica, nearest holder first.
+    fn pulls(&self, database: &DatabaseId) -> Vec<(SessionId, &Session)> {
+        let all = self.ranked_sessions(database).into_iter();
+        all.filter_map(|id| Some((id, self.sessions.get(&id)?)))
+            .filter(|(_, it)| it.pulls && it.has_acknowledged)
+            .collect()
+    }
+
+    pub(super) fn source(&self, database: &DatabaseId) -> Option<(SessionId, &Session)> {
+        let mut all = self.pulls(database).into_iter();
+        all.find(|(_, it)| it.duty == Duty::Exchange)
+    }
+
+    /// Prefers a holder with new blocks, and then the first after `previous`.
+    fn next_source(&self, database: &DatabaseId, previous: Option<SessionId>) -> Option<SessionId> {
+        let (mut all, local) = (self.pulls(database), self.locals.get(database)?);
+        let at = all.iter().position(|(id, _)| Some(*id) == previous);
+        all.rotate_left(at.unwrap_or(0));
+        all.retain(|(_, it)| it.duty == Duty::Standby);
+        let is_ahead = |it: &Session| !local.vv().dominates(&it.durable.entries);
+        let ahead = all.iter().find(|(_, it)| is_ahead(it));
+        ahead.or(all.first()).map(|(id, _)| *id)
+    }
+
+    /// Ends a session's standby.
+    pub(super) fn activate(&mut self, id: SessionId) {
+        if let Some(session) = self.sessions.get_mut(&id)
+            && session.duty == Duty::Standby
+        {
+            (session.duty, session.lag) = (Duty::Exchange, Lag::Unknown);
+        }
+    }
+
+    /// On an edge replica, chooses a source if there is none, and schedules its check.
+    pub(super) fn review_source(&mut self, database: DatabaseId) {
+        if self.access.rules.role == super::LocalRole::Full {
+            return;
+        }
+        if self.is_rebasing(&database) {
+            return self.resume_rebase(database);
+        }
+        if self.source(&database).is_none() {
+            let Some(id) = self.next_source(&database, None) else {
+                return;
+            };
+            self.activate(id);
+            self.start_round(id);
+        }
+        let watch = self.sources.entry(database).or_default();
+        watch.due.get_or_insert(self.now + SOURCE_CHECK / 4);
+    }
+
+    /// Once all writers are known, new standby sessions recover the entries that were dropped.
+    pub(super) fn renew_truncated(&mut self, database: DatabaseId) {
+        if self.access.rules.role != super::LocalRole::Full {
+            let all = self.pulls(&database).into_iter();
+            let truncated = all.filter(|(_, it)| it.durable.truncated);
+            for peer in truncated.map(|(_, it)| it.peer).collect::<Vec<_>>() {
+                self.restart_session(peer, database);
+            }
+        }
+    }
+
+    /// Also returns how long the link may need for what was sent.
+    fn pending(&self, database: &DatabaseId) -> Option<(Pending, Moment)> {
+        let ((source, session), local) = (self.source(database)?, self.locals.get(database)?);
+        let mut offered = VersionVector::default();
+        let mut others = self.pulls(database);
+        others.retain(|(id, _)| *id != source);
+        others.first()?;
+        for (_, other) in others {
+            offered.merge(&other.durable.entries);
+        }
+        let theirs = session.durable.entries.iter();
+        let pending = Pending {
+            source,
+            arrivals: self.peers.get(&session.peer)?.arrivals,
+            owes_response: session.sender.window.in_flight() > 0 || session.round.is_awaited(),
+            offered,
+            taken: theirs
+                .map(|(writer, seq)| (writer, seq.min(local.vv().get(&writer))))
+                .collect(),
+        };
+        let all = self.sessions.values().filter(|it| it.pulls);
+        let in_flight: u64 = all.map(|it| it.sender.window.in_flight()).sum();
+        let time = Moment::from_secs(in_flight / SLOWEST_BYTES_PER_SECOND);
+        Some((pending, time))
+    }
+
+    fn check_source(&mut self, database: DatabaseId) {
+        let mut watch = self.sources.remove(&database).unwrap_or_default();
+        let (Some((now, transfer)), Some(local)) =
+            (self.pending(&database), self.locals.get(&database))
+        else {
+            return;
+        };
+        let lags =
+            |it: &Pending| !(local.vv().dominates(&it.offered) && now.offered.dominates(&it.taken));
+        let before = watch.pending.take().filter(|it| it.source == now.source);
+        let has_stalled = before.is_some_and(|it| {
+            let is_silent = it.owes_response && it.arrivals.frames == now.arrivals.frames;
+            (is_silent || lags(&it))
+                && it.arrivals.bulk == now.arrivals.bulk
+                && !self.takes_snapshot(&database)
+        });
+        if has_stalled {
+            watch.interval.increase();
+            self.change_source(database, now.source);
+        } else if now.owes_response || lags(&now) {
+            watch.pending = Some(now);
+        } else {
+            return;
+        }
+        watch.due = Some(self.now + watch.interval.delay() + transfer);
+        self.sources.insert(database, watch);
+    }
+
+    fn change_source(&mut self, database: DatabaseId, old: SessionId) {
+        let peer = self.sessions.get(&old).map(|it| it.peer);
+        if let Some((new, peer)) = self.next_source(&database, Some(old)).zip(peer) {
+            self.activate(new);
+            self.start_round(new);
+            self.restart_session(peer, database);
+        }
+    }
+
+    pub(super) fn source_tick(&mut self) {
+        let is_due = |it: &SourceWatch| it.due.is_some_and(|at| at <= self.now);
+        let due = self.sources.iter().filter(|(_, it)| is_due(it));
+        for database in due.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.check_source(database);
+        }
+    }
+}
