@@ -64,7 +64,7 @@ const BURST: usize = 256;
 #[derive(Debug)]
 enum Event {
     Member(Box<member::Event<Database>>),
-    Polled(PeerId, Request, oneshot::Sender<Response>),
+    Polled(PeerId, Request, bool, oneshot::Sender<Response>),
     /// This member reports that the local one was forgotten.
     RemovedBy(PeerId),
 }
@@ -440,7 +440,9 @@ impl Driver {
         let now = self.observe_clock();
         match event {
             Event::Member(event) => self.member.handle(*event, now),
-            Event::Polled(peer, poll, reply) => drop(reply.send(self.polled(peer, &poll))),
+            Event::Polled(peer, poll, is_new, reply) => {
+                drop(reply.send(self.polled(peer, &poll, is_new)))
+            }
             Event::RemovedBy(peer) => self.member.run(now, |it, _| ((), it.removed_by(&peer))),
         }
         self.drive().await;

@@ -50,7 +50,7 @@ pub mod internal {
     pub use crate::local::{LocalCopies, LocalError};
     pub use crate::read::partitions::add_stats;
     pub use crate::read::snapshot::list_keys;
-    pub use crate::replica::{backlog::confirms, edge_of};
+    pub use crate::replica::{backlog::confirms, edge_of, has_discarded};
     pub use hoarder_proto::internal::{Fault, Offer, Resolution, Round, Sequel, Ticket, Verdict};
     pub use hoarder_proto::internal::{Grant, LastSync, Outcome, replica_states, site_grant};
     pub use hoarder_proto::internal::{has_expiry_level, likely_decider, survives, voters};

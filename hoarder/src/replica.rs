@@ -10,10 +10,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crdt::internal::partition::{Layout, partition_range, partitioning_of};
+use crdt::internal::partition::{Layout, base_name, partition_range, partitioning_of};
 use futures::future::{join_all, select_ok};
 use futures::stream::{self, Stream};
-use hoarder_proto::internal::Edge;
+use hoarder_proto::internal::{CopyRecords, Edge};
 use hoarder_proto::replicas::POLL_INTERVAL;
 use kvdb::{Database, DatabaseId, DatabaseName, Multiaddr, Node, PeerId};
 use tokio::sync::{Notify, watch};
@@ -32,10 +32,28 @@ const FIRST_CONTACT: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone)]
 pub struct Replica {
     status: watch::Receiver<ReplicaStatus>,
-    stop: Arc<Notify>,
     node: Node,
+    signals: Arc<Signals>,
+}
+
+/// What the handles share with the driver.
+#[derive(Debug, Default)]
+struct Signals {
+    stop: Notify,
+    hurry: Notify,
     /// Subscribed to by each call that waits for the fleet.
     waiters: watch::Sender<()>,
+    /// Held to change the stored records.
+    records: tokio::sync::Mutex<()>,
+}
+
+impl Signals {
+    /// Asks for sessions with the holders, until the result is dropped.
+    fn wait(&self) -> watch::Receiver<()> {
+        let waiting = self.waiters.subscribe();
+        self.hurry.notify_one();
+        waiting
+    }
 }
 
 // Released as unwind safe. A panic cannot leave the shared handles half updated.
@@ -60,6 +78,17 @@ pub struct ReplicaStatus {
     /// When each copy was last up to date, with no held delete to repeat.
     settled: BTreeMap<DatabaseId, Instant>,
     edge: Arc<Edge>,
+    records: Arc<CopyRecords>,
+}
+
+/// Whether a rebase has discarded a block.
+pub fn has_discarded(replica: &Replica, dot: kvdb::Dot) -> bool {
+    replica
+        .status
+        .borrow()
+        .records
+        .values()
+        .any(|it| it.has_discarded(dot))
 }
 
 /// What a replica knows of its fleet.
@@ -68,6 +97,17 @@ pub fn edge_of(replica: &Replica) -> Arc<Edge> {
 }
 
 impl ReplicaStatus {
+    /// A granted database whose first copy is still arriving, if there is one. It lacks keys that the fleet has.
+    pub fn incomplete(&self) -> Option<DatabaseName> {
+        let mut granted = self.edge.follower().databases();
+        let lacks = |(name, generation): &(&DatabaseName, u64)| {
+            self.records
+                .get(&DatabaseId::of(name, *generation))
+                .is_none_or(|it| !it.is_complete)
+        };
+        granted.find(lacks).map(|it| base_name(it.0))
+    }
+
     /// Everything but the time of the last contact.
     fn summary(&self) -> impl PartialEq + use<> {
         let id = |database: &Result<Database, _>| database.as_ref().ok().map(Database::id);
@@ -76,7 +116,13 @@ impl ReplicaStatus {
             .iter()
             .map(|(name, it)| (name.clone(), id(it)));
         let databases: Vec<_> = databases.collect();
-        (self.removed, self.read_only, self.connected, databases)
+        (
+            self.removed,
+            self.read_only,
+            self.connected,
+            databases,
+            self.incomplete(),
+        )
     }
 }
 
@@ -109,11 +155,10 @@ impl Replica {
     /// [`FleetError::Start`] if the node has no network, or its state file is missing or corrupt.
     pub async fn start(node: Node, directory: PathBuf) -> Result<Self, FleetError> {
         let (sender, mut status) = watch::channel(ReplicaStatus::default());
-        let waiters = watch::Sender::new(());
-        let driver = Driver::load(node.clone(), directory, sender, waiters.clone()).await;
+        let signals = Arc::<Signals>::default();
+        let driver = Driver::load(node.clone(), directory, sender, Arc::clone(&signals)).await;
         let driver = driver.map_err(|cause| FleetError::Start { cause })?;
-        let stop = Arc::new(Notify::new());
-        kvdb::task::spawn(driver.run(Arc::clone(&stop)));
+        kvdb::task::spawn(driver.run());
         let assigned = status.wait_for(|it| !it.edge.is_joining());
         if tokio::time::timeout(FIRST_CONTACT, assigned).await.is_err() {
             tracing::warn!(
@@ -122,9 +167,8 @@ impl Replica {
         }
         Ok(Self {
             status,
-            stop,
             node,
-            waiters,
+            signals,
         })
     }
 
@@ -188,11 +232,18 @@ impl Replica {
     /// # Errors
     /// As [`Replica::database`] once a member has responded, or [`FleetError::Closed`].
     pub async fn synced(&self, name: &DatabaseName) -> Result<(), FleetError> {
-        let _waiting = self.waiters.subscribe();
+        let _waiting = self.signals.wait();
         while self.status.has_changed().is_ok() {
             let status = self.status();
             if (status.removed || status.last_contact.is_some())
-                && are_synced(&self.node, &self.copies(name)?).await
+                && let copies = self.copies(name)?
+                && copies.iter().all(|it| {
+                    status
+                        .records
+                        .get(&it.id())
+                        .is_some_and(|it| it.is_complete)
+                })
+                && are_synced(&self.node, &copies).await
             {
                 return Ok(());
             }
@@ -203,7 +254,7 @@ impl Replica {
 
     /// Stops following the fleet. Call it before closing the node.
     pub async fn close(&self) {
-        self.stop.notify_one();
+        self.signals.stop.notify_one();
         let mut status = self.status.clone();
         while status.changed().await.is_ok() {}
     }

@@ -53,7 +53,7 @@ pub mod health {
 /// What the other crates of this workspace need. No part of the API: any release may change it.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::api::edge::{EdgeCopy, Excluded};
+    pub use crate::api::edge::{EdgeCopy, EdgeStore, is_connected};
     pub use crate::api::member::{Replication, commit_group, stored_ballots};
     pub use crate::api::node::PARTITION_STREAMS_FACTOR;
     pub use crate::api::partitions::Partitions;
@@ -68,8 +68,9 @@ pub mod internal {
     pub use crate::transport::{EventLoop, lacks_protocol};
     pub use crate::transport::{Exchange, is_current, is_outdated};
     pub use kvdb_proto::clock::internal::Offset;
-    pub use kvdb_proto::internal::HeldDeletes;
-    pub use kvdb_proto::internal::RebaseError;
+    pub use kvdb_proto::internal::{
+        Authors, CopyPhase, CopyRecord, HeldDeletes, RebaseError, excluded_page, unsent_blocks,
+    };
 }
 
 pub use api::claims::ClaimError;

@@ -1,6 +1,6 @@
 //! Drives a node's engine: its inbox, the duration of turns and syncs, and its replies.
 
-use kvdb_proto::engine::machine::{Entries, Reply, TurnEnv, Work};
+use kvdb_proto::engine::machine::{Engine, Entries, Reply, TurnEnv, TurnOutcome, Work};
 use kvdb_proto::engine::queue::{inbox_cost, work_bytes};
 use kvdb_proto::engine::types::{SnapshotOutcome, WriteError};
 use kvdb_proto::limits::{INBOX_WAIT, MAX_INBOX_BYTES};
@@ -10,7 +10,7 @@ use kvdb_proto::replication::machine::Input;
 
 use crdt::{Durability, Store as _};
 
-use crate::disk::Batch;
+use crate::disk::{Batch, SimDisk};
 use crate::node::Sender;
 use crate::observe::{End, NodeId, Observation};
 use crate::time::Time;
@@ -220,6 +220,32 @@ impl World {
         self.after_engine(id);
         self.lobby(id, incarnation);
         self.begin_turn(id);
+    }
+
+    /// Runs an edge replica's call between two turns, and publishes its outcome. The checkers do not see its commits.
+    pub(crate) fn turn_at_once(
+        &mut self,
+        id: NodeId,
+        call: impl FnOnce(&mut Engine<SimDisk>, &mut TurnEnv<'_>) -> Option<TurnOutcome>,
+    ) -> Option<()> {
+        let node = self.nodes.get_mut(id)?;
+        let (now, signer) = (node.clock.read(self.now), node.author);
+        let process = node.process_mut()?;
+        kvdb_proto::internal::follow_site(&mut process.engine, process.machine.access());
+        let (signer, random) = (&signer, &mut || process.random.next());
+        let outcome = call(
+            &mut process.engine,
+            &mut TurnEnv {
+                now,
+                signer,
+                random,
+            },
+        )?;
+        process.events.turn(&process.engine, &outcome);
+        process.notify_watchers(&outcome);
+        self.after_engine(id);
+        self.begin_turn(id);
+        Some(())
     }
 
     /// Schedules the delivery of engine events, and a restart if the store is poisoned.

@@ -35,6 +35,9 @@ enum ReplicasCommand {
         /// Delete them instead; COUNT must be their number
         #[arg(long, value_name = "COUNT")]
         discard: Option<u64>,
+        /// Instead, the writes of other nodes that a restored fleet lacks
+        #[arg(long)]
+        others: bool,
         #[command(flatten)]
         client: ClientArgs,
     },
@@ -73,7 +76,11 @@ pub(super) fn replicas(args: &ReplicasArgs) -> Result<(), Failure> {
         None => return list(&args.show),
         Some(ReplicasCommand::List(show)) => return list(show),
         Some(ReplicasCommand::Grant(args)) => return grant(args),
-        Some(ReplicasCommand::Excluded { discard, client }) => return excluded(client, *discard),
+        Some(ReplicasCommand::Excluded {
+            discard,
+            others,
+            client,
+        }) => return excluded(client, *others, *discard),
         Some(ReplicasCommand::Remove { peer, yes, server }) => (peer, yes, server),
     };
     if !yes {
@@ -116,20 +123,29 @@ fn describe(grant: &Granted) -> String {
     )
 }
 
-fn excluded(args: &ClientArgs, discard: Option<u64>) -> Result<(), Failure> {
+fn excluded(args: &ClientArgs, others: bool, discard: Option<u64>) -> Result<(), Failure> {
     args.server.one()?;
     let (client, path) = (
         args.server.client()?,
         format!("/v1/replica/excluded/{}", args.db),
     );
+    // Older servers do not know the parameter.
+    let (kind, flag) = if others {
+        ("lost", "others=true&")
+    } else {
+        ("excluded", "")
+    };
     if let Some(count) = discard {
-        let left: ReplicaProgress =
-            post(&args.server, &format!("{path}/discard"), &Discard { count })?;
+        let left: ReplicaProgress = post(
+            &args.server,
+            &format!("{path}/discard?{flag}"),
+            &Discard { count },
+        )?;
         return print(left);
     }
     let mut count = 0;
     loop {
-        let page: ExcludedWrites = client.get_json(&format!("{path}?skip={count}"))?;
+        let page: ExcludedWrites = client.get_json(&format!("{path}?{flag}skip={count}"))?;
         if page.ops.is_empty() {
             break;
         }
@@ -138,7 +154,7 @@ fn excluded(args: &ClientArgs, discard: Option<u64>) -> Result<(), Failure> {
     }
     note(match count {
         0 => format!(
-            "no writes to {} are excluded; `kvdb status` names the databases that have any",
+            "no writes to {} are {kind}; `kvdb status` names the databases that have any",
             args.db
         ),
         _ => format!(

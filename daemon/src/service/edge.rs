@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crdt::internal::partition::is_partition;
-use hoarder::internal::{confirms, edge_of};
+use hoarder::internal::{confirms, edge_of, has_discarded};
 use hoarder::{ExcludedWrite, FleetError, NotSent, Replica};
 use kvdb::{DatabaseName, Dot, OpenDatabaseError};
 use kvdb_client::api;
@@ -45,6 +45,11 @@ pub(super) async fn describe(replica: &Replica) -> Result<ReplicaProgress, Probl
             .map(|(name, count)| (name.to_string(), count))
             .collect(),
         grant: edge.grant().map(super::replicas::describe),
+        lost_writes: backlog
+            .lost
+            .into_iter()
+            .map(|(name, count)| (name.to_string(), count))
+            .collect(),
         names: names.map(|(peer, name)| (peer.to_string(), name)).collect(),
         offline_seconds: backlog.offline_for.map(|it| it.as_secs()),
         unsent_writes: backlog.unsent,
@@ -69,6 +74,7 @@ pub(crate) async fn wait(caller: &Caller, timeout: Duration) -> Result<ReplicaPr
 pub(crate) async fn excluded(
     caller: &Caller,
     name: &DatabaseName,
+    others: bool,
     skip: u64,
 ) -> Result<ExcludedWrites, Problem> {
     let replica = replica(caller, Scope::Admin)?;
@@ -84,7 +90,12 @@ pub(crate) async fn excluded(
             ..BatchOp::default()
         }
     };
-    let page = replica.excluded(name, skip).await.map_err(unreadable)?;
+    let page = if others {
+        replica.lost(name, skip).await
+    } else {
+        replica.excluded(name, skip).await
+    };
+    let page = page.map_err(unreadable)?;
     Ok(ExcludedWrites {
         ops: page.into_iter().map(op).collect(),
     })
@@ -93,17 +104,24 @@ pub(crate) async fn excluded(
 pub(crate) async fn discard(
     caller: &Caller,
     name: &DatabaseName,
+    others: bool,
     count: u64,
 ) -> Result<ReplicaProgress, Problem> {
     let replica = replica(caller, Scope::Admin)?;
-    let matched = replica
-        .discard_excluded(name, count)
-        .await
-        .map_err(unreadable)?;
-    let progress = describe(replica).await?;
-    let found = progress.excluded_writes.get(name.as_str()).unwrap_or(&0);
+    let matched = if others {
+        replica.discard_lost(name, count).await
+    } else {
+        replica.discard_excluded(name, count).await
+    };
+    let (matched, progress) = (matched.map_err(unreadable)?, describe(replica).await?);
+    let (kind, counts) = if others {
+        ("lost", &progress.lost_writes)
+    } else {
+        ("excluded", &progress.excluded_writes)
+    };
+    let found = counts.get(name.as_str()).unwrap_or(&0);
     let detail = format!(
-        "the number of excluded writes to {name} is {found}, not {count}; nothing was discarded"
+        "the number of {kind} writes to {name} is {found}, not {count}; nothing was discarded"
     );
     matched
         .then_some(progress)
@@ -124,10 +142,7 @@ impl Service {
         name: &DatabaseName,
         dot: Dot,
     ) -> Result<(), Problem> {
-        let is_discarded = self
-            .edge
-            .get()
-            .is_some_and(|it| edge_of(it).has_discarded(dot));
+        let is_discarded = self.edge.get().is_some_and(|it| has_discarded(it, dot));
         if is_discarded && !self.replica(name).await?.merged().covers(&dot) {
             return Err(refused(format!(
                 "a rebase has reissued or excluded {dot}; run `kvdb wait` without a dot"
@@ -202,10 +217,16 @@ impl Service {
                 _ => None,
             })
         };
+        let not_ready = not_ready.map(str::to_owned).or_else(|| {
+            Some(format!(
+                "this replica is receiving its first copy of {}",
+                status.incomplete()?
+            ))
+        });
         Some(api::ReplicaStatus {
             databases: strings(status.databases.keys().filter(|it| !is_partition(it))),
             last_contact_seconds: status.last_contact.map(|at| at.elapsed().as_secs()),
-            not_ready: not_ready.map(str::to_owned),
+            not_ready,
             read_only: status.read_only,
             removed: status.removed,
         })

@@ -36,7 +36,9 @@ pub mod internal {
     pub use crate::registry::partitions::layouts;
     pub use crate::registry::replicas::{Grant, LastSync};
     pub use crate::replicas::edge::Edge;
-    pub use crate::replicas::schedule::{CopySample, Schedule};
+    pub use crate::replicas::hold::{HOLD_PROTOCOL, HOLD_TIME, LongPoll, PollReply};
+    pub use crate::replicas::machine::{CopyRecords, EdgeAction, EdgeMachine, EdgeObservation};
+    pub use crate::replicas::sample::{CopySample, Download};
     pub use crate::replicas::terms::{Report, Request, Response};
     pub use crate::sequencing::{Fault, Offer, Resolution, Round, Sequel, Ticket, Verdict};
     pub use crate::wire::ops::{decode_write, encode_write};

@@ -7,7 +7,11 @@ mod codec;
 pub(crate) mod edge;
 mod follower;
 mod health;
-pub(crate) mod schedule;
+pub(crate) mod hold;
+pub(crate) mod machine;
+mod poller;
+mod rebaser;
+pub(crate) mod sample;
 pub(crate) mod terms;
 #[cfg(test)]
 mod tests;

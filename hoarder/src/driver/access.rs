@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::StreamExt as _;
 use hoarder_proto::Moment;
-use hoarder_proto::internal::{Request, Response, respond_to_poll};
+use hoarder_proto::internal::{HOLD_PROTOCOL, LongPoll, Request, Response, respond_to_poll};
 use hoarder_proto::replicas::{POLL_INTERVAL, PROTOCOL, Standing};
 use kvdb::{Access, AccessRules, Multiaddr, Node, PeerId};
 use tokio::sync::{mpsc, oneshot};
-use tokio::task::{JoinHandle, JoinSet};
+use tokio::task::{AbortHandle, JoinSet};
 
 use super::{Driver, Event, polls};
 
@@ -47,10 +48,14 @@ impl Driver {
         });
     }
 
-    pub(super) fn polled(&mut self, peer: PeerId, request: &Request) -> Response {
+    /// `is_new` is `false` for a poll that this member holds.
+    pub(super) fn polled(&mut self, peer: PeerId, request: &Request, is_new: bool) -> Response {
         let standing = self.member.replica_polled(&peer, &request.poll);
-        let (controller, time) = (self.member.controller_mut(), self.node.time());
-        let mut response = respond_to_poll(controller, (peer, request.report), standing, time.0);
+        let (controller, time) = (
+            self.member.controller_mut(),
+            is_new.then(|| self.node.time().0),
+        );
+        let mut response = respond_to_poll(controller, (peer, request.report), standing, time);
         let Standing::Replica(assignment) = &mut response.standing else {
             return response;
         };
@@ -82,24 +87,74 @@ impl Driver {
 
 /// Serves each peer's newest poll, so that no peer can delay another.
 async fn serve(node: &Node, events: &mpsc::Sender<Event>) {
-    let Some(mut incoming) = node.streams().and_then(|it| it.accept_queued(PROTOCOL)) else {
+    let accept = |protocol| node.streams()?.accept_queued(protocol);
+    let Some((plain, long)) = accept(PROTOCOL).zip(accept(HOLD_PROTOCOL)) else {
         tracing::error!("{PROTOCOL} is already registered; this member cannot serve replicas");
         return;
     };
-    let mut running: BTreeMap<PeerId, JoinHandle<()>> = BTreeMap::new();
-    while let Some((peer, stream)) = incoming.next().await {
-        let events = events.clone();
-        let task = polls::POLL.respond(peer, stream, move |peer, poll| async move {
-            let poll = Request::decode(&poll).ok()?;
-            let (reply, standing) = oneshot::channel();
-            events.send(Event::Polled(peer, poll, reply)).await.ok()?;
-            Some(standing.await.ok()?.encode())
+    let mut incoming =
+        futures::stream::select(plain.map(|it| (it, false)), long.map(|it| (it, true)));
+    let (mut running, mut tasks) = (BTreeMap::<PeerId, AbortHandle>::new(), JoinSet::new());
+    while let Some(((peer, stream), is_long)) = incoming.next().await {
+        let (node, events) = (node.clone(), events.clone());
+        let exchange = if is_long {
+            polls::LONG_POLL
+        } else {
+            polls::POLL
+        };
+        let task = exchange.respond(peer, stream, move |peer, poll| async move {
+            if is_long {
+                return hold(&node, &events, peer, LongPoll::decode(&poll).ok()?).await;
+            }
+            Some(
+                ask(&events, peer, Request::decode(&poll).ok()?, true)
+                    .await?
+                    .encode(),
+            )
         });
+        while tasks.try_join_next().is_some() {}
         running.retain(|_, task| !task.is_finished());
-        if let Some(earlier) = running.insert(peer, tokio::spawn(task)) {
+        if let Some(earlier) = running.insert(peer, tasks.spawn(task)) {
             earlier.abort();
         }
     }
+}
+
+async fn ask(
+    events: &mpsc::Sender<Event>,
+    peer: PeerId,
+    request: Request,
+    is_new: bool,
+) -> Option<Response> {
+    let (reply, response) = oneshot::channel();
+    events
+        .send(Event::Polled(peer, request, is_new, reply))
+        .await
+        .ok()?;
+    response.await.ok()
+}
+
+/// Returns the reply to a long poll, once there is one; `None` if the replica disconnects first.
+async fn hold(
+    node: &Node,
+    events: &mpsc::Sender<Event>,
+    peer: PeerId,
+    mut poll: LongPoll,
+) -> Option<Bytes> {
+    let (began, mut is_new) = (super::now(), true);
+    while is_new || kvdb::internal::is_connected(node, &peer) {
+        let response = ask(events, peer, poll.request.clone(), is_new).await?;
+        match poll.reply(
+            response,
+            kvdb::internal::clock_of(node).offset(),
+            began.elapsed(),
+        ) {
+            Ok(reply) => return Some(reply.encode()),
+            Err(pause) => tokio::time::sleep(pause).await,
+        }
+        is_new = false;
+    }
+    None
 }
 
 /// Polls the members that are connected without a sync stream.

@@ -1,6 +1,8 @@
-//! Streams of `/kvdb/access/1`. Each side sends one message and closes its half.
+//! Streams of `/kvdb/access/`. Each side sends one message and closes its half.
 
-use hoarder_proto::internal::{Request, Response};
+use std::time::Duration;
+
+use hoarder_proto::internal::{HOLD_PROTOCOL, HOLD_TIME, LongPoll, PollReply, Request, Response};
 use hoarder_proto::replicas::{MAX_POLL_BYTES, MAX_STANDING_BYTES, POLL_TIMEOUT, PROTOCOL};
 use kvdb::internal::Exchange;
 use kvdb::{Node, PeerId};
@@ -11,6 +13,42 @@ pub(super) const POLL: Exchange = Exchange {
     response_bytes: MAX_STANDING_BYTES,
     timeout: POLL_TIMEOUT,
 };
+
+/// The time for the messages of a long poll, which may wait behind data on a slow link.
+const TRANSFER_TIME: Duration = Duration::from_secs(90);
+
+pub(super) const LONG_POLL: Exchange = Exchange {
+    protocol: HOLD_PROTOCOL,
+    timeout: HOLD_TIME.saturating_add(TRANSFER_TIME),
+    ..POLL
+};
+
+/// Sends a replica's poll in the newest form that the member knows. `may_predate_grants` also tries that of release 0.3.0.
+pub(crate) async fn long_poll(
+    node: &Node,
+    member: PeerId,
+    mut long: LongPoll,
+    may_predate_grants: bool,
+) -> Option<PollReply> {
+    let timeout = long.known.map_or(TRANSFER_TIME, |_| LONG_POLL.timeout);
+    let exchange = Exchange {
+        timeout,
+        ..LONG_POLL
+    };
+    if let Some(reply) = exchange
+        .try_call(&node.streams()?, member, &long.encode())
+        .await
+        .ok()?
+    {
+        return PollReply::decode(&reply).ok();
+    }
+    let mut response = poll(node, member, &long.request).await;
+    if response.is_none() && may_predate_grants {
+        long.request.report = None;
+        response = poll(node, member, &long.request).await;
+    }
+    response.map(PollReply::from)
+}
 
 /// Asks a member for this node's standing; `None` if it does not respond.
 pub(crate) async fn poll(node: &Node, member: PeerId, poll: &Request) -> Option<Response> {

@@ -4,15 +4,17 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
-use crdt::VersionVector;
 use crdt::internal::partition::base_name;
-use hoarder_proto::internal::{CopySample, Edge};
-use kvdb::internal::{EdgeCopy, Excluded};
-use kvdb::task::spawn_blocking;
-use kvdb::{Database, DatabaseName, Dot, ExcludedWrite, Node};
+use crdt::{VersionVector, View as _};
+use hoarder_proto::internal::CopyRecords;
+use kvdb::internal::{
+    Authors, CopyPhase, CopyRecord, EdgeCopy, EdgeStore, RebaseError, excluded_page, unsent_blocks,
+};
+use kvdb::{Database, DatabaseName, Dot, ExcludedWrite};
 use thiserror::Error;
 
-use super::Replica;
+use super::driver::delete_copy;
+use super::{Replica, ReplicaStatus};
 use crate::FleetError;
 use crate::driver::now;
 use crate::limits::RETRY_DELAY;
@@ -21,11 +23,12 @@ use crate::limits::RETRY_DELAY;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Backlog {
-    /// The commits of this replica and its site that remain to be sent. `None` while a database is being rebased or cannot be
-    /// read, and after removal.
+    /// The commits of this replica and its site that remain to be sent. `None` while a database cannot be read, and after removal.
     pub unsent: Option<u64>,
     /// The number of [excluded writes](Replica::excluded) in each database that has any.
     pub excluded: BTreeMap<DatabaseName, u64>,
+    /// The number of [lost writes](Replica::lost) in each database that has any.
+    pub lost: BTreeMap<DatabaseName, u64>,
     /// The time since a member last responded, or since the start; `None` while online.
     pub offline_for: Option<Duration>,
 }
@@ -61,50 +64,24 @@ pub(super) enum Evidence {
     Live,
 }
 
-/// Finds what is confirmed and unsent.
-pub(super) async fn measure(
-    node: &Node,
-    edge: &Edge,
-    database: &Database,
-    evidence: Evidence,
-) -> CopySample {
-    let copy = EdgeCopy::new(database, node.data_dir());
-    let acknowledged = match evidence {
-        Evidence::Saved => copy.acknowledged().await,
-        Evidence::Live => node.durable(database.id()).await.into_iter().collect(),
-    };
-    let confirmed = edge.quorum(database.name()).confirmed(&acknowledged);
-    let unsent = copy
-        .unsent(&confirmed, edge.site_keys(node.peer_id()))
-        .await;
-    CopySample {
-        confirmed,
-        unsent: unsent.ok().flatten(),
-        ..CopySample::default()
+fn counts(records: &CopyRecords, authors: Authors) -> BTreeMap<DatabaseName, u64> {
+    let mut counts = BTreeMap::new();
+    for record in records.values().filter(|it| it.count(authors) > 0) {
+        *counts.entry(base_name(&record.name)).or_default() += record.count(authors);
     }
-}
-
-pub(super) async fn with_excluded<T: Send + 'static>(
-    node: &Node,
-    call: impl FnOnce(&Excluded) -> io::Result<T> + Send + 'static,
-) -> io::Result<T> {
-    let excluded = Excluded::of(node.data_dir());
-    spawn_blocking(move || call(&excluded)).await?
+    counts
 }
 
 /// Waits until the fleet has confirmed one write, and returns whether it has.
 pub async fn confirms(replica: &Replica, database: &Database, dot: Dot, timeout: Duration) -> bool {
-    let (_waiting, began) = (replica.waiters.subscribe(), now());
+    let (_waiting, began) = (replica.signals.wait(), now());
     loop {
-        let sample = measure(
-            &replica.node,
-            &replica.status().edge,
-            database,
-            Evidence::Live,
-        )
-        .await;
-        if sample.confirmed.covers(&dot) || began.elapsed() >= timeout {
-            return sample.confirmed.covers(&dot);
+        let is_confirmed = replica
+            .confirmed(database, Evidence::Live)
+            .await
+            .covers(&dot);
+        if is_confirmed || began.elapsed() >= timeout {
+            return is_confirmed;
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }
@@ -118,10 +95,45 @@ fn commits(confirmed: &VersionVector, unsent: &VersionVector) -> u64 {
 }
 
 impl Replica {
+    fn store(&self) -> EdgeStore {
+        EdgeStore(self.node.clone())
+    }
+
+    async fn confirmed(&self, database: &Database, evidence: Evidence) -> VersionVector {
+        let sessions = self.store().sessions(database.id()).await;
+        let acknowledged = match evidence {
+            Evidence::Saved => sessions.acknowledged,
+            Evidence::Live => sessions
+                .open
+                .into_iter()
+                .map(|(peer, it)| (peer, it.0))
+                .collect(),
+        };
+        self.status()
+            .edge
+            .quorum(database.name())
+            .confirmed(&acknowledged)
+    }
+
+    /// The confirmed blocks, and the site's latest beyond them.
+    async fn measure(
+        &self,
+        database: &Database,
+        evidence: Evidence,
+    ) -> Option<(VersionVector, VersionVector)> {
+        let (confirmed, database) = (self.confirmed(database, evidence).await, database.clone());
+        let site = self.status().records.get(&database.id())?.site.clone();
+        let measure = EdgeCopy::new(&database).whole_view(move |view| {
+            let unsent = unsent_blocks(&view.state()?, &confirmed, &site);
+            Ok((confirmed, unsent))
+        });
+        measure.await.ok()
+    }
+
     /// One database's part of [`Backlog::unsent`].
     pub(crate) async fn unsent(&self, database: &Database) -> Option<u64> {
-        let sample = measure(&self.node, &self.status().edge, database, Evidence::Saved).await;
-        Some(commits(&sample.confirmed, &sample.unsent?))
+        let (confirmed, unsent) = self.measure(database, Evidence::Saved).await?;
+        Some(commits(&confirmed, &unsent))
     }
 
     /// `None` unless every copy is known.
@@ -133,11 +145,17 @@ impl Replica {
         for opened in status.databases.into_values() {
             if !matches!(opened, Err(FleetError::NoDatabase)) {
                 let database = opened.ok()?;
-                let sample = measure(&self.node, &status.edge, &database, evidence).await;
-                samples.push((database, sample.confirmed, sample.unsent?));
+                let (confirmed, unsent) = self.measure(&database, evidence).await?;
+                samples.push((database, confirmed, unsent));
             }
         }
-        (!status.removed && !status.edge.is_joining()).then_some(samples)
+        // A copy that has just left the grant has yet to list its writes.
+        let unlisted = status
+            .records
+            .values()
+            .filter(|it| matches!(it.phase, CopyPhase::Granted | CopyPhase::Unconfirmed));
+        (!status.removed && !status.edge.is_joining() && unlisted.count() == samples.len())
+            .then_some(samples)
     }
 
     /// Counts the writes that the fleet has not confirmed.
@@ -146,30 +164,36 @@ impl Replica {
     /// The data directory cannot be read.
     pub async fn backlog(&self) -> io::Result<Backlog> {
         let count = |(_, confirmed, unsent): &(_, _, _)| commits(confirmed, unsent);
+        let records = self.store().records().await.map_err(io::Error::other)?;
         Ok(Backlog {
             unsent: self
                 .samples(Evidence::Saved)
                 .await
                 .map(|all| all.iter().map(count).sum()),
-            excluded: with_excluded(&self.node, Excluded::counts).await?,
+            excluded: counts(&records, Authors::Site),
+            lost: counts(&records, Authors::Others),
             offline_for: self.status().offline_since.map(|at| at.elapsed()),
         })
     }
 
     /// Waits until a write quorum has every earlier write on disk, including those that came from the site's other replicas. The
-    /// quorum must be reachable, even if it has confirmed them before.
+    /// quorum must be reachable, even if it has confirmed them before, and the first copy must have arrived.
     ///
     /// # Errors
     /// See [`NotSent`].
     pub async fn sent(&self, timeout: Duration) -> Result<(), NotSent> {
-        let (_waiting, began, mut marks) = (self.waiters.subscribe(), now(), BTreeMap::new());
+        let (_waiting, began, mut marks) = (self.signals.wait(), now(), BTreeMap::new());
         while !self.status().removed {
-            let settled = self.status().settled;
+            let ReplicaStatus {
+                settled, records, ..
+            } = self.status();
             let samples = self.samples(Evidence::Live).await;
-            let mut is_sent = samples.is_some();
+            let mut is_sent = samples.is_some() && self.status().incomplete().is_none();
             for (database, confirmed, unsent) in samples.into_iter().flatten() {
                 // A held delete is an earlier write too, but gets its dot only when its value has arrived.
-                if EdgeCopy::new(&database, self.node.data_dir()).holds_deletes()
+                if records
+                    .get(&database.id())
+                    .is_none_or(|it| it.holds_deletes)
                     && settled.get(&database.id()).is_none_or(|at| *at < began)
                 {
                     marks.remove(&database.id());
@@ -183,10 +207,12 @@ impl Replica {
                 }
                 is_sent &= confirmed.dominates(mark);
             }
-            if is_sent {
-                let excluded = with_excluded(&self.node, Excluded::counts)
-                    .await?
-                    .pop_first();
+            // A rebase may have ended since the last status.
+            if is_sent
+                && let stored = self.store().records().await.map_err(io::Error::other)?
+                && stored == *records
+            {
+                let excluded = counts(&stored, Authors::Site).pop_first();
                 return excluded.map_or(Ok(()), |(name, _)| Err(NotSent::Excluded(name)));
             }
             if began.elapsed() >= timeout {
@@ -201,39 +227,93 @@ impl Replica {
     /// the first `skip`, and is empty at the end.
     ///
     /// # Errors
-    /// Their files cannot be read.
+    /// The store cannot be read.
     pub async fn excluded(
         &self,
         database: &DatabaseName,
         skip: u64,
     ) -> io::Result<Vec<ExcludedWrite>> {
-        let name = database.clone();
-        with_excluded(&self.node, move |it| it.page(&name, skip)).await
+        self.page(database, Authors::Site, skip).await
+    }
+
+    /// As [`Self::excluded`], for other nodes' writes that this replica had and a restored fleet lacks. Each leaves the list when the
+    /// fleet regains it.
+    ///
+    /// # Errors
+    /// The store cannot be read.
+    pub async fn lost(&self, database: &DatabaseName, skip: u64) -> io::Result<Vec<ExcludedWrite>> {
+        self.page(database, Authors::Others, skip).await
     }
 
     /// Deletes a database's excluded writes if there are exactly `count`, and returns whether there were. If the database has left
-    /// the grant with unsent writes, this deletes its local copy too.
+    /// the grant, this deletes its local copy too.
     ///
     /// # Errors
-    /// Their files cannot be deleted.
+    /// The store cannot be written.
     pub async fn discard_excluded(&self, database: &DatabaseName, count: u64) -> io::Result<bool> {
-        let name = database.clone();
-        let in_copy = move |it: &Excluded| {
-            Ok(it.counts()?.get(&name) == Some(&count) && it.are_in_copy(&name)?)
-        };
-        if with_excluded(&self.node, in_copy).await? {
-            let copies = self.node.databases().map_err(io::Error::other)?;
-            for copy in copies.iter().filter(|it| base_name(&it.name) == *database) {
-                if !self.status().edge.is_revoked(&copy.id) {
-                    return Ok(false);
-                }
-                self.node
-                    .remove_copy(&copy.name, copy.generation)
-                    .await
-                    .map_err(io::Error::other)?;
+        self.discard(database, Authors::Site, count)
+            .await
+            .map_err(io::Error::other)
+    }
+
+    /// The same for [lost writes](Self::lost). The copy stays.
+    ///
+    /// # Errors
+    /// The store cannot be written.
+    pub async fn discard_lost(&self, database: &DatabaseName, count: u64) -> io::Result<bool> {
+        self.discard(database, Authors::Others, count)
+            .await
+            .map_err(io::Error::other)
+    }
+
+    /// The records of all partitions and generations of a name.
+    async fn records_of(&self, database: &DatabaseName) -> Result<Vec<CopyRecord>, RebaseError> {
+        let all = self.store().records().await?.into_values();
+        Ok(all
+            .filter(|it| it.name == *database || base_name(&it.name) == *database)
+            .collect())
+    }
+
+    async fn page(
+        &self,
+        database: &DatabaseName,
+        authors: Authors,
+        skip: u64,
+    ) -> io::Result<Vec<ExcludedWrite>> {
+        let _unchanged = self.signals.records.lock().await;
+        let (copies, store) = (
+            self.records_of(database).await.map_err(io::Error::other)?,
+            self.store(),
+        );
+        let page = store.with(move |records| Ok(excluded_page(records, &copies, authors, skip)));
+        page.await.map_err(io::Error::other)?
+    }
+
+    async fn discard(
+        &self,
+        database: &DatabaseName,
+        authors: Authors,
+        count: u64,
+    ) -> Result<bool, RebaseError> {
+        let _exclusive = self.signals.records.lock().await;
+        let (copies, store) = (self.records_of(database).await?, self.store());
+        if copies.iter().map(|it| it.count(authors)).sum::<u64>() != count {
+            return Ok(false);
+        }
+        for mut record in copies {
+            match authors {
+                Authors::Site => record.excluded = 0,
+                Authors::Others => record.lost = 0,
+            }
+            if authors == Authors::Site
+                && matches!(record.phase, CopyPhase::Revoked(_) | CopyPhase::Unlisted(_))
+            {
+                delete_copy(&store, record).await?;
+            } else {
+                store.store(record).await?;
             }
         }
-        let name = database.clone();
-        with_excluded(&self.node, move |it| it.discard(&name, count)).await
+        self.signals.hurry.notify_one();
+        store.erase().await.map(|()| true)
     }
 }

@@ -1,49 +1,43 @@
-//! Drives an [`Edge`] and its [`Schedule`]: polls members, saves the state, and opens, drops and rebases databases.
+//! Drives an [`EdgeMachine`]: observes the node, performs the actions, and publishes the status.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use crdt::{Backoff, VersionVector};
-use futures::future::join_all;
-use hoarder_proto::internal::{CopySample, Edge, Request, Response, Schedule};
-use hoarder_proto::replicas::{POLL_INTERVAL, Poll};
-use kvdb::health::{Reason, Subject};
-use kvdb::internal::{EdgeCopy, Excluded, HeldDeletes, RebaseError};
-use kvdb::task::spawn_blocking;
-use kvdb::{
-    Access, Database, DatabaseId, DatabaseName, Dot, DropError, Multiaddr, Node, PeerId, PeerStatus,
+use hoarder_proto::internal::{
+    CopyRecords, CopySample, EdgeAction, EdgeMachine, EdgeObservation, LongPoll, PollReply,
 };
-use tokio::sync::{Notify, watch};
-use tokio::task::JoinSet;
+use kvdb::health::{Reason, Subject};
+use kvdb::internal::{
+    CopyPhase, CopyRecord, EdgeCopy, EdgeStore, HeldDeletes, RebaseError, clock_of,
+};
+use kvdb::task::spawn_blocking;
+use kvdb::{Access, Database, DatabaseId, DatabaseName, DropError, Multiaddr, Node, PeerId};
+use tokio::sync::watch;
+use tokio::task::{AbortHandle, JoinSet};
 
-use super::backlog::{Evidence, measure, with_excluded};
-use super::{ReplicaStatus, state};
+use super::{ReplicaStatus, Signals, state};
 use crate::FleetError;
 use crate::driver::{now, polls};
-use crate::limits::RETRY_DELAY;
-
-/// A copy, and the blocks that its rebase has discarded.
-type Rebased = Result<(EdgeCopy, Vec<Dot>), RebaseError>;
 
 pub(super) struct Driver {
     node: Node,
+    store: EdgeStore,
     directory: PathBuf,
-    edge: Edge,
-    /// The contents of the state file.
-    saved: Vec<u8>,
-    schedule: Schedule,
-    rebase: JoinSet<Rebased>,
-    excluded: BTreeMap<DatabaseName, u64>,
-    /// The last result of `release_deletes` for each copy; `None` after a failure.
-    held: BTreeMap<DatabaseId, Option<HeldDeletes>>,
+    machine: EdgeMachine,
+    /// The granted copies, or why they cannot be used.
+    copies: BTreeMap<DatabaseId, Result<Database, String>>,
+    /// The last result of `release_deletes` for each copy.
+    held: BTreeMap<DatabaseId, HeldDeletes>,
     targets: BTreeMap<PeerId, Vec<Multiaddr>>,
+    polls: JoinSet<(PeerId, Option<PollReply>)>,
+    open_polls: BTreeMap<PeerId, AbortHandle>,
+    /// The errors of the last plan, which are not logged again.
+    errors: BTreeSet<String>,
     started: Instant,
-    /// When the last poll began.
-    polled_at: Duration,
     status: watch::Sender<ReplicaStatus>,
-    waiters: watch::Sender<()>,
+    signals: Arc<Signals>,
 }
 
 impl Driver {
@@ -51,114 +45,228 @@ impl Driver {
         node: Node,
         directory: PathBuf,
         status: watch::Sender<ReplicaStatus>,
-        waiters: watch::Sender<()>,
+        signals: Arc<Signals>,
     ) -> Result<Self, String> {
         node.streams().ok_or("a replica needs a network")?;
-        let edge = state::load(&directory)?;
-        state::repair(&directory, &edge);
-        // The site must wait until an interrupted rebase is complete.
-        node.set_access(edge.follower().rules()).await;
+        let mut edge = state::load(&directory)?;
+        let migrated = state::migrate(&node, &directory, &mut edge).await;
+        migrated.map_err(|error| format!("cannot load the replica's records: {error}"))?;
         let mut driver = Self {
+            machine: EdgeMachine::new(node.peer_id(), edge),
+            store: EdgeStore(node.clone()),
             node,
             directory,
-            saved: edge.encode_file(),
-            edge,
-            schedule: Schedule::default(),
-            rebase: JoinSet::new(),
-            excluded: BTreeMap::new(),
+            copies: BTreeMap::new(),
             held: BTreeMap::new(),
             targets: BTreeMap::new(),
+            polls: JoinSet::new(),
+            open_polls: BTreeMap::new(),
+            errors: BTreeSet::new(),
             started: now(),
-            polled_at: Duration::ZERO,
             status,
-            waiters,
+            signals,
         };
-        driver.publish().await;
-        driver.set_access(&driver.edge).await;
-        if driver.edge.is_joining() {
-            // A restored fleet has lost what it once acknowledged.
-            join_all(driver.databases().iter().map(Database::forget_absent_peers)).await;
-        }
+        driver.step().await.map_err(|it| it.to_string())?;
         Ok(driver)
     }
 
-    pub(super) async fn run(mut self, stop: Arc<Notify>) {
-        let mut pause = Backoff::new(RETRY_DELAY, POLL_INTERVAL);
-        let mut failing = false;
+    pub(super) async fn run(mut self) {
+        let (signals, status) = (Arc::clone(&self.signals), self.status.clone());
         loop {
-            self.connect().await;
-            let status = self.status.clone();
-            let round = async {
-                tokio::select! {
-                    () = tokio::time::sleep(pause.next_delay()) => {}
-                    Some(ended) = self.rebase.join_next() => {
-                        self.rebased(ended.unwrap_or_else(|error| Err(error.into()))).await;
-                        pause.reset();
+            tokio::select! {
+                () = tokio::time::sleep(self.machine.pause()) => {}
+                () = signals.hurry.notified() => self.machine.hurry(),
+                Some(ended) = self.polls.join_next_with_id() => {
+                    let Ok((task, (member, reply))) = ended else { continue };
+                    if self.open_polls.get(&member).is_some_and(|it| it.id() == task) {
+                        if let Some(offset) = reply.as_ref().and_then(|it| it.offset) {
+                            clock_of(&self.node).set_offset(offset);
+                        }
+                        self.machine.responded(member, reply, self.started.elapsed());
                     }
                 }
-                self.observe().await;
-                self.poll().await
-            };
-            let responses = tokio::select! {
-                responses = round => responses,
-                () = stop.notified() => return self.rebase.shutdown().await,
+                () = signals.stop.notified() => return,
                 () = status.closed() => return,
-            };
-            let applied = self.apply(&responses).await;
-            if !std::mem::replace(&mut failing, applied.is_err())
-                && let Err(error) = applied
+            }
+            if let Err(error) = self.step().await
+                && self.errors.insert(error.to_string())
             {
-                tracing::error!(%error, "cannot store the fleet's changes; retrying");
+                tracing::error!(%error, "cannot read the replica's records; retrying");
             }
-            self.publish().await;
-            // A saved grant may be out of date.
-            if self.is_online() {
-                self.release_deletes().await;
-            }
-            for (member, response) in &responses {
-                if let Some(database) = self.schedule.responded(*member, response) {
-                    self.start_rebase(database, *member).await;
-                }
-            }
-            self.forget_former_holders().await;
         }
     }
 
-    fn databases(&self) -> Vec<Database> {
-        self.status
-            .borrow()
-            .databases
-            .values()
-            .flatten()
-            .cloned()
-            .collect()
+    async fn step(&mut self) -> Result<(), RebaseError> {
+        let signals = Arc::clone(&self.signals);
+        let _records = signals.records.lock().await;
+        let seen = self.observe().await?;
+        let (mut errors, mut may_save) = (BTreeSet::new(), true);
+        for action in self.machine.plan(&seen, self.started.elapsed()) {
+            let blocks_save = matches!(
+                action,
+                EdgeAction::Store(_) | EdgeAction::Drop(..) | EdgeAction::Revoke { .. }
+            );
+            if (may_save || !matches!(action, EdgeAction::Save(_)))
+                && let Err(error) = self.perform(action, &seen.records).await
+            {
+                may_save &= !blocks_save;
+                errors.insert(error.to_string());
+            }
+        }
+        for error in errors.difference(&self.errors) {
+            tracing::error!(%error, "cannot follow the fleet; retrying");
+        }
+        self.errors = errors;
+        self.publish(self.store.records().await?);
+        Ok(())
     }
 
-    fn copy(&self, database: &Database) -> EdgeCopy {
-        EdgeCopy::new(database, self.node.data_dir())
+    fn members(&self) -> impl Iterator<Item = kvdb::PeerStatus> {
+        let peers = self.node.peers().into_iter();
+        peers.filter(|it| self.node.access(&it.peer) == Access::Member)
     }
 
-    fn members(&self) -> impl Iterator<Item = PeerStatus> {
-        self.node
-            .peers()
-            .into_iter()
-            .filter(|it| self.node.access(&it.peer) == Access::Member)
+    async fn observe(&mut self) -> Result<EdgeObservation, RebaseError> {
+        let (edge, me) = (Arc::new(self.machine.edge().clone()), self.node.peer_id());
+        let granted = edge
+            .follower()
+            .databases()
+            .map(|(name, it)| DatabaseId::of(name, it));
+        let granted: BTreeSet<_> = granted.collect();
+        self.copies
+            .retain(|id, it| granted.contains(id) && it.as_ref().is_ok_and(|it| !it.is_closed()));
+        let (records, mut samples) = (self.store.records().await?, BTreeMap::new());
+        for (id, database) in &self.copies {
+            let (Ok(database), Some(record)) = (database, records.get(id).cloned()) else {
+                continue;
+            };
+            let (copy, edge, sessions) = (
+                EdgeCopy::new(database),
+                Arc::clone(&edge),
+                self.store.sessions(*id).await,
+            );
+            let is_built = sessions.is_downloading && copy.is_built().await;
+            let sample = copy.view(move |view| {
+                CopySample::of((&edge, &me), &record, (sessions, is_built), view)
+            });
+            // The store reports its own failures.
+            samples.extend(sample.await.ok().map(|it| (*id, it)));
+        }
+        Ok(EdgeObservation {
+            members: self.members().map(|it| it.peer).collect(),
+            records,
+            samples,
+            is_awaited: self.signals.waiters.receiver_count() > 0,
+        })
     }
 
-    fn is_online(&self) -> bool {
-        self.edge.follower().last_contact() >= Some(self.polled_at)
-            && self.members().next().is_some()
+    async fn perform(
+        &mut self,
+        action: EdgeAction,
+        records: &CopyRecords,
+    ) -> Result<(), RebaseError> {
+        match action {
+            EdgeAction::SetAccess(rules) => self.node.set_access(rules).await,
+            EdgeAction::Connect(targets) => self.connect(targets).await,
+            EdgeAction::Poll(member, poll) => self.poll(member, poll),
+            EdgeAction::Store(record) => self.store.store(record).await?,
+            EdgeAction::Open(name, generation) => {
+                let opened = self.open(&name, generation).await;
+                self.copies
+                    .insert(DatabaseId::of(&name, generation), opened);
+            }
+            EdgeAction::Drop(name, generation) => {
+                match self.node.drop_generation(&name, generation).await {
+                    Ok(()) => {
+                        tracing::warn!(%name, "the fleet dropped the database; deleted the local copy")
+                    }
+                    Err(DropError::NotFound(_)) => {}
+                    Err(error) => return Err(error.into()),
+                }
+                if let Some(record) = records.get(&DatabaseId::of(&name, generation)) {
+                    delete_copy(&self.store, record.clone()).await?;
+                }
+                self.machine.dropped(name, generation);
+            }
+            EdgeAction::Revoke {
+                mut record,
+                quorum,
+                frees,
+            } => {
+                if !self.node.databases()?.iter().any(|it| it.id == record.id()) {
+                    return delete_copy(&self.store, record).await;
+                }
+                let sent = quorum.confirmed(&self.store.sessions(record.id()).await.acknowledged);
+                record = self.copy(&record).await?.revoke(record, sent).await?;
+                if frees && record.phase == CopyPhase::Leaving {
+                    tracing::info!(database = %record.name, "deleting a copy that has left the grant");
+                    delete_copy(&self.store, record).await?;
+                }
+            }
+            EdgeAction::Save(file) => {
+                let directory = self.directory.clone();
+                let write = move || state::write(&directory, &file).map(|()| file);
+                self.machine.saved(spawn_blocking(write).await??);
+            }
+            EdgeAction::Download(database, holder) => self.store.download(database, holder).await,
+            EdgeAction::Switch(record, plan) => {
+                let (id, is_new) = (record.id(), plan.is_some());
+                self.held.remove(&id);
+                let switched = async { self.copy(&record).await?.switch(plan).await }.await;
+                let switched = switched
+                    .map_err(|error| format!("the rebase of {} failed: {error}", record.name));
+                if !is_new {
+                    self.copies
+                        .extend(switched.clone().err().map(|cause| (id, Err(cause))));
+                } else if let Some(next) =
+                    self.machine
+                        .switched(id, switched.is_ok(), self.started.elapsed())
+                {
+                    Box::pin(self.perform(next, records)).await?;
+                }
+                switched?;
+                tracing::info!(database = %record.name, "rebase complete");
+            }
+            EdgeAction::ReleaseDeletes(id) => {
+                let copy = self
+                    .copy(records.get(&id).ok_or("the copy has no record")?)
+                    .await?;
+                let held = copy.release_deletes(self.held.remove(&id)).await?;
+                self.machine.released(&id, held.is_settled());
+                self.held.insert(id, held);
+            }
+            EdgeAction::DropRegained(record) => {
+                self.copy(&record).await?.drop_regained(record).await?
+            }
+            EdgeAction::Forget(database, peer) => self.store.forget(database, peer).await,
+        }
+        Ok(())
     }
 
-    async fn set_access(&self, edge: &Edge) {
-        self.node
-            .set_access(edge.rules(&self.node.peer_id(), self.schedule.rebasing()))
-            .await;
+    async fn copy(&self, record: &CopyRecord) -> Result<EdgeCopy, RebaseError> {
+        Ok(EdgeCopy::new(
+            &self
+                .node
+                .database_at(&record.name, record.generation)
+                .await?,
+        ))
     }
 
-    async fn connect(&mut self) {
-        let mut targets = self.edge.targets(self.started.elapsed());
-        targets.extend(self.edge.site());
+    async fn open(&self, name: &DatabaseName, generation: u64) -> Result<Database, String> {
+        if kvdb::internal::Partitions(&self.node)
+            .conflicts_with(name)
+            .await
+        {
+            return Err(format!(
+                "cannot sync {name}: the local database has other partitioning; export it, and join again with an empty data directory"
+            ));
+        }
+        self.node.database_at(name, generation).await.map_err(|error| {
+            format!("cannot open generation {generation} of {name}: {error}; repair the local copy, or join again with an empty data directory")
+        })
+    }
+
+    async fn connect(&mut self, targets: BTreeMap<PeerId, Vec<Multiaddr>>) {
         for (peer, addresses) in &targets {
             if self.targets.remove(peer).as_ref() != Some(addresses) {
                 self.node.keep_connected(*peer, addresses.clone()).await;
@@ -169,318 +277,72 @@ impl Driver {
         }
     }
 
-    async fn observe(&mut self) {
-        let mut samples = BTreeMap::new();
-        for (name, generation) in self.edge.follower().databases() {
-            let opened = self.status.borrow().databases.get(name).cloned();
-            let sample = match opened {
-                Some(Ok(database)) => self.sample(&database).await,
-                _ => CopySample::default(),
-            };
-            samples.insert(DatabaseId::of(name, generation), sample);
-        }
-        self.schedule.observe(samples, self.started.elapsed());
-        if let Ok(counts) = with_excluded(&self.node, Excluded::counts).await {
-            self.excluded = counts;
-        }
-    }
-
-    async fn sample(&self, database: &Database) -> CopySample {
-        let (id, name) = (database.id(), database.name());
-        let (mut sample, quorum) = (
-            measure(&self.node, &self.edge, database, Evidence::Saved).await,
-            self.edge.quorum(name),
-        );
-        let holders: Vec<_> = self
-            .members()
-            .filter(|it| quorum.includes(&it.peer))
-            .collect();
-        let mut sessions = holders
-            .iter()
-            .flat_map(|it| &it.databases)
-            .filter(|it| it.database == id);
-        sample.has_caught_up =
-            self.is_online() && !holders.is_empty() && sessions.all(|it| it.synced);
-        if let Some(scope) = self
-            .edge
-            .grant()
-            .and_then(|it| it.scope(&self.node.peer_id(), name))
-            && let Some((holder, fleet)) = quorum.base(self.node.durable(id).await)
-        {
-            sample.base = Some(holder);
-            sample.obstacles = self
-                .copy(database)
-                .obstacles(fleet, scope)
-                .await
-                .unwrap_or_default();
-        }
-        sample
-    }
-
-    async fn poll(&mut self) -> Vec<(PeerId, Response)> {
-        let (now, is_awaited) = (self.started.elapsed(), self.waiters.receiver_count() > 0);
-        let is_due = now + POLL_INTERVAL > self.polled_at + self.edge.interval();
-        if !(is_due || is_awaited || self.schedule.is_urgent()) && self.is_online() {
-            return Vec::new();
-        }
-        self.polled_at = now;
-        // An acknowledgement needs a session, and a holder reopens an idle database only if the hashes differ.
-        let hash = |it: &Database| {
-            let wakes = is_awaited || self.schedule.is_sending(&it.id());
-            (it.id(), if wakes { [0; 32] } else { it.merged().hash() })
+    fn poll(&mut self, member: PeerId, poll: LongPoll) {
+        let (node, edge) = (self.node.clone(), self.machine.edge());
+        let may_predate_grants = edge.grant().is_none() || edge.is_joining();
+        let task = async move {
+            (
+                member,
+                polls::long_poll(&node, member, poll, may_predate_grants).await,
+            )
         };
-        let poll = Poll(self.databases().iter().map(hash).collect());
-        let members = self
-            .members()
-            .filter(|it| self.targets.contains_key(&it.peer));
-        let polls: Vec<_> = members
-            .map(|it| self.poll_one(it.peer, poll.clone()))
-            .collect();
-        join_all(polls).await.into_iter().flatten().collect()
-    }
-
-    async fn poll_one(&self, member: PeerId, poll: Poll) -> Option<(PeerId, Response)> {
-        let report = Some(self.schedule.report(member, self.excluded.values().sum()));
-        let mut request = Request { poll, report };
-        let mut response = polls::poll(&self.node, member, &request).await;
-        if response.is_none() && (self.edge.grant().is_none() || self.edge.is_joining()) {
-            // The member may run 0.3.0.
-            request.report = None;
-            response = polls::poll(&self.node, member, &request).await;
-        }
-        Some((member, response?))
-    }
-
-    /// Advances the state only once its consequences and the state itself are on disk, so that a crash or failure repeats them.
-    async fn apply(&mut self, responses: &[(PeerId, Response)]) -> Result<(), RebaseError> {
-        let (mut next, mut dropped) = (self.edge.clone(), Vec::new());
-        for (member, response) in responses {
-            dropped.extend(next.receive(*member, response.clone(), self.started.elapsed()));
-        }
-        let file = next.encode_file();
-        if file != self.saved {
-            self.set_access(&next).await;
-            for (name, generation) in dropped {
-                match self.node.drop_generation(&name, generation).await {
-                    Ok(()) => {
-                        tracing::warn!(%name, "the fleet dropped the database; deleted the local copy");
-                    }
-                    Err(DropError::NotFound(_)) => {}
-                    Err(error) => return Err(error.into()),
-                }
-            }
-            self.exclude_revoked(&next).await?;
-            let (directory, edge) = (self.directory.clone(), next.clone());
-            spawn_blocking(move || state::save(&directory, &edge)).await??;
-        }
-        (self.edge, self.saved) = (next, file);
-        Ok(())
-    }
-
-    /// Sets aside the site's unconfirmed writes to the databases that it can no longer send.
-    async fn exclude_revoked(&self, next: &Edge) -> Result<(), RebaseError> {
-        for copy in self.node.databases()? {
-            if !next.excludes_anew(&self.edge, &copy.id) {
-                continue;
-            }
-            let database = self.node.database_at(&copy.name, copy.generation).await?;
-            let mut sent = VersionVector::default();
-            if !self.edge.is_joining() {
-                sent = measure(&self.node, &self.edge, &database, Evidence::Saved)
-                    .await
-                    .confirmed;
-            }
-            let site = self.edge.site_keys(self.node.peer_id());
-            self.copy(&database).exclude_unsent(sent, site).await?;
-        }
-        Ok(())
-    }
-
-    fn has_synced_with_quorum(&self, database: &Database) -> bool {
-        let quorum = self.edge.quorum(database.name());
-        let holders = self.members().filter(|it| quorum.includes(&it.peer));
-        let synced = holders
-            .flat_map(|it| it.databases)
-            .filter(|it| it.database == database.id() && it.synced);
-        quorum.is_met_by(synced.count())
-    }
-
-    async fn release_deletes(&mut self) {
-        let (mut before, mut settled) = (std::mem::take(&mut self.held), BTreeMap::new());
-        for database in self.databases() {
-            let id = database.id();
-            if self.schedule.rebasing() == Some(id) {
-                continue;
-            }
-            let last = before.remove(&id);
-            let was_failing = matches!(last, Some(None));
-            let synced_at = self.has_synced_with_quorum(&database).then(now);
-            let held = self.copy(&database).release_deletes(last.flatten()).await;
-            if !was_failing && let Err(error) = &held {
-                tracing::error!(database = %database.name(), %error, "cannot apply the deletes that a rebase has held; retrying");
-            }
-            if held.as_ref().is_ok_and(HeldDeletes::is_settled) {
-                settled.extend(synced_at.map(|at| (id, at)));
-            }
-            self.held.insert(id, held.ok());
-        }
-        self.status.send_modify(|it| it.settled = settled);
-    }
-
-    async fn start_rebase(&mut self, id: DatabaseId, holder: PeerId) {
-        let database = self.databases().into_iter().find(|it| it.id() == id);
-        let scope = database
-            .as_ref()
-            .and_then(|it| self.edge.grant()?.scope(&self.node.peer_id(), it.name()));
-        let Some((database, scope)) = database.zip(scope) else {
-            return self.rebased(Err("the grant has changed".into())).await;
-        };
-        tracing::warn!(database = %database.name(), "the fleet cannot take this copy's history; rebasing it");
-        self.set_access(&self.edge).await;
-        let (copy, site) = (
-            self.copy(&database),
-            self.edge.site_keys(self.node.peer_id()),
-        );
-        self.rebase
-            .spawn(async move { copy.rebase(holder, scope, site).await.map(|it| (copy, it)) });
-    }
-
-    /// Saves the discarded blocks first, or after a restart the site would bring them back.
-    async fn conclude(&mut self, rebased: Rebased) -> Result<(), RebaseError> {
-        self.held.clear();
-        let (copy, discarded) = rebased?;
-        self.edge.rebased(discarded);
-        let (directory, edge) = (self.directory.clone(), self.edge.clone());
-        spawn_blocking(move || state::save(&directory, &edge)).await??;
-        copy.conclude().await
-    }
-
-    async fn rebased(&mut self, rebased: Rebased) {
-        let outcome = self.conclude(rebased).await;
-        self.schedule
-            .rebased(outcome.is_ok(), self.started.elapsed());
-        match outcome {
-            Ok(()) => tracing::info!("rebase complete"),
-            Err(error) => tracing::warn!(%error, "the rebase failed; retrying"),
-        }
-        self.set_access(&self.edge).await;
-    }
-
-    /// Completes a rebase that a crash or a failure has interrupted.
-    async fn recover(&mut self, database: Database) -> Result<Database, FleetError> {
-        let copy = self.copy(&database);
-        if self.schedule.rebasing() != Some(database.id()) && copy.is_interrupted() {
-            let rebased = copy.finish().await.map(|it| (copy, it));
-            self.conclude(rebased).await.map_err(|error| {
-                let cause = format!(
-                    "cannot complete the rebase of {}: {error}; check the disk",
-                    database.name()
-                );
-                FleetError::Start { cause }
-            })?;
-        }
-        Ok(database)
-    }
-
-    /// Opens the granted databases and updates the status.
-    async fn publish(&mut self) {
-        let follower = self.edge.follower().clone();
-        let assignment = follower.assignment();
-        let mut databases = BTreeMap::new();
-        for (name, granted) in assignment
-            .map(|it| it.databases.clone())
-            .unwrap_or_default()
-        {
-            let mut opened = Err(FleetError::NoDatabase);
-            if granted.exists {
-                opened = async {
-                    self.recover(self.open(&name, granted.generation).await?)
-                        .await
-                }
-                .await;
-            }
-            databases.insert(name, opened);
-        }
-        self.report_health(&databases);
-        let last_contact = follower.last_contact().map(|at| self.started + at);
-        let settled = self.status.borrow().settled.clone();
-        self.status.send_replace(ReplicaStatus {
-            removed: assignment.is_none(),
-            read_only: assignment.is_none_or(|it| it.read_only),
-            databases,
-            last_contact,
-            connected: self.members().any(|it| it.syncing),
-            offline_since: (!self.is_online()).then(|| last_contact.unwrap_or(self.started)),
-            settled,
-            edge: Arc::new(self.edge.clone()),
-        });
-    }
-
-    /// Stops retaining history for former holders, once a current one is known.
-    async fn forget_former_holders(&self) {
-        let Some(assignment) = self.edge.follower().assignment() else {
-            return;
-        };
-        for (name, granted) in &assignment.databases {
-            let opened = self.status.borrow().databases.get(name).cloned();
-            let Some(Ok(database)) = opened else { continue };
-            let known = database.known_peers().await.into_iter().map(|it| it.peer);
-            let site = self.edge.site();
-            let known = known.filter(|peer| !site.contains_key(peer));
-            let (current, former): (Vec<_>, Vec<_>) =
-                known.partition(|peer| granted.holders.contains(peer));
-            if !current.is_empty() {
-                join_all(former.into_iter().map(|peer| database.forget_peer(peer))).await;
-            }
+        if let Some(earlier) = self.open_polls.insert(member, self.polls.spawn(task)) {
+            earlier.abort();
         }
     }
 
-    fn report_health(&self, databases: &BTreeMap<DatabaseName, Result<Database, FleetError>>) {
+    fn publish(&self, records: CopyRecords) {
+        let (edge, is_online) = (self.machine.edge(), self.machine.is_online());
         let syncing: BTreeSet<_> = self
             .members()
             .filter(|it| it.syncing)
             .map(|it| it.peer)
             .collect();
-        let mut sample = self
-            .edge
-            .observe(&syncing, self.is_online(), &self.excluded);
-        for (name, database) in databases {
-            if let Err(FleetError::Start { cause }) = database {
-                let describe = || (Subject::database(name), cause.clone());
-                sample.findings.add(Reason::DatabaseUnavailable, describe);
-            }
+        let (assignment, mut health) = (
+            edge.follower().assignment(),
+            edge.observe(&syncing, is_online, &records),
+        );
+        let mut databases = BTreeMap::new();
+        for (name, granted) in assignment.iter().flat_map(|it| &it.databases) {
+            let copy = self.copies.get(&DatabaseId::of(name, granted.generation));
+            let copy = copy.map_or(Err(FleetError::NoDatabase), |it| {
+                it.clone().map_err(|cause| {
+                    let describe = || (Subject::database(name), cause.clone());
+                    health.findings.add(Reason::DatabaseUnavailable, describe);
+                    FleetError::Start { cause }
+                })
+            });
+            databases.insert(name.clone(), copy);
         }
-        self.node.fleet_health().send_replace(Some(sample));
+        self.node.fleet_health().send_replace(Some(health));
+        let last_contact = edge.follower().last_contact().map(|at| self.started + at);
+        self.status.send_replace(ReplicaStatus {
+            removed: assignment.is_none(),
+            read_only: assignment.is_none_or(|it| it.read_only),
+            databases,
+            last_contact,
+            connected: !syncing.is_empty(),
+            offline_since: (!is_online).then(|| last_contact.unwrap_or(self.started)),
+            settled: self
+                .machine
+                .settled()
+                .map(|(id, at)| (id, self.started + at))
+                .collect(),
+            edge: Arc::new(edge.clone()),
+            records: Arc::new(records),
+        });
     }
+}
 
-    async fn open(&self, name: &DatabaseName, generation: u64) -> Result<Database, FleetError> {
-        let before = self.status.borrow().databases.get(name).cloned();
-        if let Some(Ok(open)) = &before
-            && !open.is_closed()
-            && open.id() == DatabaseId::of(name, generation)
-        {
-            return Ok(open.clone());
-        }
-        if kvdb::internal::Partitions(&self.node)
-            .conflicts_with(name)
-            .await
-        {
-            let cause = format!(
-                "cannot sync {name}: the local database has other partitioning; export it, and join again with an empty data directory"
-            );
-            return Err(FleetError::Start { cause });
-        }
-        let granted = name.clone();
-        with_excluded(&self.node, move |it| it.readmit(&granted))
-            .await
-            .map_err(|error| {
-                let cause =
-                    format!("cannot update the excluded writes of {name}: {error}; check the disk");
-                FleetError::Start { cause }
-            })?;
-        self.node.database_at(name, generation).await.map_err(|error| {
-            let cause = format!("cannot open generation {generation} of {name}: {error}; repair the local copy, or join again with an empty data directory");
-            FleetError::Start { cause }
-        })
+/// Deletes a copy, if there is one, and then records that.
+pub(super) async fn delete_copy(
+    store: &EdgeStore,
+    mut record: CopyRecord,
+) -> Result<(), RebaseError> {
+    match store.0.remove_copy(&record.name, record.generation).await {
+        Ok(()) | Err(DropError::NotFound(_)) => {}
+        Err(error) => return Err(error.into()),
     }
+    (record.phase, record.is_rebasing, record.holds_deletes) = (CopyPhase::Gone, false, false);
+    store.store(record).await
 }

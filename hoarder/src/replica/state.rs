@@ -1,4 +1,4 @@
-//! The files `replica.state` and `replica.past`.
+//! The file `replica.state`, which enrolls a directory and caches the grant.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -6,28 +6,47 @@ use std::path::Path;
 
 use hoarder_proto::internal::Edge;
 use hoarder_proto::replicas::MAX_STANDING_BYTES;
+use kvdb::Node;
+use kvdb::internal::{EdgeStore, RebaseError};
 
 use crate::driver::state::replace_file;
 
 pub(super) const FILE: &str = "replica.state";
-/// Has [`Edge::detached`], for when the operator deletes [`FILE`].
+/// In this file, release 0.4.0 kept what had to outlast [`FILE`].
 const PAST: &str = "replica.past";
 
+pub(super) fn write(directory: &Path, bytes: &[u8]) -> io::Result<()> {
+    replace_file(&directory.join(FILE), bytes)
+}
+
 pub(crate) fn save(directory: &Path, edge: &Edge) -> io::Result<()> {
-    replace_file(&directory.join(PAST), &edge.detached().encode_file())?;
-    replace_file(&directory.join(FILE), &edge.encode_file())
+    write(directory, &edge.encode_file())
 }
 
 pub(crate) fn load(directory: &Path) -> Result<Edge, String> {
     read(&directory.join(FILE))
 }
 
-/// Writes [`PAST`] again if it is missing or corrupt. A full disk must not prevent a start.
-pub(super) fn repair(directory: &Path, edge: &Edge) {
-    if read(&directory.join(PAST)).is_err()
-        && let Err(error) = save(directory, edge)
-    {
-        tracing::warn!(%error, "cannot rewrite {PAST}; check the disk");
+/// Moves what earlier releases kept in files into the store.
+pub(super) async fn migrate(
+    node: &Node,
+    directory: &Path,
+    edge: &mut Edge,
+) -> Result<(), RebaseError> {
+    let mut copies = node.databases()?;
+    copies.sort_by_key(|it| std::cmp::Reverse(it.generation));
+    let records = copies
+        .iter()
+        .filter_map(|it| edge.released_record(node.peer_id(), &it.name, it.generation));
+    EdgeStore(node.clone())
+        .import_released(records.collect())
+        .await?;
+    if edge.clear_released() {
+        save(directory, edge)?;
+    }
+    match std::fs::remove_file(directory.join(PAST)) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error.into()),
+        _ => Ok(()),
     }
 }
 

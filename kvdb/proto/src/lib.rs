@@ -28,7 +28,7 @@ mod stats;
 pub mod verify;
 pub mod watch;
 
-pub use edge::image::ExcludedWrite;
+pub use edge::excluded::ExcludedWrite;
 pub use engine::types::{WriteError, Written};
 pub use error::ReadError;
 pub use libp2p_identity::PeerId;
@@ -50,14 +50,19 @@ pub mod internal {
         pub use crate::codec::*;
     }
 
+    pub use crate::edge::excluded::{Authors, decode_excluded, encode_excluded, excluded_page};
     pub use crate::edge::held::{Discarded, HeldDeletes};
-    pub use crate::edge::image::{Header, ImagePlan, decode_excluded, encode_excluded};
+    pub use crate::edge::image::{ImagePlan, prepare_image};
     pub use crate::edge::quota::ManifestQuota;
     pub use crate::edge::rebase::{Rebase, RebaseError};
+    pub use crate::edge::records::{
+        CopyPhase, CopyRecord, RecordBatch, RecordScan, Records, Update,
+    };
     pub use crate::edge::scope::{
         EdgeRules, Scope, edge_rules, follow_site, is_in_site, may_replace, own_scope,
         recorded_request,
     };
-    pub use crate::edge::unsent::{obstacles, unsent_writes};
+    pub use crate::edge::switch::{Switch, SwitchPlan, is_built};
+    pub use crate::edge::unsent::{obstacles, unsent_blocks};
     pub use crate::format::ages::read_ages;
 }

@@ -3,6 +3,7 @@
 
 #![cfg(test)]
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
@@ -18,8 +19,8 @@ use crdt::{
     SnapshotWrite, Source, Step, Store as _, Token, Touch, Turn, View, WallTime,
 };
 use kvdb_proto::internal::{
-    HeldDeletes, ImagePlan, ManifestQuota, Rebase, Scope, decode_excluded, encode_excluded,
-    obstacles,
+    HeldDeletes, ImagePlan, ManifestQuota, Rebase, Scope, Update, decode_excluded, encode_excluded,
+    obstacles, prepare_image,
 };
 use kvdb_proto::{ExcludedWrite, PeerId};
 use rand::rngs::StdRng;
@@ -247,24 +248,25 @@ impl Node {
     fn rebase(&mut self, holder: &Self, prefixes: &str) -> Vec<ExcludedWrite> {
         let plan = ImagePlan {
             database: DB,
-            number: 0,
             scope: scope(prefixes),
             site: site(),
             fleet: holder.replica.vv(),
         };
-        let (mut image, mut excluded) = (Vec::new(), Vec::new());
-        plan.write(&self.view(), &mut |it| {
-            image.push(it);
-            Ok(())
-        })
-        .unwrap();
-        self.join(holder, Purpose::ReplaceAndLose, |_| {});
-        let records = || image.iter().cloned().map(Ok);
+        let (image, mut excluded) = (RefCell::new(BTreeMap::new()), Vec::new());
+        let mut is_saved = false;
+        self.join(holder, Purpose::ReplaceAndLose, |node| {
+            if !std::mem::replace(&mut is_saved, true) {
+                let revision = prepare_image(&image, DB, &node.view()).unwrap();
+                let mut update = Update::new(&image, DB);
+                plan.complete(&mut update, &node.view(), revision).unwrap();
+                update.flush().unwrap();
+            }
+        });
         for pass in 0.. {
             assert!(pass < 1_000, "the rebase does not end");
             let bytes = self.random.random_range(0..16_000);
             let (mut blocks, _) = self.turn(|_, env, view, _| {
-                Rebase::new(records(), view)
+                Rebase::new(&image, &DB, view)
                     .unwrap()
                     .next_blocks(bytes, env)
                     .unwrap()
@@ -278,12 +280,12 @@ impl Node {
             self.deliver(blocks);
         }
         let report = &mut |it| decode_excluded(encode_excluded(&it)).map(|it| excluded.push(it));
-        Rebase::new(records(), &self.view())
+        Rebase::new(&image, &DB, &self.view())
             .unwrap()
             .excluded(report)
             .unwrap();
         assert!(!excluded.iter().any(|it| plan.scope.covers(&it.key)));
-        let discarded = Rebase::new(records(), &self.view()).unwrap().discarded();
+        let discarded = Rebase::new(&image, &DB, &self.view()).unwrap().discarded();
         self.held.add(discarded.unwrap());
         self.held = HeldDeletes::read(self.held.records().map(Ok)).unwrap();
         excluded

@@ -99,7 +99,7 @@ impl Database {
                 .await
                 .ok_or(WriteError::TimeUnknown)?;
         }
-        self.await_rebase().await?;
+        self.await_switch().await;
         batches.iter_mut().try_for_each(|batch| {
             batch.write.origin = Origin::Edge;
             if let Some(id) = &mut batch.write.request {
@@ -279,6 +279,13 @@ impl Database {
     /// If the value is not in memory or cannot be read. Call [`Self::get`] on a blocking thread then.
     pub fn get_cached(&self, key: &Key) -> Result<Option<Entry>, NotCached> {
         let now = self.now();
+        let _whole = self
+            .0
+            .shared
+            .switching
+            .try_read()
+            .filter(|it| !**it)
+            .ok_or(NotCached)?;
         let found = self.shard().store.try_read(|store| {
             let view = store.try_view(&self.0.id).ok_or(NotCached)?;
             let row = view.cached_row(key)?;
@@ -300,7 +307,7 @@ impl Database {
             }))
         });
         found
-            .filter(|_| !self.is_closed() && !self.is_rebasing() && self.0.shared.gone().is_none())
+            .filter(|_| !self.is_closed() && self.0.shared.gone().is_none())
             .ok_or(NotCached)?
     }
 
@@ -592,7 +599,7 @@ impl Database {
         if self.is_closed() || self.0.shared.is_dropped() {
             return Err(self.gone());
         }
-        self.await_readable()?;
+        let _whole = self.lock_whole()?;
         let found = self.shard().store.read(read)?;
         // Whole files of a copy that goes are deleted below whoever reads it.
         self.0.shared.gone().map_or(Ok(found), Err)

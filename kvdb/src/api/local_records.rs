@@ -32,15 +32,8 @@ impl Node {
         value: &[u8],
         removed: &[String],
     ) -> Result<(), ReadError> {
-        let shards = &self.inner().shards;
-        let home = shards
-            .all()
-            .iter()
-            .find(|shard| shard.directory == shards.home());
-        let home = home.ok_or_else(|| ReadError::Store {
-            cause: format!("{} is unavailable", shards.home().display()),
-        })?;
-        home.read(|store| store.put_local_record(name, value, removed))
+        self.home()?
+            .read(|store| store.put_local_record(name, value, removed))
     }
 
     /// Writes an empty record to every available data directory, so that it outlives any one of them. Blocks until it is on disk.
@@ -53,5 +46,16 @@ impl Node {
             outcome = outcome.and(shard.read(|store| store.put_local_record(name, &[], &[])));
         }
         outcome
+    }
+
+    pub(super) fn home(&self) -> Result<&crate::shards::Shard, ReadError> {
+        let shards = &self.inner().shards;
+        let home = shards
+            .all()
+            .iter()
+            .find(|shard| shard.directory == shards.home());
+        home.map(AsRef::as_ref).ok_or_else(|| ReadError::Store {
+            cause: format!("{} is unavailable", shards.home().display()),
+        })
     }
 }

@@ -101,6 +101,11 @@ impl Clock {
         self.0.time.write().set(time, terms, read());
     }
 
+    /// Adopts the members' offset on an edge replica.
+    pub fn set_offset(&self, offset: Offset) {
+        self.0.time.write().set_offset(offset);
+    }
+
     /// See [`NodeTime::doubt`].
     pub fn doubt(&self, guess: Option<WallTime>, terms: Terms) {
         self.0.time.write().doubt(guess, terms, read());

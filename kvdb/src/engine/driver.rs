@@ -5,6 +5,7 @@
 //! thread handoff costs several times as much as the commit.
 
 mod siblings;
+mod switch;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};

@@ -47,8 +47,8 @@ pub(crate) struct Shared {
     pub(crate) moving: tokio::sync::RwLock<()>,
     /// The position of the data directory, if it has changed since the opening.
     pub(crate) moved_to: Mutex<Option<usize>>,
-    /// During an edge replica's rebase, the version vector from before it.
-    pub(crate) rebasing: RwLock<Option<VersionVector>>,
+    /// Locked while a rebase replaces the copy. `true` if that has failed halfway, so that the copy lacks acknowledged writes.
+    pub(crate) switching: RwLock<bool>,
     /// Counts changes, so that a waiter misses none.
     changed: watch::Sender<u64>,
 }
@@ -137,7 +137,7 @@ impl Shared {
             watchers: AtomicUsize::new(0),
             history: Mutex::new(history),
             compacting: tokio::sync::Mutex::new(()),
-            rebasing: RwLock::default(),
+            switching: RwLock::default(),
             moving: tokio::sync::RwLock::default(),
             moved_to: Mutex::default(),
             changed: watch::Sender::new(0),

@@ -22,6 +22,8 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 /// Time between comparisons, and how many peers each asks.
 const INTERVAL: Duration = Duration::from_secs(30);
 const SAMPLES: usize = 4;
+/// The same on an edge replica, whose polls report a new offset.
+const EDGE_INTERVAL: Duration = Duration::from_secs(300);
 /// Time between searches for a peer until one has responded, and for a jump of the system clock.
 const POLL: Duration = Duration::from_secs(1);
 /// The same while an edge replica lacks the time.
@@ -139,7 +141,11 @@ impl Clocks {
                 interval = if has_jumped {
                     POLL
                 } else {
-                    INTERVAL.min(interval * 2)
+                    (interval * 2).min(if self.own.is_edge() {
+                        EDGE_INTERVAL
+                    } else {
+                        INTERVAL
+                    })
                 };
             }
             tokio::select! {

@@ -67,7 +67,8 @@ impl RocksStore {
             .rocks()
             .property_int_value("rocksdb.background-errors")?;
         let mut obsolete = self.files("log")?;
-        self.0.flush()?;
+        // This also flushes every family.
+        self.erase_edge_records()?;
         for family in FAMILIES {
             for range in self.ranges_to_erase(family, number) {
                 self.rewrite(family, key_range(range), Rewrite::EveryTable)?;

@@ -20,6 +20,7 @@ mod commit;
 mod conflicts;
 mod departures;
 mod directory;
+pub(crate) mod edge_records;
 mod erase;
 mod error;
 mod expiry_gaps;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use hoarder_proto::replicas::{Poll, Standing};
+use hoarder_proto::replicas::Standing;
 use kvdb_proto::replication::access::{AccessRules, Policy};
 
 use crate::observe::NodeId;
@@ -31,7 +31,7 @@ impl World {
         self.arm(id);
     }
 
-    fn reach(&self, id: NodeId, other: NodeId) -> Option<()> {
+    pub(super) fn reach(&self, id: NodeId, other: NodeId) -> Option<()> {
         self.net.conns_of(id, other).next()?;
         let paused = self.nodes.get(other)?.frozen.is_some();
         (!paused && !self.net.is_cut(id, other) && !self.net.is_cut(other, id)).then_some(())
@@ -52,13 +52,7 @@ impl World {
     /// An instantaneous exchange of `/kvdb/access/1`; `None` if the member is unreachable.
     pub(super) fn poll_standing(&mut self, id: NodeId, member: NodeId) -> Option<Standing> {
         self.reach(id, member)?;
-        let peer = self.peer_of(id)?;
-        if !self.is_edge(id) {
-            return Some(self.controller(member)?.standing_of(&peer));
-        }
-        let hash = |it: &_| Some((*it, self.view().replica(id, it)?.vv().hash()));
-        let poll = Poll(self.databases.iter().filter_map(hash).collect());
-        self.run_member(member, |it, _| it.replica_polled(&peer, &poll))
+        Some(self.controller(member)?.standing_of(&self.peer_of(id)?))
     }
 
     pub(super) fn detect_removal(&mut self, id: NodeId) {

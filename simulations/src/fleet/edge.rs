@@ -1,120 +1,407 @@
-//! Drives the [`Follower`] of the node that the `edge` directive names. Its application writes below `/edge`.
+//! Drives the [`EdgeMachine`] of each edge replica.
 
-use crdt::internal::partition::base_name;
-use crdt::{Change, DatabaseId, Durability, Key, LocalOp};
-use hoarder_proto::replicas::{Assignment, Follower, POLL_INTERVAL, ReplicaGrant, Standing};
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use crdt::{DatabaseId, Env, Source, Store as _};
+use hoarder_proto::internal::{
+    CopySample, Edge, EdgeAction, EdgeMachine, EdgeObservation, LongPoll, respond_to_poll,
+};
+use kvdb_proto::PeerId;
+use kvdb_proto::clock::internal::{Offset, Terms};
 use kvdb_proto::engine::machine::Work;
+use kvdb_proto::internal::{
+    CopyPhase, CopyRecord, HeldDeletes, Switch, SwitchPlan, Update, is_built, prepare_image,
+};
+use kvdb_proto::replication::access::Access;
+use kvdb_proto::replication::internal::{download, sessions};
 
-use super::request;
 use crate::node::Sender;
-use kvdb_proto::clock::internal::Terms;
-
-use crate::observe::NodeId;
+use crate::observe::{End, NodeId};
 use crate::time::Time;
 use crate::world::World;
 
+/// One edge replica.
+#[derive(Debug, Default)]
+pub(crate) struct SimEdge {
+    /// The state file.
+    file: Vec<u8>,
+    pub(super) records: Rc<RefCell<BTreeMap<Vec<u8>, Bytes>>>,
+    pub(super) machine: Option<EdgeMachine>,
+    held: BTreeMap<DatabaseId, HeldDeletes>,
+    /// The numbers of the open polls, and of the next plan. Earlier ones are cancelled.
+    polls: BTreeMap<PeerId, u64>,
+    plan: u64,
+    /// The power fails after this many more writes to the records, the state file or a switching copy.
+    pub(super) writes_left: Option<u32>,
+}
+
 impl World {
     pub(crate) fn is_edge(&self, id: NodeId) -> bool {
-        self.fleet
-            .directives
-            .edge
-            .is_some_and(|(edge, _)| edge == id)
+        self.is_scripted_edge(id) || self.fleet.edges.contains_key(&id)
     }
 
-    /// Continues from the saved standing. A new replica knows only the first member.
-    pub(crate) fn start_edge(&mut self, id: NodeId) {
-        let members = self.peer_of(0).map(|peer| (peer, Vec::new()));
-        let enrolled = Standing::Replica(Assignment {
-            members: members.into_iter().collect(),
-            ..Assignment::default()
+    fn edge_machine(&mut self, id: NodeId) -> Option<&mut EdgeMachine> {
+        self.process(id)?;
+        self.fleet.edges.get_mut(&id)?.machine.as_mut()
+    }
+
+    /// Continues from the state file. A new replica knows only the first member.
+    pub(crate) fn start_edge(&mut self, id: NodeId) -> Option<()> {
+        let (me, first) = (self.peer_of(id)?, self.peer_of(0)?);
+        let state = self.fleet.edges.entry(id).or_default();
+        let edge = Edge::decode_file(&state.file).unwrap_or_else(|_| {
+            let mut edge = Edge::default();
+            edge.admitted([(first, Vec::new())].into(), None);
+            edge
         });
-        let standing = self.fleet.edge.clone().unwrap_or(enrolled);
-        if let Some(clock) = self.nodes.get_mut(id).map(|it| &mut it.clock) {
-            // A real replica grants no lifetime by its bare system clock either.
-            clock
-                .time
-                .doubt(None, Terms::default(), clock.reading(self.now));
-        }
-        self.poll_members(id, Follower::new(standing));
+        (state.machine, state.held) = (Some(EdgeMachine::new(me, edge)), BTreeMap::new());
+        let clock = &mut self.nodes.get_mut(id)?.clock;
+        // A real replica grants no lifetime by its bare system clock either.
+        clock
+            .time
+            .doubt(None, Terms::default(), clock.reading(self.now));
+        self.plan_edge(id);
+        self.run_edge_application(id)
     }
 
-    fn poll_members(&mut self, id: NodeId, mut follower: Follower) {
-        let now = self.since_start(id).duration();
-        let known = follower.rules().peers;
-        for peer in follower.targets(now).into_keys() {
-            let Some(member) = self.node_of(&peer) else {
-                continue;
-            };
-            if let Some((time, node)) = self.ask_time(id, member).zip(self.nodes.get_mut(id)) {
-                node.clock
-                    .time
-                    .set(Some(time), Terms::default(), node.clock.reading(self.now));
-            }
-            match self.poll_standing(id, member) {
-                Some(Standing::Unknown) => _ = self.grant_edge(member),
-                Some(standing) => _ = follower.receive(peer, standing, now),
-                None => {}
-            }
-        }
-        self.fleet.edge = Some(follower.standing().clone());
-        self.set_access(id, follower.rules());
-        for peer in follower
-            .rules()
-            .peers
-            .keys()
-            .filter(|it| !known.contains_key(it))
-        {
-            // The real connection gate refuses unknown peers, so a sync stream starts with a new connection.
-            if let Some(member) = self.node_of(peer) {
-                self.disconnect(id, member);
-            }
-        }
-        for (name, generation) in follower.databases() {
-            self.use_at_edge(id, DatabaseId::of(name, generation));
-        }
-        let pause = Time::from_duration(POLL_INTERVAL);
-        self.spawn(id, pause, move |world| world.poll_members(id, follower));
-    }
-
-    /// The operator grants all databases, and repeats that until the members know the replica.
-    fn grant_edge(&mut self, member: NodeId) -> Option<()> {
-        let (id, read_only) = self.fleet.directives.edge?;
-        let databases = self.fleet.names.iter().map(base_name).collect();
-        let grant = ReplicaGrant {
-            databases,
-            read_only,
+    fn observe_edge(&self, id: NodeId) -> Option<EdgeObservation> {
+        let (process, state, me) = (
+            self.process(id)?,
+            self.fleet.edges.get(&id)?,
+            self.peer_of(id)?,
+        );
+        let (edge, records) = (
+            state.machine.as_ref()?.edge(),
+            CopyRecord::all(&*state.records).ok()?,
+        );
+        let sample = |(name, generation)| {
+            let database = DatabaseId::of(name, generation);
+            process.engine.replica(&database)?;
+            let network = (
+                sessions(&process.machine, &database),
+                is_built(&process.engine, &database),
+            );
+            let view = process.engine.store().view(&database).ok()?;
+            Some((
+                database,
+                CopySample::of((edge, &me), records.get(&database)?, network, &view).ok()?,
+            ))
         };
-        let (peer, token) = (self.peer_of(id)?, self.fleet.number());
-        self.run_controller(member, |it, now| {
-            (
-                (),
-                it.add_replica(token, peer, &grant, None, now + POLL_INTERVAL),
-            )
+        let connected =
+            (0..self.nodes.len()).filter(|it| self.net.conns_of(id, *it).next().is_some());
+        let peers = connected.filter_map(|it| self.peer_of(it));
+        Some(EdgeObservation {
+            members: peers
+                .filter(|it| *process.machine.access().of(it) == Access::Member)
+                .collect(),
+            samples: edge.follower().databases().filter_map(sample).collect(),
+            records,
+            is_awaited: false,
         })
     }
 
-    fn use_at_edge(&mut self, id: NodeId, database: DatabaseId) -> Option<()> {
+    fn plan_edge(&mut self, id: NodeId) -> Option<()> {
+        let (seen, now) = (self.observe_edge(id)?, self.since_start(id).duration());
+        let mut may_save = true;
+        for action in self.edge_machine(id)?.plan(&seen, now) {
+            let blocks_save = matches!(
+                action,
+                EdgeAction::Store(_) | EdgeAction::Drop(..) | EdgeAction::Revoke { .. }
+            );
+            if may_save || !matches!(action, EdgeAction::Save(_)) {
+                may_save &= self.edge_action(id, action).is_some() || !blocks_save;
+            }
+            self.process(id)?;
+        }
+        let pause = self.edge_machine(id)?.pause();
+        self.plan_edge_after(id, Time::from_duration(pause))
+    }
+
+    fn plan_edge_after(&mut self, id: NodeId, pause: Time) -> Option<()> {
+        let number = self.fleet.number();
+        self.fleet.edges.get_mut(&id)?.plan = number;
+        self.spawn(id, pause, move |world| {
+            if world
+                .fleet
+                .edges
+                .get(&id)
+                .is_some_and(|it| it.plan == number)
+            {
+                world.plan_edge(id);
+            }
+        });
+        Some(())
+    }
+
+    /// `None` if the power fails now.
+    fn edge_wrote(&mut self, id: NodeId) -> Option<()> {
+        let left = &mut self.fleet.edges.get_mut(&id)?.writes_left;
+        if left.take_if(|it| *it == 0).is_some() {
+            self.count("edge_crashes");
+            self.crash(id, End::Power);
+            return None;
+        }
+        *left = left.map(|it| it - 1);
+        Some(())
+    }
+
+    fn edge_action(&mut self, id: NodeId, action: EdgeAction) -> Option<()> {
+        let (records, now) = (
+            Rc::clone(&self.fleet.edges.get(&id)?.records),
+            self.since_start(id).duration(),
+        );
+        match action {
+            EdgeAction::SetAccess(rules) => {
+                let known = self.process(id)?.machine.access().rules.peers.clone();
+                let new = rules.peers.keys().filter(|it| !known.contains_key(it));
+                // The real connection gate refuses unknown peers, so a sync stream starts with a new connection.
+                for peer in new.filter_map(|it| self.node_of(it)).collect::<Vec<_>>() {
+                    self.disconnect(id, peer);
+                }
+                self.set_access(id, rules);
+            }
+            // A scenario's topology makes the connections.
+            EdgeAction::Connect(_) if self.is_scripted_edge(id) => {}
+            EdgeAction::Connect(targets) => {
+                for peer in targets.into_keys() {
+                    let other = self.node_of(&peer)?;
+                    if self.net.conns_of(id, other).next().is_none() {
+                        let address = self.nodes.get(other)?.address.clone();
+                        drop(self.dial(id, None, &address));
+                    }
+                }
+            }
+            EdgeAction::Poll(member, poll) => {
+                let (number, began) = (self.fleet.number(), self.now);
+                self.fleet.edges.get_mut(&id)?.polls.insert(member, number);
+                self.spawn(id, Time::ms(1), move |world| {
+                    _ = world.serve_poll(id, (member, number), poll, (began, true))
+                });
+            }
+            EdgeAction::Store(record) => {
+                Update::new(&*records, record.id()).commit(&record).ok()?;
+                self.edge_wrote(id)?;
+            }
+            EdgeAction::Open(name, generation) => {
+                self.open_at_edge(id, DatabaseId::of(&name, generation))?
+            }
+            EdgeAction::Drop(name, generation) => {
+                self.delete_at_edge(id, CopyRecord::new(name.clone(), generation))?;
+                self.edge_machine(id)?.dropped(name, generation);
+            }
+            EdgeAction::Revoke {
+                record,
+                quorum,
+                frees,
+            } => {
+                let database = record.id();
+                self.open_at_edge(id, database)?;
+                self.turn_at_once(id, |engine, env| Some(engine.turn(vec![Work::Sync], env)))?;
+                let process = self.process(id)?;
+                let sent = quorum.confirmed(&sessions(&process.machine, &database).acknowledged);
+                let record = record
+                    .revoke(
+                        &*records,
+                        &process.engine.store().view(&database).ok()?,
+                        &sent,
+                    )
+                    .ok()?;
+                self.edge_wrote(id)?;
+                if frees && record.phase == CopyPhase::Leaving {
+                    self.delete_at_edge(id, record)?;
+                }
+            }
+            EdgeAction::Save(file) => {
+                self.fleet.edges.get_mut(&id)?.file.clone_from(&file);
+                self.edge_machine(id)?.saved(file);
+                self.edge_wrote(id)?;
+            }
+            EdgeAction::Download(database, holder) => {
+                for output in download(&mut self.process_mut(id)?.machine, database, holder, now) {
+                    self.output(id, output);
+                }
+                self.arm(id);
+            }
+            EdgeAction::Switch(record, plan) => {
+                let (database, is_new) = (record.id(), plan.is_some());
+                let succeeded = self.switch_at_edge(id, database, plan).is_some();
+                if is_new
+                    && let Some(next) = self.edge_machine(id)?.switched(database, succeeded, now)
+                {
+                    self.edge_action(id, next)?;
+                }
+            }
+            EdgeAction::ReleaseDeletes(database) => self.release_at_edge(id, database)?,
+            EdgeAction::DropRegained(record) => {
+                let view = self.process(id)?.engine.store().view(&record.id()).ok()?;
+                record.drop_regained(&*records, &view).ok()?;
+            }
+            EdgeAction::Forget(database, peer) => {
+                self.process_mut(id)?
+                    .machine
+                    .forget_holder(&database, peer.as_ref());
+            }
+        }
+        Some(())
+    }
+
+    fn open_at_edge(&mut self, id: NodeId, database: DatabaseId) -> Option<()> {
         let node = self.nodes.get_mut(id)?;
         if node.databases.insert(database) {
             node.disk_mut().create(database);
             self.count("edge_databases_opened");
             self.submit(id, Work::Open(database), Sender::Nobody);
-        } else if self.fleet.directives.locks && !self.healed {
-            self.renew_session(id, database);
-        } else if !node.process()?.machine.access().is_read_only()
-            && !self.healed
-            && self.quiet_until().is_none()
-            && self.random.below(4) == 0
-        {
-            let number = self.fleet.number();
-            let key = Key::parse(&format!("/edge/{}", number % 4)).ok()?;
-            let (value, expiry) = (number.to_string().into(), self.draw_expiry(id));
-            let ops = vec![LocalOp::new(key, Change::Put { value, expiry })];
-            let question = self.question(database, request(number), ops, Durability::Sync);
-            let work = self.member_write(id, &question);
-            self.count("edge_writes");
-            self.submit(id, work, Sender::Nobody);
         }
         Some(())
+    }
+
+    fn delete_at_edge(&mut self, id: NodeId, record: CopyRecord) -> Option<()> {
+        let (database, records) = (record.id(), Rc::clone(&self.fleet.edges.get(&id)?.records));
+        self.turn_at_once(id, |engine, env| {
+            Some(engine.turn(vec![Work::Close(database)], env))
+        })?;
+        let node = self.nodes.get_mut(id)?;
+        node.databases.remove(&database);
+        node.disk_mut().drop_database(database);
+        self.edge_wrote(id)?;
+        let mut record = CopyRecord::all(&*records)
+            .ok()?
+            .remove(&database)
+            .unwrap_or(record);
+        record.phase = CopyPhase::Gone;
+        Update::new(&*records, database).commit(&record).ok()
+    }
+
+    fn switch_at_edge(
+        &mut self,
+        id: NodeId,
+        database: DatabaseId,
+        plan: Option<SwitchPlan>,
+    ) -> Option<()> {
+        let state = self.fleet.edges.get_mut(&id)?;
+        let records = Rc::clone(&state.records);
+        state.held.remove(&database);
+        self.turn_at_once(id, |engine, env| {
+            Some(engine.turn(vec![Work::Open(database)], env))
+        })?;
+        let mut prepared = None;
+        if let Some(plan) = plan {
+            let view = self.process(id)?.engine.store().view(&database).ok()?;
+            prepared = Some((plan, prepare_image(&*records, database, &view).ok()?));
+            self.edge_wrote(id)?;
+        }
+        let (mut switch, mut has_failed) = (Switch::new(database, prepared), false);
+        loop {
+            let stepped = self.turn_at_once(id, |engine, env| {
+                switch
+                    .step(engine, &*records, env)
+                    .inspect_err(|_| has_failed = true)
+                    .ok()?
+            });
+            if stepped.is_none() {
+                self.count(if has_failed {
+                    "rebases_failed"
+                } else {
+                    "rebases"
+                });
+                return (!has_failed).then_some(());
+            }
+            self.edge_wrote(id)?;
+        }
+    }
+
+    fn release_at_edge(&mut self, id: NodeId, database: DatabaseId) -> Option<()> {
+        let state = self.fleet.edges.get_mut(&id)?;
+        let (records, cached) = (Rc::clone(&state.records), state.held.remove(&database));
+        let mut held = cached.or_else(|| HeldDeletes::load(&*records, &database).ok())?;
+        let scope =
+            kvdb_proto::internal::own_scope(self.process(id)?.machine.access(), &database).cloned();
+        let mut has_released = false;
+        self.turn_at_once(id, |engine, env| {
+            let sealing = &mut Env {
+                now: env.now,
+                signer: env.signer,
+                random: &mut *env.random,
+            };
+            let view = engine.store().view(&database).ok()?;
+            let blocks = held
+                .release((&*records, database), scope.as_ref(), &view, sealing)
+                .ok()?;
+            let source = Source::SEALED_HERE;
+            has_released = !blocks.is_empty();
+            Some(engine.turn(
+                vec![
+                    Work::Blocks {
+                        database,
+                        blocks,
+                        source,
+                    },
+                    Work::Sync,
+                ],
+                env,
+            ))
+        })?;
+        self.edge_machine(id)?
+            .released(&database, held.is_settled());
+        self.fleet.edges.get_mut(&id)?.held.insert(database, held);
+        if has_released {
+            self.count("held_deletes_released");
+            self.edge_wrote(id)?;
+        }
+        Some(())
+    }
+
+    /// One check of a long poll by its member. The messages take no time.
+    fn serve_poll(
+        &mut self,
+        id: NodeId,
+        (peer, number): (PeerId, u64),
+        mut poll: LongPoll,
+        (began, is_new): (Time, bool),
+    ) -> Option<()> {
+        self.fleet
+            .edges
+            .get(&id)?
+            .polls
+            .get(&peer)
+            .filter(|it| **it == number)?;
+        let (member, me, waited) = (
+            self.node_of(&peer)?,
+            self.peer_of(id)?,
+            Time(self.now.0 - began.0),
+        );
+        let wall_ms = is_new.then_some(self.nodes.get_mut(member)?.clock.read(self.now).0);
+        let response = self.reach(id, member).and_then(|()| {
+            self.run_member(member, |it, _| {
+                let standing = it.replica_polled(&me, &poll.request.poll);
+                respond_to_poll(
+                    it.controller_mut(),
+                    (me, poll.request.report),
+                    standing,
+                    wall_ms,
+                )
+            })
+        });
+        match response
+            .map(|it| poll.reply(it, Offset::default(), waited.duration()))
+            .transpose()
+        {
+            Ok(reply) => {
+                let now = self.since_start(id).duration();
+                self.count("edge_polls");
+                self.edge_machine(id)?.responded(peer, reply, now);
+                self.plan_edge_after(id, Time(0))
+            }
+            Err(pause) => {
+                let check = move |world: &mut Self| {
+                    _ = world.serve_poll(id, (peer, number), poll, (began, false))
+                };
+                self.spawn(id, Time::from_duration(pause), check);
+                Some(())
+            }
+        }
     }
 }

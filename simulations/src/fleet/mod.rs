@@ -6,6 +6,7 @@ mod directives;
 mod drill;
 mod driver;
 mod edge;
+mod edge_application;
 mod faults;
 mod invitations;
 mod links;
@@ -27,7 +28,6 @@ use bytes::Bytes;
 use crdt::{DatabaseId, DatabaseName, Dot, Key, RequestId};
 use hoarder_proto::controller::Options;
 use hoarder_proto::registry::registry_id;
-use hoarder_proto::replicas::Standing;
 use hoarder_proto::{Durability, Input, member};
 
 use crate::net::ConnId;
@@ -181,8 +181,7 @@ pub(crate) struct Fleet {
     /// Members that were not there from the beginning.
     pub(crate) added: BTreeSet<NodeId>,
     joins: invitations::Joins,
-    /// The state that the edge replica has saved.
-    edge: Option<Standing>,
+    edges: BTreeMap<NodeId, edge::SimEdge>,
     /// Nodes that are told to hold nothing.
     pub(crate) draining: BTreeSet<NodeId>,
 

@@ -202,12 +202,15 @@ fn new_invitation_returns_a_replica_and_its_writes_to_a_restored_fleet() {
     let token = office.sh("invite --replica default --writable default:/7,default:/8");
     till.start(&join(&token));
     till.put("/8/new");
-    till.assert_fails(&WAIT, "has excluded writes");
+    till.run(&WAIT);
     assert_eq!(office.keys(), ["/7/sent", "/7/unsent", "/8/new", "/price"]);
+    assert_eq!(till.sh("replicas excluded"), "");
     assert_eq!(
-        till.sh("replicas excluded"),
+        till.sh("replicas excluded --others"),
         r#"{"put":"/lost","value":"v"}"#
     );
+    till.refuses("replicas excluded --others --discard 2", "is 1, not 2");
+    till.sh("replicas excluded --others --discard 1");
 
     let token = office.sh("invite --replica default --read-only");
     for _ in ["online", "offline"] {
@@ -363,38 +366,103 @@ fn excluded_delete_holds_when_another_till_sends_its_value() {
 
 #[test]
 #[ignore = "slow"]
-fn restore_sets_aside_the_writes_to_a_database_that_was_revoked_before() {
-    for is_removed in [false, true] {
-        let mut office = office();
-        office.sh("backup backup");
-        let mut till = office.till("--replica default --site shop");
-        till.sh("put /sale v");
-        till.run(&WAIT);
-        if is_removed {
-            office.sh(&format!("replicas remove {} --yes", till.0.peer_id()));
-        } else {
-            office.sh("replicas grant shop --replica other --writable other");
-        }
-        wait_for("the revocation", || {
-            !till.output(&["rm", "/absent"]).status.success()
-        });
-        till.0.stop();
-        office.wipe();
-        office.sh(&format!(
-            "restore backup {} --keep-identity",
-            office.data().display()
-        ));
-        office.start(&["up"]);
-        till.start(&join(&office.sh("invite --replica other --site shop")));
-        till.assert_fails(&WAIT, "has excluded writes");
-        assert_eq!(
-            till.sh("replicas excluded"),
-            r#"{"put":"/sale","value":"v"}"#
-        );
-        office.sh("replicas grant shop --replica default --writable default");
-        wait_for("the grant", || till.output(&WAIT).status.success());
-        assert!(office.has("/sale"));
-    }
+fn restore_sets_aside_the_writes_of_a_replica_that_was_removed_before() {
+    let mut office = office();
+    office.sh("backup backup");
+    let mut till = office.till("--replica default --site shop");
+    till.sh("put /sale v");
+    till.run(&WAIT);
+    office.sh(&format!("replicas remove {} --yes", till.0.peer_id()));
+    wait_for("the revocation", || {
+        !till.output(&["rm", "/absent"]).status.success()
+    });
+    till.0.stop();
+    office.wipe();
+    office.sh(&format!(
+        "restore backup {} --keep-identity",
+        office.data().display()
+    ));
+    office.start(&["up"]);
+    till.start(&join(&office.sh("invite --replica other --site shop")));
+    till.assert_fails(&WAIT, "has excluded writes");
+    assert_eq!(
+        till.sh("replicas excluded"),
+        r#"{"put":"/sale","value":"v"}"#
+    );
+    office.sh("replicas grant shop --replica default --writable default");
+    wait_for("the grant", || till.output(&WAIT).status.success());
+    assert!(office.has("/sale"));
+}
+
+#[test]
+#[ignore = "slow"]
+fn copy_that_has_left_the_grant_is_deleted_once_all_is_sent() {
+    let office = office();
+    let till = office.till("--replica default --site shop");
+    till.sh("put /sale v");
+    till.run(&WAIT);
+    office.sh("replicas grant shop --replica other --writable other");
+    wait_for("the deletion", || !till.has("/sale"));
+    office.sh("replicas grant shop --replica default --writable default");
+    wait_for("a new copy", || till.has("/sale"));
+}
+
+#[test]
+#[ignore = "slow"]
+fn other_shops_writes_leave_the_export_when_a_restored_fleet_regains_them() {
+    let mut office = office();
+    let [mut seven, mut eight] =
+        [7, 8].map(|it| office.till(&format!("--replica default --writable default:/{it}")));
+    eight.sh("put /8/gone v");
+    eight.run(&WAIT);
+    office.sh("backup backup");
+    eight.sh("put /8/stock 9");
+    eight.sh("rm /8/gone");
+    wait_for("the other shop's writes", || {
+        seven.has("/8/stock") && !seven.has("/8/gone")
+    });
+    office.wipe();
+    eight.sh("put /8/stock 2");
+    eight.0.stop();
+    seven.0.stop();
+    office.sh(&format!(
+        "restore backup {} --keep-identity",
+        office.data().display()
+    ));
+    office.start(&["up"]);
+    seven.start(&["up"]);
+    seven.sh("put /7/a v");
+    seven.run(&WAIT);
+    assert_eq!(seven.sh("replicas excluded --others").lines().count(), 2);
+    eight.start(&["up"]);
+    wait_for("the fleet to regain them", || {
+        seven.sh("replicas excluded --others").is_empty()
+    });
+    assert_eq!(
+        [&office, &seven].map(|it| it.sh("get /8/stock")),
+        ["2", "2"]
+    );
+}
+
+#[test]
+#[ignore = "slow"]
+fn night_offline_costs_a_till_of_a_sole_member_no_snapshot() {
+    let office = Host::started(&[
+        "up",
+        "--history-min-age-seconds",
+        "1",
+        "--history-interval-seconds",
+        "1",
+    ]);
+    office.put("/price");
+    let mut till = office.till("--replica default");
+    till.0.stop();
+    office.put("/night");
+    // Long enough for the member to forget its absent peers, and to compact several times.
+    std::thread::sleep(std::time::Duration::from_secs(8));
+    till.start(&["up"]);
+    wait_for("the night's write", || till.has("/night"));
+    assert!(!till.0.log().contains("snapshot applied"));
 }
 
 #[test]
@@ -436,8 +504,6 @@ fn database_outside_a_new_grant_is_revoked_without_the_state_file() {
     });
     other.0.stop();
     till.0.stop();
-    std::fs::write(till.data().join("replica.past"), "corrupt").unwrap();
-    till.start(&["up"]);
     for _ in 0..2 {
         till.0.stop();
         std::fs::remove_file(till.data().join("replica.state")).unwrap();
@@ -455,25 +521,19 @@ fn database_outside_a_new_grant_is_revoked_without_the_state_file() {
 
 #[test]
 #[ignore = "slow"]
-fn corrupt_held_deletes_postpone_a_rebase_and_leave_the_copy_usable() {
-    let mut office = office();
+fn corrupt_file_of_an_earlier_release_is_named_and_nothing_is_lost() {
+    let office = office();
     let mut till = office.till("--replica default --site shop");
-    office.0.stop();
-    till.sh("put /8/a v");
     till.0.stop();
-    let id = kvdb::DatabaseId::of(&"default".parse().unwrap(), 0);
-    let held = till.data().join(format!("rebase/{id}.held"));
-    std::fs::create_dir_all(held.parent().unwrap()).unwrap();
-    std::fs::write(&held, "corrupt").unwrap();
-    office.start(&["up"]);
-    office.sh("replicas grant shop --writable default:/7");
+    let path = till.data().join("excluded/other.0.1");
+    std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+    std::fs::write(&path, "corrupt").unwrap();
+    till.spawn(&["up"]);
+    assert!(!till.0.wait_exit().success());
+    assert!(till.0.log().contains("other.0.1") && path.exists());
+    std::fs::remove_file(path).unwrap();
     till.start(&["up"]);
-    wait_for("the failure", || till.0.log().contains("the rebase failed"));
-    assert!(till.0.log().contains("delete the file"));
-    till.sh("put /7/a v");
-    std::fs::remove_file(held).unwrap();
-    till.assert_fails(&WAIT, "has excluded writes");
-    assert_eq!(office.keys(), ["/7/a", "/price"]);
+    till.run(&WAIT);
 }
 
 #[test]

@@ -83,6 +83,9 @@ pub struct ReplicaProgress {
     pub excluded_writes: BTreeMap<String, u64>,
     /// Null until all members are upgraded.
     pub grant: Option<Granted>,
+    /// The number of other nodes' writes that the replica has and a restored fleet lacks, in each database that has any.
+    #[serde(default)]
+    pub lost_writes: BTreeMap<String, u64>,
     /// The names of the members and of the site's replicas, by peer id.
     pub names: BTreeMap<String, String>,
     /// The time since a member responded, or since the start; null while online.

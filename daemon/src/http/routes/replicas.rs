@@ -24,6 +24,12 @@ const SKIP: Param = param(
     "Writes to leave out",
 );
 
+const OTHERS: Param = param(
+    "others",
+    Kind::Flag,
+    "Instead, other nodes' writes that a restored fleet lacks",
+);
+
 pub(super) fn all() -> Vec<Route> {
     vec![
         route("replicas", Read, routes!(list_replicas)),
@@ -31,8 +37,8 @@ pub(super) fn all() -> Vec<Route> {
         route("grant_replica", Admin, routes!(grant_replica)),
         route("replica", Read, routes!(replica_progress)),
         route("wait", Read, routes!(wait_until_sent)).with(&[TIMEOUT]),
-        route("excluded", Admin, routes!(list_excluded)).with(&[SKIP]),
-        route("excluded", Admin, routes!(discard_excluded)),
+        route("excluded", Admin, routes!(list_excluded)).with(&[SKIP, OTHERS]),
+        route("excluded", Admin, routes!(discard_excluded)).with(&[OTHERS]),
     ]
 }
 
@@ -80,9 +86,14 @@ async fn wait_until_sent(call: Call) -> Reply<ReplicaProgress> {
     responses((status = 200, body = ExcludedWrites)))]
 async fn list_excluded(call: Call) -> Reply<ExcludedWrites> {
     let skip = call.params.number(SKIP).unwrap_or(0);
-    edge::excluded(&call.caller, &call.database()?, skip)
-        .await
-        .map(Json)
+    edge::excluded(
+        &call.caller,
+        &call.database()?,
+        call.params.flag(OTHERS),
+        skip,
+    )
+    .await
+    .map(Json)
 }
 
 /// Deletes the excluded writes.
@@ -90,7 +101,12 @@ async fn list_excluded(call: Call) -> Reply<ExcludedWrites> {
     responses((status = 200, body = ReplicaProgress)))]
 async fn discard_excluded(call: Call) -> Reply<ReplicaProgress> {
     let Discard { count } = call.json(r#"{"count": …}"#).await?;
-    edge::discard(&call.caller, &call.database()?, count)
-        .await
-        .map(Json)
+    edge::discard(
+        &call.caller,
+        &call.database()?,
+        call.params.flag(OTHERS),
+        count,
+    )
+    .await
+    .map(Json)
 }

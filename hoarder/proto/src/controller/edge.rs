@@ -11,12 +11,12 @@ use crate::registry::replicas::{Grant, LastSync};
 use crate::replicas::Standing;
 use crate::replicas::terms::{Report, Response};
 
-/// Records a poll, and completes the response to it.
+/// Completes the response to a poll, and records the poll at `wall_ms`. That is `None` while the member only holds it.
 pub fn respond_to_poll(
     controller: &mut Controller,
     (peer, report): (PeerId, Option<Report>),
     mut standing: Standing,
-    wall_ms: u64,
+    wall_ms: Option<u64>,
 ) -> Response {
     let (cx, mut terms) = (&controller.cx, None);
     if let (Standing::Replica(assignment), Some(grant)) =

@@ -92,6 +92,7 @@ impl Standing {
 /// Fuzzing entry point: checks that accepted input survives a round trip, and returns how many decoders accepted it.
 #[cfg(any(test, feature = "fuzzing"))]
 pub fn read_any(data: &[u8]) -> usize {
+    use super::hold::{LongPoll, PollReply};
     use super::terms::{Request, Response};
     use crate::registry::replicas::Grant;
     let bytes = Bytes::copy_from_slice(data);
@@ -99,6 +100,8 @@ pub fn read_any(data: &[u8]) -> usize {
         Grant::decode(&bytes).map(|it| assert_eq!(Grant::decode(&it.encode()), Ok(it))),
         Request::decode(&bytes).map(|it| assert_eq!(Request::decode(&it.encode()), Ok(it))),
         Response::decode(&bytes).map(|it| assert_eq!(Response::decode(&it.encode()), Ok(it))),
+        LongPoll::decode(&bytes).map(|it| assert_eq!(LongPoll::decode(&it.encode()), Ok(it))),
+        PollReply::decode(&bytes).map(|it| assert_eq!(PollReply::decode(&it.encode()), Ok(it))),
     ];
     checked.into_iter().flatten().count()
 }

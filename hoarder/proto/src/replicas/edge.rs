@@ -3,14 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use crdt::internal::partition::base_name;
 use crdt::{DatabaseId, DatabaseName, Dot};
 use kvdb_proto::PeerId;
 use kvdb_proto::health::{Findings, FleetSample, Reason, Subject};
-use kvdb_proto::internal::{Scope, edge_rules};
+use kvdb_proto::internal::{CopyPhase, CopyRecord, Scope, edge_rules};
 use kvdb_proto::replication::access::{Access, AccessRules};
 
 use super::Roster;
 use super::follower::keep_addresses;
+use super::machine::CopyRecords;
 use super::terms::{Quorum, Response, Terms};
 use super::{Assignment, Follower, POLL_INTERVAL, Standing};
 use crate::Moment;
@@ -24,7 +26,7 @@ use crate::wire::codec::{
     Field as _, List, Nested, Standard, Tail, Writer, checked, records, with_checksum,
 };
 
-/// Entries in each list of the past. The oldest are dropped.
+/// Entries in each list of the past. The oldest invitations are dropped.
 const MAX_REMEMBERED: usize = 1_024;
 
 fn remember<T: PartialEq>(list: &mut Vec<T>, item: T) {
@@ -46,10 +48,9 @@ struct Past {
     /// No member has responded since an invitation was redeemed.
     is_joining: bool,
     redeemed: Vec<InvitationId>,
-    /// The databases that have left the grant.
+    /// This and the following lists are empty, except in a file of release 0.4.0.
     revoked: Vec<DatabaseId>,
     discarded: Vec<Dot>,
-    /// The replicas that have left the site. This one may still carry their writes.
     former: Vec<PeerId>,
 }
 
@@ -133,7 +134,6 @@ impl Edge {
     pub fn site_keys(&self, me: PeerId) -> BTreeSet<[u8; 32]> {
         self.site()
             .keys()
-            .chain(&self.past.former)
             .chain([&me])
             .filter_map(public_key)
             .collect()
@@ -170,31 +170,46 @@ impl Edge {
             .targets(now.saturating_sub(extra.unwrap_or_default()))
     }
 
-    /// The replica's access rules. While it rebases a database, it does not sync that with its site.
-    pub fn rules(&self, me: &PeerId, rebasing: Option<DatabaseId>) -> AccessRules {
+    /// Whether a member claims a granted database.
+    pub fn is_holder(&self, name: &DatabaseName, member: &PeerId) -> bool {
+        let granted = self
+            .follower
+            .assignment()
+            .and_then(|it| it.databases.get(name));
+        granted.is_some_and(|it| it.holders.contains(member))
+    }
+
+    /// The replica's access rules. The site has no access to a copy that is half rebased.
+    pub fn rules(&self, me: &PeerId, records: &CopyRecords) -> AccessRules {
         let (mut rules, mut databases) = (self.follower.rules(), BTreeSet::new());
         let limits = edge_rules(&mut rules);
-        limits.discarded.extend(&self.past.discarded);
+        limits
+            .discarded
+            .extend(records.values().flat_map(|it| &it.discarded));
         if let Some(grant) = self.grant() {
+            let mut keys = self.site_keys(*me);
+            keys.extend(records.values().flat_map(|it| &it.site));
             limits.is_in_site = grant.site.is_some();
-            limits.site = (
-                grant.scope_of(me, BTreeSet::new()),
-                self.site_keys(*me).into(),
-            );
+            limits.site = (grant.scope_of(me, BTreeSet::new()), keys.into());
         }
-        limits.own.extend(
-            self.past
-                .revoked
-                .iter()
-                .filter(|id| self.is_revoked(id))
-                .map(|id| (*id, Scope::default())),
-        );
+        let kept = records
+            .iter()
+            .filter(|(_, it)| it.phase != CopyPhase::Gone && self.follower.assignment().is_some());
+        limits
+            .own
+            .extend(kept.map(|(id, _)| (*id, Scope::default())));
         for (name, generation) in self.follower.databases() {
             let id = DatabaseId::of(name, generation);
+            limits.own.remove(&id);
             limits
                 .own
                 .extend(self.grant().and_then(|it| Some((id, it.scope(me, name)?))));
-            databases.extend((rebasing != Some(id)).then_some(id));
+            databases.extend(
+                records
+                    .get(&id)
+                    .is_none_or(|it| !it.is_rebasing)
+                    .then_some(id),
+            );
         }
         let access = Access::Replica {
             databases,
@@ -206,78 +221,32 @@ impl Edge {
         rules
     }
 
-    /// Whether a database has left the grant.
-    pub fn is_revoked(&self, database: &DatabaseId) -> bool {
-        self.follower.assignment().is_some() && self.past.revoked.contains(database)
+    /// Records that a member still holds a poll, and so has no news.
+    pub(super) fn confirm(&mut self, now: Moment) {
+        self.follower.confirm(now);
     }
 
-    /// Whether a revoked database's unconfirmed writes must be listed in the step from `before`. Joining voids all confirmations,
-    /// since the fleet may have been restored, and only a granted database can get new ones.
-    pub fn excludes_anew(&self, before: &Self, database: &DatabaseId) -> bool {
-        self.is_revoked(database)
-            && !self.is_joining()
-            && (before.is_joining() || !before.is_revoked(database))
-    }
-
-    /// Whether a rebase has discarded a block.
-    pub fn has_discarded(&self, dot: Dot) -> bool {
-        self.past
-            .discarded
-            .iter()
-            .any(|it| it.replica == dot.replica && it.seq <= dot.seq)
-    }
-
-    /// Records the first blocks that a rebase has discarded.
-    pub fn rebased(&mut self, discarded: Vec<Dot>) {
-        for dot in discarded {
-            remember(&mut self.past.discarded, dot);
-        }
-    }
-
-    /// As [`Follower::receive`].
+    /// As [`Follower::receive`]; `None` if the response is out of date.
     pub fn receive(
         &mut self,
         from: PeerId,
         response: Response,
         now: Moment,
-    ) -> Vec<(DatabaseName, u64)> {
-        let before: Vec<_> = self
-            .follower
-            .databases()
-            .map(|(name, it)| (name.clone(), it))
-            .collect();
+    ) -> Option<Vec<(DatabaseName, u64)>> {
+        let is_accepted = self.follower.accepts(&from, &response.standing, now);
         let dropped = self.follower.receive(from, response.standing, now);
-        let Some(assignment) = self.follower.assignment() else {
+        if self.follower.assignment().is_none() {
             self.terms = None;
-            // A restore can undo the removal.
-            for (name, generation) in before {
-                remember(&mut self.past.revoked, DatabaseId::of(&name, generation));
-            }
-            return dropped;
-        };
-        if self.follower.has_accepted(from, now) {
+        } else if is_accepted {
             let known = self.site();
             self.past.is_joining = false;
             self.terms = response.terms;
             if let Some(terms) = &mut self.terms {
                 keep_addresses(&known, &mut terms.site);
-                for gone in known.keys().filter(|it| !terms.site.contains_key(it)) {
-                    remember(&mut self.past.former, *gone);
-                }
                 terms.has_turn = false;
             }
-            for (name, generation) in before {
-                if !assignment.databases.contains_key(&name) {
-                    remember(&mut self.past.revoked, DatabaseId::of(&name, generation));
-                }
-            }
-            for (name, generation) in self.follower.databases() {
-                self.past
-                    .revoked
-                    .retain(|id| *id != DatabaseId::of(name, generation));
-            }
         }
-        dropped
+        is_accepted.then_some(dropped)
     }
 
     /// As [`Follower::observe`], with one condition for being offline.
@@ -285,7 +254,7 @@ impl Edge {
         &self,
         connected: &BTreeSet<PeerId>,
         is_online: bool,
-        excluded: &BTreeMap<DatabaseName, u64>,
+        records: &CopyRecords,
     ) -> FleetSample {
         let mut sample = self.follower.observe(connected);
         if !is_online && self.follower.assignment().is_some() {
@@ -293,32 +262,57 @@ impl Edge {
             sample.findings = Findings::default();
             sample.findings.add_node(Reason::Isolated, message);
         }
-        for (name, count) in excluded {
-            let message = format!(
-                "the grant excludes {count} unsent writes to {name}; export them with `kvdb replicas excluded --db {name}`"
-            );
+        for record in records.values() {
+            let name = base_name(&record.name);
+            let message = match (record.own_writes(), record.lost) {
+                (0, 0) => continue,
+                (0, count) => format!(
+                    "the fleet has lost {count} writes of other nodes to {name}; unless those nodes return, export them with `kvdb replicas excluded --db {name} --others`"
+                ),
+                (count, _) => format!(
+                    "the grant excludes {count} unsent writes to {name}; export them with `kvdb replicas excluded --db {name}`"
+                ),
+            };
             sample.findings.add(Reason::WritesExcluded, || {
-                (Subject::database(name), message)
+                (Subject::database(&name), message)
             });
         }
         sample
     }
 
-    /// The state from which the replica joins another fleet. It has no members and no grant, but still knows which copies were
-    /// granted and whose writes they carry.
-    #[must_use]
-    pub fn detached(&self) -> Self {
-        let mut past = self.past.clone();
-        for (name, generation) in self.follower.databases() {
-            remember(&mut past.revoked, DatabaseId::of(name, generation));
+    /// The record that an earlier release's state implies for a local copy, unless the fleet never granted that copy.
+    pub fn released_record(
+        &self,
+        me: PeerId,
+        name: &DatabaseName,
+        generation: u64,
+    ) -> Option<CopyRecord> {
+        let mut record = CopyRecord::new(name.clone(), generation);
+        if !self.follower.databases().any(|it| it == (name, generation)) {
+            record.phase = self
+                .past
+                .revoked
+                .contains(&record.id())
+                .then_some(CopyPhase::Revoked(0))?;
         }
-        for peer in self.site().into_keys() {
-            remember(&mut past.former, peer);
-        }
-        Self {
-            past,
-            ..Self::default()
-        }
+        record.is_complete = true;
+        record.site = self.site_keys(me);
+        record
+            .site
+            .extend(self.past.former.iter().filter_map(public_key));
+        record.discarded.clone_from(&self.past.discarded);
+        Some(record)
+    }
+
+    /// Drops the lists that [`Self::released_record`] has moved. Returns whether there were any.
+    pub fn clear_released(&mut self) -> bool {
+        let Past {
+            revoked,
+            discarded,
+            former,
+            ..
+        } = &mut self.past;
+        revoked.drain(..).count() + discarded.drain(..).count() + former.drain(..).count() > 0
     }
 
     /// The contents of `replica.state`.

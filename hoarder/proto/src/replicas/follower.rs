@@ -51,10 +51,16 @@ impl Follower {
         self.contact.map(|contact| contact.at)
     }
 
-    /// Whether the member's response of this moment is the one in force.
-    pub(super) fn has_accepted(&self, member: PeerId, now: Moment) -> bool {
-        self.contact
-            .is_some_and(|it| it.member == member && it.at == now)
+    /// Whether a response would replace the assignment.
+    pub(super) fn accepts(&self, from: &PeerId, response: &Standing, now: Moment) -> bool {
+        let recent = self.contact.filter(|it| now < it.at + REGRESS_AFTER);
+        self.assignment()
+            .is_some_and(|it| it.members.contains_key(from))
+            && matches!(response, Standing::Replica(new) if recent.is_none_or(|it| it.version <= new.version))
+    }
+
+    pub(super) fn confirm(&mut self, now: Moment) {
+        self.contact = self.contact.map(|it| Contact { at: now, ..it });
     }
 
     /// The assignment; `None` after removal.
@@ -117,9 +123,9 @@ impl Follower {
         else {
             return Vec::new();
         };
-        let recent = self.contact.filter(|it| now < it.at + REGRESS_AFTER);
+        let is_accepted = self.accepts(&from, &response, now);
         match response {
-            Standing::Replica(mut new) if recent.is_none_or(|it| it.version <= new.version) => {
+            Standing::Replica(mut new) if is_accepted => {
                 let dropped = merge(known, &mut new);
                 // The version is not saved, or every registry write would rewrite the file.
                 let version = std::mem::take(&mut new.version);

@@ -2,7 +2,6 @@ use kvdb_proto::replication::access::LocalRole;
 
 use super::edge::Edge;
 use super::follower::{REGRESS_AFTER, SEARCH_AFTER};
-use super::schedule::{CopySample, Schedule};
 use super::terms::{Quorum, Response, Terms};
 use super::*;
 use crate::Moment;
@@ -128,7 +127,7 @@ fn response(version: u64, site: u8) -> Response {
 }
 
 #[test]
-fn released_state_file_takes_terms_and_keeps_the_keys_of_former_site_replicas() {
+fn released_state_file_takes_terms_of_the_latest_registry() {
     let mut edge = Edge::decode_file(&standing(0, 0, 1).encode_file()).unwrap();
     for (from, version, site) in [(1, 5, 7), (2, 6, 8), (3, 4, 9)] {
         let bytes = response(version, site).encode();
@@ -136,11 +135,11 @@ fn released_state_file_takes_terms_and_keeps_the_keys_of_former_site_replicas() 
     }
     let restarted = Edge::decode_file(&edge.encode_file()).unwrap();
     assert_eq!(
-        restarted.rules(&member(6), None),
-        edge.rules(&member(6), None)
+        restarted.rules(&member(6), &BTreeMap::new()),
+        edge.rules(&member(6), &BTreeMap::new())
     );
     assert!(restarted.site().into_keys().eq([member(8)]));
-    assert_eq!(restarted.site_keys(member(6)).len(), 3);
+    assert_eq!(restarted.site_keys(member(6)).len(), 2);
 }
 
 #[test]
@@ -159,29 +158,30 @@ fn only_a_quorum_of_ready_holders_confirms() {
 }
 
 #[test]
-fn rebase_needs_a_lasting_obstacle_and_keeps_its_turn_until_it_is_sent() {
-    let (id, replica) = (DatabaseId::of(&name(), 0), crdt::ReplicaId([1; 16]));
-    let step = |schedule: &mut Schedule, second, obstacle: Option<u64>, confirmed| {
-        let sample = CopySample {
-            confirmed: [(replica, confirmed)].into_iter().collect(),
-            unsent: Some([(replica, 9)].into_iter().collect()),
-            has_caught_up: true,
-            base: Some(member(1)),
-            obstacles: Vec::from_iter(obstacle.map(|seq| crdt::Dot { replica, seq })),
-        };
-        schedule.observe([(id, sample)].into(), Moment::from_secs(second));
-        let report = schedule.report(member(1), 0);
-        (report.wants_turn, report.is_synced)
+fn member_holds_a_poll_until_more_than_the_registry_version_changes() {
+    use kvdb_proto::clock::internal::Offset;
+
+    use super::hold::{HOLD_TIME, LongPoll, PollReply};
+    let mut poll = LongPoll {
+        request: super::terms::Request::default(),
+        known: None,
     };
-    let schedule = &mut Schedule::default();
-    assert_eq!(step(schedule, 0, Some(2), 1), (false, false));
-    assert_eq!(step(schedule, 4, Some(3), 2), (false, false));
-    assert_eq!(step(schedule, 8, Some(3), 2), (true, false));
-    assert_eq!(
-        [2, 1, 1].map(|n| schedule.responded(member(n), &response(0, 7))),
-        [None, Some(id), None]
-    );
-    schedule.rebased(true, Moment::from_secs(9));
-    assert_eq!(step(schedule, 10, None, 8), (true, false));
-    assert_eq!(step(schedule, 12, None, 9), (false, true));
+    poll.known = poll
+        .reply(response(1, 7), Offset(0), Moment::ZERO)
+        .unwrap()
+        .tag;
+    let mut poll = LongPoll::decode(&poll.encode()).unwrap();
+    let mut reply = |response, offset, waited| {
+        let reply = poll.reply(response, Offset(offset), waited).ok()?;
+        Some(
+            PollReply::decode(&reply.encode())
+                .unwrap()
+                .response
+                .is_some(),
+        )
+    };
+    assert_eq!(reply(response(2, 7), 0, Moment::ZERO), None);
+    assert_eq!(reply(response(2, 7), 0, HOLD_TIME), Some(false));
+    assert_eq!(reply(response(2, 8), 0, Moment::ZERO), Some(true));
+    assert_eq!(reply(response(1, 7), -6_000, Moment::ZERO), Some(true));
 }

@@ -205,6 +205,14 @@ impl NodeTime {
         };
     }
 
+    /// Changes only the offset.
+    pub fn set_offset(&mut self, offset: Offset) {
+        self.terms.offset = offset;
+        if let Some(anchor) = &mut self.anchor {
+            anchor.terms.offset = offset;
+        }
+    }
+
     /// Refuses lifetimes until the next [`Self::set`]. A node that never had the fleet's time uses `guess` meanwhile.
     pub fn doubt(&mut self, guess: Option<WallTime>, terms: Terms, now: Reading) {
         if self.floor == WallTime(0) {

@@ -15,8 +15,9 @@ use crdt::{
 };
 use sha2::{Digest as _, Sha256};
 
-use super::image::ExcludedWrite;
+use super::excluded::ExcludedWrite;
 use super::rebase::{RebaseError, delete, seal_ops, weight};
+use super::records::{CopyRecord, List, Records, Update};
 use super::scope::Scope;
 
 /// The oldest is forgotten.
@@ -27,7 +28,7 @@ const MAX_EXPORTED: usize = 1 << 20;
 const SEARCH_BYTES: usize = 32 << 20;
 
 /// A purged or discarded key must not stay on disk.
-fn hash(key: &Key) -> [u8; 8] {
+pub(super) fn hash(key: &Key) -> [u8; 8] {
     Sha256::digest(key.as_bytes())
         .first_chunk()
         .copied()
@@ -129,6 +130,49 @@ impl HeldDeletes {
             this.add(Discarded::decode(record?)?);
         }
         Ok(this)
+    }
+
+    /// Those of a copy.
+    ///
+    /// # Errors
+    /// They are unreadable or malformed.
+    pub fn load(records: &dyn Records, database: &DatabaseId) -> Result<Self, RebaseError> {
+        Self::read(List::Held.values(records, database))
+    }
+
+    /// Replaces the stored ones in the update's last commit.
+    pub fn save(&self, update: &mut Update<'_>, record: &mut CopyRecord) {
+        update.clear(List::Held, &[]);
+        for (number, bytes) in (0_u64..).zip(self.records()) {
+            update.put_last(List::Held, &number.to_be_bytes(), bytes);
+        }
+        record.holds_deletes = !self.is_empty();
+    }
+
+    /// As [`Self::search`], and sets the excluded deletes aside. After an error, load the held deletes again.
+    ///
+    /// # Errors
+    /// The view cannot be read, or the store cannot be written.
+    pub fn release(
+        &mut self,
+        (records, database): (&dyn Records, DatabaseId),
+        scope: Option<&Scope>,
+        view: &impl View,
+        env: &mut Env<'_>,
+    ) -> Result<Vec<Block>, RebaseError> {
+        let (blocks, excluded) = self.search(database, scope, view, env)?;
+        if !excluded.is_empty() {
+            let (mut record, mut update) = (
+                CopyRecord::load(records, &database)?,
+                Update::new(records, database),
+            );
+            for write in &excluded {
+                update.exclude(&mut record, write)?;
+            }
+            self.save(&mut update, &mut record);
+            update.commit(&record)?;
+        }
+        Ok(blocks)
     }
 
     /// The stored form.

@@ -1,144 +1,107 @@
-//! Encodes what a rebase keeps on disk: the image of the old copy, and the excluded writes.
+//! The image: what a rebase keeps of the old copy. It has a header, the rows that may differ from the new copy's, and the requests.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::iter::Peekable;
 
 use bytes::Bytes;
 use crdt::codec::cbor::{Reader, Writer};
-use crdt::internal::{keeps_expiry_of, updates_id};
+use crdt::internal::{Manifests, keeps_expiry_of, updates_id};
 use crdt::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use crdt::snapshot::{Chunk, chunk_hash};
 use crdt::{
-    Change, DatabaseId, Dot, Expiry, Key, Prefix, ReplicaId, RequestId, Row, Sibling, Stamp,
-    VersionVector, View,
+    Change, Check, DatabaseId, Dot, Expiry, Key, KeyRange, Order, Prefix, Projection, ReplicaId,
+    RequestId, Row, Sibling, Stamp, VersionVector, View,
 };
 
+use super::held::hash;
 use super::rebase::RebaseError;
+use super::records::{List, Records, Update, read_dot};
 use super::scope::Scope;
 use super::unsent::block;
 
-/// A write of an edge replica that its grant kept out of the fleet. `Debug` hides the value.
-#[derive(Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct ExcludedWrite {
-    /// The key.
-    pub key: Key,
-    /// The value that was put or touched; `None` for a delete.
-    pub value: Option<Bytes>,
-    /// The value's expiry.
-    pub expiry: Option<Expiry>,
-}
+/// The first byte of the keys in an image.
+const HEADER: u8 = 0;
+const ROW: u8 = 1;
+const REQUEST: u8 = 2;
+/// The part of a snapshot that has the rows.
+const ROWS_PART: u64 = 3;
 
-impl std::fmt::Debug for ExcludedWrite {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "ExcludedWrite({:?}, ..)", self.key)
-    }
-}
+type Found = Result<(Key, Row), RebaseError>;
 
-impl ExcludedWrite {
-    pub(super) fn of(key: &Key, sibling: Option<&Sibling>) -> Self {
-        Self {
-            key: key.clone(),
-            value: sibling.and_then(|it| it.value.clone()),
-            expiry: sibling.and_then(|it| it.expiry),
-        }
-    }
-}
-
-/// An excluded write's stored form.
-pub fn encode_excluded(write: &ExcludedWrite) -> Bytes {
-    let mut writer = Writer::default();
-    writer.bytes(write.key.as_bytes());
-    match &write.value {
-        Some(value) => writer.bytes(value),
-        None => writer.null(),
-    };
-    writer.uint(write.expiry.map_or(0, Expiry::unix_ms));
-    writer.into_bytes()
-}
-
-/// Reverses [`encode_excluded`].
-///
-/// # Errors
-/// The bytes are malformed.
-pub fn decode_excluded(bytes: Bytes) -> Result<ExcludedWrite, RebaseError> {
-    let mut reader = Reader::new(bytes);
-    Ok(ExcludedWrite {
-        key: Key::from_stored(&reader.bytes("a key", MAX_KEY_BYTES)?)?,
-        value: reader.bytes_or_null("a value", MAX_VALUE_BYTES)?,
-        expiry: Expiry::at_unix_ms(reader.uint("an expiry")?),
-    })
-}
-
-/// The first record of an image. Snapshot chunks with the rows follow, then a separator, and the requests.
+/// The first record of an image.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Header {
+pub(super) struct Header {
     pub(super) database: DatabaseId,
-    /// Names the file of this rebase's excluded writes.
-    pub number: u64,
     /// The grant when the rebase began.
     pub(super) scope: Scope,
     /// The old copy's version vector.
-    pub merged: VersionVector,
+    pub(super) merged: VersionVector,
     /// The writers whose unsent blocks may matter within the grant.
     pub(super) writers: BTreeSet<ReplicaId>,
+    /// The writers outside the site.
+    pub(super) others: BTreeSet<ReplicaId>,
+    /// Hashes of the keys in the site's unsent blocks; `None` if some of those are compacted.
+    pub(super) own_keys: Option<BTreeSet<[u8; 8]>>,
 }
-
-/// No chunk is this short.
-const END_OF_ROWS: Bytes = Bytes::from_static(&[0]);
 
 impl Header {
     fn encode(&self) -> Bytes {
         let mut writer = Writer::default();
+        // Release 0.4.0 had no keys, and any number in their place.
+        writer.bytes(&self.database.0);
+        match &self.own_keys {
+            Some(keys) => writer.bytes(&keys.iter().flatten().copied().collect::<Vec<_>>()),
+            None => writer.uint(0),
+        };
         writer
-            .bytes(&self.database.0)
-            .uint(self.number)
-            .bytes(&self.scope.tag);
-        writer.array(self.scope.prefixes.len());
+            .bytes(&self.scope.tag)
+            .array(self.scope.prefixes.len());
         for prefix in &self.scope.prefixes {
             writer.text(prefix.as_str());
         }
         for (id, seq) in self.merged.iter() {
-            writer
-                .bytes(&id.0)
-                .uint(seq)
-                .uint(self.writers.contains(&id).into());
+            let flags =
+                u64::from(self.writers.contains(&id)) | u64::from(self.others.contains(&id)) << 1;
+            writer.bytes(&id.0).uint(seq).uint(flags);
         }
         writer.into_bytes()
     }
 
-    /// Takes it from the records of an image.
-    ///
-    /// # Errors
-    /// It is unreadable or malformed.
-    pub fn read(
-        mut records: impl Iterator<Item = Result<Bytes, RebaseError>>,
-    ) -> Result<Self, RebaseError> {
-        let mut reader = Reader::new(records.next().ok_or("the image is empty")??);
+    /// Also returns the number that release 0.4.0 gave the rebase.
+    fn decode(bytes: Bytes) -> Result<(Self, u64), RebaseError> {
+        let mut reader = Reader::new(bytes.clone());
+        let database = DatabaseId(reader.bytes_of("a database")?);
+        let (mut own_keys, mut number) = (None, 0);
+        let mut ahead = Reader::new(bytes.slice(bytes.len() - reader.left()..));
+        if ahead.uint("a number").is_ok() {
+            number = reader.uint("a number")?;
+        } else {
+            let keys = reader.bytes("keys", reader.left())?;
+            own_keys = Some(keys.as_chunks().0.iter().copied().collect());
+        }
         let mut header = Self {
-            database: DatabaseId(reader.bytes_of("a database")?),
-            number: reader.uint("a number")?,
+            database,
             scope: Scope {
                 tag: reader.bytes_of("a tag")?,
                 ..Scope::default()
             },
             merged: VersionVector::default(),
             writers: BTreeSet::new(),
+            others: BTreeSet::new(),
+            own_keys,
         };
         for _ in 0..reader.array("prefixes", reader.left())? {
             let text = reader.text("a prefix", MAX_KEY_BYTES)?;
-            header
-                .scope
-                .prefixes
-                .insert(Prefix::parse(str::from_utf8(&text)?)?);
+            let prefix = Prefix::parse(str::from_utf8(&text)?)?;
+            header.scope.prefixes.insert(prefix);
         }
         while reader.left() > 0 {
-            let id = ReplicaId(reader.bytes_of("a writer")?);
-            header.merged.raise(id, reader.uint("a seq")?);
-            header
-                .writers
-                .extend((reader.uint("a flag")? > 0).then_some(id));
+            let (Dot { replica, seq }, flags) = (read_dot(&mut reader)?, reader.uint("flags")?);
+            header.merged.raise(replica, seq);
+            header.writers.extend((flags & 1 > 0).then_some(replica));
+            header.others.extend((flags & 2 > 0).then_some(replica));
         }
-        Ok(header)
+        Ok((header, number))
     }
 }
 
@@ -152,13 +115,165 @@ pub(super) struct Record {
     pub(super) keys: Vec<Key>,
 }
 
+/// The rows of snapshot chunks.
+fn chunk_rows(
+    database: DatabaseId,
+    mut chunks: impl Iterator<Item = Result<Bytes, RebaseError>>,
+) -> impl Iterator<Item = Found> {
+    let mut queue = VecDeque::<(Key, Row)>::new();
+    let mut next = move || {
+        // The last row may continue in the next chunk.
+        while queue.len() < 2
+            && let Some(bytes) = chunks.next().transpose()?
+        {
+            let mut reader = Reader::new(bytes.clone());
+            reader.array_of("a chunk", 2)?;
+            if reader.uint("a part")? != ROWS_PART {
+                continue;
+            }
+            for (key, row) in
+                Chunk::verify(&database, chunk_hash(&bytes), bytes)?.rows(&database)?
+            {
+                let none = VersionVector::default();
+                match queue.back_mut().filter(|(last, _)| *last == key) {
+                    Some((_, start)) => *start = Row::join(start, &none, &row, &none),
+                    None => queue.push_back((key, row)),
+                }
+            }
+        }
+        Ok(queue.pop_front())
+    };
+    std::iter::from_fn(move || next().transpose())
+}
+
+fn live_rows(view: &impl View) -> impl Iterator<Item = Found> {
+    let rows = view.scan(KeyRange::stored(), Order::Ascending, Projection::Rows);
+    rows.map(|it| Ok(it?))
+}
+
+impl Update<'_> {
+    /// `view` supplies the values that the row lacks.
+    fn save_row(&mut self, key: &Key, row: &Row, view: &impl View) -> Result<(), RebaseError> {
+        let mut out = Writer::default();
+        for it in row.siblings() {
+            out.bytes(&it.dot.replica.0)
+                .uint(it.dot.seq)
+                .uint(row.generation(&it.dot));
+            out.bytes(&it.stamp.0.to_be_bytes())
+                .uint(it.expiry.map_or(0, Expiry::unix_ms));
+            out.bytes(&crate::list::value(view, key, it)?);
+        }
+        self.put(
+            List::Image,
+            &[&[ROW], key.as_bytes()].concat(),
+            out.into_bytes(),
+        )
+    }
+
+    /// Starts an image with the old rows that differ from the new ones, or that a manifest concerns.
+    fn save_differences(
+        &mut self,
+        mut old: impl Iterator<Item = Found>,
+        mut new: impl Iterator<Item = Found>,
+        view: &impl View,
+    ) -> Result<(), RebaseError> {
+        let version = |row: &Row| -> Vec<_> {
+            let all = row.siblings().iter();
+            all.map(|it| (it.dot, it.expiry, row.generation(&it.dot)))
+                .collect()
+        };
+        self.clear(List::Image, &[]);
+        let (mut next, mut all) = ([None, None], Manifests::default());
+        loop {
+            for (next, rows) in next
+                .iter_mut()
+                .zip([&mut old as &mut dyn Iterator<Item = _>, &mut new])
+            {
+                if next.is_none() {
+                    *next = rows.next().transpose()?;
+                }
+            }
+            let Some(key) = next.iter().flatten().map(|it| it.0.clone()).min() else {
+                return Ok(());
+            };
+            let [before, after] = next.each_mut().map(|it| {
+                it.take_if(|it| it.0 == key)
+                    .unwrap_or((key.clone(), Row::default()))
+                    .1
+            });
+            if key.is_reserved() {
+                all.read(&before, view)?;
+                all.read(&after, view)?;
+            }
+            let is_reissued =
+                |dot: Dot| all.get(&dot.replica).is_some() || all.speakers(dot).next().is_some();
+            if key.is_reserved()
+                || version(&before) != version(&after)
+                || before.dots().any(is_reissued)
+            {
+                self.save_row(&key, &before, view)?;
+            }
+        }
+    }
+
+    /// Converts the records of an image file of release 0.4.0, which has all rows. Returns the number of its rebase.
+    ///
+    /// # Errors
+    /// The file or the view cannot be read, or the store cannot be written.
+    pub fn import_image(
+        &mut self,
+        mut file: impl Iterator<Item = Result<Bytes, RebaseError>>,
+        view: &impl View,
+    ) -> Result<u64, RebaseError> {
+        let (header, number) = Header::decode(file.next().ok_or("the image is empty")??)?;
+        let chunks = file
+            .by_ref()
+            .take_while(|it| !it.as_ref().is_ok_and(|it| **it == [0]));
+        self.save_differences(
+            chunk_rows(header.database, chunks.fuse()),
+            live_rows(view),
+            view,
+        )?;
+        for (index, request) in (0..).zip(file) {
+            self.save_request(index, request?)?;
+        }
+        self.put(List::Image, &[HEADER], header.encode())?;
+        Ok(number)
+    }
+
+    fn save_request(&mut self, index: u64, bytes: Bytes) -> Result<(), RebaseError> {
+        self.put(
+            List::Image,
+            &[&[REQUEST], &index.to_be_bytes()[..]].concat(),
+            bytes,
+        )
+    }
+}
+
+/// Starts the image of a copy that has staged a whole snapshot, while writes continue. Returns the revision of the view, which must
+/// not change meanwhile.
+///
+/// # Errors
+/// The view cannot be read, or the store cannot be written.
+pub fn prepare_image(
+    records: &dyn Records,
+    database: DatabaseId,
+    view: &impl View,
+) -> Result<u64, RebaseError> {
+    let staged = view.staged()?.filter(crdt::Staged::is_complete);
+    let chunk = |index| Ok(view.staged_chunk(index)?.ok_or("a chunk is missing")?.1);
+    let chunks = (0..staged.ok_or("the download was discarded")?.chunks).map(chunk);
+    let mut update = Update::new(records, database);
+    update.save_differences(live_rows(view), chunk_rows(database, chunks), view)?;
+    update.flush()?;
+    Ok(view.state()?.meta.revision)
+}
+
 /// What an image is made for.
 #[derive(Debug)]
 pub struct ImagePlan {
     /// The database.
     pub database: DatabaseId,
-    /// See [`Header::number`].
-    pub number: u64,
     /// The grant.
     pub scope: Scope,
     /// The public keys of this replica and the others of its site.
@@ -167,31 +282,29 @@ pub struct ImagePlan {
     pub fleet: VersionVector,
 }
 
-type Sink<'a> = &'a mut dyn FnMut(Bytes) -> Result<(), RebaseError>;
-
 impl ImagePlan {
-    /// Passes the records of an image to `write`.
+    /// Completes what [`prepare_image`] has started at a revision. The copy must not change until it is replaced.
     ///
     /// # Errors
-    /// The view cannot be read, or `write` fails.
-    pub fn write(&self, view: &impl View, write: Sink<'_>) -> Result<(), RebaseError> {
-        let (state, mut next) = (view.state()?, Some(crdt::Cursor::Rows(None)));
-        let merged = state.merged();
-        let header = Header {
-            database: self.database,
-            number: self.number,
-            scope: self.scope.clone(),
-            writers: self.writers(view, &merged)?,
-            merged,
-        };
-        write(header.encode())?;
-        while let Some(at) = next {
-            let piece = crdt::snapshot::read_piece(view, &state, &at, crdt::limits::CHUNK_BYTES)?;
-            write(piece.bytes)?;
-            next = piece.next;
+    /// The view cannot be read, or the store cannot be written.
+    pub fn complete(
+        &self,
+        update: &mut Update<'_>,
+        view: &impl View,
+        revision: u64,
+    ) -> Result<(), RebaseError> {
+        const COMPACTED: &str = "the latest history was compacted";
+        let state = view.state()?;
+        let (mut log, mut keys) = (view.log(revision + 1), BTreeSet::new());
+        for revision in revision + 1..=state.meta.revision {
+            let entry = log.next().transpose()?.filter(|it| it.revision == revision);
+            let block = block(view, &entry.ok_or(COMPACTED)?.dot)?.ok_or(COMPACTED)?;
+            keys.extend(block.ops().iter().map(|it| it.key.clone()));
         }
-        write(END_OF_ROWS)?;
-        for found in view.requests(None) {
+        for key in keys {
+            update.save_row(&key, &view.row(&key)?, view)?;
+        }
+        for (index, found) in (0..).zip(view.requests(None)) {
             let (request, record) = found?;
             let writer = state
                 .vv
@@ -199,12 +312,44 @@ impl ImagePlan {
                 .filter(|it| it.seq >= record.dot.seq);
             if writer.is_some_and(|it| self.site.contains(&it.author.public_key))
                 && !self.fleet.covers(&record.dot)
+                && let Some(bytes) = self.record(view, request, &record)?
             {
-                self.record(view, request, &record)?
-                    .map_or(Ok(()), &mut *write)?;
+                update.save_request(index, bytes)?;
             }
         }
-        Ok(())
+        let others = state
+            .vv
+            .iter()
+            .filter(|(_, it)| !self.site.contains(&it.author.public_key));
+        let header = Header {
+            database: self.database,
+            scope: self.scope.clone(),
+            writers: self.writers(view, &state.merged())?,
+            others: others.map(|(id, _)| *id).collect(),
+            own_keys: self.own_keys(
+                view,
+                &super::unsent::unsent_blocks(&state, &self.fleet, &self.site),
+            )?,
+            merged: state.merged(),
+        };
+        update.put(List::Image, &[HEADER], header.encode())
+    }
+
+    fn own_keys(
+        &self,
+        view: &impl View,
+        unsent: &VersionVector,
+    ) -> Result<Option<BTreeSet<[u8; 8]>>, RebaseError> {
+        let mut keys = BTreeSet::new();
+        for (replica, last) in unsent.iter() {
+            for seq in self.fleet.get(&replica) + 1..=last {
+                let Some(block) = block(view, &Dot { replica, seq })? else {
+                    return Ok(None);
+                };
+                keys.extend(block.ops().iter().map(|it| hash(&it.key)));
+            }
+        }
+        Ok(Some(keys))
     }
 
     /// After a restore, most of the lost writers are other sites', which manifests need not list.
@@ -268,52 +413,77 @@ impl ImagePlan {
     }
 }
 
-/// Reads an image after its header.
-#[derive(Debug)]
-pub(super) struct Image<I> {
-    database: DatabaseId,
-    records: I,
-    queue: VecDeque<(Key, Row)>,
-    has_chunks: bool,
-}
+/// Reads an image.
+pub(super) struct Image<'a>(Peekable<super::records::RecordScan<'a>>);
 
-impl<I: Iterator<Item = Result<Bytes, RebaseError>>> Image<I> {
-    pub(super) fn new(database: DatabaseId, records: I) -> Self {
-        Self {
-            database,
-            records,
-            queue: VecDeque::new(),
-            has_chunks: true,
-        }
+impl<'a> Image<'a> {
+    pub(super) fn open(
+        records: &'a dyn Records,
+        database: &DatabaseId,
+    ) -> Result<(Header, Self), RebaseError> {
+        let mut this = Self(records.scan(List::Image.key(database, &[])).peekable());
+        let (_, header) = this
+            .next(|it| it == [HEADER])?
+            .ok_or("the image is incomplete")?;
+        Ok((Header::decode(header)?.0, this))
+    }
+
+    /// The next record, if the suffix of its key is wanted.
+    fn next(
+        &mut self,
+        is_wanted: impl Fn(&[u8]) -> bool,
+    ) -> Result<Option<(Vec<u8>, Bytes)>, RebaseError> {
+        let suffix = |key: &[u8]| {
+            key.get(1 + size_of::<DatabaseId>()..)
+                .unwrap_or_default()
+                .to_vec()
+        };
+        let next = self
+            .0
+            .next_if(|it| it.as_ref().map_or(true, |(key, _)| is_wanted(&suffix(key))));
+        Ok(next.transpose()?.map(|(key, value)| (suffix(&key), value)))
     }
 
     pub(super) fn next_row(
         &mut self,
         is_wanted: fn(&Key) -> bool,
     ) -> Result<Option<(Key, Row)>, RebaseError> {
-        // The last row may continue in the next chunk.
-        while self.queue.len() < 2 && self.has_chunks {
-            let bytes = self.records.next().ok_or("the image is incomplete")??;
-            if bytes == END_OF_ROWS {
-                self.has_chunks = false;
-                break;
-            }
-            let chunk = Chunk::verify(&self.database, chunk_hash(&bytes), bytes)?;
-            for (key, row) in chunk.rows(&self.database)? {
-                let none = VersionVector::default();
-                match self.queue.back_mut().filter(|(last, _)| *last == key) {
-                    Some((_, start)) => *start = Row::join(start, &none, &row, &none),
-                    None => self.queue.push_back((key, row)),
-                }
-            }
+        let key_of = |suffix: &[u8]| Some(Key::from_stored(suffix.strip_prefix(&[ROW])?));
+        let wanted =
+            |suffix: &[u8]| key_of(suffix).is_some_and(|it| it.map_or(true, |it| is_wanted(&it)));
+        let Some((key, bytes)) = self
+            .next(wanted)?
+            .and_then(|(suffix, it)| Some((key_of(&suffix)?, it)))
+        else {
+            return Ok(None);
+        };
+        let (mut input, mut siblings, mut generations) =
+            (Reader::new(bytes), Vec::new(), Vec::new());
+        while input.left() > 0 {
+            let dot = read_dot(&mut input)?;
+            generations.push((dot, input.uint("a generation")?));
+            let stamp = Stamp(u64::from_be_bytes(input.bytes_of("a stamp")?));
+            let expiry = Expiry::at_unix_ms(input.uint("an expiry")?);
+            let value = input.bytes("a value", MAX_VALUE_BYTES)?;
+            siblings.push(Sibling {
+                dot,
+                stamp,
+                expiry,
+                len: u32::try_from(value.len())?,
+                // A reissue gets its own.
+                check: Check(0),
+                value: Some(value),
+            });
         }
-        let is_wanted = self.queue.front().is_some_and(|it| is_wanted(&it.0));
-        Ok(is_wanted.then(|| self.queue.pop_front()).flatten())
+        Ok(Some((
+            key?,
+            Row::new(siblings).with_generations(generations),
+        )))
     }
 
     /// Call it after the last row.
     pub(super) fn next_record(&mut self) -> Result<Option<Record>, RebaseError> {
-        let Some(mut reader) = self.records.next().transpose()?.map(Reader::new) else {
+        let Some(mut reader) = self.next(|_| true)?.map(|it| Reader::new(it.1)) else {
             return Ok(None);
         };
         let mut record = Record {

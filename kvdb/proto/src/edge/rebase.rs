@@ -4,16 +4,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::Bytes;
 use crdt::internal::{Fate, Manifest, Manifests, encloses, updates_id};
 use crdt::limits::{MAX_OP_SUPERSEDED, MAX_UINT, MAX_WRITER_SIBLINGS};
 use crdt::{
-    Answer, Author, Block, Change, DatabaseId, Dot, Draft, Env, Key, KeyRange, Op, Order, Prefix,
-    Projection, ReplicaId, RequestId, Row, Sibling, Stamp, Touch, VersionVector, View,
+    Answer, Author, Block, Change, DatabaseId, Dot, Draft, Env, Key, Op, Prefix, ReplicaId,
+    RequestId, Row, Sibling, Stamp, Touch, VersionVector, View,
 };
 
-use super::held::Discarded;
-use super::image::{ExcludedWrite, Header, Image, Record};
+use super::excluded::ExcludedWrite;
+use super::held::{Discarded, hash};
+use super::image::{Header, Image, Record};
+use super::records::Records;
 
 /// The memory charged for an op or a request, besides keys and values.
 const OVERHEAD_BYTES: usize = 512;
@@ -51,7 +52,7 @@ pub(super) fn delete(key: &Key, dots: &[Dot]) -> Op {
     }
 }
 
-type Records = BTreeMap<Option<RequestId>, Vec<Key>>;
+type Requests = BTreeMap<Option<RequestId>, Vec<Key>>;
 
 /// What remains of an original.
 #[derive(Default)]
@@ -59,7 +60,7 @@ struct Remains {
     stamp: Stamp,
     puts: Vec<Op>,
     /// The keys of each [`Record`].
-    records: Records,
+    records: Requests,
     bytes: usize,
 }
 
@@ -84,10 +85,9 @@ impl Pass {
 }
 
 /// Compares an image with the current copy.
-#[derive(Debug)]
-pub struct Rebase<'a, V, I> {
+pub struct Rebase<'a, V> {
     old: Header,
-    image: Image<I>,
+    image: Image<'a>,
     view: &'a V,
     current: VersionVector,
     manifests: Manifests,
@@ -95,14 +95,24 @@ pub struct Rebase<'a, V, I> {
     reserved: Row,
 }
 
-impl<'a, V: View, I: Iterator<Item = Result<Bytes, RebaseError>>> Rebase<'a, V, I> {
-    /// Starts one comparison with the records of an image.
+impl<V> std::fmt::Debug for Rebase<'_, V> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Rebase({})", self.old.database)
+    }
+}
+
+impl<'a, V: View> Rebase<'a, V> {
+    /// Starts one comparison with a stored image.
     ///
     /// # Errors
     /// The image or the view cannot be read.
-    pub fn new(mut records: I, view: &'a V) -> Result<Self, RebaseError> {
-        let old = Header::read(&mut records)?;
-        let (mut image, mut manifests) = (Image::new(old.database, records), Manifests::default());
+    pub fn new(
+        records: &'a dyn Records,
+        database: &DatabaseId,
+        view: &'a V,
+    ) -> Result<Self, RebaseError> {
+        let ((old, mut image), mut manifests) =
+            (Image::open(records, database)?, Manifests::default());
         manifests.read(&view.row(&Key::ballots())?, view)?;
         let reserved = image
             .next_row(Key::is_reserved)?
@@ -127,17 +137,32 @@ impl<'a, V: View, I: Iterator<Item = Result<Bytes, RebaseError>>> Rebase<'a, V, 
         mut self,
         report: &mut dyn FnMut(ExcludedWrite) -> Result<(), RebaseError>,
     ) -> Result<(), RebaseError> {
+        let (others, own_keys) = (self.old.others.clone(), self.old.own_keys.take());
         self.compare(&[Prefix::root()].into(), &mut |key, mut found| {
+            let mut report = |sibling, foreign| {
+                report(ExcludedWrite {
+                    foreign,
+                    ..ExcludedWrite::of(key, sibling)
+                })
+            };
             found.alive.retain(|it| it.2 == Fate::Unknown);
             if found.alive.is_empty() && !found.removed.is_empty() {
-                report(ExcludedWrite::of(key, None))?;
+                let is_own = own_keys.as_ref().is_none_or(|it| it.contains(&hash(key)));
+                report(None, if is_own { Vec::new() } else { found.removed })?;
             }
-            let mut values = found
-                .touched
-                .iter()
-                .map(|it| it.2)
-                .chain(found.alive.iter().map(|it| it.0));
-            values.try_for_each(|it| report(ExcludedWrite::of(key, Some(it))))
+            for (_, _, sibling) in found.touched {
+                report(Some(sibling), Vec::new())?;
+            }
+            found
+                .alive
+                .into_iter()
+                .try_for_each(|(sibling, original, _)| {
+                    let is_foreign = others.contains(&sibling.dot.replica);
+                    report(
+                        Some(sibling),
+                        Vec::from_iter(is_foreign.then_some(original)),
+                    )
+                })
         })
     }
 
@@ -262,35 +287,18 @@ impl<'a, V: View, I: Iterator<Item = Result<Bytes, RebaseError>>> Rebase<'a, V, 
         (chosen, originals)
     }
 
-    /// Walks both copies in key order.
+    /// Walks the image in key order.
     fn compare(
         &mut self,
         prefixes: &BTreeSet<Prefix>,
         visit: &mut dyn FnMut(&Key, Difference<'_>) -> Result<(), RebaseError>,
     ) -> Result<(), RebaseError> {
-        let mut rows = self
-            .view
-            .scan(KeyRange::stored(), Order::Ascending, Projection::Rows);
-        let (mut old, mut new) = (None, None);
-        loop {
-            if old.is_none() {
-                old = self.image.next_row(|_| true)?;
-            }
-            if new.is_none() {
-                new = rows.next().transpose()?;
-            }
-            let Some(key) = old.iter().chain(&new).map(|it| it.0.clone()).min() else {
-                return Ok(());
-            };
-            let [before, after] = [&mut old, &mut new].map(|next| {
-                next.take_if(|it| it.0 == key)
-                    .map(|it| it.1)
-                    .unwrap_or_default()
-            });
+        while let Some((key, before)) = self.image.next_row(|_| true)? {
             if prefixes.iter().any(|it| it.covers(&key)) {
-                visit(&key, self.difference(&key, &before, &after))?;
+                visit(&key, self.difference(&key, &before, &self.view.row(&key)?))?;
             }
         }
+        Ok(())
     }
 
     fn difference<'r>(&self, key: &Key, old: &'r Row, new: &Row) -> Difference<'r> {
@@ -384,7 +392,7 @@ impl<'a, V: View, I: Iterator<Item = Result<Bytes, RebaseError>>> Rebase<'a, V, 
 }
 
 /// Adds the requests to a draft with the remaining puts of an original.
-fn seal_reissue(mut draft: Draft, records: &Records, env: &Env<'_>) -> Result<Block, RebaseError> {
+fn seal_reissue(mut draft: Draft, records: &Requests, env: &Env<'_>) -> Result<Block, RebaseError> {
     let (replica, seq) = (draft.author.replica(&draft.database), draft.seq);
     let index = |ops: &[Op], key: &Key| {
         u32::try_from(ops.binary_search_by_key(&key, |op| &op.key).ok()?).ok()

@@ -1,14 +1,33 @@
 //! Inspects the writes that a replica has and its fleet lacks.
 
-use crdt::{Block, Dot, Key, KeyRange, Order, Projection, Sibling, VersionVector, View};
+use std::collections::BTreeSet;
 
-use super::image::ExcludedWrite;
+use crdt::{
+    Block, Dot, Key, KeyRange, Order, Projection, ReplicaState, Sibling, VersionVector, View,
+};
+
+use super::excluded::ExcludedWrite;
 use super::rebase::RebaseError;
 use super::scope::Scope;
 
 pub(super) fn block(view: &impl View, dot: &Dot) -> Result<Option<Block>, RebaseError> {
     let stored = view.block(dot)?;
     Ok(stored.map(|it| Block::from_store(it.bytes)).transpose()?)
+}
+
+/// The latest blocks of the site's writers that are beyond `sent`.
+pub fn unsent_blocks(
+    state: &ReplicaState,
+    sent: &VersionVector,
+    site: &BTreeSet<[u8; 32]>,
+) -> VersionVector {
+    let own = state
+        .vv
+        .iter()
+        .filter(|(_, it)| site.contains(&it.author.public_key));
+    own.map(|(writer, it)| (*writer, it.seq))
+        .filter(|(writer, seq)| *seq > sent.get(writer))
+        .collect()
 }
 
 /// The blocks that the fleet needs next and will not get. Empty while any other block can be sent.
@@ -35,10 +54,7 @@ pub fn obstacles(
 }
 
 /// Reports the effect of the blocks that `mark` covers and `sent` does not. The log must have them all.
-///
-/// # Errors
-/// The view cannot be read, or `report` fails.
-pub fn unsent_writes(
+pub(super) fn unsent_writes(
     view: &impl View,
     mark: &VersionVector,
     sent: &VersionVector,

@@ -1,6 +1,6 @@
 //! Applies staged snapshots incrementally between turns, so that writes are not blocked.
 
-use crdt::internal::switch_steps;
+use crdt::internal::{built_vv, is_rebase, switch_steps};
 use crdt::snapshot::{JoinError, SnapshotJoin};
 use crdt::{Committed, DatabaseId, Durability, Effect, Env, SnapshotWrite, Store, View};
 
@@ -40,6 +40,7 @@ impl<S: Store> Engine<S> {
             Staging::Goes => {}
             Staging::Anew => {
                 self.joins.remove(&database);
+                self.built.remove(&database);
                 // What was to take its place is gone.
                 self.replacing.remove(&database);
             }
@@ -60,14 +61,44 @@ impl<S: Store> Engine<S> {
 
     /// One piece of one join, in a commit of its own.
     pub(super) fn join_piece(&mut self, env: &mut TurnEnv<'_>, outcome: &mut TurnOutcome) {
-        let Some((database, join)) = self.joins.pop_first() else {
-            return;
-        };
+        if let Some((database, join)) = self.joins.pop_first() {
+            self.continue_join(database, join, env, outcome);
+        }
+    }
+
+    /// Replaces a copy by the one that its rebase has built.
+    pub(crate) fn switch_to_built(
+        &mut self,
+        database: DatabaseId,
+        env: &mut TurnEnv<'_>,
+    ) -> TurnOutcome {
+        let mut outcome = TurnOutcome::default();
+        if let Some(join) = self.built.remove(&database) {
+            self.continue_join(database, Some(join), env, &mut outcome);
+        }
+        outcome
+    }
+
+    fn stages_rebase(&self, database: &DatabaseId) -> bool {
+        let staged = self.store.view(database).and_then(|it| it.staged());
+        staged.is_ok_and(|it| it.is_some_and(|it| is_rebase(&it.head)))
+    }
+
+    fn continue_join(
+        &mut self,
+        database: DatabaseId,
+        join: Option<SnapshotJoin>,
+        env: &mut TurnEnv<'_>,
+        outcome: &mut TurnOutcome,
+    ) {
         if self.poison().is_some() {
             outcome.snapshots.push((database, SnapshotOutcome::Failed));
             return;
         }
         match self.piece(database, join, env, outcome) {
+            Ok(Some(join)) if built_vv(&join).is_some() => {
+                self.built.insert(database, join);
+            }
             Ok(Some(join)) => drop(self.joins.insert(database, Some(join))),
             Ok(None) => outcome.snapshots.push((database, SnapshotOutcome::Joined)),
             // From the start: what was built does not know what came meanwhile.
@@ -78,7 +109,7 @@ impl<S: Store> Engine<S> {
                 outcome.snapshots.push((database, result));
             }
             Err(JoinFailure::Store) => {
-                if self.replacing.contains(&database) {
+                if self.replacing.contains(&database) || self.stages_rebase(&database) {
                     // At the next start it would take the place of what is written from now on.
                     drop(self.discard(database));
                 } else {

@@ -189,7 +189,9 @@ pub struct Engine<S> {
     /// Snapshots that are staged, and the joins that have begun.
     pub(super) joins: BTreeMap<DatabaseId, Option<SnapshotJoin>>,
     /// Databases that take nothing in, because somebody wants it so.
-    pub(super) frozen: BTreeSet<DatabaseId>,
+    pub(crate) frozen: BTreeSet<DatabaseId>,
+    /// The joins of rebases that lack only their switch. The databases accept writes meanwhile.
+    pub(crate) built: BTreeMap<DatabaseId, SnapshotJoin>,
     /// Databases that take nothing in, because the process ended when they were about to be replaced.
     pub(super) replacing: BTreeSet<DatabaseId>,
     /// Version vector entries committed but not yet synced.
@@ -237,6 +239,7 @@ impl<S: Store> Engine<S> {
             open: BTreeMap::new(),
             writers: BTreeMap::new(),
             joins: BTreeMap::new(),
+            built: BTreeMap::new(),
             frozen: BTreeSet::new(),
             replacing: BTreeSet::new(),
             unsynced: BTreeMap::new(),
@@ -435,7 +438,8 @@ impl<S: Store> Engine<S> {
             }
         }
         for (index, database) in closing {
-            if self.joins.remove(&database).flatten().is_some() {
+            let built = self.built.remove(&database);
+            if self.joins.remove(&database).flatten().or(built).is_some() {
                 self.forget_built(database);
             }
             self.frozen.remove(&database);
@@ -594,7 +598,9 @@ impl<S: Store> Engine<S> {
         if let Some(staged) = staged.filter(crdt::Staged::is_complete) {
             // The process ended before it was joined.
             self.joins.insert(database, None);
-            if Purpose::unwrap(staged.head).is_ok_and(|(purpose, _)| purpose.replaces()) {
+            if !crdt::internal::is_rebase(&staged.head)
+                && Purpose::unwrap(staged.head).is_ok_and(|(purpose, _)| purpose.replaces())
+            {
                 self.replacing.insert(database);
             }
         }

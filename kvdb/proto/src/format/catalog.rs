@@ -95,6 +95,8 @@ pub const UNUSED_ROWS: u8 = 5;
 pub const ARRIVAL: u8 = 6;
 pub const LOCAL_RECORD: u8 = 7;
 pub const CONFLICTS: u8 = 8;
+#[doc(hidden)]
+pub const EDGE_RECORD: u8 = 9;
 
 const LIVE: u8 = 1;
 

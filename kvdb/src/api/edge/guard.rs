@@ -1,18 +1,13 @@
 //! Keeps an edge replica's callers within its grant, and away from a copy that is half rebased.
 
-use std::time::Duration;
-
 use crdt::internal::{WriteOp, encloses};
 use crdt::{Key, RequestId, Store as _, View as _};
 use kvdb_proto::internal::{Scope, own_scope, recorded_request};
 use kvdb_proto::{ReadError, WriteError};
+use parking_lot::RwLockReadGuard;
 
 use super::CHECK_INTERVAL;
 use crate::api::database::Database;
-use crate::clock;
-
-/// How long a call waits for a rebase.
-const REBASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Database {
     /// The limit on this node's writes, if there is one.
@@ -89,40 +84,20 @@ impl Database {
         self.check_grant([None])
     }
 
-    pub(crate) fn is_rebasing(&self) -> bool {
-        self.shared().rebasing.read().is_some()
-    }
-
-    pub(crate) async fn await_rebase(&self) -> Result<(), WriteError> {
-        let began = clock::now();
-        while self.is_rebasing() {
-            if began.elapsed() > REBASE_TIMEOUT {
-                return Err(WriteError::Repairing);
-            }
+    /// Waits while a rebase replaces the copy.
+    pub(crate) async fn await_switch(&self) {
+        while self.shared().switching.is_locked_exclusive() {
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
-        Ok(())
     }
 
-    /// Blocks while the copy lacks acknowledged writes, or is about to.
-    pub(crate) fn await_readable(&self) -> Result<(), ReadError> {
-        let mut began = None;
-        loop {
-            let Some(old) = self.shared().rebasing.read().clone() else {
-                return Ok(());
-            };
-            let is_whole = self.shard().read(|store| {
-                let view = store.view(&self.id())?;
-                let switches = view.staged()?.is_some_and(|it| it.is_complete());
-                Ok(!switches && view.state()?.merged().dominates(&old))
-            });
-            if is_whole? {
-                return Ok(());
-            }
-            if began.get_or_insert_with(clock::now).elapsed() > REBASE_TIMEOUT {
-                return Err(ReadError::Rebasing);
-            }
-            std::thread::sleep(CHECK_INTERVAL);
+    /// The same for a reader, which blocks, and delays the next replacement.
+    pub(crate) fn lock_whole(&self) -> Result<RwLockReadGuard<'_, bool>, ReadError> {
+        let is_halfway = self.shared().switching.read_recursive();
+        if *is_halfway {
+            Err(ReadError::Rebasing)
+        } else {
+            Ok(is_halfway)
         }
     }
 }

@@ -1,332 +1,185 @@
-//! The storage side of an edge replica: its unsent writes, and the rebase of `docs/design/edge.md`.
+//! The storage side of an edge replica. It runs the steps of `kvdb_proto::edge` on the node's stores, and decides nothing.
 
 #![expect(
     clippy::missing_errors_doc,
-    reason = "internal calls that fail with their store or files"
+    reason = "internal calls that fail with their store"
 )]
 
-mod excluded;
 mod guard;
-mod records;
+mod released;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crdt::snapshot::Purpose;
-use crdt::{Block, Dot, Env, SnapshotWrite, Source, VersionVector, View as _};
+use crdt::{DatabaseId, Env, Source, VersionVector};
 use kvdb_proto::internal::{
-    Header, HeldDeletes, ImagePlan, Rebase, RebaseError, Scope, obstacles, unsent_writes,
+    CopyRecord, HeldDeletes, RebaseError, Records, Switch, SwitchPlan, Update, prepare_image,
 };
-use kvdb_proto::limits::REPAIR_COVER_WAIT;
-use kvdb_proto::replication::sync::RepairFailure;
+use kvdb_proto::replication::internal::{Sessions, sessions};
 use libp2p::PeerId;
 
 use super::database::Database;
+use super::node::Node;
 use crate::store::RocksView;
+use crate::store::edge_records::EdgeRecords;
 use crate::task::spawn_blocking;
-use excluded::Cause;
-pub use excluded::Excluded;
-use records::RecordWriter;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
-/// The memory for one pass over the image.
-const PASS_BYTES: usize = 32 << 20;
+/// How long a rebase waits for a moment without readers.
+const READERS_TIMEOUT: Duration = Duration::from_secs(60);
 /// The size at which a delivery to the engine ends.
 const DELIVERY_BYTES: usize = 1 << 20;
 
-/// The public keys of a site's replicas.
-type Site = BTreeSet<[u8; 32]>;
-
-/// An edge replica's copy of a database.
+/// An edge replica's records, which are in the store of its first data directory.
 #[derive(Debug, Clone)]
-pub struct EdgeCopy {
-    database: Database,
-    image: PathBuf,
-    excluded: Excluded,
-}
+pub struct EdgeStore(pub Node);
 
-impl EdgeCopy {
-    /// `directory` is the node's first data directory.
-    pub fn new(database: &Database, directory: &Path) -> Self {
-        Self {
-            database: database.clone(),
-            image: directory.join("rebase").join(database.id().to_string()),
-            excluded: Excluded::of(directory),
+impl EdgeStore {
+    fn open(&self) -> Result<EdgeRecords, RebaseError> {
+        Ok(self
+            .0
+            .home()?
+            .read(|store| Ok(EdgeRecords(store.clone())))?)
+    }
+
+    /// Runs a blocking call.
+    pub async fn with<T: Send + 'static>(
+        &self,
+        call: impl FnOnce(&dyn Records) -> Result<T, RebaseError> + Send + 'static,
+    ) -> Result<T, RebaseError> {
+        let this = self.clone();
+        spawn_blocking(move || call(&this.open()?)).await?
+    }
+
+    /// The records of all copies.
+    pub async fn records(&self) -> Result<BTreeMap<DatabaseId, CopyRecord>, RebaseError> {
+        self.with(|records| CopyRecord::all(records)).await
+    }
+
+    /// See [`Update::commit`].
+    pub async fn store(&self, record: CopyRecord) -> Result<(), RebaseError> {
+        self.with(move |records| Update::new(records, record.id()).commit(&record))
+            .await
+    }
+
+    /// Removes deleted lists from the files.
+    pub async fn erase(&self) -> Result<(), RebaseError> {
+        let this = self.clone();
+        spawn_blocking(move || Ok(this.open()?.0.erase_edge_records()?)).await?
+    }
+
+    /// The network's view of a database, which need not be open.
+    pub async fn sessions(&self, database: DatabaseId) -> Sessions {
+        match self.0.inner().net() {
+            Some(net) => net
+                .call(move |it| sessions(it, &database))
+                .await
+                .unwrap_or_default(),
+            None => Sessions::default(),
         }
     }
 
+    /// Downloads a holder's copy for a rebase, or without a holder discards the download.
+    pub async fn download(&self, database: DatabaseId, holder: Option<PeerId>) {
+        if let Some(net) = self.0.inner().net() {
+            net.download(database, holder).await;
+        }
+    }
+
+    /// Forgets what one absent peer, or each, has acknowledged.
+    pub async fn forget(&self, database: DatabaseId, peer: Option<PeerId>) {
+        if let Some(net) = self.0.inner().net() {
+            net.forget_holder(database, peer).await;
+        }
+    }
+}
+
+/// An edge replica's copy of a database.
+#[derive(Debug, Clone)]
+pub struct EdgeCopy(Database);
+
+impl EdgeCopy {
+    /// Wraps an open copy.
+    pub fn new(database: &Database) -> Self {
+        Self(database.clone())
+    }
+
+    fn store(&self) -> EdgeStore {
+        EdgeStore(Node(self.0.node().clone()))
+    }
+
     /// Reads a snapshot, even in the middle of a rebase.
-    async fn view<T: Send + 'static>(
+    pub async fn view<T: Send + 'static>(
         &self,
-        read: impl FnOnce(&Self, &RocksView<'_>) -> Result<T, RebaseError> + Send + 'static,
+        read: impl FnOnce(&RocksView<'_>) -> Result<T, RebaseError> + Send + 'static,
     ) -> Result<T, RebaseError> {
-        let this = self.clone();
+        let database = self.0.clone();
         spawn_blocking(move || {
-            let (shard, id) = (this.database.shard(), this.database.id());
-            shard.read(|store| Ok(read(&this, &store.snapshot(&id)?)))?
+            let store = database.shard().read(|store| Ok(store.clone()))?;
+            read(&store.snapshot(&database.id())?)
         })
         .await?
     }
 
-    /// What each known peer last had on disk.
-    pub async fn acknowledged(&self) -> BTreeMap<PeerId, VersionVector> {
-        match self.database.node().net() {
-            Some(net) => net.holders(self.database.id()).await,
-            None => BTreeMap::new(),
-        }
+    /// The same, but waits for a switch to end.
+    pub async fn whole_view<T: Send + 'static>(
+        self,
+        read: impl FnOnce(&RocksView<'_>) -> Result<T, RebaseError> + Send + 'static,
+    ) -> Result<T, RebaseError> {
+        spawn_blocking(move || self.0.with_view(|view| Ok(read(view)))?).await?
     }
 
-    /// The latest blocks of the site's writers that are beyond `sent`; `None` during a rebase, which changes them.
-    pub async fn unsent(
-        &self,
-        sent: &VersionVector,
-        site: Site,
-    ) -> Result<Option<VersionVector>, RebaseError> {
-        let database = self.database.clone();
-        let merged = database
-            .shared()
-            .rebasing
-            .read()
-            .is_none()
-            .then(|| database.merged());
-        let beyond = match merged.map(|it| it.beyond(sent)) {
-            Some(beyond) if !beyond.is_empty() => beyond,
-            other => return Ok(other),
-        };
-        let find = move || {
-            database.shard().read(|store| {
-                let mut mark = VersionVector::default();
-                for (writer, seq) in beyond.iter() {
-                    let author = store.author(&database.id(), &writer)?;
-                    if author.is_none_or(|it| site.contains(&it.public_key)) {
-                        mark.raise(writer, seq);
-                    }
-                }
-                Ok(Some(mark))
-            })
-        };
-        Ok(spawn_blocking(find).await??)
+    /// Whether the download of a rebase is ready for the switch.
+    pub async fn is_built(&self) -> bool {
+        let database = self.0.clone();
+        let is_built = spawn_blocking(move || database.shard().engine.is_built(&database.id()));
+        is_built.await.unwrap_or_default()
     }
 
-    /// See [`obstacles`].
-    pub async fn obstacles(
+    /// See [`CopyRecord::revoke`].
+    pub async fn revoke(
         &self,
-        fleet: VersionVector,
-        scope: Scope,
-    ) -> Result<Vec<Dot>, RebaseError> {
-        let merged = self.database.merged();
-        if fleet.dominates(&merged) {
-            return Ok(Vec::new());
-        }
-        self.view(move |_, view| obstacles(view, &merged, &fleet, &scope))
+        record: CopyRecord,
+        sent: VersionVector,
+    ) -> Result<CopyRecord, RebaseError> {
+        self.0.sync().await?;
+        let store = self.store();
+        self.view(move |view| record.revoke(&store.open()?, view, &sent))
             .await
     }
 
-    /// Sets the unsent writes aside, because the database has left the grant. They replace an earlier such list.
-    pub async fn exclude_unsent(&self, sent: VersionVector, site: Site) -> Result<(), RebaseError> {
-        self.database.sync().await?;
-        let mark = self
-            .unsent(&sent, site)
-            .await?
-            .ok_or("a rebase is in progress")?;
-        self.view(move |this, view| {
-            let name = this.database.name();
-            this.excluded.readmit(name)?;
-            let floors = view.state()?.floors;
-            if mark
-                .iter()
-                .any(|(writer, _)| floors.get(&writer) > sent.get(&writer))
-            {
-                let commits = mark.iter().map(|(writer, seq)| seq - sent.get(&writer));
-                return this.excluded.add_unlisted(name, commits.sum());
-            }
-            this.excluded.add(name, Cause::Revoked, |report| {
-                unsent_writes(view, &mark, &sent, report)
-            })
-        })
-        .await
-    }
-
-    /// Rebases the copy onto a holder's. Returns the first block of each writer that was discarded. If there are any,
-    /// save them, and then call [`Self::conclude`].
-    pub async fn rebase(
-        &self,
-        holder: PeerId,
-        scope: Scope,
-        site: Site,
-    ) -> Result<Vec<Dot>, RebaseError> {
-        let (shared, engine) = (self.database.shared(), &self.database.shard().engine);
-        let _exclusive = shared.compacting.lock().await;
-        if self.is_interrupted() {
-            return self.finish().await;
-        }
-        // Once the copy is replaced, this failure would keep it unavailable.
-        self.view(|this, _| this.read_held()).await?;
-        *shared.rebasing.write() = Some(shared.vv());
-        let replaced = match engine.freeze(self.database.id(), true).await {
-            Ok(()) => self.replace(holder, scope, site).await,
-            Err(error) => Err(error.into()),
-        };
-        let discarded = self.finish().await?;
-        replaced.map(|()| discarded)
-    }
-
-    async fn replace(&self, holder: PeerId, scope: Scope, site: Site) -> Result<(), RebaseError> {
-        let (id, node) = (self.database.id(), self.database.node());
-        let net = node.net().ok_or("the node has no network")?;
-        self.database.sync().await?;
-
-        // A block that only another holder has must not pass for unsent.
-        let mut fleet = VersionVector::default();
-        for (peer, durable) in net.durable(id).await {
-            if peer != node.peer_id() {
-                fleet.merge(&durable);
-            }
-        }
-        let plan = ImagePlan {
-            database: id,
-            number: self.excluded.next_number(self.database.name())?,
-            scope,
-            site,
-            fleet: fleet.clone(),
-        };
-        self.view(move |this, view| {
-            let mut file = RecordWriter::create(this.image.with_extension("new"))?;
-            plan.write(view, &mut |record| file.push(&record))?;
-            file.commit(&this.image)
-        })
-        .await?;
-        let covered = tokio::time::timeout(REPAIR_COVER_WAIT, net.until_covered(id, holder, fleet));
-        covered
+    /// See [`CopyRecord::drop_regained`].
+    pub async fn drop_regained(&self, record: CopyRecord) -> Result<(), RebaseError> {
+        let store = self.store();
+        self.view(move |view| record.drop_regained(&store.open()?, view))
             .await
-            .map_err(|_| "the holder is behind the others")?;
-        let replaced = net.repair(id, holder, Purpose::ReplaceAndLose).await;
-        if replaced
-            .as_ref()
-            .is_err_and(|it| *it != RepairFailure::Busy)
-        {
-            self.database
-                .shard()
-                .engine
-                .stage(id, SnapshotWrite::Discard)
-                .await?;
+    }
+
+    /// Switches to the download of a rebase or, without a plan, completes an interrupted switch.
+    pub async fn switch(&self, plan: Option<SwitchPlan>) -> Result<(), RebaseError> {
+        let (id, store, database) = (self.0.id(), self.store(), self.0.clone());
+        let _history_stays = self.0.shared().compacting.lock().await;
+        let mut prepared = None;
+        if let Some(plan) = plan {
+            let store = store.clone();
+            prepared = Some((
+                plan,
+                self.view(move |view| prepare_image(&store.open()?, id, view))
+                    .await?,
+            ));
         }
-        Ok(replaced?)
-    }
-
-    /// Whether a rebase has begun and needs [`Self::finish`].
-    pub fn is_interrupted(&self) -> bool {
-        self.database.is_rebasing() || self.image.exists()
-    }
-
-    /// Completes a rebase, without a network. If the copy was not replaced, that changes nothing. Returns as [`Self::rebase`].
-    pub async fn finish(&self) -> Result<Vec<Dot>, RebaseError> {
-        let (shared, engine) = (self.database.shared(), &self.database.shard().engine);
-        engine.freeze(self.database.id(), false).await?;
-        let mut discarded = Vec::new();
-        if self.image.try_exists()? {
-            shared.rebasing.write().get_or_insert_default();
-            let old = self.view(|this, _| Ok(this.header()?.merged)).await?;
-            *shared.rebasing.write() = Some(old.clone());
-            // After a restart, the engine installs a snapshot that is completely staged.
-            while self
-                .view(|_, view| Ok(view.staged()?.is_some_and(|it| it.is_complete())))
-                .await?
-            {
-                tokio::time::sleep(CHECK_INTERVAL).await;
-            }
-            self.reissue().await?;
-            let merged = shared.vv();
-            let first = |(replica, _)| Dot {
-                replica,
-                seq: merged.get(&replica) + 1,
-            };
-            discarded.extend(old.beyond(&merged).iter().map(first));
-        }
-        if discarded.is_empty() {
-            self.conclude().await?;
-        }
-        Ok(discarded)
-    }
-
-    /// Deletes the image, and lets calls in again.
-    pub async fn conclude(&self) -> Result<(), RebaseError> {
-        let image = self.image.clone();
-        if image.try_exists()? {
-            spawn_blocking(move || records::remove(&image)).await??;
-        }
-        *self.database.shared().rebasing.write() = None;
-        Ok(())
-    }
-
-    fn header(&self) -> Result<Header, RebaseError> {
-        Header::read(records::read(&self.image)?)
-    }
-
-    fn with_env<T>(&self, call: impl FnOnce(&mut Env<'_>) -> T) -> T {
-        call(&mut Env {
-            now: self.database.now(),
-            signer: self.database.node().signer().as_ref(),
-            random: &mut rand::random::<u64>,
-        })
-    }
-
-    async fn reissue(&self) -> Result<(), RebaseError> {
-        loop {
-            let pass = self.view(|this, view| {
-                let rebase = || Rebase::new(records::read(&this.image)?, view);
-                let blocks = this.with_env(|env| rebase()?.next_blocks(PASS_BYTES, env))?;
-                if blocks.is_empty() {
-                    let cause = Cause::Rebase(this.header()?.number);
-                    this.excluded
-                        .add(this.database.name(), cause, |it| rebase()?.excluded(it))?;
-                    let mut held = this.read_held()?;
-                    held.add(rebase()?.discarded()?);
-                    this.save_held(&held)?;
-                }
-                Ok(blocks)
-            });
-            let blocks = pass.await?;
-            if blocks.is_empty() {
-                return Ok(self.database.sync().await?);
-            }
-            self.deliver(blocks).await?;
-        }
-    }
-
-    async fn deliver(&self, blocks: Vec<Block>) -> Result<(), RebaseError> {
-        let mut blocks = blocks.into_iter().peekable();
-        while blocks.peek().is_some() {
-            let (mut delivery, mut bytes) = (Vec::new(), 0);
-            while let Some(block) = blocks.next_if(|_| bytes < DELIVERY_BYTES) {
-                bytes += block.bytes().len();
-                delivery.push(block);
-            }
-            self.database.deliver(delivery, Source::SEALED_HERE).await?;
-        }
-        Ok(())
-    }
-
-    /// Whether a rebase may have left [`HeldDeletes`].
-    pub fn holds_deletes(&self) -> bool {
-        self.image.with_extension("held").exists()
-    }
-
-    fn read_held(&self) -> Result<HeldDeletes, RebaseError> {
-        let path = self.image.with_extension("held");
-        if !path.try_exists()? {
-            return Ok(HeldDeletes::default());
-        }
-        HeldDeletes::read(records::read(&path)?).map_err(|error| {
-            format!("{error}; delete the file to continue, though values that this replica has deleted may then return").into()
-        })
-    }
-
-    fn save_held(&self, held: &HeldDeletes) -> Result<(), RebaseError> {
-        let mut file = RecordWriter::create(self.image.with_extension("new"))?;
-        held.records().try_for_each(|it| file.push(&it))?;
-        file.commit(&self.image.with_extension("held"))
+        let run = move || {
+            let lock = &database.shared().switching;
+            let mut is_halfway = lock
+                .try_write_for(READERS_TIMEOUT)
+                .ok_or("readers keep the copy busy")?;
+            let mut switch = Switch::new(id, prepared);
+            let result = database.shard().engine.switch(&mut switch, || store.open());
+            *is_halfway = switch.is_halfway();
+            result
+        };
+        spawn_blocking(run).await??;
+        self.store().erase().await
     }
 
     /// Applies or exports the [`HeldDeletes`] whose values have arrived. `cached` is the last result, unless a rebase has run since.
@@ -334,29 +187,34 @@ impl EdgeCopy {
         &self,
         cached: Option<HeldDeletes>,
     ) -> Result<HeldDeletes, RebaseError> {
-        if cached.as_ref().is_some_and(HeldDeletes::is_empty) {
-            return Ok(HeldDeletes::default());
-        }
-        let search = self.view(move |this, view| {
-            let mut held = cached.map_or_else(|| this.read_held(), Ok)?;
-            let (id, name, scope) = (
-                this.database.id(),
-                this.database.name(),
-                this.database.scope(),
-            );
-            let (blocks, excluded) =
-                this.with_env(|env| held.search(id, scope.as_ref(), view, env))?;
-            if !excluded.is_empty() {
-                let cause = Cause::Rebase(this.excluded.next_number(name)?);
-                this.excluded.add(name, cause, |report| {
-                    excluded.into_iter().try_for_each(report)
-                })?;
-                this.save_held(&held)?;
-            }
+        let (database, store) = (self.0.clone(), self.store());
+        let search = self.view(move |view| {
+            let (records, id) = (store.open()?, database.id());
+            let mut held = cached.map_or_else(|| HeldDeletes::load(&records, &id), Ok)?;
+            let signer = database.node().signer();
+            let env = &mut Env {
+                now: database.now(),
+                signer: signer.as_ref(),
+                random: &mut rand::random::<u64>,
+            };
+            let blocks = held.release((&records, id), database.scope().as_ref(), view, env)?;
             Ok((held, blocks))
         });
         let (held, blocks) = search.await?;
-        self.deliver(blocks).await?;
+        let mut blocks = blocks.into_iter().peekable();
+        while blocks.peek().is_some() {
+            let (mut delivery, mut bytes) = (Vec::new(), 0);
+            while let Some(block) = blocks.next_if(|_| bytes < DELIVERY_BYTES) {
+                bytes += block.bytes().len();
+                delivery.push(block);
+            }
+            self.0.deliver(delivery, Source::SEALED_HERE).await?;
+        }
         Ok(held)
     }
+}
+
+/// Whether a peer is connected. Unlike [`Node::peers`], this copies nothing.
+pub fn is_connected(node: &Node, peer: &PeerId) -> bool {
+    node.inner().net().is_some_and(|it| it.is_connected(peer))
 }

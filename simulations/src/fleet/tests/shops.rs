@@ -126,7 +126,7 @@ impl Harness {
             controller,
             (peer, report),
             controller.standing_of(&peer),
-            wall_ms,
+            Some(wall_ms),
         );
         let mut edge = Edge::default();
         edge.admitted([(from, Vec::new())].into(), None);
@@ -201,7 +201,12 @@ fn released_replica_with_prefixes_never_counts_as_synced() {
     let mut fleet = Harness::chain(1);
     let peer = fleet.peer(MEMBERS);
     let controller = fleet.controller_mut(0);
-    respond_to_poll(controller, (peer, None), controller.standing_of(&peer), 7);
+    respond_to_poll(
+        controller,
+        (peer, None),
+        controller.standing_of(&peer),
+        Some(7),
+    );
     let last = replica_states(controller)[0].2;
     assert_eq!((last.seen_ms, last.synced_ms), (7, 0));
 }

@@ -15,7 +15,7 @@ use crate::registry::{EXPIRY_LEVEL, Entries};
 use crate::replicas::POLL_INTERVAL;
 use crate::replicas::terms::{Quorum, Report, Terms};
 
-/// The polls that idle replicas send to one member.
+/// The polls that one member receives, or checks while it holds them.
 const POLLS_PER_SECOND: usize = 100;
 /// The record of a replica that stays in contact is rewritten after this many intervals.
 const RECORD_INTERVALS: u32 = 30;
@@ -72,15 +72,20 @@ impl Polls {
         cx: &Context,
         (peer, grant): (PeerId, &Grant),
         report: Option<Report>,
-        wall_ms: u64,
+        wall_ms: Option<u64>,
     ) -> Option<Terms> {
-        let latest = LastSync {
-            seen_ms: wall_ms,
-            synced_ms: wall_ms * u64::from(report.map_or(!grant.is_partial(), |it| it.is_synced)),
-            excluded: report.map_or(0, |it| it.excluded),
-        };
-        self.heard
-            .insert(peer, (self.last_sync(cx, &peer).merge(latest), cx.last));
+        if let Some(wall_ms) = wall_ms {
+            let latest = LastSync {
+                seen_ms: wall_ms,
+                synced_ms: wall_ms
+                    * u64::from(report.map_or(!grant.is_partial(), |it| it.is_synced)),
+                excluded: report.map_or(0, |it| it.excluded),
+            };
+            self.heard
+                .insert(peer, (self.last_sync(cx, &peer).merge(latest), cx.last));
+        } else if let Some((_, at)) = self.heard.get_mut(&peer) {
+            *at = cx.last;
+        }
         let report = report.filter(|_| cx.supports(EXPIRY_LEVEL) || !grant.is_plain())?;
         let site = grant
             .site

@@ -1,0 +1,150 @@
+//! Long polls: `/kvdb/access/2`. The member holds a poll until its response changes, or for [`HOLD_TIME`].
+//!
+//! Each message is a sequence of CBOR byte strings. The request has the tag of the last response, or nothing, and a request of
+//! `/kvdb/access/1`. The reply has the tag, the clock offset as an `i64`, and that protocol's response unless it is unchanged.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use kvdb_proto::clock::internal::Offset;
+
+use super::Standing;
+use super::terms::{Request, Response};
+use crate::wire::WireError;
+use crate::wire::codec::{Reader, Writer, invalid, with_checksum};
+
+/// The protocol's name.
+pub const HOLD_PROTOCOL: &str = "/kvdb/access/2";
+/// The longest that a member holds a poll.
+pub const HOLD_TIME: Duration = Duration::from_secs(120);
+
+/// A hash that no version vector has.
+pub(super) const KEEP_OPEN: [u8; 32] = [0; 32];
+
+/// A hash of a response.
+pub(super) type Tag = [u8; 16];
+
+/// A poll that the member may hold.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LongPoll {
+    /// The poll.
+    pub request: Request,
+    /// The response that the replica has. Without one, the member responds at once.
+    pub known: Option<Tag>,
+}
+
+/// The reply to a poll.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PollReply {
+    /// `None` if it is the known one.
+    pub response: Option<Response>,
+    /// `None` unless the member can hold the next poll.
+    pub tag: Option<Tag>,
+    /// `None` from a member without long polls.
+    pub offset: Option<Offset>,
+}
+
+impl From<Response> for PollReply {
+    fn from(response: Response) -> Self {
+        Self {
+            response: Some(response),
+            tag: None,
+            offset: None,
+        }
+    }
+}
+
+fn encode(parts: &[&[u8]]) -> Bytes {
+    let mut out = Writer::default();
+    for part in parts {
+        out.bytes(part);
+    }
+    out.into_bytes()
+}
+
+fn read_tag(input: &mut Reader) -> Result<Option<Tag>, WireError> {
+    let bytes = input.bytes("a tag", size_of::<Tag>())?;
+    let tag = (!bytes.is_empty()).then(|| Tag::try_from(&*bytes));
+    Ok(tag.transpose().map_err(|_| invalid("a tag"))?)
+}
+
+impl LongPoll {
+    /// The reply, given the current response and the time since the poll arrived.
+    ///
+    /// # Errors
+    /// The member holds the poll, and asks again after this time.
+    pub fn reply(
+        &mut self,
+        response: Response,
+        offset: Offset,
+        waited: Duration,
+    ) -> Result<PollReply, Duration> {
+        // The other hashes grow old, and would keep idle databases open.
+        self.request.poll.0.retain(|_, hash| *hash == KEEP_OPEN);
+        let mut compared = response.clone();
+        if let Standing::Replica(assignment) = &mut compared.standing {
+            assignment.version = 0;
+        }
+        let hashed = with_checksum(&encode(&[&compared.encode(), &offset.0.to_be_bytes()]));
+        let tag = response.terms.as_ref().and(hashed.last_chunk().copied());
+        let is_known = tag.is_some() && tag == self.known;
+        match &response.terms {
+            Some(terms) if is_known && waited < HOLD_TIME => Err(terms.interval),
+            _ => Ok(PollReply {
+                response: (!is_known).then_some(response),
+                tag,
+                offset: Some(offset),
+            }),
+        }
+    }
+
+    /// The message's bytes.
+    pub fn encode(&self) -> Bytes {
+        encode(&[
+            self.known.as_ref().map_or(&[], |it| it),
+            &self.request.encode(),
+        ])
+    }
+
+    /// Reverses [`Self::encode`].
+    ///
+    /// # Errors
+    /// The bytes are malformed or exceed a limit.
+    pub fn decode(bytes: &Bytes) -> Result<Self, WireError> {
+        let mut input = Reader::new(bytes.clone());
+        Ok(Self {
+            known: read_tag(&mut input)?,
+            request: Request::decode(&input.bytes("a poll", bytes.len())?)?,
+        })
+    }
+}
+
+impl PollReply {
+    /// The message's bytes.
+    pub fn encode(&self) -> Bytes {
+        let response = self
+            .response
+            .as_ref()
+            .map(Response::encode)
+            .unwrap_or_default();
+        let offset = self.offset.unwrap_or_default().0.to_be_bytes();
+        encode(&[self.tag.as_ref().map_or(&[], |it| it), &offset, &response])
+    }
+
+    /// Reverses [`Self::encode`].
+    ///
+    /// # Errors
+    /// The bytes are malformed or exceed a limit.
+    pub fn decode(bytes: &Bytes) -> Result<Self, WireError> {
+        let mut input = Reader::new(bytes.clone());
+        let (tag, offset) = (read_tag(&mut input)?, input.bytes_of("an offset")?);
+        let response = input.bytes("a response", bytes.len())?;
+        Ok(Self {
+            response: (!response.is_empty())
+                .then(|| Response::decode(&response))
+                .transpose()?,
+            tag,
+            offset: Some(Offset(i64::from_be_bytes(offset))),
+        })
+    }
+}

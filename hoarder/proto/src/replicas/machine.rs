@@ -1,0 +1,499 @@
+//! The state machine of an edge replica, which the library and the simulator drive.
+//!
+//! The driver observes the node, calls [`EdgeMachine::plan`], and performs the actions in order. A plan follows from the grant and the
+//! stored records, so the next plan repeats whatever a failure or a crash has left undone.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crdt::{Backoff, DatabaseId, DatabaseName, VersionVector};
+use kvdb_proto::PeerId;
+use kvdb_proto::internal::{CopyPhase, CopyRecord, SwitchPlan};
+use kvdb_proto::replication::access::AccessRules;
+
+use super::edge::Edge;
+use super::hold::{KEEP_OPEN, LongPoll, PollReply};
+use super::poller::{Outcome, Poller};
+use super::rebaser::{Rebaser, Step};
+use super::sample::CopySample;
+use super::terms::{Quorum, Report};
+use super::{POLL_INTERVAL, Poll, Roster};
+use crate::Moment;
+
+/// The pause between plans. It is short after a change, since the next usually follows.
+const PAUSE: Backoff = Backoff::new(Moment::from_millis(25), POLL_INTERVAL);
+/// How long a write that passed the check of an earlier grant may take to commit.
+const WRITE_TIME: Moment = Moment::from_secs(3);
+
+/// The records of a replica's copies.
+pub type CopyRecords = BTreeMap<DatabaseId, CopyRecord>;
+
+/// The state of the node.
+#[derive(Debug, Default)]
+pub struct EdgeObservation {
+    /// The connected members.
+    pub members: BTreeSet<PeerId>,
+    /// The stored records.
+    pub records: CopyRecords,
+    /// The granted copies that are open and readable.
+    pub samples: BTreeMap<DatabaseId, CopySample>,
+    /// A caller waits for the fleet.
+    pub is_awaited: bool,
+}
+
+/// An action for the driver.
+#[derive(Debug)]
+pub enum EdgeAction {
+    /// Apply these rules.
+    SetAccess(AccessRules),
+    /// Stay connected to exactly these peers.
+    Connect(Roster),
+    /// Cancel the open poll at this member, send this one, and call [`EdgeMachine::responded`].
+    Poll(PeerId, LongPoll),
+    /// Store a record.
+    Store(CopyRecord),
+    /// Open a copy, and create it if necessary.
+    Open(DatabaseName, u64),
+    /// Delete a generation that the fleet has dropped, and call [`EdgeMachine::dropped`].
+    Drop(DatabaseName, u64),
+    /// Call [`CopyRecord::revoke`] with what the quorum has acknowledged. If `frees` and nothing is unsent, delete the copy.
+    Revoke {
+        /// The copy.
+        record: CopyRecord,
+        /// The holders that confirmed its writes.
+        quorum: Quorum,
+        /// No further write can commit.
+        frees: bool,
+    },
+    /// Write `replica.state` and call [`EdgeMachine::saved`], unless a `Store`, `Drop` or `Revoke` of this plan has failed.
+    Save(Vec<u8>),
+    /// Download a holder's copy for a rebase, or without a holder discard the download.
+    Download(DatabaseId, Option<PeerId>),
+    /// Run a `Switch`, and call [`EdgeMachine::switched`]. Without a plan, it completes an interrupted one.
+    Switch(CopyRecord, Option<SwitchPlan>),
+    /// Release the held deletes, and call [`EdgeMachine::released`].
+    ReleaseDeletes(DatabaseId),
+    /// Call [`CopyRecord::drop_regained`].
+    DropRegained(CopyRecord),
+    /// Forget what one absent peer, or each, has acknowledged.
+    Forget(DatabaseId, Option<PeerId>),
+}
+
+/// What the machine remembers about a copy until a restart.
+#[derive(Debug, Default)]
+struct Progress {
+    /// The unsent blocks of an earlier sample, until they are confirmed.
+    awaited: Option<VersionVector>,
+    is_sent: bool,
+    /// The quorum while the copy was last granted.
+    quorum: Quorum,
+    /// When it was first seen outside the grant.
+    left_at: Option<Moment>,
+    /// When it was last in sync with a quorum.
+    synced_at: Option<Moment>,
+    /// The same, if it then had no held delete to repeat.
+    settled_at: Option<Moment>,
+    /// The blocks at the last search for regained writes.
+    searched: VersionVector,
+}
+
+/// An edge replica. Times count from its start.
+#[derive(Debug)]
+pub struct EdgeMachine {
+    me: PeerId,
+    edge: Edge,
+    /// The contents of the state file.
+    saved: Vec<u8>,
+    /// The generations to delete before the next save.
+    dropped: BTreeSet<(DatabaseName, u64)>,
+    copies: BTreeMap<DatabaseId, Progress>,
+    pollers: BTreeMap<PeerId, Poller>,
+    rebaser: Rebaser,
+    rules: Option<AccessRules>,
+    pause: Backoff,
+}
+
+impl EdgeMachine {
+    /// Starts from the saved state.
+    pub fn new(me: PeerId, edge: Edge) -> Self {
+        Self {
+            me,
+            saved: edge.encode_file(),
+            edge,
+            dropped: BTreeSet::new(),
+            copies: BTreeMap::new(),
+            pollers: BTreeMap::new(),
+            rebaser: Rebaser::default(),
+            rules: None,
+            pause: PAUSE,
+        }
+    }
+
+    /// What the replica knows of its fleet.
+    pub fn edge(&self) -> &Edge {
+        &self.edge
+    }
+
+    /// Whether a member is connected and has confirmed the grant.
+    pub fn is_online(&self) -> bool {
+        self.pollers.values().any(Poller::is_online)
+    }
+
+    /// When each copy was last up to date, with no held delete to repeat.
+    pub fn settled(&self) -> impl Iterator<Item = (DatabaseId, Moment)> {
+        self.copies
+            .iter()
+            .filter_map(|(id, it)| Some((*id, it.settled_at?)))
+    }
+
+    /// The time until the next plan, unless a poll ends first.
+    pub fn pause(&mut self) -> Moment {
+        self.pause.next_delay()
+    }
+
+    /// Decides what to do now.
+    pub fn plan(&mut self, seen: &EdgeObservation, now: Moment) -> Vec<EdgeAction> {
+        let mut targets = self.edge.targets(now);
+        self.pollers
+            .retain(|peer, _| seen.members.contains(peer) && targets.contains_key(peer));
+        if self.pollers.values().any(Poller::is_current) {
+            self.edge.confirm(now);
+        }
+        let (mut actions, mut records) = (Vec::new(), seen.records.clone());
+        // Until the records say that earlier confirmations are void, the replica must not learn its new grant.
+        let is_prepared = self.void_confirmations(&records, &mut actions);
+        let granted = self.adopt(seen, &mut records, &mut actions);
+        self.track(seen, &granted, now);
+        let switch = self.rebase(seen, &mut records, &mut actions, now);
+        let rules = self.edge.rules(&self.me, &records);
+        if self.rules.replace(rules.clone()).as_ref() != Some(&rules) {
+            actions.insert(0, EdgeAction::SetAccess(rules));
+        }
+        actions.extend(switch);
+        self.release(&records, &granted, &mut actions, now);
+        let file = self.edge.encode_file();
+        actions.extend((file != self.saved).then_some(EdgeAction::Save(file)));
+        self.maintain(seen, &records, &mut actions);
+        let members = targets
+            .keys()
+            .filter(|it| is_prepared && seen.members.contains(it));
+        for member in members.copied().collect::<Vec<_>>() {
+            actions.extend(
+                self.poll(member, seen, now)
+                    .map(|it| EdgeAction::Poll(member, it)),
+            );
+        }
+        targets.extend(self.edge.site());
+        actions.push(EdgeAction::Connect(targets));
+        actions
+    }
+
+    /// A restored fleet has lost what it once acknowledged. Returns whether nothing was left to do.
+    fn void_confirmations(&self, records: &CopyRecords, actions: &mut Vec<EdgeAction>) -> bool {
+        let is_confirmed = |it: &&CopyRecord| {
+            self.edge.is_joining() && !matches!(it.phase, CopyPhase::Unconfirmed | CopyPhase::Gone)
+        };
+        for mut record in records.values().filter(is_confirmed).cloned() {
+            record.phase = CopyPhase::Unconfirmed;
+            actions.extend([
+                EdgeAction::Forget(record.id(), None),
+                EdgeAction::Store(record),
+            ]);
+        }
+        actions.is_empty()
+    }
+
+    /// Gives each granted database a current record and an open copy. Returns their ids.
+    fn adopt(
+        &mut self,
+        seen: &EdgeObservation,
+        records: &mut CopyRecords,
+        actions: &mut Vec<EdgeAction>,
+    ) -> BTreeSet<DatabaseId> {
+        for (name, generation) in &self.dropped {
+            actions.push(EdgeAction::Drop(name.clone(), *generation));
+            records.remove(&DatabaseId::of(name, *generation));
+        }
+        let (site, mut granted) = (self.edge.site_keys(self.me), BTreeSet::new());
+        for (name, generation) in self.edge.follower().databases() {
+            let id = DatabaseId::of(name, generation);
+            let sample = seen.samples.get(&id);
+            if !self.edge.is_joining() {
+                let record = records
+                    .entry(id)
+                    .or_insert_with(|| CopyRecord::new(name.clone(), generation));
+                record.is_complete &= record.phase != CopyPhase::Gone;
+                record.is_complete |=
+                    sample.is_some_and(|it| !it.holders.is_empty() && it.has_caught_up());
+                record.phase = CopyPhase::Granted;
+                record.site.extend(&site);
+                if seen.records.get(&id) != Some(record) {
+                    actions.push(EdgeAction::Store(record.clone()));
+                }
+                if !record.is_complete && sample.is_some_and(|it| !it.holders.is_empty()) {
+                    self.pause = Backoff::new(PAUSE.after(3), POLL_INTERVAL);
+                }
+            }
+            actions.extend(
+                sample
+                    .is_none()
+                    .then(|| EdgeAction::Open(name.clone(), generation)),
+            );
+            granted.insert(id);
+        }
+        granted
+    }
+
+    /// Follows the confirmation of each copy's writes.
+    fn track(&mut self, seen: &EdgeObservation, granted: &BTreeSet<DatabaseId>, now: Moment) {
+        self.copies.retain(|id, _| seen.records.contains_key(id));
+        for record in seen.records.values() {
+            let copy = self.copies.entry(record.id()).or_default();
+            if !granted.contains(&record.id()) {
+                copy.left_at.get_or_insert(now);
+                continue;
+            }
+            (copy.quorum, copy.left_at) = (self.edge.quorum(&record.name), None);
+            let Some(sample) = seen.samples.get(&record.id()) else {
+                copy.is_sent = false;
+                continue;
+            };
+            // A rebase gives the writes new dots.
+            let awaited = copy.awaited.take().filter(|it| sample.merged.dominates(it));
+            let awaited = awaited.unwrap_or_else(|| sample.unsent.clone());
+            copy.is_sent = sample.confirmed.dominates(&awaited);
+            let awaited = if copy.is_sent {
+                sample.unsent.clone()
+            } else {
+                awaited
+            };
+            copy.awaited = (!awaited.is_empty()).then_some(awaited);
+            let synced = sample.holders.iter().filter(|it| it.1).count();
+            copy.synced_at = copy.quorum.is_met_by(synced).then_some(now);
+        }
+    }
+
+    /// Returns the switches, and marks their records so that the rules keep the site away.
+    fn rebase(
+        &mut self,
+        seen: &EdgeObservation,
+        records: &mut CopyRecords,
+        actions: &mut Vec<EdgeAction>,
+        now: Moment,
+    ) -> Vec<EdgeAction> {
+        let interrupted = records.values().filter(|it| it.is_rebasing);
+        let mut switches: Vec<_> = interrupted
+            .map(|it| EdgeAction::Switch(it.clone(), None))
+            .collect();
+        if !switches.is_empty() {
+            return switches;
+        }
+        let is_sent = |id: &DatabaseId| self.copies.get(id).is_some_and(|it| it.is_sent);
+        for step in self.rebaser.observe(&seen.samples, is_sent, now) {
+            match step {
+                Step::Download(id, holder) => actions.push(EdgeAction::Download(id, Some(holder))),
+                Step::Abandon(id) => actions.push(EdgeAction::Download(id, None)),
+                Step::Switch(id) => {
+                    let plan = |record: &mut CopyRecord| {
+                        let (scope, sample) = (
+                            self.edge.grant()?.scope(&self.me, &record.name)?,
+                            seen.samples.get(&id)?,
+                        );
+                        let fleet = sample.base.map(|_| sample.fleet.clone())?;
+                        record.is_rebasing = true;
+                        Some(EdgeAction::Switch(
+                            record.clone(),
+                            Some(SwitchPlan { scope, fleet }),
+                        ))
+                    };
+                    switches.extend(records.get_mut(&id).and_then(plan));
+                }
+            }
+        }
+        switches
+    }
+
+    /// Lists the unsent writes of the copies that have left the grant, and deletes the copies that have none.
+    fn release(
+        &self,
+        records: &CopyRecords,
+        granted: &BTreeSet<DatabaseId>,
+        actions: &mut Vec<EdgeAction>,
+        now: Moment,
+    ) {
+        if self.edge.is_joining() || self.edge.follower().assignment().is_none() {
+            return;
+        }
+        for (id, record) in records
+            .iter()
+            .filter(|(id, it)| !granted.contains(id) && !it.is_rebasing)
+        {
+            let Some(copy) = self.copies.get(id) else {
+                continue;
+            };
+            let has_waited = copy.left_at.is_some_and(|at| now >= at + WRITE_TIME);
+            let (quorum, frees) = match record.phase {
+                CopyPhase::Granted => (copy.quorum.clone(), false),
+                CopyPhase::Unconfirmed => (Quorum::default(), false),
+                CopyPhase::Leaving if has_waited && self.edge.encode_file() == self.saved => {
+                    (copy.quorum.clone(), true)
+                }
+                _ => continue,
+            };
+            let record = record.clone();
+            actions.extend([
+                EdgeAction::Download(*id, None),
+                EdgeAction::Revoke {
+                    record,
+                    quorum,
+                    frees,
+                },
+            ]);
+        }
+    }
+
+    /// Follows up on earlier rebases, and stops retaining history for former holders once a current one is known.
+    fn maintain(
+        &mut self,
+        seen: &EdgeObservation,
+        records: &CopyRecords,
+        actions: &mut Vec<EdgeAction>,
+    ) {
+        // A saved grant may be out of date.
+        let (is_online, site) = (self.is_online(), self.edge.site());
+        for (id, sample) in &seen.samples {
+            let Some((record, copy)) = records
+                .get(id)
+                .filter(|it| !it.is_rebasing)
+                .zip(self.copies.get_mut(id))
+            else {
+                continue;
+            };
+            if record.lost > 0 && copy.searched != sample.merged {
+                copy.searched.clone_from(&sample.merged);
+                actions.push(EdgeAction::DropRegained(record.clone()));
+            }
+            if record.holds_deletes && is_online && !sample.sessions.is_downloading {
+                actions.push(EdgeAction::ReleaseDeletes(*id));
+            }
+            let known = sample
+                .sessions
+                .acknowledged
+                .keys()
+                .filter(|it| !site.contains_key(it));
+            let (current, former): (Vec<&PeerId>, Vec<&PeerId>) =
+                known.partition(|it: &&PeerId| self.edge.is_holder(&record.name, it));
+            let former = former.into_iter().filter(|_| !current.is_empty());
+            actions.extend(former.map(|peer| EdgeAction::Forget(*id, Some(*peer))));
+        }
+    }
+
+    fn poll(&mut self, member: PeerId, seen: &EdgeObservation, now: Moment) -> Option<LongPoll> {
+        let (mut poll, mut wakes, mut is_synced) = (Poll::default(), false, self.is_online());
+        for (name, generation) in self.edge.follower().databases() {
+            let id = DatabaseId::of(name, generation);
+            let Some((record, sample)) = seen.records.get(&id).zip(seen.samples.get(&id)) else {
+                is_synced = false;
+                continue;
+            };
+            let is_idle = record.is_complete
+                && sample.has_caught_up()
+                && !sample.sessions.is_downloading
+                && self.copies.get(&id).is_some_and(|it| it.is_sent);
+            is_synced &= is_idle && self.pollers.keys().any(|it| self.edge.is_holder(name, it));
+            // An acknowledgement needs a session, and a holder keeps an idle database open only if the hashes differ.
+            let (is_needed, has_session) = (
+                seen.is_awaited || !is_idle,
+                sample.sessions.open.contains_key(&member),
+            );
+            if self.edge.is_holder(name, &member) && (is_needed || !has_session) {
+                poll.0.insert(
+                    id,
+                    if is_needed {
+                        KEEP_OPEN
+                    } else {
+                        sample.merged.hash()
+                    },
+                );
+                wakes |= is_needed && !has_session;
+            }
+        }
+        let report = Report {
+            is_synced,
+            excluded: seen
+                .records
+                .values()
+                .map(|it| it.own_writes() + it.lost)
+                .sum(),
+            wants_turn: self.rebaser.wants_turn(&member),
+        };
+        let poller = self.pollers.entry(member).or_default();
+        poller.next((poll, wakes), report, self.edge.interval(), now)
+    }
+
+    /// Ends a poll; `None` if it failed.
+    pub fn responded(&mut self, member: PeerId, reply: Option<PollReply>, now: Moment) {
+        let mut outcome = reply.as_ref().map_or(Outcome::Failed, |it| {
+            it.tag.map_or(Outcome::Accepted, Outcome::Tagged)
+        });
+        if let Some(response) = reply.and_then(|it| it.response) {
+            let (has_turn, before) = (
+                response.terms.as_ref().is_some_and(|it| it.has_turn),
+                self.edge.encode_file(),
+            );
+            match self.edge.receive(member, response, now) {
+                Some(dropped) => self.dropped.extend(dropped),
+                None => outcome = Outcome::Stale,
+            }
+            if has_turn {
+                self.rebaser.granted_turn(&member);
+            }
+            if has_turn
+                || before != self.edge.encode_file()
+                || !self.is_online() && outcome != Outcome::Stale
+            {
+                self.pause = PAUSE;
+            }
+        }
+        if let Some(poller) = self.pollers.get_mut(&member) {
+            poller.ended(outcome);
+        }
+    }
+
+    /// A caller has begun to wait, or a member has connected.
+    pub fn hurry(&mut self) {
+        self.pause = PAUSE;
+    }
+
+    /// Completes [`EdgeAction::Save`].
+    pub fn saved(&mut self, file: Vec<u8>) {
+        self.saved = file;
+    }
+
+    /// Completes [`EdgeAction::Drop`], once the copy's record is [`CopyPhase::Gone`].
+    pub fn dropped(&mut self, name: DatabaseName, generation: u64) {
+        self.dropped.remove(&(name, generation));
+    }
+
+    /// Completes an [`EdgeAction::Switch`] that had a plan. Returns the action that follows a failure.
+    pub fn switched(
+        &mut self,
+        database: DatabaseId,
+        succeeded: bool,
+        now: Moment,
+    ) -> Option<EdgeAction> {
+        if succeeded {
+            self.pause = PAUSE;
+            self.rebaser.switched();
+            return None;
+        }
+        self.rebaser.failed(now);
+        Some(EdgeAction::Download(database, None))
+    }
+
+    /// Completes [`EdgeAction::ReleaseDeletes`].
+    pub fn released(&mut self, database: &DatabaseId, is_settled: bool) {
+        if let Some(copy) = self.copies.get_mut(database) {
+            copy.settled_at = copy.synced_at.filter(|_| is_settled);
+        }
+    }
+}

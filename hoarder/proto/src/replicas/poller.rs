@@ -1,0 +1,105 @@
+//! Decides when a replica polls one member.
+//!
+//! **The rule.** A poll is always open at the member, which holds it until it has news. The replica replaces that poll if its own
+//! report changes, or if it needs the member to open a database.
+
+use crdt::Backoff;
+
+use super::hold::{LongPoll, Tag};
+use super::terms::{Report, Request};
+use super::{POLL_INTERVAL, Poll};
+use crate::Moment;
+
+/// The pause after a poll that failed, was out of date, or did not open a database.
+const RETRY: Backoff = Backoff::new(Moment::from_millis(100), Moment::from_secs(30));
+
+/// The outcome of the last poll that ended.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Outcome {
+    #[default]
+    Failed,
+    /// The member's registry is behind another's.
+    Stale,
+    /// The member cannot hold polls.
+    Accepted,
+    Tagged(Tag),
+}
+
+/// The polls on one connection.
+#[derive(Debug, Default)]
+pub(super) struct Poller {
+    outcome: Outcome,
+    /// When the last poll was sent, and its report.
+    last: Option<(Moment, Report)>,
+    /// Whether that poll is open, and if so whether the member may hold it.
+    open: Option<bool>,
+    failures: u32,
+    wakes: u32,
+}
+
+impl Poller {
+    pub(super) fn is_online(&self) -> bool {
+        matches!(self.outcome, Outcome::Accepted | Outcome::Tagged(_))
+    }
+
+    /// Whether the member would have reported any change.
+    pub(super) fn is_current(&self) -> bool {
+        matches!(self.outcome, Outcome::Tagged(_))
+    }
+
+    /// The poll to send now. It replaces the open one. `interval` applies to members that cannot hold polls.
+    pub(super) fn next(
+        &mut self,
+        (poll, wakes): (Poll, bool),
+        report: Report,
+        interval: Moment,
+        now: Moment,
+    ) -> Option<LongPoll> {
+        self.wakes *= u32::from(wakes);
+        let is_news = self.last.is_none_or(|it| it.1 != report);
+        let pause = match self.outcome {
+            _ if self.open == Some(false) => return None,
+            Outcome::Failed | Outcome::Stale => RETRY.after(self.failures.saturating_sub(1)),
+            _ if wakes => {
+                RETRY
+                    .after(self.wakes)
+                    .min(if is_news { POLL_INTERVAL } else { Moment::MAX })
+            }
+            Outcome::Tagged(_) if is_news => Moment::ZERO,
+            Outcome::Tagged(_) if self.open.is_some() => return None,
+            Outcome::Tagged(_) => RETRY.after(0),
+            Outcome::Accepted if is_news || report.wants_turn => POLL_INTERVAL,
+            Outcome::Accepted => interval,
+        };
+        if self.last.is_some_and(|(at, _)| now < at + pause) {
+            return None;
+        }
+        let known = match self.outcome {
+            // A turn that was granted before may have gone to another replica since.
+            Outcome::Tagged(tag)
+                if self
+                    .last
+                    .is_some_and(|it| it.1.wants_turn == report.wants_turn) =>
+            {
+                Some(tag)
+            }
+            _ => None,
+        };
+        (self.last, self.open) = (Some((now, report)), Some(known.is_some()));
+        self.wakes = self.wakes.saturating_add(wakes.into());
+        let report = Some(report);
+        Some(LongPoll {
+            request: Request { poll, report },
+            known,
+        })
+    }
+
+    pub(super) fn ended(&mut self, outcome: Outcome) {
+        (self.outcome, self.open) = (outcome, None);
+        self.failures = if self.is_online() {
+            0
+        } else {
+            self.failures.saturating_add(1)
+        };
+    }
+}

@@ -1,0 +1,184 @@
+//! Decides when a replica rebases a copy. It rebases one at a time, and takes turns with the others of its site.
+
+use std::collections::BTreeMap;
+
+use crdt::{Backoff, DatabaseId, Dot};
+use kvdb_proto::PeerId;
+use kvdb_proto::replication::limits::SNAPSHOT_KEEP;
+
+use super::sample::{CopySample, Download};
+use crate::Moment;
+
+/// How long an obstacle must last. A block that came from one holder looks like one until that holder acknowledges it.
+const SETTLE_TIME: Moment = Moment::from_secs(3);
+/// How long a download is kept while other holders respond, but its own does not or the obstacles are gone.
+const DOUBT_TIMEOUT: Moment = Moment::from_secs(20);
+/// The pause after a failed rebase.
+const RETRY: Backoff = Backoff::new(Moment::from_secs(4), Moment::from_secs(300));
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    AwaitingTurn,
+    Starting,
+    Downloading,
+    /// The turn lasts until the fleet has the reissued blocks, where the site's next replica looks for them.
+    Sending,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Turn {
+    database: DatabaseId,
+    holder: PeerId,
+    phase: Phase,
+}
+
+/// A step of a rebase.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Step {
+    Download(DatabaseId, PeerId),
+    Abandon(DatabaseId),
+    Switch(DatabaseId),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Rebaser {
+    /// When each obstacle was first seen.
+    obstacles: BTreeMap<(DatabaseId, Dot), Moment>,
+    /// When each download was last seen to be useful, and when a majority of its holders was last unreachable.
+    downloads: BTreeMap<DatabaseId, (Moment, Moment)>,
+    turn: Option<Turn>,
+    failures: u32,
+    not_before: Moment,
+}
+
+impl Rebaser {
+    /// Takes in the state of the granted copies. `is_sent` says whether a copy's writes until a moment ago are confirmed.
+    pub(super) fn observe(
+        &mut self,
+        samples: &BTreeMap<DatabaseId, CopySample>,
+        is_sent: impl Fn(&DatabaseId) -> bool,
+        now: Moment,
+    ) -> Vec<Step> {
+        let all = samples
+            .iter()
+            .flat_map(|(id, it)| it.obstacles.iter().map(|dot| (*id, *dot)));
+        self.obstacles = all
+            .map(|it| (it, self.obstacles.get(&it).copied().unwrap_or(now)))
+            .collect();
+        let lasting = self
+            .obstacles
+            .iter()
+            .filter(|(_, since)| now >= **since + SETTLE_TIME);
+        let mut blocked: Vec<_> = lasting.map(|((id, _), _)| *id).collect();
+        // A download that a restart has interrupted comes first.
+        blocked.sort_by_key(|id| {
+            samples
+                .get(id)
+                .is_none_or(|it| it.download == Download::None)
+        });
+        let mut steps = self.abandon_useless(samples, now);
+        if let Some(turn) = self.turn.take()
+            && let Some(sample) = samples
+                .get(&turn.database)
+                .filter(|_| !steps.contains(&Step::Abandon(turn.database)))
+        {
+            let Turn {
+                database, holder, ..
+            } = turn;
+            let phase = match (turn.phase, sample.download) {
+                (Phase::AwaitingTurn, _) => None,
+                (Phase::Sending, _) => {
+                    (!is_sent(&database) && !blocked.contains(&database)).then_some(Phase::Sending)
+                }
+                (Phase::Downloading, Download::None) => {
+                    self.failed(now);
+                    None
+                }
+                (Phase::Starting, Download::None) => {
+                    let may_start = blocked.contains(&database) && sample.is_covered_by(&holder);
+                    steps.extend(may_start.then_some(Step::Download(database, holder)));
+                    (blocked.contains(&database) && sample.base == Some(holder))
+                        .then_some(Phase::Starting)
+                }
+                (_, Download::Running) => {
+                    steps.push(Step::Download(database, holder));
+                    Some(Phase::Downloading)
+                }
+                (_, Download::Built) => {
+                    steps.push(Step::Switch(database));
+                    Some(Phase::Downloading)
+                }
+            };
+            self.turn = phase.map(|phase| Turn { phase, ..turn });
+        }
+        if self.turn.is_none() && now >= self.not_before {
+            self.turn = blocked.into_iter().find_map(|database| {
+                let (holder, phase) = (samples.get(&database)?.base?, Phase::AwaitingTurn);
+                Some(Turn {
+                    database,
+                    holder,
+                    phase,
+                })
+            });
+        }
+        steps
+    }
+
+    /// A copy takes no blocks during its download, so that must not outlast its purpose or the holder's view.
+    fn abandon_useless(
+        &mut self,
+        samples: &BTreeMap<DatabaseId, CopySample>,
+        now: Moment,
+    ) -> Vec<Step> {
+        let (before, mut steps) = (std::mem::take(&mut self.downloads), Vec::new());
+        for (id, sample) in samples.iter().filter(|it| it.1.download != Download::None) {
+            let (mut useful, mut offline) = before.get(id).copied().unwrap_or((now, now));
+            let holder = self
+                .turn
+                .filter(|it| it.database == *id)
+                .map(|it| it.holder);
+            if sample.base.is_none() {
+                offline = now;
+            } else if !sample.obstacles.is_empty()
+                && holder.is_some_and(|it| sample.sessions.open.contains_key(&it))
+            {
+                useful = now;
+            }
+            self.downloads.insert(*id, (useful, offline));
+            if now >= useful + SNAPSHOT_KEEP || now >= useful.max(offline) + DOUBT_TIMEOUT {
+                steps.push(Step::Abandon(*id));
+            }
+        }
+        steps
+    }
+
+    /// Whether the replica asks this member for its site's turn, or keeps it.
+    pub(super) fn wants_turn(&self, member: &PeerId) -> bool {
+        self.turn.is_some_and(|it| it.holder == *member)
+    }
+
+    pub(super) fn granted_turn(&mut self, member: &PeerId) {
+        if let Some(turn) = self
+            .turn
+            .as_mut()
+            .filter(|it| it.holder == *member && it.phase == Phase::AwaitingTurn)
+        {
+            turn.phase = Phase::Starting;
+        }
+    }
+
+    pub(super) fn switched(&mut self) {
+        self.failures = 0;
+        self.obstacles.clear();
+        self.turn = self.turn.map(|it| Turn {
+            phase: Phase::Sending,
+            ..it
+        });
+    }
+
+    pub(super) fn failed(&mut self, now: Moment) {
+        self.turn = None;
+        self.not_before = now + RETRY.after(self.failures);
+        self.failures = self.failures.saturating_add(1);
+    }
+}

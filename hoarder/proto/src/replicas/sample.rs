@@ -1,0 +1,98 @@
+//! What a replica's state machine sees of one copy.
+
+use crdt::{Dot, VersionVector, View};
+use kvdb_proto::PeerId;
+use kvdb_proto::internal::{CopyRecord, RebaseError, obstacles, unsent_blocks};
+use kvdb_proto::replication::internal::Sessions;
+
+use super::edge::Edge;
+use crate::registry::majority;
+
+/// The progress of a rebase's download.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Download {
+    /// There is none.
+    #[default]
+    None,
+    /// It is wanted, arriving or being built.
+    Running,
+    /// It lacks only the switch.
+    Built,
+}
+
+/// The state of one open copy.
+#[derive(Debug, Clone, Default)]
+pub struct CopySample {
+    /// The blocks that it has.
+    pub merged: VersionVector,
+    /// The blocks that the fleet has confirmed.
+    pub confirmed: VersionVector,
+    /// The site's latest blocks beyond those.
+    pub unsent: VersionVector,
+    /// See [`Download`].
+    pub download: Download,
+    pub(super) sessions: Sessions,
+    /// The ready holders that have a session, and whether the copy has caught up with each.
+    pub(super) holders: Vec<(PeerId, bool)>,
+    /// The holder to rebase onto; `None` without sessions with a majority.
+    pub(super) base: Option<PeerId>,
+    /// The blocks that any of those holders has.
+    pub(super) fleet: VersionVector,
+    /// The blocks that keep the rest from being sent.
+    pub(super) obstacles: Vec<Dot>,
+}
+
+impl CopySample {
+    /// Samples a copy.
+    ///
+    /// # Errors
+    /// The view cannot be read.
+    pub fn of(
+        (edge, me): (&Edge, &PeerId),
+        record: &CopyRecord,
+        (sessions, is_built): (Sessions, bool),
+        view: &impl View,
+    ) -> Result<Self, RebaseError> {
+        let (state, quorum) = (view.state()?, edge.quorum(&record.name));
+        let confirmed = quorum.confirmed(&sessions.acknowledged);
+        let mut sample = Self {
+            merged: state.merged(),
+            unsent: unsent_blocks(&state, &confirmed, &record.site),
+            confirmed,
+            download: match (sessions.is_downloading, is_built) {
+                (false, _) => Download::None,
+                (true, false) => Download::Running,
+                (true, true) => Download::Built,
+            },
+            ..Self::default()
+        };
+        for (peer, (durable, is_synced)) in sessions.open.iter().filter(|it| quorum.includes(it.0))
+        {
+            sample.holders.push((*peer, *is_synced));
+            sample.fleet.merge(durable);
+        }
+        if sample.holders.len() >= majority(quorum.ready.len()) {
+            sample.base = sample.holders.first().map(|it| it.0);
+            if let Some(scope) = edge.grant().and_then(|it| it.scope(me, &record.name)) {
+                sample.obstacles = obstacles(view, &sample.merged, &sample.fleet, &scope)?;
+            }
+        }
+        Ok(Self { sessions, ..sample })
+    }
+
+    /// Whether no holder with a session is known to be ahead. A holder closes the sessions of an idle database.
+    pub(super) fn has_caught_up(&self) -> bool {
+        self.holders.iter().all(|it| it.1)
+    }
+
+    /// Whether a holder's snapshot would have all that the copy has from the fleet.
+    pub(super) fn is_covered_by(&self, holder: &PeerId) -> bool {
+        self.sessions.open.get(holder).is_some_and(|(theirs, _)| {
+            let mut beyond = self
+                .merged
+                .iter()
+                .filter(|(writer, seq)| *seq > theirs.get(writer));
+            beyond.all(|(writer, _)| self.fleet.get(&writer) <= theirs.get(&writer))
+        })
+    }
+}

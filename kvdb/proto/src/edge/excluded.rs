@@ -1,0 +1,254 @@
+//! The writes that an edge replica has set aside: its site's, which the grant excludes, and others', which a restored fleet lacks.
+
+use bytes::Bytes;
+use crdt::codec::cbor::{Reader, Writer};
+use crdt::internal::{Fate, Manifests};
+use crdt::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use crdt::{Dot, Expiry, Key, Sibling, VersionVector, View};
+
+use super::rebase::RebaseError;
+use super::records::{CopyPhase, CopyRecord, List, Records, Update, read_dots, write_dots};
+use super::unsent::{unsent_blocks, unsent_writes};
+use crate::limits::MAX_PAGE_ITEMS;
+
+/// The size at which a page ends.
+const PAGE_BYTES: usize = 1 << 20;
+/// The lost writes that one commit deletes.
+const MAX_REGAINED: usize = 10_000;
+
+/// A write of an edge replica that its grant kept out of the fleet. `Debug` hides the value.
+#[derive(Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ExcludedWrite {
+    /// The key.
+    pub key: Key,
+    /// The value that was put or touched; `None` for a delete.
+    pub value: Option<Bytes>,
+    /// The value's expiry.
+    pub expiry: Option<Expiry>,
+    /// For another node's write, the value that it put or those that it deleted. Empty for the site's own.
+    pub(super) foreign: Vec<Dot>,
+}
+
+impl std::fmt::Debug for ExcludedWrite {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "ExcludedWrite({:?}, ..)", self.key)
+    }
+}
+
+impl ExcludedWrite {
+    pub(super) fn of(key: &Key, sibling: Option<&Sibling>) -> Self {
+        Self {
+            key: key.clone(),
+            value: sibling.and_then(|it| it.value.clone()),
+            expiry: sibling.and_then(|it| it.expiry),
+            foreign: Vec::new(),
+        }
+    }
+}
+
+/// An excluded write's stored form.
+pub fn encode_excluded(write: &ExcludedWrite) -> Bytes {
+    let mut writer = Writer::default();
+    writer.bytes(write.key.as_bytes());
+    match &write.value {
+        Some(value) => writer.bytes(value),
+        None => writer.null(),
+    };
+    writer.uint(write.expiry.map_or(0, Expiry::unix_ms));
+    write_dots(&mut writer, &write.foreign);
+    writer.into_bytes()
+}
+
+/// Reverses [`encode_excluded`].
+///
+/// # Errors
+/// The bytes are malformed.
+pub fn decode_excluded(bytes: Bytes) -> Result<ExcludedWrite, RebaseError> {
+    let mut reader = Reader::new(bytes);
+    Ok(ExcludedWrite {
+        key: Key::from_stored(&reader.bytes("a key", MAX_KEY_BYTES)?)?,
+        value: reader.bytes_or_null("a value", MAX_VALUE_BYTES)?,
+        expiry: Expiry::at_unix_ms(reader.uint("an expiry")?),
+        foreign: read_dots(&mut reader)?,
+    })
+}
+
+/// Whose writes are meant.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Authors {
+    /// This replica and its site.
+    Site,
+    /// All other nodes.
+    Others,
+}
+
+impl Update<'_> {
+    /// Sets a write aside that the copy does not have.
+    ///
+    /// # Errors
+    /// The store cannot be written.
+    pub fn exclude(
+        &mut self,
+        record: &mut CopyRecord,
+        write: &ExcludedWrite,
+    ) -> Result<(), RebaseError> {
+        let (list, next) = if write.foreign.is_empty() {
+            (List::Excluded, &mut record.excluded)
+        } else {
+            record.lost += 1;
+            (List::Lost, &mut record.next_lost)
+        };
+        *next += 1;
+        self.put(list, &(*next - 1).to_be_bytes(), encode_excluded(write))
+    }
+
+    /// Lists an unsent write of a database that has left the grant.
+    ///
+    /// # Errors
+    /// The store cannot be written.
+    pub fn list_unsent(
+        &mut self,
+        record: &mut CopyRecord,
+        write: &ExcludedWrite,
+    ) -> Result<(), RebaseError> {
+        let count = match record.phase {
+            CopyPhase::Revoked(count) => count,
+            _ => 0,
+        };
+        record.phase = CopyPhase::Revoked(count + 1);
+        self.put(List::Revoked, &count.to_be_bytes(), encode_excluded(write))
+    }
+}
+
+impl CopyRecord {
+    /// The number of writes that are set aside.
+    pub fn count(&self, authors: Authors) -> u64 {
+        match authors {
+            Authors::Site => self.own_writes(),
+            Authors::Others => self.lost,
+        }
+    }
+
+    /// Lists the site's writes beyond `sent`, because the database has left the grant.
+    ///
+    /// # Errors
+    /// The view cannot be read, or the store cannot be written.
+    pub fn revoke(
+        mut self,
+        records: &dyn Records,
+        view: &impl View,
+        sent: &VersionVector,
+    ) -> Result<Self, RebaseError> {
+        let (state, mut update) = (view.state()?, Update::new(records, self.id()));
+        let mark = unsent_blocks(&state, sent, &self.site);
+        let is_confirmed = self.phase != CopyPhase::Unconfirmed;
+        self.phase = CopyPhase::Revoked(0);
+        if mark.is_empty() && is_confirmed {
+            self.phase = CopyPhase::Leaving;
+        } else if mark
+            .iter()
+            .any(|(writer, _)| state.floors.get(&writer) > sent.get(&writer))
+        {
+            let commits = mark.iter().map(|(writer, seq)| seq - sent.get(&writer));
+            self.phase = CopyPhase::Unlisted(commits.sum());
+        } else {
+            unsent_writes(view, &mark, sent, &mut |it| {
+                update.list_unsent(&mut self, &it)
+            })?;
+        }
+        update.commit(&self)?;
+        Ok(self)
+    }
+
+    /// Deletes the lost writes that the fleet has regained, from their authors or from another replica.
+    ///
+    /// # Errors
+    /// The view cannot be read, or the store cannot be written.
+    pub fn drop_regained(
+        mut self,
+        records: &dyn Records,
+        view: &impl View,
+    ) -> Result<(), RebaseError> {
+        let (merged, mut manifests) = (view.state()?.merged(), Manifests::default());
+        manifests.read(&view.row(&Key::ballots())?, view)?;
+        let (mut update, mut regained) = (Update::new(records, self.id()), 0);
+        let all = records.scan(List::Lost.key(&self.id(), &[]));
+        for found in all.take(usize::try_from(self.lost)?) {
+            let (name, bytes) = found?;
+            let ExcludedWrite {
+                key,
+                value,
+                foreign,
+                ..
+            } = decode_excluded(bytes)?;
+            let row = view.row(&key)?;
+            let is_regained = foreign.iter().all(|dot| {
+                let fate = manifests.fate(&key, manifests.original(&key, *dot), &row, &merged);
+                fate == Fate::Gone || (value.is_some() && fate != Fate::Unknown)
+            });
+            if is_regained && regained < MAX_REGAINED {
+                update.clear(List::Lost, name.last_chunk::<8>().ok_or("a malformed key")?);
+                regained += 1;
+            }
+        }
+        self.lost -= regained as u64;
+        if regained == 0 {
+            Ok(())
+        } else {
+            update.commit(&self)
+        }
+    }
+}
+
+/// Some of these copies' writes after the first `skip`; empty at the end. Fails with `Unsupported` at those that cannot be listed.
+///
+/// # Errors
+/// The store cannot be read.
+pub fn excluded_page(
+    records: &dyn Records,
+    copies: &[CopyRecord],
+    authors: Authors,
+    mut skip: u64,
+) -> std::io::Result<Vec<ExcludedWrite>> {
+    let (mut page, mut bytes) = (Vec::new(), 0);
+    for copy in copies {
+        let lists = match (authors, copy.phase) {
+            (Authors::Others, _) => vec![(List::Lost, copy.lost)],
+            (_, CopyPhase::Revoked(count)) => {
+                vec![(List::Excluded, copy.excluded), (List::Revoked, count)]
+            }
+            _ => vec![(List::Excluded, copy.excluded)],
+        };
+        for (list, count) in lists {
+            for (_, record) in (0..count).zip(list.values(records, &copy.id())) {
+                let record = record.map_err(std::io::Error::other)?;
+                if skip > 0 {
+                    skip -= 1;
+                    continue;
+                }
+                bytes += record.len();
+                page.push(decode_excluded(record).map_err(std::io::Error::other)?);
+                if bytes >= PAGE_BYTES || page.len() >= MAX_PAGE_ITEMS {
+                    return Ok(page);
+                }
+            }
+        }
+    }
+    for copy in copies
+        .iter()
+        .filter(|_| authors == Authors::Site && page.is_empty())
+    {
+        if let CopyPhase::Unlisted(count) = copy.phase {
+            let message = format!(
+                "cannot list {count} unsent writes to {}, because their history was purged or compacted; grant the database again, read-only if need be",
+                crdt::internal::partition::base_name(&copy.name)
+            );
+            return Err(std::io::Error::new(
+                std::io::ErrorKind::Unsupported,
+                message,
+            ));
+        }
+    }
+    Ok(page)
+}

@@ -1,0 +1,356 @@
+//! An edge replica's unreplicated records: one [`CopyRecord`] for each database that was granted, and the lists that it counts.
+//!
+//! A key is `list ‖ database ‖ suffix`. A long list is written in several commits, and counts only once the copy's record says so.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use crdt::codec::cbor::{Reader, Writer};
+use crdt::limits::MAX_KEY_BYTES;
+use crdt::{DatabaseId, DatabaseName, Dot, ReplicaId};
+
+use super::rebase::RebaseError;
+
+/// The size at which a commit of list entries ends.
+const COMMIT_BYTES: usize = 1 << 20;
+/// The discarded blocks that a record keeps. The oldest are dropped.
+const MAX_DISCARDED: usize = 1_024;
+
+/// Keys and their records, ascending.
+pub type RecordScan<'a> = Box<dyn Iterator<Item = Result<(Vec<u8>, Bytes), RebaseError>> + 'a>;
+
+/// An ordered map with atomic commits.
+pub trait Records {
+    /// The records whose keys start with a prefix.
+    fn scan(&self, prefix: Vec<u8>) -> RecordScan<'_>;
+
+    /// Returns once the batch is on disk.
+    ///
+    /// # Errors
+    /// The store cannot be written.
+    fn commit(&self, batch: RecordBatch) -> Result<(), RebaseError>;
+}
+
+/// One commit.
+#[derive(Debug, Default)]
+pub struct RecordBatch {
+    /// The prefixes whose records are deleted first.
+    pub cleared: Vec<Vec<u8>>,
+    /// The records to store.
+    pub puts: Vec<(Vec<u8>, Bytes)>,
+}
+
+impl Records for RefCell<BTreeMap<Vec<u8>, Bytes>> {
+    fn scan(&self, prefix: Vec<u8>) -> RecordScan<'_> {
+        let mut found = self.borrow().clone();
+        found.retain(|key, _| key.starts_with(&prefix));
+        Box::new(found.into_iter().map(Ok))
+    }
+
+    fn commit(&self, batch: RecordBatch) -> Result<(), RebaseError> {
+        let mut all = self.borrow_mut();
+        all.retain(|key, _| !batch.cleared.iter().any(|it| key.starts_with(it)));
+        all.extend(batch.puts);
+        Ok(())
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) enum List {
+    Copies = 0,
+    Image = 1,
+    Held = 2,
+    Excluded = 3,
+    Lost = 4,
+    Revoked = 5,
+}
+
+impl List {
+    pub(super) fn key(self, database: &DatabaseId, suffix: &[u8]) -> Vec<u8> {
+        [&[self as u8], &database.0[..], suffix].concat()
+    }
+
+    pub(super) fn values<'a>(
+        self,
+        records: &'a dyn Records,
+        database: &DatabaseId,
+    ) -> impl Iterator<Item = Result<Bytes, RebaseError>> + use<'a> {
+        records.scan(self.key(database, &[])).map(|it| Ok(it?.1))
+    }
+}
+
+/// Writes a copy's lists in bounded commits, the last of them with its record.
+pub struct Update<'a> {
+    records: &'a dyn Records,
+    database: DatabaseId,
+    batch: RecordBatch,
+    bytes: usize,
+}
+
+impl std::fmt::Debug for Update<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Update({})", self.database)
+    }
+}
+
+impl<'a> Update<'a> {
+    /// An update that has written nothing.
+    pub fn new(records: &'a dyn Records, database: DatabaseId) -> Self {
+        Self {
+            records,
+            database,
+            batch: RecordBatch::default(),
+            bytes: 0,
+        }
+    }
+
+    pub(super) fn clear(&mut self, list: List, suffix: &[u8]) {
+        self.batch.cleared.push(list.key(&self.database, suffix));
+    }
+
+    /// Adds to the last commit, however large that gets.
+    pub(super) fn put_last(&mut self, list: List, suffix: &[u8], value: Bytes) {
+        self.bytes += suffix.len() + value.len();
+        self.batch
+            .puts
+            .push((list.key(&self.database, suffix), value));
+    }
+
+    pub(super) fn put(
+        &mut self,
+        list: List,
+        suffix: &[u8],
+        value: Bytes,
+    ) -> Result<(), RebaseError> {
+        self.put_last(list, suffix, value);
+        if self.bytes >= COMMIT_BYTES {
+            self.flush()?;
+        }
+        Ok(())
+    }
+
+    /// Commits the list entries so far.
+    ///
+    /// # Errors
+    /// The store cannot be written.
+    pub fn flush(&mut self) -> Result<(), RebaseError> {
+        self.bytes = 0;
+        self.records.commit(std::mem::take(&mut self.batch))
+    }
+
+    /// Stores the record, and deletes the lists that it has no use for.
+    ///
+    /// # Errors
+    /// The store cannot be written.
+    pub fn commit(mut self, record: &CopyRecord) -> Result<(), RebaseError> {
+        let is_gone = record.phase == CopyPhase::Gone;
+        for (list, is_unused) in [
+            (List::Image, is_gone || !record.is_rebasing),
+            (List::Held, is_gone),
+            (List::Excluded, record.excluded == 0),
+            (List::Lost, record.lost == 0),
+            (
+                List::Revoked,
+                !matches!(record.phase, CopyPhase::Revoked(_)),
+            ),
+        ] {
+            if is_unused {
+                self.clear(list, &[]);
+            }
+        }
+        if is_gone && record.excluded + record.lost == 0 {
+            self.clear(List::Copies, &[]);
+        } else {
+            self.put_last(List::Copies, &[], record.encode());
+        }
+        self.flush()
+    }
+}
+
+/// A copy's relation to the grant.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CopyPhase {
+    /// It was in the grant that the replica last acted on.
+    Granted,
+    /// The replica has joined again. That voids all confirmations, since the fleet may have been restored.
+    Unconfirmed,
+    /// It has left the grant with nothing unsent, and is about to be deleted.
+    Leaving,
+    /// It has left the grant, and is kept with this many unsent writes.
+    Revoked(u64),
+    /// The same with this many commits, whose blocks are gone. Only a comparison with the fleet can find their deletes.
+    Unlisted(u64),
+    /// It is deleted. The writes that its rebases have set aside remain.
+    Gone,
+}
+
+/// What an edge replica knows about one of its copies.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CopyRecord {
+    /// The database's name.
+    pub name: DatabaseName,
+    /// Its generation.
+    pub generation: u64,
+    /// See [`CopyPhase`].
+    pub phase: CopyPhase,
+    /// It has caught up with the fleet at least once.
+    pub is_complete: bool,
+    /// An image is stored, whose writes the copy may lack.
+    pub is_rebasing: bool,
+    /// A rebase has left held deletes.
+    pub holds_deletes: bool,
+    /// The keys that sign the site's writes, including those of former replicas.
+    pub site: BTreeSet<[u8; 32]>,
+    /// Each writer's first block that a rebase has discarded.
+    pub discarded: Vec<Dot>,
+    /// The site's writes that rebases have set aside.
+    pub excluded: u64,
+    /// Other nodes' writes that a restored fleet lacks.
+    pub lost: u64,
+    /// The number of the next of those.
+    pub(super) next_lost: u64,
+}
+
+impl CopyRecord {
+    /// The record of a database that was just granted.
+    pub fn new(name: DatabaseName, generation: u64) -> Self {
+        Self {
+            name,
+            generation,
+            phase: CopyPhase::Granted,
+            is_complete: false,
+            is_rebasing: false,
+            holds_deletes: false,
+            site: BTreeSet::new(),
+            discarded: Vec::new(),
+            excluded: 0,
+            lost: 0,
+            next_lost: 0,
+        }
+    }
+
+    /// The database.
+    pub fn id(&self) -> DatabaseId {
+        DatabaseId::of(&self.name, self.generation)
+    }
+
+    /// The site's writes that the grant keeps out of the fleet.
+    pub fn own_writes(&self) -> u64 {
+        match self.phase {
+            CopyPhase::Revoked(count) | CopyPhase::Unlisted(count) => {
+                self.excluded.saturating_add(count)
+            }
+            _ => self.excluded,
+        }
+    }
+
+    /// Whether a rebase has discarded a block.
+    pub fn has_discarded(&self, dot: Dot) -> bool {
+        let mut all = self.discarded.iter();
+        all.any(|it| it.replica == dot.replica && it.seq <= dot.seq)
+    }
+
+    pub(super) fn discard(&mut self, first: Dot) {
+        self.discarded.retain(|it| *it != first);
+        self.discarded.push(first);
+        let excess = self.discarded.len().saturating_sub(MAX_DISCARDED);
+        self.discarded.drain(..excess);
+    }
+
+    /// All records.
+    ///
+    /// # Errors
+    /// One is unreadable or malformed.
+    pub fn all(records: &dyn Records) -> Result<BTreeMap<DatabaseId, Self>, RebaseError> {
+        let all = records.scan(vec![List::Copies as u8]);
+        all.map(|it| Self::decode(it?.1).map(|it| (it.id(), it)))
+            .collect()
+    }
+
+    pub(super) fn load(records: &dyn Records, database: &DatabaseId) -> Result<Self, RebaseError> {
+        let found = List::Copies.values(records, database).next();
+        Self::decode(found.ok_or("the copy has no record")??)
+    }
+
+    fn encode(&self) -> Bytes {
+        let (phase, count) = match self.phase {
+            CopyPhase::Granted => (0, 0),
+            CopyPhase::Unconfirmed => (1, 0),
+            CopyPhase::Leaving => (2, 0),
+            CopyPhase::Revoked(count) => (3, count),
+            CopyPhase::Unlisted(count) => (4, count),
+            CopyPhase::Gone => (5, 0),
+        };
+        let mut out = Writer::default();
+        out.text(self.name.as_str());
+        let flags = [self.is_complete, self.is_rebasing, self.holds_deletes].map(u64::from);
+        let numbers = [
+            self.generation,
+            phase,
+            count,
+            self.excluded,
+            self.lost,
+            self.next_lost,
+        ];
+        for number in numbers.into_iter().chain(flags) {
+            out.uint(number);
+        }
+        out.array(self.site.len());
+        for key in &self.site {
+            out.bytes(key);
+        }
+        write_dots(&mut out, &self.discarded);
+        out.into_bytes()
+    }
+
+    fn decode(bytes: Bytes) -> Result<Self, RebaseError> {
+        let mut input = Reader::new(bytes);
+        let name = str::from_utf8(&input.text("a name", MAX_KEY_BYTES)?)?.to_owned();
+        let mut this = Self::new(DatabaseName::parse(&name)?, input.uint("a generation")?);
+        this.phase = match (input.uint("a phase")?, input.uint("a count")?) {
+            (0, _) => CopyPhase::Granted,
+            (1, _) => CopyPhase::Unconfirmed,
+            (2, _) => CopyPhase::Leaving,
+            (3, count) => CopyPhase::Revoked(count),
+            (4, count) => CopyPhase::Unlisted(count),
+            (5, _) => CopyPhase::Gone,
+            (other, _) => {
+                return Err(format!("the record of {name} has the unknown phase {other}").into());
+            }
+        };
+        for count in [&mut this.excluded, &mut this.lost, &mut this.next_lost] {
+            *count = input.uint("a count")?;
+        }
+        for flag in [
+            &mut this.is_complete,
+            &mut this.is_rebasing,
+            &mut this.holds_deletes,
+        ] {
+            *flag = input.uint("a flag")? > 0;
+        }
+        for _ in 0..input.array("keys", input.left())? {
+            this.site.insert(input.bytes_of("a key")?);
+        }
+        this.discarded = read_dots(&mut input)?;
+        Ok(this)
+    }
+}
+
+pub(super) fn write_dots(out: &mut Writer, dots: &[Dot]) {
+    for dot in dots {
+        out.bytes(&dot.replica.0).uint(dot.seq);
+    }
+}
+
+pub(super) fn read_dot(input: &mut Reader) -> Result<Dot, RebaseError> {
+    Ok(Dot {
+        replica: ReplicaId(input.bytes_of("a writer")?),
+        seq: input.uint("a seq")?,
+    })
+}
+
+/// Reads the rest of a record.
+pub(super) fn read_dots(input: &mut Reader) -> Result<Vec<Dot>, RebaseError> {
+    std::iter::from_fn(|| (input.left() > 0).then(|| read_dot(input))).collect()
+}
