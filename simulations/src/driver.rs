@@ -231,6 +231,7 @@ impl World {
                 let view = PlainView(process.engine.store().copy(), *database);
                 let opened = view.opened(*snapshot).ok();
                 process.views.insert(*snapshot, view);
+                self.count("snapshot_views_opened");
                 Input::ViewOpened(*snapshot, opened)
             }
             Output::ReadView { id: snapshot, at } => {

@@ -34,6 +34,7 @@
 //! - The real store, libp2p, HTTP, tokens and the clients' retry logic.
 //! - Discovery, relays, connection gating and the join protocol's streams. Nodes start with each other's addresses.
 //! - Backups, restores, repairs, moves between directories, and reopening a failed store: the process restarts instead.
+//! - Rebases and sites under random faults and the checkers. They have step-by-step cases, in `fleet/tests/tills.rs`.
 //! - Disk usage. Tests declare a disk full.
 //! - Changing N and W in one call, zones, and the code of older releases. `fleet-upgrade` only lowers a member's protocol level.
 //! - The exchange of clocks between standalone peers, and the write-back of `confirmed` listings.

@@ -31,6 +31,7 @@ mod replicas;
 mod round_trips;
 mod sequencing;
 mod shops;
+mod tills;
 mod voters;
 
 pub(crate) use interceptor::Interceptor;

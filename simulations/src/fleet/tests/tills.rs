@@ -1,0 +1,405 @@
+//! A site of two edge replicas that run their whole state machine, and never stop selling.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use crdt::{Change, DatabaseId, Key, LocalOp, Prefix, Store as _, View as _};
+use hoarder_proto::internal::{Grant, change_grant};
+use hoarder_proto::replicas::ReplicaGrant;
+use kvdb_proto::engine::machine::{Reply, Work};
+use kvdb_proto::internal::{CopyRecord, own_scope};
+
+use super::harness::{Harness, SECOND, TIMEOUT, Write, name, put};
+use crate::fleet::request;
+use crate::observe::{End, NodeId};
+
+const MEMBERS: usize = 3;
+const TILLS: [NodeId; 2] = [3, 4];
+
+struct Shop {
+    fleet: Harness,
+    sales: DatabaseId,
+    /// The keys of the acknowledged receipts.
+    receipts: Rc<RefCell<Vec<Key>>>,
+}
+
+fn grant(database: &str, prefixes: &[&str]) -> Grant {
+    Grant {
+        base: ReplicaGrant {
+            databases: [name(database)].into(),
+            read_only: false,
+        },
+        writable: prefixes
+            .iter()
+            .map(|it| (name(database), Prefix::parse(it).unwrap()))
+            .collect(),
+        site: "shop".parse().ok(),
+    }
+}
+
+impl Shop {
+    /// The database fills several chunks of a snapshot.
+    fn open() -> Self {
+        let mut fleet = Harness::with_outsiders(MEMBERS, TILLS.len());
+        let sales = fleet.create_with_quorum(0, "sales", 3, 2).0;
+        fleet.until_ready(sales, MEMBERS, 120);
+        for number in 0..8 {
+            let op = Some(put(
+                format!("/old/{number}").parse().unwrap(),
+                vec![7; 100_000],
+            ));
+            let token = fleet.write(
+                0,
+                sales,
+                Write {
+                    op,
+                    ..Write::default()
+                },
+            );
+            fleet.await_done(token, 10);
+        }
+        let receipts = Rc::default();
+        let mut shop = Self {
+            fleet,
+            sales,
+            receipts,
+        };
+        for till in TILLS {
+            let (peer, token) = (shop.fleet.peer(till), shop.fleet.world.fleet.number());
+            let grant = grant("sales", &["/in", "/out"]);
+            shop.fleet.world.run_controller(0, |it, now| {
+                (
+                    (),
+                    it.add_replica(token, peer, &grant.base, None, now + TIMEOUT),
+                )
+            });
+            shop.fleet.await_record(token, 20).unwrap();
+        }
+        shop.regrant("sales", &["/in", "/out"]);
+        for till in TILLS {
+            shop.fleet.world.fleet.edges.entry(till).or_default();
+            shop.fleet.world.boot(till);
+        }
+        shop.until(60, |it| {
+            TILLS
+                .iter()
+                .all(|till| it.record(*till).is_some_and(|it| it.is_complete))
+        });
+        shop.settle();
+        shop
+    }
+
+    fn record(&self, till: NodeId) -> Option<CopyRecord> {
+        CopyRecord::all(&*self.fleet.world.fleet.edges[&till].records)
+            .unwrap()
+            .remove(&self.sales)
+    }
+
+    fn count(&self, mark: &str) -> u64 {
+        self.fleet.world.counters.get(mark).copied().unwrap_or(0)
+    }
+
+    fn regrant(&mut self, database: &str, prefixes: &[&str]) {
+        for till in TILLS {
+            let (token, peer) = (self.fleet.world.fleet.number(), Some(self.fleet.peer(till)));
+            self.fleet.world.run_controller(0, |it, now| {
+                (
+                    (),
+                    change_grant(it, token, (peer, &grant(database, prefixes)), now + TIMEOUT),
+                )
+            });
+            self.fleet.await_record(token, 20).unwrap();
+        }
+    }
+
+    fn set_online(&mut self, till: NodeId, is_online: bool) {
+        for member in 0..MEMBERS {
+            self.fleet.world.cut_path(till, member, !is_online);
+            self.fleet.world.cut_path(member, till, !is_online);
+            if !is_online {
+                self.fleet.world.disconnect(till, member);
+            }
+        }
+    }
+
+    /// A till whose copy is open must accept the write.
+    fn write(&mut self, till: NodeId, op: LocalOp) {
+        let (world, key) = (&mut self.fleet.world, op.key.clone());
+        let id = request(world.fleet.number());
+        let Some(process) = world
+            .process(till)
+            .filter(|it| it.engine.replica(&self.sales).is_some())
+        else {
+            return;
+        };
+        let request =
+            own_scope(process.machine.access(), &self.sales).map(|it| it.request(id, &[&key]));
+        let (database, ops, durability) = (self.sales, vec![op], crdt::Durability::Sync);
+        let receipts = Rc::clone(&self.receipts);
+        world.submit_then(
+            till,
+            Work::Write {
+                database,
+                ops,
+                request,
+                durability,
+            },
+            move |_, reply| {
+                assert!(matches!(reply, Reply::Written(Ok(_))), "{reply:?}");
+                receipts
+                    .borrow_mut()
+                    .extend(key.as_str().starts_with("/in").then_some(key));
+            },
+        );
+    }
+
+    fn put(&mut self, till: NodeId, key: &str) {
+        self.write(till, put(key.parse().unwrap(), "sold"));
+        self.fleet.run(100);
+    }
+
+    fn sell(&mut self) {
+        for till in TILLS {
+            let number = self.fleet.world.fleet.number();
+            self.put(till, &format!("/in/{number}"));
+        }
+    }
+
+    #[track_caller]
+    fn until(&mut self, seconds: u64, condition: impl Fn(&Self) -> bool) {
+        for _ in 0..seconds * 5 {
+            if condition(self) {
+                return;
+            }
+            self.sell();
+        }
+        panic!(
+            "timed out after {seconds} s: {:?}",
+            self.fleet.world.counters
+        );
+    }
+
+    /// The number of siblings on the first member.
+    fn siblings(&self, key: &Key) -> usize {
+        let view = self
+            .fleet
+            .world
+            .process(0)
+            .unwrap()
+            .engine
+            .store()
+            .view(&self.sales);
+        view.unwrap().row(key).unwrap().siblings().len()
+    }
+
+    /// Waits until all copies are equal, and checks that each receipt exists once.
+    #[track_caller]
+    fn settle(&mut self) {
+        let sales = self.sales;
+        self.fleet.until(120, |it| {
+            (1..5).all(|node| {
+                it.world.process(node).is_some() && it.vv(node, sales) == it.vv(0, sales)
+            })
+        });
+        for key in self.receipts.borrow().iter() {
+            assert_eq!(self.siblings(key), 1, "{key}");
+        }
+    }
+
+    /// Both tills have a write that the grant then excludes, and receipts that follow it.
+    fn with_obstacle() -> Self {
+        let mut shop = Self::open();
+        TILLS.into_iter().for_each(|it| shop.set_online(it, false));
+        shop.put(TILLS[0], "/out/price");
+        (0..5).for_each(|_| shop.sell());
+        shop.regrant("sales", &["/in"]);
+        TILLS.into_iter().for_each(|it| shop.set_online(it, true));
+        shop
+    }
+
+    #[track_caller]
+    fn finish_rebases(&mut self) {
+        self.until(180, |it| {
+            TILLS
+                .iter()
+                .all(|till| it.record(*till).is_some_and(|it| it.excluded > 0))
+        });
+        self.settle();
+        assert_eq!(self.siblings(&"/out/price".parse().unwrap()), 0);
+        for till in TILLS {
+            assert_eq!(
+                self.record(till).map(|it| (it.excluded, it.lost)),
+                Some((1, 0))
+            );
+        }
+    }
+}
+
+#[test]
+fn site_rebases_while_it_sells_with_a_power_failure_at_any_step() {
+    for till in TILLS {
+        for step in 0.. {
+            let mut shop = Shop::with_obstacle();
+            shop.fleet
+                .world
+                .fleet
+                .edges
+                .get_mut(&till)
+                .unwrap()
+                .writes_left = Some(step);
+            shop.finish_rebases();
+            if shop.count("edge_crashes") == 0 {
+                assert!(step >= 6, "a rebase has only {step} steps");
+                break;
+            }
+        }
+    }
+}
+
+#[test]
+fn download_resumes_after_a_cut_or_a_crash_at_any_chunk() {
+    let staged = |fleet: &Harness, till, sales| {
+        let view = fleet
+            .world
+            .process(till)?
+            .engine
+            .store()
+            .view(&sales)
+            .ok()?;
+        view.staged().unwrap().map(|it| it.chunks)
+    };
+    let mut whole = Shop::with_obstacle();
+    whole.finish_rebases();
+    for (chunks, crashes) in (1..6).flat_map(|it| [(it, false), (it, true)]) {
+        let mut shop = Shop::with_obstacle();
+        let sales = shop.sales;
+        let has_staged = |fleet: &Harness, till| staged(fleet, till, sales) >= Some(chunks);
+        shop.fleet
+            .until_exactly(60, |fleet| TILLS.iter().any(|it| has_staged(fleet, *it)));
+        let till = TILLS
+            .into_iter()
+            .find(|it| has_staged(&shop.fleet, *it))
+            .unwrap();
+        shop.set_online(till, false);
+        if crashes {
+            shop.fleet.world.crash(till, End::Process);
+        }
+        (0..100).for_each(|_| shop.sell());
+        shop.set_online(till, true);
+        shop.finish_rebases();
+        assert_eq!(shop.count("rebases_failed"), 0);
+        assert_eq!(
+            shop.count("snapshot_views_opened"),
+            whole.count("snapshot_views_opened")
+        );
+        assert!(whole.count("snapshot_views_opened") > 0);
+    }
+}
+
+#[test]
+fn held_delete_is_repeated_when_the_other_till_brings_the_value() {
+    for step in 0.. {
+        let (mut shop, [first, second]) = (Shop::open(), TILLS);
+        let key: Key = "/out/voucher".parse().unwrap();
+        TILLS.into_iter().for_each(|it| shop.set_online(it, false));
+        shop.put(first, key.as_str());
+        shop.fleet.run(SECOND);
+        shop.fleet.world.end_process(second, End::Process);
+        shop.write(first, LocalOp::new(key.clone(), Change::Tombstone));
+        shop.regrant("sales", &["/in"]);
+        shop.fleet
+            .world
+            .fleet
+            .edges
+            .get_mut(&first)
+            .unwrap()
+            .writes_left = Some(step);
+        TILLS.into_iter().for_each(|it| shop.set_online(it, true));
+        shop.until(120, |it| {
+            it.record(first).is_some_and(|it| it.holds_deletes)
+        });
+        shop.regrant("sales", &["/in", "/out"]);
+        shop.fleet.run(30 * SECOND);
+        shop.fleet.world.boot(second);
+        shop.until(120, |it| it.count("held_deletes_released") > 0);
+        shop.settle();
+        assert_eq!(shop.siblings(&key), 0);
+        if shop.count("edge_crashes") == 0 {
+            break;
+        }
+    }
+}
+
+#[test]
+fn copy_that_leaves_the_grant_is_deleted_unless_it_has_unsent_writes() {
+    for (is_sent, step) in (0..5).flat_map(|it| [(true, it), (false, it)]) {
+        let (mut shop, till) = (Shop::open(), TILLS[0]);
+        shop.fleet.world.end_process(TILLS[1], End::Process);
+        shop.set_online(till, is_sent);
+        shop.put(till, "/in/last");
+        shop.fleet.run(3 * SECOND);
+        shop.fleet
+            .world
+            .fleet
+            .edges
+            .get_mut(&till)
+            .unwrap()
+            .writes_left = Some(step);
+        shop.regrant("other", &[]);
+        shop.set_online(till, true);
+        shop.fleet.run(60 * SECOND);
+        let has_copy = shop.fleet.world.nodes[till]
+            .disk()
+            .databases()
+            .contains(&shop.sales);
+        // A restart forgets the acknowledgements, and the copy is then kept.
+        assert!(
+            has_copy != is_sent || (is_sent && shop.count("edge_crashes") > 0),
+            "{is_sent} {step}"
+        );
+        assert_eq!(
+            shop.record(till).is_some_and(|it| it.own_writes() > 0),
+            has_copy
+        );
+    }
+}
+
+#[test]
+fn till_changes_a_source_that_is_frozen_or_cut_off_from_the_other_holders() {
+    for (member, is_frozen) in (0..MEMBERS).flat_map(|it| [(it, true), (it, false)]) {
+        let (mut shop, till) = (Shop::open(), TILLS[0]);
+        let (sales, other) = (shop.sales, (member + 1) % MEMBERS);
+        shop.fleet.world.end_process(TILLS[1], End::Process);
+        if is_frozen {
+            shop.fleet.pause(member, 60 * SECOND);
+        } else {
+            (0..MEMBERS)
+                .filter(|it| *it != member)
+                .for_each(|it| shop.fleet.cut(member, it));
+        }
+        shop.put(till, "/in/last");
+        let sold = shop.fleet.vv(till, sales);
+        shop.fleet
+            .until(8, |it| it.vv(other, sales).dominates(&sold));
+    }
+}
+
+#[test]
+fn idle_till_polls_each_member_every_two_minutes_and_learns_of_a_change_at_once() {
+    let mut shop = Shop::open();
+    shop.fleet.run(60 * SECOND);
+    let before = shop.count("edge_polls");
+    shop.fleet.run(600 * SECOND);
+    assert!(
+        (24..=36).contains(&(shop.count("edge_polls") - before)),
+        "{}",
+        shop.count("edge_polls") - before
+    );
+    shop.regrant("sales", &["/in"]);
+    let (sales, key) = (shop.sales, "/out/a".parse().unwrap());
+    shop.fleet.until(3, |it| {
+        !own_scope(it.world.process(TILLS[0]).unwrap().machine.access(), &sales)
+            .unwrap()
+            .covers(&key)
+    });
+}
