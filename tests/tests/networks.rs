@@ -2,6 +2,7 @@
 //! Needs Linux, root and a C compiler.
 
 mod discovery;
+mod mobile;
 
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
