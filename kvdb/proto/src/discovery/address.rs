@@ -35,6 +35,14 @@ pub fn is_quic(address: &Multiaddr) -> bool {
         .any(|part| matches!(part, Protocol::Quic | Protocol::QuicV1))
 }
 
+/// Whether the address uses the WebSocket transport.
+#[doc(hidden)]
+pub fn is_websocket(address: &Multiaddr) -> bool {
+    address
+        .iter()
+        .any(|part| matches!(part, Protocol::Ws(_) | Protocol::Wss(_)))
+}
+
 /// The IP address at the start of the address.
 pub fn ip(address: &Multiaddr) -> Option<IpAddr> {
     match address.iter().next()? {
@@ -64,7 +72,7 @@ pub(super) fn is_loopback(address: &Multiaddr) -> bool {
     ip(address).is_some_and(|ip| ip.is_loopback())
 }
 
-/// Whether the address names one host and a TCP or QUIC port.
+/// Whether the address names one host and a TCP, WebSocket or QUIC port.
 pub fn is_dialable(address: &Multiaddr) -> bool {
     let host = match ip(address) {
         // These need an interface, which a multiaddr does not carry.
@@ -72,20 +80,31 @@ pub fn is_dialable(address: &Multiaddr) -> bool {
         Some(ip) => !ip.is_unspecified() && !ip.is_multicast(),
         None => host_name(address).is_some(),
     };
-    let mut rest = address.iter().skip(1);
+    let rest = address.iter().skip(1);
+    let rest: Vec<_> = rest
+        .take_while(|part| !matches!(part, Protocol::P2p(_)))
+        .collect();
     let port = matches!(
-        (rest.next(), rest.next()),
-        (Some(Protocol::Tcp(1..)), None | Some(Protocol::P2p(_)))
-            | (Some(Protocol::Udp(1..)), Some(Protocol::QuicV1))
+        rest[..],
+        [Protocol::Tcp(1..)]
+            | [Protocol::Tcp(1..), Protocol::Ws(_) | Protocol::Wss(_)]
+            | [Protocol::Tcp(1..), Protocol::Tls, Protocol::Ws(_)]
+            | [Protocol::Udp(1..), Protocol::QuicV1, ..]
     );
     host && port && address.len() <= MAX_ADDRESS_BYTES
 }
 
-/// A bounded list of the distinct dialable addresses: TCP, then QUIC, then loopback, then circuits. Equals keep their order.
+/// A bounded list of the distinct dialable addresses: TCP, WebSocket, QUIC, loopback, circuits. Equals keep their order.
 pub fn ranked<'a>(addresses: impl IntoIterator<Item = &'a Multiaddr>) -> Vec<Multiaddr> {
     let dialable = addresses.into_iter().filter(|address| is_dialable(address));
     let mut all: Vec<Multiaddr> = dialable.map(without_peer).collect();
-    all.sort_by_cached_key(|address| (is_loopback(address), is_quic(address)));
+    all.sort_by_cached_key(|address| {
+        (
+            is_loopback(address),
+            is_quic(address),
+            is_websocket(address),
+        )
+    });
     let (mut direct, mut relayed) = (Vec::new(), Vec::new());
     for address in all {
         let (list, limit) = if is_relayed(&address) {

@@ -271,6 +271,23 @@ fn dns_seed_yields_every_record_and_keeps_them_through_an_outage() {
 }
 
 #[test]
+fn websocket_addresses_rank_between_tcp_and_quic() {
+    let all = [
+        "/dns/kv.test/udp/1/quic-v1",
+        "/dns/kv.test/tcp/443/tls/ws",
+        "/dns/kv.test/tcp/443/wss",
+        "/ip4/192.0.2.1/tcp/80/x-parity-ws/%2Fkv",
+        "/dns/kv.test/tcp/1",
+        "/dns/kv.test/tcp/443/tls",
+        "/dns/kv.test/udp/443/ws",
+        "/dns/kv.test/tcp/443/ws/tls",
+    ]
+    .map(|text| text.parse().unwrap());
+    let expected = [4, 1, 2, 3, 0].map(|index| &all[index]);
+    assert!(address::ranked(&all).iter().eq(expected));
+}
+
+#[test]
 fn ranking_drops_unusable_addresses_and_bounds_the_rest() {
     let all = [
         "/ip4/127.0.0.1/tcp/1",
