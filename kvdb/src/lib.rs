@@ -135,7 +135,8 @@ pub use maintenance::clocks::ExpiryCheck;
 pub use maintenance::compaction::{CompactError, CompactOptions, CompactProgress, Compacted};
 #[doc(inline)]
 pub use options::{
-    DiscoveryOptions, NetworkKey, NetworkOptions, NodeConfig, NodeOptions, StoreOptions,
+    DialOptions, DiscoveryOptions, NetworkKey, NetworkOptions, NodeConfig, NodeOptions, Proxy,
+    StoreOptions,
 };
 pub use shards::{DatabaseInfo, DiskStats, MoveError, MoveStep, Moved, ShardStatus, move_database};
 #[doc(inline)]

@@ -7,7 +7,7 @@ use crdt::Durability;
 use kvdb_proto::limits::EXPIRY_GRACE;
 
 pub use crate::store::StoreOptions;
-pub use crate::transport::{NetworkKey, NetworkOptions};
+pub use crate::transport::{DialOptions, NetworkKey, NetworkOptions, Proxy};
 pub use kvdb_proto::discovery::DiscoveryOptions;
 pub use kvdb_proto::engine::history::HistoryOptions;
 
@@ -22,6 +22,8 @@ pub struct NodeConfig {
     /// Delays all connections until the first [`crate::Node::set_access`], which a starting fleet or edge replica calls. Otherwise
     /// the allow list alone applies until then. Default: off.
     pub await_access: bool,
+    /// A proxy and private certificate authorities for outgoing connections.
+    pub dial: DialOptions,
 }
 
 impl From<NodeOptions> for NodeConfig {
@@ -88,6 +90,7 @@ impl NodeOptions {
             base: self,
             discovery,
             await_access: false,
+            dial: DialOptions::default(),
         }
     }
 

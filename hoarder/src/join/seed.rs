@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use kvdb_proto::discovery::address::is_websocket;
 use multiaddr::{Multiaddr, Protocol};
 use thiserror::Error;
 
@@ -47,7 +48,8 @@ impl std::str::FromStr for Seed {
 impl Seed {
     /// Uses one IP family, IPv4 if possible, so that a dual-stack node counts once. An unresolved name also counts once.
     pub(super) async fn resolve(&self) -> Vec<Multiaddr> {
-        let (name, ipv4) = match self.0.iter().next() {
+        // TLS and a reverse proxy need the name.
+        let (name, ipv4) = match self.0.iter().next().filter(|_| !is_websocket(&self.0)) {
             Some(Protocol::Dns(name)) => (name, None),
             Some(Protocol::Dns4(name)) => (name, Some(true)),
             Some(Protocol::Dns6(name)) => (name, Some(false)),

@@ -195,10 +195,10 @@ impl Node {
         let listeners = network
             .as_ref()
             .map_or(0, |network| network.listeners().count());
-        let start = |(network, first): (_, &Arc<Shard>)| {
-            let events = first.engine.news();
+        let start = |(net, first): (_, &Arc<Shard>)| {
+            let (events, dial) = (first.engine.news(), &config.dial);
             let (discovery, paused) = (config.discovery, config.await_access);
-            spawn_with(&network, discovery, paused, &keypair, backend, events)
+            spawn_with(&net, discovery, dial, paused, &keypair, backend, events)
         };
         let net = network.zip(shards.all().first()).map(start).transpose();
         let net = net.inspect_err(|_| shards.stop())?;

@@ -83,6 +83,7 @@ pub fn spawn<B: Backend, N: EventSource>(
     spawn_with(
         options,
         DiscoveryOptions::default(),
+        &super::DialOptions::default(),
         false,
         identity,
         backend,
@@ -94,6 +95,7 @@ pub fn spawn<B: Backend, N: EventSource>(
 pub(crate) fn spawn_with<B: Backend, N: EventSource>(
     options: &NetworkOptions,
     discovery: DiscoveryOptions,
+    dial: &super::DialOptions,
     await_access: bool,
     identity: &Keypair,
     backend: B,
@@ -104,7 +106,7 @@ pub(crate) fn spawn_with<B: Backend, N: EventSource>(
     let me = identity.public().to_peer_id();
     let signer = kvdb_proto::identity::signer(identity).ok_or(NetworkError::Identity)?;
     let exempt: Vec<PeerId> = options.bootstrap.iter().filter_map(peer_in).collect();
-    let network = Network::new(identity, options, &discovery, &exempt)?;
+    let network = Network::new(identity, options, &discovery, dial, &exempt)?;
     network.gate().set_paused(await_access);
     let seeds = options
         .bootstrap
@@ -112,7 +114,7 @@ pub(crate) fn spawn_with<B: Backend, N: EventSource>(
         .filter(|seed| peer_in(seed) != Some(me));
     let (dns_seeds, bootstrap) = seeds
         .cloned()
-        .partition(|seed| address::host_name(seed).is_some());
+        .partition(|seed| address::host_name(seed).is_some() && !dial.tunnels(seed));
     let (commands, command_queue) = mpsc::channel(64);
     // Assume that this node is behind until a bootstrap peer shows otherwise.
     let behind_at = (!options.bootstrap.is_empty()).then(Instant::now);

@@ -11,17 +11,24 @@ use libp2p::swarm::{ConnectionDenied, DialError, ListenError};
 use super::gate::NotAllowed;
 
 /// Marks errors of the socket itself. The transport's layers erase error types.
-const SOCKET: &str = "TCP: ";
+pub(super) const SOCKET: &str = "TCP: ";
+/// Marks errors of a proxy.
+pub(super) const PROXY: &str = "HTTP proxy ";
+/// Marks errors of the TLS and WebSocket handshakes.
+pub(super) const WEBSOCKET: &str = "WebSocket: ";
 
 /// Wraps an error from before the handshake.
 pub(super) fn socket_failed(error: &dyn Error) -> io::Error {
     io::Error::other(format!("{SOCKET}{}", chain(error)))
 }
 
-/// Adds the likely cause to an error of a TCP connection, unless it comes from [`socket_failed`].
+/// Adds the likely cause to an error of a TCP connection, unless it is marked as coming from an earlier stage.
 pub(super) fn handshake_failed(error: io::Error) -> io::Error {
     let text = chain(&error);
-    if text.contains(SOCKET) {
+    if [SOCKET, PROXY, WEBSOCKET]
+        .iter()
+        .any(|it| text.contains(it))
+    {
         return error;
     }
     io::Error::other(format!("handshake failed ({text}); {HANDSHAKE_HINT}"))
@@ -68,7 +75,8 @@ fn explain_transport(at: &Multiaddr, error: &dyn Error) -> String {
     } else if address::is_quic(at) && address::is_dialable(at) {
         "QUIC is off because a network key is set; use the peer's TCP address".to_owned()
     } else {
-        "unsupported address; use a host with /tcp/PORT or /udp/PORT/quic-v1".to_owned()
+        "unsupported address; use a host with /tcp/PORT, /tcp/PORT/tls/ws or /udp/PORT/quic-v1"
+            .to_owned()
     }
 }
 

@@ -3,6 +3,7 @@
 mod app_streams;
 mod coalescing;
 mod driver;
+mod endpoint;
 mod errors;
 mod event_loop;
 mod event_source;
@@ -15,6 +16,7 @@ mod links;
 mod muxer;
 mod options;
 mod ping;
+mod proxy;
 pub(crate) mod purge;
 mod routing;
 mod slow_frames;
@@ -25,8 +27,10 @@ mod swarm;
 #[cfg(test)]
 mod testing;
 mod throttle;
+mod tunnels;
 mod twins;
 mod verifier;
+mod websocket;
 
 pub use app_streams::{Streams, is_current, is_outdated, lacks_protocol};
 pub use driver::spawn;
@@ -38,4 +42,5 @@ pub use gate::ConnectionPin;
 pub use handle::{DialError, DurableChange, DurableChanges, NetHandle};
 pub(crate) use links::OpenError;
 pub(crate) use options::check_advertised;
-pub use options::{NetworkError, NetworkKey, NetworkOptions};
+pub use options::{DialOptions, NetworkError, NetworkKey, NetworkOptions};
+pub use proxy::Proxy;

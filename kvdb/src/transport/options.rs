@@ -6,13 +6,19 @@ use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use kvdb_proto::discovery::address::{ip, is_dialable, is_quic, is_relayed};
+use kvdb_proto::discovery::address::{ip, is_dialable, is_quic, is_relayed, is_websocket};
 use kvdb_proto::discovery::limits::MAX_DIRECT_ADDRESSES;
 use kvdb_proto::replication::limits::{MAX_CONFIGURED_ADDRESSES, REBROADCAST_INTERVAL};
 use libp2p::multiaddr::Protocol;
 use libp2p::{Multiaddr, PeerId};
+use rustls::RootCertStore;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
 use socket2::{Domain, Socket, Type};
 use thiserror::Error;
+
+use super::endpoint::Endpoint;
+use super::proxy::Proxy;
 
 /// A pre-shared key that only the nodes of one network have. Covers TCP; with a key QUIC is off.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -97,6 +103,55 @@ impl Default for NetworkOptions {
     }
 }
 
+/// How a node reaches its peers from a network that lets only HTTPS out.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct DialOptions {
+    /// The proxy for outgoing connections. Default: none.
+    pub proxy: Option<Proxy>,
+    pub(super) roots: RootCertStore,
+}
+
+impl Default for DialOptions {
+    fn default() -> Self {
+        Self {
+            proxy: None,
+            roots: RootCertStore::empty(),
+        }
+    }
+}
+
+impl DialOptions {
+    /// Trusts the certificate authorities in a PEM file for `/tls/ws` addresses, besides those of the system.
+    ///
+    /// # Errors
+    /// When the text has no certificate, or an invalid one. Nothing is changed then.
+    pub fn trust(&mut self, pem: &[u8]) -> Result<(), NetworkError> {
+        let invalid = |cause: String| NetworkError::Authorities { cause };
+        let mut roots = RootCertStore::empty();
+        for certificate in CertificateDer::pem_slice_iter(pem) {
+            let certificate = certificate.map_err(|error| invalid(error.to_string()))?;
+            let added = roots.add(certificate);
+            added.map_err(|error| invalid(error.to_string()))?;
+        }
+        if roots.is_empty() {
+            return Err(invalid("found none".to_owned()));
+        }
+        self.roots.extend(roots.roots);
+        Ok(())
+    }
+
+    pub(super) fn proxy_for(&self, target: &Endpoint) -> Option<&Proxy> {
+        self.proxy.as_ref().filter(|proxy| proxy.covers(target))
+    }
+
+    /// Whether a connection to the address begins with HTTP. Its host name must then stay unresolved.
+    pub(super) fn tunnels(&self, address: &Multiaddr) -> bool {
+        is_websocket(address)
+            || Endpoint::of(address).is_some_and(|target| self.proxy_for(&target).is_some())
+    }
+}
+
 /// Why the network did not start.
 #[derive(Debug, Error)]
 #[non_exhaustive]
@@ -150,6 +205,22 @@ pub enum NetworkError {
     Advertise {
         /// The address.
         address: Multiaddr,
+    },
+    /// Not the URL of an HTTP proxy.
+    #[error(
+        "invalid proxy URL ({cause}); use http://HOST:PORT, or http://USER:PASSWORD@HOST:PORT with percent-encoded credentials"
+    )]
+    #[non_exhaustive]
+    Proxy {
+        /// The defect, without the URL.
+        cause: String,
+    },
+    /// Not a list of certificates.
+    #[error("expected the PEM certificates of authorities ({cause})")]
+    #[non_exhaustive]
+    Authorities {
+        /// The defect.
+        cause: String,
     },
 }
 

@@ -1,6 +1,7 @@
-//! Builds the libp2p transport: TCP, QUIC and relay circuits, with encryption, multiplexing and name resolution.
+//! Builds the libp2p transport: TCP, QUIC, HTTP tunnels and relay circuits, with encryption, multiplexing and name resolution.
 
 use std::io;
+use std::time::Duration;
 
 use futures::{AsyncRead, AsyncWrite};
 use kvdb_proto::discovery::limits::MAX_STREAMS;
@@ -14,10 +15,12 @@ use libp2p::{PeerId, Transport as _, dns, noise, pnet, quic, relay, tcp, yamux};
 
 use super::EventLoop;
 use super::coalescing::Yamux;
+use super::endpoint::with_timeouts;
 use super::errors::{handshake_failed, socket_failed};
 use super::handshakes::Handshakes;
 use super::muxer::SpawnedMuxer;
-use super::options::NetworkKey;
+use super::options::{DialOptions, NetworkKey};
+use super::tunnels::{self, Tunnels};
 
 /// QUIC's receive window per stream.
 const STREAM_WINDOW_BYTES: u32 = 512 << 10;
@@ -25,7 +28,7 @@ const STREAM_WINDOW_BYTES: u32 = 512 << 10;
 const STALLED_STREAMS: u32 = 640;
 
 /// Longer than the intervals of pings, so that an idle connection of an edge replica carries only those.
-const KEEPALIVE: std::time::Duration = std::time::Duration::from_secs(30);
+pub(super) const KEEPALIVE: std::time::Duration = std::time::Duration::from_secs(30);
 const QUIC_IDLE_TIMEOUT_MS: u32 = 40_000;
 
 type Stack = Boxed<(PeerId, StreamMuxerBox)>;
@@ -33,26 +36,25 @@ type Stack = Boxed<(PeerId, StreamMuxerBox)>;
 pub(super) fn build(
     identity: &Keypair,
     key: Option<NetworkKey>,
+    dial: DialOptions,
     circuits: relay::client::Transport,
     event_loop: &EventLoop,
 ) -> Result<Stack, String> {
     let noise = noise::Config::new(identity).map_err(|error| error.to_string())?;
     let tcp = tcp::tokio::Transport::new(tcp::Config::default().nodelay(true));
-    #[cfg(target_os = "linux")]
-    let tcp = tcp.map(|socket, _| with_user_timeout(socket));
+    let tcp = tcp.map(|socket, _| with_timeouts(socket));
     // Expires before the overall timeout, which therefore means that the host was reached.
     let tcp = TransportTimeout::with_outgoing_timeout(tcp, HANDSHAKE_TIMEOUT * 4 / 5)
         .map_err(|error| socket_failed(&error));
-    let direct = match key {
-        Some(key) => {
-            tracing::info!("a network key is set: TCP only, QUIC is off");
-            let config = pnet::PnetConfig::new(pnet::PreSharedKey::new(key.bytes()));
-            let private = tcp.and_then(move |socket, _| config.handshake(socket));
-            secure(private.boxed(), noise.clone(), event_loop.clone())
-        }
-        None => secure(tcp.boxed(), noise.clone(), event_loop.clone()),
-    };
-    let mut direct = direct.map_err(handshake_failed).boxed();
+    if key.is_some() {
+        tracing::info!("a network key is set: TCP only, QUIC is off");
+    }
+    let mut direct = private(tcp.boxed(), key, &noise, HANDSHAKE_TIMEOUT, event_loop);
+    let (tunnels, timeout) = (
+        Tunnels::new(dial).boxed(),
+        tunnels::DIAL_TIMEOUT + HANDSHAKE_TIMEOUT,
+    );
+    let tunnels = private(tunnels, key, &noise, timeout, event_loop);
     if key.is_none() {
         let mut config = quic::Config::new(identity);
         config.max_concurrent_stream_limit = MAX_STREAMS.into();
@@ -66,23 +68,56 @@ pub(super) fn build(
     }
     // Both legs of a circuit are direct connections, so the network key covers it.
     let all = either(
-        secure(circuits.boxed(), noise, event_loop.clone()),
-        resolving(direct).map_err(|error| error.to_string())?,
+        secure(circuits.boxed(), &noise, HANDSHAKE_TIMEOUT, event_loop),
+        // Tunnels come before name resolution, because a proxy and TLS need the name.
+        either(
+            tunnels,
+            resolving(direct).map_err(|error| error.to_string())?,
+        ),
     );
     Ok(Handshakes::new(all).boxed())
 }
 
-fn secure<S>(sockets: Boxed<S>, noise: noise::Config, event_loop: EventLoop) -> Stack
+/// As [`secure`], inside the encryption of the network key if there is one.
+fn private<S>(
+    sockets: Boxed<S>,
+    key: Option<NetworkKey>,
+    noise: &noise::Config,
+    dial_timeout: Duration,
+    event_loop: &EventLoop,
+) -> Stack
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    let stack = match key {
+        Some(key) => {
+            let config = pnet::PnetConfig::new(pnet::PreSharedKey::new(key.bytes()));
+            let sockets = sockets.and_then(move |socket, _| config.handshake(socket));
+            secure(sockets.boxed(), noise, dial_timeout, event_loop)
+        }
+        None => secure(sockets, noise, dial_timeout, event_loop),
+    };
+    stack.map_err(handshake_failed).boxed()
+}
+
+fn secure<S>(
+    sockets: Boxed<S>,
+    noise: &noise::Config,
+    dial_timeout: Duration,
+    event_loop: &EventLoop,
+) -> Stack
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let mut yamux = yamux::Config::default();
     yamux.set_max_num_streams(MAX_STREAMS.into());
+    let event_loop = event_loop.clone();
     sockets
         .upgrade(upgrade::Version::V1)
-        .authenticate(noise)
+        .authenticate(noise.clone())
         .multiplex(Yamux(yamux))
-        .timeout(HANDSHAKE_TIMEOUT)
+        .inbound_timeout(HANDSHAKE_TIMEOUT)
+        .outbound_timeout(dial_timeout)
         .map(move |(peer, muxer), _| {
             let muxer = SpawnedMuxer::new(StreamMuxerBox::new(muxer), peer, event_loop);
             (peer, StreamMuxerBox::new(muxer))
@@ -107,19 +142,4 @@ fn resolving(inner: Stack) -> io::Result<Stack> {
         }
     };
     Ok(TransportTimeout::new(resolver, HANDSHAKE_TIMEOUT * 2).boxed())
-}
-
-/// Lets the kernel detect a vanished host. Unlike a short ping timeout, this spares links that are merely slow.
-#[cfg(target_os = "linux")]
-fn with_user_timeout(socket: tcp::tokio::TcpStream) -> tcp::tokio::TcpStream {
-    let timeout = kvdb_proto::discovery::limits::UNACKNOWLEDGED_TIMEOUT;
-    let keepalive = socket2::TcpKeepalive::new()
-        .with_time(KEEPALIVE)
-        .with_interval(timeout / 10);
-    let options = socket2::SockRef::from(&socket.0);
-    let result = options.set_tcp_user_timeout(Some(timeout));
-    if let Err(error) = result.and_then(|()| options.set_tcp_keepalive(&keepalive)) {
-        tracing::debug!(%error, "cannot set the TCP timeouts");
-    }
-    socket
 }

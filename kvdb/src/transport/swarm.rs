@@ -35,7 +35,7 @@ use super::EventLoop;
 use super::errors::{chain, explain_dial, explain_listen};
 use super::gate::{Gate, GateControl, ProbeReply};
 use super::links::Links;
-use super::options::{NetworkError, NetworkOptions};
+use super::options::{DialOptions, NetworkError, NetworkOptions};
 use super::ping::{Pinger, Pong};
 use super::routing::{self, Routing};
 use super::stack;
@@ -153,14 +153,21 @@ impl Network {
         identity: &Keypair,
         options: &NetworkOptions,
         discovery: &DiscoveryOptions,
+        dial: &DialOptions,
         exempt: &[PeerId],
     ) -> Result<Self, NetworkError> {
         let setup = |cause: String| NetworkError::Setup { cause };
         let peer = identity.public().to_peer_id();
         let (relayed, circuits) = relay::client::new(peer);
         let event_loop = EventLoop::start();
-        let transport =
-            stack::build(identity, options.network_key, relayed, &event_loop).map_err(setup)?;
+        let transport = stack::build(
+            identity,
+            options.network_key,
+            dial.clone(),
+            relayed,
+            &event_loop,
+        )
+        .map_err(setup)?;
         let mut limits = connection_limits::Behaviour::new(
             connection_limits::ConnectionLimits::default()
                 .with_max_pending_outgoing(Some(MAX_PENDING_OUTGOING))

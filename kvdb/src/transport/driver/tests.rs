@@ -17,7 +17,7 @@ use libp2p::swarm::ConnectionId;
 
 use super::*;
 use crate::transport::handle::DurableChange;
-use crate::transport::options::NetworkKey;
+use crate::transport::options::{DialOptions, NetworkKey};
 use crate::transport::testing::ToyBackend;
 
 fn keypair(seed: u8) -> Keypair {
@@ -49,6 +49,7 @@ impl Node {
         let net = spawn_with(
             &options,
             DiscoveryOptions::disabled(),
+            &DialOptions::default(),
             false,
             &keypair(seed),
             backend.clone(),
@@ -344,8 +345,14 @@ async fn stranger(than: PeerId, to: Multiaddr) -> (PeerId, Network) {
         .map(keypair)
         .find(|pair| pair.public().to_peer_id() < than)
         .unwrap();
-    let mut network =
-        Network::new(&identity, &options(), &DiscoveryOptions::disabled(), &[]).unwrap();
+    let mut network = Network::new(
+        &identity,
+        &options(),
+        &DiscoveryOptions::disabled(),
+        &DialOptions::default(),
+        &[],
+    )
+    .unwrap();
     network.dial(None, vec![to]).unwrap();
     loop {
         if let Event::Connected(..) = network.next().await {

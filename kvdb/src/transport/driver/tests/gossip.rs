@@ -28,10 +28,22 @@ impl Pair {
     }
 
     async fn meeting(topics: usize) -> Self {
-        let mut speaker =
-            Network::new(&keypair(1), &options(), &DiscoveryOptions::disabled(), &[]).unwrap();
-        let mut ear =
-            Network::new(&keypair(2), &options(), &DiscoveryOptions::disabled(), &[]).unwrap();
+        let mut speaker = Network::new(
+            &keypair(1),
+            &options(),
+            &DiscoveryOptions::disabled(),
+            &DialOptions::default(),
+            &[],
+        )
+        .unwrap();
+        let mut ear = Network::new(
+            &keypair(2),
+            &options(),
+            &DiscoveryOptions::disabled(),
+            &DialOptions::default(),
+            &[],
+        )
+        .unwrap();
         for n in 0..topics {
             speaker.subscribe(&topic(n)).unwrap();
             ear.subscribe(&topic(n)).unwrap();
@@ -143,8 +155,14 @@ async fn silent_subscriber_is_reconnected() {
     let db = database("d");
     let node = Node::start(1, fast()).await;
     node.backend.open(db);
-    let mut silent =
-        Network::new(&keypair(2), &options(), &DiscoveryOptions::disabled(), &[]).unwrap();
+    let mut silent = Network::new(
+        &keypair(2),
+        &options(),
+        &DiscoveryOptions::disabled(),
+        &DialOptions::default(),
+        &[],
+    )
+    .unwrap();
     silent.subscribe(&super::topic(&db)).unwrap();
     silent.dial(None, vec![node.address()]).unwrap();
     let mut met = 0;

@@ -9,6 +9,7 @@ async fn search_finds_the_providers_of_a_database_through_a_node_without_it() {
             &keypair(seed),
             &options(),
             &DiscoveryOptions::default(),
+            &DialOptions::default(),
             &[],
         )
         .unwrap()

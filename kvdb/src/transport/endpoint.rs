@@ -1,0 +1,140 @@
+//! TCP endpoints: the host and port of a multiaddr as HTTP and TLS name them, and the options of their sockets.
+
+use std::fmt;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use futures::future::select_ok;
+use kvdb_proto::discovery::address::{host_name, ip};
+use libp2p::Multiaddr;
+use libp2p::multiaddr::Protocol;
+use tokio::net::{TcpStream, lookup_host};
+
+/// Records tried per host name.
+const MAX_RECORDS: u32 = 8;
+/// Head start of a record over the next, so that a dead one does not use up the timeout (RFC 8305).
+const STAGGER: Duration = Duration::from_millis(250);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Host {
+    Ip(IpAddr),
+    Name(String),
+}
+
+impl Host {
+    /// Names come from peers and end up in HTTP requests, so only the characters of DNS are accepted.
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        if let Ok(ip) = text.trim_matches(['[', ']']).parse::<IpAddr>() {
+            return Some(Self::Ip(ip.to_canonical()));
+        }
+        let is_valid = |c: char| c.is_ascii_alphanumeric() || ".-_".contains(c);
+        (!text.is_empty() && text.chars().all(is_valid)).then(|| Self::Name(text.to_owned()))
+    }
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Endpoint {
+    pub(super) host: Host,
+    pub(super) port: u16,
+    /// Selects the records of a name: `/dns4` and `/dns6` ask for one IP version.
+    accepts: fn(&SocketAddr) -> bool,
+}
+
+impl Endpoint {
+    pub(super) fn new(host: Host, port: u16) -> Self {
+        let accepts = |_: &SocketAddr| true;
+        Self {
+            host,
+            port,
+            accepts,
+        }
+    }
+
+    pub(super) fn of(address: &Multiaddr) -> Option<Self> {
+        let host = ip(address).map(|ip| Host::Ip(ip.to_canonical()));
+        let host = host.or_else(|| Host::parse(&host_name(address)?))?;
+        let (Protocol::Tcp(port) | Protocol::Udp(port)) = address.iter().nth(1)? else {
+            return None;
+        };
+        let mut endpoint = Self::new(host, port);
+        match address.iter().next()? {
+            Protocol::Dns4(_) => endpoint.accepts = SocketAddr::is_ipv4,
+            Protocol::Dns6(_) => endpoint.accepts = SocketAddr::is_ipv6,
+            _ => {}
+        }
+        Some(endpoint)
+    }
+
+    /// Uses the system's resolver, which follows changes to its configuration.
+    pub(super) async fn connect(&self) -> io::Result<TcpStream> {
+        let records = lookup_host(self.to_string()).await?.filter(self.accepts);
+        let attempts = (0..MAX_RECORDS).zip(records).map(|(rank, record)| {
+            Box::pin(async move {
+                if rank > 0 {
+                    tokio::time::sleep(STAGGER * rank).await;
+                }
+                TcpStream::connect(record).await
+            })
+        });
+        let attempts: Vec<_> = attempts.collect();
+        if attempts.is_empty() {
+            return Err(io::Error::other(
+                "the name has no record of this IP version",
+            ));
+        }
+        let (socket, _) = select_ok(attempts).await?;
+        socket.set_nodelay(true)?;
+        Ok(socket)
+    }
+}
+
+impl fmt::Display for Endpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.host {
+            Host::Ip(ip) => SocketAddr::new(*ip, self.port).fmt(f),
+            Host::Name(name) => write!(f, "{name}:{}", self.port),
+        }
+    }
+}
+
+/// Lets the kernel detect a vanished host. Unlike a short ping timeout, this spares links that are merely slow.
+#[cfg(target_os = "linux")]
+pub(super) fn with_timeouts(
+    socket: libp2p::tcp::tokio::TcpStream,
+) -> libp2p::tcp::tokio::TcpStream {
+    let timeout = kvdb_proto::discovery::limits::UNACKNOWLEDGED_TIMEOUT;
+    let keepalive = socket2::TcpKeepalive::new()
+        .with_time(super::stack::KEEPALIVE)
+        .with_interval(timeout / 10);
+    let options = socket2::SockRef::from(&socket.0);
+    let result = options.set_tcp_user_timeout(Some(timeout));
+    if let Err(error) = result.and_then(|()| options.set_tcp_keepalive(&keepalive)) {
+        tracing::debug!(%error, "cannot set the TCP timeouts");
+    }
+    socket
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(super) fn with_timeouts(
+    socket: libp2p::tcp::tokio::TcpStream,
+) -> libp2p::tcp::tokio::TcpStream {
+    socket
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn host_name_cannot_add_text_to_a_request() {
+        let endpoint = |name: &str| {
+            let address = Multiaddr::from(Protocol::Dns(name.into())).with(Protocol::Tcp(443));
+            Endpoint::of(&address).map(|it| it.to_string())
+        };
+        assert_eq!(endpoint("kv-1.test").unwrap(), "kv-1.test:443");
+        for name in ["", "a b", "a\r\nb", "a@b", "a:1"] {
+            assert_eq!(endpoint(name), None, "{name:?}");
+        }
+    }
+}
