@@ -131,7 +131,7 @@ impl Daemon {
         let database_labels = config.database_labels;
         let (zone, discovery, bootstrap) = (config.zone, config.discovery, config.bootstrap);
         let (quotas, anywhere) = (config.quotas, config.replace_by_name);
-        let (redis, origins) = (config.redis, config.allowed_origins);
+        let (redis, origins, dial) = (config.redis, config.allowed_origins, config.dial);
         let config = config.base;
         want_files();
         // First what others may have taken, so that nothing is made in vain.
@@ -141,6 +141,7 @@ impl Daemon {
         let redis = bind_redis(redis).await?;
         let directory = config.node.data_dir.clone();
         let mut options = config.node.discovery(discovery);
+        options.dial = dial;
         // A node that has yet to join needs its network first.
         options.await_access = Replica::is_enrolled(&directory)
             || (config.fleet.is_some() && (bootstrap.is_none() || Enrollment::exists(&directory)));

@@ -92,6 +92,12 @@ pub(super) fn resolve(
     applies.then(|| requested.unwrap_or(Bootstrap::Found))
 }
 
+/// Whether the node is an edge replica, or is about to become one.
+pub(super) fn is_replica(bootstrap: Option<&Bootstrap>, directory: &Path) -> bool {
+    matches!(bootstrap, Some(Bootstrap::Join(token)) if token.replica)
+        || hoarder::Replica::is_enrolled(directory)
+}
+
 fn has_secret(fleet: &Fleet) -> bool {
     fleet.secret.given.is_some() || fleet.secret_file.given.is_some()
 }

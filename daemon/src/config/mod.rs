@@ -3,6 +3,7 @@
 mod bootstrap;
 mod chain;
 mod compat;
+mod dial;
 mod faults;
 mod fleet;
 mod log;

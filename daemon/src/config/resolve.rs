@@ -21,7 +21,7 @@ use super::setting::{RawToken, Setting};
 use super::validated::{
     Config, DaemonConfig, DatabaseDefaults, FleetConfig, HttpConfig, Scope, Token, ZoneSetting,
 };
-use super::{fleet, log};
+use super::{dial, fleet, log};
 use crate::limits::MIN_TOKEN_BYTES;
 
 /// Replaces a secret in an error.
@@ -110,7 +110,10 @@ impl Settings {
                 .flat_map(|text| text.parse());
             network.bootstrap.extend(seeds.map(|Seed(address)| address));
         }
+        let variable = |name: &str| std::env::var(name).ok();
+        let replica = bootstrap::is_replica(bootstrap.as_ref(), &node.data_dir);
         let config = DaemonConfig {
+            dial: dial::resolve(&self.p2p, replica, variable, &mut faults, &mut warnings),
             tls: super::tls::resolve(&self.http, &mut faults, &mut warnings),
             allowed_origins: faults.parse_all(&self.http.allowed_origins, WANTED_ORIGIN),
             require_tokens: self.http.require_tokens.get(),

@@ -94,6 +94,15 @@ settings! {
         /// Multiaddrs that peers should dial instead of the listen addresses.
         /// For a node behind port forwarding or in a container.
         advertise: Vec<String>, default(Vec::new()), value_name("MULTIADDR,...");
+        /// HTTP proxy for dialling peers; avoid the flag if the URL has a password.
+        /// If unset, an edge replica uses HTTPS_PROXY and dials directly when that proxy fails; other nodes
+        /// ignore the variable. "" disables the proxy. Loopback and private IP addresses are always direct.
+        proxy: String, secret(), value_name("URL"), example(r#""http://user:password@proxy.example.com:3128""#);
+        /// Domains, IP addresses and CIDR ranges to dial without the proxy.
+        /// Defaults to NO_PROXY.
+        no_proxy: Vec<String>, value_name("HOST,..."), example("[]");
+        /// PEM file of certificate authorities to trust for /tls/ws addresses, besides the system's.
+        ca_file: PathBuf, example(r#""ca.pem""#);
         /// Find peers through connected peers.
         discovery: bool, default(true);
         /// Relay connections for peers, and accept relayed connections.

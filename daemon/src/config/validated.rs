@@ -16,6 +16,7 @@ pub struct DaemonConfig {
     pub base: Config,
     /// Discovery, relaying and advertised addresses.
     pub discovery: kvdb::DiscoveryOptions,
+    pub(crate) dial: kvdb::DialOptions,
     pub(crate) tls: Option<super::TlsConfig>,
     pub(crate) require_tokens: bool,
     pub(crate) allowed_origins: Vec<super::Origin>,
@@ -40,6 +41,7 @@ impl From<Config> for DaemonConfig {
         Self {
             base,
             discovery: kvdb::DiscoveryOptions::default(),
+            dial: kvdb::DialOptions::default(),
             tls: None,
             require_tokens: false,
             allowed_origins: Vec::new(),

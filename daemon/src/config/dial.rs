@@ -1,0 +1,124 @@
+//! Validates the proxy and the certificate authorities for outgoing peer connections.
+
+use kvdb::{DialOptions, Proxy};
+
+use super::faults::Faults;
+use super::resolve::HIDDEN;
+use super::schema::P2p;
+
+/// `HTTPS_PROXY` is often set for other programs, and must not cut off a node that works without it. Only an edge replica
+/// therefore uses it, and falls back to direct connections.
+pub(super) fn resolve(
+    p2p: &P2p,
+    is_replica: bool,
+    environment: impl Fn(&str) -> Option<String>,
+    faults: &mut Faults,
+    warnings: &mut Vec<String>,
+) -> DialOptions {
+    let variable = |name: &str| {
+        let values = [name, &name.to_lowercase()].map(&environment);
+        values.into_iter().flatten().find(|it| !it.is_empty())
+    };
+    let mut options = DialOptions::default();
+    options.proxy = match p2p.proxy.given.as_deref() {
+        Some("") => None,
+        Some(url) => Proxy::from_url(url)
+            .map_err(|error| faults.add(&p2p.proxy, HIDDEN, error))
+            .ok(),
+        None => variable("HTTPS_PROXY")
+            .filter(|_| is_replica)
+            .and_then(|url| {
+                Proxy::from_url(&url)
+                    .map_err(|error| warnings.push(format!("ignoring HTTPS_PROXY: {error}")))
+                    .ok()
+            }),
+    };
+    if let Some(proxy) = &mut options.proxy {
+        proxy.direct_fallback = p2p.proxy.given.is_none();
+        let inherited = || {
+            Some(
+                variable("NO_PROXY")?
+                    .split([',', ' '])
+                    .map(String::from)
+                    .collect(),
+            )
+        };
+        proxy.bypass = p2p
+            .no_proxy
+            .given
+            .clone()
+            .or_else(inherited)
+            .unwrap_or_default();
+    }
+    if let Some(file) = &p2p.ca_file.given {
+        let pem = std::fs::read(file).map_err(|error| format!("cannot be read ({error})"));
+        let trusted = pem.and_then(|pem| options.trust(&pem).map_err(|error| error.to_string()));
+        if let Err(problem) = trusted {
+            faults.add(&p2p.ca_file, file.display(), problem);
+        }
+    }
+    options
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+    use crate::config::Settings;
+
+    /// The proxy with its options, followed by warnings and errors.
+    fn outcome(p2p: &str, is_replica: bool, environment: &[(&str, &str)]) -> String {
+        let settings = Settings::parse(&format!("[p2p]\n{p2p}"), Path::new("")).unwrap();
+        let variable = |name: &str| Some(environment.iter().find(|it| it.0 == name)?.1.to_owned());
+        let (mut faults, mut notes) = (Faults::default(), Vec::new());
+        let proxy = resolve(&settings.p2p, is_replica, variable, &mut faults, &mut notes).proxy;
+        notes.extend(faults.finish().err().map(|error| error.to_string()));
+        let proxy = proxy.map(|it| format!("{it:?} {:?} {}", it.bypass, it.direct_fallback));
+        proxy.into_iter().chain(notes).collect()
+    }
+
+    #[test]
+    fn only_replicas_inherit_the_proxy_and_settings_override_it() {
+        let environment = [
+            ("HTTPS_PROXY", ""),
+            ("https_proxy", "a:1"),
+            ("NO_PROXY", "x,y"),
+        ];
+        for (p2p, is_replica, expected) in [
+            ("", false, ""),
+            ("", true, r#"Proxy(a:1, ..) ["x", "y"] true"#),
+            ("proxy = ''", true, ""),
+            ("proxy = 'b:2'", false, r#"Proxy(b:2, ..) ["x", "y"] false"#),
+            ("no_proxy = ['z']", true, r#"Proxy(a:1, ..) ["z"] true"#),
+        ] {
+            assert_eq!(outcome(p2p, is_replica, &environment), expected, "{p2p}");
+        }
+    }
+
+    #[test]
+    fn invalid_values_are_reported_without_credentials() {
+        let environment = [("HTTPS_PROXY", "socks5://till:secret@a")];
+        let not_pem = concat!("ca_file = '", env!("CARGO_MANIFEST_DIR"), "/Cargo.toml'");
+        for (p2p, is_replica, expected) in [
+            ("", true, "ignoring HTTPS_PROXY: invalid proxy URL (only"),
+            (
+                "proxy = 'till:secret@a:b'",
+                false,
+                "p2p.proxy = (hidden): invalid proxy URL",
+            ),
+            (
+                "ca_file = 'missing'",
+                false,
+                "p2p.ca_file = missing: cannot be read",
+            ),
+            (not_pem, false, "expected the PEM certificates"),
+        ] {
+            let text = outcome(p2p, is_replica, &environment);
+            assert!(
+                text.contains(expected) && !text.contains("secret"),
+                "{text}"
+            );
+        }
+    }
+}
