@@ -94,22 +94,16 @@ impl Chain {
         wait_for("the till to respond", || self.till_get("/healthz"));
     }
 
-    fn till_get(&self, path: &str) -> bool {
+    /// The body of a successful response.
+    fn till_get(&self, path: &str) -> Option<String> {
         let mut curl = std::process::Command::new("ip");
-        curl.args([
-            "netns",
-            "exec",
-            &self.net.hosts[1].space,
-            "curl",
-            "-sf",
-            "--noproxy",
-            "*",
-        ]);
-        curl.arg(self.till.url() + path)
-            .output()
-            .unwrap()
+        curl.args(["netns", "exec", &self.net.hosts[1].space]);
+        curl.args(["curl", "-sf", "--noproxy", "*", &(self.till.url() + path)]);
+        let output = curl.output().unwrap();
+        output
             .status
             .success()
+            .then(|| String::from_utf8(output.stdout).unwrap())
     }
 
     fn limit(&self, rate: &str) {
@@ -217,13 +211,13 @@ fn till_is_online_but_not_ready_while_its_first_copy_arrives_at_64_kbit() {
     chain.join("--replica default");
     assert!(!succeeds(&chain.till, "wait --wait 2s"));
     wait_for("the first copy", || {
-        let is_ready = chain.till_get("/readyz");
+        let is_ready = chain.till_get("/readyz").is_some();
         assert!(
             !is_ready || chain.till_has("/first", 200),
             "ready too early"
         );
-        let status = sh(&chain.till, "status");
-        assert!(status.contains("online,"), "{status}");
+        let status = chain.till_get("/v1/replica").unwrap();
+        assert!(status.contains(r#""offline_seconds":null"#), "{status}");
         is_ready
     });
 }
