@@ -35,6 +35,7 @@ if [ "${1:-}" = --ci ]; then
   has chromium || packages+=(chromium)
   has go || packages+=(golang-go)
   has nginx || has /usr/sbin/nginx || packages+=(nginx-light)
+  has tinyproxy || packages+=(tinyproxy-bin)
   has haproxy || has /usr/sbin/haproxy || packages+=(haproxy)
   # Contains the server too, without starting it as a service.
   has redis-benchmark || packages+=(redis-tools)

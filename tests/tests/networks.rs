@@ -2,6 +2,7 @@
 //! Needs Linux, root and a C compiler.
 
 mod discovery;
+mod https_only;
 mod mobile;
 
 use std::process::Command;

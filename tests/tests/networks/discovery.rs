@@ -53,7 +53,7 @@ impl Host {
 }
 
 /// A switch and three hosts, 10.78.0.1 to 10.78.0.3.
-fn lan() -> (Host, [Host; 3]) {
+pub(super) fn lan() -> (Host, [Host; 3]) {
     let switch = Host::new("");
     switch.shell("ip link add name br0 type bridge; ip link set br0 up");
     let hosts = [1, 2, 3].map(|n| {
