@@ -17,6 +17,7 @@ use kvdb::internal::Partitions;
 use kvdb::{DatabaseName, Node};
 use tempfile::TempDir;
 
+use crate::counter::CounterWriter;
 use crate::join::InviteOptions;
 use crate::read::StreamDemand;
 use crate::{
@@ -41,6 +42,7 @@ pub struct Kvdb {
     node: Node,
     mode: Mode,
     demand: StreamDemand,
+    counters: Arc<CounterWriter>,
     /// Last, so that the node stops before its directory is deleted.
     temporary: Option<Arc<TempDir>>,
 }
@@ -70,6 +72,7 @@ impl Kvdb {
             node,
             mode,
             demand,
+            counters: Arc::default(),
             temporary,
         }
     }

@@ -26,6 +26,7 @@
 
 mod app;
 mod compat;
+mod counter;
 mod driver;
 mod error;
 pub mod fleet;
@@ -38,6 +39,7 @@ mod types;
 /// What the other crates of this workspace need. No part of the API: any release may change it.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::counter::{Add, Copies, CounterError, CounterWriter, read_counter};
     pub use crate::driver::disks::record_disk;
     pub use crate::fleet::causes::cause_of;
     pub use crate::fleet::internal::{

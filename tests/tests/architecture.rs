@@ -29,7 +29,7 @@ const LAYERS: [(&str, &[&str], &str); 4] = [
     (
         "hoarder/src",
         &["crate"],
-        "error types local driver fleet read replica join app",
+        "error types local driver fleet read counter replica join app",
     ),
     (
         "hoarder/proto/src",

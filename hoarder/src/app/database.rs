@@ -7,8 +7,8 @@ use bytes::Bytes;
 use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
 use hoarder_proto::internal::Outcome;
 use kvdb::{
-    Batch, DatabaseName, Entry, ListItem, ListOptions, Node, Op, PeerId, Prefix, WriteError,
-    WriteRefusal, Written,
+    Batch, DatabaseName, Entry, ListItem, ListOptions, Node, Op, PeerId, Prefix, RequestId,
+    WriteError, WriteRefusal, Written,
 };
 use tempfile::TempDir;
 
@@ -16,6 +16,7 @@ use super::error::Unsettled;
 use super::swap::swap;
 use super::watch::{Watch, changes};
 use super::{BatchBuilder, Change, Error, ErrorKind, Event, Kvdb, Start, Update};
+use crate::counter::{Add, Copies, CounterWriter, read_counter};
 use crate::limits::RETRY_DELAY;
 use crate::local::LocalCopies;
 use crate::read::{ReadFailure, Reader, Sibling, StreamDemand};
@@ -41,6 +42,7 @@ pub struct Database {
     node: Node,
     copies: LocalCopies,
     demand: StreamDemand,
+    counters: Arc<CounterWriter>,
     reads: ReadOptions,
     writes: WriteOptions,
     _temporary: Option<Arc<TempDir>>,
@@ -71,6 +73,7 @@ impl Database {
             node: kvdb.node.clone(),
             copies: LocalCopies::new(kvdb.node.clone()),
             demand: kvdb.demand.clone(),
+            counters: kvdb.counters.clone(),
             reads: ReadOptions::default(),
             writes: WriteOptions::default(),
             _temporary: kvdb.temporary.clone(),
@@ -294,6 +297,63 @@ impl Database {
             _ => merge(old),
         })
         .await
+    }
+
+    /// Returns a counter's value, which is 0 before the first add. It fails if other keys lie below the counter's.
+    pub async fn counter(&self, key: &str) -> Result<i64, Error> {
+        Ok(read_counter(&self.reader()?, &key.parse()?).await?.value)
+    }
+
+    /// Adds to a counter, or subtracts a negative amount. Adds on disconnected nodes all count, because each run of a node has its
+    /// own subtotal below the key. On a member, an add needs the write quorum, whatever the database's durability.
+    ///
+    /// After [`ErrorKind::MaybeWritten`], pass the error to [`Self::retry`]; if its condition fails, nothing was added.
+    pub async fn add(&self, key: &str, amount: i64) -> Result<Written, Error> {
+        self.add_with(key, amount, None).await
+    }
+
+    /// As [`Self::add`], with a request id. A retry counts once: on any member, on this node after a restart, and on a peer that has
+    /// received the first attempt.
+    pub async fn add_once(
+        &self,
+        key: &str,
+        amount: i64,
+        request: RequestId,
+    ) -> Result<Written, Error> {
+        self.add_with(key, amount, Some(request)).await
+    }
+
+    async fn add_with(
+        &self,
+        key: &str,
+        amount: i64,
+        request: Option<RequestId>,
+    ) -> Result<Written, Error> {
+        let copies = match self.target()? {
+            Target::Fleet(fleet) => Copies::Fleet(fleet),
+            _ => Copies::Local(&self.copies, &self.demand),
+        };
+        let add = Add {
+            database: &self.name,
+            key: &key.parse()?,
+            amount,
+            request,
+            may_be_elsewhere: false,
+            options: self.writes,
+        };
+        let commit = |op, request: Option<RequestId>, options| async move {
+            let batch = request.into_iter().fold(Batch::from(op), Batch::request);
+            let written = match copies {
+                Copies::Fleet(_) => self.commit(batch, options).await,
+                // The error must not name the writer's own id, which `add_once` would not recognize.
+                Copies::Local(..) => self.send(batch, options, false).await,
+            };
+            match written {
+                Err(error) if error.kind() == ErrorKind::ConditionFailed => Ok(None),
+                written => written.map(|it| Some((it.dot, it))),
+            }
+        };
+        Box::pin(self.counters.add(copies, add, commit)).await
     }
 
     /// Lists the keys below a prefix in order, from one snapshot. `/a` covers `/a/b`, but not `/a` or `/ab`.

@@ -8,6 +8,7 @@ use kvdb::{
     OpenDatabaseError, OpenError, RequestId, StoreOpenError, WriteError, WriteRefusal,
 };
 
+use crate::counter::CounterError;
 use crate::fleet::causes::cause_of;
 use crate::join::JoinError;
 use crate::local::LocalError;
@@ -169,6 +170,20 @@ impl From<DeleteFailure> for Error {
         match error {
             DeleteFailure::NotStarted(failure) => failure.into(),
             _ => ErrorKind::MaybeWritten.because(error),
+        }
+    }
+}
+
+impl From<CounterError> for Error {
+    fn from(error: CounterError) -> Self {
+        match error {
+            CounterError::Open(error) => error.into(),
+            CounterError::Read(failure) => failure.into(),
+            CounterError::Fleet(error) => error.into(),
+            CounterError::Busy(_) | CounterError::Elsewhere => {
+                ErrorKind::Unavailable.because(error)
+            }
+            _ => ErrorKind::Invalid.because(error),
         }
     }
 }

@@ -5,6 +5,7 @@
 mod api;
 mod app;
 mod app_calls;
+mod counters;
 mod join;
 mod names;
 mod partitions;

@@ -1,0 +1,383 @@
+//! Counters: a PN-counter on ordinary keys.
+//!
+//! **The rule.** A counter is the sum of the subtotals below its key. Each subtotal has one writer, which is one run of one node:
+//! its id is random and never read back from disk, so a restored or copied directory cannot overwrite what its earlier self wrote.
+//! `hoarder/tests/fleet/counters.rs` is the model.
+//!
+//! An add replaces its writer's subtotal by compare-and-swap. A retry can meet another writer, and so another key:
+//!
+//! - Members agree on every add, so the request's record stops the retry whatever its key.
+//! - Other nodes record the request under an id of each writer's own, and look for it under all of them. With a common id, a node
+//!   that has compacted one attempt would take another for a copy of the same put, and remove a whole subtotal as surplus.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use crdt::internal::partition::{Layout, split};
+use crdt::{ReplicaId, VersionVector};
+use futures::TryStreamExt as _;
+use futures::future::try_join_all;
+use kvdb::{
+    DatabaseName, Dot, Entry, Key, KeyError, ListItem, ListOptions, Op, OpenDatabaseError, Prefix,
+    RequestId,
+};
+use parking_lot::Mutex;
+use thiserror::Error;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::limits::{ANSWER_GRACE, MAX_DEADLINE};
+use crate::local::LocalCopies;
+use crate::read::{ReadFailure, Reader, Served, StreamDemand};
+use crate::{Durability, Fleet, FleetError, ReadOptions, WriteOptions, driver};
+
+/// A subtotal's last key segment is this, followed by its writer in 16 hex digits.
+const SUBTOTAL: &str = "count-";
+/// A node's adds take turns, so an attempt fails only after a delete or a late write of an abandoned add.
+const MAX_ATTEMPTS: usize = 8;
+/// The listing slots that the adds to one database may take.
+const MAX_LISTINGS: usize = 16;
+/// The request records that an add looks up at once.
+const MAX_LOOKUPS: usize = 256;
+
+/// Why a counter could not be read or changed. Nothing was written.
+#[derive(Debug, Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum CounterError {
+    #[error(
+        "{counter} is not a counter: {key} is not one of its subtotals; delete that key, or use another counter"
+    )]
+    ForeignKey { counter: Key, key: Key },
+    #[error("the add would overflow counter {0}, whose range is that of a signed 64-bit integer")]
+    Overflow(Key),
+    #[error(
+        "counter {counter} has overflowed: its subtotals sum to {sum}, which is not a signed 64-bit integer; add to it to bring it back into range"
+    )]
+    OutOfRange { counter: Key, sum: i128 },
+    #[error(
+        "the database has partition depth {depth}, so a counter's key needs at least {depth} segments; {counter} has fewer"
+    )]
+    ShortKey { counter: Key, depth: u8 },
+    #[error("the counter's key is too long for its subtotals, which take 23 more bytes: {0}")]
+    LongKey(#[from] KeyError),
+    #[error(
+        "an add needs the write quorum of {0}, so that a retry counts once; use require({0}) or the default durability, without attempt"
+    )]
+    Durability(u8),
+    #[error("other writes to counter {0} kept this add waiting; retry it")]
+    Busy(Key),
+    #[error(
+        "an earlier attempt of this add may have reached another node, and this node has no record of it; repeat the request id at that node alone"
+    )]
+    Elsewhere,
+    #[error(transparent)]
+    Open(#[from] OpenDatabaseError),
+    #[error(transparent)]
+    Read(#[from] ReadFailure),
+    #[error(transparent)]
+    Fleet(#[from] FleetError),
+}
+
+/// Where a node's databases are.
+#[derive(Debug, Clone, Copy)]
+pub enum Copies<'a> {
+    /// On a member.
+    Fleet(&'a Fleet),
+    /// On a standalone node or an edge replica.
+    Local(&'a LocalCopies, &'a StreamDemand),
+}
+
+/// A caller's add.
+#[derive(Debug, Clone, Copy)]
+pub struct Add<'a> {
+    /// The counter's database.
+    pub database: &'a DatabaseName,
+    /// The counter.
+    pub key: &'a Key,
+    /// Negative to subtract.
+    pub amount: i64,
+    /// The caller's id.
+    pub request: Option<RequestId>,
+    /// The caller may have sent an unanswered attempt to another node.
+    pub may_be_elsewhere: bool,
+    /// They apply in a fleet.
+    pub options: WriteOptions,
+}
+
+#[derive(Debug)]
+struct Subtotal {
+    writer: u64,
+    dot: Dot,
+    total: i128,
+}
+
+impl Subtotal {
+    fn key(counter: &Key, writer: u64) -> Result<Key, KeyError> {
+        Key::parse(&format!("{}/{SUBTOTAL}{writer:016x}", counter.as_str()))
+    }
+
+    fn parse(counter: &Key, entry: &Entry) -> Option<Self> {
+        let writer = u64::from_str_radix(entry.key.as_str().rsplit_once(SUBTOTAL)?.1, 16).ok()?;
+        let total = std::str::from_utf8(&entry.value).ok()?.parse().ok()?;
+        let dot = entry.dot;
+        (Self::key(counter, writer).ok()? == entry.key).then_some(Self { writer, dot, total })
+    }
+}
+
+/// One snapshot of a counter.
+#[derive(Debug, Default)]
+struct Tally {
+    subtotals: Vec<Subtotal>,
+    sum: i128,
+}
+
+impl Tally {
+    async fn read(reader: &Reader, counter: &Key) -> Result<Served<Self>, CounterError> {
+        let options = ListOptions::new(Prefix::parse(counter.as_str())?);
+        let (mut items, mut tally) = (reader.list(options).await?, Self::default());
+        while let Some(ListItem::Entry(entry)) = items.value.try_next().await? {
+            let parsed = Subtotal::parse(counter, &entry)
+                .and_then(|it| Some((tally.sum.checked_add(it.total)?, it)));
+            let Some((sum, subtotal)) = parsed else {
+                let (counter, key) = (counter.clone(), entry.key);
+                return Err(CounterError::ForeignKey { counter, key });
+            };
+            tally.sum = sum;
+            tally.subtotals.push(subtotal);
+        }
+        Ok(items.with(tally))
+    }
+
+    /// The put that adds to a writer's subtotal; `None` on overflow. Disconnected writers can together leave the range, so an
+    /// add toward it is always allowed.
+    fn add(&self, key: Key, writer: u64, amount: i64) -> Option<Op> {
+        let sum = self.sum.checked_add(amount.into())?;
+        if i64::try_from(sum).is_err() && (sum < 0) == (amount < 0) {
+            return None;
+        }
+        Some(match self.subtotals.iter().find(|it| it.writer == writer) {
+            Some(own) => {
+                Op::put(key, own.total.checked_add(amount.into())?.to_string()).if_match(own.dot)
+            }
+            None => Op::put(key, amount.to_string()).if_absent(),
+        })
+    }
+}
+
+/// A counter's value, which is 0 before the first add.
+///
+/// # Errors
+/// The listing fails, has a foreign key, or sums to more than 64 bits.
+pub async fn read_counter(reader: &Reader, key: &Key) -> Result<Served<i64>, CounterError> {
+    let tally = Tally::read(reader, key).await?;
+    let (counter, sum) = (key.clone(), tally.value.sum);
+    let value = i64::try_from(sum).map_err(|_| CounterError::OutOfRange { counter, sum })?;
+    Ok(tally.with(value))
+}
+
+/// A put whose condition never holds, so it succeeds only as the retry of a recorded request.
+fn lookup(key: Key) -> Op {
+    let replica = ReplicaId([0; 16]);
+    Op::put(key, "").if_match(Dot { replica, seq: 1 })
+}
+
+/// A writer of a local copy, and the blocks that it has written there.
+#[derive(Debug)]
+struct LocalWriter {
+    id: u64,
+    written: VersionVector,
+}
+
+/// A database, or one of its counters.
+type Gate = (DatabaseName, Option<Key>);
+
+/// The adds of one run of a node.
+#[derive(Debug)]
+pub struct CounterWriter {
+    /// The writer on a member.
+    id: u64,
+    /// The writers elsewhere, by database or partition.
+    local: Mutex<BTreeMap<DatabaseName, LocalWriter>>,
+    gates: Mutex<BTreeMap<Gate, Weak<Semaphore>>>,
+}
+
+impl Default for CounterWriter {
+    fn default() -> Self {
+        Self {
+            id: rand::random(),
+            local: Mutex::default(),
+            gates: Mutex::default(),
+        }
+    }
+}
+
+impl CounterWriter {
+    /// Adds to a counter. `commit` writes one op with a request id, and returns its dot and result, or `None` if its condition
+    /// failed.
+    ///
+    /// # Errors
+    /// A [`CounterError`], or that of `commit`.
+    pub async fn add<T, E, F>(
+        &self,
+        copies: Copies<'_>,
+        add: Add<'_>,
+        commit: impl Fn(Op, Option<RequestId>, WriteOptions) -> F,
+    ) -> Result<T, E>
+    where
+        E: From<CounterError>,
+        F: Future<Output = Result<Option<(Option<Dot>, T)>, E>>,
+    {
+        let (is_local, began) = (matches!(copies, Copies::Local(..)), driver::now());
+        let deadline = add.options.deadline.min(MAX_DEADLINE);
+        let left = || deadline.saturating_sub(began.elapsed());
+        let enter = |key: Option<&Key>, permits| {
+            let gate = (add.database.clone(), key.cloned());
+            self.enter(gate, permits, (!is_local).then(left))
+        };
+        let busy = || CounterError::Busy(add.key.clone());
+        let key_of = |writer| Subtotal::key(add.key, writer).map_err(CounterError::from);
+        let id_of = |writer| match add.request {
+            // Ids begin with the time, which keeps them cheap to index.
+            Some(RequestId(id)) if is_local => Some(RequestId(
+                (u128::from_be_bytes(id) ^ u128::from(writer)).to_be_bytes(),
+            )),
+            request => request,
+        };
+        let _turn = enter(Some(add.key), 1).await.ok_or_else(busy)?;
+        for _ in 0..MAX_ATTEMPTS {
+            let listing = enter(None, MAX_LISTINGS).await.ok_or_else(busy)?;
+            let reader = copies.reader(add.database, left()).await?;
+            let tally = Tally::read(&reader, add.key).await?.value;
+            drop(listing);
+            let copy = copies.name_of(add.database, add.key)?;
+            let (writer, durability) = match copies {
+                Copies::Fleet(fleet) => (self.id, quorum(fleet, &copy, add.options).await?),
+                Copies::Local(local, _) => (self.local_writer(local, &copy).await?, None),
+            };
+            let commit = |op, writer| {
+                let options = WriteOptions {
+                    durability,
+                    deadline: left(),
+                    ..add.options
+                };
+                commit(op, id_of(writer), options)
+            };
+            let put = match tally.add(key_of(writer)?, writer, add.amount) {
+                _ if is_local && add.may_be_elsewhere => Err(CounterError::Elsewhere),
+                put => put.ok_or_else(|| CounterError::Overflow(add.key.clone())),
+            };
+            if add.request.is_some() {
+                // The put finds a record under its own id by itself.
+                let others = tally.subtotals.iter().map(|it| it.writer);
+                let others = others.filter(|it| is_local && *it != writer);
+                let writers: Vec<_> = others.chain(put.is_err().then_some(writer)).collect();
+                for writers in writers.chunks(MAX_LOOKUPS) {
+                    let mut lookups = Vec::with_capacity(writers.len());
+                    for &writer in writers {
+                        lookups.push(commit(lookup(key_of(writer)?), writer));
+                    }
+                    let found = try_join_all(lookups).await?.into_iter().flatten().next();
+                    if let Some((_, repeated)) = found {
+                        return Ok(repeated);
+                    }
+                }
+            }
+            if let Some((dot, written)) = commit(put?, writer).await? {
+                if let Some((own, dot)) = self.local.lock().get_mut(&copy).zip(dot) {
+                    own.written.raise(dot.replica, dot.seq);
+                }
+                return Ok(written);
+            }
+        }
+        Err(busy().into())
+    }
+
+    /// Waits for one of a gate's permits. A gate exists only while it is in use.
+    async fn enter(
+        &self,
+        gate: Gate,
+        permits: usize,
+        timeout: Option<Duration>,
+    ) -> Option<OwnedSemaphorePermit> {
+        let semaphore = {
+            let mut gates = self.gates.lock();
+            gates.get(&gate).and_then(Weak::upgrade).unwrap_or_else(|| {
+                let new = Arc::new(Semaphore::new(permits));
+                gates.retain(|_, it| it.strong_count() > 0);
+                gates.insert(gate, Arc::downgrade(&new));
+                new
+            })
+        };
+        let permit =
+            tokio::time::timeout(timeout.unwrap_or(Duration::MAX), semaphore.acquire_owned());
+        permit.await.ok()?.ok()
+    }
+
+    /// The writer of a local copy. A repair or rebase can discard writes that another node has, and so ends a writer as a restore does.
+    async fn local_writer(
+        &self,
+        copies: &LocalCopies,
+        name: &DatabaseName,
+    ) -> Result<u64, CounterError> {
+        let copy = copies.open(name).await?;
+        let mut writers = self.local.lock();
+        if let Some(own) = writers.get(name)
+            && copy.merged().dominates(&own.written)
+        {
+            return Ok(own.id);
+        }
+        let (id, written) = (rand::random(), VersionVector::default());
+        writers.insert(name.clone(), LocalWriter { id, written });
+        Ok(id)
+    }
+}
+
+impl Copies<'_> {
+    async fn reader(self, name: &DatabaseName, deadline: Duration) -> Result<Reader, CounterError> {
+        let options = ReadOptions {
+            deadline,
+            ..ReadOptions::default()
+        };
+        Ok(match self {
+            Self::Fleet(fleet) => fleet.reader(name, options),
+            Self::Local(copies, demand) => copies.reader(name, demand.clone()).await?,
+        })
+    }
+
+    /// The database or partition that has all of a counter's subtotals. Each partition has its own request records.
+    fn name_of(self, database: &DatabaseName, counter: &Key) -> Result<DatabaseName, CounterError> {
+        let layout = match self {
+            Self::Fleet(fleet) => fleet.layout(database),
+            Self::Local(copies, _) => copies.layout(database),
+        };
+        let layout: Option<Layout> = layout.map_err(OpenDatabaseError::from)?;
+        let name = layout.as_ref().map_or(database, |it| it.of_key(counter));
+        let depth = split(name.as_str()).map_or(0, |(_, it, _)| it.depth());
+        if counter.as_str().matches('/').count() < depth.into() {
+            let counter = counter.clone();
+            return Err(CounterError::ShortKey { counter, depth });
+        }
+        Ok(name.clone())
+    }
+}
+
+/// The durability with which no holder commits an add without agreement.
+async fn quorum(
+    fleet: &Fleet,
+    name: &DatabaseName,
+    options: WriteOptions,
+) -> Result<Option<Durability>, CounterError> {
+    let (name, asked) = (name.clone(), options.durability);
+    let found = fleet.look(move |fleet, _| {
+        let id = fleet.registry().current(&name)?.0;
+        Some((fleet.durability(&id, asked), fleet.write_quorum(&id)))
+    });
+    let found = tokio::time::timeout(ANSWER_GRACE, found).await;
+    let found = found.map_err(|_| FleetError::NotReady)??;
+    match found.ok_or(FleetError::NoDatabase)? {
+        (_, quorum) if options.attempt => Err(CounterError::Durability(quorum)),
+        (Durability::Require(needed), quorum) if needed >= quorum => Ok(asked),
+        (_, quorum) if asked.is_none() => Ok(Some(Durability::Require(quorum))),
+        (_, quorum) => Err(CounterError::Durability(quorum)),
+    }
+}
