@@ -694,8 +694,12 @@ impl Database {
 
 /// The path of a key below its database: each segment encoded, so that nothing on the way can change it.
 pub(crate) fn key_path(key: &Key) -> String {
+    format!("keys/{}", encode_key(key))
+}
+
+pub(crate) fn encode_key(key: &Key) -> String {
     let segments: Vec<String> = key.as_str().split('/').skip(1).map(encode).collect();
-    format!("keys/{}", segments.join("/"))
+    segments.join("/")
 }
 
 /// `&name=value`, or nothing without a value.

@@ -28,6 +28,7 @@ mod backlog;
 mod client;
 mod compat;
 mod conflicts;
+mod counter;
 mod database;
 mod delay;
 pub mod encoding;

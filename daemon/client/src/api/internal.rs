@@ -37,6 +37,20 @@ pub struct NewDatabase {
     pub partitions: Option<u8>,
 }
 
+/// A counter's value.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct Counter {
+    pub value: i64,
+}
+
+/// A change of a counter.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct CounterAdd {
+    /// Negative to subtract.
+    pub add: i64,
+}
+
 /// Ops that are written atomically.
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]

@@ -17,8 +17,10 @@ use super::coalesce::{Coalescer, LaneId, MAX_ITEM_BYTES};
 use super::router::{Attempt, Router};
 use super::server::Call;
 use super::streams::{AsyncListing, AsyncWatch};
+use crate::api::internal::{Counter, CounterAdd};
 use crate::api::{BatchOp, BatchRequest, ListPage, PrefixDeleted, SingleWrite};
 use crate::client::parse_json;
+use crate::counter::{add_path, read_path};
 use crate::database::key_path;
 use crate::encoding::Encoding;
 use crate::limits::MAX_MANY_ITEMS;
@@ -128,6 +130,26 @@ impl AsyncDatabase {
             began: None,
         };
         self.write_alone(&call).await
+    }
+
+    /// Returns a counter's value, which is 0 before the first add.
+    pub async fn counter(&self, key: &Key, options: &ReadOptions) -> Result<i64, ClientError> {
+        let call = Call::get(self.router.path(&read_path(key, options)));
+        let (_, body) = self.router.retry(|| self.router.fetch(&call)).await?;
+        parse_json::<Counter>(&body, true).map(|it| it.value)
+    }
+
+    /// Adds to a counter: see [`crate::Database::add`].
+    pub async fn add(
+        &self,
+        key: &Key,
+        amount: i64,
+        options: &WriteOptions,
+    ) -> Result<Written, ClientError> {
+        let body =
+            serde_json::to_vec(&CounterAdd { add: amount }).map_err(ClientError::bad_input)?;
+        let path = self.router.path(&add_path(key, options)?);
+        self.write_alone(&Call::post(path, body, false)).await
     }
 
     /// Applies ops atomically, in a request of their own.
