@@ -2,6 +2,7 @@
 
 mod access;
 mod accidents;
+mod counters;
 mod founder;
 mod offline;
 mod revocation;

@@ -63,6 +63,9 @@ pub(super) enum Command {
     /// Apply JSON ops atomically, one op per input line
     #[command(after_help = help::BATCH)]
     Batch(BatchArgs),
+    /// Read or add to a counter that stays exact across disconnected nodes
+    #[command(subcommand, arg_required_else_help = false, after_help = super::counter::EXAMPLES)]
+    Counter(super::counter::CounterCommand),
     /// Run a command while holding a lock
     #[command(after_help = super::lock::EXAMPLES)]
     Lock(super::lock::LockArgs),

@@ -7,6 +7,7 @@ mod args;
 mod backup;
 mod batch;
 mod compact;
+mod counter;
 mod dag;
 mod database;
 mod export;
@@ -100,6 +101,7 @@ fn execute(command: Command) -> Result<ExitCode, Failure> {
         Command::Lint(args) => lint::lint(&args),
         Command::Watch(args) => watch::watch(&args),
         Command::Batch(args) => batch::batch(&args),
+        Command::Counter(command) => counter::counter(command),
         Command::Lock(args) => return lock::lock(&args),
         Command::Siblings(args) => siblings::siblings(&args),
         Command::Resolve(args) => siblings::resolve(&args),

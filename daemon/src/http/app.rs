@@ -18,7 +18,7 @@ use crate::problem::Problem;
 use crate::service::{Caller, Membership, Service, databases};
 
 /// In a request, the id of the fleet that must serve it, or `any`. The response then has the id.
-const FLEET: HeaderName = HeaderName::from_static("kvdb-fleet");
+pub(super) const FLEET: HeaderName = HeaderName::from_static("kvdb-fleet");
 
 /// The HTTP API of a running node. Cloning is cheap.
 #[derive(Clone)]

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use hoarder::internal::{LocalCopies, LocalError};
+use hoarder::internal::{CounterWriter, LocalCopies, LocalError};
 use hoarder::read::{Reader, StreamDemand};
 use hoarder::{Fleet, FleetError, Serving};
 use kvdb::{Database, DatabaseId, DatabaseName, Node, PeerId};
@@ -49,6 +49,7 @@ pub(crate) struct Service {
     pub(crate) replacement: OnceLock<JoinHandle<()>>,
     /// The databases of a node that is not a member.
     pub(super) copies: LocalCopies,
+    pub(super) counters: CounterWriter,
     pub(super) drops: Drops,
 }
 
@@ -87,6 +88,7 @@ impl Service {
             demand: demand.unwrap_or_default(),
             id: node.peer_id(),
             copies: LocalCopies::new(node.clone()),
+            counters: CounterWriter::default(),
             node,
             tokens,
             started: Instant::now(),

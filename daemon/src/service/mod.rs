@@ -8,6 +8,7 @@ mod auth;
 mod backend;
 pub(crate) mod budget;
 pub(crate) mod certificates;
+mod counters;
 mod credential;
 mod dag;
 pub(crate) mod databases;

@@ -216,7 +216,7 @@ impl Write<'_> {
         (request, batch.request(self.caller.request_id(request)))
     }
 
-    fn fleet_options(&self, member: &Member) -> hoarder::WriteOptions {
+    pub(super) fn fleet_options(&self, member: &Member) -> hoarder::WriteOptions {
         hoarder::WriteOptions {
             durability: self.durability.map(fleet_durability),
             attempt: self.attempt,
@@ -310,7 +310,7 @@ pub(super) fn durability_name(durability: hoarder::Durability) -> String {
     client_durability(durability).to_string()
 }
 
-fn client_durability(durability: hoarder::Durability) -> Durability {
+pub(super) fn client_durability(durability: hoarder::Durability) -> Durability {
     match durability {
         hoarder::Durability::Require(count) => Durability::Require(count),
         hoarder::Durability::Prefer(count) => Durability::Prefer(count),

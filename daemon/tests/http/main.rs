@@ -15,6 +15,7 @@ mod cli;
 mod client;
 mod conditions;
 mod console;
+mod counters;
 mod dag;
 mod docs;
 mod embedded;

@@ -1,4 +1,4 @@
-//! Gets, puts, touches, deletes, batches, siblings, history, heads and recent blocks.
+//! Gets, puts, touches, deletes, batches, counters, siblings, history, heads and recent blocks.
 
 use axum::Json;
 use axum::http::{HeaderMap, HeaderName, StatusCode, header};
@@ -14,6 +14,7 @@ use utoipa_axum::routes;
 
 use super::options::{READ, WRITE, read, write};
 use crate::config::Scope::{Read, Write};
+use crate::http::app::FLEET;
 use crate::http::call::Call;
 use crate::http::conditions;
 use crate::http::params::Kind::{Flag, Number, Text};
@@ -82,6 +83,8 @@ pub(super) fn all() -> Vec<Route> {
         route("batch", Write, routes!(batch))
             .with(WRITE)
             .with(&[SPLIT]),
+        route("counter", Read, routes!(counter)).with(READ),
+        route("add", Write, routes!(add)).with(WRITE),
         route("history", Read, routes!(history))
             .with(READ)
             .with(&[KEY, CHANGES]),
@@ -213,6 +216,25 @@ async fn batch(call: Call) -> Result<Response, WriteProblem> {
     write.batch(batch).await.map(written)
 }
 
+/// Reads a counter, which is 0 before the first add.
+#[utoipa::path(get, path = "/v1/databases/{db}/counters/{key}",
+    responses((status = 200, body = internal::Counter)))]
+async fn counter(call: Call) -> ReadResult<Json<internal::Counter>> {
+    Ok(read(&call)?.counter(&key(&call)?).await?.map(Json))
+}
+
+/// Adds to a counter. In a fleet, this needs the write quorum.
+#[utoipa::path(post, path = "/v1/databases/{db}/counters/{key}", request_body = internal::CounterAdd,
+    responses((status = 200, body = api::WriteResponse)))]
+async fn add(call: Call) -> Result<Response, WriteProblem> {
+    let (write, key) = (write(&call)?, key(&call)?);
+    let shape = r#"{"add": N}, with a signed 64-bit integer"#;
+    let internal::CounterAdd { add } = call.json(shape).await?;
+    // Only a client with several servers names a fleet.
+    let fails_over = call.headers.contains_key(FLEET);
+    Ok(json(&Box::pin(write.add(&key, add, fails_over)).await?))
+}
+
 /// Lists the retained changes of a key, without their values.
 #[utoipa::path(get, path = "/v1/databases/{db}/history",
     responses((status = 200, body = api::KeyHistory)))]
@@ -254,7 +276,7 @@ fn key(call: &Call) -> Result<Key, Problem> {
     let detail = match (call.path("{key}")?.as_deref(), call.params.text(KEY)) {
         (Some(text), None) | (None, Some(text)) => return Ok(Key::parse(text)?),
         (Some(_), Some(_)) => "give the key in the path or in ?key=, not both",
-        (None, None) => "no key: give it in the path after keys/, or as ?key=",
+        (None, None) => "no key: give it at the end of the path, or as ?key=",
     };
     Err(Problem::bad_request(detail))
 }

@@ -30,6 +30,7 @@ fn example(path: &str, operation: &Value) -> (String, &'static str) {
         });
     }
     let body = match operation["operationId"].as_str().unwrap() {
+        "add" | "add_by_query" => r#"{"add":1}"#,
         "batch" => r#"{"ops":[{"delete":"/a/k"},{"delete":"/ab/k"}]}"#,
         "discard_excluded" => r#"{"count":1}"#,
         "get_many" => r#"{"keys":["/ab/k"]}"#,
@@ -79,6 +80,25 @@ fn every_route_refuses_requests_beyond_the_limits(mode: Mode) {
         }
     }
     assert!(checked >= 40, "{checked}");
+}
+
+in_both_modes!(prefix_token_reaches_the_counters_whose_subtotals_it_covers);
+fn prefix_token_reaches_the_counters_whose_subtotals_it_covers(mode: Mode) {
+    let mut node = mode.start();
+    let root = User::root(&node.url());
+    let (tenant, writer) = (
+        root.create_tenant(),
+        root.create("writer", &json!({ "scopes": ["write"], "prefix": "/b" })),
+    );
+    let path = format!("counters/a?request={:032x}", 1);
+    let add = |user: &User, path: &str| user.send("POST", path, r#"{"add":3}"#).json();
+    assert_eq!(add(&writer, "counters/b/n")["op"], "put");
+    writer.check("GET", "counters/b/n", 403);
+    assert_eq!(add(&tenant, &path)["op"], "put");
+    node.restart();
+    let tenant = tenant.at(&node.url());
+    assert_eq!(add(&tenant, &path)["op"], "repeated");
+    assert_eq!(tenant.check("GET", "counters/a", 200).json()["value"], 3);
 }
 
 in_both_modes!(prefix_token_reaches_exactly_the_keys_below_it);

@@ -1,0 +1,77 @@
+//! The `counter` commands.
+
+use clap::{Args, Subcommand};
+use kvdb_client::api::internal::Counter;
+
+use super::args::{AtArgs, ClientArgs, ReadArgs, RequestArgs, WriteArgs};
+use super::failure::Failure;
+use super::key::{parse, show};
+use super::output::{print, print_json};
+
+pub(super) const EXAMPLES: &str = "\
+Examples:
+  kvdb counter add /stock/tea 97
+  kvdb counter add /stock/tea -5   # on any node, also offline
+  kvdb counter get /stock/tea";
+
+#[derive(Subcommand)]
+pub(super) enum CounterCommand {
+    /// Print a counter's value, which is 0 before the first add
+    Get(GetArgs),
+    /// Add to a counter, or subtract from it
+    Add(AddArgs),
+}
+
+#[derive(Args)]
+pub(super) struct GetArgs {
+    /// The counter, a path such as /stock/tea
+    key: String,
+    /// Print the response as JSON
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    at: AtArgs,
+    #[command(flatten)]
+    read: ReadArgs,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+#[derive(Args)]
+pub(super) struct AddArgs {
+    /// The counter, a path such as /stock/tea
+    key: String,
+    /// A whole number; negative to subtract
+    #[arg(allow_negative_numbers = true)]
+    amount: i64,
+    /// Print the response as JSON
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    request: RequestArgs,
+    #[command(flatten)]
+    write: WriteArgs,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+/// `kvdb counter`
+pub(super) fn counter(command: CounterCommand) -> Result<(), Failure> {
+    match command {
+        CounterCommand::Get(args) => {
+            let (key, options) = (parse(&args.key)?, args.at.apply(&args.read));
+            let value = args.client.database()?.counter(&key, &options)?;
+            if args.json {
+                return print_json(&Counter { value });
+            }
+            print(value)
+        }
+        CounterCommand::Add(args) => {
+            let (key, id) = (parse(&args.key)?, args.request.id());
+            let options = args.write.options(Some(id.clone()));
+            let written = args.client.database()?.add(&key, args.amount, &options);
+            let written = written.map_err(|error| Failure::from(error).of_request(&id))?;
+            show(&written, args.json)
+        }
+    }
+}

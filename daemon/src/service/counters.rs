@@ -1,0 +1,106 @@
+//! Counters.
+
+use hoarder::internal::{Add, Copies, CounterError, read_counter};
+use kvdb::{Key, Prefix};
+use kvdb_client::ReadOptions;
+use kvdb_client::api::internal::Counter;
+
+use super::budget::Resource;
+use super::errors::{ReadProblem, no_database};
+use super::grant::Target;
+use super::read::{Read, ReadResult};
+use super::receipt::Receipt;
+use super::write::{Write, WriteProblem, client_durability};
+use crate::config::Scope;
+use crate::problem::{Code, Problem};
+
+impl Read<'_> {
+    pub(crate) async fn counter(&self, key: &Key) -> ReadResult<Counter> {
+        let prefix = Prefix::parse(key.as_str())?;
+        let (service, reader) = self.open_for(Target::Prefix(&prefix)).await?;
+        let slots = service.listing_slots(&self.database, &prefix);
+        let _slots = self.caller.slots(Resource::Listings, slots).await?;
+        let found = match read_counter(&reader, key).await {
+            Ok(found) => Ok(found),
+            Err(CounterError::Read(failure)) => Err(failure),
+            Err(error) => return Err(ReadProblem::from(error)),
+        };
+        Ok(self.served(service, found)?.map(|value| Counter { value }))
+    }
+}
+
+impl Write<'_> {
+    /// Adds to a counter. `fails_over` says that the client has other servers.
+    pub(crate) async fn add(
+        &self,
+        key: &Key,
+        amount: i64,
+        fails_over: bool,
+    ) -> Result<Receipt, WriteProblem> {
+        let (caller, prefix) = (self.caller, Prefix::parse(key.as_str())?);
+        caller.after_first_sync(self.deadline).await?;
+        let service = caller.authorize_in(Scope::Write, &self.database, Target::Prefix(&prefix))?;
+        let member = service.member();
+        let copies = match member {
+            Some(member) => Copies::Fleet(&member.fleet),
+            None => {
+                // This explains a database that is missing or not granted.
+                service
+                    .reader(&self.database, &ReadOptions::default())
+                    .await?;
+                Copies::Local(&service.copies, &service.demand)
+            }
+        };
+        let add = Add {
+            database: &self.database,
+            key,
+            amount,
+            request: self.request,
+            may_be_elsewhere: fails_over && caller.began().is_some(),
+            options: member.map(|it| self.fleet_options(it)).unwrap_or_default(),
+        };
+        let commit = |op, request, options: hoarder::WriteOptions| async move {
+            let mut write = Write {
+                database: self.database.clone(),
+                request,
+                ..*self
+            };
+            if member.is_some() {
+                write.durability = options.durability.map(client_durability);
+                write.deadline = Some(options.deadline);
+            }
+            match write.one(op).await {
+                Ok(receipt) => Ok(Some((receipt.dot, receipt))),
+                Err(failure) if failure.problem.code == Code::ConditionFailed => Ok(None),
+                Err(failure) => Err(failure),
+            }
+        };
+        let added = service.counters.add(copies, add, commit).await;
+        added.map_err(
+            |failure| match (failure.problem.code, member, caller.began()) {
+                (Code::DatabaseNotFound, Some(_), None) => no_database(&self.database).into(),
+                _ => failure,
+            },
+        )
+    }
+}
+
+impl From<CounterError> for Problem {
+    fn from(error: CounterError) -> Self {
+        let code = match error {
+            CounterError::Open(error) => return error.into(),
+            CounterError::Read(failure) => return failure.into(),
+            CounterError::Fleet(error) => return error.into(),
+            CounterError::ForeignKey { .. }
+            | CounterError::Overflow(_)
+            | CounterError::OutOfRange { .. }
+            | CounterError::Durability(_) => Code::BadRequest,
+            CounterError::ShortKey { .. } => Code::BadKey,
+            CounterError::LongKey(_) => Code::KeyTooLong,
+            CounterError::Busy(_) => Code::QueueFull,
+            // Clients then try their next server.
+            CounterError::Elsewhere => Code::NotReady,
+        };
+        Self::new(code, error.to_string())
+    }
+}
