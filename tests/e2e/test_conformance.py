@@ -434,6 +434,34 @@ def test_lost_responses_are_retried_under_one_request_id(user: User) -> None:
     assert user.stored() == b"once!"
 
 
+def test_add_counts_once_although_several_members_receive_it(user: User) -> None:
+    first, second, _ = user.fleet.nodes
+    db, key = user.connect(), user.key("a b+%")
+    assert db("counter", key) == 0
+    assert db("add", key, amount=2**63 - 1)["dot"]
+    with Proxy(first, then="lose_response") as broken, Proxy(second, "bad_gateway") as flaky:
+        user.connect([broken.url, flaky.url])("add", key, amount=-5)
+        assert len(broken.writes + flaky.writes) >= 3
+    assert db("counter", key, confirmed=True) == 2**63 - 6
+    error = db.fails("add", key, amount=6)
+    assert (error.code, error.outcome, error.retry) == ("bad_request", "not_written", False)
+    assert "would overflow" in error.message
+    assert "is not a counter" in db.fails("counter", user.prefix).message
+
+
+def test_unanswered_add_is_not_repeated_at_a_standalone_node_that_lacks_it(users: list[User], cluster: Cluster) -> None:
+    first, other = cluster.standalone(), cluster.standalone()
+    for user in users:
+        with Proxy(first, then="lose_response") as broken:
+            db = user.connect([broken.url, other.url], token=None, retry_ms=0)
+            error = db.fails("add", user.key(), amount=1)
+        assert (error.kind, error.code) == ("maybe_written", "not_ready")
+        assert user.connect([other.url], token=None)("counter", user.key()) == 0
+        db = user.connect([first.url], token=None)
+        db("add", user.key(), amount=1, request=error.request)
+        assert db("counter", user.key()) == 1
+
+
 def test_unanswered_write_is_maybe_written_and_can_be_repeated(user: User) -> None:
     db, key = user.connect(), user.key()
     with Proxy(user.fleet.admin, then="lose_response") as proxy, socket.socket() as unreachable:

@@ -20,6 +20,7 @@ A request has an `op`, and `on` names the object to call. A result with a `handl
 | | churn: key limit | That often, ends a watch at once, and cancels calls ever later |
 | | put: key value ttl_ms if_absent if_match seen WRITE | {dot, confirmed} |
 | | delete: key if_match seen WRITE; touch: key ttl_ms if_match WRITE | Whether the key had a value |
+| | add: key amount WRITE; counter: key READ | {dot, confirmed}; the value |
 | | batch: ops WRITE; an op is a put, a delete, or {op: fence, on} | {dot, confirmed} |
 | | update: key value ttl_ms | Appends the value: {value} |
 | | resolve: key | Concatenates the sorted siblings: {value}, or null |

@@ -107,6 +107,8 @@ async def execute(op: str, on: Any, given: dict[str, Any]) -> Any:
             objects.clear()
         case "get" | "get_many" | "siblings" | "put" | "delete" | "release" | "fencing_number" | "close":
             return await done(getattr(on, op)(**given))
+        case "add" | "counter":
+            return await done(getattr(on, op)(**given))
         case "touch":
             return await done(on.touch(**{"ttl": None, **given}))
         case "list":

@@ -257,6 +257,11 @@ async fn on_key(db: &Db, request: Request<'_>) -> Result {
         ("put", _) => json!(call!(db, put(&key, &value, &write))?),
         ("delete", _) => json!(call!(db, delete(&key, &write))?.dot.is_some()),
         ("touch", _) => json!(call!(db, touch(&key, write.ttl, &write))?.dot.is_some()),
+        ("add", _) => json!(call!(
+            db,
+            add(&key, request.get("amount").unwrap(), &write)
+        )?),
+        ("counter", _) => json!(call!(db, counter(&key, &read))?),
         ("update", _) => {
             let append = |old: Option<&[u8]>| Some([old.unwrap_or_default(), &value].concat());
             swapped(call!(db, update(&key, &write, append))?)

@@ -247,6 +247,8 @@ class Client(Blocking[AsyncClient]):
     put = blocking(AsyncClient.put)
     delete = blocking(AsyncClient.delete)
     touch = blocking(AsyncClient.touch)
+    counter = blocking(AsyncClient.counter)
+    add = blocking(AsyncClient.add)
     batch = blocking(AsyncClient.batch)
     write_many = blocking(AsyncClient.write_many)
     delete_prefix = blocking(AsyncClient.delete_prefix)

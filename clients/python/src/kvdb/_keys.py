@@ -224,6 +224,18 @@ class Keys:
         params = {"key": checked_key(key), "ttl_ms": ttl_ms(ttl), "no_ttl": ttl is None}
         return (await self._write("PATCH", "keys", params, condition(if_match), None, options)).dot is not None
 
+    async def counter(self, key: str, **options: Unpack[ReadOptions]) -> int:
+        """Returns a counter's value, which is 0 before the first add."""
+        call = Call("GET", "counters", {"key": checked_key(key), **option_params(options, ReadOptions)})
+        return await self._transport.fetch(call, lambda _, body: int(json.loads(body)["value"]))
+
+    async def add(self, key: str, amount: int, **options: Unpack[WriteOptions]) -> Written:
+        """Adds to a counter, or subtracts a negative amount. Adds on disconnected nodes all count."""
+        if isinstance(amount, bool) or not isinstance(amount, int):
+            raise TypeError(f"the amount must be an int, not {type(amount).__name__}")
+        body = json.dumps({"add": amount}).encode()
+        return await self._write("POST", "counters", {"key": checked_key(key)}, JSON, body, options)
+
     async def batch(self, ops: Iterable[Put | Delete], **options: Unpack[WriteOptions]) -> Written:
         """Applies all ops atomically, or none if a condition fails."""
         body = json.dumps({"ops": [encode_op(op) for op in ops]}).encode()

@@ -30,6 +30,7 @@ type request struct {
 	Regex                                 *string
 	Delimiter                             bool
 	Limit                                 int
+	Amount                                int64
 
 	CertKey  string  `json:"cert_key"`
 	IfAbsent bool    `json:"if_absent"`
@@ -293,6 +294,10 @@ func (r request) onClient(db *kvdb.Client) (any, error) {
 		ttl := ms(*r.TTL)
 		r.TTL = nil
 		return db.Touch(ctx, r.Key, ttl, r.options()...)
+	case "add":
+		return written(db.Add(ctx, r.Key, r.Amount, r.options()...))
+	case "counter":
+		return db.Counter(ctx, r.Key, r.options()...)
 	case "batch":
 		return written(db.Batch(ctx, r.ops(), r.options()...))
 	case "head":
