@@ -1,12 +1,18 @@
 """Lints and runs the Python and Go programs in the manual."""
 
+import os
 import re
+import signal
+import socket
+import subprocess
 import sys
+from contextlib import ExitStack, suppress
+from itertools import count
 from pathlib import Path
 
 import pytest
 
-from cluster import ADMIN_TOKEN, ROOT, Cluster, program, run
+from cluster import ADMIN_TOKEN, BINARY, ROOT, Cluster, program, run
 from conformance.packages import Packages
 
 
@@ -34,3 +40,39 @@ def test_snippet_prints_the_documented_output(
     for node in [cluster.standalone(), *cluster.fleet(1, ADMIN_TOKEN)]:
         assert run(*command, cwd=tmp_path, KVDB_SERVER=node.url, KVDB_TOKEN=node.token or "") == snippet("text")
         assert node.get("/locks/rack-7").status_code == 404
+
+
+def free_ports(length: int) -> int:
+    """The first of some consecutive ports, below those that the kernel hands out."""
+    for first in count(12_000, length):
+        with ExitStack() as sockets, suppress(OSError):
+            for port in range(first, first + length):
+                sockets.enter_context(socket.socket()).bind(("127.0.0.1", port))
+            return first
+    raise AssertionError
+
+
+def test_shop_guide_prints_the_documented_output(packages: Packages, tmp_path: Path) -> None:
+    """Runs the `sh` blocks in one shell. A `text` block is the expected output of the block before it."""
+    guide = (ROOT / "docs/shops.md").read_text().replace("PORT=7100", f"PORT={free_ports(20)}")
+    blocks = list(enumerate(re.findall(r"^```(\w+)\n(.*?)^```", guide, re.DOTALL | re.MULTILINE)))
+    (till,) = (code for _, (language, code) in blocks if language == "python")
+    (tmp_path / "till.py").write_text(till)
+    run(sys.executable, "-m", "ruff", "check", "till.py", cwd=tmp_path)
+    run(sys.executable, "-m", "mypy", "--strict", f"--python-executable={packages.python}", "till.py", cwd=tmp_path)
+    script = "".join(f"exec >{index}.out\n{code}" for index, (language, code) in blocks if language == "sh")
+    path = os.pathsep.join([str(BINARY.parent), str(packages.python.parent), os.environ["PATH"]])
+    command = [program("bash"), "-euxo", "pipefail", "-c", script]
+    with (
+        (tmp_path / "shell.log").open("w") as log,
+        subprocess.Popen(command, cwd=tmp_path, env={"PATH": path}, stderr=log, start_new_session=True) as shell,
+    ):
+        with suppress(subprocess.TimeoutExpired):
+            shell.wait(300)
+        # A failed script leaves nodes running.
+        with suppress(ProcessLookupError):
+            os.killpg(shell.pid, signal.SIGKILL)
+    assert shell.returncode == 0, (tmp_path / "shell.log").read_text()[-3000:]
+    for index, (language, expected) in blocks:
+        if language == "text":
+            assert (tmp_path / f"{index - 1}.out").read_text().rstrip() == expected.rstrip()

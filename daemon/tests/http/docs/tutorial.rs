@@ -65,11 +65,6 @@ fn tutorial_commands_succeed_and_print_the_documented_output() {
     check("docs/tutorial.md");
 }
 
-#[test]
-fn shop_guide_commands_succeed_and_print_the_documented_output() {
-    check("docs/shops.md");
-}
-
 fn check(path: &str) {
     let page = Page::read(path);
     let blocks = |language: &'static str| {
