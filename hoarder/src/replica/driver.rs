@@ -178,7 +178,7 @@ impl Driver {
             EdgeAction::Drop(name, generation) => {
                 match self.node.drop_generation(&name, generation).await {
                     Ok(()) => {
-                        tracing::warn!(%name, "the fleet dropped the database; deleted the local copy")
+                        tracing::warn!(%name, "the fleet dropped the database; deleted the local copy");
                     }
                     Err(DropError::NotFound(_)) => {}
                     Err(error) => return Err(error.into()),
@@ -236,7 +236,7 @@ impl Driver {
                 self.held.insert(id, held);
             }
             EdgeAction::DropRegained(record) => {
-                self.copy(&record).await?.drop_regained(record).await?
+                self.copy(&record).await?.drop_regained(record).await?;
             }
             EdgeAction::Forget(database, peer) => self.store.forget(database, peer).await,
         }

@@ -49,7 +49,7 @@ impl Records for EdgeRecords {
             match found.as_slice() {
                 [] => {}
                 [Ok((only, _))] => {
-                    batch.delete_cf(inner.family(Family::Catalog), range(only).start)
+                    batch.delete_cf(inner.family(Family::Catalog), range(only).start);
                 }
                 _ => batch.delete_range_cf(inner.family(Family::Catalog), start, end),
             }

@@ -43,7 +43,7 @@ impl World {
             }
         }
         self.spawn(id, Time::from_duration(POLL_INTERVAL), move |world| {
-            _ = world.run_edge_application(id)
+            _ = world.run_edge_application(id);
         });
         Some(())
     }

@@ -68,7 +68,7 @@ impl Header {
     }
 
     /// Also returns the number that release 0.4.0 gave the rebase.
-    fn decode(bytes: Bytes) -> Result<(Self, u64), RebaseError> {
+    fn decode(bytes: &Bytes) -> Result<(Self, u64), RebaseError> {
         let mut reader = Reader::new(bytes.clone());
         let database = DatabaseId(reader.bytes_of("a database")?);
         let (mut own_keys, mut number) = (None, 0);
@@ -225,7 +225,7 @@ impl Update<'_> {
         mut file: impl Iterator<Item = Result<Bytes, RebaseError>>,
         view: &impl View,
     ) -> Result<u64, RebaseError> {
-        let (header, number) = Header::decode(file.next().ok_or("the image is empty")??)?;
+        let (header, number) = Header::decode(&file.next().ok_or("the image is empty")??)?;
         let chunks = file
             .by_ref()
             .take_while(|it| !it.as_ref().is_ok_and(|it| **it == [0]));
@@ -425,7 +425,7 @@ impl<'a> Image<'a> {
         let (_, header) = this
             .next(|it| it == [HEADER])?
             .ok_or("the image is incomplete")?;
-        Ok((Header::decode(header)?.0, this))
+        Ok((Header::decode(&header)?.0, this))
     }
 
     /// The next record, if the suffix of its key is wanted.

@@ -122,6 +122,12 @@ impl Shop {
         }
     }
 
+    fn set_all_online(&mut self, is_online: bool) {
+        for till in TILLS {
+            self.set_online(till, is_online);
+        }
+    }
+
     /// A till whose copy is open must accept the write.
     fn write(&mut self, till: NodeId, op: LocalOp) {
         let (world, key) = (&mut self.fleet.world, op.key.clone());
@@ -209,11 +215,11 @@ impl Shop {
     /// Both tills have a write that the grant then excludes, and receipts that follow it.
     fn with_obstacle() -> Self {
         let mut shop = Self::open();
-        TILLS.into_iter().for_each(|it| shop.set_online(it, false));
+        shop.set_all_online(false);
         shop.put(TILLS[0], "/out/price");
         (0..5).for_each(|_| shop.sell());
         shop.regrant("sales", &["/in"]);
-        TILLS.into_iter().for_each(|it| shop.set_online(it, true));
+        shop.set_all_online(true);
         shop
     }
 
@@ -301,7 +307,7 @@ fn held_delete_is_repeated_when_the_other_till_brings_the_value() {
     for step in 0.. {
         let (mut shop, [first, second]) = (Shop::open(), TILLS);
         let key: Key = "/out/voucher".parse().unwrap();
-        TILLS.into_iter().for_each(|it| shop.set_online(it, false));
+        shop.set_all_online(false);
         shop.put(first, key.as_str());
         shop.fleet.run(SECOND);
         shop.fleet.world.end_process(second, End::Process);
@@ -314,7 +320,7 @@ fn held_delete_is_repeated_when_the_other_till_brings_the_value() {
             .get_mut(&first)
             .unwrap()
             .writes_left = Some(step);
-        TILLS.into_iter().for_each(|it| shop.set_online(it, true));
+        shop.set_all_online(true);
         shop.until(120, |it| {
             it.record(first).is_some_and(|it| it.holds_deletes)
         });
