@@ -64,6 +64,8 @@ const BURST: usize = 256;
 #[derive(Debug)]
 enum Event {
     Member(Box<member::Event<Database>>),
+    /// An edge replica has listed its copies.
+    Copies(PeerId, hoarder_proto::internal::Copies),
     Polled(PeerId, Request, bool, oneshot::Sender<Response>),
     /// This member reports that the local one was forgotten.
     RemovedBy(PeerId),
@@ -441,7 +443,10 @@ impl Driver {
         match event {
             Event::Member(event) => self.member.handle(*event, now),
             Event::Polled(peer, poll, is_new, reply) => {
-                drop(reply.send(self.polled(peer, &poll, is_new)))
+                drop(reply.send(self.polled(peer, &poll, is_new)));
+            }
+            Event::Copies(peer, copies) => {
+                hoarder_proto::internal::report_copies(self.member.controller_mut(), peer, &copies);
             }
             Event::RemovedBy(peer) => self.member.run(now, |it, _| ((), it.removed_by(&peer))),
         }

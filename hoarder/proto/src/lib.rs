@@ -31,10 +31,13 @@ pub mod wire;
 #[doc(hidden)]
 pub mod internal {
     pub use crate::controller::causes::{explain, is_futile, report_impairments};
-    pub use crate::controller::edge::{change_grant, replica_states, respond_to_poll, site_grant};
+    pub use crate::controller::edge::{
+        change_grant, replica_states, replicas_with_copy, report_copies, respond_to_poll,
+        site_grant,
+    };
     pub use crate::member::callers::{Callers, Outcome, Submission};
     pub use crate::registry::partitions::layouts;
-    pub use crate::registry::replicas::{Grant, LastSync};
+    pub use crate::registry::replicas::{Copies, Grant, LastSync};
     pub use crate::replicas::edge::Edge;
     pub use crate::replicas::hold::{HOLD_PROTOCOL, HOLD_TIME, LongPoll, PollReply};
     pub use crate::replicas::machine::{CopyRecords, EdgeAction, EdgeMachine, EdgeObservation};

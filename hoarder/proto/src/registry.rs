@@ -289,7 +289,9 @@ impl Registry {
                 set(&mut self.zones, peer, zone.map(Zone));
                 Some(Touched::Nothing)
             }
-            ("replica" | "site" | "synced", None) => self.take_replica(kind, first, value),
+            ("replica" | "site" | "synced" | "copies", None) => {
+                self.take_replica(kind, first, value)
+            }
             ("invite" | "redeemed", _) => self.take_invitation(kind, first, second, value),
             ("member", None) => {
                 let (peer, number) = (first.parse().ok()?, self.read(value, decode_number));
@@ -421,6 +423,13 @@ impl Registry {
             "site" => {
                 let grant = self.read(value, Grant::decode);
                 set(&mut self.replicas.sites, id.into(), grant);
+            }
+            "copies" => {
+                let (peer, record) = (
+                    id.parse().ok()?,
+                    self.read(value, records::decode::<replicas::Copies>),
+                );
+                set(&mut self.replicas.copies, peer, record);
             }
             "synced" => {
                 let (peer, record) = (

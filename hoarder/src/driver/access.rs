@@ -142,6 +142,10 @@ async fn hold(
     mut poll: LongPoll,
 ) -> Option<Bytes> {
     let (began, mut is_new) = (super::now(), true);
+    events
+        .send(Event::Copies(peer, poll.copies.clone()))
+        .await
+        .ok()?;
     while is_new || kvdb::internal::is_connected(node, &peer) {
         let response = ask(events, peer, poll.request.clone(), is_new).await?;
         match poll.reply(

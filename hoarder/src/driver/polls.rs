@@ -19,6 +19,7 @@ const TRANSFER_TIME: Duration = Duration::from_secs(90);
 
 pub(super) const LONG_POLL: Exchange = Exchange {
     protocol: HOLD_PROTOCOL,
+    request_bytes: 2 * MAX_POLL_BYTES,
     timeout: HOLD_TIME.saturating_add(TRANSFER_TIME),
     ..POLL
 };

@@ -5,7 +5,6 @@
 
 use std::time::Duration;
 
-use crdt::internal::partition::base_name;
 use crdt::{DatabaseName, Dot, OpOutcome, Prefix, VersionVector};
 use futures::future::try_join_all;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
@@ -250,10 +249,12 @@ impl Fleet {
             started.map_err(|error| FailureKind::CommitFailed.because(error))?;
         }
         let members = self.look(hoarder_proto::Controller::members_view).await?;
-        let mut grants = self.replicas().await?;
-        grants.retain(|_, grant| grant.databases.contains(&base_name(&request.database)));
+        let name = request.database.clone();
+        let replicas = self
+            .look(move |it, _| hoarder_proto::internal::replicas_with_copy(it, &name))
+            .await?;
         let members = members.iter().map(|member| member.peer);
-        let expected: Vec<_> = members.chain(grants.into_keys()).collect();
+        let expected: Vec<_> = members.chain(replicas).collect();
         let progress = async move {
             let report = database
                 .purge_status(&expected, wait.min(MAX_DEADLINE))

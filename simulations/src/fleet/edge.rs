@@ -178,7 +178,7 @@ impl World {
                 let (number, began) = (self.fleet.number(), self.now);
                 self.fleet.edges.get_mut(&id)?.polls.insert(member, number);
                 self.spawn(id, Time::ms(1), move |world| {
-                    _ = world.serve_poll(id, (member, number), poll, (began, true))
+                    _ = world.serve_poll(id, (member, number), poll, (began, true));
                 });
             }
             EdgeAction::Store(record) => {
@@ -186,7 +186,7 @@ impl World {
                 self.edge_wrote(id)?;
             }
             EdgeAction::Open(name, generation) => {
-                self.open_at_edge(id, DatabaseId::of(&name, generation))?
+                self.open_at_edge(id, DatabaseId::of(&name, generation))?;
             }
             EdgeAction::Drop(name, generation) => {
                 self.delete_at_edge(id, CopyRecord::new(name.clone(), generation))?;
@@ -376,6 +376,9 @@ impl World {
         let wall_ms = is_new.then_some(self.nodes.get_mut(member)?.clock.read(self.now).0);
         let response = self.reach(id, member).and_then(|()| {
             self.run_member(member, |it, _| {
+                if is_new {
+                    hoarder_proto::internal::report_copies(it.controller_mut(), me, &poll.copies);
+                }
                 let standing = it.replica_polled(&me, &poll.request.poll);
                 respond_to_poll(
                     it.controller_mut(),
@@ -397,7 +400,7 @@ impl World {
             }
             Err(pause) => {
                 let check = move |world: &mut Self| {
-                    _ = world.serve_poll(id, (peer, number), poll, (began, false))
+                    _ = world.serve_poll(id, (peer, number), poll, (began, false));
                 };
                 self.spawn(id, Time::from_duration(pause), check);
                 Some(())

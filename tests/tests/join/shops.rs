@@ -409,6 +409,28 @@ fn copy_that_has_left_the_grant_is_deleted_once_all_is_sent() {
 
 #[test]
 #[ignore = "slow"]
+fn purge_is_pending_until_a_copy_outside_the_grant_is_deleted() {
+    let mut office = office();
+    let mut till = office.till("--replica default --site shop");
+    till.run(&WAIT);
+    office.0.stop();
+    till.sh("put /unsent v");
+    till.0.stop();
+    office.start(&["up"]);
+    office.sh("replicas grant shop --replica other --writable other");
+    office.refuses("purge /price --wait 2s", "pending on 1 of 2");
+    till.start(&["up"]);
+    till.assert_fails(&WAIT, "has excluded writes");
+    office.refuses("purge --status --wait 2s", "pending on 1 of 2");
+    till.sh("replicas excluded --discard 1");
+    wait_for("the purge", || {
+        office.output(&["purge", "--status"]).status.success()
+    });
+    assert!(!till.has("/price"));
+}
+
+#[test]
+#[ignore = "slow"]
 fn other_shops_writes_leave_the_export_when_a_restored_fleet_regains_them() {
     let mut office = office();
     let [mut seven, mut eight] =

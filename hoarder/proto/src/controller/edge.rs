@@ -1,13 +1,14 @@
 //! The controller's calls for edge replicas that are no part of the API.
 
-use crdt::internal::partition::is_partition;
+use crdt::DatabaseName;
+use crdt::internal::partition::{base_name, is_partition};
 use kvdb_proto::PeerId;
 
 use super::changes::access;
 use super::{Controller, Output};
 use crate::Moment;
 use crate::names::MemberName;
-use crate::registry::replicas::{Grant, LastSync};
+use crate::registry::replicas::{Copies, Grant, LastSync};
 use crate::replicas::Standing;
 use crate::replicas::terms::{Report, Response};
 
@@ -31,6 +32,26 @@ pub fn respond_to_poll(
             .retain(|name, _| report.is_some() || !is_partition(name));
     }
     Response { standing, terms }
+}
+
+/// Records the copies that a long poll reports.
+pub fn report_copies(controller: &mut Controller, peer: PeerId, copies: &Copies) {
+    controller.polls.report_copies(&controller.cx, peer, copies);
+}
+
+/// The replicas that may have a copy of a database: it is in their grant, or they have not yet reported its deletion.
+pub fn replicas_with_copy(controller: &Controller, database: &DatabaseName) -> Vec<PeerId> {
+    let (cx, name) = (&controller.cx, base_name(database));
+    let has_copy = |(peer, grant): &(&PeerId, &Grant)| {
+        cx.is_replica(peer)
+            && (grant.base.databases.contains(&name) || controller.polls.has_copy(cx, peer, &name))
+    };
+    cx.registry
+        .replicas
+        .iter()
+        .filter(has_copy)
+        .map(|it| *it.0)
+        .collect()
 }
 
 /// Every replica with its grant and its last sync.

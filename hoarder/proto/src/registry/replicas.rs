@@ -1,4 +1,5 @@
-//! The registry's edge replicas: their grants (`/replica`), their sites' grants (`/site`) and their last syncs (`/synced`).
+//! The registry's edge replicas: their grants (`/replica`), their sites' grants (`/site`), their last syncs (`/synced`) and
+//! their copies (`/copies`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -165,6 +166,28 @@ impl LastSync {
     }
 }
 
+/// The databases of which a replica last reported a copy, within its grant or not.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Copies(pub(crate) BTreeSet<DatabaseName>);
+
+impl Copies {
+    const LIMIT: usize = 4 * MAX_REPLICA_DATABASES;
+
+    /// From the names of databases or partitions.
+    pub(crate) fn of<'a>(names: impl Iterator<Item = &'a DatabaseName>) -> Self {
+        let all: BTreeSet<_> = names.map(base_name).collect();
+        Self(all.into_iter().take(Self::LIMIT).collect())
+    }
+}
+
+messages! { Copies:
+    1 (Self(names)) [names: Set("databases", Copies::LIMIT, "a database")]
+}
+
+pub(crate) fn copies_key(peer: &PeerId) -> Option<Key> {
+    Key::parse(&format!("/copies/{peer}")).ok()
+}
+
 pub(crate) fn site_key(site: &str) -> Option<Key> {
     Key::parse(&format!("/site/{site}")).ok()
 }
@@ -180,6 +203,7 @@ pub(crate) struct Replicas {
     by_site: BTreeMap<String, BTreeSet<PeerId>>,
     pub(crate) sites: BTreeMap<String, Grant>,
     pub(crate) synced: BTreeMap<PeerId, LastSync>,
+    pub(crate) copies: BTreeMap<PeerId, Copies>,
 }
 
 impl Replicas {

@@ -1,7 +1,8 @@
 //! Long polls: `/kvdb/access/2`. The member holds a poll until its response changes, or for [`HOLD_TIME`].
 //!
-//! Each message is a sequence of CBOR byte strings. The request has the tag of the last response, or nothing, and a request of
-//! `/kvdb/access/1`. The reply has the tag, the clock offset as an `i64`, and that protocol's response unless it is unchanged.
+//! Each message is a sequence of CBOR byte strings. The request has the tag of the last response, or nothing, a request of
+//! `/kvdb/access/1`, and the registry's record of the replica's copies.
+//! The reply has the tag, the clock offset as an `i64`, and that protocol's response unless it is unchanged.
 
 use std::time::Duration;
 
@@ -10,8 +11,9 @@ use kvdb_proto::clock::internal::Offset;
 
 use super::Standing;
 use super::terms::{Request, Response};
+use crate::registry::replicas::Copies;
 use crate::wire::WireError;
-use crate::wire::codec::{Reader, Writer, invalid, with_checksum};
+use crate::wire::codec::{Messages as _, Reader, Writer, invalid, with_checksum};
 
 /// The protocol's name.
 pub const HOLD_PROTOCOL: &str = "/kvdb/access/2";
@@ -31,6 +33,8 @@ pub struct LongPoll {
     pub request: Request,
     /// The response that the replica has. Without one, the member responds at once.
     pub known: Option<Tag>,
+    /// The replica's copies, for which purges must wait.
+    pub copies: Copies,
 }
 
 /// The reply to a poll.
@@ -103,6 +107,7 @@ impl LongPoll {
         encode(&[
             self.known.as_ref().map_or(&[], |it| it),
             &self.request.encode(),
+            &self.copies.to_bytes(0),
         ])
     }
 
@@ -115,6 +120,7 @@ impl LongPoll {
         Ok(Self {
             known: read_tag(&mut input)?,
             request: Request::decode(&input.bytes("a poll", bytes.len())?)?,
+            copies: Copies::from_bytes(input.bytes("copies", bytes.len())?)?,
         })
     }
 }

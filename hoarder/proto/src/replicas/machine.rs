@@ -18,6 +18,7 @@ use super::sample::CopySample;
 use super::terms::{Quorum, Report};
 use super::{POLL_INTERVAL, Poll, Roster};
 use crate::Moment;
+use crate::registry::replicas::Copies;
 
 /// The pause between plans. It is short after a change, since the next usually follows.
 const PAUSE: Backoff = Backoff::new(Moment::from_millis(25), POLL_INTERVAL);
@@ -426,8 +427,13 @@ impl EdgeMachine {
                 .sum(),
             wants_turn: self.rebaser.wants_turn(&member),
         };
+        let kept = seen
+            .records
+            .values()
+            .filter(|it| it.phase != CopyPhase::Gone);
+        let copies = Copies::of(kept.map(|it| &it.name));
         let poller = self.pollers.entry(member).or_default();
-        poller.next((poll, wakes), report, self.edge.interval(), now)
+        poller.next((poll, wakes), (report, copies), self.edge.interval(), now)
     }
 
     /// Ends a poll; `None` if it failed.

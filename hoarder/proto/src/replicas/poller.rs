@@ -9,6 +9,7 @@ use super::hold::{LongPoll, Tag};
 use super::terms::{Report, Request};
 use super::{POLL_INTERVAL, Poll};
 use crate::Moment;
+use crate::registry::replicas::Copies;
 
 /// The pause after a poll that failed, was out of date, or did not open a database.
 const RETRY: Backoff = Backoff::new(Moment::from_millis(100), Moment::from_secs(30));
@@ -31,6 +32,7 @@ pub(super) struct Poller {
     outcome: Outcome,
     /// When the last poll was sent, and its report.
     last: Option<(Moment, Report)>,
+    copies: Copies,
     /// Whether that poll is open, and if so whether the member may hold it.
     open: Option<bool>,
     failures: u32,
@@ -51,12 +53,12 @@ impl Poller {
     pub(super) fn next(
         &mut self,
         (poll, wakes): (Poll, bool),
-        report: Report,
+        (report, copies): (Report, Copies),
         interval: Moment,
         now: Moment,
     ) -> Option<LongPoll> {
         self.wakes *= u32::from(wakes);
-        let is_news = self.last.is_none_or(|it| it.1 != report);
+        let is_news = self.last.is_none_or(|it| it.1 != report) || self.copies != copies;
         let pause = match self.outcome {
             _ if self.open == Some(false) => return None,
             Outcome::Failed | Outcome::Stale => RETRY.after(self.failures.saturating_sub(1)),
@@ -87,10 +89,12 @@ impl Poller {
         };
         (self.last, self.open) = (Some((now, report)), Some(known.is_some()));
         self.wakes = self.wakes.saturating_add(wakes.into());
+        self.copies.clone_from(&copies);
         let report = Some(report);
         Some(LongPoll {
             request: Request { poll, report },
             known,
+            copies,
         })
     }
 

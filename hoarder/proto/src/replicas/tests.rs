@@ -165,6 +165,7 @@ fn member_holds_a_poll_until_more_than_the_registry_version_changes() {
     let mut poll = LongPoll {
         request: super::terms::Request::default(),
         known: None,
+        copies: crate::registry::replicas::Copies::of([&name()].into_iter()),
     };
     poll.known = poll
         .reply(response(1, 7), Offset(0), Moment::ZERO)

@@ -16,7 +16,7 @@ use crate::limits::MAX_REPLICA_COPIES;
 use crate::limits::MAX_SITE_REPLICAS;
 use crate::membership::public_key;
 use crate::names::MemberName;
-use crate::registry::replicas::{Grant, GrantError, site_key, synced_key};
+use crate::registry::replicas::{Grant, GrantError, copies_key, site_key, synced_key};
 use crate::registry::{
     EXPIRY_LEVEL, Entries, Registry, encode_number, forgotten_key, name_key, replica_key,
 };
@@ -131,9 +131,14 @@ pub(crate) fn remove_replica(cx: &Context, peer: PeerId) -> Proposal {
     if !cx.is_replica(&peer) {
         return Proposal::Redundant(RegistryError::NotThere);
     }
-    let deleted = [replica_key(&peer), name_key(&peer), synced_key(&peer)]
-        .into_iter()
-        .flatten();
+    let deleted = [
+        replica_key(&peer),
+        name_key(&peer),
+        synced_key(&peer),
+        copies_key(&peer).filter(|_| cx.registry.replicas.copies.contains_key(&peer)),
+    ]
+    .into_iter()
+    .flatten();
     let entries = deleted.map(|key| (key, None)).chain(removal(&peer));
     Proposal::Write(RecordDone::Changed, entries.collect())
 }

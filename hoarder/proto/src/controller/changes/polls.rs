@@ -10,10 +10,11 @@ use crate::Moment;
 use crate::controller::context::{BackgroundWrite, Context};
 use crate::join::Roster;
 use crate::limits::MAX_SITE_REPLICAS;
-use crate::registry::replicas::{Grant, LastSync, synced_key};
-use crate::registry::{EXPIRY_LEVEL, Entries};
+use crate::registry::replicas::{Copies, Grant, LastSync, copies_key, synced_key};
+use crate::registry::{EXPIRY_LEVEL, Entries, VOTERS_LEVEL};
 use crate::replicas::POLL_INTERVAL;
 use crate::replicas::terms::{Quorum, Report, Terms};
+use crate::wire::codec::Messages as _;
 
 /// The polls that one member receives, or checks while it holds them.
 const POLLS_PER_SECOND: usize = 100;
@@ -28,6 +29,8 @@ const TURN_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) struct Polls {
     /// The latest reports and their arrivals, until the registry has the last one.
     heard: BTreeMap<PeerId, (LastSync, Moment)>,
+    /// The reported copies that the registry lacks. If their write fails, the next poll reports them again.
+    copies: BTreeMap<PeerId, Copies>,
     /// The replicas that are rebasing, and when their turns end.
     turns: BTreeMap<PeerId, Moment>,
     next_write: Moment,
@@ -64,6 +67,22 @@ fn quorum(cx: &Context, name: &DatabaseName) -> Option<(DatabaseName, Quorum)> {
 impl Polls {
     pub(crate) fn last_sync(&self, cx: &Context, peer: &PeerId) -> LastSync {
         recorded(cx, peer).merge(self.heard.get(peer).map(|it| it.0).unwrap_or_default())
+    }
+
+    pub(crate) fn report_copies(&mut self, cx: &Context, peer: PeerId, copies: &Copies) {
+        self.copies.remove(&peer);
+        if cx.is_replica(&peer) && cx.registry.replicas.copies.get(&peer) != Some(copies) {
+            self.copies.insert(peer, copies.clone());
+        }
+    }
+
+    /// Whether a replica's last report lists a database.
+    pub(crate) fn has_copy(&self, cx: &Context, peer: &PeerId, name: &DatabaseName) -> bool {
+        let copies = self
+            .copies
+            .get(peer)
+            .or(cx.registry.replicas.copies.get(peer));
+        copies.is_some_and(|it| it.0.contains(name))
     }
 
     /// Handles a replica's poll. For a replica that sends no report, contact counts as a sync, unless its writes may be stuck.
@@ -148,6 +167,12 @@ impl Polls {
             }
             is_due || !is_silent
         });
+        if cx.supports(VOTERS_LEVEL) && cx.is_healthy(now) {
+            for (peer, copies) in std::mem::take(&mut self.copies) {
+                let key = copies_key(&peer).filter(|_| cx.is_replica(&peer));
+                entries.extend(key.map(|key| (key, Some(copies.to_bytes(0)))));
+            }
+        }
         if !entries.is_empty() && cx.supports(EXPIRY_LEVEL) && cx.is_healthy(now) {
             self.write.started(cx.out.write_registry(entries));
         }
