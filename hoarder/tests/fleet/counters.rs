@@ -285,9 +285,12 @@ async fn overflow_foreign_keys_and_unfit_keys_are_refused() {
 async fn burst_of_adds_to_one_counter_and_to_many_is_complete() {
     let kvdb = Kvdb::temporary().open().await.unwrap();
     let db = kvdb.database("d").await.unwrap();
-    let keys: Vec<_> = (0..1_000).map(|it| format!("/many/{it}")).collect();
-    let keys = keys.iter().map(String::as_str).chain([TEA; 200]);
-    try_join_all(keys.map(|key| db.add(key, 1))).await.unwrap();
+    let keys = (0..1_000).map(|it| format!("/many/{it}"));
+    let tasks = keys.chain(vec![TEA.to_owned(); 200]).map(|key| {
+        let db = db.clone();
+        tokio::spawn(async move { db.add(&key, 1).await.unwrap() })
+    });
+    try_join_all(tasks).await.unwrap();
     assert_eq!(db.list("/many").await.unwrap().count().await, 1_000);
     assert_eq!(db.counter(TEA).await.unwrap(), 200);
     assert_eq!(subtotals(&db).await, 1);
