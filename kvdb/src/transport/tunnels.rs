@@ -90,7 +90,7 @@ impl Transport for Tunnels {
             return Err(TransportError::MultiaddrNotSupported(address));
         };
         if is_quic(&address) {
-            let skipped = "skipped, because QUIC cannot pass through an HTTP proxy";
+            let skipped = format!("{PROXY}in use, and QUIC cannot pass through it");
             return Err(TransportError::Other(io::Error::other(skipped)));
         }
         let logged = Arc::clone(&self.logged);

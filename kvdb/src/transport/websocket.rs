@@ -23,9 +23,9 @@ use tokio_tungstenite::{WebSocketStream, accept_async_with_config, client_async_
 
 use super::endpoint::{Endpoint, Host};
 
-/// A message holds one Noise frame, of at most 64 KiB.
-const MAX_MESSAGE_BYTES: usize = 128 << 10;
-/// Initial size of each connection's buffers.
+/// Longest accepted message.
+const MAX_MESSAGE_BYTES: usize = 256 << 10;
+/// Longest sent message, and the initial size of each connection's buffers.
 const BUFFER_BYTES: usize = 16 << 10;
 /// Where Debian, Red Hat, SUSE, and macOS and the BSDs keep their trusted certificates.
 const SYSTEM_BUNDLES: [&str; 4] = [
@@ -125,7 +125,12 @@ where
         .map_ok(|message| Vec::from(message.into_data()))
         .map_err(io::Error::other)
         .sink_map_err(io::Error::other)
-        .with(|chunk: Vec<u8>| ready(io::Result::Ok(Message::binary(chunk))));
+        .with_flat_map(|written: Vec<u8>| {
+            // Noise writes several frames at once.
+            let parts = written.chunks(BUFFER_BYTES);
+            let parts = parts.map(|part| Ok(Message::binary(part.to_vec())));
+            futures::stream::iter(parts.collect::<Vec<_>>())
+        });
     Box::new(RwStreamSink::new(chunks))
 }
 
@@ -180,6 +185,21 @@ mod tests {
         let mut received = [0; 2];
         client.read_exact(&mut received).await.unwrap();
         assert_eq!(&received, b"ab");
+    }
+
+    #[tokio::test]
+    async fn large_write_is_split_into_acceptable_messages() {
+        let (mut client, mut server) = pair().await;
+        let sent: Vec<u8> = (0..=250).cycle().take(2 * MAX_MESSAGE_BYTES).collect();
+        client.write_all(&sent).await.unwrap();
+        client.flush().await.unwrap();
+        let mut received = Vec::new();
+        while received.len() < sent.len() {
+            let message = server.next().await.unwrap().unwrap().into_data();
+            assert!(message.len() <= MAX_MESSAGE_BYTES);
+            received.extend(message);
+        }
+        assert!(received == sent);
     }
 
     #[tokio::test]
