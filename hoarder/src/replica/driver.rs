@@ -104,7 +104,7 @@ impl Driver {
         for action in self.machine.plan(&seen, self.started.elapsed()) {
             let blocks_save = matches!(
                 action,
-                EdgeAction::Store(_) | EdgeAction::Drop(..) | EdgeAction::Revoke { .. }
+                EdgeAction::Store(_) | EdgeAction::Drop(..) | EdgeAction::Revoke(..)
             );
             if (may_save || !matches!(action, EdgeAction::Save(_)))
                 && let Err(error) = self.perform(action, &seen.records).await
@@ -188,20 +188,12 @@ impl Driver {
                 }
                 self.machine.dropped(name, generation);
             }
-            EdgeAction::Revoke {
-                mut record,
-                quorum,
-                frees,
-            } => {
+            EdgeAction::Revoke(record, quorum) => {
                 if !self.node.databases()?.iter().any(|it| it.id == record.id()) {
                     return delete_copy(&self.store, record).await;
                 }
                 let sent = quorum.confirmed(&self.store.sessions(record.id()).await.acknowledged);
-                record = self.copy(&record).await?.revoke(record, sent).await?;
-                if frees && record.phase == CopyPhase::Leaving {
-                    tracing::info!(database = %record.name, "deleting a copy that has left the grant");
-                    delete_copy(&self.store, record).await?;
-                }
+                self.copy(&record).await?.revoke(record, sent).await?;
             }
             EdgeAction::Save(file) => {
                 let directory = self.directory.clone();

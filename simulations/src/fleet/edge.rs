@@ -109,7 +109,7 @@ impl World {
         for action in self.edge_machine(id)?.plan(&seen, now) {
             let blocks_save = matches!(
                 action,
-                EdgeAction::Store(_) | EdgeAction::Drop(..) | EdgeAction::Revoke { .. }
+                EdgeAction::Store(_) | EdgeAction::Drop(..) | EdgeAction::Revoke(..)
             );
             if may_save || !matches!(action, EdgeAction::Save(_)) {
                 may_save &= self.edge_action(id, action).is_some() || !blocks_save;
@@ -192,17 +192,13 @@ impl World {
                 self.delete_at_edge(id, CopyRecord::new(name.clone(), generation))?;
                 self.edge_machine(id)?.dropped(name, generation);
             }
-            EdgeAction::Revoke {
-                record,
-                quorum,
-                frees,
-            } => {
+            EdgeAction::Revoke(record, quorum) => {
                 let database = record.id();
                 self.open_at_edge(id, database)?;
                 self.turn_at_once(id, |engine, env| Some(engine.turn(vec![Work::Sync], env)))?;
                 let process = self.process(id)?;
                 let sent = quorum.confirmed(&sessions(&process.machine, &database).acknowledged);
-                let record = record
+                record
                     .revoke(
                         &*records,
                         &process.engine.store().view(&database).ok()?,
@@ -210,9 +206,6 @@ impl World {
                     )
                     .ok()?;
                 self.edge_wrote(id)?;
-                if frees && record.phase == CopyPhase::Leaving {
-                    self.delete_at_edge(id, record)?;
-                }
             }
             EdgeAction::Save(file) => {
                 self.fleet.edges.get_mut(&id)?.file.clone_from(&file);

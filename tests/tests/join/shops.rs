@@ -366,43 +366,54 @@ fn excluded_delete_holds_when_another_till_sends_its_value() {
 
 #[test]
 #[ignore = "slow"]
-fn restore_sets_aside_the_writes_of_a_replica_that_was_removed_before() {
-    let mut office = office();
-    office.sh("backup backup");
-    let mut till = office.till("--replica default --site shop");
-    till.sh("put /sale v");
-    till.run(&WAIT);
-    office.sh(&format!("replicas remove {} --yes", till.0.peer_id()));
-    wait_for("the revocation", || {
-        !till.output(&["rm", "/absent"]).status.success()
-    });
-    till.0.stop();
-    office.wipe();
-    office.sh(&format!(
-        "restore backup {} --keep-identity",
-        office.data().display()
-    ));
-    office.start(&["up"]);
-    till.start(&join(&office.sh("invite --replica other --site shop")));
-    till.assert_fails(&WAIT, "has excluded writes");
-    assert_eq!(
-        till.sh("replicas excluded"),
-        r#"{"put":"/sale","value":"v"}"#
-    );
-    office.sh("replicas grant shop --replica default --writable default");
-    wait_for("the grant", || till.output(&WAIT).status.success());
-    assert!(office.has("/sale"));
+fn restore_sets_aside_the_writes_to_a_database_that_was_revoked_before() {
+    for is_removed in [false, true] {
+        let mut office = office();
+        office.sh("backup backup");
+        let mut till = office.till("--replica default --site shop");
+        till.sh("put /sale v");
+        till.run(&WAIT);
+        if is_removed {
+            office.sh(&format!("replicas remove {} --yes", till.0.peer_id()));
+        } else {
+            office.sh("replicas grant shop --replica other --writable other");
+        }
+        wait_for("the revocation", || {
+            !till.output(&["rm", "/absent"]).status.success()
+        });
+        till.0.stop();
+        office.wipe();
+        office.sh(&format!(
+            "restore backup {} --keep-identity",
+            office.data().display()
+        ));
+        office.start(&["up"]);
+        till.start(&join(&office.sh("invite --replica other --site shop")));
+        till.assert_fails(&WAIT, "has excluded writes");
+        assert_eq!(
+            till.sh("replicas excluded"),
+            r#"{"put":"/sale","value":"v"}"#
+        );
+        office.sh("replicas grant shop --replica default --writable default");
+        wait_for("the grant", || till.output(&WAIT).status.success());
+        assert!(office.has("/sale"));
+    }
 }
 
 #[test]
 #[ignore = "slow"]
-fn copy_that_has_left_the_grant_is_deleted_once_all_is_sent() {
+fn copy_that_has_left_the_grant_can_be_freed() {
     let office = office();
     let till = office.till("--replica default --site shop");
     till.sh("put /sale v");
     till.run(&WAIT);
     office.sh("replicas grant shop --replica other --writable other");
-    wait_for("the deletion", || !till.has("/sale"));
+    wait_for("the revocation", || {
+        !till.output(&["rm", "/absent"]).status.success()
+    });
+    assert!(till.has("/sale"));
+    till.sh("replicas excluded --discard 0");
+    assert!(!till.has("/sale"));
     office.sh("replicas grant shop --replica default --writable default");
     wait_for("a new copy", || till.has("/sale"));
 }

@@ -22,8 +22,6 @@ use crate::registry::replicas::Copies;
 
 /// The pause between plans. It is short after a change, since the next usually follows.
 const PAUSE: Backoff = Backoff::new(Moment::from_millis(25), POLL_INTERVAL);
-/// How long a write that passed the check of an earlier grant may take to commit.
-const WRITE_TIME: Moment = Moment::from_secs(3);
 
 /// The records of a replica's copies.
 pub type CopyRecords = BTreeMap<DatabaseId, CopyRecord>;
@@ -56,15 +54,8 @@ pub enum EdgeAction {
     Open(DatabaseName, u64),
     /// Delete a generation that the fleet has dropped, and call [`EdgeMachine::dropped`].
     Drop(DatabaseName, u64),
-    /// Call [`CopyRecord::revoke`] with what the quorum has acknowledged. If `frees` and nothing is unsent, delete the copy.
-    Revoke {
-        /// The copy.
-        record: CopyRecord,
-        /// The holders that confirmed its writes.
-        quorum: Quorum,
-        /// No further write can commit.
-        frees: bool,
-    },
+    /// Call [`CopyRecord::revoke`] with what the quorum has acknowledged.
+    Revoke(CopyRecord, Quorum),
     /// Write `replica.state` and call [`EdgeMachine::saved`], unless a `Store`, `Drop` or `Revoke` of this plan has failed.
     Save(Vec<u8>),
     /// Download a holder's copy for a rebase, or without a holder discard the download.
@@ -87,8 +78,6 @@ struct Progress {
     is_sent: bool,
     /// The quorum while the copy was last granted.
     quorum: Quorum,
-    /// When it was first seen outside the grant.
-    left_at: Option<Moment>,
     /// When it was last in sync with a quorum.
     synced_at: Option<Moment>,
     /// The same, if it then had no held delete to repeat.
@@ -170,7 +159,7 @@ impl EdgeMachine {
             actions.insert(0, EdgeAction::SetAccess(rules));
         }
         actions.extend(switch);
-        self.release(&records, &granted, &mut actions, now);
+        self.revoke(&records, &granted, &mut actions);
         let file = self.edge.encode_file();
         actions.extend((file != self.saved).then_some(EdgeAction::Save(file)));
         self.maintain(seen, &records, &mut actions);
@@ -250,10 +239,9 @@ impl EdgeMachine {
         for record in seen.records.values() {
             let copy = self.copies.entry(record.id()).or_default();
             if !granted.contains(&record.id()) {
-                copy.left_at.get_or_insert(now);
                 continue;
             }
-            (copy.quorum, copy.left_at) = (self.edge.quorum(&record.name), None);
+            copy.quorum = self.edge.quorum(&record.name);
             let Some(sample) = seen.samples.get(&record.id()) else {
                 copy.is_sent = false;
                 continue;
@@ -313,13 +301,13 @@ impl EdgeMachine {
         switches
     }
 
-    /// Lists the unsent writes of the copies that have left the grant, and deletes the copies that have none.
-    fn release(
+    /// Lists the unsent writes of the copies that have left the grant. The copies stay, because a restore of the fleet can undo a
+    /// grant together with the writes that it had confirmed.
+    fn revoke(
         &self,
         records: &CopyRecords,
         granted: &BTreeSet<DatabaseId>,
         actions: &mut Vec<EdgeAction>,
-        now: Moment,
     ) {
         if self.edge.is_joining() || self.edge.follower().assignment().is_none() {
             return;
@@ -328,26 +316,14 @@ impl EdgeMachine {
             .iter()
             .filter(|(id, it)| !granted.contains(id) && !it.is_rebasing)
         {
-            let Some(copy) = self.copies.get(id) else {
-                continue;
-            };
-            let has_waited = copy.left_at.is_some_and(|at| now >= at + WRITE_TIME);
-            let (quorum, frees) = match record.phase {
-                CopyPhase::Granted => (copy.quorum.clone(), false),
-                CopyPhase::Unconfirmed => (Quorum::default(), false),
-                CopyPhase::Leaving if has_waited && self.edge.encode_file() == self.saved => {
-                    (copy.quorum.clone(), true)
-                }
+            let quorum = match (record.phase, self.copies.get(id)) {
+                (CopyPhase::Granted, Some(copy)) => copy.quorum.clone(),
+                (CopyPhase::Unconfirmed, _) => Quorum::default(),
                 _ => continue,
             };
-            let record = record.clone();
             actions.extend([
                 EdgeAction::Download(*id, None),
-                EdgeAction::Revoke {
-                    record,
-                    quorum,
-                    frees,
-                },
+                EdgeAction::Revoke(record.clone(), quorum),
             ]);
         }
     }

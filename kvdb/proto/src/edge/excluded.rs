@@ -139,14 +139,11 @@ impl CopyRecord {
         records: &dyn Records,
         view: &impl View,
         sent: &VersionVector,
-    ) -> Result<Self, RebaseError> {
+    ) -> Result<(), RebaseError> {
         let (state, mut update) = (view.state()?, Update::new(records, self.id()));
         let mark = unsent_blocks(&state, sent, &self.site);
-        let is_confirmed = self.phase != CopyPhase::Unconfirmed;
         self.phase = CopyPhase::Revoked(0);
-        if mark.is_empty() && is_confirmed {
-            self.phase = CopyPhase::Leaving;
-        } else if mark
+        if mark
             .iter()
             .any(|(writer, _)| state.floors.get(&writer) > sent.get(&writer))
         {
@@ -157,8 +154,7 @@ impl CopyRecord {
                 update.list_unsent(&mut self, &it)
             })?;
         }
-        update.commit(&self)?;
-        Ok(self)
+        update.commit(&self)
     }
 
     /// Deletes the lost writes that the fleet has regained, from their authors or from another replica.

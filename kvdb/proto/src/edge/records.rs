@@ -175,8 +175,6 @@ pub enum CopyPhase {
     Granted,
     /// The replica has joined again. That voids all confirmations, since the fleet may have been restored.
     Unconfirmed,
-    /// It has left the grant with nothing unsent, and is about to be deleted.
-    Leaving,
     /// It has left the grant, and is kept with this many unsent writes.
     Revoked(u64),
     /// The same with this many commits, whose blocks are gone. Only a comparison with the fleet can find their deletes.
@@ -277,10 +275,9 @@ impl CopyRecord {
         let (phase, count) = match self.phase {
             CopyPhase::Granted => (0, 0),
             CopyPhase::Unconfirmed => (1, 0),
-            CopyPhase::Leaving => (2, 0),
-            CopyPhase::Revoked(count) => (3, count),
-            CopyPhase::Unlisted(count) => (4, count),
-            CopyPhase::Gone => (5, 0),
+            CopyPhase::Revoked(count) => (2, count),
+            CopyPhase::Unlisted(count) => (3, count),
+            CopyPhase::Gone => (4, 0),
         };
         let mut out = Writer::default();
         out.text(self.name.as_str());
@@ -311,10 +308,9 @@ impl CopyRecord {
         this.phase = match (input.uint("a phase")?, input.uint("a count")?) {
             (0, _) => CopyPhase::Granted,
             (1, _) => CopyPhase::Unconfirmed,
-            (2, _) => CopyPhase::Leaving,
-            (3, count) => CopyPhase::Revoked(count),
-            (4, count) => CopyPhase::Unlisted(count),
-            (5, _) => CopyPhase::Gone,
+            (2, count) => CopyPhase::Revoked(count),
+            (3, count) => CopyPhase::Unlisted(count),
+            (4, _) => CopyPhase::Gone,
             (other, _) => {
                 return Err(format!("the record of {name} has the unknown phase {other}").into());
             }

@@ -137,11 +137,7 @@ impl EdgeCopy {
     }
 
     /// See [`CopyRecord::revoke`].
-    pub async fn revoke(
-        &self,
-        record: CopyRecord,
-        sent: VersionVector,
-    ) -> Result<CopyRecord, RebaseError> {
+    pub async fn revoke(&self, record: CopyRecord, sent: VersionVector) -> Result<(), RebaseError> {
         self.0.sync().await?;
         let store = self.store();
         self.view(move |view| record.revoke(&store.open()?, view, &sent))

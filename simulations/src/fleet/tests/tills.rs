@@ -337,8 +337,8 @@ fn held_delete_is_repeated_when_the_other_till_brings_the_value() {
 }
 
 #[test]
-fn copy_that_leaves_the_grant_is_deleted_unless_it_has_unsent_writes() {
-    for (is_sent, step) in (0..5).flat_map(|it| [(true, it), (false, it)]) {
+fn copy_that_leaves_the_grant_lists_exactly_its_unsent_writes() {
+    for (is_sent, step) in (0..3).flat_map(|it| [(true, it), (false, it)]) {
         let (mut shop, till) = (Shop::open(), TILLS[0]);
         shop.fleet.world.end_process(TILLS[1], End::Process);
         shop.set_online(till, is_sent);
@@ -354,19 +354,8 @@ fn copy_that_leaves_the_grant_is_deleted_unless_it_has_unsent_writes() {
         shop.regrant("other", &[]);
         shop.set_online(till, true);
         shop.fleet.run(60 * SECOND);
-        let has_copy = shop.fleet.world.nodes[till]
-            .disk()
-            .databases()
-            .contains(&shop.sales);
-        // A restart forgets the acknowledgements, and the copy is then kept.
-        assert!(
-            has_copy != is_sent || (is_sent && shop.count("edge_crashes") > 0),
-            "{is_sent} {step}"
-        );
-        assert_eq!(
-            shop.record(till).is_some_and(|it| it.own_writes() > 0),
-            has_copy
-        );
+        let expected = kvdb_proto::internal::CopyPhase::Revoked(u64::from(!is_sent));
+        assert_eq!(shop.record(till).unwrap().phase, expected, "step {step}");
     }
 }
 
