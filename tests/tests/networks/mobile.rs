@@ -224,6 +224,39 @@ fn till_is_online_but_not_ready_while_its_first_copy_arrives_at_64_kbit() {
 
 #[test]
 #[ignore = "needs root for network namespaces"]
+fn second_database_is_rebased_after_the_first_was_slow_to_send() {
+    let mut chain = Chain::new();
+    sh(&chain.members[0], "db create other");
+    chain.join("--replica default,other");
+    sh(&chain.till, "wait --wait 1m");
+    chain.net.wire.set(super::Faults::cut([true; 2]));
+    for database in ["default", "other"] {
+        sh(&chain.till, &format!("put /prices/tea 1 --db {database}"));
+        for number in 0..5 {
+            let value = "v".repeat(100_000);
+            sh(
+                &chain.till,
+                &format!("put /sales/{number} {value} --db {database}"),
+            );
+        }
+    }
+    chain.till.kill();
+    sh(
+        &chain.members[0],
+        "replicas grant shop --writable default:/sales,other:/sales",
+    );
+    chain.net.wire.set(super::Faults::default());
+    chain.limit("600kbit");
+    chain.start_till();
+    for database in ["default", "other"] {
+        wait_for("the sales", || {
+            sh(&chain.members[0], &format!("count /sales --db {database}")) == "5"
+        });
+    }
+}
+
+#[test]
+#[ignore = "needs root for network namespaces"]
 fn till_sells_through_a_rebase_that_resumes_after_every_interruption() {
     let mut chain = Chain::new();
     let payload = load(&chain.members[0], "/old", 1_500);

@@ -97,6 +97,8 @@ pub struct EdgeMachine {
     dropped: BTreeSet<(DatabaseName, u64)>,
     copies: BTreeMap<DatabaseId, Progress>,
     pollers: BTreeMap<PeerId, Poller>,
+    /// The members whose last response gave this replica its site's turn. A held poll does not repeat that.
+    turns: BTreeSet<PeerId>,
     rebaser: Rebaser,
     rules: Option<AccessRules>,
     pause: Backoff,
@@ -112,6 +114,7 @@ impl EdgeMachine {
             dropped: BTreeSet::new(),
             copies: BTreeMap::new(),
             pollers: BTreeMap::new(),
+            turns: BTreeSet::new(),
             rebaser: Rebaser::default(),
             rules: None,
             pause: PAUSE,
@@ -276,6 +279,11 @@ impl EdgeMachine {
         if !switches.is_empty() {
             return switches;
         }
+        self.turns
+            .retain(|it| self.pollers.get(it).is_some_and(Poller::is_online));
+        self.turns
+            .iter()
+            .for_each(|it| self.rebaser.granted_turn(it));
         let is_sent = |id: &DatabaseId| self.copies.get(id).is_some_and(|it| it.is_sent);
         for step in self.rebaser.observe(&seen.samples, is_sent, now) {
             match step {
@@ -426,9 +434,8 @@ impl EdgeMachine {
                 Some(dropped) => self.dropped.extend(dropped),
                 None => outcome = Outcome::Stale,
             }
-            if has_turn {
-                self.rebaser.granted_turn(&member);
-            }
+            self.turns.remove(&member);
+            self.turns.extend(has_turn.then_some(member));
             if has_turn
                 || before != self.edge.encode_file()
                 || !self.is_online() && outcome != Outcome::Stale
