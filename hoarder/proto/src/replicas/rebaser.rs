@@ -13,6 +13,8 @@ use crate::Moment;
 const SETTLE_TIME: Moment = Moment::from_secs(3);
 /// How long a download is kept while other holders respond, but its own does not or the obstacles are gone.
 const DOUBT_TIMEOUT: Moment = Moment::from_secs(20);
+/// How long it is kept without a fleet while another replica of the site is connected, whose writes it keeps out.
+const SITE_TIMEOUT: Moment = Moment::from_secs(45);
 /// The pause after a failed rebase.
 const RETRY: Backoff = Backoff::new(Moment::from_secs(4), Moment::from_secs(300));
 
@@ -145,7 +147,12 @@ impl Rebaser {
                 useful = now;
             }
             self.downloads.insert(*id, (useful, offline));
-            if now >= useful + SNAPSHOT_KEEP || now >= useful.max(offline) + DOUBT_TIMEOUT {
+            let keep = if sample.reaches_site {
+                SITE_TIMEOUT
+            } else {
+                SNAPSHOT_KEEP
+            };
+            if now >= useful + keep || now >= useful.max(offline) + DOUBT_TIMEOUT {
                 steps.push(Step::Abandon(*id));
             }
         }

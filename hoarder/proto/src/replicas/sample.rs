@@ -34,6 +34,8 @@ pub struct CopySample {
     pub(super) sessions: Sessions,
     /// The ready holders that have a session, and whether the copy has caught up with each.
     pub(super) holders: Vec<(PeerId, bool)>,
+    /// Another replica of the site has a session.
+    pub(super) reaches_site: bool,
     /// The holder to rebase onto; `None` without sessions with a majority.
     pub(super) base: Option<PeerId>,
     /// The blocks that any of those holders has.
@@ -59,6 +61,7 @@ impl CopySample {
             merged: state.merged(),
             unsent: unsent_blocks(&state, &confirmed, &record.site),
             confirmed,
+            reaches_site: edge.site().keys().any(|it| sessions.open.contains_key(it)),
             download: match (sessions.is_downloading, is_built) {
                 (false, _) => Download::None,
                 (true, false) => Download::Running,

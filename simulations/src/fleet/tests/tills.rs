@@ -303,6 +303,21 @@ fn download_resumes_after_a_cut_or_a_crash_at_any_chunk() {
 }
 
 #[test]
+fn tills_sync_with_each_other_when_head_office_is_lost_during_a_download() {
+    let mut shop = Shop::with_obstacle();
+    let sales = shop.sales;
+    shop.fleet.until_exactly(60, |it| {
+        it.world.counters.contains_key("snapshot_views_opened")
+    });
+    shop.set_all_online(false);
+    shop.sell();
+    shop.fleet
+        .until(60, |it| it.vv(TILLS[0], sales) == it.vv(TILLS[1], sales));
+    shop.set_all_online(true);
+    shop.finish_rebases();
+}
+
+#[test]
 fn held_delete_is_repeated_when_the_other_till_brings_the_value() {
     for step in 0.. {
         let (mut shop, [first, second]) = (Shop::open(), TILLS);

@@ -21,7 +21,8 @@ impl SyncMachine {
         for id in self.peers.keys() {
             peers.entry(*id).or_default().connected = self.is_established(id);
         }
-        for (database, local) in &self.locals {
+        // A rebase takes no blocks on purpose.
+        for (database, local) in self.locals.iter().filter(|it| !self.is_rebasing(it.0)) {
             for (id, mut theirs) in self.holders(database) {
                 let peer = peers.entry(id).or_default();
                 let mut pair = ReplicaPair {
