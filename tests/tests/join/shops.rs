@@ -447,9 +447,11 @@ fn other_shops_writes_leave_the_export_when_a_restored_fleet_regains_them() {
     let [mut seven, mut eight] =
         [7, 8].map(|it| office.till(&format!("--replica default --writable default:/{it}")));
     eight.sh("put /8/gone v");
+    eight.sh("put /8/pass v");
     eight.run(&WAIT);
     office.sh("backup backup");
     eight.sh("put /8/stock 9");
+    eight.sh("touch /8/pass --ttl 1h");
     eight.sh("rm /8/gone");
     wait_for("the other shop's writes", || {
         seven.has("/8/stock") && !seven.has("/8/gone")
@@ -466,7 +468,7 @@ fn other_shops_writes_leave_the_export_when_a_restored_fleet_regains_them() {
     seven.start(&["up"]);
     seven.sh("put /7/a v");
     seven.run(&WAIT);
-    assert_eq!(seven.sh("replicas excluded --others").lines().count(), 2);
+    assert_eq!(seven.sh("replicas excluded --others").lines().count(), 3);
     eight.start(&["up"]);
     wait_for("the fleet to regain them", || {
         seven.sh("replicas excluded --others").is_empty()

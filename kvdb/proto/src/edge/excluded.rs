@@ -26,8 +26,10 @@ pub struct ExcludedWrite {
     pub value: Option<Bytes>,
     /// The value's expiry.
     pub expiry: Option<Expiry>,
-    /// For another node's write, the value that it put or those that it deleted. Empty for the site's own.
+    /// For another node's write, the value that it put or touched, or those that it deleted. Empty for the site's own.
     pub(super) foreign: Vec<Dot>,
+    /// For another node's touch, its generation.
+    pub(super) generation: u64,
 }
 
 impl std::fmt::Debug for ExcludedWrite {
@@ -43,6 +45,7 @@ impl ExcludedWrite {
             value: sibling.and_then(|it| it.value.clone()),
             expiry: sibling.and_then(|it| it.expiry),
             foreign: Vec::new(),
+            generation: 0,
         }
     }
 }
@@ -56,7 +59,10 @@ pub fn encode_excluded(write: &ExcludedWrite) -> Bytes {
         None => writer.null(),
     };
     writer.uint(write.expiry.map_or(0, Expiry::unix_ms));
-    write_dots(&mut writer, &write.foreign);
+    if !write.foreign.is_empty() {
+        writer.uint(write.generation);
+        write_dots(&mut writer, &write.foreign);
+    }
     writer.into_bytes()
 }
 
@@ -70,6 +76,11 @@ pub fn decode_excluded(bytes: Bytes) -> Result<ExcludedWrite, RebaseError> {
         key: Key::from_stored(&reader.bytes("a key", MAX_KEY_BYTES)?)?,
         value: reader.bytes_or_null("a value", MAX_VALUE_BYTES)?,
         expiry: Expiry::at_unix_ms(reader.uint("an expiry")?),
+        generation: if reader.left() > 0 {
+            reader.uint("a generation")?
+        } else {
+            0
+        },
         foreign: read_dots(&mut reader)?,
     })
 }
@@ -176,12 +187,16 @@ impl CopyRecord {
                 key,
                 value,
                 foreign,
+                generation,
                 ..
             } = decode_excluded(bytes)?;
             let row = view.row(&key)?;
             let is_regained = foreign.iter().all(|dot| {
                 let fate = manifests.fate(&key, manifests.original(&key, *dot), &row, &merged);
-                fate == Fate::Gone || (value.is_some() && fate != Fate::Unknown)
+                match fate {
+                    Fate::Alive(dot) => value.is_some() && row.generation(&dot) >= generation,
+                    other => other == Fate::Gone,
+                }
             });
             if is_regained && regained < MAX_REGAINED {
                 update.clear(List::Lost, name.last_chunk::<8>().ok_or("a malformed key")?);

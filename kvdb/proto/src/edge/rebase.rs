@@ -139,29 +139,33 @@ impl<'a, V: View> Rebase<'a, V> {
     ) -> Result<(), RebaseError> {
         let (others, own_keys) = (self.old.others.clone(), self.old.own_keys.take());
         self.compare(&[Prefix::root()].into(), &mut |key, mut found| {
-            let mut report = |sibling, foreign| {
+            let mut report = |sibling, foreign: Option<Vec<Dot>>, generation| {
+                let foreign = foreign.unwrap_or_default();
                 report(ExcludedWrite {
                     foreign,
+                    generation,
                     ..ExcludedWrite::of(key, sibling)
                 })
             };
+            // Deletes and touches leave no dot that names their author.
+            let is_foreign = own_keys.as_ref().is_some_and(|it| !it.contains(&hash(key)));
             found.alive.retain(|it| it.2 == Fate::Unknown);
             if found.alive.is_empty() && !found.removed.is_empty() {
-                let is_own = own_keys.as_ref().is_none_or(|it| it.contains(&hash(key)));
-                report(None, if is_own { Vec::new() } else { found.removed })?;
+                report(None, is_foreign.then_some(found.removed), 0)?;
             }
-            for (_, _, sibling) in found.touched {
-                report(Some(sibling), Vec::new())?;
+            for (dot, touch, sibling) in found.touched {
+                report(
+                    Some(sibling),
+                    is_foreign.then(|| vec![dot]),
+                    touch.generation,
+                )?;
             }
             found
                 .alive
                 .into_iter()
                 .try_for_each(|(sibling, original, _)| {
                     let is_foreign = others.contains(&sibling.dot.replica);
-                    report(
-                        Some(sibling),
-                        Vec::from_iter(is_foreign.then_some(original)),
-                    )
+                    report(Some(sibling), is_foreign.then(|| vec![original]), 0)
                 })
         })
     }
