@@ -161,9 +161,11 @@ impl Clock {
         self.0.is_in_use.swap(false, Relaxed)
     }
 
-    /// The fleet's time and the directory to save it in, unless the node has none or doubts it.
-    pub(crate) fn to_save(&self) -> Option<(Anchor, PathBuf)> {
-        let home = self.0.home.get()?;
-        Some((self.0.time.read().to_save(read())?, home.clone()))
+    /// The fleet's time, whether it is trusted, and the directory to save it in. A member saves no time that it doubts.
+    pub(crate) fn to_save(&self) -> Option<(Anchor, bool, PathBuf)> {
+        let (home, time) = (self.0.home.get()?, self.0.time.read());
+        let trusted = time.to_save(read());
+        let anchor = trusted.or_else(|| time.lower_bound(read()).filter(|_| self.is_edge()))?;
+        Some((anchor, trusted.is_some(), home.clone()))
     }
 }

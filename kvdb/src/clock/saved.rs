@@ -72,9 +72,13 @@ fn decode(text: &str) -> Option<(Anchor, &str)> {
     Some((anchor, field(3).unwrap_or_default()))
 }
 
-/// Overwrites the file within one sector, which is atomic and needs no free space.
-fn save(home: &Path, anchor: &Anchor) -> std::io::Result<()> {
-    let text = format!("{:FILE_BYTES$}", encode(anchor, boot_id().as_deref()));
+/// Overwrites the file within one sector, which is atomic and needs no free space. A doubted time gets no boot id, so that
+/// the next start doubts it too.
+fn save(home: &Path, anchor: &Anchor, is_trusted: bool) -> std::io::Result<()> {
+    let text = format!(
+        "{:FILE_BYTES$}",
+        encode(anchor, boot_id().as_deref().filter(|_| is_trusted))
+    );
     let path = home.join(FILE);
     match std::fs::File::options().write(true).open(&path) {
         Ok(file) if file.metadata()?.len() == text.len() as u64 => {
@@ -124,6 +128,7 @@ pub(super) fn restored_offset(home: &Path) -> Offset {
 /// Saves the time of a member or an edge replica, until it is aborted.
 pub(crate) async fn run(clock: Clock) {
     let (mut last, mut used, mut is_failing) = (None::<(std::time::Instant, Anchor)>, None, false);
+    let mut was_trusted = true;
     loop {
         let began = super::now();
         if clock.take_in_use() {
@@ -134,11 +139,14 @@ pub(crate) async fn run(clock: Clock) {
             true => Duration::ZERO,
             false => IDLE_INTERVAL,
         };
-        let due = clock.to_save().filter(|(anchor, _)| {
-            last.is_none_or(|(at, it)| began >= at + interval || !it.predicts(anchor))
+        let due = clock.to_save().filter(|(anchor, is_trusted, _)| {
+            last.is_none_or(|(at, it)| {
+                began >= at + interval || *is_trusted != was_trusted || !it.predicts(anchor)
+            })
         });
-        if let Some((anchor, home)) = due {
-            let write = move || save(&home, &anchor);
+        if let Some((anchor, is_trusted, home)) = due {
+            was_trusted = is_trusted;
+            let write = move || save(&home, &anchor, is_trusted);
             let error = crate::task::spawn_blocking(write)
                 .await
                 .ok()

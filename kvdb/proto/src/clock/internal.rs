@@ -250,6 +250,15 @@ impl NodeTime {
         (!self.is_doubted && self.latest(now) == time).then_some(time)
     }
 
+    /// The time that has certainly passed on an edge replica that has rebooted offline.
+    pub fn lower_bound(&self, at: Reading) -> Option<Anchor> {
+        let (time, terms) = (
+            self.current(at),
+            self.anchor.filter(|_| self.is_doubted)?.terms,
+        );
+        Some(Anchor { time, at, terms })
+    }
+
     /// What to save; nothing if the time is in doubt, or the system clock's.
     pub fn to_save(&self, at: Reading) -> Option<Anchor> {
         let (time, terms) = (self.trusted(at)?, self.anchor?.terms);
