@@ -200,7 +200,14 @@ impl Driver {
                 let write = move || state::write(&directory, &file).map(|()| file);
                 self.machine.saved(spawn_blocking(write).await??);
             }
-            EdgeAction::Download(database, holder) => self.store.download(database, holder).await,
+            EdgeAction::Download(id, holder) => {
+                if let Some(Ok(database)) = self.copies.get(&id).filter(|_| holder.is_some())
+                    && !self.store.sessions(id).await.is_downloading
+                {
+                    EdgeCopy::new(database).check_space().await?;
+                }
+                self.store.download(id, holder).await;
+            }
             EdgeAction::Switch(record, plan) => {
                 let (id, is_new) = (record.id(), plan.is_some());
                 self.held.remove(&id);

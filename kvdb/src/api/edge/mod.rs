@@ -129,6 +129,26 @@ impl EdgeCopy {
         spawn_blocking(move || self.0.with_view(|view| Ok(read(view)))?).await?
     }
 
+    /// Fails if a rebase would take the disk's reserve, and so stop writes. It stages one more copy, and builds another.
+    pub async fn check_space(&self) -> Result<(), RebaseError> {
+        let (database, node) = (self.0.clone(), self.store().0);
+        let check = move || {
+            let needed = 2 * database
+                .shard()
+                .read(|store| store.stats(&database.id()))?
+                .rows;
+            if super::space::Disks(&node).usable_bytes(database.name())? >= needed {
+                return Ok(());
+            }
+            Err(format!(
+                "the rebase of {} waits for free space of twice the database's size",
+                database.name()
+            )
+            .into())
+        };
+        spawn_blocking(check).await?
+    }
+
     /// Whether the download of a rebase is ready for the switch.
     pub async fn is_built(&self) -> bool {
         let database = self.0.clone();
