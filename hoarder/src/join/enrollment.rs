@@ -108,6 +108,17 @@ impl Enrollment {
             (Some(_), _) => return Err(JoinError::UnknownIdentity),
         };
         let is_new = known.is_none();
+        // Its writes would never reach its fleet.
+        if is_new
+            && matches!(bootstrap, Bootstrap::Found)
+            && kvdb::internal::EdgeStore(node.clone())
+                .records()
+                .await
+                .is_ok_and(|it| !it.is_empty())
+        {
+            let cause = "this directory has an edge replica's data; start it with a new replica invitation, or read it with `kvdb run`".to_owned();
+            return Err(crate::FleetError::Start { cause }.into());
+        }
         let mut roster = match (known, &bootstrap) {
             (Some(roster), Bootstrap::Join(token)) => add_issuer(node, roster, token).await?,
             (Some(roster), _) => roster,

@@ -539,9 +539,12 @@ fn database_outside_a_new_grant_is_revoked_without_the_state_file() {
     });
     other.0.stop();
     till.0.stop();
+    till.start(&["up"]);
     for _ in 0..2 {
         till.0.stop();
         std::fs::remove_file(till.data().join("replica.state")).unwrap();
+        till.spawn(&["up"]);
+        assert!(!till.0.wait_exit().success() && till.0.log().contains("new replica invitation"));
         till.start(&join(&office.sh("invite --replica other --site moved")));
         till.assert_fails(&WAIT, "has excluded writes");
         assert!(!till.output(&["put", "/late", "v"]).status.success());
