@@ -326,6 +326,8 @@ pub struct SyncMachine {
     snapshots: Snapshots,
     /// On an edge replica, the databases whose source is being checked.
     sources: BTreeMap<DatabaseId, SourceWatch>,
+    /// This node has asked a member for standby. That binds it for the stream, even if its role changes.
+    wants_standby: bool,
     comparisons: Comparisons,
     admission: Admission,
     /// The virtual time of the rate limit on returning edge replicas.
@@ -355,6 +357,7 @@ impl SyncMachine {
             reads: BTreeMap::new(),
             snapshots: Snapshots::new(boot),
             sources: BTreeMap::new(),
+            wants_standby: false,
             comparisons: Comparisons::default(),
             admission: Admission::default(),
             replicas_started: Moment::ZERO,

@@ -93,6 +93,7 @@ impl SyncMachine {
             Access::Replica { .. } if self.access.rules.role == LocalRole::Full => OFFERS_STANDBY,
             _ => 0,
         };
+        self.wants_standby |= standby == WANTS_STANDBY;
         let features = READS_FORMAT_2 | standby;
         let peer = Peer {
             features,

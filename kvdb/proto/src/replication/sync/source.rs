@@ -92,7 +92,7 @@ impl SyncMachine {
 
     /// On an edge replica, chooses a source if there is none, and schedules its check.
     pub(super) fn review_source(&mut self, database: DatabaseId) {
-        if self.access.rules.role == super::LocalRole::Full {
+        if !self.wants_standby {
             return;
         }
         if self.is_rebasing(&database) {
@@ -111,7 +111,7 @@ impl SyncMachine {
 
     /// Once all writers are known, new standby sessions recover the entries that were dropped.
     pub(super) fn renew_truncated(&mut self, database: DatabaseId) {
-        if self.access.rules.role != super::LocalRole::Full {
+        if self.wants_standby {
             let all = self.pulls(&database).into_iter();
             let truncated = all.filter(|(_, it)| it.durable.truncated);
             for peer in truncated.map(|(_, it)| it.peer).collect::<Vec<_>>() {
