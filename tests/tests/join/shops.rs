@@ -424,6 +424,8 @@ fn purge_is_pending_until_a_copy_outside_the_grant_is_deleted() {
     let mut office = office();
     let mut till = office.till("--replica default --site shop");
     till.run(&WAIT);
+    // A member records reports at most every 2 s.
+    std::thread::sleep(std::time::Duration::from_secs(5));
     office.0.stop();
     till.sh("put /unsent v");
     till.0.stop();

@@ -67,6 +67,10 @@ PUT keys/{key} | <value> | 200
 PUT keys?key=/a/slow | x... | requests
 PATCH keys/{key}?ttl_ms=3600000 | | 200
 PATCH keys?key=/a/s&ttl_ms=3600000 | | 200
+GET counters/{key} | | 200
+GET counters?key=/n | | 200
+POST counters/{key} | {"add":1} | 200
+POST counters?key=/n | {"add":1} | 200
 POST batch | <batch> | 200
 POST batch | <seen> | 400
 POST write-many | <writes> | 200
