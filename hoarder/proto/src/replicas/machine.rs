@@ -463,7 +463,7 @@ impl EdgeMachine {
         self.dropped.remove(&(name, generation));
     }
 
-    /// Completes an [`EdgeAction::Switch`] that had a plan. Returns the action that follows a failure.
+    /// Completes an [`EdgeAction::Switch`] that had a plan, or fails a download that cannot start. Returns the action that follows a failure.
     pub fn switched(
         &mut self,
         database: DatabaseId,

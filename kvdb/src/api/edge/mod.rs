@@ -11,7 +11,7 @@ mod released;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crdt::{DatabaseId, Env, Source, VersionVector};
+use crdt::{DatabaseId, Env, KeyRange, Order, Projection, Source, VersionVector, View as _};
 use kvdb_proto::internal::{
     CopyRecord, HeldDeletes, RebaseError, Records, Switch, SwitchPlan, Update, prepare_image,
 };
@@ -27,6 +27,8 @@ use crate::task::spawn_blocking;
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a rebase waits for a moment without readers.
 const READERS_TIMEOUT: Duration = Duration::from_secs(60);
+/// The stored size of a sibling, besides its key and value.
+const ROW_BYTES: u64 = 64;
 /// The size at which a delivery to the engine ends.
 const DELIVERY_BYTES: usize = 1 << 20;
 
@@ -131,13 +133,20 @@ impl EdgeCopy {
 
     /// Fails if a rebase would take the disk's reserve, and so stop writes. It stages one more copy, and builds another.
     pub async fn check_space(&self) -> Result<(), RebaseError> {
-        let (database, node) = (self.0.clone(), self.store().0);
-        let check = move || {
-            let needed = 2 * database
-                .shard()
-                .read(|store| store.stats(&database.id()))?
-                .rows;
-            if super::space::Disks(&node).usable_bytes(database.name())? >= needed {
+        let database = self.0.clone();
+        self.view(move |view| {
+            let mut bytes = 0;
+            for found in view.scan(KeyRange::stored(), Order::Ascending, Projection::Keys) {
+                let (key, row) = found?;
+                bytes += key.as_bytes().len() as u64
+                    + row
+                        .siblings()
+                        .iter()
+                        .map(|it| u64::from(it.len) + ROW_BYTES)
+                        .sum::<u64>();
+            }
+            let space = database.node().shards.space_for(database.name())?;
+            if space.free >= space.needed() + 2 * bytes {
                 return Ok(());
             }
             Err(format!(
@@ -145,8 +154,8 @@ impl EdgeCopy {
                 database.name()
             )
             .into())
-        };
-        spawn_blocking(check).await?
+        })
+        .await
     }
 
     /// Whether the download of a rebase is ready for the switch.
