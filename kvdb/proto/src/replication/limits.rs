@@ -241,6 +241,8 @@ pub(crate) const WIDE_PEERS: usize = 2 * MAX_FEEDS_PER_DATABASE;
 pub(crate) const WIDE_ACK_DELAY: Duration = Duration::from_secs(2);
 /// How long a session that has relayed a block keeps the short delays.
 pub(crate) const RELAY_MEMORY: Duration = Duration::from_secs(5);
+/// The time between an edge replica's rounds while it is in sync. Each of its partitions has its own.
+pub(crate) const REPLICA_SYNC_GAP: Duration = Duration::from_secs(3_600);
 /// How long an edge replica's source may make no progress.
 pub(crate) const SOURCE_CHECK: Duration = Duration::from_secs(3);
 /// The rate at which a slow link still counts as working: 32 kbit/s.

@@ -152,7 +152,8 @@ impl SyncMachine {
             self.restart_session(peer, database);
             return;
         }
-        self.set_timer(id, self.now + MAX_SYNC_GAP);
+        let next = self.now + session.idle_gap;
+        self.set_timer(id, next);
         if ours != theirs {
             self.report(Report::Disagreement(peer, database));
             self.disagrees(database, peer, (ours.digest, theirs.digest));

@@ -8,7 +8,7 @@ use super::*;
 use crate::replication::access::Access;
 use crate::replication::limits::{
     FIRST_QUESTION_WAIT, MAX_FEEDS_PER_DATABASE, MAX_FRAME_BYTES, MAX_SESSIONS_PER_SECOND,
-    MAX_STRANGE_DATABASES, MAX_SYNC_CREDIT_BYTES, WIDE_PEERS,
+    MAX_STRANGE_DATABASES, MAX_SYNC_CREDIT_BYTES, REPLICA_SYNC_GAP, WIDE_PEERS,
 };
 use crate::replication::wire::Hello;
 
@@ -400,7 +400,7 @@ impl SyncMachine {
         session.pulls = agrees(WANTS_STANDBY, OFFERS_STANDBY);
         let is_standby = session.pulls || agrees(OFFERS_STANDBY, WANTS_STANDBY);
         if is_standby {
-            session.duty = Duty::Standby;
+            (session.duty, session.idle_gap) = (Duty::Standby, REPLICA_SYNC_GAP);
         }
         if is_standby && !session.pulls {
             // The replica's blocks come through its source.

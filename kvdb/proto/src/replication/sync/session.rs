@@ -9,6 +9,7 @@ use super::credit::ReceiveWindow;
 use super::round::{PeerVector, Round};
 use super::sender::Sender;
 use crate::replication::Moment;
+use crate::replication::limits::MAX_SYNC_GAP;
 use crate::replication::local::Local;
 
 /// What a session carries; see `source`.
@@ -25,6 +26,8 @@ pub(super) struct Session {
     pub(super) duty: Duty,
     /// This node is an edge replica, and the peer a member that waits to be chosen as its source.
     pub(super) pulls: bool,
+    /// The time between rounds while both copies are equal.
+    pub(super) idle_gap: Moment,
     /// The peer's first acknowledgement has arrived.
     pub(super) has_acknowledged: bool,
     pub(super) receiver: ReceiveWindow,
@@ -51,6 +54,7 @@ impl Session {
             database,
             duty: Duty::Exchange,
             pulls: false,
+            idle_gap: MAX_SYNC_GAP,
             has_acknowledged: false,
             receiver: ReceiveWindow::default(),
             sender: Sender::new(credit),
