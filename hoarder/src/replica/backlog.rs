@@ -305,9 +305,7 @@ impl Replica {
                 Authors::Site => record.excluded = 0,
                 Authors::Others => record.lost = 0,
             }
-            if authors == Authors::Site
-                && matches!(record.phase, CopyPhase::Revoked(_) | CopyPhase::Unlisted(_))
-            {
+            if authors == Authors::Site && record.is_revoked() {
                 delete_copy(&store, record).await?;
             } else {
                 store.store(record).await?;

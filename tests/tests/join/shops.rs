@@ -409,7 +409,7 @@ fn copy_that_has_left_the_grant_can_be_freed() {
     till.run(&WAIT);
     office.sh("replicas grant shop --replica other --writable other");
     wait_for("the revocation", || {
-        !till.output(&["rm", "/absent"]).status.success()
+        till.sh("status").contains("databases=other")
     });
     assert!(till.has("/sale"));
     till.sh("replicas excluded --discard 0");

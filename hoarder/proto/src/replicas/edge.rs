@@ -200,6 +200,9 @@ impl Edge {
             .extend(kept.map(|(id, _)| (*id, Scope::default())));
         for (name, generation) in self.follower.databases() {
             let id = DatabaseId::of(name, generation);
+            if records.get(&id).is_some_and(CopyRecord::is_revoked) {
+                continue;
+            }
             limits.own.remove(&id);
             limits
                 .own

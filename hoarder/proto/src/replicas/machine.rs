@@ -210,7 +210,10 @@ impl EdgeMachine {
         for (name, generation) in self.edge.follower().databases() {
             let id = DatabaseId::of(name, generation);
             let sample = seen.samples.get(&id);
-            if !self.edge.is_joining() {
+            // The state file may predate a revocation.
+            let is_readmitted = self.edge.follower().last_contact().is_some()
+                || !records.get(&id).is_some_and(CopyRecord::is_revoked);
+            if !self.edge.is_joining() && is_readmitted {
                 let record = records
                     .entry(id)
                     .or_insert_with(|| CopyRecord::new(name.clone(), generation));

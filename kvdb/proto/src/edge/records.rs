@@ -243,6 +243,11 @@ impl CopyRecord {
         }
     }
 
+    /// Whether the copy is kept outside the grant.
+    pub fn is_revoked(&self) -> bool {
+        matches!(self.phase, CopyPhase::Revoked(_) | CopyPhase::Unlisted(_))
+    }
+
     /// Whether a rebase has discarded a block.
     pub fn has_discarded(&self, dot: Dot) -> bool {
         let mut all = self.discarded.iter();
