@@ -8,7 +8,9 @@ use crdt::{Backoff, DatabaseId, VersionVector};
 
 use super::session::{Duty, Lag, Session};
 use super::{Moment, PeerId, SessionId, SyncMachine};
-use crate::replication::limits::{MAX_SYNC_GAP, SLOWEST_BYTES_PER_SECOND, SOURCE_CHECK};
+use crate::replication::limits::{
+    BLOCKS_FRAME_BYTES, MAX_SYNC_GAP, SLOWEST_BYTES_PER_SECOND, SOURCE_CHECK,
+};
 
 /// Counts what has arrived from a peer.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -120,7 +122,7 @@ impl SyncMachine {
         }
     }
 
-    /// Also returns how long the link may need for what was sent.
+    /// Also returns how long the link may need for the next frames in both directions.
     fn pending(&self, database: &DatabaseId) -> Option<(Pending, Moment)> {
         let ((source, session), local) = (self.source(database)?, self.locals.get(database)?);
         let mut offered = VersionVector::default();
@@ -142,7 +144,15 @@ impl SyncMachine {
         };
         let all = self.sessions.values().filter(|it| it.pulls);
         let in_flight: u64 = all.map(|it| it.sender.window.in_flight()).sum();
-        let time = Moment::from_secs(in_flight / SLOWEST_BYTES_PER_SECOND);
+        // The transport shows nothing of a message until all of it has arrived.
+        let is_sending = matches!(session.lag, Lag::Behind(_))
+            || !local.vv().dominates(&session.durable.entries);
+        let incoming = if is_sending {
+            2 * BLOCKS_FRAME_BYTES as u64
+        } else {
+            0
+        };
+        let time = Moment::from_secs((in_flight + incoming) / SLOWEST_BYTES_PER_SECOND);
         Some((pending, time))
     }
 
