@@ -203,10 +203,12 @@ impl Driver {
             EdgeAction::Download(id, holder) => {
                 if let Some(Ok(database)) = self.copies.get(&id).filter(|_| holder.is_some())
                     && !self.store.sessions(id).await.is_downloading
-                    && let Err(error) = EdgeCopy::new(database).check_space().await
                 {
-                    self.machine.switched(id, false, self.started.elapsed());
-                    return Err(error);
+                    if let Err(error) = EdgeCopy::new(database).check_space().await {
+                        self.machine.switched(id, false, self.started.elapsed());
+                        return Err(error);
+                    }
+                    tracing::warn!(database = %database.name(), "the fleet cannot take this copy's history; rebasing it");
                 }
                 self.store.download(id, holder).await;
             }
