@@ -9,6 +9,7 @@ use multihash::Multihash;
 use sha2::{Digest as _, Sha256};
 use thiserror::Error;
 
+use crate::add_only::AddOnly;
 use crate::clock::Stamp;
 use crate::codec::block as codec;
 use crate::codec::cbor::CborError;
@@ -313,15 +314,25 @@ impl From<Rule> for BlockError {
 #[derive(Clone, PartialEq, Eq)]
 pub struct Block(Arc<Inner>);
 
-#[derive(PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 struct Inner {
     bytes: Bytes,
     hash: BlockHash,
     replica: ReplicaId,
     fields: Draft,
+    add_only: AddOnly,
 }
 
 impl Block {
+    /// See [`crate::add_only::only_adding`].
+    pub(crate) fn set_add_only(&mut self, prefixes: AddOnly) {
+        Arc::make_mut(&mut self.0).add_only = prefixes;
+    }
+
+    pub(crate) fn add_only(&self) -> &AddOnly {
+        &self.0.add_only
+    }
+
     /// Sorts a draft's lists, validates it like a received block, then signs and encodes it.
     ///
     /// # Errors
@@ -342,6 +353,7 @@ impl Block {
             hash,
             replica,
             fields: draft,
+            add_only: AddOnly::default(),
         })))
     }
 
@@ -426,6 +438,7 @@ impl Block {
                 hash,
                 replica: decoded.replica,
                 fields,
+                add_only: AddOnly::default(),
             })),
             decoded.signature,
             decoded.body,

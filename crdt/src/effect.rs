@@ -170,6 +170,15 @@ pub enum WriteRefusal {
         /// The current winner; `None` if the key is absent.
         current: Option<Dot>,
     },
+    /// An edge replica may only create this key, and the write would replace, touch or delete it.
+    #[error(
+        "this replica may only add new keys there, and may not change or delete {key}; nothing was written; use a member, or see `kvdb replicas grant`"
+    )]
+    #[non_exhaustive]
+    AddOnly {
+        /// The key.
+        key: Key,
+    },
     /// Another node committed the request, and its result is in a snapshot that is still being joined. Retry after the join.
     #[error(
         "the request was already committed as {dot}, which this node is still receiving; retry with the same request id"

@@ -247,6 +247,12 @@ impl Group {
             if let Some(verdict) = in_the_way(op, row, mine, now) {
                 return Ok(verdict);
             }
+            if write.add_only.covers(&op.key)
+                && (op.action.value().is_none() || mine.is_some() || !row.siblings().is_empty())
+            {
+                let key = op.key.clone();
+                return Ok(Judged::Refused(WriteRefusal::AddOnly { key }));
+            }
             if overridden {
                 let outcome = match (&op.action, last.get(&op.key)) {
                     (Action::Touch(new), Some(at)) if *at < index => {
@@ -329,13 +335,8 @@ impl Group {
     }
 
     /// Takes a judged write in.
-    pub(crate) fn join(
-        &mut self,
-        plan: Plan,
-        token: Token,
-        request: Option<RequestId>,
-        began: WallTime,
-    ) {
+    pub(crate) fn join(&mut self, plan: Plan, token: Token, write: &Write, began: WallTime) {
+        let request = write.request;
         self.began = self.began.max(began);
         self.has_attempts |= plan.recorded;
         let is_noop = plan
@@ -345,9 +346,9 @@ impl Group {
         // The sizes of overridden ops stay counted: an upper bound is enough.
         self.bytes += plan.bytes;
         if let Some(request) = request.filter(|_| plan.recorded || !is_noop) {
-            let ops = plan.ops.iter().filter(|_| !is_noop);
-            self.answers
-                .insert(request, ops.map(|(_, op, _)| op.key.clone()).collect());
+            let keys = plan.ops.iter().map(|(_, op, _)| &op.key);
+            let named = keys.filter(|key| !is_noop && !write.add_only.covers(key));
+            self.answers.insert(request, named.cloned().collect());
         }
         self.updates.extend(plan.updates);
         let caller = self.callers.len();

@@ -5,6 +5,7 @@
 
 #![deny(missing_docs)]
 
+mod add_only;
 mod backoff;
 pub mod ballots;
 pub mod block;
@@ -42,6 +43,7 @@ mod write;
 /// Internals that kvdb's other crates use. They are no part of the API, and may change in any release.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::add_only::{AddOnly, only_adding};
     pub use crate::buffers::{Buffers, drain, emptied, refill};
     pub use crate::inheritance::{keeps_expiry_of, updates_id};
     pub use crate::records::{PINNED_REQUESTS, refusal_id};

@@ -378,7 +378,7 @@ impl Replica {
                 }
                 Judged::Joins(plan) => {
                     let began = began.unwrap_or_else(|| self.time_of(&write, env.now));
-                    group.join(plan, token, write.request, began);
+                    group.join(plan, token, &write, began);
                 }
                 Judged::Refused(reason) => {
                     if let (WriteRefusal::Condition { .. }, Some((id, began))) = (&reason, refusal)
@@ -416,14 +416,18 @@ impl Replica {
             return Ok(None);
         };
         if self.covers(&record.dot) {
-            // A request without ops found nothing to delete, unless a rebase has left them out.
-            let has_written = !record.ops.is_empty() || {
+            // A request without ops found nothing to delete, unless it only added keys or a rebase has left them out.
+            let is_added = |op: &WriteOp| write.add_only.covers(&op.key);
+            let has_written = !record.ops.is_empty() || write.ops.iter().any(is_added) || {
                 self.reissues.load(view)?;
                 self.reissues.is_reissue(record.dot)
             };
-            let is_applied = |op: &WriteOp| self.reissues.manifests.speaks_for(record.dot, &op.key);
-            if record.ops.is_empty() && !write.ops.iter().all(is_applied) {
-                return Ok(None);
+            for op in write.ops.iter().filter(|_| record.ops.is_empty()) {
+                if !self.reissues.manifests.speaks_for(record.dot, &op.key)
+                    && (!is_added(op) || view.row(&op.key)?.siblings().is_empty())
+                {
+                    return Ok(None);
+                }
             }
             return Ok(Some(repeated(
                 token,
@@ -786,7 +790,13 @@ impl Replica {
             return Ok(false);
         }
         self.leave_copied_writer(&block);
-        if let Some(missing) = self.missing(&block) {
+        let (missing, add_only) = (self.missing(&block), block.add_only());
+        // If it waited here, it would keep a member's block with the same dot from waiting.
+        if !add_only.is_empty() && (missing.is_some() || add_only.collides(&block, view, turn)?) {
+            turn.effect(Effect::Dropped { dot, source });
+            return Ok(false);
+        }
+        if let Some(missing) = missing {
             let held = self.pending.hold(block, source, missing, self.now);
             turn.effect(if held {
                 Effect::Held {

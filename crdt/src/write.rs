@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use crate::add_only::AddOnly;
 use crate::limits::{MAX_BLOCK_OPS, MAX_OP_SUPERSEDED, MAX_UINT, MAX_VALUE_BYTES};
 use crate::{
     Change, Condition, Dot, Expiry, Key, LocalOp, LocalWrite, RequestId, Row, Terms, Token,
@@ -17,6 +18,8 @@ pub struct Write {
     pub ops: Vec<WriteOp>,
     /// The role in which the node commits it.
     pub origin: Origin,
+    /// The add-only prefixes of an edge replica's grant.
+    pub add_only: AddOnly,
 }
 
 /// The role in which a node commits a write.
@@ -223,7 +226,7 @@ impl Write {
         let mut write = Self {
             request,
             ops: Vec::with_capacity(ops.len()),
-            origin: Origin::Local,
+            ..Self::default()
         };
         for op in ops {
             write.push(op.into());

@@ -201,6 +201,7 @@ fn update(node: &mut Node, number: u8) {
     let writes = vec![(
         Token(1),
         Write {
+            add_only: crdt::internal::AddOnly::default(),
             ops,
             ..Write::default()
         },

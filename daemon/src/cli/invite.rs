@@ -20,6 +20,7 @@ Examples:
   kvdb invite --uses 5 --ttl 1d
   kvdb invite --replica inventory --read-only
   kvdb invite --replica prices,sales --writable sales:/shops/7 --site shop-7 --uses 3
+  kvdb invite --replica sales-7 --add-only sales-7:/receipts --writable sales-7:/stock
   kvdb invite list";
 
 #[derive(Args)]
@@ -48,6 +49,15 @@ pub(super) struct InviteArgs {
         conflicts_with = "read_only"
     )]
     writable: Option<Vec<String>>,
+    /// Let the replica create keys here, but neither change nor delete them; other writes then need --writable
+    #[arg(
+        long,
+        value_name = "DB[:/PREFIX],...",
+        value_delimiter = ',',
+        requires = "replica",
+        conflicts_with = "read_only"
+    )]
+    add_only: Option<Vec<String>>,
     /// Admit replicas that share one grant and sync with each other; an existing site needs no other options
     #[arg(long, value_name = "NAME")]
     site: Option<String>,
@@ -94,6 +104,7 @@ fn create(args: InviteArgs) -> Result<(), Failure> {
     let request = InviteRequest {
         site: args.site,
         writable: args.writable,
+        add_only: args.add_only,
         addresses: args.address,
         read_only: args.read_only,
         replica: args.replica,

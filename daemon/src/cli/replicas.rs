@@ -58,13 +58,16 @@ struct GrantArgs {
     /// The site, or the name or peer id of a replica that has none
     name: String,
     /// The databases to read [default: unchanged]
-    #[arg(long, value_name = "DB,...", value_delimiter = ',', required_unless_present_any = ["writable", "read_only"])]
+    #[arg(long, value_name = "DB,...", value_delimiter = ',', required_unless_present_any = ["writable", "add_only", "read_only"])]
     replica: Option<Vec<String>>,
-    /// Where to accept writes [default: unchanged]
+    /// Where to accept writes. This and --add-only together replace the write rights [default: unchanged]
     #[arg(long, value_name = "DB[:/PREFIX],...", value_delimiter = ',')]
     writable: Option<Vec<String>>,
+    /// Where to accept only new keys
+    #[arg(long, value_name = "DB[:/PREFIX],...", value_delimiter = ',')]
+    add_only: Option<Vec<String>>,
     /// Accept no writes
-    #[arg(long, conflicts_with = "writable")]
+    #[arg(long, conflicts_with_all = ["writable", "add_only"])]
     read_only: bool,
     #[command(flatten)]
     server: ServerArgs,
@@ -103,6 +106,7 @@ pub(super) fn post<T: DeserializeOwned>(
 
 fn grant(args: &GrantArgs) -> Result<(), Failure> {
     let request = GrantRequest {
+        add_only: args.add_only.clone(),
         databases: args.replica.clone(),
         writable: args.writable.clone().or(args.read_only.then(Vec::new)),
     };
@@ -110,12 +114,19 @@ fn grant(args: &GrantArgs) -> Result<(), Failure> {
     print(describe(&post(&args.server, &path, &request)?))
 }
 
+/// Where a replica may write, if anywhere.
+fn write_rights(writable: &[String], add_only: &[String]) -> Option<String> {
+    let add_only = add_only.iter().map(|it| format!("{it} (add-only)"));
+    let all: Vec<_> = writable.iter().cloned().chain(add_only).collect();
+    (!all.is_empty()).then(|| all.join(","))
+}
+
 fn describe(grant: &Granted) -> String {
     let subject = or(
         grant.site.as_ref().map(|it| format!("site {it}")),
         "replica",
     );
-    let writable = (!grant.writable.is_empty()).then(|| escape(&grant.writable.join(",")));
+    let writable = write_rights(&grant.writable, &grant.add_only).map(|it| escape(&it));
     format!(
         "{subject} reads {} and writes {}",
         grant.databases.join(","),
@@ -217,7 +228,7 @@ fn list(args: &ShowArgs) -> Result<(), Failure> {
     let mut replicas: Vec<_> = all.replicas.iter().collect();
     replicas.sort_by_key(|it| (&it.site, &it.name));
     for it in replicas {
-        let writable = (!it.writable.is_empty()).then(|| it.writable.join(","));
+        let writable = write_rights(&it.writable, &it.add_only);
         table.row([
             it.name.as_ref().unwrap_or(&it.peer_id),
             &or(it.site.as_ref(), "-"),

@@ -192,6 +192,7 @@ impl From<WriteRefusal> for Problem {
             WriteRefusal::BatchTooLarge { .. } => {
                 Self::new(Code::BatchTooLarge, detail).with_limit(limits::MAX_BLOCK_BYTES)
             }
+            WriteRefusal::AddOnly { .. } => super::edge::refused(detail),
             WriteRefusal::Arriving { .. } => Self::new(Code::RequestArriving, detail),
             _ => Self::bad_request(detail),
         }

@@ -7,7 +7,7 @@ use hoarder::{MemberNames, ReplicaGrant};
 use kvdb_client::api;
 
 use super::errors::in_registry;
-use super::replicas::{parse_databases, parse_writable};
+use super::replicas::{parse_databases, parse_prefixes};
 use super::{Caller, strings};
 use crate::config::Scope;
 use crate::problem::{Code, Problem};
@@ -55,14 +55,17 @@ fn options(request: &api::internal::InviteRequest) -> Result<InviteOptions, Prob
         let invalid = |error| Problem::bad_request(format!("invalid site {site:?}: {error}"));
         options.site = Some(site.parse().map_err(invalid)?);
     }
+    let is_limited = request.writable.is_some() || request.add_only.is_some();
     if let Some(names) = &request.replica {
-        let (databases, writable) = (parse_databases(names)?, request.writable.as_deref());
-        options.writable = parse_writable(writable.unwrap_or_default(), &databases)?;
+        let databases = parse_databases(names)?;
+        options.writable = parse_prefixes(("writable", request.writable.as_ref()), &databases)?;
+        options.add_only = parse_prefixes(("add-only", request.add_only.as_ref()), &databases)?;
+        let has_prefixes = !(options.writable.is_empty() && options.add_only.is_empty());
         options.replica = Some(ReplicaGrant {
             databases,
-            read_only: request.read_only || writable == Some(&[]),
+            read_only: request.read_only || (is_limited && !has_prefixes),
         });
-    } else if request.read_only || request.writable.is_some() {
+    } else if request.read_only || is_limited {
         let detail = "only replicas can be read-only or have writable prefixes; list their databases in `replica`";
         return Err(Problem::bad_request(detail));
     }

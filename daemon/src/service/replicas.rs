@@ -25,12 +25,13 @@ pub(super) fn parse_databases(names: &[String]) -> Result<BTreeSet<DatabaseName>
         .collect()
 }
 
-pub(super) fn parse_writable(
-    entries: &[String],
+/// Parses the entries of a request's field.
+pub(super) fn parse_prefixes(
+    (field, entries): (&str, Option<&Vec<String>>),
     databases: &BTreeSet<DatabaseName>,
 ) -> Result<Writable, Problem> {
     let parse = |entry: &String| {
-        let invalid = |cause: &str| Problem::bad_request(format!("writable {entry:?}: {cause}"));
+        let invalid = |cause: &str| Problem::bad_request(format!("{field} {entry:?}: {cause}"));
         let (name, text) = entry.split_once(':').unwrap_or((entry, "/"));
         let name = databases.iter().find(|it| it.as_str() == name);
         let name = name.ok_or_else(|| {
@@ -45,7 +46,7 @@ pub(super) fn parse_writable(
         }
         Ok((name.clone(), prefix))
     };
-    entries.iter().map(parse).collect()
+    entries.into_iter().flatten().map(parse).collect()
 }
 
 /// Where a grant permits writes, also if it names no prefixes.
@@ -63,6 +64,7 @@ pub(super) fn describe(grant: &Grant) -> Granted {
         prefix => format!("{name}:{prefix}"),
     };
     Granted {
+        add_only: grant.add_only.iter().cloned().map(entry).collect(),
         databases: strings(&grant.base.databases),
         site: grant.site.as_ref().map(|it| it.as_str().to_owned()),
         writable: writable(grant).into_iter().map(entry).collect(),
@@ -82,12 +84,14 @@ async fn all(service: &Service) -> Result<Vec<EdgeReplica>, Problem> {
     let connected: BTreeSet<_> = service.node.peers().iter().map(|it| it.peer).collect();
     let replica = |(peer, grant, last): (PeerId, Grant, LastSync)| {
         let Granted {
+            add_only,
             databases,
             site,
             writable,
         } = describe(&grant);
         let last_sync_ms = (last.synced_ms > 0).then_some(last.synced_ms);
         EdgeReplica {
+            add_only,
             connected: connected.contains(&peer),
             databases,
             excluded_writes: last.excluded,
@@ -211,15 +215,17 @@ pub(crate) async fn grant(
     grant.writable = writable(&grant);
     if let Some(names) = &request.databases {
         grant.base.databases = parse_databases(names)?;
-        grant
-            .writable
-            .retain(|(name, _)| grant.base.databases.contains(name));
+        for prefixes in [&mut grant.writable, &mut grant.add_only] {
+            prefixes.retain(|(name, _)| grant.base.databases.contains(name));
+        }
     }
-    if let Some(entries) = &request.writable {
-        grant.writable = parse_writable(entries, &grant.base.databases)?;
+    if request.writable.is_some() || request.add_only.is_some() {
+        let databases = &grant.base.databases;
+        grant.writable = parse_prefixes(("writable", request.writable.as_ref()), databases)?;
+        grant.add_only = parse_prefixes(("add-only", request.add_only.as_ref()), databases)?;
     }
-    grant.base.read_only = grant.writable.is_empty();
-    if grant.base.databases.iter().all(|it| grant.is_whole(it)) {
+    grant.base.read_only = grant.writable.is_empty() && grant.add_only.is_empty();
+    if grant.add_only.is_empty() && grant.base.databases.iter().all(|it| grant.is_whole(it)) {
         // The form that older members and replicas understand.
         grant.writable.clear();
     }

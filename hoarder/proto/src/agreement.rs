@@ -151,6 +151,7 @@ impl Task {
                     match decode(*call, payload) {
                         Ok(ops) => {
                             let write = Write {
+                                add_only: crdt::internal::AddOnly::default(),
                                 request: Some(*request),
                                 ops,
                                 origin: Origin::Proposal(self.began.unwrap_or(env.now)),

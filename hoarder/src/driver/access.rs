@@ -109,6 +109,7 @@ async fn serve(node: &Node, events: &mpsc::Sender<Event>) {
             Some(
                 ask(&events, peer, Request::decode(&poll).ok()?, true)
                     .await?
+                    .without_add_only()
                     .encode(),
             )
         });

@@ -197,6 +197,7 @@ pub(super) async fn commit(
         match decode_write(payload) {
             Ok(ops) => {
                 let batch = batch_of(Write {
+                    add_only: crdt::internal::AddOnly::default(),
                     request: Some(request),
                     ops,
                     origin: began.map_or(Origin::Local, Origin::Attempt),

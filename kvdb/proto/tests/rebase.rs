@@ -3,6 +3,9 @@
 
 #![cfg(test)]
 
+#[path = "rebase/add_only.rs"]
+mod add_only;
+
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,14 +37,12 @@ fn site() -> BTreeSet<[u8; 32]> {
     (HOLDERS..5).map(|it| [it; 32]).collect()
 }
 
+/// A prefix that starts with `+` is add-only.
 fn scope(prefixes: &str) -> Scope {
-    Scope::new(
-        b"shop",
-        prefixes
-            .split(' ')
-            .map(|it| Prefix::parse(it).unwrap())
-            .collect(),
-    )
+    let (all, parse) = (prefixes.split(' '), |it| Prefix::parse(it).unwrap());
+    let writable = all.clone().filter(|it| !it.starts_with('+'));
+    let add_only = all.filter_map(|it| it.strip_prefix('+'));
+    Scope::new(b"shop", writable.map(parse).collect()).adding(add_only.map(parse).collect())
 }
 
 #[expect(clippy::unnecessary_wraps, reason = "every caller needs an option")]
@@ -154,6 +155,7 @@ impl Node {
                 request,
                 ops,
                 origin: Origin::Edge,
+                ..Write::default()
             },
         )];
         let ((), effects) =

@@ -100,8 +100,10 @@ impl Database {
                 .ok_or(WriteError::TimeUnknown)?;
         }
         self.await_switch().await;
+        let add_only = self.scope().unwrap_or_default().add_only;
         batches.iter_mut().try_for_each(|batch| {
             batch.write.origin = Origin::Edge;
+            batch.write.add_only = add_only.clone();
             if let Some(id) = &mut batch.write.request {
                 *id = self.recorded_request(*id, &batch.write.ops)?;
             }

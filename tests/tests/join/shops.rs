@@ -607,3 +607,48 @@ fn retry_at_another_till_counts_once_under_another_grant() {
         assert_eq!(office.sh("siblings /7/kept").lines().count(), 1);
     }
 }
+
+#[test]
+fn add_only_till_creates_receipts_but_cannot_change_them() {
+    let mut office = office();
+    let overlap = "--writable default --add-only default:/r";
+    office.refuses(&format!("invite --replica default {overlap}"), "overlaps");
+    let mut till =
+        office.till("--replica default --add-only default:/r --writable default:/s --site shop");
+    office.refuses(&format!("replicas grant shop {overlap}"), "overlaps");
+    assert!(office.sh("replicas --json").contains(r#""add_only""#));
+    let first = till.attempt("/r/1", 1);
+    assert_eq!(till.attempt("/r/1", 1)["dot"], first["dot"]);
+    for line in ["put /r/1 w", "rm /r/1", "touch /r/1 --ttl 1s"] {
+        till.refuses(line, "may only add new keys");
+    }
+    for line in ["rm -r /r", "purge /r/1", "put /price 1"] {
+        till.refuses(line, r#""/r" (new keys only)"#);
+    }
+    till.sh("put /s/tea 1");
+    till.sh("rm /s/tea");
+    // A refused block would arrive under another dot.
+    till.sh(&format!(
+        "wait --wait 1m {}",
+        first["dot"].as_str().unwrap()
+    ));
+    till.run(&WAIT);
+
+    // The till does not know of this key, so only the member can protect it.
+    till.0.kill();
+    office.sh("put /r/2 office");
+    office.0.stop();
+    till.start(&["up"]);
+    till.sh("put /r/2 till");
+    till.sh("put /r/3 later");
+    office.start(&["up"]);
+    till.assert_fails(&WAIT, "has excluded writes");
+    assert_eq!(
+        till.sh("replicas excluded"),
+        r#"{"put":"/r/2","value":"till"}"#
+    );
+    till.sh("replicas excluded --discard 1");
+    till.run(&WAIT);
+    assert_eq!(office.keys(), ["/price", "/r/1", "/r/2", "/r/3"]);
+    assert_eq!(office.sh("get /r/2"), "office");
+}

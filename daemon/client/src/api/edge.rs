@@ -13,6 +13,10 @@ use super::internal::BatchOp;
 pub struct InviteRequest {
     /// Where joiners reach this member, as `host`, `host:port` or multiaddrs. Defaults to its own addresses.
     pub addresses: Vec<String>,
+    /// The replicas may create keys here, but neither change nor delete them. The entries are those of `writable`, and must not
+    /// overlap them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub add_only: Option<Vec<String>>,
     /// The replicas cannot write.
     pub read_only: bool,
     /// Admit edge replicas of these databases instead of members.
@@ -29,11 +33,14 @@ pub struct InviteRequest {
     pub writable: Option<Vec<String>>,
 }
 
-/// A change of a grant. An omitted field keeps its value.
+/// A change of a grant. `writable` and `add_only` together replace its write rights; without either, those stay.
 #[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct GrantRequest {
-    /// The databases to read. Added ones are writable only if `writable` says so.
+    /// Where the replica may only create keys, as `DATABASE` or `DATABASE:/PREFIX`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub add_only: Option<Vec<String>>,
+    /// The databases to read; unchanged if omitted. Added ones are writable only if `writable` says so.
     pub databases: Option<Vec<String>>,
     /// Each entry is `DATABASE` or `DATABASE:/PREFIX`. An empty list forbids writes.
     pub writable: Option<Vec<String>>,
@@ -42,6 +49,8 @@ pub struct GrantRequest {
 /// A grant as it is now.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct Granted {
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub add_only: Vec<String>,
     pub databases: Vec<String>,
     /// The site whose replicas all have it.
     pub site: Option<String>,
@@ -57,6 +66,9 @@ pub struct EdgeReplicas {
 /// An edge replica, as a member sees it.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct EdgeReplica {
+    /// Where it may only create keys, as `DATABASE` or `DATABASE:/PREFIX`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub add_only: Vec<String>,
     /// Whether it is connected to this member. A replica needs only the holders of its databases.
     pub connected: bool,
     pub databases: Vec<String>,

@@ -22,7 +22,7 @@ pub(super) fn all() -> Vec<Route> {
 #[utoipa::path(post, path = "/v1/fleet/invitations", request_body = Option<api::internal::InviteRequest>,
     responses((status = 200, body = api::Invited)))]
 async fn invite(call: Call) -> Reply<api::Invited> {
-    let shape = r#"{"ttl_ms": …, "uses": …, "replica": […], "writable": […], "read_only": …, "site": …, "addresses": […]}, or empty"#;
+    let shape = r#"{"ttl_ms": …, "uses": …, "replica": […], "writable": […], "add_only": […], "read_only": …, "site": …, "addresses": […]}, or empty"#;
     let request = call.optional_json(shape).await?.unwrap_or_default();
     invitations::create(&call.caller, request).await.map(Json)
 }

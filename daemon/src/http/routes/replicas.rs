@@ -62,7 +62,9 @@ async fn remove_replica(call: Call) -> Reply<api::ReplicaRemoved> {
     responses((status = 200, body = Granted)))]
 async fn grant_replica(call: Call) -> Reply<Granted> {
     let peer = call.path("{peer}")?.unwrap_or_default();
-    let request = call.json(r#"{"databases": […], "writable": […]}"#).await?;
+    let request = call
+        .json(r#"{"databases": […], "writable": […], "add_only": […]}"#)
+        .await?;
     replicas::grant(&call.caller, &peer, request)
         .await
         .map(Json)

@@ -60,8 +60,10 @@ pub struct InviteOptions {
     pub replica: Option<ReplicaGrant>,
     /// Where joiners reach the issuer; if empty, its dialable addresses.
     pub addresses: Vec<Multiaddr>,
-    /// If not empty, the replicas may write only below these prefixes.
+    /// Unless this and `add_only` are empty, the replicas may change keys only below these prefixes.
     pub writable: BTreeSet<(DatabaseName, Prefix)>,
+    /// The replicas may create keys below these prefixes, but neither change nor delete them. They must not overlap `writable`.
+    pub add_only: BTreeSet<(DatabaseName, Prefix)>,
     /// Admit replicas to this site, where they share one grant and sync with each other. An existing site needs no other options.
     pub site: Option<MemberName>,
 }
@@ -74,6 +76,7 @@ impl Default for InviteOptions {
             replica: None,
             addresses: Vec::new(),
             writable: BTreeSet::new(),
+            add_only: BTreeSet::new(),
             site: None,
         }
     }
@@ -112,6 +115,8 @@ pub struct Invitation {
     pub state: InvitationState,
     /// As in [`InviteOptions`].
     pub writable: BTreeSet<(DatabaseName, Prefix)>,
+    /// As in [`InviteOptions`].
+    pub add_only: BTreeSet<(DatabaseName, Prefix)>,
     /// As in [`InviteOptions`].
     pub site: Option<MemberName>,
 }

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use crdt::internal::encloses;
 use crdt::internal::partition::base_name;
 use crdt::{DatabaseName, Key, Prefix};
 use kvdb_proto::PeerId;
@@ -23,8 +24,10 @@ use crate::wire::codec::{
 pub struct Grant {
     /// The databases.
     pub base: ReplicaGrant,
-    /// If not empty, the replica writes only below these prefixes.
+    /// Unless this and `add_only` are empty, the replica changes keys only below these prefixes.
     pub writable: BTreeSet<(DatabaseName, Prefix)>,
+    /// The replica may create keys below these prefixes.
+    pub add_only: BTreeSet<(DatabaseName, Prefix)>,
     /// The site whose replicas share the grant.
     pub site: Option<MemberName>,
 }
@@ -35,7 +38,7 @@ pub struct Grant {
 pub enum GrantError {
     /// The writable prefixes do not fit the rest of the grant.
     #[error(
-        "a grant can have up to {MAX_WRITABLE_PREFIXES} writable prefixes, each in one of its databases, and none if it is read-only"
+        "a grant can have up to {MAX_WRITABLE_PREFIXES} writable and add-only prefixes, each in one of its databases, and none if it is read-only"
     )]
     Writable,
     /// A member would not enforce the grant.
@@ -43,6 +46,14 @@ pub enum GrantError {
         "writable prefixes and sites need every member to be newer than 0.3.0; upgrade the others"
     )]
     NotUpgraded,
+    /// A key would be both writable and add-only.
+    #[error(
+        "an add-only prefix overlaps a writable one; name them side by side, as in --add-only sales:/receipts --writable sales:/stock"
+    )]
+    Overlap,
+    /// A member would not enforce the add-only prefixes.
+    #[error("add-only prefixes need every member to be newer than 0.4.0; upgrade the others")]
+    AddOnlyNotUpgraded,
     /// The site exists with another grant.
     #[error(
         "the site has a different grant; give only --site, or change the grant with `kvdb replicas grant`"
@@ -58,6 +69,7 @@ impl From<ReplicaGrant> for Grant {
         Self {
             base,
             writable: BTreeSet::new(),
+            add_only: BTreeSet::new(),
             site: None,
         }
     }
@@ -67,7 +79,7 @@ impl Grant {
     /// Whether all of a granted database is writable.
     pub fn is_whole(&self, database: &DatabaseName) -> bool {
         !self.base.read_only
-            && (self.writable.is_empty()
+            && (self.writable.is_empty() && self.add_only.is_empty()
                 || self
                     .writable
                     .contains(&(base_name(database), Prefix::root())))
@@ -76,9 +88,10 @@ impl Grant {
     /// The limit on a replica's writes to a database; `None` if there is none.
     pub fn scope(&self, replica: &PeerId, database: &DatabaseName) -> Option<Scope> {
         let database = &base_name(database);
-        let prefixes = self.writable.iter().filter(|(name, _)| name == database);
-        let prefixes = prefixes.map(|(_, it)| it.clone());
-        (!self.is_whole(database)).then(|| self.scope_of(replica, prefixes.collect()))
+        (!self.is_whole(database)).then(|| {
+            self.scope_of(replica, prefixes_in(&self.writable, database))
+                .adding(prefixes_in(&self.add_only, database))
+        })
     }
 
     pub(crate) fn scope_of(&self, replica: &PeerId, prefixes: BTreeSet<Prefix>) -> Scope {
@@ -93,38 +106,64 @@ impl Grant {
 
     /// Whether release 0.3.0 can express it.
     pub(crate) fn is_plain(&self) -> bool {
-        self.writable.is_empty() && self.site.is_none()
+        self.writable.is_empty() && self.add_only.is_empty() && self.site.is_none()
     }
 
-    pub(crate) fn has_valid_prefixes(&self) -> bool {
+    pub(crate) fn check_prefixes(&self) -> Result<(), GrantError> {
         let fits = |(name, _): &(_, _)| !self.base.read_only && self.base.databases.contains(name);
-        self.writable.len() <= MAX_WRITABLE_PREFIXES && self.writable.iter().all(fits)
+        let all = || self.writable.iter().chain(&self.add_only);
+        if all().count() > MAX_WRITABLE_PREFIXES || !all().all(fits) {
+            return Err(GrantError::Writable);
+        }
+        let contains = |outer: &Prefixes, inner: &Prefixes| {
+            let mut inner = inner.iter();
+            inner.any(|(name, it)| encloses(&prefixes_in(outer, name), it))
+        };
+        if contains(&self.writable, &self.add_only) || contains(&self.add_only, &self.writable) {
+            return Err(GrantError::Overlap);
+        }
+        Ok(())
     }
 
     pub(crate) fn encode(&self) -> Bytes {
         let rest = (!self.is_plain()).then(|| (self.writable.clone(), self.site.clone()));
-        Stored(self.base.clone(), rest).to_bytes(0)
+        let add_only = (!self.add_only.is_empty()).then(|| self.add_only.clone());
+        Stored(self.base.clone(), rest.map(|it| (it, add_only))).to_bytes(0)
     }
 
     pub(crate) fn decode(bytes: &Bytes) -> Result<Self, WireError> {
         let Stored(base, rest) = Stored::from_bytes(bytes.clone())?;
         let mut grant = Self::from(base);
-        (grant.writable, grant.site) = rest.unwrap_or_default();
-        let is_valid = grant.base.is_valid() && grant.has_valid_prefixes();
+        let add_only;
+        ((grant.writable, grant.site), add_only) = rest.unwrap_or_default();
+        grant.add_only = add_only.unwrap_or_default();
+        let is_valid = grant.base.is_valid() && grant.check_prefixes().is_ok();
         Ok(is_valid.then_some(grant).ok_or(invalid("a grant"))?)
     }
 }
 
 type Prefixes = BTreeSet<(DatabaseName, Prefix)>;
 
-/// A plain grant has the encoding of release 0.3.0.
-struct Stored(ReplicaGrant, Option<(Prefixes, Option<MemberName>)>);
+fn prefixes_in<T: FromIterator<Prefix>>(all: &Prefixes, database: &DatabaseName) -> T {
+    let named = all.iter().filter(|(name, _)| name == database);
+    named.map(|(_, it)| it.clone()).collect()
+}
+
+/// The writable prefixes and the site.
+type Limits = (Prefixes, Option<MemberName>);
+
+/// A grant has the encoding of the earliest release that can express it.
+struct Stored(ReplicaGrant, Option<(Limits, Option<Prefixes>)>);
 
 messages! { Stored:
     1 (Self(base, None)) [base]
-    1 (Self(base, Some((writable, site)))) [
+    1 (Self(base, Some(((writable, site), None)))) [
         base, writable: Set("prefixes", MAX_WRITABLE_PREFIXES, Nested("a prefix", ("a database", Standard))),
         site
+    ]
+    1 (Self(base, Some(((writable, site), Some(add_only))))) [
+        base, writable: Set("prefixes", MAX_WRITABLE_PREFIXES, Nested("a prefix", ("a database", Standard))),
+        site, add_only: Set("prefixes", MAX_WRITABLE_PREFIXES, Nested("a prefix", ("a database", Standard)))
     ]
 }
 

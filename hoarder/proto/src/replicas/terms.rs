@@ -104,6 +104,21 @@ pub struct Response {
     pub terms: Option<Terms>,
 }
 
+impl Response {
+    /// For a replica of release 0.4.0, which cannot decode add-only prefixes and so may not write there.
+    #[must_use]
+    pub fn without_add_only(mut self) -> Self {
+        if let (Standing::Replica(assignment), Some(Terms { grant, .. })) =
+            (&mut self.standing, &mut self.terms)
+            && !std::mem::take(&mut grant.add_only).is_empty()
+        {
+            grant.base.read_only = grant.writable.is_empty();
+            assignment.read_only = grant.base.read_only;
+        }
+        self
+    }
+}
+
 impl Request {
     /// The message's bytes.
     pub fn encode(&self) -> Bytes {

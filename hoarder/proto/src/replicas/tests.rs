@@ -99,8 +99,24 @@ fn encodings_round_trip_and_reject_truncation_and_corruption() {
     assert!(Standing::decode_file(&file).is_err());
 }
 
+#[test]
+fn released_replica_may_not_write_below_add_only_prefixes() {
+    let mut new = response(1, 4);
+    let grant = &mut new.terms.as_mut().unwrap().grant;
+    grant
+        .add_only
+        .insert((name(), crdt::Prefix::parse("/b").unwrap()));
+    assert_eq!(Response::decode(&new.encode()).as_ref(), Ok(&new));
+    assert_eq!(new.clone().without_add_only(), response(1, 4));
+    new.terms.as_mut().unwrap().grant.writable.clear();
+    let released = new.without_add_only();
+    assert!(matches!(released.standing, Standing::Replica(it) if it.read_only));
+    assert!(!released.terms.unwrap().grant.is_whole(&name()));
+}
+
 fn response(version: u64, site: u8) -> Response {
     let grant = Grant {
+        add_only: [].into(),
         writable: [(name(), crdt::Prefix::parse("/a").unwrap())].into(),
         site: "shop".parse().ok(),
         base: ReplicaGrant {

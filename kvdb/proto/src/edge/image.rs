@@ -23,6 +23,8 @@ use super::unsent::block;
 const HEADER: u8 = 0;
 const ROW: u8 = 1;
 const REQUEST: u8 = 2;
+/// The key of the grant's add-only prefixes, which follow the header.
+const ADD_ONLY: [u8; 2] = [HEADER, 1];
 /// The part of a snapshot that has the rows.
 const ROWS_PART: u64 = 3;
 
@@ -53,12 +55,7 @@ impl Header {
             Some(keys) => writer.bytes(&keys.iter().flatten().copied().collect::<Vec<_>>()),
             None => writer.uint(0),
         };
-        writer
-            .bytes(&self.scope.tag)
-            .array(self.scope.prefixes.len());
-        for prefix in &self.scope.prefixes {
-            writer.text(prefix.as_str());
-        }
+        write_prefixes(writer.bytes(&self.scope.tag), self.scope.prefixes.iter());
         for (id, seq) in self.merged.iter() {
             let flags =
                 u64::from(self.writers.contains(&id)) | u64::from(self.others.contains(&id)) << 1;
@@ -83,6 +80,7 @@ impl Header {
             database,
             scope: Scope {
                 tag: reader.bytes_of("a tag")?,
+                prefixes: read_prefixes(&mut reader)?,
                 ..Scope::default()
             },
             merged: VersionVector::default(),
@@ -90,11 +88,6 @@ impl Header {
             others: BTreeSet::new(),
             own_keys,
         };
-        for _ in 0..reader.array("prefixes", reader.left())? {
-            let text = reader.text("a prefix", MAX_KEY_BYTES)?;
-            let prefix = Prefix::parse(str::from_utf8(&text)?)?;
-            header.scope.prefixes.insert(prefix);
-        }
         while reader.left() > 0 {
             let (Dot { replica, seq }, flags) = (read_dot(&mut reader)?, reader.uint("flags")?);
             header.merged.raise(replica, seq);
@@ -103,6 +96,23 @@ impl Header {
         }
         Ok((header, number))
     }
+}
+
+fn write_prefixes<'a>(writer: &mut Writer, prefixes: impl Iterator<Item = &'a Prefix>) {
+    let prefixes: Vec<_> = prefixes.collect();
+    writer.array(prefixes.len());
+    for prefix in prefixes {
+        writer.text(prefix.as_str());
+    }
+}
+
+fn read_prefixes<T: FromIterator<Prefix>>(reader: &mut Reader) -> Result<T, RebaseError> {
+    let count = reader.array("prefixes", reader.left())?;
+    let read = |_| {
+        let text = reader.text("a prefix", MAX_KEY_BYTES)?;
+        Ok(Prefix::parse(str::from_utf8(&text)?)?)
+    };
+    (0..count).map(read).collect()
 }
 
 /// A request that an unsent block has applied.
@@ -332,6 +342,9 @@ impl ImagePlan {
             )?,
             merged: state.merged(),
         };
+        let mut add_only = Writer::default();
+        write_prefixes(&mut add_only, self.scope.add_only.prefixes());
+        update.put(List::Image, &ADD_ONLY, add_only.into_bytes())?;
         update.put(List::Image, &[HEADER], header.encode())
     }
 
@@ -425,7 +438,11 @@ impl<'a> Image<'a> {
         let (_, header) = this
             .next(|it| it == [HEADER])?
             .ok_or("the image is incomplete")?;
-        Ok((Header::decode(&header)?.0, this))
+        let mut header = Header::decode(&header)?.0;
+        if let Some((_, prefixes)) = this.next(|it| it == ADD_ONLY)? {
+            header.scope.add_only = read_prefixes(&mut Reader::new(prefixes))?;
+        }
+        Ok((header, this))
     }
 
     /// The next record, if the suffix of its key is wanted.

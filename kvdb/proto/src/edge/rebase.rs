@@ -52,6 +52,15 @@ pub(super) fn delete(key: &Key, dots: &[Dot]) -> Op {
     }
 }
 
+fn put(key: &Key, sibling: &Sibling, superseded: &[Dot]) -> Result<Op, RebaseError> {
+    let value = sibling.value.clone().ok_or("the image is corrupt")?;
+    let expiry = sibling.expiry;
+    Ok(Op {
+        change: Change::Put { value, expiry },
+        ..delete(key, superseded)
+    })
+}
+
 type Requests = BTreeMap<Option<RequestId>, Vec<Key>>;
 
 /// What remains of an original.
@@ -138,6 +147,7 @@ impl<'a, V: View> Rebase<'a, V> {
         report: &mut dyn FnMut(ExcludedWrite) -> Result<(), RebaseError>,
     ) -> Result<(), RebaseError> {
         let (others, own_keys) = (self.old.others.clone(), self.old.own_keys.take());
+        let (view, add_only) = (self.view, self.old.scope.add_only.clone());
         self.compare(&[Prefix::root()].into(), &mut |key, mut found| {
             let mut report = |sibling, foreign: Option<Vec<Dot>>, generation| {
                 let foreign = foreign.unwrap_or_default();
@@ -152,6 +162,13 @@ impl<'a, V: View> Rebase<'a, V> {
             found.alive.retain(|it| it.2 == Fate::Unknown);
             if found.alive.is_empty() && !found.removed.is_empty() {
                 report(None, is_foreign.then_some(found.removed), 0)?;
+            }
+            if add_only.covers(key) {
+                // No manifest says that the copy has such a value under another dot.
+                for current in view.row(key)?.siblings() {
+                    let value = Some(crate::list::value(view, key, current)?);
+                    found.alive.retain(|it| it.0.value != value);
+                }
             }
             for (dot, touch, sibling) in found.touched {
                 report(
@@ -209,7 +226,7 @@ impl<'a, V: View> Rebase<'a, V> {
         let (prefixes, originals) = self.next_originals();
         // Deletes come last, so that a key with a new value is never absent.
         if originals.is_empty() {
-            return self.deletes_and_touches(max_bytes, env);
+            return self.without_manifest(max_bytes, env);
         }
         let mut pass = Pass {
             originals,
@@ -218,14 +235,7 @@ impl<'a, V: View> Rebase<'a, V> {
         };
         self.compare(&prefixes, &mut |key, found| {
             for (sibling, original, _) in &found.alive {
-                let value = sibling.value.clone().ok_or("the image is corrupt")?;
-                let put = Op {
-                    change: Change::Put {
-                        value,
-                        expiry: sibling.expiry,
-                    },
-                    ..delete(key, &found.removed)
-                };
+                let put = put(key, sibling, &found.removed)?;
                 if let Some(remains) = pass.grow(*original, sibling.stamp, weight(&put)) {
                     remains.puts.push(put);
                 }
@@ -375,23 +385,58 @@ impl<'a, V: View> Rebase<'a, V> {
         Ok(blocks)
     }
 
-    fn deletes_and_touches(
+    /// The new keys below add-only prefixes, and then the deletes and touches.
+    fn without_manifest(
         mut self,
         max_bytes: usize,
         env: &mut Env<'_>,
     ) -> Result<Vec<Block>, RebaseError> {
-        let (mut ops, mut bytes) = (Vec::new(), 0);
-        self.compare(&self.old.scope.prefixes.clone(), &mut |key, found| {
-            let touch = found.touched.first();
-            let touch = touch.map(|(dot, touch, _)| Op::touching(key.clone(), vec![*dot], *touch));
-            let delete = (!found.removed.is_empty()).then(|| delete(key, &found.removed));
-            if let Some(op) = delete.or(touch).filter(|_| bytes <= max_bytes) {
-                bytes += weight(&op);
-                ops.push(op);
+        let (scope, view) = (self.old.scope.clone(), self.view);
+        let prefixes = scope.prefixes.iter().chain(scope.add_only.prefixes());
+        let (mut ops, mut adds, mut bytes) = (Vec::new(), BTreeMap::<_, Remains>::new(), 0);
+        self.compare(&prefixes.cloned().collect(), &mut |key, found| {
+            if bytes > max_bytes {
+                return Ok(());
+            }
+            if scope.covers(key) {
+                let touch = found.touched.first();
+                let touch = touch.map(|(dot, it, _)| Op::touching(key.clone(), vec![*dot], *it));
+                let delete = (!found.removed.is_empty()).then(|| delete(key, &found.removed));
+                ops.extend(delete.or(touch).inspect(|op| bytes += weight(op)));
+            } else if let Some((sibling, ..)) = found.alive.last()
+                && view.row(key)?.siblings().is_empty()
+            {
+                let (remains, op) = (
+                    adds.entry(sibling.dot).or_default(),
+                    put(key, sibling, &[])?,
+                );
+                (remains.stamp, bytes) = (sibling.stamp, bytes + weight(&op));
+                remains.puts.push(op);
             }
             Ok(())
         })?;
-        seal_ops(self.old.database, ops, env)
+        if adds.is_empty() {
+            return seal_ops(self.old.database, ops, env);
+        }
+        // A request with other keys goes with those, or this block would pass for another attempt of it.
+        while let Some(record) = self.image.next_record()? {
+            if let Some(remains) = adds.get_mut(&record.dot)
+                && record.keys.is_empty()
+            {
+                remains.records.insert(record.request, record.keys);
+            }
+        }
+        let writer = new_writer(self.old.database, None, env);
+        let seal = |(seq, remains): (u64, Remains)| {
+            let draft = Draft {
+                seq,
+                stamp: remains.stamp,
+                ops: remains.puts,
+                ..writer.clone()
+            };
+            seal_reissue(draft, &remains.records, env)
+        };
+        (1..).zip(adds.into_values()).map(seal).collect()
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crdt::internal::{Action, Manifest, Site, WriteOp, encloses, updates_id};
+use crdt::internal::{Action, AddOnly, Manifest, Site, WriteOp, encloses, updates_id};
 use crdt::{Block, DatabaseId, Dot, Key, Prefix, RequestId};
 use sha2::{Digest as _, Sha256};
 
@@ -13,8 +13,10 @@ use crate::replication::access::{AccessRules, Policy};
 /// What a replica may write in one database. The default permits nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Scope {
-    /// Its keys lie below these.
+    /// It may change the keys below these.
     pub prefixes: BTreeSet<Prefix>,
+    /// It may create keys below these. They do not overlap `prefixes`, so no manifest can speak for them.
+    pub add_only: AddOnly,
     /// Its request ids start with this. With another writer's id, it could suppress that writer's put at any key.
     pub(super) tag: [u8; 7],
 }
@@ -27,8 +29,20 @@ impl Scope {
             .finalize();
         Self {
             prefixes,
+            add_only: AddOnly::default(),
             tag: hash.first_chunk().copied().unwrap_or_default(),
         }
+    }
+
+    /// Also permits new keys below these prefixes.
+    #[must_use]
+    pub fn adding(self, add_only: AddOnly) -> Self {
+        Self { add_only, ..self }
+    }
+
+    /// Whether it permits no writes.
+    pub fn is_empty(&self) -> bool {
+        self.prefixes.is_empty() && self.add_only.is_empty()
     }
 
     /// The id under which a request is recorded. It covers the ascending `keys`, because a rebase or a snapshot leaves nothing else
@@ -52,17 +66,23 @@ impl Scope {
         !key.is_reserved() && self.prefixes.iter().any(|prefix| prefix.covers(key))
     }
 
-    /// Whether a member takes the block from the replica.
+    /// Whether a write may change or create the key.
+    pub fn includes(&self, key: &Key) -> bool {
+        self.covers(key) || self.add_only.covers(key)
+    }
+
+    /// Whether a member takes the block from the replica, provided that the keys it adds are new there.
     pub fn permits(&self, block: &Block) -> bool {
         let is_within = match Manifest::of(block) {
             Some(manifest) => manifest
                 .prefixes
                 .iter()
                 .all(|it| encloses(&self.prefixes, it)),
-            None => block.ops().iter().all(|op| self.covers(&op.key)),
+            None => block.ops().iter().all(|op| self.includes(&op.key)),
         };
         is_within
-            && !self.prefixes.is_empty()
+            && !self.is_empty()
+            && self.add_only.permits(block)
             && block.answers().iter().all(|it| {
                 it.request.0.starts_with(&self.tag) || it.request == updates_id(block.dot())
             })

@@ -45,12 +45,27 @@ pub fn obstacles(
         let seq = fleet.get(&replica) + 1;
         let dot = Dot { replica, seq };
         match block(view, &dot)?.filter(|it| scope.permits(it)) {
+            Some(next) if has_collision(view, &next, scope)? => found.push(dot),
             Some(next) if next.builds_on().all(|on| fleet.covers(&on)) => return Ok(Vec::new()),
             Some(_) => {}
             None => found.push(dot),
         }
     }
     Ok(found)
+}
+
+/// Whether another block has also written a key that this one adds. Members take only one of the two.
+fn has_collision(view: &impl View, block: &Block, scope: &Scope) -> Result<bool, RebaseError> {
+    for op in block
+        .ops()
+        .iter()
+        .filter(|it| scope.add_only.covers(&it.key))
+    {
+        if !view.row(&op.key)?.dots().eq([block.dot()]) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Reports the effect of the blocks that `mark` covers and `sent` does not. The log must have them all.

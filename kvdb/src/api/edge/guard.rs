@@ -55,15 +55,14 @@ impl Database {
         };
         let Some(key) = keys
             .into_iter()
-            .find(|key| !key.is_some_and(|it| scope.covers(it)))
+            .find(|key| !key.is_some_and(|it| scope.includes(it)))
         else {
             return Ok(());
         };
-        let prefixes: Vec<_> = scope
-            .prefixes
-            .iter()
-            .map(|it| format!("{:?}", it.as_str()))
-            .collect();
+        let writable = scope.prefixes.iter().map(|it| format!("{:?}", it.as_str()));
+        let add_only = scope.add_only.prefixes();
+        let add_only = add_only.map(|it| format!("{:?} (new keys only)", it.as_str()));
+        let prefixes: Vec<_> = writable.chain(add_only).collect();
         let (name, prefixes) = (self.name(), prefixes.join(", "));
         let cause = match key.map(Key::as_str) {
             _ if prefixes.is_empty() => format!("may not write to {name}"),

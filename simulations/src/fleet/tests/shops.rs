@@ -22,6 +22,7 @@ fn grant(node: NodeId, prefix: &str) -> Grant {
             databases: [name("prices"), sales.clone()].into(),
             read_only: false,
         },
+        add_only: [].into(),
         writable: [(sales, Prefix::parse(prefix).unwrap())].into(),
         site: None,
     }

@@ -23,15 +23,23 @@ struct Shop {
     receipts: Rc<RefCell<Vec<Key>>>,
 }
 
+/// A prefix that starts with `+` is add-only.
 fn grant(database: &str, prefixes: &[&str]) -> Grant {
+    let entry = |it| (name(database), Prefix::parse(it).unwrap());
+    let all = prefixes.iter().copied();
     Grant {
         base: ReplicaGrant {
             databases: [name(database)].into(),
             read_only: false,
         },
-        writable: prefixes
-            .iter()
-            .map(|it| (name(database), Prefix::parse(it).unwrap()))
+        writable: all
+            .clone()
+            .filter(|it| !it.starts_with('+'))
+            .map(entry)
+            .collect(),
+        add_only: all
+            .filter_map(|it| it.strip_prefix('+'))
+            .map(entry)
             .collect(),
         site: "shop".parse().ok(),
     }
@@ -138,8 +146,10 @@ impl Shop {
         else {
             return;
         };
-        let request =
-            own_scope(process.machine.access(), &self.sales).map(|it| it.request(id, &[&key]));
+        // `Work::Write` cannot keep an add out of its request's record.
+        let request = own_scope(process.machine.access(), &self.sales)
+            .filter(|it| !it.add_only.covers(&key))
+            .map(|it| it.request(id, &[&key]));
         let (database, ops, durability) = (self.sales, vec![op], crdt::Durability::Sync);
         let receipts = Rc::clone(&self.receipts);
         world.submit_then(
@@ -258,6 +268,37 @@ fn site_rebases_while_it_sells_with_a_power_failure_at_any_step() {
                 assert!(step >= 6, "a rebase has only {step} steps");
                 break;
             }
+        }
+    }
+}
+
+#[test]
+fn members_refuse_a_second_value_below_an_add_only_prefix_with_a_power_failure_at_any_step() {
+    for step in 0.. {
+        let (mut shop, key) = (Shop::open(), Key::parse("/in/taken").unwrap());
+        shop.regrant("sales", &["+/in"]);
+        shop.fleet.run(5 * SECOND);
+        shop.set_all_online(false);
+        let op = Some(put(key.clone(), "first"));
+        let write = Write {
+            op,
+            ..Write::default()
+        };
+        let token = shop.fleet.write(0, shop.sales, write);
+        shop.fleet.await_done(token, 10);
+        shop.put(TILLS[0], key.as_str());
+        let till = shop.fleet.world.fleet.edges.get_mut(&TILLS[0]).unwrap();
+        till.writes_left = Some(step);
+        (0..5).for_each(|_| shop.sell());
+        shop.set_all_online(true);
+        // This checks that each receipt has one value.
+        shop.finish_rebases();
+        let copy = shop.fleet.world.process(0).unwrap().engine.store();
+        let row = copy.view(&shop.sales).unwrap().row(&key).unwrap();
+        assert_eq!(row.siblings()[0].len as usize, "first".len());
+        if shop.count("edge_crashes") == 0 {
+            assert!(step >= 4, "a rebase has only {step} steps");
+            break;
         }
     }
 }

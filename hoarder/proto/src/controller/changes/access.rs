@@ -18,7 +18,8 @@ use crate::membership::public_key;
 use crate::names::MemberName;
 use crate::registry::replicas::{Grant, GrantError, copies_key, site_key, synced_key};
 use crate::registry::{
-    EXPIRY_LEVEL, Entries, Registry, encode_number, forgotten_key, name_key, replica_key,
+    EXPIRY_LEVEL, Entries, Registry, VOTERS_LEVEL, encode_number, forgotten_key, name_key,
+    replica_key,
 };
 use crate::replicas::{Assignment, Granted, MAX_REPLICAS, Standing};
 
@@ -105,8 +106,10 @@ pub(crate) fn replica_entries(
 pub(crate) fn check_grant(cx: &Context, grant: &Grant) -> Result<(), RegistryError> {
     if !grant.base.is_valid() {
         Err(RegistryError::InvalidGrant)
-    } else if !grant.has_valid_prefixes() {
-        Err(GrantError::Writable.into())
+    } else if let Err(error) = grant.check_prefixes() {
+        Err(error.into())
+    } else if !grant.add_only.is_empty() && !cx.supports(VOTERS_LEVEL) {
+        Err(GrantError::AddOnlyNotUpgraded.into())
     } else if !grant.is_plain() && !cx.supports(EXPIRY_LEVEL) {
         Err(GrantError::NotUpgraded.into())
     } else {

@@ -249,13 +249,15 @@ fn issue(
 
 fn invited_grant(cx: &Context, options: &InviteOptions) -> Result<Option<Grant>, GrantError> {
     let (writable, site) = (options.writable.clone(), options.site.clone());
+    let add_only = options.add_only.clone();
     match options.replica.clone() {
         Some(base) => Ok(Some(Grant {
             base,
             writable,
+            add_only,
             site,
         })),
-        None if !writable.is_empty() => Err(GrantError::Writable),
+        None if !(writable.is_empty() && add_only.is_empty()) => Err(GrantError::Writable),
         None => {
             let known = site.map(|it| cx.registry.replicas.sites.get(it.as_str()).cloned());
             known.map(|it| it.ok_or(GrantError::NoSite)).transpose()
@@ -328,6 +330,7 @@ fn describe_invitation(
         used_by,
         replica: grant.map(|it| it.base.clone()),
         writable: grant.map(|it| it.writable.clone()).unwrap_or_default(),
+        add_only: grant.map(|it| it.add_only.clone()).unwrap_or_default(),
         site: grant.and_then(|it| it.site.clone()),
         state,
     }

@@ -132,9 +132,7 @@ impl Policy {
     pub fn may_write(&self, peer: &PeerId, database: &DatabaseId) -> bool {
         self.may_read(peer, database)
             && !matches!(self.of(peer), Access::Replica { read_only, .. } if *read_only)
-            && self
-                .scope(peer, database)
-                .is_none_or(|it| !it.prefixes.is_empty())
+            && self.scope(peer, database).is_none_or(|it| !it.is_empty())
     }
 
     pub(crate) fn scope(&self, peer: &PeerId, database: &DatabaseId) -> Option<&Scope> {

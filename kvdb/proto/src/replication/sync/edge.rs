@@ -1,6 +1,7 @@
 //! Sync with edge replicas: judges their blocks, and paces their return.
 
 use crdt::VersionVector;
+use crdt::internal::only_adding;
 
 use super::round::raise_bounded;
 use super::{Block, Dot, Moment, PeerId, SessionId, SyncMachine};
@@ -61,6 +62,11 @@ impl SyncMachine {
                 && (is_free || self.manifests.admit(*peer, block))
                 && raise_bounded(&mut session.admitted, replica, seq, local)
         });
+        if let Some(scope) = scope {
+            for block in blocks {
+                only_adding(block, &scope.add_only);
+            }
+        }
         if is_early {
             // The dependency may be on its way from another member.
             self.mark_unsynced(id);

@@ -1,0 +1,71 @@
+//! Add-only prefixes, below which an edge replica can create keys but cannot change them.
+//!
+//! **The rule.** Below these prefixes a block only puts keys that have no value, and none of its requests names those puts.
+//!
+//! A put over a value would hide it even without superseding it. A put that a request names could be removed as that request's
+//! surplus copy, once a replica repeats the id with a higher stamp. `kvdb/proto/tests/rebase/add_only.rs` is the model.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use crate::{Block, Change, Key, Prefix, Turn, View};
+
+/// A set of add-only prefixes. Cloning is cheap.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct AddOnly(Option<Arc<BTreeSet<Prefix>>>);
+
+impl FromIterator<Prefix> for AddOnly {
+    fn from_iter<I: IntoIterator<Item = Prefix>>(prefixes: I) -> Self {
+        let all = BTreeSet::from_iter(prefixes);
+        Self((!all.is_empty()).then(|| all.into()))
+    }
+}
+
+impl AddOnly {
+    /// The prefixes, ascending.
+    pub fn prefixes(&self) -> impl Iterator<Item = &Prefix> {
+        self.0.iter().flat_map(|it| it.iter())
+    }
+
+    /// Whether there are no prefixes.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_none()
+    }
+
+    /// Whether the key lies below one of them.
+    pub fn covers(&self, key: &Key) -> bool {
+        self.prefixes().any(|it| it.covers(key)) && !key.is_reserved()
+    }
+
+    /// The part of the rule that depends only on the block.
+    pub fn permits(&self, block: &Block) -> bool {
+        let mut ops = block.ops().iter().filter(|op| self.covers(&op.key));
+        let named = block.answers().iter().flat_map(|it| &it.ops);
+        let mut named = named.filter_map(|at| block.ops().get(usize::try_from(*at).ok()?));
+        ops.all(|op| matches!(op.change, Change::Put { .. }) && op.superseded.is_empty())
+            && !named.any(|op| self.covers(&op.key))
+    }
+
+    /// Whether one of the block's keys below the prefixes has a value, even an expired one.
+    pub(crate) fn collides<V: View>(
+        &self,
+        block: &Block,
+        view: &V,
+        turn: &mut Turn,
+    ) -> Result<bool, V::Error> {
+        for op in block.ops().iter().filter(|op| self.covers(&op.key)) {
+            if !turn.row(view, &op.key)?.row.siblings().is_empty() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
+
+/// Marks a received block, so that the copy merges it only if it adds new keys below the prefixes. The mark stays in memory, and
+/// travels with the block because the sender's grant may change while the block is queued.
+pub fn only_adding(block: &mut Block, prefixes: &AddOnly) {
+    if !prefixes.is_empty() {
+        block.set_add_only(prefixes.clone());
+    }
+}

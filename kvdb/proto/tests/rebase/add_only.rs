@@ -1,0 +1,265 @@
+//! The model of add-only grants. A thief has a till's key and writers, and sends any blocks. No receipt may be lost, and none may be
+//! hidden by a holder that has it.
+
+use crdt::internal::only_adding;
+use crdt::{Answer, Key, Op, Stamp, WriteRefusal};
+
+use super::*;
+
+const GRANT: &str = "/stock +/receipts";
+
+impl Node {
+    /// Takes a replica's block as a member does.
+    fn judge(&mut self, mut block: Block, grant: &str) {
+        if scope(grant).permits(&block) {
+            only_adding(&mut block, &scope(grant).add_only);
+            self.deliver(vec![block]);
+        }
+    }
+
+    fn judge_all(&mut self, till: &Self, grant: &str) {
+        till.blocks()
+            .into_iter()
+            .for_each(|it| self.judge(it, grant));
+    }
+
+    fn granted(&mut self, id: u64, ops: &[(&str, Action)]) -> Result<OpOutcome, WriteRefusal> {
+        let op =
+            |(key, action): &(&str, Action)| WriteOp::new(key.parse().unwrap(), action.clone());
+        let write = Write {
+            request: request(id),
+            ops: ops.iter().map(op).collect(),
+            origin: Origin::Edge,
+            add_only: scope(GRANT).add_only,
+        };
+        let writes = vec![(Token(0), write)];
+        let ((), effects) =
+            self.turn(|it, env, view, turn| handle_writes(it, writes, env, view, turn).unwrap());
+        let outcome = |effect| match effect {
+            Effect::Written { mut outcome, .. } => outcome.ops.pop().map(Ok),
+            Effect::Refused { refusal, .. } => Some(Err(refusal)),
+            _ => None,
+        };
+        effects.into_iter().find_map(outcome).unwrap()
+    }
+
+    fn obstacles(&self, holder: &Self) -> Vec<Dot> {
+        let (merged, fleet) = (self.replica.vv(), holder.replica.vv());
+        obstacles(&self.view(), &merged, &fleet, &scope(GRANT)).unwrap()
+    }
+
+    fn dots(&self, key: &Key) -> Vec<Dot> {
+        self.view().row(key).unwrap().dots().collect()
+    }
+}
+
+/// A block that a holder can merge next. It is the till's writer's, or a new writer's.
+fn forge(
+    holder: &Node,
+    till: &Node,
+    receipts: &[(Key, Dot)],
+    random: &mut StdRng,
+) -> Option<Block> {
+    let (key, dot) = receipts.choose(random)?.clone();
+    let stolen = till.replica.writer()?.0;
+    let author = Author {
+        nonce: *[stolen.nonce, 1, 2, random.random_range(3..1 << 40)].choose(random)?,
+        ..stolen
+    };
+    let seq = holder.replica.vv().get(&author.replica(&DB)) + 1;
+    let change = Change::Put {
+        value: "forged".into(),
+        expiry: None,
+    };
+    let mut op = Op {
+        key: [key.clone(), "/stock/a".parse().ok()?]
+            .choose(random)?
+            .clone(),
+        change,
+        superseded: Vec::new(),
+        kept: Vec::new(),
+    };
+    let (mut stamp, mut answers) = (Stamp(u64::MAX >> 2), Vec::new());
+    match random.random_range(0..7) {
+        0 => op.superseded.push(dot),
+        1 => (op.change, op.superseded) = (Change::Tombstone, vec![dot]),
+        2 => {
+            op = Op::touching(
+                key,
+                vec![dot],
+                Touch {
+                    generation: 9_000,
+                    expiry: Expiry::at_unix_ms(1),
+                },
+            );
+        }
+        3 => {
+            let prefixes = scope(["/", "/receipts", "/stock"].choose(random)?).prefixes;
+            op = Manifest::op(&prefixes, &[(dot, random.random())]);
+            stamp = Manifest::STAMP;
+        }
+        4 | 5 => {
+            let original = till.blocks().into_iter().find(|it| it.dot() == dot)?;
+            stamp = Stamp(original.stamp().0 + 1);
+            answers.push(Answer {
+                request: original.answers().first()?.request,
+                ops: Vec::from_iter(random.random::<bool>().then_some(0)),
+            });
+        }
+        _ => {}
+    }
+    let draft = Draft {
+        database: DB,
+        author,
+        seq,
+        stamp,
+        parents: Vec::new(),
+        ops: vec![op],
+        answers,
+    };
+    Block::seal(draft, &FakeSigner([till.number; 32])).ok()
+}
+
+/// Returns the number of receipts that were lost, changed or hidden.
+fn theft(seed: u64, grant: &str) -> usize {
+    let [mut first, mut second, mut till, ..] = nodes(seed);
+    let (mut random, mut receipts) = (StdRng::seed_from_u64(seed), Vec::new());
+    for number in 0..4 {
+        let key = format!("/receipts/{number}");
+        let ops = [("/stock/a", put("1")), (&*key, put("paid"))];
+        till.granted(number, &ops[random.random_range(0..2)..])
+            .unwrap();
+        let key = key.parse().unwrap();
+        let dot = till.dots(&key)[0];
+        receipts.push((key, dot));
+    }
+    first.judge_all(&till, GRANT);
+    let before = first.entries("/receipts");
+    let known = random.random_range(0..=receipts.len());
+    second.fetch(&first, known);
+    for _ in 0..12 {
+        let holder = [&mut first, &mut second]
+            .into_iter()
+            .nth(random.random_range(0..2))
+            .unwrap();
+        // Two blocks with one dot are a fault of their own, which the quarantine reports.
+        let is_fork = |it: &Block| till.replica.covers(&it.dot());
+        if let Some(block) = forge(holder, &till, &receipts, &mut random).filter(|it| !is_fork(it))
+        {
+            holder.judge(block, grant);
+        }
+    }
+    for _ in 0..3 {
+        first.pull(&second);
+        second.pull(&first);
+    }
+    let is_harmed = |holder: &Node, (index, (key, dot)): (usize, &(Key, Dot))| {
+        let dots = holder.dots(key);
+        !dots.contains(dot) || (index < known && dots.len() > 1)
+    };
+    let harmed = |holder: &Node| {
+        let kept = holder.entries("/receipts");
+        let changed = before.len() - kept.iter().filter(|it| **it == before[0]).count();
+        changed
+            + receipts
+                .iter()
+                .enumerate()
+                .filter(|it| is_harmed(holder, *it))
+                .count()
+    };
+    harmed(&first) + harmed(&second)
+}
+
+#[test]
+fn stolen_till_cannot_remove_or_hide_a_receipt() {
+    for seed in 0..500 {
+        assert_eq!(theft(seed, GRANT), 0, "seed {seed}");
+    }
+    assert!((0..20).all(|seed| theft(seed, "/") > 0));
+}
+
+#[test]
+fn till_refuses_all_but_new_keys_and_recognises_retries() {
+    let [mut holder, _, mut till, ..] = nodes(0);
+    let sale = [("/stock/a", put("1")), ("/receipts/1", put("paid"))];
+    assert_eq!(till.granted(1, &sale), Ok(OpOutcome::Put));
+    assert_eq!(till.granted(1, &sale), Ok(OpOutcome::Repeated));
+    for (id, action) in (2..).zip([put("void"), Action::Delete, touch(1)]) {
+        let refusal = till.granted(id, &[("/stock/b", put("2")), ("/receipts/1", action)]);
+        assert!(matches!(refusal, Err(WriteRefusal::AddOnly { .. })));
+    }
+    holder.judge_all(&till, GRANT);
+    assert_eq!(holder.values(), ["1", "paid"]);
+}
+
+#[test]
+fn receipt_whose_key_is_taken_is_set_aside_unless_it_is_equal() {
+    for seed in 0..20 {
+        let [mut holder, _, mut till, mut other, _] = nodes(seed);
+        let add = |key, value| [(key, put(value))];
+        other.granted(1, &add("/receipts/1", "first")).unwrap();
+        other
+            .granted(2, &add("/receipts/2", "the same long value"))
+            .unwrap();
+        till.granted(3, &add("/receipts/1", "second")).unwrap();
+        till.granted(2, &add("/receipts/2", "the same long value"))
+            .unwrap();
+        till.granted(4, &add("/receipts/3", "later")).unwrap();
+        till.granted(5, &[("/receipts/4", put("sale")), ("/stock/a", put("1"))])
+            .unwrap();
+        let stamp = |node: &Node| {
+            node.view()
+                .row(&"/receipts/3".parse().unwrap())
+                .unwrap()
+                .siblings()[0]
+                .stamp
+        };
+        let original = stamp(&till);
+        assert_eq!(till.obstacles(&holder), []);
+
+        holder.judge_all(&other, GRANT);
+        holder.judge_all(&till, GRANT);
+        till.pull(&holder);
+        assert_eq!(holder.values(), ["first", "the same long value"]);
+        assert_eq!(till.obstacles(&holder).len(), 1);
+
+        let excluded = till.rebase(&holder, GRANT);
+        let excluded: Vec<_> = excluded
+            .iter()
+            .map(|it| it.value.clone().unwrap())
+            .collect();
+        assert_eq!(excluded, ["second"]);
+        assert_eq!(
+            till.granted(4, &add("/receipts/3", "later")),
+            Ok(OpOutcome::Repeated)
+        );
+        holder.judge_all(&till, GRANT);
+        assert_eq!(holder.replica.vv(), till.replica.vv());
+        assert_eq!(
+            holder.values(),
+            ["1", "first", "later", "sale", "the same long value"]
+        );
+        assert_eq!(stamp(&holder), original);
+        assert_eq!(till.release_deletes(GRANT), []);
+    }
+}
+
+#[test]
+fn grant_that_becomes_add_only_keeps_new_receipts_and_sets_changes_aside() {
+    let [mut holder, _, mut till, ..] = nodes(0);
+    for key in ["/receipts/changed", "/receipts/deleted"] {
+        till.write(key, put("old"));
+    }
+    holder.pull(&till);
+    till.write("/receipts/changed", put("new"));
+    till.write("/receipts/deleted", Action::Delete);
+    till.attempt(request(1), "/receipts/added", put("draft"));
+    till.attempt(request(2), "/receipts/added", put("final"));
+    holder.judge_all(&till, "+/receipts");
+    assert_eq!(till.obstacles(&holder).len(), 1);
+    let excluded = till.rebase(&holder, "+/receipts");
+    let excluded: Vec<_> = excluded.iter().map(|it| it.key.as_str()).collect();
+    assert_eq!(excluded, ["/receipts/changed", "/receipts/deleted"]);
+    holder.judge_all(&till, "+/receipts");
+    assert_eq!(holder.values(), ["final", "old", "old"]);
+}
