@@ -1,0 +1,322 @@
+//! Merges blocks in causal order. Local and received blocks share this path.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use super::Replica;
+use crate::block::{Block, BlockHash, Change};
+use crate::dot::{Author, Dot};
+use crate::duplicates::drop_reused_ids;
+use crate::effect::Effect;
+use crate::limits::MAX_CLOCK_DRIFT_MS;
+use crate::mutation::{Mutation, active};
+use crate::pending::Source;
+use crate::quarantine::{QuarantineReason, Quarantined};
+use crate::step::Turn;
+use crate::store::{View, VvEntry};
+use crate::touch::Kind;
+
+/// A replica within one turn.
+pub(super) struct Merger<'a, V> {
+    pub(super) replica: &'a mut Replica,
+    pub(super) view: &'a V,
+    pub(super) turn: &'a mut Turn,
+}
+
+impl<V: View> Merger<'_, V> {
+    pub(super) fn merge_local(&mut self, block: Block) -> Result<(), V::Error> {
+        let dot = block.dot();
+        debug_assert_eq!(self.missing(&block), None);
+        self.merge(&block)?;
+        self.turn.effect(Effect::Sealed {
+            revision: self.replica.meta.revision,
+            block,
+        });
+        self.drain(dot)
+    }
+
+    pub(super) fn receive(&mut self, block: Block, source: Source) -> Result<(), V::Error> {
+        if block.database() != self.replica.database && !active(Mutation::ForeignBlockTaken) {
+            // The caller sorts blocks by database; one of another must not touch this one's rows.
+            debug_assert!(false, "a block of another database");
+            return Ok(());
+        }
+        let dot = block.dot();
+        if self.accept(block, source)? {
+            self.drain(dot)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Merges a ready block, holds one that is not, notes one already merged. Tells whether it was merged.
+    fn accept(&mut self, block: Block, source: Source) -> Result<bool, V::Error> {
+        let dot = block.dot();
+        if self.replica.covers(&dot) {
+            if active(Mutation::DuplicateMerged) {
+                self.merge(&block)?;
+            }
+            match self.known_hash(&dot)? {
+                Some(kept) if kept != block.hash() => {
+                    self.replica.writer.leave(dot.replica);
+                    let reason = QuarantineReason::SecondOfItsName { kept };
+                    self.replica.conflicts.note(Quarantined {
+                        hash: block.hash(),
+                        dot,
+                        since: self.replica.now,
+                        reason,
+                    });
+                    self.turn.effect(Effect::Disagreement {
+                        dot,
+                        kept,
+                        other: block.hash(),
+                        source,
+                    });
+                }
+                _ => self.turn.effect(Effect::Duplicate { dot, source }),
+            }
+            return Ok(false);
+        }
+        self.replica
+            .writer
+            .leave_if_copied(&block, &self.replica.merged, self.replica.now);
+        let (missing, add_only) = (self.missing(&block), block.add_only());
+        // If it waited here, it would keep a member's block with the same dot from waiting.
+        if !add_only.is_empty()
+            && (missing.is_some() || add_only.collides(&block, self.view, self.turn)?)
+        {
+            self.turn.effect(Effect::Dropped { dot, source });
+            return Ok(false);
+        }
+        if let Some(missing) = missing {
+            let held = self
+                .replica
+                .pending
+                .hold(block, source, missing, self.replica.now);
+            self.turn.effect(if held {
+                Effect::Held {
+                    dot,
+                    missing,
+                    source,
+                }
+            } else {
+                Effect::Dropped { dot, source }
+            });
+            return Ok(false);
+        }
+        for parent in block.parents() {
+            if let Some(kept) = self.known_hash(&parent.dot)?
+                && kept != parent.hash
+            {
+                self.replica
+                    .writer
+                    .leave_named(parent.dot.replica, self.replica.now);
+                let reason = QuarantineReason::LinkDiffers {
+                    kept,
+                    by: block.hash(),
+                };
+                self.replica.conflicts.note(Quarantined {
+                    hash: parent.hash,
+                    dot: parent.dot,
+                    since: self.replica.now,
+                    reason,
+                });
+                self.turn.effect(Effect::Disagreement {
+                    dot: parent.dot,
+                    kept,
+                    other: parent.hash,
+                    source,
+                });
+            }
+        }
+        self.turn
+            .prefetch(self.view, block.ops().iter().map(|op| &op.key))?;
+        self.replica.reissues.load(self.view)?;
+        self.merge(&block)?;
+        self.replica.leave_listed_writer();
+        let revision = self.replica.meta.revision;
+        self.turn.effect(match source {
+            Source::SEALED_HERE => Effect::Sealed { revision, block },
+            _ => Effect::Merged {
+                revision,
+                dot,
+                source,
+            },
+        });
+        Ok(true)
+    }
+
+    /// Merges what waited for the block just merged, and for that in turn: a work list, since chains can be long.
+    pub(super) fn drain(&mut self, merged: Dot) -> Result<(), V::Error> {
+        if self.replica.pending.len() == 0 {
+            return Ok(());
+        }
+        let mut risen = VecDeque::from([merged.replica]);
+        while let Some(replica) = risen.pop_front() {
+            for (block, source) in self
+                .replica
+                .pending
+                .release(replica, self.replica.seq(&replica))
+            {
+                let author = block.dot().replica;
+                if active(Mutation::PendingUnchecked) {
+                    self.merge(&block)?;
+                } else if self.accept(block, source)? {
+                    risen.push_back(author);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The address of a merged block, if it is still known.
+    fn known_hash(&self, dot: &Dot) -> Result<Option<BlockHash>, V::Error> {
+        if let Some(head) = self.replica.heads.get(dot) {
+            return Ok(Some(head.hash));
+        }
+        if self.turn.vv.contains_key(&dot.replica) {
+            // Merged in this very turn, perhaps, and so not in the view yet.
+            if let Some((_, block)) = self
+                .turn
+                .blocks
+                .iter()
+                .rev()
+                .find(|(_, block)| block.dot() == *dot)
+            {
+                return Ok(Some(block.hash()));
+            }
+        }
+        self.view.block_hash(dot)
+    }
+
+    fn merge(&mut self, block: &Block) -> Result<(), V::Error> {
+        let (dot, stamp) = (block.dot(), block.stamp());
+        let mut twins = self.replica.records(self.view, self.turn).merge(block)?;
+        twins.retain(|it| {
+            let other = self
+                .replica
+                .vv
+                .get(&it.record.dot.replica)
+                .map(|it| it.author);
+            let is_ours = |it: Author| {
+                it.public_key == self.replica.public_key
+                    || self
+                        .replica
+                        .site
+                        .as_ref()
+                        .is_some_and(|site| site.contains(&it.public_key))
+            };
+            self.replica.removes_all_duplicates
+                || is_ours(block.author())
+                || other.is_some_and(is_ours)
+        });
+        drop_reused_ids(block, &mut twins, self.view, self.turn)?;
+        self.replica.reissues.observe(
+            block,
+            &twins,
+            &self.replica.merged,
+            self.replica.removes_all_duplicates,
+            self.view,
+            self.turn,
+        )?;
+        self.replica.reissues.take_twins(
+            block,
+            &mut twins,
+            &self.replica.merged,
+            self.view,
+            self.turn,
+        )?;
+        let mut replaced = BTreeMap::new();
+        for (at, op) in (0_u32..).zip(block.ops()) {
+            let entry = self.turn.row(self.view, &op.key)?;
+            let row = entry.change();
+            self.replica.inheritance.observe(op, row);
+            if let Kind::Touch(touch) = op.kind() {
+                for dot in &op.superseded {
+                    if let Some((old, new)) = row.touch(&op.key, dot, touch, |it| {
+                        self.replica.hashes.get(&op.key, it, self.view)
+                    })? {
+                        self.replica.meta.digest.remove(old);
+                        self.replica.meta.digest.add(new);
+                    }
+                }
+                continue;
+            }
+            let all_dropped = row.apply(op, dot, stamp);
+            if !twins.is_empty() {
+                let ranks = all_dropped.iter().map(|it| (it.stamp, it.dot));
+                replaced.insert(at, ranks.collect());
+            }
+            for dropped in all_dropped {
+                if !active(Mutation::DigestNotLowered) {
+                    self.replica.meta.digest.remove(dropped.check);
+                }
+            }
+            if matches!(op.change, Change::Put { .. })
+                && let Some(added) = row.siblings().iter().find(|sibling| sibling.dot == dot)
+            {
+                self.replica.meta.digest.add(added.check);
+            }
+        }
+        self.replica.meta.revision +=
+            1 + u64::from(active(Mutation::LogSkips) && self.replica.meta.revision == 20);
+        self.replica.meta.history_bytes += block.bytes().len() as u64;
+        if !active(Mutation::ClockNotRaised) {
+            self.replica.clock.observe(stamp);
+        }
+        // Whoever has seen such a block writes ahead of its own clock by the drift, and clocks may differ by as much.
+        if stamp.unix_ms() > self.replica.now.0.saturating_add(2 * MAX_CLOCK_DRIFT_MS) {
+            self.replica.ahead = (self.replica.ahead.0 + 1, Some(dot.replica));
+        }
+        let entry = VvEntry {
+            seq: dot.seq,
+            author: block.author(),
+        };
+        self.replica.merged.raise(dot.replica, entry.seq);
+        self.replica.vv.insert(dot.replica, entry);
+        self.replica.heads.merge(block);
+        self.turn.vv.insert(dot.replica, entry);
+        self.turn
+            .blocks
+            .push((self.replica.meta.revision, block.clone()));
+        if self.replica.reissues.is_reissue(dot) {
+            return Ok(());
+        }
+        self.replica
+            .duplicates
+            .merged(block, &twins, &replaced, self.view, self.turn)
+    }
+
+    /// A dot that must be merged before this block; `None` when it is ready.
+    fn missing(&self, block: &Block) -> Option<Dot> {
+        let dot = block.dot();
+        if self.replica.seq(&dot.replica) != dot.seq - 1 && !active(Mutation::MergeOutOfSeq) {
+            return Some(Dot {
+                replica: dot.replica,
+                seq: dot.seq - 1,
+            });
+        }
+        let parents = block.parents().len();
+        let skipped = if active(Mutation::MergeBeforeParents) {
+            parents
+        } else {
+            0
+        };
+        let looked_at = if active(Mutation::MergeBeforeSuperseded) {
+            parents
+        } else {
+            usize::MAX
+        };
+        let own = active(Mutation::MergeOutOfSeq).then_some(dot.replica);
+        let mut needed = block
+            .builds_on()
+            .take(looked_at)
+            .skip(skipped)
+            .filter(|needed| Some(needed.replica) != own);
+        let first = needed.find(|dot| !self.replica.covers(dot))?;
+        // The last one of that writer: a block that names a million is not looked at again with each that comes.
+        needed
+            .filter(|dot| dot.replica == first.replica)
+            .max()
+            .max(Some(first))
+    }
+}

@@ -1,0 +1,448 @@
+//! Seals local writes into blocks, and the corrections that merging calls for.
+
+use super::merge::Merger;
+use super::{Env, Replica};
+use crate::block::{Block, Change, Draft, Op, RequestId};
+use crate::clock::{Stamp, UNTIMED, WallTime};
+use crate::dot::Dot;
+use crate::effect::{Effect, OpOutcome, WriteOutcome, WriteRefusal};
+use crate::group::{Gathered, Group, Judged, seen_all};
+use crate::inheritance::updates_id;
+use crate::input::Token;
+use crate::key::Key;
+use crate::limits::MAX_OP_SUPERSEDED;
+use crate::mutation::{Defect, Mutation, active};
+use crate::records::refusal_id;
+use crate::row::Row;
+use crate::step::Turn;
+use crate::store::View;
+use crate::write::{Action, Write, WriteOp};
+
+/// Keys in one block that takes back what requests have put a second time: a megabyte of keys at most.
+const MAX_TAKEN_BACK: usize = 1_024;
+
+/// A replica within one turn, with the means to sign blocks.
+pub(super) struct Sealer<'a, 'e, V> {
+    replica: &'a mut Replica,
+    env: &'a mut Env<'e>,
+    view: &'a V,
+    turn: &'a mut Turn,
+}
+
+impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
+    pub(super) fn new(
+        replica: &'a mut Replica,
+        env: &'a mut Env<'e>,
+        view: &'a V,
+        turn: &'a mut Turn,
+    ) -> Self {
+        (replica.now, replica.public_key) = (env.now, env.signer.public_key());
+        Self {
+            replica,
+            env,
+            view,
+            turn,
+        }
+    }
+
+    pub(super) fn merger(&mut self) -> Merger<'_, V> {
+        let (replica, view, turn) = (&mut *self.replica, self.view, &mut *self.turn);
+        Merger {
+            replica,
+            view,
+            turn,
+        }
+    }
+
+    pub(super) fn write(&mut self, writes: Vec<(Token, Write)>) -> Result<(), V::Error> {
+        let keys = writes.iter().flat_map(|it| &it.1.ops).map(|op| &op.key);
+        // A retried or refused write needs no row. Any other repeats the lookup and reports the error.
+        drop(
+            self.turn
+                .prefetch(self.view, keys.take(crate::limits::MAX_BLOCK_OPS)),
+        );
+        let mut group = Group::default();
+        for (token, write) in writes {
+            let began = write.began();
+            if let Some(request) = write.request {
+                if group.answers(&request) {
+                    self.seal(&mut group)?;
+                }
+                if let Some(effect) = self.answered(token, &write, request)? {
+                    self.turn.effect(effect);
+                    continue;
+                }
+            }
+            // Only a fleet's attempts can be overtaken by their own refusal.
+            let attempt = write.request.zip(began);
+            let refusal =
+                attempt.and_then(|(id, began)| Some((refusal_id(id, &write.ops)?, began)));
+            if let Some((id, _)) = refusal {
+                if group.answers(&id) {
+                    self.seal(&mut group)?;
+                }
+                if self.turn.request(self.view, &id)?.is_some()
+                    && let Some(refusal) = refuse_again(&write, self.env.now, self.view, self.turn)?
+                {
+                    self.turn.effect(Effect::Refused { token, refusal });
+                    continue;
+                }
+            }
+            let judged = loop {
+                let own = self.replica.writer.id();
+                match group.judge(&write, own, self.view, self.turn, self.env.now)? {
+                    Judged::Closes if !group.is_empty() => {
+                        self.seal(&mut group)?;
+                    }
+                    judged => break judged,
+                }
+            };
+            match judged {
+                Judged::Joins(plan) if plan.is_empty() => {
+                    let outcome = WriteOutcome {
+                        dot: None,
+                        ops: plan.into_outcomes(),
+                    };
+                    self.turn.effect(Effect::Written { token, outcome });
+                }
+                Judged::Joins(plan) => {
+                    let began = began.unwrap_or_else(|| self.time_of(&write, self.env.now));
+                    group.join(plan, token, &write, began);
+                }
+                Judged::Refused(reason) => {
+                    if let (WriteRefusal::Condition { .. }, Some((id, began))) = (&reason, refusal)
+                        && !Defect::RefusalUnrecorded.is_active()
+                    {
+                        if !group.fits_record() {
+                            self.seal(&mut group)?;
+                        }
+                        group.record(id, began);
+                    }
+                    self.turn.effect(Effect::Refused {
+                        token,
+                        refusal: reason,
+                    });
+                }
+                // An empty group closes for nothing: there is no op in the way, a tombstone over an empty row is absent, a
+                // size is refused.
+                Judged::Closes => unreachable!("a write closed an empty group"),
+            }
+        }
+        self.seal(&mut group)
+    }
+
+    /// What a request gets that was answered before. A joining snapshot writes outcomes before the blocks that gave them
+    /// are merged: such a one is no answer yet, and none at all once that snapshot has been given up.
+    fn answered(
+        &mut self,
+        token: Token,
+        write: &Write,
+        request: RequestId,
+    ) -> Result<Option<Effect>, V::Error> {
+        let Some(record) = self.turn.request(self.view, &request)? else {
+            return Ok(None);
+        };
+        if self.replica.covers(&record.dot) {
+            // A request without ops found nothing to delete, unless it only added keys or a rebase has left them out.
+            let is_added = |op: &WriteOp| write.add_only.covers(&op.key);
+            let has_written = !record.ops.is_empty() || write.ops.iter().any(is_added) || {
+                self.replica.reissues.load(self.view)?;
+                self.replica.reissues.is_reissue(record.dot)
+            };
+            for op in write.ops.iter().filter(|_| record.ops.is_empty()) {
+                if !self
+                    .replica
+                    .reissues
+                    .manifests
+                    .speaks_for(record.dot, &op.key)
+                    && (!is_added(op) || self.view.row(&op.key)?.siblings().is_empty())
+                {
+                    return Ok(None);
+                }
+            }
+            return Ok(Some(repeated(
+                token,
+                write,
+                has_written.then_some(record.dot),
+            )));
+        }
+        let arriving = WriteRefusal::Arriving { dot: record.dot };
+        Ok(self.view.staged()?.map(|_| Effect::Refused {
+            token,
+            refusal: arriving,
+        }))
+    }
+
+    /// Makes a block of the group and merges it like any other.
+    fn seal(&mut self, group: &mut Group) -> Result<(), V::Error> {
+        if group.is_empty() {
+            return Ok(());
+        }
+        let Gathered {
+            mut ops,
+            mut answers,
+            updates,
+            callers,
+            crowded,
+            began,
+            has_attempts,
+        } = group.take();
+        let second = if active(Mutation::BatchTorn) && ops.len() > 1 {
+            ops.pop()
+        } else {
+            None
+        };
+        for answer in answers.iter_mut().filter(|_| second.is_some()) {
+            answer
+                .ops
+                .retain(|op| (0_u32..).zip(&ops).any(|(at, _)| at == *op));
+        }
+        let clock = self.replica.clock;
+        let mut draft = self.draft(ops, answers, began);
+        if !updates.is_empty() {
+            let (replica, seq) = (draft.author.replica(&self.replica.database), draft.seq);
+            let request = updates_id(Dot { replica, seq });
+            let at = draft.answers.partition_point(|it| it.request < request);
+            draft.answers.insert(
+                at,
+                crate::Answer {
+                    request,
+                    ops: updates,
+                },
+            );
+        }
+        if has_attempts && self.replica.removes_all_duplicates && draft.stamp.unix_ms() > began.0 {
+            let mut siblings = Stamp(0);
+            for op in &draft.ops {
+                let highest = self.turn.row(self.view, &op.key)?.row.siblings().first();
+                siblings = siblings.max(highest.map_or(siblings, |it| it.stamp));
+            }
+            (draft.stamp, self.replica.clock) =
+                (clock.stamp_attempts(began, siblings, self.env.now), clock);
+        }
+        let block = match Block::seal(draft, self.env.signer) {
+            Ok(block) => block,
+            Err(error) => {
+                for caller in callers {
+                    self.turn.effect(Effect::Refused {
+                        token: caller.token,
+                        refusal: error.clone().into(),
+                    });
+                }
+                return Ok(());
+            }
+        };
+        let dot = block.dot();
+        self.merger().merge_local(block)?;
+        if let Some(Ok(block)) = second.map(|op| {
+            Block::seal(
+                self.draft(vec![op], Vec::new(), self.env.now),
+                self.env.signer,
+            )
+        }) {
+            self.merger().merge_local(block)?;
+        }
+        for caller in callers {
+            let outcome = WriteOutcome {
+                dot: (!caller.is_noop).then_some(dot),
+                ops: caller.ops,
+            };
+            self.turn.effect(Effect::Written {
+                token: caller.token,
+                outcome,
+            });
+        }
+        crowded
+            .into_iter()
+            .try_for_each(|(key, change)| self.fold(&key, &change))
+    }
+
+    /// Supersedes what one op could not name of a crowded row, by further blocks with the same change.
+    fn fold(&mut self, key: &Key, change: &Change) -> Result<(), V::Error> {
+        let left = usize::from(matches!(change, Change::Put { .. }));
+        loop {
+            let row: &Row = &self.turn.row(self.view, key)?.row;
+            if row.siblings().len() <= left {
+                return Ok(());
+            }
+            let op = Op {
+                key: key.clone(),
+                change: change.clone(),
+                superseded: seen_all(row),
+                kept: Vec::new(),
+            };
+            let draft = self.draft(vec![op], Vec::new(), self.env.now);
+            match Block::seal(draft, self.env.signer) {
+                Ok(block) => self.merger().merge_local(block)?,
+                // The caller's write itself is done; what is left stays as siblings, which a later write supersedes.
+                Err(_) => return Ok(()),
+            }
+        }
+    }
+
+    /// The next op that passes a touch on to another value.
+    fn next_touch(&mut self) -> Result<Option<Op>, V::Error> {
+        if let Some(op) = self.replica.duplicates.next_touch(self.view, self.turn)? {
+            return Ok(Some(op));
+        }
+        let mut inheritance = std::mem::take(&mut self.replica.inheritance);
+        let op = inheritance.next_touch(|dot| self.replica.guards(dot), self.view, self.turn);
+        self.replica.inheritance = inheritance;
+        op
+    }
+
+    /// Passes touches on, and deletes the surplus values of repeated requests.
+    pub(super) fn take_back(&mut self) -> Result<(), V::Error> {
+        self.replica.duplicates.replay(
+            |it| self.replica.reissues.is_reissue(it),
+            self.view,
+            self.turn,
+        )?;
+        while let Some(touch) = self.next_touch()? {
+            let draft = self.draft(vec![touch], Vec::new(), self.upkeep_time(self.env.now));
+            if let Ok(block) = Block::seal(draft, self.env.signer) {
+                self.merger().merge_local(block)?;
+            }
+        }
+        while !self.turn.repeated.is_empty() {
+            let mut ops = Vec::new();
+            while ops.len() < MAX_TAKEN_BACK
+                && let Some((key, dots)) = self.turn.repeated.pop_first()
+            {
+                let mut superseded: Vec<Dot> = self
+                    .turn
+                    .row(self.view, &key)?
+                    .row
+                    .dots()
+                    .filter(|alive| dots.contains(alive))
+                    .collect();
+                superseded.truncate(MAX_OP_SUPERSEDED);
+                if !superseded.is_empty() {
+                    ops.push(Op {
+                        key,
+                        change: Change::Tombstone,
+                        superseded,
+                        kept: Vec::new(),
+                    });
+                }
+            }
+            if ops.is_empty() {
+                break;
+            }
+            // One that cannot be sealed leaves a sibling, which a later write supersedes.
+            let draft = self.draft(ops, Vec::new(), self.upkeep_time(self.env.now));
+            if let Ok(block) = Block::seal(draft, self.env.signer) {
+                self.merger().merge_local(block)?;
+            }
+        }
+        self.reconcile()
+    }
+
+    /// Applies the rule for reissued values.
+    fn reconcile(&mut self) -> Result<(), V::Error> {
+        let (is_holder, me) = (self.replica.removes_all_duplicates, self.replica.public_key);
+        loop {
+            let guards = |dot: &Dot| {
+                is_holder
+                    || self
+                        .replica
+                        .vv
+                        .get(&dot.replica)
+                        .is_some_and(|it| it.author.public_key == me)
+            };
+            let Some(blocks) = self.replica.reissues.corrections(
+                &self.replica.merged,
+                is_holder,
+                guards,
+                self.view,
+                self.turn,
+            )?
+            else {
+                return Ok(());
+            };
+            for ops in blocks {
+                let draft = self.draft(ops, Vec::new(), self.upkeep_time(self.env.now));
+                if let Ok(block) = Block::seal(draft, self.env.signer) {
+                    self.merger().merge_local(block)?;
+                }
+            }
+        }
+    }
+
+    fn draft(
+        &mut self,
+        ops: Vec<Op>,
+        answers: Vec<crate::block::Answer>,
+        began: WallTime,
+    ) -> Draft {
+        let database = self.replica.database;
+        let writer = self
+            .replica
+            .writer
+            .get_or_draw(database, &self.replica.vv, self.env);
+        let mut parents = self.replica.heads.parents(Some(writer.replica));
+        if active(Mutation::ParentsForgotten) {
+            parents.truncate(1);
+        }
+        Draft {
+            database,
+            author: writer.author,
+            seq: self.replica.seq(&writer.replica)
+                + u64::from(
+                    !(active(Mutation::SeqReused) && self.replica.seq(&writer.replica) == 2),
+                ),
+            stamp: self.replica.clock.tick_from(began, self.env.now),
+            parents,
+            ops,
+            answers,
+        }
+    }
+
+    /// The time for the stamp of a write that is no attempt.
+    fn time_of(&self, write: &Write, now: WallTime) -> WallTime {
+        let removes_chosen = |op: &WriteOp| op.action == Action::Delete && op.seen.is_some();
+        if write.ops.iter().all(|op| op.key.is_reserved()) {
+            UNTIMED
+        } else if write.request.is_none() && write.ops.iter().all(removes_chosen) {
+            self.upkeep_time(now)
+        } else {
+            now
+        }
+    }
+
+    /// The time for the stamp of a block that removes expired values or surplus copies.
+    fn upkeep_time(&self, now: WallTime) -> WallTime {
+        if self.replica.removes_all_duplicates {
+            UNTIMED
+        } else {
+            now
+        }
+    }
+}
+
+/// The response to a request that was refused before. It names a condition that fails now, if there is one.
+fn refuse_again<V: View>(
+    write: &Write,
+    now: WallTime,
+    view: &V,
+    turn: &mut Turn,
+) -> Result<Option<WriteRefusal>, V::Error> {
+    let mut first = None;
+    for op in write.ops.iter().filter(|op| op.is_conditional()) {
+        let row = &turn.row(view, &op.key)?.row;
+        let refusal = op.refusal(row, now);
+        if !op.applies(row, now) {
+            return Ok(Some(refusal));
+        }
+        first.get_or_insert(refusal);
+    }
+    Ok(first)
+}
+
+fn repeated(token: Token, write: &Write, dot: Option<Dot>) -> Effect {
+    let ops = vec![dot.map_or(OpOutcome::Absent, |_| OpOutcome::Repeated); write.ops.len()];
+    Effect::Written {
+        token,
+        outcome: WriteOutcome { dot, ops },
+    }
+}
