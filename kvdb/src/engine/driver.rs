@@ -4,43 +4,44 @@
 //! commits. A buffered write that finds the engine idle and the queue empty runs its turn on the calling thread, because a
 //! thread handoff costs several times as much as the commit.
 
+mod inbox;
+mod readers;
+mod runner;
 mod siblings;
 mod switch;
+mod syncer;
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, MutexGuard, OnceLock, PoisonError, TryLockError};
-use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::sync::{Arc, OnceLock, PoisonError};
 
-use crdt::internal::{Action, Write};
+use crdt::internal::Write;
 use crdt::{
     Block, BlockHash, DatabaseId, Durability, LocalOp, Quarantined, RequestId, Signer,
     SnapshotWrite, Source, Stamp, Store,
 };
-use kvdb_proto::engine::growth::Pressure;
 use kvdb_proto::engine::history::HistoryOptions;
-use kvdb_proto::engine::internal::{self, Task};
-use kvdb_proto::engine::machine::{Engine, Reply, TurnEnv, TurnOutcome, Work, whole_vv};
-use kvdb_proto::engine::queue::{WorkQueue, inbox_cost, inbox_room};
-use kvdb_proto::engine::sync_schedule::SyncSchedule;
-use kvdb_proto::engine::types::{Delivery, SnapshotOutcome, Truncated, WriteError, Written};
-use kvdb_proto::limits::{INBOX_WAIT, SLOW_TURN};
-use parking_lot::{Condvar, Mutex, RwLock};
+use kvdb_proto::engine::internal::Task;
+use kvdb_proto::engine::machine::{Engine, Reply, Work};
+use kvdb_proto::engine::types::{Delivery, Truncated, WriteError, Written};
+use parking_lot::Mutex;
 use smallvec::SmallVec;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::{Notify, oneshot};
 
 use super::events::{EventReceiver, EventSender};
 use super::gauge::Gauge;
-use super::shared::{ReplicaStats, Shared};
+use super::shared::Shared;
 use crate::batch::Batch;
-use crate::clock::{Clock, wall_time};
+use crate::clock::Clock;
+use inbox::{Caller, Inbox};
+use readers::{OpenDatabases, stats};
+use runner::{HistoryLimit, Runner};
+use syncer::Syncer;
 
 /// Why writes are refused once a turn has panicked.
 const PANICKED: &str = "the engine panicked";
 
 /// A cheaply cloneable handle to one store's engine.
-pub struct EngineHandle<S: Store>(Arc<Inner<S>>);
+pub struct EngineHandle<S: Store>(Arc<Runner<S>>);
 
 impl<S: Store> Clone for EngineHandle<S> {
     fn clone(&self) -> Self {
@@ -52,42 +53,6 @@ impl<S: Store> std::fmt::Debug for EngineHandle<S> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("EngineHandle")
     }
-}
-
-struct Inner<S> {
-    /// `None` once closed, so that handles left over do not keep the store open.
-    /// A `std` mutex, because poisoning keeps the engine from running after a panic in a turn.
-    engine: std::sync::Mutex<Option<Engine<S>>>,
-    inbox: Inbox,
-    /// A second way to the same store, to sync it beside the engine.
-    store: Mutex<Option<S>>,
-    sync: SyncBell,
-    /// Local writes that have been asked for and whose callers have not gone on yet.
-    in_flight: AtomicUsize,
-    /// The last turn waited for the disk: callers leave the next one to the engine's thread, since theirs have more to do.
-    slow: AtomicBool,
-    signer: Arc<dyn Signer + Send + Sync>,
-    news: EventSender,
-    /// Why writes are refused, for whoever asks while a turn waits for the disk.
-    poison: Mutex<Option<String>>,
-    open: RwLock<BTreeMap<DatabaseId, Arc<Shared>>>,
-    /// Watchers have come or gone since the last turn.
-    watchers_changed: AtomicBool,
-    /// The time of the turn in progress.
-    turn_time: Mutex<Option<crdt::WallTime>>,
-    removes_all_duplicates: AtomicBool,
-    threads: Mutex<Vec<JoinHandle<()>>>,
-    /// Set once the engine belongs to a node.
-    clock: OnceLock<Clock>,
-    /// Set once the compactor runs.
-    history: OnceLock<HistoryLimit>,
-    gauge: Gauge,
-}
-
-/// Links write admission to the compactor.
-struct HistoryLimit {
-    options: HistoryOptions,
-    compact: Arc<Notify>,
 }
 
 /// Counts one local write while it lasts.
@@ -111,47 +76,6 @@ impl Drop for InFlight<'_> {
     }
 }
 
-/// Refuses what waits when the engine's thread ends, also by a panic: nobody else would answer it.
-struct QueueEnd<'a, S: Store + Clone>(&'a Inner<S>);
-
-impl<S: Store + Clone> Drop for QueueEnd<'_, S> {
-    fn drop(&mut self) {
-        self.0.refuse_all();
-    }
-}
-
-struct Inbox {
-    queue: Mutex<Queue>,
-    arrived: Condvar,
-    room: Arc<Semaphore>,
-    /// For what peers sent.
-    received_room: Arc<Semaphore>,
-}
-
-#[derive(Default)]
-struct Queue {
-    works: WorkQueue<Caller>,
-    closed: bool,
-}
-
-struct Caller {
-    reply: oneshot::Sender<Reply>,
-    /// Given back when the work is done.
-    _room: OwnedSemaphorePermit,
-}
-
-#[derive(Default)]
-struct SyncBell {
-    owed: Mutex<SyncState>,
-    rung: Condvar,
-}
-
-#[derive(Default)]
-struct SyncState {
-    owed: bool,
-    closed: bool,
-}
-
 impl<S> EngineHandle<S>
 where
     S: Store + Clone + Send + 'static,
@@ -169,17 +93,17 @@ where
         signer: Arc<dyn Signer + Send + Sync>,
         news: EventSender,
     ) -> std::io::Result<Self> {
-        let inner = Arc::new(Inner {
+        let inner = Arc::new(Runner {
             engine: std::sync::Mutex::new(Some(Engine::new(store.clone()))),
             inbox: Inbox::default(),
             store: Mutex::new(Some(store)),
-            sync: SyncBell::default(),
+            sync: Syncer::default(),
             in_flight: AtomicUsize::new(0),
             slow: AtomicBool::new(false),
             signer,
             news,
             poison: Mutex::default(),
-            open: RwLock::default(),
+            open: OpenDatabases::default(),
             watchers_changed: AtomicBool::new(false),
             turn_time: Mutex::default(),
             removes_all_duplicates: AtomicBool::new(false),
@@ -188,15 +112,15 @@ where
             history: OnceLock::new(),
             gauge: Gauge::default(),
         });
-        let spawn = |name: &str, run: fn(&Inner<S>)| {
+        let spawn = |name: &str, run: fn(&Runner<S>)| {
             let inner = Arc::clone(&inner);
             std::thread::Builder::new()
                 .name(name.to_owned())
                 .spawn(move || run(&inner))
         };
         let threads = vec![
-            spawn("kvdb-engine", Inner::run)?,
-            spawn("kvdb-sync", Inner::run_sync)?,
+            spawn("kvdb-engine", Runner::run)?,
+            spawn("kvdb-sync", Runner::run_sync)?,
         ];
         *inner.threads.lock() = threads;
         Ok(Self(inner))
@@ -447,7 +371,7 @@ where
 
     /// Has everything committed before synced soon, beside later commits. News tell when it is on disk.
     pub(crate) fn sync_soon(&self) {
-        self.0.owe_sync();
+        self.0.sync.owe();
     }
 
     /// Opens a database that the store has in its catalogue.
@@ -456,7 +380,7 @@ where
     /// When its state cannot be read.
     pub(crate) async fn open(&self, database: DatabaseId) -> Result<Arc<Shared>, WriteError> {
         self.done(Work::Open(database)).await?;
-        self.0.shared(&database).ok_or(WriteError::Closed)
+        self.0.open.get(&database).ok_or(WriteError::Closed)
     }
 
     pub(crate) async fn close_database(&self, database: DatabaseId) -> Result<(), WriteError> {
@@ -481,7 +405,7 @@ where
         let mut engine = self.0.engine.lock().ok()?;
         let engine = engine.as_mut()?;
         let forgotten = engine.forget_quarantined(database, which)?;
-        if let Some(shared) = self.0.shared(database) {
+        if let Some(shared) = self.0.open.get(database) {
             shared.advance(&[], stats(engine, database), None);
         }
         Some(forgotten)
@@ -514,12 +438,12 @@ where
 
     /// An open database as readers see it.
     pub(crate) fn shared(&self, database: &DatabaseId) -> Option<Arc<Shared>> {
-        self.0.shared(database)
+        self.0.open.get(database)
     }
 
     /// Databases that are open.
     pub(crate) fn open_databases(&self) -> Vec<DatabaseId> {
-        self.0.open.read().keys().copied().collect()
+        self.0.open.0.read().keys().copied().collect()
     }
 
     /// Why writes are refused, if they are. Never waits for a turn.
@@ -577,11 +501,7 @@ where
 
     /// Bytes that wait for the engine.
     pub fn waiting_bytes(&self) -> usize {
-        let inbox = &self.0.inbox;
-        let used = |received: bool| {
-            inbox_room(received).saturating_sub(inbox.rooms(received).available_permits())
-        };
-        used(false) + used(true)
+        self.0.inbox.waiting_bytes()
     }
 
     /// Finishes what waits, syncs, and ends the threads. Later calls answer `Closed`.
@@ -631,407 +551,6 @@ where
         // The engine answers everything it took, or it has panicked.
         answer.await.map_err(|_| no_answer())
     }
-}
-
-impl Default for Inbox {
-    fn default() -> Self {
-        let [room, received_room] =
-            [false, true].map(|received| Arc::new(Semaphore::new(inbox_room(received))));
-        Self {
-            queue: Mutex::default(),
-            arrived: Condvar::new(),
-            room,
-            received_room,
-        }
-    }
-}
-
-impl Inbox {
-    fn rooms(&self, received: bool) -> &Arc<Semaphore> {
-        if received {
-            &self.received_room
-        } else {
-            &self.room
-        }
-    }
-
-    fn room_now(&self, bytes: usize, received: bool) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(self.rooms(received))
-            .try_acquire_many_owned(room_of(bytes))
-            .ok()
-    }
-
-    async fn room(&self, bytes: usize, received: bool) -> Result<OwnedSemaphorePermit, WriteError> {
-        if let Some(room) = self.room_now(bytes, received) {
-            return Ok(room);
-        }
-        let room = Arc::clone(self.rooms(received)).acquire_many_owned(room_of(bytes));
-        match tokio::time::timeout(INBOX_WAIT, room).await {
-            Ok(Ok(room)) => Ok(room),
-            Ok(Err(_)) => Err(WriteError::Closed),
-            Err(_) => Err(WriteError::QueueFull {
-                limit: inbox_room(received),
-                waited: INBOX_WAIT,
-            }),
-        }
-    }
-}
-
-fn room_of(bytes: usize) -> u32 {
-    u32::try_from(inbox_cost(bytes)).unwrap_or(u32::MAX)
-}
-
-impl<S: Store + Clone> Inner<S> {
-    /// Applies the history limits to a write. Deletes always pass, since the live data bounds them.
-    fn admit(&self, database: &DatabaseId, write: &Write) -> Result<(), WriteError> {
-        let open = self.open.read();
-        let (Some(limit), Some(shared)) = (self.history.get(), open.get(database)) else {
-            return Ok(());
-        };
-        let pressure = shared.history_pressure(&limit.options);
-        if pressure != Pressure::Normal {
-            limit.compact.notify_one();
-        }
-        if pressure != Pressure::Full || write.ops.iter().all(|op| op.action == Action::Delete) {
-            return Ok(());
-        }
-        let full = WriteError::HistoryFull {
-            bytes: shared.unsafe_bytes(),
-            limit: limit.options.hard_bytes,
-        };
-        drop(open);
-        // Reopening a failed store holds its lock for long.
-        if self.poison.lock().is_some() {
-            return Err(full);
-        }
-        match &*self.store.lock() {
-            Some(store) if internal::is_retry(store, database, write) => Ok(()),
-            _ => Err(full),
-        }
-    }
-
-    fn submit(
-        &self,
-        work: Task,
-        bytes: usize,
-        caller: Caller,
-        inline: bool,
-    ) -> Result<(), WriteError> {
-        let mut queue = self.inbox.queue.lock();
-        if queue.closed {
-            return Err(self.ended());
-        }
-        if inline && queue.works.is_empty() {
-            match self.engine.try_lock() {
-                Ok(engine) => {
-                    drop(queue);
-                    let turn = self.turn(engine, vec![work], [caller].into());
-                    return turn.map(drop).ok_or(WriteError::Closed);
-                }
-                Err(TryLockError::Poisoned(_)) => return Err(panicked()),
-                Err(TryLockError::WouldBlock) => {}
-            }
-        }
-        internal::push(&mut queue.works, work, bytes, caller);
-        drop(queue);
-        self.inbox.arrived.notify_one();
-        Ok(())
-    }
-
-    /// Has all of these writes wait for the same turn.
-    fn submit_all(&self, writes: SmallVec<[(Task, usize, Caller); 1]>) {
-        let mut queue = self.inbox.queue.lock();
-        if queue.closed {
-            drop(queue);
-            for (_, _, caller) in writes {
-                // A caller that has gone does not want its reply.
-                drop(caller.reply.send(Reply::Written(Err(self.ended()))));
-            }
-            return;
-        }
-        for (work, bytes, caller) in writes {
-            internal::push(&mut queue.works, work, bytes, caller);
-        }
-        drop(queue);
-        self.inbox.arrived.notify_one();
-    }
-
-    /// The engine's thread: turns over what waits until the queue is closed and empty. While a snapshot is joined, a piece
-    /// of that after each.
-    fn run(&self) {
-        let _end = QueueEnd(self);
-        let mut joining = false;
-        loop {
-            let mut queue = self.inbox.queue.lock();
-            while queue.works.is_empty() && !queue.closed && !joining {
-                self.inbox.arrived.wait(&mut queue);
-            }
-            if queue.works.is_empty() && queue.closed {
-                return;
-            }
-            drop(queue);
-            // Taken only once the engine is free: what arrives while a caller's turn runs joins the group.
-            let Ok(mut engine) = self.engine.lock() else {
-                return;
-            };
-            let Some(open) = engine.as_mut() else {
-                return;
-            };
-            let (works, callers) = internal::take(&mut self.inbox.queue.lock().works, open);
-            let had_work = !works.is_empty();
-            let mut turn = self.turn(engine, works, callers);
-            if had_work && turn == Some(true) {
-                let engine = self.engine.lock().ok();
-                turn = engine.and_then(|engine| self.turn(engine, Vec::new(), SmallVec::new()));
-            }
-            let Some(unfinished) = turn else { return };
-            joining = unfinished;
-        }
-    }
-
-    /// The syncing thread: what peers wait to see acknowledged reaches the disk soon.
-    fn run_sync(&self) {
-        let (started, mut pace) = (Instant::now(), SyncSchedule::default());
-        loop {
-            let mut state = self.sync.owed.lock();
-            while !state.owed && !state.closed {
-                self.sync.rung.wait(&mut state);
-            }
-            self.sync.rung.wait_while_for(
-                &mut state,
-                |state| !state.closed,
-                pace.wait(started.elapsed()),
-            );
-            if state.closed {
-                return;
-            }
-            drop(state);
-            if let Some((began, took, beside)) = self.sync_once() {
-                pace.synced(began.saturating_duration_since(started), took, beside);
-            }
-        }
-    }
-
-    /// Syncs any unsynced commits. Returns the sync's start, its duration, and whether it counts toward the rate limit.
-    fn sync_once(&self) -> Option<(Instant, Duration, bool)> {
-        // First, so that a debt that nobody can pay any more is not looked at again and again.
-        self.sync.owed.lock().owed = false;
-        let (unsynced, commits) = {
-            let mut engine = self.engine.lock().ok()?;
-            let engine = engine.as_mut()?;
-            (internal::begin_sync(engine), engine.commits())
-        };
-        if unsynced.is_empty() {
-            return None;
-        }
-        let mut store = self.store.lock().clone()?;
-        let began = Instant::now();
-        let synced = store.commit(&[], Durability::Sync);
-        let took = began.elapsed();
-        let mut beside = true;
-        match synced {
-            Ok(()) => {
-                // Under the lock, so that an opening sees either the debt or the news of its payment.
-                let mut engine = self.engine.lock().ok()?;
-                if let Some(engine) = engine.as_mut() {
-                    let synced = internal::end_sync(engine, unsynced);
-                    beside = engine.has_only_background_commits(commits);
-                    self.news
-                        .put(|buffer| internal::report_sync(buffer, &synced));
-                }
-                drop(engine);
-                self.news.notify();
-            }
-            Err(error) => {
-                tracing::error!(%error, "a sync failed; the store refuses writes from now on");
-                if let Ok(mut engine) = self.engine.lock()
-                    && let Some(engine) = engine.as_mut()
-                {
-                    engine.set_poison(error.to_string());
-                }
-                // The first failure is the cause of all later ones.
-                self.poison.lock().get_or_insert(error.to_string());
-            }
-        }
-        Some((began, took, beside))
-    }
-
-    fn now(&self) -> crdt::WallTime {
-        self.clock.get().map_or_else(wall_time, Clock::now)
-    }
-
-    /// Commits work without publishing the outcome.
-    fn run_turn(&self, engine: &mut Engine<S>, mut works: Vec<Task>) -> TurnOutcome {
-        let mut random = rand::random::<u64>;
-        let now = *self.turn_time.lock().insert(self.now());
-        let mut env = TurnEnv {
-            now,
-            signer: self.signer.as_ref(),
-            random: &mut random,
-        };
-        let poisoned = engine.poison().is_some();
-        let is_holder = self.removes_all_duplicates.load(Ordering::Relaxed);
-        engine.remove_all_duplicates(is_holder);
-        if !is_holder && let Some(policy) = self.gauge.policy() {
-            kvdb_proto::internal::follow_site(engine, &policy);
-        }
-        // A plain load in nearly every turn.
-        if self.watchers_changed.load(Ordering::Relaxed)
-            && self.watchers_changed.swap(false, Ordering::AcqRel)
-        {
-            engine.set_watched(
-                self.open
-                    .read()
-                    .iter()
-                    .filter(|(_, shared)| shared.is_watched())
-                    .map(|(id, _)| *id)
-                    .collect(),
-            );
-        }
-        let began = Instant::now();
-        let screened = self.gauge.screen(&mut works, engine);
-        let outcome = screened.turn(engine, works, &mut env);
-        self.gauge.observe(&outcome);
-        *self.turn_time.lock() = None;
-        self.slow
-            .store(began.elapsed() >= SLOW_TURN, Ordering::Relaxed);
-        if !poisoned && let Some(cause) = engine.poison() {
-            tracing::error!(
-                cause,
-                "a commit failed; the store refuses writes from now on"
-            );
-            // The first failure is the cause of all later ones.
-            self.poison.lock().get_or_insert(cause.to_owned());
-        }
-        outcome
-    }
-
-    /// Runs a turn and replies. Returns whether a snapshot is being joined, or `None` if the engine has stopped.
-    fn turn(
-        &self,
-        mut lock: MutexGuard<'_, Option<Engine<S>>>,
-        works: Vec<Task>,
-        callers: SmallVec<[Caller; 1]>,
-    ) -> Option<bool> {
-        let engine = lock.as_mut()?;
-        let mut outcome = self.run_turn(engine, works);
-        self.publish(engine, &outcome);
-        let joining = engine.joining();
-        let owes_sync = outcome.owes_sync;
-        let replies: SmallVec<[_; 1]> = outcome.replies.drain(..).collect();
-        internal::reuse(engine, outcome);
-        // A woken thread may preempt this one. So unlock first, and wake the most urgent thread first.
-        drop(lock);
-        if owes_sync {
-            self.owe_sync();
-        }
-        self.news.notify();
-        for (caller, reply) in callers.into_iter().zip(replies) {
-            // A caller that has gone does not want its reply.
-            drop(caller.reply.send(reply));
-        }
-        Some(joining)
-    }
-
-    /// Rings the syncing thread, unless it has been rung already.
-    fn owe_sync(&self) {
-        let mut state = self.sync.owed.lock();
-        if !state.owed {
-            state.owed = true;
-            drop(state);
-            self.sync.rung.notify_one();
-        }
-    }
-
-    /// Updates readers and buffers the events for replication. Must precede the replies.
-    fn publish(&self, engine: &Engine<S>, outcome: &TurnOutcome) {
-        for database in &outcome.opened {
-            let shared = Shared::new(whole_vv(engine, database), stats(engine, database));
-            self.open.write().insert(*database, Arc::new(shared));
-        }
-        for advance in &outcome.advanced {
-            let database = &advance.database;
-            if let Some(shared) = self.shared(database) {
-                let stats = stats(engine, database);
-                if advance.switched {
-                    shared.reset(whole_vv(engine, database), stats);
-                } else {
-                    shared.advance(&advance.vv, stats, advance.changes.clone());
-                }
-            }
-        }
-        for database in &outcome.replaced {
-            if let Some(shared) = self.shared(database) {
-                shared.reset(whole_vv(engine, database), stats(engine, database));
-            }
-        }
-        for database in &outcome.renewed {
-            if let Some(shared) = self.shared(database) {
-                // Perhaps with the turn whose commit failed; watchers read the log for it.
-                let vv: Vec<_> = whole_vv(engine, database).iter().collect();
-                shared.advance(&vv, stats(engine, database), None);
-            }
-        }
-        for database in &outcome.closed {
-            if let Some(shared) = self.open.write().remove(database) {
-                shared.close();
-            }
-        }
-        for (database, outcome) in &outcome.snapshots {
-            match outcome {
-                SnapshotOutcome::Joined => tracing::info!(%database, "snapshot applied"),
-                outcome => tracing::error!(%database, ?outcome, "failed to apply snapshot"),
-            }
-        }
-        self.news.put(|buffer| buffer.turn(engine, outcome));
-    }
-
-    fn shared(&self, database: &DatabaseId) -> Option<Arc<Shared>> {
-        self.open.read().get(database).cloned()
-    }
-
-    /// Why nothing is taken in any more.
-    fn ended(&self) -> WriteError {
-        if self.engine.is_poisoned() {
-            panicked()
-        } else {
-            WriteError::Closed
-        }
-    }
-
-    fn refuse_all(&self) {
-        // Dropping a sender tells its caller that the engine is gone.
-        let mut queue = self.inbox.queue.lock();
-        queue.closed = true;
-        queue.works.clear();
-    }
-
-    /// Ends the threads once what waits is done; callers that come later are refused.
-    fn shut(&self) {
-        self.inbox.queue.lock().closed = true;
-        self.inbox.room.close();
-        self.inbox.received_room.close();
-        self.inbox.arrived.notify_all();
-        self.sync.owed.lock().closed = true;
-        self.sync.rung.notify_all();
-        for shared in std::mem::take(&mut *self.open.write()).into_values() {
-            shared.close();
-        }
-        self.news.end();
-    }
-}
-
-fn stats<S: Store>(engine: &Engine<S>, database: &DatabaseId) -> ReplicaStats {
-    engine
-        .replica(database)
-        .map_or_else(ReplicaStats::default, |replica| ReplicaStats {
-            meta: *replica.meta(),
-            heads: replica.heads().len(),
-            pending_blocks: replica.pending().0,
-            pending_bytes: replica.pending().1,
-            conflicts: replica.conflicts(),
-            ahead: replica.ahead(),
-        })
 }
 
 fn no_answer() -> WriteError {

@@ -55,9 +55,9 @@ impl<S: Store + Clone + Send + 'static> EngineHandle<S> {
             let mut opening = to.0.run_turn(target, vec![Work::Open(database).into()]);
             opening.renewed = std::mem::take(&mut opening.opened);
             if !opening.renewed.is_empty() {
-                to.0.open.write().insert(database, Arc::clone(&shared));
+                to.0.open.0.write().insert(database, Arc::clone(&shared));
                 *shared.moved_to.lock() = Some(position);
-                self.0.open.write().remove(&database);
+                self.0.open.0.write().remove(&database);
                 closing.closed.clear();
                 to.watchers_changed();
             }

@@ -1,12 +1,16 @@
 //! The queue before the engine, at its limit.
 
+use std::time::Duration;
+
 use crdt::snapshot::{read_piece, snapshot_head};
 use crdt::testing::{MemoryStore, MemoryStoreError, MemoryView};
 use crdt::{
     Change, Cursor, Ed25519Signer, Key, PendingLimits, Replica, SnapshotId, Step, View as _,
     WriteSet,
 };
-use kvdb_proto::limits::{MAX_INBOX_BYTES, MAX_RECEIVED_INBOX_BYTES, WORK_OVERHEAD_BYTES};
+use kvdb_proto::limits::{
+    INBOX_WAIT, MAX_INBOX_BYTES, MAX_RECEIVED_INBOX_BYTES, SLOW_TURN, WORK_OVERHEAD_BYTES,
+};
 
 use super::*;
 use crate::store::{RocksStore, StoreOptions};

@@ -1,0 +1,126 @@
+//! The engine's work queue, bounded in bytes. Local work and received blocks have separate capacities.
+
+use std::sync::Arc;
+
+use kvdb_proto::engine::machine::Reply;
+use kvdb_proto::engine::queue::{WorkQueue, inbox_cost, inbox_room};
+use kvdb_proto::engine::types::WriteError;
+use kvdb_proto::limits::INBOX_WAIT;
+use parking_lot::{Condvar, Mutex, MutexGuard};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+
+pub(super) struct Inbox {
+    queue: Mutex<Queue>,
+    arrived: Condvar,
+    room: Arc<Semaphore>,
+    received_room: Arc<Semaphore>,
+}
+
+#[derive(Default)]
+pub(super) struct Queue {
+    pub(super) works: WorkQueue<Caller>,
+    pub(super) closed: bool,
+}
+
+pub(super) struct Caller {
+    pub(super) reply: oneshot::Sender<Reply>,
+    /// Released when the work is done.
+    pub(super) _room: OwnedSemaphorePermit,
+}
+
+/// Fails all queued work when the engine's thread ends, also by a panic.
+pub(super) struct QueueEnd<'a>(pub(super) &'a Inbox);
+
+impl Drop for QueueEnd<'_> {
+    fn drop(&mut self) {
+        // Dropping a sender tells its caller that the engine is gone.
+        let mut queue = self.0.lock();
+        queue.closed = true;
+        queue.works.clear();
+    }
+}
+
+impl Default for Inbox {
+    fn default() -> Self {
+        let [room, received_room] =
+            [false, true].map(|received| Arc::new(Semaphore::new(inbox_room(received))));
+        Self {
+            queue: Mutex::default(),
+            arrived: Condvar::new(),
+            room,
+            received_room,
+        }
+    }
+}
+
+impl Inbox {
+    /// Locks the queue. Call [`Self::notify`] after adding to it.
+    pub(super) fn lock(&self) -> MutexGuard<'_, Queue> {
+        self.queue.lock()
+    }
+
+    pub(super) fn notify(&self) {
+        self.arrived.notify_one();
+    }
+
+    /// Waits for work, unless `is_busy`. Returns `false` once the queue is closed and empty.
+    pub(super) fn wait(&self, is_busy: bool) -> bool {
+        let mut queue = self.queue.lock();
+        while queue.works.is_empty() && !queue.closed && !is_busy {
+            self.arrived.wait(&mut queue);
+        }
+        !(queue.works.is_empty() && queue.closed)
+    }
+
+    /// Refuses later work. Queued work stays.
+    pub(super) fn close(&self) {
+        self.queue.lock().closed = true;
+        self.room.close();
+        self.received_room.close();
+        self.arrived.notify_all();
+    }
+
+    pub(super) fn waiting_bytes(&self) -> usize {
+        let used = |received| {
+            inbox_room(received).saturating_sub(self.rooms(received).available_permits())
+        };
+        used(false) + used(true)
+    }
+
+    fn rooms(&self, received: bool) -> &Arc<Semaphore> {
+        if received {
+            &self.received_room
+        } else {
+            &self.room
+        }
+    }
+
+    pub(super) fn room_now(&self, bytes: usize, received: bool) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(self.rooms(received))
+            .try_acquire_many_owned(room_of(bytes))
+            .ok()
+    }
+
+    pub(super) async fn room(
+        &self,
+        bytes: usize,
+        received: bool,
+    ) -> Result<OwnedSemaphorePermit, WriteError> {
+        if let Some(room) = self.room_now(bytes, received) {
+            return Ok(room);
+        }
+        let room = Arc::clone(self.rooms(received)).acquire_many_owned(room_of(bytes));
+        match tokio::time::timeout(INBOX_WAIT, room).await {
+            Ok(Ok(room)) => Ok(room),
+            Ok(Err(_)) => Err(WriteError::Closed),
+            Err(_) => Err(WriteError::QueueFull {
+                limit: inbox_room(received),
+                waited: INBOX_WAIT,
+            }),
+        }
+    }
+}
+
+fn room_of(bytes: usize) -> u32 {
+    u32::try_from(inbox_cost(bytes)).unwrap_or(u32::MAX)
+}

@@ -1,0 +1,305 @@
+//! Runs the engine's turns and syncs, on its own threads or on a caller's.
+
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, MutexGuard, OnceLock, TryLockError};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use crdt::internal::{Action, Write};
+use crdt::{DatabaseId, Durability, Signer, Store};
+use kvdb_proto::engine::growth::Pressure;
+use kvdb_proto::engine::history::HistoryOptions;
+use kvdb_proto::engine::internal::{self, Task};
+use kvdb_proto::engine::machine::{Engine, Reply, TurnEnv, TurnOutcome};
+use kvdb_proto::engine::types::WriteError;
+use kvdb_proto::limits::SLOW_TURN;
+use parking_lot::Mutex;
+use smallvec::SmallVec;
+use tokio::sync::Notify;
+
+use super::inbox::{Caller, Inbox, QueueEnd};
+use super::panicked;
+use super::readers::OpenDatabases;
+use super::syncer::Syncer;
+use crate::clock::{Clock, wall_time};
+use crate::engine::events::EventSender;
+use crate::engine::gauge::Gauge;
+
+pub(super) struct Runner<S> {
+    /// `None` once closed, so that handles left over do not keep the store open.
+    /// A `std` mutex, because poisoning keeps the engine from running after a panic in a turn.
+    pub(super) engine: std::sync::Mutex<Option<Engine<S>>>,
+    pub(super) inbox: Inbox,
+    /// A second way to the same store, to sync it beside the engine.
+    pub(super) store: Mutex<Option<S>>,
+    pub(super) sync: Syncer,
+    /// Local writes that have been asked for and whose callers have not gone on yet.
+    pub(super) in_flight: AtomicUsize,
+    /// The last turn waited for the disk: callers leave the next one to the engine's thread, since theirs have more to do.
+    pub(super) slow: AtomicBool,
+    pub(super) signer: Arc<dyn Signer + Send + Sync>,
+    pub(super) news: EventSender,
+    /// Why writes are refused, for whoever asks while a turn waits for the disk.
+    pub(super) poison: Mutex<Option<String>>,
+    pub(super) open: OpenDatabases,
+    /// Watchers have come or gone since the last turn.
+    pub(super) watchers_changed: AtomicBool,
+    /// The time of the turn in progress.
+    pub(super) turn_time: Mutex<Option<crdt::WallTime>>,
+    pub(super) removes_all_duplicates: AtomicBool,
+    pub(super) threads: Mutex<Vec<JoinHandle<()>>>,
+    /// Set once the engine belongs to a node.
+    pub(super) clock: OnceLock<Clock>,
+    /// Set once the compactor runs.
+    pub(super) history: OnceLock<HistoryLimit>,
+    pub(super) gauge: Gauge,
+}
+
+/// Links write admission to the compactor.
+pub(super) struct HistoryLimit {
+    pub(super) options: HistoryOptions,
+    pub(super) compact: Arc<Notify>,
+}
+
+impl<S: Store + Clone> Runner<S> {
+    /// Applies the history limits to a write. Deletes always pass, since the live data bounds them.
+    pub(super) fn admit(&self, database: &DatabaseId, write: &Write) -> Result<(), WriteError> {
+        let open = self.open.0.read();
+        let (Some(limit), Some(shared)) = (self.history.get(), open.get(database)) else {
+            return Ok(());
+        };
+        let pressure = shared.history_pressure(&limit.options);
+        if pressure != Pressure::Normal {
+            limit.compact.notify_one();
+        }
+        if pressure != Pressure::Full || write.ops.iter().all(|op| op.action == Action::Delete) {
+            return Ok(());
+        }
+        let full = WriteError::HistoryFull {
+            bytes: shared.unsafe_bytes(),
+            limit: limit.options.hard_bytes,
+        };
+        drop(open);
+        // Reopening a failed store holds its lock for long.
+        if self.poison.lock().is_some() {
+            return Err(full);
+        }
+        match &*self.store.lock() {
+            Some(store) if internal::is_retry(store, database, write) => Ok(()),
+            _ => Err(full),
+        }
+    }
+
+    pub(super) fn submit(
+        &self,
+        work: Task,
+        bytes: usize,
+        caller: Caller,
+        inline: bool,
+    ) -> Result<(), WriteError> {
+        let mut queue = self.inbox.lock();
+        if queue.closed {
+            return Err(self.ended());
+        }
+        if inline && queue.works.is_empty() {
+            match self.engine.try_lock() {
+                Ok(engine) => {
+                    drop(queue);
+                    let turn = self.turn(engine, vec![work], [caller].into());
+                    return turn.map(drop).ok_or(WriteError::Closed);
+                }
+                Err(TryLockError::Poisoned(_)) => return Err(panicked()),
+                Err(TryLockError::WouldBlock) => {}
+            }
+        }
+        internal::push(&mut queue.works, work, bytes, caller);
+        drop(queue);
+        self.inbox.notify();
+        Ok(())
+    }
+
+    /// Has all of these writes wait for the same turn.
+    pub(super) fn submit_all(&self, writes: SmallVec<[(Task, usize, Caller); 1]>) {
+        let mut queue = self.inbox.lock();
+        if queue.closed {
+            drop(queue);
+            for (_, _, caller) in writes {
+                // A caller that has gone does not want its reply.
+                drop(caller.reply.send(Reply::Written(Err(self.ended()))));
+            }
+            return;
+        }
+        for (work, bytes, caller) in writes {
+            internal::push(&mut queue.works, work, bytes, caller);
+        }
+        drop(queue);
+        self.inbox.notify();
+    }
+
+    /// The engine's thread: turns over what waits until the queue is closed and empty. While a snapshot is joined, a piece
+    /// of that after each.
+    pub(super) fn run(&self) {
+        let _end = QueueEnd(&self.inbox);
+        let mut joining = false;
+        loop {
+            if !self.inbox.wait(joining) {
+                return;
+            }
+            // Taken only once the engine is free: what arrives while a caller's turn runs joins the group.
+            let Ok(mut engine) = self.engine.lock() else {
+                return;
+            };
+            let Some(open) = engine.as_mut() else {
+                return;
+            };
+            let (works, callers) = internal::take(&mut self.inbox.lock().works, open);
+            let had_work = !works.is_empty();
+            let mut turn = self.turn(engine, works, callers);
+            if had_work && turn == Some(true) {
+                let engine = self.engine.lock().ok();
+                turn = engine.and_then(|engine| self.turn(engine, Vec::new(), SmallVec::new()));
+            }
+            let Some(unfinished) = turn else { return };
+            joining = unfinished;
+        }
+    }
+
+    pub(super) fn now(&self) -> crdt::WallTime {
+        self.clock.get().map_or_else(wall_time, Clock::now)
+    }
+
+    /// Commits work without publishing the outcome.
+    pub(super) fn run_turn(&self, engine: &mut Engine<S>, mut works: Vec<Task>) -> TurnOutcome {
+        let mut random = rand::random::<u64>;
+        let now = *self.turn_time.lock().insert(self.now());
+        let mut env = TurnEnv {
+            now,
+            signer: self.signer.as_ref(),
+            random: &mut random,
+        };
+        let poisoned = engine.poison().is_some();
+        let is_holder = self.removes_all_duplicates.load(Ordering::Relaxed);
+        engine.remove_all_duplicates(is_holder);
+        if !is_holder && let Some(policy) = self.gauge.policy() {
+            kvdb_proto::internal::follow_site(engine, &policy);
+        }
+        // A plain load in nearly every turn.
+        if self.watchers_changed.load(Ordering::Relaxed)
+            && self.watchers_changed.swap(false, Ordering::AcqRel)
+        {
+            engine.set_watched(self.open.watched());
+        }
+        let began = Instant::now();
+        let screened = self.gauge.screen(&mut works, engine);
+        let outcome = screened.turn(engine, works, &mut env);
+        self.gauge.observe(&outcome);
+        *self.turn_time.lock() = None;
+        self.slow
+            .store(began.elapsed() >= SLOW_TURN, Ordering::Relaxed);
+        if !poisoned && let Some(cause) = engine.poison() {
+            tracing::error!(
+                cause,
+                "a commit failed; the store refuses writes from now on"
+            );
+            // The first failure is the cause of all later ones.
+            self.poison.lock().get_or_insert(cause.to_owned());
+        }
+        outcome
+    }
+
+    /// Runs a turn and replies. Returns whether a snapshot is being joined, or `None` if the engine has stopped.
+    fn turn(
+        &self,
+        mut lock: MutexGuard<'_, Option<Engine<S>>>,
+        works: Vec<Task>,
+        callers: SmallVec<[Caller; 1]>,
+    ) -> Option<bool> {
+        let engine = lock.as_mut()?;
+        let mut outcome = self.run_turn(engine, works);
+        self.publish(engine, &outcome);
+        let joining = engine.joining();
+        let owes_sync = outcome.owes_sync;
+        let replies: SmallVec<[_; 1]> = outcome.replies.drain(..).collect();
+        internal::reuse(engine, outcome);
+        // A woken thread may preempt this one. So unlock first, and wake the most urgent thread first.
+        drop(lock);
+        if owes_sync {
+            self.sync.owe();
+        }
+        self.news.notify();
+        for (caller, reply) in callers.into_iter().zip(replies) {
+            // A caller that has gone does not want its reply.
+            drop(caller.reply.send(reply));
+        }
+        Some(joining)
+    }
+
+    /// Why nothing is taken in any more.
+    fn ended(&self) -> WriteError {
+        if self.engine.is_poisoned() {
+            panicked()
+        } else {
+            WriteError::Closed
+        }
+    }
+
+    /// Syncs any unsynced commits. Returns the sync's start, its duration, and whether it counts toward the rate limit.
+    fn sync_once(&self) -> Option<(Instant, Duration, bool)> {
+        let (unsynced, commits) = {
+            let mut engine = self.engine.lock().ok()?;
+            let engine = engine.as_mut()?;
+            (internal::begin_sync(engine), engine.commits())
+        };
+        if unsynced.is_empty() {
+            return None;
+        }
+        let mut store = self.store.lock().clone()?;
+        let began = Instant::now();
+        let synced = store.commit(&[], Durability::Sync);
+        let took = began.elapsed();
+        let mut beside = true;
+        match synced {
+            Ok(()) => {
+                // Under the lock, so that an opening sees either the debt or the news of its payment.
+                let mut engine = self.engine.lock().ok()?;
+                if let Some(engine) = engine.as_mut() {
+                    let synced = internal::end_sync(engine, unsynced);
+                    beside = engine.has_only_background_commits(commits);
+                    self.news
+                        .put(|buffer| internal::report_sync(buffer, &synced));
+                }
+                drop(engine);
+                self.news.notify();
+            }
+            Err(error) => {
+                tracing::error!(%error, "a sync failed; the store refuses writes from now on");
+                if let Ok(mut engine) = self.engine.lock()
+                    && let Some(engine) = engine.as_mut()
+                {
+                    engine.set_poison(error.to_string());
+                }
+                // The first failure is the cause of all later ones.
+                self.poison.lock().get_or_insert(error.to_string());
+            }
+        }
+        Some((began, took, beside))
+    }
+
+    /// Updates readers and buffers the events for replication. Must precede the replies.
+    pub(super) fn publish(&self, engine: &Engine<S>, outcome: &TurnOutcome) {
+        self.open.publish(engine, outcome);
+        self.news.put(|buffer| buffer.turn(engine, outcome));
+    }
+
+    pub(super) fn run_sync(&self) {
+        self.sync.run(|| self.sync_once());
+    }
+
+    /// Ends the threads once the queued work is done, and refuses later work.
+    pub(super) fn shut(&self) {
+        self.inbox.close();
+        self.sync.close();
+        self.open.close();
+        self.news.end();
+    }
+}

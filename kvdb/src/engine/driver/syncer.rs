@@ -1,0 +1,54 @@
+//! Wakes and paces the thread that makes received blocks durable.
+
+use std::time::{Duration, Instant};
+
+use kvdb_proto::engine::sync_schedule::SyncSchedule;
+use parking_lot::{Condvar, Mutex};
+
+#[derive(Default)]
+pub(super) struct Syncer {
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    owed: bool,
+    closed: bool,
+}
+
+impl Syncer {
+    /// Asks for a sync soon.
+    pub(super) fn owe(&self) {
+        if !std::mem::replace(&mut self.state.lock().owed, true) {
+            self.changed.notify_one();
+        }
+    }
+
+    pub(super) fn close(&self) {
+        self.state.lock().closed = true;
+        self.changed.notify_all();
+    }
+
+    /// Calls `sync` when one is due, until closed. It returns its start, its duration, and whether it counts toward the rate limit.
+    pub(super) fn run(&self, sync: impl Fn() -> Option<(Instant, Duration, bool)>) {
+        let (started, mut schedule) = (Instant::now(), SyncSchedule::default());
+        loop {
+            let mut state = self.state.lock();
+            self.changed
+                .wait_while(&mut state, |it| !it.owed && !it.closed);
+            let pause = schedule.wait(started.elapsed());
+            self.changed
+                .wait_while_for(&mut state, |it| !it.closed, pause);
+            if state.closed {
+                return;
+            }
+            // Before the sync, so that one which cannot succeed is not repeated.
+            state.owed = false;
+            drop(state);
+            if let Some((began, took, counts)) = sync() {
+                schedule.synced(began.saturating_duration_since(started), took, counts);
+            }
+        }
+    }
+}
