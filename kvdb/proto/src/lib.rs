@@ -65,4 +65,5 @@ pub mod internal {
     pub use crate::edge::switch::{Switch, SwitchPlan, is_built};
     pub use crate::edge::unsent::{obstacles, unsent_blocks};
     pub use crate::format::ages::read_ages;
+    pub use crate::list::gaps::{MIN_GAP_TOMBSTONES, PinnedGaps, RowGaps};
 }

@@ -589,7 +589,7 @@ impl Database {
         read: impl FnOnce(&RocksView<'_>) -> Result<T, ReadError>,
     ) -> Result<T, ReadError> {
         self.read(|store| {
-            let view = store.snapshot(&self.0.id);
+            let view = store.listing(&self.0.id);
             read(&view.map_err(|error| read_error(&error))?)
         })
     }

@@ -94,7 +94,7 @@ impl ListStream {
                 read_on
             };
             let result = store
-                .snapshot(&database)
+                .listing(&database)
                 .map_err(|error| read_error(&error))
                 .and_then(|view| {
                     if let Some(opened) = opened {

@@ -35,6 +35,7 @@ mod reclaim;
 mod recovery;
 mod removal;
 mod rocks;
+mod row_gaps;
 mod salvage;
 mod slot;
 mod staging;
@@ -294,6 +295,13 @@ impl RocksStore {
         ))
     }
 
+    /// As [`Self::snapshot`], but scans jump over deleted rows. Verification and replication read every record instead.
+    pub(crate) fn listing(&self, database: &DatabaseId) -> Result<RocksView<'_>, StoreError> {
+        let all = self.0.numbers.read();
+        let numbers = self.readable(&all, database)?;
+        Ok(RocksView::listing(&self.0.inner, numbers))
+    }
+
     /// Blocks in the order of their merging from a revision on, without those that `skip` names: up to `max_bytes`, but
     /// at least one if there is any.
     ///
@@ -431,6 +439,7 @@ impl Store for RocksStore {
             let numbers = *next.unwrap_or(numbers);
             assembly.set(set, numbers)?;
             inner.expiry_gaps.before_write(set, numbers.rows);
+            row_gaps::before_write(inner, set, numbers.rows);
         }
         self.0.departures.record(writes, &assembly.batch);
         let write = || {
@@ -439,6 +448,7 @@ impl Store for RocksStore {
         };
         if switches.is_empty() {
             write()?;
+            row_gaps::after_write(inner, writes, &numbers);
             for (set, numbers) in writes.iter().zip(&numbers) {
                 inner.expiry_gaps.after_write(inner, set, numbers);
             }

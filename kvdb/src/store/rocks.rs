@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 use crdt::{Durability, Order};
 use kvdb_proto::format::layout::{Family, Malformed};
 use kvdb_proto::histogram::Histogram;
-use parking_lot::Mutex;
+use kvdb_proto::internal::RowGaps;
+use parking_lot::{Mutex, RwLock};
 use rocksdb::{
     ColumnFamily, DBRawIteratorWithThreadMode, DBWithThreadMode, ReadOptions, SingleThreaded,
     WriteBatch, WriteOptions,
@@ -41,6 +42,7 @@ pub(super) struct Inner {
     poison: OnceLock<Failure>,
     staging_area: StagingArea,
     pub(super) expiry_gaps: ExpiryGaps,
+    pub(super) row_gaps: RwLock<RowGaps>,
     watermark: WatermarkFile,
     padding: WalPadding,
     /// The sequence number after recovery.
@@ -69,6 +71,7 @@ impl Inner {
             in_progress: Mutex::default(),
             staging_area: StagingArea::default(),
             expiry_gaps: ExpiryGaps::default(),
+            row_gaps: RwLock::default(),
         }
     }
 
@@ -204,8 +207,23 @@ impl Inner {
     where
         F: FnMut(&[u8], &[u8]) -> Result<T, Malformed>,
     {
+        self.scan_within(snapshot, family, (range, order), None, decode)
+    }
+
+    /// As [`Self::scan_at`], but fails if one step passes more than `limit` deleted or superseded records.
+    pub(super) fn scan_within<'a, T, F>(
+        &'a self,
+        snapshot: Option<&'a Snapshot<'a>>,
+        family: Family,
+        (range, order): (Range<Vec<u8>>, Order),
+        limit: Option<u64>,
+        decode: F,
+    ) -> Scan<'a, F>
+    where
+        F: FnMut(&[u8], &[u8]) -> Result<T, Malformed>,
+    {
         let empty = range.is_empty();
-        let mut cursor = self.cursor(snapshot, family, range);
+        let mut cursor = self.cursor(snapshot, family, range, limit);
         if !empty {
             match order {
                 Order::Ascending => cursor.seek_to_first(),
@@ -230,7 +248,7 @@ impl Inner {
         range: Range<Vec<u8>>,
     ) -> Seeker<'a> {
         Seeker {
-            cursor: self.cursor(snapshot, family, range),
+            cursor: self.cursor(snapshot, family, range, None),
             family,
         }
     }
@@ -240,8 +258,10 @@ impl Inner {
         snapshot: Option<&'a Snapshot<'a>>,
         family: Family,
         range: Range<Vec<u8>>,
+        limit: Option<u64>,
     ) -> Cursor<'a> {
         let mut options = ReadOptions::default();
+        options.set_max_skippable_internal_keys(limit.unwrap_or(0));
         options.set_iterate_lower_bound(range.start);
         options.set_iterate_upper_bound(range.end);
         let handle = self.family(family);

@@ -13,11 +13,12 @@ use crdt::{
 use kvdb_proto::engine::types::LogChunk;
 use kvdb_proto::expiry::internal::{Gaps, IndexBound};
 use kvdb_proto::format::layout::{self, Family, Malformed, StateRecord, Writer};
-use kvdb_proto::internal::read_ages;
+use kvdb_proto::internal::{PinnedGaps, read_ages};
 
 use super::catalog::Numbers;
 use super::error::{Locate as _, StoreError};
 use super::rocks::{Inner, NotCached, Snapshot};
+use super::row_gaps;
 
 /// Room for most keys of records, so that building one allocates once.
 const KEY_CAPACITY: usize = 128;
@@ -42,6 +43,7 @@ pub struct RocksView<'a> {
     snapshot: Option<Snapshot<'a>>,
     /// Only with a snapshot, because a later commit may fill a gap.
     gaps: Option<Arc<Gaps>>,
+    row_gaps: Option<PinnedGaps>,
 }
 
 impl<'a> RocksView<'a> {
@@ -51,6 +53,7 @@ impl<'a> RocksView<'a> {
             numbers,
             snapshot: None,
             gaps: None,
+            row_gaps: None,
         }
     }
 
@@ -61,7 +64,52 @@ impl<'a> RocksView<'a> {
             numbers,
             snapshot: Some(snapshot),
             gaps,
+            row_gaps: None,
         }
+    }
+
+    /// A snapshot whose scans jump over deleted rows.
+    pub(super) fn listing(inner: &'a Inner, numbers: Arc<Numbers>) -> Self {
+        // Held until the snapshot exists, so that no commit fills a gap in between.
+        let all = inner.row_gaps.read();
+        Self {
+            row_gaps: Some(all.pin(numbers.rows)),
+            ..Self::pinned(inner, numbers)
+        }
+    }
+
+    pub(super) fn row_gaps(&self) -> Option<&PinnedGaps> {
+        self.row_gaps.as_ref()
+    }
+
+    /// As [`View::scan`], with the `limit` of [`Inner::scan_within`].
+    pub(super) fn scan_rows(
+        &self,
+        (range, order): (KeyRange, Order),
+        projection: Projection,
+        limit: Option<u64>,
+    ) -> impl Iterator<Item = Result<(Key, Row), StoreError>> {
+        let read = move |range: KeyRange| {
+            let bound = |bytes: &[u8]| [&self.numbers.rows.to_be_bytes(), bytes].concat();
+            let part = (bound(&range.start)..bound(&range.end), order);
+            let decode = move |key: &[u8], record: &[u8]| {
+                let key = layout::read_row_key(key)?;
+                Ok((key, layout::read_row(record, projection)?))
+            };
+            self.inner
+                .scan_within(self.snapshot.as_ref(), Family::Rows, part, limit, decode)
+        };
+        let (mut plain, mut jumping) = match &self.row_gaps {
+            None => (Some(read(range)), None),
+            Some(gaps) => (
+                None,
+                Some(row_gaps::scan(self.inner, gaps, (range, order), read)),
+            ),
+        };
+        std::iter::from_fn(move || match &mut plain {
+            Some(plain) => plain.next(),
+            None => jumping.as_mut()?.next(),
+        })
     }
 
     fn get<T>(
@@ -317,14 +365,7 @@ impl View for RocksView<'_> {
         order: Order,
         projection: Projection,
     ) -> impl Iterator<Item = Result<(Key, Row), StoreError>> {
-        let bound = |bytes: &[u8]| [&self.numbers.rows.to_be_bytes(), bytes].concat();
-        let range = bound(&range.start)..bound(&range.end);
-        self.records(Family::Rows, range, order, move |key, record| {
-            Ok((
-                layout::read_row_key(key)?,
-                layout::read_row(record, projection)?,
-            ))
-        })
+        self.scan_rows((range, order), projection, None)
     }
 
     fn expired(&self, until: WallTime) -> impl Iterator<Item = Result<(Expiry, Key), StoreError>> {

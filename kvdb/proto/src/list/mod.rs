@@ -1,5 +1,6 @@
 //! Listing: a lazy walk over one view in byte order of whole keys.
 
+pub(crate) mod gaps;
 mod options;
 
 use std::ops::Bound;

@@ -9,6 +9,7 @@ mod migrate;
 mod moving;
 mod open;
 mod padding;
+mod queues;
 mod reads;
 mod removal;
 mod space;
