@@ -240,3 +240,16 @@ tests:
           - exp_labels: { replica: bad, severity: warning }
             exp_annotations:
               summary: "bad has writes outside its grant; run `kvdb replicas excluded` there."
+
+  - interval: 1m
+    input_series:
+      - { series: 'kvdb_log_lines_dropped_total{instance="good"}', values: "7x10" }
+      - { series: 'kvdb_log_lines_dropped_total{instance="bad"}', values: "0x5 9x5" }
+    alert_rule_test:
+      - { alertname: KvdbLogLinesDropped, eval_time: 4m }
+      - alertname: KvdbLogLinesDropped
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { instance: bad, severity: warning }
+            exp_annotations:
+              summary: "bad drops log lines; check the reader of its standard error."

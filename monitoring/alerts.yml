@@ -106,6 +106,12 @@ groups:
         annotations:
           summary: "A disk of {{ $labels.instance }} will be full within 4 hours; free or add space."
 
+      - alert: KvdbLogLinesDropped
+        expr: increase(kvdb_log_lines_dropped_total[10m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} drops log lines; check the reader of its standard error."
+
       - alert: KvdbReplicaNotSynced
         expr: time() - max by (job, replica, site) (kvdb_edge_last_sync_timestamp_seconds) > 24 * 3600
         for: 30m

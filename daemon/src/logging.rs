@@ -1,13 +1,19 @@
 //! Sets up the process's log on standard error, with a filter that can change at runtime.
 
+mod queue;
+
 use std::io::IsTerminal as _;
+use std::sync::Arc;
 
 use tracing_subscriber::filter::ParseError;
+use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer as _, Registry, fmt, reload};
 
 use crate::config::{DaemonConfig, LogFormat};
+
+pub(crate) use queue::{Queue, dropped_lines};
 
 /// Controls the log that [`init`] installed.
 #[derive(Debug, Clone)]
@@ -36,15 +42,27 @@ fn parse(filter: &str) -> Result<EnvFilter, ParseError> {
     })
 }
 
-/// Installs the global subscriber, unless the process already has one.
+/// Installs the global subscriber, unless the process already has one. The thread that logs a line also writes it, so the reader
+/// of standard error must keep up.
 pub fn init(config: &DaemonConfig) -> LogHandle {
+    install(config, std::io::stderr)
+}
+
+/// As [`init`], but no thread waits for standard error. Flush the queue before the process exits.
+pub(crate) fn init_queued(config: &DaemonConfig) -> std::io::Result<(LogHandle, Arc<Queue>)> {
+    let queue = Arc::new(Queue::start(std::io::stderr())?);
+    Ok((install(config, Arc::clone(&queue)), queue))
+}
+
+fn install(
+    config: &DaemonConfig,
+    writer: impl for<'a> MakeWriter<'a> + Send + Sync + 'static,
+) -> LogHandle {
     // The filter was validated with the configuration.
     let filter = parse(&config.base.log).unwrap_or_default();
     let (filter, handle) = reload::Layer::new(filter);
     // Reporting a failed write to standard error would panic.
-    let output = fmt::layer()
-        .with_writer(std::io::stderr)
-        .log_internal_errors(false);
+    let output = fmt::layer().with_writer(writer).log_internal_errors(false);
     let output = match config.log_format {
         LogFormat::Text => output.with_ansi(std::io::stderr().is_terminal()).boxed(),
         LogFormat::Json => output.json().with_span_list(false).boxed(),

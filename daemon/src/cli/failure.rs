@@ -32,6 +32,7 @@ impl From<Exit> for ExitCode {
 #[derive(Debug)]
 pub(super) struct Failure {
     pub(super) exit: Exit,
+    /// Empty if the command has printed it.
     pub(super) message: String,
 }
 

@@ -144,7 +144,7 @@ fn unix_ms() -> u64 {
 }
 
 fn report(failure: &Failure) -> ExitCode {
-    if failure.exit != Exit::Done {
+    if failure.exit != Exit::Done && !failure.message.is_empty() {
         output::note(&failure.message);
     }
     failure.exit.into()

@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use std::ffi::OsString;
 use std::io::Write as _;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Args as _, CommandFactory as _, FromArgMatches as _};
@@ -16,10 +17,11 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::args::{Cli, InitArgs, RunArgs};
 use super::failure::{Exit, Failure};
-use super::output::{note, print_bytes};
+use super::output::{escape, note, print_bytes};
 use super::reload::Reloader;
 use super::welcome;
 use crate::config::{DaemonConfig, Mode, Settings, default_file};
+use crate::logging::{self, Queue};
 use crate::run::{self, Daemon, StartError};
 
 /// Niceness added to the threads that serve peers. The benchmark's `attack-p99` row measures the effect.
@@ -108,7 +110,18 @@ pub(super) fn run(args: RunArgs) -> Result<(), Failure> {
         config.warnings.iter().for_each(note);
         return Ok(());
     }
-    let log = crate::logging::init(&config);
+    let (log, queue) = logging::init_queued(&config)
+        .map_err(|error| Failure::retry(format!("cannot start threads: {error}")))?;
+    let served = run_node(config, Reloader { args, log }, &queue).map_err(|failure| {
+        // Printing it directly could keep the process from exiting.
+        queue.push(format!("kvdb: {}\n", escape(&failure.message)).as_bytes());
+        Failure::new(failure.exit, "")
+    });
+    queue.wait();
+    served
+}
+
+fn run_node(mut config: DaemonConfig, reloader: Reloader, log: &Arc<Queue>) -> Result<(), Failure> {
     for warning in &config.warnings {
         tracing::warn!("{warning}");
     }
@@ -122,7 +135,7 @@ pub(super) fn run(args: RunArgs) -> Result<(), Failure> {
     if let Some(network) = &mut config.base.node.network {
         network.runtime = for_peers.as_ref().map(|peers| peers.handle().clone());
     }
-    let served = runtime.block_on(serve(config, Reloader { args, log }));
+    let served = runtime.block_on(serve(config, reloader, Arc::clone(log)));
     // What still runs after a graceful stop was given its time already.
     for runtime in [runtime].into_iter().chain(for_peers) {
         runtime.shutdown_timeout(Duration::from_secs(1));
@@ -199,7 +212,7 @@ fn runtime_for_peers() -> Result<tokio::runtime::Runtime, Failure> {
         .map_err(|error| Failure::retry(format!("cannot start threads: {error}")))
 }
 
-async fn serve(config: DaemonConfig, reloader: Reloader) -> Result<(), Failure> {
+async fn serve(config: DaemonConfig, reloader: Reloader, log: Arc<Queue>) -> Result<(), Failure> {
     // Installed first, so that a signal during startup also stops the node cleanly.
     let no_signals = |error| Failure::retry(format!("cannot wait for signals: {error}"));
     let mut terminate = signal(SignalKind::terminate()).map_err(no_signals)?;
@@ -228,9 +241,13 @@ async fn serve(config: DaemonConfig, reloader: Reloader) -> Result<(), Failure> 
     let (url, peer) = (daemon.url(), daemon.node().peer_id());
     let redis = daemon.redis_address().map(tracing::field::display);
     tracing::info!(%url, redis, %peer, listen = ?daemon.node().listen_addresses(), "started");
-    // For scripts that wait for it; nobody may be reading.
-    drop(writeln!(std::io::stdout(), "ready {url} {peer}"));
-    welcome::greet(&daemon);
+    // For scripts that wait for it. The reader may be gone or stalled.
+    let ready = format!("ready {url} {peer}\n{}", welcome::greeting(&daemon));
+    kvdb::task::spawn_blocking(move || {
+        log.wait();
+        drop(std::io::stdout().write_all(ready.as_bytes()));
+    });
+    welcome::warn_if_unhealthy(daemon.node().clone());
     notify_systemd(NotifyState::Status("serving"));
     notify_systemd(NotifyState::Ready);
     tokio::select! {

@@ -1,7 +1,7 @@
 //! What `up` and `run` tell the person who starts a node.
 
 use std::fs::{File, TryLockError};
-use std::io::{IsTerminal as _, Write as _};
+use std::io::IsTerminal as _;
 use std::path::Path;
 use std::time::Duration;
 
@@ -12,28 +12,33 @@ use crate::run::Daemon;
 /// A start passes through unhealthy states, which are worth a warning only if they last this long.
 const SETTLING: Duration = Duration::from_secs(15);
 
-/// Prints the next steps on a terminal, and later warns if the node has not become healthy.
-pub(super) fn greet(daemon: &Daemon) {
-    let node = daemon.node().clone();
-    if std::io::stdout().is_terminal() {
-        let url = daemon.url().replace("//0.0.0.0:", "//127.0.0.1:");
-        let server = match url.as_str() {
-            "http://127.0.0.1:7070" => String::new(),
-            other => format!(" --server {other}"),
-        };
-        let data = escape(&node.data_dir().display().to_string());
-        let mut text = format!("\n  Data      {data}\n  Console   {url}/ui\n");
-        text.extend(
-            daemon
-                .redis_address()
-                .map(|address| format!("  Redis     {address}\n")),
-        );
-        text.extend(["  Next      kvdb put /hello world", &server, "\n"]);
-        if hoarder::join::Enrollment::exists(node.data_dir()) {
-            text.extend(["  Add nodes kvdb invite", &server, "\n"]);
-        }
-        drop(writeln!(std::io::stdout(), "{text}"));
+/// The next steps, if standard output is a terminal.
+pub(super) fn greeting(daemon: &Daemon) -> String {
+    let node = daemon.node();
+    if !std::io::stdout().is_terminal() {
+        return String::new();
     }
+    let url = daemon.url().replace("//0.0.0.0:", "//127.0.0.1:");
+    let server = match url.as_str() {
+        "http://127.0.0.1:7070" => String::new(),
+        other => format!(" --server {other}"),
+    };
+    let data = escape(&node.data_dir().display().to_string());
+    let mut text = format!("\n  Data      {data}\n  Console   {url}/ui\n");
+    text.extend(
+        daemon
+            .redis_address()
+            .map(|address| format!("  Redis     {address}\n")),
+    );
+    text.extend(["  Next      kvdb put /hello world", &server, "\n"]);
+    if hoarder::join::Enrollment::exists(node.data_dir()) {
+        text.extend(["  Add nodes kvdb invite", &server, "\n"]);
+    }
+    text + "\n"
+}
+
+/// Warns later if the node has not become healthy.
+pub(super) fn warn_if_unhealthy(node: kvdb::Node) {
     tokio::spawn(async move {
         tokio::time::sleep(SETTLING).await;
         if let Some(first) = node.health().conditions.first() {

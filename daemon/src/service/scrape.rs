@@ -73,6 +73,8 @@ fn node(service: &Service, out: &mut Scrape) {
         .value(status.watchers);
     out.metric("uptime_seconds", "Node uptime")
         .value(service.started.elapsed().as_secs());
+    out.metric("log_lines_dropped_total", "Log lines that were not written")
+        .value(crate::logging::dropped_lines());
     out.metric("directory_poisoned", "1 if it rejects writes")
         .by("directory", directories(|one| one.poisoned.is_some()));
     out.metric("directory_unavailable", "1 if it could not be opened")

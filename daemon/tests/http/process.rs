@@ -45,6 +45,11 @@ impl Running {
         std::fs::read_to_string(&self.log).unwrap()
     }
 
+    /// The log, once it contains the text. A line may follow the response that it belongs to.
+    pub(crate) fn log_with(&self, text: &str) -> String {
+        crate::support::until(|| self.log(), |log| log.contains(text))
+    }
+
     /// Shuts it down cleanly and returns its log.
     pub(crate) fn stop(mut self) -> String {
         self.process.signal(Signal::TERM);

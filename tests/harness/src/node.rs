@@ -266,7 +266,13 @@ impl Node {
     pub fn wait_condition(&self, reason: &str) {
         let raised = |health: Value| health["counts"][reason].is_u64();
         wait_for(reason, || self.json("/v1/health").is_some_and(raised));
-        assert!(self.log().contains(&format!("raised reason={reason:?}")));
+        self.wait_log(&format!("raised reason={reason:?}"));
+    }
+
+    /// The node writes its log in the background, so a line may follow the response that it belongs to.
+    #[track_caller]
+    pub fn wait_log(&self, text: &str) {
+        wait_for(text, || self.log().contains(text));
     }
 
     /// Waits until the node has met the other and saved its address.

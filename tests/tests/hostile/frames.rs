@@ -332,7 +332,7 @@ async fn silent_connections_do_not_block_new_peers() {
         }
     });
     let words = "handshake evicted";
-    assert!(arena.victim.log().contains(words), "the eviction is logged");
+    arena.victim.wait_log(words);
 }
 
 #[tokio::test(flavor = "multi_thread")]

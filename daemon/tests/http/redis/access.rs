@@ -53,7 +53,7 @@ fn nothing_runs_before_authentication() {
     assert_refused(&mut client, "AUTH wrong", "-WRONGPASS");
     assert_refused(&mut client, "HELLO 3 AUTH default wrong", "-WRONGPASS");
     assert_refused(&mut client, "GET a", "-NOAUTH");
-    assert!(node.log().contains("authentication failed"));
+    node.wait_log("authentication failed");
     let value = "v".repeat(100_000);
     let replies = client.ask(&format!(
         "HELLO 3 AUTH default {ADMIN}; SET a {value}; FLUSHDB"
@@ -62,7 +62,8 @@ fn nothing_runs_before_authentication() {
         replies.contains("proto :3") && replies.ends_with("+OK; +OK"),
         "{replies}"
     );
-    assert!(node.log().contains("redis_flushdb") && !node.log().contains(ADMIN));
+    node.wait_log("redis_flushdb");
+    assert!(!node.log().contains(ADMIN));
 
     let mut stranger = Connection::to(&node);
     assert_refused(

@@ -69,7 +69,7 @@ fn reload_replaces_tokens_and_log_level_and_never_opens_the_api() {
     assert_ends_unauthorized(removed);
     assert_ends_unauthorized(changed);
     assert!(read_until(kept, "/after").contains("/after"));
-    assert!(node.running.log().contains("DEBUG"));
+    node.running.log_with("DEBUG");
 
     node.reload("", "reloaded");
     users[2].check("GET", "list", 401);
@@ -91,7 +91,7 @@ fn admin_requests_are_logged_with_the_token_name_and_without_secrets_or_keys() {
     let tenant = root.create_tenant();
     tenant.check("PUT", "keys/a/private", 200);
     tenant.check("POST", "purge?key=/a/private", 403);
-    let log = node.running.log();
+    let log = node.running.log_with(r#"action="purge""#);
     let audit: Vec<_> = log
         .lines()
         .filter_map(|line| line.split("admin request ").nth(1))
@@ -120,10 +120,8 @@ fn secrets_in_paths_are_hidden_and_failed_authentication_is_logged() {
     root.check("DELETE", &path, 200);
     let again = root.check("DELETE", &path, 404).text();
     tenant.check("DELETE", &path, 401);
-    let log = node.running.log();
-    assert!(
-        log.contains("authentication failed client=127.0.0.1:"),
-        "{log}"
-    );
+    let log = node
+        .running
+        .log_with("authentication failed client=127.0.0.1:");
     assert!(!(log + &again).contains(&tenant.secret));
 }
