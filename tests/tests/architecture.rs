@@ -132,6 +132,31 @@ fn only_drivers_use_rocksdb_the_swarm_and_clocks() {
 }
 
 #[test]
+fn the_event_loop_calls_no_blocking_function() {
+    for call in [
+        "fs::",
+        "File::",
+        "thread::sleep",
+        "block_on",
+        "println!",
+        "stderr()",
+    ] {
+        // A dial reads the system's certificates once, in a task of its own.
+        forbid("kvdb/src/transport", call, &["websocket.rs"]);
+        for part in [
+            ".rs",
+            "/access.rs",
+            "/commands.rs",
+            "/links.rs",
+            "/recovery.rs",
+            "/store.rs",
+        ] {
+            forbid(&format!("hoarder/src/driver{part}"), call, &[]);
+        }
+    }
+}
+
+#[test]
 fn packages_and_the_changelog_carry_the_version_of_the_binary() {
     let version = env!("CARGO_PKG_VERSION");
     for (path, text) in [

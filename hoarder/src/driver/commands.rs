@@ -130,9 +130,10 @@ impl Driver {
             }
             Command::Placement(name, reply) => drop(reply.send(self.placement(&name))),
             Command::Drain(draining, reply) => {
-                let remembered = self.state.drain(draining).await;
+                // A hung disk is a reason to drain, so heartbeats and calls must not wait for it.
+                let remembered = self.state.drain(draining);
                 self.input(Input::Drain(draining)).await;
-                let _ = reply.send(remembered);
+                kvdb::task::spawn(async { reply.send(remembered.await) });
             }
             Command::Add(peer, reply) => {
                 let input = Input::AddMember {

@@ -3,8 +3,10 @@
 use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use hoarder_proto::StoreId;
+use parking_lot::Mutex;
 
 const FILE: &str = "fleet.state";
 const MAX_BYTES: u64 = 256;
@@ -19,6 +21,10 @@ pub(super) struct State {
     pub(super) store: StoreId,
     pub(super) opening: u64,
     pub(super) draining: bool,
+    /// Counts the changes since the start.
+    version: u64,
+    /// The version in the file, which a write that was overtaken must not replace.
+    written: Arc<Mutex<u64>>,
 }
 
 impl State {
@@ -45,6 +51,8 @@ impl State {
             store,
             opening: opening + 1,
             draining,
+            version: 1,
+            written: Arc::default(),
         };
         state.write()?;
         Ok(state)
@@ -59,18 +67,23 @@ impl State {
         }
     }
 
-    /// The node drains from now on, or does so no more.
+    /// Starts or ends a drain. The file is written in the background, and the future resolves when it is durable.
     ///
     /// # Errors
     /// When the file cannot be written: the next start may find what was before.
-    pub(super) async fn drain(&mut self, draining: bool) -> std::io::Result<()> {
+    pub(super) fn drain(
+        &mut self,
+        draining: bool,
+    ) -> impl Future<Output = std::io::Result<()>> + use<> {
         self.draining = draining;
-        self.keep().await
+        self.keep()
     }
 
-    async fn keep(&self) -> std::io::Result<()> {
+    fn keep(&mut self) -> impl Future<Output = std::io::Result<()>> + use<> {
+        self.version += 1;
         let state = self.clone();
-        kvdb::task::spawn_blocking(move || state.write()).await?
+        let written = kvdb::task::spawn_blocking(move || state.write());
+        async { written.await? }
     }
 
     /// Durably changes the store id.
@@ -81,11 +94,14 @@ impl State {
     }
 
     fn write(&self) -> std::io::Result<()> {
-        let draining = if self.draining { DRAINING } else { "" };
-        replace_file(
-            &self.path,
-            &format!("{:?} {}{draining}\n", self.store, self.opening),
-        )
+        let mut written = self.written.lock();
+        if *written < self.version {
+            let draining = if self.draining { DRAINING } else { "" };
+            let text = format!("{:?} {}{draining}\n", self.store, self.opening);
+            replace_file(&self.path, &text)?;
+            *written = self.version;
+        }
+        Ok(())
     }
 }
 
@@ -142,7 +158,9 @@ mod tests {
             (state.draining, state.store, state.opening),
             (true, StoreId([7; 16]), 2)
         );
+        let overtaken = state.clone();
         state.drain(false).await.unwrap();
+        overtaken.write().unwrap();
         assert!(!open().draining);
     }
 }

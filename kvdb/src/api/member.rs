@@ -53,6 +53,15 @@ pub async fn commit_group(
 ) -> impl Iterator<Item = Result<Written, WriteError>> {
     let _pinned = database.pin().await;
     let written = match database.check_writable() {
+        // Admission then reads the store to recognize retries, and the caller is the event loop.
+        Ok(()) if database.node().compactor.is_history_full(database.shared()) => {
+            let (engine, id, count) = (database.engine().clone(), database.id(), batches.len());
+            let task = tokio::spawn(async move { engine.write_all(id, batches).await });
+            task.await.unwrap_or_else(|error| {
+                let cause = error.to_string();
+                std::iter::repeat_n(Err(WriteError::Unknown { cause }), count).collect()
+            })
+        }
         Ok(()) => database.engine().write_all(database.id(), batches).await,
         Err(error) => batches.iter().map(|_| Err(error.clone())).collect(),
     };

@@ -100,6 +100,11 @@ pub(crate) struct Compactor {
 }
 
 impl Compactor {
+    /// Whether the database refuses puts for its unreplicated history.
+    pub(crate) fn is_history_full(&self, replica: &Shared) -> bool {
+        replica.history_pressure(&self.history) == Pressure::Full
+    }
+
     /// Starts automatic compaction, which runs until the compactor is dropped.
     pub(crate) fn start(
         shards: Arc<Shards>,

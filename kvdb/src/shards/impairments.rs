@@ -54,8 +54,10 @@ impl Shard {
         };
         // A call opens its database, so the closed ones need not be listed.
         let everything = || (!is_only).then(|| self.engine.open_databases().into_iter().collect());
-        let is_stored =
-            |id: &DatabaseId| self.store.try_read(|store| store.contains(id)) == Some(true);
+        let is_stored = |id: &DatabaseId| {
+            let stored = self.store.try_read(|store| store.try_contains(id));
+            stored.is_some_and(|it| it != Some(false))
+        };
         if let Some(cause) = self.engine.poison() {
             let impact = match FailureKind::in_words(true, &cause) {
                 FailureKind::NoSpace => Impact::NoSpace,

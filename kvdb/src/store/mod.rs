@@ -239,6 +239,11 @@ impl RocksStore {
         self.0.numbers.read().contains_key(database)
     }
 
+    /// As [`Self::contains`], but `None` instead of waiting for a snapshot's commit.
+    pub(crate) fn try_contains(&self, database: &DatabaseId) -> Option<bool> {
+        Some(self.0.numbers.try_read()?.contains_key(database))
+    }
+
     /// Counts the replicas and row sets that were ever removed or replaced here. Never decreases.
     pub(crate) fn retired_numbers(&self) -> Result<u64, StoreError> {
         let _creating = self.0.creating.lock();

@@ -34,3 +34,16 @@ fn stalled_log_reader_stops_neither_requests_nor_the_exit() {
     process.signal(Signal::TERM);
     assert_eq!(process.wait().code(), Some(0));
 }
+
+#[test]
+#[ignore = "slow"]
+fn member_serves_while_its_drain_waits_for_the_disk() {
+    let fleet = harness::Fleet::invited(harness::program(), 2);
+    // Opening a pipe that has no reader blocks like a hung disk.
+    stdout(Command::new("mkfifo").arg(fleet[0].path("data/fleet.new")));
+    let _drain = Process::spawn(&mut fleet[0].cli(&["drain"]));
+    wait_for("the drain to begin", || {
+        let metrics = fleet[0].get("/metrics").map(|it| it.text());
+        metrics.is_some_and(|it| it.contains("kvdb_fleet_draining 1"))
+    });
+}
