@@ -1,4 +1,4 @@
-//! Durable file writes.
+//! Durable file writes, and checks of free space.
 
 use std::fs::{File, OpenOptions};
 use std::io::Write as _;
@@ -12,9 +12,10 @@ pub(crate) fn write_synced(dir: &Path, path: &Path, bytes: &[u8]) -> std::io::Re
 
 /// The first half of [`write_synced`], which needs the space and leaves `path` unchanged.
 pub(crate) fn stage(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
-    let mut file = create_private_file(&path.with_extension("new"))?;
-    file.write_all(bytes)?;
-    file.sync_all()
+    let draft = path.with_extension("new");
+    let mut file = create_private_file(&draft)?;
+    let written = file.write_all(bytes).and_then(|()| file.sync_all());
+    written.inspect_err(|_| drop(std::fs::remove_file(&draft)))
 }
 
 pub(crate) fn install_staged(dir: &Path, path: &Path) -> std::io::Result<()> {
@@ -45,4 +46,32 @@ pub(crate) fn capacity(path: &Path) -> std::io::Result<(u64, u64)> {
     let disk = rustix::fs::statvfs(path)?;
     let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
     Ok((bytes(disk.f_bavail), bytes(disk.f_blocks)))
+}
+
+/// Fails with [`std::io::ErrorKind::StorageFull`] unless `bytes` more fit on a file system and leave `kept` bytes free. A file
+/// system that reports no size passes.
+pub(crate) fn check_space(path: &Path, bytes: u64, kept: u64) -> std::io::Result<()> {
+    let (free, total) = capacity(path).unwrap_or_default();
+    if total == 0 || free >= bytes.saturating_add(kept) {
+        return Ok(());
+    }
+    let reserve = match kept.div_ceil(1 << 20) {
+        0 => String::new(),
+        kept => format!(" besides the {kept} MiB that the node needs"),
+    };
+    let (bytes, free) = (bytes.div_ceil(1 << 20), free >> 20);
+    let message = format!(
+        "no space for {bytes} MiB more{reserve}: {free} MiB are free; free space or use another disk"
+    );
+    Err(std::io::Error::new(
+        std::io::ErrorKind::StorageFull,
+        message,
+    ))
+}
+
+/// Whether both paths are on one device.
+pub(crate) fn is_same_device(one: &Path, other: &Path) -> bool {
+    use std::os::unix::fs::MetadataExt as _;
+    let device = |path: &Path| path.metadata().map(|it| it.dev()).ok();
+    device(one).is_some_and(|it| Some(it) == device(other))
 }

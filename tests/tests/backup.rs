@@ -108,6 +108,54 @@ async fn backup_to_a_full_disk_fails_and_keeps_earlier_backups() {
     restored.close().await.unwrap();
 }
 
+fn bytes_below(directory: &Path) -> u64 {
+    let entries = walkdir::WalkDir::new(directory).into_iter().flatten();
+    let files = entries.filter(|it| it.file_type().is_file());
+    files.map(|it| it.metadata().unwrap().len()).sum()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root to mount a file system"]
+async fn backup_leaves_the_reserve_of_a_data_disk_and_removes_what_it_copied() {
+    let [dir, elsewhere] = temp_dirs();
+    // The reserve is 32 MiB.
+    let _mounted = Mount::new(&["-t", "tmpfs", "-o", "size=160m", "tmpfs"], dir.path());
+    let node = Node::open(NodeOptions::new(dir.path().join("data")));
+    let node = node.await.unwrap();
+    let database = open_db(&node, "one").await;
+    for at in 0..20_u64 {
+        put(&database, &format!("/{at}"), noise(at, 500_000)).await;
+    }
+    let (beside, ballast) = (dir.path().join("backup"), dir.path().join("ballast"));
+    let leave = move |mib: u64| {
+        drop(std::fs::remove_file(&ballast));
+        let used = bytes_below(ballast.parent().unwrap());
+        let bytes = usize::try_from(((160 - mib) << 20) - used).unwrap();
+        std::fs::write(&ballast, vec![1; bytes]).unwrap();
+    };
+    back_up(&node, &elsewhere.path().join("first"), 1).await;
+    // The space runs out before the backup, or halfway, on the target's disk or only on the node's.
+    for (to, before, halfway) in [
+        (beside.clone(), 50, None),
+        (beside, 90, Some(30)),
+        (elsewhere.path().join("second"), 90, Some(30)),
+    ] {
+        leave(before);
+        let (leave, mut halfway) = (leave.clone(), halfway);
+        let progress = move |at: kvdb::BackupProgress| {
+            assert!(before > 50, "it began to copy");
+            halfway.take_if(|_| at.bytes > at.of / 2).map(&leave);
+        };
+        let refused = node.backup(&to, &BackupOptions { keep: 1 }, progress).await;
+        let refused = refused.unwrap_err().to_string();
+        assert!(refused.contains("no space"), "{refused}");
+        assert_eq!(bytes_below(&to.join("objects")), 0);
+    }
+    // A full disk can be backed up to another.
+    back_up(&node, &elsewhere.path().join("second"), 1).await;
+    node.close().await.unwrap();
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn backups_are_incremental_and_restore_with_a_new_identity() {
     let [dir, backup, target] = temp_dirs();

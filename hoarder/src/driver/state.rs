@@ -109,8 +109,8 @@ impl State {
 pub(crate) fn replace_file(path: &Path, text: &(impl AsRef<[u8]> + ?Sized)) -> std::io::Result<()> {
     let scratch = path.with_extension("new");
     let mut file = File::create(&scratch)?;
-    file.write_all(text.as_ref())?;
-    file.sync_all()?;
+    let written = file.write_all(text.as_ref()).and_then(|()| file.sync_all());
+    written.inspect_err(|_| drop(std::fs::remove_file(&scratch)))?;
     std::fs::rename(&scratch, path)?;
     path.parent()
         .map_or(Ok(()), |directory| File::open(directory)?.sync_all())

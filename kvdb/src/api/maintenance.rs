@@ -81,7 +81,8 @@ impl Node {
     /// The backup contains the node's private key; keep it secret.
     ///
     /// # Errors
-    /// See [`BackupError`]. Existing backups are unchanged.
+    /// See [`BackupError`]. A backup stops before it takes a data disk's reserve, and removes what it has copied. Existing
+    /// backups are unchanged.
     ///
     /// # Durability
     /// Durable on return. A crash leaves existing backups intact.

@@ -87,12 +87,16 @@ impl Space {
 
     /// The free bytes from which puts pass.
     pub fn needed(self) -> u64 {
-        self.reserve
-            + if self.level >= Level::Full {
-                2 * self.reserve / STEPS_PER_RESERVE
-            } else {
-                0
-            }
+        if self.level >= Level::Full {
+            self.kept_by_copies()
+        } else {
+            self.reserve
+        }
+    }
+
+    /// The free bytes that a copy of existing data must leave, such as a backup. Puts then pass also during a flush.
+    pub fn kept_by_copies(self) -> u64 {
+        self.reserve + 2 * self.reserve / STEPS_PER_RESERVE
     }
 
     /// The size of the store's logs and files, and so the unit in which it takes and frees space.

@@ -7,6 +7,7 @@
 //! older disk image reuses names. RocksDB's backup engine is not used: its C API reports no progress and verifies only lengths.
 
 mod restore;
+mod space;
 mod target;
 
 use std::collections::BTreeMap;
@@ -29,6 +30,7 @@ pub use restore::{
     BackupVerified, RestoreOptions, clear_restored, discard_identity, restore, restored_from,
     verify,
 };
+use space::SpaceGuard;
 use target::{Target, failed, tail};
 
 /// Backup options.
@@ -115,7 +117,7 @@ pub enum BackupError {
         /// The failure.
         cause: String,
     },
-    /// A file cannot be read or written; the disk is full, for example.
+    /// A file cannot be read or written. The kind is `StorageFull` also if a copy would take a data disk's reserve.
     #[error("{path:?}: {source}")]
     Io {
         /// The file.
@@ -196,41 +198,71 @@ pub(crate) fn back_up(
     let target = Target::create(to)?;
     // What a backup has left that did not end.
     target.prune(usize::MAX)?;
+    let existing = target.objects()?;
+    let (manifest, copied) = copy_files(shards, (peer, offset), &target, told)
+        // If this fails too, the next backup removes them.
+        .inspect_err(|_| drop(target.retain_objects(&existing)))?;
+    // After a failure the manifest may exist, and pruning then keeps its files.
+    let added = target.add(&manifest);
+    let number = added.inspect_err(|_| drop(target.prune(usize::MAX)))?;
+    target.prune(keep)?;
+    Ok(BackupInfo {
+        copied,
+        ..info(number, &manifest)
+    })
+}
+
+/// Copies the files that the target lacks. Returns the manifest, and the bytes copied.
+fn copy_files(
+    shards: &Shards,
+    (peer, offset): (PeerId, Offset),
+    target: &Target,
+    told: &mut dyn FnMut(BackupProgress) -> Result<(), BackupError>,
+) -> Result<(Manifest, u64), BackupError> {
     let manifests = target.manifests()?;
     let before = Before::of(manifests.values().next_back().and_then(Option::as_ref));
     super::peer_addresses::copy_to_store(shards);
     let mut views = Vec::new();
     for shard in shards.all() {
-        views.push((shard, View::open(shard, offset)?));
+        let view = View::open(shard, offset)?;
+        let plan = |(name, len): &(String, u64)| {
+            let tail = tail(&view.path.join(name), *len)?;
+            // An older image of the directory reuses names, but its files end with other bytes.
+            let known = before.0.get(&(shard.id, name.as_str(), *len));
+            let known = known.filter(|(same, hash)| *same == tail && target.has(*hash, *len));
+            Ok(PlannedFile {
+                name: name.clone(),
+                len: *len,
+                tail,
+                hash: known.map(|(_, hash)| *hash),
+            })
+        };
+        let files: Result<Vec<_>, BackupError> = view.files.iter().map(plan).collect();
+        views.push((shard, view, files?));
     }
-    let of = views
-        .iter()
-        .flat_map(|(_, view)| &view.files)
-        .map(|(_, len)| len)
+    let files = || views.iter().flat_map(|(.., files)| files);
+    let missing = files()
+        .filter(|it| it.hash.is_none())
+        .map(|it| it.len)
         .sum();
     let mut copying = Copying {
-        target: &target,
-        before: &before,
+        target,
+        space: SpaceGuard::new(shards, target.path(), missing)?,
         bytes: 0,
-        of,
-        copied: 0,
+        of: files().map(|it| it.len).sum(),
+        missing,
         told,
     };
     let mut stored = Vec::new();
-    for (shard, view) in &views {
-        let files = view
-            .files
-            .iter()
-            .map(|(name, len)| copying.file(shard, &view.path, name, *len));
-        let files = files.collect::<Result<Vec<_>, _>>()?;
+    for (shard, view, files) in &views {
+        let files = files.iter().map(|file| copying.file(&view.path, file));
         stored.push(StoredShard {
             store: shard.id,
             format: STORE_FORMAT,
             directory: shard.directory.clone(),
-            files,
+            files: files.collect::<Result<_, _>>()?,
         });
     }
-    let copied = copying.copied;
     let home = identity::path(shards.home());
     let identity = target.take_in(File::open(&home).map_err(failed(&home))?, &mut |_| Ok(()))?;
     let manifest = Manifest {
@@ -239,12 +271,7 @@ pub(crate) fn back_up(
         identity,
         shards: stored,
     };
-    let number = target.add(&manifest)?;
-    target.prune(keep)?;
-    Ok(BackupInfo {
-        copied,
-        ..info(number, &manifest)
-    })
+    Ok((manifest, missing))
 }
 
 /// The files of a store at one moment, until it is dropped.
@@ -312,56 +339,58 @@ impl<'a> Before<'a> {
     }
 }
 
+struct PlannedFile {
+    name: String,
+    len: u64,
+    tail: Hash,
+    /// Known if the last backup has the file.
+    hash: Option<Hash>,
+}
+
 struct Copying<'a> {
     target: &'a Target,
-    before: &'a Before<'a>,
+    space: SpaceGuard<'a>,
     bytes: u64,
     of: u64,
-    copied: u64,
+    /// Bytes left to copy.
+    missing: u64,
     told: &'a mut dyn FnMut(BackupProgress) -> Result<(), BackupError>,
 }
 
 impl Copying<'_> {
-    /// Takes in one file, unless the last backup has it. A file of a store has the number of no other, but an older image of
-    /// the directory may have been put in its place: then its last bytes, with what was written when, are others.
-    fn file(
-        &mut self,
-        shard: &Shard,
-        view: &Path,
-        name: &str,
-        len: u64,
-    ) -> Result<StoredFile, BackupError> {
-        let path = view.join(name);
-        let tail = tail(&path, len)?;
-        let mut advance = |bytes| {
-            self.bytes += bytes;
-            (self.told)(BackupProgress {
-                bytes: self.bytes,
-                of: self.of,
-            })
-        };
-        let hash = if let Some((same, hash)) = self.before.0.get(&(shard.id, name, len))
-            && *same == tail
-            && self.target.has(*hash, len)
-        {
-            advance(len)?;
-            *hash
+    fn advance(&mut self, bytes: u64) -> Result<(), BackupError> {
+        self.bytes += bytes;
+        (self.told)(BackupProgress {
+            bytes: self.bytes,
+            of: self.of,
+        })
+    }
+
+    /// Copies one file, unless the last backup has it.
+    fn file(&mut self, view: &Path, file: &PlannedFile) -> Result<StoredFile, BackupError> {
+        let hash = if let Some(hash) = file.hash {
+            self.advance(file.len)?;
+            hash
         } else {
+            let (target, path) = (self.target, view.join(&file.name));
             let from = File::open(&path).map_err(failed(&path))?;
-            let (hash, copied) = self.target.take_in(from, &mut advance)?;
-            if copied != len {
+            let (hash, copied) = target.take_in(from, &mut |bytes| {
+                self.missing = self.missing.saturating_sub(bytes);
+                self.advance(bytes)?;
+                self.space.check(self.missing)
+            })?;
+            if copied != file.len {
                 return Err(BackupError::Damaged {
-                    what: format!("{name} changed while it was copied"),
+                    what: format!("{} changed while it was copied", file.name),
                 });
             }
-            self.copied += copied;
             hash
         };
         Ok(StoredFile {
             hash,
-            len,
-            tail,
-            name: name.to_owned(),
+            len: file.len,
+            tail: file.tail,
+            name: file.name.clone(),
         })
     }
 }

@@ -1,6 +1,7 @@
 //! The backup directory: content-addressed files and the manifests that reference them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Read, Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
@@ -130,6 +131,10 @@ impl Target {
         Ok(manifests)
     }
 
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+
     pub(super) fn object(&self, hash: Hash) -> PathBuf {
         self.path.join(OBJECTS).join(hash.to_string())
     }
@@ -183,21 +188,30 @@ impl Target {
             // What a damaged one needs is not known.
             return Ok(());
         }
-        let needed: BTreeSet<String> = kept
+        let needed = kept
             .iter()
             .flat_map(|kept| kept.objects())
-            .map(|(hash, _)| hash.to_string())
+            .map(|(hash, _)| hash.to_string().into())
             .collect();
+        self.retain_objects(&needed)
+    }
+
+    /// The names of all stored files.
+    pub(super) fn objects(&self) -> Result<BTreeSet<OsString>, BackupError> {
         let objects = self.path.join(OBJECTS);
-        for entry in fs::read_dir(&objects).map_err(failed(&objects))? {
-            let entry = entry.map_err(failed(&objects))?;
-            if entry
-                .file_name()
-                .to_str()
-                .is_none_or(|name| !needed.contains(name))
-            {
-                fs::remove_file(entry.path()).map_err(failed(&entry.path()))?;
-            }
+        let list = || {
+            fs::read_dir(&objects)?
+                .map(|it| Ok(it?.file_name()))
+                .collect::<io::Result<_>>()
+        };
+        list().map_err(failed(&objects))
+    }
+
+    /// Removes all other stored files.
+    pub(super) fn retain_objects(&self, kept: &BTreeSet<OsString>) -> Result<(), BackupError> {
+        for name in self.objects()?.difference(kept) {
+            let path = self.path.join(OBJECTS).join(name);
+            fs::remove_file(&path).map_err(failed(&path))?;
         }
         Ok(())
     }
