@@ -154,6 +154,13 @@ async fn backup_leaves_the_reserve_of_a_data_disk_and_removes_what_it_copied() {
     // A full disk can be backed up to another.
     back_up(&node, &elsewhere.path().join("second"), 1).await;
     node.close().await.unwrap();
+    // The files would fit, but leave a node too little to start.
+    let restored = [dir.path().join("restored")];
+    let refused = restore_to(&elsewhere.path().join("second"), &restored, None).unwrap_err();
+    assert!(
+        refused.to_string().contains("16 MiB that the node needs"),
+        "{refused}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -307,7 +314,8 @@ async fn foreign_nonempty_and_corrupt_directories_are_rejected() {
         matches!(&error, BackupError::Damaged { what } if what.contains(&damaged)),
         "{error}"
     );
-    // The failed restore does not open as a node, and can be restored over.
+    // The failed restore takes no space, does not open as a node, and can be restored over.
+    assert_eq!(bytes_below(&dir.path().join("new")), 0);
     let error = Node::open(NodeOptions::new(dir.path().join("new")))
         .await
         .unwrap_err();

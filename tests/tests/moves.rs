@@ -14,7 +14,7 @@ use tempfile::TempDir;
 
 use crate::kills::{Hit, KillTimer, has_leftovers};
 use crate::shards::{directories, options};
-use crate::support::{open_db, open_demo, open_store, put, rows, value_at};
+use crate::support::{Mount, noise, open_db, open_demo, open_store, put, rows, value_at};
 
 /// The observable state of a database.
 #[derive(Debug, PartialEq)]
@@ -231,4 +231,28 @@ async fn killed_move_leaves_one_intact_copy() {
         });
     }
     timer.assert_hit("a move");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root to mount a file system"]
+async fn move_that_would_take_the_reserve_stops_and_frees_its_copy() {
+    let dir = TempDir::new().unwrap();
+    let (node, db) = open_demo(options(dir.path(), 1)).await;
+    for at in 0..50 {
+        put(&db, &format!("/{at}"), noise(at, 500_000)).await;
+    }
+    node.close().await.unwrap();
+    let small = directories(dir.path(), 2).pop().unwrap();
+    std::fs::create_dir_all(&small).unwrap();
+    // The 50 MB of values and history fit only with the reserve of 32 MiB.
+    let _mounted = Mount::new(&["-t", "tmpfs", "-o", "size=80m", "tmpfs"], &small);
+    let mut proceed = |_| ControlFlow::Continue(());
+    let moved = move_database(&options(dir.path(), 2), &name("demo"), &small, &mut proceed);
+    let refused = moved.unwrap_err().to_string();
+    assert!(refused.contains("36 MiB that the node needs"), "{refused}");
+    let files = walkdir::WalkDir::new(&small).into_iter().flatten();
+    let left: u64 = files.map(|it| it.metadata().unwrap().len()).sum();
+    assert!(left < 4 << 20, "{left}");
+    let (_node, db) = open_demo(options(dir.path(), 2)).await;
+    assert_eq!(rows(&db).len(), 50);
 }

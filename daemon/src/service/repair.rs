@@ -6,9 +6,10 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
+use kvdb::internal::Disks;
 use kvdb::{
-    CompareState, Comparison, Damage, Database, DatabaseName, Expiry, Key, PeerId, RepairError,
-    RepairLoss, Salvage, SavedSibling, Side, Verified,
+    CompareState, Comparison, Damage, Database, DatabaseName, Expiry, Key, Node, PeerId,
+    RepairError, RepairLoss, Salvage, SavedSibling, Side, Verified,
 };
 use kvdb_client::api;
 use serde::Serialize;
@@ -99,8 +100,10 @@ pub(crate) async fn repair(
              `kvdb drain --undo` to get a new copy",
         ));
     }
-    let directory = service.node.data_dir().join("salvage");
-    let (file, path) = SalvageFile::create(&directory, name).map_err(RepairError::Save)?;
+    let (node, owned) = (service.node.clone(), name.clone());
+    let create = move || Ok(SalvageFile::create(node, &owned).map_err(RepairError::Save)?);
+    let file = Box::new(super::blocking(create).await?);
+    let path = file.path.clone();
     let mut document = api::Repaired::default();
     let (saved_keys, unreadable) = if let Replica::Open(database) = replica {
         let done = database.repair(from, loss, file).await;
@@ -171,8 +174,25 @@ fn comparison(comparison: &Comparison) -> api::Comparison {
     }
 }
 
-/// An NDJSON file of the values that a repair replaces, with one [`SavedKey`] per line.
-struct SalvageFile(BufWriter<File>);
+/// Bytes of saved values between checks of the free space. A repair of a few keys therefore works on a full disk.
+const CHECK_BYTES: u64 = 1 << 20;
+
+/// An NDJSON file of the values that a repair replaces, with one [`SavedKey`] per line. It is removed unless it is finished.
+struct SalvageFile {
+    node: Node,
+    path: PathBuf,
+    file: BufWriter<File>,
+    unchecked_bytes: u64,
+    is_finished: bool,
+}
+
+impl Drop for SalvageFile {
+    fn drop(&mut self) {
+        if !self.is_finished {
+            drop(fs::remove_file(&self.path));
+        }
+    }
+}
 
 #[derive(Serialize)]
 struct SavedKey<'a> {
@@ -190,13 +210,20 @@ struct SavedValue {
 }
 
 impl SalvageFile {
-    fn create(directory: &Path, name: &DatabaseName) -> io::Result<(Box<Self>, PathBuf)> {
-        fs::create_dir_all(directory)?;
+    fn create(node: Node, name: &DatabaseName) -> io::Result<Self> {
+        let directory = node.data_dir().join("salvage");
+        fs::create_dir_all(&directory)?;
         let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
         let path = directory.join(format!("{name}-{now}.ndjson"));
         let mut options = File::options();
         options.write(true).create_new(true).mode(0o600);
-        Ok((Box::new(Self(BufWriter::new(options.open(&path)?))), path))
+        Ok(Self {
+            node,
+            file: BufWriter::new(options.open(&path)?),
+            path,
+            unchecked_bytes: 0,
+            is_finished: false,
+        })
     }
 }
 
@@ -216,12 +243,45 @@ impl Salvage for SalvageFile {
             key: key.as_str(),
             siblings: siblings.collect(),
         };
-        serde_json::to_writer(&mut self.0, &line)?;
-        writeln!(self.0)
+        let line = serde_json::to_string(&line)?;
+        self.unchecked_bytes += line.len() as u64;
+        if self.unchecked_bytes >= CHECK_BYTES {
+            Disks(&self.node).check_home(std::mem::take(&mut self.unchecked_bytes))?;
+        }
+        writeln!(self.file, "{line}")
     }
 
     fn finish(&mut self) -> io::Result<()> {
-        self.0.flush()?;
-        self.0.get_ref().sync_all()
+        self.file.flush()?;
+        self.file.get_ref().sync_all()?;
+        self.is_finished = true;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs root to mount a file system"]
+    async fn saving_stops_at_the_reserve_and_removes_the_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let mount = ["-t", "tmpfs", "-o", "size=64m", "tmpfs"];
+        harness::stdout(Command::new("mount").args(mount).arg(dir.path()));
+        let node = Node::open(kvdb::NodeOptions::new(dir.path()))
+            .await
+            .unwrap();
+        let mut file = SalvageFile::create(node, &"demo".parse().unwrap()).unwrap();
+        let (path, key) = (file.path.clone(), Key::parse(&"k".repeat(1_000)).unwrap());
+        let error = std::iter::repeat_with(|| file.save(&key, &[])).find_map(Result::err);
+        let written = fs::metadata(&path).unwrap().len();
+        drop(file);
+        let is_left = path.exists();
+        harness::stdout(Command::new("umount").arg("-l").arg(dir.path()));
+        assert_eq!(error.unwrap().kind(), io::ErrorKind::StorageFull);
+        assert!(written <= 28 << 20 && !is_left, "{written}");
     }
 }

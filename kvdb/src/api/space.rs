@@ -66,6 +66,20 @@ impl Disks<'_> {
             .filter(|it| *it < MAX_STEP_BYTES)
     }
 
+    /// Fails if `bytes` more in the home directory would take its reserve. Blocks the thread.
+    ///
+    /// # Errors
+    /// `StorageFull`, with the sizes.
+    pub fn check_home(self, bytes: u64) -> std::io::Result<()> {
+        let shards = &self.0.inner().shards;
+        let home = shards.all().first().map(|it| it.engine.gauge().space());
+        crate::fs::check_space(
+            shards.home(),
+            bytes,
+            home.unwrap_or_default().kept_by_copies(),
+        )
+    }
+
     /// Reports `disk_low` below this many free bytes, at the latest.
     pub fn warn_below(self, bytes: u64) {
         self.0.inner().shards.warn_below.store(bytes, Relaxed);

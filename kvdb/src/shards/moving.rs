@@ -16,7 +16,7 @@ use super::index::IndexFile;
 use super::open::Stores;
 use crate::error::OpenError;
 use crate::options::NodeOptions;
-use crate::store::{RocksStore, StoreError};
+use crate::store::{Copied, DatabaseRecord, Failure, FailureKind, RocksStore, StoreError};
 
 /// Progress of a move. A crash after any step leaves the database complete in one directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -133,13 +133,10 @@ pub fn move_database(
     if source.id() == target.id() {
         return Ok(moved);
     }
-    let mut copying = |bytes| {
+    let copied = copy(source, target, &record, &mut |bytes| {
         moved.bytes = bytes;
         step(MoveStep::Copying(bytes))
-    };
-    let copied = target
-        .copy_from(source, &record, &mut copying)?
-        .ok_or(MoveError::GivenUp)?;
+    })?;
     let mut after = |at| {
         if step(at).is_break() {
             Err(MoveError::GivenUp)
@@ -167,6 +164,42 @@ pub fn move_database(
     source.remove_dropped()?;
     after(MoveStep::Removed)?;
     Ok(moved)
+}
+
+/// Copies a database within the target's reserve. A failure removes the partial copy.
+fn copy(
+    source: &RocksStore,
+    target: &RocksStore,
+    record: &DatabaseRecord,
+    progress: &mut dyn FnMut(u64) -> ControlFlow<()>,
+) -> Result<Copied, MoveError> {
+    let (kept, mut refusal) = (target.space()?.kept_by_copies(), None);
+    let copied = target.copy_from(source, record, &mut |bytes| {
+        // The database's size is only an estimate, so it does not decide.
+        if crate::fs::check_space(target.path(), 0, kept).is_ok() {
+            return progress(bytes);
+        }
+                let size = source.bytes_of(&record.id).unwrap_or(0).max(bytes);
+                refusal = Some(Failure {
+                    kind: FailureKind::NoSpace,
+                    cause: format!(
+                        "no space in {} for about {} MiB besides the {} MiB that the node needs; free space or use another disk",
+                        target.path().display(),
+                        size.div_ceil(1 << 20),
+                        kept.div_ceil(1 << 20),
+                    ),
+                });
+        ControlFlow::Break(())
+    });
+    let stopped = refusal.map_or(MoveError::GivenUp, |it| StoreError::RocksDb(it).into());
+    let copied = copied
+        .map_err(MoveError::from)
+        .and_then(|it| it.ok_or(stopped));
+    // If this fails too, the next start removes the copy.
+    copied.inspect_err(|_| {
+        let abandoned = target.abandon_arrivals();
+        drop(abandoned.and_then(|()| target.remove_dropped()));
+    })
 }
 
 /// The notes, written anew as the catalogues are.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
+use kvdb_proto::engine::internal::Space;
 use kvdb_proto::format::manifest::{Hash, Manifest};
 use libp2p::PeerId;
 
@@ -77,9 +78,31 @@ pub fn restore(
     directories
         .iter()
         .try_for_each(|directory| begin(directory))?;
+    copy_back(&target, &manifest, directories, options, progress).inspect_err(|_| {
+        // This frees the space and keeps the marks, so that no node starts empty here.
+        for directory in directories {
+            drop(begin(directory));
+        }
+    })?;
+    end(directories)?;
+    Ok(super::info(number, &manifest))
+}
+
+fn copy_back(
+    target: &Target,
+    manifest: &Manifest,
+    directories: &[PathBuf],
+    options: &RestoreOptions,
+    progress: &mut dyn FnMut(BackupProgress),
+) -> Result<(), BackupError> {
     let of = manifest.files().map(|file| file.len).sum();
     let mut bytes = 0;
     for (shard, directory) in manifest.shards.iter().zip(directories) {
+        // Half of the reserve lets a node start and delete, and the backup of a full node fit a disk of the same size.
+        let (free, total) = crate::fs::capacity(directory).unwrap_or_default();
+        let kept = Space::default().measured(free, total).reserve / 2;
+        let needed = shard.files.iter().map(|file| file.len).sum();
+        crate::fs::check_space(directory, needed, kept).map_err(failed(directory))?;
         let store = store_path(directory);
         crate::fs::create_private_dir(&store).map_err(failed(&store))?;
         for file in &shard.files {
@@ -89,7 +112,7 @@ pub fn restore(
                 Ok(())
             };
             let to = store.join(&file.name);
-            put_back(&target, (file.hash, file.len), &to, &mut each)?;
+            put_back(target, (file.hash, file.len), &to, &mut each)?;
         }
         // Names and all, and then the word that makes a store of it.
         RocksStore::mark_restored(&store, shard.format).map_err(|source| BackupError::Store {
@@ -99,12 +122,11 @@ pub fn restore(
     if let Some(home) = directories.first() {
         if options.keep_identity {
             let to = identity::path(home);
-            put_back(&target, manifest.identity, &to, &mut |_| Ok(()))?;
+            put_back(target, manifest.identity, &to, &mut |_| Ok(()))?;
         }
         mark_restored(home, &manifest.peer)?;
     }
-    end(directories)?;
-    Ok(super::info(number, &manifest))
+    Ok(())
 }
 
 fn mark_restored(home: &Path, source: &str) -> Result<(), BackupError> {
