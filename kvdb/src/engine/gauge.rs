@@ -41,8 +41,12 @@ struct State {
 }
 
 impl Gauge {
-    pub(crate) fn watch(&self, directory: PathBuf) {
+    /// Runs whenever the store was opened, with the reserve that it needs.
+    pub(crate) fn watch(&self, directory: PathBuf, reserve: u64) {
         self.directory.get_or_init(|| directory);
+        let mut state = self.state.lock();
+        state.space = state.space.of_store(reserve);
+        drop(state);
         self.measure();
     }
 

@@ -3,6 +3,8 @@
 //! After a failed commit the on-disk state is unknown and RocksDB rejects writes. Reopening replays the write-ahead log, as
 //! a restart would; until then the old instance serves reads. A failed sync cannot be recovered this way, because the page
 //! cache may hold data that never reached the disk.
+//!
+//! A store whose disk has shrunk is reopened too, because RocksDB's log and memtable sizes are fixed while it is open.
 
 use std::fs::{self, File};
 use std::io::Read as _;
@@ -46,7 +48,7 @@ pub(crate) async fn run(
         tokio::time::sleep(backoff.delay()).await;
         let mut ill = false;
         for (shard, held) in shards.all().iter().zip(&mut held) {
-            if shard.engine.poison().is_none() {
+            if !needs_reopening(shard) {
                 continue;
             }
             let (one, options) = (Arc::clone(shard), options);
@@ -63,7 +65,8 @@ pub(crate) async fn run(
             };
             match look {
                 Ok(Look::Healed) => {
-                    tracing::warn!(directory = %shard.directory.display(), "store reopened; accepting writes");
+                    let reserve = shard.engine.gauge().space().reserve;
+                    tracing::warn!(directory = %shard.directory.display(), reserve, "store reopened; accepting writes");
                 }
                 Ok(Look::Gone(cause)) => {
                     tracing::error!(directory = %shard.directory.display(), cause, "failed to reopen the store");
@@ -82,6 +85,10 @@ pub(crate) async fn run(
     }
 }
 
+fn needs_reopening(shard: &Shard) -> bool {
+    shard.engine.poison().is_some() || shard.engine.gauge().space().needs_smaller_files()
+}
+
 /// Whether opening the store again leads to a state that is on disk.
 fn may_heal(failure: &Failure) -> bool {
     matches!(failure.kind, FailureKind::NoSpace | FailureKind::Io)
@@ -97,12 +104,14 @@ enum Readers {
 }
 
 fn look(shard: &Shard, options: &StoreOptions, readers: Readers) -> Look {
-    if shard.engine.poison().is_none() {
+    if !needs_reopening(shard) {
         return Look::Well;
     }
     let read = shard.read(|store| {
         // A join may have filled the disk, and does not go on.
-        store.stop_building();
+        if shard.engine.poison().is_some() {
+            store.stop_building();
+        }
         Ok((store.path().to_owned(), store.failure()))
     });
     let Ok((path, failure)) = read else {
@@ -112,7 +121,7 @@ fn look(shard: &Shard, options: &StoreOptions, readers: Readers) -> Look {
     if !failure.as_ref().is_none_or(may_heal) {
         return Look::Ill;
     }
-    if let Err(error) = probe(&path) {
+    if let Err(error) = probe(&path, shard.engine.poison().is_none()) {
         tracing::debug!(%error, "disk is still not writable");
         return Look::Ill;
     }
@@ -120,7 +129,10 @@ fn look(shard: &Shard, options: &StoreOptions, readers: Readers) -> Look {
         let mut last = String::new();
         for _ in 0..REOPEN_TRIES {
             match RocksStore::open(&path, options) {
-                Ok(store) => return Ok(store),
+                Ok(store) => {
+                    shard.engine.gauge().watch(path.clone(), store.reserve());
+                    return Ok(store);
+                }
                 Err(error) => last = error.to_string(),
             }
             std::thread::sleep(REOPEN_PAUSE);
@@ -132,6 +144,7 @@ fn look(shard: &Shard, options: &StoreOptions, readers: Readers) -> Look {
         let free = |store: &RocksStore| {
             let free = store.is_held_by(3) || (readers == Readers::Recalled && recall(store));
             if free {
+                store.stop_building();
                 let_go();
             }
             free
@@ -155,7 +168,7 @@ fn recall(store: &RocksStore) -> bool {
 }
 
 /// Whether there is room for opening the store: it may write once more what its logs hold.
-fn probe(directory: &Path) -> std::io::Result<()> {
+fn probe(directory: &Path, accepts_writes: bool) -> std::io::Result<()> {
     let mut room = HEAL_PROBE_BYTES as u64;
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
@@ -166,6 +179,10 @@ fn probe(directory: &Path) -> std::io::Result<()> {
         {
             room += entry.metadata()?.len();
         }
+    }
+    if accepts_writes {
+        // A trial write could fill the disk under them.
+        return crate::fs::check_space(directory, room, 0);
     }
     let path = directory.join("kvdb.probe");
     let write = || {

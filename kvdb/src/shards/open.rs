@@ -175,7 +175,9 @@ impl Stores {
 
 impl Shard {
     fn new(directory: PathBuf, store: RocksStore, engine: EngineHandle<RocksStore>) -> Arc<Self> {
-        engine.gauge().watch(store.path().to_owned());
+        engine
+            .gauge()
+            .watch(store.path().to_owned(), store.reserve());
         Arc::new(Self {
             directory,
             id: store.id(),

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use kvdb_proto::engine::internal::Space;
 use kvdb_proto::format::layout::{Family, Malformed};
 use kvdb_proto::limits::FLUSH_TRIES;
 use parking_lot::{Mutex, RwLock};
@@ -113,7 +114,9 @@ impl RocksStore {
         let numbers = catalog::all(&inner)
             .map(|record| record.map(|record| (record.id, Arc::new(record.numbers()))))
             .collect::<Result<_, _>>()?;
+        let (free, total) = crate::fs::capacity(directory.path()).unwrap_or_default();
         Ok(Self(Arc::new(Shared {
+            reserve: Space::default().measured(free, total).reserve,
             inner,
             numbers: RwLock::new(numbers),
             departures: super::departures::Departures::default(),

@@ -112,6 +112,8 @@ struct Shared {
     departures: departures::Departures,
     id: StoreId,
     lost: Option<String>,
+    /// The reserve of the disk as it was at opening, to which the files are scaled.
+    reserve: u64,
     directory: Directory,
 }
 
@@ -161,7 +163,7 @@ impl RocksStore {
         self.0.recall.send_replace(());
     }
 
-    /// Removes the rows that are being built: nobody will join them in a store that refuses writes, and its disk may be full.
+    /// Removes the rows that are being built: nobody will join them in a store that is to be reopened, and its disk may be full.
     pub(crate) fn stop_building(&self) {
         self.0.inner.staging_area().forget_all(self.path());
     }

@@ -171,7 +171,14 @@ impl RocksStore {
     /// Measures the disk.
     pub(crate) fn space(&self) -> Result<Space, StoreError> {
         let (free, total) = crate::fs::capacity(self.path()).map_err(StoreError::directory)?;
-        Ok(Space::default().measured(free, total))
+        Ok(Space::default()
+            .of_store(self.reserve())
+            .measured(free, total))
+    }
+
+    /// The free bytes that a flush, a compaction or a recovery of this instance may need.
+    pub(crate) fn reserve(&self) -> u64 {
+        self.0.reserve
     }
 
     /// Periodic upkeep that depends on the size of the disk.

@@ -43,6 +43,36 @@ fn enlarge(node: &Node) {
     );
 }
 
+#[test]
+#[ignore = "needs root to mount a file system"]
+fn members_whose_disks_shrink_keep_a_working_reserve() {
+    let (fleet, _mounts) = start(&[16 << 10; 3]);
+    fleet[0].confirm("/before", "v", "");
+    for node in &fleet.nodes {
+        let shrink = ["-o", "remount,size=96m"];
+        stdout(Command::new("mount").args(shrink).arg(node.path("data")));
+    }
+    for node in &fleet.nodes {
+        node.wait_log("store reopened");
+    }
+    let put = |n: usize| {
+        wait_for("a put or its refusal", || {
+            let response = fleet[0].put(&format!("/big/{n}"), noise(), "");
+            response.filter(|it| it.status == 200 || (n >= 100 && is_full(it)))
+        })
+    };
+    assert!((0..384).any(|n| put(n).status != 200));
+    wait_ok("the deletes", || {
+        fleet[0].request("POST", "/v1/databases/demo/delete-prefix?prefix=/big", "")
+    });
+    fleet[1].confirm("/after", "v", "");
+    fleet.wait_converged("demo");
+    for node in &fleet.nodes {
+        assert_eq!(wait_ok("a value", || node.read("/before")).text(), "v");
+        assert!(!node.log().contains("No space left"));
+    }
+}
+
 /// The first member, which has a small disk, returns after the others have written and compacted this many values.
 fn return_to_snapshot(values: usize) -> (DemoFleet, Vec<Mount>) {
     let (mut fleet, mounts) = start(&[64, 256, 256]);

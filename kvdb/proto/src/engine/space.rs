@@ -60,15 +60,23 @@ pub struct Space {
     pub reserve: u64,
     /// What follows from the two.
     pub level: Level,
+    /// The reserve to which the open store has scaled its files, and which it needs even if the disk shrinks.
+    store_reserve: u64,
+    /// The reserve that follows from the disk's size alone.
+    disk_reserve: u64,
 }
 
 impl Space {
     /// The state after a measurement. A full disk stays full until two more steps are free, since a flush takes them for a moment.
     #[must_use]
     pub fn measured(self, free: u64, total: u64) -> Self {
-        let reserve = (total / 8)
+        let disk_reserve = (total / 8)
             .clamp(MIN_RESERVE_BYTES, MAX_RESERVE_BYTES)
             .min(total / 2);
+        let reserve = match total {
+            0 => 0,
+            _ => disk_reserve.max(self.store_reserve),
+        };
         let level = if free < reserve / 2 {
             Level::Exhausted
         } else if free < (Self { reserve, ..self }).needed() {
@@ -82,7 +90,24 @@ impl Space {
             free,
             reserve,
             level,
+            disk_reserve,
+            ..self
         }
+    }
+
+    /// From the next measurement on, the reserve is at least this, for which the store was opened.
+    #[must_use]
+    pub fn of_store(self, store_reserve: u64) -> Self {
+        Self {
+            store_reserve,
+            ..self
+        }
+    }
+
+    /// Whether the disk has shrunk and is short of space, so that the store should be reopened with smaller files. A ZFS dataset
+    /// shrinks whenever another one grows.
+    pub fn needs_smaller_files(self) -> bool {
+        self.level >= Level::Low && 4 * self.disk_reserve <= 3 * self.store_reserve
     }
 
     /// The free bytes from which puts pass.
