@@ -75,3 +75,9 @@ pub(crate) fn is_same_device(one: &Path, other: &Path) -> bool {
     let device = |path: &Path| path.metadata().map(|it| it.dev()).ok();
     device(one).is_some_and(|it| Some(it) == device(other))
 }
+
+/// The inodes that are available to this process, unless the file system has no limit.
+pub(crate) fn free_inodes(path: &Path) -> Option<u64> {
+    let disk = rustix::fs::statvfs(path).ok()?;
+    (disk.f_files > 0).then_some(disk.f_favail)
+}

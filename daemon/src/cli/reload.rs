@@ -42,7 +42,9 @@ impl Reloader {
             tracing::warn!("{warning}");
         }
         // A bad disk must not keep a token from being revoked.
-        for error in daemon.add_directories(&config).await {
+        let errors = daemon.add_directories(&config).await;
+        kvdb::internal::Disks(daemon.node()).report_not_added(&errors);
+        for error in errors {
             tracing::error!("{error}");
         }
         Ok(())

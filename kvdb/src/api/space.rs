@@ -38,6 +38,13 @@ impl Disks<'_> {
         Ok(())
     }
 
+    /// Reports `disk_fault` for these errors of [`Self::add`], in place of earlier ones.
+    pub fn report_not_added(self, errors: &[String]) {
+        let advice = "fix or remove it and reload; a new ReadWritePaths in systemd needs a restart";
+        let message = (!errors.is_empty()).then(|| format!("{}; {advice}", errors.join("; ")));
+        *self.0.inner().shards.not_added.lock() = message;
+    }
+
     /// The current problems. Never waits for a disk.
     pub fn impairments(self) -> Vec<Impairment> {
         self.0.inner().shards.impairments()

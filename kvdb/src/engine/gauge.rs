@@ -37,6 +37,7 @@ pub(crate) struct Gauge {
 #[derive(Default)]
 struct State {
     space: Space,
+    free_inodes: Option<u64>,
     behind: BTreeSet<DatabaseId>,
 }
 
@@ -61,6 +62,20 @@ impl Gauge {
     /// The last measurement.
     pub(crate) fn space(&self) -> Space {
         self.state.lock().space
+    }
+
+    /// May wait for the disk.
+    pub(crate) fn measure_inodes(&self) {
+        let free = self
+            .directory
+            .get()
+            .and_then(|it| crate::fs::free_inodes(it));
+        self.state.lock().free_inodes = free;
+    }
+
+    /// The last measurement, if the file system has a limit.
+    pub(crate) fn free_inodes(&self) -> Option<u64> {
+        self.state.lock().free_inodes
     }
 
     /// The databases whose replicated values were refused since the disk became exhausted.

@@ -38,6 +38,7 @@ async fn measure(shard: &Arc<Shard>) {
         sleep(INTERVAL).await;
         let shard = Arc::clone(shard);
         let adapt = move || {
+            shard.engine.gauge().measure_inodes();
             let space = shard.engine.gauge().measure();
             shard.read(|store| store.adapt_to(space))
         };

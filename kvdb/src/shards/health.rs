@@ -1,6 +1,6 @@
 //! Samples the data directories for the health monitor and for metrics.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::Relaxed;
 
 use kvdb_proto::engine::growth::Pressure;
@@ -12,6 +12,10 @@ use kvdb_proto::limits::{DISK_STALL_TIMEOUT, HEAL_PROBE_BYTES, MAX_OPEN_DATABASE
 
 use super::Shards;
 use crate::store::RocksStore;
+
+/// A flush creates up to this many files.
+const MIN_INODES: u64 = 16;
+const LOW_INODES: u64 = 1_000;
 
 /// The capacity and latency of a data directory's disk.
 #[derive(Debug, Clone)]
@@ -96,10 +100,38 @@ impl Shards {
         }
     }
 
+    /// Returns the directories that are out of inodes, which explains their failed writes.
+    fn observe_inodes(&self, findings: &mut Findings) -> Vec<&Path> {
+        let mut exhausted = Vec::new();
+        for shard in self.all() {
+            let (free, reason) = match shard.engine.gauge().free_inodes() {
+                Some(free @ ..MIN_INODES) => {
+                    exhausted.push(shard.directory.as_path());
+                    (free, Reason::DiskFault)
+                }
+                Some(free @ ..LOW_INODES) => (free, Reason::DiskLow),
+                _ => continue,
+            };
+            let directory = shard.directory.display();
+            let message = format!(
+                "the file system of {directory} has only {free} inodes left, and writes fail without them; delete other files there (see `df -i`)"
+            );
+            findings.add(reason, || (Subject::location(&directory), message));
+        }
+        exhausted
+    }
+
     /// Adds the open databases and the known faults. Never waits for a disk.
     pub(crate) fn observe(&self, history: &HistoryOptions, sample: &mut Sample) {
         self.observe_space(&mut sample.findings);
+        let without_inodes = self.observe_inodes(&mut sample.findings);
+        if let Some(cause) = self.not_added.lock().clone() {
+            sample.findings.add_node(Reason::DiskFault, cause);
+        }
         for status in self.status() {
+            if without_inodes.contains(&status.directory.as_path()) {
+                continue;
+            }
             let faults = [
                 ("open", status.unavailable, "mount it and restart"),
                 (

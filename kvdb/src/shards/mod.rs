@@ -93,6 +93,8 @@ pub(crate) struct Shards {
     notes: Mutex<Option<IndexFile>>,
     /// Free bytes below which any disk counts as low.
     pub(crate) warn_below: AtomicU64,
+    /// Why a configured directory is not in use.
+    pub(crate) not_added: Mutex<Option<String>>,
 }
 
 /// Why a name cannot be looked up or made.

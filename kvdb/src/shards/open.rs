@@ -169,6 +169,7 @@ impl Stores {
             home,
             notes: Mutex::new(notes),
             warn_below: 0.into(),
+            not_added: Mutex::default(),
         })
     }
 }

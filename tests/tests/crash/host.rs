@@ -5,6 +5,8 @@ use std::process::Command;
 
 use harness::{Node, Process, Signal, http, stdout, wait_for};
 
+use crate::support::Mount;
+
 #[test]
 fn stalled_log_reader_stops_neither_requests_nor_the_exit() {
     let mut node = Node::demo();
@@ -46,4 +48,46 @@ fn member_serves_while_its_drain_waits_for_the_disk() {
         let metrics = fleet[0].get("/metrics").map(|it| it.text());
         metrics.is_some_and(|it| it.contains("kvdb_fleet_draining 1"))
     });
+}
+
+/// Waits for a condition whose message contains the text.
+fn wait_message(node: &Node, reason: &str, text: &str) {
+    node.wait_condition(reason);
+    let health = node.get("/v1/health").unwrap().text();
+    assert!(health.contains(text), "{health}");
+}
+
+#[test]
+#[ignore = "needs root to mount a file system"]
+fn lack_of_inodes_is_reported_before_a_write_fails() {
+    let mut node = Node::demo();
+    let data = node.path("data");
+    std::fs::create_dir(&data).unwrap();
+    let _mounted = Mount::new(
+        &["-t", "tmpfs", "-o", "size=1g,nr_inodes=1500", "tmpfs"],
+        &data,
+    );
+    node.start();
+    let create = |n: u32| std::fs::write(data.join(format!("other-{n}")), "").is_ok();
+    assert!((0..600).all(create));
+    wait_message(&node, "disk_low", "inodes left");
+    assert!(!(600..1_500).all(create));
+    wait_message(&node, "disk_fault", "df -i");
+}
+
+#[test]
+fn directory_that_a_reload_cannot_add_is_reported_until_it_is_removed() {
+    let mut node = Node::demo();
+    let file = node.path("kvdb.toml");
+    std::fs::write(&file, "").unwrap();
+    node.set("KVDB_CONFIG", &file).start();
+    let reload = |text: String| {
+        std::fs::write(&file, text).unwrap();
+        node.signal(Signal::HUP);
+    };
+    let unusable = [file.join("disk")];
+    reload(format!("store.directories = {unusable:?}"));
+    wait_message(&node, "disk_fault", "cannot add the data directory");
+    reload(String::new());
+    node.wait_log("cleared reason=\"disk_fault\"");
 }
