@@ -147,7 +147,7 @@ check-release: ## run every check, against every release (needs Linux and root)
 	scripts/setup.sh --ci
 	$(MAKE) -k check test-fleet $(SUITES) bench-quick test-git
 
-check-quick: lint-format lint-clippy lint-api lint-mutations lint-peers lint-fuzz lint-doc lint-wasm lint-shell lint-lua lint-web lint-python lint-clients ## check formatting, lints, the list of public items and rustdoc; runs no tests
+check-quick: lint-format lint-clippy lint-api lint-mutations lint-peers lint-fuzz lint-doc lint-wasm lint-shell lint-alerts lint-lua lint-web lint-python lint-clients ## check formatting, lints, the list of public items and rustdoc; runs no tests
 
 lint-format: setup
 	cargo fmt --all --check
@@ -181,6 +181,10 @@ lint-wasm:
 lint-shell:
 	@if command -v shellcheck >/dev/null; then shellcheck scripts/* packaging/debian/p* clients/check .ci/run; \
 	else echo 'skipped: shellcheck is not installed'; fi
+
+lint-alerts:
+	@if command -v promtool >/dev/null; then promtool test rules monitoring/alerts.test.yml; \
+	else echo 'skipped: the alert rules, since promtool is not installed (scripts/setup.sh --ci)'; fi
 
 lint-lua:
 	@if command -v luacheck >/dev/null; then luacheck --std lua51 daemon/src; else echo 'skipped: luacheck is not installed'; fi

@@ -103,6 +103,10 @@ tests:
       - { series: 'kvdb_http_requests_total{instance="good",route="put",status="200"}', values: "0+99x40" }
       - { series: 'kvdb_http_requests_total{instance="bad",route="put",status="503"}', values: "0+10x40" }
       - { series: 'kvdb_http_requests_total{instance="bad",route="put",status="200"}', values: "0+90x40" }
+      # Probes neither hide failures nor count as failures.
+      - { series: 'kvdb_http_requests_total{instance="bad",route="healthz",status="200"}', values: "0+1200x40" }
+      - { series: 'kvdb_http_requests_total{instance="bad",route="readyz",status="200"}', values: "0+1200x40" }
+      - { series: 'kvdb_http_requests_total{instance="good",route="readyz",status="503"}', values: "0+30x40" }
     alert_rule_test:
       - { alertname: KvdbServerErrors, eval_time: 9m }
       - alertname: KvdbServerErrors
@@ -174,14 +178,35 @@ tests:
         exp_alerts:
           - exp_labels: { instance: bad, severity: warning }
             exp_annotations:
-              summary: "A disk of bad is over 90% full; free or add space."
+              summary: "A disk of bad is nearly full; free or add space."
 
+  # A volume of 10 GiB, in MiB. Puts stop while a tenth of it is free.
   - interval: 1m
     input_series:
-      - { series: 'kvdb_disk_free_bytes{instance="good"}', values: "200x40" }
-      - { series: 'kvdb_disk_total_bytes{instance="good"}', values: "1000x40" }
-      - { series: 'kvdb_disk_free_bytes{instance="bad"}', values: "200-2x40" }
-      - { series: 'kvdb_disk_total_bytes{instance="bad"}', values: "1000x40" }
+      - { series: 'kvdb_disk_free_bytes{instance="good"}', values: "2100x40" }
+      - { series: 'kvdb_disk_total_bytes{instance="good"}', values: "10240x40" }
+      - { series: 'kvdb_disk_reserve_bytes{instance="good"}', values: "1024x40" }
+      - { series: 'kvdb_disk_free_bytes{instance="bad"}', values: "1100x40" }
+      - { series: 'kvdb_disk_total_bytes{instance="bad"}', values: "10240x40" }
+      - { series: 'kvdb_disk_reserve_bytes{instance="bad"}', values: "1024x40" }
+    alert_rule_test:
+      - { alertname: KvdbDiskLow, eval_time: 4m }
+      - alertname: KvdbDiskLow
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { instance: bad, severity: warning }
+            exp_annotations:
+              summary: "A disk of bad is nearly full; free or add space."
+
+  # The same volume gains 180 MiB of data an hour.
+  - interval: 1m
+    input_series:
+      - { series: 'kvdb_disk_free_bytes{instance="good"}', values: "2500-3x40" }
+      - { series: 'kvdb_disk_total_bytes{instance="good"}', values: "10240x40" }
+      - { series: 'kvdb_disk_reserve_bytes{instance="good"}', values: "1024x40" }
+      - { series: 'kvdb_disk_free_bytes{instance="bad"}', values: "1700-3x40" }
+      - { series: 'kvdb_disk_total_bytes{instance="bad"}', values: "10240x40" }
+      - { series: 'kvdb_disk_reserve_bytes{instance="bad"}', values: "1024x40" }
     alert_rule_test:
       - { alertname: KvdbDiskFilling, eval_time: 14m }
       - alertname: KvdbDiskFilling
@@ -189,7 +214,7 @@ tests:
         exp_alerts:
           - exp_labels: { instance: bad, severity: critical }
             exp_annotations:
-              summary: "A disk of bad will be full within 4 hours; free or add space."
+              summary: "A disk of bad will refuse puts within 4 hours; free or add space."
 
   - interval: 1m
     input_series:

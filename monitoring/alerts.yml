@@ -53,8 +53,8 @@ groups:
 
       - alert: KvdbServerErrors
         expr: >-
-          sum without (route, status) (rate(kvdb_http_requests_total{status=~"5..", route!="readyz"}[5m]))
-          / sum without (route, status) (rate(kvdb_http_requests_total[5m])) > 0.05
+          sum without (route, status) (rate(kvdb_http_requests_total{status=~"5..", route!~"healthz|readyz|metrics"}[5m]))
+          / sum without (route, status) (rate(kvdb_http_requests_total{route!~"healthz|readyz|metrics"}[5m])) > 0.05
           or sum without (route, status) (rate(kvdb_http_items_total{status=~"5.."}[5m]))
           / sum without (route, status) (rate(kvdb_http_items_total[5m])) > 0.05
         for: 10m
@@ -91,20 +91,20 @@ groups:
           summary: "{{ $labels.database }} uses over 90% of its quota on {{ $labels.instance }}; delete keys, or raise store.quotas_mib."
 
       - alert: KvdbDiskLow
-        expr: kvdb_disk_free_bytes / kvdb_disk_total_bytes < 0.1
+        expr: kvdb_disk_free_bytes < 2 * kvdb_disk_reserve_bytes or kvdb_disk_free_bytes / kvdb_disk_total_bytes < 0.1
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "A disk of {{ $labels.instance }} is over 90% full; free or add space."
+          summary: "A disk of {{ $labels.instance }} is nearly full; free or add space."
 
       - alert: KvdbDiskFilling
         expr: >-
-          predict_linear(kvdb_disk_free_bytes[1h], 4 * 3600) < 0
-          and kvdb_disk_free_bytes / kvdb_disk_total_bytes < 0.3
+          predict_linear(kvdb_disk_free_bytes[1h], 4 * 3600) < kvdb_disk_reserve_bytes
+          and (kvdb_disk_free_bytes - kvdb_disk_reserve_bytes) / kvdb_disk_total_bytes < 0.3
         for: 15m
         labels: { severity: critical }
         annotations:
-          summary: "A disk of {{ $labels.instance }} will be full within 4 hours; free or add space."
+          summary: "A disk of {{ $labels.instance }} will refuse puts within 4 hours; free or add space."
 
       - alert: KvdbLogLinesDropped
         expr: increase(kvdb_log_lines_dropped_total[10m]) > 0

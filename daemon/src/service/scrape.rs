@@ -208,6 +208,9 @@ async fn disks(service: &Service, out: &mut Scrape) -> Result<(), Problem> {
         .by("directory", free);
     out.metric("disk_total_bytes", "Size of the file system")
         .by("directory", total);
+    let reserves = kvdb::internal::Disks(&service.node).reserves();
+    out.metric("disk_reserve_bytes", "Free space below which puts fail")
+        .by("directory", reserves.into_iter().enumerate());
     out.metric("fsync_seconds", "Duration of synced commits and log syncs")
         .histograms("directory", each().map(|(at, disk)| (at, &disk.fsync)));
     Ok(())

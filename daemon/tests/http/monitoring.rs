@@ -103,9 +103,26 @@ fn write_is_counted_in_request_fsync_and_barrier_time() {
     }
 }
 
+/// `make lint-alerts` runs those tests.
+#[test]
+fn every_alert_has_a_test_in_which_it_fires() {
+    let (rules, tests) = (read("alerts.yml"), read("alerts.test.yml"));
+    let names = |pattern: &str, text: &str| -> std::collections::BTreeSet<String> {
+        let pattern = Regex::new(pattern).unwrap();
+        pattern
+            .captures_iter(text)
+            .map(|it| it[1].to_owned())
+            .collect()
+    };
+    let firing = r"(?m)^ +- alertname: (\w+)\s+eval_time: \w+\s+exp_alerts:\s+- exp_labels:";
+    let alerts = names(r"\balert: *(\S+)", &rules);
+    assert!(!alerts.is_empty());
+    assert_eq!(alerts, names(firing, &tests));
+}
+
 #[test]
 #[ignore = "needs promtool"]
-fn promtool_accepts_the_rules_the_queries_and_the_metrics() {
+fn promtool_accepts_the_queries_and_the_metrics() {
     let promtool = |args: &[&str], input: Stdio| {
         let output = Command::new("promtool")
             .args(args)
@@ -115,12 +132,6 @@ fn promtool_accepts_the_rules_the_queries_and_the_metrics() {
             .expect("install promtool");
         assert!(output.status.success(), "{args:?}: {output:?}");
     };
-    promtool(&["test", "rules", "alerts.test.yml"], Stdio::null());
-    let tests = read("alerts.test.yml");
-    for rule in read("alerts.yml").split("- alert: ").skip(1) {
-        let name = rule.lines().next().unwrap();
-        assert!(tests.contains(name), "{name} has no test");
-    }
     let file = tempfile::NamedTempFile::new().unwrap();
     let rule = |(at, query): (usize, &String)| json!({"record": format!("query{at}"), "expr": query.replace("$__rate_interval", "1m")});
     let rules: Vec<_> = dashboard_queries().iter().enumerate().map(rule).collect();

@@ -64,6 +64,12 @@ impl Disks<'_> {
         shards.map(|it| it.engine.gauge().changes()).sum()
     }
 
+    /// The reserve of each disk, in the order of [`Node::disk_stats`].
+    pub fn reserves(self) -> Vec<u64> {
+        let shards = self.0.inner().shards.all().iter();
+        shards.map(|it| it.engine.gauge().space().reserve).collect()
+    }
+
     /// The size of the smallest disk's files, if that disk is too small for the default.
     pub fn reduced_step(self) -> Option<u64> {
         let shards = self.0.inner().shards.all().iter();
