@@ -16,6 +16,6 @@ USER 10001:10001
 ENV KVDB_DATA_DIR=/var/lib/kvdb KVDB_HTTP_LISTEN=0.0.0.0:7070
 VOLUME /var/lib/kvdb
 EXPOSE 7070 7071 7071/udp
-HEALTHCHECK --interval=5s --timeout=3s --start-period=60s CMD ["curl", "-fsS", "http://127.0.0.1:7070/readyz"]
+HEALTHCHECK --interval=5s --timeout=3s --start-period=60s CMD ["curl", "-fsS", "--noproxy", "*", "http://127.0.0.1:7070/readyz"]
 ENTRYPOINT ["kvdb"]
 CMD ["up"]

@@ -68,6 +68,10 @@ spec:
           image: kvdb:0.5.0
           args: [up]
           env:
+            # IPv4 and IPv6. Remove these two if the machines' kernel has IPv6 disabled.
+            - {name: KVDB_HTTP_LISTEN, value: "[::]:7070"}
+            - name: KVDB_P2P_LISTEN
+              value: /ip4/0.0.0.0/tcp/7071,/ip4/0.0.0.0/udp/7071/quic-v1,/ip6/::/tcp/7071,/ip6/::/udp/7071/quic-v1
             - {name: KVDB_FLEET_EXPECT, value: "3"}
             - {name: KVDB_FLEET_REPLACE_BY_NAME, value: "true"}
             - {name: KVDB_FLEET_SEEDS, value: "kvdb-0.kvdb-peers,kvdb-1.kvdb-peers,kvdb-2.kvdb-peers"}
@@ -104,6 +108,10 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: data, mountPath: /var/lib/kvdb}
+            # For a large `kvdb import`.
+            - {name: tmp, mountPath: /tmp}
+      volumes:
+        - {name: tmp, emptyDir: {}}
   volumeClaimTemplates:
     - metadata:
         name: data
