@@ -186,10 +186,10 @@ impl Service {
     /// An edge replica cannot follow the usual advice to create a missing database.
     pub(super) fn not_opened(&self, error: OpenDatabaseError) -> Problem {
         match (error, self.edge_status()) {
-            (OpenDatabaseError::NotFound(name), Some(status)) => {
-                let granted = status.databases.join(", ");
+            // The caller's token may not cover the other databases.
+            (OpenDatabaseError::NotFound(name), Some(_)) => {
                 let detail =
-                    format!("this replica has no database {name}; its grant covers {granted}");
+                    format!("this replica has no database {name}; see its grant in `kvdb status`");
                 Problem::new(Code::DatabaseNotFound, detail)
             }
             (error, _) => error.into(),

@@ -60,7 +60,7 @@ fn invalid_grants_and_writes_outside_a_grant_are_refused() {
         till.refuses(line, r#"only below "/7""#);
     }
     till.refuses("purge --status", "repeat the purge on a member");
-    till.refuses("put /a v --db other", "its grant covers default");
+    till.refuses("put /a v --db other", "no database other; see its grant in");
     till.sh("put /7/a/b v");
     till.sh("rm -r /7/a");
     till.sh("put /7/pass v --ttl 1h");
