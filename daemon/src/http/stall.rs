@@ -216,6 +216,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for StallGuard<S> {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        if let skipped @ 1.. = self.hangup.skip(bytes.len()) {
+            return Poll::Ready(Ok(skipped));
+        }
         let written = Pin::new(&mut self.stream).poll_write(context, bytes);
         self.check(context, written)
     }
@@ -225,6 +228,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for StallGuard<S> {
         context: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        if let skipped @ 1.. = self.hangup.skip(parts.iter().map(|it| it.len()).sum()) {
+            return Poll::Ready(Ok(skipped));
+        }
         let written = Pin::new(&mut self.stream).poll_write_vectored(context, parts);
         self.check(context, written)
     }
@@ -245,6 +251,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for StallGuard<S> {
         if stall.pending.is_some() || stall.timeouts.stream.is_some() {
             let timeout = || stall.clone().abandoned().boxed();
             hangup.probe(Pin::new(&mut *stream), context, timeout)?;
+        }
+        if matches!(stall.pending, Some(Pending::Read)) {
+            let _waiting = hangup.send_early(Pin::new(&mut *stream), context)?;
         }
         drop(stall);
         // TLS buffers writes, so a flush or shutdown can block too.

@@ -123,6 +123,10 @@ fn streams_disable_proxy_buffering() {
 #[test]
 fn half_closed_client_gets_its_response_and_its_idle_watch_ends() {
     let node = TestNode::start();
+    let wait = format!(
+        "GET /v1/databases/d/wait?dot={}-1&timeout_ms=2000",
+        "7".repeat(32)
+    );
     for (request, expected) in [
         (
             "PUT /v1/databases/d/keys/a?durability=sync",
@@ -130,6 +134,7 @@ fn half_closed_client_gets_its_response_and_its_idle_watch_ends() {
         ),
         ("GET /v1/databases/d/list", r#""count":1"#),
         ("GET /v1/databases/d/watch", ": alive"),
+        (&wait, r#""code":"not_covered""#),
     ] {
         let mut client = TcpStream::connect(node.url().trim_start_matches("http://")).unwrap();
         client
@@ -139,6 +144,9 @@ fn half_closed_client_gets_its_response_and_its_idle_watch_ends() {
         client.shutdown(Shutdown::Write).unwrap();
         let mut response = String::new();
         client.read_to_string(&mut response).unwrap();
-        assert!(response.contains(expected), "{request}: {response}");
+        assert!(
+            response.starts_with("HTTP/1.1 ") && response.contains(expected),
+            "{request}: {response}"
+        );
     }
 }

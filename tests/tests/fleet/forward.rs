@@ -208,7 +208,7 @@ fn forwarded_reads_beyond_the_limit_are_rejected() {
     );
     let wait = |n: usize| Watch::start(&others[n % 3].url(), &path, "");
     // A wait is not resent before its own timeout, so each is counted once.
-    let before = counted(&fleet, holder, "member");
+    let (before, began) = (counted(&fleet, holder, "member"), std::time::Instant::now());
     let mut waiting: Vec<Watch> = Vec::new();
     while waiting.len() < hoarder::limits::MAX_READERS {
         waiting.extend((0..64).map(wait));
@@ -228,4 +228,8 @@ fn forwarded_reads_beyond_the_limit_are_rejected() {
     // Disconnecting frees the slots.
     drop(waiting);
     wait_ok("a listing", || others[0].get("/v1/databases/demo/list"));
+    assert!(
+        began.elapsed().as_secs() < 60,
+        "the waits ended only by their timeout"
+    );
 }

@@ -63,10 +63,9 @@ fn waits_end_when_their_token_does_or_their_client_has_left_and_another_needs_th
 
     let abandoned = hold(&root, 24);
     root.check("GET", &known, 429);
-    // The server cannot tell this from a close.
     abandoned[0].shutdown(Shutdown::Write).unwrap();
     until(|| root.send("GET", &known, ""), |it| it.status == 200);
-    assert_eq!(response(&abandoned[0]), "");
+    assert!("HTTP/1.".starts_with(&response(&abandoned[0])));
 }
 
 in_both_modes!(revocation_frees_a_stalled_listing);
