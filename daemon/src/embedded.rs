@@ -53,14 +53,5 @@ pub async fn serve_with(kvdb: &Kvdb, settings: Settings) -> Result<Server, Serve
     let http = &config.base.http;
     let unbound = |error| ServeError::Listen(http.listen, error);
     let listener = TcpListener::bind(http.listen).await.map_err(unbound)?;
-    let fleet = kvdb.fleet().cloned().zip(config.base.fleet.as_ref());
-    let app = App::with_defaults(kvdb.node().clone(), http, fleet, config.database_defaults)
-        .allow_origins(config.allowed_origins);
-    app.limit_database_labels(config.database_labels);
-    app.service.quotas.configure(&config.quotas);
-    app.set_tokens(http, config.require_tokens);
-    if let Some(replica) = kvdb.replica() {
-        app.service.edge.get_or_init(|| replica.clone());
-    }
-    Server::start_with(listener, app, config.tls).map_err(unbound)
+    Server::start_with(listener, App::configured(kvdb, &config), config.tls).map_err(unbound)
 }

@@ -6,23 +6,20 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use hoarder::internal::{Parts, StartFailure, Startup, databases_of, is_in_use, stop};
 use hoarder::join::{Bootstrap, Enrollment, JoinError};
-use hoarder::{DatabaseSettings, Fleet, FleetError, MemberName, Replica};
+use hoarder::{DatabaseSettings, Fleet, FleetError, Kvdb, MemberName, OptionsError, Serving};
 use kvdb::internal::Disks;
 use kvdb::limits::MAX_OPEN_DATABASES;
-use kvdb::store::StoreOpenError;
 use kvdb::{
-    CloseError, DatabaseName, NetworkError, Node, NodeOptions, OpenDatabaseError, OpenError,
-    PeerId, ReadError,
+    CloseError, DatabaseName, Node, NodeOptions, OpenDatabaseError, OpenError, PeerId, ReadError,
 };
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use thiserror::Error;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
-use crate::config::{
-    self, Config, DaemonConfig, DatabaseDefaults, FleetConfig, ZoneSetting, default_file,
-};
+use crate::config::{self, Config, DaemonConfig, DatabaseDefaults, ZoneSetting, default_file};
 use crate::http::{App, Server};
 use crate::limits::{FLEET_GOOD_BYE, WANTED_FILES};
 use crate::redis;
@@ -33,9 +30,7 @@ const FOUNDING_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A running daemon.
 pub struct Daemon {
-    node: Node,
-    fleet: Option<Fleet>,
-    replica: Option<Replica>,
+    kvdb: Kvdb,
     server: Server,
     redis: Option<redis::Server>,
     /// Any member may have to order the Redis writes of the others.
@@ -102,11 +97,21 @@ impl StartError {
             Self::Http { source, .. } | Self::Redis { source, .. } => {
                 source.kind() == ErrorKind::AddrInUse
             }
-            Self::Open(
-                OpenError::Store(StoreOpenError::Locked { .. })
-                | OpenError::Network(NetworkError::PortTaken { .. }),
-            ) => true,
+            Self::Open(error) => is_in_use(error),
             _ => false,
+        }
+    }
+}
+
+impl From<StartFailure> for StartError {
+    fn from(failure: StartFailure) -> Self {
+        match failure {
+            StartFailure::Open(error) => error.into(),
+            StartFailure::Join(error) => error.into(),
+            StartFailure::Fleet(FleetError::Options(OptionsError::NoMember { me, .. })) => {
+                Self::NoMember { peer: me }
+            }
+            StartFailure::Fleet(error) => error.into(),
         }
     }
 }
@@ -124,104 +129,57 @@ impl Daemon {
     ///
     /// # Errors
     /// As [`Self::start`].
-    pub async fn start_with(config: DaemonConfig) -> Result<Self, StartError> {
-        let (tls, require_tokens) = (config.tls.clone(), config.require_tokens);
-        let defaults = config.database_defaults;
-        let member_name = config.member_name;
-        let database_labels = config.database_labels;
-        let (zone, discovery, bootstrap) = (config.zone, config.discovery, config.bootstrap);
-        let (quotas, anywhere) = (config.quotas, config.replace_by_name);
-        let (redis, origins, dial) = (config.redis, config.allowed_origins, config.dial);
-        let config = config.base;
+    pub async fn start_with(mut config: DaemonConfig) -> Result<Self, StartError> {
         want_files();
-        // First what others may have taken, so that nothing is made in vain.
-        let address = config.http.listen;
+        // First the addresses, so that a conflict leaves the data directory untouched.
+        let address = config.base.http.listen;
         let no_http = |source| StartError::Http { address, source };
         let listener = TcpListener::bind(address).await.map_err(no_http)?;
-        let redis = bind_redis(redis).await?;
-        let directory = config.node.data_dir.clone();
-        let mut options = config.node.discovery(discovery);
-        options.dial = dial;
-        // A node that has yet to join needs its network first.
-        options.await_access = Replica::is_enrolled(&directory)
-            || (config.fleet.is_some() && (bootstrap.is_none() || Enrollment::exists(&directory)));
-        let node = Node::open_with(options).await?;
-
-        let invited = matches!(bootstrap, Some(Bootstrap::Join(_)));
-        let alone = matches!(bootstrap, Some(Bootstrap::Found));
-        let restored = matches!(kvdb::backup::restored_from(&directory), Ok(Some(_)));
-        let enrollment = enroll(&node, bootstrap, member_name.clone()).await?;
-        let founds = !invited && enrollment.as_ref().is_some_and(Enrollment::is_new);
-        let replacement = enrollment.as_ref().and_then(|it| it.replacement(&node));
-        let mut replica = None;
-        let started = match &config.fleet {
-            _ if Replica::is_enrolled(&directory) => {
-                let started = Replica::start(node.clone(), directory).await;
-                replica = started.clone().ok();
-                started.map(|_| None).map_err(StartError::from)
-            }
-            // What is on disk is opened by the fleet, which knows what this node is to hold.
-            Some(fleet) => join(
-                &node,
-                directory,
-                enrollment,
-                fleet,
-                defaults,
-                member_name,
-                zone,
-            )
-            .await
-            .map(Some),
-            None => open_databases(&node, config.databases.clone())
-                .await
-                .map(|()| None),
+        let redis = bind_redis(config.redis.take()).await?;
+        let alone = matches!(config.bootstrap, Some(Bootstrap::Found));
+        let restored = kvdb::backup::restored_from(&config.base.node.data_dir);
+        let started = Box::pin(startup(&mut config).run()).await?;
+        let (kvdb, databases) = (started.kvdb, &config.base.databases);
+        let prepared = match (kvdb.fleet(), kvdb.replica()) {
+            (Some(fleet), _) => set_zone(fleet, config.zone.clone()).await,
+            (None, Some(_)) => Ok(()),
+            (None, None) => open_databases(&kvdb, databases.clone()).await,
         };
-        let fleet = match started {
-            Ok(fleet) => fleet,
-            Err(error) => {
-                drop(node.close().await);
-                return Err(error);
-            }
-        };
-        let app = App::with_defaults(
-            node.clone(),
-            &config.http,
-            fleet.clone().zip(config.fleet.as_ref()),
-            defaults,
-        )
-        .allow_origins(origins);
-        app.limit_database_labels(database_labels);
-        app.service.quotas.configure(&quotas);
-        app.set_tokens(&config.http, require_tokens);
-        app.create_databases(config.databases.clone());
-        if let Some(fleet) = fleet.as_ref().filter(|_| founds) {
-            await_databases(fleet, &config.databases).await;
+        if let Err(error) = prepared {
+            drop(stop(&kvdb, FLEET_GOOD_BYE).await);
+            return Err(error);
+        }
+        let app = App::configured(&kvdb, &config);
+        app.create_databases(databases.clone());
+        if started.is_founder {
+            await_databases(&kvdb, databases).await;
         }
         // A backup from before the fleet grew is a fleet of one too.
         if alone
-            && (founds || restored)
+            && (started.is_founder || matches!(restored, Ok(Some(_))))
             && let Err(problem) = app.service.founded().await
         {
             tracing::warn!(problem.detail, "cannot record the founding of the fleet");
         }
-        if let Some((replacement, fleet)) = replacement.zip(fleet.clone()) {
+        if let Some((replacement, fleet)) = started.replacement.zip(kvdb.fleet().cloned()) {
+            let anywhere = config.replace_by_name;
             let task = async move { drop(replacement.run(&fleet, anywhere).await) };
             app.service
                 .replacement
                 .get_or_init(|| kvdb::task::spawn(task));
         }
-        if let Some(replica) = &replica {
-            serve_replica(&app, replica);
+        if kvdb.replica().is_some() && app.service.tokens.keyring.is_open() {
+            tracing::warn!(
+                "the fleet's tokens do not apply to an edge replica, so every local user can use its grant; see `kvdb token create`"
+            );
         }
 
         let (jobs, router) = redis::Router::start(Arc::clone(&app.service));
-        let server = Server::start_with(listener, app, tls).map_err(no_http)?;
+        let server = Server::start_with(listener, app, config.tls).map_err(no_http)?;
         let tls = server.tls.as_ref().map(watch::Sender::subscribe);
         let redis = redis.map(|listener| listener.serve(jobs, Arc::clone(&server.slots), tls));
         Ok(Self {
-            node,
-            fleet,
-            replica,
+            kvdb,
             server,
             redis,
             router,
@@ -249,7 +207,7 @@ impl Daemon {
 
     /// Opens the data directories that are new in a configuration. Returns the failures.
     pub(crate) async fn add_directories(&self, config: &DaemonConfig) -> Vec<String> {
-        let (node, is_member) = (self.node.clone(), self.fleet.is_some());
+        let (node, is_member) = (self.node().clone(), self.kvdb.fleet().is_some());
         let directories = config.base.node.directories.clone();
         let added = kvdb::task::spawn_blocking(move || {
             let record = |store| {
@@ -269,19 +227,19 @@ impl Daemon {
 
     /// The node.
     pub fn node(&self) -> &Node {
-        &self.node
+        self.kvdb.node()
     }
 
     /// Resolves with the cause when the daemon has failed and needs a restart.
     pub async fn failed(&self) -> String {
         let fleet = async {
-            match &self.fleet {
+            match self.kvdb.fleet() {
                 Some(fleet) => fleet.ended().await,
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
-            cause = self.node.failed() => cause,
+            cause = self.node().failed() => cause,
             () = fleet => "the fleet controller has stopped".to_owned(),
         }
     }
@@ -295,14 +253,7 @@ impl Daemon {
         drop(self.redis);
         self.server.stop().await;
         drop(self.router);
-        if let Some(fleet) = &self.fleet {
-            // The others need not find out by themselves.
-            drop(tokio::time::timeout(FLEET_GOOD_BYE, fleet.close()).await);
-        }
-        if let Some(replica) = &self.replica {
-            replica.close().await;
-        }
-        self.node.close().await
+        stop(&self.kvdb, FLEET_GOOD_BYE).await
     }
 }
 
@@ -336,36 +287,43 @@ fn want_files() {
     }
 }
 
-/// Founds, joins or forms a fleet if the node is to have one. Closes the node on failure.
-async fn enroll(
-    node: &Node,
-    bootstrap: Option<Bootstrap>,
-    name: Option<MemberName>,
-) -> Result<Option<Enrollment>, JoinError> {
-    let Some(bootstrap) = bootstrap else {
-        return Ok(None);
-    };
-    let enrollment = Box::pin(Enrollment::obtain(node, bootstrap, name.or_else(host_name))).await;
-    if enrollment.is_err() {
-        drop(node.close().await);
+fn startup(config: &mut DaemonConfig) -> Startup {
+    let mut node = config.base.node.clone().discovery(config.discovery.clone());
+    node.dial = config.dial.clone();
+    let fleet = config.base.fleet.as_ref();
+    let configured = fleet.filter(|_| config.database_defaults == DatabaseDefaults::Configured);
+    Startup {
+        node,
+        release_timeout: Duration::ZERO,
+        bootstrap: config.bootstrap.take(),
+        member: fleet.map(|it| it.options.clone()),
+        settings: configured.map(|it| DatabaseSettings {
+            holders: it.holders,
+            durability: None,
+        }),
+        name: config.member_name.take(),
+        default_name: host_name,
     }
-    enrollment
+}
+
+async fn set_zone(fleet: &Fleet, zone: ZoneSetting) -> Result<(), StartError> {
+    match zone {
+        ZoneSetting::Keep => Ok(()),
+        ZoneSetting::Remove => Ok(fleet.set_zone(None).await?),
+        ZoneSetting::Set(zone) => Ok(fleet.set_zone(Some(zone)).await?),
+    }
 }
 
 /// Delays a new fleet's first requests, so that they find the configured databases.
-async fn await_databases(fleet: &Fleet, names: &[DatabaseName]) {
+async fn await_databases(kvdb: &Kvdb, names: &[DatabaseName]) {
     let created = async {
         for name in names {
-            let layout = hoarder::internal::layouts_of(fleet)
-                .get(name)
-                .ok()
-                .flatten();
-            let name = layout.as_ref().map_or(name, |it| it.first());
-            while !fleet
-                .placement(name)
-                .await
-                .is_ok_and(|placement| !placement.ready.is_empty())
-            {
+            let parts = databases_of(kvdb).get(name).parts();
+            let first = databases_of(kvdb).get(parts.as_ref().map_or(name, Parts::first));
+            while !matches!(
+                first.serving().await,
+                Ok(Serving::Here(_) | Serving::There(_))
+            ) {
                 tokio::time::sleep(FOUNDING_POLL_INTERVAL).await;
             }
         }
@@ -378,71 +336,21 @@ async fn await_databases(fleet: &Fleet, names: &[DatabaseName]) {
     }
 }
 
-/// Becomes a member of the fleet.
-async fn join(
-    node: &Node,
-    directory: PathBuf,
-    enrollment: Option<Enrollment>,
-    config: &FleetConfig,
-    defaults: DatabaseDefaults,
-    name: Option<MemberName>,
-    zone: ZoneSetting,
-) -> Result<Fleet, StartError> {
-    let mut options = config.options.clone();
-    let peer = node.peer_id();
-    // A fleet of its own.
-    if options.members.is_empty() {
-        options.members.insert(peer);
-    }
-    if !options.members.contains(&peer) {
-        return Err(StartError::NoMember { peer });
-    }
-    let settings = (defaults == DatabaseDefaults::Configured).then_some(DatabaseSettings {
-        holders: config.holders,
-        durability: None,
-    });
-    let fleet = match enrollment {
-        Some(enrollment) => {
-            enrollment
-                .start_exclusive(node.clone(), options, settings)
-                .await?
-        }
-        None => Fleet::start_exclusive(node.clone(), directory, options, settings).await?,
-    };
-    match zone {
-        ZoneSetting::Keep => {}
-        ZoneSetting::Remove => fleet.set_zone(None).await?,
-        ZoneSetting::Set(zone) => fleet.set_zone(Some(zone)).await?,
-    }
-    if name.is_none() && fleet.member_names().await?.get(&peer).is_some() {
-        return Ok(fleet);
-    }
-    match name.or_else(host_name) {
-        Some(name) => fleet.set_name(name).await?,
-        None => tracing::warn!("cannot use the host name as this member's name; set fleet.name"),
-    }
-    Ok(fleet)
-}
-
-fn serve_replica(app: &App, replica: &Replica) {
-    app.service.edge.get_or_init(|| replica.clone());
-    if app.service.tokens.keyring.is_open() {
-        tracing::warn!(
-            "the fleet's tokens do not apply to an edge replica, so every local user can use its grant; see `kvdb token create`"
-        );
-    }
-}
-
 fn host_name() -> Option<MemberName> {
     let host = std::fs::read("/proc/sys/kernel/hostname").or_else(|_| {
         let output = std::process::Command::new("uname").arg("-n").output();
         output.map(|output| output.stdout)
     });
-    MemberName::of_host(&String::from_utf8_lossy(&host.ok()?))
+    let name = MemberName::of_host(&String::from_utf8_lossy(&host.unwrap_or_default()));
+    if name.is_none() {
+        tracing::warn!("cannot use the host name as this node's name; set fleet.name");
+    }
+    name
 }
 
 /// Opens what is configured and what is there already, so that a restart replicates what was replicated before.
-async fn open_databases(node: &Node, configured: Vec<DatabaseName>) -> Result<(), StartError> {
+async fn open_databases(kvdb: &Kvdb, configured: Vec<DatabaseName>) -> Result<(), StartError> {
+    let node = kvdb.node();
     if node.streams().is_some() && Enrollment::is_private(node)? {
         return Err(StartError::Private);
     }

@@ -7,13 +7,14 @@ use std::time::Instant;
 use axum::body::Body;
 use axum::http::{HeaderName, HeaderValue, Request, header};
 use axum::response::Response;
+use hoarder::Kvdb;
 use kvdb::{DatabaseName, Node};
 use tracing::Instrument as _;
 
 use super::dispatch::dispatch;
 use super::response::{SERVED_BY, text_header};
 use super::{cors, guard};
-use crate::config::{DatabaseDefaults, HttpConfig, Origin};
+use crate::config::{DaemonConfig, DatabaseDefaults, HttpConfig, Origin};
 use crate::problem::Problem;
 use crate::service::{Caller, Membership, Service, databases};
 
@@ -33,39 +34,38 @@ pub struct App {
 impl App {
     /// Creates the API for a node. A fleet member also serves the databases of other members.
     pub fn new(node: Node, http: &HttpConfig, fleet: Membership<'_>) -> Self {
-        Self::with_defaults(node, http, fleet, DatabaseDefaults::Configured)
+        let (fleet, config) = fleet.unzip();
+        let kvdb = hoarder::internal::assemble(node, fleet, None);
+        Self::of(
+            Service::new(kvdb, &http.tokens, config, DatabaseDefaults::Configured),
+            http,
+        )
     }
 
-    pub(crate) fn with_defaults(
-        node: Node,
-        http: &HttpConfig,
-        fleet: Membership<'_>,
-        defaults: DatabaseDefaults,
-    ) -> Self {
-        let service = Arc::new(Service::new(node, &http.tokens, fleet, defaults));
-        let member_id = service.member_id().map(|id| text_header(id.to_string()));
+    /// As [`Self::new`], with all settings of the daemon.
+    pub(crate) fn configured(kvdb: &Kvdb, config: &DaemonConfig) -> Self {
+        let (http, fleet) = (&config.base.http, config.base.fleet.as_ref());
+        let service = Service::new(kvdb.clone(), &http.tokens, fleet, config.database_defaults);
+        *service.metrics.database_labels.lock() = config.database_labels;
+        service.quotas.configure(&config.quotas);
+        let mut app = Self::of(service, http);
+        app.allowed_origins = config.allowed_origins.clone().into();
+        app.set_tokens(http, config.require_tokens);
+        app
+    }
+
+    fn of(service: Service, http: &HttpConfig) -> Self {
         Self {
-            service,
+            member_id: service.member_id().map(|id| text_header(id.to_string())),
+            service: Arc::new(service),
             address: http.listen.ip(),
-            member_id,
             allowed_origins: Arc::default(),
         }
-    }
-
-    /// Lets the web pages of these origins call the API.
-    pub(crate) fn allow_origins(mut self, origins: Vec<Origin>) -> Self {
-        self.allowed_origins = origins.into();
-        self
     }
 
     /// Creates missing databases as soon as the fleet is ready. Does nothing on a standalone node.
     pub fn create_databases(&self, databases: Vec<DatabaseName>) {
         databases::create_configured(Arc::clone(&self.service), databases);
-    }
-
-    /// Sets how many databases have their own series in the metrics.
-    pub(crate) fn limit_database_labels(&self, limit: usize) {
-        *self.service.metrics.database_labels.lock() = limit;
     }
 
     /// Replaces the configured tokens. An API that requires tokens keeps requiring them.

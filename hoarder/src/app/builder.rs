@@ -6,14 +6,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hoarder_proto::internal::counts_in_defaults;
-use kvdb::{Multiaddr, NetworkKey, NetworkOptions, Node, NodeConfig, NodeOptions};
+use kvdb::{Multiaddr, NetworkKey, NetworkOptions, NodeConfig, NodeOptions};
 use multiaddr::Protocol;
 
-use super::{Error, ErrorKind, Kvdb, Mode};
+use super::{Error, ErrorKind, Kvdb, Started, Startup};
 use crate::join::{Bootstrap, Enrollment, Formation, Seed};
-use crate::limits::{DEFAULT_DEADLINE, RETRY_DELAY};
-use crate::{Fleet, FleetError, MemberName, Options, Replica, driver};
+use crate::{MemberName, Options, Replica};
 
 const DEFAULT_PORT: u16 = 7071;
 /// How long a node waits for a dropped predecessor to release the directory and the port.
@@ -138,8 +136,6 @@ impl Builder {
         let bootstrap = self.bootstrap?.or(enrolled.then_some(Bootstrap::Found));
         let is_replica =
             was_replica || matches!(&bootstrap, Some(Bootstrap::Join(token)) if token.replica);
-        // A node that has yet to join needs its network first.
-        self.config.await_access = enrolled;
         let network = &mut self.config.base.network;
         if bootstrap.is_some() || network.as_ref().is_some_and(|it| it.network_key.is_none()) {
             network
@@ -151,26 +147,21 @@ impl Builder {
             let default = (!is_replica).then_some((Ipv4Addr::UNSPECIFIED, DEFAULT_PORT).into());
             listen_on(network, self.listen.or(default));
         }
-        let node = open_node(self.config).await?;
-
-        match Box::pin(start(&node, bootstrap, name, self.options)).await {
-            Ok(mode) => Ok(Kvdb::new(node, mode, temporary.map(Arc::new))),
-            Err(error) => {
-                drop(node.close().await);
-                Err(error)
-            }
-        }
-    }
-}
-
-async fn open_node(config: NodeConfig) -> Result<Node, Error> {
-    let started = driver::now();
-    loop {
-        match Node::open_with(config.clone()).await.map_err(Error::from) {
-            Err(error) if error.is_in_use() && started.elapsed() < RELEASE_TIMEOUT => {}
-            opened => return opened,
-        }
-        tokio::time::sleep(RETRY_DELAY).await;
+        self.options.members.clear();
+        let startup = Startup {
+            node: self.config,
+            release_timeout: RELEASE_TIMEOUT,
+            member: bootstrap.is_some().then_some(self.options),
+            bootstrap,
+            settings: None,
+            name,
+            default_name: || None,
+        };
+        let Started { kvdb, .. } = Box::pin(startup.run()).await?;
+        Ok(Kvdb {
+            _temporary: temporary.map(Arc::new),
+            ..kvdb
+        })
     }
 }
 
@@ -184,56 +175,4 @@ fn listen_on(network: &mut NetworkOptions, address: Option<SocketAddr>) {
             .listen
             .push(host.with(Protocol::Udp(port)).with(Protocol::QuicV1));
     }
-}
-
-async fn start(
-    node: &Node,
-    bootstrap: Option<Bootstrap>,
-    name: Option<MemberName>,
-    mut options: Options,
-) -> Result<Mode, Error> {
-    let Some(bootstrap) = bootstrap else {
-        let is_private =
-            Enrollment::is_private(node).map_err(|it| ErrorKind::Failed.because(it))?;
-        if is_private && node.streams().is_some() {
-            let cause = "the directory has a private fleet's data; open it with `found` or `join`";
-            return Err(ErrorKind::Invalid.because(cause));
-        }
-        return Ok(Mode::Standalone);
-    };
-    // Invalid options must not use up a token.
-    options.members = [node.peer_id()].into();
-    options.check(node.peer_id()).map_err(FleetError::from)?;
-    let joins = !matches!(bootstrap, Bootstrap::Found);
-    let Some(enrollment) = Enrollment::obtain(node, bootstrap, name.clone()).await? else {
-        let replica = Replica::start(node.clone(), node.data_dir().to_owned());
-        return Ok(Mode::Replica(replica.await?));
-    };
-    let is_new = enrollment.is_new();
-    let fleet = enrollment
-        .start_exclusive(node.clone(), options, None)
-        .await?;
-    if let Some(name) = name {
-        fleet.set_name(name).await?;
-    }
-    if joins && is_new {
-        wait_until_counted(&fleet).await?;
-    }
-    Ok(Mode::Member(fleet))
-}
-
-/// Without this wait, a database that is created right after the join would confirm its first writes on one disk. A timeout is no
-/// error: the node is a member, and such a database grows later.
-async fn wait_until_counted(fleet: &Fleet) -> Result<(), FleetError> {
-    let started = driver::now();
-    while !fleet.look(|it, _| counts_in_defaults(it)).await? {
-        if started.elapsed() >= DEFAULT_DEADLINE {
-            tracing::warn!(
-                "a majority has not recorded this member's first start; check that the other members are reachable"
-            );
-            break;
-        }
-        tokio::time::sleep(RETRY_DELAY).await;
-    }
-    Ok(())
 }

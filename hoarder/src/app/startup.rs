@@ -1,0 +1,155 @@
+//! The start of a node in any mode, for applications and the daemon.
+
+use std::time::Duration;
+
+use hoarder_proto::internal::counts_in_defaults;
+use kvdb::{NetworkError, Node, NodeConfig, OpenError, StoreOpenError};
+
+use super::{Kvdb, assemble};
+use crate::join::{Bootstrap, Enrollment, JoinError, Replacement};
+use crate::limits::{DEFAULT_DEADLINE, RETRY_DELAY};
+use crate::{DatabaseSettings, Fleet, FleetError, MemberName, Options, Replica, driver};
+
+/// How to start a node. The directory of an edge replica always starts as one.
+#[derive(Debug)]
+pub struct Startup {
+    /// The store and the network.
+    pub node: NodeConfig,
+    /// How long to wait for a directory or port that is in use.
+    pub release_timeout: Duration,
+    /// How the node enters a private fleet.
+    pub bootstrap: Option<Bootstrap>,
+    /// `None` for a standalone node. Without a bootstrap or members, the node is a fleet of its own.
+    pub member: Option<Options>,
+    /// The settings of the standalone databases that a fleet takes over.
+    pub settings: Option<DatabaseSettings>,
+    /// Replaces any recorded name.
+    pub name: Option<MemberName>,
+    /// The name of a node that has none.
+    pub default_name: fn() -> Option<MemberName>,
+}
+
+/// A node that has started.
+#[derive(Debug)]
+pub struct Started {
+    /// The node.
+    pub kvdb: Kvdb,
+    /// It has founded or formed its fleet in this run.
+    pub is_founder: bool,
+    /// It may have to take over from an earlier member.
+    pub replacement: Option<Replacement>,
+}
+
+/// Why a node did not start. It is closed again.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "each variant has a lower layer's error")]
+pub enum StartFailure {
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    #[error(transparent)]
+    Join(#[from] JoinError),
+    #[error(transparent)]
+    Fleet(#[from] FleetError),
+}
+
+/// Whether another process or node has the directory or the port.
+pub fn is_in_use(error: &OpenError) -> bool {
+    matches!(
+        error,
+        OpenError::Store(StoreOpenError::Locked { .. })
+            | OpenError::Network(NetworkError::PortTaken { .. })
+    )
+}
+
+impl Startup {
+    /// Opens the node, enrolls it if necessary, and starts its member or replica.
+    ///
+    /// # Errors
+    /// See [`StartFailure`].
+    pub async fn run(mut self) -> Result<Started, StartFailure> {
+        let (directory, began) = (&self.node.base.data_dir, driver::now());
+        // A node that has yet to join needs its network first.
+        let has_joined = self.bootstrap.is_none() || Enrollment::exists(directory);
+        self.node.await_access =
+            Replica::is_enrolled(directory) || (self.member.is_some() && has_joined);
+        let node = loop {
+            match Node::open_with(self.node.clone()).await {
+                Err(error) if is_in_use(&error) && began.elapsed() < self.release_timeout => {}
+                opened => break opened?,
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        };
+        let started = Box::pin(self.start(node.clone())).await;
+        if started.is_err() {
+            drop(node.close().await);
+        }
+        started
+    }
+
+    async fn start(mut self, node: Node) -> Result<Started, StartFailure> {
+        let (me, directory) = (node.peer_id(), node.data_dir().to_owned());
+        if let Some(options) = self
+            .member
+            .as_mut()
+            .filter(|_| !Replica::is_enrolled(&directory))
+        {
+            if options.members.is_empty() {
+                options.members.insert(me);
+            }
+            // Before the invitation is used up.
+            options.check(me).map_err(FleetError::from)?;
+        }
+        let is_invited = matches!(self.bootstrap, Some(Bootstrap::Join(_)));
+        let joins = !matches!(self.bootstrap, None | Some(Bootstrap::Found));
+        let mut enrollment = None;
+        if let Some(bootstrap) = self.bootstrap {
+            let name = self.name.clone().or_else(self.default_name);
+            enrollment = Enrollment::obtain(&node, bootstrap, name).await?;
+        }
+        let is_new = enrollment.as_ref().is_some_and(Enrollment::is_new);
+        let replacement = enrollment.as_ref().and_then(|it| it.replacement(&node));
+        let (mut fleet, mut replica) = (None, None);
+        if Replica::is_enrolled(&directory) {
+            replica = Some(Replica::start(node.clone(), directory).await?);
+        } else if let Some(options) = self.member {
+            let fleet = fleet.insert(match enrollment {
+                Some(it) => {
+                    it.start_exclusive(node.clone(), options, self.settings)
+                        .await?
+                }
+                None => {
+                    Fleet::start_exclusive(node.clone(), directory, options, self.settings).await?
+                }
+            });
+            if (self.name.is_some() || fleet.member_names().await?.get(&me).is_none())
+                && let Some(name) = self.name.or_else(self.default_name)
+            {
+                fleet.set_name(name).await?;
+            }
+            if joins && is_new {
+                wait_until_counted(fleet).await?;
+            }
+        }
+        Ok(Started {
+            kvdb: assemble(node, fleet, replica),
+            is_founder: is_new && !is_invited,
+            replacement,
+        })
+    }
+}
+
+/// Without this wait, a database that is created right after the join would confirm its first writes on one disk. A timeout is no
+/// error: the node is a member, and such a database grows later.
+async fn wait_until_counted(fleet: &Fleet) -> Result<(), FleetError> {
+    let started = driver::now();
+    while !fleet.look(|it, _| counts_in_defaults(it)).await? {
+        if started.elapsed() >= DEFAULT_DEADLINE {
+            tracing::warn!(
+                "a majority has not recorded this member's first start; check that the other members are reachable"
+            );
+            break;
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+    Ok(())
+}
