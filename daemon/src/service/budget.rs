@@ -7,8 +7,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
+use hoarder::internal::Width;
 use hoarder::limits::{MAX_FORWARDED_READS, STREAM_SLOT_WAIT};
+use hoarder::read::{FailureKind, ReadFailure};
+use kvdb::internal::PARTITION_STREAMS_FACTOR;
 use kvdb::limits::{MAX_LIST_STREAMS, MAX_STORE_OPEN_FILES, MAX_WATCHERS};
+use kvdb::{DatabaseName, Selection};
+use parking_lot::RwLock;
 use prometheus_client::metrics::counter::Counter;
 use strum::{EnumCount, VariantArray};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -22,6 +27,9 @@ use crate::problem::{Code, Problem};
 
 const SHARE_OF_FREE: usize = 3;
 const RESERVE_DIVISOR: usize = 16;
+/// After a holder has refused a get, the token runs only so many at once, for so long.
+const THROTTLED_GETS: usize = 8;
+const THROTTLE_TIME: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display, EnumCount, VariantArray)]
 #[strum(serialize_all = "snake_case")]
@@ -38,6 +46,16 @@ pub(crate) enum Resource {
     Bytes,
     /// What HTTP/2 flow control lets clients send before their requests have `Bytes`.
     QueuedBytes,
+}
+
+/// A kind of read that holds slots while it runs.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Call {
+    Listing,
+    Wait,
+    Stats,
+    /// Several keys.
+    Gets,
 }
 
 impl Resource {
@@ -80,6 +98,9 @@ pub(super) struct Usage {
     jobs: Arc<Semaphore>,
     /// Apart from the jobs, which are short.
     scans: Arc<Semaphore>,
+    /// When a holder last refused a get for lack of memory.
+    get_refused: RwLock<Option<Instant>>,
+    gets: Semaphore,
 }
 
 impl Default for Usage {
@@ -92,6 +113,8 @@ impl Default for Usage {
             held: PerResource::default(),
             jobs: threads(),
             scans: threads(),
+            get_refused: RwLock::default(),
+            gets: Semaphore::new(THROTTLED_GETS),
         }
     }
 }
@@ -144,6 +167,64 @@ impl Caller {
     pub(super) async fn slots(&self, resource: Resource, count: usize) -> Result<Charge, Problem> {
         let mut charge = self.charge(resource);
         charge.set(count).await.map(|()| charge)
+    }
+
+    /// Charges a read for the threads and the streams to other members that it occupies. Local partitions cost no stream.
+    pub(super) async fn admit(
+        &self,
+        call: Call,
+        name: &DatabaseName,
+        keys: &Selection,
+    ) -> Result<Charge, Problem> {
+        let Width { parts, forwarded } = self.unauthenticated().database(name).width(keys);
+        let (resource, count) = match call {
+            Call::Listing => (Resource::Listings, parts.div_ceil(PARTITION_STREAMS_FACTOR)),
+            Call::Wait => (Resource::Waits, forwarded.max(1)),
+            Call::Stats => (Resource::Waits, forwarded),
+            Call::Gets => (Resource::Waits, forwarded.min(1)),
+        };
+        self.slots(resource, count).await
+    }
+
+    /// Runs a get. A holder's memory for forwarded values has no shares, and their size is not known in advance. So once a holder
+    /// refuses one, this token's gets run a few at a time, which frees that memory, and the refused get is repeated.
+    pub(super) async fn get_in_turn<T, F: Future<Output = Result<T, ReadFailure>>>(
+        &self,
+        get: impl Fn() -> F,
+    ) -> Result<T, ReadFailure> {
+        let usage = self.usage().unwrap_or(&self.unauthenticated().budget.usage);
+        let is_refused = |result: &Result<T, ReadFailure>| {
+            let is_refused = result
+                .as_ref()
+                .is_err_and(|it| it.kind == FailureKind::QueueFull);
+            if is_refused {
+                *usage.get_refused.write() = Some(Instant::now());
+            }
+            is_refused
+        };
+        let refused_at = *usage.get_refused.read();
+        if refused_at.is_none_or(|at| at.elapsed() >= THROTTLE_TIME) {
+            let result = get().await;
+            if !is_refused(&result) {
+                return result;
+            }
+        }
+        Box::pin(async {
+            let began = Instant::now();
+            let Ok(_turn) = tokio::time::timeout(THROTTLE_TIME, usage.gets.acquire()).await else {
+                let busy =
+                    "this token is reading too many large values from other members; retry later";
+                return Err(FailureKind::QueueFull.because(busy));
+            };
+            loop {
+                let result = get().await;
+                if !is_refused(&result) || began.elapsed() >= THROTTLE_TIME {
+                    return result;
+                }
+                tokio::time::sleep(BUDGET_POLL_INTERVAL).await;
+            }
+        })
+        .await
     }
 
     /// Runs CPU-bound work on a few threads, in which tokens take turns.

@@ -64,11 +64,8 @@ pub(crate) async fn open(read: &Read<'_>, watch: Watch) -> ReadResult<BoxStream<
         Selection::Key(key) => reader.watch_key(key, options, cursor).await,
         Selection::Prefix(_) => reader.watch(options, cursor).await,
     };
-    let in_fleet = service.member().is_some();
-    let width = match &watch.selection {
-        Selection::Key(_) => 1,
-        Selection::Prefix(prefix) => service.width(&read.database, prefix),
-    };
+    let in_fleet = service.member_id().is_some();
+    let width = service.database(&read.database).width(&watch.selection);
     let options = WatchOptions {
         prefix,
         from: watch.from,
@@ -79,11 +76,13 @@ pub(crate) async fn open(read: &Read<'_>, watch: Watch) -> ReadResult<BoxStream<
         Some(id) if !in_fleet && id.is_token => (WatchFrom::Token(id.cursor.token()), None),
         id => (watch.from, id.map(|id| id.cursor)),
     };
-    let slot = read.caller.slots(Resource::Watches, width).await?;
+    let slot = read.caller.slot(Resource::Watches).await?;
     let mut listing = read.caller.charge(Resource::WatchListings);
     listing
-        .set(width * usize::from(from == WatchFrom::List && cursor.is_none()))
+        .set(width.parts * usize::from(from == WatchFrom::List && cursor.is_none()))
         .await?;
+    let mut forwarded = read.caller.charge(Resource::Waits);
+    forwarded.set(width.forwarded).await?;
     let mut opened = open(options.clone().from(from), cursor).await;
     let too_old = matches!(&opened, Err(failure) if failure.kind == FailureKind::TooOld);
     let reset = too_old && watch.reset_if_too_old;
@@ -91,9 +90,9 @@ pub(crate) async fn open(read: &Read<'_>, watch: Watch) -> ReadResult<BoxStream<
         opened = open(options, None).await;
     }
     let opened = read.served(service, opened)?;
-    let mut forwarded = read.caller.charge(Resource::Waits);
-    forwarded
-        .try_set(width * usize::from(opened.by.is_some_and(|by| by != service.id || width > 1)))?;
+    // A copy that is not ready forwards too.
+    let is_forwarded = opened.by.is_some_and(|by| by != service.id);
+    forwarded.try_set(width.forwarded.max(is_forwarded.into()))?;
     Ok(opened.map(|updates| {
         let events = Events {
             updates,

@@ -107,6 +107,27 @@ fn follow(
     panic!("the watch from {from} has ended");
 }
 
+#[test]
+fn wide_watch_of_local_partitions_takes_one_slot() {
+    for node in [TestNode::start(), TestNode::fleet(1).remove(0)] {
+        let (url, layout) = (&node.url(), r#"{"partitions": 16, "partition_depth": 1}"#);
+        assert_eq!(call(url, "PUT", "/p", layout).status, 201);
+        let open = |_| {
+            let events = http::stream(url, "/v1/databases/p/watch?from=list", "").unwrap();
+            let mut lines = BufReader::new(events).lines().map(Result::unwrap);
+            assert!(lines.next().unwrap().contains(" 200 "));
+            assert!(lines.any(|it| it == "event: listed"));
+            lines
+        };
+        // Together they watch more partitions than a node has slots for watches.
+        let watches: Vec<_> = (0..100).map(open).collect();
+        assert_eq!(call(url, "PUT", "/p/keys/new", "").status, 200);
+        for mut lines in watches {
+            assert!(lines.any(|it| it.contains("/new")));
+        }
+    }
+}
+
 in_both_modes!(random_workloads_give_the_results_of_a_plain_database);
 fn random_workloads_give_the_results_of_a_plain_database(mode: Mode) {
     let node = mode.start();

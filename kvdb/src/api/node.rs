@@ -37,6 +37,9 @@ use crate::transport::{DialError, NetHandle, check_advertised, spawn_with};
 
 /// A wide listing reads all partitions at once, so they have their own slots, and this many times more.
 pub const PARTITION_STREAMS_FACTOR: usize = 4;
+/// Enough for the most watches, each of the most partitions.
+pub(crate) const MAX_PARTITION_WATCHERS: usize =
+    MAX_WATCHERS * crdt::internal::partition::MAX_PARTITIONS as usize;
 
 /// A cheaply cloneable handle to a running node. [`Node::close`] shuts it down cleanly. Dropping the last node or database
 /// handle also stops it, blocking until queued writes are committed.
@@ -73,6 +76,7 @@ pub(crate) struct Inner {
     /// A backup reads the directories in turn, so it excludes changes that span them. Taken before `lifecycle`.
     pub(crate) spanning: Arc<tokio::sync::RwLock<()>>,
     pub(crate) watchers: Arc<Semaphore>,
+    pub(crate) partition_watchers: Arc<Semaphore>,
     /// Held during a scan for conflicts.
     pub(crate) counting: Arc<tokio::sync::Mutex<()>>,
 }
@@ -263,6 +267,7 @@ impl Node {
             watch_streams: Arc::new(Semaphore::new(MAX_LIST_STREAMS)),
             backup: parking_lot::Mutex::new(()),
             watchers: Arc::new(Semaphore::new(MAX_WATCHERS)),
+            partition_watchers: Arc::new(Semaphore::new(MAX_PARTITION_WATCHERS)),
             counting: Arc::default(),
         });
         Ok(Self(node).recover().await)
@@ -616,7 +621,9 @@ impl Node {
             poisoned: self.refuses_writes(),
             waiting_bytes: self.0.shards.waiting_bytes(),
             open_databases: self.0.shards.open_databases().len(),
-            watchers: MAX_WATCHERS.saturating_sub(self.0.watchers.available_permits()),
+            watchers: (MAX_WATCHERS + MAX_PARTITION_WATCHERS)
+                - (self.0.watchers.available_permits()
+                    + self.0.partition_watchers.available_permits()),
             caught_up: self.0.net().is_none_or(NetHandle::caught_up),
             shards: self.0.shards.status(),
         }

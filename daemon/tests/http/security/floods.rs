@@ -388,7 +388,6 @@ fn flood_every_route(node: &Node, target: Target) {
             .find(|line| line.starts_with(&series))
             .map(str::to_owned)
     };
-    let is_forwarded = target == Target::NonHolder;
     for flood in Flood::against(target) {
         let Flood {
             method, expected, ..
@@ -420,11 +419,7 @@ fn flood_every_route(node: &Node, target: Target) {
         assert_eq!(node.get("/healthz").unwrap().status, 200);
         let put = other.send("PUT", "/v1/databases/e/keys/large", &text);
         assert_eq!(put.status, 200, "{put:?}");
-        // A holder's memory for forwarded gets has no shares. It frees itself although the flood's responses stay unread.
-        let get = || other.send("GET", "/v1/databases/e/keys/large", "");
-        let got = until(get, |it| {
-            !(is_forwarded && it.status == 429 && it.text().contains("sending too many large"))
-        });
+        let got = other.send("GET", "/v1/databases/e/keys/large", "");
         assert_eq!(got.status, 200, "{got:?}");
         for path in ["siblings?key=/b", "list?regex=l"] {
             other.check("GET", &format!("/v1/databases/e/{path}"), 200);

@@ -263,10 +263,16 @@ impl Database {
         if self.is_closed() {
             return Err(self.gone().into());
         }
-        let place = Arc::clone(&self.node().watchers).try_acquire_owned();
-        let place = place.map_err(|_| WatchError::TooManyWatchers {
-            limit: MAX_WATCHERS,
-        })?;
+        let (places, limit) = if crdt::internal::partition::is_partition(self.name()) {
+            (
+                &self.node().partition_watchers,
+                crate::api::node::MAX_PARTITION_WATCHERS,
+            )
+        } else {
+            (&self.node().watchers, MAX_WATCHERS)
+        };
+        let place = Arc::clone(places).try_acquire_owned();
+        let place = place.map_err(|_| WatchError::TooManyWatchers { limit })?;
         Ok((
             Watching::start(Arc::clone(self.shared()), self.shard().engine.clone()),
             place,
