@@ -6,30 +6,31 @@ mod database;
 mod error;
 #[cfg(feature = "json")]
 mod json;
+mod startup;
 mod swap;
 mod watch;
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
-use crdt::internal::partition::{Layout, is_partition};
-use kvdb::internal::Partitions;
-use kvdb::{DatabaseName, Node};
+use crdt::internal::partition::is_partition;
+use kvdb::{CloseError, DatabaseName, Node};
 use tempfile::TempDir;
 
 use crate::counter::CounterWriter;
+use crate::handle::Databases;
 use crate::join::InviteOptions;
-use crate::read::StreamDemand;
-use crate::{
-    Fleet, FleetError, PartitionError, Partitioning, RegistryError, Replica, ReplicaGrant,
-};
+use crate::local::LocalCopies;
+use crate::parts::Parts;
+use crate::{Fleet, FleetError, PartitionError, Partitioning, Replica, ReplicaGrant};
 pub use batch::BatchBuilder;
 pub use builder::Builder;
-use database::Backend;
 pub use database::{Database, Stream};
 pub use error::{Error, ErrorKind};
 #[cfg(feature = "json")]
 pub use json::Json;
+pub use startup::{StartFailure, Started, Startup, is_in_use};
 pub use swap::Update;
 pub use watch::{Change, Event, Start};
 
@@ -39,19 +40,49 @@ pub use watch::{Change, Event, Start};
 /// error, and a member or replica then releases its directory in the background.
 #[derive(Debug, Clone)]
 pub struct Kvdb {
-    node: Node,
-    mode: Mode,
-    demand: StreamDemand,
+    databases: Databases,
+    replica: Option<Replica>,
     counters: Arc<CounterWriter>,
     /// Last, so that the node stops before its directory is deleted.
-    temporary: Option<Arc<TempDir>>,
+    _temporary: Option<Arc<TempDir>>,
 }
 
-#[derive(Debug, Clone)]
-enum Mode {
-    Standalone,
-    Member(Fleet),
-    Replica(Replica),
+/// A node from running components.
+pub fn assemble(node: Node, fleet: Option<Fleet>, replica: Option<Replica>) -> Kvdb {
+    Kvdb {
+        databases: Databases {
+            copies: LocalCopies::new(node),
+            demand: fleet.as_ref().map(Fleet::stream_demand).unwrap_or_default(),
+            fleet,
+        },
+        replica,
+        counters: Arc::default(),
+        _temporary: None,
+    }
+}
+
+/// The handles of a node's databases.
+pub fn databases_of(kvdb: &Kvdb) -> &Databases {
+    &kvdb.databases
+}
+
+/// The writer of a node's counters.
+pub fn counters_of(kvdb: &Kvdb) -> &CounterWriter {
+    &kvdb.counters
+}
+
+/// As [`Kvdb::close`]. A member takes at most `timeout` to notify the others.
+///
+/// # Errors
+/// The last sync to disk failed.
+pub async fn stop(kvdb: &Kvdb, timeout: Duration) -> Result<(), CloseError> {
+    if let Some(fleet) = kvdb.fleet() {
+        drop(tokio::time::timeout(timeout, fleet.close()).await);
+    }
+    if let Some(replica) = kvdb.replica() {
+        replica.close().await;
+    }
+    kvdb.node().close().await
 }
 
 impl Kvdb {
@@ -66,52 +97,13 @@ impl Kvdb {
         Builder::temporary()
     }
 
-    fn new(node: Node, mode: Mode, temporary: Option<Arc<TempDir>>) -> Self {
-        let demand = StreamDemand::default();
-        Self {
-            node,
-            mode,
-            demand,
-            counters: Arc::default(),
-            temporary,
-        }
-    }
-
     /// Opens a database. A standalone peer or member creates it if necessary; in a fleet, it grows to three holders. A standalone
     /// peer syncs only the databases that it has opened in this run.
     ///
     /// # Errors
     /// The name is invalid, creating the database needs members that are unreachable, or a replica has no grant for it.
     pub async fn database(&self, name: &str) -> Result<Database, Error> {
-        let name = DatabaseName::parse(name)?;
-        if is_partition(&name) {
-            return Err(PartitionError::NeedsDatabase.into());
-        }
-        let backend = match &self.mode {
-            Mode::Standalone => match Partitions(&self.node).layout(&name)? {
-                Some(layout) => {
-                    for partition in layout.names() {
-                        // This starts its sync. Calls that need an unavailable partition report the error.
-                        drop(self.node.existing_database(partition).await);
-                    }
-                    Backend::Partitioned
-                }
-                None => Backend::Standalone(self.node.database(&name).await?),
-            },
-            Mode::Replica(replica) => Backend::Replica(replica.clone()),
-            Mode::Member(fleet) => {
-                let found = match fleet.partitioning(&name).await {
-                    Err(FleetError::NoDatabase) => fleet.create_default(&name).await.map(drop),
-                    found => found.map(drop),
-                };
-                match found {
-                    Ok(()) | Err(FleetError::Registry(RegistryError::Exists)) => {}
-                    Err(error) => return Err(error.into()),
-                }
-                Backend::Member(fleet.clone())
-            }
-        };
-        Database::new(self, name, backend)
+        self.open(name, None).await
     }
 
     /// As [`Self::database`], in partitions that spread over the data directories or members. The keys of a batch must then share
@@ -124,27 +116,32 @@ impl Kvdb {
         name: &str,
         partitioning: Partitioning,
     ) -> Result<Database, Error> {
-        let parsed = DatabaseName::parse(name)?;
-        let is_known =
-            |layout: Option<Layout>| layout.is_some_and(|it| it.partitioning() == partitioning);
-        match &self.mode {
-            Mode::Member(fleet) if is_known(fleet.layout(&parsed)?) => {}
-            Mode::Member(fleet) => {
-                match fleet.create_partitioned(&parsed, partitioning, None).await {
-                    Err(FleetError::Registry(RegistryError::Exists)) => {}
-                    created => created?,
+        self.open(name, Some(partitioning)).await
+    }
+
+    async fn open(&self, name: &str, rule: Option<Partitioning>) -> Result<Database, Error> {
+        let name = DatabaseName::parse(name)?;
+        if is_partition(&name) {
+            return Err(PartitionError::NeedsDatabase.into());
+        }
+        let database = Database::new(self.clone(), name);
+        let handle = database.handle()?;
+        let fits = |parts: Parts| rule.is_none_or(|it| parts.partitioning() == Some(it));
+        match (self.fleet(), self.replica(), rule) {
+            (_, Some(_), _) if fits(handle.parts()?) => {}
+            (_, Some(_), _) => return Err(PartitionError::Differs.into()),
+            (Some(fleet), _, None) => match fleet.partitioning(handle.name).await {
+                Err(FleetError::NoDatabase) => _ = handle.create(None, None).await?,
+                found => _ = found?,
+            },
+            _ => {
+                let rule = rule.filter(|_| !handle.parts().is_ok_and(fits));
+                if rule.is_some() || self.fleet().is_none() {
+                    handle.create(rule, None).await?;
                 }
             }
-            _ if is_known(Partitions(&self.node).layout(&parsed)?) => {}
-            Mode::Standalone => _ = Partitions(&self.node).create(&parsed, partitioning).await?,
-            Mode::Replica(_) => {
-                return self
-                    .database(name)
-                    .await
-                    .and(Err(PartitionError::Differs.into()));
-            }
         }
-        self.database(name).await
+        Ok(database)
     }
 
     /// Creates a token that admits one new member within an hour. [`Fleet::invite`] has more options.
@@ -178,23 +175,17 @@ impl Kvdb {
 
     /// The node below, for health, backups and maintenance.
     pub fn node(&self) -> &Node {
-        &self.node
+        &self.databases.copies.node
     }
 
     /// The fleet's administration, if this node is a member.
     pub fn fleet(&self) -> Option<&Fleet> {
-        match &self.mode {
-            Mode::Member(fleet) => Some(fleet),
-            _ => None,
-        }
+        self.databases.fleet.as_ref()
     }
 
     /// The replica's status, if this node is an edge replica.
     pub fn replica(&self) -> Option<&Replica> {
-        match &self.mode {
-            Mode::Replica(replica) => Some(replica),
-            _ => None,
-        }
+        self.replica.as_ref()
     }
 
     /// Stops the node and releases its directory. Its handles and streams then fail.
@@ -202,11 +193,6 @@ impl Kvdb {
     /// # Errors
     /// The last sync to disk failed.
     pub async fn close(&self) -> Result<(), Error> {
-        match &self.mode {
-            Mode::Standalone => {}
-            Mode::Member(fleet) => fleet.close().await,
-            Mode::Replica(replica) => replica.close().await,
-        }
-        Ok(self.node.close().await?)
+        Ok(stop(self, Duration::MAX).await?)
     }
 }

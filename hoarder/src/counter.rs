@@ -14,21 +14,19 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use crdt::internal::partition::{Layout, split};
+use crdt::internal::partition::partitioning_of;
 use crdt::{ReplicaId, VersionVector};
 use futures::TryStreamExt as _;
 use futures::future::try_join_all;
-use kvdb::{
-    DatabaseName, Dot, Entry, Key, KeyError, ListItem, ListOptions, Op, OpenDatabaseError, Prefix,
-    RequestId,
-};
+use kvdb::{DatabaseName, Dot, Entry, Key, KeyError, ListItem, ListOptions, Op, Prefix, RequestId};
 use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::handle::{CallError, Handle};
 use crate::limits::{ANSWER_GRACE, MAX_DEADLINE};
 use crate::local::LocalCopies;
-use crate::read::{ReadFailure, Reader, Served, StreamDemand};
+use crate::read::{ReadFailure, Reader, Served};
 use crate::{Durability, Fleet, FleetError, ReadOptions, WriteOptions, driver};
 
 /// A subtotal's last key segment is this, followed by its writer in 16 hex digits.
@@ -71,27 +69,22 @@ pub enum CounterError {
     )]
     Elsewhere,
     #[error(transparent)]
-    Open(#[from] OpenDatabaseError),
+    Call(Box<CallError>),
     #[error(transparent)]
     Read(#[from] ReadFailure),
     #[error(transparent)]
     Fleet(#[from] FleetError),
 }
 
-/// Where a node's databases are.
-#[derive(Debug, Clone, Copy)]
-pub enum Copies<'a> {
-    /// On a member.
-    Fleet(&'a Fleet),
-    /// On a standalone node or an edge replica.
-    Local(&'a LocalCopies, &'a StreamDemand),
+impl From<CallError> for CounterError {
+    fn from(error: CallError) -> Self {
+        Self::Call(error.into())
+    }
 }
 
 /// A caller's add.
 #[derive(Debug, Clone, Copy)]
 pub struct Add<'a> {
-    /// The counter's database.
-    pub database: &'a DatabaseName,
     /// The counter.
     pub key: &'a Key,
     /// Negative to subtract.
@@ -219,7 +212,7 @@ impl CounterWriter {
     /// A [`CounterError`], or that of `commit`.
     pub async fn add<T, E, F>(
         &self,
-        copies: Copies<'_>,
+        database: &Handle<'_>,
         add: Add<'_>,
         commit: impl Fn(Op, Option<RequestId>, WriteOptions) -> F,
     ) -> Result<T, E>
@@ -227,11 +220,11 @@ impl CounterWriter {
         E: From<CounterError>,
         F: Future<Output = Result<Option<(Option<Dot>, T)>, E>>,
     {
-        let (is_local, began) = (matches!(copies, Copies::Local(..)), driver::now());
+        let (is_local, began) = (database.fleet.is_none(), driver::now());
         let deadline = add.options.deadline.min(MAX_DEADLINE);
         let left = || deadline.saturating_sub(began.elapsed());
         let enter = |key: Option<&Key>, permits| {
-            let gate = (add.database.clone(), key.cloned());
+            let gate = (database.name.clone(), key.cloned());
             self.enter(gate, permits, (!is_local).then(left))
         };
         let busy = || CounterError::Busy(add.key.clone());
@@ -246,13 +239,17 @@ impl CounterWriter {
         let _turn = enter(Some(add.key), 1).await.ok_or_else(busy)?;
         for _ in 0..MAX_ATTEMPTS {
             let listing = enter(None, MAX_LISTINGS).await.ok_or_else(busy)?;
-            let reader = copies.reader(add.database, left()).await?;
+            let options = ReadOptions {
+                deadline: left(),
+                ..ReadOptions::default()
+            };
+            let reader = database.reader(options).await.map_err(CounterError::from)?;
             let tally = Tally::read(&reader, add.key).await?.value;
             drop(listing);
-            let copy = copies.name_of(add.database, add.key)?;
-            let (writer, durability) = match copies {
-                Copies::Fleet(fleet) => (self.id, quorum(fleet, &copy, add.options).await?),
-                Copies::Local(local, _) => (self.local_writer(local, &copy).await?, None),
+            let copy = part_of(database, add.key)?;
+            let (writer, durability) = match &database.fleet {
+                Some(fleet) => (self.id, quorum(fleet, &copy, add.options).await?),
+                None => (self.local_writer(&database.all.copies, &copy).await?, None),
             };
             let commit = |op, writer| {
                 let options = WriteOptions {
@@ -319,7 +316,7 @@ impl CounterWriter {
         copies: &LocalCopies,
         name: &DatabaseName,
     ) -> Result<u64, CounterError> {
-        let copy = copies.open(name).await?;
+        let copy = copies.open(name).await.map_err(CallError::from)?;
         let mut writers = self.local.lock();
         if let Some(own) = writers.get(name)
             && copy.merged().dominates(&own.written)
@@ -332,33 +329,16 @@ impl CounterWriter {
     }
 }
 
-impl Copies<'_> {
-    async fn reader(self, name: &DatabaseName, deadline: Duration) -> Result<Reader, CounterError> {
-        let options = ReadOptions {
-            deadline,
-            ..ReadOptions::default()
-        };
-        Ok(match self {
-            Self::Fleet(fleet) => fleet.reader(name, options),
-            Self::Local(copies, demand) => copies.reader(name, demand.clone()).await?,
-        })
+/// The database or partition that has all of a counter's subtotals. Each partition has its own request records.
+fn part_of(database: &Handle<'_>, counter: &Key) -> Result<DatabaseName, CounterError> {
+    let parts = database.parts().map_err(CallError::from)?;
+    let name = parts.of_key(counter);
+    let depth = partitioning_of(name).map_or(0, crdt::Partitioning::depth);
+    if counter.as_str().matches('/').count() < depth.into() {
+        let counter = counter.clone();
+        return Err(CounterError::ShortKey { counter, depth });
     }
-
-    /// The database or partition that has all of a counter's subtotals. Each partition has its own request records.
-    fn name_of(self, database: &DatabaseName, counter: &Key) -> Result<DatabaseName, CounterError> {
-        let layout = match self {
-            Self::Fleet(fleet) => fleet.layout(database),
-            Self::Local(copies, _) => copies.layout(database),
-        };
-        let layout: Option<Layout> = layout.map_err(OpenDatabaseError::from)?;
-        let name = layout.as_ref().map_or(database, |it| it.of_key(counter));
-        let depth = split(name.as_str()).map_or(0, |(_, it, _)| it.depth());
-        if counter.as_str().matches('/').count() < depth.into() {
-            let counter = counter.clone();
-            return Err(CounterError::ShortKey { counter, depth });
-        }
-        Ok(name.clone())
-    }
+    Ok(name.clone())
 }
 
 /// The durability with which no holder commits an add without agreement.

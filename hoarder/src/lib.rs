@@ -30,8 +30,10 @@ mod counter;
 mod driver;
 mod error;
 pub mod fleet;
+mod handle;
 pub mod join;
 mod local;
+mod parts;
 pub mod read;
 mod replica;
 mod types;
@@ -39,17 +41,18 @@ mod types;
 /// What the other crates of this workspace need. No part of the API: any release may change it.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::counter::{Add, Copies, CounterError, CounterWriter, read_counter};
+    pub use crate::app::{
+        StartFailure, Started, Startup, assemble, counters_of, databases_of, is_in_use, stop,
+    };
+    pub use crate::counter::{Add, CounterError, CounterWriter, read_counter};
     pub use crate::driver::disks::record_disk;
     pub use crate::fleet::causes::cause_of;
-    pub use crate::fleet::internal::{
-        continuing, join_group, responds, write, write_each, write_time,
-    };
-    pub use crate::fleet::partitions::layouts_of;
+    pub use crate::fleet::internal::responds;
     pub use crate::fleet::replicas::change_grant;
     pub use crate::fleet::tolerance::LeastTolerance;
     pub use crate::fleet::writes::WriteFailure;
-    pub use crate::local::{LocalCopies, LocalError};
+    pub use crate::handle::{CallError, Committed, Databases, Handle, Split, Width};
+    pub use crate::parts::Parts;
     pub use crate::read::partitions::add_stats;
     pub use crate::read::snapshot::list_keys;
     pub use crate::replica::{backlog::confirms, edge_of, has_discarded};

@@ -7,7 +7,7 @@ mod holder;
 mod liveness;
 mod many;
 pub(crate) mod partitions;
-mod purge;
+pub(crate) mod purge;
 pub(crate) mod reading;
 mod remote;
 mod replica;
@@ -208,15 +208,9 @@ impl Reader {
 
     /// The winning value at a key.
     pub async fn get(&self, key: &Key) -> Result<Served<Option<Entry>>, ReadFailure> {
-        self.routed(|layout| async move {
-            let part = match &layout {
-                Some(layout) if self.options.at.is_none() => {
-                    Some(self.part(layout.of_key(key), None).await?)
-                }
-                Some(layout) => Some(self.one(layout, layout.of_key(key)).await?),
-                None => None,
-            };
-            part.as_ref().unwrap_or(self).get_plain(key).await
+        self.routed(|parts| async move {
+            let part = self.one(&parts, parts.of_key(key)).await?;
+            part.get_plain(key).await
         })
         .await
     }
@@ -375,8 +369,8 @@ impl Reader {
         resume: Option<WatchCursor>,
         only: Only,
     ) -> Result<Served<ReadStream<Served<WatchUpdate>>>, ReadFailure> {
-        self.routed(|layout| {
-            self.watch_routed(layout, options.clone(), resume.clone(), only.clone())
+        self.routed(|parts| {
+            self.watch_routed(parts, options.clone(), resume.clone(), only.clone())
                 .boxed()
         })
         .await
@@ -424,15 +418,13 @@ impl Reader {
 
     async fn open_narrowed(&self, query: Query, only: &Only) -> Opened {
         let query = &query;
-        self.routed(|layout| async move {
-            match layout {
-                Some(layout) => {
-                    self.open_partitioned(&layout, query.clone(), only)
-                        .boxed()
-                        .await
-                }
-                None => self.open_plain(query.clone(), only).await,
+        self.routed(|parts| async move {
+            if parts.layout.is_none() {
+                return self.open_plain(query.clone(), only).await;
             }
+            self.open_partitioned(&parts, query.clone(), only)
+                .boxed()
+                .await
         })
         .await
     }

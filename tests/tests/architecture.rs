@@ -29,7 +29,7 @@ const LAYERS: [(&str, &[&str], &str); 4] = [
     (
         "hoarder/src",
         &["crate"],
-        "error types local driver fleet read counter replica join app",
+        "error types parts local driver fleet read handle counter replica join app",
     ),
     (
         "hoarder/proto/src",

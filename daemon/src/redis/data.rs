@@ -97,7 +97,7 @@ impl<'a> Keyspace<'a> {
         if !job.commands().any(Command::writes) {
             return Box::pin(self.read_only(job)).await;
         }
-        let (job, deadline) = (Arc::new(job), client.shared.service.deadline());
+        let (job, deadline) = (Arc::new(job), client.shared.service.deadline);
         let (voucher, end) = (
             client.login.as_ref().and_then(|it| it.voucher.as_ref()),
             Instant::now() + deadline,

@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crdt::WallTime;
-use hoarder::Fleet;
+use hoarder::internal::Handle;
 use kvdb::{DatabaseName, RequestId};
 use sha2::{Digest as _, Sha256};
 use tracing::field::display;
 
-use super::backend::{Member, Service};
+use super::backend::Service;
 use super::budget::Usage;
 use super::credential::{Credential, SECRET_PREFIX, Source};
 use super::grant::{Grant, Target};
@@ -109,14 +109,14 @@ impl Caller {
 
     /// Fails if the client may have moved on.
     pub(crate) fn check_window(&self) -> Result<(), Problem> {
-        let pauses = self.service.member().map(|it| &*it.pauses);
+        let pauses = self.service.pauses.as_deref();
         self.window
             .map_or(Ok(()), |it| it.check(pauses, Instant::now()))
     }
 
     /// Fails if a change that arrived at `received` may have waited during a pause.
     pub(crate) fn check_pause(&self, received: Instant) -> Result<(), Problem> {
-        let pauses = self.service.member().map(|it| &*it.pauses);
+        let pauses = self.service.pauses.as_deref();
         Window::at(received).check(pauses, received)
     }
 
@@ -152,9 +152,9 @@ impl Caller {
         deadline: Option<Duration>,
     ) -> Result<Self, Problem> {
         let tokens = &self.service.tokens;
-        if let Some(member) = self.service.member().filter(|_| self.is_anonymous()) {
+        if self.service.member().is_some() && self.is_anonymous() {
             tokens
-                .wait_until_loaded(deadline.unwrap_or(member.deadline))
+                .wait_until_loaded(deadline.unwrap_or(self.service.deadline))
                 .await?;
             if is_stored(secret) {
                 // An open API serves the client also without a quorum.
@@ -190,13 +190,13 @@ impl Caller {
         deadline: Option<Duration>,
     ) -> Result<&Self, Problem> {
         let tokens = &self.service.tokens;
-        let Some(member) = self.service.member().filter(|_| !tokens.is_synced()) else {
+        if self.service.member().is_none() || tokens.is_synced() {
             return Ok(self);
-        };
+        }
         if self.source() != Some(Source::Fleet) {
             return Ok(Box::pin(self.after_startup()).await);
         }
-        let synced = Box::pin(tokens.first_sync(deadline.unwrap_or(member.deadline))).await;
+        let synced = Box::pin(tokens.first_sync(deadline.unwrap_or(self.service.deadline))).await;
         self.check_valid()?;
         let detail = "this member has not synced its tokens since it started; start the other members, use one of them, or use a token from http.tokens";
         synced
@@ -218,13 +218,15 @@ impl Caller {
     }
 
     /// The fleet, for writes that are authorized again before every attempt, against the latest registry.
-    pub(super) fn guard(&self, member: &Member) -> Fleet {
-        let caller = self.clone();
-        let fleet = member.fleet.guarded(move || {
-            caller.service.tokens.load_fleet();
-            caller.check_valid().is_ok()
-        });
-        hoarder::internal::continuing(fleet, self.began())
+    pub(super) fn guard<'a>(&'a self, name: &'a DatabaseName) -> Handle<'a> {
+        let allows = || {
+            let caller = self.clone();
+            move || {
+                caller.service.tokens.load_fleet();
+                caller.check_valid().is_ok()
+            }
+        };
+        self.service.database(name).guarded(allows, self.began())
     }
 
     fn source(&self) -> Option<Source> {

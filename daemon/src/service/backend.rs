@@ -1,12 +1,13 @@
-//! The state that operations share, and the lookup of local replicas in either mode.
+//! The state that operations share, and the lookup of local copies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use hoarder::internal::{CounterWriter, LocalCopies, LocalError};
+use hoarder::internal::{CallError, Handle, Parts, databases_of};
+use hoarder::limits::DEFAULT_DEADLINE;
 use hoarder::read::{Reader, StreamDemand};
-use hoarder::{Fleet, FleetError, Serving};
+use hoarder::{Fleet, FleetError, Kvdb, Replica, Serving};
 use kvdb::{Database, DatabaseId, DatabaseName, Node, PeerId};
 use kvdb_client::ReadOptions;
 use parking_lot::Mutex;
@@ -15,7 +16,7 @@ use tokio::task::JoinHandle;
 
 use super::budget::Budget;
 use super::certificates::Certificates;
-use super::errors::{blocking, in_database};
+use super::errors::blocking;
 use super::metrics::Metrics;
 use super::quota::Quotas;
 use super::strings;
@@ -35,6 +36,7 @@ pub(crate) struct Service {
     pub(crate) certificates: Mutex<Certificates>,
     /// Signals that a new listing or watch needs the slot of a stalled one.
     pub(crate) demand: StreamDemand,
+    pub(super) kvdb: Kvdb,
     pub(super) node: Node,
     pub(super) id: PeerId,
     pub(crate) tokens: Arc<TokenStore>,
@@ -43,13 +45,12 @@ pub(crate) struct Service {
     /// When a failed authentication was last logged.
     pub(super) rejection_logged: Mutex<Option<Instant>>,
     member: Option<Member>,
-    /// Set before the first request if this node is an edge replica, which otherwise serves like a standalone node.
-    pub(crate) edge: OnceLock<hoarder::Replica>,
+    /// The default deadline of a call.
+    pub(crate) deadline: Duration,
+    /// Only a member refuses changes after a pause.
+    pub(super) pauses: Option<Arc<Pauses>>,
     /// Ends once this member has taken over from the one that it replaces.
     pub(crate) replacement: OnceLock<JoinHandle<()>>,
-    /// The databases of a node that is not a member.
-    pub(super) copies: LocalCopies,
-    pub(super) counters: CounterWriter,
     pub(super) drops: Drops,
 }
 
@@ -58,26 +59,21 @@ pub(super) struct Member {
     pub(super) fleet: Fleet,
     pub(super) default_holders: u8,
     pub(super) defaults: DatabaseDefaults,
-    pub(super) deadline: Duration,
-    pub(super) pauses: Arc<Pauses>,
 }
 
 impl Service {
     pub(crate) fn new(
-        node: Node,
+        kvdb: Kvdb,
         tokens: &[Token],
-        fleet: Membership<'_>,
+        config: Option<&FleetConfig>,
         defaults: DatabaseDefaults,
     ) -> Self {
-        let handle = fleet.as_ref().map(|(fleet, _)| fleet.clone());
-        let tokens = TokenStore::open(node.clone(), handle, tokens);
-        let demand = fleet.as_ref().map(|(fleet, _)| fleet.stream_demand());
-        let member = fleet.map(|(fleet, config)| Member {
+        let (node, fleet) = (kvdb.node().clone(), kvdb.fleet().cloned());
+        let tokens = TokenStore::open(node.clone(), fleet.clone(), tokens);
+        let member = fleet.zip(config).map(|(fleet, config)| Member {
             fleet,
             default_holders: config.holders,
             defaults,
-            deadline: config.deadline,
-            pauses: Pauses::start(),
         });
         Self {
             metrics: Metrics::new(),
@@ -85,17 +81,17 @@ impl Service {
             budget: Budget::new(file_limit()),
             quotas: Quotas::default(),
             certificates: Mutex::default(),
-            demand: demand.unwrap_or_default(),
+            demand: databases_of(&kvdb).demand().clone(),
             id: node.peer_id(),
-            copies: LocalCopies::new(node.clone()),
-            counters: CounterWriter::default(),
+            deadline: config.map_or(DEFAULT_DEADLINE, |it| it.deadline),
+            pauses: member.as_ref().map(|_| Pauses::start()),
+            kvdb,
             node,
             tokens,
             started: Instant::now(),
             stopping: watch::Sender::new(false),
             rejection_logged: Mutex::default(),
             member,
-            edge: OnceLock::new(),
             replacement: OnceLock::new(),
         }
     }
@@ -110,7 +106,35 @@ impl Service {
         self.member().map(|_| self.id)
     }
 
-    /// The switch between the modes: `None` on a standalone node.
+    /// The handle through which all data operations go.
+    pub(super) fn database<'a>(&'a self, name: &'a DatabaseName) -> Handle<'a> {
+        databases_of(&self.kvdb).get(name)
+    }
+
+    /// A database's partitions, or else the database itself. A member syncs the registry if it does not know the name.
+    pub(super) async fn parts(&self, name: &DatabaseName) -> Result<Parts, Problem> {
+        let parts = self.database(name).synced_parts().await;
+        parts.map_err(|it| self.problem(name, it))
+    }
+
+    pub(super) fn require_plain(&self, name: &DatabaseName) -> Result<(), Problem> {
+        Ok(self.database(name).parts()?.only().map(drop)?)
+    }
+
+    /// The database or partition for an atomic operation on these keys.
+    pub(crate) fn route<'a>(
+        &self,
+        name: &DatabaseName,
+        keys: impl IntoIterator<Item = &'a kvdb::Key>,
+    ) -> Result<DatabaseName, Problem> {
+        Ok(self.database(name).parts()?.of_keys(keys)?.clone())
+    }
+
+    pub(super) fn edge(&self) -> Option<&Replica> {
+        self.kvdb.replica()
+    }
+
+    /// For administration; `None` unless this node is a member.
     pub(super) fn member(&self) -> Option<&Member> {
         self.member.as_ref()
     }
@@ -121,7 +145,7 @@ impl Service {
     }
 
     pub(super) fn require_member(&self) -> Result<&Member, Problem> {
-        let detail = if self.edge.get().is_some() {
+        let detail = if self.edge().is_some() {
             "this node is an edge replica; send the request to a member of the fleet"
         } else {
             "this node is not in a fleet; start it with `kvdb up`, or set fleet.members"
@@ -141,61 +165,65 @@ impl Service {
 
     /// This node's replica of an existing database. A fleet member must be a ready holder.
     pub(super) async fn replica(&self, name: &DatabaseName) -> Result<Database, Problem> {
-        if let Some(member) = self.member() {
-            return member.replica(name).await;
+        let holders = match self.database(name).serving().await {
+            Ok(Serving::Here(database)) => return Ok(database),
+            Ok(Serving::There(holders)) => strings(holders).join(", "),
+            Ok(Serving::Stale(..)) => {
+                let detail = format!(
+                    "this node is not a ready holder of {name}; retry, or see `kvdb placement`"
+                );
+                return Err(Problem::new(Code::NotReady, detail));
+            }
+            Err(CallError::Fleet(it, _)) if it.error == FleetError::NotReady => {
+                "no member at present".to_owned()
+            }
+            Err(error) => return Err(self.problem(name, error)),
+        };
+        let detail = format!("send this request to a holder of {name}, which is held by {holders}");
+        Err(Problem::new(Code::NotHeldHere, detail))
+    }
+
+    /// This node's replicas of all [parts](Self::parts).
+    pub(super) async fn replicas(&self, name: &DatabaseName) -> Result<Vec<Database>, Problem> {
+        let (parts, mut replicas) = (self.parts(name).await?, Vec::new());
+        for part in parts.all() {
+            match self.replica(part).await {
+                // No member may have them all.
+                Err(problem) if problem.code == Code::NotHeldHere => {
+                    return parts
+                        .only()
+                        .map_or_else(|it| Err(it.into()), |_| Err(problem));
+                }
+                replica => replicas.push(replica?),
+            }
         }
-        self.copies
-            .open(name)
-            .await
-            .map_err(|it| self.not_opened(it))
+        Ok(replicas)
     }
 
-    pub(super) fn local<T>(
-        &self,
-        result: Result<T, LocalError<impl Into<Problem>>>,
-    ) -> Result<T, Problem> {
-        result.map_err(|error| match error {
-            LocalError::Open(error) => self.not_opened(error),
-            LocalError::Call(error) => error.into(),
-        })
-    }
-
-    /// A reader of a database in either mode. The options apply in a fleet.
+    /// A reader of a database. The options apply in a fleet.
     pub(super) async fn reader(
         &self,
         name: &DatabaseName,
         options: &ReadOptions,
     ) -> Result<Reader, Problem> {
-        let Some(member) = self.member() else {
-            let reader = self.copies.reader(name, self.demand.clone());
-            return reader.await.map_err(|it| self.not_opened(it));
-        };
         let options = hoarder::ReadOptions {
             stale: options.stale && !options.confirmed,
             confirmed: options.confirmed,
             at: None,
-            deadline: options.deadline.unwrap_or(member.deadline),
+            deadline: options.deadline.unwrap_or(self.deadline),
         };
-        Ok(member.fleet.reader(name, options))
+        let reader = self.database(name).reader(options).await;
+        reader.map_err(|it| self.problem(name, it))
     }
 
-    /// Opens a standalone database, creating it if necessary.
-    pub(super) async fn open(&self, name: &DatabaseName) -> Result<Database, Problem> {
-        self.node.database(name).await?;
-        self.replica(name).await
-    }
-
-    /// The names of databases, from the fleet's registry or else the cached handles.
+    /// The names of databases, from the fleet's registry or else the catalogue.
     pub(super) async fn names_of(
         &self,
         ids: BTreeSet<DatabaseId>,
     ) -> Result<BTreeMap<DatabaseId, String>, Problem> {
         let Some(member) = self.member() else {
-            let named = self
-                .copies
-                .handles()
-                .into_iter()
-                .map(|db| (db.id(), db.name().to_string()));
+            let infos = self.with_node(|node| node.databases()).await?;
+            let named = infos.into_iter().map(|it| (it.id, it.name.to_string()));
             return Ok(named.filter(|(id, _)| ids.contains(id)).collect());
         };
         let names = member.fleet.look(|fleet, _| {
@@ -210,14 +238,8 @@ impl Service {
         let infos = self.with_node(|node| node.databases()).await?;
         let mut open = Vec::new();
         for info in infos.into_iter().filter(|info| info.open) {
-            match self.member() {
-                // Asking the node instead would reopen a replica that is being handed off.
-                Some(member) => open.extend(member.fleet.served(&info.name).await?),
-                None => match self.replica(&info.name).await {
-                    Err(dropped) if dropped.code == Code::DatabaseNotFound => {}
-                    database => open.push(database?),
-                },
-            }
+            let served = self.database(&info.name).served().await;
+            open.extend(served.map_err(|it| self.problem(&info.name, it))?);
         }
         Ok(open)
     }
@@ -229,23 +251,4 @@ pub(super) fn file_limit() -> usize {
     limit
         .and_then(|it| it.try_into().ok())
         .unwrap_or(usize::MAX)
-}
-
-impl Member {
-    async fn replica(&self, name: &DatabaseName) -> Result<Database, Problem> {
-        let holders = match self.fleet.serving(name).await {
-            Ok(Serving::Here(database)) => return Ok(database),
-            Ok(Serving::There(holders)) => strings(holders).join(", "),
-            Ok(Serving::Stale(..)) => {
-                let detail = format!(
-                    "this node is not a ready holder of {name}; retry, or see `kvdb placement`"
-                );
-                return Err(Problem::new(Code::NotReady, detail));
-            }
-            Err(FleetError::NotReady) => "no member at present".to_owned(),
-            Err(error) => return Err(in_database(name, error)),
-        };
-        let detail = format!("send this request to a holder of {name}, which is held by {holders}");
-        Err(Problem::new(Code::NotHeldHere, detail))
-    }
 }

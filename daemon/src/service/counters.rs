@@ -1,11 +1,11 @@
 //! Counters.
 
-use hoarder::internal::{Add, Copies, CounterError, read_counter};
+use hoarder::internal::{Add, CallError, CounterError, counters_of, read_counter};
 use kvdb::{Key, Prefix};
 use kvdb_client::ReadOptions;
 use kvdb_client::api::internal::Counter;
 
-use super::budget::Resource;
+use super::budget::Call;
 use super::errors::{ReadProblem, no_database};
 use super::grant::Target;
 use super::read::{Read, ReadResult};
@@ -18,8 +18,7 @@ impl Read<'_> {
     pub(crate) async fn counter(&self, key: &Key) -> ReadResult<Counter> {
         let prefix = Prefix::parse(key.as_str())?;
         let (service, reader) = self.open_for(Target::Prefix(&prefix)).await?;
-        let slots = service.listing_slots(&self.database, &prefix);
-        let _slots = self.caller.slots(Resource::Listings, slots).await?;
+        let _slot = self.admit(Call::Listing, prefix).await?;
         let found = match read_counter(&reader, key).await {
             Ok(found) => Ok(found),
             Err(CounterError::Read(failure)) => Err(failure),
@@ -40,24 +39,17 @@ impl Write<'_> {
         let (caller, prefix) = (self.caller, Prefix::parse(key.as_str())?);
         caller.after_first_sync(self.deadline).await?;
         let service = caller.authorize_in(Scope::Write, &self.database, Target::Prefix(&prefix))?;
-        let member = service.member();
-        let copies = match member {
-            Some(member) => Copies::Fleet(&member.fleet),
-            None => {
-                // This explains a database that is missing or not granted.
-                service
-                    .reader(&self.database, &ReadOptions::default())
-                    .await?;
-                Copies::Local(&service.copies, &service.demand)
-            }
-        };
+        // This explains a database that is missing or not granted.
+        service
+            .reader(&self.database, &ReadOptions::default())
+            .await?;
+        let database = service.database(&self.database);
         let add = Add {
-            database: &self.database,
             key,
             amount,
             request: self.request,
             may_be_elsewhere: fails_over && caller.began().is_some(),
-            options: member.map(|it| self.fleet_options(it)).unwrap_or_default(),
+            options: self.options(service)?,
         };
         let commit = |op, request, options: hoarder::WriteOptions| async move {
             let mut write = Write {
@@ -65,7 +57,7 @@ impl Write<'_> {
                 request,
                 ..*self
             };
-            if member.is_some() {
+            if service.member().is_some() {
                 write.durability = options.durability.map(client_durability);
                 write.deadline = Some(options.deadline);
             }
@@ -75,9 +67,9 @@ impl Write<'_> {
                 Err(failure) => Err(failure),
             }
         };
-        let added = service.counters.add(copies, add, commit).await;
+        let added = counters_of(&service.kvdb).add(&database, add, commit).await;
         added.map_err(
-            |failure| match (failure.problem.code, member, caller.began()) {
+            |failure| match (failure.problem.code, service.member(), caller.began()) {
                 (Code::DatabaseNotFound, Some(_), None) => no_database(&self.database).into(),
                 _ => failure,
             },
@@ -88,7 +80,10 @@ impl Write<'_> {
 impl From<CounterError> for Problem {
     fn from(error: CounterError) -> Self {
         let code = match error {
-            CounterError::Open(error) => return error.into(),
+            CounterError::Call(error) => match *error {
+                CallError::Open(error) => return error.into(),
+                other => return Self::new(Code::Internal, other.to_string()),
+            },
             CounterError::Read(failure) => return failure.into(),
             CounterError::Fleet(error) => return error.into(),
             CounterError::ForeignKey { .. }

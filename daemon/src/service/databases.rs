@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crdt::internal::partition::{Layout, base_name};
-use hoarder::controller::{DatabaseView, RegistryError};
-use hoarder::{DatabaseSettings, Fleet, FleetError, PartitionError, Partitioning};
-use kvdb::internal::Partitions;
+use hoarder::controller::DatabaseView;
+use hoarder::internal::databases_of;
+use hoarder::{DatabaseSettings, Fleet, PartitionError, Partitioning};
 use kvdb::{DatabaseInfo, DatabaseName};
 use kvdb_client::api::internal::NewDatabase;
 use kvdb_client::{Durability, api};
 
 use super::auth::Caller;
 use super::backend::{Member, Service};
-use super::errors::{diagnosed, in_database, no_database};
+use super::errors::{diagnosed, no_database};
 use super::grant::Target;
 use super::write::{durability_name, fleet_durability, parse_durability};
 use crate::config::{DatabaseDefaults, Scope};
@@ -84,7 +84,7 @@ async fn summary_of(
     service: &Service,
     name: DatabaseName,
 ) -> Result<Option<api::DatabaseSummary>, Problem> {
-    if let Ok(Some(layout)) = service.layout(&name) {
+    if let Ok(Some(layout)) = databases_of(&service.kvdb).layouts().get(&name) {
         return Ok(partitioned_summaries(service, vec![(name, layout)])
             .await?
             .pop());
@@ -108,7 +108,7 @@ async fn list_page(
     service: &Service,
     Page { after, limit }: Page,
 ) -> Result<api::Databases, Problem> {
-    let layouts = service.layouts();
+    let layouts = databases_of(&service.kvdb).layouts();
     let later = layouts
         .all()
         .filter(|(name, _)| Some(*name) > after.as_ref());
@@ -264,32 +264,20 @@ pub(crate) async fn create(
         (Some(count), Some(depth)) => Some(Partitioning::new(count, depth)?),
         _ => return Err(PartitionError::OutOfRange.into()),
     };
-    let (id, view, is_new) = if let Some(member) = service.member() {
-        let (view, is_new) = create_in_fleet(member, name, settings, partitioning).await?;
+    let (id, view, is_new) = if service.member().is_some() {
+        let (view, is_new) = create_in_fleet(service, name, settings, partitioning).await?;
         (view.database, Some(view), is_new)
-    } else if let Some(partitioning) = partitioning {
-        if settings != api::DatabaseSettings::default() {
+    } else {
+        if has_body && partitioning.is_none() {
+            let detail = "creating a database takes no body except its partitioning; to write a key, use …/keys/{key}";
+            return Err(Problem::bad_request(detail));
+        } else if settings != api::DatabaseSettings::default() {
             service.require_member()?;
         }
-        let is_new = Partitions(&service.node).create(name, partitioning).await?;
-        (
-            service
-                .replica(Layout::new(name, partitioning)?.first())
-                .await?
-                .id(),
-            None,
-            is_new,
-        )
-    } else if has_body {
-        let detail = "creating a database takes no body except its partitioning; to write a key, use …/keys/{key}";
-        return Err(Problem::bad_request(detail));
-    } else if let Some(layout) = service.layout(name)? {
-        (service.replica(layout.first()).await?.id(), None, false)
-    } else {
-        let wanted = name.clone();
-        let exists = service.with_node(move |node| node.has_database(&wanted));
-        let is_new = !exists.await?;
-        (service.open(name).await?.id(), None, is_new)
+        let created = service.database(name).create(partitioning, None).await;
+        let is_new = created.map_err(|it| service.problem(name, it))?;
+        let first = service.replica(service.parts(name).await?.first()).await?;
+        (first.id(), None, is_new)
     };
     let created = api::DatabaseCreated {
         durability: view.as_ref().map(|view| durability_name(view.durability)),
@@ -301,33 +289,20 @@ pub(crate) async fn create(
 }
 
 async fn create_in_fleet(
-    member: &Member,
+    service: &Service,
     name: &DatabaseName,
     settings: api::DatabaseSettings,
     partitioning: Option<Partitioning>,
 ) -> Result<(DatabaseView, bool), Problem> {
+    let member = service.require_member()?;
     let durability = default_durability(&settings)?;
     let wanted = complete_settings(member, settings.holders, durability);
     if let Some(wanted) = wanted {
         check_holders(&member.fleet, wanted.holders).await?;
     }
-    let created = match (partitioning, wanted) {
-        (Some(partitioning), _) => {
-            member
-                .fleet
-                .create_partitioned(name, partitioning, wanted)
-                .await
-        }
-        (None, Some(wanted)) => member.fleet.create(name, wanted).await.map(|_| ()),
-        (None, None) => member.fleet.create_default(name).await.map(|_| ()),
-    };
-    let is_new = match created {
-        Err(FleetError::Registry(RegistryError::Exists)) => false,
-        created => diagnosed(&member.fleet, name, created)
-            .await
-            .map(|()| true)?,
-    };
-    let view = view(&member.fleet, name)
+    let created = service.database(name).create(partitioning, wanted).await;
+    let is_new = created.map_err(|it| service.problem(name, it))?;
+    let view = view(service, name)
         .await
         .map_err(|problem| match problem.code {
             // One of the two is about to yield.
@@ -446,23 +421,18 @@ async fn try_create_configured(service: &Service, name: &DatabaseName) -> Result
         (fleet.database_view(&wanted).is_some(), first)
     });
     let (exists, first) = state.await?;
-    let exists = exists || service.layout(name) != Ok(None);
+    let exists = exists || service.require_plain(name).is_err();
     if exists || first != Some(service.id) {
         return Ok(exists);
     }
-    create_in_fleet(member, name, api::DatabaseSettings::default(), None).await?;
+    create_in_fleet(service, name, api::DatabaseSettings::default(), None).await?;
     Ok(true)
 }
 
 /// The view of a database, or of its first partition.
-pub(super) async fn view(fleet: &Fleet, name: &DatabaseName) -> Result<DatabaseView, Problem> {
-    // Unlike the view, this syncs the registry before it reports a missing database.
-    let partitioning = fleet.partitioning(name).await;
-    let wanted = match partitioning.map_err(|error| in_database(name, error))? {
-        Some(partitioning) => Layout::new(name, partitioning)?.first().clone(),
-        None => name.clone(),
-    };
-    let view = fleet.look(move |fleet, _| fleet.database_view(&wanted));
+pub(super) async fn view(service: &Service, name: &DatabaseName) -> Result<DatabaseView, Problem> {
+    let (fleet, parts) = (service.fleet()?, service.parts(name).await?);
+    let view = fleet.look(move |fleet, _| fleet.database_view(parts.first()));
     view.await?.ok_or_else(|| no_database(name))
 }
 

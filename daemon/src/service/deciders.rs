@@ -1,20 +1,12 @@
 //! What a front end needs to send transactions to the holder that orders them.
 
-use std::time::Duration;
-
 use hoarder::internal::{has_expiry_level, likely_decider, responds};
-use hoarder::limits::DEFAULT_DEADLINE;
 use kvdb::{DatabaseName, PeerId, Streams};
 
 use super::Service;
 use crate::problem::{Code, Problem};
 
 impl Service {
-    /// The default deadline of a call.
-    pub(crate) fn deadline(&self) -> Duration {
-        self.member().map_or(DEFAULT_DEADLINE, |it| it.deadline)
-    }
-
     pub(crate) fn member_streams(&self) -> Option<Streams> {
         self.member().and(self.node.streams())
     }

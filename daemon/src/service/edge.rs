@@ -5,7 +5,7 @@ use std::time::Duration;
 use crdt::internal::partition::is_partition;
 use hoarder::internal::{confirms, edge_of, has_discarded};
 use hoarder::{ExcludedWrite, FleetError, NotSent, Replica};
-use kvdb::{DatabaseName, Dot, OpenDatabaseError};
+use kvdb::{DatabaseName, Dot};
 use kvdb_client::api;
 use kvdb_client::api::internal::{BatchOp, ExcludedWrites, ReplicaProgress};
 use kvdb_client::encoding::Encoding;
@@ -18,7 +18,7 @@ use crate::config::Scope;
 use crate::problem::{Code, Problem};
 
 fn replica(caller: &Caller, scope: Scope) -> Result<&Replica, Problem> {
-    let edge = caller.authorize(scope)?.edge.get();
+    let edge = caller.authorize(scope)?.edge();
     edge.ok_or_else(|| Problem::new(Code::NoFleet, "this node is not an edge replica"))
 }
 
@@ -142,7 +142,7 @@ impl Service {
         name: &DatabaseName,
         dot: Dot,
     ) -> Result<(), Problem> {
-        let is_discarded = self.edge.get().is_some_and(|it| has_discarded(it, dot));
+        let is_discarded = self.edge().is_some_and(|it| has_discarded(it, dot));
         if is_discarded && !self.replica(name).await?.merged().covers(&dot) {
             return Err(refused(format!(
                 "a rebase has reissued or excluded {dot}; run `kvdb wait` without a dot"
@@ -153,7 +153,7 @@ impl Service {
 
     /// Members neither take purges from a replica with prefixes, nor report theirs to it.
     pub(super) fn check_tracks_purges(&self, name: &DatabaseName) -> Result<(), Problem> {
-        let edge = self.edge.get().map(edge_of);
+        let edge = self.edge().map(edge_of);
         match edge.as_ref().and_then(|it| it.grant()) {
             Some(grant) if !grant.base.read_only && !grant.is_whole(name) => Err(refused(format!(
                 "this replica's grant does not let it purge {name} on other nodes; check or repeat the purge on a member"
@@ -169,7 +169,7 @@ impl Service {
         dot: Dot,
         timeout: Duration,
     ) -> Result<(), Problem> {
-        let Some(edge) = self.edge.get() else {
+        let Some(edge) = self.edge() else {
             return Ok(());
         };
         for copy in self.replicas(name).await? {
@@ -183,30 +183,16 @@ impl Service {
         Err(Problem::new(Code::NotHeld, detail))
     }
 
-    /// An edge replica cannot follow the usual advice to create a missing database.
-    pub(super) fn not_opened(&self, error: OpenDatabaseError) -> Problem {
-        match (error, self.edge_status()) {
-            // The caller's token may not cover the other databases.
-            (OpenDatabaseError::NotFound(name), Some(_)) => {
-                let detail =
-                    format!("this replica has no database {name}; see its grant in `kvdb status`");
-                Problem::new(Code::DatabaseNotFound, detail)
-            }
-            (error, _) => error.into(),
-        }
-    }
-
     /// A database that is created or dropped on an edge replica would silently stop syncing.
     pub(super) fn check_manages_databases(&self) -> Result<(), Problem> {
         let detail = "this node is an edge replica; create and drop databases on a member";
-        self.edge
-            .get()
+        self.edge()
             .map_or(Ok(()), |_| Err(refused(detail.to_owned())))
     }
 
     /// `None` unless this node is an edge replica.
     pub(super) fn edge_status(&self) -> Option<api::ReplicaStatus> {
-        let status = self.edge.get()?.status();
+        let status = self.edge()?.status();
         let not_ready = if status.removed {
             Some("this replica was removed from its fleet; join again with an empty data directory")
         } else if status.databases.is_empty() {

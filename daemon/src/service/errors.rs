@@ -3,16 +3,17 @@
 use std::io::ErrorKind::{QuotaExceeded, StorageFull};
 
 use hoarder::controller::RegistryError;
+use hoarder::internal::CallError;
 use hoarder::read::{FailureKind, ReadFailure};
 use hoarder::recovery::RecoveryError;
-use hoarder::{Fleet, FleetError, Refusal};
+use hoarder::{Fleet, FleetError, PartitionError, Refusal};
 use kvdb::{
     BackupError, CompactError, CompareError, DatabaseName, DatabaseNameError, DialError, DropError,
     HoldersError, KeyError, OpenDatabaseError, PatternError, ReadError, RepairError, RepairFailure,
     WaitError, WatchError, WriteError, WriteRefusal,
 };
 
-use super::strings;
+use super::{Service, strings};
 use crate::limits;
 use crate::problem::{Code, Problem, Whereabouts};
 
@@ -53,11 +54,52 @@ pub(super) async fn diagnosed<T>(
         Err(error) => error,
     };
     let cause = Box::pin(hoarder::internal::cause_of(fleet, name, &error)).await;
-    let mut problem = in_database(name, error);
+    Err(with_cause(in_database(name, error), cause))
+}
+
+impl Service {
+    /// Converts the error of a database's handle.
+    pub(super) fn problem(&self, name: &DatabaseName, error: CallError) -> Problem {
+        match error {
+            // The usual advice to create the database does not apply, and the caller's token may not cover the granted ones.
+            CallError::Open(OpenDatabaseError::NotFound(name)) if self.edge().is_some() => {
+                let detail =
+                    format!("this replica has no database {name}; see its grant in `kvdb status`");
+                Problem::new(Code::DatabaseNotFound, detail)
+            }
+            CallError::Open(error) => error.into(),
+            CallError::Write(error) => error.into(),
+            CallError::Read(error) => error.into(),
+            CallError::Delete(error) => error.into(),
+            CallError::Fleet(failure, cause) => with_cause(in_database(name, failure.error), cause),
+            CallError::FleetDelete(failure) => super::purge::fleet_problem(name, failure),
+        }
+    }
+}
+
+fn with_cause(mut problem: Problem, cause: Option<String>) -> Problem {
     if let Some(cause) = cause {
         problem.detail = format!("{}; cause: {cause}", problem.detail);
     }
-    Err(problem)
+    problem
+}
+
+/// The title of the problem for [`PartitionError::CrossEntity`].
+pub(crate) const CROSS_ENTITY: &str = "The keys belong to several entities";
+
+impl From<PartitionError> for Problem {
+    fn from(error: PartitionError) -> Self {
+        let code = match error {
+            PartitionError::NameTooLong | PartitionError::NeedsDatabase => Code::BadDatabaseName,
+            PartitionError::Differs | PartitionError::Conflict => Code::DatabaseExists,
+            _ => Code::BadRequest,
+        };
+        let mut problem = Self::new(code, error.to_string());
+        if matches!(error, PartitionError::CrossEntity(_)) {
+            problem.title = CROSS_ENTITY.into();
+        }
+        problem
+    }
 }
 
 /// As [`diagnosed`], for a change that concerns no database.

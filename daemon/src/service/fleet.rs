@@ -198,9 +198,9 @@ pub(crate) async fn placement(
 ) -> Result<api::PlacementResponse, Problem> {
     let service = caller.authorize_in(Scope::Read, name, Target::Database)?;
     let fleet = service.fleet()?;
-    let mut views = vec![view(fleet, name).await?];
-    for part in service.parts(name).await?.iter().skip(1) {
-        views.push(view(fleet, part).await?);
+    let mut views = Vec::new();
+    for part in service.parts(name).await?.all() {
+        views.push(view(service, part).await?);
     }
     let mut parts = describe_all(fleet, views).await?.into_iter();
     let mut whole = parts.next().ok_or(FleetError::NoDatabase)?;

@@ -1,9 +1,9 @@
 //! Many independent gets or writes, each with its own authorization and result.
 
-use kvdb::{Batch, Entry, Key, Op, RequestId};
+use kvdb::{Batch, Entry, Key, Op, Prefix, RequestId};
 use kvdb_client::api::{FoundValue, GetResult, GetResults};
 
-use super::budget::Resource;
+use super::budget::{Call, Resource};
 use super::grant::Target;
 use super::node;
 use super::read::{Read, ReadResult};
@@ -26,8 +26,9 @@ impl Read<'_> {
         };
         let keys: Vec<_> = keys.iter().map(admit).collect();
         let admitted: Vec<_> = keys.iter().flatten().cloned().collect();
-        let _slot = self.forwarding_slot(service).await?;
-        let found = self.served(service, reader.get_many(&admitted).await)?;
+        let _slot = self.admit(Call::Gets, Prefix::root()).await?;
+        let found = self.caller.get_in_turn(|| reader.get_many(&admitted)).await;
+        let found = self.served(service, found)?;
         // Refuses a response that cannot fit before the cost of encoding it.
         let bytes = found.value.iter().flatten().map(|it| it.value.len()).sum();
         self.caller.charge(Resource::Bytes).try_set(bytes)?;

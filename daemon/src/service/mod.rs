@@ -50,7 +50,7 @@ pub(crate) mod write;
 pub(crate) use auth::Caller;
 pub(crate) use auth::agent::Voucher;
 pub(crate) use backend::{Membership, Service};
-pub(crate) use errors::{ReadProblem, blocking};
+pub(crate) use errors::{CROSS_ENTITY, ReadProblem, blocking};
 pub(crate) use hoarder::read::{StreamDemand, StreamKind};
 pub(crate) use peer_text::{peer_text, with_peer_text};
 

@@ -58,7 +58,7 @@ async fn readiness(service: &Service) -> Result<(), Problem> {
     let cause = match service.member() {
         Some(member) => member.fleet.look(Controller::unready_cause).await?,
         // A replica with a copy serves it, whatever has happened since.
-        None if service.edge.get().is_some() => None,
+        None if service.edge().is_some() => None,
         None => (!status.caught_up).then(|| "this node is catching up with its peers".to_owned()),
     };
     let cause = service.edge_status().and_then(|it| it.not_ready).or(cause);

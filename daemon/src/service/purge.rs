@@ -2,17 +2,15 @@
 
 use std::time::Duration;
 
-use hoarder::read::ReadFailure;
-use hoarder::{DeleteFailure, WriteOptions};
+use crdt::internal::partition::is_partition;
+use hoarder::{DeleteFailure, PartitionError, WriteOptions};
 use kvdb::{DatabaseName, DeleteError, Prefix, PurgeReport, Selection};
 use kvdb_client::api;
 
 use super::auth::Caller;
-use super::backend::Member;
-use super::budget::Resource;
+use super::budget::{Call, Resource};
 use super::errors::ReadProblem;
 use super::grant::Target;
-use super::partitions::require_whole;
 use crate::config::Scope;
 use crate::problem::{Code, Problem};
 
@@ -28,16 +26,13 @@ pub(crate) async fn delete_prefix(
     )?;
     require_whole(name)?;
     let _slot = caller
-        .slots(Resource::Listings, service.listing_slots(name, prefix))
+        .admit(Call::Listing, name, &prefix.clone().into())
         .await?;
-    let deleted = match service.member() {
-        Some(member) => {
-            let fleet = caller.guard(member);
-            let deleted = fleet.delete_prefix(name, prefix, options(caller, member));
-            deleted.await.map_err(|error| fleet_problem(name, error))?
-        }
-        None => service.local(service.copies.delete_prefix(name, prefix).await)?,
-    };
+    let deleted = caller
+        .guard(name)
+        .delete_prefix(prefix, options(caller))
+        .await;
+    let deleted = deleted.map_err(|it| service.problem(name, it))?;
     Ok(api::PrefixDeleted { deleted })
 }
 
@@ -54,14 +49,11 @@ pub(crate) async fn purge(
         .authorize_in(Scope::Admin, name, Target::Database)?;
     require_whole(name)?;
     let _slot = caller.slot(Resource::Listings).await?;
-    Ok(describe(&match service.member() {
-        Some(member) => {
-            let fleet = caller.guard(member);
-            let report = fleet.purge(name, selection, options(caller, member), wait);
-            report.await.map_err(|error| fleet_problem(name, error))?
-        }
-        None => service.local(service.copies.purge(name, &selection, wait).await)?,
-    }))
+    let report = caller
+        .guard(name)
+        .purge(selection, options(caller), wait)
+        .await;
+    Ok(describe(&report.map_err(|it| service.problem(name, it))?))
 }
 
 pub(crate) async fn status(
@@ -71,18 +63,19 @@ pub(crate) async fn status(
 ) -> Result<api::PurgeReport, Problem> {
     let service = caller.authorize_in(Scope::Admin, name, Target::Database)?;
     service.check_tracks_purges(name)?;
-    Ok(describe(&match service.member() {
-        Some(member) => {
-            let report = member.fleet.purge_status(name, wait);
-            report.await.map_err(|error| read_problem(name, error))?
-        }
-        None => service.local(service.copies.purge_status(name, wait).await)?,
-    }))
+    let report = service.database(name).purge_status(wait).await;
+    Ok(describe(&report.map_err(|it| service.problem(name, it))?))
 }
 
-fn options(caller: &Caller, member: &Member) -> WriteOptions {
+fn require_whole(name: &DatabaseName) -> Result<(), PartitionError> {
+    (!is_partition(name))
+        .then_some(())
+        .ok_or(PartitionError::NeedsDatabase)
+}
+
+fn options(caller: &Caller) -> WriteOptions {
     WriteOptions {
-        deadline: caller.limit(member.deadline),
+        deadline: caller.limit(caller.unauthenticated().deadline),
         ..WriteOptions::default()
     }
 }
@@ -99,14 +92,10 @@ fn describe(report: &PurgeReport) -> api::PurgeReport {
     }
 }
 
-fn read_problem(name: &DatabaseName, failure: ReadFailure) -> Problem {
-    *ReadProblem::new(name, failure).problem
-}
-
-fn fleet_problem(name: &DatabaseName, error: DeleteFailure) -> Problem {
+pub(super) fn fleet_problem(name: &DatabaseName, error: DeleteFailure) -> Problem {
     let detail = error.to_string();
     let code = match error {
-        DeleteFailure::NotStarted(failure) => return read_problem(name, failure),
+        DeleteFailure::NotStarted(failure) => return *ReadProblem::new(name, failure).problem,
         DeleteFailure::Read(failure) => Problem::from(failure).code,
         DeleteFailure::Write(error) => Problem::from(error).code,
         _ => Code::Internal,

@@ -19,6 +19,6 @@ impl Caller {
 impl Service {
     /// Whether a condition that holds here holds on every copy: holders agree on it, or there is no other copy.
     pub(crate) fn has_exact_conditions(&self) -> bool {
-        self.member().is_some() || (self.node.streams().is_none() && self.edge.get().is_none())
+        self.member().is_some() || (self.node.streams().is_none() && self.edge().is_none())
     }
 }

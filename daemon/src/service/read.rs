@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt as _};
 use hoarder::read::{self, ReadFailure, ReadStream, Reader, ReplicaStats};
-use kvdb::{After, DatabaseName, Dot, Entry, Key, ListItem, ListOptions, Patterns, PeerId};
+use kvdb::{After, DatabaseName, Dot, Entry, Key, ListItem, ListOptions, Patterns, PeerId, Prefix};
 use kvdb_client::api::{self, ListLine};
 use kvdb_client::{End, ReadOptions};
 
 use super::auth::Caller;
 use super::backend::Service;
-use super::budget::{Charge, Resource};
+use super::budget::{Call, Charge, Resource};
 use super::errors::ReadProblem;
 use super::grant::Target;
 use super::node;
@@ -95,7 +95,7 @@ impl Read<'_> {
 
     pub(crate) async fn get(&self, key: &Key) -> ReadResult<Option<Entry>> {
         let (service, reader) = self.open_for(Target::Key(key)).await?;
-        self.served(service, reader.get(key).await)
+        self.served(service, self.caller.get_in_turn(|| reader.get(key)).await)
     }
 
     pub(crate) async fn list(
@@ -104,13 +104,7 @@ impl Read<'_> {
         values: Values,
     ) -> ReadResult<BoxStream<'static, ListLine>> {
         let (service, reader) = self.open_for(Target::Prefix(&options.prefix)).await?;
-        let slot = self
-            .caller
-            .slots(
-                Resource::Listings,
-                service.listing_slots(&self.database, &options.prefix),
-            )
-            .await?;
+        let slot = self.admit(Call::Listing, options.prefix.clone()).await?;
         let charges = (slot, self.caller.charge(Resource::Bytes));
         let limit = options.limit;
         // One extra item shows whether there is another page.
@@ -143,10 +137,7 @@ impl Read<'_> {
 
     pub(crate) async fn stats(&self) -> ReadResult<api::DatabaseStats> {
         let (service, reader) = self.open().await?;
-        let _slots = match service.layout(&self.database)? {
-            Some(_) => Some(self.wait_slots(service).await?),
-            None => None,
-        };
+        let _slots = self.admit(Call::Stats, Prefix::root()).await?;
         let found = reader.stats().await;
         let found = self.served(service, found)?;
         Ok(found.map(|replica| describe_stats(&self.database, &replica)))
@@ -160,7 +151,7 @@ impl Read<'_> {
         timeout: Duration,
     ) -> ReadResult<api::Waited> {
         let (service, reader) = self.open_for(Target::NoKeys).await?;
-        let _slot = self.wait_slots(service).await?;
+        let _slot = self.admit(Call::Wait, Prefix::root()).await?;
         let began = std::time::Instant::now();
         service.check_not_rebased(&self.database, dot).await?;
         let found = reader.wait(dot, copies, timeout).await;
@@ -218,7 +209,7 @@ impl Read<'_> {
         let mut reader = service.reader(&self.database, &self.options).await?;
         let mut wait = None;
         if let Some(dot) = self.options.at {
-            wait = Some(self.wait_slots(service).await?);
+            wait = Some(self.admit(Call::Wait, Prefix::root()).await?);
             reader = reader.at(dot, self.dot_wait());
         }
         Ok((
@@ -230,23 +221,11 @@ impl Read<'_> {
         ))
     }
 
-    /// Takes the caller's share of the streams to other members, if this member has no copy to read several keys from.
-    pub(super) async fn forwarding_slot(
-        &self,
-        service: &Service,
-    ) -> Result<Option<Charge>, Problem> {
-        if service.member().is_none() || service.node.has_database(&self.database).unwrap_or(true) {
-            return Ok(None);
-        }
-        self.caller.slot(Resource::Waits).await.map(Some)
-    }
-
-    /// In a fleet, a wait takes a stream to each partition.
-    async fn wait_slots(&self, service: &Service) -> Result<Charge, Problem> {
-        let count = service
-            .member()
-            .map_or(1, |_| service.width(&self.database, &kvdb::Prefix::root()));
-        self.caller.slots(Resource::Waits, count).await
+    /// See [`Caller::admit`].
+    pub(super) async fn admit(&self, call: Call, prefix: Prefix) -> Result<Charge, Problem> {
+        self.caller
+            .admit(call, &self.database, &prefix.into())
+            .await
     }
 
     fn dot_wait(&self) -> Duration {
@@ -262,11 +241,11 @@ impl Read<'_> {
         match result {
             Ok(served) => Ok(Served {
                 value: served.value,
-                by: service.member().map(|_| served.served_by),
+                by: service.member_id().and(Some(served.served_by)),
                 stale: served.stale,
             }),
             Err(mut failure) => {
-                failure.served_by = service.member().and(failure.served_by);
+                failure.served_by = service.member_id().and(failure.served_by);
                 Err(ReadProblem::new(&self.database, failure))
             }
         }

@@ -117,7 +117,7 @@ pub(crate) async fn repair(
         let done = done.inspect_err(|_| remove_if_empty(&path))?;
         // A fleet reopens its replicas itself.
         if !in_fleet {
-            service.open(name).await?;
+            service.node.database(name).await?;
         }
         document.begun_anew = Some(true);
         (done.saved, done.unreadable)

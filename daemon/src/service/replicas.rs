@@ -112,7 +112,7 @@ async fn all(service: &Service) -> Result<Vec<EdgeReplica>, Problem> {
 }
 
 pub(super) async fn metrics(service: &Service, out: &mut Scrape) -> Result<(), Problem> {
-    if let Some(replica) = service.edge.get() {
+    if let Some(replica) = service.edge() {
         let progress = super::edge::describe(replica).await?;
         out.metric(
             "edge_offline_seconds",

@@ -228,7 +228,11 @@ async fn storage(service: &Service, out: &mut Scrape) -> Result<(), Problem> {
     let stalls = service.with_node(|node| Ok(node.write_stalls())).await?;
     // Chosen from all local databases, so that the labels stay the same as databases open and close.
     let limit = *service.metrics.database_labels.lock();
-    let copies = limit.saturating_add(1 + service.layouts().partitions());
+    let copies = limit.saturating_add(
+        1 + hoarder::internal::databases_of(&service.kvdb)
+            .layouts()
+            .partitions(),
+    );
     let local = service
         .with_node(move |node| node.databases_after(None, copies))
         .await?;

@@ -10,7 +10,7 @@ use hoarder::read::ReadStream;
 use kvdb::{After, Entry, Key, ListItem, ListOptions, Prefix};
 use tokio::time::timeout;
 
-use super::budget::{Charge, Resource};
+use super::budget::{Call, Charge, Resource};
 use super::grant::Target;
 use super::read::{Read, Values};
 use crate::config::Scope;
@@ -80,13 +80,15 @@ impl Read<'_> {
         self.authorize(keys)?;
         while let Some(rest @ [_, ..]) = keys.get(found.entries.len()..) {
             let (service, reader) = self.open_for(Target::NoKeys).await?;
-            let _slot = self.forwarding_slot(service).await?;
+            let _slot = self.admit(Call::Gets, Prefix::root()).await?;
             // Different partitions would be read concurrently.
-            let rest = service
-                .layout(&self.database)?
-                .and_then(|it| rest.chunk_by(|a, b| it.of_key(a) == it.of_key(b)).next())
-                .unwrap_or(rest);
-            let read = self.served(service, reader.get_many(rest).await);
+            let parts = service.database(&self.database).parts()?;
+            let mut runs = rest.chunk_by(|a, b| parts.of_key(a) == parts.of_key(b));
+            let run = runs.next().unwrap_or(rest);
+            let read = self.served(
+                service,
+                self.caller.get_in_turn(|| reader.get_many(run)).await,
+            );
             found
                 .add(read.map_err(|failure| *failure.problem)?.value)
                 .await?;
@@ -115,7 +117,7 @@ impl Read<'_> {
         }
         self.authorize(sorted)?;
         let (service, reader) = self.open_for(Target::NoKeys).await?;
-        let _slot = self.forwarding_slot(service).await?;
+        let _slot = self.admit(Call::Gets, Prefix::root()).await?;
         service.route(&self.database, sorted)?;
         let listing = Box::pin(list_keys(&reader, sorted.into(), values == Values::Omitted)).await;
         if listing

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use crdt::WallTime;
-use hoarder::internal::{has_expiry_level, write_time};
-use kvdb::internal::{clock_of, write_of};
+use hoarder::internal::has_expiry_level;
+use kvdb::internal::write_of;
 use kvdb::{Batch, DatabaseName, Key, RequestId};
 use kvdb_client::ReadOptions;
 
@@ -41,14 +41,7 @@ impl<'a> Transaction<'a> {
     /// The time from which a lifetime may count, unless it stays unknown for `wait`.
     pub(crate) async fn time(self, wait: Duration) -> Option<WallTime> {
         let service = self.caller.unauthenticated();
-        let clock = clock_of(&service.node);
-        match (clock.trusted(), service.member()) {
-            (Some(time), _) => Some(time),
-            (None, Some(member)) => {
-                Box::pin(write_time(&member.fleet, self.database, 2 * wait)).await
-            }
-            (None, None) => clock.wait(wait).await,
-        }
+        service.database(self.database).write_time(wait).await
     }
 
     /// Reads ascending keys.
@@ -138,11 +131,10 @@ mod tests {
             holders: 1,
             deadline,
         };
-        let fleet = kvdb.fleet().cloned().zip(Some(&config));
         let service = Arc::new(Service::new(
-            kvdb.node().clone(),
+            kvdb.clone(),
             &[],
-            fleet,
+            Some(&config),
             DatabaseDefaults::Configured,
         ));
         let it = Transaction {

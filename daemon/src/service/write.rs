@@ -2,9 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use crdt::internal::{Action, IfExpiry, Lifetime};
-use futures::future::join_all;
-use hoarder::internal::{Outcome, WriteFailure, write_each};
+use crdt::internal::{Action, IfExpiry, Lifetime, WriteOp};
+use hoarder::internal::{CallError, Committed, Handle, Outcome};
 use hoarder::limits::MAX_HOLDERS;
 use hoarder::{FleetError, WriteDone};
 use kvdb::internal::{ops_mut, write_of};
@@ -14,8 +13,7 @@ use kvdb_client::Durability;
 use serde::Serialize;
 
 use super::auth::Caller;
-use super::backend::{Member, Service};
-use super::errors::diagnosed;
+use super::backend::Service;
 use super::grant::Target;
 use super::receipt::{Form, Receipt};
 use super::timeliness::dropped;
@@ -65,7 +63,7 @@ impl Write<'_> {
     }
 
     /// Converts a client's absolute times.
-    pub(super) fn in_fleet_time(&self, mut batch: Batch) -> Batch {
+    fn in_fleet_time(&self, mut batch: Batch) -> Batch {
         let offset = super::node::offset(self.caller);
         if offset.0 != 0 {
             for op in ops_mut(&mut batch) {
@@ -96,23 +94,17 @@ impl Write<'_> {
         Ok(written)
     }
 
-    pub(super) async fn submit(
+    async fn submit(
         &self,
         service: &Service,
         batch: Batch,
         ordered: bool,
     ) -> Result<Receipt, WriteProblem> {
-        let Some(member) = service.member() else {
-            return Ok(self.standalone(service, batch).await?);
-        };
-        let began = Instant::now();
-        let (request, batch) = self.for_fleet(batch, self.request);
-        let options = self.fleet_options(member);
-        let fleet = self.caller.guard(member);
-        let outcome =
-            hoarder::internal::write(&fleet, &self.database, batch, options, ordered).await;
-        self.fleet_response(service, member, (request, began), outcome)
-            .await
+        let (began, options) = (Instant::now(), self.options(service)?);
+        let database = self.caller.guard(&self.database);
+        let (request, batch) = self.identify(&database, batch, self.request);
+        let result = database.write(batch, options, ordered).await;
+        self.respond(service, (request, began), result).await
     }
 
     /// Runs independent writes together, so that they share group commits. Returns one result for each.
@@ -121,36 +113,62 @@ impl Write<'_> {
         service: &Service,
         writes: Vec<(Batch, Option<RequestId>)>,
     ) -> Vec<Result<Receipt, WriteProblem>> {
-        let writes = writes
-            .into_iter()
-            .map(|(batch, request)| (self.in_fleet_time(batch), request));
-        let Some(member) = service.member() else {
-            let write = |(batch, request)| async move {
-                let database = self.database.clone();
-                let write = Write {
-                    database,
-                    request,
-                    ..*self
-                };
-                write.submit(service, batch, false).await.map(single)
-            };
-            // The scheduler's budget would otherwise interrupt the submission of a large request.
-            return tokio::task::unconstrained(join_all(writes.map(write))).await;
+        let (began, database) = (Instant::now(), self.caller.guard(&self.database));
+        let options = match self.options(service) {
+            Ok(options) => options,
+            Err(problem) => return writes.iter().map(|_| Err(problem.clone().into())).collect(),
         };
-        let began = Instant::now();
-        let identify = |(batch, request)| self.for_fleet(batch, request);
-        let (requests, batches): (Vec<_>, Vec<_>) = writes.map(identify).unzip();
-        let options = self.fleet_options(member);
-        let fleet = self.caller.guard(member);
-        let outcomes = write_each(&fleet, &self.database, &batches, options).await;
-        let respond = |(request, outcome)| async move {
-            self.fleet_response(service, member, (request, began), outcome)
-                .await
-                .map(single)
+        let identify = |(batch, id)| self.identify(&database, self.in_fleet_time(batch), id);
+        let (requests, batches): (Vec<_>, Vec<_>) = writes.into_iter().map(identify).unzip();
+        let results = database.write_each(batches, options).await;
+        let mut receipts = Vec::with_capacity(results.len());
+        for (request, result) in requests.into_iter().zip(results) {
+            receipts.push(
+                self.respond(service, (request, began), result)
+                    .await
+                    .map(single),
+            );
+        }
+        receipts
+    }
+
+    /// As [`Self::batch`], but atomic only within each partition.
+    pub(crate) async fn split(&self, batch: Batch) -> Result<Receipt, Problem> {
+        let (caller, name) = (
+            self.caller.after_first_sync(self.deadline).await?,
+            &self.database,
+        );
+        let service =
+            caller.authorize_in(Scope::Write, name, Target::Ops(&write_of(&batch).ops))?;
+        let (began, database) = (Instant::now(), caller.guard(name));
+        let (request, empty) = self.identify(&database, Batch::new(), self.request);
+        let split = database
+            .split(&self.in_fleet_time(batch.clone()), &empty)
+            .await;
+        let Some(split) = split.map_err(|it| service.problem(name, it))? else {
+            return self.batch(batch).await.map_err(|it| *it.problem);
         };
-        let writes = requests.into_iter().zip(outcomes);
-        // The diagnosis of each failure may wait for a stalled member.
-        hoarder::internal::join_group(writes.map(respond)).await
+        if write_of(&batch).ops.iter().any(WriteOp::is_conditional) {
+            let detail = "a split batch cannot have conditions; send one batch for each entity";
+            return Err(Problem::bad_request(detail));
+        }
+        // One part may fail, so its deletes must not pay for the puts of another.
+        for part in split.batches() {
+            self.admit(part).await?;
+        }
+        let result = database.write_split(split, self.options(service)?).await;
+        let is_begun = matches!(result, Err((_, true)));
+        let receipt = self.respond(service, (request, began), result.map_err(|it| it.0));
+        receipt.await.map_err(|WriteProblem { mut problem, .. }| {
+            if !is_begun {
+                return *problem;
+            }
+            problem.detail = format!(
+                "other partitions may have been written; in one: {}",
+                problem.detail
+            );
+            problem.maybe_written()
+        })
     }
 
     /// Checks the caller's limits and the database's quota.
@@ -164,107 +182,121 @@ impl Write<'_> {
         self.caller.check_valid().map(|()| service)
     }
 
+    /// Refuses options that need a fleet, and a retry whose database was dropped meanwhile.
+    pub(super) fn options(&self, service: &Service) -> Result<hoarder::WriteOptions, Problem> {
+        let is_local = matches!(
+            self.durability,
+            None | Some(Durability::Sync | Durability::Buffered)
+        );
+        if (!is_local || self.deadline.is_some() || self.attempt) && service.member().is_none() {
+            let detail = "this node is not in a fleet; use durability sync or buffered, \
+                          without deadline or attempt";
+            return Err(Problem::new(Code::NoFleet, detail));
+        }
+        if (self.caller.began()).is_some_and(|it| service.drops.any_since(&self.database, it)) {
+            return Err(dropped(&self.database));
+        }
+        Ok(hoarder::WriteOptions {
+            durability: self.durability.map(fleet_durability),
+            attempt: self.attempt,
+            deadline: self.caller.limit(self.deadline.unwrap_or(service.deadline)),
+            ..Default::default()
+        })
+    }
+
+    /// Adds the request id and the local durability. Every fleet write has an id, so that an error can say how to retry it safely.
+    fn identify(
+        &self,
+        database: &Handle<'_>,
+        mut batch: Batch,
+        request: Option<RequestId>,
+    ) -> (Option<RequestId>, Batch) {
+        let request = request.or_else(|| database.needs_request_ids().then(hoarder::new_request));
+        if let Some(request) = request {
+            batch = batch.request(self.caller.request_id(request));
+        }
+        let batch = match self.durability {
+            Some(Durability::Sync) => batch.durability(kvdb::Durability::Sync),
+            Some(Durability::Buffered) => batch.durability(kvdb::Durability::Buffered),
+            _ => batch,
+        };
+        (request, batch)
+    }
+
+    async fn respond(
+        &self,
+        service: &Service,
+        (request, began): (Option<RequestId>, Instant),
+        result: Result<Committed, CallError>,
+    ) -> Result<Receipt, WriteProblem> {
+        let Committed { written, mut fleet } =
+            result.map_err(|it| self.failure(service, (request, began), it))?;
+        let mut durability = None;
+        if let Some(done) = &mut fleet {
+            service.metrics.fleet_write(None, done.took);
+            done.request = request.unwrap_or(done.request);
+            durability = self.applied_durability(service, done).await;
+        }
+        Ok(Receipt {
+            dot: written.dot,
+            ops: written.ops,
+            form: Form::Batch,
+            durability: durability.map(client_durability),
+            fleet,
+        })
+    }
+
+    fn failure(
+        &self,
+        service: &Service,
+        (request, began): (Option<RequestId>, Instant),
+        error: CallError,
+    ) -> WriteProblem {
+        let (CallError::Fleet(failure, _), Some(request)) = (&error, request) else {
+            return service.problem(&self.database, error).into();
+        };
+        service
+            .metrics
+            .fleet_write(Some(&failure.error), began.elapsed());
+        match (&failure.error, self.caller.check_window()) {
+            (FleetError::NotReady, Err(late)) => return late.into(),
+            (FleetError::NoDatabase, _) if self.caller.began().is_some() => {
+                return dropped(&self.database).into();
+            }
+            _ => {}
+        }
+        let is_final = failure.outcome == Outcome::Refused;
+        let id = format!("{:032x}", u128::from_be_bytes(request.0));
+        let mut failure =
+            WriteProblem::from(service.problem(&self.database, error).with_request(id));
+        failure.is_final = failure.is_final.and(Some(is_final));
+        failure
+    }
+
     async fn applied_durability(
         &self,
-        member: &Member,
+        service: &Service,
         done: &WriteDone,
     ) -> Option<hoarder::Durability> {
         if let Some(asked) = self.durability {
             return Some(fleet_durability(asked));
         }
         let copies = u8::try_from(done.holders.len()).ok()?;
-        Some(match member.fleet.durability(&self.database).await.ok()? {
-            // The quorum may have risen since the write was confirmed.
-            hoarder::Durability::Require(quorum) => {
-                hoarder::Durability::Require(quorum.min(copies.max(1)))
-            }
-            other => other,
-        })
-    }
-
-    async fn standalone(&self, service: &Service, batch: Batch) -> Result<Receipt, Problem> {
-        let mut batch = match (self.durability, self.deadline.is_some() || self.attempt) {
-            (None, false) => batch,
-            (Some(Durability::Sync), false) => batch.durability(kvdb::Durability::Sync),
-            (Some(Durability::Buffered), false) => batch.durability(kvdb::Durability::Buffered),
-            _ => {
-                let detail = "this node is not in a fleet; use durability sync or buffered, \
-                              without deadline or attempt";
-                return Err(Problem::new(Code::NoFleet, detail));
-            }
-        };
-        let began = self.caller.began();
-        if began.is_some_and(|it| service.drops.any_since(&self.database, it)) {
-            return Err(dropped(&self.database));
-        }
-        if let Some(request) = self.request {
-            batch = batch.request(self.caller.request_id(request));
-        }
-        let done = service.local(service.copies.batch(&self.database, batch).await)?;
-        Ok(Receipt {
-            dot: done.dot,
-            ops: done.ops,
-            form: Form::Batch,
-            fleet: None,
-            durability: None,
-        })
-    }
-
-    /// Every fleet write has an id, so that an error can say how to retry it safely.
-    fn for_fleet(&self, batch: Batch, request: Option<RequestId>) -> (RequestId, Batch) {
-        let request = request.unwrap_or_else(hoarder::new_request);
-        (request, batch.request(self.caller.request_id(request)))
-    }
-
-    pub(super) fn fleet_options(&self, member: &Member) -> hoarder::WriteOptions {
-        hoarder::WriteOptions {
-            durability: self.durability.map(fleet_durability),
-            attempt: self.attempt,
-            deadline: self.caller.limit(self.deadline.unwrap_or(member.deadline)),
-            ..Default::default()
-        }
-    }
-
-    async fn fleet_response(
-        &self,
-        service: &Service,
-        member: &Member,
-        (request, began): (RequestId, Instant),
-        outcome: Result<WriteDone, WriteFailure>,
-    ) -> Result<Receipt, WriteProblem> {
-        let is_final = matches!(&outcome, Err(it) if it.outcome == Outcome::Refused);
-        let outcome = outcome.map_err(|it| it.error);
-        let took = outcome
-            .as_ref()
-            .map_or_else(|_| began.elapsed(), |done| done.took);
-        service.metrics.fleet_write(outcome.as_ref().err(), took);
-        match outcome {
-            Err(FleetError::NotReady) => self.caller.check_window()?,
-            Err(FleetError::NoDatabase) if self.caller.began().is_some() => {
-                return Err(dropped(&self.database).into());
-            }
-            _ => {}
-        }
-        let mut done = match diagnosed(&member.fleet, &self.database, outcome).await {
-            Ok(done) => done,
-            Err(problem) => {
-                let id = format!("{:032x}", u128::from_be_bytes(request.0));
-                let mut failure = WriteProblem::from(problem.with_request(id));
-                failure.is_final = failure.is_final.and(Some(is_final));
-                return Err(failure);
-            }
-        };
-        done.request = request;
-        Ok(Receipt {
-            dot: done.dot,
-            ops: std::mem::take(&mut done.ops),
-            form: Form::Batch,
-            durability: self
-                .applied_durability(member, &done)
+        Some(
+            match service
+                .kvdb
+                .fleet()?
+                .durability(&self.database)
                 .await
-                .map(client_durability),
-            fleet: Some(done),
-        })
+                .ok()?
+            {
+                // The quorum may have risen since the write was confirmed.
+                hoarder::Durability::Require(quorum) => {
+                    hoarder::Durability::Require(quorum.min(copies.max(1)))
+                }
+                other => other,
+            },
+        )
     }
 }
 

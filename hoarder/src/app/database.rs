@@ -1,29 +1,25 @@
 //! The async database handle of all modes.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
 use hoarder_proto::internal::Outcome;
 use kvdb::{
-    Batch, DatabaseName, Entry, ListItem, ListOptions, Node, Op, PeerId, Prefix, RequestId,
-    WriteError, WriteRefusal, Written,
+    Batch, DatabaseName, Entry, ListItem, ListOptions, Op, PeerId, Prefix, RequestId, WriteError,
+    WriteRefusal, Written,
 };
-use tempfile::TempDir;
 
 use super::error::Unsettled;
 use super::swap::swap;
 use super::watch::{Watch, changes};
 use super::{BatchBuilder, Change, Error, ErrorKind, Event, Kvdb, Start, Update};
-use crate::counter::{Add, Copies, CounterWriter, read_counter};
+use crate::counter::{Add, read_counter};
+use crate::handle::{CallError, Handle};
 use crate::limits::RETRY_DELAY;
-use crate::local::LocalCopies;
-use crate::read::{ReadFailure, Reader, Sibling, StreamDemand};
+use crate::read::{ReadFailure, Reader, Sibling};
 use crate::replica::are_synced;
-use crate::{
-    Fleet, FleetError, ReadOptions, Refusal, Replica, WriteDone, WriteOptions, new_request,
-};
+use crate::{FleetError, ReadOptions, Refusal, WriteOptions, new_request};
 
 /// A listing or watch. An error is the last item.
 pub type Stream<T> = BoxStream<'static, Result<T, Error>>;
@@ -38,48 +34,21 @@ pub type Stream<T> = BoxStream<'static, Result<T, Error>>;
 #[derive(Debug, Clone)]
 pub struct Database {
     name: DatabaseName,
-    backend: Backend,
-    node: Node,
-    copies: LocalCopies,
-    demand: StreamDemand,
-    counters: Arc<CounterWriter>,
+    kvdb: Kvdb,
     reads: ReadOptions,
     writes: WriteOptions,
-    _temporary: Option<Arc<TempDir>>,
-}
-
-#[derive(Debug, Clone)]
-pub(super) enum Backend {
-    Standalone(kvdb::Database),
-    /// Standalone, in partitions.
-    Partitioned,
-    Member(Fleet),
-    Replica(Replica),
-}
-
-/// Where a call goes.
-enum Target<'a> {
-    Local(kvdb::Database),
-    LocalPartitions,
-    Fleet(&'a Fleet),
 }
 
 #[expect(clippy::missing_errors_doc, reason = "documented on the type")]
 impl Database {
-    pub(super) fn new(kvdb: &Kvdb, name: DatabaseName, backend: Backend) -> Result<Self, Error> {
-        let database = Self {
+    pub(super) fn new(kvdb: Kvdb, name: DatabaseName) -> Self {
+        let (reads, writes) = Default::default();
+        Self {
             name,
-            backend,
-            node: kvdb.node.clone(),
-            copies: LocalCopies::new(kvdb.node.clone()),
-            demand: kvdb.demand.clone(),
-            counters: kvdb.counters.clone(),
-            reads: ReadOptions::default(),
-            writes: WriteOptions::default(),
-            _temporary: kvdb.temporary.clone(),
-        };
-        database.target()?;
-        Ok(database)
+            kvdb,
+            reads,
+            writes,
+        }
     }
 
     /// Sets the consistency and deadline of this handle's reads. Outside a fleet, only [`ReadOptions::at`] has an effect.
@@ -95,12 +64,12 @@ impl Database {
 
     /// Returns a key's value, or the latest of its siblings.
     pub async fn get(&self, key: &str) -> Result<Option<Entry>, Error> {
-        Ok(self.reader()?.get(&key.parse()?).await?.value)
+        Ok(self.reader().await?.get(&key.parse()?).await?.value)
     }
 
     /// Returns all values of a key, winner first. Concurrent writes leave several.
     pub async fn siblings(&self, key: &str) -> Result<Vec<Entry>, Error> {
-        let siblings = self.reader()?.siblings(&key.parse()?).await?.value;
+        let siblings = self.reader().await?.siblings(&key.parse()?).await?.value;
         Ok(siblings.into_iter().map(|sibling| sibling.entry).collect())
     }
 
@@ -113,7 +82,7 @@ impl Database {
             let author = author.map_err(|error| ErrorKind::Failed.because(error))?;
             return Ok(author.map_err(ReadFailure::from)?);
         }
-        let siblings = self.reader()?.siblings(&entry.key).await?.value;
+        let siblings = self.reader().await?.siblings(&entry.key).await?.value;
         let same = siblings.iter().find(|it| it.entry.dot.replica == writer);
         Ok(same.and_then(|it| it.author))
     }
@@ -141,15 +110,7 @@ impl Database {
     /// Deletes the keys below a prefix, and returns their number. It is not atomic, so repeat it after a failure.
     pub async fn delete_prefix(&self, prefix: &str) -> Result<u64, Error> {
         let prefix = Prefix::parse(prefix)?;
-        Ok(match self.target()? {
-            Target::Local(database) => database.delete_prefix(&prefix).await?,
-            Target::LocalPartitions => self.copies.delete_prefix(&self.name, &prefix).await?,
-            Target::Fleet(fleet) => {
-                fleet
-                    .delete_prefix(&self.name, &prefix, self.writes)
-                    .await?
-            }
-        })
+        Ok(self.handle()?.delete_prefix(&prefix, self.writes).await?)
     }
 
     /// Deletes a key. The result has no dot if the key was absent.
@@ -195,11 +156,11 @@ impl Database {
         mut batch: Batch,
         options: WriteOptions,
     ) -> Result<Written, Error> {
-        match (batch.request_id(), &self.backend) {
-            (Some(_), _) => {}
-            (None, Backend::Member(_)) => batch = batch.request(new_request()),
-            // An id costs a record, and a local write is in doubt only after a disk failure.
-            (None, _) => return self.send(batch, options, false).await,
+        if batch.request_id().is_none() {
+            if !self.handle()?.needs_request_ids() {
+                return self.send(batch, options, false).await;
+            }
+            batch = batch.request(new_request());
         }
         match self.send(batch.clone(), options, false).await {
             Err(error) if error.kind() == ErrorKind::MaybeWritten => {
@@ -220,26 +181,16 @@ impl Database {
         options: WriteOptions,
         is_retry: bool,
     ) -> Result<Written, Error> {
-        match self.target()? {
-            Target::Local(database) => Ok(database.batch(batch).await?),
-            Target::LocalPartitions => Ok(self.copies.batch(&self.name, batch).await?),
-            Target::Fleet(fleet) => {
-                let earlier = batch.request_id().filter(|_| is_retry);
-                let failure = match fleet.write(&self.name, batch, options, false).await {
-                    Ok(WriteDone { dot, ops, .. }) => return Ok(Written { dot, ops }),
-                    Err(failure) => failure,
-                };
-                let error = match (earlier, failure.outcome, failure.error) {
-                    (
-                        Some(request),
-                        Outcome::NotWritten,
-                        FleetError::Refused(Refusal::Write(WriteRefusal::Condition { .. })),
-                    ) => FleetError::Unknown { request },
-                    (.., error) => error,
-                };
-                Err(Error::diagnosed(error, fleet, &self.name).await)
-            }
+        let earlier = batch.request_id().filter(|_| is_retry);
+        let mut result = self.handle()?.write(batch, options, false).await;
+        if let (Some(request), Err(CallError::Fleet(failure, _))) = (earlier, &mut result)
+            && failure.outcome == Outcome::NotWritten
+            && let FleetError::Refused(Refusal::Write(WriteRefusal::Condition { .. })) =
+                failure.error
+        {
+            failure.error = FleetError::Unknown { request };
         }
+        Ok(result?.written)
     }
 
     /// Replaces a key's value with `change(value)` by compare-and-swap, and returns the new value. If `change` returns `None`,
@@ -301,7 +252,9 @@ impl Database {
 
     /// Returns a counter's value, which is 0 before the first add. It fails if other keys lie below the counter's.
     pub async fn counter(&self, key: &str) -> Result<i64, Error> {
-        Ok(read_counter(&self.reader()?, &key.parse()?).await?.value)
+        Ok(read_counter(&self.reader().await?, &key.parse()?)
+            .await?
+            .value)
     }
 
     /// Adds to a counter, or subtracts a negative amount. Adds on disconnected nodes all count, because each run of a node has its
@@ -329,12 +282,8 @@ impl Database {
         amount: i64,
         request: Option<RequestId>,
     ) -> Result<Written, Error> {
-        let copies = match self.target()? {
-            Target::Fleet(fleet) => Copies::Fleet(fleet),
-            _ => Copies::Local(&self.copies, &self.demand),
-        };
+        let handle = &self.handle()?;
         let add = Add {
-            database: &self.name,
             key: &key.parse()?,
             amount,
             request,
@@ -343,17 +292,18 @@ impl Database {
         };
         let commit = |op, request: Option<RequestId>, options| async move {
             let batch = request.into_iter().fold(Batch::from(op), Batch::request);
-            let written = match copies {
-                Copies::Fleet(_) => self.commit(batch, options).await,
+            let written = if handle.needs_request_ids() {
+                self.commit(batch, options).await
+            } else {
                 // The error must not name the writer's own id, which `add_once` would not recognize.
-                Copies::Local(..) => self.send(batch, options, false).await,
+                self.send(batch, options, false).await
             };
             match written {
                 Err(error) if error.kind() == ErrorKind::ConditionFailed => Ok(None),
                 written => written.map(|it| Some((it.dot, it))),
             }
         };
-        Box::pin(self.counters.add(copies, add, commit)).await
+        Box::pin(self.kvdb.counters.add(handle, add, commit)).await
     }
 
     /// Lists the keys below a prefix in order, from one snapshot. `/a` covers `/a/b`, but not `/a` or `/ab`.
@@ -368,7 +318,14 @@ impl Database {
 
     /// Streams a filtered or paged listing, such as that of the keys with [conflicts](ListOptions::conflicts()).
     pub async fn scan(&self, options: ListOptions) -> Result<Stream<ListItem>, Error> {
-        Ok(self.reader()?.list(options).await?.value.err_into().boxed())
+        Ok(self
+            .reader()
+            .await?
+            .list(options)
+            .await?
+            .value
+            .err_into()
+            .boxed())
     }
 
     /// Reports the current values below a prefix, then their changes. Changes to one key may be coalesced or repeated.
@@ -378,7 +335,7 @@ impl Database {
 
     /// As [`Self::watch`], from any position, and with the cursors from which a later watch can resume.
     pub async fn watch_from(&self, prefix: &str, start: Start) -> Result<Stream<Event>, Error> {
-        Watch::open(self.reader()?, Prefix::parse(prefix)?, None, start).await
+        Watch::open(self.reader().await?, Prefix::parse(prefix)?, None, start).await
     }
 
     /// As [`Self::watch`], for exactly one key.
@@ -388,7 +345,13 @@ impl Database {
 
     /// As [`Self::watch_from`], for exactly one key.
     pub async fn watch_key_from(&self, key: &str, start: Start) -> Result<Stream<Event>, Error> {
-        Watch::open(self.reader()?, Prefix::root(), Some(key.parse()?), start).await
+        Watch::open(
+            self.reader().await?,
+            Prefix::root(),
+            Some(key.parse()?),
+            start,
+        )
+        .await
     }
 
     /// The number of commits in the local copy that its most current peer has not acknowledged. Concurrent writes may share a commit.
@@ -402,7 +365,7 @@ impl Database {
     }
 
     async fn unsent_in(&self, local: kvdb::Database) -> Result<u64, Error> {
-        if let Backend::Replica(replica) = &self.backend
+        if let Some(replica) = self.kvdb.replica()
             && !local.is_closed()
         {
             return Ok(replica.unsent(&local).await.ok_or(WriteError::Repairing)?);
@@ -422,48 +385,35 @@ impl Database {
     /// Waits until the local copy has caught up with its connected peers, and one of them has its earlier writes on disk. There is
     /// no timeout, so an offline node waits until it reconnects. On a fleet member, it returns at once.
     pub async fn synced(&self) -> Result<(), Error> {
-        match &self.backend {
-            Backend::Member(_) => {}
-            Backend::Replica(replica) => replica.synced(&self.name).await?,
-            _ if self.node.streams().is_none() => {
-                return Err(ErrorKind::Invalid.because("this node has no peers to sync with"));
+        let node = self.kvdb.node();
+        if let Some(replica) = self.kvdb.replica() {
+            return Ok(replica.synced(&self.name).await?);
+        } else if node.streams().is_none() {
+            return Err(ErrorKind::Invalid.because("this node has no peers to sync with"));
+        }
+        let copies = self.local(Prefix::root().into()).await?;
+        while !are_synced(node, &copies).await {
+            if copies.iter().any(kvdb::Database::is_closed) {
+                return Err(WriteError::Closed.into());
             }
-            Backend::Standalone(_) | Backend::Partitioned => {
-                let copies = self.local(Prefix::root().into()).await?;
-                while !are_synced(&self.node, &copies).await {
-                    if copies.iter().any(kvdb::Database::is_closed) {
-                        return Err(WriteError::Closed.into());
-                    }
-                    tokio::time::sleep(RETRY_DELAY).await;
-                }
-            }
+            tokio::time::sleep(RETRY_DELAY).await;
         }
         Ok(())
     }
 
-    /// The local copies that can have the selected keys; none on a member.
     async fn local(&self, selection: kvdb::Selection) -> Result<Vec<kvdb::Database>, Error> {
-        Ok(match self.target()? {
-            Target::Local(database) => vec![database],
-            Target::LocalPartitions => self.copies.select(&self.name, &selection).await?,
-            Target::Fleet(_) => Vec::new(),
-        })
+        Ok(self.handle()?.local(&selection).await?)
     }
 
-    fn target(&self) -> Result<Target<'_>, Error> {
-        let replica = match &self.backend {
-            Backend::Standalone(database) => return Ok(Target::Local(database.clone())),
-            Backend::Member(fleet) => return Ok(Target::Fleet(fleet)),
-            Backend::Partitioned => return Ok(Target::LocalPartitions),
-            Backend::Replica(replica) => replica,
+    /// A replica checks its grant for each call, because it keeps a copy that has left the grant.
+    pub(super) fn handle(&self) -> Result<Handle<'_>, Error> {
+        let handle = self.kvdb.databases.get(&self.name);
+        let Some(replica) = self.kvdb.replica() else {
+            return Ok(handle);
         };
-        // Looked up for each call, because the fleet may drop and re-create the database.
-        match replica.database(&self.name) {
+        match replica.database(handle.parts()?.first()) {
             Err(FleetError::NoDatabase) => {}
-            Err(FleetError::Registry(crate::RegistryError::Partition(_))) => {
-                return Ok(Target::LocalPartitions);
-            }
-            found => return Ok(Target::Local(found?)),
+            found => return Ok(found.map(|_| handle)?),
         }
         let status = replica.status();
         let (kind, cause) = if status.removed {
@@ -484,20 +434,8 @@ impl Database {
         Err(kind.because(format!("cannot use database {}: {cause}", self.name)))
     }
 
-    pub(super) fn reader(&self) -> Result<Reader, Error> {
-        let reader = match self.target()? {
-            Target::Fleet(fleet) => return Ok(fleet.reader(&self.name, self.reads)),
-            Target::LocalPartitions => self
-                .copies
-                .partitioned_reader(&self.name, self.demand.clone()),
-            Target::Local(local) => {
-                Reader::standalone(self.node.peer_id(), local, self.demand.clone())
-            }
-        };
-        Ok(match self.reads.at {
-            Some(dot) => reader.at(dot, self.reads.deadline),
-            None => reader,
-        })
+    pub(super) async fn reader(&self) -> Result<Reader, Error> {
+        Ok(self.handle()?.reader(self.reads).await?)
     }
 }
 

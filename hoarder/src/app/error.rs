@@ -4,16 +4,16 @@ use std::error::Error as StdError;
 use std::fmt;
 
 use kvdb::{
-    Batch, CloseError, DatabaseName, DatabaseNameError, DeleteError, KeyError, NetworkError,
-    OpenDatabaseError, OpenError, RequestId, StoreOpenError, WriteError, WriteRefusal,
+    Batch, CloseError, DatabaseName, DatabaseNameError, DeleteError, KeyError, OpenDatabaseError,
+    OpenError, RequestId, WriteError, WriteRefusal,
 };
 
+use super::StartFailure;
 use crate::counter::CounterError;
-use crate::fleet::causes::cause_of;
+use crate::handle::CallError;
 use crate::join::JoinError;
-use crate::local::LocalError;
 use crate::read::{DeleteFailure, FailureKind, ReadFailure};
-use crate::{Fleet, FleetError, PartitionError, Refusal, RegistryError, WriteOptions};
+use crate::{FleetError, PartitionError, Refusal, RegistryError, WriteOptions};
 
 /// A write that may exist, with its request id.
 #[derive(Clone)]
@@ -78,24 +78,7 @@ impl Error {
 
     /// Whether the node failed to start because its directory or port is in use, which may pass.
     pub fn is_in_use(&self) -> bool {
-        matches!(
-            self.downcast_ref(),
-            Some(
-                OpenError::Store(StoreOpenError::Locked { .. })
-                    | OpenError::Network(NetworkError::PortTaken { .. })
-            )
-        )
-    }
-
-    pub(super) async fn diagnosed(
-        error: FleetError,
-        fleet: &Fleet,
-        database: &DatabaseName,
-    ) -> Self {
-        Self {
-            diagnosis: Box::pin(cause_of(fleet, database, &error)).await,
-            ..error.into()
-        }
+        self.downcast_ref().is_some_and(super::is_in_use)
     }
 
     pub(super) fn leaving(self, write: Unsettled) -> Self {
@@ -156,11 +139,28 @@ macro_rules! classify {
     )+};
 }
 
-impl<E: Into<Self>> From<LocalError<E>> for Error {
-    fn from(error: LocalError<E>) -> Self {
+impl From<CallError> for Error {
+    fn from(error: CallError) -> Self {
         match error {
-            LocalError::Open(error) => error.into(),
-            LocalError::Call(error) => error.into(),
+            CallError::Open(error) => error.into(),
+            CallError::Write(error) => error.into(),
+            CallError::Delete(error) => error.into(),
+            CallError::Read(error) => ReadFailure::from(error).into(),
+            CallError::FleetDelete(error) => error.into(),
+            CallError::Fleet(failure, diagnosis) => Self {
+                diagnosis,
+                ..failure.error.into()
+            },
+        }
+    }
+}
+
+impl From<StartFailure> for Error {
+    fn from(error: StartFailure) -> Self {
+        match error {
+            StartFailure::Open(error) => error.into(),
+            StartFailure::Join(error) => error.into(),
+            StartFailure::Fleet(error) => error.into(),
         }
     }
 }
@@ -177,7 +177,7 @@ impl From<DeleteFailure> for Error {
 impl From<CounterError> for Error {
     fn from(error: CounterError) -> Self {
         match error {
-            CounterError::Open(error) => error.into(),
+            CounterError::Call(error) => (*error).into(),
             CounterError::Read(failure) => failure.into(),
             CounterError::Fleet(error) => error.into(),
             CounterError::Busy(_) | CounterError::Elsewhere => {

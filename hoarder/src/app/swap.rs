@@ -45,7 +45,7 @@ pub(super) async fn swap<E: From<Error>>(
     let key = Key::parse(key).map_err(Error::from)?;
     let mut attempts = 0;
     loop {
-        let reader = database.reader()?;
+        let reader = database.reader().await?;
         let mut old = reader.siblings(&key).await.map_err(Error::from)?.value;
         let (op, value) = match change(&old)? {
             Update::Put(value) => {

@@ -123,8 +123,8 @@ impl Fleet {
     /// # Errors
     /// [`FleetError::NoDatabase`]; [`FleetError::NotReady`] if this member does not respond; [`FleetError::Closed`].
     pub async fn durability(&self, name: &DatabaseName) -> Result<Durability, FleetError> {
-        let layout = self.layout(name)?;
-        let name = layout.as_ref().map_or(name, |it| it.first());
+        let parts = self.parts(name)?;
+        let name = parts.first();
         if let Some(cached) = self.counters.durabilities.read().get(name) {
             return Ok(*cached);
         }

@@ -65,12 +65,11 @@ pub async fn cause_of(
         _ => return None,
     };
     let cause = async {
-        let layout = name.as_ref().and_then(|it| fleet.layout(it).ok()?);
-        let known = fleet.look(move |it, now| match layout {
-            Some(layout) => layout
-                .names()
-                .iter()
-                .find_map(|name| internal::explain(it, Some(name), now)),
+        let parts = name.as_ref().and_then(|it| fleet.parts(it).ok());
+        let known = fleet.look(move |it, now| match parts {
+            Some(parts) => {
+                (parts.all().iter()).find_map(|name| internal::explain(it, Some(name), now))
+            }
             None => internal::explain(it, name.as_ref(), now),
         });
         if let Some(known) = known.await.ok()? {

@@ -4,45 +4,20 @@ use std::time::{Duration, Instant};
 
 use crdt::{DatabaseName, WallTime};
 use futures::future::join_all;
-use kvdb::{Batch, PeerId};
+use kvdb::PeerId;
 
 use super::calls::Call;
-use super::writes::WriteFailure;
-use super::{Fleet, WriteDone, WriteOptions};
-
-/// As [`Fleet::batch`] or [`Fleet::ordered_batch`].
-///
-/// # Errors
-/// As those, with the write's outcome.
-pub async fn write(
-    fleet: &Fleet,
-    database: &DatabaseName,
-    batch: Batch,
-    options: WriteOptions,
-    ordered: bool,
-) -> Result<WriteDone, WriteFailure> {
-    fleet.write(database, batch, options, ordered).await
-}
+use super::{Fleet, WriteOptions};
 
 /// A handle whose writes fail with `NoDatabase` if their database was dropped and created again after `began`.
 #[must_use]
-pub fn continuing(mut fleet: Fleet, began: Option<Instant>) -> Fleet {
+pub(crate) fn continuing(mut fleet: Fleet, began: Option<Instant>) -> Fleet {
     fleet.guard.began = fleet.guard.began.or(began);
     fleet
 }
 
-/// As [`Fleet::batches`], with the outcome of each failed write.
-pub async fn write_each(
-    fleet: &Fleet,
-    database: &DatabaseName,
-    batches: &[Batch],
-    options: WriteOptions,
-) -> Vec<Result<WriteDone, WriteFailure>> {
-    fleet.write_each(database, batches, options).await
-}
-
 /// The time from which a write with the database's durability counts a time to live; `None` if it stays unknown.
-pub async fn write_time(
+pub(crate) async fn write_time(
     fleet: &Fleet,
     database: &DatabaseName,
     timeout: Duration,
@@ -58,7 +33,7 @@ pub async fn responds(fleet: &Fleet, peer: PeerId) -> bool {
 }
 
 /// As `join_all`, for the writes of one request. Most are ready at once, so none gets a waker and an allocation of its own.
-pub async fn join_group<F: Future>(futures: impl Iterator<Item = F>) -> Vec<F::Output> {
+pub(crate) async fn join_group<F: Future>(futures: impl Iterator<Item = F>) -> Vec<F::Output> {
     /// Up to this many, `join_all` polls a plain list.
     const CHUNK: usize = 30;
     let mut futures = futures.peekable();

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use crdt::internal::partition::{Layout, Layouts};
+use crdt::internal::partition::Layout;
 use crdt::{DatabaseName, PartitionError, Partitioning};
 use futures::FutureExt as _;
 use hoarder_proto::internal::{create_partitioned, layouts};
@@ -12,13 +12,9 @@ use hoarder_proto::internal::{create_partitioned, layouts};
 use super::{DatabaseSettings, Fleet, FleetError, RegistryError};
 use crate::driver::Command;
 use crate::limits::{ANSWER_GRACE, DEFAULT_DEADLINE, RETRY_DELAY};
+use crate::parts::Parts;
 
 const MAX_ATTEMPTS: u32 = 5;
-
-/// The layouts that this member knows.
-pub fn layouts_of(fleet: &Fleet) -> Arc<Layouts> {
-    Arc::clone(&fleet.counters.layouts.read())
-}
 
 impl Fleet {
     /// Creates all partitions of a database atomically. Each has the given settings, or grows as with [`Fleet::create_default`].
@@ -65,12 +61,12 @@ impl Fleet {
         self.sync_registry(DEFAULT_DEADLINE)
             .await
             .map_err(|_| RegistryError::Unknown)?;
-        if self.latest_layout(name).await == Err(PartitionError::Conflict) {
+        if self.latest_parts(name).await == Err(PartitionError::Conflict) {
             return match self.drop_database(layout.first()).await {
                 // The other creation has yielded first.
                 Err(FleetError::Registry(RegistryError::Partition(
                     PartitionError::NeedsDatabase,
-                ))) if self.layout(name) == Ok(Some(layout)) => Ok(true),
+                ))) if self.parts(name).is_ok_and(|it| it.layout == Some(layout)) => Ok(true),
                 dropped => dropped.map(|()| false),
             };
         }
@@ -85,45 +81,51 @@ impl Fleet {
         &self,
         name: &DatabaseName,
     ) -> Result<Option<Partitioning>, FleetError> {
-        match self.placement(name).await {
-            Err(FleetError::Registry(RegistryError::Partition(
-                PartitionError::NeedsPartition(it),
-            ))) => Ok(Some(it)),
-            placement => placement.map(|_| None),
-        }
+        Ok(self.existing_parts(name).await?.partitioning())
     }
 
-    pub(crate) fn layout(&self, name: &DatabaseName) -> Result<Option<Layout>, PartitionError> {
-        self.counters.layouts.read().get(name)
+    /// The parts of a name as far as this member knows. An unknown name passes for a plain database.
+    pub(crate) fn parts(&self, name: &DatabaseName) -> Result<Parts, PartitionError> {
+        let (name, layout) = (name.clone(), self.counters.layouts.read().get(name)?);
+        Ok(Parts { name, layout })
+    }
+
+    /// As [`Self::parts`], but syncs the registry if it does not know the name.
+    pub(crate) async fn existing_parts(&self, name: &DatabaseName) -> Result<Parts, FleetError> {
+        self.routed(name, FleetError::is_missing, |parts| async move {
+            if parts.layout.is_none() {
+                self.ask_synced(|reply| Command::Placement(name.clone(), reply))
+                    .await?;
+            }
+            Ok(parts)
+        })
+        .await
     }
 
     /// Includes every change that the driver has responded to.
-    pub(crate) async fn latest_layout(
-        &self,
-        name: &DatabaseName,
-    ) -> Result<Option<Layout>, PartitionError> {
+    pub(crate) async fn latest_parts(&self, name: &DatabaseName) -> Result<Parts, PartitionError> {
         let shared = Arc::clone(&self.counters);
         let publish =
             self.look(move |it, _| shared.layouts.write().clone_from(layouts(it.registry())));
         drop(tokio::time::timeout(ANSWER_GRACE, publish).boxed().await);
-        self.layout(name)
+        self.parts(name)
     }
 
-    /// Runs a call with a name's layout. A call that finds no database has synced the registry, and has had no effect, so it is
-    /// repeated if the layout was outdated.
+    /// Runs a call on a name's parts. A call that finds no database has synced the registry, and has had no effect, so it is
+    /// repeated if the parts were outdated.
     pub(crate) async fn routed<T, E: From<PartitionError>, F: Future<Output = Result<T, E>>>(
         &self,
         name: &DatabaseName,
         is_missing: fn(&E) -> bool,
-        call: impl Fn(Option<Layout>) -> F,
+        call: impl Fn(Parts) -> F,
     ) -> Result<T, E> {
         loop {
-            let layout = self.layout(name)?;
-            let error = match call(layout.clone()).await {
+            let parts = self.parts(name)?;
+            let error = match call(parts.clone()).await {
                 Err(error) if is_missing(&error) => error,
                 result => return result,
             };
-            if self.latest_layout(name).await? == layout {
+            if self.latest_parts(name).await? == parts {
                 return Err(error);
             }
         }
@@ -135,15 +137,10 @@ impl Fleet {
         name: &DatabaseName,
         call: impl Future<Output = Result<T, FleetError>>,
     ) -> Result<T, FleetError> {
-        let refuse = |layout: Option<Layout>| {
-            layout.map_or(Ok(()), |it| {
-                Err(PartitionError::NeedsPartition(it.partitioning()))
-            })
-        };
-        refuse(self.layout(name)?)?;
+        self.parts(name)?.only()?;
         let result = call.await;
         if result.as_ref().is_err_and(FleetError::is_missing) {
-            refuse(self.latest_layout(name).await?)?;
+            self.latest_parts(name).await?.only()?;
         }
         result
     }

@@ -18,7 +18,7 @@ use super::calls::{Call, Response, failure};
 use super::{Fleet, FleetError, Unconfirmed, WriteDone, WriteOptions, older_members};
 use crate::driver::{Command, new_request};
 use crate::limits::{MAX_CALL_BYTES, MAX_GROUP_WRITES, MAX_HOLDERS, RETRY_DELAY};
-use crate::local::route_batch;
+use crate::parts::Parts;
 use crate::{Durability, UnconfirmedReason};
 
 /// A failed write.
@@ -128,12 +128,8 @@ impl Fleet {
         ordered: bool,
     ) -> Result<WriteDone, WriteFailure> {
         let (batch, options) = (&batch, &options);
-        self.routed(database, WriteFailure::is_missing, |layout| async move {
-            let call = Call::new(
-                self,
-                route_batch(database, layout.as_ref(), batch)?,
-                options.deadline,
-            )?;
+        self.routed(database, WriteFailure::is_missing, |parts| async move {
+            let call = Call::new(self, parts.of_batch(batch)?, options.deadline)?;
             let write = self.prepare(batch, options, ordered, &call).await?;
             let _turn = call.enter_window(&[&write.operation]).await?;
             written(write.request, call.run(write).await?)
@@ -213,21 +209,22 @@ impl Fleet {
         results.collect()
     }
 
-    pub(super) async fn write_each(
+    pub(crate) async fn write_each(
         &self,
         database: &DatabaseName,
         batches: &[Batch],
         options: WriteOptions,
     ) -> Vec<Result<WriteDone, WriteFailure>> {
         let alone = |batch: &Batch| self.write(database, batch.clone(), options, false);
-        if self.layout(database) != Ok(None) || is_partition(database) {
+        let is_plain = |parts: Result<Parts, _>| parts.is_ok_and(|it| it.layout.is_none());
+        if !is_plain(self.parts(database)) || is_partition(database) {
             return join_all(batches.iter().map(alone)).await;
         }
         let groups = batches.chunks(MAX_GROUP_WRITES);
         let groups = groups.map(|group| self.write_group(database, group, &options));
         let results: Vec<_> = join_all(groups).await.into_iter().flatten().collect();
         let is_missing = |it: &Result<_, _>| it.as_ref().is_err_and(WriteFailure::is_missing);
-        if !results.iter().any(is_missing) || self.latest_layout(database).await == Ok(None) {
+        if !results.iter().any(is_missing) || is_plain(self.latest_parts(database).await) {
             return results;
         }
         let retry = |(result, batch): (Result<WriteDone, WriteFailure>, &Batch)| {

@@ -22,9 +22,9 @@ impl Reader {
     /// # Errors
     /// As [`Self::get`].
     pub async fn get_many(&self, keys: &[Key]) -> Result<Served<Vec<Option<Entry>>>, ReadFailure> {
-        self.routed(|layout| async move {
-            match layout {
-                Some(layout) => self.get_many_partitioned(&layout, keys).boxed().await,
+        self.routed(|parts| async move {
+            match parts.layout {
+                Some(_) => self.get_many_partitioned(&parts, keys).boxed().await,
                 None => self.get_many_plain(keys).await,
             }
         })

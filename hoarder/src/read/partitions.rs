@@ -3,10 +3,10 @@
 mod list;
 mod watch;
 
+use std::borrow::Cow;
 use std::time::Duration;
 
-use crdt::internal::partition::{Layout, route};
-use crdt::{DatabaseName, Dot, Key, PartitionError};
+use crdt::{DatabaseName, Dot, Key};
 use futures::future::{BoxFuture, FutureExt as _, select_ok, try_join_all};
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use hoarder_proto::read::{Query, Record};
@@ -17,6 +17,7 @@ use super::{
 };
 use crate::limits::{MAX_FORWARDED_READS, MAX_GET_BYTES, MAX_GET_KEYS};
 use crate::local::LocalCopies;
+use crate::parts::Parts;
 use crate::{ReadOptions, driver};
 
 /// How long the likely partition of a dot is asked alone.
@@ -25,40 +26,40 @@ const HEAD_START: Duration = Duration::from_millis(20);
 const PARALLEL_GETS: usize = 4;
 
 impl LocalCopies {
-    /// A reader of a plain or partitioned database.
-    ///
-    /// # Errors
-    /// A plain database cannot be opened.
-    pub async fn reader(
+    /// A plain database is opened at once, and a partition when a read needs it.
+    pub(crate) async fn reader(
         &self,
         name: &DatabaseName,
         demand: StreamDemand,
     ) -> Result<Reader, OpenDatabaseError> {
-        Ok(match self.layout(name)? {
-            Some(_) => self.partitioned_reader(name, demand),
-            None => Reader::standalone(self.node.peer_id(), self.open(name).await?, demand),
-        })
-    }
-
-    pub(crate) fn partitioned_reader(&self, name: &DatabaseName, demand: StreamDemand) -> Reader {
-        Reader {
+        if self.parts(name)?.layout.is_none() {
+            return Ok(Reader::standalone(
+                self.node.peer_id(),
+                self.open(name).await?,
+                demand,
+            ));
+        }
+        Ok(Reader {
             source: Source::Partitions(self.clone(), demand),
             database: name.clone(),
             options: ReadOptions::default(),
             wait: Duration::ZERO,
             max_forwarded: MAX_FORWARDED_READS,
-        }
+        })
     }
 }
 
 impl Reader {
-    /// Runs a read with the database's layout, as [`crate::Fleet::routed`] does.
+    /// Runs a read with the database's parts, as [`crate::Fleet::routed`] does.
     pub(super) async fn routed<T, F: Future<Output = Result<T, ReadFailure>>>(
         &self,
-        read: impl Fn(Option<Layout>) -> F,
+        read: impl Fn(Parts) -> F,
     ) -> Result<T, ReadFailure> {
         match &self.source {
-            Source::Standalone(..) => read(None).await,
+            Source::Standalone(..) => {
+                let (name, layout) = (self.database.clone(), None);
+                read(Parts { name, layout }).await
+            }
             Source::AnyHolder(fleet) | Source::ThisMember(fleet) => {
                 fleet
                     .routed(
@@ -68,7 +69,7 @@ impl Reader {
                     )
                     .await
             }
-            Source::Partitions(copies, _) => read(copies.layout(&self.database)?).await,
+            Source::Partitions(copies, _) => read(copies.parts(&self.database)?).await,
         }
     }
 
@@ -98,27 +99,31 @@ impl Reader {
         })
     }
 
-    /// A reader of one partition, once the awaited write has arrived in its own.
+    /// A reader of one part, once the awaited write has arrived in its own.
     pub(super) async fn one(
         &self,
-        layout: &Layout,
+        parts: &Parts,
         name: &DatabaseName,
-    ) -> Result<Self, ReadFailure> {
-        self.part(name, self.owner(layout, Some(name)).await?).await
+    ) -> Result<Cow<'_, Self>, ReadFailure> {
+        if parts.layout.is_none() {
+            return Ok(Cow::Borrowed(self));
+        }
+        let owner = self.owner(parts, Some(name)).await?;
+        self.part(name, owner).await.map(Cow::Owned)
     }
 
-    async fn all(&self, layout: &Layout) -> Result<Vec<Self>, ReadFailure> {
-        let owner = self.owner(layout, None).await?;
-        try_join_all(layout.names().iter().map(|it| self.part(it, owner))).await
+    async fn all(&self, parts: &Parts) -> Result<Vec<Self>, ReadFailure> {
+        let owner = self.owner(parts, None).await?;
+        try_join_all(parts.all().iter().map(|it| self.part(it, owner))).await
     }
 
     async fn owner<'a>(
         &'a self,
-        layout: &'a Layout,
+        parts: &'a Parts,
         likely: Option<&'a DatabaseName>,
     ) -> Result<Option<&'a DatabaseName>, ReadFailure> {
         match self.options.at {
-            Some(dot) => self.locate(layout, dot, self.wait, likely).await.map(Some),
+            Some(dot) => self.locate(parts, dot, self.wait, likely).await.map(Some),
             None => Ok(None),
         }
     }
@@ -126,12 +131,12 @@ impl Reader {
     /// The partition of a write. A dot does not name it, but no two partitions share a replica id.
     fn locate<'a>(
         &'a self,
-        layout: &'a Layout,
+        parts: &'a Parts,
         dot: Dot,
         timeout: Duration,
         likely: Option<&'a DatabaseName>,
     ) -> BoxFuture<'a, Result<&'a DatabaseName, ReadFailure>> {
-        let waits = layout.names().iter().map(|name| {
+        let waits = parts.all().iter().map(|name| {
             Box::pin(async move {
                 if likely.is_some_and(|it| it != name) {
                     tokio::time::sleep(HEAD_START).await;
@@ -171,32 +176,32 @@ impl Reader {
 
     pub(super) async fn open_partitioned(
         &self,
-        layout: &Layout,
+        parts: &Parts,
         mut query: Query,
         only: &Only,
     ) -> Opened {
         let name = match (&mut query, only) {
-            (_, Only::Keys(keys)) => route(&self.database, Some(layout), keys.iter())?,
+            (_, Only::Keys(keys)) => parts.of_keys(keys.iter())?,
             (Query::Get(key) | Query::Siblings { key, .. } | Query::History(key, _), _) => {
-                layout.of_key(key)
+                parts.of_key(key)
             }
-            (Query::List(options), _) => match layout.of_prefix(&options.prefix) {
+            (Query::List(options), _) => match parts.of_prefix(&options.prefix) {
                 [name] => name,
                 _ => {
                     let (order, limit) = (options.order, options.limit);
-                    let parts = self.open_all(layout, &query).await?;
-                    return Ok(parts.map(|parts| list::merge(parts, order, limit)));
+                    let opened = self.open_all(parts, &query).await?;
+                    return Ok(opened.map(|parts| list::merge(parts, order, limit)));
                 }
             },
             (Query::Wait { dot, timeout, .. }, _) => {
                 let began = driver::now();
-                let name = self.locate(layout, *dot, *timeout, None).await?;
+                let name = self.locate(parts, *dot, *timeout, None).await?;
                 *timeout = timeout.saturating_sub(began.elapsed());
                 name
             }
             (Query::Stats, _) => {
                 let parts = self
-                    .open_all(layout, &query)
+                    .open_all(parts, &query)
                     .await?
                     .map(|it| stream::iter(it).flatten().boxed());
                 let parts = parts
@@ -215,17 +220,17 @@ impl Reader {
                 });
                 return Ok(sum.map(|it| stream::iter(it).boxed()));
             }
-            _ => return Err(PartitionError::NeedsPartition(layout.partitioning()).into()),
+            _ => parts.only()?,
         };
-        self.one(layout, name).await?.open_plain(query, only).await
+        self.one(parts, name).await?.open_plain(query, only).await
     }
 
     async fn open_all(
         &self,
-        layout: &Layout,
+        parts: &Parts,
         query: &Query,
     ) -> Result<Served<Vec<super::ReadStream<Record>>>, ReadFailure> {
-        let readers = self.all(layout).await?;
+        let readers = self.all(parts).await?;
         let opened = try_join_all(
             readers
                 .iter()
@@ -236,12 +241,12 @@ impl Reader {
 
     pub(super) async fn get_many_partitioned(
         &self,
-        layout: &Layout,
+        parts: &Parts,
         keys: &[Key],
     ) -> Result<Served<Vec<Option<Entry>>>, ReadFailure> {
         let keys = keys.get(..MAX_GET_KEYS).unwrap_or(keys);
-        let names: Vec<_> = keys.iter().map(|it| layout.of_key(it)).collect();
-        let owner = self.owner(layout, names.first().copied()).await?;
+        let names: Vec<_> = keys.iter().map(|it| parts.of_key(it)).collect();
+        let owner = self.owner(parts, names.first().copied()).await?;
         // In the order of their first keys, so that an early end leaves a result for the first keys.
         let mut groups: Vec<(&DatabaseName, Vec<Key>)> = Vec::new();
         for (key, name) in keys.iter().zip(&names) {

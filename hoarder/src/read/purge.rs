@@ -3,6 +3,7 @@
 //! A holder lists the keys after a quorum check, and the requester deletes them with ordinary
 //! writes. A holder that has merged those then starts the purge, which the nodes spread themselves.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crdt::{DatabaseName, Dot, OpOutcome, Prefix, VersionVector};
@@ -13,9 +14,8 @@ use kvdb::{Batch, Database, Deletion, PeerId, PurgeReport, Selection};
 use thiserror::Error;
 
 use super::{FailureKind, Only, ReadFailure, ReadStream, replica};
-use crate::internal::continuing;
+use crate::fleet::internal::continuing;
 use crate::limits::MAX_DEADLINE;
-use crate::local::{merge_reports, selected};
 use crate::{Fleet, FleetError, ReadOptions, WriteOptions};
 
 /// Why a prefix deletion or a purge stopped.
@@ -48,8 +48,8 @@ impl Fleet {
         delete: &impl Fn(DatabaseName) -> F,
     ) -> Result<Vec<T>, DeleteFailure> {
         let is_missing = |it: &DeleteFailure| matches!(it, DeleteFailure::NotStarted(it) if it.kind == FailureKind::NoDatabase);
-        self.routed(database, is_missing, |layout| async move {
-            let names = selected(database, layout.as_ref(), selection).to_vec();
+        self.routed(database, is_missing, |parts| async move {
+            let names = parts.of(selection).to_vec();
             let results = futures::future::join_all(names.into_iter().map(delete)).await;
             let has_started = results
                 .iter()
@@ -159,9 +159,8 @@ impl Fleet {
         self.routed(
             database,
             |it: &ReadFailure| it.kind == FailureKind::NoDatabase,
-            |layout| async move {
-                let names = selected(database, layout.as_ref(), &Prefix::root().into());
-                let reports = try_join_all(names.iter().map(|it| {
+            |parts| async move {
+                let reports = try_join_all(parts.all().iter().map(|it| {
                     self.purge_report(
                         it,
                         ReadOptions::default(),
@@ -269,6 +268,23 @@ impl Fleet {
         };
         Ok(stream::once(progress).try_flatten().boxed())
     }
+}
+
+/// A node is as far as its slowest partition.
+pub(crate) fn merge_reports(reports: Vec<PurgeReport>) -> PurgeReport {
+    let mut all = PurgeReport {
+        deleted: reports.iter().map(|it| it.deleted).sum(),
+        nodes: Vec::new(),
+    };
+    let mut positions = BTreeMap::new();
+    for (peer, state) in reports.into_iter().flat_map(|it| it.nodes) {
+        let position = *positions.entry(peer).or_insert(all.nodes.len());
+        match all.nodes.get_mut(position) {
+            Some((_, worst)) => *worst = std::cmp::max_by_key(*worst, state, |it| *it as u8),
+            None => all.nodes.push((peer, state)),
+        }
+    }
+    all
 }
 
 fn holder_changed() -> DeleteFailure {

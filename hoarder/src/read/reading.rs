@@ -4,7 +4,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use crdt::{DatabaseName, Dot, Expiry, Key, PartitionError};
+use crdt::{DatabaseName, Dot, Expiry, Key};
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use hoarder_proto::read::{Query, WatchResume};
 use kvdb::{
@@ -100,14 +100,9 @@ impl Fleet {
         key: &Key,
         options: ReadOptions,
     ) -> Result<ReadDone, FleetError> {
-        self.routed(database, FleetError::is_missing, |layout| async move {
-            let Some(layout) = layout else {
-                return self.get_plain(database, key, options).await;
-            };
-            let part = self
-                .reader(database, options)
-                .one(&layout, layout.of_key(key))
-                .await;
+        self.routed(database, FleetError::is_missing, |parts| async move {
+            let reader = self.reader(database, options);
+            let part = reader.one(&parts, parts.of_key(key)).await;
             let part = part.map_err(|failure| FleetError::of_read(failure, options.at))?;
             self.get_plain(&part.database, key, part.options).await
         })
@@ -186,18 +181,15 @@ impl Fleet {
         options: ReadOptions,
     ) -> Result<Reading<WatchEvent>, FleetError> {
         let watch = &watch;
-        self.routed(database, FleetError::is_missing, |layout| async move {
-            let mut reader = self.reader(database, options);
-            if let Some(layout) = layout {
-                let [name] = layout.of_prefix(&watch.prefix) else {
-                    return Err(PartitionError::NeedsPartition(layout.partitioning()).into());
-                };
-                reader = reader
-                    .one(&layout, name)
-                    .await
-                    .map_err(|it| FleetError::of_read(it, options.at))?;
-            }
-            self.watch_plain(&reader.database, watch.clone(), reader.options)
+        self.routed(database, FleetError::is_missing, |parts| async move {
+            let name = match parts.of_prefix(&watch.prefix) {
+                [name] => name,
+                _ => parts.only()?,
+            };
+            let reader = self.reader(database, options);
+            let part = reader.one(&parts, name).await;
+            let part = part.map_err(|failure| FleetError::of_read(failure, options.at))?;
+            self.watch_plain(&part.database, watch.clone(), part.options)
                 .await
         })
         .await
@@ -257,7 +249,7 @@ impl Fleet {
             deadline,
             ..ReadOptions::default()
         };
-        if self.layout(database)?.is_some() {
+        if self.parts(database)?.layout.is_some() {
             let waited = self
                 .reader(
                     database,

@@ -69,6 +69,14 @@ impl Partitions<'_> {
         self.0.inner().partitions.read().layouts.get(name)
     }
 
+    /// Whether this node stores a plain database or a partition.
+    pub fn has_copy(self, name: &DatabaseName) -> bool {
+        if is_partition(name) {
+            return self.0.inner().partitions.read().names.contains(name);
+        }
+        self.0.has_database(name).unwrap_or(true)
+    }
+
     /// Whether this node has the name of a database or partition with other partitioning.
     pub async fn conflicts_with(self, name: &DatabaseName) -> bool {
         let (base, own) = (base_name(name), partitioning_of(name));

@@ -13,7 +13,7 @@ use crate::cli::failure::Failure;
 use crate::encoding::Encoding;
 use crate::limits::{IMPORT_ATTEMPTS, IMPORT_BATCH_BYTES, IMPORT_BATCH_OPS, IMPORT_PAUSE};
 use crate::problem::{Code, Outcome};
-use crate::service::partitions::CROSS_ENTITY;
+use crate::service::CROSS_ENTITY;
 
 /// An upper bound for the JSON around an op's key and value, plus the JSON around the whole batch.
 const OP_OVERHEAD_BYTES: usize = 110;

@@ -85,7 +85,7 @@ impl Router {
     }
 
     fn forward_timeout(&self) -> Duration {
-        FORWARD_PATIENCE.min(self.service.deadline() / 3)
+        FORWARD_PATIENCE.min(self.service.deadline / 3)
     }
 
     fn link(self: &Arc<Self>, peer: PeerId) -> Option<Arc<Link>> {

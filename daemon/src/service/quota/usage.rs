@@ -86,18 +86,15 @@ async fn refresh(service: &Service) -> Result<(), Problem> {
     let open = service.open_replicas().await?.into_iter();
     let mut open: BTreeMap<_, _> = open.map(|it| (it.name().clone(), it)).collect();
     for (name, quota) in &quotas {
-        let reader = match (open.remove(name), service.layout(name)) {
+        let options = ReadOptions {
+            stale: true,
+            ..ReadOptions::default()
+        };
+        let reader = match (open.remove(name), service.database(name).parts()) {
             (Some(copy), _) => Some(Reader::standalone(service.id, copy, service.demand.clone())),
-            (None, Ok(Some(layout))) if open.contains_key(layout.first()) => service
-                .reader(
-                    name,
-                    &ReadOptions {
-                        stale: true,
-                        ..ReadOptions::default()
-                    },
-                )
-                .await
-                .ok(),
+            (None, Ok(parts)) if open.contains_key(parts.first()) => {
+                service.reader(name, &options).await.ok()
+            }
             _ => None,
         };
         let usage = match reader {
@@ -132,7 +129,7 @@ async fn missing(
     service: &Service,
     mut names: BTreeSet<DatabaseName>,
 ) -> Result<BTreeSet<DatabaseName>, Problem> {
-    names.retain(|name| service.layout(name) == Ok(None));
+    names.retain(|name| service.require_plain(name).is_ok());
     let Some(member) = service.member() else {
         for info in service.with_node(|node| node.databases()).await? {
             names.remove(&info.name);

@@ -1,11 +1,11 @@
 //! Interleaves the partitions' watches. The cursor is the list of their cursors, and a reset of one restarts all.
 
-use crdt::internal::partition::Layout;
 use futures::future::try_join_all;
 use futures::stream::{self, FuturesUnordered, StreamExt as _, StreamFuture, TryStreamExt as _};
 use kvdb::{WatchChange, WatchCursor, WatchFrom, WatchOptions};
 use kvdb_proto::watch::internal::{join_cursors, split_cursor};
 
+use crate::parts::Parts;
 use crate::read::{FailureKind, Only, ReadFailure, ReadStream, Reader, Served, WatchUpdate};
 
 type Updates = Served<ReadStream<Served<WatchUpdate>>>;
@@ -24,24 +24,17 @@ fn ended() -> ReadFailure {
 impl Reader {
     pub(in crate::read) async fn watch_routed(
         &self,
-        layout: Option<Layout>,
+        parts: Parts,
         mut options: WatchOptions,
         resume: Option<WatchCursor>,
         only: Only,
     ) -> Result<Updates, ReadFailure> {
         let cursors = resume.as_ref().map_or(&[][..], split_cursor).to_vec();
-        if !cursors.is_empty()
-            && layout
-                .as_ref()
-                .is_none_or(|it| it.names().len() != cursors.len())
-        {
+        if !cursors.is_empty() && (parts.layout.is_none() || parts.all().len() != cursors.len()) {
             return Err(too_old());
         }
-        let Some(layout) = layout else {
-            return self.watch_plain(options, resume, only).await;
-        };
-        let name = match (&only, layout.of_prefix(&options.prefix)) {
-            (Only::Key(key), _) => layout.of_key(key),
+        let name = match (&only, parts.of_prefix(&options.prefix)) {
+            (Only::Key(key), _) => parts.of_key(key),
             (_, [name]) => name,
             _ => {
                 let has_token = matches!(options.from, WatchFrom::Token(_));
@@ -53,19 +46,14 @@ impl Reader {
                 if has_token {
                     options.from = WatchFrom::Now;
                 }
-                return WideWatch::open(self.clone(), layout, options, cursors).await;
+                return WideWatch::open(self.clone(), parts, options, cursors).await;
             }
         };
-        let resume = match layout
-            .names()
-            .iter()
-            .zip(cursors)
-            .find(|(it, _)| *it == name)
-        {
+        let resume = match parts.all().iter().zip(cursors).find(|(it, _)| *it == name) {
             Some((_, own)) => Some(own.ok_or_else(too_old)?),
             None => resume,
         };
-        self.one(&layout, name)
+        self.one(&parts, name)
             .await?
             .watch_plain(options, resume, only)
             .await
@@ -74,7 +62,7 @@ impl Reader {
 
 struct WideWatch {
     reader: Reader,
-    layout: Layout,
+    parts: Parts,
     options: WatchOptions,
     cursors: Vec<Option<WatchCursor>>,
     active: FuturesUnordered<StreamFuture<Part>>,
@@ -85,13 +73,13 @@ struct WideWatch {
 impl WideWatch {
     async fn open(
         reader: Reader,
-        layout: Layout,
+        parts: Parts,
         options: WatchOptions,
         cursors: Vec<Option<WatchCursor>>,
     ) -> Result<Updates, ReadFailure> {
         let mut watch = Self {
             reader,
-            layout,
+            parts,
             options,
             cursors,
             active: FuturesUnordered::new(),
@@ -116,7 +104,7 @@ impl WideWatch {
             (self.cursors.is_empty() && self.options.from == WatchFrom::List).then(Vec::new);
         let (mut cursors, mut opening) =
             (std::mem::take(&mut self.cursors).into_iter(), Vec::new());
-        for reader in self.reader.all(&self.layout).await? {
+        for reader in self.reader.all(&self.parts).await? {
             let (options, resume) = (self.options.clone(), cursors.next().flatten());
             opening.push(async move {
                 let mut updates = reader

@@ -1,0 +1,370 @@
+//! The database handle that every front end calls. Only this layer chooses between local copies and the fleet.
+
+mod split;
+
+use std::borrow::Cow;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crdt::internal::partition::Layouts;
+use crdt::{DatabaseName, PartitionError, Partitioning, Prefix, WallTime};
+use futures::future::{join_all, try_join_all};
+use hoarder_proto::internal::Outcome;
+use kvdb::internal::{Partitions, clock_of};
+use kvdb::{
+    Batch, Database, DeleteError, OpenDatabaseError, PurgeReport, ReadError, Selection, WriteError,
+    WriteRefusal, Written,
+};
+
+use crate::fleet::causes::cause_of;
+use crate::fleet::internal::{continuing, join_group, write_time};
+use crate::fleet::writes::WriteFailure;
+use crate::local::LocalCopies;
+use crate::parts::Parts;
+use crate::read::purge::merge_reports;
+use crate::read::{DeleteFailure, Reader, StreamDemand};
+use crate::{
+    DatabaseSettings, Fleet, FleetError, ReadOptions, RegistryError, Serving, WriteDone,
+    WriteOptions,
+};
+pub use split::Split;
+
+/// The databases of a node in any mode. Cloning is cheap.
+#[derive(Debug, Clone)]
+pub struct Databases {
+    pub(crate) copies: LocalCopies,
+    pub(crate) fleet: Option<Fleet>,
+    pub(crate) demand: StreamDemand,
+}
+
+impl Databases {
+    /// The handle of a name. The database need not exist.
+    pub fn get<'a>(&'a self, name: &'a DatabaseName) -> Handle<'a> {
+        let (all, fleet) = (self, self.fleet.as_ref().map(Cow::Borrowed));
+        Handle { all, fleet, name }
+    }
+
+    /// The partitioned names that this node knows.
+    pub fn layouts(&self) -> Arc<Layouts> {
+        match &self.fleet {
+            Some(fleet) => Arc::clone(&fleet.counters.layouts.read()),
+            None => Partitions(&self.copies.node).layouts().into(),
+        }
+    }
+
+    /// Signals when a read finds no free listing or watch slot.
+    pub fn demand(&self) -> &StreamDemand {
+        &self.demand
+    }
+}
+
+/// Why a call of a [`Handle`] failed.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "each variant has a lower layer's error")]
+pub enum CallError {
+    #[error(transparent)]
+    Open(#[from] OpenDatabaseError),
+    #[error(transparent)]
+    Write(#[from] WriteError),
+    #[error(transparent)]
+    Delete(#[from] DeleteError),
+    #[error(transparent)]
+    Read(#[from] ReadError),
+    /// With the state of the members that has led to it.
+    #[error("{}", .0.error)]
+    Fleet(WriteFailure, Option<String>),
+    #[error(transparent)]
+    FleetDelete(#[from] DeleteFailure),
+}
+
+impl From<FleetError> for CallError {
+    fn from(error: FleetError) -> Self {
+        Self::Fleet(error.into(), None)
+    }
+}
+
+impl From<PartitionError> for CallError {
+    fn from(error: PartitionError) -> Self {
+        Self::Open(error.into())
+    }
+}
+
+impl CallError {
+    fn may_be_written(&self) -> bool {
+        match self {
+            Self::Fleet(it, _) => matches!(it.outcome, Outcome::Unconfirmed | Outcome::Unknown),
+            Self::Write(
+                WriteError::Unknown { .. } | WriteError::Refused(WriteRefusal::Arriving { .. }),
+            ) => true,
+            _ => false,
+        }
+    }
+}
+
+/// A write that has succeeded.
+#[derive(Debug)]
+pub struct Committed {
+    /// Its dot and outcomes.
+    pub written: Written,
+    /// The holders' confirmation, without the outcomes; `None` outside a fleet.
+    pub fleet: Option<WriteDone>,
+}
+
+/// The streams that a read opens: one for each part that it covers.
+#[derive(Debug, Clone, Copy)]
+pub struct Width {
+    /// All of them.
+    pub parts: usize,
+    /// Those to other members, because this one has no copy.
+    pub forwarded: usize,
+}
+
+/// One database, plain or partitioned, on a node of any mode. Deadlines and a fleet's durabilities have no effect outside a fleet.
+#[derive(Debug)]
+pub struct Handle<'a> {
+    pub(crate) all: &'a Databases,
+    pub(crate) fleet: Option<Cow<'a, Fleet>>,
+    pub(crate) name: &'a DatabaseName,
+}
+
+#[expect(clippy::missing_errors_doc, reason = "the error types list the causes")]
+impl Handle<'_> {
+    /// A fleet's write can wait until its deadline. It is then attempted only while `allows` holds, and not in a database that was
+    /// created after `began`.
+    #[must_use]
+    pub fn guarded<F>(mut self, allows: impl FnOnce() -> F, began: Option<Instant>) -> Self
+    where
+        F: Fn() -> bool + Send + Sync + 'static,
+    {
+        self.fleet = self
+            .fleet
+            .map(|it| Cow::Owned(continuing(it.guarded(allows()), began)));
+        self
+    }
+
+    /// The parts as far as this node knows. An unknown name passes for a plain database.
+    pub fn parts(&self) -> Result<Parts, PartitionError> {
+        match &self.fleet {
+            Some(fleet) => fleet.parts(self.name),
+            None => self.all.copies.parts(self.name),
+        }
+    }
+
+    /// As [`Self::parts`], but a member syncs the registry if it does not know the name.
+    pub async fn synced_parts(&self) -> Result<Parts, CallError> {
+        Ok(match &self.fleet {
+            Some(fleet) => fleet.existing_parts(self.name).await?,
+            None => self.parts()?,
+        })
+    }
+
+    /// What a read of the selection opens.
+    pub fn width(&self, selection: &Selection) -> Width {
+        let (parts, local) = (self.parts(), Partitions(&self.all.copies.node));
+        let names = parts.as_ref().map_or(&[][..], |it| it.of(selection));
+        let remote = names
+            .iter()
+            .filter(|it| self.fleet.is_some() && !local.has_copy(it));
+        Width {
+            parts: names.len().max(1),
+            forwarded: remote.count(),
+        }
+    }
+
+    /// Creates the database unless it exists, and returns whether it is new. The settings apply in a fleet.
+    pub async fn create(
+        &self,
+        partitioning: Option<Partitioning>,
+        settings: Option<DatabaseSettings>,
+    ) -> Result<bool, CallError> {
+        let Some(fleet) = &self.fleet else {
+            return Ok(self.create_locally(partitioning).await?);
+        };
+        let created = match (partitioning, settings) {
+            (Some(it), _) => fleet.create_partitioned(self.name, it, settings).await,
+            (None, Some(settings)) => fleet.create(self.name, settings).await.map(drop),
+            (None, None) => fleet.create_default(self.name).await.map(drop),
+        };
+        match created {
+            Ok(()) => Ok(true),
+            Err(FleetError::Registry(RegistryError::Exists)) => Ok(false),
+            Err(error) => Err(self.diagnosed(fleet, error.into()).await),
+        }
+    }
+
+    async fn create_locally(&self, rule: Option<Partitioning>) -> Result<bool, OpenDatabaseError> {
+        let (copies, parts) = (&self.all.copies, self.parts()?);
+        if let Some(rule) = rule {
+            return Partitions(&copies.node).create(self.name, rule).await;
+        }
+        if parts.layout.is_none() {
+            let is_new = !Partitions(&copies.node).has_copy(self.name);
+            return copies.node.database(self.name).await.map(|_| is_new);
+        }
+        for part in parts.all() {
+            // This starts its sync. Calls that need an unavailable partition report the error.
+            drop(copies.open(part).await);
+        }
+        Ok(false)
+    }
+
+    /// Locates the copy of a plain database or a partition, for operations on one copy.
+    pub async fn serving(&self) -> Result<Serving, CallError> {
+        Ok(match &self.fleet {
+            Some(fleet) => fleet.serving(self.name).await?,
+            None => Serving::Here(self.all.copies.open(self.name).await?),
+        })
+    }
+
+    /// The local copy of a plain database or a partition, unless it is dropped or being handed off.
+    pub async fn served(&self) -> Result<Option<Database>, CallError> {
+        if let Some(fleet) = &self.fleet {
+            return Ok(fleet.served(self.name).await?);
+        }
+        match self.all.copies.open(self.name).await {
+            Err(OpenDatabaseError::NotFound(_)) => Ok(None),
+            opened => Ok(Some(opened?)),
+        }
+    }
+
+    /// The copies that have the selected keys outside a fleet; none on a member.
+    pub(crate) async fn local(&self, keys: &Selection) -> Result<Vec<Database>, CallError> {
+        Ok(match &self.fleet {
+            Some(_) => Vec::new(),
+            None => self.all.copies.select(self.name, keys).await?,
+        })
+    }
+
+    /// Serves all reads.
+    pub async fn reader(&self, options: ReadOptions) -> Result<Reader, CallError> {
+        if let Some(fleet) = &self.fleet {
+            return Ok(fleet.reader(self.name, options));
+        }
+        let reader = self
+            .all
+            .copies
+            .reader(self.name, self.all.demand.clone())
+            .await?;
+        Ok(match options.at {
+            Some(dot) => reader.at(dot, options.deadline),
+            None => reader,
+        })
+    }
+
+    /// Whether every write needs a request id. An id costs a record, and a local write is in doubt only after a disk failure.
+    pub fn needs_request_ids(&self) -> bool {
+        self.fleet.is_some()
+    }
+
+    /// Writes a batch atomically. With `ordered`, a fleet's holders agree on it even if it has no conditions.
+    pub async fn write(
+        &self,
+        batch: Batch,
+        options: WriteOptions,
+        ordered: bool,
+    ) -> Result<Committed, CallError> {
+        if let Some(fleet) = &self.fleet {
+            let result = fleet.write(self.name, batch, options, ordered).await;
+            return self.confirmed(fleet, result).await;
+        }
+        let copy = self
+            .all
+            .copies
+            .open(self.parts()?.of_batch(&batch)?)
+            .await?;
+        let written = copy.batch(batch).await?;
+        Ok(Committed {
+            written,
+            fleet: None,
+        })
+    }
+
+    /// Runs independent writes together, so that they share group commits.
+    pub async fn write_each(
+        &self,
+        batches: Vec<Batch>,
+        options: WriteOptions,
+    ) -> Vec<Result<Committed, CallError>> {
+        let Some(fleet) = &self.fleet else {
+            let writes = batches.into_iter().map(|it| self.write(it, options, false));
+            // The scheduler's budget would otherwise interrupt the submission of a large request.
+            return tokio::task::unconstrained(join_all(writes)).await;
+        };
+        let results = fleet.write_each(self.name, &batches, options).await;
+        // The diagnosis of each failure may wait for a stalled member.
+        join_group(results.into_iter().map(|it| self.confirmed(fleet, it))).await
+    }
+
+    async fn confirmed(
+        &self,
+        fleet: &Fleet,
+        result: Result<WriteDone, WriteFailure>,
+    ) -> Result<Committed, CallError> {
+        match result {
+            Ok(mut done) => {
+                let (dot, ops) = (done.dot, std::mem::take(&mut done.ops));
+                let (written, fleet) = (Written { dot, ops }, Some(done));
+                Ok(Committed { written, fleet })
+            }
+            Err(failure) => Err(self.diagnosed(fleet, failure).await),
+        }
+    }
+
+    async fn diagnosed(&self, fleet: &Fleet, failure: WriteFailure) -> CallError {
+        let cause = Box::pin(cause_of(fleet, self.name, &failure.error)).await;
+        CallError::Fleet(failure, cause)
+    }
+
+    /// The time from which a write's lifetime may count, unless it stays unknown for `wait`.
+    pub async fn write_time(&self, wait: Duration) -> Option<WallTime> {
+        let clock = clock_of(&self.all.copies.node);
+        match (clock.trusted(), &self.fleet) {
+            (Some(time), _) => Some(time),
+            (None, Some(fleet)) => Box::pin(write_time(fleet, self.name, 2 * wait)).await,
+            (None, None) => clock.wait(wait).await,
+        }
+    }
+
+    /// As [`Fleet::delete_prefix`].
+    pub async fn delete_prefix(
+        &self,
+        prefix: &Prefix,
+        options: WriteOptions,
+    ) -> Result<u64, CallError> {
+        if let Some(fleet) = &self.fleet {
+            return Ok(fleet.delete_prefix(self.name, prefix, options).await?);
+        }
+        let mut deleted = 0;
+        for copy in self.local(&prefix.clone().into()).await? {
+            deleted += copy.delete_prefix(prefix).await?;
+        }
+        Ok(deleted)
+    }
+
+    /// As [`Fleet::purge`].
+    pub async fn purge(
+        &self,
+        selection: Selection,
+        options: WriteOptions,
+        wait: Duration,
+    ) -> Result<PurgeReport, CallError> {
+        if let Some(fleet) = &self.fleet {
+            return Ok(fleet.purge(self.name, selection, options, wait).await?);
+        }
+        // A purge also erases all that was deleted earlier, in any partition.
+        let copies = self.local(&Prefix::root().into()).await?;
+        let reports = try_join_all(copies.iter().map(|it| it.purge(selection.clone(), wait)));
+        Ok(merge_reports(reports.await?))
+    }
+
+    /// As [`Fleet::purge_status`].
+    pub async fn purge_status(&self, wait: Duration) -> Result<PurgeReport, CallError> {
+        if let Some(fleet) = &self.fleet {
+            let report = fleet.purge_status(self.name, wait).await;
+            return Ok(report.map_err(DeleteFailure::NotStarted)?);
+        }
+        let copies = self.local(&Prefix::root().into()).await?;
+        let reports = try_join_all(copies.iter().map(|it| it.purge_status(&[], wait)));
+        Ok(merge_reports(reports.await?))
+    }
+}
