@@ -53,6 +53,7 @@ pub mod health {
 /// What the other crates of this workspace need. No part of the API: any release may change it.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::api::checksums::{ChecksumReport, Checksums};
     pub use crate::api::edge::{EdgeCopy, EdgeStore, is_connected};
     pub use crate::api::member::{Replication, commit_group, stored_ballots};
     pub use crate::api::node::PARTITION_STREAMS_FACTOR;

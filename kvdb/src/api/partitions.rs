@@ -27,11 +27,14 @@ pub(crate) struct Index {
     names: BTreeSet<DatabaseName>,
     layouts: Layouts,
     intent: Option<(DatabaseName, Leaves)>,
+    /// Counts the calls of [`Self::set`].
+    version: u64,
 }
 
 impl Index {
     /// Records that a database was created or removed.
     pub(super) fn set(&mut self, name: &DatabaseName, exists: bool) {
+        self.version += 1;
         let is_relevant = is_partition(name) || self.layouts.get(name) != Ok(None);
         let has_changed = if exists {
             is_relevant && self.names.insert(name.clone())
@@ -85,6 +88,11 @@ impl Partitions<'_> {
             Ok(None) => own.is_some() && self.is_stored(&base).await.unwrap_or(true),
             Err(_) => true,
         }
+    }
+
+    /// A number that changes whenever a database or partition is created or removed.
+    pub fn catalog_version(self) -> u64 {
+        self.0.inner().partitions.read().version
     }
 
     /// All layouts on this node.

@@ -27,6 +27,7 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tokio::sync::{Notify, oneshot};
 
+use super::checksums::Subscribers;
 use super::events::{EventReceiver, EventSender};
 use super::gauge::Gauge;
 use super::shared::Shared;
@@ -88,6 +89,11 @@ where
         Self::start_with(store, signer, EventSender::default())
     }
 
+    /// The subscribers to the checksums of this engine's databases.
+    pub(crate) fn subscribers(&self) -> &Subscribers {
+        &self.0.subscribers
+    }
+
     fn start_with(
         store: S,
         signer: Arc<dyn Signer + Send + Sync>,
@@ -102,6 +108,7 @@ where
             slow: AtomicBool::new(false),
             signer,
             news,
+            subscribers: Subscribers::default(),
             poison: Mutex::default(),
             open: OpenDatabases::default(),
             watchers_changed: AtomicBool::new(false),

@@ -1,5 +1,6 @@
 //! Runs [`kvdb_proto::engine`] on threads and publishes its results to readers and replication.
 
+pub(crate) mod checksums;
 mod driver;
 mod events;
 mod gauge;

@@ -8,7 +8,7 @@ use crdt::{Changes, DatabaseName, Dot, Meta, ReplicaId, VersionVector};
 use kvdb_proto::engine::growth::{Growth, Pressure};
 use kvdb_proto::engine::history::{Ages, CheckSchedule, HistoryOptions, Peak};
 use kvdb_proto::error::ReadError;
-use kvdb_proto::watch::internal::{Idle, Ticket};
+use kvdb_proto::watch::internal::{Idle, Ticket, checksum};
 use kvdb_proto::watch::{Recent, VvSum, WatchToken, Watcher};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::{oneshot, watch};
@@ -211,6 +211,11 @@ impl Shared {
         if self.watchers.fetch_sub(1, Ordering::AcqRel) == 1 {
             self.current.write().recent.clear();
         }
+    }
+
+    /// The checksum of the merged version vector.
+    pub(crate) fn checksum(&self) -> u64 {
+        checksum(self.current.read().sum)
     }
 
     pub(crate) fn is_watched(&self) -> bool {

@@ -30,6 +30,7 @@ pub mod internal {
     pub use super::cursor::{join_cursors, split_cursor};
     pub use super::idle::{Idle, Ticket};
     pub use super::machine::{Events, read_checked};
+    pub use super::token::{checksum, token_checksum};
 }
 
 use crate::error::ReadError;

@@ -53,6 +53,16 @@ impl VvSum {
     }
 }
 
+/// The checksum as a number; 0 for an empty version vector.
+pub fn checksum(sum: VvSum) -> u64 {
+    sum.0
+}
+
+/// The checksum of the version vector that the token's events reflect; `None` if they also exposed part of a later state.
+pub fn token_checksum(token: &WatchToken) -> Option<u64> {
+    token.seen.is_none().then_some(token.at.sum.0)
+}
+
 /// Replica ids are hashes already; this mixes the seq in, as splitmix64 does. An entry of 0 is none.
 fn mark(replica: &ReplicaId, seq: u64) -> u64 {
     let id = replica.0.iter().fold(0_u64, |id, byte| {

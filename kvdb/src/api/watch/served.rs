@@ -28,6 +28,8 @@ pub struct ServedWatch {
     pub check: Option<QuorumCheck>,
     /// Makes an initial listing queue for its slot instead of failing. Called periodically while it waits.
     pub on_queued: Option<Arc<dyn Fn() + Send + Sync>>,
+    /// Ends the watch once it has no further event. Its token is then the latest position.
+    pub until_idle: bool,
 }
 
 impl ServedWatch {

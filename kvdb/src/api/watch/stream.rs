@@ -68,6 +68,7 @@ pub struct WatchStream {
     phase: Phase,
     check: Option<QuorumCheck>,
     token: Option<WatchToken>,
+    until_idle: bool,
     _watching: Watching,
     _place: OwnedSemaphorePermit,
 }
@@ -160,6 +161,7 @@ impl Database {
             key,
             check,
             on_queued,
+            until_idle,
         } = served;
         let now = self.watch_time();
         // Asked first, so that the view is at least as new.
@@ -214,6 +216,7 @@ impl Database {
             phase,
             check,
             token,
+            until_idle,
             _watching: watching,
             _place: place,
         };
@@ -366,6 +369,10 @@ impl WatchStream {
         let (shared, now) = (self.database.shared(), self.database.watch_time());
         if shared.recent(|recent| watcher.look(recent)) || watcher.is_due(now) {
             return self.read(now);
+        }
+        if self.until_idle {
+            self.token = watcher.token();
+            return self.phase = Phase::Ended;
         }
         let Some((parked, woken)) = shared.park(watcher) else {
             return;

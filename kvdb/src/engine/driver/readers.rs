@@ -8,6 +8,7 @@ use kvdb_proto::engine::machine::{Engine, TurnOutcome, whole_vv};
 use kvdb_proto::engine::types::SnapshotOutcome;
 use parking_lot::RwLock;
 
+use crate::engine::checksums::Subscribers;
 use crate::engine::shared::{ReplicaStats, Shared};
 
 #[derive(Default)]
@@ -33,7 +34,12 @@ impl OpenDatabases {
     }
 
     /// Applies a turn's outcome.
-    pub(super) fn publish<S: Store>(&self, engine: &Engine<S>, outcome: &TurnOutcome) {
+    pub(super) fn publish<S: Store>(
+        &self,
+        engine: &Engine<S>,
+        outcome: &TurnOutcome,
+        subscribers: &Subscribers,
+    ) {
         for database in &outcome.opened {
             let shared = Shared::new(whole_vv(engine, database), stats(engine, database));
             self.0.write().insert(*database, Arc::new(shared));
@@ -61,6 +67,12 @@ impl OpenDatabases {
                 shared.advance(&vv, stats(engine, database), None);
             }
         }
+        let changed = (outcome.advanced.iter().map(|it| &it.database))
+            .chain(&outcome.opened)
+            .chain(&outcome.replaced)
+            .chain(&outcome.renewed);
+        let checksums = changed.filter_map(|id| Some((*id, self.get(id)?.checksum())));
+        subscribers.publish(&checksums);
         for database in &outcome.closed {
             if let Some(shared) = self.0.write().remove(database) {
                 shared.close();

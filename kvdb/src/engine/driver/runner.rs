@@ -22,6 +22,7 @@ use super::panicked;
 use super::readers::OpenDatabases;
 use super::syncer::Syncer;
 use crate::clock::{Clock, wall_time};
+use crate::engine::checksums::Subscribers;
 use crate::engine::events::EventSender;
 use crate::engine::gauge::Gauge;
 
@@ -39,6 +40,7 @@ pub(super) struct Runner<S> {
     pub(super) slow: AtomicBool,
     pub(super) signer: Arc<dyn Signer + Send + Sync>,
     pub(super) news: EventSender,
+    pub(super) subscribers: Subscribers,
     /// Why writes are refused, for whoever asks while a turn waits for the disk.
     pub(super) poison: Mutex<Option<String>>,
     pub(super) open: OpenDatabases,
@@ -287,7 +289,7 @@ impl<S: Store + Clone> Runner<S> {
 
     /// Updates readers and buffers the events for replication. Must precede the replies.
     pub(super) fn publish(&self, engine: &Engine<S>, outcome: &TurnOutcome) {
-        self.open.publish(engine, outcome);
+        self.open.publish(engine, outcome, &self.subscribers);
         self.news.put(|buffer| buffer.turn(engine, outcome));
     }
 
