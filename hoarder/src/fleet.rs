@@ -286,7 +286,7 @@ impl Fleet {
     }
 
     /// Syncs the registry, so that this node has every confirmed change.
-    async fn sync_registry(&self, patience: Duration) -> Result<(), FleetError> {
+    pub(crate) async fn sync_registry(&self, patience: Duration) -> Result<(), FleetError> {
         let asked = self.ask(|reply| Command::Compare(patience, reply));
         tokio::time::timeout(patience + ANSWER_GRACE, asked)
             .await

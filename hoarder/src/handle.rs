@@ -12,8 +12,8 @@ use futures::future::{join_all, try_join_all};
 use hoarder_proto::internal::Outcome;
 use kvdb::internal::{Partitions, clock_of};
 use kvdb::{
-    Batch, Database, DeleteError, OpenDatabaseError, PurgeReport, ReadError, Selection, WriteError,
-    WriteRefusal, Written,
+    Batch, Database, DeleteError, OpenDatabaseError, PurgeReport, ReadError, Selection,
+    WatchOptions, WriteError, WriteRefusal, Written,
 };
 
 use crate::fleet::causes::cause_of;
@@ -21,6 +21,7 @@ use crate::fleet::internal::{continuing, join_group, write_time};
 use crate::fleet::writes::WriteFailure;
 use crate::local::LocalCopies;
 use crate::parts::Parts;
+use crate::read::pattern::PatternWatch;
 use crate::read::purge::merge_reports;
 use crate::read::{DeleteFailure, Reader, StreamDemand};
 use crate::{
@@ -49,6 +50,31 @@ impl Databases {
         match &self.fleet {
             Some(fleet) => Arc::clone(&fleet.counters.layouts.read()),
             None => Partitions(&self.copies.node).layouts().into(),
+        }
+    }
+
+    /// A watch of the databases whose names pass a test.
+    pub fn watch(
+        &self,
+        matches: impl Fn(&DatabaseName) -> bool + Send + Sync + 'static,
+        options: WatchOptions,
+        deadline: Duration,
+    ) -> PatternWatch {
+        let (
+            Self {
+                copies,
+                fleet,
+                demand,
+            },
+            matches,
+        ) = (self.clone(), Arc::new(matches));
+        PatternWatch {
+            fleet,
+            copies,
+            demand,
+            matches,
+            options,
+            deadline,
         }
     }
 

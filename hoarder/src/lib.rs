@@ -54,6 +54,7 @@ pub mod internal {
     pub use crate::handle::{CallError, Committed, Databases, Handle, Split, Width};
     pub use crate::parts::Parts;
     pub use crate::read::partitions::add_stats;
+    pub use crate::read::pattern::{DatabaseCursor, PatternUpdate, PatternWatch};
     pub use crate::read::snapshot::list_keys;
     pub use crate::replica::{backlog::confirms, edge_of, has_discarded};
     pub use hoarder_proto::internal::{Fault, Offer, Resolution, Round, Sequel, Ticket, Verdict};

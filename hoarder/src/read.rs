@@ -7,6 +7,7 @@ mod holder;
 mod liveness;
 mod many;
 pub(crate) mod partitions;
+pub(crate) mod pattern;
 pub(crate) mod purge;
 pub(crate) mod reading;
 mod remote;
@@ -45,7 +46,7 @@ pub type ReadStream<T> = BoxStream<'static, Result<T, ReadFailure>>;
 /// The result of opening a read.
 type Opened = Result<Served<ReadStream<Record>>, ReadFailure>;
 
-/// Narrows a query to some of the keys that it covers.
+/// Narrows a query to part of its result.
 #[derive(Debug, Clone)]
 enum Only {
     /// The query as it is.
@@ -54,6 +55,9 @@ enum Only {
     Key(Key),
     /// A listing has these keys, on any holder.
     Keys(Arc<[Key]>),
+    /// A watch reports its position and ends once it has caught up. On a holder of an earlier release, it reports the position
+    /// with the next keep-alive and stays open.
+    Backlog,
 }
 
 /// A result and the node that produced it.

@@ -44,6 +44,7 @@ pub mod internal {
     pub use crate::replicas::sample::{CopySample, Download};
     pub use crate::replicas::terms::{Report, Request, Response};
     pub use crate::sequencing::{Fault, Offer, Resolution, Round, Sequel, Ticket, Verdict};
+    pub use crate::wire::checksums::{decode_checksums, encode_checksums};
     pub use crate::wire::ops::{decode_write, encode_write};
     pub use crate::wire::selection::{decode_keys, encode_keys};
 

@@ -99,6 +99,7 @@ impl Fleet {
         }));
         let ended = ended.shared();
         fleet.serve_reads(ended.clone())?;
+        crate::read::pattern::feed::serve(&fleet, node.clone(), ended.clone());
         server::spawn(node, &fleet, secret, ended).await?;
         Ok(fleet)
     }

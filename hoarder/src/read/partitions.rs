@@ -39,13 +39,17 @@ impl LocalCopies {
                 demand,
             ));
         }
-        Ok(Reader {
+        Ok(self.partitioned_reader(name, demand))
+    }
+
+    pub(super) fn partitioned_reader(&self, name: &DatabaseName, demand: StreamDemand) -> Reader {
+        Reader {
             source: Source::Partitions(self.clone(), demand),
             database: name.clone(),
             options: ReadOptions::default(),
             wait: Duration::ZERO,
             max_forwarded: MAX_FORWARDED_READS,
-        })
+        }
     }
 }
 

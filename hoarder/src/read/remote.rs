@@ -17,7 +17,7 @@ use kvdb::{DatabaseName, PeerId};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time;
 
-use super::server::{BUFFER_BYTES, PROTOCOL};
+use super::server::{BACKLOG_PROTOCOL, BUFFER_BYTES, PROTOCOL};
 use super::{FailureKind, Only, Opened, ReadFailure, Served, snapshot};
 use crate::Fleet;
 use crate::driver::{self, put, receive};
@@ -210,7 +210,7 @@ impl Fleet {
         request: &Request,
         only: &Only,
     ) -> Option<Result<(BufReader<Stream>, Response), ReadFailure>> {
-        let (protocol, keys) = match only {
+        let (mut protocol, keys) = match only {
             Only::Keys(keys) => {
                 let Some(keys) = encode_keys(keys) else {
                     let cause = "the keys do not fit in one request; read fewer at once";
@@ -218,13 +218,17 @@ impl Fleet {
                 };
                 (snapshot::PROTOCOL, Some(keys))
             }
+            Only::Backlog => (BACKLOG_PROTOCOL, None),
             _ => (PROTOCOL, None),
         };
         let mut streams = self.reads.streams.clone()?;
         for _ in 0..MAX_SENDS {
             let Ok(stream) = streams.open_passive(holder, protocol).await else {
-                if keys.is_some() && lacks_protocol(&mut streams, holder, protocol).await {
-                    return Some(Err(ReadFailure::legacy(holder)));
+                if protocol != PROTOCOL && lacks_protocol(&mut streams, holder, protocol).await {
+                    if keys.is_some() {
+                        return Some(Err(ReadFailure::legacy(holder)));
+                    }
+                    protocol = PROTOCOL;
                 }
                 continue;
             };

@@ -56,7 +56,9 @@ pub(super) async fn open(
                 options.from = WatchFrom::Token(database.translate(&cursor, catch_up).await?);
             }
             let queued = demand.clone();
+            let until_idle = matches!(only, Only::Backlog);
             let watch = ServedWatch {
+                until_idle,
                 key: match only {
                     Only::Key(key) => Some(key),
                     _ => None,
@@ -68,7 +70,7 @@ pub(super) async fn open(
             let events = demand
                 .open(StreamKind::Watch, request.timeout, open)
                 .await?;
-            return Ok(updates(events, cursors));
+            return Ok(updates(events, cursors, until_idle));
         }
         Query::Get(key) => {
             let entry = get(database, &key).await?;
@@ -178,19 +180,26 @@ pub(super) async fn wait(
     }
 }
 
-/// The watch's events, with position updates at the start and while it is idle.
-fn updates(events: WatchStream, cursors: Option<WatchCursors>) -> ReadStream<Record> {
-    let updates = stream::try_unfold((events, cursors, false), |state| async move {
-        let (mut events, mut cursors, started) = state;
+/// The watch's events, with position updates at the start, while it is idle, and with `reports_end` at its end.
+fn updates(
+    events: WatchStream,
+    cursors: Option<WatchCursors>,
+    reports_end: bool,
+) -> ReadStream<Record> {
+    let updates = stream::try_unfold((events, cursors, false, reports_end), |state| async move {
+        let (mut events, mut cursors, started, mut reports_end) = state;
         let mut update = WatchUpdate::default();
         let token =
             if started && let Ok(event) = timeout(WATCH_POSITION_INTERVAL, events.next()).await {
-                let Some(event) = event.transpose()? else {
-                    return Ok(None);
-                };
-                update.change = Some(event.change);
-                update.expiry = events.expiry();
-                event.token
+                match event.transpose()? {
+                    Some(event) => {
+                        update.change = Some(event.change);
+                        update.expiry = events.expiry();
+                        event.token
+                    }
+                    None if std::mem::take(&mut reports_end) => events.token(),
+                    None => return Ok(None),
+                }
             } else {
                 events.token()
             };
@@ -198,7 +207,10 @@ fn updates(events: WatchStream, cursors: Option<WatchCursors>) -> ReadStream<Rec
             (Some(token), Some(cursors)) => Some(cursors.of(token).await),
             _ => token.map(Into::into),
         };
-        Ok(Some((Record::Update(update), (events, cursors, true))))
+        Ok(Some((
+            Record::Update(update),
+            (events, cursors, true, reports_end),
+        )))
     });
     updates.fuse().boxed()
 }

@@ -23,6 +23,8 @@ use crate::limits::{
 use crate::{Fleet, FleetError};
 
 pub(super) const PROTOCOL: &str = "/kvdb/fleet-read/1";
+/// As [`PROTOCOL`], with [`Only::Backlog`].
+pub(super) const BACKLOG_PROTOCOL: &str = "/kvdb/fleet-backlog/1";
 /// Records are sent when this buffer fills or no further record is ready.
 pub(super) const BUFFER_BYTES: usize = 64 << 10;
 
@@ -41,7 +43,8 @@ impl Fleet {
                 let incoming = streams.accept_queued(protocol)?;
                 Some(incoming.map(move |(peer, stream)| (protocol, peer, stream)))
             };
-            Some(select(accept(PROTOCOL)?, accept(snapshot::PROTOCOL)?))
+            let narrowed = select(accept(snapshot::PROTOCOL)?, accept(BACKLOG_PROTOCOL)?);
+            Some(select(accept(PROTOCOL)?, narrowed))
         });
         let incoming = incoming.ok_or_else(|| FleetError::Start {
             cause: "a fleet is already running on this node".to_owned(),
@@ -104,6 +107,8 @@ async fn serve(
         let keys = decode_keys(frame).map_err(io::Error::other)?;
         // Its requester reads without pausing, so one that has stalled must release the snapshot.
         (Only::Keys(keys), MAX_DEADLINE)
+    } else if protocol == BACKLOG_PROTOCOL {
+        (Only::Backlog, Duration::MAX)
     } else {
         (Only::All, Duration::MAX)
     };
