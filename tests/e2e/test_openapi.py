@@ -50,6 +50,7 @@ def test_responses_match_the_openapi_document(cluster: Cluster, flags: list[str]
         "--suppress-health-check=all",
         # The response to a watch never ends.
         "--exclude-operation-id=watch",
+        "--exclude-operation-id=watch_databases",
         cwd=tmp_path,
         PYTHONPATH=str(Path(__file__).parent),
         SCHEMATHESIS_HOOKS="openapi_hooks",

@@ -618,6 +618,9 @@ pub(super) struct WatchArgs {
     /// Resume after this token from an earlier watch of the same node or fleet [default: now]
     #[arg(long, value_name = "TOKEN", conflicts_with = "list")]
     pub(super) from: Option<String>,
+    /// With a pattern: resume from this file if it exists, and keep it current
+    #[arg(long, value_name = "FILE")]
+    pub(super) cursors: Option<PathBuf>,
     /// List the current keys first
     #[arg(long)]
     pub(super) list: bool,
@@ -630,7 +633,18 @@ pub(super) struct WatchArgs {
     #[command(flatten)]
     pub(super) read: ReadArgs,
     #[command(flatten)]
-    pub(super) client: ClientArgs,
+    pub(super) server: ServerArgs,
+    /// The database, or a pattern such as 'sales-*'
+    #[arg(long, env = "KVDB_DB", default_value = "default", value_name = "NAME", value_parser = name_or_pattern)]
+    pub(super) db: String,
+}
+
+fn name_or_pattern(text: &str) -> Result<String, kvdb::DatabaseNameError> {
+    // The server checks a pattern.
+    if !text.contains('*') {
+        DatabaseName::parse(text)?;
+    }
+    Ok(text.to_owned())
 }
 
 #[derive(Args)]

@@ -160,10 +160,14 @@ instead of the dot. Changes to one key may be coalesced. An expired value appear
 After a disconnection the watch resumes where it stopped. If that history is gone, it prints
 `reset` and lists all keys again: discard the earlier output.
 
+A `*` in --db follows every matching database, also those created later. Each line then starts with
+the database. `reset` begins each listing of one database, and `dropped` reports its removal.
+
 Examples:
   kvdb watch /rack           # /rack/7, but not /rack itself
   kvdb watch --key /rack/7
-  kvdb watch /rack --list --json";
+  kvdb watch /rack --list --json
+  kvdb watch --db 'sales-*' --list --cursors sales.json";
 
 pub(super) const BATCH: &str = r#"Each line is {"put": key, "value": text} or {"delete": key}, with these optional fields:
   put only   "encoding": "base64", "ttl_ms": n, "expires_ms": n, "keep_ttl": true

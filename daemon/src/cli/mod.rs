@@ -29,6 +29,7 @@ mod node;
 mod offline;
 mod output;
 mod partitions;
+mod pattern_watch;
 mod progress;
 mod purge;
 mod quarantine;

@@ -2,6 +2,7 @@
 
 use kvdb::Prefix;
 use kvdb_client::WatchEvent;
+use kvdb_client::encoding::Encoding;
 use serde::Serialize;
 
 use super::args::WatchArgs;
@@ -16,17 +17,21 @@ const PREVIEW_CHARS: usize = 200;
 /// `kvdb watch`
 pub(super) fn watch(args: &WatchArgs) -> Result<(), Failure> {
     let prefix = Prefix::parse(&args.prefix).map_err(Failure::bad_input)?;
+    if args.db.contains('*') || args.cursors.is_some() {
+        return super::pattern_watch::watch(args, &prefix);
+    }
+    let name = args.db.parse().map_err(Failure::bad_input)?;
     let from = args
         .from
         .as_deref()
         .unwrap_or(if args.list { "list" } else { "now" });
-    let (database, options) = (args.client.database()?, args.read.options());
+    let (database, options) = (args.server.client()?.database(&name), args.read.options());
     let keys_only = !args.json && !is_terminal();
     let mut watch = match &args.key {
         Some(key) => database.watch_key(&parse(key)?, from, keys_only, &options),
         None => {
             // On its own thread, so that the watch starts no later.
-            let (other, path) = (args.client.database()?, args.prefix.clone());
+            let (other, path) = (args.server.client()?.database(&name), args.prefix.clone());
             std::thread::spawn(move || note_if_key(&other, &path, "watch it with --key"));
             database.watch_with(prefix.as_str(), from, keys_only, &options)
         }
@@ -50,19 +55,27 @@ pub(super) fn watch(args: &WatchArgs) -> Result<(), Failure> {
             print_json(&Line { event, token, data })?;
         } else {
             let record = next.record().unwrap_or_default();
-            let last = match (is_terminal(), record.encoding, &record.value) {
-                (false, ..) => record.dot.clone(),
-                (true, Some(encoding), Some(value)) => {
-                    Some(preview(encoding, value, PREVIEW_CHARS))
-                }
-                (true, ..) => (event == "put").then(|| "(large value)".to_owned()),
-            };
+            let last = detail(event, record.dot, record.encoding, record.value.as_deref());
             let words = [Some(event), record.key.as_deref(), last.as_deref()];
             print(words.into_iter().flatten().collect::<Vec<_>>().join(" "))?;
         }
         left -= 1;
     }
     Ok(())
+}
+
+/// The last word of a line: the value on a terminal, and otherwise the dot.
+pub(super) fn detail(
+    event: &str,
+    dot: Option<String>,
+    encoding: Option<Encoding>,
+    value: Option<&str>,
+) -> Option<String> {
+    match (is_terminal(), encoding, value) {
+        (false, ..) => dot,
+        (true, Some(encoding), Some(value)) => Some(preview(encoding, value, PREVIEW_CHARS)),
+        (true, ..) => (event == "put").then(|| "(large value)".to_owned()),
+    }
 }
 
 /// A line of `watch --json`.

@@ -91,7 +91,7 @@ impl Grant {
             && self.covers_keys(target)
     }
 
-    fn covers_keys(&self, target: Target<'_>) -> bool {
+    pub(super) fn covers_keys(&self, target: Target<'_>) -> bool {
         self.prefix.as_ref().is_none_or(|own| match target {
             Target::Database => false,
             Target::Prefix(prefix) => prefix.start().starts_with(&own.start()),

@@ -29,6 +29,7 @@ pub(crate) mod monitor;
 pub(crate) mod node;
 pub(crate) mod page;
 pub(crate) mod partitions;
+pub(crate) mod pattern_watch;
 mod peer_text;
 pub(crate) mod purge;
 mod quota;

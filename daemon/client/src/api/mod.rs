@@ -23,6 +23,7 @@ mod maintenance;
 mod many;
 mod node;
 mod partitions;
+mod pattern_watch;
 mod replicas;
 mod tokens;
 
@@ -39,6 +40,7 @@ pub use maintenance::*;
 pub use many::*;
 pub use node::*;
 pub use partitions::*;
+pub use pattern_watch::*;
 pub use replicas::*;
 pub use tokens::*;
 

@@ -4,20 +4,21 @@ use axum::Json;
 use axum::response::sse::{self, Sse};
 use axum::response::{IntoResponse as _, Response};
 use futures::StreamExt as _;
-use kvdb::{Key, ListOptions, Order, Prefix, WatchFrom};
-use kvdb_client::api::{ListLine, ListPage, WatchData};
+use kvdb::{Key, ListOptions, Order, Prefix, WatchFrom, WatchOptions};
+use kvdb_client::api::{DatabaseCursors, DatabaseEvent, ListLine, ListPage, WatchData};
 use utoipa_axum::routes;
 
 use super::options::{AFTER, READ, read};
 use crate::config::Scope::Read;
 use crate::http::call::Call;
-use crate::http::params::Kind::{Flag, Header, Number, OneOf, RepeatedText, Text};
+use crate::http::params::Kind::{Flag, Header, Number, OneOf, RepeatedText, RequiredText, Text};
 use crate::http::params::{Param, Params, param};
 use crate::http::response::{UNBUFFERED, ndjson};
 use crate::http::route::{Route, route};
-use crate::limits::STREAM_REST;
-use crate::problem::Problem;
+use crate::limits::{MAX_BATCH_BODY_BYTES, STREAM_REST};
+use crate::problem::{Code, Problem};
 use crate::service::page::{self, MAX_PAGE_RECORDS};
+use crate::service::pattern_watch::{self, Pattern};
 use crate::service::read::{ReadResult, Values};
 use crate::service::watch::{self, Event, EventId, Watch};
 
@@ -36,6 +37,16 @@ const DELIMITER: Param = param("delimiter", OneOf(&["/"]), "Group deeper keys by
 const REGEX: Param = param("regex", RepeatedText, "Filter keys by regular expression");
 const FROM: Param = param("from", Text, "`now`, `list`, or the id of an event");
 const LAST_EVENT: Param = param("Last-Event-ID", Header, "Resume here; overrides `from`");
+const DATABASES: Param = param(
+    "databases",
+    RequiredText,
+    "A name in which `*` stands for any text",
+);
+const START: Param = param(
+    "from",
+    OneOf(&["now", "list"]),
+    "Where databases without a cursor start",
+);
 
 pub(super) fn all() -> Vec<Route> {
     let listing = [AFTER, LIMIT, REVERSE, DELIMITER, REGEX];
@@ -47,7 +58,10 @@ pub(super) fn all() -> Vec<Route> {
         route("watch", Read, routes!(watch)).with(&[KEY, FROM, LAST_EVENT]),
     ];
     let shared = [READ, &[PREFIX, VALUES, KEYS_ONLY]].concat();
-    routes.map(|route| route.with(&shared)).into()
+    let mut routes = Vec::from(routes.map(|route| route.with(&shared)));
+    let many = route("watch_databases", Read, routes!(watch_databases)).filtered();
+    routes.push(many.with(&[DATABASES, START, PREFIX, VALUES, KEYS_ONLY]));
+    routes
 }
 
 /// Streams keys in order from one snapshot, as NDJSON. Generated clients should use `list_page`.
@@ -129,6 +143,28 @@ async fn watch(call: Call) -> ReadResult<Response> {
     };
     let events = watch::open(&read(&call)?, watch).await?;
     Ok(events.map(|events| (UNBUFFERED, Sse::new(events.map(render))).into_response()))
+}
+
+/// Streams the changes of all matching databases that the token may read.
+#[utoipa::path(post, path = "/v1/watch", request_body = DatabaseCursors,
+    responses((status = 200, body = DatabaseEvent, content_type = "text/event-stream")))]
+async fn watch_databases(call: Call) -> Result<Response, Problem> {
+    let pattern = Pattern::parse(call.params.text(DATABASES).unwrap_or_default())?;
+    let body = call.body(MAX_BATCH_BODY_BYTES, Code::BodyTooLong).await?;
+    let cursors = call.parse(body, pattern_watch::parse_cursors).await?;
+    let values = values(&call.params);
+    let options = WatchOptions {
+        prefix: prefix(&call.params)?,
+        from: match call.params.text(START) {
+            Some("now") => WatchFrom::Now,
+            None if cursors.is_empty() => WatchFrom::Now,
+            _ => WatchFrom::List,
+        },
+        keys_only: values == Values::Omitted,
+    };
+    let events = pattern_watch::open(&call.caller, pattern, options, values, cursors).await?;
+    let events = events.map(|it| sse::Event::default().event(&it.event).json_data(&it));
+    Ok((UNBUFFERED, Sse::new(events)).into_response())
 }
 
 fn render(Event { data, id, .. }: Event) -> Result<sse::Event, serde_json::Error> {

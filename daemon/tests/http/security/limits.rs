@@ -6,12 +6,13 @@ use super::{ALL_SCOPES, User, open_stream, read_until};
 use crate::support::{Mode, TestNode, in_both_modes};
 
 /// Routes that confine their results instead of refusing, each tested separately.
-const FILTERED: [&str; 5] = [
+const FILTERED: [&str; 6] = [
     "/openapi.json",
     "/v1/databases",
     "/v1/token",
     "/v1/tokens",
     "/v1/tokens/{name}",
+    "/v1/watch",
 ];
 
 /// A valid request for keys below `/ab` in `d`. Extend this if a new route responds with 400.
