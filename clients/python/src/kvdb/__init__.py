@@ -5,7 +5,8 @@ with kvdb.Client("http://127.0.0.1:7070") as db:
 """
 
 from ._async import AsyncClient
-from ._blocking import Client, Lease, LocalMap, Registration, Watch
+from ._blocking import Client, DatabasesWatch, Lease, LocalMap, Registration, Watch
+from ._databases import AsyncDatabasesWatch, DatabaseEvent
 from ._errors import ConditionFailed, Error, LeaseLost, MaybeWritten, Outcome
 from ._lease import AsyncLease, AsyncRegistration
 from ._model import Backlog, Delete, Entry, Event, Put, Written
@@ -13,6 +14,7 @@ from ._watch import AsyncLocalMap, AsyncWatch
 
 __all__ = [
     "AsyncClient",
+    "AsyncDatabasesWatch",
     "AsyncLease",
     "AsyncLocalMap",
     "AsyncRegistration",
@@ -20,6 +22,8 @@ __all__ = [
     "Backlog",
     "Client",
     "ConditionFailed",
+    "DatabaseEvent",
+    "DatabasesWatch",
     "Delete",
     "Entry",
     "Error",

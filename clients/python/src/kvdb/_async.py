@@ -4,11 +4,12 @@ import asyncio
 import math
 import secrets
 import ssl
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from time import monotonic
-from typing import Self
+from typing import Literal, Self
 
+from ._databases import AsyncDatabasesWatch
 from ._errors import Error
 from ._keys import Keys
 from ._lease import AsyncLease, AsyncRegistration
@@ -62,6 +63,22 @@ class AsyncClient(Keys):
         `start` is `list` to begin with a listing, `now`, or the cursor of an event. A resumed watch may repeat events.
         """
         return await AsyncWatch(self._transport, {"key" if exact else "prefix": checked_key(prefix)}, start)._open()
+
+    async def watch_databases(
+        self,
+        pattern: str,
+        prefix: str = "/",
+        *,
+        start: Literal["list", "now"] = "list",
+        cursors: Mapping[str, str] | None = None,
+    ) -> AsyncDatabasesWatch:
+        """Watches every database whose name matches a pattern such as `sales-*`, whichever this client's own database is.
+
+        `cursors` resumes an earlier watch of the same prefix, and may repeat events. Databases without a cursor are then
+        listed regardless of `start`, as are all that are created later.
+        """
+        params = {"databases": pattern, "prefix": checked_key(prefix), "from": start if cursors is None else "list"}
+        return await AsyncDatabasesWatch(self._transport, params, cursors or {})._open()
 
     async def local_map(self, prefix: str = "/") -> AsyncLocalMap:
         """Lists a prefix into memory, and keeps that copy current."""

@@ -6,11 +6,12 @@ import functools
 import os
 import ssl
 import threading
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, Unpack
+from typing import Any, Concatenate, Generic, Literal, ParamSpec, Self, TypeVar, Unpack
 
 from ._async import AsyncClient
+from ._databases import AsyncDatabasesWatch, DatabaseEvent
 from ._errors import Error, LeaseLost
 from ._keys import ListOptions, Swap
 from ._lease import AsyncLease, AsyncRegistration
@@ -131,6 +132,17 @@ def blocking(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> C
     return call
 
 
+def next_event(runner: Runner, work: Coroutine[Any, Any, T]) -> T:
+    try:
+        return runner.run(work)
+    except StopAsyncIteration:
+        raise StopIteration from None
+    except Error:
+        if runner.closed:
+            raise StopIteration from None
+        raise
+
+
 class Watch(Blocking[AsyncWatch]):
     """An iterator of events; see `AsyncWatch`. Closing it from another thread ends the iteration."""
 
@@ -138,14 +150,22 @@ class Watch(Blocking[AsyncWatch]):
         return self
 
     def __next__(self) -> Event:
-        try:
-            return self._runner.run(self._inner.__anext__())
-        except StopAsyncIteration:
-            raise StopIteration from None
-        except Error:
-            if self._runner.closed:
-                raise StopIteration from None
-            raise
+        return next_event(self._runner, self._inner.__anext__())
+
+
+class DatabasesWatch(Blocking[AsyncDatabasesWatch]):
+    """An iterator of `(database, event)`; see `AsyncDatabasesWatch`. Closing it from another thread ends the iteration."""
+
+    @property
+    def cursors(self) -> dict[str, str]:
+        """See `AsyncDatabasesWatch.cursors`."""
+        return self._inner.cursors
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> tuple[str, DatabaseEvent]:
+        return next_event(self._runner, self._inner.__anext__())
 
 
 class LocalMap(Blocking[AsyncLocalMap], View):
@@ -284,6 +304,18 @@ class Client(Blocking[AsyncClient]):
     def watch(self, prefix: str = "/", *, start: str = "list", exact: bool = False) -> Watch:
         """Watches the keys below a prefix; see `AsyncClient.watch`."""
         return Watch(self._runner, self._runner.run(self._inner.watch(prefix, start=start, exact=exact)))
+
+    def watch_databases(
+        self,
+        pattern: str,
+        prefix: str = "/",
+        *,
+        start: Literal["list", "now"] = "list",
+        cursors: Mapping[str, str] | None = None,
+    ) -> DatabasesWatch:
+        """Watches every database that matches a pattern; see `AsyncClient.watch_databases`."""
+        opening = self._inner.watch_databases(pattern, prefix, start=start, cursors=cursors)
+        return DatabasesWatch(self._runner, self._runner.run(opening))
 
     def local_map(self, prefix: str = "/") -> LocalMap:
         """Lists a prefix into memory, and keeps that copy current."""

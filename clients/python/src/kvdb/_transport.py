@@ -57,7 +57,7 @@ class Call:
 
     @property
     def is_change(self) -> bool:
-        return self.method not in ("GET", "HEAD") and self.route != "get-many"
+        return self.method not in ("GET", "HEAD") and self.route not in ("get-many", "/v1/watch")
 
 
 class Transport:

@@ -17,6 +17,12 @@ MAX_QUEUED_EVENTS = 64
 log = logging.getLogger("kvdb")
 
 
+async def event_stream(response: Response) -> Response:
+    if not response.headers.get("content-type", "").startswith("text/event-stream"):
+        raise ValueError("not an event stream")
+    return response
+
+
 async def messages(response: Response) -> AsyncGenerator[dict[str, str]]:
     """Yields the fields of each complete server-sent event."""
     rest = b""
@@ -53,13 +59,8 @@ class Follower:
         return task
 
     async def _connect(self) -> Response:
-        async def keep(response: Response) -> Response:
-            if not response.headers.get("content-type", "").startswith("text/event-stream"):
-                raise ValueError("not an event stream")
-            return response
-
         try:
-            return await self._transport.send(Call("GET", "watch", {**self._params, "from": self._from}), keep)
+            return await self._transport.send(Call("GET", "watch", {**self._params, "from": self._from}), event_stream)
         except Error as error:
             if error.code != "too_old" or self._from == "list":
                 raise
