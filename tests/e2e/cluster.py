@@ -166,7 +166,7 @@ class Cluster:
         return node
 
     def fleet(self, size: int, token: str | None = None, launcher: Sequence[str | Path] = (BINARY,)) -> list[Node]:
-        """Returns once every member holds the default database."""
+        """Returns once the default database has all its holders."""
         nodes = [self.add(token) for _ in range(size)]
         members = ",".join(node.init() for node in nodes)
         for node in nodes:
@@ -176,7 +176,7 @@ class Cluster:
 
         def is_ready(node: Node) -> bool:
             placement = node.request("GET", "/v1/fleet/placement/default").json()
-            return len(placement.get("ready", [])) == size and node.request("GET", "heads").ok
+            return len(placement.get("ready", [])) == min(size, 3) and node.request("GET", "heads").ok
 
         wait_until(lambda: all(map(is_ready, nodes)))
         return nodes
