@@ -9,6 +9,7 @@ use kvdb_client::ReadOptions;
 use super::client::Client;
 use super::command::{self, Command, ExpireIf, Lifetime, Property};
 use super::eval::{eval, string};
+use super::hash::Hashes;
 use super::job::{Job, Output, Statement};
 use super::limits::DELETE_PART_KEYS;
 use super::meter::Allowance;
@@ -80,7 +81,11 @@ impl<'a> Keyspace<'a> {
                 Command::Inspect(_, Property::Value) => {
                     string(read.1.as_ref().map(|it| it.value.clone())).map(Reply::from)
                 }
-                _ => eval(command, &mut Workspace::new([read], self.time())),
+                _ => eval(
+                    command,
+                    &mut Workspace::new([read], self.time()),
+                    &mut Hashes::default(),
+                ),
             });
         let replies = replies.map(Reply::from).collect();
         Ok((

@@ -5,13 +5,18 @@ use kvdb::{Expiry, Key};
 
 use super::command::{Command, ExpireIf, Lifetime, Property, Returns, Set};
 use super::errors::{not_an_integer, overflow, refused, wrong_type};
+use super::hash::Hashes;
 use super::reply::{Error, Reply};
 use super::request::integer;
-use super::{hash, value};
+use super::value;
 use crate::limits::MAX_TTL_MS;
 use crate::service::workspace::Workspace;
 
-pub(super) fn eval(command: &Command, space: &mut Workspace) -> Result<Reply, Error> {
+pub(super) fn eval(
+    command: &Command,
+    space: &mut Workspace,
+    hashes: &mut Hashes,
+) -> Result<Reply, Error> {
     Ok(match command {
         Command::Constant(reply) => reply.clone(),
         Command::Inspect(key, property) => inspect(space, key, *property)?,
@@ -26,8 +31,11 @@ pub(super) fn eval(command: &Command, space: &mut Workspace) -> Result<Reply, Er
             };
             Reply::Array((0..keys.len() + too_long.len()).map(value).collect())
         }
-        Command::Hash(key, command) => hash::eval(space, key, command)?,
-        Command::Rename { keys, only_new } => rename(space, keys, *only_new)?,
+        Command::Hash(key, command) => hashes.eval(space, key, command)?,
+        Command::Rename { keys, only_new } => {
+            hashes.flush(space);
+            rename(space, keys, *only_new)?
+        }
         Command::Script(_) => return Err(refused("scripts cannot be nested")),
         Command::Time => {
             let now = space.offset.to_system(space.now());

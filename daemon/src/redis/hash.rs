@@ -1,86 +1,189 @@
-//! Commands on hashes. Each decodes the whole hash, and a change rewrites it.
+//! Commands on hashes, with a write-back cache that lets a job decode and encode each hash once.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
+use std::collections::hash_map::{Entry, HashMap};
 
 use bytes::Bytes;
 use kvdb::Key;
 
 use super::command::Hash;
 use super::errors::{overflow, wrong_type};
+use super::limits::MAX_CACHED_HASH_BYTES;
 use super::reply::{Error, Reply};
 use super::request::integer;
-use super::value::{Fields, decode_hash, encode_hash};
+use super::value::{EMPTY_HASH_BYTES, decode_hash, encode_hash, field_size, is_hash};
 use crate::service::workspace::Workspace;
 
+/// The hashes that one job has used. Until [`Self::flush`], the workspace has their existence and type, but may have old fields.
+#[derive(Default)]
+pub(super) struct Hashes {
+    cached: BTreeMap<Key, Decoded>,
+    /// The stored size of what was decoded since the last flush.
+    bytes: usize,
+}
+
+#[derive(Default)]
+struct Decoded {
+    /// Each value with its rank in the order of insertion, so that a removal moves nothing.
+    fields: HashMap<Bytes, (usize, Bytes)>,
+    next_rank: usize,
+    /// The stored size of the fields.
+    bytes: usize,
+    is_dirty: bool,
+}
+
+impl Hashes {
+    pub(super) fn eval(
+        &mut self,
+        space: &mut Workspace,
+        key: &Key,
+        command: &Hash,
+    ) -> Result<Reply, Error> {
+        let stored = space.get(key);
+        let mut hash = match (&stored, self.cached.remove(key)) {
+            (None, _) => Decoded::default(),
+            (Some(stored), Some(hash)) if is_hash(stored) => hash,
+            (Some(stored), _) => {
+                if self.bytes + stored.len() > MAX_CACHED_HASH_BYTES {
+                    self.flush(space);
+                }
+                self.bytes += stored.len();
+                Decoded::new(stored).ok_or_else(wrong_type)?
+            }
+        };
+        let reply = hash.eval(command);
+        if hash.is_dirty && (stored.is_none() || hash.fields.is_empty()) {
+            hash.store(space, key);
+        }
+        self.cached.insert(key.clone(), hash);
+        reply
+    }
+
+    /// The stored size of a hash that was just used.
+    pub(super) fn size(&self, key: &Key) -> Option<usize> {
+        Some(EMPTY_HASH_BYTES + self.cached.get(key)?.bytes)
+    }
+
+    /// Must precede any other use of a hash's stored bytes.
+    pub(super) fn flush(&mut self, space: &mut Workspace) {
+        for (key, mut hash) in std::mem::take(self).cached {
+            // Another command may have deleted the hash, or replaced it with a string.
+            if hash.is_dirty && space.get(&key).is_some_and(|it| is_hash(&it)) {
+                hash.store(space, &key);
+            }
+        }
+    }
+}
+
 /// A copy, because a slice would keep the whole hash in memory.
-fn bulk(part: &&[u8]) -> Reply {
+fn bulk(part: &[u8]) -> Reply {
     Reply::Bulk(Bytes::copy_from_slice(part))
 }
 
-pub(super) fn eval(space: &mut Workspace, key: &Key, command: &Hash) -> Result<Reply, Error> {
-    let (stored, sum) = (space.get(key), &mut String::new());
-    let mut fields = stored
-        .as_deref()
-        .map_or(Some(Fields::new()), decode_hash)
-        .ok_or_else(wrong_type)?;
-    let before = fields.len();
-    let get = |name: &Bytes| fields.get(&name[..]);
-    let reply = match command {
-        Hash::Get(name) => return Ok(get(name).map_or(Reply::Nil, bulk)),
-        Hash::GetMany(names) => {
-            // A repeated field shares its copy.
-            let mut copies = std::collections::BTreeMap::new();
-            let copy = |name| {
-                copies
-                    .entry(name)
-                    .or_insert_with(|| get(name).map_or(Reply::Nil, bulk))
-                    .clone()
-            };
-            return Ok(Reply::Array(names.iter().map(copy).collect()));
+impl Decoded {
+    fn new(stored: &Bytes) -> Option<Self> {
+        let (fields, mut hash) = (decode_hash(stored)?, Self::default());
+        hash.fields.reserve(fields.len());
+        for (name, value) in fields {
+            hash.insert(stored.slice_ref(name), stored.slice_ref(value));
         }
-        Hash::Exists(name) => return Ok(Reply::number(get(name).is_some())),
-        Hash::Length => return Ok(Reply::number(before)),
-        Hash::Names => return Ok(Reply::Array(fields.keys().map(bulk).collect())),
-        Hash::Values => return Ok(Reply::Array(fields.values().map(bulk).collect())),
-        Hash::All => {
-            return Ok(Reply::Map(
-                fields.iter().flat_map(<[_; 2]>::from).map(bulk).collect(),
-            ));
+        hash.is_dirty = false;
+        Some(hash)
+    }
+
+    fn store(&mut self, space: &mut Workspace, key: &Key) {
+        self.is_dirty = false;
+        if self.fields.is_empty() {
+            space.delete(key);
+        } else {
+            space.put(key, encode_hash(&self.ordered().collect()));
         }
-        Hash::SetNew(name, _) if get(name).is_some() => return Ok(Reply::Integer(0)),
-        Hash::SetNew(name, value) => {
-            fields.insert(name, value);
-            Reply::Integer(1)
-        }
-        Hash::Set { pairs, counts } => {
-            fields.extend(pairs.iter().map(|[name, value]| (&name[..], &value[..])));
-            if *counts {
-                Reply::number(fields.len() - before)
-            } else {
-                Reply::OK
+    }
+
+    fn ordered(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        let fields = self.fields.iter();
+        let mut fields: Vec<_> = fields
+            .map(|(name, (rank, value))| (*rank, (&name[..], &value[..])))
+            .collect();
+        fields.sort_unstable_by_key(|it| it.0);
+        fields.into_iter().map(|it| it.1)
+    }
+
+    fn get(&self, name: &[u8]) -> Option<&[u8]> {
+        self.fields.get(name).map(|it| &it.1[..])
+    }
+
+    fn insert(&mut self, name: Bytes, value: Bytes) {
+        let (size, length) = (field_size(&name, &value), value.len());
+        match self.fields.entry(name) {
+            Entry::Occupied(mut field) => {
+                let old = std::mem::replace(&mut field.get_mut().1, value);
+                self.bytes = self.bytes + length - old.len();
+            }
+            Entry::Vacant(field) => {
+                field.insert((self.next_rank, value));
+                self.next_rank += 1;
+                self.bytes += size;
             }
         }
-        Hash::Delete(names) if names.iter().all(|it| get(it).is_none()) => {
-            return Ok(Reply::Integer(0));
-        }
-        Hash::Delete(names) => {
-            let names: BTreeSet<_> = names.iter().map(|it| &it[..]).collect();
-            fields.retain(|name, _| !names.contains(name));
-            Reply::number(before - fields.len())
-        }
-        Hash::Increment(name, by) => {
-            let old = get(name).map_or(Some(0), |it| integer(it));
-            let old = old.ok_or_else(|| Error::new("ERR hash value is not an integer"))?;
-            let new = old.checked_add(*by).ok_or_else(overflow)?;
-            *sum = new.to_string();
-            fields.insert(name, sum.as_bytes());
-            Reply::Integer(new)
-        }
-    };
-    if fields.is_empty() {
-        space.delete(key);
-    } else {
-        space.put(key, encode_hash(&fields));
+        self.is_dirty = true;
     }
-    Ok(reply)
+
+    fn remove(&mut self, name: &[u8]) {
+        if let Some((_, value)) = self.fields.remove(name) {
+            self.bytes -= field_size(name, &value);
+            self.is_dirty = true;
+        }
+    }
+
+    fn eval(&mut self, command: &Hash) -> Result<Reply, Error> {
+        let before = self.fields.len();
+        Ok(match command {
+            Hash::Get(name) => self.get(name).map_or(Reply::Nil, bulk),
+            Hash::GetMany(names) => {
+                // A repeated field shares its copy.
+                let mut copies = BTreeMap::new();
+                let copy = |name| {
+                    copies
+                        .entry(name)
+                        .or_insert_with_key(|name: &&Bytes| self.get(name).map_or(Reply::Nil, bulk))
+                        .clone()
+                };
+                Reply::Array(names.iter().map(copy).collect())
+            }
+            Hash::Exists(name) => Reply::number(self.get(name).is_some()),
+            Hash::Length => Reply::number(before),
+            Hash::Names => Reply::Array(self.ordered().map(|it| bulk(it.0)).collect()),
+            Hash::Values => Reply::Array(self.ordered().map(|it| bulk(it.1)).collect()),
+            Hash::All => Reply::Map(self.ordered().flat_map(<[_; 2]>::from).map(bulk).collect()),
+            Hash::SetNew(name, _) if self.get(name).is_some() => Reply::Integer(0),
+            Hash::SetNew(name, value) => {
+                self.insert(name.clone(), value.clone());
+                Reply::Integer(1)
+            }
+            Hash::Set { pairs, counts } => {
+                for [name, value] in pairs {
+                    self.insert(name.clone(), value.clone());
+                }
+                if *counts {
+                    Reply::number(self.fields.len() - before)
+                } else {
+                    Reply::OK
+                }
+            }
+            Hash::Delete(names) => {
+                for name in names {
+                    self.remove(name);
+                }
+                Reply::number(before - self.fields.len())
+            }
+            Hash::Increment(name, by) => {
+                let old = self.get(name).map_or(Some(0), integer);
+                let old = old.ok_or_else(|| Error::new("ERR hash value is not an integer"))?;
+                let new = old.checked_add(*by).ok_or_else(overflow)?;
+                self.insert(name.clone(), new.to_string().into());
+                Reply::Integer(new)
+            }
+        })
+    }
 }

@@ -7,6 +7,7 @@ use kvdb::Key;
 
 use super::command::Command;
 use super::eval::eval;
+use super::hash::Hashes;
 use super::limits::MAX_REPLY_BYTES;
 use super::meter::{Abort, Allowance, Meter};
 use super::reply::{Protocol, Reply};
@@ -93,13 +94,16 @@ impl Job {
         }
         let meter = std::cell::LazyCell::new(|| Rc::new(Meter::start(allowance)));
         let (mut replies, mut size) = (Vec::with_capacity(self.statements.len()), 0);
+        let hashes = &mut Hashes::default();
         for command in self.commands() {
             if command.is_costly() {
                 meter.charge(1)?;
             }
             let reply = match command {
-                Command::Script(call) => script::run(call, &meter, &mut |it| step(it, space))?,
-                _ => step(command, space)?,
+                Command::Script(call) => {
+                    script::run(call, &meter, &mut |it| step(it, space, hashes))?
+                }
+                _ => step(command, space, hashes)?,
             };
             size += reply.size();
             if size > MAX_REPLY_BYTES {
@@ -110,6 +114,7 @@ impl Job {
             }
             replies.push(reply);
         }
+        hashes.flush(space);
         Ok(Output {
             replies,
             is_stale: !self.is_guarded && is_stale(space),
@@ -122,13 +127,10 @@ pub(super) fn watch_size(key: &Key) -> usize {
     key.as_str().len() + size_of::<(Key, Version)>()
 }
 
-fn step(command: &Command, space: &mut Workspace) -> Result<Reply, Abort> {
-    let reply = eval(command, space).into();
+fn step(command: &Command, space: &mut Workspace, hashes: &mut Hashes) -> Result<Reply, Abort> {
+    let reply = eval(command, space, hashes).into();
     if let Command::Hash(key, _) = command
-        && let Some(bytes) = space
-            .get(key)
-            .map(|it| it.len())
-            .filter(|it| *it > MAX_VALUE_BYTES)
+        && let Some(bytes) = hashes.size(key).filter(|it| *it > MAX_VALUE_BYTES)
     {
         let detail = format!("the hash would have {bytes} bytes, the limit is {MAX_VALUE_BYTES}");
         return Err(Abort::Refused(Problem::new(Code::ValueTooLong, detail)));

@@ -36,6 +36,8 @@ pub(super) const COMMAND_COPIES: usize = 3;
 pub(super) const MAX_REPLY_BYTES: usize = (32 << 20) + MAX_COMMAND_BYTES;
 /// Keys in each part of a `DEL` that exceeds one batch. They fit whatever their length.
 pub(super) const DELETE_PART_KEYS: usize = 2_048;
+/// Stored size of the hashes that a job keeps decoded, which can take 20 times as much memory.
+pub(super) const MAX_CACHED_HASH_BYTES: usize = 2 << 20;
 /// Longest script, in bytes. Compiling cannot be interrupted, and can take quadratic time.
 pub(super) const MAX_SCRIPT_BYTES: usize = 32 << 10;
 /// Scripts that a node remembers.

@@ -4,15 +4,15 @@
 //! string is stored as it is, unless it starts with that tag too.
 
 use bytes::Bytes;
-use indexmap::IndexMap;
 
 /// Not UTF-8, and too long to occur by chance.
 const TAG: &[u8] = b"\xffkvdb/redis\0\xc1";
 const STRING: u8 = b's';
 const HASH: u8 = b'h';
+pub(super) const EMPTY_HASH_BYTES: usize = TAG.len() + 1;
 
 /// In the order of insertion.
-pub(super) type Fields<'a> = IndexMap<&'a [u8], &'a [u8]>;
+pub(super) type Fields<'a> = Vec<(&'a [u8], &'a [u8])>;
 
 fn body(stored: &[u8], kind: u8) -> Option<&[u8]> {
     stored.strip_prefix(TAG)?.strip_prefix(&[kind])
@@ -52,6 +52,11 @@ pub(super) fn encode_hash(fields: &Fields<'_>) -> Bytes {
     stored.into()
 }
 
+/// What a field adds to the stored form.
+pub(super) fn field_size(name: &[u8], value: &[u8]) -> usize {
+    2 * size_of::<u32>() + name.len() + value.len()
+}
+
 /// `None` for a string or a corrupt hash.
 pub(super) fn decode_hash(stored: &[u8]) -> Option<Fields<'_>> {
     fn part<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
@@ -60,7 +65,7 @@ pub(super) fn decode_hash(stored: &[u8]) -> Option<Fields<'_>> {
     }
     let (mut rest, mut fields) = (body(stored, HASH)?, Fields::new());
     while !rest.is_empty() {
-        fields.insert(part(&mut rest)?, part(&mut rest)?);
+        fields.push((part(&mut rest)?, part(&mut rest)?));
     }
     Some(fields)
 }
@@ -74,6 +79,7 @@ mod tests {
         let fields = Fields::from([(&b"f"[..], &b""[..])]);
         let stored = encode_hash(&fields);
         assert_eq!(stored, &b"\xffkvdb/redis\0\xc1h\0\0\0\x01f\0\0\0\0"[..]);
+        assert_eq!(stored.len(), EMPTY_HASH_BYTES + field_size(b"f", b""));
         assert_eq!(decode_hash(&stored), Some(fields));
         assert_eq!(decode_hash(&stored[..stored.len() - 1]), None);
         for text in [encode_string(&stored), stored] {

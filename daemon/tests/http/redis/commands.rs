@@ -340,3 +340,52 @@ fn watch_notices_every_change_that_the_client_could_have_used() {
         );
     }
 }
+
+#[test]
+fn transaction_fills_reads_and_empties_a_hash_field_by_field() {
+    let node = alone(&[]);
+    let mut client = Connection::to(&node);
+    for (command, reply, length) in [
+        ("HSET h # v; EXPIRE h 600", ":1 :1", ":8000"),
+        ("HGET h #", "v", ":8000"),
+        ("HDEL h #", ":1", ":0"),
+    ] {
+        let commands: Vec<_> = (0..8_000)
+            .map(|n| command.replace('#', &n.to_string()))
+            .collect();
+        client.ask(&format!("MULTI; {}", commands.join("; ")));
+        let replies = client.ask("EXEC; HLEN h");
+        let expected = format!("[{}]; {length}", vec![reply; commands.len()].join(" "));
+        assert!(replies == expected, "{command}: {replies:.200}");
+    }
+}
+
+#[test]
+fn other_commands_of_a_transaction_see_its_changes_to_hashes() {
+    let node = alone(&[]);
+    let mut client = Connection::to(&node);
+    for (commands, fields) in [
+        ("RENAME h g; RENAME g h", "[a b]"),
+        ("DEL h", "[]"),
+        ("DEL h; HSET h c 1", "[c]"),
+        ("HSET g c 1; RENAME g h", "[c]"),
+        ("HDEL h a; HSET h a 1 b 2", "[b a]"),
+        ("SET h 1", "-WRONGTYPE"),
+        ("SET h 1; HSET h c 1", "-WRONGTYPE"),
+    ] {
+        client.ask(&format!(
+            "DEL h; MULTI; HSET h a 1; HSET h b 1; {commands}; EXEC"
+        ));
+        let reply = client.ask("HKEYS h");
+        assert!(reply.starts_with(fields), "{commands}: {reply}");
+    }
+    // Together, these exceed what a job keeps decoded.
+    for key in ["x", "y", "z"] {
+        client.ask(&format!("HSET {key} a {}", "v".repeat(900_000)));
+    }
+    client.ask("MULTI; HSET x b 1; HSET y b 1; HSET z b 1; HSET x c 1; EXEC");
+    assert_eq!(
+        client.ask("HKEYS x; HKEYS y; HKEYS z"),
+        "[a b c]; [a b]; [a b]"
+    );
+}
