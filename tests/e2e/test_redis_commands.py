@@ -192,6 +192,7 @@ def test_connection_commands_and_notifications_match_redis(pair: tuple[int, int,
         "CLIENT SETNAME app; CLIENT GETNAME; CLIENT SETNAME é; CLIENT SETNAME; SCAN x; SCAN 0 COUNT 0; SCAN 0 MATCH;"
         f"SET t 1 PXAT {later + 499}; EXPIRETIME t; PEXPIREAT t {later + 500}; EXPIRETIME t; INCR t; PEXPIRETIME t;"
         "HSET h f 1; SCAN 0 TYPE hash; WATCH h; DEL h; UNWATCH; MULTI; WATCH h; UNWATCH; EXEC; CONFIG GET maxmemory;"
+        "SET w 1; WATCH w; GETEX w PERSIST; MULTI; DEL w; EXEC;"
         "SCRIPT LOAD return(1); SCRIPT EXISTS 00; EVALSHA 00 0; EVAL return(1) 1; EVAL return(1) -1; SCRIPT LOAD;"
         "SCAN 0 TYPE list; SCAN 0 TYPE string; FLUSHDB x; FLUSHDB ASYNC; DBSIZE; UNSUBSCRIBE; PUNSUBSCRIBE x"
     )

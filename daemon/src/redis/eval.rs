@@ -74,7 +74,12 @@ pub(super) fn eval(
         }
         Command::GetExpire(key, lifetime) => {
             let value = string(space.get(key))?;
-            expire(space, key, *lifetime, ExpireIf::default());
+            // Like `PERSIST`, it leaves a key without an expiry unchanged.
+            let only_if = ExpireIf {
+                has_expiry: (*lifetime == Lifetime::Forever).then_some(true),
+                order: None,
+            };
+            expire(space, key, *lifetime, only_if);
             value.into()
         }
         Command::Increment(key, by) => increment(space, key, *by)?,
