@@ -34,8 +34,20 @@ SCRIPTS = [
     "return {pcall(redis.call, 'hget', KEYS[1], 'f')}",
     "redis.call('set', KEYS[1], #redis.call('time')) error('stop')",
     "return redis.call('set', KEYS[1], {})",
-    "return redis.call('get')",
+    "return redis.pcall('get').err ~= nil",
     "global = 1",
+    "\n\nstring.format('%d', nil)",
+    "\n\ntable.insert(nil, 1)",
+    "\n\ntable.insert({}, 'x', 1)",
+    "\n\ntable.concat(nil)",
+    "\n\nunpack(nil)",
+    "\n\nstring.find(nil, 'a')",
+    "\n\nstring.match('a', '[')",
+    "\n\nmath.random(2, 1)",
+    "type(1)\n\nreturn 1 + nil",
+    "local function count()\nreturn redis.call('incr', KEYS[1])\nend\nredis.call('set', KEYS[1], 'x') count()",
+    "return {pcall(function()\nmath.max(1, {})\nend)}",
+    "error({err = 'MY error'})",
     "return (",
     "local t = {3, 1, 2} table.sort(t) table.insert(t, 1, 9) table.insert(t, 7) return {table.remove(t, 2), t}",
     "local t = {3, 1, 2} table.sort(t, function(a, b) return a > b end) table.remove(t) return table.concat(t, '-')",
@@ -216,9 +228,4 @@ def test_scripts_get_the_results_of_redis(pair: tuple[int, int, int]) -> None:
     with connect(protocol, ports[0]) as kvdb, connect(protocol, ports[1]) as redis:
         for source in SCRIPTS:
             commands = [[b"EVAL", source.encode(), b"1", b"k/", b"\xff"], [b"GET", b"k/"]]
-            # Redis adds the script's position to an error.
-            ours, theirs = (
-                [(kind, content[:4] if kind == b"-" else content) for kind, content in server.pipeline(commands)]
-                for server in (kvdb, redis)
-            )
-            assert ours == theirs, source
+            assert kvdb.pipeline(commands) == redis.pipeline(commands), source

@@ -8,6 +8,7 @@ use std::sync::OnceLock;
 use bytes::Bytes;
 use kvdb::Key;
 use mlua::chunk::ChunkMode;
+use mlua::debug::DebugEvent;
 use mlua::{Function, HookTriggers, Lua, LuaOptions, LuaString, StdLib, Table, Value, VmState};
 
 use super::cache::sha1;
@@ -26,14 +27,33 @@ use crate::redis::table::{Data, Kind, look_up};
 const HOOK_INSTRUCTIONS: u32 = 4;
 /// Bounds what a script copies out of its state.
 const BYTES_PER_STEP: usize = 4;
+const CHUNK_NAME: &str = "@user_script";
 
 /// Once a script is aborted, every charge fails, so that `pcall` cannot resume it.
 struct Supervisor {
     meter: Rc<Meter>,
     abort: OnceCell<Abort>,
+    /// The script's line that made the last call. The stack cannot tell, because `return redis.call(…)` replaces its frame.
+    line: Cell<usize>,
 }
 
 impl Supervisor {
+    fn note_call(&self, lua: &Lua) {
+        lua.inspect_stack(1, |caller| {
+            if caller.source().source.as_deref() == Some(CHUNK_NAME) {
+                self.line.set(caller.current_line().unwrap_or_default());
+            }
+        });
+    }
+
+    fn position(&self) -> String {
+        format!("user_script:{}", self.line.get())
+    }
+
+    fn refuse(&self, cause: &str) -> mlua::Error {
+        self.stop(refusal(format!("{}: {cause}", self.position())))
+    }
+
     fn stop(&self, abort: Abort) -> mlua::Error {
         self.abort.get_or_init(|| abort);
         mlua::Error::runtime("aborted")
@@ -81,7 +101,7 @@ fn compile(source: &[u8]) -> Result<(Lua, Function), Error> {
         lua.gc_stop();
         let body = lua
             .load(source)
-            .set_name("@user_script")
+            .set_name(CHUNK_NAME)
             .set_mode(ChunkMode::Text)
             .into_function()?;
         Ok((lua, body))
@@ -112,6 +132,24 @@ fn sandbox(lua: &Lua) -> mlua::Result<Function> {
     Ok(function)
 }
 
+fn supervise(lua: &Lua, supervisor: Rc<Supervisor>) -> mlua::Result<()> {
+    let live = Cell::new(0);
+    let triggers = HookTriggers::ON_CALLS.every_nth_instruction(HOOK_INSTRUCTIONS);
+    lua.set_hook(triggers, move |lua, debug| {
+        if debug.event() == DebugEvent::Call {
+            supervisor.note_call(lua);
+            return Ok(VmState::Continue);
+        }
+        // Lua 5.1 does not collect garbage when an allocation fails.
+        if lua.used_memory() > MAX_SCRIPT_MEMORY.midpoint(live.get()) {
+            lua.gc_collect()?;
+            live.set(lua.used_memory());
+        }
+        supervisor.charge(HOOK_INSTRUCTIONS as usize)?;
+        Ok(VmState::Continue)
+    })
+}
+
 /// As in Redis, a script's own error is its reply, and its earlier writes stay.
 pub(in crate::redis) fn run(
     script: &Script,
@@ -125,6 +163,7 @@ pub(in crate::redis) fn run(
     let supervisor = Rc::new(Supervisor {
         meter: Rc::clone(meter),
         abort: OnceCell::new(),
+        line: Cell::new(0),
     });
     let declared: BTreeSet<_> = script.keys.iter().collect();
     let result = lua.scope(|scope| {
@@ -143,9 +182,8 @@ pub(in crate::redis) fn run(
                     Ok(Bytes::copy_from_slice(&word.as_bytes()))
                 });
             let words: Vec<_> = words.collect::<mlua::Result<_>>()?;
-            let reply = prepare(&words, &declared)
-                .and_then(|it| step(&it))
-                .map_err(|it| supervisor.stop(it))?;
+            let command = prepare(&words, &declared).map_err(|it| supervisor.refuse(&it))?;
+            let reply = step(&command).map_err(|it| supervisor.stop(it))?;
             supervisor.charge(reply.size() / BYTES_PER_STEP)?;
             to_lua(lua, &reply)
         })?;
@@ -167,44 +205,35 @@ pub(in crate::redis) fn run(
                         (start, limit, mode),
                         &mut charge,
                     );
-                    matches.ok_or_else(|| supervisor.stop(refusal("a pattern is too complex")))
+                    matches.ok_or_else(|| supervisor.refuse("a pattern is too complex"))
                 },
             )?;
         let charge = scope.create_function(|_, steps| supervisor.charge(steps))?;
         let abort = scope.create_function(|_, why: Value| -> mlua::Result<()> {
-            Err(supervisor.stop(match why {
-                Value::Error(error) => cause(&error),
-                Value::String(text) => refusal(text.to_string_lossy()),
-                _ => out_of_memory(),
-            }))
+            Err(match why {
+                Value::Error(error) => supervisor.stop(cause(&error)),
+                Value::String(text) => supervisor.refuse(&text.to_string_lossy()),
+                _ => supervisor.stop(out_of_memory()),
+            })
         })?;
         let digest = scope.create_function(|_, text: LuaString| {
             supervisor.charge(text.as_bytes().len() / BYTES_PER_STEP)?;
             Ok(sha1(&text.as_bytes()))
         })?;
         let random = scope.create_function(|_, ()| Ok(rand::random::<f64>()))?;
+        let position = scope.create_function(|_, ()| Ok(supervisor.position()))?;
         let main: Function =
-            sandbox(&lua)?.call((command, rehearse, charge, abort, digest, random))?;
+            sandbox(&lua)?.call((command, rehearse, charge, abort, digest, random, position))?;
         lua.gc_restart();
-        let (hook, live) = (Rc::clone(&supervisor), Cell::new(0));
-        lua.set_hook(
-            HookTriggers::new().every_nth_instruction(HOOK_INSTRUCTIONS),
-            move |lua, _| {
-                // Lua 5.1 does not collect garbage when an allocation fails.
-                if lua.used_memory() > MAX_SCRIPT_MEMORY.midpoint(live.get()) {
-                    lua.gc_collect()?;
-                    live.set(lua.used_memory());
-                }
-                hook.charge(HOOK_INSTRUCTIONS as usize)
-                    .map(|()| VmState::Continue)
-            },
-        )?;
-        to_reply(
-            &main.call((body, strings(&script.names)?, strings(&script.arguments)?))?,
-            0,
-            &mut 0,
-            &|| supervisor.charge(1),
-        )
+        supervise(&lua, Rc::clone(&supervisor))?;
+        let (result, is_raised): (Value, bool) =
+            main.call((body, strings(&script.names)?, strings(&script.arguments)?))?;
+        let mut reply = to_reply(&result, 0, &mut 0, &|| supervisor.charge(1))?;
+        if let (Reply::Error(error), true) = (&mut reply, is_raised) {
+            let (name, position) = (sha1(&script.source), supervisor.position());
+            error.text = format!("{} script: {name}, on @{position}.", error.text);
+        }
+        Ok(reply)
     });
     supervisor
         .abort
@@ -214,11 +243,11 @@ pub(in crate::redis) fn run(
 }
 
 /// A command that only kvdb refuses aborts the script, which cannot expect that.
-fn prepare(words: &[Bytes], declared: &BTreeSet<&Key>) -> Result<Command, Abort> {
+fn prepare(words: &[Bytes], declared: &BTreeSet<&Key>) -> Result<Command, String> {
     let name = || quote(words.first().map_or(&[][..], |it| it));
     let parsed = match look_up(words).map(|spec| (spec.name, spec.kind)) {
         Ok((_, Kind::Control(_) | Kind::Write(Data::Eval | Data::EvalSha))) => {
-            return Err(refusal(format!("'{}' is unsupported in scripts", name())));
+            return Err(format!("'{}' is unsupported in scripts", name()));
         }
         Ok((name, Kind::Read(data) | Kind::Write(data))) => {
             parse(name, data, words.get(1..).unwrap_or_default())
@@ -227,11 +256,8 @@ fn prepare(words: &[Bytes], declared: &BTreeSet<&Key>) -> Result<Command, Abort>
     };
     match parsed {
         Ok(command) if command.keys().iter().all(|it| declared.contains(it)) => Ok(command),
-        Ok(_) => Err(refusal(format!(
-            "'{}' names a key that is not in KEYS",
-            name()
-        ))),
+        Ok(_) => Err(format!("'{}' names a key that is not in KEYS", name())),
         Err(error) if error.is_native() => Ok(Command::Constant(Reply::Error(error))),
-        Err(error) => Err(refusal(error.text)),
+        Err(error) => Err(error.text),
     }
 }

@@ -6,22 +6,34 @@
 ---@type fun(words: string[]): any
 ---@type fun(text: string, pattern: string, start: integer, limit: integer, mode: string): integer
 ---@type fun(steps: number), fun(cause: any), (fun(text: string): string), (fun(): number)
-local command, rehearse, charge, abort, sha1, random = ...
+---@type fun(): string
+local command, rehearse, charge, abort, sha1, random, position = ...
 
 local MAX_INT = 2 ^ 31 - 1
 
+---@type fun(value: any, at: integer, name: string, expected: string)
+local function reject(value, at, name, expected)
+  error(string.format("bad argument #%d to '%s' (%s expected, got %s)", at, name, expected, type(value)))
+end
+
 --- Converts an argument once, so that C cannot read it as another number than the one that was charged.
----@type fun(value: any, default: integer?): integer
-local function integer(value, default)
+---@type fun(value: any, at: integer, name: string, default: integer?): integer
+local function integer(value, at, name, default)
   local number = value == nil and default or tonumber(value)
-  if not number or number ~= number then error("bad argument (number expected, got " .. type(value) .. ")", 3) end
+  if not number or number ~= number then reject(value, at, name, "number") end
   return (math.modf(math.max(-MAX_INT, math.min(number, MAX_INT))))
 end
 
----@type fun(value: any): string
-local function text(value)
-  if type(value) == "string" or type(value) == "number" then return value .. "" end
-  error("bad argument (string expected, got " .. type(value) .. ")", 3)
+---@type fun(value: any, at: integer, name: string): string
+local function text(value, at, name)
+  if type(value) ~= "string" and type(value) ~= "number" then reject(value, at, name, "string") end
+  return value .. ""
+end
+
+---@type fun(list: any, name: string): integer
+local function length(list, name)
+  if type(list) ~= "table" then reject(list, 1, name, "table") end
+  return #list
 end
 
 --- Redis may have what is missing here, so the script must not end half done.
@@ -38,14 +50,12 @@ local function pick(library, names)
 end
 
 --- For a function that may scan the same long string in thousands of arguments.
----@type fun(original: function): function
-local function variadic(original)
-  return function(...)
-    local bytes = 0
-    for _, value in ipairs({ ... }) do bytes = bytes + (type(value) == "string" and #value or 0) end
-    if bytes > 1024 then charge(bytes / 4) end
-    return original(...)
-  end
+---@type fun(...: any): ...
+local function scanned(...)
+  local bytes = 0
+  for _, value in ipairs({ ... }) do bytes = bytes + (type(value) == "string" and #value or 0) end
+  if bytes > 1024 then charge(bytes / 4) end
+  return ...
 end
 
 local env = pick(_G, "_VERSION assert error getmetatable ipairs next pairs rawequal rawget rawset select "
@@ -54,16 +64,21 @@ local strings, tables = pick(string, "byte len lower reverse sub upper"), pick(t
 local maths = pick(math, "abs acos asin atan atan2 ceil cos deg exp floor fmod frexp huge ldexp log log10 mod "
   .. "modf pi pow rad sin sqrt tan")
 env._G, env.string, env.table, env.math = env, strings, tables, maths
-strings.char, strings.format = variadic(string.char), variadic(string.format)
-maths.max, maths.min = variadic(math.max), variadic(math.min)
 getmetatable("").__index, getmetatable("").__metatable = strings, false
+
+-- Lua takes a function's name in an error from the expression that calls it.
+function strings.char(...) return string.char(scanned(...)) end
+function strings.format(...) return string.format(scanned(...)) end
+function maths.max(...) return math.max(scanned(...)) end
+function maths.min(...) return math.min(scanned(...)) end
 
 --- C's generator is shared by all scripts.
 ---@type fun(low: integer?, high: integer?): number
 function maths.random(low, high)
   if not low then return random() end
-  low, high = high and integer(low) or 1, integer(high or low)
-  if low > high then error("bad argument to 'random' (interval is empty)", 2) end
+  local last = high and 2 or 1
+  low, high = high and integer(low, 1, "random") or 1, integer(high or low, last, "random")
+  if low > high then error("bad argument #" .. last .. " to 'random' (interval is empty)") end
   return low + math.floor(random() * (high - low + 1))
 end
 
@@ -72,39 +87,40 @@ function strings.rep(subject, count)
   return string.rep(subject, subject == "" and 0 or count)
 end
 
----@type fun(original: function, subject: string, pattern: string, start: integer, plain: any): ...
-local function search(original, subject, pattern, start, plain)
+---@type fun(name: string, subject: string, pattern: string, start: integer?, plain: any): ...
+local function search(name, subject, pattern, start, plain)
+  subject, pattern, start = text(subject, 1, name), text(pattern, 2, name), integer(start, 3, name, 1)
   start = math.max(1, math.min(start < 0 and #subject + start + 1 or start, #subject + 1))
-  rehearse(subject, pattern, start - 1, 1, plain and "Plain" or original == string.find and "Find" or "Match")
-  return original(subject, pattern, start, plain)
+  rehearse(subject, pattern, start - 1, 1, plain and "Plain" or name == "find" and "Find" or "Match")
+  return string[name](subject, pattern, start, plain)
 end
 
 ---@type fun(subject: string, pattern: string, start: integer?, plain: any): ...
 function strings.find(subject, pattern, start, plain)
-  return search(string.find, text(subject), text(pattern), integer(start, 1), plain)
+  return search("find", subject, pattern, start, plain)
 end
 
 ---@type fun(subject: string, pattern: string, start: integer?): ...
 function strings.match(subject, pattern, start)
-  return search(string.match, text(subject), text(pattern), integer(start, 1))
+  return search("match", subject, pattern, start)
 end
 
 ---@type fun(subject: string, pattern: string): function
 function strings.gmatch(subject, pattern)
-  rehearse(text(subject), text(pattern), 0, MAX_INT, "Unanchored")
+  rehearse(text(subject, 1, "gmatch"), text(pattern, 2, "gmatch"), 0, MAX_INT, "Unanchored")
   return string.gmatch(subject, pattern)
 end
 
 ---@type fun(subject: string, pattern: string, with: string|table|function, limit: integer?): string, integer
 function strings.gsub(subject, pattern, with, limit)
-  limit = math.max(0, integer(limit, MAX_INT))
-  local matches, replace = rehearse(text(subject), text(pattern), 0, limit, "Match"), with
+  limit = math.max(0, integer(limit, 4, "gsub", MAX_INT))
+  local matches, replace = rehearse(text(subject, 1, "gsub"), text(pattern, 2, "gsub"), 0, limit, "Match"), with
   if type(with) == "function" then
     replace = function(...) return (with(...)) end
   elseif type(with) == "table" then
     replace = function(key) return with[key] end
   else
-    charge(matches * #text(with) / 4)
+    charge(matches * #text(with, 3, "gsub") / 4)
   end
   return string.gsub(subject, pattern, replace, limit)
 end
@@ -115,27 +131,27 @@ function tables.sort(list, less)
 end
 
 --- A table with a few entries can have a length of billions.
----@type fun(list: table, at: any): integer
-local function shifted(list, at)
-  at = integer(at)
-  charge(math.max(0, math.abs(#list) - at) / 4)
+---@type fun(list: table, at: any, name: string): integer
+local function shifted(list, at, name)
+  at = integer(at, 2, name)
+  charge(math.max(0, math.abs(length(list, name)) - at) / 4)
   return at
 end
 
 ---@type fun(list: table, ...: any)
 function tables.insert(list, ...)
   if select("#", ...) ~= 2 then return table.insert(list, ...) end
-  table.insert(list, shifted(list, (...)), (select(2, ...)))
+  table.insert(list, shifted(list, (...), "insert"), (select(2, ...)))
 end
 
 ---@type fun(list: table, at: integer?): any
 function tables.remove(list, at)
-  return table.remove(list, at and shifted(list, at))
+  return table.remove(list, at and shifted(list, at, "remove"))
 end
 
 ---@type fun(list: table, separator: string?, first: integer?, last: integer?): string
 function tables.concat(list, separator, first, last)
-  first, last = integer(first, 1), integer(last, #list)
+  first, last = integer(first, 3, "concat", 1), integer(last, 4, "concat", length(list, "concat"))
   charge(math.max(0, last - first) * 16)
   return table.concat(list, separator, first, last)
 end
@@ -143,8 +159,8 @@ end
 --- The count can overflow in C.
 ---@type fun(list: table, first: integer?, last: integer?): ...
 function env.unpack(list, first, last)
-  first, last = integer(first, 1), integer(last, #list)
-  if last - first >= 8000 or last == MAX_INT then error("too many results to unpack", 2) end
+  first, last = integer(first, 2, "unpack", 1), integer(last, 3, "unpack", length(list, "unpack"))
+  if last - first >= 8000 or last == MAX_INT then error("too many results to unpack") end
   return unpack(list, first, last)
 end
 
@@ -164,10 +180,17 @@ local function failure(value)
   return type(message) == "string" and message or nil
 end
 
+--- Moves an error from this file to the script's line.
+---@type fun(problem: any): any
+local function located(problem)
+  if type(problem) ~= "string" then return problem end
+  return (string.gsub(problem, "^sandbox:%d+", position()))
+end
+
 ---@type fun(ok: boolean, ...: any): boolean, ...
 local function unwrapped(ok, ...)
   if ok then return ok, ... end
-  return ok, failure((...)) or (...)
+  return ok, failure((...)) or located((...))
 end
 
 ---@type fun(...: any): boolean, ...
@@ -196,11 +219,11 @@ env.redis = {
     return reply
   end,
   error_reply = function(message)
-    message = string.gsub(text(message), "^%-", "")
+    message = string.gsub(text(message, 1, "error_reply"), "^%-", "")
     return { err = string.find(message, " ", 1, true) and message or "ERR " .. message }
   end,
-  status_reply = function(message) return { ok = text(message) } end,
-  sha1hex = function(value) return sha1(text(value)) end,
+  status_reply = function(message) return { ok = text(message, 1, "status_reply") } end,
+  sha1hex = function(value) return sha1(text(value, 1, "sha1hex")) end,
   replicate_commands = function() return true end,
   -- Values never appear in logs.
   log = function() end,
@@ -213,11 +236,14 @@ local strict = {
   __metatable = false,
 }
 
----@type fun(body: function, keys: string[], arguments: string[]): any
+--- Returns the reply, and whether it is an error that the script raised.
+---@type fun(body: function, keys: string[], arguments: string[]): any, boolean?
 return function(body, keys, arguments)
   env.KEYS, env.ARGV = keys, arguments
   setmetatable(env.redis, strict)
-  local ok, result = checked(pcall(setfenv(body, setmetatable(env, strict))))
+  -- Calling a handler makes the host note the position of the error.
+  local ok, result = checked(xpcall(setfenv(body, setmetatable(env, strict)), function(problem) return problem end))
   if ok then return result end
-  return { err = failure(result) or "ERR " .. (type(result) == "table" and "unknown error" or tostring(result)) }
+  local message = type(result) == "table" and "unknown error" or tostring(located(result))
+  return { err = failure(result) or "ERR " .. message }, true
 end

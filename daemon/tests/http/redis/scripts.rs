@@ -129,3 +129,14 @@ fn least_recently_used_script_is_evicted() {
     );
     assert_eq!(client.ask(&commands), "[:1 :0 :1]; :2");
 }
+
+#[test]
+fn refusal_names_the_line_of_the_script() {
+    let node = alone(&[]);
+    let mut client = Connection::to(&node);
+    for line in ["retrun(1)", "return redis.call('get', 'other')"] {
+        let reply = eval(&mut client, &format!("redis.call('set', 'k', 1)\n\n{line}"));
+        let start = "-REFUSED the script wrote nothing: user_script:3: '";
+        assert!(reply.starts_with(start), "{line}: {reply}");
+    }
+}
