@@ -24,8 +24,8 @@ STEP = 10_000
 TIMES = {b"TTL": (1, False), b"PTTL": (0.001, False), b"EXPIRETIME": (1, True), b"PEXPIRETIME": (0.001, True)}
 FIELDS = [b"f", b"g", b"", b"\xff"]
 RELAY = b"return redis.pcall(unpack(ARGV))"
-# Unsupported in scripts, checked in another order, or with results beyond the precision of Lua.
-UNSCRIPTED = [b"PING", b"ECHO", b"GETEX", b"INCR", b"DECR", b"INCRBY", b"DECRBY", b"HINCRBY"]
+# Checked in another order, or with results beyond the precision of Lua.
+UNSCRIPTED = [b"GETEX", b"INCR", b"DECR", b"INCRBY", b"DECRBY", b"HINCRBY"]
 SCRIPTS = [
     "return {1, 2.9, -2.9, 'a', true, false, {KEYS[1], ARGV}, {ok = 'fine'}, {err = 'MY error'}, nil, 1}",
     "return {redis.status_reply('A'), redis.error_reply('B c'), redis.error_reply('d'), redis.sha1hex('')}",
@@ -48,6 +48,12 @@ SCRIPTS = [
     "local function count()\nreturn redis.call('incr', KEYS[1])\nend\nredis.call('set', KEYS[1], 'x') count()",
     "return {pcall(function()\nmath.max(1, {})\nend)}",
     "error({err = 'MY error'})",
+    "return {type(redis.setresp), type(table.foreach), type(redis.nothing), redis.setresp(2)}",
+    "return {redis.REDIS_VERSION:sub(1, 2), math.floor(redis.REDIS_VERSION_NUM / 65536)}",
+    "return {redis.call('ping'), redis.call('ping', 'a'), redis.call('echo', 'b')}",
+    "math.randomseed(-7) return {math.random(1000), math.random(5, 5000), tostring(math.random())}",
+    "return {tostring(math.sinh(1) + math.cosh(1) + math.tanh(1)), collectgarbage(), type(collectgarbage('count'))}",
+    "local t = {} for i = 1, 7999 do t[i] = KEYS[1] end return redis.call('exists', unpack(t))",
     "return (",
     "local t = {3, 1, 2} table.sort(t) table.insert(t, 1, 9) table.insert(t, 7) return {table.remove(t, 2), t}",
     "local t = {3, 1, 2} table.sort(t, function(a, b) return a > b end) table.remove(t) return table.concat(t, '-')",

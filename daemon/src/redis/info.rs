@@ -11,7 +11,7 @@ use crate::config::RedisConfig;
 use crate::service::Caller;
 
 /// The release whose commands are followed. Clients choose options by it.
-const REDIS_VERSION: &str = "7.0.0";
+pub(super) const REDIS_VERSION: &str = "7.0.0";
 
 pub(super) fn hello(protocol: Protocol, client: u64) -> Reply {
     let fields = [
@@ -143,4 +143,13 @@ fn describe(spec: &Spec) -> Reply {
         Reply::Array(flags),
     ];
     Reply::Array(head.into_iter().chain(keys.map(Reply::Integer)).collect())
+}
+
+/// `PING` and `ECHO`
+pub(super) fn echo(arguments: &[Bytes]) -> Result<Reply, Error> {
+    match arguments {
+        [] => Ok(Reply::simple("PONG")),
+        [text] => Ok(Reply::Bulk(text.clone())),
+        _ => Err(errors::arity("ping")),
+    }
 }

@@ -11,7 +11,7 @@ use kvdb::Prefix;
 use super::client::Client;
 use super::command::Command;
 use super::data::{Keyspace, Replies};
-use super::errors::{self, is_specific, not_an_integer, refused, script_unavailable, syntax};
+use super::errors::{is_specific, not_an_integer, refused, script_unavailable, syntax};
 use super::job::{Job, Statement};
 use super::limits::{COMMAND_COPIES, MAX_COMMAND_BYTES, MAX_RUN_BYTES, MAX_RUN_COMMANDS};
 use super::notify::{self, Subscriptions};
@@ -294,7 +294,7 @@ impl Session {
         let statement = match spec.kind {
             Kind::Read(data) | Kind::Write(data) => self.prepare(spec, data, words)?,
             Kind::Control(Control::Ping | Control::Echo) => {
-                constant(echo(words.get(1..).unwrap_or_default()).into(), words)
+                constant(info::echo(words.get(1..).unwrap_or_default()).into(), words)
             }
             Kind::Control(Control::Unwatch) => constant(Reply::OK, words),
             Kind::Control(_) => {
@@ -428,7 +428,7 @@ impl Session {
                     let text = arguments.first().cloned().unwrap_or_default();
                     Reply::Array(vec![Reply::text("pong"), Reply::Bulk(text)])
                 }
-                Control::Ping | Control::Echo => echo(arguments)?,
+                Control::Ping | Control::Echo => info::echo(arguments)?,
                 Control::Quit => Reply::OK,
                 Control::Info => {
                     info::info(self.client.caller()?, &self.client.shared.config, arguments).await?
@@ -593,15 +593,6 @@ impl Failure {
             }
             (Self::Job(it), _) => it.clone().into(),
         }
-    }
-}
-
-/// `PING` and `ECHO`
-fn echo(arguments: &[Bytes]) -> Result<Reply, Error> {
-    match arguments {
-        [] => Ok(Reply::simple("PONG")),
-        [text] => Ok(Reply::Bulk(text.clone())),
-        _ => Err(errors::arity("ping")),
     }
 }
 

@@ -17,11 +17,12 @@ use super::{Step, pattern};
 use crate::problem::Problem;
 use crate::redis::command::{Command, Script};
 use crate::redis::errors::quote;
+use crate::redis::info::{REDIS_VERSION, echo};
 use crate::redis::limits::MAX_SCRIPT_MEMORY;
 use crate::redis::meter::{Abort, Meter};
 use crate::redis::parse::parse;
 use crate::redis::reply::{Error, Reply};
-use crate::redis::table::{Data, Kind, look_up};
+use crate::redis::table::{Control, Data, Kind, look_up};
 
 /// One instruction can take milliseconds on a long string, so the meter must run often.
 const HOOK_INSTRUCTIONS: u32 = 4;
@@ -66,6 +67,22 @@ impl Supervisor {
             .cloned()
             .map_or_else(|| self.meter.charge(steps), Err);
         result.map_err(|it| self.stop(it))
+    }
+}
+
+/// The generator of Redis, so that a seed gives the same numbers.
+struct Rand48(u64);
+
+impl Rand48 {
+    /// Takes a seed, or else returns a number in `0..1`.
+    fn call(&mut self, seed: Option<i32>) -> Option<f64> {
+        if let Some(seed) = seed {
+            self.0 = u64::from(seed.cast_unsigned()) << 16 | 0x330e;
+            return None;
+        }
+        self.0 = self.0.wrapping_mul(0x5_deec_e66d).wrapping_add(0xb) % (1 << 48);
+        let number = i32::try_from(self.0 >> 17).ok()? % i32::MAX;
+        Some(f64::from(number) / f64::from(i32::MAX))
     }
 }
 
@@ -135,7 +152,8 @@ fn sandbox(lua: &Lua) -> mlua::Result<Function> {
 fn supervise(lua: &Lua, supervisor: Rc<Supervisor>) -> mlua::Result<()> {
     let live = Cell::new(0);
     let triggers = HookTriggers::ON_CALLS.every_nth_instruction(HOOK_INSTRUCTIONS);
-    lua.set_hook(triggers, move |lua, debug| {
+    // Unlike `set_hook`, this needs no space on a stack that `unpack` has filled.
+    lua.set_global_hook(triggers, move |lua, debug| {
         if debug.event() == DebugEvent::Call {
             supervisor.note_call(lua);
             return Ok(VmState::Continue);
@@ -166,6 +184,7 @@ pub(in crate::redis) fn run(
         line: Cell::new(0),
     });
     let declared: BTreeSet<_> = script.keys.iter().collect();
+    let mut generator = Rand48(rand::random());
     let result = lua.scope(|scope| {
         let strings = |words: &[Bytes]| {
             to_lua(
@@ -220,10 +239,18 @@ pub(in crate::redis) fn run(
             supervisor.charge(text.as_bytes().len() / BYTES_PER_STEP)?;
             Ok(sha1(&text.as_bytes()))
         })?;
-        let random = scope.create_function(|_, ()| Ok(rand::random::<f64>()))?;
+        let random = scope.create_function_mut(|_, seed| Ok(generator.call(seed)))?;
         let position = scope.create_function(|_, ()| Ok(supervisor.position()))?;
-        let main: Function =
-            sandbox(&lua)?.call((command, rehearse, charge, abort, digest, random, position))?;
+        let main: Function = sandbox(&lua)?.call((
+            command,
+            rehearse,
+            charge,
+            abort,
+            digest,
+            random,
+            position,
+            REDIS_VERSION,
+        ))?;
         lua.gc_restart();
         supervise(&lua, Rc::clone(&supervisor))?;
         let (result, is_raised): (Value, bool) =
@@ -246,6 +273,9 @@ pub(in crate::redis) fn run(
 fn prepare(words: &[Bytes], declared: &BTreeSet<&Key>) -> Result<Command, String> {
     let name = || quote(words.first().map_or(&[][..], |it| it));
     let parsed = match look_up(words).map(|spec| (spec.name, spec.kind)) {
+        Ok((_, Kind::Control(Control::Ping | Control::Echo))) => {
+            echo(words.get(1..).unwrap_or_default()).map(Command::Constant)
+        }
         Ok((_, Kind::Control(_) | Kind::Write(Data::Eval | Data::EvalSha))) => {
             return Err(format!("'{}' is unsupported in scripts", name()));
         }

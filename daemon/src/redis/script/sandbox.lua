@@ -5,9 +5,9 @@
 
 ---@type fun(words: string[]): any
 ---@type fun(text: string, pattern: string, start: integer, limit: integer, mode: string): integer
----@type fun(steps: number), fun(cause: any), (fun(text: string): string), (fun(): number)
----@type fun(): string
-local command, rehearse, charge, abort, sha1, random, position = ...
+---@type fun(steps: number), fun(cause: any), (fun(text: string): string), (fun(seed: integer?): number?)
+---@type (fun(): string), string
+local command, rehearse, charge, abort, sha1, random, position, version = ...
 
 local MAX_INT = 2 ^ 31 - 1
 
@@ -42,11 +42,17 @@ local function unsupported(_, name)
   abort("'" .. string.sub(tostring(name), 1, 32) .. "' is undefined or unsupported")
 end
 
+--- A script may test for such a function, and is aborted only if it calls it.
+---@type fun(name: string): function
+local function stub(name)
+  return function() unsupported(nil, name) end
+end
+
 ---@type fun(library: table, names: string): table
 local function pick(library, names)
   local picked = {}
   for name in string.gmatch(names, "%S+") do picked[name] = library[name] end
-  return setmetatable(picked, { __index = function(_, name) return library[name] and unsupported(library, name) end })
+  return setmetatable(picked, { __index = function(_, name) return library[name] and stub(name) end })
 end
 
 --- For a function that may scan the same long string in thousands of arguments.
@@ -61,8 +67,8 @@ end
 local env = pick(_G, "_VERSION assert error getmetatable ipairs next pairs rawequal rawget rawset select "
   .. "setmetatable tonumber tostring type")
 local strings, tables = pick(string, "byte len lower reverse sub upper"), pick(table, "getn maxn")
-local maths = pick(math, "abs acos asin atan atan2 ceil cos deg exp floor fmod frexp huge ldexp log log10 mod "
-  .. "modf pi pow rad sin sqrt tan")
+local maths = pick(math, "abs acos asin atan atan2 ceil cos cosh deg exp floor fmod frexp huge ldexp log log10 mod "
+  .. "modf pi pow rad sin sinh sqrt tan tanh")
 env._G, env.string, env.table, env.math = env, strings, tables, maths
 getmetatable("").__index, getmetatable("").__metatable = strings, false
 
@@ -80,6 +86,17 @@ function maths.random(low, high)
   low, high = high and integer(low, 1, "random") or 1, integer(high or low, last, "random")
   if low > high then error("bad argument #" .. last .. " to 'random' (interval is empty)") end
   return low + math.floor(random() * (high - low + 1))
+end
+
+---@type fun(seed: integer)
+function maths.randomseed(seed)
+  random(integer(seed, 1, "randomseed"))
+end
+
+--- The host decides when to collect.
+---@type fun(option: string?): number|boolean
+function env.collectgarbage(option)
+  return option == "count" and collectgarbage("count") or option == "step" or 0
 end
 
 ---@type fun(subject: string, count: integer): string
@@ -161,6 +178,8 @@ end
 function env.unpack(list, first, last)
   first, last = integer(first, 2, "unpack", 1), integer(last, 3, "unpack", length(list, "unpack"))
   if last - first >= 8000 or last == MAX_INT then error("too many results to unpack") end
+  -- Each argument takes the stack space of a result.
+  if first == 1 and last == #list then return unpack(list) end
   return unpack(list, first, last)
 end
 
@@ -211,6 +230,8 @@ local function try(...)
   return command(words)
 end
 
+local major, minor, patch = string.match(version, "(%d+)%.(%d+)%.(%d+)")
+
 env.redis = {
   pcall = try,
   call = function(...)
@@ -228,6 +249,10 @@ env.redis = {
   -- Values never appear in logs.
   log = function() end,
   LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,
+  REDIS_VERSION = version, REDIS_VERSION_NUM = major * 65536 + minor * 256 + patch,
+  setresp = function(protocol) if tonumber(protocol) ~= 2 then abort("RESP3 is unsupported in scripts") end end,
+  set_repl = stub("set_repl"), acl_check_cmd = stub("acl_check_cmd"),
+  breakpoint = stub("breakpoint"), debug = stub("debug"),
 }
 
 local strict = {
@@ -240,7 +265,7 @@ local strict = {
 ---@type fun(body: function, keys: string[], arguments: string[]): any, boolean?
 return function(body, keys, arguments)
   env.KEYS, env.ARGV = keys, arguments
-  setmetatable(env.redis, strict)
+  setmetatable(env.redis, { __newindex = strict.__newindex, __metatable = false })
   -- Calling a handler makes the host note the position of the error.
   local ok, result = checked(xpcall(setfenv(body, setmetatable(env, strict)), function(problem) return problem end))
   if ok then return result end

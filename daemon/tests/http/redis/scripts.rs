@@ -34,6 +34,8 @@ fn script_beyond_a_limit_writes_nothing_even_inside_pcall() {
         ("while true do redis.call('set', 'k', long) end", "CPU time"),
         ("long.dump()", "'dump' is undefined"),
         ("table.foreach({}, type)", "unsupported"),
+        ("redis.setresp(3)", "unsupported"),
+        ("redis.set_repl(0)", "unsupported"),
         ("return {map = {}}", "unsupported"),
         (
             "return long .. long .. long .. long .. long",
