@@ -141,6 +141,13 @@ impl Command {
         }
     }
 
+    pub(super) fn source(&self) -> Option<&Bytes> {
+        match self {
+            Self::Script(script) => Some(&script.source),
+            _ => None,
+        }
+    }
+
     /// Whether its time is not bounded by its size.
     pub(super) fn is_costly(&self) -> bool {
         matches!(self, Self::Hash(..) | Self::Script(_))

@@ -12,8 +12,9 @@ use super::eval::{eval, string};
 use super::hash::Hashes;
 use super::job::{Job, Output, Statement};
 use super::limits::DELETE_PART_KEYS;
-use super::meter::Allowance;
+use super::meter::{Abort, Allowance};
 use super::reply::Reply;
+use super::slow::SlowLane;
 use crate::config::Scope;
 use crate::limits::MAX_TTL_MS;
 use crate::problem::{Code, Outcome, Problem};
@@ -99,10 +100,11 @@ impl<'a> Keyspace<'a> {
 
     /// Runs an authorized job.
     pub(super) async fn atomically(self, client: &Client, job: Job) -> Result<Replies, Problem> {
+        let job = Arc::new(job);
         if !job.commands().any(Command::writes) {
-            return Box::pin(self.read_only(job)).await;
+            return Box::pin(self.read_only(&client.shared.router.lane, job)).await;
         }
-        let (job, deadline) = (Arc::new(job), client.shared.service.deadline);
+        let deadline = client.shared.service.deadline;
         let (voucher, end) = (
             client.login.as_ref().and_then(|it| it.voucher.as_ref()),
             Instant::now() + deadline,
@@ -160,19 +162,29 @@ impl<'a> Keyspace<'a> {
         }
     }
 
-    async fn read_only(self, job: Job) -> Result<Replies, Problem> {
+    async fn read_only(self, lane: &SlowLane, job: Arc<Job>) -> Result<Replies, Problem> {
         let keys = job.reads().cloned().collect();
         let mut found = self
             .read()
             .snapshot(&keys, command::values(job.commands()))
             .await?;
-        let mut space = Workspace::new(keys.iter().zip(&found.entries), self.time());
-        let is_costly = job.is_costly();
-        let mut run = move || Ok(job.run(&mut space, Allowance::Full)?);
-        let output = if is_costly {
-            self.caller.compute(run).await?
+        let work = |allowance| {
+            let mut space = Workspace::new(keys.iter().zip(&found.entries), self.time());
+            let job = Arc::clone(&job);
+            move || job.run(&mut space, allowance)
+        };
+        let mut quick = work(Allowance::Shared);
+        let result = if job.is_costly() {
+            self.caller.compute(move || Ok(quick())).await?
         } else {
-            run()?
+            quick()
+        };
+        let output = match result {
+            Err(Abort::Exhausted) => {
+                let (turn, _) = lane.turn(&job, None).await?;
+                turn.run(work(Allowance::Full), Result::is_err).await??
+            }
+            result => result?,
         };
         found.memory.set(output.size()).await?;
         Ok((output, found.memory))

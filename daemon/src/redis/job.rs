@@ -33,6 +33,8 @@ pub(super) struct Job {
     /// It comes from `EXEC`, and runs only if the watched keys are unchanged.
     pub(super) is_guarded: bool,
     pub(super) protocol: Protocol,
+    /// The name of the client's token, for scheduling and logs.
+    pub(super) token: Option<String>,
 }
 
 #[derive(Default)]

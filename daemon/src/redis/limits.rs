@@ -49,5 +49,7 @@ pub(super) const MAX_SCRIPT_MEMORY: usize = 16 << 20;
 pub(super) const MAX_JOB_STEPS: usize = 5_000_000;
 /// CPU time of one job's scripts and hash commands.
 pub(super) const MAX_JOB_CPU: Duration = Duration::from_millis(250);
-/// A job that needs more than this fraction of those two limits starts again in a round of its own.
+/// A job that needs more than this fraction of those two limits starts again in the slow lane.
 pub(super) const SHARED_ROUND_DIVISOR: u32 = 50;
+/// How long a slow job waits behind calls of the same script that are aborted.
+pub(super) const MAX_WAIT_BEHIND_STOPPED: Duration = Duration::from_millis(1_500);

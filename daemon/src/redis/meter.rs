@@ -8,6 +8,8 @@ use rustix::time::{ClockId, clock_gettime};
 use super::limits::{MAX_JOB_CPU, MAX_JOB_STEPS, SHARED_ROUND_DIVISOR};
 use crate::problem::Problem;
 
+pub(super) const STOPPED_STATUS: u16 = 422;
+
 /// Why a job ends without any effect.
 #[derive(Debug, Clone)]
 pub(super) enum Abort {
@@ -16,11 +18,18 @@ pub(super) enum Abort {
     Refused(Problem),
 }
 
+/// The status tells these failures from a script's own errors in the metrics.
+pub(super) fn stopped(detail: String) -> Problem {
+    let mut problem = Problem::bad_request(detail);
+    problem.status = STOPPED_STATUS;
+    problem
+}
+
 impl From<Abort> for Problem {
     fn from(abort: Abort) -> Self {
         match abort {
             Abort::Refused(problem) => problem,
-            Abort::Exhausted => Self::bad_request(format!(
+            Abort::Exhausted => stopped(format!(
                 "the script or transaction exceeded {MAX_JOB_STEPS} steps or {MAX_JOB_CPU:?} of CPU time, and wrote nothing"
             )),
         }

@@ -27,6 +27,7 @@ mod script;
 mod server;
 mod session;
 mod shared;
+mod slow;
 mod table;
 mod value;
 mod watch;

@@ -381,6 +381,7 @@ impl Session {
             statements: statements.to_vec(),
             watched,
             is_guarded: false,
+            token: space.caller.name().map(Into::into),
             protocol: self.wire.protocol,
         };
         let replies = Box::pin(space.atomically(&self.client, job))
@@ -557,6 +558,7 @@ impl Session {
             statements,
             watched,
             is_guarded: true,
+            token: space.caller.name().map(Into::into),
             protocol: self.wire.protocol,
         };
         let (output, charge) = space.atomically(&self.client, job).await?;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, StreamExt as _};
@@ -128,9 +128,16 @@ impl Guest {
             protocol: job.protocol,
             _memory: memory,
         });
-        router
-            .sequencers
-            .submit(service, database, Entry { job, caller, owner });
+        // A member that waits for its whole timeout closes the stream, which disturbs its other jobs.
+        let end = Instant::now() + router.forward_timeout() * 2 / 3;
+        let entry = Entry {
+            job,
+            caller,
+            owner,
+            end,
+            slow: None,
+        };
+        router.sequencers.submit(service, database, entry);
         Some(())
     }
 }

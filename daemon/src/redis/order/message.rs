@@ -62,6 +62,9 @@ pub(super) struct Submit {
     is_guarded: bool,
     #[prost(bool, tag = "9")]
     is_resp3: bool,
+    /// The token's name, since a voucher does not identify a token of the sender's configuration.
+    #[prost(string, optional, tag = "10")]
+    token: Option<String>,
 }
 
 #[derive(Message)]
@@ -134,6 +137,7 @@ impl Submit {
                 .collect(),
             watched: watched.collect(),
             is_guarded: job.is_guarded,
+            token: job.token.clone(),
             is_resp3: job.protocol == Protocol::Resp3,
         }
     }
@@ -161,6 +165,7 @@ impl Submit {
             statements: statements.collect::<Option<_>>()?,
             watched: watched.collect::<Option<_>>()?,
             is_guarded: self.is_guarded,
+            token: self.token,
             protocol: if self.is_resp3 {
                 Protocol::Resp3
             } else {

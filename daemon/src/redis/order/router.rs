@@ -22,6 +22,7 @@ use super::ticket::{Ticket, Verdict};
 use crate::problem::{Code, Problem};
 use crate::redis::command::Command;
 use crate::redis::job::{Job, Output};
+use crate::redis::slow::SlowLane;
 use crate::service::budget::Charge;
 use crate::service::transaction::Transaction;
 use crate::service::{Caller, Service, Voucher};
@@ -35,6 +36,7 @@ const VERDICT_GRACE: Duration = Duration::from_secs(1);
 
 pub(crate) struct Router {
     pub(in crate::redis) service: Arc<Service>,
+    pub(in crate::redis) lane: Arc<SlowLane>,
     pub(super) sequencers: Sequencers,
     deciders: Mutex<BTreeMap<DatabaseName, (Instant, Option<PeerId>)>>,
     links: Mutex<BTreeMap<PeerId, Arc<Link>>>,
@@ -47,10 +49,11 @@ impl Router {
         let incoming = service
             .member_streams()
             .and_then(|it| it.accept_queued(PROTOCOL));
-        let stop = CancellationToken::new();
+        let (stop, lane) = (CancellationToken::new(), Arc::new(SlowLane::new()));
         let router = Arc::new(Self {
             service,
-            sequencers: Sequencers::default(),
+            sequencers: Sequencers::new(Arc::clone(&lane)),
+            lane,
             deciders: Mutex::default(),
             links: Mutex::default(),
             stop: stop.clone(),
@@ -84,7 +87,7 @@ impl Router {
         decider
     }
 
-    fn forward_timeout(&self) -> Duration {
+    pub(super) fn forward_timeout(&self) -> Duration {
         FORWARD_PATIENCE.min(self.service.deadline / 3)
     }
 
@@ -149,6 +152,8 @@ impl Router {
                 job: Arc::clone(job),
                 caller: client.caller.clone(),
                 owner: ticket.clone(),
+                end,
+                slow: None,
             };
             self.sequencers.submit(&self.service, database, entry);
             let verdict = timeout_at((end + VERDICT_GRACE).into(), verdict).await;
@@ -161,7 +166,7 @@ impl Router {
             match (ticket.close(verdict.clone()), verdict) {
                 (Resolution::Reply(replies), _) => return Ok(replies),
                 (_, Some(Verdict::Failed(problem))) => return Err(problem),
-                (_, Some(Verdict::Declined)) => {
+                (_, Some(Verdict::Declined)) if Instant::now() < end => {
                     let wait = end.saturating_duration_since(Instant::now()) / 2;
                     Box::pin(client.time(wait))
                         .await

@@ -6,7 +6,8 @@
 //! | --- | --- |
 //! | A member takes over 750 ms to accept | The round starts again without its jobs, which then run at that member |
 //! | An HTTP write conflicts four times, or the batch exceeds a limit | The round is halved until the job that caused it is alone |
-//! | A job needs over a fiftieth of the script limits | It starts again in a round of its own. Such rounds alternate with the others |
+//! | A job needs over a fiftieth of the script limits | It is read and evaluated again in the [`SlowLane`], while rounds continue. It then commits in a round of its own |
+//! | Such a job's keys changed meanwhile | It is evaluated again within its round, so that it cannot starve. Such rounds alternate with the others |
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -16,6 +17,7 @@ use futures::future::join_all;
 use hoarder::internal::{Fault, Sequel};
 use kvdb::DatabaseName;
 use parking_lot::Mutex;
+use tokio::time::timeout_at;
 
 use super::ticket::{Offer, Owner, Verdict, fault};
 use crate::problem::{Code, Problem};
@@ -23,6 +25,8 @@ use crate::redis::command;
 use crate::redis::job::{Job, Output};
 use crate::redis::limits::{MAX_JOB_CPU, MAX_REPLY_BYTES, MAX_RUN_BYTES};
 use crate::redis::meter::{Abort, Allowance};
+use crate::redis::slow::{Place, SlowLane, Turn};
+use crate::service::budget::Charge;
 use crate::service::transaction::Transaction;
 use crate::service::workspace::Workspace;
 use crate::service::{Caller, Service, blocking, node};
@@ -32,20 +36,46 @@ const MAX_WAITING: usize = 16_384;
 /// How long a round waits for the fleet's time. Jobs that need it then wait on their own.
 const TIME_WAIT: Duration = Duration::from_millis(5);
 
-#[derive(Clone)]
 pub(super) struct Entry {
     pub(super) job: Arc<Job>,
     pub(super) caller: Caller,
     pub(super) owner: Arc<dyn Owner>,
+    /// The job is declined if it is still in the slow lane at this time.
+    pub(super) end: Instant,
+    pub(super) slow: Option<Box<Slow>>,
+}
+
+/// A job that has passed the slow lane.
+pub(super) struct Slow {
+    /// `None` once its commit was tried.
+    draft: Option<Draft>,
+    _place: Option<Place>,
+}
+
+/// A round that is evaluated, but neither offered nor committed.
+struct Draft {
+    results: Vec<Evaluated>,
+    space: Workspace,
+    memory: Charge,
 }
 
 /// The new jobs of each database whose sequencer is running.
-#[derive(Clone, Default)]
-pub(super) struct Sequencers(Arc<Mutex<BTreeMap<DatabaseName, VecDeque<Entry>>>>);
+#[derive(Clone)]
+pub(super) struct Sequencers {
+    queues: Arc<Mutex<BTreeMap<DatabaseName, VecDeque<Entry>>>>,
+    lane: Arc<SlowLane>,
+}
 
 impl Sequencers {
+    pub(super) fn new(lane: Arc<SlowLane>) -> Self {
+        Self {
+            queues: Arc::default(),
+            lane,
+        }
+    }
+
     pub(super) fn submit(&self, service: &Arc<Service>, database: &DatabaseName, entry: Entry) {
-        let mut queues = self.0.lock();
+        let mut queues = self.queues.lock();
         match queues.get_mut(database) {
             Some(queue) if queue.len() < MAX_WAITING => queue.push_back(entry),
             Some(_) => {
@@ -60,17 +90,18 @@ impl Sequencers {
                 let sequencer = Sequencer {
                     service: Arc::clone(service),
                     database: database.clone(),
+                    all: self.clone(),
                     again: VecDeque::new(),
                     slow: VecDeque::new(),
                 };
-                kvdb::task::spawn(sequencer.run(self.clone()));
+                kvdb::task::spawn(sequencer.run());
             }
         }
     }
 
     /// The jobs for one round. `None` ends an idle sequencer.
     fn take(&self, database: &DatabaseName, is_idle: bool) -> Option<Vec<Entry>> {
-        let mut queues = self.0.lock();
+        let mut queues = self.queues.lock();
         let queue = queues.get_mut(database)?;
         if is_idle && queue.is_empty() {
             queues.remove(database);
@@ -100,18 +131,22 @@ enum Evaluated {
 struct Sequencer {
     service: Arc<Service>,
     database: DatabaseName,
+    all: Sequencers,
     again: VecDeque<Round>,
     /// One job each.
     slow: VecDeque<Round>,
 }
 
 impl Sequencer {
-    async fn run(mut self, queues: Sequencers) {
-        while let Some(entries) = queues.take(
+    async fn run(mut self) {
+        while let Some(entries) = self.all.take(
             &self.database,
             self.again.is_empty() && self.slow.is_empty(),
         ) {
-            self.play(Round::new(entries), Allowance::Shared).await;
+            let (slow, new): (Vec<_>, _) = entries.into_iter().partition(|it| it.slow.is_some());
+            self.slow
+                .extend(slow.into_iter().map(|it| Round::new(vec![it])));
+            self.play(Round::new(new), Allowance::Shared).await;
             if let Some(round) = self.again.pop_front() {
                 self.play(round, Allowance::Shared).await;
             }
@@ -127,6 +162,40 @@ impl Sequencer {
             Allowance::Shared => self.again.push_back(round),
             Allowance::Full => self.slow.push_back(round),
         }
+    }
+
+    /// Evaluates a job in the slow lane, and submits it again with the result.
+    fn set_aside(&self, mut entry: Entry) {
+        let (all, service, database) = (
+            self.all.clone(),
+            Arc::clone(&self.service),
+            self.database.clone(),
+        );
+        kvdb::task::spawn(async move {
+            let evaluated = async {
+                let (turn, place) = all.lane.turn(&entry.job, Some(&database)).await?;
+                let caller = &Caller::agent(&service, [entry.caller.clone()]);
+                let transaction = Transaction {
+                    caller,
+                    database: &database,
+                };
+                let jobs = vec![Arc::clone(&entry.job)];
+                let mut draft = Draft::new(transaction, jobs, Allowance::Full, Some(turn)).await?;
+                draft.memory.try_set(draft.size())?;
+                Ok(Box::new(Slow {
+                    draft: Some(draft),
+                    _place: place,
+                }))
+            };
+            match timeout_at(entry.end.into(), evaluated).await {
+                Ok(Ok(slow)) => {
+                    entry.slow = Some(slow);
+                    all.submit(&service, &database, entry);
+                }
+                Ok(Err(problem)) => entry.owner.finish(Verdict::Failed(problem)),
+                Err(_) => entry.owner.finish(Verdict::Declined),
+            }
+        });
     }
 
     async fn play(&mut self, mut round: Round, allowance: Allowance) {
@@ -180,30 +249,16 @@ impl Sequencer {
             caller,
             database: &self.database.clone(),
         };
-        let jobs: Vec<_> = round.jobs.iter().map(|it| Arc::clone(&it.job)).collect();
-        let keys: BTreeSet<_> = jobs.iter().flat_map(|it| it.reads()).collect();
-        let keys: Vec<_> = keys.into_iter().cloned().collect();
-        let values = command::values(jobs.iter().flat_map(|it| it.commands()));
-        let found = transaction.read(&keys, values).await?;
-        let time = transaction.time(TIME_WAIT).await;
-        let mut space = Workspace::new(
-            keys.iter().zip(&found.entries),
-            (
-                time.unwrap_or_else(|| node::time(caller)),
-                node::offset(caller),
-            ),
-        );
-        let is_costly = jobs.iter().any(|it| it.is_costly());
-        let work = move || {
-            (
-                evaluate(&jobs, &mut space, allowance, time.is_some()),
-                space,
-            )
-        };
-        let (results, space) = if is_costly {
-            blocking(|| Ok(work())).await?
+        let slow = round.jobs.first_mut().and_then(|it| it.slow.as_mut());
+        let Draft {
+            results,
+            space,
+            memory: _memory,
+        } = if let Some(draft) = slow.and_then(|it| it.draft.take()) {
+            draft
         } else {
-            work()
+            let jobs = round.jobs.iter().map(|it| Arc::clone(&it.job)).collect();
+            Draft::new(transaction, jobs, allowance, None).await?
         };
 
         let id = hoarder::new_request();
@@ -216,7 +271,7 @@ impl Sequencer {
                     round.jobs.push(entry);
                 }
                 Evaluated::Aborted(Abort::Exhausted) if allowance == Allowance::Shared => {
-                    self.queue(Round::new(vec![entry]), Allowance::Full);
+                    self.set_aside(entry);
                 }
                 Evaluated::Aborted(abort) => entry.owner.finish(Verdict::Failed(abort.into())),
                 Evaluated::Postponed => postponed.push(entry),
@@ -231,6 +286,52 @@ impl Sequencer {
             return Ok(false);
         }
         transaction.commit(space, id).await.map(|()| true)
+    }
+}
+
+impl Draft {
+    async fn new(
+        transaction: Transaction<'_>,
+        jobs: Vec<Arc<Job>>,
+        allowance: Allowance,
+        turn: Option<Turn>,
+    ) -> Result<Self, Problem> {
+        let keys: BTreeSet<_> = jobs.iter().flat_map(|it| it.reads()).collect();
+        let keys: Vec<_> = keys.into_iter().cloned().collect();
+        let values = command::values(jobs.iter().flat_map(|it| it.commands()));
+        let found = transaction.read(&keys, values).await?;
+        let time = transaction.time(TIME_WAIT).await;
+        let mut space = Workspace::new(
+            keys.iter().zip(&found.entries),
+            (
+                time.unwrap_or_else(|| node::time(transaction.caller)),
+                node::offset(transaction.caller),
+            ),
+        );
+        let (is_costly, memory) = (jobs.iter().any(|it| it.is_costly()), found.memory);
+        let work = move || Self {
+            results: evaluate(&jobs, &mut space, allowance, time.is_some()),
+            space,
+            memory,
+        };
+        match turn {
+            Some(turn) => turn.run(work, Self::is_stopped).await,
+            None if is_costly => blocking(|| Ok(work())).await,
+            None => Ok(work()),
+        }
+    }
+
+    fn is_stopped(&self) -> bool {
+        matches!(self.results[..], [Evaluated::Aborted(_)])
+    }
+
+    /// The values that were read and put, and the replies.
+    fn size(&self) -> usize {
+        let replies = self.results.iter().map(|it| match it {
+            Evaluated::Done(output) => output.size(),
+            _ => 0,
+        });
+        self.memory.amount() + self.space.bytes_put + replies.sum::<usize>()
     }
 }
 

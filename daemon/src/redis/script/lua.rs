@@ -14,12 +14,11 @@ use mlua::{Function, HookTriggers, Lua, LuaOptions, LuaString, StdLib, Table, Va
 use super::cache::sha1;
 use super::convert::{to_lua, to_reply};
 use super::{Step, pattern};
-use crate::problem::Problem;
 use crate::redis::command::{Command, Script};
 use crate::redis::errors::quote;
 use crate::redis::info::{REDIS_VERSION, echo};
 use crate::redis::limits::MAX_SCRIPT_MEMORY;
-use crate::redis::meter::{Abort, Meter};
+use crate::redis::meter::{Abort, Meter, stopped};
 use crate::redis::parse::parse;
 use crate::redis::reply::{Error, Reply};
 use crate::redis::table::{Control, Data, Kind, look_up};
@@ -87,9 +86,7 @@ impl Rand48 {
 }
 
 fn refusal(cause: impl std::fmt::Display) -> Abort {
-    Abort::Refused(Problem::bad_request(format!(
-        "the script wrote nothing: {cause}"
-    )))
+    Abort::Refused(stopped(format!("the script wrote nothing: {cause}")))
 }
 
 fn cause(error: &mlua::Error) -> Abort {

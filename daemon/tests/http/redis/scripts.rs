@@ -1,5 +1,10 @@
 //! The limits and the isolation of scripts. `tests/e2e` compares their results with Redis.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+
+use harness::Node;
 use harness::redis::{Connection, encode};
 
 use super::alone;
@@ -141,4 +146,70 @@ fn refusal_names_the_line_of_the_script() {
         let start = "-REFUSED the script wrote nothing: user_script:3: '";
         assert!(reply.starts_with(start), "{line}: {reply}");
     }
+}
+
+/// Each client repeats its command until `beside` returns, which can ask how many replies they have had.
+fn repeat<T>(
+    node: &Node,
+    commands: &[&str],
+    beside: impl FnOnce(&dyn Fn() -> usize) -> T,
+) -> (T, Vec<String>) {
+    let (is_done, replies) = (&AtomicBool::new(false), &Mutex::new(Vec::new()));
+    let result = std::thread::scope(|scope| {
+        for command in commands {
+            let mut client = Connection::to(node);
+            scope.spawn(move || {
+                while !is_done.load(SeqCst) {
+                    let reply = client.ask(command);
+                    replies.lock().unwrap().push(reply);
+                }
+            });
+        }
+        let result = catch_unwind(AssertUnwindSafe(|| {
+            beside(&|| replies.lock().unwrap().len())
+        }));
+        is_done.store(true, SeqCst);
+        result.unwrap()
+    });
+    (result, replies.lock().unwrap().clone())
+}
+
+#[test]
+fn endless_script_does_not_hold_up_other_commands() {
+    let node = alone(&[]);
+    let mut client = Connection::to(&node);
+    for (script, command, reply) in [
+        ("EVAL repeat\tuntil(false) 1 k", "SET k 1", "+OK"),
+        ("EVAL repeat\tuntil(false) 0", "HGET h f", "nil"),
+    ] {
+        let (count, errors) = repeat(&node, &[script], |stopped| {
+            let mut count = 0;
+            while stopped() < 4 {
+                assert_eq!(client.ask(command), reply);
+                count += 1;
+            }
+            count
+        });
+        // Behind the script, one command would finish for each of its calls.
+        assert!(
+            count > 3 * errors.len(),
+            "{command}: {count} beside {errors:?}"
+        );
+    }
+}
+
+#[test]
+fn slow_script_is_atomic_and_finishes_beside_writes_to_its_key_and_endless_scripts() {
+    let node = alone(&[]);
+    let source = "local n = redis.call('get', 'k') or 0 for _ = 1, 11e4 do end return redis.call('set', 'k', n + 1)";
+    let mut commands = vec!["EVAL repeat\tuntil(false) 1 k"; 64];
+    commands.push("INCR k");
+    let mut client = Connection::to(&node);
+    let (slow, replies) = repeat(&node, &commands, |_| {
+        [(); 5].map(|()| eval(&mut client, source))
+    });
+    assert_eq!(slow, ["+OK"; 5]);
+    let (counts, errors): (Vec<_>, Vec<_>) = replies.iter().partition(|it| it.starts_with(':'));
+    assert_eq!(client.ask("GET k"), (counts.len() + 5).to_string());
+    assert_eq!(errors.iter().find(|it| !it.contains("CPU time")), None);
 }
