@@ -12,7 +12,7 @@ use super::eval::{eval, string};
 use super::hash::Hashes;
 use super::job::{Job, Output, Statement};
 use super::limits::DELETE_PART_KEYS;
-use super::meter::{Abort, Allowance};
+use super::meter::{Abort, Allowance, STOPPED_STATUS};
 use super::reply::Reply;
 use super::slow::SlowLane;
 use crate::config::Scope;
@@ -101,6 +101,14 @@ impl<'a> Keyspace<'a> {
     /// Runs an authorized job.
     pub(super) async fn atomically(self, client: &Client, job: Job) -> Result<Replies, Problem> {
         let job = Arc::new(job);
+        let result = self.run(client, &job).await;
+        if result.as_ref().is_err_and(|it| it.status == STOPPED_STATUS) {
+            client.shared.stops.add(&job, self.database, client.address);
+        }
+        result
+    }
+
+    async fn run(self, client: &Client, job: &Arc<Job>) -> Result<Replies, Problem> {
         if !job.commands().any(Command::writes) {
             return Box::pin(self.read_only(&client.shared.router.lane, job)).await;
         }
@@ -113,7 +121,7 @@ impl<'a> Keyspace<'a> {
             let mut problem = match client
                 .shared
                 .router
-                .run(self.transaction(), voucher, &job, end)
+                .run(self.transaction(), voucher, job, end)
                 .await
             {
                 Err(problem) if problem.outcome == Outcome::NotWritten => problem,
@@ -162,7 +170,7 @@ impl<'a> Keyspace<'a> {
         }
     }
 
-    async fn read_only(self, lane: &SlowLane, job: Arc<Job>) -> Result<Replies, Problem> {
+    async fn read_only(self, lane: &SlowLane, job: &Arc<Job>) -> Result<Replies, Problem> {
         let keys = job.reads().cloned().collect();
         let mut found = self
             .read()
@@ -170,7 +178,7 @@ impl<'a> Keyspace<'a> {
             .await?;
         let work = |allowance| {
             let mut space = Workspace::new(keys.iter().zip(&found.entries), self.time());
-            let job = Arc::clone(&job);
+            let job = Arc::clone(job);
             move || job.run(&mut space, allowance)
         };
         let mut quick = work(Allowance::Shared);
@@ -181,7 +189,7 @@ impl<'a> Keyspace<'a> {
         };
         let output = match result {
             Err(Abort::Exhausted) => {
-                let (turn, _) = lane.turn(&job, None).await?;
+                let (turn, _) = lane.turn(job, None).await?;
                 turn.run(work(Allowance::Full), Result::is_err).await??
             }
             result => result?,

@@ -18,7 +18,7 @@ use super::limits::{AUTHENTICATION_GRACE, KEEPALIVE};
 use super::order::Router;
 use super::reply::{Error, Reply};
 use super::scan::Cursors;
-use super::script::{cache::Scripts, doubts::Doubts};
+use super::script::{cache::Scripts, doubts::Doubts, log::StopLog};
 use super::shared::Shared;
 use super::wire::Wire;
 use crate::config::{RedisConfig, TlsConfig};
@@ -64,6 +64,7 @@ impl Listener {
             cursors: Cursors::default(),
             scripts: Scripts::default(),
             doubts: Doubts::default(),
+            stops: StopLog::default(),
             router,
         };
         let accepting = accept(self.socket, shared.into(), slots, tls, stop.clone());

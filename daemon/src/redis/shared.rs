@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::order::Router;
 use super::scan::Cursors;
-use super::script::{cache::Scripts, doubts::Doubts};
+use super::script::{cache::Scripts, doubts::Doubts, log::StopLog};
 use crate::config::RedisConfig;
 use crate::service::Service;
 
@@ -14,5 +14,6 @@ pub(super) struct Shared {
     pub(super) cursors: Cursors,
     pub(super) scripts: Scripts,
     pub(super) doubts: Doubts,
+    pub(super) stops: StopLog,
     pub(super) router: Arc<Router>,
 }

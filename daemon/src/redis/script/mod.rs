@@ -4,6 +4,7 @@ pub(super) mod cache;
 #[cfg(feature = "lua")]
 mod convert;
 pub(super) mod doubts;
+pub(super) mod log;
 #[cfg(feature = "lua")]
 mod lua;
 #[cfg(feature = "lua")]

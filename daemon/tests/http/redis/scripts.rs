@@ -4,8 +4,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
-use harness::Node;
 use harness::redis::{Connection, encode};
+use harness::{Node, wait_for};
 
 use super::alone;
 
@@ -138,7 +138,7 @@ fn least_recently_used_script_is_evicted() {
 }
 
 #[test]
-fn refusal_names_the_line_of_the_script() {
+fn refusal_names_the_line_of_the_script_and_is_counted() {
     let node = alone(&[]);
     let mut client = Connection::to(&node);
     for line in ["retrun(1)", "return redis.call('get', 'other')"] {
@@ -146,6 +146,9 @@ fn refusal_names_the_line_of_the_script() {
         let start = "-REFUSED the script wrote nothing: user_script:3: '";
         assert!(reply.starts_with(start), "{line}: {reply}");
     }
+    eval(&mut client, "error('own')");
+    let series = r#"kvdb_http_requests_total{route="redis_eval",status="422"}"#;
+    assert_eq!(node.metric(series), 2);
 }
 
 /// Each client repeats its command until `beside` returns, which can ask how many replies they have had.
@@ -212,4 +215,32 @@ fn slow_script_is_atomic_and_finishes_beside_writes_to_its_key_and_endless_scrip
     let (counts, errors): (Vec<_>, Vec<_>) = replies.iter().partition(|it| it.starts_with(':'));
     assert_eq!(client.ask("GET k"), (counts.len() + 5).to_string());
     assert_eq!(errors.iter().find(|it| !it.contains("CPU time")), None);
+}
+
+#[test]
+fn stopped_scripts_are_logged_at_a_limited_rate_without_their_text() {
+    let node = alone(&[("KVDB_HTTP_TOKENS", "read+write+admin=admin-token-for-tests")]);
+    let mut client = Connection::to(&node);
+    client.ask("AUTH admin-token-for-tests");
+    let name = client.ask("SCRIPT LOAD repeat\tuntil(false)");
+    client.ask(&format!("INCR k; EVALSHA {name} 1 k; EVALSHA {name} 0"));
+    for n in 0..20 {
+        eval(&mut client, &format!("return private_{n}"));
+    }
+    let log = wait_for("the log", || {
+        Some(node.log()).filter(|it| it.matches("stopped a Redis").count() >= 16)
+    });
+    let lines: Vec<_> = log
+        .lines()
+        .filter(|it| it.contains("stopped a Redis"))
+        .collect();
+    assert_eq!((lines.len(), log.matches(&name).count()), (16, 1), "{log}");
+    assert!(
+        lines[0].contains(&name) && lines[0].contains("http.tokens[0]"),
+        "{log}"
+    );
+    assert!(
+        !log.contains("private_") && !log.contains("admin-token-for-tests"),
+        "{log}"
+    );
 }
