@@ -561,7 +561,18 @@ impl Session {
             token: space.caller.name().map(Into::into),
             protocol: self.wire.protocol,
         };
-        let (output, charge) = space.atomically(&self.client, job).await?;
+        let only_deletes = job.commands().all(|it| matches!(it, Command::Delete(_)));
+        let result = space.atomically(&self.client, job).await;
+        let (output, charge) = result.map_err(|mut problem| {
+            // Splitting it would break the atomicity that `MULTI` asks for.
+            if only_deletes && problem.code == Code::BatchTooLarge {
+                problem.detail = format!(
+                    "the transaction is too large to be atomic, and deleted nothing: {}; send DEL outside MULTI",
+                    problem.detail
+                );
+            }
+            problem
+        })?;
         *memory = Some(charge);
         if output.is_stale {
             return Ok(Reply::NilArray);

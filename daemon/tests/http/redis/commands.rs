@@ -296,10 +296,14 @@ fn oversized_keys_lifetimes_deletes_and_hashes_have_the_closest_result() {
     assert_eq!(client.ask(&commands), "nil; [nil 1 nil]; :1; :0; :1");
 
     let keys: Vec<_> = (0..17_000).map(|n| n.to_string()).collect();
-    assert_eq!(
-        client.ask(&format!("MSET 0 a 16999 b; DEL {}", keys.join(" "))),
-        "+OK; :2"
+    let delete = format!("DEL {}", keys.join(" "));
+    client.ask(&format!("MSET 0 a 16999 b; MULTI; {delete}"));
+    assert_refused(
+        &mut client,
+        "EXEC",
+        "-REFUSED the transaction is too large to be atomic",
     );
+    assert_eq!(client.ask(&delete), ":2");
 
     let half = "v".repeat(1 << 19);
     assert_eq!(
