@@ -127,10 +127,11 @@ async fn backup_leaves_the_reserve_of_a_data_disk_and_removes_what_it_copied() {
         put(&database, &format!("/{at}"), noise(at, 500_000)).await;
     }
     let (beside, ballast) = (dir.path().join("backup"), dir.path().join("ballast"));
+    let measured = node.clone();
     let leave = move |mib: u64| {
         drop(std::fs::remove_file(&ballast));
-        let used = bytes_below(ballast.parent().unwrap());
-        let bytes = usize::try_from(((160 - mib) << 20) - used).unwrap();
+        let free = measured.disk_stats()[0].free_bytes.unwrap();
+        let bytes = usize::try_from(free - (mib << 20)).unwrap();
         std::fs::write(&ballast, vec![1; bytes]).unwrap();
     };
     back_up(&node, &elsewhere.path().join("first"), 1).await;
@@ -155,6 +156,7 @@ async fn backup_leaves_the_reserve_of_a_data_disk_and_removes_what_it_copied() {
     back_up(&node, &elsewhere.path().join("second"), 1).await;
     node.close().await.unwrap();
     // The files would fit, but leave a node too little to start.
+    leave(25);
     let restored = [dir.path().join("restored")];
     let refused = restore_to(&elsewhere.path().join("second"), &restored, None).unwrap_err();
     assert!(
@@ -173,7 +175,8 @@ async fn backups_are_incremental_and_restore_with_a_new_identity() {
             put(
                 &database,
                 &format!("/{at}"),
-                vec![b'v'; if at % 20 == 0 { 40_000 } else { 10 }],
+                // Incompressible, so that the data outweighs RocksDB's option files, which change.
+                noise(at, if at % 20 == 0 { 40_000 } else { 10 }),
             )
             .await;
         }
@@ -186,14 +189,16 @@ async fn backups_are_incremental_and_restore_with_a_new_identity() {
         (1, one.bytes, 2)
     );
     put(&open_db(&node, "one").await, "/new", "1").await;
+    // A small value: deleting a large one may start a compaction that replaces the blob files.
     open_db(&node, "two")
         .await
-        .delete(&key("/20"))
+        .delete(&key("/21"))
         .await
         .unwrap();
     let second = contents(&node).await;
     let two = back_up(&node, &to, 7).await;
-    assert!(two.number == 2 && two.copied < two.bytes / 2, "{two:?}");
+    // A background compaction may have rewritten half of the data.
+    assert!(two.number == 2 && two.copied < two.bytes * 3 / 4, "{two:?}");
     let checked = verify(&to, &mut |_| {}).unwrap();
     assert_eq!((checked.backups.len(), checked.damages.len()), (2, 0));
     // Each backup restores to its point in time, with a new identity and new store ids.
