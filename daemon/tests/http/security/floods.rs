@@ -51,6 +51,7 @@ GET list-page?limit=1000 | | 200
 GET conflicts | | 200
 GET watch?prefix=/a&from=list | | 200
 GET watch?prefix=/a | | watches
+POST /v1/watch?databases=d&prefix=/a | | bytes
 GET history?key=/a/s&limit=10000 | | 200
 GET heads | | 200
 GET partitions | | 200
