@@ -3,12 +3,16 @@
 //! **The rule.** Below these prefixes a block only puts keys that have no value, and none of its requests names those puts.
 //!
 //! A put over a value would hide it even without superseding it. A put that a request names could be removed as that request's
-//! surplus copy, once a replica repeats the id with a higher stamp. `kvdb/proto/tests/rebase/add_only.rs` is the model.
+//! surplus copy, once a replica repeats the id with a higher stamp.
+//!
+//! A rebase adds such keys again under a manifest without prefixes, which gives no node a reason to delete anything. It only keeps
+//! a late original out, so that a key which was deleted meanwhile does not return. `kvdb/proto/tests/rebase/add_only.rs` is the model.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::{Block, Change, Key, Prefix, Turn, View};
+use crate::reissue::manifest::Manifests;
+use crate::{Block, Change, Key, Prefix, Turn, VersionVector, View};
 
 /// A set of add-only prefixes. Cloning is cheap.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -46,6 +50,15 @@ impl AddOnly {
             && !named.any(|op| self.covers(&op.key))
     }
 
+    /// Whether the block adds keys that a rebase has delivered already.
+    pub fn is_late(&self, block: &Block, all: &Manifests, merged: &VersionVector) -> bool {
+        all.added_again(block.dot(), merged).next().is_some() && self.is_used_by(block)
+    }
+
+    fn is_used_by(&self, block: &Block) -> bool {
+        !self.is_empty() && block.ops().iter().any(|op| self.covers(&op.key))
+    }
+
     /// Whether one of the block's keys below the prefixes has a value, even an expired one.
     pub(crate) fn collides<V: View>(
         &self,
@@ -68,4 +81,9 @@ pub fn only_adding(block: &mut Block, prefixes: &AddOnly) {
     if !prefixes.is_empty() {
         block.set_add_only(prefixes.clone());
     }
+}
+
+/// Whether a member must catch up with a read quorum before it merges these blocks. A key that it lacks may have a confirmed value.
+pub fn needs_quorum_check(blocks: &[Block]) -> bool {
+    blocks.iter().any(|it| it.add_only().is_used_by(it))
 }

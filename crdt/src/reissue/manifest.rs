@@ -294,6 +294,22 @@ impl Manifests {
             .unwrap_or(dot)
     }
 
+    /// The block that first added the [add-only](crate::add_only) keys of this one.
+    pub fn first_added(&self, block: Dot) -> Dot {
+        let manifest = self.get(&block.replica).filter(|it| it.prefixes.is_empty());
+        manifest
+            .and_then(|it| it.carried_by(block.seq))
+            .unwrap_or(block)
+    }
+
+    /// The merged blocks with which rebases have delivered an original's add-only keys.
+    pub fn added_again(&self, original: Dot, merged: &VersionVector) -> impl Iterator<Item = Dot> {
+        let speakers = self
+            .speakers(original)
+            .filter(|it| it.1.prefixes.is_empty());
+        speakers.map(|it| it.0).filter(|it| merged.covers(it))
+    }
+
     /// The merged block that decides a value's fate: a manifest that leaves it out, or else the highest of its dots.
     pub(super) fn decider(&self, key: &Key, original: Dot, merged: &VersionVector) -> Option<Dot> {
         let speakers = self.speakers(original).filter(|it| it.1.covers(key));

@@ -79,10 +79,17 @@ impl<V: View> Merger<'_, V> {
         self.replica
             .writer
             .leave_if_copied(&block, &self.replica.merged, self.replica.now);
+        self.replica.reissues.load(self.view)?;
         let (missing, add_only) = (self.missing(&block), block.add_only());
         // If it waited here, it would keep a member's block with the same dot from waiting.
         if !add_only.is_empty()
-            && (missing.is_some() || add_only.collides(&block, self.view, self.turn)?)
+            && (missing.is_some()
+                || add_only.is_late(
+                    &block,
+                    &self.replica.reissues.manifests,
+                    &self.replica.merged,
+                )
+                || add_only.collides(&block, self.view, self.turn)?)
         {
             self.turn.effect(Effect::Dropped { dot, source });
             return Ok(false);
@@ -130,7 +137,6 @@ impl<V: View> Merger<'_, V> {
         }
         self.turn
             .prefetch(self.view, block.ops().iter().map(|op| &op.key))?;
-        self.replica.reissues.load(self.view)?;
         self.merge(&block)?;
         self.replica.leave_listed_writer();
         let revision = self.replica.meta.revision;

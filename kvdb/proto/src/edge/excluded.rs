@@ -195,7 +195,12 @@ impl CopyRecord {
                 let fate = manifests.fate(&key, manifests.original(&key, *dot), &row, &merged);
                 match fate {
                     Fate::Alive(dot) => value.is_some() && row.generation(&dot) >= generation,
-                    other => other == Fate::Gone,
+                    Fate::Gone => true,
+                    Fate::Unknown => {
+                        value.is_some()
+                            && !row.is_empty()
+                            && manifests.added_again(*dot, &merged).next().is_some()
+                    }
                 }
             });
             if is_regained && regained < MAX_REGAINED {

@@ -23,7 +23,7 @@ use super::unsent::block;
 const HEADER: u8 = 0;
 const ROW: u8 = 1;
 const REQUEST: u8 = 2;
-/// The key of the grant's add-only prefixes, which follow the header.
+/// The key of the grant's add-only prefixes and the site's keys, which follow the header.
 const ADD_ONLY: [u8; 2] = [HEADER, 1];
 /// The part of a snapshot that has the rows.
 const ROWS_PART: u64 = 3;
@@ -36,6 +36,8 @@ pub(super) struct Header {
     pub(super) database: DatabaseId,
     /// The grant when the rebase began.
     pub(super) scope: Scope,
+    /// The public keys of the site.
+    pub(super) site: BTreeSet<[u8; 32]>,
     /// The old copy's version vector.
     pub(super) merged: VersionVector,
     /// The writers whose unsent blocks may matter within the grant.
@@ -83,6 +85,7 @@ impl Header {
                 prefixes: read_prefixes(&mut reader)?,
                 ..Scope::default()
             },
+            site: BTreeSet::new(),
             merged: VersionVector::default(),
             writers: BTreeSet::new(),
             others: BTreeSet::new(),
@@ -334,6 +337,7 @@ impl ImagePlan {
         let header = Header {
             database: self.database,
             scope: self.scope.clone(),
+            site: self.site.clone(),
             writers: self.writers(view, &state.merged())?,
             others: others.map(|(id, _)| *id).collect(),
             own_keys: self.own_keys(
@@ -344,6 +348,9 @@ impl ImagePlan {
         };
         let mut add_only = Writer::default();
         write_prefixes(&mut add_only, self.scope.add_only.prefixes());
+        for key in &self.site {
+            add_only.bytes(key);
+        }
         update.put(List::Image, &ADD_ONLY, add_only.into_bytes())?;
         update.put(List::Image, &[HEADER], header.encode())
     }
@@ -440,7 +447,11 @@ impl<'a> Image<'a> {
             .ok_or("the image is incomplete")?;
         let mut header = Header::decode(&header)?.0;
         if let Some((_, prefixes)) = this.next(|it| it == ADD_ONLY)? {
-            header.scope.add_only = read_prefixes(&mut Reader::new(prefixes))?;
+            let mut reader = Reader::new(prefixes);
+            header.scope.add_only = read_prefixes(&mut reader)?;
+            while reader.left() > 0 {
+                header.site.insert(reader.bytes_of("a public key")?);
+            }
         }
         Ok((header, this))
     }

@@ -1,5 +1,6 @@
 //! Edge replicas with a grant for part of a database. `docs/design/edge.md` states the rules.
 
+mod adds;
 pub(crate) mod excluded;
 pub(crate) mod held;
 pub(crate) mod image;

@@ -11,6 +11,7 @@ use crdt::{
     RequestId, Row, Sibling, Stamp, Touch, VersionVector, View,
 };
 
+use super::adds::Adds;
 use super::excluded::ExcludedWrite;
 use super::held::{Discarded, hash};
 use super::image::{Header, Image, Record};
@@ -35,12 +36,20 @@ pub(super) fn weight(op: &Op) -> usize {
 }
 
 /// How a key's old row differs from its current one.
-#[derive(Default)]
 struct Difference<'a> {
+    manifests: &'a Manifests,
     /// The values that neither copy has removed, winner last, each with its original and its current fate.
     alive: Vec<(&'a Sibling, Dot, Fate)>,
     removed: Vec<Dot>,
     touched: Vec<(Dot, Touch, &'a Sibling)>,
+}
+
+impl<'a> Difference<'a> {
+    /// The values of which the current copy has no dot, winner last.
+    fn unknown(&self) -> Vec<&'a Sibling> {
+        let unknown = self.alive.iter().filter(|it| it.2 == Fate::Unknown);
+        unknown.map(|it| it.0).collect()
+    }
 }
 
 pub(super) fn delete(key: &Key, dots: &[Dot]) -> Op {
@@ -52,7 +61,7 @@ pub(super) fn delete(key: &Key, dots: &[Dot]) -> Op {
     }
 }
 
-fn put(key: &Key, sibling: &Sibling, superseded: &[Dot]) -> Result<Op, RebaseError> {
+pub(super) fn put(key: &Key, sibling: &Sibling, superseded: &[Dot]) -> Result<Op, RebaseError> {
     let value = sibling.value.clone().ok_or("the image is corrupt")?;
     let expiry = sibling.expiry;
     Ok(Op {
@@ -65,12 +74,12 @@ type Requests = BTreeMap<Option<RequestId>, Vec<Key>>;
 
 /// What remains of an original.
 #[derive(Default)]
-struct Remains {
-    stamp: Stamp,
-    puts: Vec<Op>,
+pub(super) struct Remains {
+    pub(super) stamp: Stamp,
+    pub(super) puts: Vec<Op>,
     /// The keys of each [`Record`].
     records: Requests,
-    bytes: usize,
+    pub(super) bytes: usize,
 }
 
 /// The originals of one manifest.
@@ -147,7 +156,10 @@ impl<'a, V: View> Rebase<'a, V> {
         report: &mut dyn FnMut(ExcludedWrite) -> Result<(), RebaseError>,
     ) -> Result<(), RebaseError> {
         let (others, own_keys) = (self.old.others.clone(), self.old.own_keys.take());
-        let (view, add_only) = (self.view, self.old.scope.add_only.clone());
+        let (adds, add_only) = (
+            Adds::new(&self.old, self.view, 0)?,
+            self.old.scope.add_only.clone(),
+        );
         self.compare(&[Prefix::root()].into(), &mut |key, mut found| {
             let mut report = |sibling, foreign: Option<Vec<Dot>>, generation| {
                 let foreign = foreign.unwrap_or_default();
@@ -161,14 +173,11 @@ impl<'a, V: View> Rebase<'a, V> {
             let is_foreign = own_keys.as_ref().is_some_and(|it| !it.contains(&hash(key)));
             found.alive.retain(|it| it.2 == Fate::Unknown);
             if found.alive.is_empty() && !found.removed.is_empty() {
-                report(None, is_foreign.then_some(found.removed), 0)?;
+                report(None, is_foreign.then(|| found.removed.clone()), 0)?;
             }
             if add_only.covers(key) {
-                // No manifest says that the copy has such a value under another dot.
-                for current in view.row(key)?.siblings() {
-                    let value = Some(crate::list::value(view, key, current)?);
-                    found.alive.retain(|it| it.0.value != value);
-                }
+                let missing = adds.missing(key, &found.unknown(), found.manifests)?;
+                found.alive.retain(|it| missing.contains(&it.0.dot));
             }
             for (dot, touch, sibling) in found.touched {
                 report(
@@ -226,7 +235,7 @@ impl<'a, V: View> Rebase<'a, V> {
         let (prefixes, originals) = self.next_originals();
         // Deletes come last, so that a key with a new value is never absent.
         if originals.is_empty() {
-            return self.without_manifest(max_bytes, env);
+            return self.adds_then_deletes(max_bytes, env);
         }
         let mut pass = Pass {
             originals,
@@ -315,8 +324,14 @@ impl<'a, V: View> Rebase<'a, V> {
         Ok(())
     }
 
-    fn difference<'r>(&self, key: &Key, old: &'r Row, new: &Row) -> Difference<'r> {
-        let (all, mut found) = (&self.manifests, Difference::default());
+    fn difference<'r>(&'r self, key: &Key, old: &'r Row, new: &Row) -> Difference<'r> {
+        let all = &self.manifests;
+        let mut found = Difference {
+            manifests: all,
+            alive: Vec::new(),
+            removed: Vec::new(),
+            touched: Vec::new(),
+        };
         let before = |dot| all.fate(key, all.original(key, dot), old, &self.old.merged);
         found
             .removed
@@ -386,57 +401,43 @@ impl<'a, V: View> Rebase<'a, V> {
     }
 
     /// The new keys below add-only prefixes, and then the deletes and touches.
-    fn without_manifest(
+    fn adds_then_deletes(
         mut self,
         max_bytes: usize,
         env: &mut Env<'_>,
     ) -> Result<Vec<Block>, RebaseError> {
-        let (scope, view) = (self.old.scope.clone(), self.view);
+        let (scope, mut adds) = (
+            self.old.scope.clone(),
+            Adds::new(&self.old, self.view, max_bytes)?,
+        );
         let prefixes = scope.prefixes.iter().chain(scope.add_only.prefixes());
-        let (mut ops, mut adds, mut bytes) = (Vec::new(), BTreeMap::<_, Remains>::new(), 0);
+        let (mut ops, mut bytes) = (Vec::new(), 0);
         self.compare(&prefixes.cloned().collect(), &mut |key, found| {
-            if bytes > max_bytes {
-                return Ok(());
+            if !scope.covers(key) {
+                return adds.offer(key, &found.unknown(), found.manifests);
             }
-            if scope.covers(key) {
-                let touch = found.touched.first();
-                let touch = touch.map(|(dot, it, _)| Op::touching(key.clone(), vec![*dot], *it));
-                let delete = (!found.removed.is_empty()).then(|| delete(key, &found.removed));
-                ops.extend(delete.or(touch).inspect(|op| bytes += weight(op)));
-            } else if let Some((sibling, ..)) = found.alive.last()
-                && view.row(key)?.siblings().is_empty()
-            {
-                let (remains, op) = (
-                    adds.entry(sibling.dot).or_default(),
-                    put(key, sibling, &[])?,
-                );
-                (remains.stamp, bytes) = (sibling.stamp, bytes + weight(&op));
-                remains.puts.push(op);
+            let touch = found.touched.first();
+            let touch = touch.map(|(dot, touch, _)| Op::touching(key.clone(), vec![*dot], *touch));
+            let delete = (!found.removed.is_empty()).then(|| delete(key, &found.removed));
+            if let Some(op) = delete.or(touch).filter(|_| bytes <= max_bytes) {
+                bytes += weight(&op);
+                ops.push(op);
             }
             Ok(())
         })?;
-        if adds.is_empty() {
+        let mut originals = adds.finish();
+        if originals.is_empty() {
             return seal_ops(self.old.database, ops, env);
         }
         // A request with other keys goes with those, or this block would pass for another attempt of it.
         while let Some(record) = self.image.next_record()? {
-            if let Some(remains) = adds.get_mut(&record.dot)
+            if let Some(remains) = originals.get_mut(&self.manifests.first_added(record.dot))
                 && record.keys.is_empty()
             {
                 remains.records.insert(record.request, record.keys);
             }
         }
-        let writer = new_writer(self.old.database, None, env);
-        let seal = |(seq, remains): (u64, Remains)| {
-            let draft = Draft {
-                seq,
-                stamp: remains.stamp,
-                ops: remains.puts,
-                ..writer.clone()
-            };
-            seal_reissue(draft, &remains.records, env)
-        };
-        (1..).zip(adds.into_values()).map(seal).collect()
+        self.reissue(&BTreeSet::new(), originals, env)
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use crdt::internal::Manifests;
 use crdt::{
     Block, Dot, Key, KeyRange, Order, Projection, ReplicaState, Sibling, VersionVector, View,
 };
@@ -40,11 +41,15 @@ pub fn obstacles(
     fleet: &VersionVector,
     scope: &Scope,
 ) -> Result<Vec<Dot>, RebaseError> {
-    let mut found = Vec::new();
+    let (mut found, mut manifests) = (Vec::new(), Manifests::default());
+    if !scope.add_only.is_empty() && !fleet.dominates(merged) {
+        manifests.read(&view.row(&Key::ballots())?, view)?;
+    }
     for (replica, _) in merged.beyond(fleet).iter() {
         let seq = fleet.get(&replica) + 1;
         let dot = Dot { replica, seq };
         match block(view, &dot)?.filter(|it| scope.permits(it)) {
+            Some(next) if scope.add_only.is_late(&next, &manifests, merged) => found.push(dot),
             Some(next) if has_collision(view, &next, scope)? => found.push(dot),
             Some(next) if next.builds_on().all(|on| fleet.covers(&on)) => return Ok(Vec::new()),
             Some(_) => {}

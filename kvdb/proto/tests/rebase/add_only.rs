@@ -94,7 +94,7 @@ fn forge(
             );
         }
         3 => {
-            let prefixes = scope(["/", "/receipts", "/stock"].choose(random)?).prefixes;
+            let prefixes = scope(["/", "/receipts", "/stock", "+/"].choose(random)?).prefixes;
             op = Manifest::op(&prefixes, &[(dot, random.random())]);
             stamp = Manifest::STAMP;
         }
@@ -262,4 +262,71 @@ fn grant_that_becomes_add_only_keeps_new_receipts_and_sets_changes_aside() {
     assert_eq!(excluded, ["/receipts/changed", "/receipts/deleted"]);
     holder.judge_all(&till, "+/receipts");
     assert_eq!(holder.values(), ["final", "old", "old"]);
+}
+
+#[test]
+fn late_mate_neither_returns_nor_sets_aside_a_receipt_that_was_deleted_or_corrected() {
+    for (seed, is_collision_deleted) in (0..20).flat_map(|it| [(it, false), (it, true)]) {
+        let [mut holder, _, mut till, mut mate, _] = nodes(seed);
+        holder.write("/receipts/0", put("equal"));
+        for (id, value) in (0..).zip(["equal", "archived", "corrected", "kept"]) {
+            let key = format!("/receipts/{id}");
+            till.granted(id, &[(&key, put(value))]).unwrap();
+        }
+        mate.pull(&till);
+        assert_eq!(till.rebase(&holder, GRANT), []);
+        holder.judge_all(&till, GRANT);
+        holder.write("/receipts/1", Action::Delete);
+        holder.write("/receipts/2", put("right"));
+        if is_collision_deleted {
+            holder.write("/receipts/0", Action::Delete);
+        }
+        let expected = holder.values();
+
+        holder.judge_all(&mate, GRANT);
+        mate.pull(&holder);
+        assert_eq!(mate.obstacles(&holder).len(), 1);
+        assert_eq!(mate.rebase(&holder, GRANT), []);
+        holder.judge_all(&mate, GRANT);
+        assert_eq!(
+            (holder.values(), mate.values()),
+            (expected.clone(), expected)
+        );
+    }
+}
+
+#[test]
+fn equal_receipt_is_set_aside_if_the_fleets_expires_sooner() {
+    let [mut holder, _, mut till, ..] = nodes(0);
+    holder.write("/receipts/1", put("equal"));
+    let lasting = Action::Put("equal".into(), None.into());
+    till.granted(1, &[("/receipts/1", lasting)]).unwrap();
+    assert_eq!(till.rebase(&holder, GRANT).len(), 1);
+}
+
+#[test]
+fn manifest_of_another_site_cannot_make_a_till_drop_a_receipt() {
+    let [mut holder, _, mut till, ..] = nodes(0);
+    till.granted(1, &[("/receipts/1", put("paid"))]).unwrap();
+    let draft = Draft {
+        database: DB,
+        author: Author {
+            public_key: [9; 32],
+            nonce: 1,
+        },
+        seq: 1,
+        stamp: Manifest::STAMP,
+        parents: Vec::new(),
+        ops: vec![Manifest::op(
+            &BTreeSet::new(),
+            &[(till.blocks()[0].dot(), false)],
+        )],
+        answers: Vec::new(),
+    };
+    holder.judge(Block::seal(draft, &FakeSigner([9; 32])).unwrap(), GRANT);
+    till.pull(&holder);
+    assert_eq!(till.obstacles(&holder).len(), 1);
+    assert_eq!(till.rebase(&holder, GRANT), []);
+    holder.judge_all(&till, GRANT);
+    assert_eq!(holder.values(), ["paid"]);
 }

@@ -1,0 +1,136 @@
+//! The part of a rebase that concerns add-only keys.
+//!
+//! **The rule.** A rebase delivers each of its site's originals once: it adds the keys that the fleet lacks, and lists the original
+//! in a manifest without prefixes. A later rebase in the site leaves a listed original alone, because the fleet may have deleted or
+//! corrected its keys since.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crdt::internal::{Manifest, Manifests};
+use crdt::{Dot, Expiry, Key, ReplicaId, Sibling, VersionVector, View};
+
+use super::image::Header;
+use super::rebase::{RebaseError, Remains, put, weight};
+
+/// Compares the old copy's add-only keys with the current copy.
+pub(super) struct Adds<'a, V> {
+    view: &'a V,
+    merged: VersionVector,
+    /// The blocks that came in the snapshot, unlike those of this rebase.
+    downloaded: VersionVector,
+    /// The site's writers in the current copy. Another site's manifest must not make this one drop a value.
+    trusted: BTreeSet<ReplicaId>,
+    /// The old copy's writers outside the site. Their values may be outdated, so only their authors return them.
+    others: BTreeSet<ReplicaId>,
+    originals: BTreeMap<Dot, Remains>,
+    /// Originals from here on are left to a later pass, whole.
+    postponed: Option<Dot>,
+    bytes: usize,
+    max_bytes: usize,
+}
+
+impl<'a, V: View> Adds<'a, V> {
+    pub(super) fn new(old: &Header, view: &'a V, max_bytes: usize) -> Result<Self, RebaseError> {
+        let state = view.state()?;
+        let own = state
+            .vv
+            .iter()
+            .filter(|it| old.site.contains(&it.1.author.public_key));
+        Ok(Self {
+            view,
+            merged: state.merged(),
+            trusted: own.map(|it| *it.0).collect(),
+            downloaded: state.floors,
+            others: old.others.clone(),
+            originals: BTreeMap::new(),
+            postponed: None,
+            bytes: 0,
+            max_bytes,
+        })
+    }
+
+    fn is_delivered(&self, value: &Sibling, all: &Manifests, within: &VersionVector) -> bool {
+        let original = all.first_added(value.dot);
+        within.covers(&original)
+            || all
+                .added_again(original, within)
+                .any(|it| self.trusted.contains(&it.replica))
+    }
+
+    /// Whether the current copy has the same bytes at the key, for at least as long.
+    fn is_present(&self, key: &Key, value: &Sibling) -> Result<bool, RebaseError> {
+        let end = |it: &Sibling| it.expiry.map_or(u64::MAX, Expiry::unix_ms);
+        for current in self.view.row(key)?.siblings() {
+            if end(current) >= end(value)
+                && value.value == Some(crate::list::value(self.view, key, current)?)
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Takes the old values of a key that the current copy does not know, winner last.
+    pub(super) fn offer(
+        &mut self,
+        key: &Key,
+        values: &[&Sibling],
+        all: &Manifests,
+    ) -> Result<(), RebaseError> {
+        let mut is_free = self.view.row(key)?.is_empty();
+        for value in values.iter().rev() {
+            if self.others.contains(&value.dot.replica)
+                || self.is_delivered(value, all, &self.merged)
+            {
+                continue;
+            }
+            let op = std::mem::take(&mut is_free)
+                .then(|| put(key, value, &[]))
+                .transpose()?;
+            let original = all.first_added(value.dot);
+            if (op.is_some() || self.is_present(key, value)?)
+                && self.postponed.is_none_or(|it| original < it)
+            {
+                let (remains, bytes) = (
+                    self.originals.entry(original).or_default(),
+                    op.as_ref().map_or(0, weight),
+                );
+                (remains.stamp, remains.bytes) = (value.stamp, remains.bytes + bytes);
+                remains.puts.extend(op);
+                self.bytes += bytes;
+            }
+            while self.originals.len()
+                > if self.bytes > self.max_bytes {
+                    1
+                } else {
+                    Manifest::MAX_ORIGINALS
+                }
+                && let Some((last, remains)) = self.originals.pop_last()
+            {
+                (self.postponed, self.bytes) = (Some(last), self.bytes - remains.bytes);
+            }
+        }
+        Ok(())
+    }
+
+    /// The originals to list in the next manifest, with the puts of each.
+    pub(super) fn finish(self) -> BTreeMap<Dot, Remains> {
+        self.originals
+    }
+
+    /// Those of a key's values that must be set aside at the end.
+    pub(super) fn missing(
+        &self,
+        key: &Key,
+        values: &[&Sibling],
+        all: &Manifests,
+    ) -> Result<Vec<Dot>, RebaseError> {
+        let mut missing = Vec::new();
+        for value in values {
+            if !self.is_delivered(value, all, &self.downloaded) && !self.is_present(key, value)? {
+                missing.push(value.dot);
+            }
+        }
+        Ok(missing)
+    }
+}
