@@ -43,7 +43,7 @@ mod write;
 /// Internals that kvdb's other crates use. They are no part of the API, and may change in any release.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::add_only::{AddOnly, only_adding};
+    pub use crate::add_only::{AddOnly, needs_quorum_check, only_adding};
     pub use crate::buffers::{Buffers, drain, emptied, refill};
     pub use crate::inheritance::{keeps_expiry_of, updates_id};
     pub use crate::records::{PINNED_REQUESTS, refusal_id};

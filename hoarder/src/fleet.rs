@@ -158,25 +158,29 @@ impl Fleet {
     pub(crate) async fn may_expire(&self, database: crdt::DatabaseId) -> Option<bool> {
         let known = self.look(move |it, _| {
             (
-                it.registry().name_of(&database).map(|it| it.0.clone()),
+                it.registry().name_of(&database).is_some(),
                 it.is_time_agreed(),
             )
         });
-        let Ok((name, is_time_agreed)) = known.await else {
+        match known.await {
+            Ok((false, _)) => None,
+            Ok((true, true)) => self.catch_up(database).await,
+            _ => Some(false),
+        }
+    }
+
+    /// Whether this member has every confirmed write, after a quorum check. `None` if the database is not the fleet's.
+    pub(crate) async fn catch_up(&self, database: crdt::DatabaseId) -> Option<bool> {
+        let name = self.look(move |it, _| Some(it.registry().name_of(&database)?.0.clone()));
+        let Ok(name) = name.await else {
             return Some(false);
         };
-        let name = name?;
         let options = ReadOptions {
             deadline: crate::limits::BEST_EFFORT_CHECK,
             ..ReadOptions::default()
         };
-        Some(
-            is_time_agreed
-                && matches!(
-                    self.readable_within(&name, options, Duration::ZERO).await,
-                    Ok(Serving::Here(_))
-                ),
-        )
+        let serving = self.readable_within(&name?, options, Duration::ZERO).await;
+        Some(matches!(serving, Ok(Serving::Here(_))))
     }
 
     /// Whether this member has been cut off from all others for so long that retrying a call here is pointless.

@@ -1,5 +1,6 @@
 //! Drives a node's replication machine with simulated events in place of libp2p and tasks.
 
+use crdt::internal::needs_quorum_check;
 use crdt::{Store as _, View as _};
 use kvdb_proto::replication::backend::{PlainView, SnapshotView as _, read_view};
 use kvdb_proto::replication::machine::{Input, Output, Ticket};
@@ -146,7 +147,7 @@ impl World {
                 );
             }
             Output::Deliver(load) => {
-                let count = load.blocks.len();
+                let (count, needs_check) = (load.blocks.len(), needs_quorum_check(&load.blocks));
                 let (session, bytes, room, database) =
                     (load.session, load.bytes, load.room, load.database);
                 let work = Work::Blocks {
@@ -154,17 +155,27 @@ impl World {
                     blocks: load.blocks,
                     source: load.source,
                 };
-                self.submit(
-                    id,
-                    work,
-                    Sender::Session {
-                        session,
-                        bytes,
-                        count,
-                        room,
-                        database,
-                    },
-                );
+                let deliver = move |world: &mut Self, is_allowed| {
+                    if is_allowed {
+                        let sender = Sender::Session {
+                            session,
+                            bytes,
+                            count,
+                            room,
+                            database,
+                        };
+                        return world.submit(id, work, sender);
+                    }
+                    let refusal = Err(kvdb_proto::WriteError::Read {
+                        cause: "no read quorum".to_owned(),
+                    });
+                    world.session_delivered(id, session, (bytes, count), room, database, refusal);
+                };
+                if needs_check {
+                    self.check_quorum(id, database, deliver);
+                } else {
+                    deliver(self, true);
+                }
             }
             Output::DeliverGossip {
                 database,

@@ -327,7 +327,7 @@ impl World {
         }
     }
 
-    fn session_delivered(
+    pub(crate) fn session_delivered(
         &mut self,
         id: NodeId,
         session: kvdb_proto::replication::sync::SessionId,

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use futures::FutureExt as _;
+use futures::future::{FutureExt as _, OptionFuture};
 use kvdb::Node;
 
 use super::{FleetSecret, server};
@@ -86,6 +86,16 @@ impl Fleet {
             guard: crate::types::Guard::default(),
         };
         kvdb::task::spawn(health::report(WeakFleet::new(&fleet), monitor));
+        let member = WeakFleet::new(&fleet);
+        let check = move |database| {
+            let checked = member
+                .upgrade()
+                .map(|it| async move { it.catch_up(database).await });
+            OptionFuture::from(checked)
+                .map(|it| it == Some(Some(true)))
+                .boxed()
+        };
+        kvdb::internal::set_quorum_check(&node, check);
         let member = Arc::new(WeakFleet::new(&fleet));
         node.act_as_holder(Box::new(move |database| {
             let fleet = member.upgrade();

@@ -52,3 +52,12 @@ impl Database {
             .map(drop)
     }
 }
+
+/// Lets a member take the blocks that [need a quorum check](crdt::internal::needs_quorum_check).
+pub fn set_quorum_check(
+    node: &Node,
+    check: impl Fn(crdt::DatabaseId) -> futures::future::BoxFuture<'static, bool> + Send + 'static,
+) {
+    *node.inner().shards.quorum_check.lock() =
+        Some(crate::shards::ReadQuorumCheck(Box::new(check)));
+}

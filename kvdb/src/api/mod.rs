@@ -8,7 +8,7 @@ mod dag;
 pub(crate) mod database;
 mod discovery;
 pub(crate) mod edge;
-mod fleet;
+pub(crate) mod fleet;
 mod health;
 pub(crate) mod holders;
 pub(crate) mod list_stream;

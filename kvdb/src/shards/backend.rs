@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crdt::{Block, Cursor, DatabaseId, Dot, SnapshotId, SnapshotWrite, Source};
-
+use futures::future::OptionFuture;
 use kvdb_proto::engine::types::{Delivery, EngineEvent, LogChunk, WriteError};
 use kvdb_proto::error::ReadError;
 use kvdb_proto::replication::backend::{
@@ -48,6 +48,13 @@ impl Backend for EngineBackend {
         blocks: Vec<Block>,
         source: Source,
     ) -> Result<Delivery, WriteError> {
+        if crdt::internal::needs_quorum_check(&blocks) {
+            let check = self.0.quorum_check.lock().as_ref().map(|it| it.0(database));
+            if OptionFuture::from(check).await != Some(true) {
+                let cause = "a replica's add-only keys wait for a read quorum".to_owned();
+                return Err(WriteError::Read { cause });
+            }
+        }
         let shard = self.0.of(&database).ok_or(WriteError::Closed)?;
         shard.engine.deliver(database, blocks, source).await
     }

@@ -25,6 +25,7 @@ use std::sync::atomic::AtomicU64;
 
 use crdt::internal::partition::is_partition;
 use crdt::{DatabaseId, DatabaseName, Digest};
+use futures::future::BoxFuture;
 use kvdb_proto::engine::internal::{Level, Space};
 use kvdb_proto::engine::types::WriteError;
 use kvdb_proto::error::{ReadError, read_error};
@@ -95,6 +96,19 @@ pub(crate) struct Shards {
     pub(crate) warn_below: AtomicU64,
     /// Why a configured directory is not in use.
     pub(crate) not_added: Mutex<Option<String>>,
+    /// Set once the node is a member.
+    pub(crate) quorum_check: Mutex<Option<ReadQuorumCheck>>,
+}
+
+/// Catches a database up with a read quorum, and returns whether that has succeeded.
+pub(crate) struct ReadQuorumCheck(
+    pub(crate) Box<dyn Fn(DatabaseId) -> BoxFuture<'static, bool> + Send>,
+);
+
+impl std::fmt::Debug for ReadQuorumCheck {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("ReadQuorumCheck")
+    }
 }
 
 /// Why a name cannot be looked up or made.

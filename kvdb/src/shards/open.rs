@@ -170,6 +170,7 @@ impl Stores {
             notes: Mutex::new(notes),
             warn_below: 0.into(),
             not_added: Mutex::default(),
+            quorum_check: Mutex::default(),
         })
     }
 }

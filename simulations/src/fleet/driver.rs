@@ -253,7 +253,7 @@ impl World {
             generations: BTreeMap::new(),
             groups: BTreeMap::new(),
             observed: Observed::new(self.now),
-            expiry_check: None,
+            quorum_checks: BTreeMap::new(),
             is_time_disputed: true,
             reads: super::reads::Reads::default(),
         };
@@ -664,9 +664,9 @@ impl World {
             Action::Located(token, source) => {
                 match self
                     .member_mut(id)
-                    .and_then(|it| it.expiry_check.take_if(|it| it.0 == token))
+                    .and_then(|it| it.quorum_checks.remove(&token))
                 {
-                    Some((_, then)) => {
+                    Some(then) => {
                         let allowed = matches!(source, member::Source::Ready(_));
                         self.spawn(id, Time::ZERO, move |world| then.call(world, allowed));
                     }
@@ -701,14 +701,32 @@ impl World {
         database: DatabaseId,
         then: impl FnOnce(&mut Self, bool) + 'static,
     ) {
-        let agreed = self.controller(id).filter(|it| it.is_time_agreed());
-        let Some(name) = agreed.and_then(|it| Some(it.registry().name_of(&database)?.0.clone()))
+        if self
+            .controller(id)
+            .is_some_and(hoarder_proto::Controller::is_time_agreed)
+        {
+            self.check_quorum(id, database, then);
+        } else {
+            then(self, false);
+        }
+    }
+
+    /// Catches a member up with a read quorum, and reports whether that has succeeded.
+    pub(crate) fn check_quorum(
+        &mut self,
+        id: NodeId,
+        database: DatabaseId,
+        then: impl FnOnce(&mut Self, bool) + 'static,
+    ) {
+        let Some(name) = self
+            .controller(id)
+            .and_then(|it| Some(it.registry().name_of(&database)?.0.clone()))
         else {
             return then(self, false);
         };
         let token = self.fleet.number();
         if let Some(member) = self.member_mut(id) {
-            member.expiry_check = Some((token, Callback::new(then)));
+            member.quorum_checks.insert(token, Callback::new(then));
         }
         let freshness = Freshness::Checked {
             confirmed: false,

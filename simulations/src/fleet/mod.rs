@@ -149,8 +149,8 @@ pub(crate) struct Member {
     /// The group commits in progress.
     groups: BTreeMap<DatabaseId, store::Group>,
     observed: monitor::Observed,
-    /// The cleanup task, while it waits for its quorum check.
-    expiry_check: Option<(u64, crate::maintenance::Callback<bool>)>,
+    /// The cleanup task and the deliveries that wait for a quorum check.
+    quorum_checks: BTreeMap<u64, crate::maintenance::Callback<bool>>,
     is_time_disputed: bool,
     reads: reads::Reads,
 }

@@ -304,6 +304,35 @@ fn members_refuse_a_second_value_below_an_add_only_prefix_with_a_power_failure_a
 }
 
 #[test]
+fn member_that_is_cut_off_takes_no_second_value_for_a_confirmed_add_only_key() {
+    let (mut shop, key) = (Shop::open(), Key::parse("/in/taken").unwrap());
+    let (sales, till) = (shop.sales, TILLS[0]);
+    shop.regrant("sales", &["+/in"]);
+    shop.fleet.run(5 * SECOND);
+    shop.set_all_online(false);
+    (0..2).for_each(|it| shop.fleet.cut(2, it));
+    let op = Some(put(key.clone(), "first"));
+    let token = shop.fleet.write(
+        0,
+        sales,
+        Write {
+            op,
+            ..Write::default()
+        },
+    );
+    shop.fleet.await_done(token, 10);
+    shop.put(till, key.as_str());
+    let before = shop.fleet.vv(2, sales);
+    shop.fleet.world.cut_path(till, 2, false);
+    shop.fleet.world.cut_path(2, till, false);
+    shop.fleet.run(60 * SECOND);
+    assert_eq!(shop.fleet.vv(2, sales), before);
+    shop.fleet.reconnect();
+    shop.set_all_online(true);
+    shop.finish_rebases();
+}
+
+#[test]
 fn download_resumes_after_a_cut_or_a_crash_at_any_chunk() {
     let staged = |fleet: &Harness, till, sales| {
         let view = fleet
