@@ -50,9 +50,9 @@ impl AddOnly {
             && !named.any(|op| self.covers(&op.key))
     }
 
-    /// Whether the block adds keys that a rebase has delivered already.
+    /// Whether the block adds keys that its original or another rebase has delivered already.
     pub fn is_late(&self, block: &Block, all: &Manifests, merged: &VersionVector) -> bool {
-        all.added_again(block.dot(), merged).next().is_some() && self.is_used_by(block)
+        self.is_used_by(block) && all.has_added(block.dot(), merged)
     }
 
     fn is_used_by(&self, block: &Block) -> bool {

@@ -310,6 +310,12 @@ impl Manifests {
         speakers.map(|it| it.0).filter(|it| merged.covers(it))
     }
 
+    /// Whether a block's add-only keys were merged, under any of their dots.
+    pub fn has_added(&self, block: Dot, merged: &VersionVector) -> bool {
+        let original = self.first_added(block);
+        merged.covers(&original) || self.added_again(original, merged).next().is_some()
+    }
+
     /// The merged block that decides a value's fate: a manifest that leaves it out, or else the highest of its dots.
     pub(super) fn decider(&self, key: &Key, original: Dot, merged: &VersionVector) -> Option<Dot> {
         let speakers = self.speakers(original).filter(|it| it.1.covers(key));

@@ -1,8 +1,8 @@
 //! The part of a rebase that concerns add-only keys.
 //!
 //! **The rule.** A rebase delivers each of its site's originals once: it adds the keys that the fleet lacks, and lists the original
-//! in a manifest without prefixes. A later rebase in the site leaves a listed original alone, because the fleet may have deleted or
-//! corrected its keys since.
+//! in a manifest without prefixes. No later rebase adds a listed original's keys, because the fleet may have deleted them since.
+//! A value is set aside unless the fleet has it, or has deleted its key after the site delivered it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -49,12 +49,11 @@ impl<'a, V: View> Adds<'a, V> {
         })
     }
 
-    fn is_delivered(&self, value: &Sibling, all: &Manifests, within: &VersionVector) -> bool {
-        let original = all.first_added(value.dot);
-        within.covers(&original)
-            || all
-                .added_again(original, within)
-                .any(|it| self.trusted.contains(&it.replica))
+    /// Whether the snapshot says that the site has delivered the value's original.
+    fn is_delivered(&self, value: &Sibling, all: &Manifests) -> bool {
+        let (original, within) = (all.first_added(value.dot), &self.downloaded);
+        let mut blocks = all.added_again(original, within);
+        within.covers(&original) || blocks.any(|it| self.trusted.contains(&it.replica))
     }
 
     /// Whether the current copy has the same bytes at the key, for at least as long.
@@ -79,9 +78,7 @@ impl<'a, V: View> Adds<'a, V> {
     ) -> Result<(), RebaseError> {
         let mut is_free = self.view.row(key)?.is_empty();
         for value in values.iter().rev() {
-            if self.others.contains(&value.dot.replica)
-                || self.is_delivered(value, all, &self.merged)
-            {
+            if self.others.contains(&value.dot.replica) || all.has_added(value.dot, &self.merged) {
                 continue;
             }
             let op = std::mem::take(&mut is_free)
@@ -127,7 +124,9 @@ impl<'a, V: View> Adds<'a, V> {
     ) -> Result<Vec<Dot>, RebaseError> {
         let mut missing = Vec::new();
         for value in values {
-            if !self.is_delivered(value, all, &self.downloaded) && !self.is_present(key, value)? {
+            // Another value may be a correction, or the one with which this value has collided.
+            let is_deleted = self.is_delivered(value, all) && self.view.row(key)?.is_empty();
+            if !is_deleted && !self.is_present(key, value)? {
                 missing.push(value.dot);
             }
         }

@@ -197,9 +197,7 @@ impl CopyRecord {
                     Fate::Alive(dot) => value.is_some() && row.generation(&dot) >= generation,
                     Fate::Gone => true,
                     Fate::Unknown => {
-                        value.is_some()
-                            && !row.is_empty()
-                            && manifests.added_again(*dot, &merged).next().is_some()
+                        value.is_some() && !row.is_empty() && manifests.has_added(*dot, &merged)
                     }
                 }
             });

@@ -191,7 +191,11 @@ impl<'a, V: View> Rebase<'a, V> {
                 .into_iter()
                 .try_for_each(|(sibling, original, _)| {
                     let is_foreign = others.contains(&sibling.dot.replica);
-                    report(Some(sibling), is_foreign.then(|| vec![original]), 0)
+                    report(
+                        Some(sibling),
+                        is_foreign.then(|| vec![found.manifests.first_added(original)]),
+                        0,
+                    )
                 })
         })
     }

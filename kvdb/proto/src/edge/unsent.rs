@@ -49,7 +49,7 @@ pub fn obstacles(
         let seq = fleet.get(&replica) + 1;
         let dot = Dot { replica, seq };
         match block(view, &dot)?.filter(|it| scope.permits(it)) {
-            Some(next) if scope.add_only.is_late(&next, &manifests, merged) => found.push(dot),
+            Some(next) if scope.add_only.is_late(&next, &manifests, fleet) => found.push(dot),
             Some(next) if has_collision(view, &next, scope)? => found.push(dot),
             Some(next) if next.builds_on().all(|on| fleet.covers(&on)) => return Ok(Vec::new()),
             Some(_) => {}

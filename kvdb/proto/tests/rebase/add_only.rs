@@ -48,6 +48,12 @@ impl Node {
         obstacles(&self.view(), &merged, &fleet, &scope(GRANT)).unwrap()
     }
 
+    /// Rebases, and returns the excluded values.
+    fn set_aside(&mut self, holder: &Self) -> Vec<Bytes> {
+        let excluded = self.rebase(holder, GRANT).into_iter();
+        excluded.filter_map(|it| it.value).collect()
+    }
+
     fn dots(&self, key: &Key) -> Vec<Dot> {
         self.view().row(key).unwrap().dots().collect()
     }
@@ -223,12 +229,7 @@ fn receipt_whose_key_is_taken_is_set_aside_unless_it_is_equal() {
         assert_eq!(holder.values(), ["first", "the same long value"]);
         assert_eq!(till.obstacles(&holder).len(), 1);
 
-        let excluded = till.rebase(&holder, GRANT);
-        let excluded: Vec<_> = excluded
-            .iter()
-            .map(|it| it.value.clone().unwrap())
-            .collect();
-        assert_eq!(excluded, ["second"]);
+        assert_eq!(till.set_aside(&holder), ["second"]);
         assert_eq!(
             till.granted(4, &add("/receipts/3", "later")),
             Ok(OpOutcome::Repeated)
@@ -265,7 +266,7 @@ fn grant_that_becomes_add_only_keeps_new_receipts_and_sets_changes_aside() {
 }
 
 #[test]
-fn late_mate_neither_returns_nor_sets_aside_a_receipt_that_was_deleted_or_corrected() {
+fn late_mate_does_not_return_a_receipt_that_was_deleted_or_corrected() {
     for (seed, is_collision_deleted) in (0..20).flat_map(|it| [(it, false), (it, true)]) {
         let [mut holder, _, mut till, mut mate, _] = nodes(seed);
         holder.write("/receipts/0", put("equal"));
@@ -286,7 +287,7 @@ fn late_mate_neither_returns_nor_sets_aside_a_receipt_that_was_deleted_or_correc
         holder.judge_all(&mate, GRANT);
         mate.pull(&holder);
         assert_eq!(mate.obstacles(&holder).len(), 1);
-        assert_eq!(mate.rebase(&holder, GRANT), []);
+        assert_eq!(mate.set_aside(&holder), ["corrected"]);
         holder.judge_all(&mate, GRANT);
         assert_eq!(
             (holder.values(), mate.values()),
@@ -326,7 +327,35 @@ fn manifest_of_another_site_cannot_make_a_till_drop_a_receipt() {
     holder.judge(Block::seal(draft, &FakeSigner([9; 32])).unwrap(), GRANT);
     till.pull(&holder);
     assert_eq!(till.obstacles(&holder).len(), 1);
-    assert_eq!(till.rebase(&holder, GRANT), []);
-    holder.judge_all(&till, GRANT);
-    assert_eq!(holder.values(), ["paid"]);
+    assert_eq!(till.set_aside(&holder), ["paid"]);
+}
+
+#[test]
+fn mates_that_both_rebase_deliver_a_receipt_once_and_both_keep_the_one_that_collided() {
+    for (seed, has_rebased) in (0..20).flat_map(|it| [(it, false), (it, true)]) {
+        let [mut holder, _, mut till, mut mate, _] = nodes(seed);
+        holder.write("/receipts/0", put("office"));
+        let sale = [("/receipts/0", put("sale")), ("/receipts/1", put("new"))];
+        till.granted(1, &sale).unwrap();
+        mate.pull(&till);
+        let mut excluded = Vec::new();
+        if has_rebased {
+            excluded = till.set_aside(&holder);
+        }
+        assert_eq!(mate.set_aside(&holder), ["sale"]);
+        holder.judge_all(&mate, GRANT);
+        assert_eq!(holder.values(), ["new", "office"]);
+        holder.write("/receipts/1", Action::Delete);
+
+        holder.judge_all(&till, GRANT);
+        till.pull(&holder);
+        assert_ne!(till.obstacles(&holder), []);
+        excluded.extend(till.set_aside(&holder));
+        holder.judge_all(&till, GRANT);
+        assert_eq!(excluded, ["sale"]);
+        assert_eq!(
+            (holder.values(), till.values()),
+            (vec!["office".into()], vec!["office".into()])
+        );
+    }
 }
