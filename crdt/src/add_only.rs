@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::reissue::manifest::Manifests;
+use crate::write::{Action, WriteOp};
 use crate::{Block, Change, Key, Prefix, Turn, VersionVector, View};
 
 /// A set of add-only prefixes. Cloning is cheap.
@@ -39,6 +40,12 @@ impl AddOnly {
     /// Whether the key lies below one of them.
     pub fn covers(&self, key: &Key) -> bool {
         self.prefixes().any(|it| it.covers(key)) && !key.is_reserved()
+    }
+
+    /// Whether a local op would break the rule. A delete of no values only carries a condition.
+    pub(crate) fn refuses(&self, op: &WriteOp, is_taken: bool) -> bool {
+        let is_check = op.action == Action::Delete && op.seen.as_ref().is_some_and(Vec::is_empty);
+        self.covers(&op.key) && !is_check && (is_taken || op.action.value().is_none())
     }
 
     /// The part of the rule that depends only on the block.

@@ -247,9 +247,8 @@ impl Group {
             if let Some(verdict) = in_the_way(op, row, mine, now) {
                 return Ok(verdict);
             }
-            if write.add_only.covers(&op.key)
-                && (op.action.value().is_none() || mine.is_some() || !row.siblings().is_empty())
-            {
+            let is_taken = mine.is_some() || !row.is_empty();
+            if write.add_only.refuses(op, is_taken) {
                 let key = op.key.clone();
                 return Ok(Judged::Refused(WriteRefusal::AddOnly { key }));
             }

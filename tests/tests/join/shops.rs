@@ -625,6 +625,9 @@ fn add_only_till_creates_receipts_but_cannot_change_them() {
     for line in ["rm -r /r", "purge /r/1", "put /price 1"] {
         till.refuses(line, r#""/r" (new keys only)"#);
     }
+    let check = r#"{"ops": [{"delete": "/r/1", "seen": []}]}"#;
+    let checked = till.0.request("POST", "/v1/databases/default/batch", check);
+    assert_eq!(checked.unwrap().json()["ops"][0], "absent");
     till.sh("put /s/tea 1");
     till.sh("rm /s/tea");
     // A refused block would arrive under another dot.
