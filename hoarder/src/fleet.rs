@@ -290,9 +290,9 @@ impl Fleet {
     }
 
     /// Syncs the registry, so that this node has every confirmed change.
-    pub(crate) async fn sync_registry(&self, patience: Duration) -> Result<(), FleetError> {
-        let asked = self.ask(|reply| Command::Compare(patience, reply));
-        tokio::time::timeout(patience + ANSWER_GRACE, asked)
+    pub(crate) async fn sync_registry(&self, timeout: Duration) -> Result<(), FleetError> {
+        let asked = self.ask(|reply| Command::Compare(timeout, reply));
+        tokio::time::timeout(timeout + ANSWER_GRACE, asked)
             .await
             .map_err(|_| FleetError::NotReady)???;
         Ok(())

@@ -269,7 +269,7 @@ impl<V: View> Merger<'_, V> {
         if !active(Mutation::ClockNotRaised) {
             self.replica.clock.observe(stamp);
         }
-        // Whoever has seen such a block writes ahead of its own clock by the drift, and clocks may differ by as much.
+        // A writer's stamps may lead its clock by the maximum drift, and two clocks may differ by as much again.
         if stamp.unix_ms() > self.replica.now.0.saturating_add(2 * MAX_CLOCK_DRIFT_MS) {
             self.replica.ahead = (self.replica.ahead.0 + 1, Some(dot.replica));
         }

@@ -47,7 +47,7 @@ pub(super) struct Entry {
 
 /// A job that has passed the slow lane.
 pub(super) struct Slow {
-    /// `None` once its commit was tried.
+    /// The first commit attempt takes it. A retry evaluates the job again.
     draft: Option<Draft>,
     _place: Option<Place>,
 }

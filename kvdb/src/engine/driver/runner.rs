@@ -41,7 +41,7 @@ pub(super) struct Runner<S> {
     pub(super) signer: Arc<dyn Signer + Send + Sync>,
     pub(super) news: EventSender,
     pub(super) subscribers: Subscribers,
-    /// Why writes are refused, for whoever asks while a turn waits for the disk.
+    /// Why writes are refused. Readable without the engine's lock, which a slow disk can hold.
     pub(super) poison: Mutex<Option<String>>,
     pub(super) open: OpenDatabases,
     /// Watchers have come or gone since the last turn.
