@@ -46,14 +46,6 @@ pub enum GrantError {
         "writable prefixes and sites need every member to be newer than 0.3.0; upgrade the others"
     )]
     NotUpgraded,
-    /// A key would be both writable and add-only.
-    #[error(
-        "an add-only prefix overlaps a writable one; name them side by side, as in --add-only sales:/receipts --writable sales:/stock"
-    )]
-    Overlap,
-    /// A member would not enforce the add-only prefixes.
-    #[error("add-only prefixes need every member to be newer than 0.4.0; upgrade the others")]
-    AddOnlyNotUpgraded,
     /// The site exists with another grant.
     #[error(
         "the site has a different grant; give only --site, or change the grant with `kvdb replicas grant`"
@@ -62,6 +54,14 @@ pub enum GrantError {
     /// No site has this name.
     #[error("there is no such site; create it by also naming its databases with --replica")]
     NoSite,
+    /// A key would be both writable and add-only.
+    #[error(
+        "an add-only prefix overlaps a writable one; name them side by side, as in --add-only sales:/receipts --writable sales:/stock"
+    )]
+    Overlap,
+    /// A member would not enforce the add-only prefixes.
+    #[error("add-only prefixes need every member to be newer than 0.4.0; upgrade the others")]
+    AddOnlyNotUpgraded,
 }
 
 impl From<ReplicaGrant> for Grant {
