@@ -9,6 +9,7 @@ use thiserror::Error;
 
 use crate::join::{InviteError, JoinRefusal};
 use crate::limits::{MAX_DATABASES, MAX_HOLDERS, MAX_MEMBERS, MAX_REPLICA_DATABASES, MAX_REPLICAS};
+use crate::registry::GrantError;
 use crate::wire::{Answer, Code, Frame, Operation};
 use crate::{Durability, StoreId};
 
@@ -295,7 +296,7 @@ pub enum RegistryError {
     Unconfirmed,
     /// A replica's grant was refused; nothing was written.
     #[error(transparent)]
-    Grant(#[from] crate::registry::GrantError),
+    Grant(#[from] GrantError),
     /// The request does not fit the database's partitions; nothing was written.
     #[error(transparent)]
     Partition(#[from] crdt::PartitionError),
@@ -331,6 +332,9 @@ impl From<RegistryError> for JoinRefusal {
             RegistryError::Join(refusal) => refusal,
             RegistryError::Gone => Self::Removed,
             RegistryError::TooManyMembers | RegistryError::TooManyReplicas => Self::Full,
+            RegistryError::Grant(GrantError::WasAddOnly | GrantError::TooManyAddOnly) => {
+                Self::AddOnly
+            }
             _ => Self::Unavailable,
         }
     }

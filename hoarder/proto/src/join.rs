@@ -60,4 +60,9 @@ pub enum JoinRefusal {
     /// The admission could not be confirmed. Retrying is safe.
     #[error("the member cannot reach a majority of its fleet; check `kvdb members` there")]
     Unavailable,
+    /// The invitation's grant does not fit the add-only prefixes that this replica or the site has had.
+    #[error(
+        "a prefix that has been add-only for this replica or the site cannot become writable, and their number is limited; use an invitation with the earlier prefixes, or join from an empty data directory"
+    )]
+    AddOnly,
 }

@@ -289,7 +289,7 @@ impl Registry {
                 set(&mut self.zones, peer, zone.map(Zone));
                 Some(Touched::Nothing)
             }
-            ("replica" | "site" | "synced" | "copies", None) => {
+            ("replica" | "site" | "synced" | "copies" | "add-only", None) => {
                 self.take_replica(kind, first, value)
             }
             ("invite" | "redeemed", _) => self.take_invitation(kind, first, second, value),
@@ -430,6 +430,13 @@ impl Registry {
                     self.read(value, records::decode::<replicas::Copies>),
                 );
                 set(&mut self.replicas.copies, peer, record);
+            }
+            "add-only" => {
+                let (peer, record) = (
+                    id.parse().ok()?,
+                    self.read(value, records::decode::<replicas::FormerAddOnly>),
+                );
+                set(&mut self.replicas.former_add_only, peer, record);
             }
             "synced" => {
                 let (peer, record) = (

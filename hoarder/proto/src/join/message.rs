@@ -27,7 +27,7 @@ use crate::wire::codec::{
 };
 
 /// In wire order.
-const REFUSALS: [JoinRefusal; 9] = [
+const REFUSALS: [JoinRefusal; 10] = [
     JoinRefusal::Unknown,
     JoinRefusal::Expired,
     JoinRefusal::Used,
@@ -37,6 +37,7 @@ const REFUSALS: [JoinRefusal; 9] = [
     JoinRefusal::WrongSecret,
     JoinRefusal::WrongSize,
     JoinRefusal::Unavailable,
+    JoinRefusal::AddOnly,
 ];
 
 /// The members that a new node starts with, and their known addresses.

@@ -1,5 +1,5 @@
-//! The registry's edge replicas: their grants (`/replica`), their sites' grants (`/site`), their last syncs (`/synced`) and
-//! their copies (`/copies`).
+//! The registry's edge replicas: their grants (`/replica`), their sites' grants (`/site`), their last syncs (`/synced`),
+//! their copies (`/copies`) and their former add-only prefixes (`/add-only`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use kvdb_proto::PeerId;
 use kvdb_proto::internal::Scope;
 use thiserror::Error;
 
-use super::{ReplicaGrant, set};
+use super::{Entries, ReplicaGrant, set};
 use crate::limits::{MAX_REPLICA_DATABASES, MAX_WRITABLE_PREFIXES};
 use crate::names::MemberName;
 use crate::wire::WireError;
@@ -62,6 +62,17 @@ pub enum GrantError {
     /// A member would not enforce the add-only prefixes.
     #[error("add-only prefixes need every member to be newer than 0.4.0; upgrade the others")]
     AddOnlyNotUpgraded,
+    /// A key that has been add-only for one of the replicas would become writable.
+    #[error(
+        "a prefix that has been add-only for a replica cannot become writable for it or its site, because deleted keys could return; use another prefix, or remove the replicas and join new ones"
+    )]
+    WasAddOnly,
+    /// The replicas have had too many add-only prefixes.
+    #[error(
+        "a replica and its site can have up to {} add-only prefixes, including former ones; reuse one, or remove the replicas and join new ones",
+        FormerAddOnly::LIMIT
+    )]
+    TooManyAddOnly,
 }
 
 impl From<ReplicaGrant> for Grant {
@@ -115,14 +126,23 @@ impl Grant {
         if all().count() > MAX_WRITABLE_PREFIXES || !all().all(fits) {
             return Err(GrantError::Writable);
         }
+        if self.may_change(&self.add_only) {
+            return Err(GrantError::Overlap);
+        }
+        Ok(())
+    }
+
+    /// Whether it permits changes to any key below these prefixes.
+    fn may_change(&self, prefixes: &Prefixes) -> bool {
         let contains = |outer: &Prefixes, inner: &Prefixes| {
             let mut inner = inner.iter();
             inner.any(|(name, it)| encloses(&prefixes_in(outer, name), it))
         };
-        if contains(&self.writable, &self.add_only) || contains(&self.add_only, &self.writable) {
-            return Err(GrantError::Overlap);
-        }
-        Ok(())
+        let is_whole =
+            |(name, _): &(_, _)| self.base.databases.contains(name) && self.is_whole(name);
+        contains(&self.writable, prefixes)
+            || contains(prefixes, &self.writable)
+            || prefixes.iter().any(is_whole)
     }
 
     pub(crate) fn encode(&self) -> Bytes {
@@ -223,6 +243,24 @@ messages! { Copies:
     1 (Self(names)) [names: Set("databases", Copies::LIMIT, "a database")]
 }
 
+/// The prefixes that have been add-only for a replica or its site, and that its grant no longer names.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct FormerAddOnly(Prefixes);
+
+impl FormerAddOnly {
+    const LIMIT: usize = 4 * MAX_WRITABLE_PREFIXES;
+}
+
+messages! { FormerAddOnly:
+    1 (Self(prefixes)) [
+        prefixes: Set("prefixes", FormerAddOnly::LIMIT, Nested("a prefix", ("a database", Standard)))
+    ]
+}
+
+pub(crate) fn add_only_key(peer: &PeerId) -> Option<Key> {
+    Key::parse(&format!("/add-only/{peer}")).ok()
+}
+
 pub(crate) fn copies_key(peer: &PeerId) -> Option<Key> {
     Key::parse(&format!("/copies/{peer}")).ok()
 }
@@ -243,6 +281,7 @@ pub(crate) struct Replicas {
     pub(crate) sites: BTreeMap<String, Grant>,
     pub(crate) synced: BTreeMap<PeerId, LastSync>,
     pub(crate) copies: BTreeMap<PeerId, Copies>,
+    pub(crate) former_add_only: BTreeMap<PeerId, FormerAddOnly>,
 }
 
 impl Replicas {
@@ -280,5 +319,38 @@ impl Replicas {
 
     pub(crate) fn at_site(&self, site: &str) -> impl Iterator<Item = &PeerId> {
         self.by_site.get(site).into_iter().flatten()
+    }
+
+    /// Checks a new grant of a replica or a site, and returns the records to write with it.
+    ///
+    /// **The rule.** A prefix that has been add-only for a replica never becomes writable for it or its site.
+    ///
+    /// A till may still have the original of a receipt that another has delivered in a rebase. Members refuse that original only
+    /// below an add-only prefix. Elsewhere it would bring the receipt back after head office had deleted it.
+    pub(crate) fn keep_add_only(
+        &self,
+        replica: Option<PeerId>,
+        grant: &Grant,
+    ) -> Result<Entries, GrantError> {
+        let site = grant.site.iter().flat_map(|it| self.at_site(it.as_str()));
+        let peers: BTreeSet<_> = site.copied().chain(replica).collect();
+        let mut all = grant.add_only.clone();
+        for peer in &peers {
+            let current = self.get(peer).map(|it| &it.add_only);
+            let former = self.former_add_only.get(peer).map(|it| &it.0);
+            all.extend(current.into_iter().chain(former).flatten().cloned());
+        }
+        if grant.may_change(&all) {
+            return Err(GrantError::WasAddOnly);
+        }
+        if all.len() > FormerAddOnly::LIMIT {
+            return Err(GrantError::TooManyAddOnly);
+        }
+        let former = FormerAddOnly(&all - &grant.add_only);
+        let is_new = |peer: &&PeerId| {
+            !former.0.is_empty() && self.former_add_only.get(*peer) != Some(&former)
+        };
+        let keys = peers.iter().filter(is_new).filter_map(add_only_key);
+        Ok(keys.map(|key| (key, Some(former.to_bytes(0)))).collect())
     }
 }

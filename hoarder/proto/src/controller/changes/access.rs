@@ -16,7 +16,9 @@ use crate::limits::MAX_REPLICA_COPIES;
 use crate::limits::MAX_SITE_REPLICAS;
 use crate::membership::public_key;
 use crate::names::MemberName;
-use crate::registry::replicas::{Grant, GrantError, copies_key, site_key, synced_key};
+use crate::registry::replicas::{
+    Grant, GrantError, add_only_key, copies_key, site_key, synced_key,
+};
 use crate::registry::{
     EXPIRY_LEVEL, Entries, Registry, VOTERS_LEVEL, encode_number, forgotten_key, name_key,
     replica_key,
@@ -99,8 +101,15 @@ pub(crate) fn replica_entries(
     }
     let record = replica_key(&peer).map(|key| (key, grant.encode()));
     let name = name_key(&peer).zip(name.map(|name| name.encode()));
-    let entries = record.into_iter().chain(name);
-    Ok(entries.map(|(key, value)| (key, Some(value))).collect())
+    let replicas = &cx.registry.replicas;
+    let mut entries = replicas.keep_add_only(Some(peer), replicas.in_force(grant))?;
+    entries.extend(
+        record
+            .into_iter()
+            .chain(name)
+            .map(|(key, value)| (key, Some(value))),
+    );
+    Ok(entries)
 }
 
 pub(crate) fn check_grant(cx: &Context, grant: &Grant) -> Result<(), RegistryError> {
@@ -127,7 +136,9 @@ pub(crate) fn change_grant(
         Some(peer) => replica_key(&peer).filter(|_| cx.is_replica(&peer)),
         None => grant.site.as_ref().and_then(|it| site_key(it.as_str())),
     };
-    Proposal::put(RecordDone::Changed, key, grant.encode(), Vec::new())
+    let mut entries = cx.registry.replicas.keep_add_only(replica, grant)?;
+    entries.push((key.ok_or(RegistryError::NotThere)?, Some(grant.encode())));
+    Ok(Proposal::Write(RecordDone::Changed, entries))
 }
 
 pub(crate) fn remove_replica(cx: &Context, peer: PeerId) -> Proposal {
@@ -139,6 +150,7 @@ pub(crate) fn remove_replica(cx: &Context, peer: PeerId) -> Proposal {
         name_key(&peer),
         synced_key(&peer),
         copies_key(&peer).filter(|_| cx.registry.replicas.copies.contains_key(&peer)),
+        add_only_key(&peer).filter(|_| cx.registry.replicas.former_add_only.contains_key(&peer)),
     ]
     .into_iter()
     .flatten();
