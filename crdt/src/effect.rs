@@ -172,7 +172,7 @@ pub enum WriteRefusal {
     },
     /// An edge replica may only create this key, and the write would replace, touch or delete it.
     #[error(
-        "this replica may only add new keys there, and may not change or delete {key}; nothing was written; use a member, or see `kvdb replicas grant`"
+        "this replica may only add new keys there, and may not change or delete {key}, even if it has expired; nothing was written; use a member"
     )]
     #[non_exhaustive]
     AddOnly {

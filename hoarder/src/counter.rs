@@ -18,6 +18,7 @@ use crdt::internal::partition::partitioning_of;
 use crdt::{ReplicaId, VersionVector};
 use futures::TryStreamExt as _;
 use futures::future::try_join_all;
+use kvdb::internal::EdgeCopy;
 use kvdb::{DatabaseName, Dot, Entry, Key, KeyError, ListItem, ListOptions, Op, Prefix, RequestId};
 use parking_lot::Mutex;
 use thiserror::Error;
@@ -249,7 +250,11 @@ impl CounterWriter {
             let copy = part_of(database, add.key)?;
             let (writer, durability) = match &database.fleet {
                 Some(fleet) => (self.id, quorum(fleet, &copy, add.options).await?),
-                None => (self.local_writer(&database.all.copies, &copy).await?, None),
+                None => (
+                    self.local_writer(&database.all.copies, &copy, add.key)
+                        .await?,
+                    None,
+                ),
             };
             let commit = |op, writer| {
                 let options = WriteOptions {
@@ -315,8 +320,12 @@ impl CounterWriter {
         &self,
         copies: &LocalCopies,
         name: &DatabaseName,
+        counter: &Key,
     ) -> Result<u64, CounterError> {
         let copy = copies.open(name).await.map_err(CallError::from)?;
+        // Below an add-only prefix, only the first add of each writer would succeed.
+        let permitted = EdgeCopy::new(&copy).check_writable(&Prefix::parse(counter.as_str())?);
+        permitted.map_err(CallError::from)?;
         let mut writers = self.local.lock();
         if let Some(own) = writers.get(name)
             && copy.merged().dominates(&own.written)

@@ -256,6 +256,9 @@ impl World {
         let Some((stream, side)) = link else { return };
         match &frame {
             Frame::Blocks { database, blocks } => {
+                if self.is_edge(id) && !self.is_edge(other) {
+                    self.count("blocks_from_edges");
+                }
                 self.observe(&Observation::Sent {
                     node: id,
                     to: other,

@@ -205,7 +205,8 @@ impl Driver {
                     && !self.store.sessions(id).await.is_downloading
                 {
                     if let Err(error) = EdgeCopy::new(database).check_space().await {
-                        self.machine.switched(id, false, self.started.elapsed());
+                        self.machine
+                            .switched(id, Err(error.to_string()), self.started.elapsed());
                         return Err(error);
                     }
                     tracing::warn!(database = %database.name(), "the fleet cannot take this copy's history; rebasing it");
@@ -223,7 +224,7 @@ impl Driver {
                         .extend(switched.clone().err().map(|cause| (id, Err(cause))));
                 } else if let Some(next) =
                     self.machine
-                        .switched(id, switched.is_ok(), self.started.elapsed())
+                        .switched(id, switched.clone(), self.started.elapsed())
                 {
                     Box::pin(self.perform(next, records)).await?;
                 }
@@ -303,7 +304,7 @@ impl Driver {
             .collect();
         let (assignment, mut health) = (
             edge.follower().assignment(),
-            edge.observe(&syncing, is_online, &records),
+            self.machine.health(&syncing, &records),
         );
         let mut databases = BTreeMap::new();
         for (name, granted) in assignment.iter().flat_map(|it| &it.databases) {

@@ -36,6 +36,8 @@ pub(crate) struct SimEdge {
     plan: u64,
     /// The power fails after this many more writes to the records, the state file or a switching copy.
     pub(super) writes_left: Option<u32>,
+    /// The disk has no space for a rebase.
+    pub(super) lacks_space: bool,
 }
 
 impl World {
@@ -212,6 +214,10 @@ impl World {
                 self.edge_machine(id)?.saved(file);
                 self.edge_wrote(id)?;
             }
+            EdgeAction::Download(database, Some(_)) if self.fleet.edges.get(&id)?.lacks_space => {
+                self.edge_machine(id)?
+                    .switched(database, Err("no space".into()), now);
+            }
             EdgeAction::Download(database, holder) => {
                 for output in download(&mut self.process_mut(id)?.machine, database, holder, now) {
                     self.output(id, output);
@@ -220,9 +226,10 @@ impl World {
             }
             EdgeAction::Switch(record, plan) => {
                 let (database, is_new) = (record.id(), plan.is_some());
-                let succeeded = self.switch_at_edge(id, database, plan).is_some();
-                if is_new
-                    && let Some(next) = self.edge_machine(id)?.switched(database, succeeded, now)
+                let result = self
+                    .switch_at_edge(id, database, plan)
+                    .ok_or_else(String::new);
+                if is_new && let Some(next) = self.edge_machine(id)?.switched(database, result, now)
                 {
                     self.edge_action(id, next)?;
                 }

@@ -622,7 +622,12 @@ fn add_only_till_creates_receipts_but_cannot_change_them() {
     for line in ["put /r/1 w", "rm /r/1", "touch /r/1 --ttl 1s"] {
         till.refuses(line, "may only add new keys");
     }
-    for line in ["rm -r /r", "purge /r/1", "put /price 1"] {
+    for line in [
+        "rm -r /r",
+        "purge /r/1",
+        "put /price 1",
+        "counter add /r/sum 1",
+    ] {
         till.refuses(line, r#""/r" (new keys only)"#);
     }
     let check = r#"{"ops": [{"delete": "/r/1", "seen": []}]}"#;
@@ -654,4 +659,35 @@ fn add_only_till_creates_receipts_but_cannot_change_them() {
     till.run(&WAIT);
     assert_eq!(office.keys(), ["/price", "/r/1", "/r/2", "/r/3"]);
     assert_eq!(office.sh("get /r/2"), "office");
+}
+
+#[test]
+#[ignore = "slow"]
+fn add_only_prefix_never_becomes_writable_for_its_tills() {
+    const REFUSAL: &str = "cannot become writable";
+    let mut office = office();
+    let mut till = office.till("--replica default --add-only default:/r --site shop");
+    for rights in ["--add-only default:/other", "--read-only"] {
+        office.sh(&format!("replicas grant shop {rights}"));
+        office.0.kill();
+        office.start(&["up"]);
+        for writable in ["default", "default:/r", "default:/r/2027"] {
+            office.refuses(
+                &format!("replicas grant shop --writable {writable}"),
+                REFUSAL,
+            );
+        }
+    }
+    office.sh("replicas grant shop --writable default:/receipts --add-only default:/r");
+
+    till.0.stop();
+    till.spawn(&join(&office.sh("invite --replica default")));
+    assert!(!till.0.wait_exit().success());
+    assert!(till.0.log().contains(REFUSAL), "{}", till.0.log());
+    till.start(&["up"]);
+    till.sh("put /r/1 paid");
+    till.run(&WAIT);
+
+    office.sh(&format!("replicas remove {} --yes", till.0.peer_id()));
+    office.sh("replicas grant shop --writable default");
 }

@@ -253,7 +253,7 @@ impl Edge {
     }
 
     /// As [`Follower::observe`], with one condition for being offline.
-    pub fn observe(
+    pub(super) fn observe(
         &self,
         connected: &BTreeSet<PeerId>,
         is_online: bool,

@@ -5,9 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crdt::internal::partition::base_name;
 use crdt::{Backoff, DatabaseId, DatabaseName, VersionVector};
 use kvdb_proto::PeerId;
-use kvdb_proto::internal::{CopyPhase, CopyRecord, SwitchPlan};
+use kvdb_proto::health::{FleetSample, Reason, Subject};
+use kvdb_proto::internal::{CopyPhase, CopyRecord, SwitchPlan, edge_rules};
 use kvdb_proto::replication::access::AccessRules;
 
 use super::edge::Edge;
@@ -131,6 +133,22 @@ impl EdgeMachine {
         self.pollers.values().any(Poller::is_online)
     }
 
+    /// Samples the replica's health. `connected` are the members that it syncs with.
+    pub fn health(&self, connected: &BTreeSet<PeerId>, records: &CopyRecords) -> FleetSample {
+        let mut sample = self.edge.observe(connected, self.is_online(), records);
+        for (id, cause) in &self.rebaser.stuck {
+            if let Some(name) = records.get(id).map(|it| base_name(&it.name)) {
+                let message = format!(
+                    "this replica cannot send its writes to {name} before a rebase, which it keeps retrying: {cause}"
+                );
+                sample
+                    .findings
+                    .add(Reason::SyncStalled, || (Subject::database(&name), message));
+            }
+        }
+        sample
+    }
+
     /// When each copy was last up to date, with no held delete to repeat.
     pub fn settled(&self) -> impl Iterator<Item = (DatabaseId, Moment)> {
         self.copies
@@ -157,7 +175,10 @@ impl EdgeMachine {
         let granted = self.adopt(seen, &mut records, &mut actions);
         self.track(seen, &granted, now);
         let switch = self.rebase(seen, &mut records, &mut actions, now);
-        let rules = self.edge.rules(&self.me, &records);
+        let mut rules = self.edge.rules(&self.me, &records);
+        edge_rules(&mut rules)
+            .stuck
+            .extend(self.rebaser.stuck.keys());
         if self.rules.replace(rules.clone()).as_ref() != Some(&rules) {
             actions.insert(0, EdgeAction::SetAccess(rules));
         }
@@ -470,15 +491,15 @@ impl EdgeMachine {
     pub fn switched(
         &mut self,
         database: DatabaseId,
-        succeeded: bool,
+        result: Result<(), String>,
         now: Moment,
     ) -> Option<EdgeAction> {
-        if succeeded {
+        let Err(cause) = result else {
             self.pause = PAUSE;
             self.rebaser.switched();
             return None;
-        }
-        self.rebaser.failed(now);
+        };
+        self.rebaser.failed(database, cause, now);
         Some(EdgeAction::Download(database, None))
     }
 

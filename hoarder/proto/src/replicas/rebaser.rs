@@ -49,6 +49,8 @@ pub(super) struct Rebaser {
     /// When each download was last seen to be useful, and when a majority of its holders was last unreachable.
     downloads: BTreeMap<DatabaseId, (Moment, Moment)>,
     turn: Option<Turn>,
+    /// Why the last rebase failed, for each copy that still needs one.
+    pub(super) stuck: BTreeMap<DatabaseId, String>,
     failures: u32,
     not_before: Moment,
 }
@@ -78,6 +80,9 @@ impl Rebaser {
                 .get(id)
                 .is_none_or(|it| it.download == Download::None)
         });
+        let may_be_blocked = |it: &CopySample| it.base.is_none() || !it.obstacles.is_empty();
+        self.stuck
+            .retain(|id, _| samples.get(id).is_some_and(may_be_blocked));
         let mut steps = self.abandon_useless(samples, now);
         if let Some(turn) = self.turn.take()
             && let Some(sample) = samples
@@ -93,7 +98,7 @@ impl Rebaser {
                     (!is_sent(&database) && !blocked.contains(&database)).then_some(Phase::Sending)
                 }
                 (Phase::Downloading, Download::None) => {
-                    self.failed(now);
+                    self.failed(database, "its download was discarded".into(), now);
                     None
                 }
                 (Phase::Starting, Download::None) => {
@@ -103,6 +108,7 @@ impl Rebaser {
                         .then_some(Phase::Starting)
                 }
                 (_, Download::Running) => {
+                    self.stuck.remove(&database);
                     steps.push(Step::Download(database, holder));
                     Some(Phase::Downloading)
                 }
@@ -183,7 +189,8 @@ impl Rebaser {
         });
     }
 
-    pub(super) fn failed(&mut self, now: Moment) {
+    pub(super) fn failed(&mut self, database: DatabaseId, cause: String, now: Moment) {
+        self.stuck.insert(database, cause);
         self.turn = None;
         self.not_before = now + RETRY.after(self.failures);
         self.failures = self.failures.saturating_add(1);

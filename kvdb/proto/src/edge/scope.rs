@@ -98,6 +98,8 @@ pub struct EdgeRules {
     pub own: BTreeMap<DatabaseId, Scope>,
     /// Blocks that a rebase has discarded. Only a member may bring them back.
     pub discarded: BTreeSet<Dot>,
+    /// The copies whose rebase has failed. This replica sends members none of their blocks, which they would refuse again.
+    pub stuck: BTreeSet<DatabaseId>,
     /// The empty scope of this replica's site, and the keys that sign its writes.
     pub site: (Scope, Site),
     /// Whether this replica was invited to a site.

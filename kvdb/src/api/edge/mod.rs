@@ -150,12 +150,18 @@ impl EdgeCopy {
                 return Ok(());
             }
             Err(format!(
-                "the rebase of {} waits for free space of twice the database's size",
-                database.name()
+                "the rebase of {} needs {} MiB more free disk space",
+                database.name(),
+                (space.needed() + 2 * bytes - space.free).div_ceil(1 << 20)
             )
             .into())
         })
         .await
+    }
+
+    /// Fails unless this node may change every key below the prefix.
+    pub fn check_writable(&self, prefix: &crdt::Prefix) -> Result<(), kvdb_proto::WriteError> {
+        self.0.check_grant_below(prefix)
     }
 
     /// Whether the download of a rebase is ready for the switch.

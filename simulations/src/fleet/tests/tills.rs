@@ -333,6 +333,30 @@ fn member_that_is_cut_off_takes_no_second_value_for_a_confirmed_add_only_key() {
 }
 
 #[test]
+fn till_that_cannot_rebase_stops_resending_and_continues_once_it_can() {
+    for is_grant_restored in [false, true] {
+        let mut shop = Shop::with_obstacle();
+        let set_lacks_space = |shop: &mut Shop, lacks_space| {
+            let edges = shop.fleet.world.fleet.edges.values_mut();
+            edges.for_each(|it| it.lacks_space = lacks_space);
+        };
+        set_lacks_space(&mut shop, true);
+        shop.fleet.run(60 * SECOND);
+        let before = shop.count("blocks_from_edges");
+        (0..100).for_each(|_| shop.sell());
+        assert!(before > 0);
+        assert_eq!(shop.count("blocks_from_edges"), before);
+        if is_grant_restored {
+            shop.regrant("sales", &["/in", "/out"]);
+            shop.settle();
+        } else {
+            set_lacks_space(&mut shop, false);
+            shop.finish_rebases();
+        }
+    }
+}
+
+#[test]
 fn download_resumes_after_a_cut_or_a_crash_at_any_chunk() {
     let staged = |fleet: &Harness, till, sales| {
         let view = fleet

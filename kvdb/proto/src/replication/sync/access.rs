@@ -47,6 +47,11 @@ impl SyncMachine {
             self.withdraw_offer(peer, database);
             self.offer_new(peer, database);
         }
+        for database in &before.rules.edge.stuck - &self.access.rules.edge.stuck {
+            for id in self.ranked_sessions(&database) {
+                self.make_ready(id);
+            }
+        }
         std::mem::take(&mut self.out)
     }
 }

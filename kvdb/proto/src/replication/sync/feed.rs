@@ -59,8 +59,11 @@ impl SyncMachine {
         let Some(session) = self.sessions.get_mut(&id) else {
             return false;
         };
-        let blocks = session.sender.next_frame();
         let (peer, database) = (session.peer, session.database);
+        if self.access.rules.edge.stuck.contains(&database) && self.access.counts_as_copy(&peer) {
+            return false;
+        }
+        let blocks = session.sender.next_frame();
         if !blocks.is_empty() {
             let is_new = |bytes: &bytes::Bytes| {
                 Block::from_store(bytes.clone()).is_ok_and(|it| it.version() > 1)
