@@ -368,6 +368,41 @@ fn rebased_till_keeps_its_partitions_its_prefix_and_its_excluded_write() {
     stop_and_verify(&mut till);
 }
 
+/// Not from `golden.sh`: strace killed this till as it opened `rebase/<id>`, after it had switched to the office's copy. Its last
+/// writes, which are only in that file, put `/till/b/excluded` and `/till/a/kept`, and deleted `/till/a/deleted`.
+#[test]
+fn till_that_was_killed_during_a_rebase_completes_it_without_its_fleet() {
+    let [mut office, mut till] =
+        ["office", "till"].map(|it| V0_4.node(&format!("rebasing/{it}"), "data"));
+    relocate(&office, [office.peer; 3]);
+    relocate(&till, [office.peer; 3]);
+    let keys = "/price\n/till/a/kept\n/till/a/synced\n";
+    till.start();
+    assert_eq!(cli(&till, &["ls"]), keys);
+    assert_eq!(cli(&till, &["get", "/price"]), "350");
+    assert_eq!(
+        cli(&till, &["replicas", "excluded"]).trim(),
+        r#"{"put":"/till/b/excluded","value":"2"}"#
+    );
+    assert!(!till.path("data/rebase").exists());
+    cli(
+        &till,
+        &[
+            "put",
+            "/till/a/kept",
+            "retry",
+            "--request",
+            &"01".repeat(16),
+        ],
+    );
+    cli(&till, &["replicas", "excluded", "--discard", "1"]);
+    office.start();
+    cli(&till, &["wait", "--wait", "1m"]);
+    assert_eq!(cli(&office, &["ls"]), keys);
+    assert_eq!(cli(&office, &["get", "/till/a/kept"]), "3");
+    stop_and_verify(&mut till);
+}
+
 /// Reads the stores without a node, which would discard the request records as too old.
 #[test]
 fn stores_keep_their_touches_ballots_and_request_records() {
