@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crdt::WallTime;
+use hoarder::Fleet;
 use hoarder::internal::Handle;
 use kvdb::{DatabaseName, RequestId};
 use sha2::{Digest as _, Sha256};
@@ -255,6 +256,29 @@ impl Caller {
             Some(grant) if !grant.covers(database, target) => Err(grant.exceeded()),
             _ => Ok(&self.service),
         }
+    }
+
+    /// Authorizes the administration of members, invitations and replicas, [after a sync](Self::after_sync).
+    pub(super) async fn authorize_fleet_change(&self) -> Result<&Fleet, Problem> {
+        self.after_sync().await?.authorize(Scope::Admin)?.fleet()
+    }
+
+    /// Authorizes a change to a database on all its nodes, [after a sync](Self::after_sync).
+    pub(super) async fn authorize_database_change(
+        &self,
+        name: &DatabaseName,
+    ) -> Result<&Service, Problem> {
+        let caller = self.after_sync().await?;
+        caller.authorize_in(Scope::Admin, name, Target::Database)
+    }
+
+    /// Authorizes a change to this node's copy of a database, which [needs no quorum](Self::after_startup).
+    pub(super) async fn authorize_maintenance(
+        &self,
+        name: &DatabaseName,
+    ) -> Result<&Service, Problem> {
+        let caller = self.after_startup().await;
+        caller.authorize_in(Scope::Admin, name, Target::Database)
     }
 
     /// The id under which a database remembers the caller's request. Each prefix has its own ids, so that a token cannot

@@ -14,7 +14,6 @@ use kvdb_client::{Durability, api};
 use super::auth::Caller;
 use super::backend::{Member, Service};
 use super::errors::{diagnosed, no_database};
-use super::grant::Target;
 use super::write::{durability_name, fleet_durability, parse_durability};
 use crate::config::{DatabaseDefaults, Scope};
 use crate::limits::CREATE_AGAIN;
@@ -243,10 +242,7 @@ pub(crate) async fn create(
     name: &DatabaseName,
     body: Option<NewDatabase>,
 ) -> Result<(api::DatabaseCreated, bool), Problem> {
-    let service = caller
-        .after_sync()
-        .await?
-        .authorize_in(Scope::Admin, name, Target::Database)?;
+    let service = caller.authorize_database_change(name).await?;
     service.check_manages_databases()?;
     let has_body = body.is_some();
     let NewDatabase {
@@ -333,11 +329,7 @@ pub(crate) async fn change(
     name: &DatabaseName,
     settings: api::DatabaseSettings,
 ) -> Result<api::DatabaseChanged, Problem> {
-    let fleet = caller
-        .after_sync()
-        .await?
-        .authorize_in(Scope::Admin, name, Target::Database)?
-        .fleet()?;
+    let fleet = caller.authorize_database_change(name).await?.fleet()?;
     let durability = match (settings.holders, default_durability(&settings)?) {
         (Some(holders), durability) => {
             check_holders(fleet, holders).await?;
@@ -370,10 +362,7 @@ pub(crate) async fn drop(
     caller: &Caller,
     name: &DatabaseName,
 ) -> Result<api::DatabaseDropped, Problem> {
-    let service = caller
-        .after_sync()
-        .await?
-        .authorize_in(Scope::Admin, name, Target::Database)?;
+    let service = caller.authorize_database_change(name).await?;
     service.check_manages_databases()?;
     match service.member() {
         Some(member) => {

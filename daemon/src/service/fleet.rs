@@ -102,11 +102,7 @@ fn summary(stats: &FleetStats) -> api::FleetStatus {
 }
 
 pub(crate) async fn add_member(caller: &Caller, peer: PeerId) -> Result<api::MemberAdded, Problem> {
-    let fleet = caller
-        .after_sync()
-        .await?
-        .authorize(Scope::Admin)?
-        .fleet()?;
+    let fleet = caller.authorize_fleet_change().await?;
     in_registry(fleet, fleet.add_member(peer).await).await?;
     Ok(api::MemberAdded {
         added: true,

@@ -9,7 +9,6 @@ use kvdb_client::api;
 use super::errors::in_registry;
 use super::replicas::{parse_databases, parse_prefixes};
 use super::{Caller, strings};
-use crate::config::Scope;
 use crate::problem::{Code, Problem};
 
 impl From<InviteError> for Problem {
@@ -27,11 +26,7 @@ pub(crate) async fn create(
     caller: &Caller,
     request: api::internal::InviteRequest,
 ) -> Result<api::Invited, Problem> {
-    let fleet = caller
-        .after_sync()
-        .await?
-        .authorize(Scope::Admin)?
-        .fleet()?;
+    let fleet = caller.authorize_fleet_change().await?;
     let token = in_registry(fleet, fleet.invite(options(&request)?).await).await?;
     // Without its token, the invitation admits nobody.
     caller.check_valid()?;
@@ -73,11 +68,7 @@ fn options(request: &api::internal::InviteRequest) -> Result<InviteOptions, Prob
 }
 
 pub(crate) async fn list(caller: &Caller) -> Result<api::Invitations, Problem> {
-    let fleet = caller
-        .after_sync()
-        .await?
-        .authorize(Scope::Admin)?
-        .fleet()?;
+    let fleet = caller.authorize_fleet_change().await?;
     let (all, names) = (fleet.invitations().await?, fleet.member_names().await?);
     let invitations = all.iter().map(|one| describe(one, &names)).collect();
     Ok(api::Invitations { invitations })
@@ -104,11 +95,7 @@ fn describe(invitation: &Invitation, names: &MemberNames) -> api::Invitation {
 }
 
 pub(crate) async fn revoke(caller: &Caller, id: &str) -> Result<api::InvitationRevoked, Problem> {
-    let fleet = caller
-        .after_sync()
-        .await?
-        .authorize(Scope::Admin)?
-        .fleet()?;
+    let fleet = caller.authorize_fleet_change().await?;
     in_registry(fleet, fleet.revoke_invitation(id.parse()?).await).await?;
     Ok(api::InvitationRevoked {
         id: id.to_owned(),

@@ -71,12 +71,8 @@ pub(crate) async fn compact(
     name: &DatabaseName,
     options: CompactOptions,
 ) -> Result<BoxStream<'static, CompactLine>, Problem> {
-    let replicas = caller
-        .after_startup()
-        .await
-        .authorize_in(Scope::Admin, name, Target::Database)?
-        .replicas(name)
-        .await?;
+    let service = caller.authorize_maintenance(name).await?;
+    let replicas = service.replicas(name).await?;
     Ok(with_progress(|lines| async move {
         let report = |progress| {
             drop(lines.try_send(match progress {
@@ -147,12 +143,8 @@ pub(crate) async fn forget_blocks(
     name: &DatabaseName,
     block: Option<BlockHash>,
 ) -> Result<api::BlocksForgotten, Problem> {
-    let database = caller
-        .after_startup()
-        .await
-        .authorize_in(Scope::Admin, name, Target::Database)?
-        .replica(name)
-        .await?;
+    let service = caller.authorize_maintenance(name).await?;
+    let database = service.replica(name).await?;
     let forgotten = blocking(move || Ok(database.forget_quarantined(block)?)).await?;
     Ok(api::BlocksForgotten { forgotten })
 }
@@ -178,12 +170,8 @@ pub(crate) async fn forget_peer(
     name: &DatabaseName,
     peer: PeerId,
 ) -> Result<api::PeerForgotten, Problem> {
-    let database = caller
-        .after_startup()
-        .await
-        .authorize_in(Scope::Admin, name, Target::Database)?
-        .replica(name)
-        .await?;
+    let service = caller.authorize_maintenance(name).await?;
+    let database = service.replica(name).await?;
     let forgotten = database.forget_peer(peer).await;
     Ok(api::PeerForgotten { forgotten })
 }

@@ -43,10 +43,7 @@ pub(crate) async fn purge(
     wait: Duration,
 ) -> Result<api::PurgeReport, Problem> {
     // A purge discards the history of all keys, whichever it selects.
-    let service = caller
-        .after_sync()
-        .await?
-        .authorize_in(Scope::Admin, name, Target::Database)?;
+    let service = caller.authorize_database_change(name).await?;
     require_whole(name)?;
     let _slot = caller.slot(Resource::Listings).await?;
     let report = caller

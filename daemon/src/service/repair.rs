@@ -87,11 +87,7 @@ pub(crate) async fn repair(
     from: PeerId,
     loss: RepairLoss,
 ) -> Result<api::Repaired, Problem> {
-    let service =
-        caller
-            .after_startup()
-            .await
-            .authorize_in(Scope::Admin, name, Target::Database)?;
+    let service = caller.authorize_maintenance(name).await?;
     let in_fleet = service.member().is_some();
     let replica = replica(service, name).await?;
     if in_fleet && loss == RepairLoss::Accept && matches!(replica, Replica::Open(_)) {

@@ -206,11 +206,7 @@ pub(crate) async fn grant(
     text: &str,
     request: GrantRequest,
 ) -> Result<Granted, Problem> {
-    let fleet = caller
-        .after_sync()
-        .await?
-        .authorize(Scope::Admin)?
-        .fleet()?;
+    let fleet = caller.authorize_fleet_change().await?;
     let (replica, mut grant) = current(fleet, text).await?;
     grant.writable = writable(&grant);
     if let Some(names) = &request.databases {
@@ -236,11 +232,7 @@ pub(crate) async fn grant(
 
 /// Removes the replica with this peer id or name.
 pub(crate) async fn remove(caller: &Caller, text: &str) -> Result<api::ReplicaRemoved, Problem> {
-    let fleet = caller
-        .after_sync()
-        .await?
-        .authorize(Scope::Admin)?
-        .fleet()?;
+    let fleet = caller.authorize_fleet_change().await?;
     let peer = resolve(fleet, text).await?;
     match fleet.remove_replica(peer).await {
         Ok(()) => Ok(api::ReplicaRemoved {
