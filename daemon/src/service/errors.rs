@@ -84,9 +84,6 @@ fn with_cause(mut problem: Problem, cause: Option<String>) -> Problem {
     problem
 }
 
-/// The title of the problem for [`PartitionError::CrossEntity`].
-pub(crate) const CROSS_ENTITY: &str = "The keys belong to several entities";
-
 impl From<PartitionError> for Problem {
     fn from(error: PartitionError) -> Self {
         let code = match error {
@@ -96,7 +93,8 @@ impl From<PartitionError> for Problem {
         };
         let mut problem = Self::new(code, error.to_string());
         if matches!(error, PartitionError::CrossEntity(_)) {
-            problem.title = CROSS_ENTITY.into();
+            // The `kvdb import` of earlier releases recognizes this title.
+            problem.title = "The keys belong to several entities".into();
         }
         problem
     }

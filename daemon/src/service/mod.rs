@@ -51,7 +51,7 @@ pub(crate) mod write;
 pub(crate) use auth::Caller;
 pub(crate) use auth::agent::Voucher;
 pub(crate) use backend::{Membership, Service};
-pub(crate) use errors::{CROSS_ENTITY, ReadProblem, blocking};
+pub(crate) use errors::{ReadProblem, blocking};
 pub(crate) use hoarder::Kvdb;
 pub(crate) use hoarder::internal::assemble;
 pub(crate) use hoarder::read::{StreamDemand, StreamKind};

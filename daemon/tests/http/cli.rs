@@ -461,6 +461,32 @@ fn import_retries_a_full_queue_twenty_times_with_one_request_id() {
     assert_eq!(requests.len(), 20);
 }
 
+/// Imports a record into a server that refuses atomic batches, and possibly the `split` parameter.
+fn import_into_refusing(splits: bool) -> Output {
+    let response = move |uri: Uri, _body: String| async move {
+        let detail = match (uri.to_string().contains("split=true"), splits) {
+            (true, true) => return (StatusCode::OK, "{}".to_owned()),
+            (true, false) => "unknown parameter",
+            (false, _) => "the batch is invalid",
+        };
+        let problem = json!({
+            "type": "urn:kvdb:problem:bad_request", "title": "any", "status": 400, "code": "bad_request", "detail": detail,
+            "outcome": "not_written", "retry": false,
+        });
+        (StatusCode::BAD_REQUEST, problem.to_string())
+    };
+    let url = serve(Router::new().fallback(response));
+    kvdb(&url, &["import"], br#"{"key":"/a","value":"v"}"#)
+}
+
+#[test]
+fn import_splits_a_refused_batch_only_if_the_server_can() {
+    let output = import_into_refusing(true);
+    assert!(output.status.success(), "{output:?}");
+    let (_, line) = failed(&import_into_refusing(false));
+    assert!(line.contains("the batch is invalid"), "{line}");
+}
+
 #[test]
 fn dry_run_lists_every_error_and_writes_nothing() {
     let node = TestNode::start();

@@ -1,19 +1,18 @@
 //! Writes imported entries in batches of bounded size, retrying while the node's queue is full.
 
-use std::cell::Cell;
+use std::cell::OnceCell;
 use std::io::Write as _;
 use std::time::{Duration, Instant};
 
 use crdt::Backoff;
 use kvdb_client::api::internal::{BatchOp, BatchRequest};
-use kvdb_client::{Database, Key, WriteOptions, new_request};
+use kvdb_client::{ClientError, Database, Key, WriteOptions, new_request};
 use kvdb_import::{Entry, Value};
 
 use crate::cli::failure::Failure;
 use crate::encoding::Encoding;
 use crate::limits::{IMPORT_ATTEMPTS, IMPORT_BATCH_BYTES, IMPORT_BATCH_OPS, IMPORT_PAUSE};
 use crate::problem::{Code, Outcome};
-use crate::service::CROSS_ENTITY;
 
 /// An upper bound for the JSON around an op's key and value, plus the JSON around the whole batch.
 const OP_OVERHEAD_BYTES: usize = 110;
@@ -26,8 +25,8 @@ pub(super) struct Writer {
     batches: Vec<BatchRequest>,
     bytes: usize,
     imported: usize,
-    /// The server has refused a batch that spans entities.
-    is_partitioned: Cell<bool>,
+    /// Whether the server can split batches. Unset until it refuses an atomic one.
+    splits: OnceCell<bool>,
     next_log: Option<Instant>,
 }
 
@@ -39,7 +38,7 @@ impl Writer {
             batches: Vec::new(),
             bytes: 0,
             imported: 0,
-            is_partitioned: Cell::new(false),
+            splits: OnceCell::new(),
             next_log: log_progress.then(Instant::now),
         }
     }
@@ -91,21 +90,26 @@ impl Writer {
         Ok(())
     }
 
-    fn apply(&self, lines: &[u8], options: &WriteOptions) -> Result<(), kvdb_client::ClientError> {
-        if !self.is_partitioned.get() {
-            match self.database.apply_lines(lines, options) {
-                Err(error)
-                    if error
-                        .problem
-                        .as_ref()
-                        .is_some_and(|it| it.title == CROSS_ENTITY) =>
-                {
-                    self.is_partitioned.set(true);
-                }
-                written => return written.map(drop),
+    /// A partitioned database refuses an atomic batch that spans entities, so that batch and all later ones are split. Splitting
+    /// has no effect in a plain database, where the request then fails as before.
+    fn apply(&self, lines: &[u8], options: &WriteOptions) -> Result<(), ClientError> {
+        if self.splits.get() != Some(&true) {
+            let written = self.database.apply_lines(lines, options);
+            if !is_bad_request(&written) || !self.splits.get_or_init(|| self.server_splits()) {
+                return written.map(drop);
             }
         }
         self.database.apply_lines_split(lines, options).map(drop)
+    }
+
+    /// Releases without partitions refuse the parameter. An empty batch needs no more rights than the import, whereas listing
+    /// the partitions needs read access to the whole database.
+    fn server_splits(&self) -> bool {
+        !is_bad_request(
+            &self
+                .database
+                .apply_lines_split(b"", &WriteOptions::default()),
+        )
     }
 
     fn send(&self, batch: &BatchRequest) -> Result<(), Failure> {
@@ -133,6 +137,10 @@ impl Writer {
         }
         Ok(())
     }
+}
+
+fn is_bad_request<T>(result: &Result<T, ClientError>) -> bool {
+    matches!(result, Err(error) if error.code() == Some(Code::BadRequest))
 }
 
 /// Builds a put in the shorter encoding, and an upper bound for its size in a request.
