@@ -224,8 +224,12 @@ impl Handle<'_> {
             return Partitions(&copies.node).create(self.name, rule).await;
         }
         if parts.layout.is_none() {
-            let is_new = !Partitions(&copies.node).has_copy(self.name);
-            return copies.node.database(self.name).await.map(|_| is_new);
+            return match copies.node.existing_database(self.name).await {
+                Err(OpenDatabaseError::NotFound(_)) => {
+                    copies.node.database(self.name).await.map(|_| true)
+                }
+                opened => opened.map(|_| false),
+            };
         }
         for part in parts.all() {
             // This starts its sync. Calls that need an unavailable partition report the error.

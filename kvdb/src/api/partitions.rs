@@ -72,12 +72,12 @@ impl Partitions<'_> {
         self.0.inner().partitions.read().layouts.get(name)
     }
 
-    /// Whether this node stores a plain database or a partition.
+    /// Whether this node stores a plain database or a partition. It cannot serve one whose catalogue is unreadable.
     pub fn has_copy(self, name: &DatabaseName) -> bool {
         if is_partition(name) {
             return self.0.inner().partitions.read().names.contains(name);
         }
-        self.0.has_database(name).unwrap_or(true)
+        self.0.has_database(name).unwrap_or(false)
     }
 
     /// Whether this node has the name of a database or partition with other partitioning.
