@@ -7,8 +7,8 @@ use bytes::Bytes;
 use crdt::internal::Origin;
 use crdt::internal::partition::is_partition;
 use crdt::{
-    BlockHash, DatabaseId, DatabaseName, Dot, Durability, Key, Quarantined, ReplicaId, Store as _,
-    View as _, WallTime,
+    BlockHash, DatabaseId, DatabaseName, Dot, Durability, Key, Quarantined, ReplicaId, Row,
+    Sibling, Store as _, View as _, WallTime,
 };
 use kvdb_proto::DatabaseStats;
 use kvdb_proto::engine::types::{WriteError, Written};
@@ -245,17 +245,7 @@ impl Database {
             return Ok(None);
         };
         if let Some(value) = &winner.value {
-            let siblings = row.visible(now).count();
-            let (dot, stamp, expiry, len) = (winner.dot, winner.stamp, winner.expiry, winner.len);
-            return Ok(Some(Entry {
-                key: key.clone(),
-                value: value.clone(),
-                len,
-                dot,
-                stamp,
-                expiry,
-                siblings,
-            }));
+            return Ok(Some(entry(key, &row, winner, value.clone(), now)));
         }
         // The value is kept apart: read both from one snapshot, so that no write comes between.
         self.with_view(|view| {
@@ -263,15 +253,8 @@ impl Database {
             let Some(winner) = row.winner(now) else {
                 return Ok(None);
             };
-            Ok(Some(Entry {
-                key: key.clone(),
-                value: kvdb_proto::list::value(view, key, winner)?,
-                len: winner.len,
-                dot: winner.dot,
-                stamp: winner.stamp,
-                expiry: winner.expiry,
-                siblings: row.visible(now).count(),
-            }))
+            let value = kvdb_proto::list::value(view, key, winner)?;
+            Ok(Some(entry(key, &row, winner, value, now)))
         })
     }
 
@@ -298,15 +281,7 @@ impl Database {
                 Some(value) => value.clone(),
                 None => view.cached_value(key, &winner.dot)?,
             };
-            Ok(Some(Entry {
-                key: key.clone(),
-                value,
-                len: winner.len,
-                dot: winner.dot,
-                stamp: winner.stamp,
-                expiry: winner.expiry,
-                siblings: row.visible(now).count(),
-            }))
+            Ok(Some(entry(key, &row, winner, value, now)))
         });
         found
             .filter(|_| !self.is_closed() && self.0.shared.gone().is_none())
@@ -619,5 +594,17 @@ impl Database {
     pub(super) fn unwritten(&self, error: WriteError) -> WriteError {
         let dropped = matches!(error, WriteError::Closed) && self.0.shared.is_dropped();
         if dropped { WriteError::Dropped } else { error }
+    }
+}
+
+fn entry(key: &Key, row: &Row, winner: &Sibling, value: Bytes, now: WallTime) -> Entry {
+    Entry {
+        key: key.clone(),
+        value,
+        len: winner.len,
+        dot: winner.dot,
+        stamp: winner.stamp,
+        expiry: winner.expiry,
+        siblings: row.visible(now).count(),
     }
 }
