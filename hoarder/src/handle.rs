@@ -1,5 +1,6 @@
 //! The database handle that every front end calls. Only this layer chooses between local copies and the fleet.
 
+mod catalog;
 mod split;
 
 use std::borrow::Cow;
@@ -28,6 +29,7 @@ use crate::{
     DatabaseSettings, Fleet, FleetError, ReadOptions, RegistryError, Serving, WriteDone,
     WriteOptions,
 };
+pub use catalog::{Location, Summary};
 pub use split::Split;
 
 /// The databases of a node in any mode. Cloning is cheap.
@@ -46,7 +48,7 @@ impl Databases {
     }
 
     /// The partitioned names that this node knows.
-    pub fn layouts(&self) -> Arc<Layouts> {
+    pub(crate) fn layouts(&self) -> Arc<Layouts> {
         match &self.fleet {
             Some(fleet) => Arc::clone(&fleet.counters.layouts.read()),
             None => Partitions(&self.copies.node).layouts().into(),

@@ -51,7 +51,9 @@ pub mod internal {
     pub use crate::fleet::replicas::change_grant;
     pub use crate::fleet::tolerance::LeastTolerance;
     pub use crate::fleet::writes::WriteFailure;
-    pub use crate::handle::{CallError, Committed, Databases, Handle, Split, Width};
+    pub use crate::handle::{
+        CallError, Committed, Databases, Handle, Location, Split, Summary, Width,
+    };
     pub use crate::parts::Parts;
     pub use crate::read::partitions::add_stats;
     pub use crate::read::pattern::{DatabaseCursor, PatternUpdate, PatternWatch};

@@ -1,14 +1,13 @@
 //! The state that operations share, and the lookup of local copies.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use hoarder::internal::{CallError, Handle, Parts, databases_of};
+use hoarder::internal::{CallError, Databases, Handle, Parts, databases_of};
 use hoarder::limits::DEFAULT_DEADLINE;
 use hoarder::read::{Reader, StreamDemand};
 use hoarder::{Fleet, FleetError, Kvdb, Replica, Serving};
-use kvdb::{Database, DatabaseId, DatabaseName, Node, PeerId};
+use kvdb::{Database, DatabaseName, Node, PeerId};
 use kvdb_client::ReadOptions;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -106,9 +105,13 @@ impl Service {
         self.member().map(|_| self.id)
     }
 
+    pub(super) fn databases(&self) -> &Databases {
+        databases_of(&self.kvdb)
+    }
+
     /// The handle through which all data operations go.
     pub(super) fn database<'a>(&'a self, name: &'a DatabaseName) -> Handle<'a> {
-        databases_of(&self.kvdb).get(name)
+        self.databases().get(name)
     }
 
     /// A database's partitions, or else the database itself. A member syncs the registry if it does not know the name.
@@ -214,23 +217,6 @@ impl Service {
         };
         let reader = self.database(name).reader(options).await;
         reader.map_err(|it| self.problem(name, it))
-    }
-
-    /// The names of databases, from the fleet's registry or else the catalogue.
-    pub(super) async fn names_of(
-        &self,
-        ids: BTreeSet<DatabaseId>,
-    ) -> Result<BTreeMap<DatabaseId, String>, Problem> {
-        let Some(member) = self.member() else {
-            let infos = self.with_node(|node| node.databases()).await?;
-            let named = infos.into_iter().map(|it| (it.id, it.name.to_string()));
-            return Ok(named.filter(|(id, _)| ids.contains(id)).collect());
-        };
-        let names = member.fleet.look(|fleet, _| {
-            let named = |id| Some((id, fleet.registry().name_of(&id)?.0.to_string()));
-            ids.into_iter().filter_map(named).collect()
-        });
-        Ok(names.await?)
     }
 
     /// The replicas that are open and served.

@@ -1,13 +1,11 @@
 //! Listing, creating, changing and dropping databases.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crdt::internal::partition::{Layout, base_name};
 use hoarder::controller::DatabaseView;
-use hoarder::internal::databases_of;
+use hoarder::internal::Summary;
 use hoarder::{DatabaseSettings, Fleet, PartitionError, Partitioning};
-use kvdb::{DatabaseInfo, DatabaseName};
+use kvdb::DatabaseName;
 use kvdb_client::api::internal::NewDatabase;
 use kvdb_client::{Durability, api};
 
@@ -27,213 +25,54 @@ pub(crate) struct Page {
     pub(crate) limit: usize,
 }
 
-/// The items of a page, and the cursor of the next page.
-type Paged<T> = Result<(Vec<T>, Option<String>), Problem>;
-
-impl Page {
-    pub(super) async fn of_fleet(self, fleet: &Fleet) -> Paged<DatabaseView> {
-        let Self { after, limit } = self;
-        let views = fleet.look(move |fleet, _| fleet.databases_view(after.as_ref(), limit + 1));
-        Ok(cut(views.await?, limit, |view| &view.name))
-    }
-
-    async fn of_node(self, service: &Service) -> Paged<DatabaseInfo> {
-        let Self { after, limit } = self;
-        let infos = service.with_node(move |node| node.databases_after(after.as_ref(), limit + 1));
-        Ok(cut(infos.await?, limit, |info| &info.name))
-    }
-}
-
-fn cut<T>(
-    mut items: Vec<T>,
-    limit: usize,
-    name: fn(&T) -> &DatabaseName,
-) -> (Vec<T>, Option<String>) {
-    let more = items.len() > limit;
-    items.truncate(limit);
-    let last = items.last().filter(|_| more);
-    let next = last.map(|item| name(item).to_string());
-    (items, next)
-}
-
 /// Lists the databases that the caller may use.
 pub(crate) async fn list(caller: &Caller, page: Page) -> Result<api::Databases, Problem> {
     let (service, token) = caller.authorize_filtered(Scope::Read)?;
-    let mut list = match token.grant.database.clone() {
-        None => list_page(service, page).await?,
+    let (summaries, next) = match token.grant.database.clone() {
+        None => service.databases().list(page.after, page.limit).await?,
         Some(name) => {
             let on_page = page.after.is_none_or(|after| after < name);
-            let found = summary_of(service, name).await?.filter(|_| on_page);
-            api::Databases {
-                databases: Vec::from_iter(found),
-                next: None,
-            }
+            let found = service.databases().summary(name).await?;
+            (Vec::from_iter(found.filter(|_| on_page)), None)
         }
     };
-    for summary in &mut list.databases {
+    let mut databases: Vec<_> = summaries.iter().filter_map(describe).collect();
+    for summary in &mut databases {
         summary.directory.take_if(|_| token.grant.is_limited());
         if token.grant.prefix.is_some() {
             (summary.digest, summary.keys, summary.revision) = (None, None, None);
         }
     }
-    Ok(list)
-}
-
-async fn summary_of(
-    service: &Service,
-    name: DatabaseName,
-) -> Result<Option<api::DatabaseSummary>, Problem> {
-    if let Ok(Some(layout)) = databases_of(&service.kvdb).layouts().get(&name) {
-        return Ok(partitioned_summaries(service, vec![(name, layout)])
-            .await?
-            .pop());
-    }
-    let mut local = service
-        .with_node(|node| node.databases())
-        .await?
-        .into_iter();
-    let Some(member) = service.member() else {
-        return Ok(local.find(|info| info.name == name).map(standalone_summary));
-    };
-    let view = member
-        .fleet
-        .look(move |fleet, _| fleet.database_view(&name))
-        .await?;
-    Ok(view.map(|view| fleet_summary(&view, local.find(|info| info.id == view.database).as_ref())))
-}
-
-/// Lists each partitioned database once, at the position of its own name.
-async fn list_page(
-    service: &Service,
-    Page { after, limit }: Page,
-) -> Result<api::Databases, Problem> {
-    let layouts = databases_of(&service.kvdb).layouts();
-    let later = layouts
-        .all()
-        .filter(|(name, _)| Some(*name) > after.as_ref());
-    let later = later
-        .take(limit + 1)
-        .map(|(name, it)| (name.clone(), it.clone()))
-        .collect();
-    let api::Databases {
-        mut databases,
-        next,
-    } = list_copies(
-        service,
-        Page {
-            after,
-            limit: limit + layouts.partitions(),
-        },
-    )
-    .await?;
-    databases.retain(|it| {
-        !it.name
-            .parse()
-            .is_ok_and(|name| matches!(layouts.get(&base_name(&name)), Ok(Some(_))))
-    });
-    databases.extend(partitioned_summaries(service, later).await?);
-    databases.sort_by(|a, b| a.name.cmp(&b.name));
-    let has_more = next.is_some() || databases.len() > limit;
-    databases.truncate(limit);
-    let next = databases
-        .last()
-        .filter(|_| has_more)
-        .map(|it| it.name.clone());
+    let next = next.map(|it| it.to_string());
     Ok(api::Databases { databases, next })
 }
 
-/// The totals are null unless this node has every partition.
-async fn partitioned_summaries(
-    service: &Service,
-    layouts: Vec<(DatabaseName, Layout)>,
-) -> Result<Vec<api::DatabaseSummary>, Problem> {
-    let mut summaries = Vec::new();
-    for (name, layout) in layouts {
-        let (start, count) = (
-            crdt::internal::partition::partition_range(&name).start,
-            layout.names().len(),
-        );
-        let mut local = service
-            .with_node(move |node| node.databases_after(Some(&start), count))
-            .await?;
-        local.retain(|it| layout.names().contains(&it.name));
-        let failure = local.iter().find_map(|it| it.unavailable.clone());
-        let failure =
-            failure.or_else(|| (local.len() < count).then(|| "a partition is missing".to_owned()));
-        let first = match service.member() {
-            Some(member) => {
-                let view = member.fleet.look(move |fleet, _| {
-                    layout.names().iter().find_map(|it| fleet.database_view(it))
-                });
-                view.await?.map(|view| fleet_summary(&view, None))
-            }
-            None => local.first().cloned().map(standalone_summary),
-        };
-        let all = || failure.is_none().then(|| local.iter());
-        summaries.extend(first.map(|first| {
-            api::DatabaseSummary {
-                digest: all().map(|all| {
-                    crdt::Digest(all.map(|it| it.digest.0).fold(0, u128::wrapping_add)).to_string()
-                }),
-                directory: first
-                    .directory
-                    .filter(|_| local.is_sorted_by(|a, b| a.directory == b.directory)),
-                keys: all().map(|all| all.map(|it| it.keys).sum()),
-                name: name.to_string(),
-                open: local.iter().any(|it| it.open),
-                revision: all().map(|all| all.map(|it| it.revision).sum()),
-                unavailable: first.unavailable.map(|_| failure.clone()),
-                ..first
-            }
-        }));
-    }
-    Ok(summaries)
-}
-
-async fn list_copies(service: &Service, page: Page) -> Result<api::Databases, Problem> {
-    let Some(member) = service.member() else {
-        let (infos, next) = page.of_node(service).await?;
-        let databases = infos.into_iter().map(standalone_summary).collect();
-        return Ok(api::Databases { databases, next });
-    };
-    let (views, next) = page.of_fleet(&member.fleet).await?;
-    let local = service.with_node(|node| node.databases()).await?;
-    let local: BTreeMap<_, _> = local.into_iter().map(|info| (info.id, info)).collect();
-    let summary = |view: &DatabaseView| fleet_summary(view, local.get(&view.database));
-    let databases = views.iter().map(summary).collect();
-    Ok(api::Databases { databases, next })
-}
-
-fn standalone_summary(info: DatabaseInfo) -> api::DatabaseSummary {
-    api::DatabaseSummary {
-        digest: Some(info.digest.to_string()),
-        directory: Some(info.directory.display().to_string()),
-        generation: info.generation,
-        holders: None,
-        durability: None,
-        id: info.id.to_string(),
-        keys: Some(info.keys),
-        name: info.name.to_string(),
-        open: info.open,
-        revision: Some(info.revision),
-        unavailable: Some(info.unavailable),
-    }
-}
-
-fn fleet_summary(view: &DatabaseView, local: Option<&DatabaseInfo>) -> api::DatabaseSummary {
-    api::DatabaseSummary {
-        digest: local.map(|info| info.digest.to_string()),
-        directory: None,
-        generation: view.generation,
-        holders: Some(view.holders),
-        durability: Some(durability_name(view.durability)),
-        id: view.database.to_string(),
-        keys: local.map(|info| info.keys),
-        name: view.name.to_string(),
-        open: local.is_some_and(|info| info.open),
-        revision: local.map(|info| info.revision),
-        unavailable: None,
-    }
+/// The totals of a partitioned database are null unless this node can read every partition.
+fn describe(summary: &Summary) -> Option<api::DatabaseSummary> {
+    let (view, copies) = (summary.view.as_ref(), &summary.copies);
+    let local = copies.first().filter(|_| view.is_none());
+    let registered = view.map(|it| (it.database, it.generation));
+    let (id, generation) = registered.or(local.map(|it| (it.id, it.generation)))?;
+    let is_complete = copies.len() == summary.parts;
+    let failure = copies.iter().find_map(|it| it.unavailable.clone());
+    let has_totals = is_complete && (summary.parts == 1 || failure.is_none());
+    let all = || has_totals.then(|| copies.iter());
+    let digest = all().map(|all| all.map(|it| it.digest.0).fold(0, u128::wrapping_add));
+    let directory = local.filter(|first| copies.iter().all(|it| it.directory == first.directory));
+    let missing = (!is_complete).then(|| "a partition is missing".to_owned());
+    Some(api::DatabaseSummary {
+        digest: digest.map(|it| crdt::Digest(it).to_string()),
+        directory: directory.map(|it| it.directory.display().to_string()),
+        generation,
+        holders: view.map(|it| it.holders),
+        durability: view.map(|it| durability_name(it.durability)),
+        id: id.to_string(),
+        keys: all().map(|all| all.map(|it| it.keys).sum()),
+        name: summary.name.to_string(),
+        open: copies.iter().any(|it| it.open),
+        revision: all().map(|all| all.map(|it| it.revision).sum()),
+        unavailable: local.map(|_| failure.or(missing)),
+    })
 }
 
 /// Creates a database unless it exists with these settings. Also returns whether it is new.

@@ -181,10 +181,17 @@ pub(crate) async fn placements(
     page: Page,
 ) -> Result<api::PlacementsResponse, Problem> {
     let fleet = caller.authorize(Scope::Read)?.fleet()?;
-    let (views, next) = page.of_fleet(fleet).await?;
+    let Page { after, limit } = page;
+    let views = fleet.look(move |fleet, _| fleet.databases_view(after.as_ref(), limit + 1));
+    let mut views = views.await?;
+    let has_more = views.len() > limit;
+    views.truncate(limit);
     let mut response = api::PlacementsResponse::default();
+    response.next = views
+        .last()
+        .filter(|_| has_more)
+        .map(|it| it.name.to_string());
     response.databases = describe_all(fleet, views).await?;
-    response.next = next;
     Ok(response)
 }
 

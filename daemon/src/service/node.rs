@@ -8,7 +8,7 @@ use hoarder::Controller;
 use hoarder::internal::add_stats;
 use hoarder::read::{ReadFailure, Reader, ReplicaStats};
 use kvdb::health::Reason;
-use kvdb::{DatabaseId, DiskStats, Multiaddr, PeerStatus, ShardStatus};
+use kvdb::{DatabaseId, DatabaseName, DiskStats, Multiaddr, PeerStatus, ShardStatus};
 use kvdb_client::api::{self, OpenDatabase};
 
 use super::auth::Caller;
@@ -217,19 +217,19 @@ pub(crate) async fn peers(caller: &Caller) -> Result<api::Peers, Problem> {
         .iter()
         .flat_map(|peer| peer.databases.iter().map(|status| status.database))
         .collect();
-    let names = service.names_of(ids).await?;
+    let names = service.databases().names_of(ids).await?;
     let peers = peers.into_iter().map(|one| peer(&names, one)).collect();
     Ok(api::Peers { peers })
 }
 
-fn peer(names: &BTreeMap<DatabaseId, String>, peer: PeerStatus) -> api::Peer {
+fn peer(names: &BTreeMap<DatabaseId, DatabaseName>, peer: PeerStatus) -> api::Peer {
     let databases = peer.databases.iter().map(|status| api::PeerDatabase {
         below_floor: status.below_floor,
         disagrees: status.disagrees,
         feeding: status.feeding,
         id: status.database.to_string(),
         in_flight_bytes: status.in_flight,
-        name: names.get(&status.database).cloned(),
+        name: names.get(&status.database).map(ToString::to_string),
         needs_snapshot: status.needs_snapshot,
         synced: status.synced,
     });

@@ -1,6 +1,7 @@
 //! The size and location of each partition.
 
 use futures::future::join_all;
+use hoarder::internal::Location;
 use kvdb::DatabaseName;
 use kvdb_client::{ReadOptions, api};
 
@@ -18,46 +19,24 @@ pub(crate) async fn describe(
     let (parts, mut document) = (service.parts(name).await?, api::Partitions::default());
     document.partition_depth = parts.partitioning().map(hoarder::Partitioning::depth);
     let _slots = caller.slots(Resource::Waits, parts.all().len()).await?;
-    let mut local = Vec::new();
-    if service.member().is_none() {
-        service.reader(name, &ReadOptions::default()).await?;
-        if !caller.is_limited() {
-            local = service.with_node(|node| node.databases()).await?;
-        }
-    }
-    let describe = async |name: DatabaseName| {
+    // Outside a fleet, this reports a missing database.
+    service.reader(name, &ReadOptions::default()).await?;
+    let locations = service.databases().locations(&parts).await?;
+    let describe = async |(name, location): (DatabaseName, Location)| {
         let mut part = api::Partition::default();
         part.name = name.to_string();
-        part.locations = match service.member() {
-            Some(member) => strings(
-                member
-                    .fleet
-                    .placement(&name)
-                    .await
-                    .into_iter()
-                    .flat_map(|it| it.ready),
-            ),
-            None => strings(
-                local
-                    .iter()
-                    .filter(|it| it.name == name)
-                    .map(|it| it.directory.display()),
-            ),
+        part.locations = match location {
+            Location::Holders(holders) => strings(holders),
+            Location::Directory(Some(path)) if !caller.is_limited() => strings([path.display()]),
+            Location::Directory(_) => Vec::new(),
         };
         let options = ReadOptions {
             stale: true,
             ..ReadOptions::default()
         };
         let stats = async {
-            Ok::<_, Problem>(
-                service
-                    .reader(&name, &options)
-                    .await?
-                    .stats()
-                    .await?
-                    .value
-                    .stats,
-            )
+            let reader = service.reader(&name, &options).await?;
+            Ok::<_, Problem>(reader.stats().await?.value.stats)
         };
         match stats.await {
             Ok(stats) => (part.keys, part.disk_bytes) = (Some(stats.keys), Some(stats.disk_bytes)),
@@ -65,7 +44,8 @@ pub(crate) async fn describe(
         }
         part
     };
-    document.partitions = join_all(parts.all().iter().cloned().map(describe)).await;
+    let located = parts.all().iter().cloned().zip(locations);
+    document.partitions = join_all(located.map(describe)).await;
     document.skew = skew(&document.partitions);
     Ok(document)
 }

@@ -4,10 +4,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering::Relaxed;
 
-use crdt::internal::partition::base_name;
 use hoarder::Controller;
 use hoarder::membership::Heard;
-use hoarder::registry::{ClaimState, REGISTRY_NAME};
+use hoarder::registry::ClaimState;
 use kvdb::ShardStatus;
 use kvdb::health::{Health, PeerHealth, Reason};
 use kvdb_client::api::{DatabaseStats, OpenDatabase, Quota};
@@ -228,20 +227,8 @@ async fn storage(service: &Service, out: &mut Scrape) -> Result<(), Problem> {
     let stalls = service.with_node(|node| Ok(node.write_stalls())).await?;
     // Chosen from all local databases, so that the labels stay the same as databases open and close.
     let limit = *service.metrics.database_labels.lock();
-    let copies = limit.saturating_add(
-        1 + hoarder::internal::databases_of(&service.kvdb)
-            .layouts()
-            .partitions(),
-    );
-    let local = service
-        .with_node(move |node| node.databases_after(None, copies))
-        .await?;
-    let local: BTreeSet<_> = local.iter().map(|info| base_name(&info.name)).collect();
-    let names = local.iter().map(kvdb::DatabaseName::as_str);
-    let labelled: BTreeSet<_> = names
-        .filter(|name| service.member().is_none() || *name != REGISTRY_NAME)
-        .take(limit)
-        .collect();
+    let local = service.databases().first_stored(limit).await?;
+    let labelled: BTreeSet<_> = local.iter().map(kvdb::DatabaseName::as_str).collect();
     let each = |value: fn(&DatabaseStats) -> u64| {
         let mut sums = BTreeMap::<&str, u64>::new();
         for database in &databases {

@@ -3,11 +3,10 @@
 //! Only open local copies are measured, so that monitoring neither wakes idle databases nor lists them over the network. The
 //! exception is a partitioned database, which the holders of its first partition measure.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
-use hoarder::Controller;
 use hoarder::read::{ReadFailure, Reader};
 use kvdb::DatabaseName;
 use kvdb_client::{ReadOptions, api};
@@ -82,7 +81,8 @@ async fn refresh(service: &Service) -> Result<(), Problem> {
     if quotas.is_empty() {
         return Ok(());
     }
-    let missing = missing(service, quotas.keys().cloned().collect()).await?;
+    let names = quotas.keys().cloned().collect();
+    let missing = service.databases().missing(names).await?;
     let open = service.open_replicas().await?.into_iter();
     let mut open: BTreeMap<_, _> = open.map(|it| (it.name().clone(), it)).collect();
     for (name, quota) in &quotas {
@@ -122,24 +122,4 @@ async fn measure(name: &DatabaseName, quota: &Quota, reader: Reader) -> Result<U
         None => size::total(&reader).await?,
     };
     Ok(Usage::Measured { bytes, digest })
-}
-
-/// Those of the databases that do not exist. A member that is not ready cannot tell.
-async fn missing(
-    service: &Service,
-    mut names: BTreeSet<DatabaseName>,
-) -> Result<BTreeSet<DatabaseName>, Problem> {
-    names.retain(|name| service.require_plain(name).is_ok());
-    let Some(member) = service.member() else {
-        for info in service.with_node(|node| node.databases()).await? {
-            names.remove(&info.name);
-        }
-        return Ok(names);
-    };
-    let look = move |fleet: &Controller, now| {
-        let is_ready = fleet.unready_cause(now).is_none();
-        names.retain(|name| is_ready && fleet.registry().current(name).is_none());
-        names
-    };
-    Ok(member.fleet.look(look).await?)
 }
