@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crdt::internal::partition::Layouts;
-use crdt::{DatabaseName, PartitionError, Partitioning, Prefix, WallTime};
+use crdt::{DatabaseId, DatabaseName, PartitionError, Partitioning, Prefix, WallTime};
 use futures::future::{join_all, try_join_all};
 use hoarder_proto::internal::Outcome;
 use kvdb::internal::{Partitions, clock_of};
 use kvdb::{
-    Batch, Database, DeleteError, OpenDatabaseError, PurgeReport, ReadError, Selection,
+    Batch, Database, DeleteError, DropError, OpenDatabaseError, PurgeReport, ReadError, Selection,
     WatchOptions, WriteError, WriteRefusal, Written,
 };
 
@@ -26,8 +26,8 @@ use crate::read::pattern::PatternWatch;
 use crate::read::purge::merge_reports;
 use crate::read::{DeleteFailure, Reader, StreamDemand};
 use crate::{
-    DatabaseSettings, Fleet, FleetError, ReadOptions, RegistryError, Serving, WriteDone,
-    WriteOptions,
+    DatabaseSettings, DatabaseView, Fleet, FleetError, ReadOptions, RegistryError, Serving,
+    WriteDone, WriteOptions,
 };
 pub use catalog::{Location, Summary};
 pub use split::Split;
@@ -103,6 +103,8 @@ pub enum CallError {
     Fleet(WriteFailure, Option<String>),
     #[error(transparent)]
     FleetDelete(#[from] DeleteFailure),
+    #[error(transparent)]
+    Drop(#[from] DropError),
 }
 
 impl From<FleetError> for CallError {
@@ -238,6 +240,29 @@ impl Handle<'_> {
             drop(copies.open(part).await);
         }
         Ok(false)
+    }
+
+    /// The id of the first part and, in a fleet, its placement and settings.
+    pub async fn identify(&self) -> Result<(DatabaseId, Option<DatabaseView>), CallError> {
+        let parts = self.synced_parts().await?;
+        let Some(fleet) = &self.fleet else {
+            return Ok((self.all.copies.open(parts.first()).await?.id(), None));
+        };
+        let view = fleet.look(move |it, _| it.database_view(parts.first()));
+        let view = view.await?.ok_or(FleetError::NoDatabase)?;
+        Ok((view.database, Some(view)))
+    }
+
+    /// Drops all parts. Outside a fleet, no registry records the drop, so `record` runs first.
+    pub async fn drop_database(&self, record: impl Future<Output = ()>) -> Result<(), CallError> {
+        let Some(fleet) = &self.fleet else {
+            record.await;
+            return Ok(self.all.copies.node.drop_database(self.name).await?);
+        };
+        match fleet.drop_database(self.name).await {
+            Ok(()) => Ok(()),
+            Err(error) => Err(self.diagnosed(fleet, error.into()).await),
+        }
     }
 
     /// Locates the copy of a plain database or a partition, for operations on one copy.

@@ -44,6 +44,9 @@ pub(crate) struct Service {
     /// When a failed authentication was last logged.
     pub(super) rejection_logged: Mutex<Option<Instant>>,
     member: Option<Member>,
+    /// Automatic outside a fleet, where databases have no settings.
+    pub(super) defaults: DatabaseDefaults,
+    pub(super) default_holders: u8,
     /// The default deadline of a call.
     pub(crate) deadline: Duration,
     /// Only a member refuses changes after a pause.
@@ -56,8 +59,6 @@ pub(crate) struct Service {
 /// The additional state of a fleet member.
 pub(super) struct Member {
     pub(super) fleet: Fleet,
-    pub(super) default_holders: u8,
-    pub(super) defaults: DatabaseDefaults,
 }
 
 impl Service {
@@ -69,11 +70,7 @@ impl Service {
     ) -> Self {
         let (node, fleet) = (kvdb.node().clone(), kvdb.fleet().cloned());
         let tokens = TokenStore::open(node.clone(), fleet.clone(), tokens);
-        let member = fleet.zip(config).map(|(fleet, config)| Member {
-            fleet,
-            default_holders: config.holders,
-            defaults,
-        });
+        let member = fleet.map(|fleet| Member { fleet });
         Self {
             metrics: Metrics::new(),
             drops: Drops::load(node.data_dir()),
@@ -83,6 +80,10 @@ impl Service {
             demand: databases_of(&kvdb).demand().clone(),
             id: node.peer_id(),
             deadline: config.map_or(DEFAULT_DEADLINE, |it| it.deadline),
+            defaults: member
+                .as_ref()
+                .map_or(DatabaseDefaults::Automatic, |_| defaults),
+            default_holders: config.map_or(1, |it| it.holders),
             pauses: member.as_ref().map(|_| Pauses::start()),
             kvdb,
             node,

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use hoarder::controller::DatabaseView;
 use hoarder::internal::Summary;
 use hoarder::{DatabaseSettings, Fleet, PartitionError, Partitioning};
 use kvdb::DatabaseName;
@@ -10,8 +9,8 @@ use kvdb_client::api::internal::NewDatabase;
 use kvdb_client::{Durability, api};
 
 use super::auth::Caller;
-use super::backend::{Member, Service};
-use super::errors::{diagnosed, no_database};
+use super::backend::Service;
+use super::errors::diagnosed;
 use super::write::{durability_name, fleet_durability, parse_durability};
 use crate::config::{DatabaseDefaults, Scope};
 use crate::limits::CREATE_AGAIN;
@@ -99,65 +98,53 @@ pub(crate) async fn create(
         (Some(count), Some(depth)) => Some(Partitioning::new(count, depth)?),
         _ => return Err(PartitionError::OutOfRange.into()),
     };
-    let (id, view, is_new) = if service.member().is_some() {
-        let (view, is_new) = create_in_fleet(service, name, settings, partitioning).await?;
-        (view.database, Some(view), is_new)
-    } else {
-        if has_body && partitioning.is_none() {
-            let detail = "creating a database takes no body except its partitioning; to write a key, use …/keys/{key}";
-            return Err(Problem::bad_request(detail));
-        } else if settings != api::DatabaseSettings::default() {
-            service.require_member()?;
-        }
-        let created = service.database(name).create(partitioning, None).await;
-        let is_new = created.map_err(|it| service.problem(name, it))?;
-        let first = service.replica(service.parts(name).await?.first()).await?;
-        (first.id(), None, is_new)
-    };
-    let created = api::DatabaseCreated {
-        durability: view.as_ref().map(|view| durability_name(view.durability)),
-        holders: view.map(|view| view.holders),
-        id: id.to_string(),
-        name: name.to_string(),
-    };
-    Ok((created, is_new))
+    if has_body && partitioning.is_none() {
+        let detail = "creating a database takes no body except its partitioning; to write a key, use …/keys/{key}";
+        service.fleet().map_err(|_| Problem::bad_request(detail))?;
+    }
+    create_with(service, name, &settings, partitioning).await
 }
 
-async fn create_in_fleet(
+async fn create_with(
     service: &Service,
     name: &DatabaseName,
-    settings: api::DatabaseSettings,
+    settings: &api::DatabaseSettings,
     partitioning: Option<Partitioning>,
-) -> Result<(DatabaseView, bool), Problem> {
-    let member = service.require_member()?;
-    let durability = default_durability(&settings)?;
-    let wanted = complete_settings(member, settings.holders, durability);
-    if let Some(wanted) = wanted {
-        check_holders(&member.fleet, wanted.holders).await?;
-    }
-    let created = service.database(name).create(partitioning, wanted).await;
+) -> Result<(api::DatabaseCreated, bool), Problem> {
+    let (database, wanted) = (
+        service.database(name),
+        complete_settings(service, settings).await?,
+    );
+    let created = database.create(partitioning, wanted).await;
     let is_new = created.map_err(|it| service.problem(name, it))?;
-    let view = view(service, name)
-        .await
-        .map_err(|problem| match problem.code {
-            // One of the two is about to yield.
-            Code::DatabaseExists => Problem::new(
-                Code::RegistryUnconfirmed,
-                format!("{name} is also being created with other partitioning; retry"),
-            ),
-            _ => problem,
-        })?;
-    let conflict = match (settings.holders, durability) {
-        (Some(asked), _) if asked != view.holders => format!(
+    let (id, view) = database.identify().await.map_err(|error| {
+        let problem = service.problem(name, error);
+        if problem.code != Code::DatabaseExists {
+            return problem;
+        }
+        // One of the two is about to yield.
+        let detail = format!("{name} is also being created with other partitioning; retry");
+        Problem::new(Code::RegistryUnconfirmed, detail)
+    })?;
+    let conflict = match (&view, settings.holders, wanted.and_then(|it| it.durability)) {
+        (Some(view), Some(asked), _) if asked != view.holders => format!(
             "{} holders, not {asked}; use `kvdb db holders`",
             view.holders
         ),
-        (_, Some(asked)) if asked != view.durability => format!(
+        (Some(view), _, Some(asked)) if asked != view.durability => format!(
             "durability {}, not {}; use `kvdb db durability`",
             durability_name(view.durability),
             durability_name(asked)
         ),
-        _ => return Ok((view, is_new)),
+        _ => {
+            let created = api::DatabaseCreated {
+                durability: view.as_ref().map(|view| durability_name(view.durability)),
+                holders: view.map(|view| view.holders),
+                id: id.to_string(),
+                name: name.to_string(),
+            };
+            return Ok((created, is_new));
+        }
     };
     let detail = format!("{name} already exists with {conflict} or PATCH");
     Err(Problem::new(Code::DatabaseExists, detail))
@@ -172,12 +159,8 @@ pub(crate) async fn change(
     let durability = match (settings.holders, default_durability(&settings)?) {
         (Some(holders), durability) => {
             check_holders(fleet, holders).await?;
-            diagnosed(
-                fleet,
-                name,
-                fleet.reconfigure(name, holders, durability).await,
-            )
-            .await?;
+            let changed = fleet.reconfigure(name, holders, durability).await;
+            diagnosed(fleet, name, changed).await?;
             None
         }
         (None, Some(durability)) => {
@@ -203,15 +186,9 @@ pub(crate) async fn drop(
 ) -> Result<api::DatabaseDropped, Problem> {
     let service = caller.authorize_database_change(name).await?;
     service.check_manages_databases()?;
-    match service.member() {
-        Some(member) => {
-            diagnosed(&member.fleet, name, member.fleet.drop_database(name).await).await?;
-        }
-        None => {
-            service.drops.record(name).await;
-            service.node.drop_database(name).await?;
-        }
-    }
+    let (database, record) = (service.database(name), service.drops.record(name));
+    let dropped = database.drop_database(record).await;
+    dropped.map_err(|it| service.problem(name, it))?;
     Ok(api::DatabaseDropped {
         dropped: true,
         name: name.to_string(),
@@ -220,7 +197,7 @@ pub(crate) async fn drop(
 
 /// Creates a fleet's configured databases in the background, retrying until the fleet is ready.
 pub(crate) fn create_configured(service: Arc<Service>, names: Vec<DatabaseName>) {
-    if service.member().is_none() {
+    if service.fleet().is_err() {
         return;
     }
     kvdb::task::spawn(async move {
@@ -242,9 +219,8 @@ pub(crate) fn create_configured(service: Arc<Service>, names: Vec<DatabaseName>)
 
 /// Returns whether the database exists. To avoid a race, only the first live member creates it.
 async fn try_create_configured(service: &Service, name: &DatabaseName) -> Result<bool, Problem> {
-    let member = service.require_member()?;
     let wanted = name.clone();
-    let state = member.fleet.look(move |fleet, _| {
+    let state = service.fleet()?.look(move |fleet, _| {
         let first = fleet.membership().live().first().copied();
         (fleet.database_view(&wanted).is_some(), first)
     });
@@ -253,30 +229,27 @@ async fn try_create_configured(service: &Service, name: &DatabaseName) -> Result
     if exists || first != Some(service.id) {
         return Ok(exists);
     }
-    create_in_fleet(service, name, api::DatabaseSettings::default(), None).await?;
+    create_with(service, name, &api::DatabaseSettings::default(), None).await?;
     Ok(true)
 }
 
-/// The view of a database, or of its first partition.
-pub(super) async fn view(service: &Service, name: &DatabaseName) -> Result<DatabaseView, Problem> {
-    let (fleet, parts) = (service.fleet()?, service.parts(name).await?);
-    let view = fleet.look(move |fleet, _| fleet.database_view(parts.first()));
-    view.await?.ok_or_else(|| no_database(name))
-}
-
-/// Fills in the holder count; `None` leaves all settings to the fleet.
-fn complete_settings(
-    member: &Member,
-    holders: Option<u8>,
-    durability: Option<hoarder::Durability>,
-) -> Option<DatabaseSettings> {
-    match (holders, durability, member.defaults) {
-        (None, None, DatabaseDefaults::Automatic) => None,
-        _ => Some(DatabaseSettings {
-            holders: holders.unwrap_or(member.default_holders),
-            durability,
-        }),
+/// Fills in the holder count; `None` leaves all settings to the fleet. Only members accept settings.
+async fn complete_settings(
+    service: &Service,
+    settings: &api::DatabaseSettings,
+) -> Result<Option<DatabaseSettings>, Problem> {
+    if *settings == api::DatabaseSettings::default()
+        && service.defaults == DatabaseDefaults::Automatic
+    {
+        return Ok(None);
     }
+    let (fleet, durability) = (service.fleet()?, default_durability(settings)?);
+    let holders = settings.holders.unwrap_or(service.default_holders);
+    check_holders(fleet, holders).await?;
+    Ok(Some(DatabaseSettings {
+        holders,
+        durability,
+    }))
 }
 
 fn default_durability(

@@ -13,7 +13,7 @@ use kvdb::{DatabaseName, PeerId};
 use kvdb_client::api::{self, RecoveryState};
 
 use super::auth::Caller;
-use super::databases::{Page, view};
+use super::databases::Page;
 use super::errors::in_registry;
 use super::grant::Target;
 use super::strings;
@@ -203,7 +203,8 @@ pub(crate) async fn placement(
     let fleet = service.fleet()?;
     let mut views = Vec::new();
     for part in service.parts(name).await?.all() {
-        views.push(view(service, part).await?);
+        let found = service.database(part).identify().await;
+        views.extend(found.map_err(|it| service.problem(part, it))?.1);
     }
     let mut parts = describe_all(fleet, views).await?.into_iter();
     let mut whole = parts.next().ok_or(FleetError::NoDatabase)?;

@@ -147,6 +147,7 @@ impl From<CallError> for Error {
             CallError::Delete(error) => error.into(),
             CallError::Read(error) => ReadFailure::from(error).into(),
             CallError::FleetDelete(error) => error.into(),
+            CallError::Drop(error) => ErrorKind::Failed.because(error),
             CallError::Fleet(failure, diagnosis) => Self {
                 diagnosis,
                 ..failure.error.into()
