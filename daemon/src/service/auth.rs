@@ -153,7 +153,7 @@ impl Caller {
         deadline: Option<Duration>,
     ) -> Result<Self, Problem> {
         let tokens = &self.service.tokens;
-        if self.service.member().is_some() && self.is_anonymous() {
+        if self.is_anonymous() {
             tokens
                 .wait_until_loaded(deadline.unwrap_or(self.service.deadline))
                 .await?;
@@ -191,7 +191,7 @@ impl Caller {
         deadline: Option<Duration>,
     ) -> Result<&Self, Problem> {
         let tokens = &self.service.tokens;
-        if self.service.member().is_none() || tokens.is_synced() {
+        if tokens.is_synced() {
             return Ok(self);
         }
         if self.source() != Some(Source::Fleet) {
