@@ -6,10 +6,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use hoarder::internal::{Parts, StartFailure, Startup, databases_of, is_in_use, stop};
+use hoarder::internal::{Parts, Role, StartFailure, Startup, databases_of, is_in_use, stop};
 use hoarder::join::{Bootstrap, Enrollment, JoinError};
 use hoarder::{DatabaseSettings, Fleet, FleetError, Kvdb, MemberName, OptionsError, Serving};
-use kvdb::internal::Disks;
 use kvdb::limits::MAX_OPEN_DATABASES;
 use kvdb::{
     CloseError, DatabaseName, Node, NodeOptions, OpenDatabaseError, OpenError, PeerId, ReadError,
@@ -207,20 +206,10 @@ impl Daemon {
 
     /// Opens the data directories that are new in a configuration. Returns the failures.
     pub(crate) async fn add_directories(&self, config: &DaemonConfig) -> Vec<String> {
-        let (node, is_member) = (self.node().clone(), self.kvdb.fleet().is_some());
-        let directories = config.base.node.directories.clone();
+        let (kvdb, directories) = (self.kvdb.clone(), config.base.node.directories.clone());
         let added = kvdb::task::spawn_blocking(move || {
-            let record = |store| {
-                if is_member {
-                    hoarder::internal::record_disk(node.data_dir(), store)
-                } else {
-                    Ok(())
-                }
-            };
-            directories
-                .iter()
-                .filter_map(|it| Disks(&node).add(it, &record).err())
-                .collect()
+            let results = directories.iter().map(|it| Role(&kvdb).add_directory(it));
+            results.filter_map(Result::err).collect()
         });
         added.await.unwrap_or_else(|error| vec![error.to_string()])
     }
@@ -232,16 +221,7 @@ impl Daemon {
 
     /// Resolves with the cause when the daemon has failed and needs a restart.
     pub async fn failed(&self) -> String {
-        let fleet = async {
-            match self.kvdb.fleet() {
-                Some(fleet) => fleet.ended().await,
-                None => std::future::pending().await,
-            }
-        };
-        tokio::select! {
-            cause = self.node().failed() => cause,
-            () = fleet => "the fleet controller has stopped".to_owned(),
-        }
+        Role(&self.kvdb).failed().await
     }
 
     /// Lets requests under way finish, then closes the node.

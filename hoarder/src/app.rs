@@ -6,6 +6,7 @@ mod database;
 mod error;
 #[cfg(feature = "json")]
 mod json;
+mod role;
 mod startup;
 mod swap;
 mod watch;
@@ -30,6 +31,7 @@ pub use database::{Database, Stream};
 pub use error::{Error, ErrorKind};
 #[cfg(feature = "json")]
 pub use json::Json;
+pub use role::Role;
 pub use startup::{StartFailure, Started, Startup, is_in_use};
 pub use swap::Update;
 pub use watch::{Change, Event, Start};

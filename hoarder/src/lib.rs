@@ -42,12 +42,11 @@ mod types;
 #[doc(hidden)]
 pub mod internal {
     pub use crate::app::{
-        StartFailure, Started, Startup, assemble, counters_of, databases_of, is_in_use, stop,
+        Role, StartFailure, Started, Startup, assemble, counters_of, databases_of, is_in_use, stop,
     };
     pub use crate::counter::{Add, CounterError, CounterWriter, read_counter};
     pub use crate::driver::disks::record_disk;
     pub use crate::fleet::causes::cause_of;
-    pub use crate::fleet::internal::responds;
     pub use crate::fleet::replicas::change_grant;
     pub use crate::fleet::tolerance::LeastTolerance;
     pub use crate::fleet::writes::WriteFailure;
@@ -61,7 +60,7 @@ pub mod internal {
     pub use crate::replica::{backlog::confirms, edge_of, has_discarded};
     pub use hoarder_proto::internal::{Fault, Offer, Resolution, Round, Sequel, Ticket, Verdict};
     pub use hoarder_proto::internal::{Grant, LastSync, Outcome, replica_states, site_grant};
-    pub use hoarder_proto::internal::{has_expiry_level, likely_decider, survives, voters};
+    pub use hoarder_proto::internal::{survives, voters};
     pub use hoarder_proto::registry::registry_name;
 }
 

@@ -278,7 +278,7 @@ impl Session {
 
     fn allow_conditions(&self, name: &str) -> Result<(), String> {
         let shared = &self.client.shared;
-        if shared.config.local_conditions || shared.service.has_exact_conditions() {
+        if shared.config.local_conditions || shared.service.role().has_exact_conditions() {
             return Ok(());
         }
         Err(format!(

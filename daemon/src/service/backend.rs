@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use hoarder::internal::{CallError, Databases, Handle, Parts, databases_of};
+use hoarder::internal::{CallError, Databases, Handle, Parts, Role, databases_of};
 use hoarder::limits::DEFAULT_DEADLINE;
 use hoarder::read::{Reader, StreamDemand};
 use hoarder::{Fleet, FleetError, Kvdb, Replica, Serving};
@@ -43,7 +43,6 @@ pub(crate) struct Service {
     pub(super) stopping: watch::Sender<bool>,
     /// When a failed authentication was last logged.
     pub(super) rejection_logged: Mutex<Option<Instant>>,
-    member: Option<Member>,
     /// Automatic outside a fleet, where databases have no settings.
     pub(super) defaults: DatabaseDefaults,
     pub(super) default_holders: u8,
@@ -56,11 +55,6 @@ pub(crate) struct Service {
     pub(super) drops: Drops,
 }
 
-/// The additional state of a fleet member.
-pub(super) struct Member {
-    pub(super) fleet: Fleet,
-}
-
 impl Service {
     pub(crate) fn new(
         kvdb: Kvdb,
@@ -68,9 +62,8 @@ impl Service {
         config: Option<&FleetConfig>,
         defaults: DatabaseDefaults,
     ) -> Self {
-        let (node, fleet) = (kvdb.node().clone(), kvdb.fleet().cloned());
-        let tokens = TokenStore::open(node.clone(), fleet.clone(), tokens);
-        let member = fleet.map(|fleet| Member { fleet });
+        let (node, fleet) = (kvdb.node().clone(), kvdb.fleet());
+        let tokens = TokenStore::open(node.clone(), fleet.cloned(), tokens);
         Self {
             metrics: Metrics::new(),
             drops: Drops::load(node.data_dir()),
@@ -80,18 +73,15 @@ impl Service {
             demand: databases_of(&kvdb).demand().clone(),
             id: node.peer_id(),
             deadline: config.map_or(DEFAULT_DEADLINE, |it| it.deadline),
-            defaults: member
-                .as_ref()
-                .map_or(DatabaseDefaults::Automatic, |_| defaults),
+            defaults: fleet.map_or(DatabaseDefaults::Automatic, |_| defaults),
             default_holders: config.map_or(1, |it| it.holders),
-            pauses: member.as_ref().map(|_| Pauses::start()),
+            pauses: fleet.map(|_| Pauses::start()),
             kvdb,
             node,
             tokens,
             started: Instant::now(),
             stopping: watch::Sender::new(false),
             rejection_logged: Mutex::default(),
-            member,
             replacement: OnceLock::new(),
         }
     }
@@ -103,7 +93,7 @@ impl Service {
 
     /// This node's id, if it is a fleet member.
     pub(crate) fn member_id(&self) -> Option<PeerId> {
-        self.member().map(|_| self.id)
+        self.kvdb.fleet().map(|_| self.id)
     }
 
     pub(super) fn databases(&self) -> &Databases {
@@ -138,24 +128,31 @@ impl Service {
         self.kvdb.replica()
     }
 
-    /// For administration; `None` unless this node is a member.
-    pub(super) fn member(&self) -> Option<&Member> {
-        self.member.as_ref()
+    pub(crate) fn role(&self) -> Role<'_> {
+        Role(&self.kvdb)
     }
 
-    /// The fleet, for operations that a standalone node rejects.
+    /// The fleet, for operations that only members have.
     pub(super) fn fleet(&self) -> Result<&Fleet, Problem> {
-        Ok(&self.require_member()?.fleet)
+        self.kvdb.fleet().ok_or_else(|| {
+            let detail = if self.edge().is_some() {
+                "this node is an edge replica; send the request to a member of the fleet"
+            } else {
+                "this node is not in a fleet; start it with `kvdb up`, or set fleet.members"
+            };
+            Problem::new(Code::NoFleet, detail)
+        })
     }
 
-    pub(super) fn require_member(&self) -> Result<&Member, Problem> {
-        let detail = if self.edge().is_some() {
-            "this node is an edge replica; send the request to a member of the fleet"
-        } else {
-            "this node is not in a fleet; start it with `kvdb up`, or set fleet.members"
-        };
-        self.member()
-            .ok_or_else(|| Problem::new(Code::NoFleet, detail))
+    /// Refuses features that members of release 0.3.0 or older lack.
+    pub(crate) async fn require_upgrade(&self, features: &str) -> Result<(), Problem> {
+        if self.role().has_expiry_level().await? {
+            return Ok(());
+        }
+        let detail = format!(
+            "{features} need a release after 0.3.0; upgrade every member, or forget those that are gone"
+        );
+        Err(Problem::new(Code::NotReady, detail))
     }
 
     /// Runs a call on the node that may wait for the disk.

@@ -51,13 +51,14 @@ impl Write<'_> {
             may_be_elsewhere: fails_over && caller.began().is_some(),
             options: self.options(service)?,
         };
+        let in_fleet = service.member_id().is_some();
         let commit = |op, request, options: hoarder::WriteOptions| async move {
             let mut write = Write {
                 database: self.database.clone(),
                 request,
                 ..*self
             };
-            if service.member().is_some() {
+            if in_fleet {
                 write.durability = options.durability.map(client_durability);
                 write.deadline = Some(options.deadline);
             }
@@ -68,12 +69,10 @@ impl Write<'_> {
             }
         };
         let added = counters_of(&service.kvdb).add(&database, add, commit).await;
-        added.map_err(
-            |failure| match (failure.problem.code, service.member(), caller.began()) {
-                (Code::DatabaseNotFound, Some(_), None) => no_database(&self.database).into(),
-                _ => failure,
-            },
-        )
+        added.map_err(|failure| match (failure.problem.code, caller.began()) {
+            (Code::DatabaseNotFound, None) if in_fleet => no_database(&self.database).into(),
+            _ => failure,
+        })
     }
 }
 

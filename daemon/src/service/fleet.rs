@@ -27,15 +27,16 @@ const MAX_WAITING_SHOWN: usize = 1_000;
 /// Parses a peer id or, in a fleet, a member's name. The caller must already be authorized for the
 /// operation that takes the peer.
 pub(crate) async fn resolve_peer(caller: &Caller, text: &str) -> Result<PeerId, Problem> {
-    let detail = match (text.parse(), caller.unauthenticated().member()) {
-        (Ok(peer), _) => return Ok(peer),
-        (Err(error), None) => format!("{text:?} is not a peer id: {error}"),
-        (Err(_), Some(member)) => match member.fleet.member_names().await?.resolve(text) {
-            Ok(peer) => return Ok(peer),
-            Err(error) => format!("{text:?} is not a peer id, and {error}; see `kvdb members`"),
-        },
+    let invalid = match text.parse::<PeerId>() {
+        Ok(peer) => return Ok(peer),
+        Err(error) => Problem::bad_request(format!("{text:?} is not a peer id: {error}")),
     };
-    Err(Problem::bad_request(detail))
+    let fleet = caller.unauthenticated().fleet().map_err(|_| invalid)?;
+    fleet.member_names().await?.resolve(text).map_err(|error| {
+        Problem::bad_request(format!(
+            "{text:?} is not a peer id, and {error}; see `kvdb members`"
+        ))
+    })
 }
 
 pub(crate) async fn members(caller: &Caller) -> Result<api::Members, Problem> {

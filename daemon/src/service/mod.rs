@@ -12,7 +12,6 @@ mod counters;
 mod credential;
 mod dag;
 pub(crate) mod databases;
-mod deciders;
 pub(crate) mod edge;
 mod errors;
 mod exposition;

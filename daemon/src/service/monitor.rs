@@ -18,7 +18,7 @@ pub(super) type Finding = (Reason, String);
 pub(crate) async fn run(service: &Service) -> Infallible {
     // Separate, because it may wait for a quorum.
     let identify = async {
-        while service.member().is_some() && service.check_fleet(None) == Ok(None) {
+        while service.fleet().is_ok() && service.check_fleet(None) == Ok(None) {
             drop(service.create_fleet_id().await);
             tokio::time::sleep(MONITOR_INTERVAL).await;
         }

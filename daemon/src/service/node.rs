@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crdt::internal::partition::base_name;
-use hoarder::Controller;
 use hoarder::internal::add_stats;
 use hoarder::read::{ReadFailure, Reader, ReplicaStats};
 use kvdb::health::Reason;
@@ -55,12 +54,7 @@ async fn readiness(service: &Service) -> Result<(), Problem> {
     if let Some(condition) = conditions.find(|it| UNREADY.contains(&it.reason)) {
         return Err(Problem::new(Code::NotReady, condition.message));
     }
-    let cause = match service.member() {
-        Some(member) => member.fleet.look(Controller::unready_cause).await?,
-        // A replica with a copy serves it, whatever has happened since.
-        None if service.edge().is_some() => None,
-        None => (!status.caught_up).then(|| "this node is catching up with its peers".to_owned()),
-    };
+    let cause = service.role().unready_cause().await?;
     let cause = service.edge_status().and_then(|it| it.not_ready).or(cause);
     let replacing = service.replacement.get().filter(|task| !task.is_finished());
     let cause = cause.or_else(|| {
@@ -78,9 +72,9 @@ async fn status(caller: &Caller) -> Result<api::StatusResponse, Problem> {
     } = storage_stats(service).await?;
     let disks = service.with_node(|node| Ok(node.disk_stats())).await?;
     let peers = peers(caller).await?.peers;
-    let fleet = match service.member() {
-        Some(member) => Some(fleet::status(&member.fleet).await?),
-        None => None,
+    let fleet = match service.fleet() {
+        Ok(fleet) => Some(fleet::status(fleet).await?),
+        Err(_) => None,
     };
     let status = service.node.status();
     let network = service.node.network_counters().into_iter();

@@ -88,7 +88,7 @@ pub(crate) async fn repair(
     loss: RepairLoss,
 ) -> Result<api::Repaired, Problem> {
     let service = caller.authorize_maintenance(name).await?;
-    let in_fleet = service.member().is_some();
+    let in_fleet = service.member_id().is_some();
     let replica = replica(service, name).await?;
     if in_fleet && loss == RepairLoss::Accept && matches!(replica, Replica::Open(_)) {
         return Err(Problem::bad_request(

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use hoarder::internal::{Grant, LastSync, change_grant, replica_states, site_grant};
-use hoarder::{Fleet, FleetError, NameError, RegistryError};
+use hoarder::{Fleet, FleetError, NameError, RegistryError, Replica};
 use kvdb::{DatabaseName, PeerId, Prefix};
 use kvdb_client::api;
 use kvdb_client::api::internal::{EdgeReplica, EdgeReplicas, GrantRequest, Granted};
@@ -111,46 +111,47 @@ async fn all(service: &Service) -> Result<Vec<EdgeReplica>, Problem> {
     Ok(states.into_iter().map(replica).collect())
 }
 
-pub(super) async fn metrics(service: &Service, out: &mut Scrape) -> Result<(), Problem> {
-    if let Some(replica) = service.edge() {
-        let progress = super::edge::describe(replica).await?;
+pub(super) async fn replica_metrics(replica: &Replica, out: &mut Scrape) -> Result<(), Problem> {
+    let progress = super::edge::describe(replica).await?;
+    out.metric(
+        "edge_offline_seconds",
+        "Time without a response from a member",
+    )
+    .value(progress.offline_seconds.unwrap_or(0));
+    if let Some(count) = progress.unsent_writes {
         out.metric(
-            "edge_offline_seconds",
-            "Time without a response from a member",
+            "edge_unsent_writes",
+            "Commits that the fleet has not confirmed",
         )
-        .value(progress.offline_seconds.unwrap_or(0));
-        if let Some(count) = progress.unsent_writes {
-            out.metric(
-                "edge_unsent_writes",
-                "Commits that the fleet has not confirmed",
-            )
-            .value(count);
-        }
-    } else if service.member().is_some() {
-        let replicas = all(service).await?;
-        let each = |value: fn(&EdgeReplica) -> u64| {
-            replicas.iter().map(move |it| {
-                let name = it.name.as_ref().unwrap_or(&it.peer_id).clone();
-                (
-                    vec![
-                        ("replica", name),
-                        ("site", it.site.clone().unwrap_or_default()),
-                    ],
-                    value(it),
-                )
-            })
-        };
-        out.metric(
-            "edge_last_sync_timestamp_seconds",
-            "A replica's last sync; 0 for never",
-        )
-        .samples(each(|it| it.last_sync_ms.unwrap_or(0) / 1_000));
-        out.metric(
-            "edge_excluded_writes",
-            "Writes that a replica has set aside",
-        )
-        .samples(each(|it| it.excluded_writes));
+        .value(count);
     }
+    Ok(())
+}
+
+pub(super) async fn member_metrics(service: &Service, out: &mut Scrape) -> Result<(), Problem> {
+    let replicas = all(service).await?;
+    let each = |value: fn(&EdgeReplica) -> u64| {
+        replicas.iter().map(move |it| {
+            let name = it.name.as_ref().unwrap_or(&it.peer_id).clone();
+            (
+                vec![
+                    ("replica", name),
+                    ("site", it.site.clone().unwrap_or_default()),
+                ],
+                value(it),
+            )
+        })
+    };
+    out.metric(
+        "edge_last_sync_timestamp_seconds",
+        "A replica's last sync; 0 for never",
+    )
+    .samples(each(|it| it.last_sync_ms.unwrap_or(0) / 1_000));
+    out.metric(
+        "edge_excluded_writes",
+        "Writes that a replica has set aside",
+    )
+    .samples(each(|it| it.excluded_writes));
     Ok(())
 }
 

@@ -4,9 +4,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering::Relaxed;
 
-use hoarder::Controller;
 use hoarder::membership::Heard;
 use hoarder::registry::ClaimState;
+use hoarder::{Controller, Fleet};
 use kvdb::ShardStatus;
 use kvdb::health::{Health, PeerHealth, Reason};
 use kvdb_client::api::{DatabaseStats, OpenDatabase, Quota};
@@ -15,12 +15,13 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use strum::VariantArray as _;
 
 use super::auth::Caller;
-use super::backend::{Member, Service, file_limit};
+use super::backend::{Service, file_limit};
 use super::budget::{Budget, Resource};
 use super::exposition::{Scrape, Seconds};
 use super::fleet::claim_state;
 use super::metrics::{Metrics, RouteMetrics, Series};
 use super::node::{Storage, conflicts, storage_stats};
+use super::replicas;
 use crate::config::Scope;
 use crate::limits::MAX_PEER_LABELS;
 use crate::problem::Problem;
@@ -40,15 +41,14 @@ pub(crate) async fn collect(caller: &Caller) -> Result<String, Problem> {
     process(service, &mut out).await?;
     let health = service.node.health();
     replication(&health, &mut out);
-    if let Some(member) = service.member() {
+    if let Ok(member) = service.fleet() {
         fleet(member, &health, &mut out).await?;
-        tolerance(
-            service.metrics.tolerance.get(&member.fleet).await?,
-            &mut out,
-        );
+        tolerance(service.metrics.tolerance.get(member).await?, &mut out);
         fleet_requests(member, &service.metrics, &mut out);
+        replicas::member_metrics(service, &mut out).await?;
+    } else if let Some(replica) = service.edge() {
+        replicas::replica_metrics(replica, &mut out).await?;
     }
-    super::replicas::metrics(service, &mut out).await?;
     disks(service, &mut out).await?;
     storage(service, &mut out).await?;
     Ok(out.0)
@@ -275,9 +275,9 @@ async fn storage(service: &Service, out: &mut Scrape) -> Result<(), Problem> {
     Ok(())
 }
 
-async fn fleet(member: &Member, health: &Health, out: &mut Scrape) -> Result<(), Problem> {
+async fn fleet(member: &Fleet, health: &Health, out: &mut Scrape) -> Result<(), Problem> {
     let view = |fleet: &Controller, now| (fleet.figures(now), fleet.barrier_times().clone());
-    let (stats, barrier) = member.fleet.look(view).await?;
+    let (stats, barrier) = member.look(view).await?;
     let claims = [ClaimState::Joining, ClaimState::Ready, ClaimState::Leaving]
         .map(|state| (claim_state(state), *stats.claims.get(&state).unwrap_or(&0)));
     let heartbeats = [
@@ -289,8 +289,8 @@ async fn fleet(member: &Member, health: &Health, out: &mut Scrape) -> Result<(),
         ("malformed", Heard::Malformed),
     ]
     .map(|(label, kind)| (label, *stats.heard.get(&kind).unwrap_or(&0)));
-    let (open, closed) = member.fleet.open_databases();
-    let (full, unreached) = member.fleet.lost_frames();
+    let (open, closed) = member.open_databases();
+    let (full, unreached) = member.lost_frames();
     out.metric("fleet_members", "Members, dead ones included")
         .value(stats.known);
     out.metric("fleet_members_live", "Live members, this one included")
@@ -340,7 +340,7 @@ fn tolerance(least: Option<i64>, out: &mut Scrape) {
     }
 }
 
-fn fleet_requests(member: &Member, metrics: &Metrics, out: &mut Scrape) {
+fn fleet_requests(member: &Fleet, metrics: &Metrics, out: &mut Scrape) {
     let counts = &metrics.writes;
     let writes = [
         ("confirmed", counts.confirmed.get()),
@@ -350,7 +350,7 @@ fn fleet_requests(member: &Member, metrics: &Metrics, out: &mut Scrape) {
         ("unknown", counts.unknown.get()),
         ("refused", counts.refused.get()),
     ];
-    let forwarding = member.fleet.forwarding_stats();
+    let forwarding = member.forwarding_stats();
     let sent = [
         ("answered", forwarding.answered),
         ("stale_view", forwarding.stale_view),

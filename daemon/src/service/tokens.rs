@@ -37,9 +37,7 @@ pub(crate) async fn create(
     let store = &service.tokens;
     let token = derive(admin, name, store.source(), request)?;
     store.sync().await?;
-    if let Some(member) = service.member()
-        && !member.fleet.look(|fleet, _| fleet.is_upgraded()).await?
-    {
+    if !service.role().is_upgraded().await? {
         return Err(Problem::bad_request(
             "members that run 0.1.0 ignore stored tokens; upgrade all members first, or use http.tokens",
         ));

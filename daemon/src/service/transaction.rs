@@ -3,7 +3,6 @@
 use std::time::{Duration, Instant};
 
 use crdt::WallTime;
-use hoarder::internal::has_expiry_level;
 use kvdb::internal::write_of;
 use kvdb::{Batch, DatabaseName, Key, RequestId};
 use kvdb_client::ReadOptions;
@@ -58,16 +57,17 @@ impl<'a> Transaction<'a> {
     /// Commits atomically, or fails with [`Code::ConditionFailed`]. A workspace without changes is validated in the same way, so
     /// every result is linearizable in a fleet.
     pub(crate) async fn commit(self, space: Workspace, request: RequestId) -> Result<(), Problem> {
-        let member = self.caller.unauthenticated().member();
-        let check_expiry = match member.filter(|_| space.is_expiry_used()) {
-            Some(member) => member.fleet.look(|it, _| has_expiry_level(it)).await?,
-            None => true,
-        };
+        let service = self.caller.unauthenticated();
+        let check_expiry = !space.is_expiry_used() || service.role().has_expiry_level().await?;
         let (has_effect, batch) = (space.has_effect(), space.into_batch(check_expiry));
         if write_of(&batch).ops.is_empty() {
             return Ok(());
         }
-        let written = self.write(member.map(|_| request)).ordered(batch).await?;
+        let request = service
+            .database(self.database)
+            .needs_request_ids()
+            .then_some(request);
+        let written = self.write(request).ordered(batch).await?;
         if has_effect && written.dot.is_none() {
             return Err(Problem::new(
                 Code::ConditionFailed,

@@ -188,10 +188,12 @@ impl Write<'_> {
             self.durability,
             None | Some(Durability::Sync | Durability::Buffered)
         );
-        if (!is_local || self.deadline.is_some() || self.attempt) && service.member().is_none() {
+        if !is_local || self.deadline.is_some() || self.attempt {
             let detail = "this node is not in a fleet; use durability sync or buffered, \
                           without deadline or attempt";
-            return Err(Problem::new(Code::NoFleet, detail));
+            service
+                .fleet()
+                .map_err(|_| Problem::new(Code::NoFleet, detail))?;
         }
         if (self.caller.began()).is_some_and(|it| service.drops.any_since(&self.database, it)) {
             return Err(dropped(&self.database));
@@ -282,21 +284,14 @@ impl Write<'_> {
             return Some(fleet_durability(asked));
         }
         let copies = u8::try_from(done.holders.len()).ok()?;
-        Some(
-            match service
-                .kvdb
-                .fleet()?
-                .durability(&self.database)
-                .await
-                .ok()?
-            {
-                // The quorum may have risen since the write was confirmed.
-                hoarder::Durability::Require(quorum) => {
-                    hoarder::Durability::Require(quorum.min(copies.max(1)))
-                }
-                other => other,
-            },
-        )
+        let default = service.fleet().ok()?.durability(&self.database).await;
+        Some(match default.ok()? {
+            // The quorum may have risen since the write was confirmed.
+            hoarder::Durability::Require(quorum) => {
+                hoarder::Durability::Require(quorum.min(copies.max(1)))
+            }
+            other => other,
+        })
     }
 }
 

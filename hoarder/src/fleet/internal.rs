@@ -4,7 +4,6 @@ use std::time::{Duration, Instant};
 
 use crdt::{DatabaseName, WallTime};
 use futures::future::join_all;
-use kvdb::PeerId;
 
 use super::calls::Call;
 use super::{Fleet, WriteOptions};
@@ -24,12 +23,6 @@ pub(crate) async fn write_time(
 ) -> Option<WallTime> {
     let call = Call::new(fleet, database, timeout).ok()?;
     fleet.await_time(&WriteOptions::default(), &call).await.ok()
-}
-
-/// Probes a member, and returns whether it has responded to earlier probes in time.
-pub async fn responds(fleet: &Fleet, peer: PeerId) -> bool {
-    let responds = fleet.run(move |fleet, now| fleet.any_responds(&[peer], now));
-    responds.await == Ok(true)
 }
 
 /// As `join_all`, for the writes of one request. Most are ready at once, so none gets a waker and an allocation of its own.

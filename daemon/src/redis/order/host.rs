@@ -47,7 +47,7 @@ pub(super) async fn accept(
 ) {
     let mut streams = BTreeMap::new();
     while let Some((peer, stream)) = incoming.next().await {
-        if !router.service.has_member(peer).await {
+        if !router.service.role().has_member(peer).await {
             tracing::warn!(%peer, "rejecting Redis commands from a non-member");
             continue;
         }
@@ -82,7 +82,7 @@ async fn serve(router: Arc<Router>, peer: PeerId, stream: Stream, closed: Cancel
         }
     };
     let removed = async {
-        while router.service.has_member(peer).await {
+        while router.service.role().has_member(peer).await {
             tokio::time::sleep(MEMBERSHIP_CHECK_INTERVAL).await;
         }
     };

@@ -63,6 +63,7 @@ impl Link {
     ) {
         let converse = async {
             let stream = service
+                .role()
                 .member_streams()?
                 .open_concurrently(peer, PROTOCOL)
                 .await?;
@@ -114,7 +115,8 @@ impl Link {
             tokio::time::sleep(LINK_PROBE_INTERVAL).await;
             let oldest = self.tickets.lock().keys().next().copied();
             // A busy decider can be late with probes while it finishes jobs.
-            if oldest.is_some() && !service.member_responds(peer).await && oldest == waiting {
+            if oldest.is_some() && !service.role().member_responds(peer).await && oldest == waiting
+            {
                 return;
             }
             waiting = oldest;

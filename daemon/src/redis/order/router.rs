@@ -47,6 +47,7 @@ impl Router {
     /// Also serves the other members, until the guard is dropped.
     pub(crate) fn start(service: Arc<Service>) -> (Arc<Self>, DropGuard) {
         let incoming = service
+            .role()
             .member_streams()
             .and_then(|it| it.accept_queued(PROTOCOL));
         let (stop, lane) = (CancellationToken::new(), Arc::new(SlowLane::new()));
@@ -77,7 +78,7 @@ impl Router {
         }
         let decider = timeout(
             self.forward_timeout(),
-            self.service.remote_decider(database),
+            self.service.role().remote_decider(database),
         )
         .await
         .ok()?;
@@ -102,7 +103,7 @@ impl Router {
                     .run_until_cancelled(sleep(RECONNECT_DELAY))
                     .await;
                 // Jobs must not wait for a frozen member again.
-                if !router.service.member_responds(peer).await {
+                if !router.service.role().member_responds(peer).await {
                     router
                         .stop
                         .run_until_cancelled(sleep(2 * RECONNECT_DELAY))

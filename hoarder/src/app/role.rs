@@ -1,0 +1,118 @@
+//! The questions about a whole node whose answers depend on its mode.
+
+use std::path::Path;
+
+use hoarder_proto::Controller;
+use hoarder_proto::internal::{has_expiry_level, likely_decider};
+use kvdb::internal::Disks;
+use kvdb::{DatabaseName, PeerId, Streams};
+
+use super::Kvdb;
+use crate::FleetError;
+use crate::driver::disks::record_disk;
+
+/// A node as a standalone peer, fleet member or edge replica. To a node that is not a member, no peer is one.
+#[derive(Debug, Clone, Copy)]
+pub struct Role<'a>(pub &'a Kvdb);
+
+#[expect(
+    clippy::missing_errors_doc,
+    reason = "a query fails only if the member has stopped"
+)]
+impl Role<'_> {
+    /// Why the node has not caught up, if it has not.
+    pub async fn unready_cause(self) -> Result<Option<String>, FleetError> {
+        if let Some(fleet) = self.0.fleet() {
+            return fleet.look(Controller::unready_cause).await;
+        }
+        // A replica with a copy serves it, whatever has happened since.
+        let is_ready = self.0.replica().is_some() || self.0.node().status().caught_up;
+        Ok((!is_ready).then(|| "this node is catching up with its peers".to_owned()))
+    }
+
+    /// Resolves with the cause when the node needs a restart.
+    pub async fn failed(self) -> String {
+        let Some(fleet) = self.0.fleet() else {
+            return self.0.node().failed().await;
+        };
+        tokio::select! {
+            cause = self.0.node().failed() => cause,
+            () = fleet.ended() => "the fleet controller has stopped".to_owned(),
+        }
+    }
+
+    /// Opens a further data directory, which a member also records. Blocks on disk I/O, and returns the cause of a failure.
+    pub fn add_directory(self, directory: &Path) -> Result<(), String> {
+        let node = self.0.node();
+        let record = |store| {
+            self.0
+                .fleet()
+                .map_or(Ok(()), |_| record_disk(node.data_dir(), store))
+        };
+        Disks(node).add(directory, &record)
+    }
+
+    /// Whether a condition that holds here holds on every copy: holders agree on it, or there is no other copy.
+    pub fn has_exact_conditions(self) -> bool {
+        self.0.fleet().is_some()
+            || (self.0.node().streams().is_none() && self.0.replica().is_none())
+    }
+
+    /// Whether no member runs release 0.1.0.
+    pub async fn is_upgraded(self) -> Result<bool, FleetError> {
+        self.look(true, Controller::is_upgraded).await
+    }
+
+    /// Whether every member runs a release after 0.3.0, and so checks conditions on expiries.
+    pub async fn has_expiry_level(self) -> Result<bool, FleetError> {
+        self.look(true, has_expiry_level).await
+    }
+
+    /// The other member that orders a database's writes. `None` while a member has an earlier protocol level.
+    pub async fn remote_decider(self, database: &DatabaseName) -> Option<PeerId> {
+        let name = database.clone();
+        let decider = self.look(None, move |fleet| {
+            let (id, _) = fleet.registry().current(&name)?;
+            likely_decider(fleet, &id)
+                .filter(|_| has_expiry_level(fleet) && fleet.is_upgraded_to_format_2())
+        });
+        decider
+            .await
+            .ok()?
+            .filter(|it| *it != self.0.node().peer_id())
+    }
+
+    /// The streams to other members.
+    pub fn member_streams(self) -> Option<Streams> {
+        self.0.fleet().and(self.0.node().streams())
+    }
+
+    /// Whether a peer is a member of this node's fleet.
+    pub async fn has_member(self, peer: PeerId) -> bool {
+        self.look(false, move |it| it.membership().is_member(&peer))
+            .await
+            == Ok(true)
+    }
+
+    /// Probes a member, and returns whether it has responded to earlier probes in time.
+    pub async fn member_responds(self, peer: PeerId) -> bool {
+        let Some(fleet) = self.0.fleet() else {
+            return false;
+        };
+        fleet
+            .run(move |it, now| it.any_responds(&[peer], now))
+            .await
+            == Ok(true)
+    }
+
+    async fn look<T: Send + 'static>(
+        self,
+        outside_fleet: T,
+        look: impl FnOnce(&Controller) -> T + Send + 'static,
+    ) -> Result<T, FleetError> {
+        match self.0.fleet() {
+            Some(fleet) => fleet.look(|it, _| look(it)).await,
+            None => Ok(outside_fleet),
+        }
+    }
+}
