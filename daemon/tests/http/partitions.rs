@@ -376,6 +376,43 @@ fn a_partition_has_the_tokens_of_its_database() {
             assert_eq!(response.status, status, "{limits} {path}");
         }
     }
+    // This token may not list the partitions, but it can import into them.
+    let writer = create("token create w --scope write --db p --prefix /u", &root);
+    let file = node.path("entities.json");
+    std::fs::write(
+        &file,
+        r#"[{"key": "/u/1", "value": "v"}, {"key": "/u/2", "value": "v"}]"#,
+    )
+    .unwrap();
+    create(&format!("import --db p {}", file.display()), &writer);
+    assert_eq!(create("get --db p /u/2", &root), "v");
+}
+
+in_both_modes!(pages_list_each_database_once_under_its_own_name);
+fn pages_list_each_database_once_under_its_own_name(mode: Mode) {
+    let node = mode.start();
+    let url = &node.url();
+    // The partitions of `p` sort after all other names that begin with it.
+    for (name, body) in [
+        ("p", LAYOUT),
+        ("p1", ""),
+        ("p2", LAYOUT),
+        ("p3", ""),
+        ("q", ""),
+    ] {
+        assert_eq!(call(url, "PUT", &format!("/{name}"), body).status, 201);
+    }
+    for limit in 1..=6 {
+        let (mut names, mut after) = (Vec::new(), json!("o"));
+        while let Some(last) = after.as_str() {
+            let mut page = call(url, "GET", &format!("?limit={limit}&after={last}"), "").json();
+            let listed = page["databases"].as_array().unwrap();
+            assert!((1..=limit).contains(&listed.len()), "{page}");
+            names.extend(listed.iter().map(|it| it["name"].clone()));
+            after = page["next"].take();
+        }
+        assert_eq!(names, ["p", "p1", "p2", "p3", "q"], "limit {limit}");
+    }
 }
 
 #[test]

@@ -139,3 +139,14 @@ async fn a_drop_waits_for_a_running_backup() {
     // The lock is fair, so the drop comes first.
     assert!(kvdb.node().drop_database(&name("p")).await.is_err());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unreadable_catalogue_has_no_copies() {
+    let kvdb = hoarder::Kvdb::temporary().open().await.unwrap();
+    kvdb.database("d").await.unwrap();
+    let (node, name) = (kvdb.node(), "d".parse().unwrap());
+    assert!(kvdb::internal::Partitions(node).has_copy(&name));
+    kvdb.close().await.unwrap();
+    assert!(node.has_database(&name).is_err());
+    assert!(!kvdb::internal::Partitions(node).has_copy(&name));
+}
