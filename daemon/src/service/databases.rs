@@ -1,20 +1,16 @@
 //! Listing, creating, changing and dropping databases.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crdt::internal::partition::{Layout, base_name};
-use hoarder::controller::DatabaseView;
-use hoarder::internal::databases_of;
+use hoarder::internal::Summary;
 use hoarder::{DatabaseSettings, Fleet, PartitionError, Partitioning};
-use kvdb::{DatabaseInfo, DatabaseName};
+use kvdb::DatabaseName;
 use kvdb_client::api::internal::NewDatabase;
 use kvdb_client::{Durability, api};
 
 use super::auth::Caller;
-use super::backend::{Member, Service};
-use super::errors::{diagnosed, no_database};
-use super::grant::Target;
+use super::backend::Service;
+use super::errors::diagnosed;
 use super::write::{durability_name, fleet_durability, parse_durability};
 use crate::config::{DatabaseDefaults, Scope};
 use crate::limits::CREATE_AGAIN;
@@ -28,213 +24,54 @@ pub(crate) struct Page {
     pub(crate) limit: usize,
 }
 
-/// The items of a page, and the cursor of the next page.
-type Paged<T> = Result<(Vec<T>, Option<String>), Problem>;
-
-impl Page {
-    pub(super) async fn of_fleet(self, fleet: &Fleet) -> Paged<DatabaseView> {
-        let Self { after, limit } = self;
-        let views = fleet.look(move |fleet, _| fleet.databases_view(after.as_ref(), limit + 1));
-        Ok(cut(views.await?, limit, |view| &view.name))
-    }
-
-    async fn of_node(self, service: &Service) -> Paged<DatabaseInfo> {
-        let Self { after, limit } = self;
-        let infos = service.with_node(move |node| node.databases_after(after.as_ref(), limit + 1));
-        Ok(cut(infos.await?, limit, |info| &info.name))
-    }
-}
-
-fn cut<T>(
-    mut items: Vec<T>,
-    limit: usize,
-    name: fn(&T) -> &DatabaseName,
-) -> (Vec<T>, Option<String>) {
-    let more = items.len() > limit;
-    items.truncate(limit);
-    let last = items.last().filter(|_| more);
-    let next = last.map(|item| name(item).to_string());
-    (items, next)
-}
-
 /// Lists the databases that the caller may use.
 pub(crate) async fn list(caller: &Caller, page: Page) -> Result<api::Databases, Problem> {
     let (service, token) = caller.authorize_filtered(Scope::Read)?;
-    let mut list = match token.grant.database.clone() {
-        None => list_page(service, page).await?,
+    let (summaries, next) = match token.grant.database.clone() {
+        None => service.databases().list(page.after, page.limit).await?,
         Some(name) => {
             let on_page = page.after.is_none_or(|after| after < name);
-            let found = summary_of(service, name).await?.filter(|_| on_page);
-            api::Databases {
-                databases: Vec::from_iter(found),
-                next: None,
-            }
+            let found = service.databases().summary(name).await?;
+            (Vec::from_iter(found.filter(|_| on_page)), None)
         }
     };
-    for summary in &mut list.databases {
+    let mut databases: Vec<_> = summaries.iter().filter_map(describe).collect();
+    for summary in &mut databases {
         summary.directory.take_if(|_| token.grant.is_limited());
         if token.grant.prefix.is_some() {
             (summary.digest, summary.keys, summary.revision) = (None, None, None);
         }
     }
-    Ok(list)
-}
-
-async fn summary_of(
-    service: &Service,
-    name: DatabaseName,
-) -> Result<Option<api::DatabaseSummary>, Problem> {
-    if let Ok(Some(layout)) = databases_of(&service.kvdb).layouts().get(&name) {
-        return Ok(partitioned_summaries(service, vec![(name, layout)])
-            .await?
-            .pop());
-    }
-    let mut local = service
-        .with_node(|node| node.databases())
-        .await?
-        .into_iter();
-    let Some(member) = service.member() else {
-        return Ok(local.find(|info| info.name == name).map(standalone_summary));
-    };
-    let view = member
-        .fleet
-        .look(move |fleet, _| fleet.database_view(&name))
-        .await?;
-    Ok(view.map(|view| fleet_summary(&view, local.find(|info| info.id == view.database).as_ref())))
-}
-
-/// Lists each partitioned database once, at the position of its own name.
-async fn list_page(
-    service: &Service,
-    Page { after, limit }: Page,
-) -> Result<api::Databases, Problem> {
-    let layouts = databases_of(&service.kvdb).layouts();
-    let later = layouts
-        .all()
-        .filter(|(name, _)| Some(*name) > after.as_ref());
-    let later = later
-        .take(limit + 1)
-        .map(|(name, it)| (name.clone(), it.clone()))
-        .collect();
-    let api::Databases {
-        mut databases,
-        next,
-    } = list_copies(
-        service,
-        Page {
-            after,
-            limit: limit + layouts.partitions(),
-        },
-    )
-    .await?;
-    databases.retain(|it| {
-        !it.name
-            .parse()
-            .is_ok_and(|name| matches!(layouts.get(&base_name(&name)), Ok(Some(_))))
-    });
-    databases.extend(partitioned_summaries(service, later).await?);
-    databases.sort_by(|a, b| a.name.cmp(&b.name));
-    let has_more = next.is_some() || databases.len() > limit;
-    databases.truncate(limit);
-    let next = databases
-        .last()
-        .filter(|_| has_more)
-        .map(|it| it.name.clone());
+    let next = next.map(|it| it.to_string());
     Ok(api::Databases { databases, next })
 }
 
-/// The totals are null unless this node has every partition.
-async fn partitioned_summaries(
-    service: &Service,
-    layouts: Vec<(DatabaseName, Layout)>,
-) -> Result<Vec<api::DatabaseSummary>, Problem> {
-    let mut summaries = Vec::new();
-    for (name, layout) in layouts {
-        let (start, count) = (
-            crdt::internal::partition::partition_range(&name).start,
-            layout.names().len(),
-        );
-        let mut local = service
-            .with_node(move |node| node.databases_after(Some(&start), count))
-            .await?;
-        local.retain(|it| layout.names().contains(&it.name));
-        let failure = local.iter().find_map(|it| it.unavailable.clone());
-        let failure =
-            failure.or_else(|| (local.len() < count).then(|| "a partition is missing".to_owned()));
-        let first = match service.member() {
-            Some(member) => {
-                let view = member.fleet.look(move |fleet, _| {
-                    layout.names().iter().find_map(|it| fleet.database_view(it))
-                });
-                view.await?.map(|view| fleet_summary(&view, None))
-            }
-            None => local.first().cloned().map(standalone_summary),
-        };
-        let all = || failure.is_none().then(|| local.iter());
-        summaries.extend(first.map(|first| {
-            api::DatabaseSummary {
-                digest: all().map(|all| {
-                    crdt::Digest(all.map(|it| it.digest.0).fold(0, u128::wrapping_add)).to_string()
-                }),
-                directory: first
-                    .directory
-                    .filter(|_| local.is_sorted_by(|a, b| a.directory == b.directory)),
-                keys: all().map(|all| all.map(|it| it.keys).sum()),
-                name: name.to_string(),
-                open: local.iter().any(|it| it.open),
-                revision: all().map(|all| all.map(|it| it.revision).sum()),
-                unavailable: first.unavailable.map(|_| failure.clone()),
-                ..first
-            }
-        }));
-    }
-    Ok(summaries)
-}
-
-async fn list_copies(service: &Service, page: Page) -> Result<api::Databases, Problem> {
-    let Some(member) = service.member() else {
-        let (infos, next) = page.of_node(service).await?;
-        let databases = infos.into_iter().map(standalone_summary).collect();
-        return Ok(api::Databases { databases, next });
-    };
-    let (views, next) = page.of_fleet(&member.fleet).await?;
-    let local = service.with_node(|node| node.databases()).await?;
-    let local: BTreeMap<_, _> = local.into_iter().map(|info| (info.id, info)).collect();
-    let summary = |view: &DatabaseView| fleet_summary(view, local.get(&view.database));
-    let databases = views.iter().map(summary).collect();
-    Ok(api::Databases { databases, next })
-}
-
-fn standalone_summary(info: DatabaseInfo) -> api::DatabaseSummary {
-    api::DatabaseSummary {
-        digest: Some(info.digest.to_string()),
-        directory: Some(info.directory.display().to_string()),
-        generation: info.generation,
-        holders: None,
-        durability: None,
-        id: info.id.to_string(),
-        keys: Some(info.keys),
-        name: info.name.to_string(),
-        open: info.open,
-        revision: Some(info.revision),
-        unavailable: Some(info.unavailable),
-    }
-}
-
-fn fleet_summary(view: &DatabaseView, local: Option<&DatabaseInfo>) -> api::DatabaseSummary {
-    api::DatabaseSummary {
-        digest: local.map(|info| info.digest.to_string()),
-        directory: None,
-        generation: view.generation,
-        holders: Some(view.holders),
-        durability: Some(durability_name(view.durability)),
-        id: view.database.to_string(),
-        keys: local.map(|info| info.keys),
-        name: view.name.to_string(),
-        open: local.is_some_and(|info| info.open),
-        revision: local.map(|info| info.revision),
-        unavailable: None,
-    }
+/// The totals of a partitioned database are null unless this node can read every partition.
+fn describe(summary: &Summary) -> Option<api::DatabaseSummary> {
+    let (view, copies) = (summary.view.as_ref(), &summary.copies);
+    let local = copies.first().filter(|_| view.is_none());
+    let registered = view.map(|it| (it.database, it.generation));
+    let (id, generation) = registered.or(local.map(|it| (it.id, it.generation)))?;
+    let is_complete = copies.len() == summary.parts;
+    let failure = copies.iter().find_map(|it| it.unavailable.clone());
+    let has_totals = is_complete && (summary.parts == 1 || failure.is_none());
+    let all = || has_totals.then(|| copies.iter());
+    let digest = all().map(|all| all.map(|it| it.digest.0).fold(0, u128::wrapping_add));
+    let directory = local.filter(|first| copies.iter().all(|it| it.directory == first.directory));
+    let missing = (!is_complete).then(|| "a partition is missing".to_owned());
+    Some(api::DatabaseSummary {
+        digest: digest.map(|it| crdt::Digest(it).to_string()),
+        directory: directory.map(|it| it.directory.display().to_string()),
+        generation,
+        holders: view.map(|it| it.holders),
+        durability: view.map(|it| durability_name(it.durability)),
+        id: id.to_string(),
+        keys: all().map(|all| all.map(|it| it.keys).sum()),
+        name: summary.name.to_string(),
+        open: copies.iter().any(|it| it.open),
+        revision: all().map(|all| all.map(|it| it.revision).sum()),
+        unavailable: local.map(|_| failure.or(missing)),
+    })
 }
 
 /// Creates a database unless it exists with these settings. Also returns whether it is new.
@@ -243,10 +80,7 @@ pub(crate) async fn create(
     name: &DatabaseName,
     body: Option<NewDatabase>,
 ) -> Result<(api::DatabaseCreated, bool), Problem> {
-    let service = caller
-        .after_sync()
-        .await?
-        .authorize_in(Scope::Admin, name, Target::Database)?;
+    let service = caller.authorize_database_change(name).await?;
     service.check_manages_databases()?;
     let has_body = body.is_some();
     let NewDatabase {
@@ -264,65 +98,53 @@ pub(crate) async fn create(
         (Some(count), Some(depth)) => Some(Partitioning::new(count, depth)?),
         _ => return Err(PartitionError::OutOfRange.into()),
     };
-    let (id, view, is_new) = if service.member().is_some() {
-        let (view, is_new) = create_in_fleet(service, name, settings, partitioning).await?;
-        (view.database, Some(view), is_new)
-    } else {
-        if has_body && partitioning.is_none() {
-            let detail = "creating a database takes no body except its partitioning; to write a key, use …/keys/{key}";
-            return Err(Problem::bad_request(detail));
-        } else if settings != api::DatabaseSettings::default() {
-            service.require_member()?;
-        }
-        let created = service.database(name).create(partitioning, None).await;
-        let is_new = created.map_err(|it| service.problem(name, it))?;
-        let first = service.replica(service.parts(name).await?.first()).await?;
-        (first.id(), None, is_new)
-    };
-    let created = api::DatabaseCreated {
-        durability: view.as_ref().map(|view| durability_name(view.durability)),
-        holders: view.map(|view| view.holders),
-        id: id.to_string(),
-        name: name.to_string(),
-    };
-    Ok((created, is_new))
+    if has_body && partitioning.is_none() {
+        let detail = "creating a database takes no body except its partitioning; to write a key, use …/keys/{key}";
+        service.fleet().map_err(|_| Problem::bad_request(detail))?;
+    }
+    create_with(service, name, &settings, partitioning).await
 }
 
-async fn create_in_fleet(
+async fn create_with(
     service: &Service,
     name: &DatabaseName,
-    settings: api::DatabaseSettings,
+    settings: &api::DatabaseSettings,
     partitioning: Option<Partitioning>,
-) -> Result<(DatabaseView, bool), Problem> {
-    let member = service.require_member()?;
-    let durability = default_durability(&settings)?;
-    let wanted = complete_settings(member, settings.holders, durability);
-    if let Some(wanted) = wanted {
-        check_holders(&member.fleet, wanted.holders).await?;
-    }
-    let created = service.database(name).create(partitioning, wanted).await;
+) -> Result<(api::DatabaseCreated, bool), Problem> {
+    let (database, wanted) = (
+        service.database(name),
+        complete_settings(service, settings).await?,
+    );
+    let created = database.create(partitioning, wanted).await;
     let is_new = created.map_err(|it| service.problem(name, it))?;
-    let view = view(service, name)
-        .await
-        .map_err(|problem| match problem.code {
-            // One of the two is about to yield.
-            Code::DatabaseExists => Problem::new(
-                Code::RegistryUnconfirmed,
-                format!("{name} is also being created with other partitioning; retry"),
-            ),
-            _ => problem,
-        })?;
-    let conflict = match (settings.holders, durability) {
-        (Some(asked), _) if asked != view.holders => format!(
+    let (id, view) = database.identify().await.map_err(|error| {
+        let problem = service.problem(name, error);
+        if problem.code != Code::DatabaseExists {
+            return problem;
+        }
+        // One of the two is about to yield.
+        let detail = format!("{name} is also being created with other partitioning; retry");
+        Problem::new(Code::RegistryUnconfirmed, detail)
+    })?;
+    let conflict = match (&view, settings.holders, wanted.and_then(|it| it.durability)) {
+        (Some(view), Some(asked), _) if asked != view.holders => format!(
             "{} holders, not {asked}; use `kvdb db holders`",
             view.holders
         ),
-        (_, Some(asked)) if asked != view.durability => format!(
+        (Some(view), _, Some(asked)) if asked != view.durability => format!(
             "durability {}, not {}; use `kvdb db durability`",
             durability_name(view.durability),
             durability_name(asked)
         ),
-        _ => return Ok((view, is_new)),
+        _ => {
+            let created = api::DatabaseCreated {
+                durability: view.as_ref().map(|view| durability_name(view.durability)),
+                holders: view.map(|view| view.holders),
+                id: id.to_string(),
+                name: name.to_string(),
+            };
+            return Ok((created, is_new));
+        }
     };
     let detail = format!("{name} already exists with {conflict} or PATCH");
     Err(Problem::new(Code::DatabaseExists, detail))
@@ -333,20 +155,12 @@ pub(crate) async fn change(
     name: &DatabaseName,
     settings: api::DatabaseSettings,
 ) -> Result<api::DatabaseChanged, Problem> {
-    let fleet = caller
-        .after_sync()
-        .await?
-        .authorize_in(Scope::Admin, name, Target::Database)?
-        .fleet()?;
+    let fleet = caller.authorize_database_change(name).await?.fleet()?;
     let durability = match (settings.holders, default_durability(&settings)?) {
         (Some(holders), durability) => {
             check_holders(fleet, holders).await?;
-            diagnosed(
-                fleet,
-                name,
-                fleet.reconfigure(name, holders, durability).await,
-            )
-            .await?;
+            let changed = fleet.reconfigure(name, holders, durability).await;
+            diagnosed(fleet, name, changed).await?;
             None
         }
         (None, Some(durability)) => {
@@ -370,20 +184,11 @@ pub(crate) async fn drop(
     caller: &Caller,
     name: &DatabaseName,
 ) -> Result<api::DatabaseDropped, Problem> {
-    let service = caller
-        .after_sync()
-        .await?
-        .authorize_in(Scope::Admin, name, Target::Database)?;
+    let service = caller.authorize_database_change(name).await?;
     service.check_manages_databases()?;
-    match service.member() {
-        Some(member) => {
-            diagnosed(&member.fleet, name, member.fleet.drop_database(name).await).await?;
-        }
-        None => {
-            service.drops.record(name).await;
-            service.node.drop_database(name).await?;
-        }
-    }
+    let (database, record) = (service.database(name), service.drops.record(name));
+    let dropped = database.drop_database(record).await;
+    dropped.map_err(|it| service.problem(name, it))?;
     Ok(api::DatabaseDropped {
         dropped: true,
         name: name.to_string(),
@@ -392,7 +197,7 @@ pub(crate) async fn drop(
 
 /// Creates a fleet's configured databases in the background, retrying until the fleet is ready.
 pub(crate) fn create_configured(service: Arc<Service>, names: Vec<DatabaseName>) {
-    if service.member().is_none() {
+    if service.fleet().is_err() {
         return;
     }
     kvdb::task::spawn(async move {
@@ -414,9 +219,8 @@ pub(crate) fn create_configured(service: Arc<Service>, names: Vec<DatabaseName>)
 
 /// Returns whether the database exists. To avoid a race, only the first live member creates it.
 async fn try_create_configured(service: &Service, name: &DatabaseName) -> Result<bool, Problem> {
-    let member = service.require_member()?;
     let wanted = name.clone();
-    let state = member.fleet.look(move |fleet, _| {
+    let state = service.fleet()?.look(move |fleet, _| {
         let first = fleet.membership().live().first().copied();
         (fleet.database_view(&wanted).is_some(), first)
     });
@@ -425,30 +229,27 @@ async fn try_create_configured(service: &Service, name: &DatabaseName) -> Result
     if exists || first != Some(service.id) {
         return Ok(exists);
     }
-    create_in_fleet(service, name, api::DatabaseSettings::default(), None).await?;
+    create_with(service, name, &api::DatabaseSettings::default(), None).await?;
     Ok(true)
 }
 
-/// The view of a database, or of its first partition.
-pub(super) async fn view(service: &Service, name: &DatabaseName) -> Result<DatabaseView, Problem> {
-    let (fleet, parts) = (service.fleet()?, service.parts(name).await?);
-    let view = fleet.look(move |fleet, _| fleet.database_view(parts.first()));
-    view.await?.ok_or_else(|| no_database(name))
-}
-
-/// Fills in the holder count; `None` leaves all settings to the fleet.
-fn complete_settings(
-    member: &Member,
-    holders: Option<u8>,
-    durability: Option<hoarder::Durability>,
-) -> Option<DatabaseSettings> {
-    match (holders, durability, member.defaults) {
-        (None, None, DatabaseDefaults::Automatic) => None,
-        _ => Some(DatabaseSettings {
-            holders: holders.unwrap_or(member.default_holders),
-            durability,
-        }),
+/// Fills in the holder count; `None` leaves all settings to the fleet. Only members accept settings.
+async fn complete_settings(
+    service: &Service,
+    settings: &api::DatabaseSettings,
+) -> Result<Option<DatabaseSettings>, Problem> {
+    if *settings == api::DatabaseSettings::default()
+        && service.defaults == DatabaseDefaults::Automatic
+    {
+        return Ok(None);
     }
+    let (fleet, durability) = (service.fleet()?, default_durability(settings)?);
+    let holders = settings.holders.unwrap_or(service.default_holders);
+    check_holders(fleet, holders).await?;
+    Ok(Some(DatabaseSettings {
+        holders,
+        durability,
+    }))
 }
 
 fn default_durability(

@@ -71,6 +71,7 @@ impl Service {
             CallError::Write(error) => error.into(),
             CallError::Read(error) => error.into(),
             CallError::Delete(error) => error.into(),
+            CallError::Drop(error) => error.into(),
             CallError::Fleet(failure, cause) => with_cause(in_database(name, failure.error), cause),
             CallError::FleetDelete(failure) => super::purge::fleet_problem(name, failure),
         }
@@ -84,9 +85,6 @@ fn with_cause(mut problem: Problem, cause: Option<String>) -> Problem {
     problem
 }
 
-/// The title of the problem for [`PartitionError::CrossEntity`].
-pub(crate) const CROSS_ENTITY: &str = "The keys belong to several entities";
-
 impl From<PartitionError> for Problem {
     fn from(error: PartitionError) -> Self {
         let code = match error {
@@ -96,7 +94,8 @@ impl From<PartitionError> for Problem {
         };
         let mut problem = Self::new(code, error.to_string());
         if matches!(error, PartitionError::CrossEntity(_)) {
-            problem.title = CROSS_ENTITY.into();
+            // The `kvdb import` of earlier releases recognizes this title.
+            problem.title = "The keys belong to several entities".into();
         }
         problem
     }

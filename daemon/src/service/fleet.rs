@@ -13,7 +13,7 @@ use kvdb::{DatabaseName, PeerId};
 use kvdb_client::api::{self, RecoveryState};
 
 use super::auth::Caller;
-use super::databases::{Page, view};
+use super::databases::Page;
 use super::errors::in_registry;
 use super::grant::Target;
 use super::strings;
@@ -27,15 +27,16 @@ const MAX_WAITING_SHOWN: usize = 1_000;
 /// Parses a peer id or, in a fleet, a member's name. The caller must already be authorized for the
 /// operation that takes the peer.
 pub(crate) async fn resolve_peer(caller: &Caller, text: &str) -> Result<PeerId, Problem> {
-    let detail = match (text.parse(), caller.unauthenticated().member()) {
-        (Ok(peer), _) => return Ok(peer),
-        (Err(error), None) => format!("{text:?} is not a peer id: {error}"),
-        (Err(_), Some(member)) => match member.fleet.member_names().await?.resolve(text) {
-            Ok(peer) => return Ok(peer),
-            Err(error) => format!("{text:?} is not a peer id, and {error}; see `kvdb members`"),
-        },
+    let invalid = match text.parse::<PeerId>() {
+        Ok(peer) => return Ok(peer),
+        Err(error) => Problem::bad_request(format!("{text:?} is not a peer id: {error}")),
     };
-    Err(Problem::bad_request(detail))
+    let fleet = caller.unauthenticated().fleet().map_err(|_| invalid)?;
+    fleet.member_names().await?.resolve(text).map_err(|error| {
+        Problem::bad_request(format!(
+            "{text:?} is not a peer id, and {error}; see `kvdb members`"
+        ))
+    })
 }
 
 pub(crate) async fn members(caller: &Caller) -> Result<api::Members, Problem> {
@@ -102,11 +103,7 @@ fn summary(stats: &FleetStats) -> api::FleetStatus {
 }
 
 pub(crate) async fn add_member(caller: &Caller, peer: PeerId) -> Result<api::MemberAdded, Problem> {
-    let fleet = caller
-        .after_sync()
-        .await?
-        .authorize(Scope::Admin)?
-        .fleet()?;
+    let fleet = caller.authorize_fleet_change().await?;
     in_registry(fleet, fleet.add_member(peer).await).await?;
     Ok(api::MemberAdded {
         added: true,
@@ -185,10 +182,17 @@ pub(crate) async fn placements(
     page: Page,
 ) -> Result<api::PlacementsResponse, Problem> {
     let fleet = caller.authorize(Scope::Read)?.fleet()?;
-    let (views, next) = page.of_fleet(fleet).await?;
+    let Page { after, limit } = page;
+    let views = fleet.look(move |fleet, _| fleet.databases_view(after.as_ref(), limit + 1));
+    let mut views = views.await?;
+    let has_more = views.len() > limit;
+    views.truncate(limit);
     let mut response = api::PlacementsResponse::default();
+    response.next = views
+        .last()
+        .filter(|_| has_more)
+        .map(|it| it.name.to_string());
     response.databases = describe_all(fleet, views).await?;
-    response.next = next;
     Ok(response)
 }
 
@@ -200,7 +204,8 @@ pub(crate) async fn placement(
     let fleet = service.fleet()?;
     let mut views = Vec::new();
     for part in service.parts(name).await?.all() {
-        views.push(view(service, part).await?);
+        let found = service.database(part).identify().await;
+        views.extend(found.map_err(|it| service.problem(part, it))?.1);
     }
     let mut parts = describe_all(fleet, views).await?.into_iter();
     let mut whole = parts.next().ok_or(FleetError::NoDatabase)?;

@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crdt::internal::partition::base_name;
-use hoarder::Controller;
 use hoarder::internal::add_stats;
 use hoarder::read::{ReadFailure, Reader, ReplicaStats};
 use kvdb::health::Reason;
-use kvdb::{DatabaseId, DiskStats, Multiaddr, PeerStatus, ShardStatus};
+use kvdb::{DatabaseId, DatabaseName, DiskStats, Multiaddr, PeerStatus, ShardStatus};
 use kvdb_client::api::{self, OpenDatabase};
 
 use super::auth::Caller;
@@ -55,12 +54,7 @@ async fn readiness(service: &Service) -> Result<(), Problem> {
     if let Some(condition) = conditions.find(|it| UNREADY.contains(&it.reason)) {
         return Err(Problem::new(Code::NotReady, condition.message));
     }
-    let cause = match service.member() {
-        Some(member) => member.fleet.look(Controller::unready_cause).await?,
-        // A replica with a copy serves it, whatever has happened since.
-        None if service.edge().is_some() => None,
-        None => (!status.caught_up).then(|| "this node is catching up with its peers".to_owned()),
-    };
+    let cause = service.role().unready_cause().await?;
     let cause = service.edge_status().and_then(|it| it.not_ready).or(cause);
     let replacing = service.replacement.get().filter(|task| !task.is_finished());
     let cause = cause.or_else(|| {
@@ -78,9 +72,9 @@ async fn status(caller: &Caller) -> Result<api::StatusResponse, Problem> {
     } = storage_stats(service).await?;
     let disks = service.with_node(|node| Ok(node.disk_stats())).await?;
     let peers = peers(caller).await?.peers;
-    let fleet = match service.member() {
-        Some(member) => Some(fleet::status(&member.fleet).await?),
-        None => None,
+    let fleet = match service.fleet() {
+        Ok(fleet) => Some(fleet::status(fleet).await?),
+        Err(_) => None,
     };
     let status = service.node.status();
     let network = service.node.network_counters().into_iter();
@@ -217,19 +211,19 @@ pub(crate) async fn peers(caller: &Caller) -> Result<api::Peers, Problem> {
         .iter()
         .flat_map(|peer| peer.databases.iter().map(|status| status.database))
         .collect();
-    let names = service.names_of(ids).await?;
+    let names = service.databases().names_of(ids).await?;
     let peers = peers.into_iter().map(|one| peer(&names, one)).collect();
     Ok(api::Peers { peers })
 }
 
-fn peer(names: &BTreeMap<DatabaseId, String>, peer: PeerStatus) -> api::Peer {
+fn peer(names: &BTreeMap<DatabaseId, DatabaseName>, peer: PeerStatus) -> api::Peer {
     let databases = peer.databases.iter().map(|status| api::PeerDatabase {
         below_floor: status.below_floor,
         disagrees: status.disagrees,
         feeding: status.feeding,
         id: status.database.to_string(),
         in_flight_bytes: status.in_flight,
-        name: names.get(&status.database).cloned(),
+        name: names.get(&status.database).map(ToString::to_string),
         needs_snapshot: status.needs_snapshot,
         synced: status.synced,
     });

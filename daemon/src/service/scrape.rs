@@ -4,10 +4,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering::Relaxed;
 
-use crdt::internal::partition::base_name;
-use hoarder::Controller;
 use hoarder::membership::Heard;
-use hoarder::registry::{ClaimState, REGISTRY_NAME};
+use hoarder::registry::ClaimState;
+use hoarder::{Controller, Fleet};
 use kvdb::ShardStatus;
 use kvdb::health::{Health, PeerHealth, Reason};
 use kvdb_client::api::{DatabaseStats, OpenDatabase, Quota};
@@ -16,12 +15,13 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use strum::VariantArray as _;
 
 use super::auth::Caller;
-use super::backend::{Member, Service, file_limit};
+use super::backend::{Service, file_limit};
 use super::budget::{Budget, Resource};
 use super::exposition::{Scrape, Seconds};
 use super::fleet::claim_state;
 use super::metrics::{Metrics, RouteMetrics, Series};
 use super::node::{Storage, conflicts, storage_stats};
+use super::replicas;
 use crate::config::Scope;
 use crate::limits::MAX_PEER_LABELS;
 use crate::problem::Problem;
@@ -41,15 +41,14 @@ pub(crate) async fn collect(caller: &Caller) -> Result<String, Problem> {
     process(service, &mut out).await?;
     let health = service.node.health();
     replication(&health, &mut out);
-    if let Some(member) = service.member() {
+    if let Ok(member) = service.fleet() {
         fleet(member, &health, &mut out).await?;
-        tolerance(
-            service.metrics.tolerance.get(&member.fleet).await?,
-            &mut out,
-        );
+        tolerance(service.metrics.tolerance.get(member).await?, &mut out);
         fleet_requests(member, &service.metrics, &mut out);
+        replicas::member_metrics(service, &mut out).await?;
+    } else if let Some(replica) = service.edge() {
+        replicas::replica_metrics(replica, &mut out).await?;
     }
-    super::replicas::metrics(service, &mut out).await?;
     disks(service, &mut out).await?;
     storage(service, &mut out).await?;
     Ok(out.0)
@@ -228,20 +227,8 @@ async fn storage(service: &Service, out: &mut Scrape) -> Result<(), Problem> {
     let stalls = service.with_node(|node| Ok(node.write_stalls())).await?;
     // Chosen from all local databases, so that the labels stay the same as databases open and close.
     let limit = *service.metrics.database_labels.lock();
-    let copies = limit.saturating_add(
-        1 + hoarder::internal::databases_of(&service.kvdb)
-            .layouts()
-            .partitions(),
-    );
-    let local = service
-        .with_node(move |node| node.databases_after(None, copies))
-        .await?;
-    let local: BTreeSet<_> = local.iter().map(|info| base_name(&info.name)).collect();
-    let names = local.iter().map(kvdb::DatabaseName::as_str);
-    let labelled: BTreeSet<_> = names
-        .filter(|name| service.member().is_none() || *name != REGISTRY_NAME)
-        .take(limit)
-        .collect();
+    let local = service.databases().first_stored(limit).await?;
+    let labelled: BTreeSet<_> = local.iter().map(kvdb::DatabaseName::as_str).collect();
     let each = |value: fn(&DatabaseStats) -> u64| {
         let mut sums = BTreeMap::<&str, u64>::new();
         for database in &databases {
@@ -288,9 +275,9 @@ async fn storage(service: &Service, out: &mut Scrape) -> Result<(), Problem> {
     Ok(())
 }
 
-async fn fleet(member: &Member, health: &Health, out: &mut Scrape) -> Result<(), Problem> {
+async fn fleet(member: &Fleet, health: &Health, out: &mut Scrape) -> Result<(), Problem> {
     let view = |fleet: &Controller, now| (fleet.figures(now), fleet.barrier_times().clone());
-    let (stats, barrier) = member.fleet.look(view).await?;
+    let (stats, barrier) = member.look(view).await?;
     let claims = [ClaimState::Joining, ClaimState::Ready, ClaimState::Leaving]
         .map(|state| (claim_state(state), *stats.claims.get(&state).unwrap_or(&0)));
     let heartbeats = [
@@ -302,8 +289,8 @@ async fn fleet(member: &Member, health: &Health, out: &mut Scrape) -> Result<(),
         ("malformed", Heard::Malformed),
     ]
     .map(|(label, kind)| (label, *stats.heard.get(&kind).unwrap_or(&0)));
-    let (open, closed) = member.fleet.open_databases();
-    let (full, unreached) = member.fleet.lost_frames();
+    let (open, closed) = member.open_databases();
+    let (full, unreached) = member.lost_frames();
     out.metric("fleet_members", "Members, dead ones included")
         .value(stats.known);
     out.metric("fleet_members_live", "Live members, this one included")
@@ -353,7 +340,7 @@ fn tolerance(least: Option<i64>, out: &mut Scrape) {
     }
 }
 
-fn fleet_requests(member: &Member, metrics: &Metrics, out: &mut Scrape) {
+fn fleet_requests(member: &Fleet, metrics: &Metrics, out: &mut Scrape) {
     let counts = &metrics.writes;
     let writes = [
         ("confirmed", counts.confirmed.get()),
@@ -363,7 +350,7 @@ fn fleet_requests(member: &Member, metrics: &Metrics, out: &mut Scrape) {
         ("unknown", counts.unknown.get()),
         ("refused", counts.refused.get()),
     ];
-    let forwarding = member.fleet.forwarding_stats();
+    let forwarding = member.forwarding_stats();
     let sent = [
         ("answered", forwarding.answered),
         ("stale_view", forwarding.stale_view),
