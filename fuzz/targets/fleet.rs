@@ -8,6 +8,7 @@ use libfuzzer_sys::fuzz_target;
 fuzz_target!(|data: &[u8]| {
     read_any(data);
     hoarder_proto::replicas::read_any(data);
+    hoarder_proto::internal::decode_checksums(data);
     // As a stream of messages separated by 0xff.
     let [mut codec, mut sender, mut receiver] = <[DeltaCodec; 3]>::default();
     let messages = data.split(|byte| *byte == 0xff);

@@ -9,5 +9,6 @@ fuzz_target!(|data: &[u8]| {
         let (key, record) = rest.split_at(rest.len().min(usize::from(*len)));
         layout::read_any(key, record);
         catalog::read_any(key, record);
+        kvdb_proto::internal::read_any_edge_record(record);
     }
 });

@@ -54,6 +54,8 @@ pub mod internal {
     pub use crate::edge::held::{Discarded, HeldDeletes};
     pub use crate::edge::image::{ImagePlan, prepare_image};
     pub use crate::edge::quota::ManifestQuota;
+    #[cfg(feature = "fuzzing")]
+    pub use crate::edge::read_any as read_any_edge_record;
     pub use crate::edge::rebase::{Rebase, RebaseError};
     pub use crate::edge::records::{
         CopyPhase, CopyRecord, RecordBatch, RecordScan, Records, Update,

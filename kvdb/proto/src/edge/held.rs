@@ -68,7 +68,7 @@ impl Discarded {
             && !self.exported.contains(&hash(key))
     }
 
-    fn encode(&self) -> Bytes {
+    pub(super) fn encode(&self) -> Bytes {
         let mut writer = Writer::default();
         for merged in [&self.lost, &self.kept] {
             writer.array(merged.len());
@@ -86,7 +86,7 @@ impl Discarded {
         writer.into_bytes()
     }
 
-    fn decode(bytes: Bytes) -> Result<Self, RebaseError> {
+    pub(super) fn decode(bytes: Bytes) -> Result<Self, RebaseError> {
         let (mut reader, mut this) = (Reader::new(bytes), Self::default());
         for merged in [&mut this.lost, &mut this.kept] {
             for _ in 0..reader.array("writers", reader.left())? {

@@ -49,7 +49,7 @@ pub(super) struct Header {
 }
 
 impl Header {
-    fn encode(&self) -> Bytes {
+    pub(super) fn encode(&self) -> Bytes {
         let mut writer = Writer::default();
         // Release 0.4.0 had no keys, and any number in their place.
         writer.bytes(&self.database.0);
@@ -67,7 +67,7 @@ impl Header {
     }
 
     /// Also returns the number that release 0.4.0 gave the rebase.
-    fn decode(bytes: &Bytes) -> Result<(Self, u64), RebaseError> {
+    pub(super) fn decode(bytes: &Bytes) -> Result<(Self, u64), RebaseError> {
         let mut reader = Reader::new(bytes.clone());
         let database = DatabaseId(reader.bytes_of("a database")?);
         let (mut own_keys, mut number) = (None, 0);

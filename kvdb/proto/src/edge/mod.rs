@@ -10,3 +10,20 @@ pub(crate) mod records;
 pub(crate) mod scope;
 pub(crate) mod switch;
 pub(crate) mod unsent;
+
+/// Fuzzing entry point: checks that each accepted record of a replica has a stable encoding.
+#[cfg(feature = "fuzzing")]
+pub fn read_any(data: &[u8]) {
+    use bytes::Bytes;
+    let decoders: [fn(Bytes) -> Result<Bytes, rebase::RebaseError>; 4] = [
+        |it| Ok(records::CopyRecord::decode(it)?.encode()),
+        |it| Ok(held::Discarded::decode(it)?.encode()),
+        |it| Ok(image::Header::decode(&it)?.0.encode()),
+        |it| Ok(excluded::encode_excluded(&excluded::decode_excluded(it)?)),
+    ];
+    for again in decoders {
+        if let Ok(bytes) = again(Bytes::copy_from_slice(data)) {
+            assert_eq!(again(bytes.clone()).ok(), Some(bytes));
+        }
+    }
+}

@@ -276,7 +276,7 @@ impl CopyRecord {
         Self::decode(found.ok_or("the copy has no record")??)
     }
 
-    fn encode(&self) -> Bytes {
+    pub(super) fn encode(&self) -> Bytes {
         let (phase, count) = match self.phase {
             CopyPhase::Granted => (0, 0),
             CopyPhase::Unconfirmed => (1, 0),
@@ -306,7 +306,7 @@ impl CopyRecord {
         out.into_bytes()
     }
 
-    fn decode(bytes: Bytes) -> Result<Self, RebaseError> {
+    pub(super) fn decode(bytes: Bytes) -> Result<Self, RebaseError> {
         let mut input = Reader::new(bytes);
         let name = str::from_utf8(&input.text("a name", MAX_KEY_BYTES)?)?.to_owned();
         let mut this = Self::new(DatabaseName::parse(&name)?, input.uint("a generation")?);
