@@ -115,18 +115,20 @@ impl<'a, V: View> Adds<'a, V> {
         self.originals
     }
 
-    /// Those of a key's values that must be set aside at the end.
+    /// Those of a key's values that must be set aside at the end. The key may have left the grant since the site delivered them.
     pub(super) fn missing(
         &self,
-        key: &Key,
+        (key, is_add_only): (&Key, bool),
         values: &[&Sibling],
         all: &Manifests,
     ) -> Result<Vec<Dot>, RebaseError> {
         let mut missing = Vec::new();
         for value in values {
             // Another value may be a correction, or the one with which this value has collided.
-            let is_deleted = self.is_delivered(value, all) && self.view.row(key)?.is_empty();
-            if !is_deleted && !self.is_present(key, value)? {
+            let is_delivered = self.is_delivered(value, all);
+            let is_deleted = is_delivered && self.view.row(key)?.is_empty();
+            let is_present = (is_add_only || is_delivered) && self.is_present(key, value)?;
+            if !is_deleted && !is_present {
                 missing.push(value.dot);
             }
         }

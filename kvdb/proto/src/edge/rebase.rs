@@ -175,10 +175,9 @@ impl<'a, V: View> Rebase<'a, V> {
             if found.alive.is_empty() && !found.removed.is_empty() {
                 report(None, is_foreign.then(|| found.removed.clone()), 0)?;
             }
-            if add_only.covers(key) {
-                let missing = adds.missing(key, &found.unknown(), found.manifests)?;
-                found.alive.retain(|it| missing.contains(&it.0.dot));
-            }
+            let granted = (key, add_only.covers(key));
+            let missing = adds.missing(granted, &found.unknown(), found.manifests)?;
+            found.alive.retain(|it| missing.contains(&it.0.dot));
             for (dot, touch, sibling) in found.touched {
                 report(
                     Some(sibling),

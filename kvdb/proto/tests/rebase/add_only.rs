@@ -359,3 +359,21 @@ fn mates_that_both_rebase_deliver_a_receipt_once_and_both_keep_the_one_that_coll
         );
     }
 }
+
+#[test]
+fn late_mate_lists_only_undelivered_receipts_after_the_prefix_has_left_the_grant() {
+    let [mut holder, _, mut till, mut mate, _] = nodes(0);
+    holder.write("/receipts/0", put("equal"));
+    for (id, value) in (0..).zip(["equal", "archived", "kept"]) {
+        let key = format!("/receipts/{id}");
+        till.granted(id, &[(&key, put(value))]).unwrap();
+    }
+    mate.pull(&till);
+    mate.granted(3, &[("/receipts/3", put("unsent"))]).unwrap();
+    assert_eq!(till.rebase(&holder, GRANT), []);
+    holder.judge_all(&till, GRANT);
+    holder.write("/receipts/1", Action::Delete);
+    let excluded = mate.rebase(&holder, "/stock");
+    let excluded: Vec<_> = excluded.iter().map(|it| it.key.as_str()).collect();
+    assert_eq!(excluded, ["/receipts/3"]);
+}
