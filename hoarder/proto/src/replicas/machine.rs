@@ -201,13 +201,13 @@ impl EdgeMachine {
         actions
     }
 
-    /// A restored fleet has lost what it once acknowledged. Returns whether nothing was left to do.
+    /// A restored fleet has lost what it once acknowledged, and a restored replica what it once received. Returns whether nothing was left to do.
     fn void_confirmations(&self, records: &CopyRecords, actions: &mut Vec<EdgeAction>) -> bool {
         let is_confirmed = |it: &&CopyRecord| {
             self.edge.is_joining() && !matches!(it.phase, CopyPhase::Unconfirmed | CopyPhase::Gone)
         };
         for mut record in records.values().filter(is_confirmed).cloned() {
-            record.phase = CopyPhase::Unconfirmed;
+            (record.phase, record.is_complete) = (CopyPhase::Unconfirmed, false);
             actions.extend([
                 EdgeAction::Forget(record.id(), None),
                 EdgeAction::Store(record),

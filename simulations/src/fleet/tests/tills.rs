@@ -357,6 +357,30 @@ fn till_that_cannot_rebase_stops_resending_and_continues_once_it_can() {
 }
 
 #[test]
+fn till_that_joins_again_is_incomplete_until_it_has_caught_up() {
+    let (mut shop, till) = (Shop::open(), TILLS[0]);
+    shop.fleet.world.end_process(till, End::Process);
+    let token = shop.fleet.write(0, shop.sales, Write::default());
+    shop.fleet.await_done(token, 10);
+    let (sales, confirmed) = (shop.sales, shop.fleet.vv(0, shop.sales));
+    shop.fleet
+        .world
+        .fleet
+        .edges
+        .get_mut(&till)
+        .unwrap()
+        .file
+        .clear();
+    shop.fleet.world.boot(till);
+    let is_complete = |fleet: &Harness| {
+        CopyRecord::all(&*fleet.world.fleet.edges[&till].records).unwrap()[&sales].is_complete
+    };
+    shop.fleet.until_exactly(10, |it| !is_complete(it));
+    shop.fleet.until_exactly(60, is_complete);
+    assert!(shop.fleet.vv(till, sales).dominates(&confirmed));
+}
+
+#[test]
 fn download_resumes_after_a_cut_or_a_crash_at_any_chunk() {
     let staged = |fleet: &Harness, till, sales| {
         let view = fleet
