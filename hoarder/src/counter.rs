@@ -20,6 +20,7 @@ use futures::TryStreamExt as _;
 use futures::future::try_join_all;
 use kvdb::internal::EdgeCopy;
 use kvdb::{DatabaseName, Dot, Entry, Key, KeyError, ListItem, ListOptions, Op, Prefix, RequestId};
+use kvdb_proto::internal::SUBTOTAL;
 use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -30,8 +31,6 @@ use crate::local::LocalCopies;
 use crate::read::{ReadFailure, Reader, Served};
 use crate::{Durability, Fleet, FleetError, ReadOptions, WriteOptions, driver};
 
-/// A subtotal's last key segment is this, followed by its writer in 16 hex digits.
-const SUBTOTAL: &str = "count-";
 /// A node's adds take turns, so an attempt fails only after a delete or a late write of an abandoned add.
 const MAX_ATTEMPTS: usize = 8;
 /// The listing slots that the adds to one database may take.

@@ -50,7 +50,9 @@ pub mod internal {
         pub use crate::codec::*;
     }
 
-    pub use crate::edge::excluded::{Authors, decode_excluded, encode_excluded, excluded_page};
+    pub use crate::edge::excluded::{
+        Authors, SUBTOTAL, decode_excluded, encode_excluded, excluded_page,
+    };
     pub use crate::edge::held::{Discarded, HeldDeletes};
     pub use crate::edge::image::{ImagePlan, prepare_image};
     pub use crate::edge::quota::ManifestQuota;

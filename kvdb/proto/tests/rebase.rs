@@ -252,6 +252,7 @@ impl Node {
             database: DB,
             scope: scope(prefixes),
             site: site(),
+            me: [self.number; 32],
             fleet: holder.replica.vv(),
         };
         let (image, mut excluded) = (RefCell::new(BTreeMap::new()), Vec::new());

@@ -27,7 +27,7 @@ use crate::world::World;
 #[derive(Debug, Default)]
 pub(crate) struct SimEdge {
     /// The state file.
-    file: Vec<u8>,
+    pub(super) file: Vec<u8>,
     pub(super) records: Rc<RefCell<BTreeMap<Vec<u8>, Bytes>>>,
     pub(super) machine: Option<EdgeMachine>,
     held: BTreeMap<DatabaseId, HeldDeletes>,
@@ -197,14 +197,18 @@ impl World {
             EdgeAction::Revoke(record, quorum) => {
                 let database = record.id();
                 self.open_at_edge(id, database)?;
-                self.turn_at_once(id, |engine, env| Some(engine.turn(vec![Work::Sync], env)))?;
+                let mut me = [0; 32];
+                self.turn_at_once(id, |engine, env| {
+                    me = env.signer.public_key();
+                    Some(engine.turn(vec![Work::Sync], env))
+                })?;
                 let process = self.process(id)?;
                 let sent = quorum.confirmed(&sessions(&process.machine, &database).acknowledged);
                 record
                     .revoke(
                         &*records,
                         &process.engine.store().view(&database).ok()?,
-                        &sent,
+                        (&me, &sent),
                     )
                     .ok()?;
                 self.edge_wrote(id)?;

@@ -132,3 +132,41 @@ fn rebase_neither_loses_nor_repeats_a_sale() {
     till.add(-4, 3);
     office.wait_stock("90");
 }
+
+#[test]
+#[ignore = "slow"]
+fn imports_from_two_tills_of_a_site_do_not_set_the_stock_back() {
+    for grant in [&["--read-only"][..], &["--replica", "other"]] {
+        let mut office = Host::started(&["up"]);
+        office.add(97, 0);
+        let invite = ["invite", "--replica", "default", "--site", "shop"];
+        let mut tills = [(); 2].map(|()| Host::started(&join(&office.run(&invite))));
+        wait_for("the tills to meet", || {
+            tills[0].run(&["peers"]).lines().count() == 2
+        });
+        tills[0].wait_stock("97");
+        office.0.stop();
+        tills[0].add(-5, 1);
+        tills[1].wait_stock("92");
+        tills[1].put("/excluded");
+        tills[1].0.kill();
+        tills[0].add(-3, 2);
+        tills[0].0.kill();
+        office.start(&["up"]);
+        office.run(&[&["replicas", "grant", "shop"], grant].concat());
+        for till in &mut tills {
+            till.start(&["up"]);
+            till.assert_fails(&WAIT, "has excluded writes");
+            let ops = till.run(&["replicas", "excluded"]).replace('\n', ",");
+            let imported = office.0.request(
+                "POST",
+                "/v1/databases/default/batch",
+                format!(r#"{{"ops":[{ops}]}}"#),
+            );
+            assert_eq!(imported.unwrap().status, 200);
+            assert_eq!(office.stock(), "89");
+        }
+        let others = tills[1].run(&["replicas", "excluded", "--others"]);
+        assert!(others.contains(r#""value":"-5""#), "{others}");
+    }
+}

@@ -85,6 +85,16 @@ pub fn decode_excluded(bytes: Bytes) -> Result<ExcludedWrite, RebaseError> {
     })
 }
 
+/// The last key segment of a counter's subtotal is this, followed by its writer in 16 hex digits.
+pub const SUBTOTAL: &str = "count-";
+
+/// Only its writer lists a subtotal as its own. Another replica of the site may have an earlier value, whose import would undo adds.
+pub(super) fn is_subtotal(key: &Key) -> bool {
+    let name = key.as_str().rsplit('/').next().unwrap_or_default();
+    name.strip_prefix(SUBTOTAL)
+        .is_some_and(|it| it.len() == 16 && it.bytes().all(|it| it.is_ascii_hexdigit()))
+}
+
 /// Whose writes are meant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Authors {
@@ -141,7 +151,7 @@ impl CopyRecord {
         }
     }
 
-    /// Lists the site's writes beyond `sent`, because the database has left the grant.
+    /// Lists the site's writes beyond `sent`, because the database has left the grant. `me` is this replica's public key.
     ///
     /// # Errors
     /// The view cannot be read, or the store cannot be written.
@@ -149,7 +159,7 @@ impl CopyRecord {
         mut self,
         records: &dyn Records,
         view: &impl View,
-        sent: &VersionVector,
+        (me, sent): (&[u8; 32], &VersionVector),
     ) -> Result<(), RebaseError> {
         let (state, mut update) = (view.state()?, Update::new(records, self.id()));
         let mark = unsent_blocks(&state, sent, &self.site);
@@ -161,8 +171,21 @@ impl CopyRecord {
             let commits = mark.iter().map(|(writer, seq)| seq - sent.get(&writer));
             self.phase = CopyPhase::Unlisted(commits.sum());
         } else {
-            unsent_writes(view, &mark, sent, &mut |it| {
-                update.list_unsent(&mut self, &it)
+            let is_mates = |dot: &Dot| {
+                state
+                    .vv
+                    .get(&dot.replica)
+                    .is_some_and(|it| it.author.public_key != *me)
+            };
+            unsent_writes(view, &mark, sent, &mut |mut write, dot| {
+                write
+                    .foreign
+                    .extend(dot.filter(|it| is_subtotal(&write.key) && is_mates(it)));
+                if write.foreign.is_empty() {
+                    update.list_unsent(&mut self, &write)
+                } else {
+                    update.exclude(&mut self, &write)
+                }
             })?;
         }
         update.commit(&self)

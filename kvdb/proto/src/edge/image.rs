@@ -44,6 +44,8 @@ pub(super) struct Header {
     pub(super) writers: BTreeSet<ReplicaId>,
     /// The writers outside the site.
     pub(super) others: BTreeSet<ReplicaId>,
+    /// The writers of the site's other replicas.
+    pub(super) mates: BTreeSet<ReplicaId>,
     /// Hashes of the keys in the site's unsent blocks; `None` if some of those are compacted.
     pub(super) own_keys: Option<BTreeSet<[u8; 8]>>,
 }
@@ -59,8 +61,9 @@ impl Header {
         };
         write_prefixes(writer.bytes(&self.scope.tag), self.scope.prefixes.iter());
         for (id, seq) in self.merged.iter() {
-            let flags =
-                u64::from(self.writers.contains(&id)) | u64::from(self.others.contains(&id)) << 1;
+            let flags = u64::from(self.writers.contains(&id))
+                | u64::from(self.others.contains(&id)) << 1
+                | u64::from(self.mates.contains(&id)) << 2;
             writer.bytes(&id.0).uint(seq).uint(flags);
         }
         writer.into_bytes()
@@ -89,6 +92,7 @@ impl Header {
             merged: VersionVector::default(),
             writers: BTreeSet::new(),
             others: BTreeSet::new(),
+            mates: BTreeSet::new(),
             own_keys,
         };
         while reader.left() > 0 {
@@ -96,6 +100,7 @@ impl Header {
             header.merged.raise(replica, seq);
             header.writers.extend((flags & 1 > 0).then_some(replica));
             header.others.extend((flags & 2 > 0).then_some(replica));
+            header.mates.extend((flags & 4 > 0).then_some(replica));
         }
         Ok((header, number))
     }
@@ -291,6 +296,8 @@ pub struct ImagePlan {
     pub scope: Scope,
     /// The public keys of this replica and the others of its site.
     pub site: BTreeSet<[u8; 32]>,
+    /// This replica's public key.
+    pub me: [u8; 32],
     /// Blocks that the new copy will have.
     pub fleet: VersionVector,
 }
@@ -330,16 +337,20 @@ impl ImagePlan {
                 update.save_request(index, bytes)?;
             }
         }
-        let others = state
-            .vv
-            .iter()
-            .filter(|(_, it)| !self.site.contains(&it.author.public_key));
+        let signed_by = |is_meant: &dyn Fn(&[u8; 32]) -> bool| {
+            let found = state
+                .vv
+                .iter()
+                .filter(|it| is_meant(&it.1.author.public_key));
+            found.map(|(id, _)| *id).collect()
+        };
         let header = Header {
             database: self.database,
             scope: self.scope.clone(),
             site: self.site.clone(),
             writers: self.writers(view, &state.merged())?,
-            others: others.map(|(id, _)| *id).collect(),
+            others: signed_by(&|it| !self.site.contains(it)),
+            mates: signed_by(&|it| self.site.contains(it) && *it != self.me),
             own_keys: self.own_keys(
                 view,
                 &super::unsent::unsent_blocks(&state, &self.fleet, &self.site),

@@ -12,7 +12,7 @@ use crdt::{
 };
 
 use super::adds::Adds;
-use super::excluded::ExcludedWrite;
+use super::excluded::{ExcludedWrite, is_subtotal};
 use super::held::{Discarded, hash};
 use super::image::{Header, Image, Record};
 use super::records::Records;
@@ -156,6 +156,7 @@ impl<'a, V: View> Rebase<'a, V> {
         report: &mut dyn FnMut(ExcludedWrite) -> Result<(), RebaseError>,
     ) -> Result<(), RebaseError> {
         let (others, own_keys) = (self.old.others.clone(), self.old.own_keys.take());
+        let mates = std::mem::take(&mut self.old.mates);
         let (adds, add_only) = (
             Adds::new(&self.old, self.view, 0)?,
             self.old.scope.add_only.clone(),
@@ -189,7 +190,8 @@ impl<'a, V: View> Rebase<'a, V> {
                 .alive
                 .into_iter()
                 .try_for_each(|(sibling, original, _)| {
-                    let is_foreign = others.contains(&sibling.dot.replica);
+                    let is_foreign = others.contains(&sibling.dot.replica)
+                        || (is_subtotal(key) && mates.contains(&original.replica));
                     report(
                         Some(sibling),
                         is_foreign.then(|| vec![found.manifests.first_added(original)]),

@@ -77,12 +77,12 @@ impl Switch {
         engine.frozen.remove(&self.database);
         let outcome = match &self.next {
             _ if self.failure.is_some() => self.failure.take().map_or(Ok(None), Err),
-            Step::SaveImage(plan, revision) => {
-                self.save_image(engine, records, plan, *revision).map(|()| {
+            Step::SaveImage(plan, revision) => self
+                .save_image(engine, records, plan, (env.signer.public_key(), *revision))
+                .map(|()| {
                     self.next = Step::Replace;
                     Some(TurnOutcome::default())
-                })
-            }
+                }),
             // If this fails, the next step finds no differences.
             Step::Replace => {
                 self.next = Step::Reissue;
@@ -102,7 +102,7 @@ impl Switch {
         engine: &Engine<S>,
         records: &dyn Records,
         SwitchPlan { scope, fleet }: &SwitchPlan,
-        revision: u64,
+        (me, revision): ([u8; 32], u64),
     ) -> Result<(), RebaseError> {
         let (database, view) = (self.database, engine.store().view(&self.database)?);
         let new = engine
@@ -128,6 +128,7 @@ impl Switch {
             database,
             scope: scope.clone(),
             site: record.site.clone(),
+            me,
             fleet: new.clone(),
         };
         plan.complete(&mut update, &view, revision)?;

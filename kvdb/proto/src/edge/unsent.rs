@@ -73,12 +73,12 @@ fn has_collision(view: &impl View, block: &Block, scope: &Scope) -> Result<bool,
     Ok(false)
 }
 
-/// Reports the effect of the blocks that `mark` covers and `sent` does not. The log must have them all.
+/// Reports the effect of the blocks that `mark` covers and `sent` does not, with the dot of each put. The log must have them all.
 pub(super) fn unsent_writes(
     view: &impl View,
     mark: &VersionVector,
     sent: &VersionVector,
-    report: &mut dyn FnMut(ExcludedWrite) -> Result<(), RebaseError>,
+    report: &mut dyn FnMut(ExcludedWrite, Option<Dot>) -> Result<(), RebaseError>,
 ) -> Result<(), RebaseError> {
     let is_unsent = |dot: &Dot| mark.covers(dot) && !sent.covers(dot);
     let put = |key: &Key, sibling: &Sibling| -> Result<_, RebaseError> {
@@ -95,10 +95,11 @@ pub(super) fn unsent_writes(
         for op in block(view, &dot)?.iter().flat_map(Block::ops) {
             let row = view.row(&op.key)?;
             if op.change == crdt::Change::Tombstone && !row.dots().any(|it| is_unsent(&it)) {
-                report(match row.siblings().first() {
+                let write = match row.siblings().first() {
                     Some(winner) => put(&op.key, winner)?,
                     None => ExcludedWrite::of(&op.key, None),
-                })?;
+                };
+                report(write, None)?;
             }
         }
     }
@@ -109,7 +110,7 @@ pub(super) fn unsent_writes(
     ) {
         let (key, row) = found?;
         for sibling in row.siblings().iter().rev().filter(|it| is_unsent(&it.dot)) {
-            report(put(&key, sibling)?)?;
+            report(put(&key, sibling)?, Some(sibling.dot))?;
         }
     }
     Ok(())

@@ -174,8 +174,8 @@ impl EdgeCopy {
     /// See [`CopyRecord::revoke`].
     pub async fn revoke(&self, record: CopyRecord, sent: VersionVector) -> Result<(), RebaseError> {
         self.0.sync().await?;
-        let store = self.store();
-        self.view(move |view| record.revoke(&store.open()?, view, &sent))
+        let (store, me) = (self.store(), self.0.node().signer().public_key());
+        self.view(move |view| record.revoke(&store.open()?, view, (&me, &sent)))
             .await
     }
 
