@@ -5,7 +5,7 @@ use std::time::Duration;
 use crdt::internal::partition::is_partition;
 use hoarder::internal::{confirms, edge_of, has_discarded};
 use hoarder::{ExcludedWrite, FleetError, NotSent, Replica};
-use kvdb::{DatabaseName, Dot};
+use kvdb::{DatabaseName, Dot, Key};
 use kvdb_client::api;
 use kvdb_client::api::internal::{BatchOp, ExcludedWrites, ReplicaProgress};
 use kvdb_client::encoding::Encoding;
@@ -79,11 +79,21 @@ pub(crate) async fn excluded(
 ) -> Result<ExcludedWrites, Problem> {
     let replica = replica(caller, Scope::Admin)?;
     let _slot = caller.slot(Resource::Listings).await?;
-    let op = |write: ExcludedWrite| {
-        let (encoding, value) = write.value.map(|it| Encoding::encode(&it)).unzip();
+    // The import of a receipt must not replace the one with which it has collided.
+    let edge = edge_of(replica);
+    let add_only = edge.grant().filter(|_| !others).map(|it| &it.add_only);
+    let is_add_only = |key: &Key| {
+        add_only
+            .into_iter()
+            .flatten()
+            .any(|(database, prefix)| database == name && prefix.covers(key))
+    };
+    let op = |write: &ExcludedWrite| {
+        let (encoding, value) = write.value.as_ref().map(|it| Encoding::encode(it)).unzip();
         BatchOp {
             put: value.is_some().then(|| write.key.to_string()),
             delete: value.is_none().then(|| write.key.to_string()),
+            if_absent: value.is_some() && is_add_only(&write.key),
             encoding: encoding.filter(|it| *it != Encoding::Utf8),
             value,
             expires_ms: super::node::offset(caller).shown(write.expiry),
@@ -97,7 +107,7 @@ pub(crate) async fn excluded(
     };
     let page = page.map_err(unreadable)?;
     Ok(ExcludedWrites {
-        ops: page.into_iter().map(op).collect(),
+        ops: page.iter().map(op).collect(),
     })
 }
 

@@ -653,7 +653,7 @@ fn add_only_till_creates_receipts_but_cannot_change_them() {
     till.assert_fails(&WAIT, "has excluded writes");
     assert_eq!(
         till.sh("replicas excluded"),
-        r#"{"put":"/r/2","value":"till"}"#
+        r#"{"put":"/r/2","value":"till","if_absent":true}"#
     );
     till.sh("replicas excluded --discard 1");
     till.run(&WAIT);
