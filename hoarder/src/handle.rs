@@ -197,6 +197,17 @@ impl Handle<'_> {
         }
     }
 
+    /// What a watch of the selection opens. Its partitions share one forwarding slot once every member is upgraded.
+    pub async fn watch_width(&self, selection: &Selection) -> Width {
+        let mut width = self.width(selection);
+        if let (Some(fleet), 2..) = (&self.fleet, width.forwarded)
+            && fleet.has_channels(None).await
+        {
+            width.forwarded = 1;
+        }
+        width
+    }
+
     /// Creates the database unless it exists, and returns whether it is new. The settings apply in a fleet.
     pub async fn create(
         &self,

@@ -3,6 +3,7 @@
 //! A [`Reader`] uses the local replica if this member is a ready holder. Otherwise it opens a
 //! stream to a holder, which runs the same code on its replica.
 
+mod channels;
 mod holder;
 mod liveness;
 mod many;
@@ -58,6 +59,8 @@ enum Only {
     /// A watch reports its position and ends once it has caught up. On a holder of an earlier release, it reports the position
     /// with the next keep-alive and stays open.
     Backlog,
+    /// A watch is one partition of a wide watch, and shares its streams to other members.
+    Partition(Arc<channels::SharedStreams>),
 }
 
 /// A result and the node that produced it.

@@ -65,7 +65,8 @@ pub(crate) async fn open(read: &Read<'_>, watch: Watch) -> ReadResult<BoxStream<
         Selection::Prefix(_) => reader.watch(options, cursor).await,
     };
     let in_fleet = service.member_id().is_some();
-    let width = service.database(&read.database).width(&watch.selection);
+    let database = service.database(&read.database);
+    let width = database.watch_width(&watch.selection).await;
     let options = WatchOptions {
         prefix,
         from: watch.from,

@@ -44,6 +44,7 @@ pub mod internal {
     pub use crate::replicas::sample::{CopySample, Download};
     pub use crate::replicas::terms::{Report, Request, Response};
     pub use crate::sequencing::{Fault, Offer, Resolution, Round, Sequel, Ticket, Verdict};
+    pub use crate::wire::channels::{CHANNEL_CREDIT, CHANNEL_WINDOW, ChannelFrame, channel_cost};
     pub use crate::wire::checksums::{decode_checksums, encode_checksums};
     pub use crate::wire::ops::{decode_write, encode_write};
     pub use crate::wire::selection::{decode_keys, encode_keys};
@@ -131,6 +132,9 @@ pub mod internal {
     pub fn enable_voters_level(controller: &mut Controller) {
         controller.set_level(crate::registry::VOTERS_LEVEL);
     }
+
+    /// The protocol level of the members that accept a [`ChannelFrame`].
+    pub const CHANNELS_LEVEL: u64 = crate::registry::VOTERS_LEVEL;
 
     /// The voters of a database or of the registry, each set with its write quorum. There are two sets during a change.
     pub fn voters(

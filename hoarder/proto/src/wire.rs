@@ -2,6 +2,7 @@
 
 mod agreement;
 mod call;
+pub(crate) mod channels;
 pub(crate) mod checksums;
 pub(crate) mod codec;
 mod delegation;

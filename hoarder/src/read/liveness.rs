@@ -14,6 +14,9 @@ use crate::limits::{
     WATCH_FAILOVER_TIMEOUT,
 };
 
+/// How long a member has been unresponsive; `None` if it responds.
+pub(super) type Silence = Option<Duration>;
+
 impl WeakFleet {
     /// Runs a check as a task, so that a reader that stops polling holds neither a handle nor a slot in the command queue.
     /// `false` if the fleet is gone.
@@ -30,21 +33,18 @@ impl WeakFleet {
     /// Resolves once a member has stayed unresponsive for `grace`. Probes less often than [`Fleet::failover_due`] and not at
     /// once, so it is cheap to race against each read of a long stream.
     pub(super) async fn unresponsive_for(&self, peer: PeerId, grace: Duration) {
-        // Summed rather than read from the clock, so that a pause of this process does not count against the peer.
-        let mut silent = Duration::ZERO;
-        loop {
-            sleep(STREAM_PROBE_INTERVAL).await;
-            if self
-                .check(|fleet| async move { fleet.responds(peer).await })
-                .await
-            {
-                silent = Duration::ZERO;
-            } else if silent >= grace {
-                return;
-            } else {
-                silent += STREAM_PROBE_INTERVAL;
-            }
+        let mut silence = None;
+        while silence < Some(grace) {
+            silence = self.probe(peer, silence).await;
         }
+    }
+
+    /// Waits for the next probe of a member, and updates its silence.
+    pub(super) async fn probe(&self, peer: PeerId, silence: Silence) -> Silence {
+        sleep(STREAM_PROBE_INTERVAL).await;
+        let responds = self.check(|fleet| async move { fleet.responds(peer).await });
+        // Summed rather than read from the clock, so that a pause of this process does not count against the peer.
+        (!responds.await).then(|| silence.map_or(Duration::ZERO, |it| it + STREAM_PROBE_INTERVAL))
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::io::{AsyncWriteExt as _, BufReader};
-use futures::stream::{self, StreamExt as _};
+use futures::stream::{self, BoxStream, StreamExt as _};
 use hoarder_proto::internal::encode_keys;
 use hoarder_proto::read::{HolderSearch, Query, Record, Request, Response, Step};
 use hoarder_proto::registry::registry_name;
@@ -14,9 +14,10 @@ use hoarder_proto::wire::Operation;
 use kvdb::internal::{is_outdated, lacks_protocol};
 use kvdb::net::Stream;
 use kvdb::{DatabaseName, PeerId};
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time;
 
+use super::liveness::Silence;
 use super::server::{BACKLOG_PROTOCOL, BUFFER_BYTES, PROTOCOL};
 use super::{FailureKind, Only, Opened, ReadFailure, Served, snapshot};
 use crate::Fleet;
@@ -131,10 +132,9 @@ impl Fleet {
         limit: usize,
         abandon: impl Future,
     ) -> Opened {
-        let slot = self.forwarding_slot(limit)?;
         let opened = tokio::select! {
             biased;
-            opened = self.exchange(holder, request, only, slot) => opened,
+            opened = self.exchange(holder, request, only, limit) => opened?,
             _ = abandon => None,
         };
         let mut stats = self.reads.stats.lock();
@@ -156,7 +156,10 @@ impl Fleet {
         streams.is_some_and(|it| is_outdated(it, member))
     }
 
-    fn forwarding_slot(&self, limit: usize) -> Result<OwnedSemaphorePermit, ReadFailure> {
+    pub(super) fn forwarding_slot(
+        &self,
+        limit: usize,
+    ) -> Result<OwnedSemaphorePermit, ReadFailure> {
         let slots = &self.reads.forwarded;
         match Arc::clone(slots).try_acquire_owned() {
             Ok(slot) if MAX_FORWARDED_READS - slots.available_permits() <= limit => Ok(slot),
@@ -166,32 +169,56 @@ impl Fleet {
         }
     }
 
-    /// Sends the request; `None` if there is no valid response.
+    /// Sends the request; `None` if there is no valid response. Fails if this member has no slot for it.
     async fn exchange(
         &self,
         holder: PeerId,
         request: Request,
         only: &Only,
-        slot: OwnedSemaphorePermit,
-    ) -> Option<Opened> {
+        limit: usize,
+    ) -> Result<Option<Opened>, ReadFailure> {
         if self.is_outdated(holder) {
-            return Some(Err(ReadFailure::legacy(holder)));
+            return Ok(Some(Err(ReadFailure::legacy(holder))));
         }
-        let sent = match self.send_request(holder, &request, only).await? {
-            Ok(sent) => sent,
-            Err(unsupported) => return Some(Err(unsupported)),
-        };
-        let (stream, stale) = match sent {
-            (stream, Response::Started { stale }) => (stream, stale),
-            (_, Response::Failed(failure)) => return Some(Err(failure)),
+        if let Only::Partition(shared) = only
+            && self.has_channels(Some(holder)).await
+        {
+            let (mut frames, silence) = shared.open(self, holder, &request, limit).await?;
+            let first = frames.next().await.and_then(|it| Response::decode(it).ok());
+            return Ok(first.and_then(|first| self.started(holder, first, frames, Some(silence))));
+        }
+        let slot = self.forwarding_slot(limit)?;
+        Ok(match self.send_request(holder, &request, only).await {
+            Some(Ok((stream, first))) => {
+                let frames = stream::unfold((stream, slot), |(mut stream, slot)| async {
+                    Some((receive(&mut stream).await?, (stream, slot)))
+                });
+                self.started(holder, first, frames.boxed(), None)
+            }
+            Some(Err(unsupported)) => Some(Err(unsupported)),
+            None => None,
+        })
+    }
+
+    /// The read that begins with this response; `None` if that is invalid.
+    fn started(
+        &self,
+        holder: PeerId,
+        first: Response,
+        frames: BoxStream<'static, Bytes>,
+        silence: Option<watch::Receiver<Silence>>,
+    ) -> Option<Opened> {
+        let stale = match first {
+            Response::Started { stale } => stale,
+            Response::Failed(failure) => return Some(Err(failure)),
             _ => return None,
         };
         let remote = RemoteRead {
-            stream,
+            frames,
+            silence,
             fleet: WeakFleet::new(self),
             holder,
             grace: LISTING_GRACE,
-            _slot: slot,
         };
         let records = stream::try_unfold(remote, |mut remote| async {
             Ok(remote.next().await?.map(|record| (record, remote)))
@@ -252,20 +279,28 @@ impl Fleet {
 
 /// A read in progress on another member.
 struct RemoteRead {
-    stream: BufReader<Stream>,
+    /// They hold the forwarding slot.
+    frames: BoxStream<'static, Bytes>,
+    /// Present if a shared stream probes the holder.
+    silence: Option<watch::Receiver<Silence>>,
     fleet: WeakFleet,
     holder: PeerId,
     /// How long the holder may be unresponsive; short once the read can resume elsewhere.
     grace: Duration,
-    _slot: OwnedSemaphorePermit,
 }
 
 impl RemoteRead {
     async fn next(&mut self) -> Result<Option<Record>, ReadFailure> {
+        let unresponsive = async {
+            match &mut self.silence {
+                Some(silence) => drop(silence.wait_for(|it| *it >= Some(self.grace)).await),
+                None => self.fleet.unresponsive_for(self.holder, self.grace).await,
+            }
+        };
         let frame = tokio::select! {
             biased;
-            frame = receive(&mut self.stream) => frame,
-            () = self.fleet.unresponsive_for(self.holder, self.grace) => None,
+            frame = self.frames.next() => frame,
+            () = unresponsive => None,
         };
         let cause = match frame.map(Response::decode) {
             Some(Ok(Response::Record(record))) => {

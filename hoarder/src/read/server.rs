@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufWriter};
 use futures::stream::select;
 use futures::{FutureExt as _, StreamExt as _};
@@ -13,7 +14,7 @@ use kvdb::PeerId;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
-use super::{FailureKind, Only, Served, StreamDemand, StreamKind, snapshot};
+use super::{FailureKind, Only, Served, StreamDemand, StreamKind, channels, snapshot};
 use crate::driver::{put, receive, send};
 use crate::fleet::WeakFleet;
 use crate::limits::{
@@ -44,7 +45,8 @@ impl Fleet {
                 Some(incoming.map(move |(peer, stream)| (protocol, peer, stream)))
             };
             let narrowed = select(accept(snapshot::PROTOCOL)?, accept(BACKLOG_PROTOCOL)?);
-            Some(select(accept(PROTOCOL)?, narrowed))
+            let whole = select(accept(PROTOCOL)?, accept(channels::PROTOCOL)?);
+            Some(select(whole, narrowed))
         });
         let incoming = incoming.ok_or_else(|| FleetError::Start {
             cause: "a fleet is already running on this node".to_owned(),
@@ -88,6 +90,11 @@ async fn serve(
         tracing::warn!(%peer, "rejecting a read from a non-member");
         return Ok(());
     }
+    if protocol == channels::PROTOCOL {
+        let weak = WeakFleet::new(&fleet);
+        drop(fleet);
+        return channels::serve(weak, peer, stream).await;
+    }
     fleet.reads.stats.lock().accepted += 1;
     let (mut reader, writer) = stream.split();
     let mut writer = BufWriter::with_capacity(BUFFER_BYTES, writer);
@@ -121,11 +128,28 @@ async fn serve(
     writer.close().await
 }
 
-async fn respond(
+/// Where the responses to one request go.
+pub(super) trait Outlet {
+    /// The response may stay in a buffer.
+    async fn put(&mut self, response: Bytes) -> io::Result<()>;
+    async fn flush_all(&mut self) -> io::Result<()>;
+}
+
+impl<W: AsyncWrite + Unpin> Outlet for BufWriter<W> {
+    async fn put(&mut self, response: Bytes) -> io::Result<()> {
+        put(self, &response).await
+    }
+
+    async fn flush_all(&mut self) -> io::Result<()> {
+        self.flush().await
+    }
+}
+
+pub(super) async fn respond(
     fleet: Fleet,
     request: &Request,
     only: &Only,
-    writer: &mut (impl AsyncWrite + Unpin),
+    writer: &mut impl Outlet,
 ) -> io::Result<()> {
     let version = request.version;
     let demand = fleet.stream_demand();
@@ -139,7 +163,10 @@ async fn respond(
             if failure.kind == FailureKind::Closed {
                 failure.kind = FailureKind::NotReady;
             }
-            return send(writer, &Response::Failed(failure).encode(version)).await;
+            writer
+                .put(Response::Failed(failure).encode(version))
+                .await?;
+            return writer.flush_all().await;
         }
     };
     loop {
@@ -154,14 +181,14 @@ async fn respond(
             response = Response::Failed(FailureKind::QueueFull.because(busy));
             continue;
         };
-        unless_stalled(put(writer, &frame), request, &demand).await?;
+        unless_stalled(writer.put(frame), request, &demand).await?;
         if matches!(response, Response::End | Response::Failed(_)) {
-            return unless_stalled(writer.flush(), request, &demand).await;
+            return unless_stalled(writer.flush_all(), request, &demand).await;
         }
         let next = match records.next().now_or_never() {
             Some(next) => next,
             None => {
-                unless_stalled(writer.flush(), request, &demand).await?;
+                unless_stalled(writer.flush_all(), request, &demand).await?;
                 records.next().await
             }
         };

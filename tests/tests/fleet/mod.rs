@@ -31,6 +31,7 @@ mod snapshots;
 mod status;
 mod voters;
 mod watchers;
+mod wide_watches;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;

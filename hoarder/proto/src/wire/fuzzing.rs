@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use crdt::{Key, WallTime};
 
+use super::channels::ChannelFrame;
 use super::ops::{decode_write, encode_write};
 use super::selection::{decode_keys, encode_keys};
 use super::{
@@ -16,6 +17,7 @@ pub fn read_any(data: &[u8]) -> usize {
     let bytes = || Bytes::copy_from_slice(data);
     let canonical = [
         Frame::decode(bytes()).map(|frame| frame.encode()),
+        ChannelFrame::decode(bytes()).map(|frame| frame.encode()),
         Heartbeat::decode(bytes()).map(|heartbeat| heartbeat.encode()),
         Operation::decode(bytes()).map(|operation| operation.encode()),
         Answer::decode(bytes()).map(|answer| answer.encode()),

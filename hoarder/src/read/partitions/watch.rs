@@ -1,5 +1,7 @@
 //! Interleaves the partitions' watches. The cursor is the list of their cursors, and a reset of one restarts all.
 
+use std::sync::Arc;
+
 use futures::future::try_join_all;
 use futures::stream::{self, FuturesUnordered, StreamExt as _, StreamFuture, TryStreamExt as _};
 use kvdb::{WatchChange, WatchCursor, WatchFrom, WatchOptions};
@@ -104,12 +106,12 @@ impl WideWatch {
             (self.cursors.is_empty() && self.options.from == WatchFrom::List).then(Vec::new);
         let (mut cursors, mut opening) =
             (std::mem::take(&mut self.cursors).into_iter(), Vec::new());
+        let only = Only::Partition(Arc::default());
         for reader in self.reader.all(&self.parts).await? {
+            let only = only.clone();
             let (options, resume) = (self.options.clone(), cursors.next().flatten());
             opening.push(async move {
-                let mut updates = reader
-                    .watch_plain(options, resume.clone(), Only::All)
-                    .await?;
+                let mut updates = reader.watch_plain(options, resume.clone(), only).await?;
                 let position = updates.value.try_next().await?.ok_or_else(ended)?.value;
                 // A watch begins with its position, unless its holder has already failed.
                 if position.change.is_some() {
