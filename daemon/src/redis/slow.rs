@@ -17,7 +17,7 @@ use super::job::Job;
 use super::limits::MAX_WAIT_BEHIND_STOPPED;
 use super::meter::stopped;
 use crate::limits::MAX_COMPUTE_JOBS;
-use crate::problem::Problem;
+use crate::problem::{Code, Problem};
 use crate::service::blocking;
 
 type Token = Option<String>;
@@ -62,6 +62,13 @@ fn scripts(job: &Job) -> Scripts {
         .filter_map(Command::source)
         .cloned()
         .collect()
+}
+
+/// The error of a job that has not left the lane by its deadline.
+pub(super) fn timed_out() -> Problem {
+    let detail = "the script or transaction wrote nothing: it waited until its deadline for its token's share of CPU time, behind \
+                  other slow or endless ones; look for `stopped a Redis script` in the log";
+    Problem::new(Code::NotReady, detail)
 }
 
 impl SlowLane {

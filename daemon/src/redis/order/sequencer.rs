@@ -25,7 +25,7 @@ use crate::redis::command;
 use crate::redis::job::{Job, Output};
 use crate::redis::limits::{MAX_JOB_CPU, MAX_REPLY_BYTES, MAX_RUN_BYTES};
 use crate::redis::meter::{Abort, Allowance};
-use crate::redis::slow::{Place, SlowLane, Turn};
+use crate::redis::slow::{self, Place, SlowLane, Turn};
 use crate::service::budget::Charge;
 use crate::service::transaction::Transaction;
 use crate::service::workspace::Workspace;
@@ -40,7 +40,7 @@ pub(super) struct Entry {
     pub(super) job: Arc<Job>,
     pub(super) caller: Caller,
     pub(super) owner: Arc<dyn Owner>,
-    /// The job is declined if it is still in the slow lane at this time.
+    /// The job fails if it is still in the slow lane at this time. Another member then runs it for its own client.
     pub(super) end: Instant,
     pub(super) slow: Option<Box<Slow>>,
 }
@@ -193,7 +193,7 @@ impl Sequencer {
                     all.submit(&service, &database, entry);
                 }
                 Ok(Err(problem)) => entry.owner.finish(Verdict::Failed(problem)),
-                Err(_) => entry.owner.finish(Verdict::Declined),
+                Err(_) => entry.owner.finish(Verdict::Failed(slow::timed_out())),
             }
         });
     }

@@ -244,3 +244,26 @@ fn stopped_scripts_are_logged_at_a_limited_rate_without_their_text() {
         "{log}"
     );
 }
+
+#[test]
+#[ignore = "slow"]
+fn many_endless_scripts_fail_with_their_cause_and_spare_other_tokens() {
+    let tokens = "read+write=author-token-for-tests,read+write=other-token-for-tests";
+    let node = alone(&[("KVDB_HTTP_TOKENS", tokens)]);
+    // They would take longer than the deadline, one after the other.
+    let script = |n| format!("s=('x'):rep(1e5) while {n} do s:upper() end").replace(' ', "\t");
+    let commands: Vec<_> = (0..200)
+        .map(|n| format!("AUTH author-token-for-tests; EVAL local\t{} 1 k", script(n)))
+        .collect();
+    let commands: Vec<_> = commands.iter().map(String::as_str).collect();
+    let mut other = Connection::to(&node);
+    other.ask("AUTH other-token-for-tests");
+    let slow = "for _ = 1, 11e4 do end return redis.call('set', 'k', 1)";
+    let ((), errors) = repeat(&node, &commands, |replies| {
+        while replies() < commands.len() {
+            assert_eq!(other.ask("SET k 1"), "+OK");
+            assert_eq!(eval(&mut other, slow), "+OK");
+        }
+    });
+    assert_eq!(errors.iter().find(|it| !it.contains("CPU time")), None);
+}
