@@ -1,5 +1,6 @@
 //! Backups of running nodes, restores, and interruptions of both.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use harness::embedded::key;
@@ -32,6 +33,22 @@ fn restore_to(
         },
         &mut |_| {},
     )
+}
+
+/// The length of each file in a backup's manifest, by its store, hash and name.
+fn files(backup: &Path, number: u64) -> BTreeMap<String, u64> {
+    let manifest = std::fs::read_to_string(backup.join(format!("backups/{number:08}"))).unwrap();
+    let (mut files, mut store) = (BTreeMap::new(), "");
+    for line in manifest.lines() {
+        match line.split(' ').collect::<Vec<_>>()[..] {
+            ["shard", id, ..] => store = id,
+            ["file", _, length, ..] => {
+                files.insert(format!("{store} {line}"), length.parse().unwrap());
+            }
+            _ => {}
+        }
+    }
+    files
 }
 
 /// The contents of every database.
@@ -175,7 +192,6 @@ async fn backups_are_incremental_and_restore_with_a_new_identity() {
             put(
                 &database,
                 &format!("/{at}"),
-                // Incompressible, so that the data outweighs RocksDB's option files, which change.
                 noise(at, if at % 20 == 0 { 40_000 } else { 10 }),
             )
             .await;
@@ -197,8 +213,16 @@ async fn backups_are_incremental_and_restore_with_a_new_identity() {
         .unwrap();
     let second = contents(&node).await;
     let two = back_up(&node, &to, 7).await;
-    // A background compaction may have rewritten half of the data.
-    assert!(two.number == 2 && two.copied < two.bytes * 3 / 4, "{two:?}");
+    // When a listing releases its snapshot, RocksDB rewrites newly flushed tables in the background. So the number
+    // of new tables varies, but exactly those are copied, and no blob file is among them.
+    let (old, mut new) = (files(&to, 1), files(&to, 2));
+    new.retain(|file, _| !old.contains_key(file));
+    assert_eq!((two.number, two.copied), (2, new.values().sum()));
+    let is_blob = |file: &String| file.contains(".blob");
+    assert!(
+        old.keys().any(is_blob) && !new.keys().any(is_blob),
+        "{new:?}"
+    );
     let checked = verify(&to, &mut |_| {}).unwrap();
     assert_eq!((checked.backups.len(), checked.damages.len()), (2, 0));
     // Each backup restores to its point in time, with a new identity and new store ids.
