@@ -35,11 +35,13 @@ impl LogHandle {
 
 fn parse(filter: &str) -> Result<EnvFilter, ParseError> {
     // That crate's only line at this level repeats the peer id.
-    EnvFilter::try_new(if filter == "info" {
+    let filter = EnvFilter::try_new(if filter == "info" {
         "info,libp2p_swarm=warn"
     } else {
         filter
-    })
+    })?;
+    // No filter hides that lines were dropped.
+    Ok(filter.add_directive(format!("{}=warn", queue::LOSS_TARGET).parse()?))
 }
 
 /// Installs the global subscriber, unless the process already has one. The thread that logs a line also writes it, so the reader
@@ -48,10 +50,11 @@ pub fn init(config: &DaemonConfig) -> LogHandle {
     install(config, std::io::stderr)
 }
 
-/// As [`init`], but no thread waits for standard error. Flush the queue before the process exits.
+/// As [`init`], but no thread waits for standard error. A panic flushes the queue; flush it also before the process exits.
 pub(crate) fn init_queued(config: &DaemonConfig) -> std::io::Result<(LogHandle, Arc<Queue>)> {
-    let queue = Arc::new(Queue::start(std::io::stderr())?);
-    Ok((install(config, Arc::clone(&queue)), queue))
+    let queue = Queue::start()?;
+    queue.clone().report_panics();
+    Ok((install(config, queue.clone()), Arc::new(queue)))
 }
 
 fn install(

@@ -11,7 +11,7 @@ use crate::support::Mount;
 #[ignore = "slow"]
 fn stalled_log_reader_stops_neither_requests_nor_the_exit() {
     let mut node = Node::demo();
-    node.set("KVDB_LOG", "info,daemon::http=debug");
+    node.set("KVDB_LOG", "off,daemon::http=debug,kvdb::audit=info");
     let (reader, writer) = std::io::pipe().unwrap();
     let mut command = node.server(&["run"]);
     let mut process = Process::spawn(command.stdout(writer.try_clone().unwrap()).stderr(writer));
@@ -32,8 +32,10 @@ fn stalled_log_reader_stops_neither_requests_nor_the_exit() {
     };
     flood(0);
     node.confirm("/key", "value", "");
-    let mut lines = BufReader::new(reader).lines();
-    assert!(lines.any(|line| line.unwrap().contains("dropped log lines")));
+    node.request("DELETE", "/v1/databases/audited", "");
+    let mut lines = BufReader::new(reader).lines().map(Result::unwrap);
+    assert!(lines.any(|line| line.contains("dropped log lines")));
+    assert!(lines.any(|line| line.contains("admin request") && line.contains("audited")));
     flood(dropped());
     process.signal(Signal::TERM);
     assert_eq!(process.wait().code(), Some(0));
