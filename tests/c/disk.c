@@ -20,7 +20,7 @@
 #include <time.h>
 #include <unistd.h>
 
-enum { FAIL_SYNC, FAIL_READ, FULL, ROOM, RATE, SYNC_NS, KILL_AT, KILL_COUNT, KILL_WHEN, POWER, WRITES, SYNCS, READS, SENDS, FAILED, FAIL_OTHER_SYNC, FIELDS };
+enum { FAIL_SYNC, FAIL_READ, FULL, ROOM, RATE, SYNC_NS, KILL_AT, KILL_COUNT, KILL_WHEN, POWER, WRITES, SYNCS, READS, SENDS, FAILED, FAIL_OTHER_SYNC, HOLD_READS, FIELDS };
 enum { AT_NOTHING, AT_WRITE, AT_SYNC, AT_SEND };
 enum { BEFORE, AFTER, TORN };
 #define MAX_FDS 65536
@@ -234,6 +234,7 @@ ssize_t pread(int fd, void *bytes, size_t len, off_t at) {
         errno = EIO;
         return -1;
     }
+    while (file->table && ctl[HOLD_READS]) usleep(1000);
     spend(len);
     return REAL(pread)(fd, bytes, len, at);
 }

@@ -33,6 +33,8 @@ pub enum Field {
     Failed,
     /// The number of upcoming syncs of other files (tables, blobs, the manifest) that fail.
     FailOtherSync,
+    /// While this is not 0, reads of tables and blobs do not return.
+    HoldReads,
 }
 
 /// The kinds of system call at which a process can crash.
@@ -122,12 +124,13 @@ impl Disk {
     }
 
     pub fn heal(&self) {
-        use Field::{FailOtherSync, FailRead, FailSync, Full, KillAt, Rate, SyncNs};
+        use Field::{FailOtherSync, FailRead, FailSync, Full, HoldReads, KillAt, Rate, SyncNs};
         for field in [
             FailSync,
             FailOtherSync,
             FailRead,
             Full,
+            HoldReads,
             Rate,
             SyncNs,
             KillAt,

@@ -3,7 +3,8 @@
 use std::io::{BufRead as _, BufReader};
 use std::process::Command;
 
-use harness::{Node, Process, Signal, http, stdout, wait_for};
+use harness::disk::{Disk, Field};
+use harness::{Node, Process, Signal, http, stdout, wait_for, wait_ok};
 
 use crate::support::Mount;
 
@@ -49,6 +50,39 @@ fn member_serves_while_its_drain_waits_for_the_disk() {
     stdout(Command::new("mkfifo").arg(fleet[0].path("data/fleet.new")));
     let _drain = Process::spawn(&mut fleet[0].cli(&["drain"]));
     wait_for("the drain", || fleet[0].metric("kvdb_fleet_draining") == 1);
+}
+
+#[test]
+#[ignore = "slow"]
+fn member_reports_that_it_waits_for_a_read_of_its_registry() {
+    let mut fleet = harness::Fleet::new(harness::program(), 3);
+    let disk = Disk::under(&mut fleet[2]);
+    fleet.start();
+    fleet.create("first", "{}");
+    fleet.wait_holders("first", |holders| holders.len() == 3);
+    // Another read may have cached the log's block, or stop the registry's merge first.
+    let name = wait_for("a read of the registry to block", || {
+        disk.heal();
+        let path = "/v1/databases/first/keys/a?durability=require(3)";
+        wait_ok("a put", || fleet[2].request("PUT", path, "1"));
+        // A backup flushes the log, whose next read then needs the disk.
+        stdout(fleet[2].cli(&["backup"]).arg(fleet[2].path("backup")));
+        disk.set(Field::HoldReads, 1);
+        let name = format!("new-{}", rand::random::<u64>());
+        fleet.create(&name, "{}");
+        let health = wait_for("the member to learn of it, or to report a stall", || {
+            let health = fleet[2].json("/v1/health")?;
+            (health["state"] == "critical" || fleet[2].log().contains(&name)).then_some(health)
+        });
+        health["counts"]["disk_stalled"].is_u64().then_some(name)
+    });
+    fleet[2].wait_log("the disk of its registry");
+    assert_eq!(fleet[2].get("/readyz").unwrap().status, 503);
+    let path = "/v1/databases/first/keys/a";
+    wait_ok("a put elsewhere", || fleet[0].request("PUT", path, "2"));
+    disk.heal();
+    fleet[2].wait_ready();
+    fleet.wait_holders(&name, |holders| holders.len() == 3);
 }
 
 /// Waits for a condition whose message contains the text.
