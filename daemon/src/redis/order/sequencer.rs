@@ -117,6 +117,19 @@ impl Sequencers {
     }
 }
 
+/// Orders the jobs so that tokens take turns. A round postpones its later scripts, which must be those of the token that has the most.
+fn in_turns<T, K: Ord>(jobs: Vec<T>, token: impl Fn(&T) -> K) -> Vec<T> {
+    let mut counts = BTreeMap::<K, usize>::new();
+    let number = |job| {
+        let count = counts.entry(token(&job)).or_default();
+        *count += 1;
+        (*count, job)
+    };
+    let mut numbered: Vec<_> = jobs.into_iter().map(number).collect();
+    numbered.sort_by_key(|it| it.0);
+    numbered.into_iter().map(|it| it.1).collect()
+}
+
 type Round = hoarder::internal::Round<Entry>;
 
 enum Evaluated {
@@ -143,9 +156,13 @@ impl Sequencer {
             &self.database,
             self.again.is_empty() && self.slow.is_empty(),
         ) {
-            let (slow, new): (Vec<_>, _) = entries.into_iter().partition(|it| it.slow.is_some());
+            let (slow, mut new): (Vec<_>, _) =
+                entries.into_iter().partition(|it| it.slow.is_some());
             self.slow
                 .extend(slow.into_iter().map(|it| Round::new(vec![it])));
+            if new.iter().any(|it| it.job.is_costly()) {
+                new = in_turns(new, |it| it.job.token.clone());
+            }
             self.play(Round::new(new), Allowance::Shared).await;
             if let Some(round) = self.again.pop_front() {
                 self.play(round, Allowance::Shared).await;
@@ -363,4 +380,14 @@ fn evaluate(
         failure
     };
     jobs.iter().map(run).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn tokens_take_turns_and_keep_their_own_order() {
+        let jobs = vec!["a1", "a2", "a3", "b1", "a4", "c1", "b2"];
+        let ordered = super::in_turns(jobs, |it| it.chars().next());
+        assert_eq!(ordered, ["a1", "b1", "c1", "a2", "b2", "a3", "a4"]);
+    }
 }

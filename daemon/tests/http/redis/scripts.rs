@@ -250,9 +250,9 @@ fn stopped_scripts_are_logged_at_a_limited_rate_without_their_text() {
 fn many_endless_scripts_fail_with_their_cause_and_spare_other_tokens() {
     let tokens = "read+write=author-token-for-tests,read+write=other-token-for-tests";
     let node = alone(&[("KVDB_HTTP_TOKENS", tokens)]);
-    // They would take longer than the deadline, one after the other.
+    // On the one thread that a small machine has for them, they take longer than the deadline.
     let script = |n| format!("s=('x'):rep(1e5) while {n} do s:upper() end").replace(' ', "\t");
-    let commands: Vec<_> = (0..200)
+    let commands: Vec<_> = (0..64)
         .map(|n| format!("AUTH author-token-for-tests; EVAL local\t{} 1 k", script(n)))
         .collect();
     let commands: Vec<_> = commands.iter().map(String::as_str).collect();
