@@ -57,7 +57,7 @@ pub(super) async fn check(node: &Node, directory: &Path, state: &mut State) -> R
 ///
 /// # Errors
 /// The file in `directory` cannot be updated.
-pub fn record_disk(directory: &Path, store: kvdb::store::StoreId) -> io::Result<()> {
+pub(crate) fn record_disk(directory: &Path, store: kvdb::store::StoreId) -> io::Result<()> {
     let path = directory.join(FILE);
     replace_file(
         &path,
