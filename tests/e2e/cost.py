@@ -1,6 +1,11 @@
-"""Counts what a call costs three members in all, under callgrind, and fails if a count has risen by a tenth."""
+"""Counts what a call costs three members in all, under callgrind, and fails if a count has risen by a tenth.
+
+Each count is the lowest of several rounds, because periodic jobs add to whichever round they fall into. The members take the calls
+in turn, because a call costs less at the first holder, and their random ids decide which that is.
+"""
 
 import argparse
+import itertools
 import json
 import mmap
 import re
@@ -29,12 +34,13 @@ CALLEES = {
 }
 VALUE = "v" * 100
 GROUP = 64
+ROUNDS = 4
 
 Counts = dict[str, dict[str, float]]
 
 
 class Workload(NamedTuple):
-    calls: int
+    calls_per_round: int
     keys_per_call: int
     # About the time that a call takes at full speed.
     microseconds: int
@@ -48,12 +54,12 @@ def group(number: int) -> str:
 
 
 WORKLOADS = {
-    "put": Workload(150, 1, 2000, lambda number: ("PUT", f"keys/one/{number:024}", VALUE)),
-    "put in write-many": Workload(16, GROUP, 5000, lambda number: ("POST", "write-many", group(number))),
-    # No time passes: a single heartbeat among these calls would add a tenth to their counts.
-    "get": Workload(400, 1, 0, lambda _: ("GET", f"keys/one/{0:024}", None)),
+    "put": Workload(30, 1, 2000, lambda number: ("PUT", f"keys/one/{number:024}", VALUE)),
+    "put in write-many": Workload(3, GROUP, 5000, lambda number: ("POST", "write-many", group(number))),
+    # No time passes, since a heartbeat costs as much as dozens of these calls.
+    "get": Workload(90, 1, 0, lambda _: ("GET", f"keys/one/{0:024}", None)),
     "put if absent": Workload(
-        100, 1, 2000, lambda number: ("PUT", f"keys/new/{number:024}", VALUE), "if-none-match: *\r\n"
+        24, 1, 2000, lambda number: ("PUT", f"keys/new/{number:024}", VALUE), "if-none-match: *\r\n"
     ),
 }
 
@@ -106,6 +112,28 @@ def may_stop(node: Node) -> bool:
     return response.ok and bool(response.json()["can_stop"])
 
 
+def call(connection: HTTPConnection, clock: Clock, pids: list[str], workload: Workload, number: int) -> None:
+    method, path, body = workload.request(number)
+    head = f"{method} /v1/databases/default/{path} HTTP/1.1\r\nhost: localhost\r\n{workload.headers}"
+    if body:
+        head += f"content-type: application/json\r\ncontent-length: {len(body)}\r\n"
+    clock.advance(workload.microseconds)
+    # In one segment, so that the server reads it at once.
+    connection.send(f"{head}\r\n{body or ''}".encode())
+    for _ in range(TIMEOUT // 5):
+        if select.select([connection.sock], [], [], 5)[0]:
+            break
+        # The call may wait for a timer.
+        await_idle(pids)
+        clock.advance(100_000)
+    response = connection.response_class(connection.sock)
+    response.begin()
+    reply = response.read()
+    if response.status != 200 or b'"error"' in reply:
+        sys.exit(f"{method} {path} failed: {reply!r}")
+    await_idle(pids)
+
+
 def measure(cluster: Cluster, profiles: Path, options: list[str]) -> Counts:
     library, clock = cluster.directory / "stepped.so", Clock(cluster.directory / "clock")
     run("cc", "-O2", "-Wall", "-Wextra", "-Werror", "-shared", "-fPIC", "-o", library, ROOT / "tests/c/stepped.c")
@@ -121,37 +149,25 @@ def measure(cluster: Cluster, profiles: Path, options: list[str]) -> Counts:
     time.sleep(3)
     clock.stop()
     run("callgrind_control", "--instr=on", *pids)
-    connection = HTTPConnection(nodes[0].url.removeprefix("http://"), timeout=TIMEOUT)
+    connections = itertools.cycle([HTTPConnection(it.url.removeprefix("http://"), timeout=TIMEOUT) for it in nodes])
     counts: Counts = {}
-    for dump, (name, workload) in enumerate(WORKLOADS.items(), 1):
-        for number in range(-workload.calls // 4, workload.calls):
-            if number == 0:
-                # Discards the warm-up; `--zero` would reset only the call counts.
-                run("callgrind_control", "--dump", *pids)
-            method, path, body = workload.request(number)
-            head = f"{method} /v1/databases/default/{path} HTTP/1.1\r\nhost: localhost\r\n{workload.headers}"
-            if body:
-                head += f"content-type: application/json\r\ncontent-length: {len(body)}\r\n"
-            clock.advance(workload.microseconds)
-            # In one segment, so that the server reads it at once.
-            connection.send(f"{head}\r\n{body or ''}".encode())
-            for _ in range(TIMEOUT // 5):
-                if select.select([connection.sock], [], [], 5)[0]:
-                    break
-                # The call may wait for a timer.
-                await_idle(pids)
-                clock.advance(100_000)
-            response = connection.response_class(connection.sock)
-            response.begin()
-            reply = response.read()
-            if response.status != 200 or b'"error"' in reply:
-                sys.exit(f"{name} failed: {reply!r}")
-            await_idle(pids)
+    dumps = itertools.count(1)
+
+    def run_round(workload: Workload, index: int) -> Counter[str]:
+        for number in range(workload.calls_per_round):
+            call(next(connections), clock, pids, workload, index * workload.calls_per_round + number)
         run("callgrind_control", "--dump", *pids)
-        total = sum((read_profile(profiles / f"{pid}.{2 * dump}") for pid in pids), Counter[str]())
-        if not all(total[column] for column in COLUMNS if body or column != "disk syncs"):
-            sys.exit(f"a count is zero; {BINARY} needs its symbols: {total}")
-        counts[name] = {column: round(total[column] / workload.calls / workload.keys_per_call, 2) for column in COLUMNS}
+        dump = next(dumps)
+        return sum((read_profile(profiles / f"{pid}.{dump}") for pid in pids), Counter[str]())
+
+    for name, workload in WORKLOADS.items():
+        # The first round is the warm-up.
+        rounds = [run_round(workload, index) for index in range(1 + ROUNDS)][1:]
+        lowest = {column: min(it[column] for it in rounds) for column in COLUMNS}
+        if not all(count for column, count in lowest.items() if name != "get" or column != "disk syncs"):
+            sys.exit(f"a count is zero; {BINARY} needs its symbols: {lowest}")
+        keys = workload.calls_per_round * workload.keys_per_call
+        counts[name] = {column: round(count / keys, 2) for column, count in lowest.items()}
     return counts
 
 
