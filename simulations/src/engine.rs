@@ -158,40 +158,10 @@ impl World {
         process.random = random;
         process.busy = false;
         let disk = process.engine.store();
-        let committed: Vec<Batch> = disk.history().get(before..).unwrap_or_default().to_vec();
-        let synced = disk.synced() == disk.history().len();
         let ended = within.is_some() && !disk.faults.end_in_commit;
-        let durability = if synced {
-            Durability::Sync
-        } else {
-            Durability::Buffered
-        };
-        for writes in &committed {
-            for set in writes.iter() {
-                self.mark(set.meta.revision);
-                self.mark(u64::try_from(set.meta.digest.0 >> 64).unwrap_or(0));
-            }
-            self.observe(&Observation::Committed {
-                node: id,
-                writes,
-                durability,
-            });
-        }
-        for set in committed
-            .iter()
-            .flat_map(|writes| writes.iter())
-            .filter(|set| crate::checkers::switches(set))
-        {
-            self.observe(&Observation::Switched {
-                node: id,
-                database: set.database,
-            });
-        }
-        self.say_synced(id, said);
-        if let Some(how) = within
-            .filter(|_| ended)
-            .or(after.filter(|_| !committed.is_empty()))
-        {
+        let has_committed = disk.history().len() > before;
+        self.observe_commits(id, before, said);
+        if let Some(how) = within.filter(|_| ended).or(after.filter(|_| has_committed)) {
             self.count("ended_at_commit");
             self.crash(id, how);
             return;
@@ -222,6 +192,42 @@ impl World {
         self.begin_turn(id);
     }
 
+    /// Shows the checkers the batches after the first `before`, and the syncs since `said`.
+    fn observe_commits(&mut self, id: NodeId, before: usize, said: usize) {
+        let Some(disk) = self.process(id).map(|it| it.engine.store()) else {
+            return;
+        };
+        let committed: Vec<Batch> = disk.history().get(before..).unwrap_or_default().to_vec();
+        let synced = disk.synced() == disk.history().len();
+        let durability = if synced {
+            Durability::Sync
+        } else {
+            Durability::Buffered
+        };
+        for writes in &committed {
+            for set in writes.iter() {
+                self.mark(set.meta.revision);
+                self.mark(u64::try_from(set.meta.digest.0 >> 64).unwrap_or(0));
+            }
+            self.observe(&Observation::Committed {
+                node: id,
+                writes,
+                durability,
+            });
+        }
+        for set in committed
+            .iter()
+            .flat_map(|writes| writes.iter())
+            .filter(|set| crate::checkers::switches(set))
+        {
+            self.observe(&Observation::Switched {
+                node: id,
+                database: set.database,
+            });
+        }
+        self.say_synced(id, said);
+    }
+
     /// Runs an edge replica's call between two turns, and publishes its outcome. The checkers do not see its commits.
     pub(crate) fn turn_at_once(
         &mut self,
@@ -232,6 +238,8 @@ impl World {
         let (now, signer) = (node.clock.read(self.now), node.author);
         let process = node.process_mut()?;
         kvdb_proto::internal::follow_site(&mut process.engine, process.machine.access());
+        let disk = process.engine.store();
+        let (before, said) = (disk.history().len(), disk.said_synced());
         let (signer, random) = (&signer, &mut || process.random.next());
         let outcome = call(
             &mut process.engine,
@@ -243,6 +251,7 @@ impl World {
         )?;
         process.events.turn(&process.engine, &outcome);
         process.notify_watchers(&outcome);
+        self.observe_commits(id, before, said);
         self.after_engine(id);
         self.begin_turn(id);
         Some(())

@@ -23,6 +23,18 @@ fn scripted_wipe_among_random_faults_waits_until_it_is_survivable() {
     assert_eq!(outcome.marks["scripted_wipes"], 2);
 }
 
+/// A member dies after giving a read-only replica a block that the others lack. The replica rebases, and later gets the block again.
+#[test]
+fn checkers_follow_a_replica_through_its_rebase() {
+    let outcome = run(
+        &load("mixed").unwrap(),
+        1_798_634_679_023,
+        Extras::default(),
+    );
+    assert_eq!(outcome.violation, None);
+    assert!(outcome.marks["rebases"] > 0);
+}
+
 #[test]
 fn member_paused_during_shutdown_restarts() {
     let script = "40 freeze 1 100\n40.01 farewell 1 2".to_owned();

@@ -260,6 +260,13 @@ impl Checkers {
     ) -> Verdict {
         let wall = world.wall(node, at);
         for set in sets {
+            let is_edge = !world.members.is_empty() && !world.members.contains(&node);
+            if model::replaces(set) && !is_edge {
+                self.broken = Some("causal closure");
+                return Err(format!(
+                    "n{node} discards its blocks, which only an edge replica may"
+                ));
+            }
             if switches(set) {
                 if let Err(what) = self.model.switch(node, set) {
                     self.broken = Some("causal closure");

@@ -93,6 +93,14 @@ impl Copy {
         }
     }
 
+    /// Only the revision and the request outcomes outlast a replacement.
+    fn discard_blocks(&mut self) {
+        let old = std::mem::take(self);
+        self.floor = old.revision();
+        self.log = old.log;
+        self.unsure = old.answers.into_keys().chain(old.unsure).collect();
+    }
+
     /// Discards the history and request outcomes that a write set trims.
     pub fn trim(&mut self, set: &WriteSet) {
         self.floor = set
@@ -312,6 +320,9 @@ impl Model {
     }
 
     fn switch_copy(&self, copy: &mut Copy, set: &WriteSet) -> Result<(), String> {
+        if replaces(set) {
+            copy.discard_blocks();
+        }
         let mut brought = Vec::new();
         for (replica, entry) in &set.vv {
             for seq in copy.vv.get(replica).copied().unwrap_or(0) + 1..=entry.seq {
@@ -454,6 +465,14 @@ pub fn switches(set: &WriteSet) -> bool {
     set.snapshot
         .iter()
         .any(|write| matches!(write, SnapshotWrite::Switch { .. }))
+        || replaces(set)
+}
+
+/// Whether a write set switches to a snapshot and discards the blocks that it lacks, as a rebase does.
+pub(super) fn replaces(set: &WriteSet) -> bool {
+    set.snapshot
+        .iter()
+        .any(|write| matches!(write, SnapshotWrite::Replace { .. }))
 }
 
 /// Everything that must be merged before a block.
