@@ -403,6 +403,13 @@ fn node_restored_from_a_live_backup_converges_with_the_cluster() {
     );
     let mut fourth = harness::Node::demo();
     stdout(&mut fourth.cli(&["restore", text(backup.path()), "data"]));
+    std::fs::remove_file(backup.path().join("backups/00000001")).unwrap();
+    let empty = fourth.client(&["backup", "verify", text(backup.path())]);
+    let message = String::from_utf8_lossy(&empty.stderr);
+    assert!(
+        empty.status.code() == Some(1) && message.contains("holds no backup"),
+        "{empty:?}"
+    );
     fourth.start_with(&[first]);
     let keys = 2_000 - 1 + during + 500;
     let all = [&nodes[0], &nodes[1], &nodes[2], &fourth];

@@ -53,6 +53,13 @@ fn progress(action: &str) -> impl FnMut(kvdb::BackupProgress) + use<> {
 
 fn verify(dir: &Path) -> Result<(), Failure> {
     let verified = verify_it(dir, &mut progress("verifying")).map_err(failure)?;
+    // A first backup that fails leaves such a directory.
+    if verified.backups.is_empty() && verified.damages.is_empty() {
+        return Err(Failure::absent(format!(
+            "{} holds no backup; take one with `kvdb backup`",
+            dir.display()
+        )));
+    }
     let mut table =
         is_terminal().then(|| Table::new([">BACKUP", "TAKEN", "NODE", ">DIRECTORIES", "SIZE"]));
     for backup in &verified.backups {
