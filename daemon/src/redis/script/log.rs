@@ -12,7 +12,7 @@ use crate::redis::command::Command;
 use crate::redis::job::Job;
 
 const INTERVAL: Duration = Duration::from_secs(60);
-/// Most lines in an interval, each for another token or script.
+/// Most lines of one token in an interval, each for another script.
 const MAX_LINES: usize = 16;
 /// Most scripts of one transaction that a line names.
 const MAX_NAMES: usize = 4;
@@ -36,11 +36,8 @@ impl StopLog {
         let names: Vec<_> = sources.iter().take(MAX_NAMES).map(|it| sha1(it)).collect();
         let (script, mut lines) = (names.join(","), self.0.lock());
         lines.retain(|it| it.at.elapsed() < INTERVAL);
-        if lines.len() < MAX_LINES
-            && !lines
-                .iter()
-                .any(|it| it.token == job.token && it.script == script)
-        {
+        let earlier = || lines.iter().filter(|it| it.token == job.token);
+        if earlier().count() < MAX_LINES && earlier().all(|it| it.script != script) {
             let token = job.token.clone();
             tracing::warn!(script, token, %database, %client, "stopped a Redis script or transaction; its client has the cause");
             lines.push(Line {

@@ -219,7 +219,10 @@ fn slow_script_is_atomic_and_finishes_beside_writes_to_its_key_and_endless_scrip
 
 #[test]
 fn stopped_scripts_are_logged_at_a_limited_rate_without_their_text() {
-    let node = alone(&[("KVDB_HTTP_TOKENS", "read+write+admin=admin-token-for-tests")]);
+    let node = alone(&[(
+        "KVDB_HTTP_TOKENS",
+        "read+write+admin=admin-token-for-tests,read+write=other-token-for-tests",
+    )]);
     let mut client = Connection::to(&node);
     client.ask("AUTH admin-token-for-tests");
     let name = client.ask("SCRIPT LOAD repeat\tuntil(false)");
@@ -227,14 +230,16 @@ fn stopped_scripts_are_logged_at_a_limited_rate_without_their_text() {
     for n in 0..20 {
         eval(&mut client, &format!("return private_{n}"));
     }
+    client.ask("AUTH other-token-for-tests");
+    eval(&mut client, "return private_other");
     let log = wait_for("the log", || {
-        Some(node.log()).filter(|it| it.matches("stopped a Redis").count() >= 16)
+        Some(node.log()).filter(|it| it.matches("stopped a Redis").count() >= 17)
     });
     let lines: Vec<_> = log
         .lines()
         .filter(|it| it.contains("stopped a Redis"))
         .collect();
-    assert_eq!((lines.len(), log.matches(&name).count()), (16, 1), "{log}");
+    assert_eq!((lines.len(), log.matches(&name).count()), (17, 1), "{log}");
     assert!(
         lines[0].contains(&name) && lines[0].contains("http.tokens[0]"),
         "{log}"
