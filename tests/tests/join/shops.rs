@@ -653,7 +653,7 @@ fn add_only_till_creates_receipts_but_cannot_change_them() {
     till.assert_fails(&WAIT, "has excluded writes");
     assert_eq!(
         till.sh("replicas excluded"),
-        r#"{"put":"/r/2","value":"till","if_absent":true}"#
+        r#"{"if_absent":true,"put":"/r/2","value":"till"}"#
     );
     till.sh("replicas excluded --discard 1");
     till.run(&WAIT);
@@ -679,6 +679,9 @@ fn add_only_prefix_never_becomes_writable_for_its_tills() {
         }
     }
     office.sh("replicas grant shop --writable default:/receipts --add-only default:/r");
+    wait_for("the grant", || {
+        till.output(&["put", "/r/0", "paid"]).status.success()
+    });
 
     till.0.stop();
     till.spawn(&join(&office.sh("invite --replica default")));
