@@ -66,6 +66,7 @@ pub mod internal {
     pub use crate::api::watch::{QuorumCheck, ServedWatch};
     pub use crate::batch::internal::{batch_of, op_of, ops_mut, write_of};
     pub use crate::clock::node::Clock;
+    pub use crate::maintenance::backup::restore::restore_while;
     pub use crate::shards::{IndexedDirectory, indexed_directories};
     pub use crate::transport::{EventLoop, lacks_protocol};
     pub use crate::transport::{Exchange, is_current, is_outdated};

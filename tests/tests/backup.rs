@@ -1,10 +1,12 @@
 //! Backups of running nodes, restores, and interruptions of both.
 
 use std::collections::BTreeMap;
+use std::io::Write as _;
+use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
 
 use harness::embedded::key;
-use harness::{Process, program, stdout, wait_equal};
+use harness::{Process, Signal, program, stdout, wait_equal};
 use kvdb::backup::{RestoreOptions, restore, verify};
 use kvdb::{BackupError, BackupInfo, BackupOptions, Node, NodeOptions, OpenError};
 use tempfile::TempDir;
@@ -522,4 +524,46 @@ async fn killed_restore_is_complete_or_refused_and_can_be_repeated() {
         std::fs::remove_dir_all(dir.path().join("new")).unwrap();
     }
     timer.assert_hit("a restore");
+}
+
+#[tokio::test]
+async fn interrupted_restore_removes_its_files_and_a_second_signal_ends_a_hung_one() {
+    let dir = TempDir::new().unwrap();
+    let node = Node::open(options(dir.path(), 1)).await.unwrap();
+    put(&open_db(&node, "one").await, "/a", noise(1, 100_000)).await;
+    let (backup, to) = (dir.path().join("backup"), dir.path().join("new"));
+    back_up(&node, &backup, 7).await;
+    node.close().await.unwrap();
+    // The restore waits in the middle of the largest file, which becomes a pipe.
+    let largest = stdout(
+        harness::command("find")
+            .arg(&backup)
+            .args(["-type", "f", "-size", "+90k"]),
+    );
+    let pipe = Path::new(largest.lines().next().unwrap());
+    std::fs::remove_file(pipe).unwrap();
+    stdout(harness::command("mkfifo").arg(pipe));
+    let start = || {
+        let mut command = harness::command("env");
+        command.arg("--default-signal").arg(program());
+        let process = Process::spawn(command.arg("restore").arg(&backup).arg(&to));
+        (process, std::fs::File::create(pipe).unwrap())
+    };
+
+    for signal in [Signal::INT, Signal::TERM, Signal::HUP] {
+        let (mut process, mut source) = start();
+        process.signal(signal);
+        harness::wait_for("the restore to stop reading", || {
+            source.write_all(b"more").is_err()
+        });
+        assert_eq!(process.wait().signal(), Some(signal.as_raw()));
+        assert_eq!(std::fs::read_dir(&to).unwrap().count(), 1, "only the mark");
+        let refused = Node::open(NodeOptions::new(&to)).await.unwrap_err();
+        assert!(matches!(refused, OpenError::Unfinished { .. }), "{refused}");
+    }
+
+    let (mut process, _silent) = start();
+    process.signal(Signal::INT);
+    process.signal(Signal::TERM);
+    assert!(process.wait().signal().is_some());
 }

@@ -1,15 +1,18 @@
 //! The `backup` and `restore` commands.
 
 use std::path::Path;
+use std::process::ExitCode;
 
 use kvdb::BackupError;
-use kvdb::backup::{RestoreOptions, restore as restore_it, verify as verify_it};
+use kvdb::backup::{RestoreOptions, verify as verify_it};
+use kvdb::internal::restore_while;
 
 use super::args::{BackupArgs, BackupCommand, RestoreArgs};
 use super::failure::{Exit, Failure};
 use super::output::{fields, is_terminal, note, print};
 use super::progress::Progress;
 use super::recover::UNDONE;
+use super::signals::{Interruption, die_of};
 use super::table::{Size, Table, date};
 
 /// `kvdb backup`
@@ -88,18 +91,26 @@ fn verify(dir: &Path) -> Result<(), Failure> {
 }
 
 /// `kvdb restore`
-pub(super) fn restore(args: &RestoreArgs) -> Result<(), Failure> {
+pub(super) fn restore(args: &RestoreArgs) -> Result<ExitCode, Failure> {
     let options = RestoreOptions {
         number: args.number,
         keep_identity: args.keep_identity,
     };
-    let restored = restore_it(
-        &args.backup,
-        &args.directories,
-        &options,
-        &mut progress("restoring"),
-    )
-    .map_err(failure)?;
+    let interruption = Interruption::defer()
+        .map_err(|error| Failure::retry(format!("cannot wait for signals: {error}")))?;
+    let mut show = progress("restoring");
+    let restored = restore_while(&args.backup, &args.directories, &options, &mut |at| {
+        show(at);
+        interruption.signal().is_none()
+    });
+    drop(show);
+    if let (Err(BackupError::GivenUp), Some(signal)) = (&restored, interruption.signal()) {
+        note(
+            "the restore was interrupted, and its files were removed; run it again before you start the node",
+        );
+        return Ok(die_of(signal));
+    }
+    let restored = restored.map_err(failure)?;
     let identity = if args.keep_identity {
         "the node's own"
     } else {
@@ -113,7 +124,8 @@ pub(super) fn restore(args: &RestoreArgs) -> Result<(), Failure> {
     print(format!(
         "backup {} restored {size} identity: {identity}",
         restored.number
-    ))
+    ))?;
+    Ok(ExitCode::SUCCESS)
 }
 
 fn failure(error: BackupError) -> Failure {

@@ -38,6 +38,7 @@ mod reload;
 mod replicas;
 mod serve;
 mod siblings;
+mod signals;
 mod status;
 mod table;
 mod tls;
@@ -116,7 +117,7 @@ fn execute(command: Command) -> Result<ExitCode, Failure> {
         Command::Peers(args) => node::peers(&args),
         Command::Token(command) => token::token(command),
         Command::Backup(args) => backup::backup(&args),
-        Command::Restore(args) => backup::restore(&args),
+        Command::Restore(args) => return backup::restore(&args),
         Command::Compact(args) => compact::compact(&args),
         Command::Quarantine(args) => quarantine::quarantine(&args),
         Command::KnownPeers(args) => quarantine::known_peers(&args),

@@ -77,7 +77,7 @@ pub(super) fn lock(args: &LockArgs) -> Result<ExitCode, Failure> {
     };
     Ok(match end {
         End::Code(code) => ExitCode::from(code),
-        End::Signal(signal) => relay::die_of(signal),
+        End::Signal(signal) => super::signals::die_of(signal),
     })
 }
 

@@ -6,11 +6,11 @@ use std::fs::File;
 use std::io::{self, PipeWriter, Read as _, Write as _};
 use std::os::fd::{AsRawFd as _, RawFd};
 use std::os::unix::process::CommandExt as _;
-use std::process::{Command, ExitCode};
+use std::process::Command;
 use std::{env, thread};
 
 use nix::errno::Errno;
-use nix::sys::signal::{SigSet, Signal, kill, raise};
+use nix::sys::signal::{SigSet, Signal, kill};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
 use rustix::io::{FdFlags, fcntl_setfd};
@@ -95,9 +95,8 @@ pub(super) fn run() -> Result<End, Failure> {
 
 /// Repeats this command line in a child process.
 fn start() -> io::Result<Pid> {
-    let ignored = ignored_signals()?;
-    let is_ignored = move |signal: Signal| ignored >> (signal as i32 - 1) & 1 == 1;
-    if is_ignored(Signal::SIGCHLD) {
+    let ignored = crate::cli::signals::ignored()?;
+    if ignored.contains(Signal::SIGCHLD) {
         return Err(io::Error::other("the caller must not ignore SIGCHLD"));
     }
     let signals: SigSet = FORWARDED.into_iter().collect();
@@ -112,7 +111,7 @@ fn start() -> io::Result<Pid> {
         .spawn()?;
     thread::spawn(move || {
         while let Ok(received) = next() {
-            if !is_ignored(received.signal) {
+            if !ignored.contains(received.signal) {
                 send(&pipe, received);
             }
         }
@@ -125,19 +124,10 @@ fn send(mut pipe: &PipeWriter, received: Received) {
     drop(pipe.write_all(&[received.signal as u8, received.from_terminal.into()]));
 }
 
-/// Ends this process with a signal, which tells a calling script to stop too.
-pub(super) fn die_of(signal: Signal) -> ExitCode {
-    let _ = SigSet::from(signal)
-        .thread_unblock()
-        .and_then(|()| raise(signal));
-    // The first process of a container survives that.
-    ExitCode::from(128 + signal as u8)
-}
-
 #[cfg(target_os = "linux")]
-use linux::{DESCRIPTORS, ignored_signals, program, receiver};
+use linux::{DESCRIPTORS, program, receiver};
 #[cfg(not(target_os = "linux"))]
-use other::{DESCRIPTORS, ignored_signals, program, receiver};
+use other::{DESCRIPTORS, program, receiver};
 
 #[cfg(target_os = "linux")]
 mod linux {
@@ -151,13 +141,6 @@ mod linux {
     #[expect(clippy::unnecessary_wraps, reason = "other systems can fail")]
     pub(super) fn program() -> io::Result<&'static str> {
         Ok("/proc/self/exe")
-    }
-
-    /// A mask of the ignored signals, which Linux still queues while they are blocked.
-    pub(super) fn ignored_signals() -> io::Result<u128> {
-        let status = std::fs::read_to_string("/proc/self/status")?;
-        let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-        u128::from_str_radix(mask.unwrap_or("0").trim(), 16).map_err(io::Error::other)
     }
 
     pub(super) fn receiver(signals: SigSet) -> io::Result<impl FnMut() -> nix::Result<Received>> {
@@ -180,10 +163,6 @@ mod other {
     use super::{Received, SigSet, Signal, io, job};
 
     pub(super) const DESCRIPTORS: &str = "/dev/fd";
-
-    pub(super) fn ignored_signals() -> io::Result<u128> {
-        Ok(0)
-    }
 
     /// The sender is unknown, so a signal that has a key is taken to come from the terminal.
     pub(super) fn receiver(signals: SigSet) -> io::Result<impl FnMut() -> nix::Result<Received>> {

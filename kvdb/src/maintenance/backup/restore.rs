@@ -55,6 +55,22 @@ pub fn restore(
     options: &RestoreOptions,
     progress: &mut dyn FnMut(BackupProgress),
 ) -> Result<BackupInfo, BackupError> {
+    restore_while(backup, directories, options, &mut |at| {
+        progress(at);
+        true
+    })
+}
+
+/// As [`restore`], until `progress` returns `false`.
+///
+/// # Errors
+/// As [`restore`], or [`BackupError::GivenUp`] after the files copied so far were removed.
+pub fn restore_while(
+    backup: &Path,
+    directories: &[PathBuf],
+    options: &RestoreOptions,
+    progress: &mut dyn FnMut(BackupProgress) -> bool,
+) -> Result<BackupInfo, BackupError> {
     let target = Target::read(backup)?;
     let (number, manifest) = choose(&target, options.number)?;
     if manifest.shards.len() != directories.len() {
@@ -93,7 +109,7 @@ fn copy_back(
     manifest: &Manifest,
     directories: &[PathBuf],
     options: &RestoreOptions,
-    progress: &mut dyn FnMut(BackupProgress),
+    progress: &mut dyn FnMut(BackupProgress) -> bool,
 ) -> Result<(), BackupError> {
     let of = manifest.files().map(|file| file.len).sum();
     let mut bytes = 0;
@@ -108,8 +124,8 @@ fn copy_back(
         for file in &shard.files {
             let mut each = |piece| {
                 bytes += piece;
-                progress(BackupProgress { bytes, of });
-                Ok(())
+                let continues = progress(BackupProgress { bytes, of });
+                continues.then_some(()).ok_or(BackupError::GivenUp)
             };
             let to = store.join(&file.name);
             put_back(target, (file.hash, file.len), &to, &mut each)?;
