@@ -1,11 +1,15 @@
 //! This node's health conditions and replication lag.
 
-use kvdb::health::{Condition, PeerHealth, Severity};
+use std::pin::pin;
+
+use kvdb::health::{Condition, PeerHealth, Reason, Severity};
 use kvdb_client::api;
 
 use super::auth::Caller;
+use super::backend::Service;
 use crate::config::Scope;
-use crate::problem::Problem;
+use crate::limits::MONITOR_INTERVAL;
+use crate::problem::{Code, Problem};
 
 pub(crate) fn report(caller: &Caller) -> Result<api::Health, Problem> {
     let health = caller.authorize(Scope::Read)?.node.health();
@@ -18,6 +22,23 @@ pub(crate) fn report(caller: &Caller) -> Result<api::Health, Problem> {
         conditions: health.conditions.into_iter().map(condition).collect(),
         peers: health.peers.into_iter().map(peer).collect(),
     })
+}
+
+/// Collects a report about this node, unless that waits while a disk is stalled. The error then names the stall.
+pub(super) async fn unless_stalled<T>(
+    service: &Service,
+    report: impl Future<Output = T>,
+) -> Result<T, Problem> {
+    let mut report = pin!(report);
+    loop {
+        if let Ok(report) = tokio::time::timeout(MONITOR_INTERVAL, &mut report).await {
+            return Ok(report);
+        }
+        let mut conditions = service.node.health().conditions.into_iter();
+        if let Some(stall) = conditions.find(|it| it.reason == Reason::DiskStalled) {
+            return Err(Problem::new(Code::NotReady, stall.message));
+        }
+    }
 }
 
 fn condition(condition: Condition) -> api::HealthCondition {

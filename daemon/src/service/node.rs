@@ -12,6 +12,7 @@ use kvdb_client::api::{self, OpenDatabase};
 
 use super::auth::Caller;
 use super::backend::Service;
+use super::health::unless_stalled;
 use super::read::describe_stats;
 use super::{fleet, strings};
 use crate::config::Scope;
@@ -106,11 +107,14 @@ async fn status(caller: &Caller) -> Result<api::StatusResponse, Problem> {
 
 /// As [`status`], with the conflict counts and quotas.
 pub(crate) async fn full_status(caller: &Caller) -> Result<api::StatusResponse, Problem> {
-    let mut response = status(caller).await?;
     let service = caller.authorize(Scope::Read)?;
-    response.conflicts = conflicts(service).await?;
-    response.quotas = service.quotas.report();
-    Ok(response)
+    let collect = async {
+        let mut response = status(caller).await?;
+        response.conflicts = conflicts(service).await?;
+        response.quotas = service.quotas.report();
+        Ok(response)
+    };
+    unless_stalled(service, collect).await?
 }
 
 /// The conflict count of each local replica. A count that needs a long scan is left to a later call.

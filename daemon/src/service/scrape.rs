@@ -19,6 +19,7 @@ use super::backend::{Service, file_limit};
 use super::budget::{Budget, Resource};
 use super::exposition::{Scrape, Seconds};
 use super::fleet::claim_state;
+use super::health::unless_stalled;
 use super::metrics::{Metrics, RouteMetrics, Series};
 use super::node::{Storage, conflicts, storage_stats};
 use super::replicas;
@@ -38,20 +39,27 @@ pub(crate) async fn collect(caller: &Caller) -> Result<String, Problem> {
     requests(&service.metrics, &mut out);
     budgets(&service.budget, &mut out);
     quotas(&service.quotas.report(), &mut out);
-    process(service, &mut out).await?;
     let health = service.node.health();
     replication(&health, &mut out);
-    if let Ok(member) = service.fleet() {
-        fleet(member, &health, &mut out).await?;
-        tolerance(service.metrics.tolerance.get(member).await?, &mut out);
-        fleet_requests(member, &service.metrics, &mut out);
-        replicas::member_metrics(service, &mut out).await?;
-    } else if let Some(replica) = service.edge() {
-        replicas::replica_metrics(replica, &mut out).await?;
-    }
-    disks(service, &mut out).await?;
-    storage(service, &mut out).await?;
+    // During a stall, the metrics above still show the cause.
+    let rest = unless_stalled(service, queried(service, &health, &mut out));
+    rest.await.unwrap_or(Ok(()))?;
     Ok(out.0)
+}
+
+/// The metrics that can wait for a disk.
+async fn queried(service: &Service, health: &Health, out: &mut Scrape) -> Result<(), Problem> {
+    process(service, out).await?;
+    disks(service, out).await?;
+    if let Ok(member) = service.fleet() {
+        fleet(member, health, out).await?;
+        tolerance(service.metrics.tolerance.get(member).await?, out);
+        fleet_requests(member, &service.metrics, out);
+        replicas::member_metrics(service, out).await?;
+    } else if let Some(replica) = service.edge() {
+        replicas::replica_metrics(replica, out).await?;
+    }
+    storage(service, out).await
 }
 
 fn node(service: &Service, out: &mut Scrape) {

@@ -78,6 +78,11 @@ fn member_reports_that_it_waits_for_a_read_of_its_registry() {
     });
     fleet[2].wait_log("the disk of its registry");
     assert_eq!(fleet[2].get("/readyz").unwrap().status, 503);
+    let stalled = r#"kvdb_health_conditions{reason="disk_stalled",severity="critical"}"#;
+    assert_eq!(fleet[2].metric(stalled), 1);
+    let status = fleet[2].cli(&["status"]).output().unwrap();
+    let said = String::from_utf8_lossy(&status.stderr);
+    assert!(said.contains("the disk of its registry"), "{said}");
     let path = "/v1/databases/first/keys/a";
     wait_ok("a put elsewhere", || fleet[0].request("PUT", path, "2"));
     disk.heal();
