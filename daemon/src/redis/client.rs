@@ -183,7 +183,7 @@ impl Client {
             (known @ (b"id" | b"getname" | b"setname" | b"setinfo"), _) => {
                 Err(errors::arity(&format!("client|{}", errors::quote(known))))
             }
-            _ => Err(errors::unsupported(&[b"CLIENT", &word[..]])),
+            _ => Err(errors::unsupported(&[&b"CLIENT"[..], &word[..]])),
         }
     }
 }

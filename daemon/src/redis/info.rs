@@ -72,7 +72,7 @@ pub(super) async fn info(
 pub(super) fn config(config: &RedisConfig, arguments: &[Bytes]) -> Result<Reply, Error> {
     let (word, patterns) = arguments.split_first().ok_or_else(errors::syntax)?;
     if !word.eq_ignore_ascii_case(b"get") {
-        return Err(errors::unsupported(&[b"CONFIG", &word[..]]));
+        return Err(errors::unsupported(&[&b"CONFIG"[..], &word[..]]));
     }
     if patterns.is_empty() {
         return Err(errors::arity("config|get"));
@@ -117,7 +117,7 @@ pub(super) fn command(arguments: &[Bytes]) -> Result<Reply, Error> {
                     .collect(),
             ))
         }
-        [word, ..] => Err(errors::unsupported(&[b"COMMAND", &word[..]])),
+        [word, ..] => Err(errors::unsupported(&[&b"COMMAND"[..], &word[..]])),
     }
 }
 

@@ -55,7 +55,7 @@ impl Scripts {
             (known @ (b"load" | b"exists"), _) => {
                 Err(errors::arity(&format!("script|{}", errors::quote(known))))
             }
-            _ => Err(errors::unsupported(&[b"SCRIPT", &word[..]])),
+            _ => Err(errors::unsupported(&[&b"SCRIPT"[..], &word[..]])),
         }
     }
 }
