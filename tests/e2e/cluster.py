@@ -130,10 +130,13 @@ class Node(Api):
         """Creates the node's identity and returns its peer id."""
         return run(BINARY, "init", "--data-dir", self.directory).split()[1]
 
-    def start(self, launcher: Sequence[str | Path] = (BINARY,)) -> None:
+    def start(self, launcher: Sequence[str | Path] = (BINARY,), command: str = "run") -> None:
         tokens = {"KVDB_HTTP_TOKENS": f"read+write+admin={self.token}"} if self.token else {}
         self.process = subprocess.Popen(
-            [*launcher, "run", *self.flags], cwd=self.directory.parent, env=ENVIRONMENT | tokens, stdout=subprocess.PIPE
+            [*launcher, command, *self.flags],
+            cwd=self.directory.parent,
+            env=ENVIRONMENT | tokens,
+            stdout=subprocess.PIPE,
         )
         assert self.process.stdout
         assert select.select([self.process.stdout], [], [], TIMEOUT)[0], "the node did not start"

@@ -16,10 +16,13 @@ from cluster import ADMIN_TOKEN, BINARY, ROOT, Cluster, program, run
 from conformance.packages import Packages
 
 
-def snippet(language: str) -> str:
+def snippets(language: str) -> list[str]:
     manual = (ROOT / "docs/other-languages.md").read_text()
-    (code,) = re.findall(rf"^```{language}\n(.*?)^```", manual, re.DOTALL | re.MULTILINE)
-    return str(code)
+    return re.findall(rf"^```{language}\n(.*?)^```", manual, re.DOTALL | re.MULTILINE)
+
+
+def snippet(language: str) -> str:
+    return snippets(language)[0]
 
 
 @pytest.mark.parametrize("language", ["python", "go"])
@@ -40,6 +43,25 @@ def test_snippet_prints_the_documented_output(
     for node in [cluster.standalone(), *cluster.fleet(1, ADMIN_TOKEN)]:
         assert run(*command, cwd=tmp_path, KVDB_SERVER=node.url, KVDB_TOKEN=node.token or "") == snippet("text")
         assert node.get("/locks/rack-7").status_code == 404
+
+
+def test_snippets_that_start_a_node_run_with_the_binary_on_path(
+    cluster: Cluster, packages: Packages, tmp_path: Path
+) -> None:
+    _, private, replica, test = snippets("python")
+    member = cluster.add()
+    member.start(command="up")
+    member.cli("db", "create", "sales")
+    (tmp_path / "kvdb").symlink_to(BINARY)
+    variables = {"PATH": str(tmp_path), "INVITATION": member.cli("invite", "--replica=sales")}
+    for name, code in {"private.py": private, "replica.py": replica, "test_it.py": test}.items():
+        (tmp_path / name).write_text(code)
+        run(sys.executable, "-m", "mypy", "--strict", f"--python-executable={packages.python}", name, cwd=tmp_path)
+        run(packages.python, name, cwd=tmp_path, **variables)
+    assert member.cli("get", "/receipts/1", "--db=sales") == "paid"
+    # The installed package's entry point provides the fixture.
+    site = run(packages.python, "-c", "import site; print(site.getsitepackages()[0])").strip()
+    run(sys.executable, "-m", "pytest", "test_it.py", cwd=tmp_path, PYTHONPATH=site, **variables)
 
 
 def free_ports(length: int) -> int:

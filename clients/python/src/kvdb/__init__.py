@@ -2,6 +2,8 @@
 
 with kvdb.Client("http://127.0.0.1:7070") as db:
     db.put("/rack/7", "up")
+
+`start` and `start_replica` run a node for this program, and return its client.
 """
 
 from ._async import AsyncClient
@@ -10,6 +12,7 @@ from ._databases import AsyncDatabasesWatch, DatabaseEvent
 from ._errors import ConditionFailed, Error, LeaseLost, MaybeWritten, Outcome
 from ._lease import AsyncLease, AsyncRegistration
 from ._model import Backlog, Delete, Entry, Event, Put, Written
+from ._node import NodeClient, start, start_replica
 from ._watch import AsyncLocalMap, AsyncWatch
 
 __all__ = [
@@ -32,9 +35,12 @@ __all__ = [
     "LeaseLost",
     "LocalMap",
     "MaybeWritten",
+    "NodeClient",
     "Outcome",
     "Put",
     "Registration",
     "Watch",
     "Written",
+    "start",
+    "start_replica",
 ]

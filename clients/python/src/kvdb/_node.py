@@ -1,0 +1,198 @@
+"""Starts a private node or an edge replica for this program."""
+
+import base64
+import os
+import re
+import secrets
+import stat
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import closing, suppress
+from pathlib import Path
+
+from ._async import AsyncClient
+from ._blocking import Client
+from ._errors import Error, from_response
+from ._model import MAX_TTL, Duration, seconds
+from ._process import Process, find_binary
+
+# The node's exit status for a cause that may pass, such as a directory that a killed node has yet to release.
+EXIT_RETRY = 3
+RETRY_WINDOW = 2
+POLL_INTERVAL = 0.05
+REPLICA_FILE = "replica.state"
+MEMBER_FILES = ("fleet.state", "fleet.roster")
+# Exists until a replica has been ready once, so that a start after an interrupted download waits again.
+INCOMPLETE_FILE = "python-first-sync"
+
+
+class NodeClient(Client):
+    """A client that owns a node; `start` and `start_replica` create it. The node runs until `close` or the program's end.
+
+    Attributes:
+        url: The node's URL, for further clients.
+        token: The secret that they need. It has all scopes, and changes at every start.
+    """
+
+    def __init__(self, process: Process, url: str, token: str, database: str) -> None:
+        super().__init__(url, database=database, token=token)
+        self._process = process
+        self.url = url
+        self.token = token
+
+    def close(self) -> None:
+        """Closes the client and stops the node. In a forked child, it closes only the client."""
+        try:
+            super().close()
+        finally:
+            self._process.stop()
+
+
+def start(directory: str | os.PathLike[str], *, database: str = "default", timeout: Duration = 60) -> NodeClient:
+    """Starts a private node, which has no peers, and returns its client. The directory and database are created if missing.
+
+    The node ignores `KVDB_` variables and configuration files, and logs to the logger `kvdb.node`. Raises `Error` if it
+    fails to start or takes longer than `timeout`.
+    """
+    launch = Launch(directory, database, timeout)
+    try:
+        launch.refuse_member()
+        if launch.has(REPLICA_FILE):
+            raise launch.error("the directory belongs to an edge replica; use kvdb.start_replica")
+        return launch.run(["run", "--p2p-enabled=false", f"--databases={database}"], {})
+    except OSError as error:
+        raise launch.error(str(error)) from error
+
+
+def start_replica(
+    directory: str | os.PathLike[str],
+    invitation: str | None = None,
+    *,
+    database: str = "default",
+    timeout: Duration = 60,
+) -> NodeClient:
+    """Starts an edge replica, and returns its client. Otherwise it is like `start`.
+
+    The first start needs an invitation from `kvdb invite --replica`, and waits until the replica has the fleet's data.
+    Later starts work offline, with the same invitation or none.
+    """
+    launch = Launch(directory, database, timeout)
+    invitation = "".join((invitation or "").split())
+    incomplete = launch.directory / INCOMPLETE_FILE
+    try:
+        launch.refuse_member()
+        if admits_member(invitation):
+            raise launch.error("the invitation is for a member; create one with `kvdb invite --replica DATABASE`")
+        if not launch.has(REPLICA_FILE):
+            if not invitation:
+                raise launch.error(
+                    "the first start of an edge replica needs an invitation from `kvdb invite --replica`"
+                )
+            launch.prepare_directory()
+            incomplete.touch(0o600)
+        client = launch.run(["up", "--p2p-listen="], {"KVDB_FLEET_JOIN": invitation} if invitation else {})
+        try:
+            if incomplete.exists():
+                launch.wait_ready(client)
+                incomplete.unlink()
+        except BaseException:
+            client.close()
+            raise
+        return client
+    except OSError as error:
+        raise launch.error(str(error)) from error
+
+
+def admits_member(invitation: str) -> bool:
+    """Reads the role, since `kvdb up` would otherwise add a member to the fleet. The node reports invalid invitations."""
+    with suppress(ValueError):
+        body = base64.urlsafe_b64decode(invitation.removeprefix("kvdb1_") + "==")
+        # The CBOR array of hoarder/proto/src/join/token.rs begins with the secret, the issuer and the role.
+        return re.match(rb"\x84\x50.{16}\x58\x26.{38}\x00", body, re.DOTALL) is not None
+    return False
+
+
+class Launch:
+    """One start of a node, within a deadline."""
+
+    def __init__(self, directory: str | os.PathLike[str], database: str, timeout: Duration) -> None:
+        if not os.fspath(directory):
+            raise ValueError("the directory must not be empty")
+        # Validates the name before anything is created.
+        AsyncClient("http://127.0.0.1", database=database)
+        self.directory = Path(directory).absolute()
+        self._database = database
+        self._timeout = seconds("timeout", timeout, 0, MAX_TTL)
+        self._began = time.monotonic()
+        self._binary = find_binary()
+
+    @property
+    def _elapsed(self) -> float:
+        return time.monotonic() - self._began
+
+    def error(self, cause: str, retry: bool = False) -> Error:
+        return Error(f"cannot start a node in {self.directory}: {cause}", retry=retry)
+
+    def has(self, name: str) -> bool:
+        return (self.directory / name).exists()
+
+    def refuse_member(self) -> None:
+        if not self.has(REPLICA_FILE) and any(map(self.has, MEMBER_FILES)):
+            raise self.error("the directory belongs to a member of a fleet; start that with `kvdb up`")
+
+    def prepare_directory(self) -> None:
+        """Leaves the mode of an existing directory alone, since it may have other uses."""
+        self.directory.mkdir(0o700, parents=True, exist_ok=True)
+        found = self.directory.stat()
+        shared = stat.S_IWOTH | (0 if found.st_gid == os.getegid() else stat.S_IWGRP)
+        if found.st_mode & shared or found.st_uid not in (0, os.geteuid()):
+            raise self.error("other users can write to the directory; use a new subdirectory, or one of your own")
+        # A copy of a data directory may have lost its modes.
+        for path in (self.directory / "store", self.directory / "identity.key"):
+            if path.exists() and (mode := path.stat().st_mode) & 0o077:
+                path.chmod(mode & 0o700)
+
+    def run(self, arguments: Sequence[str], variables: Mapping[str, str]) -> NodeClient:
+        self.prepare_directory()
+        token = secrets.token_hex(32)
+        # Without `--config`, the node would read kvdb.toml in its directory.
+        flags = [f"--data-dir={self.directory}", f"--config={os.devnull}", "--http-listen=127.0.0.1:0"]
+        # Through NOTIFY_SOCKET, the node would report to systemd in the program's name.
+        inherited = {name: value for name, value in os.environ.items() if not re.match("KVDB_|NOTIFY_SOCKET$", name)}
+        # Other users can read a process's arguments, but not its environment.
+        environment = {**inherited, **variables, "KVDB_HTTP_TOKENS": f"read+write+admin={token}"}
+        while True:
+            process = Process([self._binary, *arguments, *flags], environment)
+            try:
+                process.wait_started(self._timeout - self._elapsed)
+                if process.url:
+                    return NodeClient(process, process.url, token, self._database)
+                if process.status != EXIT_RETRY or self._elapsed > min(RETRY_WINDOW, self._timeout / 2):
+                    raise self._failure(process, "it has not started")
+            except BaseException:
+                process.stop()
+                raise
+            process.stop()
+            time.sleep(4 * POLL_INTERVAL)
+
+    def wait_ready(self, client: NodeClient) -> None:
+        # Slow to import, and most programs start no replica.
+        from http.client import HTTPConnection, HTTPException
+
+        process, url, cause = client._process, client.url, "no response"
+        while process.status is None and (left := self._timeout - self._elapsed) > 0:
+            connection = HTTPConnection(url.removeprefix("http://"), timeout=left)
+            with closing(connection), suppress(OSError, HTTPException):
+                # Only a client with a token is told the cause.
+                connection.request("GET", "/readyz", headers={"authorization": f"Bearer {client.token}"})
+                response = connection.getresponse()
+                if response.status == 200:
+                    return
+                cause = str(from_response(url, response.status, response.read()))
+            time.sleep(POLL_INTERVAL)
+        raise self._failure(process, f"it is not ready ({cause})")
+
+    def _failure(self, process: Process, state: str) -> Error:
+        if process.status is None:
+            return self.error(process.explain(f"{state} after the timeout of {self._timeout:g} s"), retry=True)
+        return self.error(process.explain(f"it {process.ending}"), retry=process.status == EXIT_RETRY)

@@ -1,0 +1,170 @@
+"""Runs the `kvdb` binary as a child process that cannot outlive this one.
+
+A watchdog shell shares the node's process group, and kills that group when its input pipe closes, as it does however
+this process ends. Linux's parent-death signal would instead fire when the starting thread ends. The separate group also
+keeps Ctrl-C from the node, so that the program can still use it while it shuts down.
+"""
+
+import atexit
+import logging
+import os
+import shutil
+import signal
+import subprocess
+import threading
+from collections import deque
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+from ._errors import Error
+
+WATCHDOG = "trap '' HUP INT TERM; read -r _; kill -s KILL 0"
+STOP_TIMEOUT = 20
+MAX_ERROR_LINES = 10
+LEVELS = {"INFO": logging.INFO, "WARN": logging.WARNING, "ERROR": logging.ERROR}
+
+log = logging.getLogger("kvdb.node")
+_running: set["Process"] = set()
+# Held during a fork, so that no child inherits a pipe that `_running` does not list yet.
+_spawning = threading.RLock()
+
+
+def find_binary() -> str:
+    """Prefers the wheel's binary, which matches this client and is not on PATH unless its environment is activated."""
+    # Slow to import, and most programs start no node.
+    from importlib import metadata
+
+    site = Path(__file__).parents[1]
+    for distribution in metadata.distributions(name="kvdb-client", path=[str(site)]):
+        for file in distribution.files or []:
+            if file.match("bin/kvdb"):
+                # `pip install --target` moves the binary without correcting its record.
+                for path in (site / "bin/kvdb", site / file):
+                    if path.is_file():
+                        return str(path.resolve())
+    if found := shutil.which("kvdb"):
+        return found
+    raise Error(
+        "cannot start a node: this installation of kvdb-client has no binary, and `kvdb` is not on PATH; "
+        "install the wheel or another package that `make dist` builds"
+    )
+
+
+class Process:
+    """A node and its watchdog. They belong to the process that started them."""
+
+    def __init__(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
+        self.url: str | None = None
+        self._pid = os.getpid()
+        self._messages: deque[str] = deque(maxlen=MAX_ERROR_LINES)
+        self._ready_or_exited = threading.Event()
+        self._stopping = False
+        self._reader = threading.Thread(target=self._read_output, name="kvdb-node", daemon=True)
+        # The pipes are unbuffered, because a forked child could inherit a buffer's lock while it is held.
+        with _spawning, ExitStack() as undo:
+            self._watchdog = subprocess.Popen(
+                ["/bin/sh", "-c", WATCHDOG, "kvdb-watchdog"],
+                bufsize=0,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,
+                env={},
+                process_group=0,
+            )
+            undo.enter_context(self._watchdog)
+            self._node = subprocess.Popen(
+                command,
+                bufsize=0,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                env=environment,
+                process_group=self._watchdog.pid,
+                umask=0o077,
+            )
+            self._reader.start()
+            _running.add(self)
+            undo.pop_all()
+
+    def _read_output(self) -> None:
+        assert self._node.stdout
+        with self._node.stdout as output:
+            for raw in output:
+                line = raw.decode(errors="replace").rstrip()
+                match line.split(maxsplit=2):
+                    case ["ready", url, _] if self.url is None:
+                        self.url = url
+                        self._ready_or_exited.set()
+                    case [_, level, message] if level in LEVELS:
+                        log.log(LEVELS[level], "%s", message)
+                        if level != "INFO":
+                            self._messages.append(message)
+                    case [_, *_]:
+                        self._messages.append(line.removeprefix("kvdb: "))
+        self._node.wait()
+        self._ready_or_exited.set()
+        if self.url and not self._stopping:
+            log.error("%s", self.explain(f"the node at {self.url} {self.ending}"))
+
+    def wait_started(self, timeout: float) -> None:
+        """Waits until the node has a URL or has exited."""
+        self._ready_or_exited.wait(timeout)
+
+    @property
+    def status(self) -> int | None:
+        """The node's exit status, once all its output has been read."""
+        return self._node.returncode
+
+    @property
+    def ending(self) -> str:
+        status = self.status or 0
+        return f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
+
+    def explain(self, summary: str) -> str:
+        """Appends the node's last warnings and errors."""
+        messages = "\n".join(self._messages.copy())
+        return f"{summary}: {messages}" if messages else summary
+
+    def stop(self) -> None:
+        """Returns once the directory is free. Has no effect in a forked child."""
+        if self._pid != os.getpid():
+            return
+        self._stopping = True
+        try:
+            self._node.terminate()
+            with suppress(subprocess.TimeoutExpired):
+                self._node.wait(STOP_TIMEOUT)
+        finally:
+            # The whole group, in case the binary is a wrapper script. Its id is not reused while the watchdog runs.
+            if self._watchdog.poll() is None:
+                with suppress(ProcessLookupError):
+                    os.killpg(self._watchdog.pid, signal.SIGKILL)
+            self._node.kill()
+            self._node.wait()
+            self._watchdog.wait()
+            with _spawning:
+                self._release()
+        self._reader.join(STOP_TIMEOUT)
+
+    def _release(self) -> None:
+        assert self._watchdog.stdin
+        self._watchdog.stdin.close()
+        _running.discard(self)
+
+
+def _release_in_child() -> None:
+    for process in list(_running):
+        process._release()
+    _spawning.release()
+
+
+# Registered on import, so that exit handlers that the program registers later can still use their nodes.
+@atexit.register
+def _stop_all() -> None:
+    for process in list(_running):
+        process.stop()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(before=_spawning.acquire, after_in_parent=_spawning.release, after_in_child=_release_in_child)

@@ -1,0 +1,328 @@
+"""Nodes that a Python program starts for itself. Needs root, to act as another user."""
+
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import kvdb
+import pytest
+
+from cluster import BINARY, ROOT, TIMEOUT, Api, Cluster, free_port, program, run, wait_until
+
+OTHER_USER = 65534
+
+
+@pytest.fixture
+def directory() -> Iterator[Path]:
+    """A missing directory whose parent every user can enter."""
+    with TemporaryDirectory(prefix="kvdb-python-") as parent:
+        os.chmod(parent, 0o755)
+        yield Path(parent, "data")
+
+
+@pytest.fixture(autouse=True)
+def _binary_on_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "kvdb").symlink_to(BINARY)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    monkeypatch.setenv("PYTHONPATH", str(ROOT / "clients/python/src"))
+
+
+class Member(Api):
+    """The only member of a private fleet, which has the key /price."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.node = cluster.add()
+        super().__init__(self.node.url)
+        self.start()
+        self.put("/price", b"7")
+
+    def start(self) -> None:
+        self.node.start(command="up")
+
+    def invite(self, *options: str) -> str:
+        return self.cli("invite", "--replica=default", *options)
+
+
+@pytest.fixture
+def member(cluster: Cluster) -> Member:
+    return Member(cluster)
+
+
+def value(db: kvdb.Client, key: str) -> bytes | None:
+    entry = db.get(key)
+    return entry.value if entry else None
+
+
+def node_pids(directory: Path) -> list[int]:
+    pids = []
+    for path in Path("/proc").glob("[0-9]*/cmdline"):
+        with suppress(OSError):
+            if f"--data-dir={directory}\0".encode() in path.read_bytes():
+                pids.append(int(path.parent.name))
+    return pids
+
+
+def sockets(pid: int, *options: str) -> list[str]:
+    """The local addresses of a process's TCP and UDP sockets."""
+    return [line.split()[4] for line in run(program("ss"), "-Htunp", *options).splitlines() if f"pid={pid}," in line]
+
+
+@contextmanager
+def python(directory: Path, code: str) -> Iterator[subprocess.Popen[str]]:
+    """Runs a program with a node until it has run the code. It then waits for its input to close."""
+    prelude = "import os, sys, kvdb\ndb = kvdb.start(sys.argv[1])\ndb.put('/key', 'kept')\n"
+    command = [sys.executable, "-c", f"{prelude}{code}\nprint('done', flush=True)\nsys.stdin.read()", str(directory)]
+    pipe = subprocess.PIPE
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, start_new_session=True) as process:
+        try:
+            assert process.stdout
+            assert process.stdout.readline() == "done\n"
+            yield process
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            for pid in node_pids(directory):
+                with suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
+
+
+def as_other_user(*command: str | Path) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(
+        command, user=OTHER_USER, group=OTHER_USER, extra_groups=[], env={}, capture_output=True, text=True, check=False
+    )
+
+
+def readable_by_other_user(directory: Path) -> list[str]:
+    return as_other_user(program("env"), "--chdir=/", program("find"), directory, "-readable").stdout.splitlines()
+
+
+def test_restart_keeps_the_data_and_changes_the_token(directory: Path) -> None:
+    with kvdb.start(directory, database="shop") as first:
+        first.put("/key", "kept")
+    assert node_pids(directory) == []
+    first.close()
+    with kvdb.start(directory, database="shop") as db, kvdb.Client(db.url, database="shop", token=db.token) as other:
+        assert value(other, "/key") == b"kept"
+        assert db.token != first.token
+
+
+def test_close_leaves_no_descriptor_or_process(directory: Path) -> None:
+    def resources() -> tuple[list[str], str]:
+        return os.listdir("/proc/self/fd"), Path("/proc/thread-self/children").read_text()
+
+    before = resources()
+    kvdb.start(directory).close()
+    assert resources() == before
+
+
+def test_exit_stops_the_node_after_the_programs_exit_handlers(directory: Path) -> None:
+    code = """
+import atexit, logging
+logging.basicConfig(level="INFO", stream=sys.stdout)
+atexit.register(db.put, "/key", "last")
+"""
+    with python(directory, code) as process:
+        assert "daemon::cli::serve: stopped" in process.communicate(timeout=TIMEOUT)[0]
+        assert node_pids(directory) == []
+    with kvdb.start(directory) as db:
+        assert value(db, "/key") == b"last"
+
+
+@pytest.mark.parametrize("code", ["", "if os.fork() == 0: __import__('signal').pause()"], ids=["alone", "forked"])
+def test_killed_program_takes_its_node_along_and_can_restart_at_once(directory: Path, code: str) -> None:
+    with python(directory, code) as process:
+        process.kill()
+        with kvdb.start(directory) as db:
+            assert value(db, "/key") == b"kept"
+
+
+def test_node_outlives_the_thread_that_started_it(directory: Path) -> None:
+    with ThreadPoolExecutor() as threads:
+        db = threads.submit(kvdb.start, directory).result()
+    with db:
+        db.put("/key", "value")
+
+
+@pytest.mark.parametrize("ending", ["sys.exit()", "db.close(); os._exit(0)"])
+def test_forked_child_uses_the_node_and_does_not_stop_it(directory: Path, ending: str) -> None:
+    code = f"""
+if os.fork() == 0:
+    db.put("/child", "wrote")
+    {ending}
+assert os.wait()[1] == 0 and db.get("/child")
+"""
+    with python(directory, code):
+        assert len(node_pids(directory)) == 1
+
+
+def test_ctrl_c_leaves_the_node_to_the_program(directory: Path) -> None:
+    code = """
+import signal
+signal.signal(signal.SIGINT, lambda *_: None)
+os.killpg(0, signal.SIGINT)
+for _ in range(20): db.put("/key", "after")
+"""
+    with python(directory, code):
+        assert len(node_pids(directory)) == 1
+
+
+def test_death_of_the_node_is_logged(directory: Path, caplog: pytest.LogCaptureFixture) -> None:
+    with kvdb.start(directory) as db:
+        os.kill(node_pids(directory)[0], signal.SIGKILL)
+        wait_until(lambda: f"the node at {db.url} was killed by signal 9" in caplog.text)
+
+
+@pytest.mark.parametrize("kind", ["private", "replica"])
+def test_other_user_reaches_neither_data_nor_secrets(directory: Path, cluster: Cluster, kind: str) -> None:
+    directory.mkdir(0o755)
+    invitation = Member(cluster).invite() if kind == "replica" else None
+    with kvdb.start_replica(directory, invitation) if invitation else kvdb.start(directory) as db:
+        db.put("/key", "secret")
+        (pid,) = node_pids(directory)
+        assert sockets(pid, "--listening") == [db.url.removeprefix("http://")]
+
+        curl = [program("curl"), "--silent", "--output", os.devnull, "--write-out", "%{http_code}"]
+        key = "/v1/databases/default/keys/key"
+        assert as_other_user(*curl, "--oauth2-bearer", db.token, db.url + key).stdout == "200"
+        for method, path in [("GET", key), ("PUT", key), ("GET", "/v1/status"), ("GET", "/metrics")]:
+            assert as_other_user(*curl, "--request", method, db.url + path).stdout == "401", path
+
+        assert readable_by_other_user(directory) == [str(directory)]
+        visible = as_other_user(program("cat"), f"/proc/{pid}/cmdline", f"/proc/{pid}/environ").stdout
+        assert "--data-dir" in visible
+        assert db.token not in visible
+        assert "kvdb1_" not in visible
+
+
+def test_directories_are_private_even_if_copied(directory: Path) -> None:
+    kvdb.start(directory).close()
+    assert directory.stat().st_mode & 0o777 == 0o700
+    run("chmod", "-R", "go+rX", directory)
+    with kvdb.start(directory):
+        assert readable_by_other_user(directory) == [str(directory)]
+
+
+@pytest.mark.parametrize(("mode", "owner", "group"), [(0o777, 0, 0), (0o770, 0, OTHER_USER), (0o700, OTHER_USER, 0)])
+def test_directory_that_others_can_write_is_refused(directory: Path, mode: int, owner: int, group: int) -> None:
+    directory.mkdir()
+    directory.chmod(mode)
+    os.chown(directory, owner, group)
+    with pytest.raises(kvdb.Error, match="other users can write"):
+        kvdb.start(directory)
+
+
+def test_variables_and_configuration_files_are_ignored(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    directory.mkdir()
+    (directory / "kvdb.toml").write_text(f'[redis]\nlisten = "127.0.0.1:{free_port()}"\n')
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.bind(str(directory.parent / "notify"))
+        monkeypatch.setenv("NOTIFY_SOCKET", systemd.getsockname())
+        monkeypatch.setenv("KVDB_CONFIG", str(directory / "kvdb.toml"))
+        monkeypatch.setenv("KVDB_REDIS_LISTEN", f"127.0.0.1:{free_port()}")
+        with kvdb.start(directory) as db:
+            (pid,) = node_pids(directory)
+            assert sockets(pid, "--all") == [db.url.removeprefix("http://")]
+        with pytest.raises(BlockingIOError):
+            systemd.recv(100, socket.MSG_DONTWAIT)
+
+
+def test_directory_in_use_is_reported_and_its_node_continues(directory: Path) -> None:
+    with kvdb.start(directory) as db:
+        with pytest.raises(kvdb.Error, match=f"{directory}: it exited with status 3: .* in use by another") as failure:
+            kvdb.start(directory)
+        assert failure.value.retry
+        db.put("/key", "value")
+
+
+@pytest.mark.parametrize(("path", "cause"), [(".", "it exited with status 2: .*"), ("new", ".*")])
+def test_unwritable_directory_is_reported(directory: Path, path: str, cause: str) -> None:
+    directory.mkdir(0o500)
+    # Without this capability, modes apply to root too.
+    command = [program("setpriv"), "--bounding-set=-dac_override", sys.executable, "-c"]
+    code = f"import kvdb; kvdb.start('{directory / path}')"
+    done = subprocess.run([*command, code], capture_output=True, text=True, timeout=TIMEOUT, check=False)
+    assert re.search(f"Error: cannot start a node in {directory / path}: {cause}Permission denied", done.stderr)
+
+
+def test_missing_binary_is_reported(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", str(directory))
+    with pytest.raises(kvdb.Error, match="`kvdb` is not on PATH"):
+        kvdb.start(directory)
+    assert not directory.exists()
+
+
+def test_replica_has_the_data_at_once_and_restarts_offline(directory: Path, member: Member) -> None:
+    for number in range(5):
+        member.put(f"/large/{number}", os.urandom(1 << 20))
+    invitation = member.invite()
+    with kvdb.start_replica(directory, invitation) as db:
+        assert len(list(db.list(keys_only=True))) == 6
+    member.node.kill()
+    with kvdb.start_replica(directory, invitation) as db:
+        db.put("/sale", "offline")
+    with kvdb.start_replica(directory) as db:
+        assert value(db, "/price") == b"7"
+        member.start()
+        db.wait_sent(TIMEOUT)
+    assert member.get("/sale").content == b"offline"
+
+
+def test_only_the_first_sync_waits_for_readiness(directory: Path, member: Member) -> None:
+    with kvdb.start_replica(directory, member.invite()) as db:
+        member.cli("replicas", "remove", Api(db.url, db.token).json("GET", "/v1/status")["peer_id"], "--yes")
+        wait_until(lambda: not Api(db.url).request("GET", "/readyz").ok)
+    with kvdb.start_replica(directory, timeout=10) as db:
+        assert value(db, "/price") == b"7"
+    # As after a start that was interrupted.
+    (directory / "python-first-sync").touch()
+    with pytest.raises(kvdb.Error, match=r"not ready \(.*removed from its fleet.*\) after the timeout of 3 s"):
+        kvdb.start_replica(directory, timeout=3)
+    assert node_pids(directory) == []
+
+
+def test_bad_invitations_are_reported_without_their_secret(directory: Path, member: Member) -> None:
+    used = member.invite()
+    kvdb.start_replica(directory.with_name("first"), used).close()
+    for invitation, cause in [
+        (None, "needs an invitation"),
+        (" \n", "needs an invitation"),
+        ("nonsense", "not an invitation token"),
+        (used[:-9], "truncated or mistyped"),
+        (used, "cannot join: .*used"),
+        (member.cli("invite"), "the invitation is for a member"),
+    ]:
+        with pytest.raises(kvdb.Error, match=cause) as failure:
+            kvdb.start_replica(directory, invitation)
+        assert used[6:30] not in str(failure.value)
+    assert len(member.json("GET", "/v1/fleet/members")["members"]) == 1
+    kvdb.start_replica(directory, member.invite()).close()
+
+
+def test_join_without_a_member_times_out_and_can_be_repeated(directory: Path, member: Member) -> None:
+    invitation = member.invite()
+    member.node.kill()
+    with pytest.raises(kvdb.Error, match="has not started after the timeout of 1 s"):
+        kvdb.start_replica(directory, invitation, timeout=1)
+    assert node_pids(directory) == []
+    member.start()
+    kvdb.start_replica(directory, invitation).close()
+
+
+def test_directory_of_another_role_is_refused(directory: Path, member: Member) -> None:
+    invitation = member.invite()
+    kvdb.start_replica(directory, invitation).close()
+    member.node.kill()
+    with pytest.raises(kvdb.Error, match="belongs to an edge replica"):
+        kvdb.start(directory)
+    with pytest.raises(kvdb.Error, match="belongs to a member"):
+        kvdb.start(member.node.directory)
+    with pytest.raises(kvdb.Error, match="belongs to a member"):
+        kvdb.start_replica(member.node.directory, invitation)
