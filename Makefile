@@ -96,7 +96,7 @@ test-redis: e2e-build
 test-web: e2e-build
 	$(PYTEST) tests/e2e $(addprefix --ignore ,$(CLIENT_TESTS) $(REDIS_TESTS))
 
-dist: $(if $(BINARY),,setup) ## build a tarball and a Debian package in dist/
+dist: $(if $(BINARY),,setup) ## build a tarball, a Debian package and a wheel in dist/
 	$(if $(BINARY),,$(DIST) --bin kvdb)
 	scripts/dist.sh "$(or $(BINARY),$(TARGET)/dist/kvdb)" dist
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Packages a kvdb binary for this machine as a tarball and, where dpkg-dev is installed, as a Debian package.
+# Packages a kvdb binary as a tarball, as a Debian package where dpkg-dev is installed, and as a wheel where Python is.
 # Usage: dist.sh BINARY OUTPUT_DIRECTORY. DIST_COMPRESSION is the gzip and xz level, 1 to 9.
 set -euo pipefail
 umask 022
@@ -13,8 +13,10 @@ binary=$(realpath "$1")
 out=$(realpath "$2")
 repo=$(realpath "$(dirname "$0")/..")
 level=${DIST_COMPRESSION:-6}
+tools=$(realpath -m "${CARGO_TARGET_DIR:-$repo/target}/wheel-tools")
+arch=$(uname -m)
 version=$("$binary" --version | cut -d ' ' -f 2)
-name=kvdb-$version-linux-$(uname -m)
+name=kvdb-$version-linux-$arch
 # Fixed timestamps make the archives reproducible.
 SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git -C "$repo" log -1 --format=%ct 2>/dev/null || date +%s)}
 export SOURCE_DATE_EPOCH
@@ -54,6 +56,31 @@ tarball() {
     gzip -n "-$level" >"archives/$name.tar.gz"
 }
 
+# The environment keeps a copy of the lock file that it was installed from.
+install_wheel_tools() {
+  local lock=$repo/packaging/wheel-tools.txt
+  cmp -s "$lock" "$tools/installed.txt" && "$tools/bin/python" -c 'import auditwheel' && return
+  python3 -m venv --clear "$tools" &&
+    "$tools/bin/python" -m pip install --quiet --disable-pip-version-check -r "$lock" &&
+    cp "$lock" "$tools/installed.txt"
+}
+
+# Adds the binary to the client's wheel as a script, which installers put on PATH. auditwheel derives the platform tag from
+# the libraries and symbol versions that the binary needs.
+wheel() {
+  local python=$tools/bin/python root tag
+  (cd "$repo/clients/python" && "$python" -m flit_core.wheel --outdir "$work/pure") >/dev/null
+  "$python" -m wheel unpack pure/*.whl --dest unpacked >/dev/null
+  root=$(echo unpacked/*)
+  install -D -t "$root/${root#*/}.data/scripts" "$name/bin/kvdb"
+  install -D -m 0644 -t "$root/${root#*/}.dist-info/licenses" "$repo"/LICENSE-*
+  sed -i "s/^Root-Is-Purelib: .*/Root-Is-Purelib: false/; s/^Tag: .*/Tag: py3-none-linux_$arch/" "$root"/*.dist-info/WHEEL
+  "$python" -m wheel pack "$root" --dest-dir archives >/dev/null
+  tag=$("$python" -m auditwheel show --json archives/*.whl |
+    "$python" -c 'import json, sys; print(json.load(sys.stdin)["overall_tag"])')
+  "$python" -m wheel tags --remove --platform-tag "$tag" archives/*.whl >/dev/null
+}
+
 debian_package() {
   local root=debian/tmp
   install -D -t $root/DEBIAN "$repo"/packaging/debian/{postinst,prerm,postrm}
@@ -81,6 +108,11 @@ debian_package() {
 mkdir archives
 stage
 tarball
+if install_wheel_tools; then
+  wheel
+else
+  echo 'dist: skipping the wheel; it needs Python 3.11 with venv (python3-venv), and pip must reach a package index' >&2
+fi
 if command -v dpkg-shlibdeps >/dev/null; then
   debian_package
 else

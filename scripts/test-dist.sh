@@ -13,6 +13,10 @@ if [ $$ -ne 1 ] || [ "$1" != --isolated ]; then
   work=$(mktemp -d)
   trap 'rm -rf "$work"' EXIT
   DIST_COMPRESSION=1 "$scripts/dist.sh" "${1:?usage: test-dist.sh BINARY}" "$work"
+  # The sandbox has no network for the wheel's dependency and pytest.
+  python3 -m venv "$work/venv"
+  "$work/venv/bin/pip" install --quiet --disable-pip-version-check --constraint "$scripts/../tests/e2e/requirements.txt" \
+    "$work"/kvdb_client-*.whl pytest
   unshare --mount --net --pid --mount-proc --kill-child "$0" --isolated "$work"
   exit
 fi
@@ -56,6 +60,21 @@ stop_service() {
 }
 
 sha256sum --check --quiet SHA256SUMS
+
+# The wheel comes first, while no other package provides a binary.
+[[ $(echo kvdb_client-*.whl) = *-py3-none-manylinux_*_$(uname -m).whl ]]
+[ "$(PATH=$PWD/venv/bin kvdb --version)" = "kvdb $(venv/bin/pip show kvdb-client | sed -n 's/^Version: //p')" ]
+cat >test_wheel.py <<'END'
+import pytest
+
+@pytest.mark.parametrize("run", [1, 2])
+def test_fixture_gives_each_test_an_empty_node(kvdb_client, run):
+    kvdb_client.put("/key", "value", if_absent=True)
+END
+PATH=/nonexistent venv/bin/pytest --quiet test_wheel.py
+venv/bin/pip install --quiet --disable-pip-version-check --no-index --no-deps --target vendored kvdb_client-*.whl
+PATH=/nonexistent PYTHONPATH=vendored venv/bin/python -c 'import kvdb; kvdb.start("data").put("/key", "value")'
+
 install_package
 [ "$(stat -c '%U:%G %a' /etc/kvdb)" = 'root:kvdb 750' ]
 zgrep -q 'zone' /usr/share/man/man1/kvdb-up.1.gz
@@ -88,4 +107,4 @@ for path in /usr/bin/kvdb /etc/kvdb $unit; do [ ! -e "$path" ]; done
 tar -xf kvdb-*.tar.gz -C /usr/local --strip-components=1 --no-overwrite-dir
 /usr/local/bin/kvdb --version
 systemd-analyze verify --man=no --recursive-errors=no /usr/local$unit
-echo 'ok: the Debian package and the tarball install and run'
+echo 'ok: the wheel, the Debian package and the tarball install and run'
