@@ -7,8 +7,11 @@ DIST := cargo build --profile dist --locked
 SIM := $(TARGET)/release/simulations
 # Rows of `make bench`, separated by commas; empty for all.
 ROWS ?=
-# A kvdb binary for `make dist`, `make test-dist` and `make bench-redis`; empty to build one.
+# A kvdb binary for `make dist`, `make test-dist`, `make bench-redis` and the x86-64 members of `make test-aarch64`; empty to build one.
 BINARY ?=
+# The CPU of `make dist`: aarch64 to cross-compile; empty for this machine's. Other tools set ARCH in the environment, so that is ignored.
+ARCH :=
+DIST_BINARY = $(TARGET)/$(if $(ARCH),$(ARCH)-unknown-linux-gnu/)dist/kvdb
 # Releases of `make compat`: commits or `latest`; empty for all.
 RELEASES ?=
 PEERS := --manifest-path tests/peers/Cargo.toml
@@ -96,13 +99,20 @@ test-redis: e2e-build
 test-web: e2e-build
 	$(PYTEST) tests/e2e $(addprefix --ignore ,$(CLIENT_TESTS) $(REDIS_TESTS))
 
-dist: $(if $(BINARY),,setup) ## build a tarball, a Debian package and a wheel in dist/
-	$(if $(BINARY),,$(DIST) --bin kvdb)
-	scripts/dist.sh "$(or $(BINARY),$(TARGET)/dist/kvdb)" dist
+dist: $(if $(BINARY),,setup) ## build a tarball, a Debian package and a wheel in dist/, or with ARCH=aarch64 in dist/aarch64/
+	$(if $(filter-out aarch64,$(ARCH)),$(error ARCH must be aarch64 or empty, not $(ARCH)))
+	$(if $(ARCH),scripts/setup.sh --aarch64)
+	$(if $(BINARY),,$(if $(ARCH),scripts/cross.sh $(ARCH) )$(DIST) --bin kvdb)
+	scripts/dist.sh "$(or $(BINARY),$(DIST_BINARY))" dist$(if $(ARCH),/$(ARCH))
 
 test-dist: setup ## package the test build, then install, run and remove it in a sandbox (needs root and scripts/setup.sh --ci)
 	$(if $(BINARY),,cargo build --locked --bin kvdb)
 	scripts/test-dist.sh "$(or $(BINARY),$(TARGET)/debug/kvdb)"
+
+test-aarch64: $(if $(BINARY),,setup) ## build the aarch64 packages, and run them under qemu-user on the golden data and with x86-64 members
+	$(MAKE) dist ARCH=aarch64 BINARY=
+	$(if $(BINARY),,cargo build --locked --bin kvdb)
+	scripts/test-aarch64.sh dist/aarch64 "$(or $(BINARY),$(TARGET)/debug/kvdb)"
 
 test-git: setup ## test `cargo install --git` and a dependency by git URL, on the last commit (needs jq)
 	scripts/test-git.sh

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Packages a kvdb binary as a tarball, as a Debian package where dpkg-dev is installed, and as a wheel where Python is.
+# The binary is for this machine or for aarch64, which needs the tools of `setup.sh --aarch64`.
 # Usage: dist.sh BINARY OUTPUT_DIRECTORY. DIST_COMPRESSION is the gzip and xz level, 1 to 9.
 set -euo pipefail
 umask 022
@@ -14,8 +15,15 @@ out=$(realpath "$2")
 repo=$(realpath "$(dirname "$0")/..")
 level=${DIST_COMPRESSION:-6}
 tools=$(realpath -m "${CARGO_TARGET_DIR:-$repo/target}/wheel-tools")
-arch=$(uname -m)
-version=$("$binary" --version | cut -d ' ' -f 2)
+arch=$(uname -m) strip=strip kvdb=("$binary")
+if [ "$arch" != aarch64 ] && [[ $(LC_ALL=C readelf -h "$binary") =~ Machine:\ +AArch64 ]]; then
+  arch=aarch64 strip=aarch64-linux-gnu-strip kvdb=(qemu-aarch64 -L /usr/aarch64-linux-gnu "$binary")
+  export DEB_HOST_ARCH=arm64 CC=aarch64-linux-gnu-gcc
+  for tool in $strip qemu-aarch64; do
+    command -v "$tool" >/dev/null || { echo "dist: $tool is missing; run scripts/setup.sh --aarch64" >&2 && exit 2; }
+  done
+fi
+version=$("${kvdb[@]}" --version | cut -d ' ' -f 2)
 name=kvdb-$version-linux-$arch
 # Fixed timestamps make the archives reproducible.
 SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git -C "$repo" log -1 --format=%ct 2>/dev/null || date +%s)}
@@ -28,12 +36,12 @@ cd "$work"
 put() { install -D -m 0644 /dev/stdin "$1"; }
 
 stage() {
-  install -D -s "$binary" "$name/bin/kvdb"
-  "$binary" man "$name/share/man/man1"
+  install -D -s --strip-program=$strip "$binary" "$name/bin/kvdb"
+  "${kvdb[@]}" man "$name/share/man/man1"
   gzip -9n "$name"/share/man/man1/*
-  "$binary" completions bash | put "$name/share/bash-completion/completions/kvdb"
-  "$binary" completions zsh | put "$name/share/zsh/site-functions/_kvdb"
-  "$binary" completions fish | put "$name/share/fish/vendor_completions.d/kvdb.fish"
+  "${kvdb[@]}" completions bash | put "$name/share/bash-completion/completions/kvdb"
+  "${kvdb[@]}" completions zsh | put "$name/share/zsh/site-functions/_kvdb"
+  "${kvdb[@]}" completions fish | put "$name/share/fish/vendor_completions.d/kvdb.fish"
   sed 's|/usr/bin/kvdb|/usr/local/bin/kvdb|' "$repo/packaging/kvdb.service" | put "$name/lib/systemd/system/kvdb.service"
   put "$name/share/doc/kvdb/examples/kvdb.toml" <"$repo/packaging/kvdb.toml"
   cp -r --no-preserve=mode "$repo"/{*.md,LICENSE-*,docs,monitoring} "$name/share/doc/kvdb"

@@ -2,6 +2,7 @@
 # Installs what the build needs besides Rust, on Debian and Ubuntu, if it is missing. Elsewhere it only reports what is.
 # With --ci, also installs the tools for fault tests and lints.
 # With --ci or --peers, also installs protoc, which etcd's client in tests/peers needs.
+# With --aarch64, also installs the cross compiler, the emulator and the other tools of `make test-aarch64`.
 set -euo pipefail
 
 has() { command -v "$1" >/dev/null 2>&1; }
@@ -58,6 +59,14 @@ fi
 if [ "${1:-}" = --ci ] || [ "${1:-}" = --peers ]; then
   # Debian packages the standard imports separately.
   protoc -o /dev/null google/protobuf/descriptor.proto 2>/dev/null || packages+=(protobuf-compiler libprotobuf-dev)
+fi
+if [ "${1:-}" = --aarch64 ]; then
+  has aarch64-linux-gnu-g++ || packages+=(g++-aarch64-linux-gnu)
+  has qemu-aarch64 || packages+=(qemu-user)
+  has dpkg-shlibdeps || packages+=(dpkg-dev)
+  python3 -c 'import ensurepip' 2>/dev/null || packages+=(python3-venv)
+  has ip || packages+=(iproute2)
+  has jq || packages+=(jq)
 fi
 has curl || packages+=(curl)
 has_libclang || packages+=(libclang-dev)

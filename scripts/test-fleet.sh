@@ -1,8 +1,10 @@
 #!/usr/bin/env bash
 # Tests an installed binary in a temporary directory: three nodes form a fleet, and its data survives the loss of the first.
+# Usage: test-fleet.sh BINARY [SECOND_BINARY]. The second node, and the commands sent to it, use SECOND_BINARY.
 set -euo pipefail
 
-kvdb=$(realpath "${1:?usage: test-fleet.sh BINARY}")
+kvdb=$(realpath "${1:?usage: test-fleet.sh BINARY [SECOND_BINARY]}")
+declare -A binary=([a]=$kvdb [b]=$(realpath "${2:-$1}") [c]=$kvdb)
 unset "${!KVDB_@}"
 work=$(mktemp -d)
 cd "$work"
@@ -25,12 +27,12 @@ await() {
 }
 
 up() {
-  "$kvdb" up --data-dir "$1" --http-listen 127.0.0.1:0 --p2p-listen /ip4/127.0.0.1/tcp/0 "${@:2}" >"$1.out" 2>"$1.log" &
+  "${binary[$1]}" up --data-dir "$1" --http-listen 127.0.0.1:0 --p2p-listen /ip4/127.0.0.1/tcp/0 "${@:2}" >"$1.out" 2>"$1.log" &
   pids+=($!)
   await grep '^ready ' "$1.out"
 }
 
-at() { KVDB_SERVER=$(awk '/^ready /{print $2}' "$1.out") "$kvdb" "${@:2}"; }
+at() { KVDB_SERVER=$(awk '/^ready /{print $2}' "$1.out") "${binary[$1]}" "${@:2}"; }
 
 is_grown() { at "$1" placement default --json | jq -e '.databases[0] | .holders == 3 and (.ready | length) == 3'; }
 
@@ -47,4 +49,4 @@ echo "three holders and a write on two disks after $(($(date +%s%3N) - started))
 unset 'pids[0]'
 at b put /third three >/dev/null
 [ "$(at c get /first) $(at c get /second) $(at c get /third)" = 'one two three' ]
-echo "ok: $kvdb runs a three-node fleet"
+echo "ok: $kvdb runs a three-node fleet${2:+ with $2}"
