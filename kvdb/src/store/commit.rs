@@ -2,7 +2,7 @@
 
 use crdt::{HeadsChange, RequestId, RowWrite, Stamp, WriteSet};
 use kvdb_proto::format::layout::{self, Family, Writer};
-use kvdb_proto::internal::read_ages;
+use kvdb_proto::internal::{read_ages, write_block};
 use rocksdb::{ColumnFamily, WriteBatch};
 use smallvec::SmallVec;
 
@@ -18,10 +18,12 @@ pub(super) struct Assembly<'a> {
     pub(super) batch: WriteBatch,
     pub(super) key: &'a mut Writer,
     pub(super) record: &'a mut Writer,
+    /// A commit with a snapshot's steps may replace the rows, so its blocks must not depend on them.
+    shares_values: bool,
 }
 
 impl<'a> Assembly<'a> {
-    /// Reserves space for `sets`. Each value is written twice: in its block and with its row.
+    /// Reserves space for `sets`. A small value is written twice: in its block and in its row.
     pub(super) fn new(
         inner: &'a Inner,
         sets: &[WriteSet],
@@ -34,10 +36,11 @@ impl<'a> Assembly<'a> {
             batch: WriteBatch::with_capacity_bytes(3 * block_bytes + (1 << 10)),
             key,
             record,
+            shares_values: sets.iter().all(|set| set.snapshot.is_empty()),
         }
     }
 
-    /// Adds what a set writes under the numbers of its database, but for the steps of a snapshot.
+    /// Adds what a set writes under the numbers of its database, except a snapshot's steps and the deletion of large values.
     pub(super) fn set(&mut self, set: &WriteSet, numbers: Numbers) -> Result<(), StoreError> {
         self.rows(&set.rows, numbers.rows);
         self.blocks(set, numbers.number);
@@ -51,11 +54,22 @@ impl<'a> Assembly<'a> {
             .put_cf(family, self.key.bytes(), self.record.bytes());
     }
 
-    fn delete(&mut self, family: &ColumnFamily) {
+    pub(super) fn delete(&mut self, family: &ColumnFamily) {
         self.batch.delete_cf(family, self.key.bytes());
     }
 
-    pub(super) fn rows(&mut self, writes: &[RowWrite], number: u32) {
+    /// Changes rows that are being built, on whose values no block depends.
+    pub(super) fn patch(&mut self, writes: &[RowWrite], number: u32) {
+        for write in writes {
+            for dropped in write.removed().filter(|it| layout::is_apart(it.len)) {
+                self.key.value_key(number, &write.key, &dropped.dot);
+                self.delete(self.inner.family(Family::Values));
+            }
+        }
+        self.rows(writes, number);
+    }
+
+    fn rows(&mut self, writes: &[RowWrite], number: u32) {
         let rows = self.inner.family(Family::Rows);
         let values = self.inner.family(Family::Values);
         for write in writes {
@@ -65,13 +79,6 @@ impl<'a> Assembly<'a> {
             } else {
                 self.record.row(&write.row);
                 self.put(rows);
-            }
-            for dropped in write
-                .removed()
-                .filter(|dropped| layout::is_apart(dropped.len))
-            {
-                self.key.value_key(number, &write.key, &dropped.dot);
-                self.delete(values);
             }
             self.expiries(write, number);
             for sibling in write
@@ -115,7 +122,13 @@ impl<'a> Assembly<'a> {
         for (revision, block) in &set.blocks {
             let dot = block.dot();
             self.key.block_key(number, &dot);
-            self.record.block(*revision, block);
+            let is_stored = |key: &[u8]| {
+                let at = set.rows.binary_search_by(|it| it.key.as_bytes().cmp(key));
+                let write = at.ok().and_then(|at| set.rows.get(at));
+                let mut siblings = write.into_iter().flat_map(|it| it.row.siblings());
+                self.shares_values && siblings.any(|it| it.dot == dot && it.value.is_some())
+            };
+            write_block(self.record, *revision, block, is_stored);
             self.put(blocks);
             self.key.log_key(number, *revision);
             self.record.log(&dot, block.bytes().len());

@@ -37,6 +37,7 @@ mod removal;
 mod rocks;
 mod row_gaps;
 mod salvage;
+mod shared_values;
 mod slot;
 mod staging;
 mod usage;
@@ -321,7 +322,8 @@ impl RocksStore {
         max_bytes: usize,
         skip: &dyn Fn(&Dot) -> bool,
     ) -> Result<LogChunk, StoreError> {
-        self.view(database)?.read_log(from, max_bytes, skip)
+        // After a switch of rows, a live view would look for the values of new blocks among the old rows.
+        self.snapshot(database)?.read_log(from, max_bytes, skip)
     }
 
     /// The log revision at which a block was merged; `None` when it is not merged, or dropped with its history.
@@ -430,7 +432,7 @@ impl Store for RocksStore {
         let inner = &self.0.inner;
         let mut buffers = self.0.buffers.lock();
         let mut assembly = Assembly::new(inner, writes, &mut buffers);
-        let mut switches = Vec::new();
+        let (mut switches, mut releases) = (Vec::new(), shared_values::Releases::default());
         for (set, numbers) in writes.iter().zip(&numbers) {
             if !set.snapshot.is_empty() {
                 let done = inner.staging_area().run(
@@ -445,9 +447,11 @@ impl Store for RocksStore {
             let next = switches.iter().find(|new| new.number == numbers.number);
             let numbers = *next.unwrap_or(numbers);
             assembly.set(set, numbers)?;
+            releases.add(set, numbers);
             inner.expiry_gaps.before_write(set, numbers.rows);
             row_gaps::before_write(inner, set, numbers.rows);
         }
+        releases.write(&mut assembly)?;
         self.0.departures.record(writes, &assembly.batch);
         let write = || {
             let write = || inner.write(assembly.batch, durability);

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 
+use crdt::snapshot::Purpose;
 use crdt::{Dot, Durability, Expiry, Key, LogEntry, Row, SnapshotWrite};
 use kvdb_proto::format::catalog::local_record_key;
 use kvdb_proto::format::layout::{self, Family, Malformed, Writer};
@@ -22,6 +23,7 @@ use super::commit::Assembly;
 use super::error::{Locate as _, StoreError};
 use super::options::row_files;
 use super::rocks::Inner;
+use super::shared_values::restore_history;
 
 /// Files of rows that were not taken in yet.
 const BUILDING: &str = "building";
@@ -41,6 +43,8 @@ struct Built {
     rows: u32,
     files: Files,
     sealed: bool,
+    /// In a join, the revision from which blocks may still depend on the live rows. A replacement discards the blocks.
+    unrestored: Option<u64>,
 }
 
 /// Keys with their rows, as they are stored.
@@ -161,6 +165,7 @@ impl StagingArea {
                         rows,
                         files: Files::begin(directory, rows)?,
                         sealed: false,
+                        unrestored: (!is_replacement(inner, number)?).then_some(0),
                     };
                     self.built.lock().insert(number, built);
                 }
@@ -170,7 +175,11 @@ impl StagingArea {
                 SnapshotWrite::Copy { key, dot } => {
                     apart.copy(numbers.rows, self.rows(number)?, key, dot)?;
                 }
-                SnapshotWrite::Append(rows) => self.append(number, rows, &mut apart)?,
+                SnapshotWrite::Append(rows) => {
+                    self.append(number, rows, &mut apart)?;
+                    // In pieces, so that little is left for the switch.
+                    self.restore_history(inner, numbers, BUILD_BATCH_BYTES)?;
+                }
                 SnapshotWrite::Seal => {
                     let mut built = self.built.lock();
                     let built = built.get_mut(&number).ok_or(NOTHING_BUILT)?;
@@ -186,12 +195,14 @@ impl StagingArea {
                     }
                     built.sealed = true;
                 }
-                SnapshotWrite::Patch(rows) => assembly.rows(rows, self.rows(number)?),
+                SnapshotWrite::Patch(rows) => assembly.patch(rows, self.rows(number)?),
                 SnapshotWrite::Switch { revision } | SnapshotWrite::Replace { revision } => {
                     let mut store = None;
                     if matches!(write, SnapshotWrite::Replace { .. }) {
                         assembly.clear_replica(number);
                         store = Some(StoreId(rand::random()));
+                    } else {
+                        self.restore_history(inner, numbers, usize::MAX)?;
                     }
                     let rows = self.rows(number)?;
                     assembly.switch(number, rows, LogEntry::switch(*revision), store)?;
@@ -200,6 +211,20 @@ impl StagingArea {
             }
         }
         apart.flush()
+    }
+
+    fn restore_history(
+        &self,
+        inner: &Inner,
+        numbers: Numbers,
+        limit: usize,
+    ) -> Result<(), StoreError> {
+        let mut all = self.built.lock();
+        let built = all.get_mut(&numbers.number).ok_or(NOTHING_BUILT)?;
+        if let Some(from) = &mut built.unrestored {
+            *from = restore_history(inner, numbers, *from, limit)?;
+        }
+        Ok(())
     }
 
     /// The number under which a database's rows are being built.
@@ -317,6 +342,13 @@ impl StagingArea {
 /// The record of the sequence number at a database's last chunk. It outlives the chunk, whose bytes stay in the files.
 pub(super) fn last_chunk_key(number: u32) -> Vec<u8> {
     local_record_key(&format!("last-chunk-{number}"))
+}
+
+fn is_replacement(inner: &Inner, number: u32) -> Result<bool, StoreError> {
+    let mut key = Writer::default();
+    let key = key.staging_head_key(number).bytes();
+    let head = inner.get(Family::Staging, key, layout::read_staging_head)?;
+    Ok(head.is_some_and(|head| Purpose::unwrap(head).is_ok_and(|(it, _)| it.replaces())))
 }
 
 const NOTHING_BUILT: StoreError = StoreError::NothingBuilt;

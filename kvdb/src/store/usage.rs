@@ -11,6 +11,7 @@ use crdt::{DatabaseId, KeyRange, Order, Prefix, Projection, Store as _, View as 
 use kvdb_proto::format::layout::{self, Family};
 
 use super::removal::number_of;
+use super::shared_values::retained_bytes;
 use super::{DiskUse, RocksStore, StoreError};
 
 /// Rows read for all databases of a store, and the bounds for each.
@@ -35,7 +36,10 @@ pub struct Usage {
 
 struct Estimate {
     rows: u64,
+    /// The large values, including the retained ones.
     blobs: u64,
+    /// The large values that only the history needs.
+    retained: u64,
     history: u64,
     is_sampled: bool,
 }
@@ -85,6 +89,7 @@ impl RocksStore {
             };
             for estimate in group {
                 estimate.blobs = scale(estimate.blobs, granted, claimed);
+                estimate.retained = scale(estimate.retained, granted, claimed);
             }
             unclaimed -= granted;
         }
@@ -97,7 +102,8 @@ impl RocksStore {
         let fit = |bytes| scale(bytes, sum.min(allocated), sum);
         let mut usage = Usage::default();
         for (id, estimate) in estimates {
-            let (live, history) = (fit(estimate.rows + estimate.blobs), fit(estimate.history));
+            let live = fit(estimate.rows + estimate.blobs - estimate.retained);
+            let history = fit(estimate.history + estimate.retained);
             usage.total.live += live;
             usage.total.history += history;
             usage.databases.insert(
@@ -157,9 +163,11 @@ impl RocksStore {
             rows = scale(rows, meta.keys, keys).max(tables(Family::Rows));
             blobs = scale(blobs, meta.keys, keys).max(tables(Family::Values));
         }
+        let retained = retained_bytes(&self.0.inner, numbers.rows)?;
         Ok(Estimate {
             rows: rows.min(most(Family::Rows)?),
-            blobs,
+            blobs: blobs + retained,
+            retained,
             history: meta.history_bytes.min(most(Family::Blocks)?),
             is_sampled,
         })

@@ -13,7 +13,7 @@ use crdt::{
 use kvdb_proto::engine::types::LogChunk;
 use kvdb_proto::expiry::internal::{Gaps, IndexBound};
 use kvdb_proto::format::layout::{self, Family, Malformed, StateRecord, Writer};
-use kvdb_proto::internal::{PinnedGaps, read_ages};
+use kvdb_proto::internal::{PinnedGaps, omits_values, read_ages, restore_block};
 
 use super::catalog::Numbers;
 use super::error::{Locate as _, StoreError};
@@ -203,15 +203,29 @@ impl<'a> RocksView<'a> {
     }
 
     fn missing(&self, dot: &Dot) -> StoreError {
+        self.corrupt(dot, Malformed("a merged block is missing"))
+    }
+
+    fn corrupt(&self, dot: &Dot, fault: Malformed) -> StoreError {
         let mut key = Writer::with_capacity(KEY_CAPACITY);
-        Malformed("a merged block is missing").at(
-            Family::Blocks,
-            key.block_key(self.numbers.number, dot).bytes(),
-        )
+        let key = key.block_key(self.numbers.number, dot);
+        fault.at(Family::Blocks, key.bytes())
+    }
+
+    /// Completes the stored bytes of a block with its large values. `None` if the block has been discarded since it was read.
+    fn whole(&self, dot: &Dot, stored: Bytes) -> Result<Option<Bytes>, StoreError> {
+        if !omits_values(&stored) {
+            return Ok(Some(stored));
+        }
+        match restore_block(&stored, |key| self.value(key, dot))? {
+            Ok(block) => Ok(Some(block)),
+            Err(_) if self.floor(&dot.replica)? >= dot.seq => Ok(None),
+            Err(fault) => Err(self.corrupt(dot, fault)),
+        }
     }
 
     /// The seq of a replica up to which no blocks are kept.
-    fn floor(&self, replica: &ReplicaId) -> Result<u64, StoreError> {
+    pub(super) fn floor(&self, replica: &ReplicaId) -> Result<u64, StoreError> {
         let record = self.state_record(|key| _ = key.floor_key(self.numbers.number, replica))?;
         Ok(match record {
             Some(StateRecord::Floor(_, seq)) => seq,
@@ -285,21 +299,22 @@ impl<'a> RocksView<'a> {
         );
         let mut key = Writer::with_capacity(KEY_CAPACITY);
         for entry in log {
-            let LogEntry { revision, dot, .. } = entry?;
+            let entry = entry?;
+            let (revision, dot) = (entry.revision, entry.dot);
             self.check_gap(chunk.next, revision)?;
             if !skip(&dot) {
+                if !chunk.blocks.is_empty() && bytes + entry.bytes as usize > max_bytes {
+                    return Ok(chunk);
+                }
                 key.block_key(self.numbers.number, &dot);
-                let found = blocks.get(key.bytes(), |record| {
-                    let block = layout::read_block(record)?.bytes;
-                    let fits = chunk.blocks.is_empty() || bytes + block.len() <= max_bytes;
-                    Ok(fits.then(|| Bytes::copy_from_slice(block)))
+                let stored = blocks.get(key.bytes(), |record| {
+                    Ok(Bytes::copy_from_slice(layout::read_block(record)?.bytes))
                 })?;
-                match found {
+                match stored.map_or(Ok(None), |it| self.whole(&dot, it))? {
                     // Dropped since the log was read.
                     None if self.floor(&dot.replica)? >= dot.seq => {}
                     None => return Err(self.missing(&dot)),
-                    Some(None) => return Ok(chunk),
-                    Some(Some(block)) => {
+                    Some(block) => {
                         bytes += block.len();
                         chunk.blocks.push((revision, dot, block));
                     }
@@ -390,9 +405,14 @@ impl View for RocksView<'_> {
 
     fn block(&self, dot: &Dot) -> Result<Option<StoredBlock>, StoreError> {
         let key = |key: &mut Writer| _ = key.block_key(self.numbers.number, dot);
-        self.get(Family::Blocks, key, |bytes| {
+        let stored = self.get(Family::Blocks, key, |bytes| {
             layout::read_block(bytes).map(|block| block.to_stored())
-        })
+        })?;
+        let Some(stored) = stored else {
+            return Ok(None);
+        };
+        let whole = self.whole(dot, stored.bytes)?;
+        Ok(whole.map(|bytes| StoredBlock { bytes, ..stored }))
     }
 
     fn log(&self, from: u64) -> impl Iterator<Item = Result<LogEntry, StoreError>> {

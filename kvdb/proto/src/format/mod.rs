@@ -16,5 +16,6 @@ pub mod manifest;
 pub mod peer_addresses;
 pub mod peer_progress;
 pub mod shard_index;
+pub(crate) mod shared_values;
 pub mod wal;
 pub mod watermark;

@@ -12,6 +12,7 @@ mod padding;
 mod queues;
 mod reads;
 mod removal;
+mod shared_values;
 mod space;
 mod verify;
 
@@ -95,6 +96,13 @@ impl Fixture {
             .unwrap();
     }
 
+    /// Discards the history up to a revision.
+    pub(super) fn truncate(&mut self, through: u64) {
+        self.writer
+            .step(&mut self.store, truncation(through))
+            .unwrap();
+    }
+
     pub(super) fn sync(&self) {
         self.store.0.inner.sync().unwrap();
     }
@@ -170,6 +178,14 @@ impl Writer {
         let step = self.replica.finish(turn);
         let mut committed = Step::commit_all(vec![step], store, Durability::Buffered)?;
         Ok(committed.remove(0).effects)
+    }
+}
+
+pub(super) fn truncation(through: u64) -> Input {
+    Input::Truncate {
+        token: Token(0),
+        through,
+        limit: usize::MAX,
     }
 }
 

@@ -400,7 +400,7 @@ fn truncated_log_is_read_from_its_floor() {
     let pinned = fixture.store.snapshot(&id).unwrap();
     fixture
         .writer
-        .step(&mut fixture.store.clone(), truncate(4))
+        .step(&mut fixture.store.clone(), super::truncation(4))
         .unwrap();
     let revisions = |from: u64| {
         let chunk = fixture
@@ -455,7 +455,7 @@ fn truncated_log_is_read_from_its_floor() {
     assert_eq!(log.next().unwrap().unwrap().revision, 5);
     fixture
         .writer
-        .step(&mut fixture.store.clone(), truncate(6))
+        .step(&mut fixture.store.clone(), super::truncation(6))
         .unwrap();
     assert_eq!(log.count(), 5);
 }
@@ -465,7 +465,7 @@ fn hole_above_the_log_floor_is_corruption() {
     let (mut fixture, id, dots) = ten_blocks();
     fixture
         .writer
-        .step(&mut fixture.store, truncate(6))
+        .step(&mut fixture.store, super::truncation(6))
         .unwrap();
     let number = fixture.store.numbers(&id).unwrap().number;
     remove(&fixture.store, Family::Blocks, |key| {
@@ -514,14 +514,6 @@ fn remove(store: &RocksStore, family: Family, key: impl FnOnce(&mut layout::Writ
         .rocks()
         .delete_cf(store.0.inner.family(family), buffer.bytes())
         .unwrap();
-}
-
-fn truncate(through: u64) -> crdt::Input {
-    crdt::Input::Truncate {
-        token: crdt::Token(0),
-        through,
-        limit: usize::MAX,
-    }
 }
 
 #[test]

@@ -162,8 +162,7 @@ fn erase_removes_deleted_values_from_every_file() {
         }
         assert_eq!([1, 2, 3].map(|seed| contains(&store, seed)), [true; 3]);
         fixture.delete("/secret");
-        let (put_block, _) = store.raw_records(Family::Blocks).unwrap().remove(0);
-        store.put_raw(Family::Blocks, &put_block, None).unwrap();
+        fixture.truncate(1);
         store.drop_database(&name("dropped")).unwrap();
         assert!(
             store

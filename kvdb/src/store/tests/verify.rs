@@ -77,7 +77,7 @@ fn every_kind_of_damage_is_named() {
         });
     });
     assert!(
-        matches!(found.as_slice(), [Damage::Value { key, .. }, Damage::Digest { .. }] if key.as_str() == "/b"),
+        matches!(found.as_slice(), [Damage::Value { key, .. }, Damage::Digest { .. }, Damage::Block { .. }, ..] if key.as_str() == "/b"),
         "{found:?}"
     );
     let found = damaged(|fixture, batch| {
@@ -86,7 +86,7 @@ fn every_kind_of_damage_is_named() {
     assert!(
         matches!(
             found.as_slice(),
-            [Damage::NoValue { .. }, Damage::Digest { .. }]
+            [Damage::NoValue { .. }, Damage::Digest { .. }, _]
         ),
         "{found:?}"
     );

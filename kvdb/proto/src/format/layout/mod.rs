@@ -664,6 +664,8 @@ pub fn read_any(key: &[u8], record: &[u8]) -> usize {
         read(writer.value(&value).bytes() == record);
     }
     if let Ok(block) = read_block(record) {
+        let value = |_: &Key| Ok::<_, ()>(Some(Bytes::copy_from_slice(key)));
+        drop(super::shared_values::restore_block(block.bytes, value));
         read(
             writer
                 .block_record(block.revision, &block.hash, block.bytes)

@@ -1,0 +1,144 @@
+//! Records that let a block and a row share one stored large value.
+
+use bytes::Bytes;
+use crdt::{Block, Change, Dot, Key};
+
+use super::layout::{Malformed, Reader, Writer};
+use crate::limits::MAX_INLINE_VALUE_BYTES;
+
+/// Precedes the bytes of a block that omits values. A whole block starts with the head of an array.
+const OMITS_VALUES: u8 = 0;
+/// CBOR's `undefined`, which no block contains.
+const OMITTED: u8 = 0xf7;
+const BYTE_STRING: u8 = 2;
+const TEXT: u8 = 3;
+/// Takes the place of the key length in a key of `values`. No key is this long.
+const RETAINED: [u8; 2] = [0xff; 2];
+
+/// The head of a CBOR item, with the content if it is a string.
+#[derive(Default, Clone, Copy)]
+struct Token<'a> {
+    major: u8,
+    head: &'a [u8],
+    content: &'a [u8],
+}
+
+fn take_token<'a>(bytes: &mut &'a [u8]) -> Option<Token<'a>> {
+    let (major, short) = bytes.first().map(|first| (first >> 5, first & 31))?;
+    let width = short.checked_sub(24).map_or(0, |power| 1 << power.min(3));
+    let head = bytes.split_off(..=width)?;
+    let len = match (major, head.get(1..)?) {
+        (BYTE_STRING | TEXT, []) => short.into(),
+        (BYTE_STRING | TEXT, long) => long.iter().fold(0, |len, it| len << 8 | usize::from(*it)),
+        _ => 0,
+    };
+    let content = bytes.split_off(..len)?;
+    Some(Token {
+        major,
+        head,
+        content,
+    })
+}
+
+/// Writes a block's record without the large values at the keys for which `is_stored` holds.
+pub fn write_block(
+    record: &mut Writer,
+    revision: u64,
+    block: &Block,
+    is_stored: impl Fn(&[u8]) -> bool,
+) {
+    let is_large = |value: &[u8]| value.len() > MAX_INLINE_VALUE_BYTES;
+    let omits = |op: &crdt::Op| matches!(&op.change, Change::Put { value, .. } if is_large(value) && is_stored(op.key.as_bytes()));
+    if !block.ops().iter().any(omits) {
+        record.block(revision, block);
+        return;
+    }
+    record.version().u64(revision).put(&block.hash().0);
+    record.put(&[OMITS_VALUES]);
+    let (mut rest, mut previous) = (&block.bytes()[..], Token::default());
+    while let Some(token) = take_token(&mut rest) {
+        // Only values are this long, and each follows its key.
+        if token.major == BYTE_STRING && is_large(token.content) && is_stored(previous.content) {
+            record.put(&[OMITTED]);
+        } else {
+            record.put(token.head).put(token.content);
+        }
+        previous = token;
+    }
+}
+
+/// Whether the stored bytes of a block need [`restore_block`].
+pub fn omits_values(stored: &[u8]) -> bool {
+    stored.first() == Some(&OMITS_VALUES)
+}
+
+/// Puts the omitted values back. The inner error is a missing value or a malformed record.
+///
+/// # Errors
+/// Those of `value_at`.
+pub fn restore_block<E>(
+    stored: &[u8],
+    mut value_at: impl FnMut(&Key) -> Result<Option<Bytes>, E>,
+) -> Result<Result<Bytes, Malformed>, E> {
+    let (mut rest, mut previous) = (stored.get(1..).unwrap_or_default(), Token::default());
+    let mut block = Vec::with_capacity(stored.len());
+    while let Some(token) = take_token(&mut rest) {
+        if token.head == [OMITTED] {
+            let key = Key::from_stored(previous.content).ok();
+            let Some(value) = key.as_ref().map(&mut value_at).transpose()?.flatten() else {
+                return Ok(Err(Malformed("a value of the block is missing")));
+            };
+            match u16::try_from(value.len()) {
+                Ok(len) => block.extend([0x59].into_iter().chain(len.to_be_bytes())),
+                Err(_) => block.extend([0x5a].into_iter().chain(length(&value).to_be_bytes())),
+            }
+            block.extend_from_slice(&value);
+        } else {
+            block.extend_from_slice(token.head);
+            block.extend_from_slice(token.content);
+        }
+        previous = token;
+    }
+    Ok(Ok(block.into()))
+}
+
+/// A value has at most 1 MiB.
+fn length(value: &[u8]) -> u32 {
+    u32::try_from(value.len()).unwrap_or(u32::MAX)
+}
+
+/// The key of the record that counts the bytes of the retained values of a row number.
+pub fn retained_bytes_key(rows: u32) -> Vec<u8> {
+    [&rows.to_be_bytes()[..], &RETAINED].concat()
+}
+
+/// What the keys of a block's retained values start with. The value's key follows.
+pub fn retained_prefix(rows: u32, dot: &Dot) -> Vec<u8> {
+    let seq = dot.seq.to_be_bytes();
+    [&rows.to_be_bytes()[..], &RETAINED, &dot.replica.0, &seq].concat()
+}
+
+/// The seq and the key of a retained value.
+///
+/// # Errors
+/// The key is malformed.
+pub fn read_retained_key(key: &[u8]) -> Result<(u64, Key), Malformed> {
+    let mut reader = Reader::key(key);
+    reader.array::<{ 4 + RETAINED.len() + 16 }>()?;
+    let seq = reader.u64()?;
+    let key = Key::from_stored(reader.rest());
+    Ok((
+        seq,
+        key.map_err(|_| Malformed("its key is not in normal form"))?,
+    ))
+}
+
+/// The length of a retained value, or of all of them.
+///
+/// # Errors
+/// The record is malformed.
+pub fn read_retained_bytes(record: &[u8]) -> Result<u64, Malformed> {
+    let mut reader = Reader::record(record)?;
+    let bytes = reader.u64()?;
+    reader.end().map(|()| bytes)
+}

@@ -1,0 +1,167 @@
+//! Stores a large value once, for its row and its block.
+//!
+//! The block's record omits the value. **The value stays in `values` until it has left both its row and the history.** For example,
+//! block 5 puts 4 KiB and block 9 overwrites the key. The first value is then *retained*, and a small record names it. The commit that
+//! raises the writer's floor to 5 deletes both.
+//!
+//! A snapshot replaces the rows and their values, but keeps the history, so [`restore_history`] first makes those blocks whole.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crdt::{Dot, Dropped, Durability, Key, ReplicaId, View as _, WriteSet};
+use kvdb_proto::format::layout::{self, Family, Writer};
+use kvdb_proto::internal::{
+    omits_values, read_retained_bytes, read_retained_key, retained_bytes_key, retained_prefix,
+};
+use kvdb_proto::limits::BUILD_BATCH_BYTES;
+use rocksdb::WriteBatch;
+
+use super::catalog::Numbers;
+use super::commit::Assembly;
+use super::error::StoreError;
+use super::rocks::Inner;
+use super::view::RocksView;
+
+/// What a commit takes out of the rows and the history of each database. It may do both in any order.
+#[derive(Default)]
+pub(super) struct Releases<'a>(BTreeMap<(u32, u32), Release<'a>>);
+
+#[derive(Default)]
+struct Release<'a> {
+    values: Vec<(&'a Key, &'a Dropped)>,
+    floors: BTreeMap<ReplicaId, u64>,
+}
+
+impl<'a> Releases<'a> {
+    pub(super) fn add(&mut self, set: &'a WriteSet, Numbers { number, rows }: Numbers) {
+        for write in &set.rows {
+            for dropped in write.removed().filter(|it| layout::is_apart(it.len)) {
+                let release = self.0.entry((number, rows)).or_default();
+                release.values.push((&write.key, dropped));
+            }
+        }
+        for (replica, floor) in &set.truncation.floors {
+            let release = self.0.entry((number, rows)).or_default();
+            release.floors.insert(*replica, *floor);
+        }
+    }
+
+    /// Deletes the values that have left both, and retains those that have left only their rows.
+    pub(super) fn write(self, assembly: &mut Assembly<'_>) -> Result<(), StoreError> {
+        self.0
+            .into_iter()
+            .try_for_each(|((number, rows), it)| it.write(Numbers { number, rows }, assembly))
+    }
+}
+
+impl Release<'_> {
+    fn write(mut self, numbers: Numbers, out: &mut Assembly<'_>) -> Result<(), StoreError> {
+        let (inner, rows) = (out.inner, numbers.rows);
+        let (view, values) = (live(inner, numbers), inner.family(Family::Values));
+        let before = retained_bytes(inner, rows)?;
+        let mut bytes = before;
+        for (&replica, &floor) in self.floors.iter().filter(|_| before > 0) {
+            let above = |seq: u64| {
+                let seq = seq.saturating_add(1);
+                retained_prefix(rows, &Dot { replica, seq })
+            };
+            let range = above(view.floor(&replica)?)..above(floor);
+            for found in inner.scan(Family::Values, range, |at, record| {
+                let (value, len) = (read_retained_key(at)?, read_retained_bytes(record)?);
+                Ok((at.to_vec(), value, len))
+            }) {
+                let (at, (seq, key), len) = found?;
+                out.batch.delete_cf(values, at);
+                out.key.value_key(rows, &key, &Dot { replica, seq });
+                out.delete(values);
+                bytes = bytes.saturating_sub(len);
+            }
+        }
+        for (key, Dropped { dot, len, .. }) in self.values {
+            let floor = match self.floors.get(&dot.replica) {
+                Some(floor) => *floor,
+                None => *self
+                    .floors
+                    .entry(dot.replica)
+                    .or_insert(view.floor(&dot.replica)?),
+            };
+            if dot.seq <= floor {
+                out.key.value_key(rows, key, dot);
+                out.delete(values);
+            } else {
+                let at = [&retained_prefix(rows, dot), key.as_bytes()].concat();
+                let len = u64::from(*len);
+                let record = out.record.version().u64(len);
+                out.batch.put_cf(values, at, record.bytes());
+                bytes += len;
+            }
+        }
+        if bytes != before {
+            let (at, record) = (retained_bytes_key(rows), out.record.version().u64(bytes));
+            match bytes {
+                0 => out.batch.delete_cf(values, at),
+                _ => out.batch.put_cf(values, at, record.bytes()),
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The bytes of the values that only the history needs.
+pub(super) fn retained_bytes(inner: &Inner, rows: u32) -> Result<u64, StoreError> {
+    let at = retained_bytes_key(rows);
+    let bytes = inner.get(Family::Values, &at, read_retained_bytes)?;
+    Ok(bytes.unwrap_or(0))
+}
+
+/// Stores the blocks from a revision on whole, until it has passed `limit` bytes of them. Returns the next revision.
+pub(super) fn restore_history(
+    inner: &Inner,
+    numbers: Numbers,
+    from: u64,
+    limit: usize,
+) -> Result<u64, StoreError> {
+    let mut values = inner.scan(
+        Family::Values,
+        layout::number_range(numbers.rows),
+        |_, _| Ok(()),
+    );
+    if values.next().transpose()?.is_none() {
+        return Ok(from);
+    }
+    let (view, mut batch) = (live(inner, numbers), WriteBatch::default());
+    let (mut key, mut record) = (Writer::default(), Writer::default());
+    let (mut next, mut passed) = (from, 0_usize);
+    for entry in view.log(from) {
+        let entry = entry?;
+        if passed >= limit {
+            break;
+        }
+        (next, passed) = (
+            entry.revision + 1,
+            passed.saturating_add(entry.bytes as usize),
+        );
+        key.block_key(numbers.number, &entry.dot);
+        let omits = |record: &[u8]| Ok(omits_values(layout::read_block(record)?.bytes));
+        if layout::is_apart(entry.bytes)
+            && inner.get(Family::Blocks, key.bytes(), omits)? == Some(true)
+            && let Some(block) = view.block(&entry.dot)?
+        {
+            record.version().u64(block.revision).put(&block.hash.0);
+            let record = record.put(&block.bytes).bytes();
+            batch.put_cf(inner.family(Family::Blocks), key.bytes(), record);
+        }
+        if batch.size_in_bytes() > BUILD_BATCH_BYTES {
+            inner.write(std::mem::take(&mut batch), Durability::Buffered)?;
+        }
+    }
+    if !batch.is_empty() {
+        inner.write(batch, Durability::Buffered)?;
+    }
+    Ok(next)
+}
+
+fn live(inner: &Inner, numbers: Numbers) -> RocksView<'_> {
+    RocksView::live(inner, Arc::new(numbers))
+}
