@@ -32,7 +32,9 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use hoarder_proto::Moment;
 use hoarder_proto::controller::{Controller, Input, Options, RecordDone, RegistryError, Start};
-use hoarder_proto::internal::{Callers, Request, Response, found_unfinished, layouts};
+use hoarder_proto::internal::{
+    Callers, Request, Response, found_unfinished, layouts, report_impairments, report_sync_time,
+};
 use hoarder_proto::member::{self, Action, Found, Load, Member, Source};
 use hoarder_proto::registry::{Registry, registry_id};
 use hoarder_proto::wire::Frame;
@@ -407,12 +409,11 @@ impl Driver {
     async fn report_impairments(&mut self) -> bool {
         let (report, now) = (Disks(&self.node).impairments(), self.observe_clock());
         let is_behind = report.iter().any(|it| it.impact == Impact::Behind);
-        self.member.run(now, |it, now| {
-            (
-                (),
-                hoarder_proto::internal::report_impairments(it, report, now),
-            )
-        });
+        let sync_time = Disks(&self.node).sync_time();
+        self.member
+            .run(now, |it, now| ((), report_impairments(it, report, now)));
+        self.member
+            .run(now, |it, now| ((), report_sync_time(it, sync_time, now)));
         self.drive().await;
         is_behind || self.node.refuses_writes().is_some()
     }

@@ -21,6 +21,7 @@ mod holdings;
 mod liveness;
 mod options;
 mod ring;
+pub(crate) mod slow_disk;
 mod status;
 mod timekeeping;
 mod voters;
@@ -51,6 +52,7 @@ use changes::{
 use context::{Context, Impairments, Leases, Outbox, Rpc};
 use holdings::{Databases, Holdings, Notices, Replicas, Requests, Takeover, View, disk_space};
 use liveness::Liveness;
+use slow_disk::SlowDisk;
 use timekeeping::Timekeeping;
 use voters::Coordinator;
 
@@ -67,6 +69,7 @@ pub struct Controller {
     leases: Leases,
     liveness: Liveness,
     timekeeping: Timekeeping,
+    slow_disk: SlowDisk,
     databases: Databases,
     coordinator: Coordinator,
     replicas: Replicas,
@@ -118,6 +121,7 @@ impl Controller {
             leases: Leases::default(),
             liveness: Liveness::new(signer, verifier, now),
             timekeeping: Timekeeping::default(),
+            slow_disk: SlowDisk::default(),
             databases,
             coordinator: Coordinator::default(),
             replicas: Replicas::default(),
@@ -632,6 +636,7 @@ impl Controller {
                     Ok(Body::Agreement(it)) => return self.call_path().message(from, database, it),
                     Ok(Body::Time(it)) => return timekeeping::receive(cx, from, it, now),
                     Ok(Body::Impairments(it)) => return cx.impairments.record(from, it, now),
+                    Ok(Body::DiskSpeed(it)) => return self.slow_disk.receive(cx, from, it),
                     Ok(Body::Delegation(it)) => {
                         let durable = self.call_path().delegation(from, database, it, now);
                         if let Some((database, vv)) = durable {

@@ -35,6 +35,7 @@ pub mod internal {
         change_grant, replica_states, replicas_with_copy, report_copies, respond_to_poll,
         site_grant,
     };
+    pub use crate::controller::slow_disk::report_sync_time;
     pub use crate::member::callers::{Callers, Outcome, Submission};
     pub use crate::registry::partitions::layouts;
     pub use crate::registry::replicas::{Copies, Grant, LastSync};

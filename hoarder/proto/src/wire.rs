@@ -7,6 +7,7 @@ pub(crate) mod checksums;
 pub(crate) mod codec;
 mod delegation;
 mod delta;
+pub(crate) mod disk_speed;
 mod frame;
 #[cfg(any(test, feature = "fuzzing"))]
 mod fuzzing;

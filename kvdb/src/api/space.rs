@@ -9,7 +9,7 @@ use kvdb_proto::engine::internal::{Level, MAX_STEP_BYTES};
 use kvdb_proto::health::internal::Impairment;
 
 use super::node::Node;
-use crate::store::StoreId;
+use crate::store::{RocksStore, StoreId};
 
 /// A view of a node's disks.
 #[derive(Debug, Clone, Copy)]
@@ -48,6 +48,14 @@ impl Disks<'_> {
     /// The current problems. Never waits for a disk.
     pub fn impairments(self) -> Vec<Impairment> {
         self.0.inner().shards.impairments()
+    }
+
+    /// The median time of the slowest disk's latest syncs, unless all are idle. Never waits for a disk.
+    pub fn sync_time(self) -> Option<std::time::Duration> {
+        let shards = self.0.inner().shards.all().iter();
+        shards
+            .filter_map(|it| it.store.try_read(RocksStore::sync_time)?)
+            .max()
     }
 
     /// [`Node::disk_use`], and each database's part of it.

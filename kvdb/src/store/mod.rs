@@ -40,6 +40,7 @@ mod salvage;
 mod shared_values;
 mod slot;
 mod staging;
+mod sync_times;
 mod usage;
 mod verify;
 mod view;
@@ -229,7 +230,12 @@ impl RocksStore {
 
     /// The durations of synced commits and log syncs.
     pub(crate) fn fsync_times(&self) -> Histogram {
-        self.0.inner.fsync_times.clone()
+        self.0.inner.fsync_times.all.clone()
+    }
+
+    /// The median duration of the latest of them, unless the store is idle.
+    pub(crate) fn sync_time(&self) -> Option<std::time::Duration> {
+        self.0.inner.fsync_times.median()
     }
 
     /// The number of databases.

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use crdt::{Durability, Order};
 use kvdb_proto::format::layout::{Family, Malformed};
-use kvdb_proto::histogram::Histogram;
 use kvdb_proto::internal::RowGaps;
 use parking_lot::{Mutex, RwLock};
 use rocksdb::{
@@ -18,6 +17,7 @@ use rocksdb::{
 use super::error::{Failure, FailureKind, Locate as _, StoreError};
 use super::expiry_gaps::ExpiryGaps;
 use super::staging::StagingArea;
+use super::sync_times::SyncTimes;
 use super::wal_padding::WalPadding;
 use super::watermark::WatermarkFile;
 
@@ -49,7 +49,7 @@ pub(super) struct Inner {
     opened_at: u64,
     /// The sum of the families' version numbers at the last synced write.
     versions: AtomicU64,
-    pub(super) fsync_times: Histogram,
+    pub(super) fsync_times: SyncTimes,
     /// When each write and sync in progress began.
     in_progress: Mutex<Vec<Instant>>,
 }
@@ -67,7 +67,7 @@ impl Inner {
             padding: WalPadding::default(),
             read: ReadOptions::default(),
             poison: OnceLock::new(),
-            fsync_times: Histogram::default(),
+            fsync_times: SyncTimes::default(),
             in_progress: Mutex::default(),
             staging_area: StagingArea::default(),
             expiry_gaps: ExpiryGaps::default(),
@@ -313,7 +313,7 @@ impl Inner {
             })
             .map_err(|error| self.fail(error))?;
         if let Some(began) = sync_began {
-            self.fsync_times.observe(began.elapsed());
+            self.fsync_times.ended(began);
             self.watermark.advance(sequence);
         }
         Ok(())
@@ -350,7 +350,7 @@ impl Inner {
         let sequence = self.rocks.latest_sequence_number();
         let began = crate::clock::now();
         self.timed(|| self.rocks.flush_wal(true)).map_err(failed)?;
-        self.fsync_times.observe(began.elapsed());
+        self.fsync_times.ended(began);
         self.watermark.advance(sequence);
         Ok(())
     }

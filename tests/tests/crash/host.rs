@@ -90,6 +90,27 @@ fn member_reports_that_it_waits_for_a_read_of_its_registry() {
     fleet.wait_holders(&name, |holders| holders.len() == 3);
 }
 
+#[test]
+#[ignore = "slow"]
+fn member_reports_a_disk_that_is_much_slower_than_the_others() {
+    let mut fleet = harness::Fleet::new(harness::program(), 3);
+    let disk = Disk::under(&mut fleet[2]);
+    fleet.start();
+    fleet.create("first", "{}");
+    fleet.wait_holders("first", |holders| holders.len() == 3);
+    let is_slow = |at: usize| {
+        let path = "/v1/databases/first/keys/a";
+        wait_ok("a put", || fleet[0].request("PUT", path, "1"));
+        fleet[at].json("/v1/health").unwrap()["counts"]["disk_slow"].is_u64()
+    };
+    disk.set(Field::SyncNs, 400_000_000);
+    wait_for("the condition", || is_slow(2));
+    fleet[2].wait_log("on this member and");
+    assert!(!is_slow(0) && !is_slow(1));
+    disk.heal();
+    wait_for("its end", || !is_slow(2));
+}
+
 /// Waits for a condition whose message contains the text.
 fn wait_message(node: &Node, reason: &str, text: &str) {
     node.wait_condition(reason);

@@ -282,6 +282,9 @@ impl Controller {
         if let Some(message) = self.cx.clock.problem() {
             sample.findings.add_node(Reason::ClockSkew, message);
         }
+        if let Some(message) = self.slow_disk.problem() {
+            sample.findings.add_node(Reason::DiskSlow, message);
+        }
         sample
     }
 

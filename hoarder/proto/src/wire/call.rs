@@ -6,6 +6,7 @@ use kvdb_proto::PeerId;
 use kvdb_proto::health::internal::Impairment;
 
 use super::codec::{Messages as _, OneOf, PAYLOAD, Standard, messages, open};
+use super::disk_speed::DiskSpeed;
 use super::impairments::Impairments;
 use super::{Delegation, Message, TimeMessage, WireError};
 use crate::barrier::Durability;
@@ -22,6 +23,7 @@ pub(crate) enum Body {
     Delegation(Delegation),
     Time(TimeMessage),
     Impairments(Vec<Impairment>),
+    DiskSpeed(DiskSpeed),
 }
 
 impl Body {
@@ -39,6 +41,8 @@ impl Body {
             Self::Time(TimeMessage::read(kind, width, input)?)
         } else if Impairments::KINDS.contains(&kind) {
             Self::Impairments(Impairments::read(kind, width, input)?.0.into_owned())
+        } else if DiskSpeed::KINDS.contains(&kind) {
+            Self::DiskSpeed(DiskSpeed::read(kind, width, input)?)
         } else if BoundedWrite::KINDS.contains(&kind) {
             let write = BoundedWrite::read(kind, width, input)?;
             let BoundedWrite {

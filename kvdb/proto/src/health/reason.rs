@@ -139,4 +139,6 @@ reasons! {
     CertificateInvalid = "certificate_invalid", Warning, after 0 s;
     /// This edge replica has set aside writes that its grant excludes.
     WritesExcluded = "writes_excluded", Warning, after 0 s;
+    /// This member's disk syncs much more slowly than those of the other members.
+    DiskSlow = "disk_slow", Warning, after 10 s;
 }

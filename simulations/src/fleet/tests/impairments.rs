@@ -3,7 +3,7 @@
 use crdt::{Change, DatabaseId, LocalOp};
 use hoarder_proto::Input;
 use hoarder_proto::controller::RegistryError;
-use hoarder_proto::internal::{explain, is_futile};
+use hoarder_proto::internal::{explain, is_futile, report_sync_time};
 use hoarder_proto::wire::{Code, Operation, Refusal, encode_ops};
 use kvdb_proto::health::internal::{Impact, Impairment};
 
@@ -302,4 +302,32 @@ fn refusal_advises_only_what_can_help() {
         refusal.contains("start the unreachable holders, or drop"),
         "{refusal}"
     );
+}
+
+#[test]
+fn only_a_disk_much_slower_than_most_is_reported() {
+    let (mut fleet, _) = fleet();
+    for (millis, expected) in [
+        ([200, 1, 2, 40], [true, false, false, false]),
+        ([200, 1, 100, 100], [false; 4]),
+        ([49, 1, 1, 1], [false; 4]),
+        ([0, 50, 10, 0], [false, true, false, false]),
+        // Idle members have no time, and their earlier ones expire.
+        ([0, 50, 0, 0], [false; 4]),
+    ] {
+        for _ in 0..15 {
+            for (node, millis) in millis.into_iter().enumerate() {
+                let time = (millis > 0).then(|| std::time::Duration::from_millis(millis));
+                fleet
+                    .world
+                    .run_controller(node, |it, now| ((), report_sync_time(it, time, now)));
+            }
+            fleet.run(SECOND);
+        }
+        let is_slow = |node| {
+            let sample = fleet.controller(node).observe_members(fleet.uptime(node));
+            sample.findings.count() > 0
+        };
+        assert_eq!([0, 1, 2, 3].map(is_slow), expected, "{millis:?}");
+    }
 }
