@@ -108,7 +108,13 @@ debian_package() {
     "$(sed -n 's/^Maintainer: //p' debian/control)" "$(date -Rud "@$SOURCE_DATE_EPOCH")" >debian/changelog
   gzip -9n <debian/changelog >$root/usr/share/doc/kvdb/changelog.gz
   (cd $root && find lib usr -type f -print0 | LC_ALL=C sort -z | xargs -0 md5sum >DEBIAN/md5sums)
-  dpkg-shlibdeps $root/usr/bin/kvdb
+  if [ "$arch" = "$(uname -m)" ]; then
+    dpkg-shlibdeps $root/usr/bin/kvdb
+  else
+    dpkg-shlibdeps -l/usr/aarch64-linux-gnu/lib $root/usr/bin/kvdb
+    # The target has the plain packages, and the cross libstdc++ states no version.
+    sed -i -E "s/-arm64-cross|:arm64//g; s/libstdc\+\+6(,|$)/libstdc++6 (>= $("$CC" -dumpversion))\1/" debian/substvars
+  fi
   dpkg-gencontrol
   dpkg-deb --root-owner-group -Zxz "-z$level" --build $root archives >/dev/null
 }
