@@ -13,7 +13,7 @@ use crdt::{
 use kvdb_proto::engine::types::LogChunk;
 use kvdb_proto::expiry::internal::{Gaps, IndexBound};
 use kvdb_proto::format::layout::{self, Family, Malformed, StateRecord, Writer};
-use kvdb_proto::internal::{PinnedGaps, omits_values, read_ages, restore_block};
+use kvdb_proto::internal::{PinnedGaps, omits_values, read_ages, restore_block, retained_prefix};
 
 use super::catalog::Numbers;
 use super::error::{Locate as _, StoreError};
@@ -135,7 +135,7 @@ impl<'a> RocksView<'a> {
         Ok(row?.unwrap_or_default())
     }
 
-    /// A value stored apart from its row, without disk I/O. Fails if it has been replaced.
+    /// A value stored apart from its row, without disk I/O. May fail if it has been replaced.
     pub(crate) fn cached_value(&self, key: &Key, dot: &Dot) -> Result<Bytes, NotCached> {
         let mut buffer = Writer::with_capacity(KEY_CAPACITY);
         buffer.value_key(self.numbers.rows, key, dot);
@@ -212,12 +212,18 @@ impl<'a> RocksView<'a> {
         fault.at(Family::Blocks, key.bytes())
     }
 
+    /// A large value, also if only the history retains it.
+    fn stored_value(&self, key: &Key, dot: &Dot) -> Result<Option<Bytes>, StoreError> {
+        let write_key = |buffer: &mut Writer| _ = buffer.value_key(self.numbers.rows, key, dot);
+        self.get(Family::Values, write_key, layout::read_value)
+    }
+
     /// Completes the stored bytes of a block with its large values. `None` if the block has been discarded since it was read.
     fn whole(&self, dot: &Dot, stored: Bytes) -> Result<Option<Bytes>, StoreError> {
         if !omits_values(&stored) {
             return Ok(Some(stored));
         }
-        match restore_block(&stored, |key| self.value(key, dot))? {
+        match restore_block(&stored, |key| self.stored_value(key, dot))? {
             Ok(block) => Ok(Some(block)),
             Err(_) if self.floor(&dot.replica)? >= dot.seq => Ok(None),
             Err(fault) => Err(self.corrupt(dot, fault)),
@@ -370,8 +376,12 @@ impl View for RocksView<'_> {
     }
 
     fn value(&self, key: &Key, dot: &Dot) -> Result<Option<Bytes>, StoreError> {
-        let write_key = |buffer: &mut Writer| _ = buffer.value_key(self.numbers.rows, key, dot);
-        self.get(Family::Values, write_key, layout::read_value)
+        let retained = [&retained_prefix(self.numbers.rows, dot), key.as_bytes()].concat();
+        let snapshot = self.snapshot.as_ref();
+        match (self.inner).get_at(snapshot, Family::Values, &retained, |_| Ok(()))? {
+            Some(()) => Ok(None),
+            None => self.stored_value(key, dot),
+        }
     }
 
     fn scan(
