@@ -142,7 +142,7 @@ async fn backup_leaves_the_reserve_of_a_data_disk_and_removes_what_it_copied() {
     let node = Node::open(NodeOptions::new(dir.path().join("data")));
     let node = node.await.unwrap();
     let database = open_db(&node, "one").await;
-    for at in 0..20_u64 {
+    for at in 0..40_u64 {
         put(&database, &format!("/{at}"), noise(at, 500_000)).await;
     }
     let (beside, ballast) = (dir.path().join("backup"), dir.path().join("ballast"));

@@ -239,12 +239,12 @@ async fn move_that_would_take_the_reserve_stops_and_frees_its_copy() {
     let dir = TempDir::new().unwrap();
     let (node, db) = open_demo(options(dir.path(), 1)).await;
     for at in 0..50 {
-        put(&db, &format!("/{at}"), noise(at, 500_000)).await;
+        put(&db, &format!("/{at}"), noise(at, 1_000_000)).await;
     }
     node.close().await.unwrap();
     let small = directories(dir.path(), 2).pop().unwrap();
     std::fs::create_dir_all(&small).unwrap();
-    // The 50 MB of values and history fit only with the reserve of 32 MiB.
+    // The 50 MB of values fit only with the reserve of 32 MiB.
     let _mounted = Mount::new(&["-t", "tmpfs", "-o", "size=80m", "tmpfs"], &small);
     let mut proceed = |_| ControlFlow::Continue(());
     let moved = move_database(&options(dir.path(), 2), &name("demo"), &small, &mut proceed);

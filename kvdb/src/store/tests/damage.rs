@@ -176,7 +176,7 @@ fn unsynced_pages_may_reach_the_disk_in_any_order() {
     let mut fixture = Fixture::new();
     fixture.put("/synced", b"1");
     fixture.sync();
-    fixture.put("/torn", &vec![1; 60_000]);
+    fixture.put("/torn", &vec![1; 120_000]);
     let without_watermark = fixture.killed();
     fs::remove_file(without_watermark.path().join("kvdb.synced")).unwrap();
     fixture.put("/buffered", b"1");

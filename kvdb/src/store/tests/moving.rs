@@ -72,7 +72,7 @@ fn a_copy_is_abandoned_if_it_falls_behind_or_its_database_is_dropped() {
             .unwrap()
     };
     let copied = copy("demo");
-    for _ in 0..33 {
+    for _ in 0..65 {
         from.put("/k", &vec![0; 1 << 20]);
     }
     assert!(!copied.catch_up().unwrap());

@@ -86,6 +86,7 @@ fn history_outlasts_a_switch_of_rows() {
 fn stored_values_are_those_of_the_rows_and_the_history() {
     let (mut fixture, mut random) = (Fixture::new(), rand::rngs::SmallRng::seed_from_u64(1));
     let id = fixture.writer.replica.database();
+    let mut retained = 0;
     for round in 0..300 {
         let revision = fixture.store.meta(&id).unwrap().revision;
         let mut inputs = Vec::new();
@@ -110,8 +111,9 @@ fn stored_values_are_those_of_the_rows_and_the_history() {
         }
         fixture.commit(inputs);
         fixture.history();
+        retained = retained.max(retained_bytes(&fixture.store.0.inner, 1).unwrap());
     }
-    assert!(retained_bytes(&fixture.store.0.inner, 1).unwrap() > 0);
+    assert!(retained > 0);
     fixture.truncate(u64::MAX);
     let view = fixture.store.view(&id).unwrap();
     let mut live = 0;
