@@ -326,3 +326,44 @@ def test_directory_of_another_role_is_refused(directory: Path, member: Member) -
         kvdb.start(member.node.directory)
     with pytest.raises(kvdb.Error, match="belongs to a member"):
         kvdb.start_replica(member.node.directory, invitation)
+
+
+def test_replica_refuses_a_database_outside_its_grant(directory: Path, member: Member) -> None:
+    kvdb.start(directory, database="private").close()
+    with pytest.raises(kvdb.Error, match="database private is not in its grant"):
+        kvdb.start_replica(directory, member.invite(), database="private")
+    assert node_pids(directory) == []
+
+
+def test_new_invitation_waits_for_the_added_database(directory: Path, member: Member) -> None:
+    kvdb.start_replica(directory, member.invite()).close()
+    member.cli("db", "create", "sales")
+    for number in range(20):
+        member.json("PUT", f"/v1/databases/sales/keys/{number}", data=os.urandom(1 << 20))
+    invitation = member.cli("invite", "--replica=default,sales")
+    with kvdb.start_replica(directory, invitation, database="sales") as db:
+        assert len(list(db.list(keys_only=True))) == 20
+
+
+def test_client_of_a_dead_node_does_not_call_the_next_owner_of_its_port(
+    directory: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    with kvdb.start(directory) as db:
+        os.kill(node_pids(directory)[0], signal.SIGKILL)
+        wait_until(lambda: "was killed" in caplog.text)
+        address = ("127.0.0.1", int(db.url.rpartition(":")[2]))
+        with socket.create_server(address), pytest.raises(kvdb.Error, match="the client is closed"):
+            db.put("/secret", "value")
+
+
+def test_start_neither_shares_new_parents_nor_changes_foreign_files(directory: Path) -> None:
+    umask = os.umask(0)
+    try:
+        kvdb.start(directory / "nested").close()
+        (directory / "store").mkdir(0o755)
+    finally:
+        os.umask(umask)
+    (directory / "store/views.py").touch()
+    with pytest.raises(kvdb.Error):
+        kvdb.start(directory)
+    assert [path.stat().st_mode & 0o777 for path in (directory, directory / "store")] == [0o700, 0o755]

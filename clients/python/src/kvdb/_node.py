@@ -1,12 +1,14 @@
 """Starts a private node or an edge replica for this program."""
 
 import base64
+import hashlib
+import json
 import os
 import re
 import secrets
 import stat
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 
@@ -24,6 +26,8 @@ REPLICA_FILE = "replica.state"
 MEMBER_FILES = ("fleet.state", "fleet.roster")
 # Exists until a replica has been ready once, so that a start after an interrupted download waits again.
 INCOMPLETE_FILE = "python-first-sync"
+# The hash of the invitation with which the replica last synced. Another one may grant further databases.
+INVITATION_FILE = "python-invitation"
 
 
 class NodeClient(Client):
@@ -37,6 +41,8 @@ class NodeClient(Client):
     def __init__(self, process: Process, url: str, token: str, database: str) -> None:
         super().__init__(url, database=database, token=token)
         self._process = process
+        # Any local user could take the port of a dead node.
+        process.on_death = super().close
         self.url = url
         self.token = token
 
@@ -92,9 +98,14 @@ def start_replica(
             incomplete.touch(0o600)
         client = launch.run(["up", "--p2p-listen="], {"KVDB_FLEET_JOIN": invitation} if invitation else {})
         try:
-            if incomplete.exists():
+            digest, used = hashlib.sha256(invitation.encode()).digest(), launch.directory / INVITATION_FILE
+            is_new = bool(invitation) and used.exists() and used.read_bytes() != digest
+            if launch.wait_granted(client) or is_new or incomplete.exists():
                 launch.wait_ready(client)
-                incomplete.unlink()
+                if invitation:
+                    used.touch(0o600)
+                    used.write_bytes(digest)
+                incomplete.unlink(missing_ok=True)
         except BaseException:
             client.close()
             raise
@@ -142,14 +153,16 @@ class Launch:
 
     def prepare_directory(self) -> None:
         """Leaves the mode of an existing directory alone, since it may have other uses."""
-        self.directory.mkdir(0o700, parents=True, exist_ok=True)
+        for path in (*reversed(self.directory.parents), self.directory):
+            if not path.is_dir():
+                path.mkdir(0o700, exist_ok=True)
         found = self.directory.stat()
         shared = stat.S_IWOTH | (0 if found.st_gid == os.getegid() else stat.S_IWGRP)
         if found.st_mode & shared or found.st_uid not in (0, os.geteuid()):
             raise self.error("other users can write to the directory; use a new subdirectory, or one of your own")
         # A copy of a data directory may have lost its modes.
         for path in (self.directory / "store", self.directory / "identity.key"):
-            if path.exists() and (mode := path.stat().st_mode) & 0o077:
+            if self.has("store/kvdb.format") and path.exists() and (mode := path.stat().st_mode) & 0o077:
                 path.chmod(mode & 0o700)
 
     def run(self, arguments: Sequence[str], variables: Mapping[str, str]) -> NodeClient:
@@ -175,20 +188,46 @@ class Launch:
             process.stop()
             time.sleep(4 * POLL_INTERVAL)
 
+    def wait_granted(self, client: NodeClient) -> bool:
+        """Returns whether the saved grant lacked the database, which a member has added since."""
+        waited = False
+
+        def obstacle(status: int, body: bytes) -> str | None:
+            nonlocal waited
+            if status != 200:
+                return str(from_response(client.url, status, body))
+            replica = json.loads(body)
+            # Members of 0.4.0 do not report the grant.
+            if not replica["grant"] or self._database in replica["grant"]["databases"]:
+                return None
+            cause = f"the database {self._database} is not in its grant"
+            if replica["offline_seconds"] is None:
+                raise self.error(f"{cause}; set `database` to one of {', '.join(replica['grant']['databases'])}")
+            waited = True
+            return cause
+
+        self._poll(client, "/v1/replica", obstacle)
+        return waited
+
     def wait_ready(self, client: NodeClient) -> None:
+        def obstacle(status: int, body: bytes) -> str | None:
+            return None if status == 200 else str(from_response(client.url, status, body))
+
+        self._poll(client, "/readyz", obstacle)
+
+    def _poll(self, client: NodeClient, path: str, obstacle: Callable[[int, bytes], str | None]) -> None:
         # Slow to import, and most programs start no replica.
         from http.client import HTTPConnection, HTTPException
 
-        process, url, cause = client._process, client.url, "no response"
+        process, cause = client._process, "no response"
         while process.status is None and (left := self._timeout - self._elapsed) > 0:
-            connection = HTTPConnection(url.removeprefix("http://"), timeout=left)
+            connection = HTTPConnection(client.url.removeprefix("http://"), timeout=left)
             with closing(connection), suppress(OSError, HTTPException):
-                # Only a client with a token is told the cause.
-                connection.request("GET", "/readyz", headers={"authorization": f"Bearer {client.token}"})
+                connection.request("GET", path, headers={"authorization": f"Bearer {client.token}"})
                 response = connection.getresponse()
-                if response.status == 200:
+                if (found := obstacle(response.status, response.read())) is None:
                     return
-                cause = str(from_response(url, response.status, response.read()))
+                cause = found
             time.sleep(POLL_INTERVAL)
         raise self._failure(process, f"it is not ready ({cause})")
 

@@ -13,7 +13,7 @@ import signal
 import subprocess
 import threading
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
@@ -56,6 +56,7 @@ class Process:
 
     def __init__(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
         self.url: str | None = None
+        self.on_death: Callable[[], None] = lambda: None
         self._pid = os.getpid()
         self._messages: deque[str] = deque(maxlen=MAX_ERROR_LINES)
         self._ready_or_exited = threading.Event()
@@ -105,6 +106,7 @@ class Process:
         self._node.wait()
         self._ready_or_exited.set()
         if self.url and not self._stopping:
+            self.on_death()
             log.error("%s", self.explain(f"the node at {self.url} {self.ending}"))
 
     def wait_started(self, timeout: float) -> None:
