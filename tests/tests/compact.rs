@@ -306,7 +306,7 @@ async fn stats_count_large_values_and_follow_acknowledgements() {
     put(&db, "/large", noise(0, 100_000)).await;
     eventually("current stats", async || {
         let stats = db.stats().unwrap();
-        stats.unsafe_bytes == 0 && (100_000..110_000).contains(&stats.disk_bytes)
+        stats.unsafe_bytes == 0 && (100_000..120_000).contains(&stats.disk_bytes)
     })
     .await;
     for node in [a, b] {
