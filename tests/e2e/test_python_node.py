@@ -1,5 +1,6 @@
 """Nodes that a Python program starts for itself. Needs root, to act as another user."""
 
+import errno
 import os
 import re
 import signal
@@ -345,15 +346,53 @@ def test_new_invitation_waits_for_the_added_database(directory: Path, member: Me
         assert len(list(db.list(keys_only=True))) == 20
 
 
-def test_client_of_a_dead_node_does_not_call_the_next_owner_of_its_port(
-    directory: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def assert_reserved(url: str) -> None:
+    for options in [], [socket.SO_REUSEADDR], [socket.SO_REUSEPORT], [socket.SO_REUSEADDR, socket.SO_REUSEPORT]:
+        for host in "127.0.0.1", "0.0.0.0":
+            assert not can_listen(host, url, *options), (host, options)
+
+
+def can_listen(host: str, url: str, *options: int) -> bool:
+    with socket.socket() as rival:
+        for option in options:
+            rival.setsockopt(socket.SOL_SOCKET, option, 1)
+        try:
+            rival.bind((host, int(url.rpartition(":")[2])))
+            rival.listen()
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE:
+                raise
+            return False
+        return True
+
+
+def test_port_of_a_dead_node_is_reserved_until_close(directory: Path, caplog: pytest.LogCaptureFixture) -> None:
     with kvdb.start(directory) as db:
         os.kill(node_pids(directory)[0], signal.SIGKILL)
         wait_until(lambda: "was killed" in caplog.text)
-        address = ("127.0.0.1", int(db.url.rpartition(":")[2]))
-        with socket.create_server(address), pytest.raises(kvdb.Error, match="the client is closed"):
+        assert_reserved(db.url)
+        with pytest.raises(kvdb.Error, match="the client is closed"):
             db.put("/secret", "value")
+    assert can_listen("127.0.0.1", db.url)
+
+
+def test_forked_child_keeps_the_port_of_a_killed_program_reserved(directory: Path) -> None:
+    code = """
+if os.fork() == 0:
+    del db
+    __import__("gc").collect()
+    __import__("signal").pause()
+"""
+    with python(directory, code) as process:
+        (pid,) = node_pids(directory)
+        (address,) = sockets(pid, "--listening")
+        process.kill()
+        process.wait()
+        # The next start succeeds only once the old node has closed its files.
+        kvdb.start(directory).close()
+        assert_reserved(address)
+        os.killpg(process.pid, signal.SIGKILL)
+        wait_until(lambda: can_listen("127.0.0.1", address, socket.SO_REUSEADDR))
 
 
 def test_start_neither_shares_new_parents_nor_changes_foreign_files(directory: Path) -> None:

@@ -34,14 +34,15 @@ class NodeClient(Client):
     """A client that owns a node; `start` and `start_replica` create it. The node runs until `close` or the program's end.
 
     Attributes:
-        url: The node's URL, for further clients.
+        url: The node's URL, for further clients. It is valid until `close`, or the end of the program and its forked
+            children.
         token: The secret that they need. It has all scopes, and changes at every start.
     """
 
     def __init__(self, process: Process, url: str, token: str, database: str) -> None:
         super().__init__(url, database=database, token=token)
         self._process = process
-        # Any local user could take the port of a dead node.
+        # Calls then fail at once. Except on Linux, another user could also take the port of a dead node.
         process.on_death = super().close
         self.url = url
         self.token = token
@@ -169,7 +170,7 @@ class Launch:
         self.prepare_directory()
         token = secrets.token_hex(32)
         # Without `--config`, the node would read kvdb.toml in its directory.
-        flags = [f"--data-dir={self.directory}", f"--config={os.devnull}", "--http-listen=127.0.0.1:0"]
+        flags = [f"--data-dir={self.directory}", f"--config={os.devnull}"]
         # Through NOTIFY_SOCKET, the node would report to systemd in the program's name.
         inherited = {name: value for name, value in os.environ.items() if not re.match("KVDB_|NOTIFY_SOCKET$", name)}
         # Other users can read a process's arguments, but not its environment.

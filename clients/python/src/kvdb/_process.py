@@ -3,6 +3,9 @@
 A watchdog shell shares the node's process group, and kills that group when its input pipe closes, as it does however
 this process ends. Linux's parent-death signal would instead fire when the starting thread ends. The separate group also
 keeps Ctrl-C from the node, so that the program can still use it while it shuts down.
+
+On Linux, a socket that is bound but does not listen reserves the node's port. Otherwise another user could take the port
+of a dead node, and receive the requests of its clients. Forked children keep the reservation.
 """
 
 import atexit
@@ -10,7 +13,9 @@ import logging
 import os
 import shutil
 import signal
+import socket
 import subprocess
+import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
@@ -64,6 +69,13 @@ class Process:
         self._reader = threading.Thread(target=self._read_output, name="kvdb-node", daemon=True)
         # The pipes are unbuffered, because a forked child could inherit a buffer's lock while it is held.
         with _spawning, ExitStack() as undo:
+            self._reservation = undo.enter_context(socket.socket())
+            port = 0
+            if sys.platform == "linux":
+                # The node sets this option too, and so can share the port.
+                self._reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                self._reservation.bind(("127.0.0.1", 0))
+                port = self._reservation.getsockname()[1]
             self._watchdog = subprocess.Popen(
                 ["/bin/sh", "-c", WATCHDOG, "kvdb-watchdog"],
                 bufsize=0,
@@ -75,7 +87,7 @@ class Process:
             )
             undo.enter_context(self._watchdog)
             self._node = subprocess.Popen(
-                command,
+                [*command, f"--http-listen=127.0.0.1:{port}"],
                 bufsize=0,
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
@@ -95,6 +107,9 @@ class Process:
                 line = raw.decode(errors="replace").rstrip()
                 match line.split(maxsplit=2):
                     case ["ready", url, _] if self.url is None:
+                        # From now on, no other socket can listen on the port. `stop` may have closed the reservation.
+                        with suppress(OSError):
+                            self._reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
                         self.url = url
                         self._ready_or_exited.set()
                     case [_, level, message] if level in LEVELS:
@@ -129,8 +144,9 @@ class Process:
         return f"{summary}: {messages}" if messages else summary
 
     def stop(self) -> None:
-        """Returns once the directory is free. Has no effect in a forked child."""
+        """Returns once the directory is free. A forked child only releases its own reservation of the port."""
         if self._pid != os.getpid():
+            self._release()
             return
         self._stopping = True
         try:
@@ -145,19 +161,23 @@ class Process:
             self._node.kill()
             self._node.wait()
             self._watchdog.wait()
-            with _spawning:
-                self._release()
+            self._release()
         self._reader.join(STOP_TIMEOUT)
 
-    def _release(self) -> None:
+    def _close_pipe(self) -> None:
         assert self._watchdog.stdin
         self._watchdog.stdin.close()
-        _running.discard(self)
+
+    def _release(self) -> None:
+        with _spawning:
+            self._close_pipe()
+            self._reservation.close()
+            _running.discard(self)
 
 
-def _release_in_child() -> None:
-    for process in list(_running):
-        process._release()
+def _close_pipes_in_child() -> None:
+    for process in _running:
+        process._close_pipe()
     _spawning.release()
 
 
@@ -165,8 +185,12 @@ def _release_in_child() -> None:
 @atexit.register
 def _stop_all() -> None:
     for process in list(_running):
+        # Other threads may send requests until the process ends, which then releases the port.
+        process._reservation.detach()
         process.stop()
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(before=_spawning.acquire, after_in_parent=_spawning.release, after_in_child=_release_in_child)
+    os.register_at_fork(
+        before=_spawning.acquire, after_in_parent=_spawning.release, after_in_child=_close_pipes_in_child
+    )
