@@ -406,3 +406,15 @@ def test_start_neither_shares_new_parents_nor_changes_foreign_files(directory: P
     with pytest.raises(kvdb.Error):
         kvdb.start(directory)
     assert [path.stat().st_mode & 0o777 for path in (directory, directory / "store")] == [0o700, 0o755]
+
+
+@pytest.mark.parametrize(("mode", "warns"), [(0o777, True), (0o1777, False), (0o755, False)])
+def test_parent_that_others_can_write_is_logged(
+    directory: Path, caplog: pytest.LogCaptureFixture, mode: int, warns: bool
+) -> None:
+    (directory / "own").mkdir(parents=True)
+    directory.chmod(mode)
+    link = directory.with_name("link")
+    link.symlink_to(directory / "own")
+    kvdb.start(link / "data").close()
+    assert caplog.text.count(f"other users can write to {directory},") == warns

@@ -16,7 +16,7 @@ from ._async import AsyncClient
 from ._blocking import Client
 from ._errors import Error, from_response
 from ._model import MAX_TTL, Duration, seconds
-from ._process import Process, find_binary
+from ._process import Process, find_binary, log
 
 # The node's exit status for a cause that may pass, such as a directory that a killed node has yet to release.
 EXIT_RETRY = 3
@@ -66,6 +66,7 @@ def start(directory: str | os.PathLike[str], *, database: str = "default", timeo
         launch.refuse_member()
         if launch.has(REPLICA_FILE):
             raise launch.error("the directory belongs to an edge replica; use kvdb.start_replica")
+        launch.prepare_directory()
         return launch.run(["run", "--p2p-enabled=false", f"--databases={database}"], {})
     except OSError as error:
         raise launch.error(str(error)) from error
@@ -90,12 +91,11 @@ def start_replica(
         launch.refuse_member()
         if admits_member(invitation):
             raise launch.error("the invitation is for a member; create one with `kvdb invite --replica DATABASE`")
-        if not launch.has(REPLICA_FILE):
-            if not invitation:
-                raise launch.error(
-                    "the first start of an edge replica needs an invitation from `kvdb invite --replica`"
-                )
-            launch.prepare_directory()
+        is_enrolled = launch.has(REPLICA_FILE)
+        if not is_enrolled and not invitation:
+            raise launch.error("the first start of an edge replica needs an invitation from `kvdb invite --replica`")
+        launch.prepare_directory()
+        if not is_enrolled:
             incomplete.touch(0o600)
         client = launch.run(["up", "--p2p-listen="], {"KVDB_FLEET_JOIN": invitation} if invitation else {})
         try:
@@ -122,6 +122,12 @@ def admits_member(invitation: str) -> bool:
         # The CBOR array of hoarder/proto/src/join/token.rs begins with the secret, the issuer and the role.
         return re.match(rb"\x84\x50.{16}\x58\x26.{38}\x00", body, re.DOTALL) is not None
     return False
+
+
+def is_shared(directory: os.stat_result) -> bool:
+    """Whether users other than root and the program's primary group can write to a directory."""
+    others = stat.S_IWOTH | (0 if directory.st_gid == os.getegid() else stat.S_IWGRP)
+    return bool(directory.st_mode & others) or directory.st_uid not in (0, os.geteuid())
 
 
 class Launch:
@@ -157,17 +163,18 @@ class Launch:
         for path in (*reversed(self.directory.parents), self.directory):
             if not path.is_dir():
                 path.mkdir(0o700, exist_ok=True)
-        found = self.directory.stat()
-        shared = stat.S_IWOTH | (0 if found.st_gid == os.getegid() else stat.S_IWGRP)
-        if found.st_mode & shared or found.st_uid not in (0, os.geteuid()):
+        if is_shared(self.directory.stat()):
             raise self.error("other users can write to the directory; use a new subdirectory, or one of your own")
+        # Not an error, because Kubernetes creates emptyDir volumes with the mode 0777.
+        for path in sorted({*self.directory.parents, *self.directory.resolve().parents}):
+            if is_shared(found := path.stat()) and not found.st_mode & stat.S_ISVTX:
+                log.warning("other users can write to %s, and so can move or replace %s", path, self.directory)
         # A copy of a data directory may have lost its modes.
         for path in (self.directory / "store", self.directory / "identity.key"):
             if self.has("store/kvdb.format") and path.exists() and (mode := path.stat().st_mode) & 0o077:
                 path.chmod(mode & 0o700)
 
     def run(self, arguments: Sequence[str], variables: Mapping[str, str]) -> NodeClient:
-        self.prepare_directory()
         token = secrets.token_hex(32)
         # Without `--config`, the node would read kvdb.toml in its directory.
         flags = [f"--data-dir={self.directory}", f"--config={os.devnull}"]
