@@ -418,3 +418,12 @@ def test_parent_that_others_can_write_is_logged(
     link.symlink_to(directory / "own")
     kvdb.start(link / "data").close()
     assert caplog.text.count(f"other users can write to {directory},") == warns
+
+
+def test_existing_files_of_a_replica_become_private(directory: Path, member: Member) -> None:
+    kvdb.start_replica(directory, member.invite()).close()
+    member.node.kill()
+    (directory / "peers.txt").touch()
+    run("chmod", "-R", "go+rX", directory)
+    with kvdb.start_replica(directory):
+        assert readable_by_other_user(directory) == [str(directory), str(directory / "peers.txt")]

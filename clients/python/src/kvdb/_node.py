@@ -28,6 +28,11 @@ MEMBER_FILES = ("fleet.state", "fleet.roster")
 INCOMPLETE_FILE = "python-first-sync"
 # The hash of the invitation with which the replica last synced. Another one may grant further databases.
 INVITATION_FILE = "python-invitation"
+# The node's entries in its directory (docs/reference/formats.md), their drafts, and this module's.
+OWN_FILES = (
+    r"(store|identity|peers|holders|purges|shards|drops|fleet-time|replica|rebase|excluded|backup-view)"
+    r"(\.(key|state|past|new))?|python-(first-sync|invitation)"
+)
 
 
 class NodeClient(Client):
@@ -170,8 +175,8 @@ class Launch:
             if is_shared(found := path.stat()) and not found.st_mode & stat.S_ISVTX:
                 log.warning("other users can write to %s, and so can move or replace %s", path, self.directory)
         # A copy of a data directory may have lost its modes.
-        for path in (self.directory / "store", self.directory / "identity.key"):
-            if self.has("store/kvdb.format") and path.exists() and (mode := path.stat().st_mode) & 0o077:
+        for path in self.directory.iterdir() if self.has("store/kvdb.format") else []:
+            if re.fullmatch(OWN_FILES, path.name) and path.exists() and (mode := path.stat().st_mode) & 0o077:
                 path.chmod(mode & 0o700)
 
     def run(self, arguments: Sequence[str], variables: Mapping[str, str]) -> NodeClient:
