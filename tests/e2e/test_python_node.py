@@ -427,3 +427,15 @@ def test_existing_files_of_a_replica_become_private(directory: Path, member: Mem
     run("chmod", "-R", "go+rX", directory)
     with kvdb.start_replica(directory):
         assert readable_by_other_user(directory) == [str(directory), str(directory / "peers.txt")]
+
+
+def test_log_handler_that_raises_does_not_stop_the_start(directory: Path) -> None:
+    code = """
+import logging
+db.close()
+# The base class raises NotImplementedError.
+logging.basicConfig(level="INFO", handlers=[logging.Handler()])
+kvdb.start(sys.argv[1], timeout=10).put("/key", "value")
+"""
+    with python(directory, code):
+        assert len(node_pids(directory)) == 1

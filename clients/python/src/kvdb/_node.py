@@ -3,6 +3,7 @@
 import base64
 import hashlib
 import json
+import logging
 import os
 import re
 import secrets
@@ -173,7 +174,7 @@ class Launch:
         # Not an error, because Kubernetes creates emptyDir volumes with the mode 0777.
         for path in sorted({*self.directory.parents, *self.directory.resolve().parents}):
             if is_shared(found := path.stat()) and not found.st_mode & stat.S_ISVTX:
-                log.warning("other users can write to %s, and so can move or replace %s", path, self.directory)
+                log(logging.WARNING, f"other users can write to {path}, and so can move or replace {self.directory}")
         # A copy of a data directory may have lost its modes.
         for path in self.directory.iterdir() if self.has("store/kvdb.format") else []:
             if re.fullmatch(OWN_FILES, path.name) and path.exists() and (mode := path.stat().st_mode) & 0o077:

@@ -29,10 +29,16 @@ STOP_TIMEOUT = 20
 MAX_ERROR_LINES = 10
 LEVELS = {"INFO": logging.INFO, "WARN": logging.WARNING, "ERROR": logging.ERROR}
 
-log = logging.getLogger("kvdb.node")
+_logger = logging.getLogger("kvdb.node")
 _running: set["Process"] = set()
 # Held during a fork, so that no child inherits a pipe that `_running` does not list yet.
 _spawning = threading.RLock()
+
+
+def log(level: int, message: str) -> None:
+    """A handler that raises must not stop the reader of the node's output, or leave a node without an owner."""
+    with suppress(Exception):
+        _logger.log(level, "%s", message, stacklevel=2)
 
 
 def find_binary() -> str:
@@ -113,7 +119,7 @@ class Process:
                         self.url = url
                         self._ready_or_exited.set()
                     case [_, level, message] if level in LEVELS:
-                        log.log(LEVELS[level], "%s", message)
+                        log(LEVELS[level], message)
                         if level != "INFO":
                             self._messages.append(message)
                     case [_, *_]:
@@ -122,7 +128,7 @@ class Process:
         self._ready_or_exited.set()
         if self.url and not self._stopping:
             self.on_death()
-            log.error("%s", self.explain(f"the node at {self.url} {self.ending}"))
+            log(logging.ERROR, self.explain(f"the node at {self.url} {self.ending}"))
 
     def wait_started(self, timeout: float) -> None:
         """Waits until the node has a URL or has exited."""
