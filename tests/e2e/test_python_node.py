@@ -439,3 +439,26 @@ kvdb.start(sys.argv[1], timeout=10).put("/key", "value")
 """
     with python(directory, code):
         assert len(node_pids(directory)) == 1
+
+
+@pytest.mark.parametrize("setup", ["pthread_sigmask(SIG_BLOCK, [SIGTERM])", "signal(SIGTERM, SIG_IGN)"])
+def test_node_does_not_inherit_a_blocked_or_ignored_sigterm(directory: Path, tmp_path: Path, setup: str) -> None:
+    # Unlike the node once it has started, this program never installs a handler.
+    stub = tmp_path / "stub/kvdb"
+    stub.parent.mkdir()
+    stub.write_text(
+        f"#!{sys.executable}\nimport signal\nprint('ready http://127.0.0.1:1 id', flush=True)\nsignal.pause()"
+    )
+    stub.chmod(0o700)
+    code = f"""
+from signal import *
+db.close()
+{setup}
+for path, status in (os.environ["PATH"], 0), ("{stub.parent}", -SIGTERM):
+    os.environ["PATH"] = path
+    db = kvdb.start(sys.argv[1])
+    db.close()
+    assert db._process.status == status
+"""
+    with python(directory, code):
+        assert node_pids(directory) == []

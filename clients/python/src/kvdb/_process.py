@@ -62,6 +62,16 @@ def find_binary() -> str:
     )
 
 
+def _is_sigterm_disabled() -> bool:
+    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, [])
+    return signal.SIGTERM in blocked or signal.getsignal(signal.SIGTERM) == signal.SIG_IGN
+
+
+def _enable_sigterm() -> None:
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+
+
 class Process:
     """A node and its watchdog. They belong to the process that started them."""
 
@@ -101,6 +111,8 @@ class Process:
                 env=environment,
                 process_group=self._watchdog.pid,
                 umask=0o077,
+                # Only if needed, because it costs a full fork. Unblocking in this process could deliver a pending signal.
+                preexec_fn=_enable_sigterm if _is_sigterm_disabled() else None,
             )
             self._reader.start()
             _running.add(self)
