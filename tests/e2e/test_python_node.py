@@ -462,3 +462,8 @@ for path, status in (os.environ["PATH"], 0), ("{stub.parent}", -SIGTERM):
 """
     with python(directory, code):
         assert node_pids(directory) == []
+
+
+def test_close_stops_the_node_cleanly_after_setuid(directory: Path) -> None:
+    with python(directory, f"os.setuid({OTHER_USER})\ndb.close()\nassert db._process.status == 0"):
+        assert node_pids(directory) == []

@@ -18,13 +18,14 @@ import subprocess
 import sys
 import threading
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from ._errors import Error
 
-WATCHDOG = "trap '' HUP INT TERM; read -r _; kill -s KILL 0"
+# It also sends the signals that its input names, which this process may not be allowed to send after `setuid`.
+WATCHDOG = "trap '' HUP INT TERM; while read -r name; do kill -s $name 0; done; kill -s KILL 0"
 STOP_TIMEOUT = 20
 MAX_ERROR_LINES = 10
 LEVELS = {"INFO": logging.INFO, "WARN": logging.WARNING, "ERROR": logging.ERROR}
@@ -168,19 +169,32 @@ class Process:
             return
         self._stopping = True
         try:
-            self._node.terminate()
+            with self._or_through_watchdog(b"TERM"):
+                self._node.terminate()
             with suppress(subprocess.TimeoutExpired):
                 self._node.wait(STOP_TIMEOUT)
         finally:
-            # The whole group, in case the binary is a wrapper script. Its id is not reused while the watchdog runs.
-            if self._watchdog.poll() is None:
-                with suppress(ProcessLookupError):
-                    os.killpg(self._watchdog.pid, signal.SIGKILL)
-            self._node.kill()
+            with self._or_through_watchdog(b"KILL"):
+                # The whole group, in case the binary is a wrapper script. Its id is not reused while the watchdog runs.
+                if self._watchdog.poll() is None:
+                    with suppress(ProcessLookupError):
+                        os.killpg(self._watchdog.pid, signal.SIGKILL)
+                self._node.kill()
             self._node.wait()
             self._watchdog.wait()
             self._release()
         self._reader.join(STOP_TIMEOUT)
+
+    @contextmanager
+    def _or_through_watchdog(self, name: bytes) -> Iterator[None]:
+        """Has the watchdog send a signal if the block is not allowed to."""
+        try:
+            yield
+        except PermissionError:
+            assert self._watchdog.stdin
+            # Another thread's `stop` may have closed the pipe.
+            with suppress(ValueError):
+                self._watchdog.stdin.write(name + b"\n")
 
     def _close_pipe(self) -> None:
         assert self._watchdog.stdin
