@@ -467,3 +467,10 @@ for path, status in (os.environ["PATH"], 0), ("{stub.parent}", -SIGTERM):
 def test_close_stops_the_node_cleanly_after_setuid(directory: Path) -> None:
     with python(directory, f"os.setuid({OTHER_USER})\ndb.close()\nassert db._process.status == 0"):
         assert node_pids(directory) == []
+
+
+def test_node_ends_with_its_watchdog(directory: Path, caplog: pytest.LogCaptureFixture) -> None:
+    with kvdb.start(directory):
+        os.kill(os.getpgid(node_pids(directory)[0]), signal.SIGKILL)
+        wait_until(lambda: "was killed because its watchdog had died" in caplog.text)
+        assert node_pids(directory) == []

@@ -83,6 +83,8 @@ class Process:
         self._messages: deque[str] = deque(maxlen=MAX_ERROR_LINES)
         self._ready_or_exited = threading.Event()
         self._stopping = False
+        self._lost_watchdog = False
+        self._guard = threading.Thread(target=self._end_with_watchdog, name="kvdb-watchdog", daemon=True)
         self._reader = threading.Thread(target=self._read_output, name="kvdb-node", daemon=True)
         # The pipes are unbuffered, because a forked child could inherit a buffer's lock while it is held.
         with _spawning, ExitStack() as undo:
@@ -116,8 +118,17 @@ class Process:
                 preexec_fn=_enable_sigterm if _is_sigterm_disabled() else None,
             )
             self._reader.start()
+            self._guard.start()
             _running.add(self)
             undo.pop_all()
+
+    def _end_with_watchdog(self) -> None:
+        """Without a watchdog, the node could outlive this process."""
+        self._watchdog.wait()
+        if self.status is None and not self._stopping:
+            self._lost_watchdog = True
+            with suppress(ProcessLookupError, PermissionError):
+                os.killpg(self._watchdog.pid, signal.SIGKILL)
 
     def _read_output(self) -> None:
         assert self._node.stdout
@@ -154,6 +165,8 @@ class Process:
 
     @property
     def ending(self) -> str:
+        if self._lost_watchdog:
+            return "was killed because its watchdog had died"
         status = self.status or 0
         return f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
 
@@ -183,6 +196,7 @@ class Process:
             self._node.wait()
             self._watchdog.wait()
             self._release()
+        self._guard.join(STOP_TIMEOUT)
         self._reader.join(STOP_TIMEOUT)
 
     @contextmanager
