@@ -474,3 +474,12 @@ def test_node_ends_with_its_watchdog(directory: Path, caplog: pytest.LogCaptureF
         os.kill(os.getpgid(node_pids(directory)[0]), signal.SIGKILL)
         wait_until(lambda: "was killed because its watchdog had died" in caplog.text)
         assert node_pids(directory) == []
+
+
+def test_ignored_sigchld_does_not_make_a_failure_look_like_success(directory: Path) -> None:
+    handler = signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+    try:
+        with kvdb.start(directory), pytest.raises(kvdb.Error, match="it exited: .* in use by another"):
+            kvdb.start(directory)
+    finally:
+        signal.signal(signal.SIGCHLD, handler)

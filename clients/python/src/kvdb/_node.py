@@ -194,7 +194,7 @@ class Launch:
                 process.wait_started(self._timeout - self._elapsed)
                 if process.url:
                     return NodeClient(process, process.url, token, self._database)
-                if process.status != EXIT_RETRY or self._elapsed > min(RETRY_WINDOW, self._timeout / 2):
+                if process.status not in (EXIT_RETRY, 0) or self._elapsed > min(RETRY_WINDOW, self._timeout / 2):
                     raise self._failure(process, "it has not started")
             except BaseException:
                 process.stop()

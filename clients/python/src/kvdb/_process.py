@@ -160,14 +160,18 @@ class Process:
 
     @property
     def status(self) -> int | None:
-        """The node's exit status, once all its output has been read."""
+        """The node's exit status, once all its output has been read.
+
+        It is 0 if unknown, as when the program ignores SIGCHLD or reaps all children itself.
+        """
         return self._node.returncode
 
     @property
     def ending(self) -> str:
         if self._lost_watchdog:
             return "was killed because its watchdog had died"
-        status = self.status or 0
+        if not (status := self.status):
+            return "exited"
         return f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
 
     def explain(self, summary: str) -> str:
