@@ -16,7 +16,7 @@ from tempfile import TemporaryDirectory
 import kvdb
 import pytest
 
-from cluster import BINARY, ROOT, TIMEOUT, Api, Cluster, free_port, program, run, wait_until
+from cluster import BINARY, ROOT, TIMEOUT, Api, Cluster, free_port, program, run, server, wait_until
 
 OTHER_USER = 65534
 
@@ -283,7 +283,7 @@ def test_only_the_first_sync_waits_for_readiness(directory: Path, member: Member
     with kvdb.start_replica(directory, timeout=10) as db:
         assert value(db, "/price") == b"7"
     # As after a start that was interrupted.
-    (directory / "python-first-sync").touch()
+    (directory / "python-synced-default").unlink()
     with pytest.raises(kvdb.Error, match=r"not ready \(.*removed from its fleet.*\) after the timeout of 3 s"):
         kvdb.start_replica(directory, timeout=3)
     assert node_pids(directory) == []
@@ -336,8 +336,12 @@ def test_replica_refuses_a_database_outside_its_grant(directory: Path, member: M
     assert node_pids(directory) == []
 
 
-def test_new_invitation_waits_for_the_added_database(directory: Path, member: Member) -> None:
-    kvdb.start_replica(directory, member.invite()).close()
+@pytest.mark.parametrize("joiner", ["python", "cli"])
+def test_new_invitation_waits_for_the_added_database(directory: Path, member: Member, joiner: str) -> None:
+    if joiner == "cli":
+        join_with_cli(directory, member.invite())
+    else:
+        kvdb.start_replica(directory, member.invite()).close()
     member.cli("db", "create", "sales")
     for number in range(20):
         member.json("PUT", f"/v1/databases/sales/keys/{number}", data=os.urandom(1 << 20))
@@ -483,3 +487,36 @@ def test_ignored_sigchld_does_not_make_a_failure_look_like_success(directory: Pa
             kvdb.start(directory)
     finally:
         signal.signal(signal.SIGCHLD, handler)
+
+
+def join_with_cli(directory: Path, invitation: str) -> None:
+    port = free_port()
+    flags = [f"--data-dir={directory}", f"--http-listen=127.0.0.1:{port}", "--p2p-listen="]
+    with server(port, BINARY, "up", *flags, KVDB_FLEET_JOIN=invitation):
+        wait_until(lambda: Api(f"http://127.0.0.1:{port}").request("GET", "/readyz").ok)
+
+
+def test_replica_that_the_cli_joined_starts_offline(directory: Path, member: Member) -> None:
+    invitation = member.invite()
+    join_with_cli(directory, invitation)
+    member.node.kill()
+    with kvdb.start_replica(directory, invitation) as db:
+        assert value(db, "/price") == b"7"
+
+
+def test_synced_replica_starts_offline_during_a_later_download(directory: Path, member: Member) -> None:
+    kvdb.start_replica(directory, member.invite()).close()
+    member.cli("db", "create", "sales")
+    for number in range(20):
+        member.json("PUT", f"/v1/databases/sales/keys/{number}", data=os.urandom(1 << 20))
+    invitation, port = member.cli("invite", "--replica=default,sales"), free_port()
+    flags = [f"--data-dir={directory}", f"--http-listen=127.0.0.1:{port}", "--p2p-listen="]
+    with server(port, BINARY, "up", *flags, KVDB_FLEET_JOIN=invitation):
+        # The node responds once it has the new grant.
+        Api(f"http://127.0.0.1:{port}").json("GET", "/v1/replica")
+        member.node.kill()
+    for given in invitation, None:
+        with kvdb.start_replica(directory, given) as db:
+            assert value(db, "/price") == b"7"
+    with suppress(kvdb.Error), kvdb.start_replica(directory, database="sales", timeout=2) as db:
+        assert len(list(db.list(keys_only=True))) == 20

@@ -25,14 +25,13 @@ RETRY_WINDOW = 2
 POLL_INTERVAL = 0.05
 REPLICA_FILE = "replica.state"
 MEMBER_FILES = ("fleet.state", "fleet.roster")
-# Exists until a replica has been ready once, so that a start after an interrupted download waits again.
-INCOMPLETE_FILE = "python-first-sync"
-# The hash of the invitation with which the replica last synced. Another one may grant further databases.
-INVITATION_FILE = "python-invitation"
+# Followed by a database's name. Exists once the replica has been ready with that database, and holds the hash of the
+# invitation of that start. The node itself fails `/readyz` again during any later download, even of another database.
+SYNCED_PREFIX = "python-synced-"
 # The node's entries in its directory (docs/reference/formats.md), their drafts, and this module's.
 OWN_FILES = (
     r"(store|identity|peers|holders|purges|shards|drops|fleet-time|replica|rebase|excluded|backup-view)"
-    r"(\.(key|state|past|new))?|python-(first-sync|invitation)"
+    r"(\.(key|state|past|new))?|python-synced-.+"
 )
 
 
@@ -92,7 +91,6 @@ def start_replica(
     """
     launch = Launch(directory, database, timeout)
     invitation = "".join((invitation or "").split())
-    incomplete = launch.directory / INCOMPLETE_FILE
     try:
         launch.refuse_member()
         if admits_member(invitation):
@@ -102,17 +100,11 @@ def start_replica(
             raise launch.error("the first start of an edge replica needs an invitation from `kvdb invite --replica`")
         launch.prepare_directory()
         if not is_enrolled:
-            incomplete.touch(0o600)
+            for marker in launch.directory.glob(f"{SYNCED_PREFIX}*"):
+                marker.unlink()
         client = launch.run(["up", "--p2p-listen="], {"KVDB_FLEET_JOIN": invitation} if invitation else {})
         try:
-            digest, used = hashlib.sha256(invitation.encode()).digest(), launch.directory / INVITATION_FILE
-            is_new = bool(invitation) and used.exists() and used.read_bytes() != digest
-            if launch.wait_granted(client) or is_new or incomplete.exists():
-                launch.wait_ready(client)
-                if invitation:
-                    used.touch(0o600)
-                    used.write_bytes(digest)
-                incomplete.unlink(missing_ok=True)
+            launch.wait_synced(client, invitation)
         except BaseException:
             client.close()
             raise
@@ -202,48 +194,53 @@ class Launch:
             process.stop()
             time.sleep(4 * POLL_INTERVAL)
 
-    def wait_granted(self, client: NodeClient) -> bool:
-        """Returns whether the saved grant lacked the database, which a member has added since."""
-        waited = False
-
-        def obstacle(status: int, body: bytes) -> str | None:
-            nonlocal waited
-            if status != 200:
-                return str(from_response(client.url, status, body))
-            replica = json.loads(body)
-            # Members of 0.4.0 do not report the grant.
-            if not replica["grant"] or self._database in replica["grant"]["databases"]:
-                return None
-            cause = f"the database {self._database} is not in its grant"
-            if replica["offline_seconds"] is None:
-                raise self.error(f"{cause}; set `database` to one of {', '.join(replica['grant']['databases'])}")
-            waited = True
-            return cause
-
-        self._poll(client, "/v1/replica", obstacle)
-        return waited
-
-    def wait_ready(self, client: NodeClient) -> None:
-        def obstacle(status: int, body: bytes) -> str | None:
-            return None if status == 200 else str(from_response(client.url, status, body))
-
-        self._poll(client, "/readyz", obstacle)
-
-    def _poll(self, client: NodeClient, path: str, obstacle: Callable[[int, bytes], str | None]) -> None:
+    def wait_synced(self, client: NodeClient, invitation: str) -> None:
         # Slow to import, and most programs start no replica.
         from http.client import HTTPConnection, HTTPException
 
-        process, cause = client._process, "no response"
-        while process.status is None and (left := self._timeout - self._elapsed) > 0:
+        def get(path: str) -> tuple[str | None, bytes]:
             connection = HTTPConnection(client.url.removeprefix("http://"), timeout=left)
-            with closing(connection), suppress(OSError, HTTPException):
+            with closing(connection):
                 connection.request("GET", path, headers={"authorization": f"Bearer {client.token}"})
                 response = connection.getresponse()
-                if (found := obstacle(response.status, response.read())) is None:
+                body = response.read()
+            return None if response.status == 200 else str(from_response(client.url, response.status, body)), body
+
+        process, cause = client._process, "no response"
+        while process.status is None and (left := self._timeout - self._elapsed) > 0:
+            with suppress(ConnectionError, TimeoutError, HTTPException):
+                if (found := self._obstacle(get, invitation)) is None:
                     return
                 cause = found
             time.sleep(POLL_INTERVAL)
         raise self._failure(process, f"it is not ready ({cause})")
+
+    def _obstacle(self, get: Callable[[str], tuple[str | None, bytes]], invitation: str) -> str | None:
+        """A replica must be ready. If it has synced the database before, only while it is online with a new invitation."""
+        marker = self.directory / f"{SYNCED_PREFIX}{self._database}"
+        digest = hashlib.sha256(invitation.encode()).digest()
+        cause, body = get("/v1/replica")
+        if cause:
+            return cause
+        replica = json.loads(body)
+        is_online = replica["offline_seconds"] is None
+        # Members of 0.4.0 do not report the grant.
+        if replica["grant"] and self._database not in (granted := replica["grant"]["databases"]):
+            marker.unlink(missing_ok=True)
+            cause = f"the database {self._database} is not in its grant"
+            if is_online:
+                raise self.error(f"{cause}; set `database` to one of {', '.join(granted)}")
+            # A member may have added it since the grant was saved.
+            return cause
+        if marker.exists() and not (is_online and invitation and marker.read_bytes() != digest):
+            return None
+        cause, _ = get("/readyz")
+        if not cause:
+            # A start must work on a full disk.
+            with suppress(OSError):
+                marker.touch(0o600)
+                marker.write_bytes(digest)
+        return cause
 
     def _failure(self, process: Process, state: str) -> Error:
         if process.status is None:
