@@ -338,10 +338,7 @@ def test_replica_refuses_a_database_outside_its_grant(directory: Path, member: M
 
 @pytest.mark.parametrize("joiner", ["python", "cli"])
 def test_new_invitation_waits_for_the_added_database(directory: Path, member: Member, joiner: str) -> None:
-    if joiner == "cli":
-        join_with_cli(directory, member.invite())
-    else:
-        kvdb.start_replica(directory, member.invite()).close()
+    join(joiner, directory, member.invite())
     member.cli("db", "create", "sales")
     for number in range(20):
         member.json("PUT", f"/v1/databases/sales/keys/{number}", data=os.urandom(1 << 20))
@@ -489,7 +486,10 @@ def test_ignored_sigchld_does_not_make_a_failure_look_like_success(directory: Pa
         signal.signal(signal.SIGCHLD, handler)
 
 
-def join_with_cli(directory: Path, invitation: str) -> None:
+def join(joiner: str, directory: Path, invitation: str) -> None:
+    if joiner == "python":
+        kvdb.start_replica(directory, invitation).close()
+        return
     port = free_port()
     flags = [f"--data-dir={directory}", f"--http-listen=127.0.0.1:{port}", "--p2p-listen="]
     with server(port, BINARY, "up", *flags, KVDB_FLEET_JOIN=invitation):
@@ -498,7 +498,7 @@ def join_with_cli(directory: Path, invitation: str) -> None:
 
 def test_replica_that_the_cli_joined_starts_offline(directory: Path, member: Member) -> None:
     invitation = member.invite()
-    join_with_cli(directory, invitation)
+    join("cli", directory, invitation)
     member.node.kill()
     with kvdb.start_replica(directory, invitation) as db:
         assert value(db, "/price") == b"7"
@@ -520,3 +520,32 @@ def test_synced_replica_starts_offline_during_a_later_download(directory: Path, 
             assert value(db, "/price") == b"7"
     with suppress(kvdb.Error), kvdb.start_replica(directory, database="sales", timeout=2) as db:
         assert len(list(db.list(keys_only=True))) == 20
+
+
+@pytest.mark.parametrize("joiner", ["python", "cli"])
+def test_synced_replica_starts_offline_with_a_new_invitation_and_redeems_it_later(
+    directory: Path, member: Member, caplog: pytest.LogCaptureFixture, joiner: str
+) -> None:
+    join(joiner, directory, member.invite())
+    member.cli("db", "create", "sales")
+    invitation = member.cli("invite", "--replica=default,sales")
+    member.node.kill()
+    with kvdb.start_replica(directory, invitation, timeout=10) as db:
+        assert value(db, "/price") == b"7"
+    assert "the invitation was not redeemed" in caplog.text
+    assert invitation[6:30] not in caplog.text
+    with pytest.raises(kvdb.Error, match="cannot join yet") as failure:
+        kvdb.start_replica(directory, invitation, database="sales", timeout=4)
+    assert failure.value.retry
+    assert node_pids(directory) == []
+    member.start()
+    kvdb.start_replica(directory, invitation, database="sales").close()
+
+
+def test_synced_replica_reports_a_bad_invitation(directory: Path, member: Member) -> None:
+    used = member.invite()
+    kvdb.start_replica(directory.with_name("first"), used).close()
+    kvdb.start_replica(directory, member.invite()).close()
+    for invitation, cause in (used, "cannot join: .*used"), (used[:-9], "truncated or mistyped"):
+        with pytest.raises(kvdb.Error, match=cause):
+            kvdb.start_replica(directory, invitation)

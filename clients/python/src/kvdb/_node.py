@@ -22,6 +22,8 @@ from ._process import Process, find_binary, log
 # The node's exit status for a cause that may pass, such as a directory that a killed node has yet to release.
 EXIT_RETRY = 3
 RETRY_WINDOW = 2
+# The longest start with an invitation, if the replica has a saved grant. The node itself would give up after 30 s.
+REJOIN_TIMEOUT = 20
 POLL_INTERVAL = 0.05
 REPLICA_FILE = "replica.state"
 MEMBER_FILES = ("fleet.state", "fleet.roster")
@@ -33,6 +35,9 @@ OWN_FILES = (
     r"(store|identity|peers|holders|purges|shards|drops|fleet-time|replica|rebase|excluded|backup-view)"
     r"(\.(key|state|past|new))?|python-synced-.+"
 )
+# With such an invitation, `kvdb up` would add a member to the fleet. The CBOR array of hoarder/proto/src/join/token.rs
+# begins with the secret, the issuer and the role.
+MEMBER_INVITATION = rb"\x84\x50.{16}\x58\x26.{38}\x00"
 
 
 class NodeClient(Client):
@@ -87,39 +92,40 @@ def start_replica(
     """Starts an edge replica, and returns its client. Otherwise it is like `start`.
 
     The first start needs an invitation from `kvdb invite --replica`, and waits until the replica has the fleet's data.
-    Later starts work offline, with the same invitation or none.
+    Later starts work offline, with the same invitation or none. If a new invitation cannot be redeemed within 20 s or half
+    of `timeout`, the replica starts with its saved grant and logs a warning. A refused invitation is an error.
     """
     launch = Launch(directory, database, timeout)
     invitation = "".join((invitation or "").split())
     try:
         launch.refuse_member()
-        if admits_member(invitation):
+        token = decode_invitation(invitation)
+        if token and re.match(MEMBER_INVITATION, token, re.DOTALL):
             raise launch.error("the invitation is for a member; create one with `kvdb invite --replica DATABASE`")
         is_enrolled = launch.has(REPLICA_FILE)
         if not is_enrolled and not invitation:
             raise launch.error("the first start of an edge replica needs an invitation from `kvdb invite --replica`")
+        # A node that has joined already would only log a warning.
+        if is_enrolled and invitation and not token:
+            raise launch.error("the invitation is truncated or mistyped; copy the whole line from `kvdb invite`")
         launch.prepare_directory()
         if not is_enrolled:
             for marker in launch.directory.glob(f"{SYNCED_PREFIX}*"):
                 marker.unlink()
-        client = launch.run(["up", "--p2p-listen="], {"KVDB_FLEET_JOIN": invitation} if invitation else {})
-        try:
-            launch.wait_synced(client, invitation)
-        except BaseException:
-            client.close()
-            raise
-        return client
+        if is_enrolled and invitation:
+            return launch.rejoin(invitation)
+        return launch.synced(launch.up(invitation), invitation)
     except OSError as error:
         raise launch.error(str(error)) from error
 
 
-def admits_member(invitation: str) -> bool:
-    """Reads the role, since `kvdb up` would otherwise add a member to the fleet. The node reports invalid invitations."""
+def decode_invitation(invitation: str) -> bytes | None:
+    """Returns the body, if the prefix and the checksum are right."""
     with suppress(ValueError):
-        body = base64.urlsafe_b64decode(invitation.removeprefix("kvdb1_") + "==")
-        # The CBOR array of hoarder/proto/src/join/token.rs begins with the secret, the issuer and the role.
-        return re.match(rb"\x84\x50.{16}\x58\x26.{38}\x00", body, re.DOTALL) is not None
-    return False
+        data = base64.urlsafe_b64decode(invitation.removeprefix("kvdb1_") + "==")
+        if invitation.startswith("kvdb1_") and hashlib.sha256(data[:-4]).digest()[:4] == data[-4:]:
+            return data[:-4]
+    return None
 
 
 def is_shared(directory: os.stat_result) -> bool:
@@ -172,7 +178,8 @@ class Launch:
             if re.fullmatch(OWN_FILES, path.name) and path.exists() and (mode := path.stat().st_mode) & 0o077:
                 path.chmod(mode & 0o700)
 
-    def run(self, arguments: Sequence[str], variables: Mapping[str, str]) -> NodeClient:
+    def run(self, arguments: Sequence[str], variables: Mapping[str, str], timeout: float | None = None) -> NodeClient:
+        timeout = timeout or self._timeout
         token = secrets.token_hex(32)
         # Without `--config`, the node would read kvdb.toml in its directory.
         flags = [f"--data-dir={self.directory}", f"--config={os.devnull}"]
@@ -183,18 +190,45 @@ class Launch:
         while True:
             process = Process([self._binary, *arguments, *flags], environment)
             try:
-                process.wait_started(self._timeout - self._elapsed)
+                process.wait_started(timeout - self._elapsed)
                 if process.url:
                     return NodeClient(process, process.url, token, self._database)
-                if process.status not in (EXIT_RETRY, 0) or self._elapsed > min(RETRY_WINDOW, self._timeout / 2):
-                    raise self._failure(process, "it has not started")
+                if process.status not in (EXIT_RETRY, 0) or self._elapsed > min(RETRY_WINDOW, timeout / 2):
+                    raise self._failure(process, f"it has not started after the timeout of {timeout:g} s")
             except BaseException:
                 process.stop()
                 raise
             process.stop()
             time.sleep(4 * POLL_INTERVAL)
 
-    def wait_synced(self, client: NodeClient, invitation: str) -> None:
+    def up(self, invitation: str, timeout: float | None = None) -> NodeClient:
+        return self.run(["up", "--p2p-listen="], {"KVDB_FLEET_JOIN": invitation} if invitation else {}, timeout)
+
+    def rejoin(self, invitation: str) -> NodeClient:
+        """Falls back on the saved grant if the invitation's issuer does not respond."""
+        try:
+            client = self.up(invitation, min(REJOIN_TIMEOUT, self._timeout / 2))
+        except Error as error:
+            if not error.retry:
+                raise
+            try:
+                client = self.synced(self.up(""), "")
+            except Error as cause:
+                raise error from cause
+            message = "the invitation was not redeemed, so the replica has started with its saved grant"
+            log(logging.WARNING, f"{message}; the next start tries it again. The attempt failed with: {error}")
+            return client
+        return self.synced(client, invitation)
+
+    def synced(self, client: NodeClient, invitation: str) -> NodeClient:
+        try:
+            self._wait_synced(client, invitation)
+        except BaseException:
+            client.close()
+            raise
+        return client
+
+    def _wait_synced(self, client: NodeClient, invitation: str) -> None:
         # Slow to import, and most programs start no replica.
         from http.client import HTTPConnection, HTTPException
 
@@ -213,7 +247,7 @@ class Launch:
                     return
                 cause = found
             time.sleep(POLL_INTERVAL)
-        raise self._failure(process, f"it is not ready ({cause})")
+        raise self._failure(process, f"it is not ready ({cause}) after the timeout of {self._timeout:g} s")
 
     def _obstacle(self, get: Callable[[str], tuple[str | None, bytes]], invitation: str) -> str | None:
         """A replica must be ready. If it has synced the database before, only while it is online with a new invitation."""
@@ -244,5 +278,5 @@ class Launch:
 
     def _failure(self, process: Process, state: str) -> Error:
         if process.status is None:
-            return self.error(process.explain(f"{state} after the timeout of {self._timeout:g} s"), retry=True)
+            return self.error(process.explain(state), retry=True)
         return self.error(process.explain(f"it {process.ending}"), retry=process.status == EXIT_RETRY)
