@@ -114,8 +114,9 @@ class Process:
                 env=environment,
                 process_group=self._watchdog.pid,
                 umask=0o077,
-                # Only if needed, because it costs a full fork. Unblocking in this process could deliver a pending signal.
-                preexec_fn=_enable_sigterm if _is_sigterm_disabled() else None,
+                # Unblocking in this process could deliver a pending signal. The function takes no locks, but it costs
+                # a full fork with the program's fork handlers, so it runs only if needed.
+                preexec_fn=_enable_sigterm if _is_sigterm_disabled() else None,  # noqa: PLW1509
             )
             self._reader.start()
             self._guard.start()
