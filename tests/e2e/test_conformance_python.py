@@ -1,13 +1,17 @@
 """Behaviour of the Python clients that has no counterpart in other languages."""
 
 import asyncio
+import json
 import math
+import os
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from datetime import timedelta
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
@@ -118,3 +122,145 @@ def test_cancelled_close_still_ends_a_registration(node: Node) -> None:
             assert not registration.registered
 
     asyncio.run(cancel())
+
+
+class Member(ThreadingHTTPServer):
+    """A mock fleet member. Its response to a write has its own id as the dot, and names `holder`."""
+
+    def __init__(self, peer: str) -> None:
+        super().__init__(("127.0.0.1", 0), MemberHandler)
+        self.url = f"http://127.0.0.1:{self.server_port}"
+        self.peer = self.holder = peer
+        self.searches = 0
+        self.write_status = self.ready_status = 200
+        self.hangs = False
+        self.closed = threading.Event()
+        threading.Thread(target=self.serve_forever, args=[0.02], daemon=True).start()
+
+    def server_close(self) -> None:
+        self.closed.set()
+        self.shutdown()
+        super().server_close()
+
+
+class MemberHandler(BaseHTTPRequestHandler):
+    server: Member
+
+    def do_GET(self) -> None:
+        self.server.searches += self.path == "/readyz"
+        if self.server.hangs and self.path == "/readyz":
+            self.server.closed.wait()
+        else:
+            self.respond(self.server.ready_status, self.server.peer, {})
+
+    def do_PUT(self) -> None:
+        self.respond(self.server.write_status, self.server.holder, {"dot": self.server.peer})
+
+    def do_POST(self) -> None:
+        written = {"dot": self.server.peer, "served_by": self.server.holder}
+        self.respond(200, self.server.peer, {"results": [{"written": written}]})
+
+    def respond(self, status: int, served_by: str, body: object) -> None:
+        self.rfile.read(int(self.headers.get("content-length", 0)))
+        self.send_response_only(status)
+        self.send_header("kvdb-served-by", served_by)
+        self.end_headers()
+        self.wfile.write(json.dumps(body).encode())
+
+
+@pytest.fixture
+def members() -> Iterator[list[Member]]:
+    with ExitStack() as stack:
+        yield [stack.enter_context(Member(peer)) for peer in "abc"]
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
+    """The time for searches, which only the test advances."""
+    now = [0.0]
+    monkeypatch.setattr("kvdb._transport.monotonic", lambda: now[0])
+    return now
+
+
+def write_and_search(db: kvdb.Client) -> str | None:
+    """Returns the member that got the write, once the client's background tasks have ended."""
+    dot = db.put("/k", "").dot
+    wait_until(lambda: not db._inner._transport._tasks)
+    return dot
+
+
+@pytest.mark.parametrize("many", [False, True])
+def test_writes_move_to_the_named_holder(members: list[Member], many: bool) -> None:
+    members[0].holder, members[1].hangs = "c", True
+    with kvdb.Client([member.url for member in members]) as db:
+        write: Any = (lambda: db.write_many([kvdb.Put("/k", "")])[0]) if many else (lambda: db.put("/k", ""))
+        wait_until(lambda: write().dot == "c")
+
+
+def test_searches_are_five_seconds_apart_although_the_holder_varies(members: list[Member], clock: list[float]) -> None:
+    a, b, c = members
+    a.holder, b.holder = "b", "a"
+    with kvdb.Client([a.url, b.url, c.url]) as db:
+        for clock[0], expected in (0, "a"), (4.9, "b"), (5, "b"), (9.9, "a"):
+            assert write_and_search(db) == expected
+    assert c.searches == 2
+
+
+def test_no_search_without_another_server_or_holder(members: list[Member], clock: list[float]) -> None:
+    a, b, c = members
+    c.holder = "a"
+    with kvdb.Client([a.url, b.url]) as db, kvdb.Client(c.url) as single:
+        for clock[0] in 0, 10:
+            assert (write_and_search(db), write_and_search(single)) == ("a", "c")
+    assert [member.searches for member in members] == [1, 0, 0]
+
+
+@pytest.mark.parametrize("state", ["unlisted", "unready", "unreachable", "silent"])
+def test_client_stays_if_it_cannot_use_the_holder(members: list[Member], state: str) -> None:
+    a, b, _ = members
+    a.holder = "c" if state == "unlisted" else "b"
+    b.ready_status, b.hangs = 503 if state == "unready" else 200, state == "silent"
+    if state == "unreachable":
+        b.server_close()
+    with kvdb.Client([a.url, b.url], retry_for=0) as db:
+        assert [write_and_search(db), write_and_search(db)] == ["a", "a"]
+    assert a.searches
+
+
+def test_client_returns_to_a_failed_holder_only_later(members: list[Member], clock: list[float]) -> None:
+    a, b, _ = members
+    a.write_status, b.holder = 502, "a"
+    with kvdb.Client([a.url, b.url]) as db:
+        assert write_and_search(db) == "b"
+        a.write_status = 200
+        for clock[0], expected in (29, "b"), (35, "b"), (36, "a"):
+            assert write_and_search(db) == expected
+
+
+def test_close_ends_a_search(members: list[Member]) -> None:
+    a, b, _ = members
+    a.holder, b.hangs = "b", True
+
+    async def close_during_search() -> None:
+        async with kvdb.AsyncClient([a.url, b.url]) as db:
+            await db.put("/k", "")
+            await asyncio.to_thread(wait_until, lambda: b.searches)
+        assert asyncio.all_tasks() == {asyncio.current_task()}
+
+    asyncio.run(close_during_search())
+
+
+def test_child_that_is_forked_during_a_search_finds_the_holder_itself(members: list[Member]) -> None:
+    a, b, c = members
+    a.holder, b.hangs = "c", True
+    with kvdb.Client([a.url, b.url, c.url]) as db:
+        db.put("/k", "")
+        wait_until(lambda: b.searches)
+        if (child := os.fork()) == 0:
+            try:
+                wait_until(lambda: db.put("/k", "").dot == "c")
+                os._exit(0)
+            finally:
+                os._exit(1)
+        assert os.waitpid(child, 0)[1] == 0
+        wait_until(lambda: db.put("/k", "").dot == "c")

@@ -45,9 +45,12 @@ async def write_all(transport: Transport, writes: Sequence[Write], params: Param
     pending: list[Write] = []
 
     async def read(response: Response) -> list[tuple[Write, Written | Error]]:
+        results = json.loads(await response.read_body())["results"]
+        holders = (result["written"].get("served_by") for result in results if "error" not in result)
+        transport.observe(response.server, next(filter(None, holders), None))
         return [
             (write, from_problem(result["error"]) if "error" in result else decode_written(result["written"]))
-            for write, result in zip(pending, json.loads(await response.read_body())["results"], strict=True)
+            for write, result in zip(pending, results, strict=True)
         ]
 
     async def attempt(server: Server) -> None:

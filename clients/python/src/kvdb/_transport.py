@@ -1,6 +1,7 @@
 """Requests, with failover and retries."""
 
 import asyncio
+import math
 import os
 import random
 import re
@@ -28,6 +29,11 @@ MAX_REQUEST_BYTES = 8 << 20
 MAX_QUERY_BYTES = 64 << 10
 # Further calls queue, so that a burst neither stalls the event loop nor uses up a server's connections.
 MAX_CONCURRENT_CALLS = 32
+# The shortest time between two searches for the holder that a response has named.
+SEARCH_INTERVAL = 5.0
+SEARCH_TIMEOUT = 2.0
+# How long searches skip a server that has failed. It may pass `/readyz` and still fail calls.
+AVOID_FAILED_FOR = 30.0
 JSON = {"content-type": "application/json"}
 FORKED = "this object was in use before the process was forked; create a new one"
 PARSE_ERRORS = (ValueError, LookupError, TypeError, AttributeError)
@@ -87,6 +93,9 @@ class Transport:
         probe_timeout = probe_timeout or (PROBE_TIMEOUT if len(urls) > 1 else SOLE_SERVER_PROBE_TIMEOUT)
         self.servers = [Server(url, tls, probe_timeout, self.spawn, self.fail_over) for url in urls]
         self._current = 0
+        self._peer_ids: dict[Server, str | None] = {}
+        self._avoid_until = dict.fromkeys(self.servers, -math.inf)
+        self._next_search = -math.inf
         self._base = f"/v1/databases/{database}/"
         self._headers = {"authorization": f"Bearer {token}"} if token else {}
         # The server stops a deletion whose client has gone only if it names itself.
@@ -150,8 +159,41 @@ class Transport:
 
     def fail_over(self, failed: Server) -> None:
         """Moves to the next server, unless another call already has."""
+        self._avoid_until[failed] = monotonic() + AVOID_FAILED_FOR
         if self.servers[self._current] is failed:
             self._current = (self._current + 1) % len(self.servers)
+
+    def observe(self, server: Server, holder: str | None) -> None:
+        """Searches in the background for the holder that executed a write, unless that is the server itself."""
+        is_other = len(self.servers) > 1 and holder != self._peer_ids.get(server)
+        if holder and is_other and monotonic() >= self._next_search:
+            self._next_search = monotonic() + SEARCH_INTERVAL
+            self.spawn(self._search(server, holder))
+
+    async def _search(self, origin: Server, holder: str) -> None:
+        async def consider(server: Server) -> None:
+            is_usable = await self._identify(server) == holder and monotonic() >= self._avoid_until[server]
+            if is_usable and self.servers[self._current] is origin:
+                self._current = self.servers.index(server)
+
+        if await self._identify(origin) != holder:
+            async with asyncio.TaskGroup() as group:
+                for server in self.servers:
+                    if server is not origin:
+                        group.create_task(consider(server))
+
+    async def _identify(self, server: Server) -> str | None:
+        """The peer id of a server that is a ready member of this fleet."""
+
+        async def read(response: Response) -> str | None:
+            await response.read_body()
+            return response.headers.get("kvdb-served-by")
+
+        with suppress(Error, TimeoutError):
+            async with asyncio.timeout(SEARCH_TIMEOUT):
+                self._peer_ids[server] = await self.attempt(server, Call("GET", "/readyz", {}), read)
+                return self._peer_ids[server]
+        return None
 
     async def fetch(self, call: Call, parse: Callable[[Headers, bytes], T]) -> T:
         async def read(response: Response) -> T:
@@ -271,6 +313,9 @@ class Transport:
                 if self._headers.get("kvdb-fleet") == "any" and response.status < 500:
                     self._headers["kvdb-fleet"] = response.headers.get("kvdb-fleet", "any")
                 if response.status < 300:
+                    # The response to `write-many` names holders only in its body.
+                    if call.is_change and call.route != "write-many":
+                        self.observe(server, response.headers.get("kvdb-served-by"))
                     return await read(response)
                 body = await response.read_body()
             except BaseException:
