@@ -44,6 +44,7 @@ type Config struct {
 type Client struct {
 	servers      []*server
 	current      atomic.Int32
+	nextSearch   atomic.Pointer[time.Time]
 	fleet        atomic.Pointer[string]
 	base         string
 	token        string

@@ -176,6 +176,7 @@ func (c *Client) writePage(ctx context.Context, server *server, params url.Value
 		}
 		if err == nil {
 			*write.result = WriteResult{Result: got.Results[index].Written.result()}
+			c.observe(server, got.Results[index].Written.ServedBy)
 		} else if write.fail(err); err.Retry {
 			pending, cause = append(pending, write), err
 		}

@@ -98,7 +98,8 @@ func sleep(ctx context.Context, duration time.Duration) bool {
 
 // failOver moves to the next server, unless another call already has.
 func (c *Client) failOver(failed *server) {
-	index := slices.Index(c.servers, failed)
+	now, index := time.Now(), slices.Index(c.servers, failed)
+	failed.failedAt.Store(&now)
 	c.current.CompareAndSwap(int32(index), int32((index+1)%len(c.servers)))
 }
 
@@ -248,6 +249,10 @@ func (c *Client) attempt(parent context.Context, server *server, call call, read
 				return c.attempt(parent, server, call, read)
 			}
 			return refused(server.url, response.StatusCode, content)
+		}
+		// The response to write-many names holders only in its body.
+		if call.isChange() && call.route != "write-many" {
+			c.observe(server, response.Header.Get("kvdb-served-by"))
 		}
 		if err = read(response.Header, stream); err == nil {
 			return nil

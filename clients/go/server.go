@@ -36,6 +36,9 @@ var errFrozen = errors.New("it stopped responding")
 type server struct {
 	url    string
 	client *Client
+	// peerID and failedAt are nil until known.
+	peerID   atomic.Pointer[string]
+	failedAt atomic.Pointer[time.Time]
 
 	mutex   sync.Mutex
 	waiting map[*waiter]struct{}

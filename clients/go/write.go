@@ -32,6 +32,7 @@ type receipt struct {
 	Dot, Op, Durability string
 	Ops                 []string
 	Confirmed           *bool
+	ServedBy            string `json:"served_by"`
 }
 
 func (r receipt) result() Result {

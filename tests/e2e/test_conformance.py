@@ -1067,5 +1067,29 @@ def test_closing_a_client_ends_everything_but_leaves_its_keys(user: User) -> Non
     assert user.stored()
 
 
+def test_writes_move_from_a_member_without_a_copy_to_a_holder(users: list[User], cluster: Cluster) -> None:
+    nodes = cluster.fleet(4)
+    holders = nodes[0].json("GET", "/v1/fleet/placement/default")["ready"]
+    wait_until(lambda: all(node.is_ready() for node in nodes))
+    nodes.sort(key=lambda node: node.request("GET", "/readyz").headers["kvdb-served-by"] in holders)
+
+    def case(user: User, many: bool) -> None:
+        with Proxy(nodes[0]) as outsider:
+            db = user.connect([outsider.url, *(node.url for node in nodes[1:])], token=None)
+
+            def bypasses_outsider() -> bool:
+                outsider.writes.clear()
+                db("write_many", ops=[put_op(user.key(), b"")]) if many else db("put", user.key(), b"")
+                return not outsider.writes
+
+            assert not bypasses_outsider()
+            wait_until(bypasses_outsider)
+
+    for user in users:
+        if not user.is_rust:
+            case(user, many=False)
+            case(user, many=True)
+
+
 def test_go_package_passes_its_own_tests(packages: Packages) -> None:
     assert packages.go("test", "-count=1", "-vet=off", cwd=ROOT / "clients/go").splitlines()[-1].startswith("ok")
