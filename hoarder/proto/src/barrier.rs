@@ -361,6 +361,11 @@ impl Barrier {
         self.databases.get(database).map_or(0, |acks| acks.writes)
     }
 
+    /// How many groups of writes wait, in all databases.
+    pub(crate) fn waiting_groups(&self) -> usize {
+        self.deadlines.len()
+    }
+
     /// Registers a locally committed write under the caller's `token`.
     pub fn wait(
         &mut self,

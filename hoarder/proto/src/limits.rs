@@ -93,7 +93,7 @@ pub(crate) const MAX_LEASE_DOUBLINGS: u32 = 3;
 pub(crate) const READ_LEASE_LINGER: Duration = Duration::from_secs(10);
 /// The round trip from which a holder delegates its commits. On faster links the quorum check costs about as much as an fsync.
 pub(crate) const DISTANT_LINK: Duration = Duration::from_millis(2);
-/// Unconfirmed writes at one holder from which a database counts as busy.
+/// Unconfirmed writes at one holder from which it counts as busy.
 pub(crate) const BUSY_WRITES: usize = 4;
 /// How long it then stays busy.
 pub(crate) const BUSY_PERIOD: Duration = Duration::from_millis(100);
@@ -155,6 +155,8 @@ pub const MAX_CALLS: usize = 8_192;
 pub const MAX_WAITING_WRITES: usize = 4_096;
 /// Maximum number of deferred requests per member.
 pub const MAX_WAITING_QUESTIONS: usize = 1_024;
+/// The longest wait of a group commit for the quorum of the previous one.
+pub(crate) const MAX_GROUP_DELAY: Duration = Duration::from_millis(50);
 /// Maximum number of writes in a group commit.
 pub const MAX_GROUP_WRITES: usize = 256;
 /// Size at which a group commit accepts no more writes.

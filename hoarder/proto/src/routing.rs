@@ -67,6 +67,8 @@ pub struct Call {
     unable: bool,
     /// Another holder was asked to commit it for this node.
     pub(crate) was_delegated: bool,
+    /// The nearby holder that did so. Responses name it, so that clients can send their next writes there.
+    pub(crate) committer: Option<PeerId>,
     /// A credential was removed or the node was paused during its current attempt, so only its caller may start another.
     pub(crate) needs_authorization: bool,
     /// The local copy is known to have the outcome of its request.
@@ -207,6 +209,7 @@ impl Calls {
             here: false,
             unable: false,
             was_delegated: false,
+            committer: None,
             needs_authorization: false,
             is_recorded: false,
             waits: None,
@@ -400,9 +403,10 @@ impl Calls {
     }
 
     /// The outcome of the delegated attempt, which was the first, is known.
-    pub(crate) fn resolved(&mut self, number: u64) {
+    pub(crate) fn resolved(&mut self, number: u64, committer: Option<PeerId>) {
         if let Some(call) = self.open.get_mut(&number) {
             call.unknown = false;
+            call.committer = committer;
         }
     }
 

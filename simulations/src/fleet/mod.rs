@@ -176,6 +176,8 @@ pub(crate) struct Fleet {
     pub(crate) next: u64,
     /// What a member's block, as the answer to a question, waits for.
     pub(crate) dots: BTreeMap<(NodeId, Dot, u64), (DatabaseId, Durability)>,
+    /// The writes, by dot and number, for which a holder has responded in its own name.
+    served: BTreeSet<(kvdb_proto::PeerId, Dot, u64)>,
     /// Requests in the registry's and the databases' names, so that each write has a caller of its own.
     pub(crate) callers: usize,
     /// Members that were not there from the beginning.

@@ -183,13 +183,18 @@ impl World {
 
     /// Reports the outcome of a write that this holder committed or delegated, as opposed to one that it relays.
     pub(super) fn served(&mut self, id: NodeId, code: Code, answer: &Answer) {
-        let mine = self.peer_of(id) == Some(answer.served_by);
-        let (true, Code::Done | Code::Unconfirmed, Some(dot)) = (mine, code, answer.dot) else {
+        let (Code::Done | Code::Unconfirmed, Some(dot)) = (code, answer.dot) else {
             return;
         };
         let Ok(number) = answer.payload.as_ref().try_into().map(u64::from_be_bytes) else {
             return;
         };
+        // Both a relayed and a delegated write name another holder, but only the former has been served there.
+        if self.peer_of(id) == Some(answer.served_by) {
+            self.fleet.served.insert((answer.served_by, dot, number));
+        } else if self.fleet.served.contains(&(answer.served_by, dot, number)) {
+            return;
+        }
         let committed = |by: NodeId| self.fleet.dots.get(&(by, dot, number)).copied();
         let delegated = || {
             let (database, _) = (0..self.nodes.len()).find_map(committed)?;

@@ -102,6 +102,25 @@ impl Controller {
         own.or_else(|| self.calls.committer.check(call))
     }
 
+    /// Whether a block is on fewer disks than a default write needs. Only the timing of group commits depends on this.
+    pub(crate) fn lacks_quorum(&self, database: &DatabaseId, dot: &crdt::Dot) -> bool {
+        let acked = |peer| self.cx.barrier.acked(database, peer);
+        let claims = self.cx.registry.claims(database);
+        let disks = claims.keys().filter_map(acked).filter(|it| it.covers(dot));
+        disks.count() < self.view().required_holders(database).into()
+    }
+
+    /// Whether a default write needs a holder that is a slow link away.
+    pub(crate) fn has_distant_quorum(&self, database: &DatabaseId) -> bool {
+        let is_near = |peer: &PeerId| {
+            let round_trip = self.cx.links.round_trip(peer);
+            self.cx.is_reachable(peer)
+                && round_trip.is_none_or(|it| it < crate::limits::DISTANT_LINK)
+        };
+        let near = self.view().each_ready_holder(database).filter(is_near);
+        near.count() < self.view().required_holders(database).into()
+    }
+
     pub(crate) fn take_tasks(&mut self) -> Vec<Task> {
         std::mem::take(&mut self.cx.out.tasks)
     }

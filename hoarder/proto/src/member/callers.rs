@@ -162,12 +162,16 @@ impl<H: Clone> Callers<'_, H> {
 
     /// When [`Self::resume`] is due.
     pub fn deadline(member: &Member<H>) -> Option<Moment> {
-        member.callers.timers.first().map(|(at, _)| *at)
+        let retry = member.callers.timers.first().map(|(at, _)| *at);
+        retry
+            .into_iter()
+            .chain(member.copies.commits.deadline())
+            .min()
     }
 
     /// Starts the retries that are due. `is_wanted` says whether a caller is still there, and still authorized.
     pub fn resume(&mut self, now: Moment, is_wanted: impl Fn(u64) -> bool) {
-        while Self::deadline(self.0).is_some_and(|at| now >= at)
+        while (self.0.callers.timers.first()).is_some_and(|(at, _)| now >= *at)
             && let Some((_, token)) = self.0.callers.timers.pop_first()
         {
             if self.0.callers.times.remove(&token).is_some() {

@@ -1,25 +1,40 @@
 //! Group commit. Writes that arrive during a commit share the next block, signature and message to each holder.
 //!
+//! A block has a fixed cost of many writes. **While two or more writes that this holder committed await their quorum, the next group
+//! waits for them**, and grows meanwhile. Busy callers thus form two groups that take turns, and a lone caller never waits. Nor do writes
+//! wait that need no quorum, that were left over from a full group, or whose quorum is a slow link away.
+//!
 //! An attempt is stamped with the start of its quorum check. A delegated write counts from when its sender took its version
 //! vector. Writes without a quorum check must not lift that stamp, so they commit in groups of their own, and an attempt does not
 //! follow merged stamps beyond its start. It does exceed the siblings at its keys. A holder's other blocks (ballots, and removals
 //! of copies and expired values) just follow the last stamp.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use crdt::DatabaseId;
+use crdt::{DatabaseId, Dot};
 use smallvec::SmallVec;
 
 use super::interface::Commit;
 use crate::Moment;
-use crate::limits::{MAX_GROUP_BYTES, MAX_GROUP_WRITES};
+use crate::limits::{MAX_GROUP_BYTES, MAX_GROUP_DELAY, MAX_GROUP_WRITES};
 use crate::routing::Check;
 
 /// The queued writes of each database.
 #[derive(Debug, Default)]
 pub(super) struct Commits {
     waiting: BTreeMap<DatabaseId, Vec<(Commit, Check)>>,
-    running: BTreeSet<DatabaseId>,
+    /// The commits in progress, each with the number of writes that the next group would wait for.
+    running: BTreeMap<DatabaseId, usize>,
+    unconfirmed: BTreeMap<DatabaseId, Unconfirmed>,
+}
+
+/// The latest block of a database, until it is on enough disks.
+#[derive(Debug)]
+struct Unconfirmed {
+    dot: Dot,
+    /// Includes the writes of earlier blocks that were unconfirmed when this one began.
+    writes: usize,
+    until: Moment,
 }
 
 impl Commits {
@@ -34,12 +49,21 @@ impl Commits {
     ///
     /// A group is stamped with the start of its latest check. That check must have found any confirmed copy of the other writes, so
     /// writes that need none form groups of their own.
-    pub(super) fn begin(&mut self) -> SmallVec<[(DatabaseId, Vec<Commit>, Moment); 1]> {
+    pub(super) fn begin(
+        &mut self,
+        now: Moment,
+        lacks_quorum: impl Fn(&DatabaseId, &Dot) -> bool,
+    ) -> SmallVec<[(DatabaseId, Vec<Commit>, Moment); 1]> {
         let mut groups = SmallVec::new();
+        self.unconfirmed
+            .retain(|database, it| now < it.until && lacks_quorum(database, &it.dot));
         self.waiting.retain(|database, waiting| {
-            if self.running.insert(*database) {
+            let earlier = self.unconfirmed.get(database).map_or(0, |it| it.writes);
+            let may_begin = |(_, check): &&(Commit, Check)| !check.is_required || earlier < 2;
+            if !self.running.contains_key(database)
+                && let Some(&(_, Check { is_required, .. })) = waiting.iter().find(may_begin)
+            {
                 let (mut bytes, mut began) = (0, Moment::ZERO);
-                let is_required = waiting.first().is_some_and(|it| it.1.is_required);
                 let fits = |((_, _, ops), check): &mut (Commit, Check)| {
                     let fits = bytes < MAX_GROUP_BYTES && check.is_required == is_required;
                     if fits {
@@ -48,7 +72,11 @@ impl Commits {
                     fits
                 };
                 let group = waiting.extract_if(.., fits).take(MAX_GROUP_WRITES);
-                let group = group.map(|(commit, _)| commit).collect();
+                let group: Vec<_> = group.map(|(commit, _)| commit).collect();
+                let is_awaited = is_required && waiting.is_empty();
+                let writes = if is_awaited { earlier + group.len() } else { 0 };
+                self.running.insert(*database, writes);
+                self.unconfirmed.remove(database);
                 groups.push((*database, group, began));
             }
             !waiting.is_empty()
@@ -60,8 +88,19 @@ impl Commits {
         !self.waiting.is_empty()
     }
 
-    pub(super) fn done(&mut self, database: &DatabaseId) {
-        self.running.remove(database);
+    /// Ends a commit. `dot` is its block, if the next group should wait for that.
+    pub(super) fn done(&mut self, database: DatabaseId, dot: Option<Dot>, now: Moment) {
+        if let Some((writes, dot)) = self.running.remove(&database).zip(dot) {
+            let until = now + MAX_GROUP_DELAY;
+            self.unconfirmed
+                .insert(database, Unconfirmed { dot, writes, until });
+        }
+    }
+
+    /// When a group must begin although the previous one is still unconfirmed.
+    pub(super) fn deadline(&self) -> Option<Moment> {
+        let until = |database| Some(self.unconfirmed.get(database)?.until);
+        self.waiting.keys().filter_map(until).min()
     }
 }
 
@@ -86,13 +125,13 @@ mod tests {
 
     fn groups(mut commits: Commits) -> Vec<usize> {
         let mut sizes = Vec::new();
-        while let [(database, group, _)] = commits.begin().as_slice() {
+        while let [(database, group, _)] = commits.begin(Moment::ZERO, |_, _| true).as_slice() {
             sizes.push(group.len());
             assert!(
-                commits.begin().is_empty(),
+                commits.begin(Moment::ZERO, |_, _| true).is_empty(),
                 "one group of a database at a time"
             );
-            commits.done(database);
+            commits.done(*database, None, Moment::ZERO);
         }
         sizes
     }
@@ -109,10 +148,48 @@ mod tests {
             );
         }
         for expected in [(2, 2), (1, 3)] {
-            let (_, group, began) = commits.begin().remove(0);
+            let (_, group, began) = commits.begin(Moment::ZERO, |_, _| true).remove(0);
             assert_eq!((group.len(), began.as_secs()), expected);
-            commits.done(&database);
+            commits.done(database, None, Moment::ZERO);
         }
+    }
+
+    /// Queues writes, and returns the size of the group that begins, which commits at once.
+    fn step(commits: &mut Commits, writes: &[bool], now: Moment, is_confirmed: bool) -> usize {
+        let (database, replica) = (DatabaseId([1; 32]), crdt::ReplicaId([1; 16]));
+        for &is_required in writes {
+            let check = Check {
+                began: now,
+                is_required,
+            };
+            commits.add(database, (0, RequestId([0; 16]), Bytes::new()), check);
+        }
+        let begun = commits.begin(now, |_, _| !is_confirmed);
+        commits.done(database, Some(Dot { replica, seq: 1 }), now);
+        begun.first().map_or(0, |(_, group, _)| group.len())
+    }
+
+    #[test]
+    fn group_waits_for_the_quorum_of_two_earlier_writes_or_for_its_deadline() {
+        let (commits, now) = (&mut Commits::default(), Moment::ZERO);
+        assert_eq!(step(commits, &[true], now, false), 1);
+        assert_eq!(step(commits, &[true], now, false), 1);
+        assert_eq!(step(commits, &[true], now, false), 0);
+        assert_eq!(step(commits, &[true], now, false), 0);
+        assert_eq!(step(commits, &[true], now, true), 3);
+        assert_eq!(commits.deadline(), None);
+        assert_eq!(step(commits, &[true], now, false), 0);
+        assert_eq!(commits.deadline(), Some(MAX_GROUP_DELAY));
+        assert_eq!(step(commits, &[], MAX_GROUP_DELAY, false), 1);
+    }
+
+    #[test]
+    fn unchecked_writes_and_the_rest_of_a_full_group_do_not_wait() {
+        let (commits, now) = (&mut Commits::default(), Moment::ZERO);
+        let many = [true; MAX_GROUP_WRITES + 2];
+        assert_eq!(step(commits, &many, now, false), MAX_GROUP_WRITES);
+        assert_eq!(step(commits, &[], now, false), 2);
+        assert_eq!(step(commits, &[true, false, false], now, false), 2);
     }
 
     #[test]
@@ -134,7 +211,7 @@ mod tests {
             (3, RequestId([0; 16]), Bytes::new()),
             Check::default(),
         );
-        let begun = both.begin();
+        let begun = both.begin(Moment::ZERO, |_, _| true);
         let numbers: Vec<Vec<u64>> = begun
             .iter()
             .map(|(_, group, _)| group.iter().map(|(number, ..)| *number).collect())

@@ -232,7 +232,8 @@ impl<H: Clone> Copies<'_, H> {
 
     /// Starts the queued group commits.
     pub(super) fn flush(&mut self) -> bool {
-        let groups = self.state.commits.begin();
+        let lacks_quorum = |database: &_, dot: &_| self.controller.lacks_quorum(database, dot);
+        let groups = self.state.commits.begin(self.now, lacks_quorum);
         let started = !groups.is_empty();
         for (database, group, began) in groups {
             if let Some(handle) = self.state.handles.get(&database).cloned() {
@@ -241,7 +242,7 @@ impl<H: Clone> Copies<'_, H> {
                 let unsynced = &mut self.state.local(database).unsynced;
                 unsynced.get_or_insert((self.now, None));
             } else {
-                self.state.commits.done(&database);
+                self.state.commits.done(database, None, self.now);
                 for (call, ..) in group {
                     self.reroute(call);
                 }
@@ -251,13 +252,15 @@ impl<H: Clone> Copies<'_, H> {
     }
 
     pub(super) fn committed(&mut self, database: DatabaseId, responses: Vec<Input>) {
-        self.state.commits.done(&database);
+        let dot = responses.iter().find_map(|response| match response {
+            Input::Committed(_, dot, _) => Some(*dot),
+            _ => None,
+        });
+        let awaited = dot.filter(|_| !self.controller.has_distant_quorum(&database));
+        self.state.commits.done(database, awaited, self.now);
         let unsynced = &mut self.state.local(database).unsynced;
         if let Some((since, None)) = *unsynced {
-            *unsynced = responses.iter().find_map(|response| match response {
-                Input::Committed(_, dot, _) => Some((since, Some(*dot))),
-                _ => None,
-            });
+            *unsynced = dot.map(|dot| (since, Some(dot)));
         }
         self.review_unsynced(database);
         for response in responses {

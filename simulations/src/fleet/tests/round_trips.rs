@@ -1,9 +1,12 @@
-//! How many round trips each call takes between holders that are 200 ms apart, in virtual time.
+//! How many round trips each call takes between holders that are 200 ms apart, in virtual time, and how calls share them.
+
+use std::collections::BTreeSet;
 
 use crdt::{Change, Condition, DatabaseId, LocalOp};
 use hoarder_proto::wire::Code;
 
 use super::harness::{Harness, Read, SECOND, Token, Write, key, put, seeds};
+use super::local_copies::majority_fleet;
 use crate::fleet::clients::put_if;
 
 const ROUND_TRIP_US: u64 = 200_000;
@@ -193,4 +196,31 @@ fn write_through_a_holder_with_an_outdated_registry_is_not_committed_elsewhere()
     assert!((0..3).all(|node| fleet.values(node, db, &key(0)).is_empty()));
     fleet.faults().lagging.clear();
     fleet.await_done(write, 5);
+}
+
+#[test]
+fn busy_callers_at_three_holders_share_large_blocks() {
+    let (mut fleet, databases) = majority_fleet(1, 1);
+    let write = |fleet: &mut Harness, node| fleet.write(node, databases[0], Write::default());
+    let nodes = (0..3).cycle().take(64);
+    let mut callers: Vec<_> = nodes.map(|node| (node, write(&mut fleet, node))).collect();
+    let mut run = || {
+        let (mut committers, before) = (Vec::new(), fleet.blocks(0, databases[0]));
+        while committers.len() < 1_000 {
+            fleet.run(1);
+            for (node, token) in &mut callers {
+                if fleet.code(*token).is_some() {
+                    committers.push(fleet.await_done(*token, 1).served_by);
+                    *token = write(&mut fleet, *node);
+                }
+            }
+        }
+        (committers, fleet.blocks(0, databases[0]) - before)
+    };
+    // Holders delegate only once they have measured their links.
+    run();
+    let (committers, blocks) = run();
+    assert!(24 * blocks <= 1_000, "{blocks} blocks");
+    let committers = BTreeSet::from_iter(committers);
+    assert_eq!(committers.len(), 1, "responses name the holder to call");
 }

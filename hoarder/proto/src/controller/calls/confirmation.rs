@@ -274,6 +274,7 @@ impl Confirmer<'_> {
             && !(is_agreed && is_final(self.view(), call, &answer));
         let was_abandoned = call.unknown && (!is_agreed || call.abandoned().next().is_some());
         let unknown = is_provisional && (was_abandoned || call.is_in_flight());
+        let committer = call.committer;
         let decider = is_agreed.then_some(answer.served_by);
         self.state
             .paxos
@@ -295,9 +296,12 @@ impl Confirmer<'_> {
         .withdraw(number);
         let origins = self.state.calls.end(number);
         for (mut answer, origin) in std::iter::repeat_n(answer, origins.len()).zip(origins) {
-            // The caller may have made earlier calls.
-            if is_provisional && matches!(origin, Origin::Here(_)) {
-                answer.holders.clear();
+            if matches!(origin, Origin::Here(_)) {
+                answer.served_by = committer.unwrap_or(answer.served_by);
+                // The caller may have made earlier calls.
+                if is_provisional {
+                    answer.holders.clear();
+                }
             }
             self.cx.out.reply(origin, code, answer);
         }

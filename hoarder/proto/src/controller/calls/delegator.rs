@@ -7,7 +7,7 @@
 //! | --- | --- |
 //! | The holder has a read lease | Itself, without a check |
 //! | The nearest holder is 2 ms away or more | That holder. It also gets the sender's registry version, in place of a registry lease, and refuses if that is behind |
-//! | Links are faster, and four writes are waiting | The decider, or else the first holder, so that all writes share its groups |
+//! | Links are faster, and four writes are waiting at this member | The decider, or else the first holder, so that all writes share its groups |
 //! | Otherwise | Itself, after a check, which costs about as much as an fsync |
 //!
 //! Only the first attempt of a plain write of up to 256 KiB is delegated, and only if R ≤ 2, as with the default settings. Other
@@ -65,8 +65,8 @@ struct Sent {
 pub(crate) struct Delegator {
     queued: BTreeMap<(DatabaseId, PeerId), Batch>,
     sent: BTreeMap<u64, Sent>,
-    /// Until when each database counts as busy.
-    busy: BTreeMap<DatabaseId, Moment>,
+    /// Until when this member counts as busy. Its load may be spread over many databases, such as partitions.
+    busy_until: Moment,
     /// Holders that refused or timed out, and until when they get no writes.
     avoided: BTreeMap<PeerId, Moment>,
 }
@@ -87,12 +87,10 @@ impl Delegator {
             .queued
             .values()
             .chain(self.sent.values().map(|it| &it.batch));
-        let pending: usize = batches
-            .filter(|it| it.database == database)
-            .map(|it| it.calls.len())
-            .sum();
-        if pending + cx.barrier.waiting(&database) >= BUSY_WRITES {
-            self.busy.insert(database, now + BUSY_PERIOD);
+        let pending: usize = batches.take(BUSY_WRITES).map(|it| it.calls.len()).sum();
+        let barrier = &cx.barrier;
+        if pending + barrier.waiting(&database).max(barrier.waiting_groups()) >= BUSY_WRITES {
+            self.busy_until = now + BUSY_PERIOD;
         }
         let distance = |peer: &PeerId| {
             let is_avoided = self.avoided.get(peer).is_some_and(|until| now < *until);
@@ -105,7 +103,7 @@ impl Delegator {
             .filter_map(|it| distance(&it))
             .min()?;
         let is_distant = nearest >= DISTANT_LINK;
-        let is_busy = self.busy.get(&database).is_some_and(|until| now < *until);
+        let is_busy = now < self.busy_until;
         // The caller was authorized by this node's registry, which either the lease or the other holder must show to be current.
         if !(is_distant || (is_busy && has_registry_lease)) {
             return None;
@@ -132,27 +130,12 @@ impl Delegator {
         Some(to)
     }
 
-    /// On a fast link, writes wait for the batch in flight, so that they share the next.
-    fn is_due(sent: &BTreeMap<u64, Sent>, batch: &Batch) -> bool {
-        batch.is_distant
-            || !sent
-                .values()
-                .any(|it| (it.batch.database, it.batch.to) == (batch.database, batch.to))
-    }
-
     pub(crate) fn has_due(&self) -> bool {
-        self.queued.values().any(|it| Self::is_due(&self.sent, it))
+        !self.queued.is_empty()
     }
 
     pub(crate) fn take_due(&mut self) -> Vec<Batch> {
-        let keys = self
-            .queued
-            .iter()
-            .filter(|(_, it)| Self::is_due(&self.sent, it));
-        let keys: Vec<_> = keys.map(|(key, _)| *key).collect();
-        keys.iter()
-            .filter_map(|key| self.queued.remove(key))
-            .collect()
+        std::mem::take(&mut self.queued).into_values().collect()
     }
 
     /// Sends a batch, or returns its calls if this node has no report. The controller must have learned the durable state since
@@ -260,7 +243,6 @@ impl Delegator {
 
     /// Returns the calls of the batches that have timed out, and of those for a holder that has disconnected.
     pub(super) fn abandon(&mut self, disconnected: Option<&PeerId>, now: Moment) -> Vec<u64> {
-        self.busy.retain(|_, until| now < *until);
         let is_lost = |it: &Sent| now >= it.timeout || Some(&it.batch.to) == disconnected;
         let lost: Vec<u64> = self
             .sent

@@ -172,7 +172,8 @@ impl CallPath<'_> {
             .zip(verdicts.into_iter().chain(refused))
         {
             if code != Code::Broken {
-                self.state.calls.resolved(call);
+                let committer = (code == Code::Done && !batch.is_distant).then_some(from);
+                self.state.calls.resolved(call, committer);
             }
             match (code, dot) {
                 (Code::Done, Some(dot)) => self.state.committed(call, dot, payload),
