@@ -176,7 +176,13 @@ impl Tuning {
         options.set_max_bytes_for_level_base(4 * self.step);
         options.set_max_compaction_bytes(6 * self.step);
         // A stretch of deletions is compacted at once, so that scans do not wade through it.
-        options.add_compact_on_deletion_collector_factory(128 * 1024, 64 * 1024, 0.5);
+        // Each eviction of request records scans their ages from the start, so a short stretch is too long there.
+        let stretch = if family == Some(Family::Ages) {
+            512
+        } else {
+            64 * 1024
+        };
+        options.add_compact_on_deletion_collector_factory(2 * stretch, stretch, 0.5);
         if matches!(family, Some(Family::Rows | Family::Requests)) {
             // They come in random order, and finding their place in a memtable is a third of a put: in a small one it costs
             // less. Files are made of so many of them as if they were one.
