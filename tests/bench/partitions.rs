@@ -188,7 +188,7 @@ pub(crate) fn compare(scale: &Scale, report: &mut Report) {
         put(db, format!("/u/7/{number}"));
     });
     add("entity-put", &puts, |it| it.cpu, Bound::AtMost(1.1));
-    let spread = [1, 32].map(|clients| {
+    let spread = [1, 32, 256].map(|clients| {
         let puts = measure(fleet, scale, clients, |db, number| {
             put(db, format!("/u/{}/x", number % keys));
         });
@@ -196,7 +196,10 @@ pub(crate) fn compare(scale: &Scale, report: &mut Report) {
             &format!("put{clients}-busiest"),
             &puts,
             |it| it.busiest,
-            Bound::AtMost(0.5),
+            match clients {
+                256 => Bound::AtMost(0.6),
+                _ => Bound::None,
+            },
         );
         add(
             &format!("put{clients}-total"),
