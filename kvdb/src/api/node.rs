@@ -678,6 +678,7 @@ impl Node {
             .await;
         if let Some(net) = &self.0.net {
             peer_progress::save_last(net, &self.0.home).await;
+            crate::clock::saved::save_last(&self.0.clocks.own).await;
             net.close().await;
         }
         let closed = self.0.shards.close().await.map_err(CloseError::Sync);

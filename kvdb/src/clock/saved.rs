@@ -125,6 +125,16 @@ pub(super) fn restored_offset(home: &Path) -> Offset {
     Offset(offset.unwrap_or(0))
 }
 
+/// Saves the time when a node closes. A short first run might otherwise end before the first save.
+pub(crate) async fn save_last(clock: &Clock) {
+    if let Some((anchor, true, home)) = clock.to_save()
+        && let Ok(Err(error)) =
+            crate::task::spawn_blocking(move || save(&home, &anchor, true)).await
+    {
+        tracing::warn!(%error, "cannot save the fleet's time");
+    }
+}
+
 /// Saves the time of a member or an edge replica, until it is aborted.
 pub(crate) async fn run(clock: Clock) {
     let (mut last, mut used, mut is_failing) = (None::<(std::time::Instant, Anchor)>, None, false);
