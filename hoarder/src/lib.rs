@@ -56,7 +56,7 @@ pub mod internal {
     pub use crate::read::partitions::add_stats;
     pub use crate::read::pattern::{DatabaseCursor, PatternUpdate, PatternWatch};
     pub use crate::read::snapshot::list_keys;
-    pub use crate::replica::{backlog::confirms, edge_of, has_discarded};
+    pub use crate::replica::{backlog::confirms, downloaded, edge_of, has_discarded, knows_time};
     pub use hoarder_proto::internal::{Fault, Offer, Resolution, Round, Sequel, Ticket, Verdict};
     pub use hoarder_proto::internal::{Grant, LastSync, Outcome, replica_states, site_grant};
     pub use hoarder_proto::internal::{survives, voters};

@@ -4,7 +4,7 @@ pub(crate) mod backlog;
 mod driver;
 pub(crate) mod state;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -94,6 +94,24 @@ pub fn has_discarded(replica: &Replica, dot: kvdb::Dot) -> bool {
 /// What a replica knows of its fleet.
 pub fn edge_of(replica: &Replica) -> Arc<Edge> {
     Arc::clone(&replica.status.borrow().edge)
+}
+
+/// The granted databases whose copies, with all their partitions, have been downloaded whole.
+pub fn downloaded(replica: &Replica) -> BTreeSet<DatabaseName> {
+    let status = replica.status.borrow();
+    let (mut whole, mut partial) = (BTreeSet::new(), BTreeSet::new());
+    for (name, generation) in status.edge.follower().databases() {
+        match status.records.get(&DatabaseId::of(name, generation)) {
+            Some(record) if record.is_downloaded() => whole.insert(base_name(name)),
+            _ => partial.insert(base_name(name)),
+        };
+    }
+    &whole - &partial
+}
+
+/// Whether a replica can give values a lifetime.
+pub fn knows_time(replica: &Replica) -> bool {
+    kvdb::internal::clock_of(&replica.node).known().is_some()
 }
 
 impl ReplicaStatus {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crdt::internal::partition::is_partition;
-use hoarder::internal::{confirms, edge_of, has_discarded};
+use hoarder::internal::{confirms, downloaded, edge_of, has_discarded, knows_time};
 use hoarder::{ExcludedWrite, FleetError, NotSent, Replica};
 use kvdb::{DatabaseName, Dot, Key};
 use kvdb_client::api;
@@ -41,10 +41,12 @@ pub(super) async fn describe(replica: &Replica) -> Result<ReplicaProgress, Probl
     );
     let (excluded, names) = (backlog.excluded.into_iter(), edge.names().into_iter());
     Ok(ReplicaProgress {
+        downloaded: strings(&downloaded(replica)),
         excluded_writes: excluded
             .map(|(name, count)| (name.to_string(), count))
             .collect(),
         grant: edge.grant().map(super::replicas::describe),
+        knows_time: knows_time(replica),
         lost_writes: backlog
             .lost
             .into_iter()

@@ -91,10 +91,16 @@ pub struct EdgeReplica {
 /// What an edge replica has yet to send.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct ReplicaProgress {
+    /// The granted databases that the replica has downloaded whole. Those may be out of date; any other lacks keys.
+    #[serde(default)]
+    pub downloaded: Vec<String>,
     /// The number of excluded writes in each database that has any.
     pub excluded_writes: BTreeMap<String, u64>,
     /// Null until all members are upgraded.
     pub grant: Option<Granted>,
+    /// The replica knows the fleet's time, which writes with a TTL need.
+    #[serde(default)]
+    pub knows_time: bool,
     /// The number of other nodes' writes that the replica has and a restored fleet lacks, in each database that has any.
     #[serde(default)]
     pub lost_writes: BTreeMap<String, u64>,

@@ -207,6 +207,7 @@ impl EdgeMachine {
             self.edge.is_joining() && !matches!(it.phase, CopyPhase::Unconfirmed | CopyPhase::Gone)
         };
         for mut record in records.values().filter(is_confirmed).cloned() {
+            record.was_complete = record.is_downloaded();
             (record.phase, record.is_complete) = (CopyPhase::Unconfirmed, false);
             actions.extend([
                 EdgeAction::Forget(record.id(), None),
@@ -239,6 +240,7 @@ impl EdgeMachine {
                     .entry(id)
                     .or_insert_with(|| CopyRecord::new(name.clone(), generation));
                 record.is_complete &= record.phase != CopyPhase::Gone;
+                record.was_complete &= record.phase != CopyPhase::Gone;
                 record.is_complete |=
                     sample.is_some_and(|it| !it.holders.is_empty() && it.has_caught_up());
                 record.phase = CopyPhase::Granted;

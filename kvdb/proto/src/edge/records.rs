@@ -192,8 +192,10 @@ pub struct CopyRecord {
     pub generation: u64,
     /// See [`CopyPhase`].
     pub phase: CopyPhase,
-    /// It has caught up with the fleet at least once.
+    /// It has caught up with the fleet at least once since the replica last joined.
     pub is_complete: bool,
+    /// It had done so before that, and so is at worst old, not partial.
+    pub was_complete: bool,
     /// An image is stored, whose writes the copy may lack.
     pub is_rebasing: bool,
     /// A rebase has left held deletes.
@@ -218,6 +220,7 @@ impl CopyRecord {
             generation,
             phase: CopyPhase::Granted,
             is_complete: false,
+            was_complete: false,
             is_rebasing: false,
             holds_deletes: false,
             site: BTreeSet::new(),
@@ -241,6 +244,11 @@ impl CopyRecord {
             }
             _ => self.excluded,
         }
+    }
+
+    /// Whether the copy has all that the fleet had at some time.
+    pub fn is_downloaded(&self) -> bool {
+        self.phase != CopyPhase::Gone && (self.is_complete || self.was_complete)
     }
 
     /// Whether the copy is kept outside the grant.
@@ -286,7 +294,12 @@ impl CopyRecord {
         };
         let mut out = Writer::default();
         out.text(self.name.as_str());
-        let flags = [self.is_complete, self.is_rebasing, self.holds_deletes].map(u64::from);
+        let completeness = u64::from(self.is_complete) | (u64::from(self.was_complete) << 1);
+        let flags = [
+            completeness,
+            self.is_rebasing.into(),
+            self.holds_deletes.into(),
+        ];
         let numbers = [
             self.generation,
             phase,
@@ -323,11 +336,9 @@ impl CopyRecord {
         for count in [&mut this.excluded, &mut this.lost, &mut this.next_lost] {
             *count = input.uint("a count")?;
         }
-        for flag in [
-            &mut this.is_complete,
-            &mut this.is_rebasing,
-            &mut this.holds_deletes,
-        ] {
+        let completeness = input.uint("flags")?;
+        (this.is_complete, this.was_complete) = (completeness & 1 > 0, completeness & 2 > 0);
+        for flag in [&mut this.is_rebasing, &mut this.holds_deletes] {
             *flag = input.uint("a flag")? > 0;
         }
         for _ in 0..input.array("keys", input.left())? {

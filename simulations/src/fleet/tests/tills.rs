@@ -376,6 +376,8 @@ fn till_that_joins_again_is_incomplete_until_it_has_caught_up() {
         CopyRecord::all(&*fleet.world.fleet.edges[&till].records).unwrap()[&sales].is_complete
     };
     shop.fleet.until_exactly(10, |it| !is_complete(it));
+    let records = CopyRecord::all(&*shop.fleet.world.fleet.edges[&till].records).unwrap();
+    assert!(records[&sales].is_downloaded(), "it is old, not partial");
     shop.fleet.until_exactly(60, is_complete);
     assert!(shop.fleet.vv(till, sales).dominates(&confirmed));
 }
