@@ -165,6 +165,9 @@ pub(super) struct RunArgs {
     /// Only validate the configuration
     #[arg(long)]
     pub(super) check: bool,
+    /// Stop when standard input has a byte, and die when it ends; for the Python client
+    #[arg(long, hide = true)]
+    pub(super) owned_by_stdin: bool,
     #[command(flatten)]
     pub(super) flags: Settings,
     #[arg(skip = Mode::Run)]

@@ -28,6 +28,7 @@ mod names;
 mod node;
 mod offline;
 mod output;
+mod owner;
 mod partitions;
 mod pattern_watch;
 mod progress;

@@ -110,6 +110,10 @@ pub(super) fn run(args: RunArgs) -> Result<(), Failure> {
         config.warnings.iter().for_each(note);
         return Ok(());
     }
+    if args.owned_by_stdin {
+        super::owner::follow()
+            .map_err(|error| Failure::retry(format!("cannot start threads: {error}")))?;
+    }
     let (log, queue) = logging::init_queued(&config)
         .map_err(|error| Failure::retry(format!("cannot start threads: {error}")))?;
     let served = run_node(config, Reloader { args, log }, &queue).map_err(|failure| {
