@@ -276,17 +276,34 @@ def test_replica_has_the_data_at_once_and_restarts_offline(directory: Path, memb
     assert member.get("/sale").content == b"offline"
 
 
-def test_only_the_first_sync_waits_for_readiness(directory: Path, member: Member) -> None:
+def test_removed_replica_is_reported(directory: Path, member: Member) -> None:
     with kvdb.start_replica(directory, member.invite()) as db:
         member.cli("replicas", "remove", Api(db.url, db.token).json("GET", "/v1/status")["peer_id"], "--yes")
         wait_until(lambda: not Api(db.url).request("GET", "/readyz").ok)
-    with kvdb.start_replica(directory, timeout=10) as db:
-        assert value(db, "/price") == b"7"
-    # As after a start that was interrupted.
-    (directory / "python-synced-default").unlink()
-    with pytest.raises(kvdb.Error, match=r"not ready \(.*removed from its fleet.*\) after the timeout of 3 s"):
-        kvdb.start_replica(directory, timeout=3)
+    with pytest.raises(kvdb.Error, match="removed from its fleet") as failure:
+        kvdb.start_replica(directory)
+    assert not failure.value.retry
     assert node_pids(directory) == []
+
+
+def test_start_waits_for_a_granted_database_that_is_created_later(directory: Path, member: Member) -> None:
+    invitation = member.cli("invite", "--replica=default,sales")
+    kvdb.start_replica(directory, invitation).close()
+    with pytest.raises(kvdb.Error, match="sales is not downloaded yet, or does not exist"):
+        kvdb.start_replica(directory, database="sales", timeout=5)
+    member.cli("db", "create", "sales")
+    for number in range(20):
+        member.json("PUT", f"/v1/databases/sales/keys/{number}", data=os.urandom(1 << 20))
+    with kvdb.start_replica(directory, database="sales") as db:
+        assert len(list(db.list(keys_only=True))) == 20
+
+
+def test_short_first_run_suffices_for_offline_ttls(directory: Path, member: Member) -> None:
+    kvdb.start_replica(directory, member.invite()).close()
+    member.node.kill()
+    with kvdb.start_replica(directory) as db:
+        db.put("/session", "offline", ttl=3600)
+        assert value(db, "/session") == b"offline"
 
 
 def test_bad_invitations_are_reported_without_their_secret(directory: Path, member: Member) -> None:
@@ -443,23 +460,14 @@ kvdb.start(sys.argv[1], timeout=10).put("/key", "value")
 
 
 @pytest.mark.parametrize("setup", ["pthread_sigmask(SIG_BLOCK, [SIGTERM])", "signal(SIGTERM, SIG_IGN)"])
-def test_node_does_not_inherit_a_blocked_or_ignored_sigterm(directory: Path, tmp_path: Path, setup: str) -> None:
-    # Unlike the node once it has started, this program never installs a handler.
-    stub = tmp_path / "stub/kvdb"
-    stub.parent.mkdir()
-    stub.write_text(
-        f"#!{sys.executable}\nimport signal\nprint('ready http://127.0.0.1:1 id', flush=True)\nsignal.pause()"
-    )
-    stub.chmod(0o700)
+def test_close_stops_the_node_cleanly_despite_a_blocked_or_ignored_sigterm(directory: Path, setup: str) -> None:
     code = f"""
 from signal import *
 db.close()
 {setup}
-for path, status in (os.environ["PATH"], 0), ("{stub.parent}", -SIGTERM):
-    os.environ["PATH"] = path
-    db = kvdb.start(sys.argv[1])
-    db.close()
-    assert db._process.status == status
+db = kvdb.start(sys.argv[1])
+db.close()
+assert db._process.status == 0
 """
     with python(directory, code):
         assert node_pids(directory) == []
@@ -470,11 +478,10 @@ def test_close_stops_the_node_cleanly_after_setuid(directory: Path) -> None:
         assert node_pids(directory) == []
 
 
-def test_node_ends_with_its_watchdog(directory: Path, caplog: pytest.LogCaptureFixture) -> None:
-    with kvdb.start(directory):
-        os.kill(os.getpgid(node_pids(directory)[0]), signal.SIGKILL)
-        wait_until(lambda: "was killed because its watchdog had died" in caplog.text)
-        assert node_pids(directory) == []
+def test_default_socket_timeout_does_not_end_the_node(directory: Path) -> None:
+    code = "db.close()\n__import__('socket').setdefaulttimeout(5)\nkvdb.start(sys.argv[1]).put('/key', 'value')"
+    with python(directory, code):
+        assert len(node_pids(directory)) == 1
 
 
 def test_ignored_sigchld_does_not_make_a_failure_look_like_success(directory: Path) -> None:

@@ -27,13 +27,10 @@ REJOIN_TIMEOUT = 20
 POLL_INTERVAL = 0.05
 REPLICA_FILE = "replica.state"
 MEMBER_FILES = ("fleet.state", "fleet.roster")
-# Followed by a database's name. Exists once the replica has been ready with that database, and holds the hash of the
-# invitation of that start. The node itself fails `/readyz` again during any later download, even of another database.
-SYNCED_PREFIX = "python-synced-"
-# The node's entries in its directory (docs/reference/formats.md), their drafts, and this module's.
+# The node's entries in its directory (docs/reference/formats.md), and their drafts.
 OWN_FILES = (
     r"(store|identity|peers|holders|purges|shards|drops|fleet-time|replica|rebase|excluded|backup-view)"
-    r"(\.(key|state|past|new))?|python-synced-.+"
+    r"(\.(key|state|past|new))?"
 )
 # With such an invitation, `kvdb up` would add a member to the fleet. The CBOR array of hoarder/proto/src/join/token.rs
 # begins with the secret, the issuer and the role.
@@ -91,7 +88,7 @@ def start_replica(
 ) -> NodeClient:
     """Starts an edge replica, and returns its client. Otherwise it is like `start`.
 
-    The first start needs an invitation from `kvdb invite --replica`, and waits until the replica has the fleet's data.
+    The first start needs an invitation from `kvdb invite --replica`, and waits until the replica has `database`.
     Later starts work offline, with the same invitation or none. If a new invitation cannot be redeemed within 20 s or half
     of `timeout`, the replica starts with its saved grant and logs a warning. A refused invitation is an error.
     """
@@ -109,12 +106,9 @@ def start_replica(
         if is_enrolled and invitation and not token:
             raise launch.error("the invitation is truncated or mistyped; copy the whole line from `kvdb invite`")
         launch.prepare_directory()
-        if not is_enrolled:
-            for marker in launch.directory.glob(f"{SYNCED_PREFIX}*"):
-                marker.unlink()
         if is_enrolled and invitation:
             return launch.rejoin(invitation)
-        return launch.synced(launch.up(invitation), invitation)
+        return launch.synced(launch.up(invitation))
     except OSError as error:
         raise launch.error(str(error)) from error
 
@@ -212,23 +206,23 @@ class Launch:
             if not error.retry:
                 raise
             try:
-                client = self.synced(self.up(""), "")
+                client = self.synced(self.up(""))
             except Error as cause:
                 raise error from cause
             message = "the invitation was not redeemed, so the replica has started with its saved grant"
             log(logging.WARNING, f"{message}; the next start tries it again. The attempt failed with: {error}")
             return client
-        return self.synced(client, invitation)
+        return self.synced(client)
 
-    def synced(self, client: NodeClient, invitation: str) -> NodeClient:
+    def synced(self, client: NodeClient) -> NodeClient:
         try:
-            self._wait_synced(client, invitation)
+            self._wait_synced(client)
         except BaseException:
             client.close()
             raise
         return client
 
-    def _wait_synced(self, client: NodeClient, invitation: str) -> None:
+    def _wait_synced(self, client: NodeClient) -> None:
         # Slow to import, and most programs start no replica.
         from http.client import HTTPConnection, HTTPException
 
@@ -243,38 +237,34 @@ class Launch:
         process, cause = client._process, "no response"
         while process.status is None and (left := self._timeout - self._elapsed) > 0:
             with suppress(ConnectionError, TimeoutError, HTTPException):
-                if (found := self._obstacle(get, invitation)) is None:
+                if (found := self._obstacle(get)) is None:
                     return
                 cause = found
             time.sleep(POLL_INTERVAL)
         raise self._failure(process, f"it is not ready ({cause}) after the timeout of {self._timeout:g} s")
 
-    def _obstacle(self, get: Callable[[str], tuple[str | None, bytes]], invitation: str) -> str | None:
-        """A replica must be ready. If it has synced the database before, only while it is online with a new invitation."""
-        marker = self.directory / f"{SYNCED_PREFIX}{self._database}"
-        digest = hashlib.sha256(invitation.encode()).digest()
+    def _obstacle(self, get: Callable[[str], tuple[str | None, bytes]]) -> str | None:
+        """A replica must have downloaded the client's database whole."""
         cause, body = get("/v1/replica")
         if cause:
             return cause
         replica = json.loads(body)
         is_online = replica["offline_seconds"] is None
+        if self._database in replica["downloaded"]:
+            # Otherwise a short first run could leave it unable to write TTLs offline.
+            needs_time = is_online and not replica["knows_time"] and self._elapsed < self._timeout / 2
+            return "it does not know the fleet's time" if needs_time else None
         # Members of 0.4.0 do not report the grant.
         if replica["grant"] and self._database not in (granted := replica["grant"]["databases"]):
-            marker.unlink(missing_ok=True)
             cause = f"the database {self._database} is not in its grant"
             if is_online:
                 raise self.error(f"{cause}; set `database` to one of {', '.join(granted)}")
             # A member may have added it since the grant was saved.
             return cause
-        if marker.exists() and not (is_online and invitation and marker.read_bytes() != digest):
-            return None
-        cause, _ = get("/readyz")
-        if not cause:
-            # A start must work on a full disk.
-            with suppress(OSError):
-                marker.touch(0o600)
-                marker.write_bytes(digest)
-        return cause
+        cause, body = get("/v1/status")
+        if not cause and (status := json.loads(body)["replica"])["removed"]:
+            raise self.error(status["not_ready"])
+        return cause or f"the database {self._database} is not downloaded yet, or does not exist in the fleet"
 
     def _failure(self, process: Process, state: str) -> Error:
         if process.status is None:
