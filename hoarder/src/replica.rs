@@ -121,7 +121,7 @@ impl ReplicaStatus {
         let lacks = |(name, generation): &(&DatabaseName, u64)| {
             self.records
                 .get(&DatabaseId::of(name, *generation))
-                .is_none_or(|it| !it.is_complete)
+                .is_none_or(|it| !it.is_complete())
         };
         granted.find(lacks).map(|it| base_name(it.0))
     }
@@ -259,7 +259,7 @@ impl Replica {
                     status
                         .records
                         .get(&it.id())
-                        .is_some_and(|it| it.is_complete)
+                        .is_some_and(kvdb::internal::CopyRecord::is_complete)
                 })
                 && are_synced(&self.node, &copies).await
             {

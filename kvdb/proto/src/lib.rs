@@ -60,7 +60,7 @@ pub mod internal {
     pub use crate::edge::read_any as read_any_edge_record;
     pub use crate::edge::rebase::{Rebase, RebaseError};
     pub use crate::edge::records::{
-        CopyPhase, CopyRecord, RecordBatch, RecordScan, Records, Update,
+        Completeness, CopyPhase, CopyRecord, RecordBatch, RecordScan, Records, Update,
     };
     pub use crate::edge::scope::{
         EdgeRules, Scope, edge_rules, follow_site, is_in_site, may_replace, own_scope,

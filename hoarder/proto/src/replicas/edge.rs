@@ -7,7 +7,7 @@ use crdt::internal::partition::base_name;
 use crdt::{DatabaseId, DatabaseName, Dot};
 use kvdb_proto::PeerId;
 use kvdb_proto::health::{Findings, FleetSample, Reason, Subject};
-use kvdb_proto::internal::{CopyPhase, CopyRecord, Scope, edge_rules};
+use kvdb_proto::internal::{Completeness, CopyPhase, CopyRecord, Scope, edge_rules};
 use kvdb_proto::replication::access::{Access, AccessRules};
 
 use super::Roster;
@@ -298,7 +298,7 @@ impl Edge {
                 .contains(&record.id())
                 .then_some(CopyPhase::Revoked(0))?;
         }
-        record.is_complete = true;
+        record.completeness = Completeness::Complete;
         record.site = self.site_keys(me);
         record
             .site

@@ -9,7 +9,7 @@ use crdt::internal::partition::base_name;
 use crdt::{Backoff, DatabaseId, DatabaseName, VersionVector};
 use kvdb_proto::PeerId;
 use kvdb_proto::health::{FleetSample, Reason, Subject};
-use kvdb_proto::internal::{CopyPhase, CopyRecord, SwitchPlan, edge_rules};
+use kvdb_proto::internal::{Completeness, CopyPhase, CopyRecord, SwitchPlan, edge_rules};
 use kvdb_proto::replication::access::AccessRules;
 
 use super::edge::Edge;
@@ -207,8 +207,10 @@ impl EdgeMachine {
             self.edge.is_joining() && !matches!(it.phase, CopyPhase::Unconfirmed | CopyPhase::Gone)
         };
         for mut record in records.values().filter(is_confirmed).cloned() {
-            record.was_complete = record.is_downloaded();
-            (record.phase, record.is_complete) = (CopyPhase::Unconfirmed, false);
+            record.phase = CopyPhase::Unconfirmed;
+            if record.is_complete() {
+                record.completeness = Completeness::BeforeJoin;
+            }
             actions.extend([
                 EdgeAction::Forget(record.id(), None),
                 EdgeAction::Store(record),
@@ -239,16 +241,17 @@ impl EdgeMachine {
                 let record = records
                     .entry(id)
                     .or_insert_with(|| CopyRecord::new(name.clone(), generation));
-                record.is_complete &= record.phase != CopyPhase::Gone;
-                record.was_complete &= record.phase != CopyPhase::Gone;
-                record.is_complete |=
-                    sample.is_some_and(|it| !it.holders.is_empty() && it.has_caught_up());
+                if sample.is_some_and(|it| !it.holders.is_empty() && it.has_caught_up()) {
+                    record.completeness = Completeness::Complete;
+                } else if record.phase == CopyPhase::Gone {
+                    record.completeness = Completeness::Partial;
+                }
                 record.phase = CopyPhase::Granted;
                 record.site.extend(&site);
                 if seen.records.get(&id) != Some(record) {
                     actions.push(EdgeAction::Store(record.clone()));
                 }
-                if !record.is_complete && sample.is_some_and(|it| !it.holders.is_empty()) {
+                if !record.is_complete() && sample.is_some_and(|it| !it.holders.is_empty()) {
                     self.pause = Backoff::new(PAUSE.after(3), POLL_INTERVAL);
                 }
             }
@@ -406,7 +409,7 @@ impl EdgeMachine {
                 is_synced = false;
                 continue;
             };
-            let is_idle = record.is_complete
+            let is_idle = record.is_complete()
                 && sample.has_caught_up()
                 && !sample.sessions.is_downloading
                 && self.copies.get(&id).is_some_and(|it| it.is_sent);

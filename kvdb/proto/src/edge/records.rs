@@ -183,6 +183,17 @@ pub enum CopyPhase {
     Gone,
 }
 
+/// Whether a copy has ever had all of the fleet's data. The numbers are stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Completeness {
+    /// It never has.
+    Partial = 0,
+    /// It has caught up with the fleet since the replica last joined.
+    Complete = 1,
+    /// It had caught up before that, so it is at worst old.
+    BeforeJoin = 2,
+}
+
 /// What an edge replica knows about one of its copies.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CopyRecord {
@@ -192,10 +203,8 @@ pub struct CopyRecord {
     pub generation: u64,
     /// See [`CopyPhase`].
     pub phase: CopyPhase,
-    /// It has caught up with the fleet at least once since the replica last joined.
-    pub is_complete: bool,
-    /// It had done so before that, and so is at worst old, not partial.
-    pub was_complete: bool,
+    /// See [`Completeness`].
+    pub completeness: Completeness,
     /// An image is stored, whose writes the copy may lack.
     pub is_rebasing: bool,
     /// A rebase has left held deletes.
@@ -219,8 +228,7 @@ impl CopyRecord {
             name,
             generation,
             phase: CopyPhase::Granted,
-            is_complete: false,
-            was_complete: false,
+            completeness: Completeness::Partial,
             is_rebasing: false,
             holds_deletes: false,
             site: BTreeSet::new(),
@@ -248,7 +256,12 @@ impl CopyRecord {
 
     /// Whether the copy has all that the fleet had at some time.
     pub fn is_downloaded(&self) -> bool {
-        self.phase != CopyPhase::Gone && (self.is_complete || self.was_complete)
+        self.phase != CopyPhase::Gone && self.completeness != Completeness::Partial
+    }
+
+    /// Whether it has caught up since the replica last joined.
+    pub fn is_complete(&self) -> bool {
+        self.completeness == Completeness::Complete
     }
 
     /// Whether the copy is kept outside the grant.
@@ -294,9 +307,8 @@ impl CopyRecord {
         };
         let mut out = Writer::default();
         out.text(self.name.as_str());
-        let completeness = u64::from(self.is_complete) | (u64::from(self.was_complete) << 1);
         let flags = [
-            completeness,
+            self.completeness as u64,
             self.is_rebasing.into(),
             self.holds_deletes.into(),
         ];
@@ -336,8 +348,11 @@ impl CopyRecord {
         for count in [&mut this.excluded, &mut this.lost, &mut this.next_lost] {
             *count = input.uint("a count")?;
         }
-        let completeness = input.uint("flags")?;
-        (this.is_complete, this.was_complete) = (completeness & 1 > 0, completeness & 2 > 0);
+        this.completeness = match input.uint("the completeness")? {
+            0 => Completeness::Partial,
+            1 => Completeness::Complete,
+            _ => Completeness::BeforeJoin,
+        };
         for flag in [&mut this.is_rebasing, &mut this.holds_deletes] {
             *flag = input.uint("a flag")? > 0;
         }

@@ -91,7 +91,7 @@ impl Shop {
         shop.until(60, |it| {
             TILLS
                 .iter()
-                .all(|till| it.record(*till).is_some_and(|it| it.is_complete))
+                .all(|till| it.record(*till).is_some_and(|it| it.is_complete()))
         });
         shop.settle();
         shop
@@ -373,7 +373,7 @@ fn till_that_joins_again_is_incomplete_until_it_has_caught_up() {
         .clear();
     shop.fleet.world.boot(till);
     let is_complete = |fleet: &Harness| {
-        CopyRecord::all(&*fleet.world.fleet.edges[&till].records).unwrap()[&sales].is_complete
+        CopyRecord::all(&*fleet.world.fleet.edges[&till].records).unwrap()[&sales].is_complete()
     };
     shop.fleet.until_exactly(10, |it| !is_complete(it));
     let records = CopyRecord::all(&*shop.fleet.world.fleet.edges[&till].records).unwrap();
