@@ -1,6 +1,7 @@
 //! Measures one row on one cluster.
 
 use std::fmt;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -9,7 +10,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::processes::{cpu_seconds, resident_mib};
+use crate::processes::{cpu_seconds, device_bytes, resident_mib};
 use crate::rows::{BATCH, CALLERS, Mix, Row, SMALL};
 use crate::systems::{Client, Cluster, Consistency, WATCHED_KEY};
 use crate::{Args, data};
@@ -29,6 +30,11 @@ pub struct Sample {
     pub server_cpu_us: Option<f64>,
     pub client_cpu_us: Option<f64>,
     pub memory_mib: Option<f64>,
+    /// Written to the device, by all nodes.
+    pub disk_kb: Option<f64>,
+    pub calls_per_block: Option<f64>,
+    /// The median latency, in units of `--sync-delay`.
+    pub syncs_awaited: Option<f64>,
     pub errors: usize,
 }
 
@@ -48,7 +54,11 @@ impl Sample {
 impl fmt::Display for Sample {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.rate {
-            Some(rate) => write!(f, "{rate:.0} a second, {} errors", self.errors),
+            Some(rate) => {
+                write!(f, "{rate:.0} a second, {} errors", self.errors)?;
+                let cpu = self.server_cpu_us;
+                cpu.map_or(Ok(()), |cpu| write!(f, ", {cpu:.0} µs of CPU each"))
+            }
             None => write!(f, "{:.2} ms", self.p50_ms.unwrap_or(f64::NAN)),
         }
     }
@@ -88,7 +98,18 @@ pub async fn measure(cluster: &mut Cluster, row: Row, args: &Args) -> Result<Sam
         .map(harness::Node::pid)
         .chain(args.pids.clone())
         .collect();
-    throughput(&callers, mix, size, args.duration, &pids).await
+    let ((periods, period), mut errors) = (row.periods(args.duration), 0);
+    let run = || throughput(&callers, (mix, size), period, &pids, &args.dir);
+    for number in 1..periods {
+        let sample = run().await?;
+        eprintln!("period {number}: {sample}");
+        errors += sample.errors;
+    }
+    let mut sample = run().await?;
+    sample.errors += errors;
+    let delays = sample.p50_ms.zip(args.sync_delay);
+    sample.syncs_awaited = delays.map(|(latency, delay)| latency / f64::from(delay));
+    Ok(sample)
 }
 
 async fn preload(client: &dyn Client, size: usize) -> Result<()> {
@@ -110,10 +131,10 @@ async fn get(client: &dyn Client, id: u64, size: usize, level: Consistency) -> R
 
 async fn throughput(
     callers: &[Vec<Arc<dyn Client>>],
-    mix: Mix,
-    size: usize,
+    (mix, size): (Mix, usize),
     duration: Duration,
     pids: &[u32],
+    directory: &Path,
 ) -> Result<Sample> {
     let run = |duration| {
         let end = Instant::now() + duration;
@@ -124,9 +145,13 @@ async fn throughput(
     };
     let cpu = || anyhow::Ok((cpu_seconds(pids)?, cpu_seconds(&[std::process::id()])?));
     let warm_up = run(WARM_UP).await;
+    let (blocks, written) = (callers[0][0].blocks(), device_bytes(directory));
     let (before, started) = (cpu()?, Instant::now());
     let mut tallies = run(duration).await;
     let (elapsed, after) = (started.elapsed(), cpu()?);
+    let written = written.zip(device_bytes(directory));
+    let blocks = blocks.zip(callers[0][0].blocks());
+    let blocks = blocks.filter(|_| !matches!(mix, Mix::Get(_) | Mix::Zipf));
 
     let mut latencies = Vec::new();
     for tally in &mut tallies {
@@ -148,6 +173,8 @@ async fn throughput(
         server_cpu_us: has_pids.then_some((after.0 - before.0) * 1e6 / count),
         client_cpu_us: Some((after.1 - before.1) * 1e6 / count),
         memory_mib: has_pids.then_some(resident_mib(pids)?),
+        disk_kb: written.map(|(before, after)| (after - before) / 1e3 / count),
+        calls_per_block: blocks.map(|(before, after)| count / (after - before) as f64),
         errors: tallies.iter().map(|tally| tally.errors).sum(),
         ..Sample::of(latencies)
     })

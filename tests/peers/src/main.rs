@@ -40,7 +40,7 @@ struct Args {
     /// Systems to measure [default: all]
     #[arg(long, value_delimiter = ',')]
     systems: Vec<System>,
-    /// Rows to measure [default: all]
+    /// Rows to measure [default: all but sustained]
     #[arg(long, value_delimiter = ',')]
     rows: Vec<Row>,
     /// Measured time per row, system and round
@@ -58,6 +58,9 @@ struct Args {
     /// The default
     #[arg(long = "spread", hide = true, conflicts_with = "leader")]
     _spread: bool,
+    /// Delay every disk sync with strace, and report how many a call waits for; 40 hides the cost of tracing
+    #[arg(long, value_name = "MS", conflicts_with_all = ["page", "fleet"], value_parser = value_parser!(u16).range(1..))]
+    sync_delay: Option<u16>,
     /// Parent of the servers' data directories; must be on a real disk
     #[arg(long, default_value = "/var/tmp")]
     dir: PathBuf,
@@ -94,6 +97,7 @@ fn main() -> Result<()> {
         args.rows.extend(Row::value_variants());
         args.rows
             .retain(|row| args.fleet.is_empty() || *row < Row::Failover);
+        args.rows.retain(|row| *row != Row::Sustained);
     }
     args.rows.sort();
     args.rows.dedup();
@@ -134,7 +138,8 @@ async fn run(args: &Args) -> Result<()> {
             for row in rows {
                 let label = format!("round {round}, {name}, {}", row.title());
                 let sample = load::measure(&mut cluster, row, args);
-                let sample = tokio::time::timeout(2 * args.duration + ROW_TIMEOUT, sample).await;
+                let (periods, period) = row.periods(args.duration);
+                let sample = tokio::time::timeout(2 * periods * period + ROW_TIMEOUT, sample).await;
                 let sample = sample
                     .map_err(anyhow::Error::from)
                     .flatten()

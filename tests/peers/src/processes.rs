@@ -1,5 +1,6 @@
 //! Runs server processes and reads their resource use.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -12,10 +13,16 @@ pub const NODES: usize = 3;
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Stopped servers of any program, with their data below `parent`. Dropping them kills them and deletes their data.
-pub fn nodes(program: &Path, parent: &Path) -> Result<Vec<Node>> {
+pub fn nodes(program: &Path, parent: &Path, sync_delay_ms: Option<u16>) -> Result<Vec<Node>> {
     let node = |_| {
         let mut node = Node::new(program);
         node.dir = TempDir::with_prefix_in("bench-peers-", parent)?;
+        if let Some(delay) = sync_delay_ms.map(|ms| u32::from(ms) * 1_000) {
+            // With -D, the server remains the child process.
+            let trace = "strace -D -f --seccomp-bpf -o /dev/null -e trace=fsync,fdatasync";
+            let words = format!("{trace} -e inject=fsync,fdatasync:delay_enter={delay}");
+            node.launcher = words.split(' ').map(str::to_owned).collect();
+        }
         Ok(node)
     };
     (0..NODES).map(node).collect()
@@ -58,6 +65,16 @@ pub fn output(command: &mut Command) -> Result<String> {
 
 pub fn cpu_seconds(pids: &[u32]) -> Result<f64> {
     sum(pids, harness::cpu_seconds)
+}
+
+/// The bytes that all processes have written to the device that holds a directory. `None` if that is no block device.
+pub fn device_bytes(directory: &Path) -> Option<f64> {
+    let device = directory.metadata().ok()?.dev();
+    let major = (device >> 8) & 0xfff;
+    let minor = (device & 0xff) | ((device >> 12) & 0xf_ff00);
+    let counters = std::fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/stat")).ok()?;
+    let sectors: f64 = counters.split_whitespace().nth(6)?.parse().ok()?;
+    Some(sectors * 512.0)
 }
 
 pub fn resident_mib(pids: &[u32]) -> Result<f64> {

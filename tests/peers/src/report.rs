@@ -152,12 +152,15 @@ impl Report {
     }
 
     fn details(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        let columns: [(&str, Figure); 5] = [
+        let columns: [(&str, Figure); 8] = [
             ("p50, ms", |sample| sample.p50_ms),
             ("p99, ms", |sample| sample.p99_ms),
             ("Servers' CPU, µs/op", |sample| sample.server_cpu_us),
             ("Client's CPU, µs/op", |sample| sample.client_cpu_us),
             ("Servers' memory, MiB", |sample| sample.memory_mib),
+            ("Disk, KB/op", |sample| sample.disk_kb),
+            ("Ops per block", |sample| sample.calls_per_block),
+            ("Syncs awaited", |sample| sample.syncs_awaited),
         ];
         let mut titles = vec!["Row", "System", "Slowest and fastest round"];
         titles.extend(columns.map(|(title, _)| title));

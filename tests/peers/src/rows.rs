@@ -5,11 +5,14 @@
 //! | Get | Uniform over 10,000 keys, or 2,000 with 4 KiB values, so all data is cached |
 //! | Put | New random keys with incompressible values; each caller's last write is read back |
 //! | Put if absent | The same with a condition: a transaction in etcd, and `create` in NATS |
+//! | Put, tenth minute | Runs only on request. It prints each of ten minutes of puts, and reports the last |
 //! | Batch of 16 puts | Atomic batches a second; NATS KV has none |
 //! | 100 ms WAN | A cluster whose nodes reach each other through proxies that add 50 ms each way. Clients are local to their node |
 //! | Mixed, Zipfian | Half overwrites and half default gets of 10,000 keys, with exponent 0.99 |
 //! | Watch delay | Median time from the start of a put to its event at another node |
 //! | Failover pause | Time from SIGKILL of the leader or first holder until a new put succeeds, starting one every 10 ms. kvdb's async client was using the killed node; the other clients use a survivor |
+
+use std::time::Duration;
 
 use crate::systems::{Consistency, System};
 
@@ -27,12 +30,14 @@ pub enum Row {
     GetConfirmed,
     Get4k,
     Put1,
+    Conditional1,
     Watch,
     Zipf,
     Put64,
     Put4k,
     Conditional,
     Batch,
+    Sustained,
     Failover,
     WanGet,
     WanPut,
@@ -61,12 +66,14 @@ impl Row {
             Self::GetConfirmed => "Get, confirmed",
             Self::Get4k => "Get, stale, 4 KiB",
             Self::Put1 => "Put, one caller",
+            Self::Conditional1 => "Put if absent, one caller",
             Self::Watch => "Watch delay",
             Self::Zipf => "Mixed, Zipfian",
             Self::Put64 => "Put",
             Self::Put4k => "Put, 4 KiB",
             Self::Conditional => "Put if absent",
             Self::Batch => "Batch of 16 puts",
+            Self::Sustained => "Put, tenth minute",
             Self::Failover => "Failover pause",
             Self::WanGet => "Get, one caller, 100 ms WAN",
             Self::WanPut => "Put, one caller, 100 ms WAN",
@@ -82,13 +89,22 @@ impl Row {
             Self::Get4k => (Mix::Get(Consistency::Stale), CALLERS, LARGE),
             Self::Put1 | Self::WanPut => (Mix::Put, 1, SMALL),
             Self::WanGet => (Mix::Get(Consistency::Default), 1, SMALL),
+            Self::Conditional1 => (Mix::Create, 1, SMALL),
             Self::Conditional => (Mix::Create, CALLERS, SMALL),
             Self::Batch => (Mix::Batch, CALLERS, SMALL),
             Self::Zipf => (Mix::Zipf, CALLERS, SMALL),
-            Self::Put64 => (Mix::Put, CALLERS, SMALL),
+            Self::Put64 | Self::Sustained => (Mix::Put, CALLERS, SMALL),
             Self::Put4k => (Mix::Put, CALLERS, LARGE),
             Self::Watch | Self::Failover => return None,
         })
+    }
+
+    /// How many times in a row the load is measured, and for how long.
+    pub fn periods(self, usual: Duration) -> (u32, Duration) {
+        match self {
+            Self::Sustained => (10, Duration::from_secs(60)),
+            _ => (1, usual),
+        }
     }
 
     /// Whether the row runs on a cluster whose nodes are far apart.

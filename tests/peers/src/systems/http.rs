@@ -111,4 +111,8 @@ impl Client for Http {
     fn is_leader(&self) -> Reply<'_, bool> {
         self.library.is_leader()
     }
+
+    fn blocks(&self) -> Option<u64> {
+        self.library.blocks()
+    }
 }

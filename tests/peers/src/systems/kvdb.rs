@@ -140,6 +140,11 @@ impl Client for Kvdb {
         })
     }
 
+    fn blocks(&self) -> Option<u64> {
+        let databases = self.admin.databases().ok()?;
+        databases.iter().find(|it| it.name == DATABASE)?.revision
+    }
+
     fn fails_over_at_once(&self) -> bool {
         true
     }

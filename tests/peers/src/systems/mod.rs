@@ -65,6 +65,11 @@ pub trait Client: Send + Sync {
     /// Whether the node is the Raft leader, or for kvdb the first holder.
     fn is_leader(&self) -> Reply<'_, bool>;
 
+    /// How many blocks the node's copy of the database has merged. Only kvdb has blocks.
+    fn blocks(&self) -> Option<u64> {
+        None
+    }
+
     /// Whether the client moves a call to another node when its own dies.
     fn fails_over_at_once(&self) -> bool {
         false
@@ -126,7 +131,7 @@ impl System {
     /// Starts a cluster and waits until every node accepts writes.
     pub async fn start(self, args: &Args, is_wan: bool) -> Result<Cluster> {
         let mut nodes = match self.program(args) {
-            Some(program) => nodes(program, &args.dir)?,
+            Some(program) => nodes(program, &args.dir, args.sync_delay)?,
             None => Vec::new(),
         };
         // The port at which the other nodes reach each node.
