@@ -11,7 +11,10 @@ ROWS ?=
 BINARY ?=
 # The CPU of `make dist`: aarch64 to cross-compile; empty for this machine's. Other tools set ARCH in the environment, so that is ignored.
 ARCH :=
-DIST_BINARY = $(TARGET)/$(if $(ARCH),$(ARCH)-unknown-linux-gnu/)dist/kvdb
+# 1 to build `make dist` with profile-guided optimization.
+PGO :=
+DIST_BINARY = $(TARGET)/$(if $(PGO),pgo,$(if $(ARCH),$(ARCH)-unknown-linux-gnu/)dist)/kvdb
+DIST_BUILD = $(if $(PGO),scripts/pgo.sh $(DIST_BINARY),$(if $(ARCH),scripts/cross.sh $(ARCH) )$(DIST) --bin kvdb)
 # Releases of `make compat`: commits or `latest`; empty for all.
 RELEASES ?=
 PEERS := --manifest-path tests/peers/Cargo.toml
@@ -101,8 +104,10 @@ test-web: e2e-build
 
 dist: $(if $(BINARY),,setup) ## build a tarball, a Debian package and a wheel in dist/, or with ARCH=aarch64 in dist/aarch64/
 	$(if $(filter-out aarch64,$(ARCH)),$(error ARCH must be aarch64 or empty, not $(ARCH)))
+	$(if $(filter-out 1,$(PGO)),$(error PGO must be 1 or empty, not $(PGO)))
+	$(if $(and $(PGO),$(ARCH)$(BINARY)),$(error PGO builds and runs a binary on this machine, so omit ARCH and BINARY))
 	$(if $(ARCH),scripts/setup.sh --aarch64)
-	$(if $(BINARY),,$(if $(ARCH),scripts/cross.sh $(ARCH) )$(DIST) --bin kvdb)
+	$(if $(BINARY),,$(DIST_BUILD))
 	scripts/dist.sh "$(or $(BINARY),$(DIST_BINARY))" dist$(if $(ARCH),/$(ARCH))
 
 test-dist: setup ## package the test build, then install, run and remove it in a sandbox (needs root and scripts/setup.sh --ci)
