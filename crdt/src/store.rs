@@ -467,4 +467,13 @@ pub trait Store {
     fn goes_on(&self) -> bool {
         false
     }
+
+    /// Does a bounded part of the work that a switch to the sealed rows would otherwise do at once. Returns whether more remains.
+    ///
+    /// # Errors
+    /// If the store cannot read or write.
+    #[doc(hidden)]
+    fn prepare_switch(&mut self, _database: &DatabaseId) -> Result<bool, Self::Error> {
+        Ok(false)
+    }
 }

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 
 use bytes::Bytes;
 use crdt::codec::cbor::{CborError, Writer};
-use crdt::limits::{MAX_CHUNK_ITEMS, MAX_JOIN_BYTES, MAX_ROW_VALUE_BYTES, MAX_SNAPSHOT_REPLICAS};
+use crdt::limits::{MAX_CHUNK_ITEMS, MAX_ROW_VALUE_BYTES, MAX_SNAPSHOT_REPLICAS};
 use crdt::snapshot::{
     Chunk, JoinError, Joined, SnapshotError, SnapshotJoin, chunk_hash, read_piece, snapshot_head,
 };
@@ -566,21 +566,6 @@ fn a_snapshot_has_so_many_writers_and_heads_and_not_one_more() {
         assert_eq!(refused, SnapshotError::TooMany { what, count: more });
         assert!(refused.to_string().contains(&more.to_string()), "{refused}");
     }
-}
-
-#[test]
-fn join_of_few_rows_takes_a_step_for_each_part_of_a_large_history() {
-    let (mut node, mut other) = (Node::new(1), Node::new(2));
-    other.put("/theirs", "small");
-    for _ in 0..8 {
-        node.put("/mine", vec![1; MAX_JOIN_BYTES / 2]);
-    }
-    stage_all(&mut node, &transfer(&other.store, 1 << 20));
-    let (mut join, mut steps) = (join(&node).unwrap(), 0);
-    while !piece(&mut node, &mut join).unwrap() {
-        steps += 1;
-    }
-    assert_eq!((steps, node.replica.meta().keys), (4, 2));
 }
 
 #[test]

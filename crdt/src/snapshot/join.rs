@@ -112,9 +112,6 @@ pub struct SnapshotJoin {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Begin,
-    /// Passes the local history, from this revision on. A store may have to rewrite blocks that share values with the live rows.
-    /// It can do a part for each `Append`, so that the switch stays small, and the join ends in time if the disk fills.
-    History(u64),
     Rows,
     /// The log up to this revision is in the built rows.
     CatchUp(u64),
@@ -213,7 +210,7 @@ impl SnapshotJoin {
     #[must_use]
     pub fn needs_after(&self) -> u64 {
         match self.phase {
-            Phase::Begin | Phase::History(_) | Phase::Rows => self.base,
+            Phase::Begin | Phase::Rows => self.base,
             Phase::CatchUp(at) => at,
         }
     }
@@ -241,14 +238,7 @@ impl SnapshotJoin {
         };
         if self.phase == Phase::Begin {
             piece.writes.push(SnapshotWrite::Build);
-            self.phase = Phase::History(0);
-        }
-        if let Phase::History(from) = self.phase {
-            let next = self.next_part_of_history(view, from)?;
-            self.phase = next.map_or(Phase::Rows, Phase::History);
-            if next.is_some() {
-                piece.writes.push(SnapshotWrite::Append(Vec::new()));
-            }
+            self.phase = Phase::Rows;
         }
         if self.phase == Phase::Rows {
             let mut range = KeyRange::stored();
@@ -307,21 +297,6 @@ impl SnapshotJoin {
             }
         }
         Ok(piece)
-    }
-
-    /// The revision at which one step's share of the history ends, unless that is all that remains.
-    fn next_part_of_history<V: View>(&self, view: &V, from: u64) -> Result<Option<u64>, V::Error> {
-        let mut bytes = 0;
-        for entry in view.log(from) {
-            let entry = entry?;
-            if self.purpose.replaces() || entry.revision > self.base {
-                break;
-            } else if bytes >= MAX_JOIN_BYTES {
-                return Ok(Some(entry.revision));
-            }
-            bytes += entry.bytes as usize;
-        }
-        Ok(None)
     }
 
     /// Whether what came is what the head promised.

@@ -146,7 +146,7 @@ impl Gauge {
             screened = space.screen(tasks, engine, &policy, (&mut oversized, self.uptime()));
             *self.oversized.lock() = oversized;
             if let Some(database) = screened.abandoned {
-                tracing::warn!(%database, "no space to apply a snapshot, which takes twice the database's size; will retry");
+                tracing::warn!(%database, "no space to apply a snapshot, which takes twice the size of the database and its history; will retry");
             }
             added = bytes(tasks);
             let mut state = self.state.lock();

@@ -483,6 +483,12 @@ impl Store for RocksStore {
         Ok(())
     }
 
+    fn prepare_switch(&mut self, database: &DatabaseId) -> Result<bool, StoreError> {
+        let (inner, numbers) = (&self.0.inner, self.numbers(database)?);
+        let staging = inner.staging_area();
+        staging.restore_history(inner, *numbers, crdt::limits::MAX_JOIN_BYTES)
+    }
+
     fn goes_on(&self) -> bool {
         self.failure().is_none()
     }

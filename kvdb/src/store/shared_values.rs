@@ -5,8 +5,10 @@
 //! raises the writer's floor to 5 deletes both.
 //!
 //! A snapshot replaces the rows and their values, but keeps the history, so [`restore_history`] first makes those blocks whole.
+//! It moves a retained value into its block, so that an abandoned join leaves no second copy of it.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use crdt::{Dot, Dropped, Durability, Key, ReplicaId, View as _, WriteSet};
@@ -14,7 +16,6 @@ use kvdb_proto::format::layout::{self, Family, Writer};
 use kvdb_proto::internal::{
     omits_values, read_retained_bytes, read_retained_key, retained_bytes_key, retained_prefix,
 };
-use kvdb_proto::limits::BUILD_BATCH_BYTES;
 use rocksdb::WriteBatch;
 
 use super::catalog::Numbers;
@@ -62,21 +63,9 @@ impl Release<'_> {
         let before = retained_bytes(inner, rows)?;
         let mut bytes = before;
         for (&replica, &floor) in self.floors.iter().filter(|_| before > 0) {
-            let above = |seq: u64| {
-                let seq = seq.saturating_add(1);
-                retained_prefix(rows, &Dot { replica, seq })
-            };
-            let range = above(view.floor(&replica)?)..above(floor);
-            for found in inner.scan(Family::Values, range, |at, record| {
-                let (value, len) = (read_retained_key(at)?, read_retained_bytes(record)?);
-                Ok((at.to_vec(), value, len))
-            }) {
-                let (at, (seq, key), len) = found?;
-                out.batch.delete_cf(values, at);
-                out.key.value_key(rows, &key, &Dot { replica, seq });
-                out.delete(values);
-                bytes = bytes.saturating_sub(len);
-            }
+            let seqs = view.floor(&replica)?.saturating_add(1)..=floor;
+            let freed = delete_retained(inner, &mut out.batch, rows, replica, seqs)?;
+            bytes = bytes.saturating_sub(freed);
         }
         for (key, Dropped { dot, len, .. }) in self.values {
             let floor = match self.floors.get(&dot.replica) {
@@ -98,13 +87,41 @@ impl Release<'_> {
             }
         }
         if bytes != before {
-            let (at, record) = (retained_bytes_key(rows), out.record.version().u64(bytes));
-            match bytes {
-                0 => out.batch.delete_cf(values, at),
-                _ => out.batch.put_cf(values, at, record.bytes()),
-            }
+            put_retained_bytes(inner, &mut out.batch, rows, bytes);
         }
         Ok(())
+    }
+}
+
+/// Deletes the retained values of a writer's blocks, and returns their bytes.
+fn delete_retained(
+    inner: &Inner,
+    batch: &mut WriteBatch,
+    rows: u32,
+    replica: ReplicaId,
+    seqs: RangeInclusive<u64>,
+) -> Result<u64, StoreError> {
+    let at = |seq| retained_prefix(rows, &Dot { replica, seq });
+    let range = at(*seqs.start())..at(seqs.end().saturating_add(1));
+    let (values, mut value_key, mut bytes) = (inner.family(Family::Values), Writer::default(), 0);
+    for found in inner.scan(Family::Values, range, |at, record| {
+        let (value, len) = (read_retained_key(at)?, read_retained_bytes(record)?);
+        Ok((at.to_vec(), value, len))
+    }) {
+        let (at, (seq, key), len) = found?;
+        batch.delete_cf(values, at);
+        value_key.value_key(rows, &key, &Dot { replica, seq });
+        batch.delete_cf(values, value_key.bytes());
+        bytes = len.saturating_add(bytes);
+    }
+    Ok(bytes)
+}
+
+fn put_retained_bytes(inner: &Inner, batch: &mut WriteBatch, rows: u32, bytes: u64) {
+    let (values, at) = (inner.family(Family::Values), retained_bytes_key(rows));
+    match bytes {
+        0 => batch.delete_cf(values, at),
+        _ => batch.put_cf(values, at, Writer::default().version().u64(bytes).bytes()),
     }
 }
 
@@ -115,51 +132,45 @@ pub(super) fn retained_bytes(inner: &Inner, rows: u32) -> Result<u64, StoreError
     Ok(bytes.unwrap_or(0))
 }
 
-/// Stores the blocks from a revision on whole, until it has passed `limit` bytes of them. Returns the next revision.
+/// Stores the blocks from revision `next` on whole, until it has passed `limit` bytes of them. Returns whether more remain.
 pub(super) fn restore_history(
     inner: &Inner,
     numbers: Numbers,
-    from: u64,
+    next: &mut u64,
     limit: usize,
-) -> Result<u64, StoreError> {
-    let mut values = inner.scan(
-        Family::Values,
-        layout::number_range(numbers.rows),
-        |_, _| Ok(()),
-    );
+) -> Result<bool, StoreError> {
+    let rows = numbers.rows;
+    let mut values = inner.scan(Family::Values, layout::number_range(rows), |_, _| Ok(()));
     if values.next().transpose()?.is_none() {
-        return Ok(from);
+        return Ok(false);
     }
-    let (view, mut batch) = (live(inner, numbers), WriteBatch::default());
+    let (view, mut passed) = (live(inner, numbers), 0_usize);
     let (mut key, mut record) = (Writer::default(), Writer::default());
-    let (mut next, mut passed) = (from, 0_usize);
-    for entry in view.log(from) {
+    for entry in view.log(*next) {
         let entry = entry?;
         if passed >= limit {
-            break;
+            return Ok(true);
         }
-        (next, passed) = (
-            entry.revision + 1,
-            passed.saturating_add(entry.bytes as usize),
-        );
+        let Dot { replica, seq } = entry.dot;
         key.block_key(numbers.number, &entry.dot);
         let omits = |record: &[u8]| Ok(omits_values(layout::read_block(record)?.bytes));
         if layout::is_apart(entry.bytes)
             && inner.get(Family::Blocks, key.bytes(), omits)? == Some(true)
             && let Some(block) = view.block(&entry.dot)?
         {
+            let mut batch = WriteBatch::default();
             record.version().u64(block.revision).put(&block.hash.0);
             let record = record.put(&block.bytes).bytes();
             batch.put_cf(inner.family(Family::Blocks), key.bytes(), record);
+            let freed = delete_retained(inner, &mut batch, rows, replica, seq..=seq)?;
+            let left = retained_bytes(inner, rows)?.saturating_sub(freed);
+            put_retained_bytes(inner, &mut batch, rows, left);
+            inner.write(batch, Durability::Buffered)?;
         }
-        if batch.size_in_bytes() > BUILD_BATCH_BYTES {
-            inner.write(std::mem::take(&mut batch), Durability::Buffered)?;
-        }
+        *next = entry.revision + 1;
+        passed = passed.saturating_add(entry.bytes as usize);
     }
-    if !batch.is_empty() {
-        inner.write(batch, Durability::Buffered)?;
-    }
-    Ok(next)
+    Ok(false)
 }
 
 fn live(inner: &Inner, numbers: Numbers) -> RocksView<'_> {

@@ -175,11 +175,7 @@ impl StagingArea {
                 SnapshotWrite::Copy { key, dot } => {
                     apart.copy(numbers.rows, self.rows(number)?, key, dot)?;
                 }
-                SnapshotWrite::Append(rows) => {
-                    self.append(number, rows, &mut apart)?;
-                    // In pieces, so that little is left for the switch.
-                    self.restore_history(inner, numbers, BUILD_BATCH_BYTES)?;
-                }
+                SnapshotWrite::Append(rows) => self.append(number, rows, &mut apart)?,
                 SnapshotWrite::Seal => {
                     let mut built = self.built.lock();
                     let built = built.get_mut(&number).ok_or(NOTHING_BUILT)?;
@@ -213,18 +209,23 @@ impl StagingArea {
         apart.flush()
     }
 
-    fn restore_history(
+    /// Makes the next `limit` bytes of the history independent of the live rows, and returns whether more remain. It does nothing
+    /// until the new rows are sealed, so a join whose rows do not fit leaves the history as it was.
+    pub(super) fn restore_history(
         &self,
         inner: &Inner,
         numbers: Numbers,
         limit: usize,
-    ) -> Result<(), StoreError> {
+    ) -> Result<bool, StoreError> {
         let mut all = self.built.lock();
-        let built = all.get_mut(&numbers.number).ok_or(NOTHING_BUILT)?;
-        if let Some(from) = &mut built.unrestored {
-            *from = restore_history(inner, numbers, *from, limit)?;
+        match all.get_mut(&numbers.number) {
+            Some(Built {
+                sealed: true,
+                unrestored: Some(from),
+                ..
+            }) => restore_history(inner, numbers, from, limit),
+            _ => Ok(false),
         }
-        Ok(())
     }
 
     /// The number under which a database's rows are being built.

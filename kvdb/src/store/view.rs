@@ -226,8 +226,20 @@ impl<'a> RocksView<'a> {
         match restore_block(&stored, |key| self.stored_value(key, dot))? {
             Ok(block) => Ok(Some(block)),
             Err(_) if self.floor(&dot.replica)? >= dot.seq => Ok(None),
-            Err(fault) => Err(self.corrupt(dot, fault)),
+            // A snapshot's join may have moved the values into the record since it was read.
+            Err(fault) => match self.stored_block(dot)? {
+                Some(block) if omits_values(&block.bytes) => Err(self.corrupt(dot, fault)),
+                block => Ok(block.map(|it| it.bytes)),
+            },
         }
+    }
+
+    /// A block as its record has it, which may omit large values.
+    fn stored_block(&self, dot: &Dot) -> Result<Option<StoredBlock>, StoreError> {
+        let key = |key: &mut Writer| _ = key.block_key(self.numbers.number, dot);
+        self.get(Family::Blocks, key, |bytes| {
+            layout::read_block(bytes).map(|block| block.to_stored())
+        })
     }
 
     /// The seq of a replica up to which no blocks are kept.
@@ -414,11 +426,7 @@ impl View for RocksView<'_> {
     }
 
     fn block(&self, dot: &Dot) -> Result<Option<StoredBlock>, StoreError> {
-        let key = |key: &mut Writer| _ = key.block_key(self.numbers.number, dot);
-        let stored = self.get(Family::Blocks, key, |bytes| {
-            layout::read_block(bytes).map(|block| block.to_stored())
-        })?;
-        let Some(stored) = stored else {
+        let Some(stored) = self.stored_block(dot)? else {
             return Ok(None);
         };
         let whole = self.whole(dot, stored.bytes)?;

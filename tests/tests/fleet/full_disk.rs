@@ -228,6 +228,41 @@ fn snapshot_that_does_not_fit_leaves_the_reserve_and_is_discarded() {
 
 #[test]
 #[ignore = "needs root to mount a file system"]
+fn snapshot_is_applied_although_the_history_does_not_fit_twice() {
+    let (mut fleet, _mounts) = start(&[96, 256, 256]);
+    fleet.nodes[0].kill();
+    fleet.nodes[0]
+        .set("KVDB_HISTORY_INTERVAL_SECONDS", "0")
+        .spawn();
+    for _ in 0..190 {
+        fleet[1].confirm("/overwritten", noise(), "?durability=require(3)");
+    }
+    fleet.nodes[0].kill();
+    fleet[1].confirm("/missed", "v", "");
+    for node in &fleet.nodes[1..] {
+        let compact = node.client(&["compact", "--max-bytes", "0"]);
+        assert!(compact.status.success());
+    }
+    fleet.nodes[0].spawn();
+    wait_for("the first attempt", || {
+        let everywhere = fleet[1].put("/all", "v", "?durability=require(3)");
+        everywhere.is_some_and(|it| it.status == 200)
+            || fleet[0].log().contains("no space to apply")
+    });
+    wait_for("the space of the moved values", || {
+        let mut stat = Command::new("stat");
+        let free_pages = stdout(stat.args(["-fc", "%a"]).arg(fleet[0].path("data")));
+        free_pages.trim().parse::<u64>().unwrap() * 4_096 > 36 << 20
+    });
+    assert!(!fleet[0].log().contains("No space left"));
+    // The node would try again by itself after a minute.
+    fleet.nodes[0].kill();
+    fleet.nodes[0].spawn();
+    fleet[1].confirm("/all", "v", "?durability=require(3)");
+}
+
+#[test]
+#[ignore = "needs root to mount a file system"]
 fn oversized_snapshot_is_reported_and_waits_for_more_space() {
     let (fleet, _mounts) = return_to_snapshot(140);
     wait_for("a refused header", || {

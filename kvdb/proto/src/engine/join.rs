@@ -131,6 +131,12 @@ impl<S: Store> Engine<S> {
         env: &mut TurnEnv<'_>,
         outcome: &mut TurnOutcome,
     ) -> Result<Option<SnapshotJoin>, JoinFailure> {
+        // A part in each turn, because the free space is checked between turns.
+        if join.is_some()
+            && (self.store.prepare_switch(&database)).map_err(|_| JoinFailure::Store)?
+        {
+            return Ok(join);
+        }
         let invalid = |cause| JoinFailure::Rejected(SnapshotOutcome::Invalid { cause });
         let rows = self.join_rows;
         let replica = self.open.get_mut(&database).ok_or(JoinFailure::Store)?;

@@ -10,7 +10,7 @@ use super::{Fixture, key, name, open};
 use crate::store::{Family, RocksStore, StoreError, StoreOptions};
 
 impl Fixture {
-    fn build(&mut self, writes: Vec<SnapshotWrite>) -> Result<(), StoreError> {
+    pub(super) fn build(&mut self, writes: Vec<SnapshotWrite>) -> Result<(), StoreError> {
         let step = self.writer.replica.stage(writes, Vec::new());
         Step::commit_all(vec![step], &mut self.store, Durability::Buffered).map(drop)
     }

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use crdt::{
-    Block, BlockHash, Change, Durability, Ed25519Signer, Env, Input, LocalOp, LocalWrite, Step,
-    Store as _, Token, View as _, WallTime,
+    Block, BlockHash, Change, Durability, Ed25519Signer, Env, Input, LocalOp, LocalWrite,
+    SnapshotWrite, Step, Store as _, Token, View as _, WallTime,
 };
 use rand::{RngExt as _, SeedableRng as _};
 
@@ -80,6 +80,52 @@ fn history_outlasts_a_switch_of_rows() {
     fixture.store.remove_dropped().unwrap();
     assert_eq!(fixture.stored_bytes(Family::Values), 0);
     assert!(fixture.history() == before);
+}
+
+#[test]
+fn abandoned_join_leaves_no_second_copy_of_a_retained_value() {
+    let mut fixture = Fixture::new();
+    let id = fixture.writer.replica.database();
+    for seed in 0..6 {
+        fixture.put("/a", &noise(seed, 1 << 20));
+    }
+    let before = fixture.history();
+    fixture.build(vec![SnapshotWrite::Build]).unwrap();
+    assert!(!fixture.store.prepare_switch(&id).unwrap());
+    assert!(fixture.stored_bytes(Family::Blocks) < 4_000);
+
+    fixture.build(vec![SnapshotWrite::Seal]).unwrap();
+    for moved in 1..=4 {
+        assert!(fixture.store.prepare_switch(&id).unwrap());
+        let mib = |family| fixture.stored_bytes(family) >> 20;
+        assert_eq!(
+            [Family::Blocks, Family::Values].map(mib),
+            [moved, 6 - moved]
+        );
+    }
+    fixture.build(vec![SnapshotWrite::Discard]).unwrap();
+    assert_eq!(retained_bytes(&fixture.store.0.inner, 1).unwrap(), 1 << 20);
+    assert!(fixture.history() == before);
+    fixture.truncate(u64::MAX);
+    assert_eq!(fixture.store.raw_records(Family::Values).unwrap().len(), 1);
+}
+
+#[test]
+fn history_stays_readable_while_its_values_move() {
+    let mut fixture = Fixture::new();
+    let (id, mut store) = (fixture.writer.replica.database(), fixture.store.clone());
+    for seed in 0..2_000 {
+        fixture.put("/a", &noise(seed, 600));
+    }
+    let before = fixture.history();
+    let writes = vec![SnapshotWrite::Build, SnapshotWrite::Seal];
+    fixture.build(writes).unwrap();
+    let mover = std::thread::spawn(move || while store.prepare_switch(&id).unwrap() {});
+    while !mover.is_finished() {
+        assert!(fixture.history() == before);
+    }
+    mover.join().unwrap();
+    assert_eq!(retained_bytes(&fixture.store.0.inner, 1).unwrap(), 0);
 }
 
 #[test]
