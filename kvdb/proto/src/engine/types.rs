@@ -86,7 +86,7 @@ pub enum WriteError {
     TimeUnknown,
     /// Nothing was written: the remaining disk space is reserved for deletes, drops and compaction. Puts resume by themselves.
     #[error(
-        "no space for new values: {} MiB free, and puts need {}; nothing was written; delete keys, drop a database or add disk space",
+        "no space for new values: {} MiB free, and puts need {}; nothing was written; delete keys, drop a database or add disk space (a deleted value keeps its space while it waits for replication, unless it is purged)",
         free >> 20,
         needed.div_ceil(1 << 20)
     )]
