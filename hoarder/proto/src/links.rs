@@ -17,6 +17,8 @@ use crate::membership::MembershipOptions;
 const SAMPLES: usize = 8;
 /// Samples for which the shortest stands for the link's length. Load delays most of them, but not all.
 const DISTANCE_SAMPLES: usize = 256;
+/// A link has become longer if all remembered round trips exceed its length by this much.
+const LENGTHENED_BY: Duration = Duration::from_millis(25);
 /// The timeout, in round trips.
 const ROUND_TRIPS: u32 = 4;
 /// Relayed probes after which a link between two other members counts as cut.
@@ -126,11 +128,14 @@ impl Links {
         } = self.0.entry(peer).or_default();
         round_trips.truncate(SAMPLES - 1);
         round_trips.push_front(round_trip);
+        let recent = round_trips.iter().copied().fold(round_trip, Duration::min);
         *shortest = match *shortest {
-            Some((time, age)) if time < round_trip && age < DISTANCE_SAMPLES => {
+            Some((time, age))
+                if time < round_trip && recent < time + LENGTHENED_BY && age < DISTANCE_SAMPLES =>
+            {
                 Some((time, age + 1))
             }
-            _ => round_trips.iter().min().map(|time| (*time, 0)),
+            _ => Some((recent, 0)),
         };
     }
 
@@ -227,6 +232,20 @@ mod tests {
             assert_eq!(links.expire(ms(timeout)), [member(1)]);
             assert!(links.responded(member(1)) && links.is_responsive(&member(1)));
         }
+    }
+
+    #[test]
+    fn length_ignores_load_but_follows_a_link_that_turns_slow() {
+        let mut links = Links::default();
+        let mut measure = |millis, count| {
+            (0..count).for_each(|_| links.measured(member(1), ms(millis)));
+            links.round_trip(&member(1))
+        };
+        measure(1, 1);
+        assert_eq!(measure(15, 100), Some(ms(1)));
+        assert_eq!(measure(100, SAMPLES - 1), Some(ms(1)));
+        assert_eq!(measure(100, 1), Some(ms(100)));
+        assert_eq!(measure(1, 1), Some(ms(1)));
     }
 
     #[test]

@@ -224,3 +224,32 @@ fn busy_callers_at_three_holders_share_large_blocks() {
     let committers = BTreeSet::from_iter(committers);
     assert_eq!(committers.len(), 1, "responses name the holder to call");
 }
+
+#[test]
+fn busy_holders_stop_delegating_over_a_link_that_turns_slow() {
+    let (mut fleet, databases) = majority_fleet(1, 1);
+    let write = |fleet: &mut Harness, node| fleet.write(node, databases[0], Write::default());
+    let load = |fleet: &mut Harness, nodes: &[usize], millis| {
+        let nodes = nodes.iter().cycle().take(16);
+        let mut callers: Vec<_> = nodes.map(|&node| (node, write(fleet, node))).collect();
+        let mut committer = None;
+        for _ in 0..millis / 5 {
+            fleet.run(5);
+            for (node, token) in &mut callers {
+                if fleet.code(*token).is_some() {
+                    committer = Some(fleet.await_done(*token, 1).served_by);
+                    *token = write(fleet, *node);
+                }
+            }
+        }
+        fleet.node_of(committer.unwrap())
+    };
+    let first = load(&mut fleet, &[0, 1, 2], SECOND);
+    let others = [(first + 1) % 3, (first + 2) % 3];
+    for other in others {
+        for (from, to) in [(first, other), (other, first)] {
+            fleet.world.net.path(from, to).unwrap().latency.0 = 50_000;
+        }
+    }
+    assert_ne!(load(&mut fleet, &others, 2 * SECOND), first);
+}
