@@ -36,16 +36,13 @@ async fn check(kvdb: &Kvdb) {
         10
     );
     let resumed = db.watch_from("/u", Start::After(cursor.to_string().parse().unwrap()));
-    let changes = resumed
-        .await
-        .unwrap()
-        .filter_map(async |it| it.unwrap().change);
-    assert!(
-        changes
-            .take(10)
-            .all(async |it| matches!(it, Change::Put(_)))
-            .await
-    );
+    let (mut resumed, mut puts) = (resumed.await.unwrap(), 0);
+    while puts < 10 {
+        if let Some(change) = resumed.next().await.unwrap().unwrap().change {
+            assert!(matches!(change, Change::Put(_)));
+            puts += 1;
+        }
+    }
     assert_eq!(db.delete_prefix("/u").await.unwrap(), 10);
 }
 
