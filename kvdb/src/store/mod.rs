@@ -12,6 +12,7 @@
 //! | `store/wal_padding.rs` | The newest WAL is the live one, which `async_wal_precreate` would change |
 //! | `format/wal.rs` | Record kinds 9, 10 and from 128 up hold no data, and no new manifest tag precedes the last sequence number |
 //! | `store/files.rs`, `store/recovery.rs` | The wording of a debug property and of two errors |
+//! | `store/recovery.rs` | After opening, new files get higher numbers than all files in the directory |
 
 mod blobs;
 mod catalog;

@@ -9,6 +9,7 @@
 //! | --- | --- |
 //! | Zeros at the end of a WAL, and no write is missing before the next WAL | Padding |
 //! | Corrupt or missing records above the watermark | Torn write: discarded with everything after it, and logged |
+//! | A blob file that the manifest does not name | Unfinished flush or compaction: deleted |
 //! | Records end below the watermark | Loss |
 //! | No watermark, as in a backup, and intact writes follow a corrupt one | Loss |
 //! | No WAL, and no clean stop | Loss |
@@ -148,6 +149,7 @@ impl Recovery<'_> {
         if let Some(gap) = cut {
             survey.truncate(gap).map_err(|error| self.failed(error))?;
         }
+        let blobs = files::on_disk(self.path, "blob").map_err(|error| self.failed(error))?;
         let rocks = match lost {
             Some(_) => self.writable(Logs::AsTheyAre),
             None => match self.writable(Logs::Tracked) {
@@ -162,6 +164,7 @@ impl Recovery<'_> {
         if let Some(cause) = lost_file(&inner).map_err(|error| self.failed(error))? {
             self.accept(lost.insert(cause))?;
         }
+        remove_unfinished(&inner, blobs.values()).map_err(|error| self.failed(error))?;
         Ok((inner, lost))
     }
 
@@ -254,6 +257,24 @@ impl Recovery<'_> {
             cause: cause.to_string(),
         }
     }
+}
+
+/// Deletes those of an earlier run's blob files that RocksDB does not refer to. It would keep a file without a footer forever, and
+/// with it values that must be purged. New files have higher numbers, so no flush is writing to these.
+fn remove_unfinished<'a>(
+    inner: &Inner,
+    earlier: impl Iterator<Item = &'a PathBuf>,
+) -> Result<(), StoreError> {
+    let live = files::live(inner)?;
+    for path in earlier.filter(|it| !live.contains_key(*it)) {
+        match std::fs::remove_file(path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                tracing::warn!(file = %path.display(), %error, "cannot delete an unfinished blob file; purges stay blocked until it is gone");
+            }
+            _ => {}
+        }
+    }
+    Ok(())
 }
 
 /// Describes the missing or truncated tables and blob files. RocksDB would notice most of them only when reading.

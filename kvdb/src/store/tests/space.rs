@@ -177,6 +177,19 @@ fn erase_removes_deleted_values_from_every_file() {
 }
 
 #[test]
+fn blob_file_that_a_crash_left_unfinished_is_deleted() {
+    let mut fixture = Fixture::new();
+    fixture.put("/stays", &noise(2, 2_000));
+    fixture.store.0.flush().unwrap();
+    let (id, killed) = (fixture.writer.replica.database(), fixture.killed());
+    std::fs::write(killed.path().join("000900.blob"), noise(1, 2_000)).unwrap();
+    // Live files must be recognized however the path is written.
+    let store = open(&killed.path().join(".//"));
+    assert_eq!([1, 2].map(|seed| contains(&store, seed)), [false, true]);
+    assert!(store.erase_deleted(&id).unwrap());
+}
+
+#[test]
 fn erase_is_pending_while_a_snapshot_or_iterator_pins_the_values() {
     let run = |snapshot: bool| {
         let mut fixture = Fixture::new();
