@@ -78,7 +78,7 @@ impl Shards {
                 report(
                     Reason::DiskFull,
                     format!(
-                        "database {name} needs twice its size to catch up by snapshot; {advice}"
+                        "database {name} needs twice its size, including its history, to catch up by snapshot; {advice}"
                     ),
                 );
             } else if space.level >= Level::Full {
