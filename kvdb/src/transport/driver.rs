@@ -21,6 +21,7 @@ use kvdb_proto::engine::types::WriteError;
 use kvdb_proto::replication::access::{Access, Policy};
 use kvdb_proto::replication::backend::{Backend, SnapshotView as _, read};
 use kvdb_proto::replication::gossip::GossipOptions;
+use kvdb_proto::replication::internal::{abort_interrupted_snapshots, download};
 use kvdb_proto::replication::limits::{EVENT_QUEUE, MAX_DURABLE_CHANGES};
 use kvdb_proto::replication::machine::{Input, NetMachine, NetMachineOptions, Output, Ticket};
 use kvdb_proto::replication::sync::{OpenedView, RepairFailure};
@@ -831,13 +832,12 @@ impl<B: Backend> Driver<B> {
                 let outputs = self.machine.lock().discard_staged(database);
                 self.execute(outputs);
             }
+            Command::AbortInterruptedSnapshots => {
+                let outputs = abort_interrupted_snapshots(&mut self.machine.lock());
+                self.execute(outputs);
+            }
             Command::Download(database, holder) => {
-                let outputs = kvdb_proto::replication::internal::download(
-                    &mut self.machine.lock(),
-                    database,
-                    holder,
-                    self.now(),
-                );
+                let outputs = download(&mut self.machine.lock(), database, holder, self.now());
                 self.execute(outputs);
             }
             Command::Observe(probes, reply) => {

@@ -158,6 +158,7 @@ pub(super) enum Command {
     Discover(discovery::Event),
     Dropped(Vec<DatabaseId>),
     DiscardStaged(DatabaseId),
+    AbortInterruptedSnapshots,
     Download(DatabaseId, Option<PeerId>),
     /// Schedules anti-entropy rounds and takes a health sample.
     Observe(Vec<(PeerId, DatabaseId)>, oneshot::Sender<NetworkSample>),
@@ -409,6 +410,11 @@ impl NetHandle {
     /// Discards the chunks of an abandoned incoming snapshot.
     pub(crate) async fn discard_staged(&self, database: DatabaseId) {
         drop(self.commands.send(Command::DiscardStaged(database)).await);
+    }
+
+    /// See [`kvdb_proto::replication::internal::abort_interrupted_snapshots`].
+    pub(crate) async fn abort_interrupted_snapshots(&self) {
+        drop(self.commands.send(Command::AbortInterruptedSnapshots).await);
     }
 
     /// See [`kvdb_proto::replication::internal::download`].

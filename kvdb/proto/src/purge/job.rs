@@ -29,7 +29,8 @@ pub enum Step {
     },
     /// Sync the store.
     Sync(DatabaseId),
-    /// Erase the deleted records of a database, if given, and the remains of removed replicas.
+    /// Erase the deleted records of a database, if given, and the remains of removed replicas. First abort the outgoing snapshots
+    /// whose receivers have disconnected.
     EraseFiles(Option<DatabaseId>),
     /// See [`Job::DiscardStaged`].
     DiscardStaged(DatabaseId),

@@ -15,6 +15,7 @@
 //! | A put races with the purge | The delete names its siblings, and erasing changes no row |
 //! | A stale peer's snapshot writes the value to disk again | Any staged or joined snapshot repeats the rewrite, but not the truncation |
 //! | An interrupted snapshot stays staged | Its chunks are discarded within 30 s |
+//! | A sender keeps its view for a receiver that has disconnected | The purge closes the view, and the receiver starts over |
 //! | A node stops just after discarding a snapshot | Each chunk updates a record in the same write, and completion is tied to that record |
 //! | A node is restored, repaired or wiped | Completion is tied to the local copy; peers ask again at each new session and once a minute |
 //! | A former holder has remains | A node without the database erases those of all removed copies |

@@ -49,6 +49,11 @@ pub fn download<R>(
     })
 }
 
+/// Closes the views of outgoing snapshots whose receivers have disconnected, so that they do not block a purge.
+pub fn abort_interrupted_snapshots<R>(machine: &mut NetMachine<R>) -> Vec<Output<R>> {
+    machine.abort_interrupted_snapshots()
+}
+
 /// Reports that a frame is arriving slowly.
 pub fn frame_progressed<R>(machine: &mut NetMachine<R>, peer: &PeerId) {
     machine.sync.frame_progressed(peer);

@@ -526,6 +526,13 @@ impl<R> NetMachine<R> {
         std::mem::take(&mut self.out)
     }
 
+    pub(super) fn abort_interrupted_snapshots(&mut self) -> Vec<Output<R>> {
+        for output in self.sync.abort_interrupted_snapshots() {
+            self.sync_output(output);
+        }
+        std::mem::take(&mut self.out)
+    }
+
     /// See [`SyncMachine::compare`].
     pub fn compare(
         &mut self,

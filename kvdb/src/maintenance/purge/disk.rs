@@ -152,6 +152,9 @@ impl Disk {
             }
             Step::Sync(database) => self.shard_of(database).await?.engine.sync().await?,
             Step::EraseFiles(database) => {
+                if let Some(net) = &self.net {
+                    net.abort_interrupted_snapshots().await;
+                }
                 if !self.erase_files(database).await? {
                     return Ok(StepResult::Blocked);
                 }

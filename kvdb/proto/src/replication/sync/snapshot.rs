@@ -484,6 +484,14 @@ impl SyncMachine {
         }
     }
 
+    /// Gives up the transfers that are kept only because their disconnected receivers may resume them.
+    pub(crate) fn abort_interrupted_snapshots(&mut self) -> Vec<Output> {
+        for id in self.snapshots.served(|it| it.disconnected && !it.is_done()) {
+            self.stop_serving(id);
+        }
+        std::mem::take(&mut self.out)
+    }
+
     fn stop_serving(&mut self, id: SnapshotId) {
         if let Some(serving) = self.snapshots.serving.remove(&id)
             && serving.opened.is_some()

@@ -235,6 +235,22 @@ fn views_and_history_are_not_kept_for_ever() {
 }
 
 #[test]
+fn purge_closes_a_view_only_after_its_receiver_has_disconnected() {
+    let (mut world, db) = away(2, 3);
+    world.connect(0, 1);
+    while world.chunks_sent(0) == 0 {
+        assert!(world.step());
+    }
+    let abort = |world: &mut World| world.nodes[0].machine.abort_interrupted_snapshots();
+    assert!(abort(&mut world).is_empty());
+    world.disconnect(0, 1);
+    assert!(matches!(abort(&mut world)[..], [Output::CloseView(_)]));
+    world.connect(0, 1);
+    world.settle();
+    world.assert_equal(&db);
+}
+
+#[test]
 fn stalled_receiver_neither_pins_a_view_nor_blocks_others() {
     let mut world = World::of(3);
     let dbs = [database("a"), database("b")];
