@@ -388,12 +388,9 @@ impl World {
             return None;
         };
         let (client, _) = self.fleet.tokens.get(token)?;
-        let attempt = self.fleet.clients.get(*client)?.attempt.as_ref()?;
-        let asked = self
-            .fleet
-            .asked
-            .get(&attempt.asked)
-            .filter(|it| it.request == *request)?;
+        self.fleet.clients.get(*client)?;
+        // Not the client's current call: it may have given this one up while the node was paused.
+        let asked = (self.fleet.asked.values()).rfind(|it| it.request == *request)?;
         Some(Submission {
             name: self.fleet.names.get(asked.name)?.clone(),
             request: *request,
