@@ -171,7 +171,8 @@ async fn backup_leaves_the_reserve_of_a_data_disk_and_removes_what_it_copied() {
         assert!(refused.contains("no space"), "{refused}");
         assert_eq!(bytes_below(&to.join("objects")), 0);
     }
-    // A full disk can be backed up to another.
+    // A full disk can be backed up to another. The last checkpoint may have released some space.
+    leave(30);
     back_up(&node, &elsewhere.path().join("second"), 1).await;
     node.close().await.unwrap();
     // The files would fit, but leave a node too little to start.
