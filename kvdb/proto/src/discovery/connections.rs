@@ -16,9 +16,13 @@ const UPGRADE_AFTER: Moment = Moment::from_secs(2);
 /// A challenge fails early once the peer's other connections have answered this many pings. Overload slows those too.
 const MISSED_PONGS: u32 = 3;
 
+/// A challenge lasts at least this long. Each new connection causes pings on all of them, so several pongs can arrive at once.
+const MIN_CHALLENGE: Moment = Moment::from_secs(1);
+
 /// A demand that a connection answer a ping.
 #[derive(Debug)]
 struct Challenge {
+    began: Moment,
     deadline: Moment,
     /// Pings answered on other connections since.
     missed: u32,
@@ -43,6 +47,7 @@ impl Connections {
             // Overload causes both duplicate dials and late pings. Closing young connections would add to it.
             let deadline = (now + CHALLENGE_TIMEOUT).max(older.since + STABLE_CONNECTION);
             older.challenge.get_or_insert(Challenge {
+                began: now,
                 deadline,
                 missed: 0,
             });
@@ -68,6 +73,9 @@ impl Connections {
                 connection.challenge = None;
             } else if let Some(challenge) = &mut connection.challenge {
                 challenge.missed += 1;
+                if challenge.missed == MISSED_PONGS {
+                    challenge.deadline = challenge.began + MIN_CHALLENGE;
+                }
             }
         }
         challenged
@@ -110,9 +118,8 @@ impl Connections {
     /// Whether a challenge has just expired.
     pub(super) fn take_expired(&mut self, timer: &mut Timer) -> bool {
         let challenges = self.0.values_mut().map(|each| &mut each.challenge);
-        let expired = challenges.filter_map(|challenge| {
-            challenge.take_if(|it| it.missed >= MISSED_PONGS || timer.is_due(it.deadline))
-        });
+        let expired =
+            challenges.filter_map(|challenge| challenge.take_if(|it| timer.is_due(it.deadline)));
         expired.count() > 0
     }
 

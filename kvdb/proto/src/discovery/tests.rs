@@ -176,6 +176,18 @@ fn young_connection_is_evicted_only_when_another_outpaces_it() {
 }
 
 #[test]
+fn burst_of_pongs_evicts_no_connection_that_responds_a_moment_later() {
+    let mut rig = Rig::new();
+    let [old, new] = [1, 2].map(|n| rig.connect(1, Route::Accepted(at(n))));
+    for _ in 0..3 {
+        rig.send(Event::Pong(id(1), new));
+    }
+    assert!(!rig.run(500).contains(&Action::Disconnect(id(1))));
+    rig.send(Event::Pong(id(1), old));
+    assert!(!rig.run(60_000).contains(&Action::Disconnect(id(1))));
+}
+
+#[test]
 fn direct_connection_replaces_a_relayed_one() {
     let mut rig = Rig::new();
     let relayed = rig.connect(1, Route::Relayed);
