@@ -127,6 +127,10 @@ async fn purge_blocked_by_a_listing_resumes_after_a_restart() {
     }))
     .await
     .unwrap();
+    // Moves the secret into a blob file. In memory, the flush on closing would drop it if the listing had ended first.
+    db.compact(&CompactOptions::default(), |_| {})
+        .await
+        .unwrap();
     let mut listing = db.list_stream(ListOptions::new(Prefix::root())).unwrap();
     listing.next().await.unwrap().unwrap();
     let mut report = db.purge(key("/secret"), Duration::ZERO).await.unwrap();
