@@ -15,10 +15,12 @@ use crate::membership::MembershipOptions;
 
 /// Round trips remembered per link. The shortest counts, so a stall does not slow the next failover.
 const SAMPLES: usize = 8;
-/// Samples for which the shortest stands for the link's length. Load delays most of them, but not all.
+/// Samples without signs of load for which the shortest stands for the link's length.
 const DISTANCE_SAMPLES: usize = 256;
-/// A link has become longer if all remembered round trips exceed its length by this much.
+/// A link counts as longer at once while such samples exceed its length by this much.
 const LENGTHENED_BY: Duration = Duration::from_millis(25);
+/// Load does not make one link this many times slower than another.
+const OUTLIER: u32 = 4;
 /// The timeout, in round trips.
 const ROUND_TRIPS: u32 = 4;
 /// Relayed probes after which a link between two other members counts as cut.
@@ -39,17 +41,19 @@ struct Link {
     probed: Option<Moment>,
     relayed: Option<Moment>,
     round_trips: VecDeque<Duration>,
-    /// The shortest round trip, and the number of samples since.
+    /// The shortest round trip, and the number of samples without signs of load since.
     shortest: Option<(Duration, usize)>,
+    /// The recent round trip, while the link counts as longer.
+    lengthened: Option<Duration>,
 }
 
 impl Link {
+    fn recent(&self) -> Option<Duration> {
+        self.round_trips.iter().copied().min()
+    }
+
     fn timeout(&self) -> Duration {
-        let measured = self
-            .round_trips
-            .iter()
-            .min()
-            .map(|time| time.saturating_mul(ROUND_TRIPS));
+        let measured = self.recent().map(|time| time.saturating_mul(ROUND_TRIPS));
         measured.map_or(PROBE_INTERVAL, |time| {
             time.clamp(MIN_LINK_TIMEOUT, FORWARD_PATIENCE)
         })
@@ -75,7 +79,7 @@ impl Links {
     /// The round trip without queueing delay, once a few have been measured.
     pub(crate) fn round_trip(&self, peer: &PeerId) -> Option<Duration> {
         let link = self.0.get(peer).filter(|it| it.round_trips.len() >= 3)?;
-        link.shortest.map(|it| it.0)
+        link.lengthened.or(link.shortest.map(|it| it.0))
     }
 
     /// The members whose timeout is running.
@@ -121,22 +125,32 @@ impl Links {
     }
 
     pub(crate) fn measured(&mut self, peer: PeerId, round_trip: Duration) {
-        let Link {
-            round_trips,
-            shortest,
-            ..
-        } = self.0.entry(peer).or_default();
-        round_trips.truncate(SAMPLES - 1);
-        round_trips.push_front(round_trip);
-        let recent = round_trips.iter().copied().fold(round_trip, Duration::min);
-        *shortest = match *shortest {
-            Some((time, age))
-                if time < round_trip && recent < time + LENGTHENED_BY && age < DISTANCE_SAMPLES =>
-            {
-                Some((time, age + 1))
-            }
-            _ => Some((recent, 0)),
+        let link = self.0.entry(peer).or_default();
+        link.round_trips.truncate(SAMPLES - 1);
+        link.round_trips.push_front(round_trip);
+        let unloaded = self.unloaded(&peer);
+        let link = self.0.entry(peer).or_default();
+        let (length, age) = match (link.shortest.filter(|it| it.0 < round_trip), unloaded) {
+            (None, _) => (round_trip, 0),
+            (Some((_, DISTANCE_SAMPLES..)), Some(recent)) => (recent, 0),
+            (Some((length, age)), _) => (length, age + usize::from(unloaded.is_some())),
         };
+        link.shortest = Some((length, age));
+        link.lengthened = unloaded.filter(|recent| *recent >= length + LENGTHENED_BY);
+    }
+
+    /// A link's recent round trip, unless load could explain it. Load delays the probes unevenly, and those of all links in use.
+    ///
+    /// A member that took load for distance would form smaller groups, and so add to the load.
+    fn unloaded(&self, peer: &PeerId) -> Option<Duration> {
+        let link = self.0.get(peer)?;
+        let recent = link.recent()?;
+        let is_close = |time: &&Duration| time.saturating_sub(recent) <= recent / 4;
+        let is_steady = link.round_trips.iter().filter(is_close).count() >= SAMPLES - 1;
+        let is_in_use = |it: &&Link| it.probed.map(|at| at + PROBE_INTERVAL) >= link.probed;
+        let mut others = self.0.values().filter(is_in_use).filter_map(Link::recent);
+        let is_outlier = others.any(|other| recent >= other * OUTLIER + LENGTHENED_BY);
+        (is_steady || is_outlier).then_some(recent)
     }
 
     pub(crate) fn closed(&mut self, peer: PeerId) {
@@ -234,18 +248,48 @@ mod tests {
         }
     }
 
-    #[test]
-    fn length_ignores_load_but_follows_a_link_that_turns_slow() {
+    /// Links to members 1 and 2 that are 1 ms long.
+    fn short_links() -> Links {
         let mut links = Links::default();
-        let mut measure = |millis, count| {
-            (0..count).for_each(|_| links.measured(member(1), ms(millis)));
-            links.round_trip(&member(1))
-        };
-        measure(1, 1);
-        assert_eq!(measure(15, 100), Some(ms(1)));
-        assert_eq!(measure(100, SAMPLES - 1), Some(ms(1)));
-        assert_eq!(measure(100, 1), Some(ms(100)));
-        assert_eq!(measure(1, 1), Some(ms(1)));
+        for peer in [1, 2] {
+            measure(&mut links, peer, &[1], SAMPLES, ms(0));
+        }
+        links
+    }
+
+    /// Records `count` round trips from a cycle, and returns the link's length in milliseconds.
+    fn measure(links: &mut Links, peer: u8, cycle: &[u64], count: usize, now: Moment) -> u128 {
+        for millis in cycle.iter().cycle().take(count) {
+            links.probed(member(peer), now);
+            links.measured(member(peer), ms(*millis));
+        }
+        links.round_trip(&member(peer)).unwrap().as_millis()
+    }
+
+    #[test]
+    fn length_follows_steady_round_trips() {
+        let (links, now) = (&mut short_links(), ms(60_000));
+        assert_eq!(measure(links, 1, &[15], 100, now), 1);
+        assert_eq!(measure(links, 1, &[15], DISTANCE_SAMPLES, now), 15);
+        assert_eq!(measure(links, 1, &[100, 110], SAMPLES - 1, now), 15);
+        assert_eq!(measure(links, 1, &[100, 900], 2, now), 100);
+        assert_eq!(measure(links, 1, &[1], 1, now), 1);
+    }
+
+    #[test]
+    fn length_ignores_lasting_load() {
+        let (links, load) = (&mut short_links(), [40, 90, 55, 130, 70]);
+        for second in 2..100 {
+            for peer in [1, 2] {
+                assert_eq!(measure(links, peer, &load, 10, ms(second * 1_000)), 1);
+            }
+        }
+    }
+
+    #[test]
+    fn length_follows_uneven_round_trips_while_another_link_is_quick() {
+        let links = &mut short_links();
+        assert_eq!(measure(links, 1, &[40, 90, 130], SAMPLES, ms(800)), 40);
     }
 
     #[test]
