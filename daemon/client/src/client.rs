@@ -9,10 +9,11 @@ use serde::de::DeserializeOwned;
 use ureq::http::{Method, Request, Response};
 use ureq::{Agent, Body, Error};
 
-use crate::database::Database;
+use crate::database::{Database, SERVED_BY, header};
 use crate::delay::{NOT_AFTER, not_after, retry_age};
 use crate::error::ClientError;
 use crate::fleet_id::FleetId;
+use crate::holder::HolderSearch;
 use crate::limits::{
     IDLE_TIMEOUT, MAX_LINE_BYTES, PROBE_TIMEOUT, RESPONSE_TIMEOUT, SOLE_SERVER_PROBE_TIMEOUT,
 };
@@ -21,13 +22,16 @@ use crate::tls::TlsOptions;
 use crate::transport::{Timeouts, agent, unsent_cause};
 
 /// A blocking HTTP client for one node or several interchangeable nodes. Clones are cheap and share the current server.
+///
+/// If another of its servers executes the client's writes, the client moves there.
 #[derive(Debug, Clone)]
 pub struct Client {
     agent: Agent,
     pub(crate) timeouts: Timeouts,
     pub(crate) tls: TlsOptions,
     pub(crate) servers: Arc<[String]>,
-    at: Arc<CurrentServer>,
+    pub(crate) at: Arc<CurrentServer>,
+    pub(crate) search: Arc<HolderSearch>,
     pub(crate) fleet: FleetId,
     pub(crate) token: Option<Arc<str>>,
     pub(crate) max_delay: Option<Duration>,
@@ -84,6 +88,7 @@ impl Client {
             timeouts,
             tls,
             at: Arc::new(CurrentServer::new(0, servers.len())),
+            search: Arc::new(HolderSearch::new()),
             fleet: FleetId::new(servers.len()),
             servers,
             token: None,
@@ -153,6 +158,7 @@ impl Client {
 
     /// Moves on from a failed server, unless another caller already has.
     pub(crate) fn fail_over(&self, failed: usize) {
+        self.search.failed(failed);
         self.at.fail_over(failed);
     }
 
@@ -233,13 +239,30 @@ impl Client {
         read_body(self.attempt((at, began), &call)?, false)
     }
 
+    /// Makes one attempt at a read without a body.
+    pub(crate) fn get_once(&self, at: usize, path: &str) -> Result<Response<Body>, ClientError> {
+        let call = Call {
+            reads: true,
+            method: Method::GET,
+            path,
+            kind: "",
+            header: None,
+            body: &[],
+        };
+        self.attempt((at, None), &call)
+    }
+
     pub(crate) fn attempts(&self, idempotent: bool) -> Attempts {
         Attempts::new(idempotent, self.servers.len(), self.retry_for)
     }
 
     fn run(&self, call: &Call<'_>) -> Result<Response<Body>, ClientError> {
         self.retry(call.reads || call.path.contains("request="), |at| {
-            self.attempt(at, call)
+            let response = self.attempt(at, call)?;
+            if !call.reads {
+                self.follow(at.0, header(response.headers(), SERVED_BY).as_deref());
+            }
+            Ok(response)
         })
     }
 
@@ -280,15 +303,7 @@ impl Client {
             request = request.header(name, value);
         }
         if let Some(delay) = self.max_delay.filter(|_| !reads) {
-            let health = Call {
-                reads: true,
-                method: Method::GET,
-                path: "/healthz",
-                kind: "",
-                header: None,
-                body: &[],
-            };
-            let health = self.attempt((at, None), &health)?;
+            let health = self.get_once(at, "/healthz")?;
             request = request.header(NOT_AFTER, not_after(health.headers(), delay)?);
             read_body(health, true)?;
         }

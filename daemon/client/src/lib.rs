@@ -34,6 +34,7 @@ mod delay;
 pub mod encoding;
 mod error;
 mod fleet_id;
+mod holder;
 mod host;
 mod invitations;
 mod lease;

@@ -10,6 +10,9 @@ use crate::error::ClientError;
 use crate::problem::Outcome;
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
+/// The shortest time between two searches for a database's holder.
+pub(crate) const DISCOVERY_INTERVAL: Duration = Duration::from_secs(5);
+pub(crate) const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The index of the server that concurrent calls use.
 #[derive(Debug)]

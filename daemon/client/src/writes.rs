@@ -27,11 +27,13 @@ impl Database {
         let (client, mut writes) = (self.client(), Writes::new(ops, options)?);
         let url = self.url("/write-many").query(&options.confirmation_query());
         while writes.next_page() {
-            let attempt = |at| {
+            let attempt = |at: (usize, _)| {
                 let response = writes
                     .body()
                     .and_then(|body| client.post_once(at, &url, &body));
-                writes.record(response)
+                writes.record(response)?;
+                client.follow(at.0, writes.served_by());
+                Ok(())
             };
             if client.retry(true, attempt).is_err() {
                 break;
@@ -138,6 +140,12 @@ impl Writes {
         }
         self.pending()
             .try_for_each(|write| write.result.clone().map(drop))
+    }
+
+    /// The holder that executed one of the page's writes.
+    fn served_by(&self) -> Option<&str> {
+        let mut page = self.all.get(self.page.clone())?.iter();
+        page.find_map(|write| write.result.as_ref().ok()?.served_by.as_deref())
     }
 
     pub(crate) fn into_results(self) -> Vec<Result<Written, ClientError>> {

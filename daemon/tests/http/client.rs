@@ -1,9 +1,10 @@
 //! The client library against a daemon.
 
+use kvdb_client::api::BatchOp;
 use kvdb_client::problem::{Code, Outcome};
 use kvdb_client::{Client, Condition, Key, Op, ReadOptions, Told, WriteOptions, new_request};
 
-use crate::support::{Mode, TestNode, in_both_modes};
+use crate::support::{Mode, TestNode, holder_and_other, in_both_modes, until};
 
 fn key(text: &str) -> Key {
     Key::parse(text).unwrap()
@@ -113,4 +114,27 @@ fn unreachable_node_is_an_error_not_a_missing_key() {
     );
     assert!(database.list("").is_err() && database.watch("", "now", true).next().is_err());
     assert!(Client::new(["ftp://localhost"]).is_err() && Client::new([""; 0]).is_err());
+}
+
+#[test]
+fn writes_move_to_the_holder() {
+    let [holder, other] = holder_and_other();
+    let (name, options) = ("d".parse().unwrap(), WriteOptions::default());
+    let op: BatchOp = serde_json::from_str(r#"{"put": "/a", "value": ""}"#).unwrap();
+    for route in ["put", "write_many"] {
+        let client = Client::new([other.url(), holder.url()]).unwrap();
+        let database = client.database(&name);
+        let was_called = |node: &TestNode| {
+            let metrics = node.send("GET", "/metrics", &[], b"").text();
+            metrics.contains(&format!("route=\"{route}\",status=\"200\""))
+        };
+        let write = || match route {
+            "put" => database.put(&key("/a"), b"", &options),
+            _ => database
+                .write_many(std::slice::from_ref(&op), &options)?
+                .remove(0),
+        };
+        until(|| write().unwrap(), |_| was_called(&holder));
+        assert!(was_called(&other));
+    }
 }

@@ -1,7 +1,7 @@
 //! Chooses the server for one database: fails over, and moves to a holder when calls are forwarded.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use crdt::DatabaseName;
 use futures::future::join_all;
@@ -15,12 +15,8 @@ use super::server::{Call, Server};
 use crate::api::Placement;
 use crate::database::{SERVED_BY, header};
 use crate::limits::{MAX_ASYNC_REQUESTS, MAX_QUEUED_BYTES};
-use crate::retry::{CurrentServer, Retry};
+use crate::retry::{CurrentServer, DISCOVERY_INTERVAL, DISCOVERY_TIMEOUT, Retry};
 use crate::{Client, ClientError};
-
-/// The shortest time between two searches for a database's holder.
-const DISCOVERY_INTERVAL: Duration = Duration::from_secs(5);
-const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The state that all databases of a client share.
 pub(super) struct Servers {
