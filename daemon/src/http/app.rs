@@ -108,6 +108,9 @@ impl App {
         let caller = fleet
             .clone()
             .and_then(|_| self.identify(&request, origin.is_some()));
+        // Clients find a holder by the name on `/readyz`, and must not move to one that would refuse them.
+        let is_named = !(request.uri().path() == "/readyz"
+            && caller.as_ref().is_ok_and(Caller::has_unknown_token));
         let (route, mut response) =
             if origin.is_some() && caller.is_ok() && cors::is_preflight(&request) {
                 ("preflight", cors::preflight())
@@ -121,7 +124,7 @@ impl App {
         self.service.metrics.request(route, status, took);
         span.in_scope(|| tracing::debug!(route, status, seconds = took.as_secs_f64(), "answered"));
         let headers = response.headers_mut();
-        if let Some(id) = self.member_id.as_ref().filter(|_| status < 400) {
+        if let Some(id) = self.member_id.as_ref().filter(|_| is_named && status < 400) {
             headers.entry(SERVED_BY).or_insert_with(|| id.clone());
         }
         if let Ok(Some(Some(id))) = fleet {

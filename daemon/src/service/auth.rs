@@ -134,9 +134,13 @@ impl Caller {
         matches!(&self.identity, Identity::Client(token) if token.source == Source::Open)
     }
 
+    pub(crate) fn has_unknown_token(&self) -> bool {
+        matches!(self.identity, Identity::UnknownToken)
+    }
+
     /// Whether the fleet's registry may change the verdict: the token may be new, or this member may be.
     pub(crate) fn is_provisional(&self) -> bool {
-        matches!(self.identity, Identity::UnknownToken)
+        self.has_unknown_token()
             || self.lookup == Some(Lookup::Due)
             || (self.is_anonymous() && !self.service.tokens.is_loaded())
     }

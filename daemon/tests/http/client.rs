@@ -138,3 +138,17 @@ fn writes_move_to_the_holder() {
         assert!(was_called(&other));
     }
 }
+
+#[test]
+fn member_does_not_attract_a_client_whose_token_it_refuses() {
+    let [mut node] = TestNode::fleet(1).try_into().ok().unwrap();
+    node.restart_with("[[http.tokens]]\ntoken = 'known-token-for-tests'\nscopes = ['read']");
+    for (token, is_named) in [("known", true), ("other", false)] {
+        let token = format!("Bearer {token}-token-for-tests");
+        let response = until(
+            || node.send("GET", "/readyz", &[("authorization", &token)], b""),
+            |response| response.status == 200,
+        );
+        assert_eq!(response.header("kvdb-served-by").is_some(), is_named);
+    }
+}

@@ -167,6 +167,12 @@ impl TestNode {
         self.open();
     }
 
+    /// Restarts with additional tables of settings.
+    pub(crate) fn restart_with(&mut self, tables: &str) {
+        self.more = format!("{}\n{tables}", self.more);
+        self.restart();
+    }
+
     pub(crate) fn stop(&mut self) {
         if let Some(daemon) = self.daemon.take() {
             self.runtime.block_on(daemon.stop()).unwrap();
