@@ -110,6 +110,14 @@ func TestNoSearchWithoutAnotherServerOrHolder(t *testing.T) {
 	}
 }
 
+func TestWriteWithAPreconditionStartsNoSearch(t *testing.T) {
+	first := &member{id: "a", holder: "b"}
+	must(fleet(t, first, &member{id: "b"}).Put(ctx, "/k", nil, kvdb.IfAbsent()))
+	if waitUntil(t, noGoroutineIn("(*Client).observe")); first.searches.Load() != 0 {
+		t.Error("the client searched")
+	}
+}
+
 func TestClientStaysIfItCannotUseTheHolder(t *testing.T) {
 	for name, other := range map[string]*member{
 		"unlisted":    {id: "c"},

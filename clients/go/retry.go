@@ -251,7 +251,7 @@ func (c *Client) attempt(parent context.Context, server *server, call call, read
 			return refused(server.url, response.StatusCode, content)
 		}
 		// The response to write-many names holders only in its body.
-		if call.isChange() && call.route != "write-many" {
+		if call.isChange() && call.route != "write-many" && !call.hasPrecondition() {
 			c.observe(server, response.Header.Get("kvdb-served-by"))
 		}
 		if err = read(response.Header, stream); err == nil {

@@ -215,6 +215,15 @@ def test_no_search_without_another_server_or_holder(members: list[Member], clock
     assert [member.searches for member in members] == [1, 0, 0]
 
 
+def test_write_with_a_precondition_starts_no_search(members: list[Member]) -> None:
+    a, b, _ = members
+    a.holder = "b"
+    with kvdb.Client([a.url, b.url]) as db:
+        db.put("/k", "", if_absent=True)
+        wait_until(lambda: not db._inner._transport._tasks)
+    assert a.searches == 0
+
+
 @pytest.mark.parametrize("state", ["unlisted", "unready", "unreachable", "silent"])
 def test_client_stays_if_it_cannot_use_the_holder(members: list[Member], state: str) -> None:
     a, b, _ = members

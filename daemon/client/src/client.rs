@@ -259,7 +259,8 @@ impl Client {
     fn run(&self, call: &Call<'_>) -> Result<Response<Body>, ClientError> {
         self.retry(call.reads || call.path.contains("request="), |at| {
             let response = self.attempt(at, call)?;
-            if !call.reads {
+            // The header is a precondition. A lock alone gains nothing from a move, and needs the quicker failover of a member.
+            if !call.reads && call.header.is_none() {
                 self.follow(at.0, header(response.headers(), SERVED_BY).as_deref());
             }
             Ok(response)

@@ -65,6 +65,11 @@ class Call:
     def is_change(self) -> bool:
         return self.method not in ("GET", "HEAD") and self.route not in ("get-many", "/v1/watch")
 
+    @property
+    def has_precondition(self) -> bool:
+        """Such a write never moves the client: a lock needs the quicker failover of a member."""
+        return "if-match" in self.headers or "if-none-match" in self.headers
+
 
 class Transport:
     """The connections to one database through several servers, and the background tasks that use them."""
@@ -314,7 +319,7 @@ class Transport:
                     self._headers["kvdb-fleet"] = response.headers.get("kvdb-fleet", "any")
                 if response.status < 300:
                     # The response to `write-many` names holders only in its body.
-                    if call.is_change and call.route != "write-many":
+                    if call.is_change and call.route != "write-many" and not call.has_precondition:
                         self.observe(server, response.headers.get("kvdb-served-by"))
                     return await read(response)
                 body = await response.read_body()
