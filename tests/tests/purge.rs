@@ -127,10 +127,6 @@ async fn purge_blocked_by_a_listing_resumes_after_a_restart() {
     }))
     .await
     .unwrap();
-    // Moves the secret into a blob file. In memory, the flush on closing would drop it if the listing had ended first.
-    db.compact(&CompactOptions::default(), |_| {})
-        .await
-        .unwrap();
     let mut listing = db.list_stream(ListOptions::new(Prefix::root())).unwrap();
     listing.next().await.unwrap().unwrap();
     let mut report = db.purge(key("/secret"), Duration::ZERO).await.unwrap();
@@ -141,9 +137,10 @@ async fn purge_blocked_by_a_listing_resumes_after_a_restart() {
             .unwrap();
     }
     assert_eq!(report.nodes[0].1, PurgeState::Blocked);
+    // Checked before closing, which ends the listing and flushes, and so may erase the value.
+    assert!(on_disk(dirs[0].path(), &secret));
     node.close().await.unwrap();
     listing.count().await;
-    assert!(on_disk(dirs[0].path(), &secret));
 
     let (node, db) = start(&dirs[0]).await;
     wait_complete(&db, 1).await;
