@@ -37,7 +37,7 @@ impl fmt::Debug for Stamp {
 pub struct WallTime(pub u64);
 
 impl WallTime {
-    fn stamp(self) -> u64 {
+    pub(crate) fn stamp(self) -> u64 {
         // A clock beyond the year 6429 stands still at the end of the range rather than wrap.
         (self.0.min(MAX_UINT >> 16)) << 16
     }

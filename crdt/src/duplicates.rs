@@ -2,7 +2,8 @@
 //!
 //! **The rule.** Of a request's copies, the one with the highest rank (stamp, then dot) counts, and the others are surplus. A
 //! write that replaces or deletes any copy also means the one that counts, if it outranks that copy or is a delete that the copy
-//! has not seen. The copy may have seen any write that was itself retried. A touch of any copy also means the one that counts.
+//! has not seen. The copy may have seen any write that was itself retried. An agreed write or a touch of any copy also means the one
+//! that counts.
 //!
 //! Ranks have no cycles, so replicas that know different blocks never remove all values of a key between them.
 //! `crdt/tests/retries.rs` is the model.
@@ -27,6 +28,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::limits::REPEATED_WITHIN_MS;
 use crate::mutation::Defect;
+use crate::precedence::{Role, last_put};
 use crate::row::check;
 use crate::touch::{Kind, Touch};
 use crate::{
@@ -254,7 +256,9 @@ impl Duplicates {
                 .filter(|it| (lower..&copy).contains(it))
                 .copied()
                 .collect();
-            if between.is_empty() {
+            // A holder also removes a copy that ranks below the key's last put, which says nothing about a copy above it.
+            let has_lost = last_put(key, view, turn)?.is_some_and(|it| *lower < it && it < copy);
+            if between.is_empty() && !has_lost {
                 self.doubtful.push((key.clone(), copy));
                 let trace = self.trace(key);
                 if trace.retried.contains(lower) {
@@ -345,7 +349,12 @@ impl Duplicates {
                 .map(|(_, copy)| copy)
                 .chain(trace.orphans.range(..rank));
             let is_unseen = |copy| is_delete(op) && !is_retried && !trace.orphans.contains(copy);
-            let meant = meant.map(|copy| (*copy, rank > *copy || is_unseen(copy)));
+            // A holder that has an agreed write also has the copy that it replaced, and so commits no other.
+            let replaces_copy = |(_, copy): &Rank| {
+                let is_meant = |it: &Dot| trace.surplus.get(it) == Some(copy);
+                op.superseded.iter().any(is_meant) && Role::of(block).0 == Role::Agreed
+            };
+            let meant = meant.map(|it| (*it, rank > *it || is_unseen(it) || replaces_copy(it)));
             for (copy, removes) in meant.collect::<BTreeMap<_, _>>() {
                 if removes {
                     remove(&op.key, copy.1, turn);

@@ -2,7 +2,7 @@
 //!
 //! Waiting writes share a block, with one op per key. Of several plain puts to a key, all but the last get `replaced`. A write
 //! with a precondition never shares an op: the group is sealed first, so that a dot at a key always identifies one value. Request
-//! ids travel in the block, so that every node can recognize a retry.
+//! ids travel in the block, so that every node can recognize a retry. The writes of a block have one [`Role`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +19,9 @@ use crate::limits::{
     MAX_BLOCK_BYTES, MAX_BLOCK_OPS, MAX_BLOCK_REQUESTS, MAX_OP_SUPERSEDED, MAX_WRITER_SIBLINGS,
 };
 use crate::mutation::{Defect, Mutation, active};
-use crate::row::{Row, Sibling};
+use crate::precedence::Role;
+use crate::replacement::Replacement;
+use crate::row::Row;
 use crate::step::Turn;
 use crate::store::View;
 use crate::touch::Touch;
@@ -36,11 +38,40 @@ pub(crate) struct Group {
     answers: BTreeMap<RequestId, SmallVec<[Key; 1]>>,
     /// The keys of the puts that may [inherit](crate::inheritance) a touch.
     updates: Vec<Key>,
+    roles: Roles,
     /// Callers waiting for this block.
     callers: Vec<Caller>,
     /// When the latest write began, which bounds the stamp.
     began: WallTime,
     has_attempts: bool,
+}
+
+/// The roles of a block's ops.
+#[derive(Debug, Default)]
+struct Roles {
+    /// `None` while no op depends on it.
+    block: Option<Role>,
+    /// The keys of the unordered deletes, which leave no value and therefore fit any block.
+    unordered: Vec<Key>,
+}
+
+impl Roles {
+    fn add(&mut self, op: &Op, role: Role, of_write: Role) {
+        if role != of_write && op.change == Change::Tombstone {
+            self.unordered.push(op.key.clone());
+        } else if !op.key.is_reserved() && self.block != Some(Role::Unordered) {
+            self.block = Some(role);
+        }
+    }
+
+    fn conflict_with(&self, other: &Self) -> bool {
+        self.block.zip(other.block).is_some_and(|(a, b)| a != b)
+    }
+
+    /// Whether the block lists its role as one more request. The bound on the size of its parents leaves enough bytes for that.
+    fn is_listed(&self) -> bool {
+        self.block.is_some_and(|it| it != Role::Unordered)
+    }
 }
 
 #[derive(Debug)]
@@ -98,6 +129,7 @@ pub(crate) struct Plan {
     ops: SmallVec<[(usize, Op, Kind); 1]>,
     outcomes: Vec<OpOutcome>,
     updates: Vec<Key>,
+    roles: Roles,
     bytes: usize,
     /// The request is recorded even without ops.
     recorded: bool,
@@ -165,6 +197,8 @@ pub(crate) struct Gathered {
     pub(crate) answers: Vec<Answer>,
     /// The ops that may inherit a touch.
     pub(crate) updates: Vec<u32>,
+    /// The block's role, and the ops to which it does not apply.
+    pub(crate) role: (Role, Vec<u32>),
     pub(crate) callers: Vec<Caller>,
     /// Ops at whose keys more may be alive than one op can supersede.
     pub(crate) crowded: Vec<(Key, Change)>,
@@ -183,7 +217,8 @@ impl Group {
 
     /// Whether the block has capacity for [`Self::record`].
     pub(crate) fn fits_record(&self) -> bool {
-        self.answers.len() + usize::from(!self.updates.is_empty()) < MAX_BLOCK_REQUESTS
+        let lists = usize::from(!self.updates.is_empty()) + usize::from(self.roles.is_listed());
+        self.answers.len() + lists < MAX_BLOCK_REQUESTS
             && EMPTY_BLOCK_BYTES + self.bytes + ANSWER_BYTES <= MAX_BLOCK_BYTES
     }
 
@@ -227,6 +262,7 @@ impl Group {
             ops: SmallVec::with_capacity(last.len()),
             outcomes: Vec::with_capacity(write.ops.len()),
             updates: Vec::new(),
+            roles: Roles::default(),
             bytes: 0,
             recorded: write.began().is_some()
                 && write.request.is_some()
@@ -262,9 +298,8 @@ impl Group {
                 plan.outcomes.push(outcome);
                 continue;
             }
-            let spared = spared(write, op, row, own, now);
             if let Action::Touch(lifetime) = op.action {
-                let touch = touch(&op.key, lifetime.expiry(now), row, &spared, now);
+                let touch = touch(&op.key, lifetime.expiry(now), row, now);
                 plan.outcomes.push(
                     touch
                         .as_ref()
@@ -277,7 +312,12 @@ impl Group {
                     .extend(touch.map(|touch| (index, touch, Kind::Seen)));
                 continue;
             }
-            let Some((outcome, superseded, kind)) = decide(op, row, mine, &spared, now) else {
+            let Replacement {
+                change,
+                superseded,
+                role,
+            } = Replacement::of((op, write.role()), row, view, now)?;
+            let Some((outcome, kind)) = decide(op, row, mine, &superseded, now) else {
                 return Ok(Judged::Closes);
             };
             plan.outcomes.push(outcome);
@@ -296,12 +336,13 @@ impl Group {
                 }
                 let op = Op {
                     key: op.key.clone(),
-                    change: change(op, row, &superseded, now),
+                    change,
                     superseded,
                     kept,
                 };
                 plan.bytes += op_bytes(&op);
                 added += usize::from(mine.is_none());
+                plan.roles.add(&op, role, write.role());
                 plan.ops.push((index, op, kind));
             }
         }
@@ -313,15 +354,21 @@ impl Group {
         if plan.is_empty() {
             return Judged::Joins(plan);
         }
+        if self.roles.conflict_with(&plan.roles) {
+            return Judged::Closes;
+        }
         if write.request.is_some() {
             plan.bytes += ANSWER_BYTES + ANSWER_OP_BYTES * plan.ops.len();
         }
+        plan.bytes += ANSWER_OP_BYTES * plan.roles.unordered.len();
         plan.list_updates(write);
         let has_updates = !(self.updates.is_empty() && plan.updates.is_empty());
+        let has_role = self.roles.is_listed() || plan.roles.is_listed();
+        let lists = usize::from(has_updates) + usize::from(has_role);
         let bytes = EMPTY_BLOCK_BYTES + self.bytes + plan.bytes;
         if bytes > MAX_BLOCK_BYTES
             || self.ops.len() + added > MAX_BLOCK_OPS
-            || self.answers.len() + usize::from(has_updates) >= MAX_BLOCK_REQUESTS
+            || self.answers.len() + lists >= MAX_BLOCK_REQUESTS
         {
             let refused = Judged::Refused(WriteRefusal::BatchTooLarge { bytes });
             return if self.is_empty() {
@@ -350,6 +397,8 @@ impl Group {
             self.answers.insert(request, named.cloned().collect());
         }
         self.updates.extend(plan.updates);
+        self.roles.block = self.roles.block.or(plan.roles.block);
+        self.roles.unordered.extend(plan.roles.unordered);
         let caller = self.callers.len();
         for (index, op, terms) in plan.ops {
             let puts = matches!(op.change, Change::Put { .. });
@@ -387,6 +436,7 @@ impl Group {
             ops,
             answers,
             updates,
+            roles,
             callers,
             began,
             has_attempts,
@@ -406,6 +456,8 @@ impl Group {
             ops: positions(keys),
         };
         let (answers, updates) = (answers.iter().map(answer).collect(), positions(&updates));
+        let role = roles.block.unwrap_or(Role::Unordered);
+        let role = (role, positions(&roles.unordered));
         drop(index);
         let crowded = ops
             .values()
@@ -417,6 +469,7 @@ impl Group {
         Gathered {
             answers,
             updates,
+            role,
             callers,
             crowded,
             began,
@@ -426,76 +479,15 @@ impl Group {
     }
 }
 
-/// What a write at this row supersedes: everything alive, the greatest first, up to what one op may name.
-pub(crate) fn seen_all(row: &Row) -> Vec<Dot> {
-    let forgotten = usize::from(active(Mutation::SeenForgotten) && row.siblings().len() > 1);
-    row.dots().skip(forgotten).take(MAX_OP_SUPERSEDED).collect()
-}
-
-/// The siblings that an agreed conditional op leaves alone. Its caller has seen only the winner, and a plain put can be confirmed
-/// although it lost against that. The term's own values are no plain puts.
-fn spared(
-    write: &Write,
-    op: &WriteOp,
-    row: &Row,
-    own: Option<ReplicaId>,
-    now: WallTime,
-) -> BTreeSet<Dot> {
-    if !matches!(write.origin, Origin::Proposal(_))
-        || !op.is_conditional()
-        || op.seen.is_some()
-        || Defect::UnseenPutReplaced.is_active()
-    {
-        return BTreeSet::new();
-    }
-    let losers = row.visible(now).skip(1).map(|it| it.dot);
-    losers.filter(|dot| Some(dot.replica) != own).collect()
-}
-
-/// The change of a put or delete that supersedes these siblings.
-fn change(op: &WriteOp, row: &Row, superseded: &[Dot], now: WallTime) -> Change {
-    let (value, expiry) = match &op.action {
-        Action::Put(value, lifetime) => (value.clone(), lifetime.expiry(now)),
-        Action::Update(value) => {
-            let counts = |it: &&Sibling| op.seen.is_some() || !it.is_expired(now);
-            let replaced = row
-                .siblings()
-                .iter()
-                .filter(counts)
-                .filter(|it| superseded.contains(&it.dot));
-            let longest = replaced.max_by_key(|it| it.expiry.map_or(u64::MAX, Expiry::unix_ms));
-            (value.clone(), longest.and_then(|it| it.expiry))
-        }
-        Action::Touch(_) | Action::Delete => return Change::Tombstone,
-    };
-    Change::Put { value, expiry }
-}
-
 /// A touch of the unexpired values, if there are any.
-fn touch(
-    key: &Key,
-    expiry: Option<Expiry>,
-    row: &Row,
-    spared: &BTreeSet<Dot>,
-    now: WallTime,
-) -> Option<Op> {
+fn touch(key: &Key, expiry: Option<Expiry>, row: &Row, now: WallTime) -> Option<Op> {
     let dots: Vec<Dot> = row
         .visible(now)
         .map(|it| it.dot)
-        .filter(|dot| !spared.contains(dot))
         .take(MAX_OP_SUPERSEDED)
         .collect();
     let touch = Touch::after(dots.iter().filter_map(|dot| row.touch_of(dot)), expiry);
     (!dots.is_empty()).then(|| Op::touching(key.clone(), dots, touch))
-}
-
-/// What is alive of the dots that a write names.
-fn seen_among(row: &Row, named: &[Dot]) -> Vec<Dot> {
-    if named.len() <= 8 {
-        return row.dots().filter(|dot| named.contains(dot)).collect();
-    }
-    let named: BTreeSet<&Dot> = named.iter().collect();
-    row.dots().filter(|dot| named.contains(dot)).collect()
 }
 
 /// The writer's own values that a put is to stand beside.
@@ -517,29 +509,23 @@ fn in_the_way(op: &WriteOp, row: &Row, mine: Option<&Joined>, now: WallTime) -> 
     fails.then(|| Judged::Refused(op.refusal(row, now)))
 }
 
-/// What an op does and what it supersedes; `None` when that is for the next block to say.
+/// What an op does; `None` when that is for the next block to say.
 fn decide(
     op: &WriteOp,
     row: &Row,
     mine: Option<&Joined>,
-    spared: &BTreeSet<Dot>,
+    superseded: &[Dot],
     now: WallTime,
-) -> Option<(OpOutcome, Vec<Dot>, Kind)> {
-    let seen = op.seen.as_deref();
-    let mut superseded = seen
-        .filter(|_| !active(Mutation::SeenIgnored))
-        .map_or_else(|| seen_all(row), |dots| seen_among(row, dots));
-    superseded.retain(|dot| !spared.contains(dot));
-    let kind = match seen {
+) -> Option<(OpOutcome, Kind)> {
+    let kind = match op.seen {
         Some(_) => Kind::Seen,
-        None if !spared.is_empty() => Kind::Seen,
         None if op.is_blind() => Kind::Plain,
         None => Kind::Conditional,
     };
     if op.action.value().is_some() {
-        return Some((OpOutcome::Put, superseded, kind));
+        return Some((OpOutcome::Put, kind));
     }
-    let present = match (seen, mine.map(|joined| &joined.op.change)) {
+    let present = match (&op.seen, mine.map(|joined| &joined.op.change)) {
         // What is named is deleted even when it has expired: only so it ever leaves the rows.
         (Some(_), _) => !superseded.is_empty(),
         (None, Some(Change::Put { expiry, .. })) => {
@@ -549,8 +535,8 @@ fn decide(
         (None, None) => row.winner(now).is_some(),
     };
     if !present {
-        return Some((OpOutcome::Absent, superseded, kind));
+        return Some((OpOutcome::Absent, kind));
     }
     // Only a put of this very group is there: the tombstone would have nothing to supersede.
-    (!superseded.is_empty()).then_some((OpOutcome::Deleted, superseded, kind))
+    (!superseded.is_empty()).then_some((OpOutcome::Deleted, kind))
 }

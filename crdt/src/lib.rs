@@ -27,9 +27,11 @@ pub mod limits;
 pub mod mutation;
 mod partition;
 mod pending;
+mod precedence;
 pub mod quarantine;
 mod records;
 mod reissue;
+mod replacement;
 mod replica;
 pub mod row;
 pub mod sign;
@@ -46,11 +48,13 @@ pub mod internal {
     pub use crate::add_only::{AddOnly, needs_quorum_check, only_adding};
     pub use crate::buffers::{Buffers, drain, emptied, refill};
     pub use crate::inheritance::{keeps_expiry_of, updates_id};
+    pub use crate::precedence::{Role, is_last_put};
     pub use crate::records::{PINNED_REQUESTS, refusal_id};
     pub use crate::reissue::manifest::{Fate, Manifest, Manifests, encloses};
     pub use crate::replica::{Site, handle_writes, set_site};
     pub use crate::snapshot::purpose::{is_rebase, rebase_head};
     pub use crate::snapshot::switch::{built_vv, switch_steps};
+    pub use crate::touch::checked_attempt;
     pub use crate::write::{Action, IfExpiry, Lifetime, Origin, Write, WriteOp};
 
     /// The names of partitions, and the routing of keys to them.

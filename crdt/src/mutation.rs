@@ -150,9 +150,11 @@ mutations! {
     DecisionNotAdopted "fleet-decision-not-adopted" "A new coordinator ignores its predecessor's proposal."
     JointIgnored "fleet-joint-ignored" "During a change of voters, quorums hold only among the old voters."
     DeleteUnordered "fleet-delete-unordered" "A default delete is committed without agreement."
-    UnseenPutReplaced "fleet-unseen-put-replaced" "A conditional write also replaces the siblings of the version that it names."
+    UnseenPutReplaced "fleet-unseen-put-replaced" "An agreed write outranks an overlapping put, and the next one replaces that put."
     ReportOmitsMerged "fleet-report-omits-merged" "A voter reports its state before the chosen blocks that it has merged are on disk."
     OutageTrusted "fleet-outage-trusted" "Values expire at once by the length of an outage that the system clocks suggest."
+    LastPutForgotten "fleet-last-put-forgotten" "A put that lost comes after the agreed write that replaced the winner."
+    LoserOutlives "fleet-loser-outlives" "A put that lost becomes visible when the winner expires."
 }
 
 #[cfg(not(feature = "mutations"))]

@@ -18,6 +18,7 @@ use crate::heads::Heads;
 use crate::inheritance::Inheritance;
 use crate::input::{Input, Token};
 use crate::pending::{Pending, PendingLimits};
+use crate::precedence::Precedence;
 use crate::quarantine::{Conflicts, Quarantined};
 use crate::records::{PINNED_REQUESTS, Records};
 use crate::reissue::Reissues;
@@ -72,6 +73,7 @@ pub struct Replica {
     site: Option<Site>,
     duplicates: Duplicates,
     inheritance: Inheritance,
+    precedence: Precedence,
     pub(crate) reissues: Reissues,
     hashes: ValueHashes,
 }
@@ -98,6 +100,7 @@ impl Replica {
             site: None,
             duplicates: Duplicates::default(),
             inheritance: Inheritance::default(),
+            precedence: Precedence::new(state.meta.clock),
             reissues: Reissues::default(),
             hashes: ValueHashes::default(),
         }
@@ -305,6 +308,20 @@ impl Replica {
             merged: &self.merged,
             count: &mut self.meta.requests,
         }
+    }
+
+    fn precedence<'a, V>(
+        &'a mut self,
+        view: &'a V,
+        turn: &'a mut Turn,
+    ) -> (&'a mut Precedence, Records<'a, V>) {
+        let records = Records {
+            view,
+            turn,
+            merged: &self.merged,
+            count: &mut self.meta.requests,
+        };
+        (&mut self.precedence, records)
     }
 
     /// A manifest could declare this writer's future values to be gone.

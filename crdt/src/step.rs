@@ -39,7 +39,7 @@ pub struct Turn {
     /// Rows changed otherwise than by blocks.
     pub(crate) switched: bool,
     pub(crate) forgotten: BTreeMap<RequestId, Stamp>,
-    /// What a request has put a second time, to be superseded.
+    /// The surplus and overwritten values that this node removes.
     pub(crate) repeated: BTreeMap<Key, BTreeSet<Dot>>,
     pub(crate) effects: Vec<Effect>,
     pub(crate) heads_before: Heads,

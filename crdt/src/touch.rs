@@ -8,7 +8,10 @@ use std::collections::BTreeMap;
 use sha2::{Digest as _, Sha256};
 
 use crate::limits::MAX_UINT;
-use crate::{Change, Dot, Expiry, Key, LocalOp, Op, ReplicaId, Sibling, Terms, View, WallTime};
+use crate::write::Origin;
+use crate::{
+    Change, Condition, Dot, Expiry, Key, LocalOp, Op, ReplicaId, Sibling, Terms, View, WallTime,
+};
 
 /// Values from this size on are worth remembering the hash of.
 const MIN_REMEMBERED_BYTES: u32 = 16 << 10;
@@ -116,6 +119,13 @@ impl Op {
     }
 }
 
+/// As [`LocalOp::attempt`], for [`Origin::Checked`].
+pub fn checked_attempt(began: WallTime) -> LocalOp {
+    let mut op = LocalOp::attempt(began);
+    op.terms.get_or_insert_default().condition = Some(Condition::IfAbsent);
+    op
+}
+
 impl LocalOp {
     /// Sets or removes the expiry of the unexpired values at a key. The outcome is
     /// [`Replaced`](crate::OpOutcome::Replaced), or [`Absent`](crate::OpOutcome::Absent) if there are none.
@@ -137,10 +147,12 @@ impl LocalOp {
         Self::with_number(Key::ballots(), began.0)
     }
 
-    pub(crate) fn attempted(&self) -> Option<WallTime> {
-        self.key
-            .is_reserved()
-            .then(|| self.number().map(WallTime))?
+    pub(crate) fn attempted(&self) -> Option<Origin> {
+        let began = WallTime(self.number().filter(|_| self.key.is_reserved())?);
+        Some(match self.terms.as_ref()?.condition {
+            Some(_) => Origin::Checked(began),
+            None => Origin::Attempt(began),
+        })
     }
 
     /// No block has seq 0, so such a dot is free to carry a number.

@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use crate::add_only::AddOnly;
 use crate::limits::{MAX_BLOCK_OPS, MAX_OP_SUPERSEDED, MAX_UINT, MAX_VALUE_BYTES};
+use crate::precedence::Role;
 use crate::{
     Change, Condition, Dot, Expiry, Key, LocalOp, LocalWrite, RequestId, Row, Terms, Token,
     WallTime, WriteRefusal,
@@ -33,7 +34,9 @@ pub enum Origin {
     /// As one of the holders that may attempt the request, which is recorded even if it changes nothing. The block is stamped no
     /// later than this time, so that it loses against later attempts however long its commit is delayed.
     Attempt(WallTime),
-    /// As `Attempt`, in a proposal. A conditional op then leaves the values of other writers that it was not checked against.
+    /// As `Attempt`, after a quorum check that has passed.
+    Checked(WallTime),
+    /// As `Attempt`, in a proposal.
     Proposal(WallTime),
 }
 
@@ -238,7 +241,7 @@ impl Write {
     pub fn push(&mut self, op: WriteOp) {
         let marker = op.key.is_reserved().then(|| op.to_local(WallTime(0)));
         match marker.as_ref().and_then(LocalOp::attempted) {
-            Some(began) => self.origin = Origin::Attempt(began),
+            Some(origin) => self.origin = origin,
             None => self.ops.push(op),
         }
     }
@@ -250,8 +253,18 @@ impl Write {
     /// When the attempt began, if it is one.
     pub(crate) fn began(&self) -> Option<WallTime> {
         match self.origin {
-            Origin::Attempt(began) | Origin::Proposal(began) => Some(began),
+            Origin::Attempt(began) | Origin::Checked(began) | Origin::Proposal(began) => {
+                Some(began)
+            }
             Origin::Local | Origin::Edge => None,
+        }
+    }
+
+    pub(crate) fn role(&self) -> Role {
+        match self.origin {
+            Origin::Checked(_) => Role::Quorum,
+            Origin::Proposal(_) => Role::Agreed,
+            Origin::Local | Origin::Edge | Origin::Attempt(_) => Role::Unordered,
         }
     }
 

@@ -406,7 +406,7 @@ fn dots_named_as_seen_at_the_limit_and_above() {
 fn values_written_here_stand_beside_each_other_up_to_a_limit() {
     let (mut node, mut other) = (Node::new(1), Node::new(2));
     let beside = || vec![seen(put("/k", "x"), &[])];
-    let first = node.batch(beside()).dot.unwrap();
+    let first = node.put("/k", "first");
     for _ in 1..MAX_WRITER_SIBLINGS {
         assert!(node.batch(beside()).dot.is_some());
     }
@@ -599,4 +599,24 @@ fn a_refused_attempt_stays_refused_at_every_node() {
         attempt(&mut two, 7, crdt::Condition::IfMatch(dot)),
         "another condition"
     );
+}
+
+#[test]
+fn a_write_that_names_a_value_also_replaces_its_equals() {
+    for value in ["short", "long enough to be stored apart from its row"] {
+        let (mut a, mut b, mut c, mut d) = (Node::new(1), Node::new(2), Node::new(3), Node::new(4));
+        let read = a.put("/k", value);
+        b.put("/k", value);
+        let other = c.put("/k", value.to_uppercase());
+        let expiring = crate::world::put_until("/k", value, 2_000_000);
+        let expiring = d.batch(vec![expiring]).dot.unwrap();
+        for node in [&b, &c, &d] {
+            a.pull(node);
+        }
+        let mut op = delete("/k");
+        op.terms.get_or_insert_default().seen = Some(vec![read]);
+        a.batch(vec![op]);
+        let left: std::collections::BTreeSet<_> = a.row("/k").dots().collect();
+        assert_eq!(left, [other, expiring].into());
+    }
 }

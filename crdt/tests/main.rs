@@ -17,6 +17,7 @@ mod group;
 mod ids;
 mod laws;
 mod merge;
+mod order;
 mod raw;
 mod refused;
 mod retries;

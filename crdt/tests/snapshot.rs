@@ -5,6 +5,7 @@ use std::fmt::Write as _;
 
 use bytes::Bytes;
 use crdt::codec::cbor::{CborError, Writer};
+use crdt::internal::switch_steps;
 use crdt::limits::{MAX_CHUNK_ITEMS, MAX_ROW_VALUE_BYTES, MAX_SNAPSHOT_REPLICAS};
 use crdt::snapshot::{
     Chunk, JoinError, Joined, SnapshotError, SnapshotJoin, chunk_hash, read_piece, snapshot_head,
@@ -149,6 +150,31 @@ pub fn sync_requests(node: &mut Node, other: &Node) {
         .unwrap();
     let step = node.replica.finish(turn);
     Step::commit_all(vec![step], &mut node.store, Durability::Buffered).unwrap();
+}
+
+/// Joins a snapshot as the engine does, with the blocks that the switch calls for in the same commit.
+pub fn sync_as_engine(node: &mut Node, other: &Node, nonce: u64) {
+    stage_all(node, &transfer(&other.store, 4_096));
+    let mut under_way = join(node).unwrap();
+    loop {
+        let view = node.store.view(&database()).unwrap();
+        let revision = node.replica.meta().revision;
+        let piece = under_way.piece(&view, &node.vv(), revision).unwrap();
+        let Some(joined) = piece.joined else {
+            let step = node.replica.stage(piece.writes, piece.requests);
+            Step::commit_all(vec![step], &mut node.store, Durability::Buffered).unwrap();
+            continue;
+        };
+        let mut env = Env {
+            now: node.now,
+            signer: &FakeSigner([200; 32]),
+            random: &mut || nonce,
+        };
+        let last = (joined, piece.writes);
+        let steps = switch_steps(&mut node.replica, under_way, last, false, &mut env, &view);
+        Step::commit_all(steps.unwrap().into(), &mut node.store, Durability::Buffered).unwrap();
+        return;
+    }
 }
 
 /// The node's state must be that of all blocks that its version vector names.

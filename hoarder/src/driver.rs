@@ -33,7 +33,8 @@ use futures::{FutureExt as _, StreamExt as _};
 use hoarder_proto::Moment;
 use hoarder_proto::controller::{Controller, Input, Options, RecordDone, RegistryError, Start};
 use hoarder_proto::internal::{
-    Callers, Request, Response, found_unfinished, layouts, report_impairments, report_sync_time,
+    Callers, Request, Response, commit_origin, found_unfinished, layouts, report_impairments,
+    report_sync_time,
 };
 use hoarder_proto::member::{self, Action, Found, Load, Member, Source};
 use hoarder_proto::registry::{Registry, registry_id};
@@ -554,8 +555,9 @@ impl Driver {
                 );
             }
             Action::Commit(handle, group, began) => {
+                let origin = commit_origin(&self.member, &handle.id(), began);
                 self.commits
-                    .push(Box::pin(store::commit(handle, group, began)));
+                    .push(Box::pin(store::commit(handle, group, origin)));
             }
             Action::Agree(handle, task) => store::agree(handle, task, events.clone()),
             Action::SetTime(time) => self.set_time(time, polled),

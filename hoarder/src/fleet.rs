@@ -47,6 +47,7 @@ use std::time::Duration;
 use crdt::DatabaseName;
 use futures::FutureExt as _;
 
+use hoarder_proto::internal::is_decider_absent;
 use hoarder_proto::member::Freshness;
 use hoarder_proto::{Controller, Moment, Output};
 use kvdb::Database;
@@ -157,16 +158,22 @@ impl Fleet {
     /// the database is not the fleet's.
     pub(crate) async fn may_expire(&self, database: crdt::DatabaseId) -> Option<bool> {
         let known = self.look(move |it, _| {
-            (
-                it.registry().name_of(&database).is_some(),
-                it.is_time_agreed(),
-            )
+            let name = it.registry().name_of(&database)?.0.clone();
+            Some((name, it.is_time_agreed(), is_decider_absent(it, &database)))
         });
-        match known.await {
-            Ok((false, _)) => None,
-            Ok((true, true)) => self.catch_up(database).await,
-            _ => Some(false),
+        let Ok((name, true, is_absent)) = known.await.transpose()? else {
+            return Some(false);
+        };
+        // An undecided proposal that an expired put has overwritten must not take effect once that put is gone. Without an
+        // agreement quorum, the space matters more.
+        if is_absent {
+            let options = crate::WriteOptions {
+                deadline: crate::limits::BEST_EFFORT_CHECK,
+                ..crate::WriteOptions::default()
+            };
+            let _ = self.ordered_batch(&name, kvdb::Batch::new(), options).await;
         }
+        self.catch_up(database).await
     }
 
     /// Whether this member has every confirmed write, after a quorum check. `None` if the database is not the fleet's.

@@ -10,6 +10,7 @@ use crate::dot::Dot;
 use crate::duplicates::Twin;
 use crate::heads::Heads;
 use crate::mutation::{Mutation, active};
+use crate::precedence::Findings;
 use crate::reissue::Reissues;
 use crate::snapshot::Joined;
 use crate::step::{Step, Turn};
@@ -62,6 +63,21 @@ impl Replica {
             }
         }
         Sealer::new(self, env, view, turn).take_back()
+    }
+
+    /// Lets a holder order the writes that a snapshot has brought together, in the next [`Self::remove_duplicates`].
+    pub(crate) fn order_joined<V: View>(
+        &mut self,
+        findings: Findings,
+        view: &V,
+        turn: &mut Turn,
+    ) -> Result<(), V::Error> {
+        if !self.removes_all_duplicates {
+            return Ok(());
+        }
+        let clock = self.clock.last();
+        let (precedence, mut records) = self.precedence(view, turn);
+        precedence.adopt(findings, clock, &mut records)
     }
 
     /// Adds snapshot writes that leave the replica's visible state unchanged.

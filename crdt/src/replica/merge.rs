@@ -5,11 +5,12 @@ use std::collections::{BTreeMap, VecDeque};
 use super::Replica;
 use crate::block::{Block, BlockHash, Change};
 use crate::dot::{Author, Dot};
-use crate::duplicates::drop_reused_ids;
+use crate::duplicates::{Rank, drop_reused_ids};
 use crate::effect::Effect;
 use crate::limits::MAX_CLOCK_DRIFT_MS;
 use crate::mutation::{Mutation, active};
 use crate::pending::Source;
+use crate::precedence::Role;
 use crate::quarantine::{QuarantineReason, Quarantined};
 use crate::step::Turn;
 use crate::store::{View, VvEntry};
@@ -231,38 +232,7 @@ impl<V: View> Merger<'_, V> {
             self.view,
             self.turn,
         )?;
-        let mut replaced = BTreeMap::new();
-        for (at, op) in (0_u32..).zip(block.ops()) {
-            let entry = self.turn.row(self.view, &op.key)?;
-            let row = entry.change();
-            self.replica.inheritance.observe(op, row);
-            if let Kind::Touch(touch) = op.kind() {
-                for dot in &op.superseded {
-                    if let Some((old, new)) = row.touch(&op.key, dot, touch, |it| {
-                        self.replica.hashes.get(&op.key, it, self.view)
-                    })? {
-                        self.replica.meta.digest.remove(old);
-                        self.replica.meta.digest.add(new);
-                    }
-                }
-                continue;
-            }
-            let all_dropped = row.apply(op, dot, stamp);
-            if !twins.is_empty() {
-                let ranks = all_dropped.iter().map(|it| (it.stamp, it.dot));
-                replaced.insert(at, ranks.collect());
-            }
-            for dropped in all_dropped {
-                if !active(Mutation::DigestNotLowered) {
-                    self.replica.meta.digest.remove(dropped.check);
-                }
-            }
-            if matches!(op.change, Change::Put { .. })
-                && let Some(added) = row.siblings().iter().find(|sibling| sibling.dot == dot)
-            {
-                self.replica.meta.digest.add(added.check);
-            }
-        }
+        let replaced = self.apply(block, !twins.is_empty())?;
         self.replica.meta.revision +=
             1 + u64::from(active(Mutation::LogSkips) && self.replica.meta.revision == 20);
         self.replica.meta.history_bytes += block.bytes().len() as u64;
@@ -290,6 +260,57 @@ impl<V: View> Merger<'_, V> {
         self.replica
             .duplicates
             .merged(block, &twins, &replaced, self.view, self.turn)
+    }
+
+    /// Applies a block's ops to the rows and the digest. With `has_twins`, returns the values that each op has replaced.
+    fn apply(
+        &mut self,
+        block: &Block,
+        has_twins: bool,
+    ) -> Result<BTreeMap<u32, Vec<Rank>>, V::Error> {
+        let (dot, stamp) = (block.dot(), block.stamp());
+        let roles = self.replica.removes_all_duplicates.then(|| Role::of(block));
+        let mut replaced = BTreeMap::new();
+        for (at, op) in (0_u32..).zip(block.ops()) {
+            let entry = self.turn.row(self.view, &op.key)?;
+            let row = entry.change();
+            self.replica.inheritance.observe(op, row);
+            if let Kind::Touch(touch) = op.kind() {
+                for dot in &op.superseded {
+                    if let Some((old, new)) = row.touch(&op.key, dot, touch, |it| {
+                        self.replica.hashes.get(&op.key, it, self.view)
+                    })? {
+                        self.replica.meta.digest.remove(old);
+                        self.replica.meta.digest.add(new);
+                    }
+                }
+            }
+            let all_dropped = row.apply(op, dot, stamp);
+            if let Some((role, unordered)) = roles {
+                let role = unordered
+                    .binary_search(&at)
+                    .map_or(role, |_| Role::Unordered);
+                let (precedence, now) = (&mut self.replica.precedence, self.replica.now);
+                precedence.observe((op, role, dot), row, &all_dropped, now);
+            }
+            if has_twins {
+                let ranks = all_dropped.iter().map(|it| (it.stamp, it.dot));
+                replaced.insert(at, ranks.collect());
+            }
+            for dropped in all_dropped {
+                if !active(Mutation::DigestNotLowered) {
+                    self.replica.meta.digest.remove(dropped.check);
+                }
+            }
+            if matches!(op.change, Change::Put { .. })
+                && let Some(added) = row.siblings().iter().find(|sibling| sibling.dot == dot)
+            {
+                self.replica.meta.digest.add(added.check);
+            }
+        }
+        let (precedence, mut records) = self.replica.precedence(self.view, self.turn);
+        precedence.record(&mut records)?;
+        Ok(replaced)
     }
 
     /// A dot that must be merged before this block; `None` when it is ready.

@@ -2,17 +2,19 @@
 
 use super::merge::Merger;
 use super::{Env, Replica};
-use crate::block::{Block, Change, Draft, Op, RequestId};
+use crate::block::{Answer, Block, Change, Draft, Op, RequestId};
 use crate::clock::{Stamp, UNTIMED, WallTime};
 use crate::dot::Dot;
 use crate::effect::{Effect, OpOutcome, WriteOutcome, WriteRefusal};
-use crate::group::{Gathered, Group, Judged, seen_all};
+use crate::group::{Gathered, Group, Judged};
 use crate::inheritance::updates_id;
 use crate::input::Token;
 use crate::key::Key;
 use crate::limits::MAX_OP_SUPERSEDED;
 use crate::mutation::{Defect, Mutation, active};
+use crate::precedence::{Role, last_put};
 use crate::records::refusal_id;
+use crate::replacement::seen_all;
 use crate::row::Row;
 use crate::step::Turn;
 use crate::store::View;
@@ -182,6 +184,7 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
             mut ops,
             mut answers,
             updates,
+            role: (mut role, unordered),
             callers,
             crowded,
             began,
@@ -199,26 +202,30 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
         }
         let clock = self.replica.clock;
         let mut draft = self.draft(ops, answers, began);
-        if !updates.is_empty() {
-            let (replica, seq) = (draft.author.replica(&self.replica.database), draft.seq);
-            let request = updates_id(Dot { replica, seq });
-            let at = draft.answers.partition_point(|it| it.request < request);
-            draft.answers.insert(
-                at,
-                crate::Answer {
-                    request,
-                    ops: updates,
-                },
-            );
-        }
-        if has_attempts && self.replica.removes_all_duplicates && draft.stamp.unix_ms() > began.0 {
-            let mut siblings = Stamp(0);
-            for op in &draft.ops {
-                let highest = self.turn.row(self.view, &op.key)?.row.siblings().first();
-                siblings = siblings.max(highest.map_or(siblings, |it| it.stamp));
+        let is_late =
+            has_attempts && self.replica.removes_all_duplicates && draft.stamp.unix_ms() > began.0;
+        if is_late || (role == Role::Quorum && draft.stamp <= clock.last()) {
+            let highest = self.highest_stamp(&draft.ops, began)?;
+            if is_late {
+                (draft.stamp, self.replica.clock) =
+                    (clock.stamp_attempts(began, highest, self.env.now), clock);
             }
-            (draft.stamp, self.replica.clock) =
-                (clock.stamp_attempts(began, siblings, self.env.now), clock);
+            // A stamp far in the future cannot be exceeded, and the holders would remove the put as overwritten.
+            if role == Role::Quorum && draft.stamp <= highest {
+                role = Role::Unordered;
+            }
+        }
+        if let Some(replica) = self.replica.writer.id() {
+            let dot = Dot {
+                replica,
+                seq: draft.seq,
+            };
+            let updates = (!updates.is_empty()).then(|| Answer {
+                request: updates_id(dot),
+                ops: updates,
+            });
+            draft.answers.extend(updates);
+            draft.answers.extend(role.entry(dot, unordered));
         }
         let block = match Block::seal(draft, self.env.signer) {
             Ok(block) => block,
@@ -257,6 +264,21 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
             .try_for_each(|(key, change)| self.fold(&key, &change))
     }
 
+    /// The highest stamp at the keys of an attempt's ops. Last puts from before it `began` are left out.
+    fn highest_stamp(&mut self, ops: &[Op], began: WallTime) -> Result<Stamp, V::Error> {
+        let earliest = Stamp(began.min(self.env.now).stamp());
+        let mut highest = Stamp(0);
+        for op in ops {
+            let winner = self.turn.row(self.view, &op.key)?.row.siblings().first();
+            highest = highest.max(winner.map_or(highest, |it| it.stamp));
+            if !self.replica.precedence.is_above_all(earliest) {
+                let last = last_put(&op.key, self.view, self.turn)?;
+                highest = highest.max(last.map_or(highest, |it| it.0));
+            }
+        }
+        Ok(highest)
+    }
+
     /// Supersedes what one op could not name of a crowded row, by further blocks with the same change.
     fn fold(&mut self, key: &Key, change: &Change) -> Result<(), V::Error> {
         let left = usize::from(matches!(change, Change::Put { .. }));
@@ -291,7 +313,7 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
         op
     }
 
-    /// Passes touches on, and deletes the surplus values of repeated requests.
+    /// Passes touches on, and deletes the surplus values of repeated requests and then the overwritten ones.
     pub(super) fn take_back(&mut self) -> Result<(), V::Error> {
         self.replica.duplicates.replay(
             |it| self.replica.reissues.is_reissue(it),
@@ -304,6 +326,17 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
                 self.merger().merge_local(block)?;
             }
         }
+        self.remove_found()?;
+        // Only now: a surplus value must not overwrite anything.
+        self.replica
+            .precedence
+            .find_overwritten(self.view, self.turn)?;
+        self.remove_found()?;
+        self.reconcile()
+    }
+
+    /// Deletes the values in `turn.repeated`.
+    fn remove_found(&mut self) -> Result<(), V::Error> {
         while !self.turn.repeated.is_empty() {
             let mut ops = Vec::new();
             while ops.len() < MAX_TAKEN_BACK
@@ -335,7 +368,7 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
                 self.merger().merge_local(block)?;
             }
         }
-        self.reconcile()
+        Ok(())
     }
 
     /// Applies the rule for reissued values.
@@ -369,12 +402,7 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
         }
     }
 
-    fn draft(
-        &mut self,
-        ops: Vec<Op>,
-        answers: Vec<crate::block::Answer>,
-        began: WallTime,
-    ) -> Draft {
+    fn draft(&mut self, ops: Vec<Op>, answers: Vec<Answer>, began: WallTime) -> Draft {
         let database = self.replica.database;
         let writer = self
             .replica

@@ -19,6 +19,7 @@ use crate::heads::{Head, Heads};
 use crate::key::{Key, KeyRange};
 use crate::limits::{MAX_CATCH_UP_BYTES, MAX_JOIN_BYTES, MAX_JOIN_ROWS, MAX_ROW_VALUE_BYTES};
 use crate::mutation::{Mutation, active};
+use crate::precedence::{Findings, is_last_put};
 use crate::reissue::Reissues;
 use crate::row::{Digest, Row, Sibling};
 use crate::store::{
@@ -107,6 +108,7 @@ pub struct SnapshotJoin {
     duplicates: BTreeMap<RequestId, RequestRecord>,
     /// The manifests of both sides.
     pub(crate) reissues: Reissues,
+    pub(super) order: Findings,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -184,6 +186,7 @@ impl SnapshotJoin {
             most_rows: MAX_JOIN_ROWS,
             duplicates: BTreeMap::new(),
             reissues: Reissues::default(),
+            order: Findings::default(),
         })
     }
 
@@ -264,6 +267,11 @@ impl SnapshotJoin {
                 rows: &mut rows,
             }
             .run()?;
+            if !self.their_vv.dominates(vv) {
+                for (key, row) in &rows {
+                    self.order.row((key, row), (vv, &self.their_vv), view)?;
+                }
+            }
             piece.writes.push(SnapshotWrite::Append(rows));
             if done {
                 self.totals().map_err(JoinError::Invalid)?;
@@ -390,6 +398,9 @@ impl SnapshotJoin {
                         None if !active(Mutation::SnapshotRequestsLost) => {
                             piece.requests.push((request, record));
                         }
+                        Some(mine) if is_last_put(&record) => {
+                            self.order.last_put(request, &mine, record);
+                        }
                         Some(mine)
                             if (!self.their_vv.covers(&mine.dot)
                                 || mine.rank() < record.rank())
@@ -446,6 +457,8 @@ impl SnapshotJoin {
             let joined = Row::join(&mine, vv, &built, &self.their_vv);
             self.reissues
                 .joined(&key, &joined, [(&mine, vv), (&built, &self.their_vv)], vv);
+            self.order
+                .row((&key, &joined), (vv, &self.their_vv), view)?;
             let known: BTreeSet<Dot> = built.dots().collect();
             for sibling in joined
                 .siblings()

@@ -50,6 +50,7 @@ pub fn switch_steps<V: View>(
     if is_watched {
         turn = turn.watched(env.now);
     }
+    replica.order_joined(std::mem::take(&mut join.order), &after, &mut turn)?;
     if after.keeps_history {
         replica.release(&after, &mut turn)?;
     }

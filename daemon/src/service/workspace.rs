@@ -35,8 +35,6 @@ struct Slot {
     expiry_set: bool,
     /// A result depends on the expiry that was read.
     expiry_used: bool,
-    /// The value that was read has siblings.
-    has_siblings: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -60,7 +58,6 @@ impl Workspace {
         let slot = |entry: Option<&Entry>| Slot {
             read: Some(Version::of(entry)),
             existed: entry.is_some(),
-            has_siblings: entry.is_some_and(|entry| entry.siblings > 1),
             value: entry.map(|entry| entry.value.clone()),
             expiry: entry.and_then(|entry| entry.expiry),
             ..Slot::default()
@@ -154,10 +151,6 @@ impl Workspace {
         let mut batch = Batch::new();
         for (key, slot) in self.slots {
             let keeps_expiry = !slot.expiry_set && matches!(slot.read, Some(Version::Present(..)));
-            // A deleted or expiring key must not show another value afterwards, which a conditional op would spare. The op
-            // is then unconditional, and another one carries the condition.
-            let guard =
-                (slot.has_siblings && slot.expiry_set).then(|| Op::delete(key.clone()).seen([]));
             let op = match (slot.written, slot.value, slot.expiry) {
                 (true, Some(value), _) if keeps_expiry => Op::put_keeping_expiry(key, value),
                 (true, Some(value), Some(expiry)) => Op::put_until(key, value, expiry),
@@ -168,10 +161,6 @@ impl Workspace {
                 // Deletes nothing, and only carries the condition.
                 (false, ..) => Op::delete(key).seen([]),
             };
-            let (op, last) = match guard {
-                Some(guard) => (guard, Some(op)),
-                None => (op, None),
-            };
             batch = batch.op(match slot.read {
                 None => op,
                 Some(Version::Absent) => op.if_absent(),
@@ -180,7 +169,6 @@ impl Workspace {
                 }
                 Some(Version::Present(dot, _)) => op.if_match(dot),
             });
-            batch = last.into_iter().fold(batch, Batch::op);
         }
         batch
     }

@@ -84,6 +84,20 @@ pub mod internal {
         task.plan(view, env, |_, payload| decode_write(payload.clone()))
     }
 
+    /// The origin of the writes of a database's [`Action::Commit`](crate::member::Action::Commit), given that action's time.
+    pub fn commit_origin<H: Clone>(
+        member: &crate::member::Member<H>,
+        database: &crdt::DatabaseId,
+        began: Option<crdt::WallTime>,
+    ) -> crdt::internal::Origin {
+        use crdt::internal::Origin;
+        match began {
+            Some(began) if member.is_commit_checked(database) => Origin::Checked(began),
+            Some(began) => Origin::Attempt(began),
+            None => Origin::Local,
+        }
+    }
+
     /// Whether the driver may leave out the sync after a task, because the member asks for it later.
     pub fn defers_sync(task: &Task) -> bool {
         task.defers_sync()
@@ -208,6 +222,11 @@ pub mod internal {
     /// Whether every member can keep an expiry and evaluate a condition on one.
     pub fn has_expiry_level(controller: &Controller) -> bool {
         controller.has_expiry_level()
+    }
+
+    /// Whether an unreachable decider may have a proposal that no other holder knows of. A new proposal rules that one out.
+    pub fn is_decider_absent(controller: &Controller, database: &crdt::DatabaseId) -> bool {
+        controller.is_decider_absent(database)
     }
 
     /// The holder that probably orders the conditional writes of a database, unless it is unreachable.

@@ -350,6 +350,10 @@ impl<H: Clone> Member<H> {
         std::mem::take(&mut self.queue.actions)
     }
 
+    pub(crate) fn is_commit_checked(&self, database: &DatabaseId) -> bool {
+        self.copies.commits.is_checked(database)
+    }
+
     pub(crate) fn recycle(&mut self, drained: Vec<Action<H>>) {
         kvdb_proto::replication::internal::recycle(&mut self.queue.actions, drained);
     }

@@ -345,6 +345,12 @@ impl Calls {
         }
     }
 
+    pub(crate) fn waive_check(&mut self, number: u64) {
+        if let Some(check) = self.open.get_mut(&number).and_then(|it| it.check.as_mut()) {
+            check.is_required = false;
+        }
+    }
+
     pub(crate) fn set_outcomes(&mut self, number: u64, outcomes: Bytes) {
         if let Some(call) = self.open.get_mut(&number) {
             call.outcomes = outcomes;

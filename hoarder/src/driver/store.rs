@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use crdt::internal::{Origin, Write};
-use crdt::{DatabaseId, DatabaseName, Key, Signer, WallTime};
+use crdt::{DatabaseId, DatabaseName, Key, Signer};
 use hoarder_proto::agreement::Task;
 use hoarder_proto::controller::Input;
 use hoarder_proto::internal::{decode_write, defers_sync, run_task};
@@ -189,7 +189,7 @@ pub(super) fn write_registry(
 pub(super) async fn commit(
     database: Database,
     group: Vec<Commit>,
-    began: Option<WallTime>,
+    origin: Origin,
 ) -> member::Event<Database> {
     let (mut answers, mut calls, mut batches) =
         (Vec::with_capacity(group.len()), Vec::new(), Vec::new());
@@ -200,7 +200,7 @@ pub(super) async fn commit(
                     add_only: crdt::internal::AddOnly::default(),
                     request: Some(request),
                     ops,
-                    origin: began.map_or(Origin::Local, Origin::Attempt),
+                    origin,
                 });
                 calls.push(call);
                 // The block replicates during the local fsync, so the holders' fsyncs overlap.

@@ -61,6 +61,11 @@ impl Controller {
         self.cx.supports(EXPIRY_LEVEL)
     }
 
+    pub(crate) fn is_decider_absent(&self, database: &DatabaseId) -> bool {
+        let decider = self.calls.paxos.decider(database);
+        decider.is_some_and(|it| it != self.cx.me && !self.is_reachable(&it))
+    }
+
     pub(crate) fn likely_decider(&self, database: &DatabaseId) -> Option<PeerId> {
         let (known, holders) = (self.calls.paxos.decider(database), self.serving(database));
         let decider = known.filter(|it| holders.contains(it));

@@ -23,9 +23,16 @@ use crate::routing::Check;
 #[derive(Debug, Default)]
 pub(super) struct Commits {
     waiting: BTreeMap<DatabaseId, Vec<(Commit, Check)>>,
-    /// The commits in progress, each with the number of writes that the next group would wait for.
-    running: BTreeMap<DatabaseId, usize>,
+    running: BTreeMap<DatabaseId, Running>,
     unconfirmed: BTreeMap<DatabaseId, Unconfirmed>,
+}
+
+/// A commit in progress.
+#[derive(Debug)]
+struct Running {
+    /// The number of writes that the next group would wait for.
+    writes: usize,
+    is_checked: bool,
 }
 
 /// The latest block of a database, until it is on enough disks.
@@ -75,7 +82,11 @@ impl Commits {
                 let group: Vec<_> = group.map(|(commit, _)| commit).collect();
                 let is_awaited = is_required && waiting.is_empty();
                 let writes = if is_awaited { earlier + group.len() } else { 0 };
-                self.running.insert(*database, writes);
+                let running = Running {
+                    writes,
+                    is_checked: is_required,
+                };
+                self.running.insert(*database, running);
                 self.unconfirmed.remove(database);
                 groups.push((*database, group, began));
             }
@@ -84,13 +95,18 @@ impl Commits {
         groups
     }
 
+    /// Whether the writes of the commit in progress have passed a quorum check.
+    pub(super) fn is_checked(&self, database: &DatabaseId) -> bool {
+        self.running.get(database).is_some_and(|it| it.is_checked)
+    }
+
     pub(super) fn is_filling(&self) -> bool {
         !self.waiting.is_empty()
     }
 
     /// Ends a commit. `dot` is its block, if the next group should wait for that.
     pub(super) fn done(&mut self, database: DatabaseId, dot: Option<Dot>, now: Moment) {
-        if let Some((writes, dot)) = self.running.remove(&database).zip(dot) {
+        if let Some((Running { writes, .. }, dot)) = self.running.remove(&database).zip(dot) {
             let until = now + MAX_GROUP_DELAY;
             self.unconfirmed
                 .insert(database, Unconfirmed { dot, writes, until });
@@ -147,9 +163,10 @@ mod tests {
                 Check { began, is_required },
             );
         }
-        for expected in [(2, 2), (1, 3)] {
+        for expected in [(2, 2, true), (1, 3, false)] {
             let (_, group, began) = commits.begin(Moment::ZERO, |_, _| true).remove(0);
-            assert_eq!((group.len(), began.as_secs()), expected);
+            let is_checked = commits.is_checked(&database);
+            assert_eq!((group.len(), began.as_secs(), is_checked), expected);
             commits.done(database, None, Moment::ZERO);
         }
     }

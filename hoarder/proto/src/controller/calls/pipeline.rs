@@ -229,7 +229,7 @@ impl Pipeline<'_> {
     fn check(&mut self, group: &Group, need: Need, now: Moment) -> Option<Phase> {
         let check = Check {
             began: now,
-            is_required: need != Need::BestEffort,
+            is_required: true,
         };
         self.each(group, |it, call| it.state.calls.check_begins(call, check));
         let (call, database) = (self.state.calls.get(group.first)?, group.database);
@@ -387,6 +387,10 @@ impl Pipeline<'_> {
             }
             match verdict {
                 Verdict::Execute => self.state.queue.push_back((call, Phase::Checked)),
+                Verdict::ExecuteUnchecked => {
+                    self.state.calls.waive_check(call);
+                    self.state.queue.push_back((call, Phase::Checked));
+                }
                 Verdict::NotReady => self.state.reroute(call),
                 Verdict::NoQuorum => self.state.route_elsewhere(call),
             }

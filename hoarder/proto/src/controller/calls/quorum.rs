@@ -38,6 +38,8 @@ pub(crate) enum Need {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verdict {
     Execute,
+    /// A best-effort call proceeds although its check has not passed.
+    ExecuteUnchecked,
     /// This node reaches no quorum, but another holder may.
     NoQuorum,
     /// This node is no longer a ready holder.
@@ -206,7 +208,7 @@ impl Checks {
             });
             ended.extend(failed.map(|waiter| match waiter.gives_up {
                 _ if !ready => (waiter.call, Verdict::NotReady),
-                Some(_) => (waiter.call, Verdict::Execute),
+                Some(_) => (waiter.call, Verdict::ExecuteUnchecked),
                 None => (waiter.call, Verdict::NoQuorum),
             }));
         }

@@ -1,0 +1,301 @@
+//! Orders a fleet's plain puts against the agreed writes that they overlap with, as Gryff does (Burke et al., NSDI 2020).
+//!
+//! **The rule.** Quorum puts take effect in the order of their ranks. An agreed write comes directly after the last put that it, or
+//! an agreed write before it, has replaced. A value that is overwritten in this order never becomes the winner.
+//!
+//! Reads select the unexpired sibling with the highest rank. A holder therefore removes an overwritten sibling that outranks or outlives
+//! the current value, with an ordinary tombstone in the commit that finds it. Other nodes just merge that tombstone.
+//! `crdt/tests/order.rs` is the model, and `docs/design/order.md` has examples.
+//!
+//! The rule needs two facts, and only while a concurrent block can arrive. Both are kept as request records, which last that long and
+//! are part of snapshots:
+//!
+//! - The [`Role`] of a block, which the block lists like a request.
+//! - The *last put* of a key: the highest quorum put that an agreed write, a delete or an expiry has ended. Each holder derives it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use sha2::{Digest as _, Sha256};
+
+use crate::duplicates::Rank;
+use crate::limits::REPEATED_WITHIN_MS;
+use crate::mutation::Defect;
+use crate::records::Records;
+use crate::touch::Kind;
+use crate::{
+    Answer, Block, Dot, Expiry, Key, Op, RequestId, RequestRecord, Row, Sibling, Stamp, Turn,
+    VersionVector, View, WallTime,
+};
+
+/// No block has an op with this index, so no request that a client names can pass for the record of a last put.
+const NO_OP: u32 = u32::MAX;
+/// Bounds the memory of a snapshot join. Another holder applies the rule to the rest.
+const MAX_JOINED: usize = 65_536;
+
+/// How the puts and deletes of a block were ordered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Role {
+    /// Not at all: they were written without a quorum, or chose the siblings that they replace. The rule never removes such values.
+    Unordered,
+    /// They followed a quorum check, and are stamped above all that their holder had at their keys.
+    Quorum,
+    /// The holders agreed on them.
+    Agreed,
+}
+
+impl Role {
+    /// The ids under which a block lists each role.
+    fn ids(block: Dot) -> [(Self, RequestId); 2] {
+        let hash = Sha256::new_with_prefix(b"kvdb/role/1")
+            .chain_update(block.replica.0)
+            .chain_update(block.seq.to_be_bytes())
+            .finalize();
+        let id = |half: Option<&[u8; 16]>| RequestId(half.copied().unwrap_or_default());
+        [
+            (Self::Quorum, id(hash.first_chunk())),
+            (Self::Agreed, id(hash.last_chunk())),
+        ]
+    }
+
+    /// The entry that gives a block this role. `unordered` are its deletes that chose their siblings.
+    pub(crate) fn entry(self, block: Dot, unordered: Vec<u32>) -> Option<Answer> {
+        if self == Self::Unordered {
+            return None;
+        }
+        let (_, request) = Self::ids(block).into_iter().find(|it| it.0 == self)?;
+        let ops = unordered;
+        Some(Answer { request, ops })
+    }
+
+    /// A block's role, and the ops to which it does not apply.
+    pub fn of(block: &Block) -> (Self, &[u32]) {
+        let answers = block.answers();
+        let find = |(role, id)| {
+            let at = answers.binary_search_by_key(&id, |it| it.request).ok()?;
+            Some((role, &answers.get(at)?.ops[..]))
+        };
+        let ids = (!answers.is_empty()).then(|| Self::ids(block.dot()));
+        let found = ids.into_iter().flatten().find_map(find);
+        found.unwrap_or((Self::Unordered, &[]))
+    }
+
+    /// The role of a merged block, given a lookup of request records.
+    pub(crate) fn recorded<E>(
+        block: Dot,
+        record: impl Fn(&RequestId) -> Result<Option<RequestRecord>, E>,
+    ) -> Result<Self, E> {
+        for (role, id) in Self::ids(block) {
+            if record(&id)?.is_some_and(|it| it.dot == block) {
+                return Ok(role);
+            }
+        }
+        Ok(Self::Unordered)
+    }
+}
+
+fn last_put_id(key: &Key) -> RequestId {
+    let hash = Sha256::new_with_prefix(b"kvdb/last-put/1")
+        .chain_update(key.as_bytes())
+        .finalize();
+    RequestId(hash.first_chunk().copied().unwrap_or_default())
+}
+
+/// Whether a record names the last put of a key, and no request.
+pub fn is_last_put(record: &RequestRecord) -> bool {
+    record.ops == [NO_OP]
+}
+
+/// The last put of a key.
+pub(crate) fn last_put<V: View>(
+    key: &Key,
+    view: &V,
+    turn: &Turn,
+) -> Result<Option<Rank>, V::Error> {
+    let record = turn.request(view, &last_put_id(key))?;
+    Ok(record.filter(is_last_put).map(|it| it.rank()))
+}
+
+pub(crate) fn outlives(sibling: &Sibling, expiry: Option<Expiry>) -> bool {
+    expiry.is_some_and(|expiry| sibling.expiry.is_none_or(|own| own > expiry))
+}
+
+/// The siblings that are overwritten, and would be the winner now or after an expiry. `siblings` are in descending rank.
+fn overwritten(siblings: &[(&Sibling, Role)], last_put: Option<Rank>) -> Vec<Dot> {
+    let rank = |it: &Sibling| (it.stamp, it.dot);
+    let highest = |role| siblings.iter().find(|it| it.1 == role).map(|it| it.0);
+    let put = highest(Role::Quorum).filter(|it| Some(rank(it)) >= last_put);
+    // No retry can still confirm a put that is so much older, so it need not undo the updates since.
+    let is_abandoned = |put: &Sibling, agreed: &Sibling| {
+        agreed.stamp.unix_ms() > put.stamp.unix_ms() + REPEATED_WITHIN_MS
+            || Defect::UnseenPutReplaced.is_active()
+    };
+    let current = match (put, highest(Role::Agreed)) {
+        (Some(put), Some(agreed)) if is_abandoned(put, agreed) => Some(agreed),
+        (put, agreed) => put.or(agreed),
+    };
+    let would_win = |it: &Sibling| {
+        current.is_none_or(|current| {
+            rank(it) > rank(current)
+                || outlives(it, current.expiry) && !Defect::LoserOutlives.is_active()
+        })
+    };
+    let ordered = siblings.iter().filter(|it| it.1 != Role::Unordered);
+    ordered
+        .filter(|it| would_win(it.0))
+        .map(|it| it.0.dot)
+        .collect()
+}
+
+/// Applies the rule at a holder.
+#[derive(Debug)]
+pub(crate) struct Precedence {
+    /// No last put has a higher stamp, so most puts need no lookup.
+    bound: Stamp,
+    /// The values that the block being merged has ended.
+    ended: Vec<(Key, Dot)>,
+    /// The keys that may have an overwritten sibling.
+    contested: BTreeSet<Key>,
+}
+
+impl Precedence {
+    /// `clock` is the highest merged stamp.
+    pub(crate) fn new(clock: Stamp) -> Self {
+        Self {
+            bound: clock,
+            ended: Vec::new(),
+            contested: BTreeSet::new(),
+        }
+    }
+
+    /// Whether a put with this stamp is above the last put of every key.
+    pub(crate) fn is_above_all(&self, stamp: Stamp) -> bool {
+        stamp > self.bound
+    }
+
+    /// Notes an op of the block `dot`, which has `dropped` siblings from `row`. Call [`Self::record`] after the block's last op.
+    pub(crate) fn observe(
+        &mut self,
+        (op, role, dot): (&Op, Role, Dot),
+        row: &Row,
+        dropped: &[Sibling],
+        now: WallTime,
+    ) {
+        if op.key.is_reserved() {
+            return;
+        }
+        let keyed = |dot: &Dot| (op.key.clone(), *dot);
+        match (op.kind(), role) {
+            // A quorum put stays in the row, where it outranks what it replaced.
+            (Kind::Touch(_), _) | (Kind::Put, Role::Quorum | Role::Unordered) => {}
+            (Kind::Delete, Role::Unordered) => {
+                let expired = dropped.iter().filter(|it| it.is_expired(now));
+                self.ended.extend(expired.map(|it| keyed(&it.dot)));
+            }
+            _ => self.ended.extend(op.superseded.iter().map(keyed)),
+        }
+        let is_contested = match row.siblings() {
+            [] => false,
+            [_] if op.touch().is_some() => false,
+            [it] if it.dot == dot => role == Role::Quorum && !self.is_above_all(it.stamp),
+            _ => true,
+        };
+        if is_contested {
+            self.contested.insert(op.key.clone());
+        }
+    }
+
+    /// Records the quorum puts among the values that a block has ended.
+    pub(crate) fn record<V: View>(&mut self, records: &mut Records<'_, V>) -> Result<(), V::Error> {
+        let mut stamps = BTreeMap::new();
+        for (key, dot) in std::mem::take(&mut self.ended) {
+            let stamp = match stamps.get(&dot) {
+                Some(known) => *known,
+                None => {
+                    let [(_, id), _] = Role::ids(dot);
+                    let role = records.turn.request(records.view, &id)?;
+                    role.filter(|it| it.dot == dot).map(|it| it.stamp)
+                }
+            };
+            stamps.insert(dot, stamp);
+            if let Some(stamp) = stamp.filter(|_| !Defect::LastPutForgotten.is_active()) {
+                self.bound = self.bound.max(stamp);
+                let ops = vec![NO_OP];
+                records.offer(last_put_id(&key), RequestRecord { dot, ops, stamp })?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes over what a snapshot join has found. `clock` is the highest stamp of both sides.
+    pub(crate) fn adopt<V: View>(
+        &mut self,
+        joined: Findings,
+        clock: Stamp,
+        records: &mut Records<'_, V>,
+    ) -> Result<(), V::Error> {
+        self.bound = clock;
+        self.contested.extend(joined.contested);
+        for (id, record) in joined.last_puts {
+            records.offer(id, record)?;
+        }
+        Ok(())
+    }
+
+    /// Adds the siblings that the rule removes to `turn.repeated`.
+    pub(crate) fn find_overwritten<V: View>(
+        &mut self,
+        view: &V,
+        turn: &mut Turn,
+    ) -> Result<(), V::Error> {
+        while let Some(key) = self.contested.pop_first() {
+            let row = turn.row(view, &key)?.row.clone();
+            let mut siblings = Vec::with_capacity(row.siblings().len());
+            for it in row.siblings() {
+                siblings.push((it, Role::recorded(it.dot, |id| turn.request(view, id))?));
+            }
+            let dots = overwritten(&siblings, last_put(&key, view, turn)?);
+            if !dots.is_empty() {
+                turn.repeated.entry(key).or_default().extend(dots);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// What a snapshot join brings together that neither side has seen alone.
+#[derive(Debug, Default)]
+pub(crate) struct Findings {
+    contested: BTreeSet<Key>,
+    /// The snapshot's last puts that are higher than the local ones.
+    last_puts: BTreeMap<RequestId, RequestRecord>,
+}
+
+impl Findings {
+    pub(crate) fn last_put(&mut self, id: RequestId, mine: &RequestRecord, theirs: RequestRecord) {
+        if mine.rank() < theirs.rank() && self.last_puts.len() < MAX_JOINED {
+            self.last_puts.insert(id, theirs);
+        }
+    }
+
+    /// Notes a joined row, if the local copy has blocks that the snapshot lacks. Otherwise the sender has applied the rule.
+    pub(crate) fn row<V: View>(
+        &mut self,
+        (key, row): (&Key, &Row),
+        (mine, theirs): (&VersionVector, &VersionVector),
+        view: &V,
+    ) -> Result<(), V::Error> {
+        let is_contested = match row.siblings() {
+            _ if key.is_reserved() || self.contested.len() >= MAX_JOINED => false,
+            [it] if !mine.covers(&it.dot) => view
+                .request(&last_put_id(key))?
+                .is_some_and(|last| last.rank() > (it.stamp, it.dot)),
+            _ => row
+                .dots()
+                .any(|it| !mine.covers(&it) || !theirs.covers(&it)),
+        };
+        if is_contested {
+            self.contested.insert(key.clone());
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,125 @@
+//! Decides which siblings a local put or delete replaces.
+
+use std::collections::BTreeSet;
+
+use sha2::{Digest as _, Sha256};
+
+use crate::limits::MAX_OP_SUPERSEDED;
+use crate::mutation::{Mutation, active};
+use crate::precedence::{Role, outlives};
+use crate::write::{Action, WriteOp};
+use crate::{Change, Dot, Expiry, Key, Row, Sibling, View, WallTime};
+
+/// The effect of a put or delete on a row.
+pub(crate) struct Replacement {
+    pub(crate) change: Change,
+    pub(crate) superseded: Vec<Dot>,
+    /// The role of its write, unless the op deliberately leaves a value that may become the winner.
+    pub(crate) role: Role,
+}
+
+impl Replacement {
+    /// Without `seen`, an op replaces every sibling. With it, the op replaces those named, and their equals.
+    pub(crate) fn of<V: View>(
+        (op, role): (&WriteOp, Role),
+        row: &Row,
+        view: &V,
+        now: WallTime,
+    ) -> Result<Self, V::Error> {
+        let is_agreed = role == Role::Agreed && op.is_conditional();
+        let seen = op.seen.as_deref();
+        let Some(seen) = seen.filter(|_| !active(Mutation::SeenIgnored)) else {
+            // The caller of an agreed conditional write has read only the winner.
+            let read = row
+                .visible(now)
+                .take(if is_agreed { 1 } else { usize::MAX });
+            return Ok(Self {
+                change: change(op, read, now),
+                superseded: seen_all(row),
+                role,
+            });
+        };
+        let mut gone: BTreeSet<Dot> = seen.iter().copied().collect();
+        let named = row.siblings().iter().filter(|it| gone.contains(&it.dot));
+        let change = change(op, named, now);
+        add_equals(&op.key, row, &mut gone, view, now)?;
+        let is_gone = |it: &Sibling| gone.contains(&it.dot);
+        let is_ordered = is_agreed
+            && match change {
+                Change::Put { .. } => row.winner(now).is_none_or(is_gone),
+                Change::Tombstone => row.visible(now).all(is_gone),
+            };
+        if is_ordered && let Change::Put { expiry, .. } = change {
+            // It overwrites the key. Only offline values stay for a later merge, and not to return after a lifetime that the op sets.
+            let limit = expiry.filter(|_| matches!(op.action, Action::Put(..)));
+            for it in row.siblings() {
+                if !gone.contains(&it.dot)
+                    && (it.is_expired(now)
+                        || outlives(it, limit)
+                        || Role::recorded(it.dot, |id| view.request(id))? != Role::Unordered)
+                {
+                    gone.insert(it.dot);
+                }
+            }
+        }
+        let superseded = row.dots().filter(|it| gone.contains(it));
+        Ok(Self {
+            change,
+            superseded: superseded.take(MAX_OP_SUPERSEDED).collect(),
+            role: if is_ordered { role } else { Role::Unordered },
+        })
+    }
+}
+
+/// Every sibling, the highest first, up to the number that one op may name.
+pub(crate) fn seen_all(row: &Row) -> Vec<Dot> {
+    let forgotten = usize::from(active(Mutation::SeenForgotten) && row.siblings().len() > 1);
+    row.dots().skip(forgotten).take(MAX_OP_SUPERSEDED).collect()
+}
+
+/// An update lives as long as the longest-lived of the values that its caller has `read`.
+fn change<'a>(op: &WriteOp, read: impl Iterator<Item = &'a Sibling>, now: WallTime) -> Change {
+    let (value, expiry) = match &op.action {
+        Action::Put(value, lifetime) => (value.clone(), lifetime.expiry(now)),
+        Action::Update(value) => {
+            let longest = read.max_by_key(|it| it.expiry.map_or(u64::MAX, Expiry::unix_ms));
+            (value.clone(), longest.and_then(|it| it.expiry))
+        }
+        Action::Touch(_) | Action::Delete => return Change::Tombstone,
+    };
+    Change::Put { value, expiry }
+}
+
+/// Adds the unexpired siblings that have the bytes and the expiry of a named one, since they are no conflict.
+fn add_equals<V: View>(
+    key: &Key,
+    row: &Row,
+    named: &mut BTreeSet<Dot>,
+    view: &V,
+    now: WallTime,
+) -> Result<(), V::Error> {
+    let (read, mut others): (Vec<_>, Vec<_>) =
+        row.visible(now).partition(|it| named.contains(&it.dot));
+    let shapes: BTreeSet<_> = read.iter().map(|it| (it.len, it.expiry)).collect();
+    others.retain(|it| shapes.contains(&(it.len, it.expiry)));
+    if others.is_empty() {
+        return Ok(());
+    }
+    let content = |it: &Sibling| {
+        let value = match &it.value {
+            Some(value) => Some(value.clone()),
+            None => view.value(key, &it.dot)?,
+        };
+        Ok(value.map(|value| (it.expiry, <[u8; 32]>::from(Sha256::digest(value)))))
+    };
+    let mut contents = BTreeSet::new();
+    for it in read {
+        contents.extend(content(it)?);
+    }
+    for it in others {
+        if content(it)?.is_some_and(|it| contents.contains(&it)) {
+            named.insert(it.dot);
+        }
+    }
+    Ok(())
+}
