@@ -74,3 +74,9 @@ pub mod trace;
 mod watchers;
 pub mod workload;
 pub mod world;
+
+/// Internals that kvdb's other crates use. They are no part of the API, and may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::checkers::fleet::recency::chains::{Chains, Interleaved};
+}

@@ -17,7 +17,7 @@ mod dials;
 mod effects;
 mod equality;
 mod expected;
-mod fleet;
+pub(crate) mod fleet;
 mod heads;
 mod history;
 mod idempotency;

@@ -262,6 +262,9 @@ impl World {
             if self.fleet.directives.locks {
                 self.use_lock(node, &mut asked);
             }
+            asked
+                .durability
+                .take_if(|_| self.fleet.directives.default_durability);
             if self.fleet.directives.explicit_quorum && asked.conditional {
                 let quorum = self.fleet.directives.quorum.map(Durability::Require);
                 asked.durability = asked.durability.or(quorum);
@@ -787,7 +790,13 @@ impl FleetClient {
         if conditional {
             if let Some(Version { key, dot, .. }) = self.last_read.take().map(|(_, winner)| winner)
             {
-                return Some(put_if(key, value, Condition::IfMatch(dot)));
+                // Nothing is deleted below `/kept`.
+                let deletes = key.as_str().starts_with("/keys/") && self.made.is_multiple_of(4);
+                let mut op = put_if(key, value, Condition::IfMatch(dot));
+                if deletes && spec.delete_percent > 0 {
+                    op.change = Change::Tombstone;
+                }
+                return Some(op);
             }
             let key = match self.random.below(4) {
                 0 => self.key(spec, false)?,

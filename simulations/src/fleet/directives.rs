@@ -19,6 +19,7 @@
 //! level-4 2               # likewise for level 4, that of 0.4.0
 //! outdated 2              # node 2 runs at level 2 until it restarts, and no node above level 3
 //! explicit-quorum         # conditional writes ask for the `quorum` with require(k), instead of by default
+//! default-durability      # no client asks for one disk
 //! edge 3 writable         # node 3 is an edge replica of all databases; or read-only
 //! max-open 1              # members close idle databases beyond this number
 //! quiet 20 80 reads       # from 20 s to 80 s clients only read; or do nothing
@@ -87,6 +88,7 @@ pub(crate) struct Directives {
     pub(crate) locks: bool,
     pub(crate) lock_seconds: Option<u64>,
     pub(crate) explicit_quorum: bool,
+    pub(crate) default_durability: bool,
     pub(crate) level_3: Vec<NodeId>,
     pub(crate) level_4: Vec<NodeId>,
     pub(crate) outdated: Vec<NodeId>,
@@ -137,6 +139,7 @@ impl Directives {
             ["level-4", node] => self.level_4.push(node.parse().ok()?),
             ["level-3", node] => self.level_3.push(node.parse().ok()?),
             ["outdated", node] => self.outdated.push(node.parse().ok()?),
+            ["default-durability"] => self.default_durability = true,
             ["move-keys", ms] => self.move_keys_ms = ms.parse().ok()?,
             ["touch", percent] => self.touch_percent = percent.parse().ok()?,
             ["expect", "time"] => self.expect.time = true,

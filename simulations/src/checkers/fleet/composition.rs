@@ -1,10 +1,10 @@
-//! Deletes and conditional writes with the database's durability have one order, and undo no plain put that they have not seen.
+//! Deletes and conditional writes with the database's durability have one order.
 //!
 //! If two of them replaced the same value, neither followed the other, and a put would survive a delete that no order allows it to.
 
 use std::collections::BTreeMap;
 
-use crdt::{Block, Change, Condition, DatabaseId, Dot, Key, LocalOp, Op, RequestId};
+use crdt::{Block, Change, DatabaseId, Dot, Key, LocalOp, Op, RequestId};
 
 use super::super::{Check, Merging, Model, Verdict};
 use crate::fleet::FleetObservation;
@@ -16,11 +16,10 @@ pub(super) struct Composition {
     ordered: BTreeMap<RequestId, Vec<LocalOp>>,
     /// The ordered block that has replaced each value.
     successors: BTreeMap<(DatabaseId, Key, Dot), Dot>,
-    spared: u64,
 }
 
 impl Composition {
-    fn check(&mut self, block: &Block, op: &Op, asked: &LocalOp, merging: &Merging<'_>) -> Verdict {
+    fn check(&mut self, block: &Block, op: &Op, merging: &Merging<'_>) -> Verdict {
         let (dot, key) = (block.dot(), &op.key);
         for replaced in &op.superseded {
             let value = (merging.database, key.clone(), *replaced);
@@ -28,21 +27,6 @@ impl Composition {
             if first != dot {
                 return Err(format!(
                     "{first} and {dot} both replace {replaced} at {key}"
-                ));
-            }
-        }
-        let Some(Condition::IfMatch(named)) = asked.terms.as_ref().and_then(|it| it.condition)
-        else {
-            return Ok(());
-        };
-        let siblings = merging.before.alive.get(key).into_iter().flatten();
-        for (sibling, put) in siblings.filter(|(it, _)| **it != named && it.replica != dot.replica)
-        {
-            if !op.superseded.contains(sibling) {
-                self.spared += 1;
-            } else if put.expiry.is_none() {
-                return Err(format!(
-                    "{dot} depends on {named} at {key}, and also replaces {sibling}"
                 ));
             }
         }
@@ -63,13 +47,13 @@ impl Check for Composition {
                 .iter()
                 .filter_map(|at| block.ops().get(*at as usize));
             for op in ops.filter(|op| op.touch().is_none()) {
-                let asked = self.ordered.get(&answer.request).into_iter().flatten();
-                let is_it = |it: &&LocalOp| {
+                let mut asked = self.ordered.get(&answer.request).into_iter().flatten();
+                let is_it = |it: &LocalOp| {
                     it.key == op.key
                         && (it.change == Change::Tombstone) == (op.change == Change::Tombstone)
                 };
-                if let Some(asked) = asked.rev().find(is_it).cloned() {
-                    self.check(block, op, &asked, merging)?;
+                if asked.any(is_it) {
+                    self.check(block, op, merging)?;
                 }
             }
         }
@@ -86,9 +70,5 @@ impl Check for Composition {
             self.ordered.insert(asked.request, asked.ops.clone());
         }
         Ok(())
-    }
-
-    fn marks(&self) -> Vec<(&'static str, u64)> {
-        vec![("siblings_spared", self.spared)]
     }
 }

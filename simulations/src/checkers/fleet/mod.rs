@@ -6,12 +6,13 @@ mod composition;
 mod copies;
 mod decisions;
 mod ledger;
+mod linearizable;
 mod liveness;
 mod once;
 pub(super) mod quorums;
 mod reads;
 mod ready;
-pub(super) mod recency;
+pub(crate) mod recency;
 mod refusals;
 mod releases;
 #[cfg(test)]
@@ -31,6 +32,7 @@ pub(super) fn all(scenario: &Scenario) -> Vec<Box<dyn Check>> {
     let is_upgraded = directives.outdated.is_empty();
     vec![
         Box::new(recency::Recency::new(is_upgraded)),
+        Box::new(linearizable::Linearizable::default()),
         Box::new(chain::Chain::default()),
         Box::new(liveness::Liveness::new(scenario)),
         Box::new(Confirmations::default()),

@@ -3,11 +3,11 @@
 //! Feeds what simulated clients see to one [`Register`] per key. Late copies of a request must stay hidden, unless it began
 //! while a member was outdated; the mark `recency_duplicates` counts those that show.
 
+pub(crate) mod chains;
 pub mod register;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::Bytes;
 use crdt::{Change, Condition, DatabaseId, Dot, Key, RequestId, WriteRefusal};
 use hoarder_proto::wire::{Answer, Code, Refusal};
 
@@ -17,60 +17,15 @@ use crate::fleet::{Asked, FleetObservation};
 use crate::observe::Observation;
 use register::{Anomaly, Observer, Position, Register, Write};
 
-/// What the writes with `If-Match` replace: only the version that they name. Another put can stay beside it as a sibling.
-#[derive(Debug, Default)]
-struct Matches {
-    /// The version that each of them names, by the write's number.
-    named: BTreeMap<u64, Dot>,
-    /// The values that reads have returned. A put that failed over can have two dots.
-    values: BTreeMap<(Key, Dot), Bytes>,
-}
-
-impl Matches {
-    /// Drops the finding that a put is obsolete, if all later writes name other versions.
-    fn excuse(
-        &self,
-        key: &Key,
-        register: &Register,
-        start: Position,
-        found: Result<(), Anomaly>,
-    ) -> Result<(), Anomaly> {
-        let Err(Anomaly::Obsolete { write, dot, .. }) = found else {
-            return found;
-        };
-        let Some(put) = register.0.values().find(|it| it.number == write) else {
-            return found;
-        };
-        let replaces = |later: &&Write| {
-            self.named.get(&later.number).is_none_or(|named| {
-                let value = self.values.get(&(key.clone(), *named));
-                *named == dot || put.dot() == Some(*named) || value == put.value.as_ref()
-            })
-        };
-        let later = register.successors(put, start).find(replaces);
-        later.map_or(Ok(()), |it| {
-            Err(Anomaly::Obsolete {
-                write,
-                dot,
-                by: it.number,
-            })
-        })
-    }
-}
-
 /// Returns how many of the siblings are second copies of overwritten requests.
 fn check_siblings(
-    (register, matches): (&Register, &Matches),
+    register: &Register,
     siblings: &[&Version],
     observer: Observer,
 ) -> Result<u64, Anomaly> {
     let mut present = Vec::new();
-    for Version {
-        key, dot, value, ..
-    } in siblings
-    {
-        let found = register.check_winner(Some(*dot), observer);
-        matches.excuse(key, register, observer.start, found)?;
+    for Version { dot, value, .. } in siblings {
+        register.check_winner(Some(*dot), observer)?;
         present.push(register.put_of(value)?);
     }
     if !siblings.iter().any(|version| version.hides_siblings) {
@@ -91,7 +46,6 @@ pub(super) struct Recency {
     /// A retry can return its first attempt's outcome, so it keeps that attempt's start.
     starts: BTreeMap<(DatabaseId, RequestId), Position>,
     registers: BTreeMap<DatabaseId, BTreeMap<Key, Register>>,
-    matches: Matches,
     dropped: BTreeSet<DatabaseId>,
     marks: BTreeMap<&'static str, u64>,
 }
@@ -112,11 +66,6 @@ impl Recency {
             .or_insert(started);
         self.calls
             .insert((asked.number, asked.request), (database, *first));
-        if let [op] = &asked.ops[..]
-            && let Some(Condition::IfMatch(named)) = op.terms.as_ref().and_then(|it| it.condition)
-        {
-            self.matches.named.insert(asked.number, named);
-        }
         // The last operation of a batch on a key is the one that counts.
         let (touches, others): (Vec<_>, Vec<_>) =
             asked.ops.iter().partition(|op| op.touches().is_some());
@@ -156,14 +105,6 @@ impl Recency {
         let Some(&(database, start)) = self.calls.get(&(asked.number, asked.request)) else {
             return Ok(());
         };
-        let versions = asked
-            .read
-            .as_ref()
-            .and_then(|_| listing::decode(&answer.payload));
-        let versions = versions.into_iter().flatten();
-        self.matches
-            .values
-            .extend(versions.map(|it| ((it.key, it.dot), it.value)));
         let promised = if asked.read.is_some() {
             !asked.stale
         } else {
@@ -214,14 +155,13 @@ impl Recency {
                 .iter()
                 .filter(|version| version.key == *key)
                 .collect();
-            duplicates += check_siblings((register, &self.matches), &siblings, observer)
+            duplicates += check_siblings(register, &siblings, observer)
                 .map_err(|what| format!("{what} at {key}"))?;
             for Version { dot, value, .. } in &siblings {
                 let started = register.put_of(value).ok().map(|it| it.started);
                 if self.upgraded.is_some() && started >= self.upgraded {
-                    let found = register.check_not_late(*dot, value, observer);
-                    self.matches
-                        .excuse(key, register, observer.start, found)
+                    register
+                        .check_not_late(*dot, value, observer)
                         .map_err(|what| format!("{what} at {key}"))?;
                 }
             }
@@ -283,9 +223,8 @@ impl Recency {
         else {
             return Ok(());
         };
-        let found = register.check_winner(winner, observer);
-        self.matches
-            .excuse(key, register, observer.start, found)
+        register
+            .check_winner(winner, observer)
             .map_err(|what| format!("{what} at {key}"))
     }
 

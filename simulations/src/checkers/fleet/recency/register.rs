@@ -94,16 +94,8 @@ impl Register {
 
     /// Among the writes confirmed before `start`, one that must have replaced `write`.
     pub fn successor(&self, write: &Write, start: Position) -> Option<&Write> {
-        self.successors(write, start).next()
-    }
-
-    pub(crate) fn successors(
-        &self,
-        write: &Write,
-        start: Position,
-    ) -> impl Iterator<Item = &Write> {
         let confirmed = write.confirmed.map(|(at, _)| at);
-        self.0.values().filter(move |later| {
+        self.0.values().find(|later| {
             later.confirmed_before(start) && confirmed.is_some_and(|at| at < later.started)
         })
     }

@@ -210,18 +210,18 @@ fn conditions_observe_the_latest_confirmed_write() {
 }
 
 #[test]
-fn if_match_replaces_only_the_version_that_it_names() {
+fn if_match_also_replaces_the_put_that_lost() {
     let (mut history, update) = (Recency::default(), put_if(3, Condition::IfMatch(dot(2))));
     history.start(&put(1)).start(&put(2));
     for write in [put(1), put(2)] {
         history.confirm(&write).unwrap();
     }
     history.start(&update).confirm(&update).unwrap();
-    history.assert_reads(&[&[3], &[3, 1]], &[&[3, 2], &[1]]);
+    history.assert_reads(&[&[3]], &[&[3, 1], &[3, 2], &[1]]);
 }
 
 #[test]
-fn if_match_excuses_no_value_that_another_write_has_replaced() {
+fn if_match_replaces_what_an_earlier_put_has_replaced() {
     let writes = [
         put(1),
         put(2),

@@ -1,0 +1,156 @@
+//! The winners that default calls find at a key have one order. Keys that were written with another durability are left out.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use crdt::{Change, Condition, DatabaseId, Dot, Key, RequestId, WriteRefusal};
+use hoarder_proto::wire::{Answer, Code, Refusal};
+
+use super::super::{Check, Model, Verdict};
+use super::recency::chains::Chains;
+use super::recency::register::Position;
+use crate::fleet::{Asked, FleetObservation, listing};
+use crate::observe::{Observation, WorldView};
+
+/// What the clients have seen of one key. Only the disks tell which value a dot stands for.
+#[derive(Debug, Default)]
+struct History {
+    is_exempt: bool,
+    writers: BTreeMap<Bytes, u64>,
+    conditions: BTreeMap<u64, Dot>,
+    confirmed: Vec<(u64, Position, Position)>,
+    winners: Vec<(Dot, Position, Option<Position>)>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Linearizable {
+    position: Position,
+    /// The database and the start of each request's first attempt.
+    starts: BTreeMap<RequestId, (DatabaseId, Position)>,
+    keys: BTreeMap<(DatabaseId, Key), History>,
+    dropped: BTreeSet<DatabaseId>,
+    conflicts: u64,
+}
+
+impl Linearizable {
+    fn key(&mut self, database: DatabaseId, key: &Key) -> &mut History {
+        self.keys.entry((database, key.clone())).or_default()
+    }
+
+    fn request(&mut self, database: DatabaseId, asked: &Asked, model: &Model) {
+        let start = (database, self.position);
+        self.starts.entry(asked.request).or_insert(start);
+        for op in &asked.ops {
+            let key = self.key(database, &op.key);
+            key.is_exempt |= asked.durability.is_some() || model.quorums.is_outdated;
+            if let Change::Put { value, .. } = &op.change {
+                key.writers.insert(value.clone(), asked.number);
+            }
+            if let Some(Condition::IfMatch(dot)) = op.terms.as_ref().and_then(|it| it.condition) {
+                key.conditions.insert(asked.number, dot);
+            }
+        }
+    }
+
+    fn response(&mut self, asked: &Asked, code: Code, answer: &Answer) {
+        let Some(&(database, start)) = self.starts.get(&asked.request) else {
+            return;
+        };
+        let end = self.position;
+        match (&asked.read, code) {
+            (Some(_), Code::Done) if !asked.stale => {
+                let versions = listing::decode(&answer.payload).unwrap_or_default();
+                let end = asked.is_confirmed_read().then_some(end);
+                for siblings in versions.chunk_by(|a, b| a.key == b.key) {
+                    let Some(winner) = siblings.first() else {
+                        continue;
+                    };
+                    let key = self.key(database, &winner.key);
+                    key.winners.push((winner.dot, start, end));
+                    self.conflicts += u64::from(!key.is_exempt && siblings.len() > 1);
+                }
+            }
+            (None, Code::Done) => {
+                for op in asked.ops.iter().filter(|op| op.touches().is_none()) {
+                    let key = self.key(database, &op.key);
+                    key.confirmed.push((asked.number, start, end));
+                }
+            }
+            (None, Code::Refused) => {
+                if let Ok(Refusal::Write(WriteRefusal::Condition {
+                    key,
+                    current: Some(dot),
+                })) = Refusal::decode(answer.payload.clone())
+                {
+                    let key = self.key(database, &key);
+                    key.winners.push((dot, start, Some(end)));
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+impl Check for Linearizable {
+    fn name(&self) -> &'static str {
+        "a key has one order"
+    }
+
+    fn seen(&mut self, seen: &Observation<'_>, model: &Model) -> Verdict {
+        let Observation::Fleet(seen) = seen else {
+            return Ok(());
+        };
+        self.position += 1;
+        match seen {
+            FleetObservation::Asked {
+                database, asked, ..
+            } => self.request(*database, asked, model),
+            FleetObservation::Answered {
+                asked,
+                code,
+                answer,
+                ..
+            } => self.response(asked, *code, answer),
+            FleetObservation::Drops { database } => drop(self.dropped.insert(*database)),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn finish(&mut self, _: &WorldView<'_>, model: &Model) -> Verdict {
+        for ((database, key), history) in &self.keys {
+            if history.is_exempt || self.dropped.contains(database) {
+                continue;
+            }
+            let writer = |dot: Dot| {
+                let ops = model.blocks.get(&(*database, dot))?.ops();
+                match &ops.iter().find(|op| op.key == *key)?.change {
+                    Change::Put { value, .. } => history.writers.get(value).copied(),
+                    Change::Tombstone => None,
+                }
+            };
+            let mut chains = Chains::default();
+            for (write, dot) in &history.conditions {
+                if let Some(parent) = writer(*dot) {
+                    chains.derive(*write, parent);
+                }
+            }
+            for &(write, start, end) in &history.confirmed {
+                chains.observe(write, start, Some(end));
+            }
+            for &(dot, start, end) in &history.winners {
+                if let Some(write) = writer(dot) {
+                    chains.observe(write, start, end);
+                }
+            }
+            if let Some((violation, _)) = chains.first_violation() {
+                return Err(format!("the history of {key} {violation}"));
+            }
+        }
+        Ok(())
+    }
+
+    fn marks(&self) -> Vec<(&'static str, u64)> {
+        vec![("ordered_conflicts", self.conflicts)]
+    }
+}
