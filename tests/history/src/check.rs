@@ -6,7 +6,7 @@
 //! | Redis | `INCR`, `SET`, `SET NX`, `GETDEL`, scripts with hashes and `RENAME`, and `WATCH` transactions of one key are linearizable. A command with an unknown outcome takes effect once or never |
 //! | Recency | A read sees every write confirmed before it began, and no value that was replaced or refused. The simulator shares these rules |
 //! | Contended keys | A key becomes absent only by a delete. A value that was confirmed and then replaced or deleted never returns under any dot, in reads or watches. A refused value never appears |
-//! | Mixed keys | Real-time order explains every result of plain and conditional writes to one key, except that a plain put can remain as a sibling. See [the rules](crate::mixed) |
+//! | Mixed keys | Real-time order explains every result of plain and conditional writes to one key. See [the rules](crate::mixed) |
 //! | Transactions | `MGET` finds a value that transactions move between two keys exactly once |
 //! | Once | A request has one dot in all responses, reads and events |
 //! | Expiry | A value disappears neither before nor after its TTL, within 50 ms |
@@ -19,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::{Dot, RequestId};
 use simulations::checkers::register::{self, Observer, Register, Write};
+use simulations::internal::Interleaved;
 use thiserror::Error;
 
 use crate::record::{Call, History, Op, Outcome, Time, Version};
@@ -31,6 +32,8 @@ const EXPIRY_TOLERANCE: Time = 50_000;
 pub(crate) enum Anomaly {
     #[error(transparent)]
     Recency(#[from] register::Anomaly),
+    #[error(transparent)]
+    Interleaved(#[from] Interleaved),
     #[error("is the first call that makes the history of its key not linearizable")]
     NotLinearizable,
     #[error("shows that request #{0} was applied twice")]
@@ -78,6 +81,7 @@ impl Anomaly {
     pub(crate) fn requests(&self) -> Vec<u64> {
         match *self {
             Self::Recency(register::Anomaly::Obsolete { write, by, .. })
+            | Self::Interleaved(Interleaved(write, by))
             | Self::Replaced(write, by)
             | Self::Undeleted(write, by) => vec![write, by],
             Self::Recency(register::Anomaly::Lost(put))

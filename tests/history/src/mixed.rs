@@ -1,13 +1,13 @@
 //! Plain and conditional writes on the same keys, checked with rules on real-time order.
 //!
-//! A key is a set of siblings, and clients cannot know which overlapping values a plain put replaced. Each rule therefore reports
-//! only what no order of the calls explains. A write with an unknown outcome may take effect at any later time, or never.
+//! Each rule reports only what no order of the calls explains. A write with an unknown outcome may take effect at any later time, or never.
 //!
 //! | Rule | Violation |
 //! | --- | --- |
 //! | Replaced | A call sees a value after a write that had to replace it: a plain put that began after its confirmation, or a conditional write that named it |
 //! | Deleted | A call sees a value after a delete or purge that began after its confirmation, or after that of a value from which `If-Match` puts derived it |
-//! | Lost | A call misses a confirmed value, and no sequence of writes that may have replaced each other leads from it to a visible value or a delete |
+//! | Lost | A call misses a confirmed value, and no sequence of writes that may have replaced each other leads from it to a visible value, a delete or an expiry |
+//! | Order | Two values each come before the other, where `If-Match` writes count as part of the value that they descend from: see [`Chains`] |
 //! | Exclusive | Two conditional writes replace the same version, or two if-absent puts succeed without a delete between them |
 //! | Winner | A read or condition selects a value while a sibling outranks it, or a 412 names the version that the condition expected |
 
@@ -17,6 +17,7 @@ use crdt::Dot;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use simulations::checkers::register;
+use simulations::internal::Chains;
 
 use crate::check::{Anomaly, KeyHistory, Violation};
 use crate::contended;
@@ -28,8 +29,9 @@ use crate::workload::{Workload, database};
 pub(crate) const KEYS: &str = "/mixed/";
 /// All clients move to new keys this often, which limits how long a write with an unknown outcome can excuse a lost one.
 const GENERATION: Time = 2 * SECOND;
-/// A plain put that races with one update loses against it, and only the next update can drop it.
+/// Several updates show whether a put that raced with the first is lost.
 const UPDATES_IN_A_ROW: usize = 6;
+const SHORT_TTL: Time = SECOND / 20;
 
 /// Reads a key and changes it. Unconditional writes are rare, because each excuses the loss of all earlier values.
 pub(crate) fn step(workload: &Workload, node: usize, random: &mut StdRng) {
@@ -54,7 +56,10 @@ pub(crate) fn step(workload: &Workload, node: usize, random: &mut StdRng) {
     };
     let op = match (choice, versions.into_iter().next()) {
         (..22, _) => {
-            call(Op::Put(value()));
+            call(match choice {
+                ..16 => Op::Put(value()),
+                _ => Op::ExpiringPut(value(), SHORT_TTL),
+            });
             // The put must stay through the updates that follow, and the next unconditional write would hide its loss.
             for _ in 1..UPDATES_IN_A_ROW {
                 call(Op::ConfirmedSiblings);
@@ -85,6 +90,8 @@ struct Write<'a> {
     op: &'a Op,
     start: Time,
     confirmed: Time,
+    /// From this time on, it may have left the key absent.
+    removes: Time,
     /// Its confirmation, or the end of an earlier `confirmed` read of its value.
     effective: Time,
 }
@@ -99,11 +106,7 @@ impl Write<'_> {
     }
 
     fn may_replace(&self, put: &Self) -> bool {
-        let applies = match self.named() {
-            Some((_, value)) => put.op.value() == Some(value) || matches!(put.op, Op::Swap(..)),
-            None => !matches!(self.op, Op::Swap(..)),
-        };
-        applies && put.start <= self.confirmed
+        !matches!(self.op, Op::Swap(None, _)) && put.start <= self.confirmed
     }
 }
 
@@ -121,13 +124,22 @@ pub(crate) fn violations<'a>(key: &KeyHistory<'a>) -> Vec<Violation<'a>> {
             op,
             start: write.started,
             confirmed,
+            removes: match op.value() {
+                Some(_) => write.expires.unwrap_or(Time::MAX),
+                None => write.started,
+            },
             effective: confirmed.min(first_read(key, |it| op.value() == Some(&it.1))),
         })
     };
     let writes = key.register.0.values().filter_map(write).collect();
     let checker = Checker { key, writes };
     let check = |call: &&'a Call| Some((*call, checker.check(call).err()?));
-    key.calls.iter().filter_map(check).collect()
+    let found: Vec<_> = key.calls.iter().filter_map(check).collect();
+    if found.is_empty() {
+        Vec::from_iter(checker.check_order())
+    } else {
+        found
+    }
 }
 
 /// The end of the first `confirmed` read of such a version, which is on a write quorum from then on.
@@ -138,19 +150,49 @@ fn first_read(key: &KeyHistory<'_>, matches: impl Fn(&Version) -> bool) -> Time 
     first.map_or(Time::MAX, |call| call.end)
 }
 
-impl Checker<'_, '_> {
+impl<'a> Checker<'_, 'a> {
     fn put_of(&self, value: &str) -> Option<&Write<'_>> {
         self.writes.iter().find(|it| it.op.value() == Some(value))
     }
 
+    /// A retry can return the outcome of the first attempt.
+    fn start(&self, call: &Call) -> Time {
+        let calls = self.key.calls.iter();
+        let attempts = calls.filter(|it| it.request == call.request);
+        attempts.map(|it| it.start).min().unwrap_or(call.start)
+    }
+
+    fn check_order(&self) -> Option<Violation<'a>> {
+        let writer = |version: &Version| Some(self.put_of(&version.1)?.request);
+        let mut chains = Chains::default();
+        for write in &self.writes {
+            if let Some(parent) = write.named().and_then(writer) {
+                chains.derive(write.request, parent);
+            }
+            if write.effective < Time::MAX {
+                chains.observe(write.request, write.start, Some(write.effective));
+            }
+        }
+        for call in &self.key.calls {
+            let winner = match (&call.op, &call.outcome) {
+                (Op::Event | Op::Reset, _) => None,
+                (_, Outcome::Saw(versions)) => versions.first().cloned(),
+                (Op::Renew(named, _), Outcome::Written(_)) => Some(named.clone()),
+                (_, Outcome::Rejected(current)) => current.and_then(|it| self.version_of(it)),
+                _ => None,
+            };
+            if let Some(write) = winner.as_ref().and_then(writer) {
+                let is_linearizable = !matches!(call.op, Op::Get | Op::Siblings | Op::Listed);
+                chains.observe(write, self.start(call), is_linearizable.then_some(call.end));
+            }
+        }
+        let (chains, at) = chains.first_violation()?;
+        let call = self.key.calls.iter().find(|it| self.start(it) == at)?;
+        Some((call, chains.into()))
+    }
+
     fn check(&self, call: &Call) -> Result<(), Anomaly> {
-        // A retry can return the outcome of the first attempt.
-        let attempts = self
-            .key
-            .calls
-            .iter()
-            .filter(|it| it.request == call.request);
-        let start = attempts.map(|it| it.start).min().unwrap_or(call.start);
+        let start = self.start(call);
         let seen = match (&call.op, &call.outcome) {
             (Op::Event | Op::Reset, _) => return Ok(()),
             (_, Outcome::Saw(versions)) => versions.clone(),
@@ -199,7 +241,7 @@ impl Checker<'_, '_> {
 
     fn is_plain_put(&self, request: u64) -> bool {
         let mut writes = self.writes.iter();
-        writes.any(|it| it.request == request && matches!(it.op, Op::Put(_)))
+        writes.any(|it| it.request == request && matches!(it.op, Op::Put(_) | Op::ExpiringPut(..)))
     }
 
     /// Plain puts in one group share a dot, so their responses do not tell which value it has.
@@ -227,7 +269,7 @@ impl Checker<'_, '_> {
         let origin = successors(Some(version), |it| self.put_of(&it.1)?.named()).last();
         let origin = self.confirmed(origin.unwrap_or(version)).min(confirmed);
         let removes = |write: &&Write<'_>| match (write.op, write.named()) {
-            (Op::Put(_), _) => confirmed < write.start,
+            (Op::Put(_) | Op::ExpiringPut(..), _) => confirmed < write.start,
             (Op::Delete | Op::Purge, _) => origin < write.start,
             (_, Some(named)) => {
                 named == version || named.1 == version.1 && put.confirmed < write.start
@@ -248,7 +290,7 @@ impl Checker<'_, '_> {
         let is_seen = |value| seen.iter().any(|it| it.1 == value);
         let begun = self.writes.iter().filter(|it| it.start <= end);
         let (mut explained, mut missing): (Vec<_>, Vec<_>) =
-            begun.partition(|it| it.op.value().is_none_or(is_seen));
+            begun.partition(|it| it.removes <= end || it.op.value().is_some_and(is_seen));
         while let Some(write) = explained.pop() {
             explained.extend(missing.extract_if(.., |put| write.may_replace(put)));
         }

@@ -314,7 +314,7 @@ fn mixed_writes_must_replace_confirmed_values() {
         Some(mixed::KEYS),
         "1-3 put 1; 2-4 put 2; 5-6 siblings 2 1 =>
          1-2 put 1; 3-4 put 2; 5-6 siblings 2 1 => #1, which #2 replaced
-         1-2 put 1; 3-6 put 2; 4-5 swap 3 1; 7-8 siblings 3 2 =>
+         1-2 put 1; 3-6 put 2; 4-5 swap 3 1; 7-8 siblings 2 =>
          1-2 put 1; 3-4 put 2; 5-6 swap 3 1 => #1, which #2 replaced
          1-2 put 1; 3-4 confirmed 1; 5-6 swap 2 1; 7-8 swap 3 2 !1 => #1, which #2 replaced
          0-9 fault; 1-2 put 1; 3-4 put 2 ?; 5-6 confirmed 1; 7-8 confirmed 2 =>
@@ -341,15 +341,19 @@ fn racing_update_must_not_undo_a_delete() {
 }
 
 #[test]
-fn conditional_writes_must_spare_plain_siblings() {
+fn a_put_comes_before_or_after_a_chain_of_updates() {
     assert_reports_at(
         Some(mixed::KEYS),
-        "1-2 put 1; 3-6 put 2; 4-5 swap 3 1; 7-8 swap 4 3; 9-10 siblings 4 2 =>
-         1-2 put 1; 3-6 put 2; 4-5 swap 3 1; 7-8 swap 4 3; 9-10 siblings 4 => put #2
-         1-2 put 1; 3-6 put 2; 4-5 swap 3 1; 7-8 swap 4 3; 9-10 confirmed 4 =>
-         1-2 put 1; 3-6 put 2; 4-5 swap 3 1; 7-8 unlock 4 3; 9-10 confirmed 2 =>
-         1-2 put 1; 3-6 put 2; 4-5 swap 3 1; 7-8 unlock 4 3; 9-10 touch => put #2
+        "1-2 put 1; 3-6 put 2; 4-5 swap 3 1; 7-8 siblings 2 3 =>
+         1-2 put 1; 3-6 put 2; 4-5 swap 3 1; 7-8 siblings 3 2 => both before and after
+         1-2 put 1; 3-6 put 2; 4-5 swap 3 1; 7-8 swap 4 3 => both before and after
          1-2 put 1; 3-6 put 2; 4-5 swap 3 1; 7-8 swap 4 2; 9-10 siblings 4 =>
+         1-3 put 1; 2-4 put 2; 5-6 unlock 3 2; 7-8 confirmed =>
+         1-3 put 1; 2-4 put 2; 5-6 unlock 3 2; 7-8 confirmed 1 => both before and after
+         1-5 put 1; 2-3 put 2; 4-8 unlock 3 2; 9-10 confirmed 1 =>
+         1-5 put 1; 2-3 put 2; 4-8 unlock 3 2; 6-7 get 2; 9-10 confirmed 1 => both before and after
+         1-3 put 1; 2-4 ttl 2 60; 5-6 confirmed 2; 90-91 confirmed =>
+         1-3 put 1; 2-4 ttl 2 60; 5-6 confirmed 2; 90-91 confirmed 1 => both before and after
          1-3 put 1; 2-4 put 2; 5-6 siblings 1 =>
          1-3 put 1; 2-4 put 2; 5-6 siblings => misses
          1-2 delete; 3-4 put 1; 5-6 swap 2 none => put #1
@@ -374,7 +378,7 @@ fn one_condition_must_admit_one_write() {
 fn reads_and_conditions_must_use_the_winner() {
     assert_reports_at(
         Some(mixed::KEYS),
-        "1-3 put 1; 2-4 put 2; 5-6 siblings 2 1; 7-8 swap 3 2; 9-10 siblings 3 1 =>
+        "1-3 put 1; 2-4 put 2; 5-6 siblings 2 1; 7-8 swap 3 2; 9-10 siblings 3 =>
          1-3 put 1; 2-4 put 2; 5-6 siblings 2 1; 7-8 swap 3 1; 9-10 siblings 3 2 => the winner
          1-2 put 1; 3-4 swap 2 1 !1 => the winner
          0-9 fault; 1-2 put 1; 3-4 swap 2 1 !1 =>",
