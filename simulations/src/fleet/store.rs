@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use crdt::ballots::Ballots;
+use crdt::internal::{Origin, checked_attempt};
 use crdt::{
     Change, DatabaseId, Dot, Durability, Key, KeyRange, LocalOp, Order, Prefix, Projection,
     RequestId, Store as _, VersionVector, View as _, WallTime,
 };
 use hoarder_proto::agreement::Task;
+use hoarder_proto::internal::commit_origin;
 use hoarder_proto::member::{self, Commit};
 use hoarder_proto::registry::registry_id;
 use hoarder_proto::wire::Code;
@@ -141,6 +143,11 @@ impl World {
         began: Option<WallTime>,
     ) {
         let database = *handle;
+        let member = self.member(id);
+        let marker = match member.map(|it| commit_origin(&it.machine, &database, began)) {
+            Some(Origin::Checked(began)) => Some(checked_attempt(began)),
+            _ => began.map(LocalOp::attempt),
+        };
         let Some(process) = self.nodes.get_mut(id).and_then(|node| node.process_mut()) else {
             return;
         };
@@ -174,7 +181,7 @@ impl World {
                 self.question(database, request, asked.ops.clone(), Durability::Buffered);
             let mut work = self.member_write(id, &question);
             if let Work::Write { ops, .. } = &mut work {
-                ops.extend(began.map(LocalOp::attempt));
+                ops.extend(marker.clone());
             }
             self.submit(
                 id,
