@@ -1,36 +1,53 @@
-//! A write supersedes exactly the siblings that its author had, or the subset that it names.
+//! A write supersedes exactly the siblings that its author had, or those that it names and their equals.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crdt::internal::Role;
 use crdt::limits::MAX_OP_SUPERSEDED;
 use crdt::{Block, Change, DatabaseId, Dot, Key, Op};
 
 use super::{Check, Copy, Merging, Model, Verdict};
 use crate::observe::{NodeId, Observation};
 
-/// Whether an op only removes values that another merged block has put for the same request.
-fn removes_duplicates(op: &Op, before: &Copy, model: &Model, database: DatabaseId) -> bool {
-    let answers = |dot: &Dot| {
-        model
-            .blocks
-            .get(&(database, *dot))
-            .map(Block::answers)
-            .unwrap_or_default()
+/// Whether an op only removes values that a holder may remove unasked: those that another merged block has put for the same request,
+/// and ordered values at a key that another writer has an ordered write of.
+fn is_cleanup(op: &Op, before: &Copy, model: &Model, database: DatabaseId) -> bool {
+    let block = |dot: &Dot| model.blocks.get(&(database, *dot));
+    let is_ordered = |it: &Block| Role::of(it).0 != Role::Unordered;
+    let is_removable = |own: &Block| {
+        let mut others = before.order.iter().filter_map(block);
+        others.any(|other| {
+            let mut requests = other.answers().iter().map(|it| it.request);
+            let is_twin = requests.any(|it| own.answers().iter().any(|own| own.request == it));
+            let is_rival = other.dot().replica != own.dot().replica
+                && other.ops().iter().any(|it| it.key == op.key)
+                && is_ordered(own)
+                && is_ordered(other);
+            other.dot() != own.dot() && (is_twin || is_rival)
+        })
     };
-    let is_surplus = |dot: &Dot| {
-        let shares_request = |other: &Dot| {
-            answers(other)
-                .iter()
-                .any(|it| answers(dot).iter().any(|own| own.request == it.request))
-        };
-        before
-            .order
-            .iter()
-            .any(|other| other != dot && shares_request(other))
-    };
+    let mut values = op.superseded.iter().map(block);
     op.change == Change::Tombstone
         && !op.superseded.is_empty()
-        && op.superseded.iter().all(is_surplus)
+        && values.all(|it| it.is_some_and(is_removable))
+}
+
+/// The siblings among the `seen` dots, and the unexpired ones with the bytes and the expiry of such a sibling.
+fn with_equals(seen: &BTreeSet<Dot>, key: &Key, at: &Merging<'_>, model: &Model) -> BTreeSet<Dot> {
+    let content = |dot: &Dot| {
+        let expiry = at.before.alive.get(key)?.get(dot)?.expiry;
+        let ops = model.blocks.get(&(at.database, *dot))?.ops();
+        match &ops.iter().find(|op| op.key == *key)?.change {
+            Change::Put { value, .. } if expiry.is_none_or(|it| it.unix_ms() > at.wall.0) => {
+                Some((value, expiry))
+            }
+            _ => None,
+        }
+    };
+    let contents: Vec<_> = seen.iter().filter_map(content).collect();
+    let is_equal = |dot: &Dot| content(dot).is_some_and(|it| contents.contains(&it));
+    let row = at.before.row(key).into_iter();
+    row.filter(|it| seen.contains(it) || is_equal(it)).collect()
 }
 
 #[derive(Debug, Default)]
@@ -55,8 +72,7 @@ impl Check for Supersession {
         for op in block.ops().iter().filter(|op| op.touch().is_none()) {
             let named: BTreeSet<Dot> = op.superseded.iter().copied().collect();
             let had: BTreeSet<Dot> = before.row(&op.key).into_iter().collect();
-            if block.answers().is_empty() && removes_duplicates(op, before, model, block.database())
-            {
+            if block.answers().is_empty() && is_cleanup(op, before, model, block.database()) {
                 continue;
             }
             let lost = |own: &&Dot| {
@@ -78,7 +94,7 @@ impl Check for Supersession {
             if let Some(sets) = self.named.get_mut(&(node, op.key.clone()))
                 && let Some(at) = sets
                     .iter()
-                    .position(|set| named.iter().eq(set.intersection(&had)))
+                    .position(|set| named == with_equals(set, &op.key, merging, model))
             {
                 // The write superseded its seen dots. If those are all siblings, it may have been an ordinary write.
                 if named != had {
