@@ -32,7 +32,6 @@ pub(crate) mod demand;
 pub(crate) mod health;
 pub(crate) mod internal;
 mod invitations;
-mod older_members;
 pub(crate) mod partitions;
 pub(crate) mod reads;
 mod recovery;

@@ -201,14 +201,10 @@ impl Handle<'_> {
         }
     }
 
-    /// What a watch of the selection opens. Its partitions share one forwarding slot once every member is upgraded.
-    pub async fn watch_width(&self, selection: &Selection) -> Width {
+    /// What a watch of the selection opens. Its partitions share one forwarding slot.
+    pub fn watch_width(&self, selection: &Selection) -> Width {
         let mut width = self.width(selection);
-        if let (Some(fleet), 2..) = (&self.fleet, width.forwarded)
-            && fleet.has_channels(None).await
-        {
-            width.forwarded = 1;
-        }
+        width.forwarded = width.forwarded.min(1);
         width
     }
 

@@ -70,17 +70,6 @@ impl Job {
         self.commands().any(Command::is_costly)
     }
 
-    /// Release 0.3.0 knows no hashes, and cannot check the expiries on which these jobs may depend.
-    pub(super) fn needs_upgrade(&self) -> bool {
-        !self.watched.is_empty()
-            || self.commands().any(|it| {
-                matches!(
-                    it,
-                    Command::Hash(..) | Command::Script(_) | Command::Rename { .. }
-                )
-            })
-    }
-
     /// After an error, the caller must discard or roll back the workspace.
     pub(super) fn run(&self, space: &mut Workspace, allowance: Allowance) -> Result<Output, Abort> {
         let is_stale = |space: &mut Workspace| {

@@ -144,17 +144,6 @@ impl Service {
         })
     }
 
-    /// Refuses features that members of release 0.3.0 or older lack.
-    pub(crate) async fn require_upgrade(&self, features: &str) -> Result<(), Problem> {
-        if self.role().has_expiry_level().await? {
-            return Ok(());
-        }
-        let detail = format!(
-            "{features} need a release after 0.3.0; upgrade every member, or forget those that are gone"
-        );
-        Err(Problem::new(Code::NotReady, detail))
-    }
-
     /// Runs a call on the node that may wait for the disk.
     pub(super) async fn with_node<T: Send + 'static>(
         &self,

@@ -40,9 +40,7 @@ impl Service {
     pub(crate) async fn create_fleet_id(&self) -> Result<(), Problem> {
         let (fleet, me) = (self.fleet()?, self.id);
         let is_due = move |fleet: &hoarder::Controller, _| {
-            fleet.has_synced_registry()
-                && fleet.is_upgraded()
-                && fleet.membership().live().first() == Some(&me)
+            fleet.has_synced_registry() && fleet.membership().live().first() == Some(&me)
         };
         if ids(fleet).is_empty() && fleet.look(is_due).await? {
             self.tokens.sync().await?;

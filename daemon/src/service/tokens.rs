@@ -37,11 +37,6 @@ pub(crate) async fn create(
     let store = &service.tokens;
     let token = derive(admin, name, store.source(), request)?;
     store.sync().await?;
-    if !service.role().is_upgraded().await? {
-        return Err(Problem::bad_request(
-            "members that run 0.1.0 ignore stored tokens; upgrade all members first, or use http.tokens",
-        ));
-    }
     let _changing = store.changing.lock().await;
     // The sync may have brought the creator's own revocation.
     admin.check_valid()?;

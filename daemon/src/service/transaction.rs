@@ -58,8 +58,7 @@ impl<'a> Transaction<'a> {
     /// every result is linearizable in a fleet.
     pub(crate) async fn commit(self, space: Workspace, request: RequestId) -> Result<(), Problem> {
         let service = self.caller.unauthenticated();
-        let check_expiry = !space.is_expiry_used() || service.role().has_expiry_level().await?;
-        let (has_effect, batch) = (space.has_effect(), space.into_batch(check_expiry));
+        let (has_effect, batch) = (space.has_effect(), space.into_batch());
         if write_of(&batch).ops.is_empty() {
             return Ok(());
         }

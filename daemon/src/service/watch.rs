@@ -66,7 +66,7 @@ pub(crate) async fn open(read: &Read<'_>, watch: Watch) -> ReadResult<BoxStream<
     };
     let in_fleet = service.member_id().is_some();
     let database = service.database(&read.database);
-    let width = database.watch_width(&watch.selection).await;
+    let width = database.watch_width(&watch.selection);
     let options = WatchOptions {
         prefix,
         from: watch.from,

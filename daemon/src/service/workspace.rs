@@ -141,13 +141,8 @@ impl Workspace {
         changed.any(|it| it.value.is_some() || matches!(it.read, Some(Version::Present(..))))
     }
 
-    /// Whether a result depends on an expiry that was read.
-    pub(super) fn is_expiry_used(&self) -> bool {
-        self.slots.values().any(|slot| slot.expiry_used)
-    }
-
-    /// The changes, on the condition that nothing that was read has changed. Expiries count only with `check_expiry`.
-    pub(super) fn into_batch(self, check_expiry: bool) -> Batch {
+    /// The changes, on the condition that nothing that was read has changed.
+    pub(super) fn into_batch(self) -> Batch {
         let mut batch = Batch::new();
         for (key, slot) in self.slots {
             let keeps_expiry = !slot.expiry_set && matches!(slot.read, Some(Version::Present(..)));
@@ -164,7 +159,7 @@ impl Workspace {
             batch = batch.op(match slot.read {
                 None => op,
                 Some(Version::Absent) => op.if_absent(),
-                Some(Version::Present(dot, expiry)) if slot.expiry_used && check_expiry => {
+                Some(Version::Present(dot, expiry)) if slot.expiry_used => {
                     op.if_match(dot).if_expiry(expiry)
                 }
                 Some(Version::Present(dot, _)) => op.if_match(dot),

@@ -148,9 +148,6 @@ pub mod internal {
         controller.set_level(crate::registry::VOTERS_LEVEL);
     }
 
-    /// The protocol level of the members that accept a [`ChannelFrame`].
-    pub const CHANNELS_LEVEL: u64 = crate::registry::VOTERS_LEVEL;
-
     /// The voters of a database or of the registry, each set with its write quorum. There are two sets during a change.
     pub fn voters(
         controller: &Controller,
@@ -217,11 +214,6 @@ pub mod internal {
     /// Whether new databases get the default settings of a fleet that includes this member.
     pub fn counts_in_defaults(controller: &Controller) -> bool {
         controller.counts_in_defaults()
-    }
-
-    /// Whether every member can keep an expiry and evaluate a condition on one.
-    pub fn has_expiry_level(controller: &Controller) -> bool {
-        controller.has_expiry_level()
     }
 
     /// Whether an unreachable decider may have a proposal that no other holder knows of. A new proposal rules that one out.

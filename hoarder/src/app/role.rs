@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use hoarder_proto::Controller;
-use hoarder_proto::internal::{has_expiry_level, likely_decider};
+use hoarder_proto::internal::likely_decider;
 use kvdb::internal::Disks;
 use kvdb::{DatabaseName, PeerId, Streams};
 
@@ -58,23 +58,12 @@ impl Role<'_> {
             || (self.0.node().streams().is_none() && self.0.replica().is_none())
     }
 
-    /// Whether no member runs release 0.1.0.
-    pub async fn is_upgraded(self) -> Result<bool, FleetError> {
-        self.look(true, Controller::is_upgraded).await
-    }
-
-    /// Whether every member runs a release after 0.3.0, and so checks conditions on expiries.
-    pub async fn has_expiry_level(self) -> Result<bool, FleetError> {
-        self.look(true, has_expiry_level).await
-    }
-
-    /// The other member that orders a database's writes. `None` while a member has an earlier protocol level.
+    /// The other member that orders a database's writes.
     pub async fn remote_decider(self, database: &DatabaseName) -> Option<PeerId> {
         let name = database.clone();
         let decider = self.look(None, move |fleet| {
             let (id, _) = fleet.registry().current(&name)?;
-            likely_decider(fleet, &id)
-                .filter(|_| has_expiry_level(fleet) && fleet.is_upgraded_to_format_2())
+            likely_decider(fleet, &id).filter(|_| fleet.is_upgraded_to_format_2())
         });
         decider
             .await

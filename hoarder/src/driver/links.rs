@@ -13,9 +13,10 @@ use futures::io::{
 };
 use futures::stream::StreamExt as _;
 use hoarder_proto::controller::Input;
+use hoarder_proto::internal::HOLD_PROTOCOL;
 use hoarder_proto::wire::{DeltaCodec, Frame, frame_len, header};
 use kvdb::PeerId;
-use kvdb::internal::{EventLoop, is_current};
+use kvdb::internal::{EventLoop, runs_0_5_or_later};
 use kvdb::net::{Stream, Streams};
 use parking_lot::RwLock;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -202,7 +203,7 @@ pub(crate) async fn send(stream: &mut (impl AsyncWrite + Unpin), frame: &[u8]) -
 }
 
 async fn read(peer: PeerId, streams: Streams, stream: Stream, events: mpsc::Sender<Event>) {
-    if !is_current(&streams, peer).await {
+    if !runs_0_5_or_later(&streams, peer, HOLD_PROTOCOL).await {
         return;
     }
     let mut stream = BufReader::new(stream);
@@ -241,7 +242,7 @@ impl Outbound {
     async fn open(streams: &Streams, peer: PeerId) -> Self {
         let mut backoff = REOPEN;
         loop {
-            if is_current(streams, peer).await
+            if runs_0_5_or_later(streams, peer, HOLD_PROTOCOL).await
                 && let Some(stream) = streams.open_concurrently(peer, FLEET).await
             {
                 let (stream, codec) = (BufWriter::new(stream), DeltaCodec::default());

@@ -24,31 +24,15 @@ pub(super) const LONG_POLL: Exchange = Exchange {
     ..POLL
 };
 
-/// Sends a replica's poll in the newest form that the member knows. `may_predate_grants` also tries that of release 0.3.0.
-pub(crate) async fn long_poll(
-    node: &Node,
-    member: PeerId,
-    mut long: LongPoll,
-    may_predate_grants: bool,
-) -> Option<PollReply> {
+/// Sends a replica's poll; `None` if the member does not respond.
+pub(crate) async fn long_poll(node: &Node, member: PeerId, long: LongPoll) -> Option<PollReply> {
     let timeout = long.known.map_or(TRANSFER_TIME, |_| LONG_POLL.timeout);
     let exchange = Exchange {
         timeout,
         ..LONG_POLL
     };
-    if let Some(reply) = exchange
-        .try_call(&node.streams()?, member, &long.encode())
-        .await
-        .ok()?
-    {
-        return PollReply::decode(&reply).ok();
-    }
-    let mut response = poll(node, member, &long.request).await;
-    if response.is_none() && may_predate_grants {
-        long.request.report = None;
-        response = poll(node, member, &long.request).await;
-    }
-    response.map(PollReply::from)
+    let (streams, request) = (node.streams()?, long.encode());
+    PollReply::decode(&exchange.try_call(&streams, member, &request).await?).ok()
 }
 
 /// Asks a member for this node's standing; `None` if it does not respond.

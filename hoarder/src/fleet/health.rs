@@ -66,10 +66,10 @@ async fn observe(
     });
     let (mut sample, databases, inputs) = reporting_stall(monitor, members).await?;
     for (peer, member) in sample.members.iter().flatten() {
-        if !member.reachable && fleet.is_outdated(*peer) {
+        if !member.reachable && fleet.predates_0_5(*peer) {
             let name = member.name.clone().unwrap_or_else(|| peer.to_string());
             let message =
-                format!("member {name} is too old for this node; upgrade it through 0.3.0");
+                format!("member {name} is too old for this node; upgrade it to 0.5.0 or later");
             let finding = (Subject::peer(*peer), message);
             sample.findings.add(Reason::MemberDown, || finding);
         }

@@ -15,7 +15,7 @@ use kvdb::{Batch, Op, WriteRefusal};
 use tokio::sync::oneshot;
 
 use super::calls::{Call, Response, failure};
-use super::{Fleet, FleetError, Unconfirmed, WriteDone, WriteOptions, older_members};
+use super::{Fleet, FleetError, Unconfirmed, WriteDone, WriteOptions};
 use crate::driver::{Command, new_request};
 use crate::limits::{MAX_CALL_BYTES, MAX_GROUP_WRITES, MAX_HOLDERS, RETRY_DELAY};
 use crate::parts::Parts;
@@ -153,10 +153,12 @@ impl Fleet {
             };
         }
         let ordered = ordered || ops.iter().any(WriteOp::depends_on_version);
-        if ops.iter().any(older_members::may_refuse)
-            && let Some(batch) = self.adapt(batch, call).await?
-        {
-            return encode(call.database, &batch, options, ordered, now);
+        // Until then, the member does not know whether its fleet stores format version 2.
+        if ops.iter().any(|op| matches!(op.action, Action::Touch(_))) {
+            let is_synced = call.within(self.look(|it, _| it.has_synced_registry()));
+            if !is_synced.boxed().await.ok_or(FleetError::NotReady)?? {
+                return Err(FleetError::NotReady);
+            }
         }
         encode(call.database, batch, options, ordered, now)
     }

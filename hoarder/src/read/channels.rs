@@ -15,9 +15,7 @@ use futures::FutureExt as _;
 use futures::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use futures::io::{BufReader, BufWriter};
 use futures::stream::{self, BoxStream, Stream, StreamExt as _};
-use hoarder_proto::internal::{
-    CHANNEL_CREDIT, CHANNEL_WINDOW, CHANNELS_LEVEL, ChannelFrame, channel_cost,
-};
+use hoarder_proto::internal::{CHANNEL_CREDIT, CHANNEL_WINDOW, ChannelFrame, channel_cost};
 use hoarder_proto::read::{Query, Request};
 use kvdb::{PeerId, Streams};
 use parking_lot::Mutex;
@@ -36,17 +34,6 @@ pub(super) const PROTOCOL: &str = "/kvdb/fleet-watches/1";
 const MAX_QUEUED_REQUESTS: usize = 4 * MAX_PARTITIONS as usize;
 /// Their credit is spent, so this only batches writes.
 const MAX_QUEUED_RESPONSES: usize = 64;
-
-impl Fleet {
-    /// Whether this member, or else every member, serves [`PROTOCOL`].
-    pub(crate) async fn has_channels(&self, member: Option<PeerId>) -> bool {
-        let look = self.look(move |fleet, _| {
-            let serves = |peer| fleet.registry().protocol(&peer) >= Some(CHANNELS_LEVEL);
-            member.map_or_else(|| fleet.membership().others().all(serves), serves)
-        });
-        look.await == Ok(true)
-    }
-}
 
 /// Dropping the result aborts the task.
 fn spawn_owned(task: impl Future + Send + 'static) -> JoinSet<()> {

@@ -11,7 +11,7 @@ use hoarder_proto::internal::encode_keys;
 use hoarder_proto::read::{HolderSearch, Query, Record, Request, Response, Step};
 use hoarder_proto::registry::registry_name;
 use hoarder_proto::wire::Operation;
-use kvdb::internal::{is_outdated, lacks_protocol};
+use kvdb::internal::{lacks_protocol, predates_0_5};
 use kvdb::net::Stream;
 use kvdb::{DatabaseName, PeerId};
 use tokio::sync::{OwnedSemaphorePermit, watch};
@@ -150,10 +150,10 @@ impl Fleet {
         opened
     }
 
-    /// Whether the member runs a release before 0.3.0.
-    pub(crate) fn is_outdated(&self, member: PeerId) -> bool {
+    /// Whether the member runs a release before 0.5.0.
+    pub(crate) fn predates_0_5(&self, member: PeerId) -> bool {
         let streams = self.reads.streams.as_ref();
-        streams.is_some_and(|it| is_outdated(it, member))
+        streams.is_some_and(|it| predates_0_5(it, member))
     }
 
     pub(super) fn forwarding_slot(
@@ -177,12 +177,10 @@ impl Fleet {
         only: &Only,
         limit: usize,
     ) -> Result<Option<Opened>, ReadFailure> {
-        if self.is_outdated(holder) {
+        if self.predates_0_5(holder) {
             return Ok(Some(Err(ReadFailure::legacy(holder))));
         }
-        if let Only::Partition(shared) = only
-            && self.has_channels(Some(holder)).await
-        {
+        if let Only::Partition(shared) = only {
             let (mut frames, silence) = shared.open(self, holder, &request, limit).await?;
             let first = frames.next().await.and_then(|it| Response::decode(it).ok());
             return Ok(first.and_then(|first| self.started(holder, first, frames, Some(silence))));

@@ -103,8 +103,9 @@ async fn serve(
     // Decoding compiles a listing's patterns.
     let request = kvdb::task::spawn_blocking(|| Request::decode(frame)).await?;
     let request = request.map_err(io::Error::other)?;
-    if fleet.is_outdated(peer) {
-        let cause = format!("member {peer} is too old for this fleet; upgrade it through 0.3.0");
+    if fleet.predates_0_5(peer) {
+        let cause =
+            format!("member {peer} is too old for this fleet; upgrade it to 0.5.0 or later");
         let refusal = Response::Failed(FailureKind::Internal.because(cause));
         return send(&mut writer, &refusal.encode(request.version)).await;
     }

@@ -282,14 +282,8 @@ impl Driver {
     }
 
     fn poll(&mut self, member: PeerId, poll: LongPoll) {
-        let (node, edge) = (self.node.clone(), self.machine.edge());
-        let may_predate_grants = edge.grant().is_none() || edge.is_joining();
-        let task = async move {
-            (
-                member,
-                polls::long_poll(&node, member, poll, may_predate_grants).await,
-            )
-        };
+        let node = self.node.clone();
+        let task = async move { (member, polls::long_poll(&node, member, poll).await) };
         if let Some(earlier) = self.open_polls.insert(member, self.polls.spawn(task)) {
             earlier.abort();
         }

@@ -105,21 +105,21 @@ pub async fn lacks_protocol(streams: &mut Streams, peer: PeerId, protocol: &'sta
     )
 }
 
-/// Whether a connected peer has identified itself as a release before 0.3.0.
-pub fn is_outdated(streams: &Streams, peer: PeerId) -> bool {
+/// Whether a connected peer has identified itself as a release before 0.5.0.
+pub fn predates_0_5(streams: &Streams, peer: PeerId) -> bool {
     streams
         .2
         .newest(peer)
         .is_some_and(|link| link.2.get() == Some(&true))
 }
 
-/// Whether a peer is connected and runs release 0.3.0 or later. Until it has identified itself, which can fail, the clock protocol
-/// of that release is the evidence.
-pub async fn is_current(streams: &Streams, peer: PeerId) -> bool {
+/// Whether a peer is connected and runs release 0.5.0 or later. Until it has identified itself, which can fail, its support for
+/// `protocol`, which is new in that release, is the evidence.
+pub async fn runs_0_5_or_later(streams: &Streams, peer: PeerId, protocol: &'static str) -> bool {
     let Some(link) = streams.2.newest(peer) else {
         return false;
     };
-    if link.2.get().is_none() && link.open(kvdb_proto::clock::PROTOCOL).await.is_ok() {
+    if link.2.get().is_none() && link.open(protocol).await.is_ok() {
         link.2.get_or_init(|| false);
     }
     link.2.get() == Some(&false)

@@ -40,21 +40,9 @@ impl Exchange {
             .unwrap_or(Err(OpenError::Unreachable))
     }
 
-    /// Asks a connected peer. `Ok(None)` if it lacks the protocol.
-    ///
-    /// # Errors
-    /// It does not respond.
-    pub async fn try_call(
-        self,
-        streams: &Streams,
-        peer: PeerId,
-        request: &[u8],
-    ) -> std::io::Result<Option<Bytes>> {
-        match self.ask(streams, peer, request).await {
-            Ok(response) => Ok(Some(response)),
-            Err(OpenError::Unsupported(_)) => Ok(None),
-            Err(_) => Err(std::io::ErrorKind::TimedOut.into()),
-        }
+    /// Asks a connected peer. `None` if it does not respond.
+    pub async fn try_call(self, streams: &Streams, peer: PeerId, request: &[u8]) -> Option<Bytes> {
+        self.ask(streams, peer, request).await.ok()
     }
 
     /// Sends a request, after waiting for a dial if the peer is not connected. `None` if it does not respond.

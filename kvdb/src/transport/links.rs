@@ -42,7 +42,7 @@ pub(crate) enum OpenError {
 pub(super) struct Link(
     mpsc::Sender<Request>,
     pub(super) ConnectionId,
-    /// Whether the peer predates release 0.3.0, once that is known.
+    /// Whether the peer predates release 0.5.0, once that is known.
     pub(super) Arc<OnceLock<bool>>,
 );
 
@@ -120,10 +120,11 @@ impl Links {
         }
     }
 
-    /// Notes the software behind a connection. Release 0.2.0 also calls itself 0.1.0.
+    /// Notes the software behind a connection. Releases 0.2.0 and 0.4.0 give the version of the one before.
     pub(super) fn identified(&self, peer: PeerId, id: ConnectionId, agent: &str) {
         if let Some(link) = self.0.lock().to(peer).find(|link| link.1 == id) {
-            link.2.get_or_init(|| agent == "kvdb/0.1.0");
+            link.2
+                .get_or_init(|| matches!(agent, "kvdb/0.1.0" | "kvdb/0.3.0"));
         }
     }
 

@@ -32,7 +32,7 @@ mod twins;
 mod verifier;
 mod websocket;
 
-pub use app_streams::{Streams, is_current, is_outdated, lacks_protocol};
+pub use app_streams::{Streams, lacks_protocol, predates_0_5, runs_0_5_or_later};
 pub use driver::spawn;
 pub(crate) use driver::spawn_with;
 pub use event_loop::EventLoop;

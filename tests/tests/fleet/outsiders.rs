@@ -120,9 +120,9 @@ struct OldMember {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn member_before_0_3_0_exchanges_no_frames_and_is_told_to_upgrade() {
+async fn member_before_0_5_0_exchanges_no_frames_and_is_told_to_upgrade() {
     const FLEET: StreamProtocol = StreamProtocol::new("/kvdb/fleet/2");
-    const ADVICE: &str = "upgrade it through 0.3.0";
+    const ADVICE: &str = "upgrade it to 0.5.0 or later";
     let mut swarm = SwarmBuilder::with_new_identity()
         .with_tokio()
         .with_tcp(
@@ -134,7 +134,7 @@ async fn member_before_0_3_0_exchanges_no_frames_and_is_told_to_upgrade() {
         .with_behaviour(|key| {
             let about = identify::Config::new("kvdb/1".into(), key.public());
             OldMember {
-                identify: identify::Behaviour::new(about.with_agent_version("kvdb/0.1.0".into())),
+                identify: identify::Behaviour::new(about.with_agent_version("kvdb/0.3.0".into())),
                 ping: ping::Behaviour::default(),
                 stream: libp2p_stream::Behaviour::new(),
             }

@@ -1,7 +1,7 @@
 //! Takes a job to the decider's sequencer, or else to this node's. The choice affects only speed.
 //!
 //! A member runs the rounds for its own clients if the decider is unreachable, has no Redis front end, or knows another quota or
-//! not the token, and while any member runs 0.3.0.
+//! not the token.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

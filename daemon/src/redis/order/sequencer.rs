@@ -216,16 +216,6 @@ impl Sequencer {
     }
 
     async fn play(&mut self, mut round: Round, allowance: Allowance) {
-        if round.jobs.iter().any(|it| it.job.needs_upgrade())
-            && let Err(problem) = self
-                .service
-                .require_upgrade("scripts, hashes, RENAME and WATCH")
-                .await
-        {
-            for entry in round.jobs.extract_if(.., |it| it.job.needs_upgrade()) {
-                entry.owner.finish(Verdict::Failed(problem.clone()));
-            }
-        }
         round.jobs.retain(|entry| {
             let valid = entry
                 .caller

@@ -21,7 +21,7 @@ use crate::membership::Membership;
 use crate::names::{MemberName, MemberNames, Zone};
 use crate::read::{Location, Version};
 use crate::recovery::{Plan, RecoveryError};
-use crate::registry::{DatabaseSettings, EXPIRY_LEVEL, FORMAT_2_LEVEL, NewSettings, Registry};
+use crate::registry::{DatabaseSettings, FORMAT_2_LEVEL, NewSettings, Registry};
 use crate::replicas::{ReplicaGrant, Standing};
 
 use crate::{Durability, Moment, StoreId};
@@ -55,10 +55,6 @@ impl Controller {
 
     pub(crate) fn races(&self) -> &BTreeSet<&'static str> {
         &self.cx.races
-    }
-
-    pub(crate) fn has_expiry_level(&self) -> bool {
-        self.cx.supports(EXPIRY_LEVEL)
     }
 
     pub(crate) fn is_decider_absent(&self, database: &DatabaseId) -> bool {

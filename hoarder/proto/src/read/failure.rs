@@ -82,7 +82,7 @@ impl ReadFailure {
     /// Reports that a member's release lacks the query.
     pub fn legacy(member: PeerId) -> Self {
         FailureKind::Legacy(vec![member]).because(format!(
-            "member {member} does not support this request; upgrade it, through 0.3.0 if it is older"
+            "member {member} does not support this request; upgrade it"
         ))
     }
 }
