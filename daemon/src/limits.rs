@@ -77,6 +77,8 @@ pub(crate) const MAX_TOKEN_NAME_BYTES: usize = 64;
 pub(crate) const MAX_TOKEN_LOOKUPS: usize = 64;
 /// How long a member waits for the fleet's latest tokens.
 pub(crate) const TOKEN_SYNC_TIMEOUT: Duration = hoarder::limits::DEFAULT_DEADLINE;
+/// How long a member without a quorum withholds new data from stored tokens, so that a revocation can arrive.
+pub(crate) const REVOCATION_GRACE: Duration = Duration::from_secs(2);
 /// Time after a member's start during which operations that need no quorum wait for the fleet's latest tokens.
 pub(crate) const STARTUP_SYNC_GRACE: Duration = Duration::from_secs(3);
 /// Shortest time between two log lines about failed authentication.

@@ -172,6 +172,15 @@ impl Handle<'_> {
         self
     }
 
+    /// If the caller's credential is an access record, its writes need a registry lease whatever their durability.
+    #[must_use]
+    pub fn revocable(mut self, is_revocable: bool) -> Self {
+        if let Some(fleet) = self.fleet.as_mut().filter(|_| is_revocable) {
+            fleet.to_mut().guard.is_revocable = true;
+        }
+        self
+    }
+
     /// The parts as far as this node knows. An unknown name passes for a plain database.
     pub fn parts(&self) -> Result<Parts, PartitionError> {
         match &self.fleet {

@@ -168,6 +168,8 @@ pub(crate) struct RecoveryRequest {
 pub(crate) struct Guard {
     /// Whether the caller is still authorized.
     pub(crate) allows: Option<Arc<dyn Fn() -> bool + Send + Sync>>,
+    /// The caller's credential is an access record.
+    pub(crate) is_revocable: bool,
     /// The start of the operation that the writes repeat or continue.
     pub(crate) began: Option<std::time::Instant>,
 }

@@ -117,6 +117,7 @@ impl Settings {
             tls: super::tls::resolve(&self.http, &mut faults, &mut warnings),
             allowed_origins: faults.parse_all(&self.http.allowed_origins, WANTED_ORIGIN),
             require_tokens: self.http.require_tokens.get(),
+            trust_tokens_offline: self.http.trust_tokens_offline.get(),
             redis,
             base: Config {
                 node,

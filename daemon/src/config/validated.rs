@@ -19,6 +19,7 @@ pub struct DaemonConfig {
     pub(crate) dial: kvdb::DialOptions,
     pub(crate) tls: Option<super::TlsConfig>,
     pub(crate) require_tokens: bool,
+    pub(crate) trust_tokens_offline: bool,
     pub(crate) allowed_origins: Vec<super::Origin>,
     pub(crate) redis: Option<super::RedisConfig>,
     /// Doubtful settings, to be logged at startup.
@@ -44,6 +45,7 @@ impl From<Config> for DaemonConfig {
             dial: kvdb::DialOptions::default(),
             tls: None,
             require_tokens: false,
+            trust_tokens_offline: false,
             allowed_origins: Vec::new(),
             redis: None,
             warnings: Vec::new(),

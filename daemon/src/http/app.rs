@@ -49,7 +49,7 @@ impl App {
         service.quotas.configure(&config.quotas);
         let mut app = Self::of(service, http);
         app.allowed_origins = config.allowed_origins.clone().into();
-        app.set_tokens(http, config.require_tokens);
+        app.set_tokens(config);
         app
     }
 
@@ -68,12 +68,13 @@ impl App {
     }
 
     /// Replaces the configured tokens. An API that requires tokens keeps requiring them.
-    pub(crate) fn set_tokens(&self, http: &HttpConfig, required: bool) {
-        let keyring = &self.service.tokens.keyring;
-        keyring.configure(&http.tokens);
-        if required {
-            keyring.require_tokens();
+    pub(crate) fn set_tokens(&self, config: &DaemonConfig) {
+        let tokens = &self.service.tokens;
+        tokens.keyring.configure(&config.base.http.tokens);
+        if config.require_tokens {
+            tokens.keyring.require_tokens();
         }
+        tokens.set_trusts_offline(config.trust_tokens_offline);
     }
 
     fn identify(&self, request: &Request<Body>, is_listed: bool) -> Result<Caller, Problem> {

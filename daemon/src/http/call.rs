@@ -1,6 +1,7 @@
 //! The argument of every handler: a request that has passed its route's checks.
 
 use std::borrow::Cow;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -62,7 +63,7 @@ impl Endpoint {
         self.scope.is_some() || self.audience == Audience::AnyToken
     }
 
-    fn names_database(&self) -> bool {
+    pub(super) fn names_database(&self) -> bool {
         self.segments().iter().any(|it| it == "{db}")
     }
 
@@ -88,6 +89,8 @@ pub(super) struct Exchange {
     pub(super) endpoint: OnceLock<Arc<Endpoint>>,
     /// The request's slot, unless it uses the reserve.
     pub(super) slot: Mutex<Option<Charge>>,
+    /// Set for a read whose quorum check also brings the fleet's revocations.
+    pub(super) has_quorum_check: AtomicBool,
     caller: Result<Caller, Problem>,
     /// Replaces a provisional caller.
     confirmed: OnceLock<Caller>,
@@ -101,6 +104,7 @@ impl Exchange {
             body,
             endpoint: OnceLock::new(),
             slot: Mutex::default(),
+            has_quorum_check: AtomicBool::new(false),
             caller,
             confirmed: OnceLock::new(),
             changer: OnceLock::new(),
@@ -245,6 +249,10 @@ impl Call {
             endpoint: Arc::clone(endpoint),
             exchange,
         })
+    }
+
+    pub(super) fn note_quorum_check(&self) {
+        self.exchange.has_quorum_check.store(true, Relaxed);
     }
 
     /// The part of the path at a placeholder, decoded once and never normalized. A placeholder at the

@@ -51,7 +51,7 @@ pub(super) async fn dispatch(
     let mut response = match (endpoint, exchange.caller()) {
         (Some(endpoint), Ok(caller)) if !response.status().is_server_error() => {
             let is_read = endpoint.scope == Some(Scope::Read);
-            let response = revocation::enforce(caller, is_read, response);
+            let response = revocation::enforce(&exchange, caller, response).await;
             // A rejected request keeps its slot while its body is drained.
             let slot = exchange
                 .slot

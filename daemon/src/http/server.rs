@@ -95,8 +95,7 @@ impl Server {
             (None, None) => {}
             _ => return Err("turning TLS on or off needs a restart".to_owned()),
         }
-        self.app
-            .set_tokens(&config.base.http, config.require_tokens);
+        self.app.set_tokens(config);
         self.app.service.quotas.configure(&config.quotas);
         Ok(())
     }

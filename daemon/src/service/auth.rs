@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use crdt::WallTime;
 use hoarder::Fleet;
 use hoarder::internal::Handle;
-use kvdb::{DatabaseName, RequestId};
+use kvdb::{DatabaseName, PeerId, RequestId};
 use sha2::{Digest as _, Sha256};
 use tracing::field::display;
 
@@ -231,7 +231,28 @@ impl Caller {
                 caller.check_valid().is_ok()
             }
         };
-        self.service.database(name).guarded(allows, self.began())
+        let database = self.service.database(name).guarded(allows, self.began());
+        database.revocable(self.needs_revocations())
+    }
+
+    /// Whether the caller has one of the fleet's tokens, which this member accepts only while it can learn of revocations.
+    pub(crate) fn needs_revocations(&self) -> bool {
+        let tokens = match &self.identity {
+            Identity::Client(token) => std::slice::from_ref(token),
+            Identity::Agent(tokens) => &tokens[..],
+            Identity::MissingToken | Identity::UnknownToken => &[],
+        };
+        tokens.iter().any(|it| it.source == Source::Fleet) && !self.service.tokens.trusts_offline()
+    }
+
+    /// Follows a read that had no quorum check. Fails if the token was revoked before the data was written.
+    pub(crate) async fn check_after_read(&self, served_by: Option<PeerId>) -> Result<(), Problem> {
+        let tokens = &self.service.tokens;
+        let is_local = served_by.is_none_or(|it| it == self.service.id);
+        if self.needs_revocations() && tokens.lags_behind_data(is_local) {
+            Box::pin(tokens.catch_up_with_data()).await;
+        }
+        self.check_valid()
     }
 
     fn source(&self) -> Option<Source> {

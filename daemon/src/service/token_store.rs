@@ -7,11 +7,13 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Once};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use hex::FromHex as _;
 use hoarder::Fleet;
+use hoarder::limits::REGISTRY_LEASE;
+use kvdb::internal::Disks;
 use kvdb::{Node, ReadError};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -21,7 +23,7 @@ use super::errors::blocking;
 use super::errors::in_registry;
 use super::keyring::Keyring;
 use crate::config::Token;
-use crate::limits::{MAX_TOKEN_LOOKUPS, TOKEN_SYNC_TIMEOUT};
+use crate::limits::{MAX_TOKEN_LOOKUPS, REVOCATION_GRACE, TOKEN_SYNC_TIMEOUT};
 use crate::problem::{Code, Problem};
 
 /// Starts the names of this module's records.
@@ -30,6 +32,15 @@ const RECORD_PREFIX: &str = "token-";
 const REQUIRED: &str = "token-required";
 
 type Records = Arc<BTreeMap<String, Bytes>>;
+
+/// How a check for revocations has ended.
+#[derive(Clone, Copy)]
+enum Check {
+    /// The registry sync that began at this time has succeeded.
+    Passed(Instant),
+    /// The member had no quorum. The stores had this write count when it began to wait.
+    TimedOut(Option<u64>),
+}
 
 pub(crate) struct TokenStore {
     pub(crate) keyring: Keyring,
@@ -43,6 +54,10 @@ pub(crate) struct TokenStore {
     /// The registry has been synced since the start.
     synced: AtomicBool,
     lookups: Semaphore,
+    /// The latest check for revocations on behalf of a read.
+    checked: Mutex<Option<Check>>,
+    /// Stored tokens stay valid while the member cannot check for revocations.
+    trusts_offline: AtomicBool,
     requirement_saved: Once,
 }
 
@@ -58,6 +73,8 @@ impl TokenStore {
             fleet,
             records: Mutex::default(),
             lookups: Semaphore::new(MAX_TOKEN_LOOKUPS),
+            checked: Mutex::default(),
+            trusts_offline: AtomicBool::new(false),
             requirement_saved: Once::new(),
         });
         if let Err(error) = store.load_node() {
@@ -144,6 +161,39 @@ impl TokenStore {
         self.load_fleet();
         self.synced.store(true, Ordering::Release);
         Ok(())
+    }
+
+    pub(crate) fn set_trusts_offline(&self, trusts: bool) {
+        self.trusts_offline.store(trusts, Ordering::Relaxed);
+    }
+
+    pub(super) fn trusts_offline(&self) -> bool {
+        self.trusts_offline.load(Ordering::Relaxed)
+    }
+
+    /// Whether the keyring may be older than the data that was just read, here or at another member.
+    pub(super) fn lags_behind_data(&self, is_local: bool) -> bool {
+        match *self.checked.lock() {
+            Some(Check::Passed(began)) => began.elapsed() > REGISTRY_LEASE,
+            Some(Check::TimedOut(Some(writes))) if is_local => {
+                Disks(&self.node).write_count() != Some(writes)
+            }
+            _ => true,
+        }
+    }
+
+    /// Loads the revocations that preceded the data in the stores. Without a quorum, it gives the registry time to arrive from the
+    /// members that have sent that data.
+    pub(super) async fn catch_up_with_data(&self) {
+        let (began, writes) = (Instant::now(), Disks(&self.node).write_count());
+        let check = if self.sync_within(REVOCATION_GRACE).await.is_ok() {
+            Check::Passed(began)
+        } else {
+            tokio::time::sleep_until((began + REVOCATION_GRACE).into()).await;
+            self.load_fleet();
+            Check::TimedOut(writes)
+        };
+        *self.checked.lock() = Some(check);
     }
 
     /// As [`Self::sync`], for an unauthenticated client. Fails if too many are waiting.

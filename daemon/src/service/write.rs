@@ -272,6 +272,13 @@ impl Write<'_> {
         let mut failure =
             WriteProblem::from(service.problem(&self.database, error).with_request(id));
         failure.is_final = failure.is_final.and(Some(is_final));
+        if failure.problem.code == Code::NotReady
+            && (self.durability.is_some() || self.attempt)
+            && self.caller.needs_revocations()
+        {
+            failure.problem.detail += "; at any durability, a stored token needs a member that can check for revocations, \
+                                       or http.trust_tokens_offline";
+        }
         failure
     }
 

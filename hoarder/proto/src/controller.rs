@@ -275,6 +275,25 @@ impl Controller {
         }
     }
 
+    /// Whether a write that was submitted at `since` is sure to find the revocations from before then. Requests a lease if needed.
+    pub(crate) fn lease_for_write(
+        &mut self,
+        database: &DatabaseId,
+        operation: &crate::wire::Operation,
+        since: Moment,
+        now: Moment,
+    ) -> (bool, Vec<Output>) {
+        let has_lease = self.leases.covers(&self.cx, database, since);
+        // Such a write waits for a lease on its way, if the member can get one.
+        if calls::needs_quorum(self.view(), database, operation) {
+            let is_reachable = |peer: &PeerId| self.cx.is_reachable(peer);
+            let will_wait = || Leases::can_grant(&self.cx, database, is_reachable);
+            return (has_lease || will_wait(), Vec::new());
+        }
+        self.leases.renew(&mut self.cx, now, now);
+        (has_lease, self.cx.out.take())
+    }
+
     /// Whether the name was dropped and created again after `age` before `moment`.
     pub(crate) fn was_recreated(&self, name: &DatabaseName, moment: Moment, age: Duration) -> bool {
         let times = self

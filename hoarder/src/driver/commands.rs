@@ -7,7 +7,7 @@ use crdt::DatabaseName;
 use hoarder_proto::controller::{RecordDone, RegistryError};
 use hoarder_proto::internal::{Callers, Submission};
 use hoarder_proto::member::Freshness;
-use hoarder_proto::wire::{Answer, Code};
+use hoarder_proto::wire::{Answer, Code, Operation};
 use hoarder_proto::{Controller, DatabaseSettings, Durability, Input, Moment, Output};
 use kvdb::PeerId;
 use tokio::sync::oneshot;
@@ -191,6 +191,7 @@ impl Driver {
         }
         let age = |began| super::now().saturating_duration_since(began);
         call.age = guard.began.map(age);
+        call.is_revocable = guard.is_revocable && matches!(call.operation, Operation::Write { .. });
         self.token += 1;
         self.callers.insert(self.token, (reply, guard));
         Callers(&mut self.member).submit(self.token, call, timeout, now);

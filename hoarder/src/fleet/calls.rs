@@ -43,6 +43,7 @@ impl Fleet {
             },
             deletes: false,
             age: None,
+            is_revocable: false,
         };
         let (code, answer, took) = call.run(read).await?;
         let entry = match (code, at) {

@@ -334,6 +334,7 @@ fn encode(
             .iter()
             .any(|it| it.action == Action::Delete),
         age: None,
+        is_revocable: false,
     })
 }
 

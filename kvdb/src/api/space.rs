@@ -38,6 +38,15 @@ impl Disks<'_> {
         Ok(())
     }
 
+    /// Changes with every write to a store; `None` while one is being reopened.
+    #[must_use]
+    pub fn write_count(self) -> Option<u64> {
+        let shards = self.0.inner().shards.all().iter();
+        shards
+            .map(|it| it.store.try_read(RocksStore::sequence_number))
+            .sum()
+    }
+
     /// Reports `disk_fault` for these errors of [`Self::add`], in place of earlier ones.
     pub fn report_not_added(self, errors: &[String]) {
         let advice = "fix or remove it and reload; a new ReadWritePaths in systemd needs a restart";

@@ -219,6 +219,11 @@ impl RocksStore {
         Ok(stalls)
     }
 
+    /// Grows with every write.
+    pub(crate) fn sequence_number(&self) -> u64 {
+        self.0.inner.sequence_number()
+    }
+
     /// RocksDB's estimate of the rows, values and history, at a cost that does not grow with the number of databases.
     pub(crate) fn data_bytes(&self) -> Result<u64, StoreError> {
         /// An almost empty memtable reports its first arena block and its filter.

@@ -84,9 +84,14 @@ impl Inner {
         &self.watermark
     }
 
+    /// Grows with every write.
+    pub(super) fn sequence_number(&self) -> u64 {
+        self.rocks.latest_sequence_number()
+    }
+
     /// Whether anything was written since the store was opened.
     pub(super) fn was_written(&self) -> bool {
-        self.rocks.latest_sequence_number() != self.opened_at
+        self.sequence_number() != self.opened_at
     }
 
     /// An integer property of RocksDB.

@@ -400,6 +400,7 @@ impl World {
             operation: operation.clone(),
             deletes: asked.deletes(),
             age: None,
+            is_revocable: false,
         })
     }
 

@@ -37,6 +37,9 @@ pub(super) fn read(call: &Call) -> Result<Read<'_>, Problem> {
     if options.wait.is_some() && options.at.is_none() {
         return Err(Problem::bad_request("wait= requires at="));
     }
+    if !options.stale {
+        call.note_quorum_check();
+    }
     Ok(Read {
         caller: &call.caller,
         database: call.database()?,

@@ -1,4 +1,4 @@
-//! Writes that wait at a member which has missed a revocation.
+//! Requests at a member that has missed a revocation.
 
 use std::thread;
 use std::time::Duration;
@@ -6,11 +6,16 @@ use std::time::Duration;
 use harness::{Fleet, Links, wait_for, wait_ok};
 use serde_json::json;
 
-use super::User;
+use super::{User, open_stream, read_until};
 
 /// A fleet of three with the key `/a/kept`, its root token, and the holders of `d`.
 fn start(holders: usize, delay: Duration) -> (Fleet, Links, User, Vec<usize>) {
+    start_with(holders, delay, false)
+}
+
+fn start_with(holders: usize, delay: Duration, trusts: bool) -> (Fleet, Links, User, Vec<usize>) {
     let mut fleet = Fleet::new(env!("CARGO_BIN_EXE_kvdb"), 3)
+        .with("KVDB_HTTP_TRUST_TOKENS_OFFLINE", trusts.to_string())
         .with("KVDB_DATABASES", "d")
         .with("KVDB_FLEET_HOLDERS", holders.to_string())
         .with("KVDB_FLEET_DEADLINE_MS", "60000")
@@ -118,4 +123,89 @@ fn member_that_missed_a_revocation_forwards_no_write() {
     assert_eq!(statuses, [503, 503, 200]);
     root.check("GET", "keys/a/late", 404);
     root.check("GET", "keys/a/kept", 200);
+}
+
+/// Returns `tenant` at the last holder, which is cut off and has missed that token's revocation.
+fn revoke_unnoticed((fleet, links, root, holders): &(Fleet, Links, User, Vec<usize>)) -> User {
+    let tenant = root.create_tenant().at(&fleet[holders[2]].url());
+    wait_for("a local write", || {
+        tenant.send("PUT", "keys/a/own?durability=local", "").status == 200
+    });
+    links.isolate(holders[2]);
+    root.check("DELETE", "/v1/tokens/tenant", 200);
+    thread::sleep(hoarder::limits::REGISTRY_LEASE);
+    tenant
+}
+
+#[test]
+#[ignore = "slow"]
+fn isolated_member_refuses_stored_tokens_at_every_durability() {
+    let all = start(3, Duration::ZERO);
+    let (tenant, (fleet, links, root, _)) = (revoke_unnoticed(&all), &all);
+    for options in ["durability=local", "durability=prefer(2)", "attempt=true"] {
+        let path = format!("keys/a/late?{options}&deadline_ms=3000");
+        let refusal = tenant.check("PUT", &path, 503).text();
+        assert!(refusal.contains("http.trust_tokens_offline"), "{refusal}");
+    }
+    tenant.check("GET", "keys/a/kept?stale=true", 200);
+    links.heal();
+    for member in fleet.members() {
+        wait_for("the key to be absent", || {
+            let root = root.at(&fleet[member].url());
+            root.send("GET", "keys/a/late", "").status == 404
+        });
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn isolated_member_can_be_configured_to_trust_stored_tokens() {
+    let all = start_with(3, Duration::ZERO, true);
+    revoke_unnoticed(&all).check("PUT", "keys/a/late?durability=local", 200);
+}
+
+#[test]
+#[ignore = "slow"]
+fn returning_member_sends_no_data_from_after_a_revocation() {
+    let (mut fleet, _links, root, holders) = start(3, Duration::ZERO);
+    let late = holders[2];
+    for round in 0..6 {
+        let tenant = root.create_tenant().at(&fleet[late].url());
+        wait_for("the token", || {
+            tenant.send("GET", "keys/a/kept", "").status == 200
+        });
+        let restarts = round % 2 == 1;
+        let watch = (!restarts).then(|| open_stream(&tenant.client(), "watch?prefix=/a"));
+        if restarts {
+            fleet[late].kill();
+        } else {
+            fleet[late].freeze();
+        }
+        wait_for("the revocation", || {
+            matches!(
+                root.send("DELETE", "/v1/tokens/tenant", "").status,
+                200 | 404
+            )
+        });
+        let key = format!("keys/a/after/{round}");
+        let put = format!("{key}?durability=local");
+        wait_for("a put", || root.send("PUT", &put, "").status == 200);
+        thread::sleep(hoarder::limits::REGISTRY_LEASE);
+        if restarts {
+            fleet[late].spawn();
+            fleet[late].wait_up();
+        } else {
+            fleet[late].resume();
+        }
+        loop {
+            match tenant.send("GET", &format!("{key}?stale=true"), "").status {
+                401 => break,
+                status => assert_ne!(status, 200, "round {round}"),
+            }
+        }
+        if let Some(watch) = watch {
+            let text = read_until(watch, "unauthorized");
+            assert!(!text.contains(&format!("/after/{round}")), "{text}");
+        }
+    }
 }

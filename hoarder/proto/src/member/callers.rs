@@ -13,6 +13,9 @@ use crate::limits::{RETRY_DELAY, WAY_BACK};
 use crate::wire::{Answer, Code, Operation};
 use crate::{Durability, Input, Moment};
 
+/// The first delay of a write that waits for a registry lease.
+const MIN_LEASE_DELAY: Duration = Duration::from_millis(1);
+
 /// What became of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
@@ -54,6 +57,8 @@ pub struct Submission {
     pub deletes: bool,
     /// It repeats or continues a write that began this long ago, and must not reach a database that was created again since.
     pub age: Option<Duration>,
+    /// It is a write whose credential is in the registry, and so needs a registry lease whatever its durability.
+    pub is_revocable: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -203,6 +208,19 @@ impl<H: Clone> Callers<'_, H> {
             Ok(database) => database,
             Err(code) => return self.continue_after(token, caller, (code, self.empty()), now),
         };
+        if caller.call.is_revocable && !self.has_lease(&database, &caller, now) {
+            let left = caller.deadline.saturating_sub(now);
+            if left <= caller.reserve || self.0.controller.is_deserted(now) {
+                return self.end(token, &caller, Code::NotReady, self.empty());
+            }
+            // A lease takes one round trip, so the delay starts short and doubles.
+            let waited = now.saturating_sub(caller.submitted);
+            let delay = waited.clamp(MIN_LEASE_DELAY, RETRY_DELAY);
+            caller.waiting = Waiting::Retry(Code::NotReady);
+            self.0.callers.timers.insert((now + delay, token));
+            self.0.callers.calls.insert(token, caller);
+            return;
+        }
         if caller.call.deletes {
             let controller = &self.0.controller;
             controller.order_delete(&database, &mut caller.call.operation);
@@ -215,6 +233,12 @@ impl<H: Clone> Callers<'_, H> {
             patience: caller.deadline.saturating_sub(now),
         });
         self.0.callers.calls.insert(token, caller);
+    }
+
+    fn has_lease(&mut self, database: &DatabaseId, caller: &Caller, now: Moment) -> bool {
+        self.0.run(now, |it, now| {
+            it.lease_for_write(database, &caller.call.operation, caller.submitted, now)
+        })
     }
 
     /// Handles the controller's reply to an attempt, or to a call that the driver has passed to it directly.

@@ -539,6 +539,7 @@ impl Harness {
             operation,
             deletes: asked.deletes(),
             age: None,
+            is_revocable: false,
         };
         let token = self.world.fleet.number();
         self.world

@@ -26,7 +26,7 @@ pub(super) enum Admission {
 }
 
 /// Whether no holder may commit a write without a write quorum.
-fn needs_quorum(view: View<'_>, database: &DatabaseId, operation: &Operation) -> bool {
+pub(crate) fn needs_quorum(view: View<'_>, database: &DatabaseId, operation: &Operation) -> bool {
     let &Operation::Write {
         attempt: false,
         durability,
