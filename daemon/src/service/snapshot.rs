@@ -109,8 +109,8 @@ impl Read<'_> {
         }
     }
 
-    /// Reads ascending keys from one snapshot at a holder. `None` if the read must be forwarded, and either all holders run
-    /// 0.3.0 or older or the keys exceed the size of a request.
+    /// Reads ascending keys from one snapshot at a holder. `None` if the read must be forwarded, and the keys exceed the
+    /// size of a request.
     async fn try_snapshot(&self, sorted: &[Key], values: Values) -> Result<Option<Found>, Problem> {
         if sorted.len() <= 1 {
             return self.each(sorted, values).await.map(Some);
