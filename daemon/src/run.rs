@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use hoarder::internal::{Parts, Role, StartFailure, Startup, databases_of, is_in_use, stop};
 use hoarder::join::{Bootstrap, Enrollment, JoinError};
-use hoarder::{DatabaseSettings, Fleet, FleetError, Kvdb, MemberName, OptionsError, Serving};
+use hoarder::{DatabaseSettings, FleetError, Kvdb, MemberName, OptionsError, Serving};
 use kvdb::limits::MAX_OPEN_DATABASES;
 use kvdb::{
     CloseError, DatabaseName, Node, NodeOptions, OpenDatabaseError, OpenError, PeerId, ReadError,
@@ -18,7 +18,7 @@ use thiserror::Error;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
-use crate::config::{self, Config, DaemonConfig, DatabaseDefaults, ZoneSetting, default_file};
+use crate::config::{self, Config, DaemonConfig, DatabaseDefaults, default_file};
 use crate::http::{App, Server};
 use crate::limits::{FLEET_GOOD_BYE, WANTED_FILES};
 use crate::redis;
@@ -139,12 +139,8 @@ impl Daemon {
         let restored = kvdb::backup::restored_from(&config.base.node.data_dir);
         let started = Box::pin(startup(&mut config).run()).await?;
         let (kvdb, databases) = (started.kvdb, &config.base.databases);
-        let prepared = match (kvdb.fleet(), kvdb.replica()) {
-            (Some(fleet), _) => set_zone(fleet, config.zone.clone()).await,
-            (None, Some(_)) => Ok(()),
-            (None, None) => open_databases(&kvdb, databases.clone()).await,
-        };
-        if let Err(error) = prepared {
+        let is_standalone = kvdb.fleet().is_none() && kvdb.replica().is_none();
+        if is_standalone && let Err(error) = open_databases(&kvdb, databases.clone()).await {
             drop(stop(&kvdb, FLEET_GOOD_BYE).await);
             return Err(error);
         }
@@ -283,14 +279,7 @@ fn startup(config: &mut DaemonConfig) -> Startup {
         }),
         name: config.member_name.take(),
         default_name: host_name,
-    }
-}
-
-async fn set_zone(fleet: &Fleet, zone: ZoneSetting) -> Result<(), StartError> {
-    match zone {
-        ZoneSetting::Keep => Ok(()),
-        ZoneSetting::Remove => Ok(fleet.set_zone(None).await?),
-        ZoneSetting::Set(zone) => Ok(fleet.set_zone(Some(zone)).await?),
+        zone: config.zone.clone(),
     }
 }
 

@@ -103,12 +103,22 @@ pub(crate) struct Counters {
     pub(crate) clock: kvdb::internal::Clock,
 }
 
+/// What a start does with the zone of the last run.
+#[derive(Debug, Clone)]
+#[expect(missing_docs, reason = "the names say it")]
+pub enum ZoneSetting {
+    Keep,
+    Remove,
+    Set(crate::Zone),
+}
+
 /// Starts the driver. Returns its command queue and a future that resolves when it ends.
 pub(crate) async fn start(
     node: Node,
     directory: PathBuf,
     options: Options,
     imports: Imports,
+    zone: ZoneSetting,
     counters: Arc<Counters>,
 ) -> Result<(mpsc::Sender<Command>, BoxFuture<'static, ()>), Failure> {
     let home = directory.clone();
@@ -142,8 +152,13 @@ pub(crate) async fn start(
     hoarder_proto::internal::enable_voters_level(&mut controller);
     let saved = counters.clock.join_fleet(node.data_dir());
     hoarder_proto::internal::resume_time(&mut controller, saved, started.elapsed());
+    // An empty controller has no actions yet.
+    match zone {
+        ZoneSetting::Keep => {}
+        ZoneSetting::Remove => drop(controller.set_zone(None)),
+        ZoneSetting::Set(zone) => drop(controller.set_zone(Some(zone))),
+    }
     if state.draining {
-        // An empty controller has no actions yet.
         controller.handle(Input::Drain(true), Moment::ZERO);
     }
     let mut records = RegistryReader::new(registry.clone());

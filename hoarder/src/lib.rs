@@ -45,6 +45,7 @@ pub mod internal {
         Role, StartFailure, Started, Startup, assemble, counters_of, databases_of, is_in_use, stop,
     };
     pub use crate::counter::{Add, CounterError, CounterWriter, read_counter};
+    pub use crate::driver::ZoneSetting;
     pub use crate::fleet::causes::cause_of;
     pub use crate::fleet::replicas::change_grant;
     pub use crate::fleet::tolerance::LeastTolerance;

@@ -36,7 +36,7 @@
 //! - Backups, restores, repairs, moves between directories, and reopening a failed store: the process restarts instead.
 //! - Rebases and sites under random faults and the checkers. They have step-by-step cases, in `fleet/tests/tills.rs`.
 //! - Disk usage. Tests declare a disk full.
-//! - Changing N and W in one call, zones, and the code of older releases. `fleet-upgrade` only lowers a member's protocol level.
+//! - Changing N and W in one call, and the code of older releases. `fleet-upgrade` only lowers a member's protocol level.
 //! - The exchange of clocks between standalone peers, and the write-back of `confirmed` listings.
 //! - Puts that keep an expiry and conditions on one, an edge replica's saved time, and rules 8 to 11 of `docs/design/expiry.md`
 //!   for reads and watches.

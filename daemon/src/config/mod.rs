@@ -32,7 +32,6 @@ pub use setting::RawToken;
 pub use template::template;
 pub(crate) use tls::TlsConfig;
 pub(crate) use validated::DatabaseDefaults;
-pub(crate) use validated::ZoneSetting;
 pub use validated::{Config, DaemonConfig, FleetConfig, HttpConfig, Scope, Token};
 
 /// The configuration file that `kvdb init` writes into a data directory.

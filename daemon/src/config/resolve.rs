@@ -6,6 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use hoarder::internal::ZoneSetting;
 use hoarder::join::Seed;
 use kvdb::limits::MAX_SHARDS;
 use kvdb::{
@@ -19,7 +20,7 @@ use super::faults::{ConfigError, Faults};
 use super::schema::{History, Http, P2p, Settings, Store};
 use super::setting::{RawToken, Setting};
 use super::validated::{
-    Config, DaemonConfig, DatabaseDefaults, FleetConfig, HttpConfig, Scope, Token, ZoneSetting,
+    Config, DaemonConfig, DatabaseDefaults, FleetConfig, HttpConfig, Scope, Token,
 };
 use super::{dial, fleet, log};
 use crate::limits::MIN_TOKEN_BYTES;

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use hoarder::controller::Options;
+use hoarder::internal::ZoneSetting;
 use kvdb::{DatabaseName, NodeOptions};
 
 /// A daemon's complete configuration. New options go here, because applications construct [`Config`] field by field.
@@ -130,12 +131,4 @@ pub(crate) enum DatabaseDefaults {
     Configured,
     /// The size of the fleet, as it grows.
     Automatic,
-}
-
-/// What a start does with the zone of the last run.
-#[derive(Debug, Clone)]
-pub(crate) enum ZoneSetting {
-    Keep,
-    Remove,
-    Set(hoarder::Zone),
 }

@@ -123,7 +123,7 @@ pub mod internal {
         controller.create_partitioned(token, (name, Some(partitioning)), settings, deadline)
     }
 
-    /// As [`crate::placement::desired`], also for a partition.
+    /// As [`crate::placement::desired`], also for a partition and with zones.
     pub fn desired(
         registry: &crate::registry::Registry,
         database: &crdt::DatabaseId,
@@ -133,9 +133,24 @@ pub mod internal {
         crate::placement::spread(
             registry.draw(database),
             candidates,
-            &BTreeMap::new(),
+            registry.zones(),
             holders,
         )
+    }
+
+    /// The zones of a database's voters. There are two sets during a change.
+    pub fn voter_zones<'a>(
+        registry: &'a crate::registry::Registry,
+        database: &crdt::DatabaseId,
+    ) -> Vec<Vec<Option<&'a crate::names::Zone>>> {
+        let sets = registry.holders(database).configuration.sets();
+        sets.map(|set| {
+            set.peers
+                .iter()
+                .map(|it| registry.zones().get(it))
+                .collect()
+        })
+        .collect()
     }
 
     /// Announces protocol level 4, whose driver must use [`run_task`] and [`decode_write`].

@@ -156,6 +156,7 @@ impl Builder {
             settings: None,
             name,
             default_name: || None,
+            zone: crate::driver::ZoneSetting::Keep,
         };
         let Started { kvdb, .. } = Box::pin(startup.run()).await?;
         Ok(Kvdb {

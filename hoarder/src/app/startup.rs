@@ -6,6 +6,7 @@ use hoarder_proto::internal::counts_in_defaults;
 use kvdb::{NetworkError, Node, NodeConfig, OpenError, StoreOpenError};
 
 use super::{Kvdb, assemble};
+use crate::driver::{Imports, ZoneSetting};
 use crate::join::{Bootstrap, Enrollment, JoinError, Replacement};
 use crate::limits::{DEFAULT_DEADLINE, RETRY_DELAY};
 use crate::{DatabaseSettings, Fleet, FleetError, MemberName, Options, Replica, driver};
@@ -27,6 +28,8 @@ pub struct Startup {
     pub name: Option<MemberName>,
     /// The name of a node that has none.
     pub default_name: fn() -> Option<MemberName>,
+    /// The member's zone, which the others must know before it votes.
+    pub zone: ZoneSetting,
 }
 
 /// A node that has started.
@@ -112,14 +115,11 @@ impl Startup {
         if Replica::is_enrolled(&directory) {
             replica = Some(Replica::start(node.clone(), directory).await?);
         } else if let Some(options) = self.member {
+            let imports = Imports::exclusive(self.settings).map_err(FleetError::from)?;
+            let (node, zone) = (node.clone(), self.zone);
             let fleet = fleet.insert(match enrollment {
-                Some(it) => {
-                    it.start_exclusive(node.clone(), options, self.settings)
-                        .await?
-                }
-                None => {
-                    Fleet::start_exclusive(node.clone(), directory, options, self.settings).await?
-                }
+                Some(it) => it.start_with(node, options, imports, zone).await?,
+                None => Fleet::start_with(node, directory, options, imports, zone, None).await?,
             });
             if (self.name.is_some() || fleet.member_names().await?.get(&me).is_none())
                 && let Some(name) = self.name.or_else(self.default_name)

@@ -13,7 +13,7 @@ use kvdb::{Node, ReadError};
 
 use super::rejoin::rejoin;
 use super::{Bootstrap, JoinError, Replacement, files, formation, redeem, replacement};
-use crate::driver::{Imports, list_all};
+use crate::driver::{Imports, ZoneSetting, list_all};
 use crate::{DatabaseSettings, Fleet, FleetError, MemberName, Options, Replica};
 
 /// A local record that marks a private fleet's data. Unlike the roster and a replica's state, it is part of a backup.
@@ -177,7 +177,8 @@ impl Enrollment {
     /// # Errors
     /// As [`Fleet::start`].
     pub async fn start(self, node: Node, options: Options) -> Result<Fleet, FleetError> {
-        self.start_with(node, options, Imports::default()).await
+        self.start_with(node, options, Imports::default(), ZoneSetting::Keep)
+            .await
     }
 
     /// As [`Fleet::start_exclusive`], with the enrolled members.
@@ -190,20 +191,26 @@ impl Enrollment {
         options: Options,
         settings: Option<DatabaseSettings>,
     ) -> Result<Fleet, FleetError> {
-        self.start_with(node, options, Imports::exclusive(settings)?)
-            .await
+        self.start_with(
+            node,
+            options,
+            Imports::exclusive(settings)?,
+            ZoneSetting::Keep,
+        )
+        .await
     }
 
-    async fn start_with(
+    pub(crate) async fn start_with(
         mut self,
         node: Node,
         mut options: Options,
         imports: Imports,
+        zone: ZoneSetting,
     ) -> Result<Fleet, FleetError> {
         options.members = self.roster.keys().copied().collect();
         let directory = node.data_dir().to_owned();
         let fleet =
-            Fleet::start_with(node.clone(), directory, options, imports, self.secret).await?;
+            Fleet::start_with(node.clone(), directory, options, imports, zone, self.secret).await?;
         let others = fleet.look(|fleet, _| fleet.membership().others().collect::<Vec<_>>());
         for peer in others.await? {
             if let Some(addresses) = self.roster.remove(&peer) {

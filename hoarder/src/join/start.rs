@@ -7,7 +7,7 @@ use futures::future::{FutureExt as _, OptionFuture};
 use kvdb::Node;
 
 use super::{FleetSecret, server};
-use crate::driver::{self, Counters, Imports};
+use crate::driver::{self, Counters, Imports, ZoneSetting};
 use crate::fleet::reads::Reads;
 use crate::fleet::{WeakFleet, health};
 use crate::{DatabaseSettings, Fleet, FleetError, Options};
@@ -27,7 +27,15 @@ impl Fleet {
         directory: PathBuf,
         options: Options,
     ) -> Result<Self, FleetError> {
-        Self::start_with(node, directory, options, Imports::default(), None).await
+        Self::start_with(
+            node,
+            directory,
+            options,
+            Imports::default(),
+            ZoneSetting::Keep,
+            None,
+        )
+        .await
     }
 
     /// As [`Fleet::start`], for a node without private databases: every start imports the local databases that the fleet does not
@@ -42,14 +50,15 @@ impl Fleet {
         settings: Option<DatabaseSettings>,
     ) -> Result<Self, FleetError> {
         let imports = Imports::exclusive(settings)?;
-        Self::start_with(node, directory, options, imports, None).await
+        Self::start_with(node, directory, options, imports, ZoneSetting::Keep, None).await
     }
 
-    pub(super) async fn start_with(
+    pub(crate) async fn start_with(
         node: Node,
         directory: PathBuf,
         options: Options,
         imports: Imports,
+        zone: ZoneSetting,
         secret: Option<FleetSecret>,
     ) -> Result<Self, FleetError> {
         options.check(node.peer_id())?;
@@ -72,6 +81,7 @@ impl Fleet {
             directory,
             options,
             imports,
+            zone,
             Arc::clone(&counters),
         ))
         .await;

@@ -21,6 +21,7 @@
 //! explicit-quorum         # conditional writes ask for the `quorum` with require(k), instead of by default
 //! default-durability      # no client asks for one disk
 //! edge 3 writable         # node 3 is an edge replica of all databases; or read-only
+//! zones a b c a           # the zones of nodes 0 to 3; no change of voters may use fewer zones, so each must keep a member
 //! max-open 1              # members close idle databases beyond this number
 //! quiet 20 80 reads       # from 20 s to 80 s clients only read; or do nothing
 //! purge 3                 # a random node purges a database every 3 s on average, with or without a fleet
@@ -37,6 +38,8 @@
 //! ```
 
 use std::ops::Range;
+
+use hoarder_proto::names::Zone;
 
 use super::drill::Drill;
 use super::who;
@@ -98,6 +101,8 @@ pub(crate) struct Directives {
     pub(crate) ttl_percent: u64,
     /// The edge replica, and whether it is read-only.
     pub(crate) edge: Option<(NodeId, bool)>,
+    /// By node.
+    pub(crate) zones: Vec<Zone>,
     pub(crate) max_open: Option<usize>,
     pub(crate) quiet: Range<Time>,
     pub(crate) quiet_reads: bool,
@@ -149,6 +154,12 @@ impl Directives {
             ["ttl", percent] => self.ttl_percent = percent.parse().ok()?,
             ["edge", node, access @ ("writable" | "read-only")] => {
                 self.edge = Some((node.parse().ok()?, *access == "read-only"));
+            }
+            ["zones", zones @ ..] => {
+                self.zones = zones
+                    .iter()
+                    .map(|it| it.parse().ok())
+                    .collect::<Option<_>>()?;
             }
             ["max-open", databases] => self.max_open = Some(databases.parse().ok()?),
             ["quiet", from, to, calls @ ("reads" | "nothing")] => {

@@ -211,6 +211,9 @@ impl World {
         if let Some(saved) = self.nodes.get(id).map(|it| it.clock.resumed(self.now)) {
             hoarder_proto::internal::resume_time(&mut controller, saved, now);
         }
+        if let Some(zone) = self.fleet.directives.zones.get(id) {
+            controller.set_zone(Some(zone.clone()));
+        }
         if self.fleet.draining.contains(&id) {
             controller.handle(Input::Drain(true), now);
         }

@@ -75,11 +75,14 @@ fn wait_claim(fleet: &DemoFleet, of: usize, state: &str) {
 
 /// Gives `demo` 8 MiB more, and adds a member that takes over a minute to copy them.
 fn join_slowly(fleet: &mut DemoFleet) -> Disk {
+    join_slowly_as(fleet, node())
+}
+
+fn join_slowly_as(fleet: &mut DemoFleet, mut slow: Node) -> Disk {
     for n in 0..64 {
         let value = (0..1 << 17).map(|_| rand::random_range(b'a'..=b'z'));
         fleet[0].confirm(&format!("/{n}/large"), value.collect::<Vec<_>>(), "");
     }
-    let mut slow = node();
     let disk = Disk::under(&mut slow);
     disk.set(Field::Rate, 100_000);
     fleet.join(0, slow);
@@ -331,6 +334,50 @@ fn lowering_the_holders_below_the_write_quorum_rejects_no_write_as_invalid() {
     fleet[1].resume();
     change.wait().unwrap();
     write(&fleet[0], "new");
+}
+
+#[test]
+#[ignore = "slow; needs Linux"]
+fn voters_span_all_zones_while_two_members_join_at_different_speeds() {
+    let node_in = |zone: &str| {
+        let mut node = node();
+        node.set("KVDB_FLEET_ZONE", zone);
+        node
+    };
+    let mut zones = vec!["a", "b", "c"];
+    let founders = Fleet::invite_all(zones.iter().copied().map(node_in).collect());
+    let (mut fleet, keys) = populate(founders, &partitions(32));
+    // The quick joiner replaces the voter that an order by id would keep.
+    let lowest = fleet.members().min_by_key(|at| &fleet.ids[*at]).unwrap();
+    zones.extend([zones[(lowest + 1) % 3], zones[lowest]]);
+    let disk = join_slowly_as(&mut fleet, node_in(zones[3]));
+    fleet.join(0, node_in(zones[4]));
+    let wait_voting = |member: usize| {
+        wait_for(&format!("member {member} to vote"), || {
+            std::thread::sleep(Duration::from_millis(50));
+            let (id, mut is_voting) = (&fleet.ids[member], true);
+            for placement in placements(&fleet[0]) {
+                for set in placement["voters"].as_array().unwrap() {
+                    let voters = strings(&set["peer_ids"]);
+                    let mut used: Vec<_> =
+                        voters.iter().map(|it| zones[fleet.index_of(it)]).collect();
+                    used.sort_unstable();
+                    assert_eq!(used, ["a", "b", "c"], "{placement}");
+                    is_voting &= voters.contains(id) == strings(&placement["desired"]).contains(id);
+                }
+            }
+            is_voting
+        });
+    };
+    wait_for("both joiners to be placed", || {
+        let all = placements(&fleet[0]);
+        let is_desired = |id| all.iter().any(|it| strings(&it["desired"]).contains(id));
+        fleet.ids[3..].iter().all(is_desired)
+    });
+    wait_voting(4);
+    disk.heal();
+    wait_voting(3);
+    assert_serves(&fleet, &keys);
 }
 
 #[test]

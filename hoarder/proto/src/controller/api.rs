@@ -250,7 +250,8 @@ impl Controller {
         self.cx.out.take()
     }
 
-    /// Sets or removes this member's zone, which is published like its name.
+    /// Sets or removes this member's zone, which is published like its name. Set it before the first input, or a new member can
+    /// become a voter as if it had no zone.
     pub fn set_zone(&mut self, zone: Option<Zone>) -> Vec<Output> {
         self.labels.zone = Some(zone);
         self.labels.publish_now(&mut self.cx);

@@ -18,6 +18,7 @@ mod releases;
 #[cfg(test)]
 mod tests;
 mod winner;
+mod zones;
 
 use crdt::DatabaseId;
 
@@ -38,6 +39,7 @@ pub(super) fn all(scenario: &Scenario) -> Vec<Box<dyn Check>> {
         Box::new(Confirmations::default()),
         Box::new(claims::Claims::new(scenario.fleet.members)),
         Box::new(decisions::Decisions::default()),
+        Box::new(zones::Zones::new(!directives.zones.is_empty())),
         Box::new(once::Once::default()),
         Box::new(winner::Winner::new(directives.expect.one_winner)),
         Box::new(refusals::Refusals::default()),

@@ -64,7 +64,7 @@ impl Labels {
         }
     }
 
-    /// Writes the records that the registry lacks, if any.
+    /// Writes the records that the registry lacks, if any. They share a block, so no member sees a new store without its zone.
     pub(crate) fn write_own_records(&mut self, cx: &mut Context) {
         let (me, registry) = (&cx.me, &cx.registry);
         let mut entries = Vec::new();

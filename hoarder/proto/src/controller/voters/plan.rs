@@ -1,11 +1,14 @@
 //! The next step toward the voters that placement and the settings ask for. These functions change nothing, and safety depends on
 //! none of their choices.
 
+use std::collections::BTreeMap;
+
 use crdt::DatabaseId;
 use kvdb_proto::PeerId;
 
 use crate::controller::context::Context;
 use crate::controller::holdings::{View, has_sources};
+use crate::names::Zone;
 use crate::registry::{
     Configuration, Entries, Voters, claim_key, encode_number, forgotten_key, majority, retiring_key,
 };
@@ -115,7 +118,8 @@ fn database_step(view: View<'_>, database: &DatabaseId) -> Option<Step> {
         .map(Step::Evict)
 }
 
-/// The desired holders that vote or have caught up. Other voters keep their places until learners are ready to take them.
+/// The desired holders that vote or have caught up. Other voters keep their places until learners are ready to take them, first
+/// those whose zones would have the fewest voters. The result thus spans as many zones as the current voters or the desired holders.
 fn wanted_voters(
     view: View<'_>,
     database: &DatabaseId,
@@ -128,14 +132,17 @@ fn wanted_voters(
             && !cx.membership.live().contains(peer)
             && !cx.fleet.current.contains(peer)
     };
+    // A member's zone is in the registry from its first store record on.
+    let is_ready = |peer: &PeerId| is_up(peer) && cx.registry.store(peer).is_some();
     let (mut wanted, learners): (Vec<_>, Vec<_>) = view
         .desired(database)
         .into_iter()
         .filter(|peer| !is_void(peer))
-        .partition(|peer| current.contains(peer) || is_up(peer));
+        .partition(|peer| current.contains(peer) || is_ready(peer));
     let mut others: Vec<_> = current
         .peers
         .iter()
+        .copied()
         .filter(|it| !wanted.contains(it) && !is_void(it))
         .collect();
     others.sort_by_key(|peer| {
@@ -148,7 +155,7 @@ fn wanted_voters(
     // A member that is down may only be restarting.
     let is_expected = |it: &PeerId| !current.contains(it) && cx.registry.store(it).is_some();
     let has_successor = !learners.is_empty() || cx.topology.absent.keys().any(is_expected);
-    for peer in others {
+    while let Some(peer) = &take_spreading(&mut others, &wanted, &cx.topology.zones) {
         let is_short =
             wanted.iter().filter(|it| is_up(it)).count() < view.required_holders(database).into();
         let is_needed = is_up(peer) && (is_short || has_successor);
@@ -159,6 +166,28 @@ fn wanted_voters(
         }
     }
     wanted
+}
+
+/// Takes the first of the members whose zone has the fewest of the chosen ones.
+fn take_spreading(
+    members: &mut Vec<PeerId>,
+    chosen: &[PeerId],
+    zones: &BTreeMap<PeerId, Zone>,
+) -> Option<PeerId> {
+    let neighbours = |peer: &PeerId| {
+        let in_zone = |zone| {
+            chosen
+                .iter()
+                .filter(|it| zones.get(it) == Some(zone))
+                .count()
+        };
+        zones.get(peer).map_or(0, in_zone)
+    };
+    let (at, _) = members
+        .iter()
+        .enumerate()
+        .min_by_key(|(_, it)| neighbours(it))?;
+    Some(members.remove(at))
 }
 
 /// W is that of the settings once all N holders vote. On the way there, it rises no further than a majority. With default settings,

@@ -1,0 +1,72 @@
+//! A change of a database's voters adds none whose zone is unknown, and spreads them over no fewer zones than before.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crdt::WriteSet;
+use hoarder_proto::internal::voter_zones;
+use hoarder_proto::names::Zone;
+use hoarder_proto::registry::{Registry, Touched, registry_id};
+
+use super::super::{Check, Model, Verdict};
+use crate::observe::NodeId;
+
+#[derive(Debug, Default)]
+pub(super) struct Zones {
+    /// Every member has a zone.
+    is_enabled: bool,
+    registries: BTreeMap<NodeId, Registry>,
+    changes: u64,
+}
+
+impl Zones {
+    pub(super) fn new(is_enabled: bool) -> Self {
+        Self {
+            is_enabled,
+            ..Self::default()
+        }
+    }
+}
+
+impl Check for Zones {
+    fn name(&self) -> &'static str {
+        "voters stay spread over zones"
+    }
+
+    fn committed(&mut self, node: NodeId, set: &WriteSet, _: &Model) -> Verdict {
+        if !self.is_enabled || set.database != registry_id() {
+            return Ok(());
+        }
+        let (registry, mut touched) = (self.registries.entry(node).or_default(), BTreeSet::new());
+        for write in &set.rows {
+            let value = write
+                .row
+                .siblings()
+                .first()
+                .and_then(|it| it.value.as_ref());
+            if let Touched::Databases(databases) = registry.apply(&write.key, value) {
+                touched.extend(databases);
+            }
+        }
+        for database in touched.iter().filter(|it| **it != registry_id()) {
+            if let [old, new] = voter_zones(registry, database).as_slice() {
+                self.changes += 1;
+                let [before, after] = [old, new].map(|it| {
+                    it.iter()
+                        .map(|zone| zone.map(Zone::as_str))
+                        .collect::<BTreeSet<_>>()
+                        .len()
+                });
+                if new.contains(&None) || after < before.min(new.len()) {
+                    return Err(format!(
+                        "the voters of {database} move from {old:?} to {new:?}"
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn marks(&self) -> Vec<(&'static str, u64)> {
+        vec![("zoned_changes", self.changes)]
+    }
+}
