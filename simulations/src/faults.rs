@@ -269,9 +269,19 @@ impl World {
         }
     }
 
+    /// A path without faults.
+    pub(crate) fn sound_path(&self, from: NodeId, to: NodeId) -> crate::net::Path {
+        let mut path = self.scenario.path();
+        let far = self.fleet.directives.far;
+        if let Some((_, delay)) = far.filter(|(node, _)| [from, to].contains(node)) {
+            path.latency.0 += delay.0;
+        }
+        path
+    }
+
     /// Ends a path's faults and delivers its held traffic.
     pub(crate) fn restore_path(&mut self, from: NodeId, to: NodeId) {
-        let fresh = self.scenario.path();
+        let fresh = self.sound_path(from, to);
         let Some(path) = self.net.path(from, to) else {
             return;
         };

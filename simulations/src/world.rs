@@ -313,6 +313,7 @@ impl World {
             .iter()
             .map(|database| (topic(database), *database))
             .collect();
+        world.lengthen_far_paths();
         if scenario.clock_skew_ms > 0 {
             world.count("clocks_offset");
         }
@@ -332,6 +333,15 @@ impl World {
         crate::faults::plan(&mut world, &mut random);
         crate::script::enter(&mut world);
         world
+    }
+
+    fn lengthen_far_paths(&mut self) {
+        if let Some((far, _)) = self.fleet.directives.far {
+            for other in 0..self.nodes.len() {
+                self.restore_path(far, other);
+                self.restore_path(other, far);
+            }
+        }
     }
 
     /// Replaces the scenario's workload with an application.

@@ -236,12 +236,13 @@ pub mod internal {
         controller.is_decider_absent(database)
     }
 
-    /// The holder that probably orders the conditional writes of a database, unless it is unreachable.
-    pub fn likely_decider(
-        controller: &Controller,
+    /// The holder that probably orders the conditional writes of a database, unless it is unreachable or a nearer one should.
+    pub fn locate_decider(
+        controller: &mut Controller,
         database: &crdt::DatabaseId,
-    ) -> Option<kvdb_proto::PeerId> {
-        controller.likely_decider(database)
+        now: Moment,
+    ) -> (Option<kvdb_proto::PeerId>, Vec<crate::Output>) {
+        controller.locate_decider(database, now)
     }
 }
 

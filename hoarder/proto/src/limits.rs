@@ -105,6 +105,10 @@ pub const WRITER_IDLE: Duration = Duration::from_secs(1);
 pub const CHECK_RETRY: Duration = Duration::from_millis(200);
 /// How much longer than a probe a conditional write waits for its decider, before another holder takes over.
 pub const DECIDER_MARGIN: Duration = Duration::from_millis(200);
+/// By how much the round trip to a decider must exceed three times that to a quorum, before a holder of that quorum takes over.
+pub(crate) const DISTANT_DECIDER: Duration = Duration::from_millis(25);
+/// How long a member follows a distant decider after it has asked for a takeover.
+pub(crate) const DECIDER_MOVE_BACKOFF: Duration = Duration::from_secs(30);
 /// How long a voter leaves the blocks of a chosen proposal unsynced, so that they can share the sync of the next proposal.
 pub(crate) const MERGE_SYNC_DELAY: Duration = Duration::from_millis(20);
 /// Most requests for a report on one database that wait for that sync.

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use hoarder_proto::Controller;
-use hoarder_proto::internal::likely_decider;
+use hoarder_proto::internal::locate_decider;
 use kvdb::internal::Disks;
 use kvdb::{DatabaseName, PeerId, Streams};
 
@@ -61,9 +61,12 @@ impl Role<'_> {
     /// The other member that orders a database's writes.
     pub async fn remote_decider(self, database: &DatabaseName) -> Option<PeerId> {
         let name = database.clone();
-        let decider = self.look(None, move |fleet| {
-            let (id, _) = fleet.registry().current(&name)?;
-            likely_decider(fleet, &id).filter(|_| fleet.is_upgraded_to_format_2())
+        let decider = self.0.fleet()?.run(move |fleet, now| {
+            let is_upgraded = fleet.is_upgraded_to_format_2();
+            match fleet.registry().current(&name).map(|(id, _)| id) {
+                Some(id) if is_upgraded => locate_decider(fleet, &id, now),
+                _ => (None, Vec::new()),
+            }
         });
         decider
             .await

@@ -505,8 +505,8 @@ fn impair(world: &mut World, kind: Kind, strike: &Strike) -> bool {
 }
 
 fn restore(world: &mut World, kind: Kind, strike: &Strike) {
-    let fresh = world.scenario.path();
     for (from, to) in paths_of(world, kind, strike) {
+        let fresh = world.sound_path(from, to);
         let Some(path) = world.net.path(from, to) else {
             continue;
         };

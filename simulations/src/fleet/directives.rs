@@ -22,6 +22,7 @@
 //! default-durability      # no client asks for one disk
 //! edge 3 writable         # node 3 is an edge replica of all databases; or read-only
 //! zones a b c a           # the zones of nodes 0 to 3; no change of voters may use fewer zones, so each must keep a member
+//! far 2 50                # the links of node 2 take 50 ms longer each way
 //! max-open 1              # members close idle databases beyond this number
 //! quiet 20 80 reads       # from 20 s to 80 s clients only read; or do nothing
 //! purge 3                 # a random node purges a database every 3 s on average, with or without a fleet
@@ -103,6 +104,8 @@ pub(crate) struct Directives {
     pub(crate) edge: Option<(NodeId, bool)>,
     /// By node.
     pub(crate) zones: Vec<Zone>,
+    /// A distant node, and what that adds to its links.
+    pub(crate) far: Option<(NodeId, Time)>,
     pub(crate) max_open: Option<usize>,
     pub(crate) quiet: Range<Time>,
     pub(crate) quiet_reads: bool,
@@ -161,6 +164,7 @@ impl Directives {
                     .map(|it| it.parse().ok())
                     .collect::<Option<_>>()?;
             }
+            ["far", node, ms] => self.far = Some((node.parse().ok()?, Time::ms(ms.parse().ok()?))),
             ["max-open", databases] => self.max_open = Some(databases.parse().ok()?),
             ["quiet", from, to, calls @ ("reads" | "nothing")] => {
                 (self.quiet, self.quiet_reads) = (time(from)?..time(to)?, *calls == "reads");

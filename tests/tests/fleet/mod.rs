@@ -2,6 +2,7 @@
 
 mod composition;
 mod connectivity;
+mod deciders;
 mod discovery;
 mod disk_space;
 mod durability;

@@ -62,12 +62,25 @@ impl Controller {
         decider.is_some_and(|it| it != self.cx.me && !self.is_reachable(&it))
     }
 
-    pub(crate) fn likely_decider(&self, database: &DatabaseId) -> Option<PeerId> {
+    fn likely_decider(&self, database: &DatabaseId) -> Option<PeerId> {
+        if self.calls.paxos.is_move_due(self.view(), database) {
+            return None;
+        }
         let (known, holders) = (self.calls.paxos.decider(database), self.serving(database));
         let decider = known.filter(|it| holders.contains(it));
         decider
             .or(holders.first().copied())
             .filter(|it| *it == self.cx.me || self.is_reachable(it))
+    }
+
+    /// As [`Self::likely_decider`], for writes that reach it outside a call. Measures the links to the holders, as a call would.
+    pub(crate) fn locate_decider(
+        &mut self,
+        database: &DatabaseId,
+        now: Moment,
+    ) -> (Option<PeerId>, Vec<Output>) {
+        let (_, probes) = self.any_responds(&self.serving(database), now);
+        (self.likely_decider(database), probes)
     }
 
     /// By the stored registry, so that it is known before the first sync.

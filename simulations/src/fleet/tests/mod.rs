@@ -4,6 +4,7 @@ mod agreement;
 mod callers;
 mod confirmation;
 mod databases;
+mod deciders;
 mod disk_loss;
 mod disk_space;
 mod formation;

@@ -134,11 +134,18 @@ impl Pipeline<'_> {
         let able =
             readiness == Readiness::Ready && !call.is_unable() && self.cx.is_upgraded_to_format_2;
         let previous = self.state.paxos.deciders.get(&database);
+        let view = View {
+            cx: self.cx,
+            databases: self.databases,
+        };
         let decider =
             if able && (!self.rules().needs_agreement(call) || active(Mutation::FleetAllDecide)) {
                 Some(me)
+            } else if let Some(nearer) = self.state.paxos.deciders.start_move(view, call) {
+                self.cx.races.insert("decider_moved");
+                Some(nearer)
             } else {
-                self.state.paxos.deciders.choose(self.view(), call, able)
+                self.state.paxos.deciders.choose(view, call, able)
             };
         let route = self.route_among(group, readiness, &[], decider, now)?;
         match (route, decider) {

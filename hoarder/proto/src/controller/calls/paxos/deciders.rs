@@ -6,6 +6,10 @@
 //! The timeout follows the link's round trip and recent latency, and doubles after each expiry. A member that has only lost its
 //! link prefers another holder to itself, because the old decider could not follow it. A preempted holder sends its calls to its
 //! successor, even those that were refused there before; otherwise the two would keep taking over.
+//!
+//! A member also leaves a decider that is over three times as far from it as a whole quorum. The holders of that quorum are then
+//! nearer to each other than the decider is to any quorum, since quorums intersect, so no member has a reason to move back. One slow
+//! link or disk can defeat that argument. A member therefore asks another holder here too, and waits before it does so again.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,7 +20,10 @@ use kvdb_proto::PeerId;
 
 use crate::Moment;
 use crate::controller::holdings::View;
-use crate::limits::{DECIDER_MARGIN, FORWARD_PATIENCE, MAX_REROUTED_BYTES, MIN_LINK_TIMEOUT};
+use crate::limits::{
+    DECIDER_MARGIN, DECIDER_MOVE_BACKOFF, DISTANT_DECIDER, FORWARD_PATIENCE, MAX_REROUTED_BYTES,
+    MIN_LINK_TIMEOUT,
+};
 use crate::routing::{Call, Calls};
 use crate::wire::Operation;
 
@@ -27,6 +34,8 @@ struct Decider {
     suspected: bool,
     /// A decaying maximum of the calls' latency, so that slow disks do not cause one takeover after another.
     latency: Duration,
+    /// Until then this node does not leave the decider for its distance.
+    kept_until: Moment,
 }
 
 /// The decider of each database, as far as this node knows.
@@ -104,6 +113,37 @@ impl Deciders {
         holders.min_by_key(|peer| (Some(*peer) == decider, is_live && *peer == me))
     }
 
+    /// The holder that should take over from a distant decider, if any.
+    pub(crate) fn nearer(&self, view: View<'_>, database: &DatabaseId) -> Option<PeerId> {
+        let (cx, known) = (view.cx, self.known.get(database)?);
+        let decider = known
+            .peer
+            .filter(|_| !known.suspected && cx.last >= known.kept_until)?;
+        let radius = cx
+            .links
+            .round_trip(&decider)?
+            .checked_sub(DISTANT_DECIDER)?
+            / 3;
+        let is_near = |peer: &PeerId| {
+            let is_within =
+                *peer == cx.me || cx.links.round_trip(peer).is_some_and(|it| it <= radius);
+            is_within && cx.is_reachable(peer) && cx.accepts_writes(database, peer)
+        };
+        if !view.has_quorum(database, is_near) {
+            return None;
+        }
+        let mut holders = view.serving(database).into_iter();
+        holders.find(|it| *it != cx.me && is_near(it))
+    }
+
+    /// As [`Self::nearer`], for the one call that starts the move. The other calls follow the new ballot.
+    pub(crate) fn start_move(&mut self, view: View<'_>, call: &Call) -> Option<PeerId> {
+        let nearer = self.nearer(view, &call.database);
+        let peer = nearer.filter(|it| call.may_forward() && !call.has_tried(it))?;
+        self.known.get_mut(&call.database)?.kept_until = view.cx.last + DECIDER_MOVE_BACKOFF;
+        Some(peer)
+    }
+
     pub(crate) fn attempt(&mut self, call: u64, peer: PeerId, now: Moment) {
         if self.attempts.get(&call).is_none_or(|(at, _)| *at != peer) {
             self.attempts.insert(call, (peer, now));
@@ -148,12 +188,13 @@ impl Deciders {
         self.attempts.iter().filter_map(overdue).collect()
     }
 
-    /// Suspects a decider after a timeout, and gives the next one twice as long.
+    /// Suspects a decider after a timeout, and gives the next one twice as long, however distant it is.
     pub(super) fn timed_out(&mut self, view: View<'_>, database: DatabaseId, peer: PeerId) {
         let timeout = self.timeout(view, &database, &peer);
         let known = self.known.entry(database).or_default();
         if !known.suspected && *known.peer.get_or_insert(peer) == peer {
             (known.suspected, known.latency) = (true, timeout * 2 / 3);
+            known.kept_until = view.cx.last + DECIDER_MOVE_BACKOFF;
         }
     }
 

@@ -46,6 +46,11 @@ impl PaxosState {
     pub(crate) fn decider(&self, database: &DatabaseId) -> Option<PeerId> {
         self.deciders.get(database)
     }
+
+    /// Whether this node's next conditional write asks a nearer holder to take over.
+    pub(crate) fn is_move_due(&self, view: View<'_>, database: &DatabaseId) -> bool {
+        self.deciders.nearer(view, database).is_some()
+    }
 }
 
 /// Agreement during one input. The caller then handles `released` and `chosen`.
