@@ -120,6 +120,8 @@ struct Inputs<'a> {
     voters: Holders<'a>,
     /// The members do not agree on voters, so a joiner becomes one by its own claim.
     promotes_itself: bool,
+    /// A member that is not live may yet be found to be up.
+    is_searching: bool,
 }
 
 impl<'a> std::ops::Deref for Inputs<'a> {
@@ -389,6 +391,7 @@ impl Holding {
             context,
             &Configuration::derived(context.claims, least),
             true,
+            !context.may_move,
         )
     }
 
@@ -398,6 +401,7 @@ impl Holding {
         context: &Context<'_>,
         configuration: &Configuration,
         promotes_itself: bool,
+        is_searching: bool,
     ) -> Vec<Want> {
         let claims = context.claims;
         let context = &Inputs {
@@ -407,6 +411,7 @@ impl Holding {
                 claims,
             },
             promotes_itself,
+            is_searching,
         };
         let mut wants = Vec::new();
         let own = context.claims.get(&context.me);

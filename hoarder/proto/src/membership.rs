@@ -127,6 +127,8 @@ pub struct Membership {
     /// When this node started, was paused, or last saw fewer than half of the members. `None` once
     /// it has seen them all since.
     partial: Option<Moment>,
+    /// Since when half of the members have been live, including another one. A pause or a new member restarts it.
+    contact: Option<Moment>,
     known: BTreeMap<[u8; 32], PeerId>,
     members: BTreeMap<PeerId, Member>,
     /// Members of whom others may not know yet.
@@ -199,6 +201,7 @@ impl Membership {
             boot,
             options,
             partial: Some(now),
+            contact: None,
             known,
             members,
             newcomers: BTreeSet::new(),
@@ -223,6 +226,8 @@ impl Membership {
         };
         if peer != self.me {
             self.known.extend(public_key(&peer).map(|key| (key, peer)));
+            // An old disk image learns only now of the members that were added after it.
+            self.contact.take_if(|_| !self.members.contains_key(&peer));
             self.members.entry(peer).or_default();
         }
         self.refresh(now);
@@ -239,7 +244,7 @@ impl Membership {
 
     /// Restarts the settle window after a process pause, since queued heartbeats are outdated.
     pub fn unsettle(&mut self, now: Moment) {
-        self.partial = Some(now);
+        (self.partial, self.contact) = (Some(now), None);
     }
 
     /// Marks this node as shutting down.
@@ -500,6 +505,18 @@ impl Membership {
         {
             self.partial = None;
         }
+        if self.is_frozen() || self.live.iter().all(|peer| *peer == self.me) {
+            self.contact = None;
+        } else if self.contact.is_none() {
+            self.contact = Some(now);
+            // The live members can now relay probes to the others.
+            self.hint(&self.others().collect::<Vec<_>>());
+        }
+    }
+
+    /// When this node came into contact with the fleet: with half of the members, including another one.
+    pub(crate) fn contact(&self) -> Option<Moment> {
+        self.contact
     }
 
     fn stays(&self) -> bool {

@@ -1,9 +1,9 @@
 //! Restarts, drains and changes of the holder count.
 
-use harness::{Node, wait_for, wait_ok};
+use harness::{Node, key_path, wait_for, wait_ok};
 use serde_json::{Value, json};
 
-use super::{DemoFleet, QUICK, Writers, assert_kept, drain, holders_of, single, times};
+use super::{DemoFleet, QUICK, STABLE, Writers, assert_kept, drain, holders_of, single, times};
 
 #[test]
 fn rolling_restart_under_load_loses_no_write() {
@@ -37,6 +37,28 @@ fn fleet_recovers_after_all_members_are_killed() {
     assert_kept(&fleet, &kept);
     let response = fleet[2].confirm("/after", "1", "");
     assert!(holders_of(&response).len() >= 2, "{response:?}");
+}
+
+#[test]
+fn restarted_quorum_serves_without_waiting_for_a_dead_member() {
+    // Both the failure timeout and the settle time outlast the test.
+    let mut fleet = DemoFleet::new(3, STABLE).with("KVDB_FLEET_SETTLE_MS", 600_000);
+    fleet.spawn_all();
+    fleet.wait_settled(3);
+    fleet[0].confirm("/k", "v", "");
+    fleet[2].kill();
+    for restarted in [1..2, 0..2] {
+        restarted.clone().for_each(|at| fleet[at].kill());
+        restarted.for_each(|at| fleet[at].spawn());
+        for at in 0..2 {
+            fleet[at].wait_ready();
+            assert_eq!(fleet.value(at, "/k"), "v");
+            fleet[at].confirm("/later", "v", "");
+            wait_ok("a delete", || {
+                fleet[at].request("DELETE", &key_path("/later"), "")
+            });
+        }
+    }
 }
 
 #[test]

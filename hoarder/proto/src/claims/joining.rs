@@ -139,11 +139,10 @@ impl Holding {
     ) -> Option<Phase> {
         let own = own?;
         let since = *self.gathering_since.get_or_insert(context.now);
-        // Wait briefly for all live claimants even with a quorum, since they may reveal a rollback.
-        // Dead members are skipped once the view has settled.
+        // Wait briefly for all claimants that may be up even with a quorum, since they may reveal a rollback.
         let patient = context.now < since + 2 * context.options.ask_again;
         let awaited = |(peer, claim): (&PeerId, &Claim)| {
-            let there = context.live.contains(peer) || !context.may_move;
+            let there = context.live.contains(peer) || context.is_searching;
             *peer != context.me
                 && there
                 && claim.was_ready

@@ -195,7 +195,8 @@ impl Controller {
             || !self.calls.calls.is_empty()
             || self.calls.read_leases.is_lingering(self.cx.last)
             || self.cx.links.awaited().next().is_some()
-            || self.cx.membership.awaits_verdict();
+            || self.cx.membership.awaits_verdict()
+            || (self.cx.membership.contact().is_some() && self.cx.is_searching(self.cx.last));
         self.cx
             .barrier
             .wake()

@@ -48,6 +48,29 @@ fn wiped_or_rolled_back_holder_never_serves_alone() {
 }
 
 #[test]
+fn rolled_back_holder_waits_for_the_only_witness_although_it_has_a_quorum() {
+    let (mut fleet, db) = Harness::with_quorum_of_two(1);
+    let image = fleet.image(0);
+    fleet.faults().lagging.insert(1);
+    fleet.restart(0);
+    fleet.until_ready(db, 3, 60);
+    let write = fleet.confirm(0, db, 2);
+    fleet.replace_disk(0, image);
+    // Node 1 has missed the write and the restart. Node 0 reaches the witness only through it.
+    fleet.cut(0, 2);
+    fleet.start(0);
+    fleet.dial(0, 1);
+    for _ in 0..40 {
+        fleet.run(100);
+        assert!(!fleet.is_ready(0, db));
+    }
+    fleet.faults().lagging.clear();
+    fleet.reconnect();
+    fleet.until_exactly(60, |fleet| fleet.is_ready(0, db));
+    assert!(fleet.has_writes(0, db, &[write]));
+}
+
+#[test]
 fn holder_that_lost_one_database_rejoins_from_scratch() {
     for size in [3, 5] {
         let (mut fleet, db) = Harness::with_database(20, size, 2);

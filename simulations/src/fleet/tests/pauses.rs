@@ -93,3 +93,29 @@ fn heartbeats_queued_during_a_pause_do_not_settle_the_view() {
     assert!(!settled(&fleet));
     fleet.until(20, settled);
 }
+
+#[test]
+fn quorum_serves_within_two_seconds_of_its_return_while_a_member_is_down() {
+    for seed in super::harness::seeds(4) {
+        // Node 1 alone, or with node 0, restarts or resumes.
+        for (returning, is_pause) in [(1..2, false), (0..2, false), (1..2, true)] {
+            let (mut fleet, db) = Harness::with_quorum_of_two(seed);
+            fleet.confirm(0, db, 2);
+            fleet.crash(2);
+            if is_pause {
+                fleet.pause(1, 7 * SECOND);
+                fleet.run(7 * SECOND + 1);
+            } else {
+                returning.clone().for_each(|node| fleet.crash(node));
+                returning.for_each(|node| fleet.start(node));
+            }
+            fleet.dial(0, 1);
+            fleet.until_ready(db, 2, 2);
+            assert!(!fleet.controller(1).figures(fleet.uptime(1)).settled);
+            for node in 0..2 {
+                fleet.assert_readable(node, db);
+                fleet.confirm(node, db, 2);
+            }
+        }
+    }
+}

@@ -181,6 +181,14 @@ impl Context {
         sure && !self.membership.is_cut_off(now) && self.local.store_checked && !self.local.leaving
     }
 
+    /// Whether a member that is not live may yet be found to be up. After this node's contact with the fleet, direct and relayed
+    /// probes get one link timeout to find it.
+    pub(crate) fn is_searching(&self, now: Moment) -> bool {
+        let contact = self.membership.contact();
+        self.membership.live().len() < self.membership.known()
+            && contact.is_none_or(|at| now < at + self.slowest_link())
+    }
+
     /// Whether this node is still a member. A forgotten node claims, confirms and serves nothing.
     pub(crate) fn is_member(&self) -> bool {
         self.membership.is_member(&self.me)

@@ -187,10 +187,11 @@ impl RegistrySync {
                 .filter(|peer| *peer != cx.me)
         };
         let all = others().all(|peer| covered.contains_key(&peer));
-        // The first round waits for all members, since any may know that this store was rolled
-        // back.
+        // The first round waits for every member that may be up, since any may know that this store was rolled back.
         let first = !cx.local.store_checked;
-        let awaited = others().filter(|peer| first || cx.is_reachable(peer));
+        let is_searching = first && cx.is_searching(now);
+        let may_be_up = |peer: &PeerId| is_searching || cx.membership.live().contains(peer);
+        let awaited = others().filter(|peer| (first && may_be_up(peer)) || cx.is_reachable(peer));
         // A failed store will not merge the rest of a response.
         let is_final = !first && Impairments::refuses_registry(cx, &cx.me);
         let live = awaited.into_iter().all(|peer| {

@@ -147,6 +147,7 @@ impl Holdings<'_> {
             &context,
             self.cx.configuration(&database),
             !self.cx.agrees_on_voters(),
+            !context.may_move && self.cx.is_searching(now),
         );
         state
             .admission
