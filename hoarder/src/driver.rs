@@ -22,7 +22,7 @@ mod window;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use crdt::ballots::Ballots;
@@ -93,6 +93,8 @@ pub(crate) struct Counters {
     pub(crate) open: AtomicUsize,
     /// Idle databases closed since startup.
     pub(crate) closed: AtomicU64,
+    /// The fleet has no other member, live or not.
+    pub(crate) is_sole_member: AtomicBool,
     pub(crate) lost: Arc<DroppedFrames>,
     pub(crate) window: WriteWindow,
     /// Cached default durabilities, cleared whenever the registry changes.
@@ -205,6 +207,7 @@ pub(crate) async fn start(
     driver.observe_clock();
     driver.drive().await;
     driver.publish_access_records(synced);
+    driver.publish_size();
     driver.spawn_access_tasks();
     event_loop.add(Box::pin(driver.run(asked, happened)));
     Ok((commands, async move { ended.closed().await }.boxed()))
@@ -596,7 +599,13 @@ impl Driver {
         }
     }
 
+    fn publish_size(&self) {
+        let is_sole = self.controller().membership().known() == 1;
+        self.counters.is_sole_member.store(is_sole, Relaxed);
+    }
+
     async fn registry_changed(&mut self) {
+        self.publish_size();
         self.counters
             .layouts
             .write()

@@ -110,14 +110,14 @@ impl Caller {
 
     /// Fails if the client may have moved on.
     pub(crate) fn check_window(&self) -> Result<(), Problem> {
-        let pauses = self.service.pauses.as_deref();
+        let pauses = self.service.pauses();
         self.window
             .map_or(Ok(()), |it| it.check(pauses, Instant::now()))
     }
 
     /// Fails if a change that arrived at `received` may have waited during a pause.
     pub(crate) fn check_pause(&self, received: Instant) -> Result<(), Problem> {
-        let pauses = self.service.pauses.as_deref();
+        let pauses = self.service.pauses();
         Window::at(received).check(pauses, received)
     }
 

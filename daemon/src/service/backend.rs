@@ -48,8 +48,7 @@ pub(crate) struct Service {
     pub(super) default_holders: u8,
     /// The default deadline of a call.
     pub(crate) deadline: Duration,
-    /// Only a member refuses changes after a pause.
-    pub(super) pauses: Option<Arc<Pauses>>,
+    pauses: Option<Arc<Pauses>>,
     /// Ends once this member has taken over from the one that it replaces.
     pub(crate) replacement: OnceLock<JoinHandle<()>>,
     pub(super) drops: Drops,
@@ -84,6 +83,13 @@ impl Service {
             rejection_logged: Mutex::default(),
             replacement: OnceLock::new(),
         }
+    }
+
+    /// Only a member whose clients can fail over refuses changes after a pause.
+    pub(super) fn pauses(&self) -> Option<&Pauses> {
+        self.pauses
+            .as_deref()
+            .filter(|_| self.role().has_other_members())
     }
 
     /// Ends all watches, for shutdown.

@@ -80,7 +80,7 @@ impl Window {
         }
     }
 
-    /// `pauses` is `None` outside a fleet, where a client has no other server to move on to.
+    /// `pauses` is `None` if a client has no other server to move on to.
     pub(super) fn check(self, pauses: Option<&Pauses>, now: Instant) -> Result<(), Problem> {
         let detail = match pauses.and_then(|it| it.latest(now)) {
             _ if self.end.is_some_and(|end| now >= end) => {

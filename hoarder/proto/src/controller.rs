@@ -335,7 +335,8 @@ impl Controller {
         if pause >= LONG_PAUSE.min(self.cx.options.membership.dead_after) {
             self.cx.interruption = Some((now, BTreeSet::new()));
         }
-        if pause >= CLIENT_FAILOVER {
+        // The clients of a sole member have no other to move on to.
+        if pause >= CLIENT_FAILOVER && self.cx.membership.known() > 1 {
             self.call_path().reauthorize();
         }
         if pause >= MIN_LINK_TIMEOUT {

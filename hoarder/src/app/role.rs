@@ -1,6 +1,7 @@
 //! The questions about a whole node whose answers depend on its mode.
 
 use std::path::Path;
+use std::sync::atomic::Ordering::Relaxed;
 
 use hoarder_proto::Controller;
 use hoarder_proto::internal::locate_decider;
@@ -77,6 +78,13 @@ impl Role<'_> {
     /// The streams to other members.
     pub fn member_streams(self) -> Option<Streams> {
         self.0.fleet().and(self.0.node().streams())
+    }
+
+    /// Whether this node is one of several members, so that its clients can fail over.
+    pub fn has_other_members(self) -> bool {
+        self.0
+            .fleet()
+            .is_some_and(|it| !it.counters.is_sole_member.load(Relaxed))
     }
 
     /// Whether a peer is a member of this node's fleet.

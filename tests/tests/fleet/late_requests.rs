@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use harness::redis::{self, Connection};
-use harness::{Node, http, key_path, wait_for, wait_ok};
+use harness::{Fleet, Node, http, key_path, wait_for, wait_ok};
 
 use super::DemoFleet;
 
@@ -35,6 +35,32 @@ fn assert_refused(mut stream: TcpStream) {
         (&"not_ready".into(), &"not_written".into()),
         "{problem}"
     );
+}
+
+#[test]
+#[ignore = "slow"]
+fn paused_member_refuses_changes_only_once_the_fleet_has_another() {
+    let mut fleet = Fleet::invite_all(vec![Node::new(harness::program())]);
+    fleet.create("demo", "");
+    fleet[0].confirm("/k", "v", "");
+    let put_during_pause = |node: &Node, seconds| {
+        node.freeze();
+        std::thread::sleep(Duration::from_millis(100));
+        let put = send(node, "PUT", &key_path("/k"));
+        std::thread::sleep(Duration::from_secs(seconds));
+        node.resume();
+        put
+    };
+    // The longer pause also makes the holder catch up again.
+    for seconds in [2, 7] {
+        let waiting = put_during_pause(&fleet[0], seconds);
+        let next = fleet[0].put("/next", "v", "").unwrap();
+        assert_eq!(next.status, 200, "{next:?}");
+        let response = std::io::read_to_string(waiting).unwrap();
+        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+    }
+    fleet.join(0, Node::new(harness::program()));
+    assert_refused(put_during_pause(&fleet[0], 2));
 }
 
 #[test]
