@@ -7,6 +7,8 @@
 //! Each [`Term`] writes as a new writer: first its promise, then a proposal and the proposed blocks in turn. A term whose
 //! proposal may have lost must end, because those blocks have used up its next seqs.
 
+pub(crate) mod outbid;
+
 use bytes::{Buf as _, Bytes};
 
 use crate::limits::{MAX_UINT, MAX_VALUE_BYTES};

@@ -19,7 +19,7 @@ built_in! {
     "call-groups" "quorum-long-lease" "hot-keys" "long-absence" "late-refusals" "composition" "composition-expiry" "locks" "locks-outage" "partitioned"
     "failover-hang" "agreement" "late-copies" "wrong-clock" "wrong-clock-peer" "fleet-upgrade"
     "fleet-upgrade-faults" "fleet-upgrade-level-2" "explicit-quorum"
-    "voters" "voters-duel" "voters-joint" "voters-zones" "fleet-wiped" "agreement-five" "agreement-far"
+    "purge-late" "voters" "voters-duel" "voters-joint" "voters-zones" "fleet-wiped" "agreement-five" "agreement-far"
     "quorum-recency" "quorum-changes" "quorum-two-winners" "quorum-lease" "quorum-read-lease" "quorum-raise" "quorum-joiner" "failover-decider"
     "fleet-large" "mesh" "growth" "growth-override" "mixed" "mixed-calm"
     "c06" "c08" "c10" "d01" "d02" "d05" "d06" "d13"

@@ -74,4 +74,5 @@ pub mod internal {
         retained_prefix, write_block,
     };
     pub use crate::list::gaps::{MIN_GAP_TOMBSTONES, PinnedGaps, RowGaps};
+    pub use crate::purge::late::{Late, LateSearch};
 }

@@ -2,7 +2,7 @@
 //!
 //! Files are modelled pessimistically: they contain what was stored at the last erasure, and everything committed since.
 //! A node that reports `Done` must have no purged value in them, and after the faults every replica must finish every
-//! purge that another one remembers.
+//! purge that another one remembers. A holder that reports `Done` must also have no late copy of a purged value.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,11 +12,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use crdt::{
-    Block, Change, DatabaseId, Dot, Key, KeyRange, Order, Prefix, Projection, SnapshotWrite,
-    Store as _, VersionVector, View, WriteSet,
+    Block, Change, DatabaseId, Dot, Key, KeyRange, Order, Prefix, Projection, RequestId,
+    SnapshotWrite, Store as _, VersionVector, View, WallTime, WriteSet,
 };
-use kvdb_proto::ReadError;
 use kvdb_proto::engine::machine::{Reply, Work};
+use kvdb_proto::error::read_error;
+use kvdb_proto::internal::{Late, LateSearch};
 use kvdb_proto::purge::{
     Action, Job, PurgeMachine, PurgeScheduler, PurgeState, PurgeStore, Request, Step, StepResult,
     Stored, StoredReplica,
@@ -24,6 +25,7 @@ use kvdb_proto::purge::{
 use kvdb_proto::replication::access::Policy;
 use kvdb_proto::replication::internal::abort_interrupted_snapshots;
 use kvdb_proto::replication::status::{NetworkView, PeerStatus};
+use kvdb_proto::{PeerId, ReadError};
 
 use super::Network;
 use crate::fleet::FleetObservation;
@@ -36,6 +38,8 @@ use crate::world::World;
 const EXCHANGE_TIMEOUT: Time = Time::secs(5);
 /// How often a waiting task checks its condition.
 const RECHECK: Time = Time::ms(20);
+/// The kind and the round that precede the payload of a promise or proposal.
+const RECORD_HEADER_BYTES: usize = 9;
 
 type Values = BTreeSet<(Key, Dot)>;
 
@@ -44,6 +48,17 @@ type Values = BTreeSet<(Key, Dot)>;
 pub(crate) struct Purges {
     hosts: BTreeMap<NodeId, Host>,
     started: Vec<Started>,
+    /// The puts of each request, from all attempts that any node has merged.
+    attempts: BTreeMap<(DatabaseId, RequestId), Values>,
+}
+
+impl Purges {
+    fn covered_by<'a>(&'a self, request: &'a Request) -> impl Iterator<Item = &'a Started> {
+        self.started.iter().filter(|it| {
+            it.request.database == request.database
+                && request.horizon.dominates(&it.request.horizon)
+        })
+    }
 }
 
 /// A purge covers the values in `merged` that are not in `live`.
@@ -71,6 +86,8 @@ struct Host {
 #[derive(Debug, Default)]
 struct Files {
     values: Values,
+    /// The merged blocks with puts that no row has taken, such as surplus attempts and proposals, each with those puts' requests.
+    carried: BTreeMap<Dot, BTreeSet<RequestId>>,
     /// Snapshot chunks count as containing every value.
     chunks: bool,
     last_chunk: u64,
@@ -84,6 +101,19 @@ impl Host {
         files
             .values
             .extend(set.blocks.iter().flat_map(|(_, block)| puts(block)));
+        for (_, block) in &set.blocks {
+            let all = proposed(block).into_iter().chain([block.clone()]);
+            // An attempt that stays in its row is a put like any other, which survives a purge that has not seen it.
+            let stays = |key: &Key| {
+                let mut rows = set.rows.iter().filter(|it| it.key == *key);
+                rows.any(|it| it.row.dots().any(|dot| dot == block.dot()))
+            };
+            let puts = all.flat_map(|it| requested_puts(&it));
+            let requests: BTreeSet<_> = puts.filter(|it| !stays(&it.1)).map(|it| it.0).collect();
+            if !requests.is_empty() {
+                files.carried.insert(block.dot(), requests);
+            }
+        }
         for write in &set.snapshot {
             files.chunks |= matches!(write, SnapshotWrite::Chunk { .. });
             files.last_chunk += u64::from(matches!(write, SnapshotWrite::Chunk { .. }));
@@ -98,6 +128,34 @@ fn puts(block: &Block) -> impl Iterator<Item = (Key, Dot)> {
         .iter()
         .filter(|op| op.change != Change::Tombstone);
     puts.map(|op| (op.key.clone(), block.dot()))
+}
+
+fn requested_puts(block: &Block) -> Vec<(RequestId, Key)> {
+    let mut puts = Vec::new();
+    for answer in block.answers() {
+        let ops = (answer.ops.iter()).filter_map(|at| block.ops().get(usize::try_from(*at).ok()?));
+        let ops = ops.filter(|op| op.change != Change::Tombstone);
+        puts.extend(ops.map(|op| (answer.request, op.key.clone())));
+    }
+    puts
+}
+
+/// The blocks within a proposal that fits in one record. Each follows its length.
+fn proposed(block: &Block) -> Vec<Block> {
+    let mut blocks = Vec::new();
+    for op in block.ops().iter().filter(|op| op.key.is_reserved()) {
+        let Change::Put { value, .. } = &op.change else {
+            continue;
+        };
+        let mut rest = value.get(RECORD_HEADER_BYTES..).unwrap_or_default();
+        while let Some((len, tail)) = rest.split_first_chunk()
+            && let Some((bytes, tail)) = tail.split_at_checked(u32::from_be_bytes(*len) as usize)
+        {
+            blocks.extend(Block::from_store(value.slice_ref(bytes)));
+            rest = tail;
+        }
+    }
+    blocks
 }
 
 fn live(view: &impl View) -> Values {
@@ -123,22 +181,36 @@ fn stored(view: &impl View) -> Values {
     values
 }
 
+/// Whether the history has a block, or the reserved row its proposal.
+fn keeps(view: &impl View, dot: &Dot) -> bool {
+    let row = view.row(&Key::ballots()).unwrap_or_default();
+    let mut records = row.siblings().iter();
+    matches!(view.block(dot), Ok(Some(_)))
+        || records.any(|it| it.dot == *dot && it.len as usize > RECORD_HEADER_BYTES)
+}
+
 /// A node as its scheduler sees it.
-struct Inspector<'a>(Network<'a>, &'a Host);
+struct Inspector<'a> {
+    network: Network<'a>,
+    host: &'a Host,
+    /// The node's id, if it is a member of a fleet.
+    holder: Option<PeerId>,
+    wall: WallTime,
+}
 
 impl NetworkView for Inspector<'_> {
     fn peers(&self) -> Vec<PeerStatus> {
-        self.0.peers()
+        self.network.peers()
     }
 
     fn access(&self) -> Arc<Policy> {
-        self.0.access()
+        self.network.access()
     }
 }
 
 impl PurgeStore for Inspector<'_> {
     fn inspect(&self, request: &Request, _: Option<&Request>) -> Result<Stored, ReadError> {
-        let Self(Network(process, _), host) = self;
+        let (process, host) = (self.network.0, self.host);
         let Ok(view) = process.engine.store().contents().view(&request.database) else {
             let removals = host.files.values().map(|files| files.removals).sum();
             return Ok(Stored::Absent { removals });
@@ -159,6 +231,21 @@ impl PurgeStore for Inspector<'_> {
     fn is_erasable(&self, _: DatabaseId) -> bool {
         true
     }
+
+    fn search(&self, request: &Request, search: &mut LateSearch) -> Result<Late, ReadError> {
+        let disk = self.network.0.engine.store();
+        let Ok(view) = disk.contents().view(&request.database) else {
+            return Ok(Late::None);
+        };
+        let late = search.run(request, &view, self.holder, self.wall);
+        Ok(match late.map_err(|error| read_error(&error))? {
+            // The real driver waits for a sync here.
+            Late::Found(it) if !disk.synced_vv(&it.database).dominates(&it.horizon) => {
+                Late::Unsettled
+            }
+            late => late,
+        })
+    }
 }
 
 impl World {
@@ -169,7 +256,15 @@ impl World {
             _ if self.fleet.directives.purge.is_none() => {}
             Observation::Committed { node, writes, .. } => {
                 let host = hosts.entry(*node).or_default();
-                writes.iter().for_each(|set| host.committed(set));
+                for set in *writes {
+                    host.committed(set);
+                    for (_, block) in &set.blocks {
+                        for (request, key) in requested_puts(block) {
+                            let puts = self.purges.attempts.entry((set.database, request));
+                            puts.or_default().insert((key, block.dot()));
+                        }
+                    }
+                }
             }
             Observation::Fleet(FleetObservation::Released { node, database }) => {
                 let files = &mut hosts.entry(*node).or_default().files;
@@ -266,15 +361,26 @@ impl World {
         Some(())
     }
 
+    fn is_holder(&self, id: NodeId) -> bool {
+        self.fleet.is_enabled() && !self.is_edge(id)
+    }
+
     fn update_purges<T>(
         &mut self,
         id: NodeId,
         call: impl FnOnce(&mut PurgeScheduler, &Inspector<'_>, Time) -> T,
     ) -> Option<T> {
+        let holder = self.peer_of(id).filter(|_| self.is_holder(id));
+        let wall = self.nodes.get(id)?.clock.read(self.now);
         let process = self.nodes.get(id)?.process()?;
         let host = self.purges.hosts.get_mut(&id)?;
         let mut scheduler = host.scheduler.take()?;
-        let node = Inspector(Network(process, self.now), host);
+        let node = Inspector {
+            network: Network(process, self.now),
+            host,
+            holder,
+            wall,
+        };
         let result = call(&mut scheduler, &node, process.uptime(self.now));
         let Ok(()) = scheduler.save(|bytes| {
             host.saved.clone_from(bytes);
@@ -316,6 +422,7 @@ impl World {
         self.purges.hosts.get_mut(&id)?.done = done.iter().map(|it| it.database).collect();
         for request in &done {
             self.check_erased(id, request);
+            self.check_late_copies(id, request);
         }
         self.poll_purges_after(id, Time::from_duration(pause));
         for action in actions {
@@ -331,17 +438,37 @@ impl World {
 
     fn check_erased(&mut self, id: NodeId, request: &Request) -> Option<()> {
         let files = self.purges.hosts.get(&id)?.files.get(&request.database)?;
-        let mut covered = self.purges.started.iter().filter(|it| {
-            it.request.database == request.database
-                && request.horizon.dominates(&it.request.horizon)
-        });
-        let left = covered.find_map(|purge| {
+        let left = self.purges.covered_by(request).find_map(|purge| {
             let mut values = files.values.difference(&purge.live);
             let value = values.find(|(_, dot)| purge.merged.covers(dot));
             let value = value.map(|(key, dot)| format!("{dot} at {key}"));
             value.or_else(|| files.chunks.then(|| "snapshot chunks".to_owned()))
         })?;
         let what = format!("n{id} reports a purge as done, but its files contain {left}");
+        self.note_violation("purged values are erased", Err(what));
+        None
+    }
+
+    /// A request is purged if the purging node had applied it, and had none of its values any more.
+    fn check_late_copies(&mut self, id: NodeId, request: &Request) -> Option<()> {
+        let files = self.purges.hosts.get(&id)?.files.get(&request.database)?;
+        let process = self.process(id).filter(|_| self.is_holder(id))?;
+        let disk = process.engine.store().contents();
+        let merged = disk.view(&request.database).ok()?.state().ok()?.merged();
+        let is_purged = |puts: &Values| {
+            self.purges.covered_by(request).any(|purge| {
+                puts.iter().any(|(_, dot)| purge.merged.covers(dot))
+                    && puts.is_disjoint(&purge.live)
+            })
+        };
+        let (block, _) = files.carried.iter().find(|(block, requests)| {
+            let mut puts = (requests.iter())
+                .filter_map(|it| self.purges.attempts.get(&(request.database, *it)));
+            // A power failure may have taken the block back.
+            merged.covers(block) && puts.any(is_purged)
+        })?;
+        let what =
+            format!("n{id} reports a purge as done, but its files contain the late copy {block}");
         self.note_violation("purged values are erased", Err(what));
         None
     }
@@ -497,6 +624,7 @@ impl World {
             let view = process.engine.store().contents().view(database).ok();
             if view.is_none() || erased == Some(*database) {
                 files.values = view.as_ref().map(stored).unwrap_or_default();
+                (files.carried).retain(|dot, _| view.as_ref().is_some_and(|it| keeps(it, dot)));
                 files.chunks = view.is_some_and(|view| matches!(view.staged(), Ok(Some(_))));
             }
         }

@@ -1,6 +1,6 @@
 //! Purge in a fleet of processes, and the history of a database that is left with one holder.
 
-use harness::{wait_for, wait_ok};
+use harness::{Links, Node, http, key_path, wait_for, wait_ok};
 use serde_json::json;
 
 use super::{DemoFleet, QUICK, drain, times};
@@ -75,4 +75,84 @@ fn former_holder_is_not_waited_for_but_is_purged() {
     let output = fleet[former].client(&["purge", "/secret"]);
     assert!(output.stdout.starts_with(b"deleted=1\n"), "{output:?}");
     wait_erased(&fleet, &secret);
+}
+
+const REQUEST: &str = "request=00000000000000000000000000000007";
+
+fn cuttable_fleet() -> (DemoFleet, Links) {
+    let mut fleet = DemoFleet::with_defaults(3);
+    let links = Links::install(&mut fleet);
+    fleet.spawn_all();
+    fleet.wait_settled(3);
+    (fleet, links)
+}
+
+/// Purges the secret on the running members, and then starts the one that has another copy.
+fn purge_and_return(fleet: &mut DemoFleet, links: &Links, absent: usize, secret: &[u8]) {
+    let present = &fleet[(absent + 1) % 3];
+    wait_ok("the purge to start", || {
+        present.request("POST", &format!("{PURGE}?key=/secret&wait=0"), "")
+    });
+    wait_for("two members to finish", || {
+        let report = present.client(&["purge", "--status"]).stdout;
+        String::from_utf8(report).unwrap().matches(" done").count() == 2
+    });
+    assert!(!on_disk(present.dir.path(), secret));
+    links.heal();
+    fleet[absent].spawn();
+    // The first report of completion must be true.
+    wait_erased(fleet, secret);
+}
+
+#[test]
+#[ignore = "slow"]
+fn purge_erases_a_late_attempt() {
+    // The attempt with the higher stamp takes the other's place in the request's record.
+    for outranks_confirmed in [false, true] {
+        let (mut fleet, links) = cuttable_fleet();
+        let secret = noise(3, 5_000);
+        let confirm = |node: &Node| node.confirm("/secret", &secret, &format!("?{REQUEST}"));
+        links.isolate(2);
+        if outranks_confirmed {
+            confirm(&fleet[0]);
+        }
+        // Without the quorum check, an isolated holder commits as it would just before a cut.
+        let alone = format!("?{REQUEST}&attempt=true&deadline_ms=500");
+        wait_for("the attempt to be stored", || {
+            fleet[2].put("/secret", &secret, &alone);
+            on_disk(fleet[2].dir.path(), &secret)
+        });
+        fleet[2].kill();
+        confirm(&fleet[0]);
+        purge_and_return(&mut fleet, &links, 2, &secret);
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn purge_erases_a_lost_proposal() {
+    let secret = noise(4, 5_000);
+    let create = |node: &Node, key: &str, query: &str, value: &[u8]| {
+        let (path, absent) = (key_path(key) + query, [("if-none-match", "*")]);
+        http::request(&node.url(), "PUT", &path, &absent, value)
+    };
+    // A decider proposes without a quorum check only while it has its read lease.
+    let (mut fleet, links, decider) = wait_for("a proposal that only its decider has", || {
+        let (fleet, links) = cuttable_fleet();
+        let mut decider = 0;
+        for number in 0..10 {
+            let created = create(&fleet[decider], &format!("/{number}"), "", b"")?.ok()?;
+            decider = fleet.index_of(created.header("kvdb-served-by")?);
+        }
+        links.isolate(decider);
+        let query = format!("?{REQUEST}&deadline_ms=1000");
+        create(&fleet[decider], "/secret", &query, &secret);
+        on_disk(fleet[decider].dir.path(), &secret).then_some((fleet, links, decider))
+    });
+    fleet[decider].kill();
+    wait_ok("the retry", || {
+        let other = &fleet[(decider + 1) % 3];
+        create(other, "/secret", &format!("?{REQUEST}"), &secret)
+    });
+    purge_and_return(&mut fleet, &links, decider, &secret);
 }

@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use crdt::Stamp;
 use crdt::codec::cbor::{Reader, Writer};
 
 use super::machine::{Phase, Purge};
@@ -75,8 +76,12 @@ impl PurgeMachine {
                 // An unfinished target may name a revision that a power failure takes back.
                 Phase::Waiting | Phase::Staged { .. } | Phase::Due(_) => writer.array(0),
             };
-            // No finished peers: each may start another purge while this node is down.
-            writer.array(0);
+            // Earlier releases listed peers here, and skip these strings.
+            let until = purge.search.until.map(|it| it.0.to_be_bytes());
+            writer.array(usize::from(until.is_some()));
+            if let Some(until) = until {
+                writer.bytes(&until);
+            }
         }
         with_checksum(writer.as_slice()).into()
     }
@@ -116,8 +121,13 @@ fn read_purge(reader: &mut Reader) -> Option<Purge> {
         }),
         _ => return None,
     };
-    for _ in 0..reader.array("peers", reader.left()).ok()? {
-        reader.bytes("a peer id", reader.left()).ok()?;
+    // Without its stamp, every later retry would pass for a late copy.
+    purge.search.until = matches!(purge.phase, Phase::Erased(_)).then_some(Stamp(0));
+    for _ in 0..reader.array("notes", reader.left()).ok()? {
+        let note = reader.bytes("a stamp or peer id", reader.left()).ok()?;
+        if let Ok(until) = <[u8; 8]>::try_from(&note[..]) {
+            purge.search.until = Some(Stamp(u64::from_be_bytes(until)));
+        }
     }
     Some(purge)
 }

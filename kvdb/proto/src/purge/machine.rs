@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use crdt::{Backoff, DatabaseId, VersionVector};
 
+use super::late::{Late, LateSearch};
 use super::peers::{Link, Peers};
 use super::{JOB_RETRY, MAX_REQUESTS, PurgeState, REMOVED_RETENTION, Request, STAGING_GRACE};
 use crate::PeerId;
@@ -73,7 +74,7 @@ pub enum Action {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// The replica is not known to cover the horizon.
+    /// The replica is not known to cover the horizon, or a lost proposal is still in its row.
     Waiting,
     /// A snapshot is staged, and its sender may not have merged the delete.
     Staged {
@@ -121,6 +122,7 @@ pub(super) struct Purge {
     pub(super) request: Request,
     pub(super) phase: Phase,
     pub(super) peers: Peers,
+    pub(super) search: LateSearch,
     attempts: Attempts,
 }
 
@@ -130,6 +132,7 @@ impl Purge {
             request,
             phase: Phase::Waiting,
             peers: Peers::default(),
+            search: LateSearch::default(),
             attempts: Attempts::default(),
         }
     }
@@ -279,6 +282,28 @@ impl PurgeMachine {
         let state = purge.observe(replica, now);
         self.purges.insert(request.database, purge);
         state
+    }
+
+    /// Lets `search` look for late copies in a replica that has merged the horizon. The caller accepts the request that it finds.
+    pub(super) fn search<E>(
+        &mut self,
+        database: &DatabaseId,
+        search: impl FnOnce(&Request, &mut LateSearch) -> Result<Late, E>,
+    ) -> Result<Late, E> {
+        let Some(purge) = self.purges.get_mut(database) else {
+            return Ok(Late::None);
+        };
+        let (Phase::Staged { target, .. } | Phase::Due(target) | Phase::Erased(target)) =
+            purge.phase
+        else {
+            return Ok(Late::None);
+        };
+        purge.search.follow(target);
+        let late = search(&purge.request, &mut purge.search)?;
+        if late == Late::Unsettled && !matches!(purge.phase, Phase::Staged { .. }) {
+            purge.phase = Phase::Waiting;
+        }
+        Ok(late)
     }
 
     /// Returns the due actions. Call it periodically, after passing each of [`Self::requests`] to

@@ -13,6 +13,7 @@
 //! | The origin crashes or never returns | Every holder saves the horizon and repeats the request; all steps are idempotent |
 //! | The deletes fail over between holders | The holder that starts the purge first merges each writer's last delete |
 //! | A put races with the purge | The delete names its siblings, and erasing changes no row |
+//! | An attempt or a lost proposal brings the value back in a block | The node that merges it extends the horizon: see `late` |
 //! | A stale peer's snapshot writes the value to disk again | Any staged or joined snapshot repeats the rewrite, but not the truncation |
 //! | An interrupted snapshot stays staged | Its chunks are discarded within 30 s |
 //! | A sender keeps its view for a receiver that has disconnected | The purge closes the view, and the receiver starts over |
@@ -24,6 +25,7 @@
 mod codec;
 mod deletion;
 mod job;
+pub(crate) mod late;
 mod machine;
 mod peers;
 mod schedule;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use crdt::{Backoff, DatabaseId};
 
+use super::late::{Late, LateSearch};
 use super::{Action, Link, PurgeMachine, PurgeState, Request, Stored};
 use crate::replication::access::Policy;
 use crate::replication::status::{NetworkView, PeerStatus};
@@ -25,6 +26,15 @@ pub trait PurgeStore {
 
     /// Whether the node can erase every directory that may have contained the database.
     fn is_erasable(&self, database: DatabaseId) -> bool;
+
+    /// Runs the search on a snapshot of the replica, if there is one. The blocks of a request that it returns must be durable.
+    ///
+    /// # Errors
+    /// The store cannot be read or synced.
+    #[doc(hidden)]
+    fn search(&self, _request: &Request, _search: &mut LateSearch) -> Result<Late, ReadError> {
+        Ok(Late::None)
+    }
 }
 
 /// The purges of one node. After each call, the driver calls [`Self::save`], and polls at once if [`Self::needs_poll`].
@@ -171,6 +181,25 @@ impl PurgeScheduler {
     }
 
     fn accept(
+        &mut self,
+        request: &Request,
+        store: &impl PurgeStore,
+        now: Duration,
+    ) -> Result<PurgeState, ReadError> {
+        let state = self.observe(request, store, now)?;
+        let search = |request: &Request, search: &mut LateSearch| store.search(request, search);
+        match self.machine.search(&request.database, search)? {
+            Late::None => Ok(state),
+            Late::Unsettled => Ok(PurgeState::Behind),
+            Late::Found(extended) => {
+                tracing::info!(database = %request.name, "a write from before a purge arrived late; erasing again");
+                self.needs_poll = true;
+                self.observe(&extended, store, now)
+            }
+        }
+    }
+
+    fn observe(
         &mut self,
         request: &Request,
         store: &impl PurgeStore,

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use crdt::{DatabaseId, SnapshotWrite, VersionVector, View as _};
 use kvdb_proto::engine::machine::{Reply, Work};
+use kvdb_proto::error::read_error;
+use kvdb_proto::internal::{Late, LateSearch};
 use kvdb_proto::purge::{
     Job, PurgeState, PurgeStore, Request, Step, StepResult, Stored, StoredReplica,
 };
@@ -79,6 +81,21 @@ impl PurgeStore for Disk {
                 return Ok(Stored::Replica(replica));
             }
         }
+    }
+
+    fn search(&self, request: &Request, search: &mut LateSearch) -> Result<Late, ReadError> {
+        let Some((shard, record)) = self.find(request)? else {
+            return Ok(Late::None);
+        };
+        let net = self.net.as_ref().filter(|_| shard.engine.is_holder());
+        let (holder, now) = (net.map(NetHandle::peer_id), shard.engine.now());
+        let late =
+            shard.read(|store| search.run(request, &store.snapshot(&record.id)?, holder, now))?;
+        if matches!(late, Late::Found(_)) {
+            let synced = tokio::runtime::Handle::current().block_on(shard.engine.sync());
+            synced.map_err(|error| read_error(&error))?;
+        }
+        Ok(late)
     }
 }
 

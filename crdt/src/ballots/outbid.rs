@@ -1,0 +1,57 @@
+//! Finds proposals that a higher ballot has outbid. They contain users' values until a later proposal replaces them.
+
+use super::{Ballots, Record};
+use crate::reissue::manifest::Manifest;
+use crate::{Block, Change, DatabaseId, Key, Sibling, Stamp, View};
+
+/// The kind and the round of a record.
+const HEADER_BYTES: u32 = 9;
+
+impl Ballots {
+    fn outbids(&self, record: &Record) -> bool {
+        let highest = self.records.last();
+        !record.payload.is_empty() && highest.is_some_and(|it| it.ballot > record.ballot)
+    }
+}
+
+/// Whether a merged block has a proposal, or part of one, with which an outbid term ends.
+///
+/// # Errors
+/// The view cannot be read.
+pub fn is_lost_proposal<V: View>(block: &Block, view: &V) -> Result<bool, V::Error> {
+    let dot = block.dot();
+    // A writer's first block is a promise or a manifest.
+    let record = match block.ops() {
+        [op] if op.key.is_reserved() && dot.seq > 1 => match &op.change {
+            Change::Put { value, .. } => Record::decode(dot, value.clone()),
+            Change::Tombstone => None,
+        },
+        _ => None,
+    };
+    let Some(record) = record.filter(|it| !it.payload.is_empty()) else {
+        return Ok(false);
+    };
+    let ballots = Ballots::read(block.database(), view)?;
+    Ok(ballots.outbids(&record) && ballots.merged().get(&dot.replica) == dot.seq)
+}
+
+/// Whether the reserved row still has an outbid proposal that is stamped up to `until`.
+///
+/// # Errors
+/// The view cannot be read.
+pub fn has_outbid_proposal<V: View>(
+    database: DatabaseId,
+    until: Stamp,
+    view: &V,
+) -> Result<bool, V::Error> {
+    let mut proposals = view.row(&Key::ballots())?.into_siblings();
+    proposals.retain(|it: &Sibling| {
+        it.len > HEADER_BYTES && it.stamp <= until && !Manifest::is_stored_in(it)
+    });
+    if proposals.is_empty() {
+        return Ok(false);
+    }
+    let ballots = Ballots::read(database, view)?;
+    let mut outbid = ballots.records.iter().filter(|it| ballots.outbids(it));
+    Ok(outbid.any(|record| proposals.iter().any(|it| it.dot == record.dot)))
+}
