@@ -193,7 +193,10 @@ func (c *Client) Update(ctx context.Context, key string, change func(old *Entry)
 // Resolve replaces the key's siblings with the result of merge, as [Client.Update] does. It writes nothing without a conflict.
 func (c *Client) Resolve(ctx context.Context, key string, merge func(siblings []Entry) ([]byte, error), options ...Option) (value []byte, resolved bool, err error) {
 	return c.swap(ctx, key, options, func(old []Entry) ([]byte, int, error) {
-		if len(old) < 2 {
+		differs := func(entry Entry) bool {
+			return !slices.Equal(entry.Value, old[0].Value) || !entry.Expires.Equal(old[0].Expires)
+		}
+		if !slices.ContainsFunc(old, differs) {
 			return nil, -1, nil
 		}
 		value, err := merge(old)

@@ -315,6 +315,8 @@ def test_update_keeps_siblings_and_resolve_merges_them(user: User) -> None:
     merged = b"".join(sorted([winner["value"] + b"!", loser["value"]]))
     assert db("resolve", key) == {"value": merged}
     assert ([entry["value"] for entry in db("siblings", key)], db("resolve", key)) == ([merged], None)
+    db("put", key, merged, seen=[])
+    assert (len(db("siblings", key)), db("resolve", key)) == (2, None)
 
 
 def test_update_never_drops_an_expiry(user: User) -> None:

@@ -21,6 +21,12 @@ pub struct Version {
 }
 
 impl Version {
+    /// Whether a key's values differ in their bytes or expiry.
+    pub(crate) fn is_conflict(all: &[Self]) -> bool {
+        let mut pairs = all.iter().zip(all.iter().skip(1));
+        pairs.any(|(a, b)| (&a.value, a.expires_ms) != (&b.value, b.expires_ms))
+    }
+
     /// Decodes the response to a read of siblings.
     pub(crate) fn all(found: Result<&Siblings, &ClientError>) -> Result<Vec<Self>, ClientError> {
         let found = match found {

@@ -195,7 +195,7 @@ pub struct ListOptions {
     pub limit: Option<u32>,
     /// Only keys that match one of these regular expressions, if any are given.
     pub regex: Vec<String>,
-    /// Only keys with several siblings.
+    /// Only keys whose siblings differ in their bytes or expiry.
     pub conflicts: bool,
     /// Collapse nested keys into their common prefixes.
     pub delimiter: bool,

@@ -81,8 +81,10 @@ pub(super) fn get(args: &GetArgs) -> Result<(), Failure> {
     if !args.json {
         print_value(&found.bytes)?;
         if is_terminal()
-            && let Ok(count @ 2..) = database.versions(&key, &options).map(|all| all.len())
+            && let Ok(all) = database.siblings(&key, &options)
+            && super::siblings::is_conflict(&all.siblings)
         {
+            let count = all.siblings.len();
             note(format!(
                 "this is the latest of {count} concurrent values; see `kvdb siblings` and `kvdb resolve`"
             ));

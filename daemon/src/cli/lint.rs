@@ -1,4 +1,4 @@
-//! The `lint` command: finds risky key layouts in one pass over a listing.
+//! The `lint` command: finds risky key layouts in a listing.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -43,7 +43,7 @@ pub(super) struct LintArgs {
 #[serde(rename_all = "lowercase")]
 #[strum(serialize_all = "lowercase")]
 enum Rule {
-    /// Keys with siblings, a sign of an incomplete identity or of competing claims
+    /// Keys with differing siblings, a sign of an incomplete identity or of competing claims
     Conflict,
     /// JSON arrays with several items, maps of records with the same fields, and objects that only wrap either
     Collection,
@@ -108,16 +108,23 @@ struct Finding {
 
 /// `kvdb lint`
 pub(super) fn lint(args: &LintArgs) -> Result<(), Failure> {
-    let options = list::options(&args.prefix, None, &args.read)?;
+    let mut options = list::options(&args.prefix, None, &args.read)?;
     let mut linter = Linter::new(&args.skip, MAX_NAME_BYTES);
     let progress = Progress::items("checking", "keys");
-    for entry in args
-        .client
-        .database()?
-        .list_with(&options.prefix, &options.read)?
-    {
-        linter.check(&entry?);
+    let (database, mut has_siblings) = (args.client.database()?, false);
+    for entry in database.list_with(&options.prefix, &options.read)? {
+        let entry = entry?;
+        has_siblings |= entry.siblings > 1;
+        linter.check(&entry);
         progress.advance();
+    }
+    // A listing does not show whether a key's siblings differ.
+    if has_siblings && !args.skip.contains(&Rule::Conflict) {
+        (options.conflicts, options.keys_only) = (true, true);
+        list::for_each(&database, &options, |record, _| {
+            linter.record(Rule::Conflict, "", &[&record.key.unwrap_or_default()]);
+            Ok(())
+        })?;
     }
     drop(progress);
     let report = linter.report;
@@ -179,7 +186,6 @@ impl<'a> Linter<'a> {
     fn check(&mut self, entry: &Entry) {
         self.report.keys += 1;
         for (rule, violated) in [
-            (Rule::Conflict, entry.siblings > 1),
             (
                 Rule::Collection,
                 serde_json::from_slice(&entry.value).is_ok_and(|json| is_collection(&json)),

@@ -83,6 +83,12 @@ fn table(siblings: &[Sibling], client: &ClientArgs) -> Result<(), Failure> {
     table.flush()
 }
 
+/// Whether siblings differ in their bytes or expiry.
+pub(super) fn is_conflict(siblings: &[Sibling]) -> bool {
+    let mut pairs = siblings.iter().zip(siblings.iter().skip(1));
+    pairs.any(|(a, b)| (a.encoding, &a.value, a.expires_ms) != (b.encoding, &b.value, b.expires_ms))
+}
+
 /// `kvdb resolve`
 pub(super) fn resolve(args: &ResolveArgs) -> Result<(), Failure> {
     let key = parse(&args.key)?;
@@ -94,14 +100,13 @@ pub(super) fn resolve(args: &ResolveArgs) -> Result<(), Failure> {
         ..ReadOptions::default()
     };
     let siblings = &database.siblings(&key, &read)?.siblings;
-    match siblings.len() {
-        0 => return Err(not_found(&key)),
-        1 => {
-            return Err(Failure::absent(format!(
-                "key {key} has no conflict; nothing was written"
-            )));
-        }
-        _ => {}
+    if siblings.is_empty() {
+        return Err(not_found(&key));
+    }
+    if !is_conflict(siblings) {
+        return Err(Failure::absent(format!(
+            "key {key} has no conflict; nothing was written"
+        )));
     }
     let mut op = BatchOp {
         put: Some(key.to_string()),

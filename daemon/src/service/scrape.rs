@@ -254,7 +254,7 @@ async fn storage(service: &Service, out: &mut Scrape) -> Result<(), Problem> {
         let label = labelled.get(name.as_str()).unwrap_or(&OTHER_DATABASES);
         *conflicted.entry(label).or_default() += count;
     }
-    out.metric("conflicts", "Keys with several siblings")
+    out.metric("conflicts", "Keys whose siblings differ")
         .by("database", conflicted);
     out.metric("disk_use_bytes", "Estimated disk usage, by kind")
         .by("kind", disk);

@@ -598,8 +598,8 @@ fn conflicts_are_counted_in_status_and_metrics() {
         count
     };
     assert_eq!(counts(), 0);
-    for key in ["a", "a", "a", "b", "b", "c"] {
-        node.db("PUT", &format!("keys/{key}?seen="), b"");
+    for (value, key) in (0..).zip(["a", "a", "a", "b", "b", "c"]) {
+        node.db("PUT", &format!("keys/{key}?seen="), &[value]);
     }
     assert_eq!(counts(), 2);
     let notes = String::from_utf8(node.kvdb(&["status"], b"").stderr).unwrap();

@@ -243,9 +243,12 @@ impl Database {
         key: &str,
         mut merge: impl FnMut(&[Sibling]) -> Result<Update, E>,
     ) -> Result<Option<Bytes>, E> {
-        swap(self, key, usize::MAX, |old| match old {
-            [] | [_] => Ok(Update::Keep),
-            _ => merge(old),
+        swap(self, key, usize::MAX, |old| {
+            let contents = old.iter().map(|it| (&it.entry.value, it.entry.expiry));
+            if contents.clone().zip(contents.skip(1)).all(|(a, b)| a == b) {
+                return Ok(Update::Keep);
+            }
+            merge(old)
         })
         .await
     }

@@ -144,7 +144,7 @@ impl Fleet {
         })
     }
 
-    /// All siblings at a key, winner first. Several siblings are a conflict, which a later write resolves.
+    /// All siblings at a key, winner first. Siblings that differ in their bytes or expiry are a conflict, which a later write resolves.
     ///
     /// # Errors
     /// As [`Fleet::list`].

@@ -8,7 +8,7 @@ use super::database::Database;
 use crate::maintenance::blocking;
 
 impl Database {
-    /// The number of keys with several siblings. An expired sibling counts until it is deleted.
+    /// The number of keys whose siblings differ in their bytes or expiry. An expired sibling counts until it is deleted.
     ///
     /// Commits keep the count current. The first call scans the keys if the store has no count, as after a crash or a snapshot.
     ///

@@ -288,7 +288,7 @@ impl Database {
             .ok_or(NotCached)?
     }
 
-    /// Returns all live values at a key, winner first. Several values indicate a conflict, which a later write resolves.
+    /// Returns all live values at a key, winner first. Values that differ in their bytes or expiry are a conflict, which a later write resolves.
     ///
     /// # Errors
     /// As [`Database::get`].

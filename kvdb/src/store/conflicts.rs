@@ -1,4 +1,4 @@
-//! Counts each database's keys that have several siblings.
+//! Counts each database's keys whose siblings differ.
 //!
 //! Commits update the counts in memory, and closing the store saves them with the digest of the rows that they describe. The rows
 //! are scanned only when no count matches them: after a crash, a snapshot, or a run of an earlier release.
@@ -7,18 +7,24 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crdt::{
-    DatabaseId, Dot, Durability, KeyRange, Order, Prefix, Projection, RowWrite, View as _, WriteSet,
+    DatabaseId, Digest, Dot, Durability, KeyRange, Order, Prefix, Projection, View as _, WallTime,
+    WriteSet,
 };
 use kvdb_proto::format::catalog::CONFLICTS;
 use kvdb_proto::format::layout::{Family, Reader, Writer};
+use kvdb_proto::internal::is_conflict;
 use parking_lot::Mutex;
 use rocksdb::WriteBatch;
+use smallvec::SmallVec;
 
 use super::catalog::Numbers;
+use super::rocks::Inner;
 use super::{RocksStore, RocksView, Shared, StoreError, numbers_of};
 
 /// Smaller databases are counted in a few milliseconds, so their counts are not saved.
 const MIN_SAVED_KEYS: u64 = 10_000;
+/// An expired sibling counts until it is deleted, since no commit marks its expiry.
+const BEFORE_EXPIRY: WallTime = WallTime(0);
 
 #[derive(Debug, Default)]
 pub(super) struct Conflicts {
@@ -39,17 +45,26 @@ impl Conflicts {
     /// Runs a commit's write, and updates the counts if it succeeds.
     pub(super) fn commit<'a>(
         &self,
+        inner: &Inner,
         sets: impl Iterator<Item = (&'a WriteSet, &'a Arc<Numbers>)>,
         write: impl FnOnce() -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
         let _committing = self.committing.lock();
+        let counted = sets.filter(|(_, numbers)| self.counts.lock().contains_key(&numbers.rows));
+        let changes = counted.map(|(set, numbers)| {
+            let before = RocksView::live(inner, Arc::clone(numbers));
+            (numbers.rows, change(set, &before))
+        });
+        let changes: SmallVec<[_; 2]> = changes.collect();
         write()?;
         let mut counts = self.counts.lock();
-        for (set, numbers) in sets {
-            if let Some(Count::Scanning(count) | Count::Known(count)) =
-                counts.get_mut(&numbers.rows)
-            {
-                *count += change(set);
+        for (rows, change) in changes {
+            match (counts.get_mut(&rows), change) {
+                (Some(Count::Scanning(count) | Count::Known(count)), Ok(change)) => {
+                    *count += change;
+                }
+                // The next scan reports the error.
+                _ => _ = counts.remove(&rows),
             }
         }
         Ok(())
@@ -64,7 +79,7 @@ impl Conflicts {
 }
 
 /// The number of conflicts that a write set creates, less those that it ends.
-fn change(set: &WriteSet) -> i64 {
+fn change(set: &WriteSet, before: &RocksView<'_>) -> Result<i64, StoreError> {
     let mut first_seqs = BTreeMap::new();
     for Dot { replica, seq } in set.blocks.iter().map(|(_, block)| block.dot()) {
         first_seqs.entry(replica).or_insert(seq);
@@ -74,12 +89,20 @@ fn change(set: &WriteSet) -> i64 {
             .get(&dot.replica)
             .is_none_or(|seq| dot.seq < *seq)
     };
-    let change = |write: &RowWrite| {
-        let before = write.removed().count() + write.row.dots().filter(is_old).count();
-        i64::from(write.row.siblings().len() > 1) - i64::from(before > 1)
-    };
-    let rows = set.rows.iter().filter(|write| !write.key.is_reserved());
-    rows.map(change).sum()
+    let mut change = 0;
+    for write in set.rows.iter().filter(|write| !write.key.is_reserved()) {
+        change += i64::from(is_conflict(before, &write.key, &write.row, BEFORE_EXPIRY)?);
+        if write.removed().count() + write.row.dots().filter(is_old).count() > 1 {
+            let old = before.row(&write.key)?;
+            change -= i64::from(is_conflict(before, &write.key, &old, BEFORE_EXPIRY)?);
+        }
+    }
+    Ok(change)
+}
+
+/// Identifies the rows of a saved count. Release 0.5.0 counted equal siblings too, and saved that count under the plain digest.
+fn fingerprint(digest: Digest) -> [u8; 16] {
+    (!digest.0).to_be_bytes()
 }
 
 impl RocksStore {
@@ -115,7 +138,8 @@ impl RocksStore {
             Order::Ascending,
             Projection::Keys,
         ) {
-            found += i64::from(row?.1.siblings().len() > 1);
+            let (key, row) = row?;
+            found += i64::from(is_conflict(&view, &key, &row, BEFORE_EXPIRY)?);
             if !wanted() || self.is_stopping() || recalls.has_changed().unwrap_or(true) {
                 return Ok(None);
             }
@@ -139,7 +163,7 @@ impl RocksStore {
         });
         for (database, digest, count) in saved.ok().flatten().unwrap_or_default() {
             if let (Ok(numbers), Ok(meta)) = (self.numbers(&database), self.meta(&database))
-                && meta.digest.0 == u128::from_be_bytes(digest)
+                && fingerprint(meta.digest) == digest
             {
                 let mut counts = self.0.conflicts.counts.lock();
                 counts.insert(numbers.rows, Count::Known(count.cast_signed()));
@@ -158,7 +182,7 @@ impl Shared {
                 && let Ok(meta) = RocksView::live(&self.inner, Arc::clone(numbers)).meta()
                 && meta.keys >= MIN_SAVED_KEYS
             {
-                let digest = meta.digest.0.to_be_bytes();
+                let digest = fingerprint(meta.digest);
                 record.put(&database.0).put(&digest).u64(count);
             }
         }

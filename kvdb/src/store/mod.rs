@@ -462,7 +462,9 @@ impl Store for RocksStore {
         self.0.departures.record(writes, &assembly.batch);
         let write = || {
             let write = || inner.write(assembly.batch, durability);
-            self.0.conflicts.commit(writes.iter().zip(&numbers), write)
+            self.0
+                .conflicts
+                .commit(inner, writes.iter().zip(&numbers), write)
         };
         if switches.is_empty() {
             write()?;

@@ -6,6 +6,7 @@ mod deciders;
 mod discovery;
 mod disk_space;
 mod durability;
+mod equal_siblings;
 mod expiry;
 mod faults;
 mod forward;

@@ -338,7 +338,11 @@ class Swap:
 
     @staticmethod
     def of_siblings(keys: Keys, key: str, merge: Callable[[Sequence[Entry]], Value], ttl: Duration | None) -> "Swap":
-        return Swap(keys, key, None, lambda old: to_bytes(merge(old)) if len(old) > 1 else None, ttl)
+        def change(old: Sequence[Entry]) -> bytes | None:
+            is_conflict = len({(entry.value, entry.expires_ms) for entry in old}) > 1
+            return to_bytes(merge(old)) if is_conflict else None
+
+        return Swap(keys, key, None, change, ttl)
 
     async def read(self) -> Sequence[Entry]:
         self._old = tuple((await self._keys.siblings(self._key))[: self._count])

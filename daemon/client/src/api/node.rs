@@ -38,7 +38,7 @@ pub struct Status {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct StatusResponse {
-    /// The number of keys with several siblings in each open database, except those that are still being counted.
+    /// The number of keys with differing siblings in each open database, except those that are still being counted.
     #[serde(default)]
     pub conflicts: BTreeMap<String, u64>,
     /// Each open database's part of `disk`. Closed databases and a fleet's registry use the rest.

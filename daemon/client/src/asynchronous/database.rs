@@ -247,7 +247,7 @@ impl AsyncDatabase {
         mut merge: impl FnMut(&[Version]) -> V,
     ) -> Result<Option<Vec<u8>>, ClientError> {
         self.swap(key, options, usize::MAX, |old| {
-            (old.len() > 1).then(|| merge(old).into())
+            Version::is_conflict(old).then(|| merge(old).into())
         })
         .await
     }

@@ -16,6 +16,18 @@ const SCAN_TIMEOUT_MS = 600_000;
  *   head: boolean, ops: number, bytes: number}} DagNode
  */
 
+/**
+ * Whether a key's values differ in their bytes or expiry.
+ * @type {(versions: Version[]) => boolean}
+ */
+export const isConflict = ([winner, ...others]) =>
+  others.some(
+    ({ bytes, expires_ms }) =>
+      expires_ms !== winner?.expires_ms ||
+      bytes.length !== winner.bytes.length ||
+      bytes.some((byte, index) => byte !== winner.bytes[index]),
+  );
+
 export const newRequestId = () => toHex(crypto.getRandomValues(new Uint8Array(16)));
 
 export class Database {

@@ -11,6 +11,8 @@ import { badge, muted } from "./widgets.js";
 /** @type {(entries: Entry[], route: Route, folder?: string) => HTMLElement} */
 export function entryList(entries, route, folder = "") {
   const tabStop = entries.find(({ path }) => path === route.key) ?? entries[0];
+  // Only the listing of conflicts says that a key's values differ.
+  const tone = route.view === "conflicts" ? "warning" : "neutral";
   const items = entries.map(({ path, dot, length = 0, siblings = 1 }) =>
     h(
       "a",
@@ -23,7 +25,7 @@ export function entryList(entries, route, folder = "") {
       },
       icon(dot ? "value" : "folder"),
       h("code", {}, printable(path.slice(folder.length))),
-      siblings > 1 && badge("warning", `${siblings} values`),
+      siblings > 1 && badge(tone, `${siblings} values`),
       dot && muted(size(length)),
     ),
   );

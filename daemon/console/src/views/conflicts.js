@@ -1,9 +1,10 @@
-// Lists the keys that have several siblings.
+// Lists the keys whose siblings differ.
 
 /** @import { Entry } from "../api/database.js" */
 /** @import { Session } from "../api/session.js" */
 /** @import { Context } from "./index.js" */
 import { readStatus } from "../api/cluster.js";
+import { isConflict } from "../api/database.js";
 import { entryList } from "../components/entries.js";
 import { live } from "../components/live.js";
 import { card, empty, link, notice, pager } from "../components/widgets.js";
@@ -29,7 +30,7 @@ export function conflictsPage(context) {
     // The selection never moves by itself, or a click could resolve a key that the user has not read.
     route.key ??= found.entries[0]?.path;
     const versions = route.key ? await database.versions(route.key, signal) : [];
-    if (versions.length < 2) found.entries = found.entries.filter(({ path }) => path !== route.key);
+    if (!isConflict(versions)) found.entries = found.entries.filter(({ path }) => path !== route.key);
     const { entries, next } = found;
     const none = empty(`No conflicts in ${route.db}`, "Concurrent writes to the same key appear here.");
     const list = card("Unresolved", null, entries.length > 0 ? entryList(entries, route) : none, pager(route, next));

@@ -81,7 +81,7 @@ async fn list_page(call: Call) -> ReadResult<Json<ListPage>> {
         .map(Json))
 }
 
-/// Lists the keys that have several siblings.
+/// Lists the keys whose siblings differ in their bytes or expiry.
 #[utoipa::path(get, path = "/v1/databases/{db}/conflicts",
     responses((status = 200, body = ListLine, content_type = "application/x-ndjson")))]
 async fn conflicts(call: Call) -> ReadResult<Response> {

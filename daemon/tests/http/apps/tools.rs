@@ -44,7 +44,11 @@ fn library_and_client_share_claims() -> Result {
 fn lint_reports_samples_and_fixes() -> Result {
     let node = TestNode::start();
     for key in ["log/9", "log/10", "owner", "owner?seen=", "good/a"] {
-        assert!(node.db("PUT", &format!("keys/{key}"), b"v").status < 300);
+        assert!(
+            node.db("PUT", &format!("keys/{key}"), key.as_bytes())
+                .status
+                < 300
+        );
     }
     let output = node.kvdb(&["lint"], b"");
     let text = String::from_utf8(output.stdout)?;

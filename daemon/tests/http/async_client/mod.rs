@@ -92,9 +92,11 @@ fn update_resolve_and_key_watch_work_in_both_clients(mode: Mode) {
     assert_eq!(blocking.resolve(&k, &write, concat).unwrap(), None);
     add_sibling();
     add_sibling();
+    assert_eq!(blocking.resolve(&k, &write, concat).unwrap(), None);
+    node.db("PUT", "keys/a/k?seen=", &[7]);
     assert_eq!(
         blocking.resolve(&k, &write, concat).unwrap(),
-        Some(vec![100, 100])
+        Some(vec![7, 100, 100])
     );
 }
 

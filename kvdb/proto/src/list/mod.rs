@@ -1,5 +1,6 @@
 //! Listing: a lazy walk over one view in byte order of whole keys.
 
+pub(crate) mod conflict;
 pub(crate) mod gaps;
 mod options;
 
@@ -41,11 +42,10 @@ pub fn walk<V: View>(
                 .patterns
                 .as_ref()
                 .is_none_or(|patterns| patterns.match_key(&key));
-            let alone = || row.visible(now).nth(1).is_none();
-            let Some(winner) = row
-                .winner(now)
-                .filter(|_| matches && !(options.conflicts && alone()))
-            else {
+            let is_conflict =
+                || conflict::is_conflict(view, &key, &row, now).map_err(|error| read_error(&error));
+            let is_listed = matches && (!options.conflicts || is_conflict()?);
+            let Some(winner) = row.winner(now).filter(|_| is_listed) else {
                 skipped += 1;
                 if skipped.is_multiple_of(LIST_LOOK_ROWS) && !wanted() {
                     return Ok(());

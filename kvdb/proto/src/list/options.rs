@@ -23,7 +23,7 @@ pub struct Entry {
     pub stamp: Stamp,
     /// When the value stops being visible, if ever.
     pub expiry: Option<Expiry>,
-    /// Number of live values at the key; more than 1 is a conflict that a later write resolves.
+    /// Number of live values at the key. If they differ in their bytes or expiry, they are a conflict that a later write resolves.
     pub siblings: usize,
 }
 
@@ -108,7 +108,7 @@ pub struct ListOptions {
     pub keys_only: bool,
     /// Groups keys into common prefixes at the first `/` after the prefix.
     pub delimiter: bool,
-    /// Only keys with several siblings. Cost is proportional to the keys scanned.
+    /// Only keys whose siblings differ in their bytes or expiry. Cost is proportional to the keys scanned.
     pub conflicts: bool,
     /// Only keys that match any pattern, filtered before grouping. Cost is proportional to the keys scanned.
     pub patterns: Option<Patterns>,
@@ -157,7 +157,7 @@ impl ListOptions {
         self
     }
 
-    /// Lists only keys with several siblings, that is, unresolved concurrent writes.
+    /// Lists only keys whose siblings differ in their bytes or expiry, that is, unresolved concurrent writes.
     #[must_use]
     pub fn conflicts(mut self) -> Self {
         self.conflicts = true;

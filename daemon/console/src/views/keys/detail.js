@@ -2,7 +2,7 @@
 
 /** @import { Database, Version } from "../../api/database.js" */
 /** @import { Context } from "../index.js" */
-import { newRequestId } from "../../api/database.js";
+import { isConflict, newRequestId } from "../../api/database.js";
 import { openDialog } from "../../components/dialog.js";
 import { describeWrite, toast } from "../../components/feedback.js";
 import { downloadButton, valuePreview, versionFacts } from "../../components/value.js";
@@ -18,7 +18,7 @@ export function keyDetail(context, versions) {
   const [winner] = versions;
   if (!key) return card("Value", null, empty("No key selected", "Select a key to see its value."));
   if (!winner) return card(printable(key), null, empty("Key not found", "It may have been deleted or have expired."));
-  const conflict = versions.length > 1;
+  const conflict = isConflict(versions);
   const actions = row(
     !conflict && downloadButton(key, winner.bytes),
     session.canWrite && [

@@ -1,7 +1,7 @@
 // Creates or edits a key. A save replaces only the values that the user has been shown.
 
 /** @import { Database, Version } from "../../api/database.js" */
-import { newRequestId } from "../../api/database.js";
+import { isConflict, newRequestId } from "../../api/database.js";
 import { hasCode } from "../../api/http.js";
 import { openDialog } from "../../components/dialog.js";
 import { toast } from "../../components/feedback.js";
@@ -58,7 +58,7 @@ export function openEditor(database, { key, versions, onSaved }) {
   fields.oninput = () => {
     requestId = newRequestId();
   };
-  if (seen.length > 1) showCurrent();
+  if (isConflict(seen)) showCurrent();
   openDialog({
     title: `${versions ? "Edit" : "New key in"} ${printable(key)}`,
     body: [fields, current],
