@@ -37,6 +37,7 @@ pub mod internal {
     };
     pub use crate::controller::slow_disk::report_sync_time;
     pub use crate::member::callers::{Callers, Outcome, Submission};
+    pub use crate::read::resume::is_repeat;
     pub use crate::registry::partitions::layouts;
     pub use crate::registry::replicas::{Copies, Grant, LastSync};
     pub use crate::replicas::edge::Edge;

@@ -5,7 +5,8 @@
 //! [`crate::Controller::locate_read`], takes a snapshot, and applies [`needs_recheck`].
 
 mod failure;
-mod resume;
+mod reported;
+pub(crate) mod resume;
 mod search;
 #[cfg(test)]
 mod tests;

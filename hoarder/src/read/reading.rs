@@ -168,7 +168,7 @@ impl Fleet {
     }
 
     /// Watches a database at a ready holder, as [`kvdb::Database::watch`] does. When the holder fails, is cut off or hands the
-    /// database off, the watch resumes at another holder: it misses no change, but may repeat some. If it cannot resume there, it
+    /// database off, the watch resumes at another holder: it misses no change, and leaves out repeats. If it cannot resume there, it
     /// reports [`WatchChange::Reset`] and restarts an unfinished listing. The deadline applies to the start and to each failover;
     /// if no holder takes over in time, the watch ends with [`FleetError::CutShort`].
     ///

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures::stream::{self, StreamExt as _};
+use hoarder_proto::internal::is_repeat;
 use hoarder_proto::read::{Request, WatchResume};
 use kvdb::WatchChange;
 
@@ -49,7 +50,7 @@ impl Failover {
         Ok(source.with(updates.boxed()))
     }
 
-    /// Skips the events of other keys, but keeps reporting the position.
+    /// Skips repeats and the events of other keys, but keeps reporting the position.
     async fn next_selected(&mut self) -> Result<WatchUpdate, ReadFailure> {
         let started = driver::now();
         loop {
@@ -60,7 +61,9 @@ impl Failover {
                 Some(WatchChange::Deleted(key)) => key,
                 _ => return Ok(update),
             };
-            if !matches!(&self.only, Only::Key(only) if only != key) {
+            if !matches!(&self.only, Only::Key(only) if only != key)
+                && !is_repeat(&mut self.resume, &update)
+            {
                 return Ok(update);
             }
             if started.elapsed() >= WATCH_POSITION_INTERVAL {

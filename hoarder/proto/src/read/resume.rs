@@ -5,8 +5,20 @@ use std::time::Duration;
 use crdt::mutation::Defect;
 use kvdb_proto::{WatchChange, WatchCursor, WatchFrom, WatchOptions};
 
+use super::reported::Reported;
 use super::{FailureKind, Query, ReadFailure, WatchUpdate};
 use crate::limits::{MAX_FORWARDS, WATCH_CHECK_INTERVAL};
+
+/// Progress through the changes between the cursor and the present, which a reopened watch reports first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Replay {
+    /// The next update is the new holder's position.
+    Opening,
+    Running,
+    /// The last update advanced the position, and so ended the replay.
+    Ending,
+    Over,
+}
 
 /// The requester's state of one watch.
 #[derive(Debug)]
@@ -18,6 +30,8 @@ pub struct WatchResume {
     position: Option<WatchCursor>,
     /// Immediate failures since the position last advanced.
     failures: u32,
+    reported: Reported,
+    replay: Replay,
 }
 
 impl WatchResume {
@@ -33,6 +47,8 @@ impl WatchResume {
             relist,
             position: resume.or(token),
             failures: 0,
+            reported: Reported::default(),
+            replay: Replay::Over,
         }
     }
 
@@ -62,9 +78,21 @@ impl WatchResume {
     pub fn delivered(&mut self, update: &WatchUpdate) {
         match update.change {
             Some(WatchChange::Listed) if !self.relist => self.restart.from = WatchFrom::Now,
-            Some(WatchChange::Reset) => self.position = None,
+            Some(WatchChange::Reset) => (self.position, self.reported) = Default::default(),
             _ => {}
         }
+        self.replay = match self.replay {
+            Replay::Opening => Replay::Running,
+            Replay::Running if update.change.is_some() => {
+                let revision = |it: &WatchCursor| it.token().revision();
+                if update.cursor.as_ref().map(revision) == self.position.as_ref().map(revision) {
+                    Replay::Running
+                } else {
+                    Replay::Ending
+                }
+            }
+            _ => Replay::Over,
+        };
         if let Some(cursor) = &update.cursor
             && let Some(previous) = self.position.replace(cursor.clone())
             && previous.token().revision() < cursor.token().revision()
@@ -76,6 +104,7 @@ impl WatchResume {
     /// Whether to reopen a watch that failed after waiting this long for an update. An error that
     /// keeps recurring at once, such as a corrupt block, must reach the consumer.
     pub fn interrupted(&mut self, failure: &ReadFailure, waited: Duration) -> bool {
+        self.replay = Replay::Opening;
         self.failures = if waited < WATCH_CHECK_INTERVAL {
             self.failures + 1
         } else {
@@ -83,4 +112,12 @@ impl WatchResume {
         };
         failure.kind != FailureKind::Dropped && self.failures <= MAX_FORWARDS
     }
+}
+
+/// Records an event that is meant for the consumer, and returns whether to leave it out, because it repeats the key's last one.
+pub fn is_repeat(watch: &mut WatchResume, update: &WatchUpdate) -> bool {
+    // Outside a replay, a second deletion stands for a put and a delete that were coalesced. The consumer may have read that value.
+    let is_deletion = matches!(update.change, Some(WatchChange::Deleted(_)));
+    let is_new = is_deletion && update.expiry.is_none() && watch.replay == Replay::Over;
+    watch.reported.repeats(update) && !is_new
 }

@@ -173,6 +173,30 @@ fn watch_resumes_at_its_last_cursor_or_starts_over() {
 }
 
 #[test]
+fn second_deletion_is_a_repeat_only_in_the_first_round_after_a_move() {
+    let at = |revision: u64| Some(format!("{revision}-{DOT}-{:016x}", 1).parse().unwrap());
+    let deletion = |revision| update(WatchChange::Deleted(key()), at(revision));
+    let deliver = |watch: &mut WatchResume, update: WatchUpdate| {
+        watch.delivered(&update);
+        resume::is_repeat(watch, &update)
+    };
+    let mut watch = WatchResume::new(from_list(), None, true);
+    assert!(!deliver(&mut watch, deletion(1)) && !deliver(&mut watch, deletion(2)));
+    assert!(watch.interrupted(&FailureKind::Interrupted.because(""), SECOND));
+    let position = WatchUpdate {
+        cursor: at(7),
+        ..WatchUpdate::default()
+    };
+    deliver(&mut watch, position);
+    let repeats = [7, 8, 9].map(|revision| deliver(&mut watch, deletion(revision)));
+    assert_eq!(repeats, [true, true, false]);
+
+    assert!(!deliver(&mut watch, expiring_put()) && deliver(&mut watch, expiring_put()));
+    deliver(&mut watch, update(WatchChange::Reset, None));
+    assert!(!deliver(&mut watch, expiring_put()));
+}
+
+#[test]
 fn watch_ends_on_a_drop_or_a_recurring_error() {
     let mut watch = WatchResume::new(from_list(), None, true);
     let corrupt = FailureKind::ReadFailed.because("");

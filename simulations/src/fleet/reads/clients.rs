@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use crdt::{DatabaseId, Key, Prefix};
 use hoarder_proto::PeerId;
+use hoarder_proto::internal::is_repeat;
 use hoarder_proto::limits::{RETRY_DELAY, WATCH_FAILOVER_TIMEOUT};
 use hoarder_proto::read::{
     FailureKind, Query, ReadFailure, Record, Request, Response, WatchResume, WatchUpdate,
@@ -230,7 +231,7 @@ impl WatchClient {
         while let Some(response) = self.read.as_mut().and_then(|read| read.poll(world)) {
             match response {
                 Response::Started { .. } => self.started(world),
-                Response::Record(Record::Update(update)) => self.apply(update),
+                Response::Record(Record::Update(update)) => self.apply(world, update),
                 Response::Failed(failure) => self.failed(world, &failure),
                 other => world.note_violation("read codec", Err(format!("a watch got {other:?}"))),
             }
@@ -245,6 +246,10 @@ impl WatchClient {
     fn started(&mut self, world: &mut World) {
         let holder = self.read.as_ref().map(|read| read.holder);
         if !self.resume.is_resumable() {
+            self.resume.delivered(&WatchUpdate {
+                change: Some(WatchChange::Reset),
+                ..WatchUpdate::default()
+            });
             self.mirror.clear();
             self.listed = false;
         } else if holder != self.last_holder {
@@ -253,8 +258,11 @@ impl WatchClient {
         self.last_holder = holder;
     }
 
-    fn apply(&mut self, update: WatchUpdate) {
+    fn apply(&mut self, world: &mut World, update: WatchUpdate) {
         self.resume.delivered(&update);
+        if is_repeat(&mut self.resume, &update) {
+            return world.count("watch_repeats_dropped");
+        }
         match update.change {
             Some(WatchChange::Put(put)) => {
                 // A new sibling that loses causes no event, so the count in `put` may become outdated.
@@ -264,7 +272,10 @@ impl WatchClient {
                     value: put.value.unwrap_or_default(),
                     hides_siblings: true,
                 };
-                self.mirror.insert(put.key, version);
+                if (self.mirror.insert(put.key, version)).is_some_and(|it| it.dot == put.dot) {
+                    let what = format!("the watch through n{} repeats {}", self.node, put.dot);
+                    world.note_violation("watches repeat nothing", Err(what));
+                }
             }
             Some(WatchChange::Deleted(key)) => _ = self.mirror.remove(&key),
             Some(WatchChange::Listed) => self.listed = true,
