@@ -242,22 +242,7 @@ impl Group {
         if let Some(refusal) = write.exceeded_limit() {
             return Ok(Judged::Refused(refusal));
         }
-        // Where each key stands last; a single op, the common write, needs no such list.
-        let several = if write.ops.len() > 1 {
-            write.ops.as_slice()
-        } else {
-            &[]
-        };
-        // A touch overrides only other touches.
-        let (touches, changes): (Vec<_>, Vec<_>) = several
-            .iter()
-            .enumerate()
-            .partition(|(_, op)| matches!(op.action, Action::Touch(_)));
-        let last: BTreeMap<&Key, usize> = touches
-            .into_iter()
-            .chain(changes)
-            .map(|(index, op)| (&op.key, index))
-            .collect();
+        let last = last_ops(write);
         let mut plan = Plan {
             ops: SmallVec::with_capacity(last.len()),
             outcomes: Vec::with_capacity(write.ops.len()),
@@ -299,13 +284,13 @@ impl Group {
                 continue;
             }
             if let Action::Touch(lifetime) = op.action {
-                let touch = touch(&op.key, lifetime.expiry(now), row, now);
+                let touch = touch(op, lifetime.expiry(now), row, now);
                 plan.outcomes.push(
                     touch
                         .as_ref()
                         .map_or(OpOutcome::Absent, |_| OpOutcome::Replaced),
                 );
-                let hashed: usize = row.visible(now).map(|it| it.len as usize).sum();
+                let hashed: usize = op.touched(row, now).map(|it| it.len as usize).sum();
                 plan.bytes += touch.as_ref().map_or(0, op_bytes) + hashed / TOUCHED_BYTES_DIVISOR;
                 added += usize::from(touch.is_some());
                 plan.ops
@@ -479,15 +464,28 @@ impl Group {
     }
 }
 
-/// A touch of the unexpired values, if there are any.
-fn touch(key: &Key, expiry: Option<Expiry>, row: &Row, now: WallTime) -> Option<Op> {
-    let dots: Vec<Dot> = row
-        .visible(now)
+/// The position of each key's last op. A single op, the common write, needs no such list.
+fn last_ops(write: &Write) -> BTreeMap<&Key, usize> {
+    if write.ops.len() < 2 {
+        return BTreeMap::new();
+    }
+    // A touch overrides only other touches.
+    let ops = write.ops.iter().enumerate();
+    let (touches, changes): (Vec<_>, Vec<_>) =
+        ops.partition(|(_, op)| matches!(op.action, Action::Touch(_)));
+    let ops = touches.into_iter().chain(changes);
+    ops.map(|(index, op)| (&op.key, index)).collect()
+}
+
+/// A touch of the op's values, if there are any.
+fn touch(op: &WriteOp, expiry: Option<Expiry>, row: &Row, now: WallTime) -> Option<Op> {
+    let dots: Vec<Dot> = op
+        .touched(row, now)
         .map(|it| it.dot)
         .take(MAX_OP_SUPERSEDED)
         .collect();
     let touch = Touch::after(dots.iter().filter_map(|dot| row.touch_of(dot)), expiry);
-    (!dots.is_empty()).then(|| Op::touching(key.clone(), dots, touch))
+    (!dots.is_empty()).then(|| Op::touching(op.key.clone(), dots, touch))
 }
 
 /// The writer's own values that a put is to stand beside.

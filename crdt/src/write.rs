@@ -6,8 +6,8 @@ use crate::add_only::AddOnly;
 use crate::limits::{MAX_BLOCK_OPS, MAX_OP_SUPERSEDED, MAX_UINT, MAX_VALUE_BYTES};
 use crate::precedence::Role;
 use crate::{
-    Change, Condition, Dot, Expiry, Key, LocalOp, LocalWrite, RequestId, Row, Terms, Token,
-    WallTime, WriteRefusal,
+    Change, Condition, Dot, Expiry, Key, LocalOp, LocalWrite, RequestId, Row, Sibling, Terms,
+    Token, WallTime, WriteRefusal,
 };
 
 /// One caller's batch, applied atomically.
@@ -51,7 +51,7 @@ pub struct WriteOp {
     pub condition: Option<Condition>,
     /// A precondition on the winner's expiry.
     pub if_expiry: Option<IfExpiry>,
-    /// The siblings that a put or delete replaces; `None` for all.
+    /// The siblings that a put or delete replaces; `None` for all. A touch applies to those named, even if they have expired.
     pub seen: Option<Vec<Dot>>,
 }
 
@@ -161,6 +161,18 @@ impl WriteOp {
     /// Whether it replaces all siblings, whatever they are.
     pub(crate) fn is_blind(&self) -> bool {
         !self.depends_on_version() && self.seen.is_none()
+    }
+
+    /// The values to which a touch applies.
+    pub(crate) fn touched<'a>(
+        &'a self,
+        row: &'a Row,
+        now: WallTime,
+    ) -> impl Iterator<Item = &'a Sibling> {
+        row.siblings().iter().filter(move |it| match &self.seen {
+            Some(dots) => dots.contains(&it.dot),
+            None => !it.is_expired(now),
+        })
     }
 
     /// Whether the preconditions hold.

@@ -39,7 +39,7 @@ use hoarder_proto::internal::{
 use hoarder_proto::member::{self, Action, Found, Load, Member, Source};
 use hoarder_proto::registry::{Registry, registry_id};
 use hoarder_proto::wire::Frame;
-use kvdb::internal::{Disks, Replication, stored_ballots};
+use kvdb::internal::{Conversions, Disks, Replication, stored_ballots};
 use kvdb::{Database, Node, PeerId};
 use kvdb_proto::health::internal::Impact;
 use tokio::sync::{broadcast, mpsc, oneshot};
@@ -128,6 +128,7 @@ pub(crate) async fn start(
     disks::check(&node, &directory, &mut state).await?;
     node.reserve_database(registry_id()).await;
     let registry = import::open_registry(&node, &directory, state.store, imports.exclusive).await?;
+    let unconverted = Conversions(&node).resume().await?;
     let (commands, asked) = mpsc::channel(256);
     let (events, happened) = mpsc::channel(1_024);
     let streams = node.streams().ok_or("the node has no network")?;
@@ -174,6 +175,7 @@ pub(crate) async fn start(
     let mut access = access::AccessState::default();
     access.apply(&node, controller.access_rules(&stored)).await;
     let found = load(&node, &stored, &mut controller, limit).await?;
+    let recovery = recovery::Tasks::start(&node, &mut controller, unconverted);
     let whole = (registry.merged(), entries);
     let mut driver = Driver {
         member: Member::new(
@@ -195,7 +197,7 @@ pub(crate) async fn start(
         counters,
         records,
         access,
-        recovery: recovery::Tasks::default(),
+        recovery,
         callers: BTreeMap::new(),
         readers: BTreeMap::new(),
         changes: BTreeMap::new(),

@@ -46,7 +46,7 @@ use std::time::Duration;
 use crdt::DatabaseName;
 use futures::FutureExt as _;
 
-use hoarder_proto::internal::is_decider_absent;
+use hoarder_proto::internal::{is_decider_absent, is_receiving_import};
 use hoarder_proto::member::Freshness;
 use hoarder_proto::{Controller, Moment, Output};
 use kvdb::Database;
@@ -172,7 +172,9 @@ impl Fleet {
             };
             let _ = self.ordered_batch(&name, kvdb::Batch::new(), options).await;
         }
-        self.catch_up(database).await
+        let is_current = self.catch_up(database).await?;
+        let is_receiving = self.look(move |it, _| is_receiving_import(it, &database));
+        Some(is_current && matches!(is_receiving.await, Ok(false)))
     }
 
     /// Whether this member has every confirmed write, after a quorum check. `None` if the database is not the fleet's.

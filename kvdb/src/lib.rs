@@ -54,6 +54,7 @@ pub mod health {
 #[doc(hidden)]
 pub mod internal {
     pub use crate::api::checksums::{ChecksumReport, Checksums};
+    pub use crate::api::conversion::Conversions;
     pub use crate::api::edge::{EdgeCopy, EdgeStore, is_connected};
     pub use crate::api::fleet::set_quorum_check;
     pub use crate::api::member::{Replication, commit_group, stored_ballots};

@@ -4,6 +4,7 @@ mod access;
 mod accidents;
 mod counters;
 mod founder;
+mod imports;
 mod offline;
 mod revocation;
 mod shops;

@@ -510,7 +510,7 @@ impl Controller {
             return self.review_voters(database);
         }
         let before = self.holdings().prepare(database, now);
-        if !changes::is_reserved(self.view(), &database) {
+        if !changes::is_reserved(self.view(), &self.recovery, &database) {
             let (in_use, sync) = (
                 self.calls.calls.serves(&database),
                 self.changes.sync.progress(),

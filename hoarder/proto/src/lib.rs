@@ -113,6 +113,18 @@ pub mod internal {
         controller.found_unfinished(database, last);
     }
 
+    /// Reports, before the member starts, that the driver will convert an offered copy's expiries, and then call
+    /// [`Controller::migrated`].
+    pub fn await_conversion(controller: &mut Controller, name: crdt::DatabaseName) {
+        controller.await_conversion(name);
+    }
+
+    /// Whether a member is bringing in a standalone copy. Its values arrive before the touches that convert their expiries, so no
+    /// holder may delete expired values meanwhile.
+    pub fn is_receiving_import(controller: &Controller, database: &crdt::DatabaseId) -> bool {
+        controller.is_receiving_import(database)
+    }
+
     /// As [`Controller::create_database`], in partitions.
     pub fn create_partitioned(
         controller: &mut Controller,

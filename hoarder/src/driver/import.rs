@@ -5,6 +5,7 @@ use std::path::Path;
 
 use crdt::DatabaseName;
 use hoarder_proto::registry::{REGISTRY_NAME, Registry};
+use kvdb::internal::Conversions;
 use kvdb::{Batch, Database, DatabaseInfo, Node};
 
 use super::migration::{self, Failure};
@@ -91,7 +92,7 @@ pub(super) async fn open_registry(
             .filter(|source| claims.get(source).is_some_and(|claim| claim.was_ready))
             .map(Origin::Backup)
     };
-    let (mut offers, mut imports) = (Vec::new(), joining);
+    let (mut offers, mut new, mut imports) = (Vec::new(), Vec::new(), joining);
     for info in node.databases()?.iter().filter(|info| info.name != name) {
         let Some(origin) = origin(info) else { continue };
         if origin == Origin::Standalone {
@@ -105,6 +106,9 @@ pub(super) async fn open_registry(
                 .into());
             }
             imports = true;
+            if !registry.offers(&info.name).contains_key(&owner) {
+                new.push(info.name.clone());
+            }
         }
         tracing::info!(database = %info.name, keys = info.keys, ?origin, "offering the local copy to the fleet");
         let offer = Offer {
@@ -117,6 +121,7 @@ pub(super) async fn open_registry(
     if imports {
         node.forget_drops().await?;
     }
+    Conversions(node).begin(new).await?;
     for block in offers.chunks(MAX_BLOCK_CHANGES) {
         let batch = block.iter().fold(Batch::new(), |batch, (key, offer)| {
             batch.put(key.clone(), offer.encode())

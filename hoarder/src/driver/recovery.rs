@@ -1,12 +1,14 @@
-//! The driver's part in recovery: answers the operator's request and runs migrations.
+//! The driver's part in recovery: answers the operator's request and runs conversions and migrations.
 
 use std::time::Duration;
 
 use crdt::{DatabaseId, DatabaseName, VersionVector};
-use hoarder_proto::internal::begin_recovery;
+use hoarder_proto::Controller;
+use hoarder_proto::internal::{await_conversion, begin_recovery};
 use hoarder_proto::member::Event;
 
-use kvdb::Node;
+use kvdb::internal::{Conversions, clock_of};
+use kvdb::{DatabaseInfo, Node};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
@@ -14,7 +16,7 @@ use super::{Driver, migration};
 use crate::recovery::{Plan, RecoveryError};
 use crate::types::RecoveryRequest;
 
-/// Pause after a failed migration.
+/// Pause after a failed conversion or migration.
 const RETRY: Duration = Duration::from_secs(10);
 
 pub(crate) type Reply = oneshot::Sender<Result<Plan, RecoveryError>>;
@@ -24,7 +26,28 @@ pub(crate) type Reply = oneshot::Sender<Result<Plan, RecoveryError>>;
 pub(super) struct Tasks {
     caller: Option<Reply>,
     /// At most one; it is aborted when the driver ends.
-    migration: JoinSet<(DatabaseName, u64, VersionVector)>,
+    migration: JoinSet<Vec<Rewritten>>,
+}
+
+/// A closed copy, its generation, and what is on disk of it.
+type Rewritten = (DatabaseName, u64, VersionVector);
+
+impl Tasks {
+    /// Starts to convert these copies' expiries.
+    pub(super) fn start(
+        node: &Node,
+        controller: &mut Controller,
+        copies: Vec<DatabaseInfo>,
+    ) -> Self {
+        let mut tasks = Self::default();
+        for copy in &copies {
+            await_conversion(controller, copy.name.clone());
+        }
+        if !copies.is_empty() {
+            tasks.migration.spawn(convert(node.clone(), copies));
+        }
+        tasks
+    }
 }
 
 impl Driver {
@@ -52,7 +75,8 @@ impl Driver {
         {
             drop(caller.send(outcome));
         }
-        if let Some(Ok((name, generation, vv))) = self.recovery.migration.try_join_next() {
+        let ended = self.recovery.migration.try_join_next();
+        for (name, generation, vv) in ended.and_then(Result::ok).unwrap_or_default() {
             let database = DatabaseId::of(&name, generation);
             self.member.controller_mut().migrated(name, generation);
             self.member.handle(Event::Stored(database, vv), self.now());
@@ -67,14 +91,29 @@ impl Driver {
     }
 }
 
-async fn migrate(
-    node: Node,
-    name: DatabaseName,
-    generation: u64,
-) -> (DatabaseName, u64, VersionVector) {
+async fn convert(node: Node, copies: Vec<DatabaseInfo>) -> Vec<Rewritten> {
+    let mut converted = Vec::new();
+    for copy in copies {
+        let vv = loop {
+            while clock_of(&node).wait(RETRY).await.is_none() {}
+            let finished = Conversions(&node).finish(&copy).await;
+            match finished.and_then(|()| Ok(node.stored(&copy.name)?)) {
+                Ok(vv) => break vv.unwrap_or_default(),
+                Err(error) => {
+                    tracing::error!(database = %copy.name, %error, "cannot convert a standalone database's expiries; keeping it and retrying");
+                }
+            }
+            tokio::time::sleep(RETRY).await;
+        };
+        converted.push((copy.name, copy.generation, vv));
+    }
+    converted
+}
+
+async fn migrate(node: Node, name: DatabaseName, generation: u64) -> Vec<Rewritten> {
     loop {
         match migration::migrate(&node, &name, generation).await {
-            Ok(vv) => return (name, generation, vv),
+            Ok(vv) => return vec![(name, generation, vv)],
             Err(error) => {
                 tracing::error!(database = %name, %error, "cannot import a standalone database; keeping it and retrying");
             }

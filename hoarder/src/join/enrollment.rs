@@ -141,6 +141,9 @@ impl Enrollment {
             return Err(JoinError::UnknownIdentity);
         }
         if let Bootstrap::Join(token @ Token { replica: true, .. }) = &bootstrap {
+            begin_conversions(node)
+                .await
+                .map_err(|error| files::error(directory)(io::Error::other(error)))?;
             let mut edge = crate::replica::state::initial(directory)
                 .map_err(|cause| FleetError::Start { cause })?;
             edge.admitted(roster, Some(token.id()));
@@ -219,6 +222,15 @@ impl Enrollment {
         }
         Ok(fleet)
     }
+}
+
+/// A standalone node's expiries must be converted. Those of a restored edge replica are in the fleet's time.
+async fn begin_conversions(node: &Node) -> Result<(), ReadError> {
+    if Enrollment::is_private(node)? {
+        return Ok(());
+    }
+    let names = node.databases()?.into_iter().map(|it| it.name).collect();
+    kvdb::internal::Conversions(node).begin(names).await
 }
 
 async fn mark_private(node: Node) -> io::Result<()> {

@@ -3,23 +3,28 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use hoarder_proto::internal::{
     CopyRecords, CopySample, EdgeAction, EdgeMachine, EdgeObservation, LongPoll, PollReply,
 };
 use kvdb::health::{Reason, Subject};
 use kvdb::internal::{
-    CopyPhase, CopyRecord, EdgeCopy, EdgeStore, HeldDeletes, RebaseError, clock_of,
+    Conversions, CopyPhase, CopyRecord, EdgeCopy, EdgeStore, HeldDeletes, RebaseError, clock_of,
 };
 use kvdb::task::spawn_blocking;
-use kvdb::{Access, Database, DatabaseId, DatabaseName, DropError, Multiaddr, Node, PeerId};
+use kvdb::{
+    Access, Database, DatabaseId, DatabaseInfo, DatabaseName, DropError, Multiaddr, Node, PeerId,
+};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::{ReplicaStatus, Signals, state};
 use crate::FleetError;
 use crate::driver::{now, polls};
+
+/// How long the first opening of a formerly standalone database waits for the fleet's time.
+const TIME_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct Driver {
     node: Node,
@@ -28,6 +33,8 @@ pub(super) struct Driver {
     machine: EdgeMachine,
     /// The granted copies, or why they cannot be used.
     copies: BTreeMap<DatabaseId, Result<Database, String>>,
+    /// The databases from the node's time as a standalone node whose expiries have yet to be converted.
+    unconverted: BTreeMap<DatabaseName, DatabaseInfo>,
     /// The last result of `release_deletes` for each copy.
     held: BTreeMap<DatabaseId, HeldDeletes>,
     targets: BTreeMap<PeerId, Vec<Multiaddr>>,
@@ -51,7 +58,10 @@ impl Driver {
         let mut edge = state::load(&directory)?;
         let migrated = state::migrate(&node, &directory, &mut edge).await;
         migrated.map_err(|error| format!("cannot load the replica's records: {error}"))?;
+        let unconverted = Conversions(&node).resume().await;
+        let unconverted = unconverted.map_err(|it| it.to_string())?.into_iter();
         let mut driver = Self {
+            unconverted: unconverted.map(|it| (it.name.clone(), it)).collect(),
             machine: EdgeMachine::new(node.peer_id(), edge),
             store: EdgeStore(node.clone()),
             node,
@@ -256,7 +266,7 @@ impl Driver {
         ))
     }
 
-    async fn open(&self, name: &DatabaseName, generation: u64) -> Result<Database, String> {
+    async fn open(&mut self, name: &DatabaseName, generation: u64) -> Result<Database, String> {
         if kvdb::internal::Partitions(&self.node)
             .conflicts_with(name)
             .await
@@ -264,6 +274,12 @@ impl Driver {
             return Err(format!(
                 "cannot sync {name}: the local database has other partitioning; export it, and join again with an empty data directory"
             ));
+        }
+        if let Some(copy) = self.unconverted.get(name) {
+            clock_of(&self.node).wait(TIME_TIMEOUT).await;
+            let converted = Conversions(&self.node).finish(copy).await;
+            converted.map_err(|error| format!("cannot convert the expiries of {name}: {error}"))?;
+            self.unconverted.remove(name);
         }
         self.node.database_at(name, generation).await.map_err(|error| {
             format!("cannot open generation {generation} of {name}: {error}; repair the local copy, or join again with an empty data directory")

@@ -76,4 +76,5 @@ pub mod internal {
     pub use crate::list::conflict::is_conflict;
     pub use crate::list::gaps::{MIN_GAP_TOMBSTONES, PinnedGaps, RowGaps};
     pub use crate::purge::late::{Late, LateSearch};
+    pub use crate::replication::access::withheld::{is_withheld, replace_rules, withhold};
 }

@@ -4,6 +4,7 @@ mod access;
 pub(crate) mod checksums;
 pub(crate) mod claims;
 mod conflicts;
+pub(crate) mod conversion;
 mod dag;
 pub(crate) mod database;
 mod discovery;

@@ -111,7 +111,7 @@ impl Clock {
         self.0.time.write().doubt(guess, terms, read());
     }
 
-    pub(super) fn has_fleet(&self) -> bool {
+    pub(crate) fn has_fleet(&self) -> bool {
         self.0.home.get().is_some()
     }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use crdt::{DatabaseId, Expiry};
 use futures::future::{OptionFuture, join_all};
 use kvdb_proto::expiry::{CleanupAction, CleanupMachine, CleanupOptions, Scan, Scanned, internal};
+use kvdb_proto::internal::is_withheld;
 use kvdb_proto::{ReadError, WriteError};
 use libp2p::PeerId;
 
@@ -119,6 +120,12 @@ impl Cleanup {
     ) -> Option<(crdt::WallTime, BTreeSet<PeerId>)> {
         let shared = self.shards.of(&database)?.engine.shared(&database)?;
         let now = self.clocks.own.known()?;
+        // Its expiries are not in the fleet's time yet.
+        if let Some(net) = &self.net
+            && is_withheld(&net.gate.policy().rules, &database)
+        {
+            return None;
+        }
         let fleet = self.clocks.fleet.read().clone();
         if let Some(fleet) = fleet
             && let Some(allowed) = fleet(database).await

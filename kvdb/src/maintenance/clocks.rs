@@ -39,6 +39,8 @@ pub(crate) struct Clocks {
     pub(crate) fleet: parking_lot::RwLock<Option<Arc<ExpiryCheck>>>,
     /// How many milliseconds the system clock was ahead of the peers' at the last comparison.
     ahead_ms: AtomicI64,
+    /// How many milliseconds the time by which values expire was ahead of the peers', because the offsets differed.
+    shift_ms: AtomicI64,
     pub(crate) role_changed: tokio::sync::Notify,
 }
 
@@ -100,11 +102,19 @@ impl Clocks {
 
     /// The health message for a node that is not a member, if its clock is off.
     pub(crate) fn problem(&self) -> Option<String> {
-        let ahead = self.ahead_ms.load(Relaxed);
-        let side = if ahead > 0 { "ahead of" } else { "behind" };
-        let seconds = ahead.unsigned_abs() / 1_000;
-        (ahead.unsigned_abs() > CLOCK_TOLERANCE_MS).then(|| {
-            format!("this node's clock is {seconds} s {side} its peers'; synchronize the clocks")
+        let describe = |ahead: &AtomicI64| {
+            let ahead = ahead.load(Relaxed);
+            let side = if ahead > 0 { "ahead of" } else { "behind" };
+            let seconds = ahead.unsigned_abs() / 1_000;
+            (ahead.unsigned_abs() > CLOCK_TOLERANCE_MS).then(|| format!("{seconds} s {side}"))
+        };
+        if let Some(error) = describe(&self.ahead_ms) {
+            return Some(format!(
+                "this node's clock is {error} its peers'; synchronize the clocks"
+            ));
+        }
+        describe(&self.shift_ms).map(|error| {
+            format!("this node's time is {error} that of its peers' fleet, so lifetimes differ by as much; join the fleet as a member or an edge replica")
         })
     }
 
@@ -154,6 +164,7 @@ impl Clocks {
             }
         }
         self.ahead_ms.store(0, Relaxed);
+        self.shift_ms.store(0, Relaxed);
     }
 
     /// Returns whether any peer responded.
@@ -179,6 +190,11 @@ impl Clocks {
             .map(|(ahead, offset)| ahead.saturating_sub(offset.0))
             .min_by_key(|it| it.unsigned_abs());
         self.ahead_ms.store(ahead.unwrap_or(0), Relaxed);
+        // A standalone node admits any peer, so it must not take an offset from one.
+        let shifts = responses.iter().flatten().filter(|_| !self.own.is_edge());
+        let shifts = shifts.map(|(_, offset)| offset.0.saturating_sub(self.own.offset().0));
+        let shift = shifts.max_by_key(|it| it.unsigned_abs());
+        self.shift_ms.store(shift.unwrap_or(0), Relaxed);
         // An edge replica's peers are members. A delay only makes their time look earlier, and a member of 0.2.0 reports none.
         if self.own.is_edge() && !responses.is_empty() {
             let least = responses.iter().flatten().min_by_key(|it| it.0);

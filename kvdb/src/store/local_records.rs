@@ -35,4 +35,10 @@ impl RocksStore {
         );
         inner.write_synced(batch)
     }
+
+    pub(crate) fn remove_local_record(&self, name: &str) -> Result<(), StoreError> {
+        let (inner, mut batch) = (&self.0.inner, WriteBatch::default());
+        batch.delete_cf(inner.family(Family::Catalog), local_record_key(name));
+        inner.write_synced(batch)
+    }
 }

@@ -20,7 +20,7 @@ use crate::limits::{BACKLOG_TICK, FAILOVER_TICK, MEMBER_TICK};
 use crate::membership::Membership;
 use crate::names::{MemberName, MemberNames, Zone};
 use crate::read::{Location, Version};
-use crate::recovery::{Plan, RecoveryError};
+use crate::recovery::{Offer, Origin, Plan, RecoveryError};
 use crate::registry::{DatabaseSettings, FORMAT_2_LEVEL, NewSettings, Registry};
 use crate::replicas::{ReplicaGrant, Standing};
 
@@ -728,6 +728,18 @@ impl Controller {
     /// A local database whose keys the driver must copy into the given generation, and then call [`Self::migrated`].
     pub fn migration(&self) -> Option<(DatabaseName, u64)> {
         self.recovery.adoption.migration()
+    }
+
+    pub(crate) fn await_conversion(&mut self, name: DatabaseName) {
+        self.recovery.adoption.await_conversion(name);
+    }
+
+    pub(crate) fn is_receiving_import(&self, database: &DatabaseId) -> bool {
+        let is_import = |(peer, offer): (&PeerId, &Offer)| {
+            offer.origin == Origin::Standalone && self.cx.membership.is_member(peer)
+        };
+        let name = self.cx.registry.name_of(database);
+        name.is_some_and(|(name, _)| self.cx.registry.offers(name).iter().any(is_import))
     }
 
     /// Completes a [`Self::migration`].

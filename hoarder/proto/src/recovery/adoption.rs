@@ -22,6 +22,8 @@ pub(crate) struct Adoption {
 
 #[derive(Debug, PartialEq, Eq)]
 enum Phase {
+    /// The driver converts the copy's expiries to the fleet's time. No other member may get the copy before that.
+    Converting,
     /// The fleet uses this other generation of the name, so the driver must copy the keys into it.
     Migrating(u64),
     /// The copy now has this generation; the offer may still name the old one.
@@ -63,8 +65,17 @@ impl Adoption {
     pub(crate) fn migration(&self) -> Option<(DatabaseName, u64)> {
         self.phases.iter().find_map(|(name, phase)| match phase {
             Phase::Migrating(generation) => Some((name.clone(), *generation)),
-            Phase::Migrated(_) | Phase::Merging(_) | Phase::Blocked => None,
+            Phase::Converting | Phase::Migrated(_) | Phase::Merging(_) | Phase::Blocked => None,
         })
+    }
+
+    /// Suspends an offer until [`Self::migrated`].
+    pub(crate) fn await_conversion(&mut self, name: DatabaseName) {
+        self.phases.insert(name, Phase::Converting);
+    }
+
+    pub(crate) fn is_converting(&self, name: &DatabaseName) -> bool {
+        self.phases.get(name) == Some(&Phase::Converting)
     }
 
     pub(crate) fn migrated(&mut self, name: DatabaseName, generation: u64) {
@@ -81,7 +92,7 @@ impl Adoption {
     ) -> Option<Entries> {
         let (me, registry, phase) = (fleet.me(), fleet.registry(), self.phases.get(name));
         let generation = match phase {
-            Some(Phase::Migrating(_)) => return None,
+            Some(Phase::Converting | Phase::Migrating(_)) => return None,
             Some(Phase::Migrated(generation)) => *generation,
             Some(Phase::Merging(_) | Phase::Blocked) | None => offer.generation,
         };

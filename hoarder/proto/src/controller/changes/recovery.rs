@@ -212,13 +212,16 @@ impl Recovery {
 }
 
 /// Whether the claim protocol must leave a database alone because of this node's offer.
-pub(crate) fn is_reserved(view: View<'_>, database: &DatabaseId) -> bool {
+pub(crate) fn is_reserved(view: View<'_>, recovery: &Recovery, database: &DatabaseId) -> bool {
     let Some((name, generation)) = view.cx.registry.name_of(database) else {
         return false;
     };
     let Some(offer) = view.cx.registry.offers(name).get(&view.cx.me) else {
         return false;
     };
+    if recovery.adoption.is_converting(name) {
+        return true;
+    }
     // Both destroying a dropped generation and opening a newer one would delete the offered copy.
     let Some(live) = view
         .cx

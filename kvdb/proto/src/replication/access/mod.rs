@@ -4,6 +4,7 @@
 mod gatekeeper;
 #[cfg(test)]
 mod tests;
+pub(crate) mod withheld;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -77,6 +78,7 @@ pub struct AccessRules {
     /// This node's own role.
     pub role: LocalRole,
     pub(crate) edge: EdgeRules,
+    pub(crate) withheld: BTreeSet<DatabaseId>,
 }
 
 /// Everything that determines a peer's rights. The default admits anyone.
@@ -119,6 +121,7 @@ impl Policy {
     #[must_use]
     pub fn may_read(&self, peer: &PeerId, database: &DatabaseId) -> bool {
         match self.of(peer) {
+            _ if self.rules.withheld.contains(database) => false,
             Access::Member => true,
             _ if self.rules.reserved.contains(database) => false,
             Access::Peer => true,

@@ -18,7 +18,8 @@ impl SyncMachine {
         self.now = self.now.max(now);
         let before = std::mem::replace(&mut self.access, policy);
         let same_role = before.rules.role == self.access.rules.role;
-        let same_reserved = before.rules.reserved == self.access.rules.reserved;
+        let same_reserved = before.rules.reserved == self.access.rules.reserved
+            && before.rules.withheld == self.access.rules.withheld;
         let same_scopes = before.rules.edge.peers == self.access.rules.edge.peers;
         let mut changed = Vec::new();
         for (peer, state) in &self.peers {
