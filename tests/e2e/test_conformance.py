@@ -22,7 +22,7 @@ import pytest
 
 from cluster import ADMIN_TOKEN, BINARY, ENVIRONMENT, ROOT, TIMEOUT, Cluster, program, run, wait_until
 from conformance.driver import LANGUAGES, CallError, Driver, Remote, commands
-from conformance.faults import Fault, Fleet, Proxy, frozen
+from conformance.faults import Fault, Fleet, Member, Proxy, frozen
 from conformance.packages import Packages
 
 HOUR_MS = 3_600_000
@@ -1091,6 +1091,37 @@ def test_writes_move_from_a_member_without_a_copy_to_a_holder(users: list[User],
         if not user.is_rust:
             case(user, many=False)
             case(user, many=True)
+
+
+def test_only_a_write_without_a_precondition_moves_the_client(users: list[User]) -> None:
+    def case(user: User) -> None:
+        with Member("a") as first, Member("b") as holder:
+            first.holder = "b"
+            db = user.connect([first.url, holder.url])
+            # Longer than any client waits before its first search. A value of this size is not coalesced.
+            for value in [b"", LARGE] * 8:
+                db("put", user.key(), value, if_absent=True)
+                time.sleep(0.1)
+            assert (first.searches, holder.searches, holder.writes) == (0, 0, 0)
+            wait_until(lambda: db("put", user.key(), b"") and holder.writes)
+
+    with meanwhile(users, case):
+        pass
+
+
+def test_client_does_not_move_to_a_holder_that_has_just_failed(users: list[User]) -> None:
+    def case(user: User) -> None:
+        with Member("a") as holder, Member("b") as second:
+            holder.write_status, second.holder = 502, "a"
+            db = user.connect([holder.url, second.url])
+            db("put", user.key(), b"")
+            holder.write_status = 200
+            # The first search is over when the next has begun. Each asks the client's own server, at most twice.
+            wait_until(lambda: db("put", user.key(), b"") and (second.searches > 2 or holder.writes > 1))
+            assert holder.writes == 1
+
+    with meanwhile(users, case):
+        pass
 
 
 def test_go_package_passes_its_own_tests(packages: Packages) -> None:

@@ -1,7 +1,6 @@
 """Behaviour of the Python clients that has no counterpart in other languages."""
 
 import asyncio
-import json
 import math
 import os
 import sys
@@ -11,7 +10,6 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from datetime import timedelta
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +17,7 @@ import kvdb
 import pytest
 
 from cluster import ROOT, TIMEOUT, Node, run, wait_until
-from conformance.faults import Proxy
+from conformance.faults import Member, Proxy
 
 
 def test_arguments_of_the_wrong_type_are_named(node: Node) -> None:
@@ -122,50 +120,6 @@ def test_cancelled_close_still_ends_a_registration(node: Node) -> None:
             assert not registration.registered
 
     asyncio.run(cancel())
-
-
-class Member(ThreadingHTTPServer):
-    """A mock fleet member. Its response to a write has its own id as the dot, and names `holder`."""
-
-    def __init__(self, peer: str) -> None:
-        super().__init__(("127.0.0.1", 0), MemberHandler)
-        self.url = f"http://127.0.0.1:{self.server_port}"
-        self.peer = self.holder = peer
-        self.searches = 0
-        self.write_status = self.ready_status = 200
-        self.hangs = False
-        self.closed = threading.Event()
-        threading.Thread(target=self.serve_forever, args=[0.02], daemon=True).start()
-
-    def server_close(self) -> None:
-        self.closed.set()
-        self.shutdown()
-        super().server_close()
-
-
-class MemberHandler(BaseHTTPRequestHandler):
-    server: Member
-
-    def do_GET(self) -> None:
-        self.server.searches += self.path == "/readyz"
-        if self.server.hangs and self.path == "/readyz":
-            self.server.closed.wait()
-        else:
-            self.respond(self.server.ready_status, self.server.peer, {})
-
-    def do_PUT(self) -> None:
-        self.respond(self.server.write_status, self.server.holder, {"dot": self.server.peer})
-
-    def do_POST(self) -> None:
-        written = {"dot": self.server.peer, "served_by": self.server.holder}
-        self.respond(200, self.server.peer, {"results": [{"written": written}]})
-
-    def respond(self, status: int, served_by: str, body: object) -> None:
-        self.rfile.read(int(self.headers.get("content-length", 0)))
-        self.send_response_only(status)
-        self.send_header("kvdb-served-by", served_by)
-        self.end_headers()
-        self.wfile.write(json.dumps(body).encode())
 
 
 @pytest.fixture

@@ -37,7 +37,7 @@ impl HolderSearch {
         self.state().failed.insert(server, Instant::now());
     }
 
-    fn is_avoided(&self, server: usize) -> bool {
+    pub(crate) fn is_avoided(&self, server: usize) -> bool {
         let failed = self.state().failed.get(&server).copied();
         failed.is_some_and(|at| at.elapsed() < AVOID_FAILED_FOR)
     }

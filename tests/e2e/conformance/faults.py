@@ -1,4 +1,4 @@
-"""A fleet that cases share and inject faults into, and a proxy that loses responses."""
+"""A fleet that cases share and inject faults into, a proxy that loses responses, and mock members."""
 
 import json
 import os
@@ -192,3 +192,52 @@ class ProxyHandler(BaseHTTPRequestHandler):
         for start in range(0, len(body), step):
             self.server.closed.wait(self.server.download_time / 50)
             self.wfile.write(body[start : start + step])
+
+
+class Member(ThreadingHTTPServer):
+    """A mock fleet member. Its response to a write has its own id as the dot, and names `holder`."""
+
+    def __init__(self, peer: str) -> None:
+        super().__init__(("127.0.0.1", 0), MemberHandler)
+        self.url = f"http://127.0.0.1:{self.server_port}"
+        self.peer = self.holder = peer
+        self.searches = self.writes = 0
+        self.write_status = self.ready_status = 200
+        self.hangs = False
+        self.closed = threading.Event()
+        threading.Thread(target=self.serve_forever, args=[0.02], daemon=True).start()
+
+    def server_close(self) -> None:
+        self.closed.set()
+        self.shutdown()
+        super().server_close()
+
+
+class MemberHandler(BaseHTTPRequestHandler):
+    server: Member
+
+    def do_GET(self) -> None:
+        is_search = urlsplit(self.path).path == "/readyz"
+        self.server.searches += is_search
+        if self.server.hangs and is_search:
+            self.server.closed.wait()
+        else:
+            self.respond(self.server.ready_status, self.server.peer, {})
+
+    def do_PUT(self) -> None:
+        self.server.writes += 1
+        self.respond(self.server.write_status, self.server.holder, self.written())
+
+    def do_POST(self) -> None:
+        self.server.writes += 1
+        self.respond(self.server.write_status, self.server.peer, {"results": [{"written": self.written()}]})
+
+    def written(self) -> dict[str, object]:
+        return {"op": "put", "dot": self.server.peer, "served_by": self.server.holder}
+
+    def respond(self, status: int, served_by: str, body: object) -> None:
+        self.rfile.read(int(self.headers.get("content-length", 0)))
+        self.send_response_only(status)
+        self.send_header("kvdb-served-by", served_by)
+        self.end_headers()
+        self.wfile.write(json.dumps(body).encode())

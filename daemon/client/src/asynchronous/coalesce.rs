@@ -180,7 +180,10 @@ impl<T: Coalesced> Sender<T> {
             let server = router.server();
             match Box::pin(self.send(server, &items)).await {
                 Ok((results, served_by)) => {
-                    router.observe(server, served_by.as_deref());
+                    router.observe(
+                        server,
+                        served_by.as_deref().filter(|_| !self.id.conditional),
+                    );
                     self.complete(server, items, results);
                 }
                 Err(error) => self.fail(server, items, &error),

@@ -36,7 +36,7 @@ const MAX_CACHED_DATABASES: usize = 4_096;
 /// | --- | --- |
 /// | Coalescing | Calls share a request if their options are equal, without a timer. Batches and writes over 32 KiB travel alone |
 /// | Outcomes | Each call has its own result, request id and retries. A get never joins a request that was already sent |
-/// | Placement | When a member forwards a call, the client moves that database to a holder among its configured servers |
+/// | Placement | When a member forwards a call without a precondition, the client moves that database to a holder among its configured servers |
 /// | Cancellation | Dropping a call affects no other. A dropped write may still be committed |
 /// | Backpressure | Calls wait at the client's limits. `deadline` excludes time in the client's queue; `tokio::time::timeout` covers both |
 #[derive(Clone)]

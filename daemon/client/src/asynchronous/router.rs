@@ -107,9 +107,11 @@ impl Router {
     /// Makes one attempt in a request of its own.
     pub(super) async fn fetch(self: &Arc<Self>, call: &Call) -> Attempt<(HeaderMap, Vec<u8>)> {
         let router = Arc::clone(self);
-        let fetch = |server: Arc<Server>, call| async move {
+        let fetch = |server: Arc<Server>, call: Call| async move {
             let (headers, body) = server.fetch(&call).await?;
-            router.observe(&server, header(&headers, SERVED_BY).as_deref());
+            if !call.has_precondition() {
+                router.observe(&server, header(&headers, SERVED_BY).as_deref());
+            }
             Ok((headers, body))
         };
         self.spawn(call, fetch).await
@@ -172,7 +174,10 @@ impl Router {
         if identify(&from).await.as_ref() == Some(&holder) {
             return;
         }
-        let peers = join_all(self.servers.all.iter().map(identify)).await;
+        let mut peers = join_all(self.servers.all.iter().map(identify)).await;
+        for (index, peer) in peers.iter_mut().enumerate() {
+            peer.take_if(|_| index != from.index && self.servers.settings.search.is_avoided(index));
+        }
         let find = |holder: &String| peers.iter().position(|peer| peer.as_ref() == Some(holder));
         let found = match find(&holder) {
             None => self.holders(&from).await.iter().flatten().find_map(find),

@@ -74,6 +74,11 @@ impl Call {
         }
     }
 
+    /// Such a write never moves the client, since a lock alone gains nothing from that.
+    pub(super) fn has_precondition(&self) -> bool {
+        matches!(self.header, Some(("if-match" | "if-none-match", _)))
+    }
+
     pub(super) fn post(path: String, json: Vec<u8>, reads: bool) -> Self {
         Self {
             reads,
