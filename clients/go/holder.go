@@ -53,7 +53,7 @@ func (c *Client) identify(server *server) (id string) {
 	return id
 }
 
-// A write with a precondition never moves the client: a lock needs the quicker failover of a member.
+// A write with a precondition never moves the client: a lock alone gains nothing from that.
 func (c call) hasPrecondition() bool {
 	return c.header.Get("If-Match") != "" || c.header.Get("If-None-Match") != ""
 }

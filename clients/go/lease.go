@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/http"
 	"strconv"
 	"strings"
 	"sync"
@@ -281,14 +282,24 @@ func (l *Lease) renew(sent time.Time) {
 // touch repeats one renewal until it succeeds or the lease has ended.
 func (l *Lease) touch() bool {
 	// With a new id for each attempt, a delayed one could shorten the lifetime that a later one has set.
-	options := []Option{IfMatch(l.dot), Request(uniqueID())}
+	options := []Option{TTL(l.ttl), IfMatch(l.dot), Request(uniqueID())}
 	// A member that is cut off from its fleet must leave time to try another. Other nodes reject a deadline.
 	if l.client.fleet.Load() != nil {
 		options = append(options, Deadline(min(max(l.ttl/6, 500*time.Millisecond), 10*time.Second)))
 	}
+	send := func() (Result, error) {
+		touch, err := keyCall(http.MethodPatch, l.key, nil, options, "if_match ttl_ms")
+		switch {
+		case err != nil:
+			return Result{}, err
+		case l.client.fleet.Load() != nil && len(l.client.servers) > 1:
+			return l.client.race(l.ctx, touch, term(l.ttl)/10)
+		}
+		return l.client.write(l.ctx, touch)
+	}
 	for pauses := (backoff{20 * time.Millisecond, time.Second}); ; {
-		switch found, err := l.client.Touch(l.ctx, l.key, l.ttl, options...); {
-		case found:
+		switch result, err := send(); {
+		case result.Dot != "":
 			return true
 		case err == nil:
 			l.lose("its key is absent")

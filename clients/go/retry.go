@@ -98,9 +98,14 @@ func sleep(ctx context.Context, duration time.Duration) bool {
 
 // failOver moves to the next server, unless another call already has.
 func (c *Client) failOver(failed *server) {
-	now, index := time.Now(), slices.Index(c.servers, failed)
+	c.leave(failed, (slices.Index(c.servers, failed)+1)%len(c.servers))
+}
+
+// leave moves to the server with this index, unless another call has already left the failed one.
+func (c *Client) leave(failed *server, to int) {
+	now := time.Now()
 	failed.failedAt.Store(&now)
-	c.current.CompareAndSwap(int32(index), int32((index+1)%len(c.servers)))
+	c.current.CompareAndSwap(int32(slices.Index(c.servers, failed)), int32(to))
 }
 
 // fetch sends a call and parses its whole response.

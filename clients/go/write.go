@@ -72,9 +72,17 @@ func (c *Client) touch(ctx context.Context, key string, lifetime Option, options
 }
 
 func (c *Client) writeKey(ctx context.Context, method, key string, value []byte, options []Option, allowed string) (Result, error) {
-	params, err := collect(options, writeOptions+allowed)
+	call, err := keyCall(method, key, value, options, allowed)
 	if err != nil {
 		return Result{}, err
+	}
+	return c.write(ctx, call)
+}
+
+func keyCall(method, key string, value []byte, options []Option, allowed string) (call, error) {
+	params, err := collect(options, writeOptions+allowed)
+	if err != nil {
+		return call{}, err
 	}
 	header := http.Header{}
 	if params.Has("if_absent") {
@@ -86,7 +94,7 @@ func (c *Client) writeKey(ctx context.Context, method, key string, value []byte,
 	params.Del("if_match")
 	params.Set("key", key)
 	// The transport may still read the body after an aborted attempt.
-	return c.write(ctx, call{method: method, route: "keys", params: params, header: header, body: slices.Clone(value)})
+	return call{method: method, route: "keys", params: params, header: header, body: slices.Clone(value)}, nil
 }
 
 func (c *Client) write(ctx context.Context, call call) (Result, error) {
@@ -94,15 +102,17 @@ func (c *Client) write(ctx context.Context, call call) (Result, error) {
 		call.params.Set("request", uniqueID())
 	}
 	var result Result
-	err := c.fetch(ctx, call, func(_ http.Header, body []byte) error {
-		var written receipt
-		if json.Unmarshal(body, &written) != nil || (written.Op == "" && written.Ops == nil) {
-			return errNotKvdb
-		}
-		result = written.result()
-		return nil
-	})
+	err := c.fetch(ctx, call, func(_ http.Header, body []byte) error { return result.parse(body) })
 	return result, err
+}
+
+func (r *Result) parse(body []byte) error {
+	var written receipt
+	if json.Unmarshal(body, &written) != nil || (written.Op == "" && written.Ops == nil) {
+		return errNotKvdb
+	}
+	*r = written.result()
+	return nil
 }
 
 // uniqueID begins with the time, because a server indexes such request ids much more cheaply than random ones.

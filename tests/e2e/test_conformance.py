@@ -27,6 +27,8 @@ from conformance.packages import Packages
 
 HOUR_MS = 3_600_000
 RETRY_MS = TIMEOUT * 1000 * 3 // 4
+# Leaves a loaded machine some seconds for a renewal.
+SHORT_TTL_MS = 9000
 # A watch omits a value over 64 KiB.
 LARGE = bytes(range(256)) * 300
 
@@ -1024,6 +1026,45 @@ def test_leases_outlast_failed_members_and_a_cut_off_owner_is_told_and_fenced(us
             step()
         with fleet.fault("kill", fleet.nodes[1]):
             step()
+
+
+def test_lease_outlasts_a_frozen_first_server_that_probes_would_notice_too_late(
+    users: list[User], fleet: Fleet
+) -> None:
+    def case(user: User) -> Iterator[None]:
+        # The probe timeout is longer than the lease, as the default is for a TTL of 3 s.
+        db = user.connect(probe_timeout_ms=TIMEOUT * 1000)
+        lease = db("lock", user.key(), ttl_ms=SHORT_TTL_MS)
+        yield
+        assert not lease("wait_lost", until_ms=now_ms() + SHORT_TTL_MS)
+        # The client has stayed with the server that responded.
+        assert db("get", user.key())["dot"] == lease.dot
+
+    step = in_steps(users, case)
+    step()
+    with fleet.fault("freeze", fleet.nodes[0]):
+        step()
+
+
+def test_slow_renewal_counts_although_the_next_servers_hang_or_refuse(users: list[User], fleet: Fleet) -> None:
+    def case(user: User) -> None:
+        with Proxy(fleet.admin) as slow, Proxy(fleet.admin, then="hang") as hanging, Member("other") as refusing:
+            refusing.write_status = 401
+            lease = user.connect([slow.url, refusing.url, hanging.url])("lock", user.key(), ttl_ms=SHORT_TTL_MS)
+            slow.then = lambda: wait_until(lambda: refusing.writes)
+            assert not lease("wait_lost", until_ms=now_ms() + SHORT_TTL_MS)
+            assert refusing.writes
+
+    with meanwhile(users, case):
+        pass
+
+
+def test_cli_lock_outlasts_a_first_server_that_hangs(fleet: Fleet) -> None:
+    with Proxy(fleet.nodes[0], "forward", then="hang") as proxy:
+        proxy.health = "forward"
+        flags = ["--ttl", f"{SHORT_TTL_MS}ms", "--server", f"{proxy.url},{fleet.admin.url}", "--token", fleet.token]
+        run(BINARY, "lock", "/cli-lock", *flags, "--", "sleep", str(SHORT_TTL_MS // 1000))
+    assert len(proxy.writes) == 1
 
 
 def test_paused_process_loses_its_lock_but_registers_again(users: list[User]) -> None:

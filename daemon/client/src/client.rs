@@ -162,6 +162,14 @@ impl Client {
         self.at.fail_over(failed);
     }
 
+    /// Moves to the server that has responded in place of `first`, unless another caller has already left that.
+    pub(crate) fn settle(&self, first: usize, responded: usize) {
+        if responded != first {
+            self.search.failed(first);
+            self.at.switch(first, responded);
+        }
+    }
+
     /// Whether later attempts should go elsewhere: overload, a full disk or a lost link may affect only one member of a fleet.
     pub(crate) fn avoids(&self, error: &ClientError) -> bool {
         error.retry && self.fleet.is_known()
@@ -239,6 +247,24 @@ impl Client {
         read_body(self.attempt((at, began), &call)?, false)
     }
 
+    /// Makes one attempt at a touch.
+    pub(crate) fn patch_once(
+        &self,
+        at: (usize, Option<Instant>),
+        path: &str,
+        header: Option<(&str, &str)>,
+    ) -> Result<Response<Body>, ClientError> {
+        let call = Call {
+            reads: false,
+            method: Method::PATCH,
+            path,
+            kind: "",
+            header,
+            body: &[],
+        };
+        self.attempt(at, &call)
+    }
+
     /// Makes one attempt at a read without a body.
     pub(crate) fn get_once(&self, at: usize, path: &str) -> Result<Response<Body>, ClientError> {
         let call = Call {
@@ -259,7 +285,7 @@ impl Client {
     fn run(&self, call: &Call<'_>) -> Result<Response<Body>, ClientError> {
         self.retry(call.reads || call.path.contains("request="), |at| {
             let response = self.attempt(at, call)?;
-            // The header is a precondition. A lock alone gains nothing from a move, and needs the quicker failover of a member.
+            // The header is a precondition. A lock alone gains nothing from a move, and a member fails over sooner than the client.
             if !call.reads && call.header.is_none() {
                 self.follow(at.0, header(response.headers(), SERVED_BY).as_deref());
             }

@@ -228,6 +228,8 @@ class MemberHandler(BaseHTTPRequestHandler):
         self.server.writes += 1
         self.respond(self.server.write_status, self.server.holder, self.written())
 
+    do_PATCH = do_PUT
+
     def do_POST(self) -> None:
         self.server.writes += 1
         self.respond(self.server.write_status, self.server.peer, {"results": [{"written": self.written()}]})

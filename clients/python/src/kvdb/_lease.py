@@ -15,6 +15,8 @@ from ._transport import Call, backoff
 
 # The part of the TTL by which an owner gives up early, for clock error and for its own reaction.
 MARGIN = 0.2
+# The part of the TTL after which a renewal without a result also goes to the next member.
+HEAD_START = 0.1
 # Timers stop while the machine is suspended, so none is longer than this.
 LONGEST_TIMER = 1
 # How long an owner relies on a renewal. After a power failure of all members, wrong clocks can end a longer lifetime early.
@@ -211,12 +213,16 @@ class AsyncLease:
         # With a new id for each attempt, a delayed one could shorten the lifetime that a later one has set.
         params = {"key": self.key, "ttl_ms": ttl_ms(self._ttl), "request": new_request()}
         # A member that is cut off from its fleet must leave time to try another. Other nodes reject a deadline.
-        if self._keys._transport.has_other_members:
+        transport = self._keys._transport
+        if transport.has_other_members:
             params["deadline_ms"] = ttl_ms(min(max(self._ttl / 6, 0.5), 10))
         call, pauses = Call("PATCH", "keys", params, condition(self.dot), urgent=True), backoff(0.02, 1)
         while self.held:
             try:
-                written = await self._keys._transport.fetch(call, parse_written)
+                if transport.has_other_members:
+                    written = await transport.race(call, parse_written, min(self._ttl, LONGEST_TERM) * HEAD_START)
+                else:
+                    written = await transport.fetch(call, parse_written)
                 return None if written.dot else "its key is absent"
             except Error as error:
                 if not error.retry:

@@ -67,8 +67,13 @@ class Call:
 
     @property
     def has_precondition(self) -> bool:
-        """Such a write never moves the client: a lock needs the quicker failover of a member."""
+        """Such a write never moves the client: a lock alone gains nothing from that."""
         return "if-match" in self.headers or "if-none-match" in self.headers
+
+    def retried(self, began: float) -> "Call":
+        """The server refuses a retry if the database has been dropped since the first attempt."""
+        age = str(round((monotonic() - began) * 1000))
+        return replace(self, headers={**self.headers, "kvdb-retry-age-ms": age})
 
 
 class Transport:
@@ -134,7 +139,7 @@ class Transport:
             task.cancel()
         return task
 
-    async def stop(self, *tasks: asyncio.Task[None]) -> None:
+    async def stop(self, *tasks: asyncio.Task[Any]) -> None:
         """Cancels the tasks and waits for them."""
         if not self.forked and (running := [task for task in tasks if task.cancel()]):
             await asyncio.wait(running)
@@ -162,11 +167,11 @@ class Transport:
         """Whether there are several servers, and they are known to be in a fleet."""
         return self._headers.get("kvdb-fleet", "any") != "any"
 
-    def fail_over(self, failed: Server) -> None:
-        """Moves to the next server, unless another call already has."""
+    def fail_over(self, failed: Server, to: Server | None = None) -> None:
+        """Moves to another server, by default the next, unless another call already has."""
         self._avoid_until[failed] = monotonic() + AVOID_FAILED_FOR
         if self.servers[self._current] is failed:
-            self._current = (self._current + 1) % len(self.servers)
+            self._current = self.servers.index(to) if to else (self._current + 1) % len(self.servers)
 
     def observe(self, server: Server, holder: str | None) -> None:
         """Searches in the background for the holder that executed a write, unless that is the server itself."""
@@ -206,18 +211,54 @@ class Transport:
 
         return await self.send(call, read)
 
+    async def race(self, call: Call, parse: Callable[[Headers, bytes], T], head_start: float) -> T:
+        """Sends a write with a request id to several members, as Happy Eyeballs (RFC 8305) does with connections.
+
+        It also goes to the next server once the one before has failed, or has had its head start. Each server gets
+        attempts until one of them has a result, and the client stays with that server.
+        """
+        servers, began = self.servers[self._current :] + self.servers[: self._current], monotonic()
+        turns = [asyncio.Event() for _ in range(len(servers) + 1)]
+
+        async def read(response: Response) -> T:
+            return parse(response.headers, await response.read_body())
+
+        async def attempts(place: int) -> tuple[Server, T | Error]:
+            server, pauses, is_retry = servers[place], backoff(0.02, 1), place > 0
+            await turns[place].wait()
+            asyncio.get_running_loop().call_later(head_start, turns[place + 1].set)
+            while True:
+                try:
+                    return server, await self.attempt(server, call.retried(began) if is_retry else call, read)
+                except Error as error:
+                    # Only the first server can refuse the write, since another may just not know the token.
+                    if error.code == "condition_failed" or (place == 0 and not error.retry):
+                        return server, error
+                is_retry = True
+                turns[place + 1].set()
+                await asyncio.sleep(next(pauses))
+
+        turns[0].set()
+        tasks = [asyncio.create_task(attempts(place)) for place in range(len(servers))]
+        try:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            await self.stop(*tasks)
+        server, result = done.pop().result()
+        if server is not servers[0]:
+            self.fail_over(servers[0], to=server)
+        if isinstance(result, Error):
+            raise result
+        return result
+
     async def send(self, call: Call, read: Callable[[Response], Awaitable[T]]) -> T:
         """Makes a call, with retries. If `read` returns, it has taken over the response."""
         unknown, began = False, monotonic()
 
         async def attempt(server: Server) -> T:
-            nonlocal unknown, call
-            if unknown and call.is_change:
-                # The server refuses a retry if the database has been dropped since the first attempt.
-                age = str(round((monotonic() - began) * 1000))
-                call = replace(call, headers={**call.headers, "kvdb-retry-age-ms": age})
+            nonlocal unknown
             try:
-                return await self.attempt(server, call, read)
+                return await self.attempt(server, call.retried(began) if unknown and call.is_change else call, read)
             except Error as error:
                 unknown |= error.outcome != "not_written"
                 raise

@@ -43,7 +43,7 @@ use crate::{
 /// Dropping a call affects no other call. A dropped write is not retried, but may be committed.
 #[derive(Clone)]
 pub struct AsyncDatabase {
-    router: Arc<Router>,
+    pub(super) router: Arc<Router>,
     gets: Arc<Coalescer<Option<Value>>>,
     writes: Arc<Coalescer<Written>>,
 }

@@ -3,9 +3,10 @@
 #![expect(clippy::missing_errors_doc, reason = "as in the blocking client")]
 
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crdt::{Dot, Key};
+use futures::future::select_all;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
@@ -13,9 +14,13 @@ use tokio::time::{sleep, timeout};
 use super::AsyncDatabase;
 use super::server::Call;
 use crate::api::{BatchOp, BatchRequest};
+use crate::client::parse_json;
 use crate::lease::counter::Counter;
 use crate::lease::now;
-use crate::lease::tenure::{Action, CLEANUP_TIME, Kind, Reply, Spec, Tenure, Write, unless_taken};
+use crate::lease::race::Race;
+use crate::lease::tenure::{
+    Action, CLEANUP_TIME, Kind, RETRY, Reply, Spec, Tenure, Write, unless_taken,
+};
 use crate::lease::waiter::Waiter;
 use crate::{ClientError, Method, ReadOptions, WriteOptions, new_request};
 
@@ -191,8 +196,12 @@ impl Keeper {
             let action = self.tenure.lock().next(now(), new_request);
             match action {
                 Action::Wait(pause) => drop(timeout(pause, changed).await),
-                Action::Renew(touch) => {
-                    let reply = send(&self.database, touch).await;
+                Action::Renew(touch, race) => {
+                    let reply = if self.database.router.servers.settings.fleet.is_known() {
+                        renew(&self.database, touch, race).await
+                    } else {
+                        send(&self.database, touch).await
+                    };
                     self.change(|tenure| tenure.renewed(reply, now()));
                 }
                 Action::Acquire(spec) => {
@@ -268,14 +277,71 @@ async fn obtain(database: &AsyncDatabase, spec: &Spec, put: Write) -> Result<Ten
     Ok(tenure)
 }
 
+/// Runs a [`Race`]. Its attempts do not wait for the client's other calls.
+async fn renew(database: &AsyncDatabase, touch: Write, race: Race) -> Reply {
+    let (router, call, began) = (&database.router, call(database, touch), Instant::now());
+    let (first, all) = (router.server().index, &router.servers.all);
+    let servers: Vec<_> = all
+        .iter()
+        .skip(first)
+        .chain(all.iter().take(first))
+        .collect();
+    let turns: Vec<_> = std::iter::repeat_with(Notify::new)
+        .take(all.len() + 1)
+        .collect();
+    let attempts = servers
+        .into_iter()
+        .zip(turns.iter().zip(turns.iter().skip(1)));
+    let attempts = attempts.map(|(server, (turn, next))| {
+        let (mut call, is_first) = (call.clone(), server.index == first);
+        Box::pin(async move {
+            if !is_first {
+                turn.notified().await;
+                call.began = Some(began);
+            }
+            let head_start = async {
+                sleep(race.head_start).await;
+                next.notify_one();
+                std::future::pending().await
+            };
+            let attempts = async {
+                let mut backoff = RETRY;
+                loop {
+                    let response = server.fetch(&call).await;
+                    let reply = response.and_then(|(_, body)| parse_json(&body, false));
+                    if Race::is_result(&reply, is_first) {
+                        return (server.index, reply);
+                    }
+                    next.notify_one();
+                    call.began = Some(began);
+                    sleep(backoff.next_delay()).await;
+                }
+            };
+            tokio::select! {
+                result = attempts => result,
+                never = head_start => never,
+            }
+        })
+    });
+    let attempts: Vec<_> = attempts.collect();
+    let Ok(((responded, reply), ..)) = timeout(race.limit, select_all(attempts)).await else {
+        return Race::timed_out();
+    };
+    router.settle(first, responded);
+    reply
+}
+
 async fn send(database: &AsyncDatabase, write: Write) -> Reply {
-    let call = Call {
+    database.write_alone(&call(database, write)).await
+}
+
+fn call(database: &AsyncDatabase, write: Write) -> Call {
+    Call {
         reads: false,
         method: write.method,
         path: database.key_url(&write.key, &write.options.query()),
         header: write.options.header(),
         body: write.value.into(),
         began: None,
-    };
-    database.write_alone(&call).await
+    }
 }

@@ -77,6 +77,12 @@ impl Router {
         self.servers.settings.fail_over(failed);
     }
 
+    /// As [`Client::settle`].
+    pub(super) fn settle(&self, first: usize, responded: usize) {
+        self.current.switch(first, responded);
+        self.servers.settings.settle(first, responded);
+    }
+
     /// Repeats a read as the retry rules allow.
     pub(super) fn retry<T, F: Future<Output = Attempt<T>>>(
         &self,

@@ -1,6 +1,7 @@
 //! Locks and service registrations of the blocking client. A thread drives each [`Tenure`].
 
 pub(crate) mod counter;
+pub(crate) mod race;
 pub(crate) mod tenure;
 pub(crate) mod waiter;
 
@@ -98,7 +99,7 @@ impl Database {
 }
 
 /// The ownership of a lock. It relies on each renewal for a term: the TTL, but at most a minute. It renews after a third of the term, and
-/// without a renewal ends for good after four fifths.
+/// without a renewal ends for good after four fifths. A renewal without a result after a tenth also goes to the next member.
 ///
 /// In a fleet, at most one lease on a key is held at a time, if a round trip between members is below a fifth of the term and
 /// nothing else writes the key. A standalone node or edge replica excludes only its own clients. An owner can pause between a
@@ -236,9 +237,13 @@ impl Keeper {
             let mut tenure = self.tenure();
             match tenure.next(now(), new_request) {
                 Action::Wait(pause) => drop(self.changed.wait_timeout(tenure, pause)),
-                Action::Renew(touch) => {
+                Action::Renew(touch, race) => {
                     drop(tenure);
-                    let reply = send(&self.database, &touch);
+                    let reply = if self.database.client().fleet.is_known() {
+                        race.run(&self.database, &touch)
+                    } else {
+                        send(&self.database, &touch)
+                    };
                     self.change(|tenure| tenure.renewed(reply, now()));
                 }
                 Action::Acquire(spec) => {

@@ -11,6 +11,7 @@ use crdt::{Backoff, Dot, Key};
 use serde::Deserialize;
 
 use super::counter::Counter;
+use super::race::Race;
 use crate::api::BatchOp;
 use crate::problem::{Code, Outcome};
 use crate::{ClientError, Condition, Method, WriteOptions};
@@ -18,7 +19,7 @@ use crate::{ClientError, Condition, Method, WriteOptions};
 const MIN_TTL: Duration = Duration::from_secs(1);
 /// Timers stop while the machine is suspended, so none is longer than this.
 const MAX_TIMER: Duration = Duration::from_secs(1);
-const RETRY: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
+pub(crate) const RETRY: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 /// After a power failure of all members, wrong clocks can end a longer lifetime early.
 const MAX_TERM: Duration = Duration::from_secs(60);
 const MIN_DEADLINE: Duration = Duration::from_millis(500);
@@ -135,6 +136,11 @@ impl Spec {
         self.ttl.min(MAX_TERM)
     }
 
+    /// The part of the term after which the owner gives up.
+    fn trusted(&self) -> Duration {
+        self.term() / 5 * 4
+    }
+
     pub(crate) fn is_lock(&self) -> bool {
         self.kind == Kind::Lock
     }
@@ -216,8 +222,8 @@ pub(crate) fn unless_taken<T>(result: Result<T, ClientError>) -> Result<Option<T
 pub(crate) enum Action {
     /// Wait this long, or until the owner closes the lease.
     Wait(Duration),
-    /// Send the write, and call [`Tenure::renewed`].
-    Renew(Write),
+    /// Send the write, in a race if the servers are several members of a fleet, and call [`Tenure::renewed`].
+    Renew(Write, Race),
     /// Acquire a new tenure, and call [`Tenure::reacquired`].
     Acquire(Spec),
     /// Send the write, if any, and stop.
@@ -272,7 +278,7 @@ impl Tenure {
     pub(crate) fn check(&mut self, now: Moment) -> Result<Duration, ClientError> {
         match &self.phase {
             Phase::Held { since, .. } => {
-                let left = (self.spec.term() / 5 * 4).saturating_sub(now.since(*since));
+                let left = self.spec.trusted().saturating_sub(now.since(*since));
                 if left.is_zero() {
                     return Err(self.lose("no renewal succeeded in time"));
                 }
@@ -300,7 +306,11 @@ impl Tenure {
                     return Action::Wait(due.min(MAX_TIMER));
                 }
                 let (_, request) = renewal.get_or_insert_with(|| (now, new_request())).clone();
-                Action::Renew(self.touch(Some(request)))
+                let race = Race {
+                    head_start: self.spec.term() / 10,
+                    limit: self.spec.trusted().saturating_sub(now.since(*since)),
+                };
+                Action::Renew(self.touch(Some(request)), race)
             }
         }
     }
@@ -414,7 +424,7 @@ mod tests {
 
     fn renewal(tenure: &mut Tenure, seconds: u64) -> Option<String> {
         match tenure.next(at(seconds), new_request) {
-            Action::Renew(touch) => touch.options.request,
+            Action::Renew(touch, _) => touch.options.request,
             _ => None,
         }
     }
