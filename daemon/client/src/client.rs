@@ -1,5 +1,6 @@
 //! HTTP requests and failover between servers.
 
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -437,7 +438,13 @@ fn unreached(server: &str, error: &Error, reads: bool) -> ClientError {
     {
         return rejected;
     }
-    ClientError::unreached(server, error, reads, unsent.is_none())
+    let is_closed = matches!(error, Error::Io(error) if matches!(
+        error.kind(),
+        ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::ConnectionAborted | ErrorKind::BrokenPipe
+    ));
+    let mut failure = ClientError::unreached(server, error, reads, unsent.is_none());
+    failure.is_silence = !is_closed;
+    failure
 }
 
 fn refused(response: Response<Body>, reads: bool) -> ClientError {

@@ -43,11 +43,17 @@ impl WriteProblem {
 /// A failed request, with the outcome of its write and whether to retry.
 #[derive(Debug, Clone, Error)]
 #[error("{message}")]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "independent facts about the failure"
+)]
 pub struct ClientError {
     message: String,
     request: Option<Box<str>>,
     /// The attempt would fail again at this server until an operator acts.
     pub(crate) misconfigured: bool,
+    /// The server has neither responded nor closed the connection, so it may still be working on the request.
+    pub(crate) is_silence: bool,
     /// No attempt of the write can take effect.
     is_final: bool,
     /// Whether the request's write exists.
@@ -64,6 +70,7 @@ impl ClientError {
             message: message.to_string(),
             request: None,
             misconfigured: false,
+            is_silence: false,
             is_final: false,
             outcome,
             retry,
@@ -121,10 +128,13 @@ impl ClientError {
         match serde_json::from_slice::<WriteProblem>(body) {
             Ok(problem) => problem.into_error(),
             // A proxy may have forwarded the request.
-            Err(_) if status.is_server_error() && !reads => Self::unanswered(
-                false,
-                format!("a proxy returned {status}, so the write may or may not have happened"),
-            ),
+            Err(_) if status.is_server_error() && !reads => Self {
+                is_silence: status == StatusCode::GATEWAY_TIMEOUT,
+                ..Self::unanswered(
+                    false,
+                    format!("a proxy returned {status}, so the write may or may not have happened"),
+                )
+            },
             Err(_) if matches!(status.as_u16(), 413 | 414 | 431) => Self::bad_input(format!(
                 "the request was rejected with {status}; raise the proxy's size limit or connect to the node directly"
             )),

@@ -207,6 +207,10 @@ impl ServerArgs {
         }
     }
 
+    pub(super) fn count(&self) -> usize {
+        self.server.split(',').count()
+    }
+
     pub(super) fn client(&self) -> Result<Client, Failure> {
         let client = Client::new(self.server.split(',').map(|server| {
             let has_scheme = server.contains(":/");

@@ -8,13 +8,14 @@ use kvdb_client::api::{Claim, DrainRequest, Member, Placement, PlacementResponse
 use kvdb_client::problem::Code;
 use kvdb_client::{Client, ClientError, Document};
 
-use super::args::{DrainArgs, MembersArgs, MembersCommand, PlacementArgs, ShowArgs};
+use super::args::{DrainArgs, MembersArgs, MembersCommand, PlacementArgs, ServerArgs, ShowArgs};
 use super::failure::Failure;
 use super::names::Names;
 use super::output::{
     fields, is_terminal, note, or, print, print_json, print_json_list, print_lines,
 };
 use super::progress::Progress;
+use super::repeat::repeat;
 use super::table::Table;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -39,7 +40,7 @@ pub(super) fn members(args: &MembersArgs) -> Result<(), Failure> {
                      disk; confirm with --yes"
                 )));
             }
-            forget(&server.client()?, peer)?;
+            forget(server, peer)?;
             print(format!("member {peer} forgotten"))
         }
     }
@@ -73,13 +74,22 @@ fn can_stop(peer: &str, wait: Duration, show: &ShowArgs) -> Result<(), Failure> 
 }
 
 /// Forgets a member, and waits for as long as it drains.
-fn forget(client: &Client, member: &str) -> Result<(), Failure> {
-    let Err(error) = client.forget_member(member) else {
-        return Ok(());
+fn forget(server: &ServerArgs, member: &str) -> Result<(), Failure> {
+    let client = server.client()?;
+    // Returns the member's peer id while it drains. A forgotten member's name no longer resolves.
+    let ask = |member: &str, was_asked: bool| {
+        repeat(server, |is_repeated| match client.forget_member(member) {
+            Ok(_) => Ok(None),
+            Err(error) if error.code() == Some(Code::NoMember) && (was_asked || is_repeated) => {
+                Ok(None)
+            }
+            Err(error) => retiring_peer(&error)
+                .map(|it| Some(it.to_owned()))
+                .ok_or(error),
+        })
     };
-    // A forgotten member's name no longer resolves.
-    let Some(peer) = retiring_peer(&error) else {
-        return Err(error.into());
+    let Some(peer) = ask(member, false)? else {
+        return Ok(());
     };
     note(format!(
         "member {member} is draining, and is forgotten once its databases have moved; see `kvdb placement`"
@@ -95,13 +105,13 @@ fn forget(client: &Client, member: &str) -> Result<(), Failure> {
                 "the removal of member {member} was cancelled"
             )));
         }
-        match client.forget_member(peer) {
-            Err(error) if retiring_peer(&error).is_some() => {}
-            Err(error) if error.code() != Some(Code::NoMember) => {
+        match ask(&peer, true) {
+            Ok(Some(_)) => {}
+            Ok(None) => return Ok(()),
+            Err(error) => {
                 let failure = Failure::from(error.after_unknown());
                 return Err(failure.and("; the removal continues in the background"));
             }
-            _ => return Ok(()),
         }
     }
 }
@@ -316,7 +326,7 @@ pub(super) fn drain(args: &DrainArgs) -> Result<(), Failure> {
         draining: Some(!args.undo),
         peer_id: args.node.clone(),
     };
-    let peer = client.drain(&request)?.peer_id;
+    let peer = repeat(&args.server, |_| client.drain(&request))?.peer_id;
     let state = match args.wait {
         Some(timeout) => {
             wait_until_empty(&client, &peer, timeout)?;

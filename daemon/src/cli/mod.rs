@@ -36,6 +36,7 @@ mod purge;
 mod quarantine;
 mod recover;
 mod reload;
+mod repeat;
 mod replicas;
 mod serve;
 mod siblings;

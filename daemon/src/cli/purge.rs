@@ -10,6 +10,7 @@ use super::args::{ClientArgs, RmArgs, duration};
 use super::failure::Failure;
 use super::key;
 use super::output::{is_terminal, print, print_json};
+use super::repeat::repeat;
 
 /// The longest wait in one request, within the server's limit.
 const WAIT_PER_REQUEST: Duration = Duration::from_secs(20);
@@ -54,8 +55,16 @@ pub(super) fn purge(args: &PurgeArgs) -> Result<(), Failure> {
             .min(WAIT_PER_REQUEST)
     };
     let mut report = match &args.key {
-        Some(text) if args.recursive => database.purge_prefix(&prefix(text)?, wait())?,
-        Some(text) => database.purge(&key::parse(text)?, wait())?,
+        Some(text) if args.recursive => {
+            let prefix = prefix(text)?;
+            repeat(&args.client.server, |_| {
+                database.purge_prefix(&prefix, wait())
+            })?
+        }
+        Some(text) => {
+            let key = key::parse(text)?;
+            repeat(&args.client.server, |_| database.purge(&key, wait()))?
+        }
         None => database.purge_status(wait())?,
     };
     while is_in_progress(&report) && !wait().is_zero() {
@@ -105,9 +114,12 @@ fn is_in_progress(report: &PurgeReport) -> bool {
 /// `kvdb rm -r`
 pub(super) fn rm_recursive(args: &RmArgs) -> Result<(), Failure> {
     let prefix = prefix(&args.key)?;
-    let done = args.client.work_database()?.delete_prefix(&prefix)?;
+    let database = args.client.work_database()?;
+    let (done, is_repeated) = repeat(&args.client.server, |is_repeated| {
+        Ok((database.delete_prefix(&prefix)?, is_repeated))
+    })?;
     match done.deleted {
-        0 => Err(Failure::absent(format!("no keys below {prefix}"))),
+        0 if !is_repeated => Err(Failure::absent(format!("no keys below {prefix}"))),
         _ if args.json => print_json(&done),
         1 if is_terminal() => print("deleted 1 key"),
         deleted if is_terminal() => print(format!("deleted {deleted} keys")),

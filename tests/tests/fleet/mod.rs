@@ -1,5 +1,6 @@
 //! Fleets of `kvdb run` processes on real sockets and disks.
 
+mod commands;
 mod composition;
 mod connectivity;
 mod deciders;

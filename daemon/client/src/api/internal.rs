@@ -16,6 +16,11 @@ use crate::encoding::Encoding;
 use crate::limits::MAX_MANY_ITEMS;
 use crate::problem::{Code, Problem};
 
+/// Whether the blocking client gave up on a server that may still be working on the request.
+pub fn is_silence(error: &crate::ClientError) -> bool {
+    error.is_silence
+}
+
 /// The range of absolute expiries: the years 1973 to 5138. It excludes times in seconds or microseconds.
 pub const MIN_EXPIRES_MS: u64 = 100_000_000_000;
 pub const MAX_EXPIRES_MS: u64 = 1_000 * MIN_EXPIRES_MS;
