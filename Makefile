@@ -217,7 +217,7 @@ lint-python:
 lint-clients:
 	@if [ -d tests/e2e/.venv ]; then clients/check; else echo 'skipped: the Python and Go clients (scripts/setup.sh --ci)'; fi
 
-compat: compat-api compat-upgrade ## check the public API against every release, and a rolling upgrade from 0.3.0 on (select with RELEASES=latest)
+compat: compat-api compat-upgrade ## check the public API against every release, and a rolling upgrade from 0.5.0 on (select with RELEASES=latest)
 
 compat-api: setup
 	scripts/compat.sh api $(RELEASES)

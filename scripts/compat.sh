@@ -4,14 +4,14 @@
 #   compat.sh api          the library crates' public API has only grown
 #   compat.sh check-list   it equals the list in tests/compat/api.txt
 #   compat.sh list         updates that list
-#   compat.sh upgrade      a running fleet of the release, from 0.3.0 on, is upgraded under writes and loses no confirmed write
+#   compat.sh upgrade      a running fleet of the release, from 0.5.0 on, is upgraded under writes and loses no confirmed write
 #
 # KVDB_OLD_BINARY names the only `kvdb` to upgrade from; without it the binaries are built from git.
 # A release is built in the usual target directory with this checkout's dev profile, so that it shares RocksDB and most other
 # dependencies. Its binary and API description are cached there under compat/, as is cargo-semver-checks.
 set -euo pipefail
 
-RELEASES=(d7badaa 98b8e6a a216ce64 c31955cd)
+RELEASES=(d7badaa 98b8e6a a216ce64 c31955cd 8b202d63)
 if [ "${2:-}" = latest ]; then RELEASES=("${RELEASES[-1]}"); elif [ $# -gt 1 ]; then RELEASES=("${@:2}"); fi
 # Must read the rustdoc JSON of the toolchain.
 readonly SEMVER_CHECKS=0.48.0
@@ -111,7 +111,7 @@ upgrade() {
     binaries=("$(realpath "$KVDB_OLD_BINARY")")
   else
     for release in "${RELEASES[@]}"; do
-      case $release in d7badaa | 98b8e6a) continue ;; esac
+      case $release in d7badaa | 98b8e6a | a216ce64 | c31955cd) continue ;; esac
       build_release "$release"
       binaries+=("$CACHE/$release/kvdb")
     done

@@ -8,16 +8,20 @@
 #   fleet/node-N/{data,backup}   three invited members that were backed up and then stopped together
 #   fleet/replica/data           an edge replica of `demo`, with the key /offline that it has not synced
 #   fleet/till/data              a replica in a site, whose grant was narrowed while it was offline, so that it has rebased. It has set
-#                                /till/b/excluded aside, and has not synced /till/a/offline; both are in `events`
+#                                /till/b/excluded aside, and has not synced /till/a/offline; both are in `events`. It may only add
+#                                keys below /till/receipts, and has added 2 to the counter /till/a/stock, which has 40 from a member
 #   fleet/expected               `kvdb export --siblings` of each database
 #   fleet/members                the peer ids of nodes 1 to 3, one per line
 #   fleet/tokens/NAME            the secrets of the tokens `root`, `hosts` (reads /hosts in `demo`) and `revoked`
 #   fleet/token.json             `kvdb token list`
+#   corrected/{data,backup}      a fleet of one that was founded with its clock two hours ahead, so that it has an offset
+#   corrected/expected           `kvdb export --siblings` of `demo`
 #
 # `demo` and `quorum` have data of format version 2: touched values, and in the fleet also ballots and a block without ops.
-# `events` has four partitions, which need format version 3.
+# `events` has four partitions, which need format version 3. Format version 4 has the fleet's voters, the replicas' records, and blocks
+# that omit their large values, of which /overwritten has left its row.
 #
-# The fixtures contain private keys and tokens. Never use them outside tests.
+# Needs a C compiler. The fixtures contain private keys and tokens. Never use them outside tests.
 # KVDB_GOLDEN_PORT is the first of the ten loopback ports used (7300); the test expects the default.
 # Older binaries lack commands that this script uses; their fixtures come from the script as of the following release.
 set -euo pipefail
@@ -27,8 +31,8 @@ die() { printf 'golden: %s\n' "$*" >&2; exit 1; }
 [ $# -eq 2 ] || die 'usage: golden.sh BINARY OUTPUT_DIRECTORY'
 [ -x "$1" ] || die "$1 is not an executable; pass the release's kvdb binary"
 [ ! -e "$2" ] || die "$2 exists, and released fixtures must not change; choose a new directory"
-BINARY=$(realpath "$1") OUTPUT=$(realpath -m "$2") WORK=$(mktemp -d)
-readonly BINARY OUTPUT WORK PORT="${KVDB_GOLDEN_PORT:-7300}" TIMEOUT_SECONDS=120
+BINARY=$(realpath "$1") OUTPUT=$(realpath -m "$2") WORK=$(mktemp -d) ROOT=$(realpath "$(dirname "$0")/..")
+readonly BINARY OUTPUT WORK ROOT PORT="${KVDB_GOLDEN_PORT:-7300}" TIMEOUT_SECONDS=120
 unset "${!KVDB_@}"
 PIDS=()
 
@@ -46,7 +50,7 @@ stop_last_node() {
 }
 trap 'stop_nodes KILL; rm -rf "$WORK"' EXIT
 
-# Node 0 is the standalone node; nodes 1 to 3 are the fleet, and node 4 is each of its replicas in turn.
+# Node 0 is the standalone node or the fleet of one; nodes 1 to 3 are the fleet, and node 4 is each of its replicas in turn.
 at() { KVDB_SERVER="http://127.0.0.1:$((PORT + $1))" "$BINARY" "${@:2}"; }
 peer_address() { echo "/ip4/127.0.0.1/tcp/$((PORT + 5 + $1))"; }
 
@@ -98,6 +102,9 @@ fill() {
   # 40 kB: stored in a blob file, and too large for gossip.
   printf '0123456789%.0s' {1..4000} | at "$node" put /large -
   at "$node" touch /large --ttl 36135d
+  printf 'retained%.0s' {1..200} | at "$node" put /overwritten -
+  at "$node" put /overwritten small
+  at "$node" counter add /counter 7
 } >/dev/null
 
 fill_partitions() {
@@ -143,11 +150,15 @@ has_excluded_write() { at 4 replicas excluded --db events | grep -F /till/b/excl
 
 till() {
   local members=("${PIDS[@]}")
-  start_node 4 fleet/till up --fleet-name till --join "$(at 1 invite --replica events --writable events:/till --site shop)"
+  start_node 4 fleet/till up --fleet-name till --join "$(at 1 invite --replica events --writable events:/till/a --writable events:/till/b \
+    --add-only events:/till/receipts --site shop)"
   retry at 4 put /till/a/synced 1 --db events
+  at 4 put /till/receipts/1 paid --db events
+  at 1 counter add /till/a/stock 40 --db events
+  at 4 counter add /till/a/stock 2 --db events
   retry at 4 wait
   stop_last_node
-  at 1 replicas grant shop --writable events:/till/a
+  at 1 replicas grant shop --writable events:/till/a --add-only events:/till/receipts
   # The till must write before it learns of its new grant.
   kill -STOP "${members[@]}"
   start_node 4 fleet/till up --fleet-name till
@@ -168,6 +179,8 @@ fleet() {
   done
   for node in 1 2 3; do sed -n 's/^ready .* //p' "$WORK/node-$node.log"; done >fleet/members
   for database in demo empty dropped; do retry at 1 database create "$database"; done
+  retry at 1 drop empty --yes
+  retry at 1 database create empty
   retry at 1 database create quorum --holders 3 --durability 'require(2)'
   for node in 1 2 3; do
     for database in demo empty dropped quorum; do retry has_ready_holders "$node" "$database" 3; done
@@ -212,12 +225,30 @@ fleet() {
   stop_nodes TERM
 }
 
+has_offset() { [ "$(cut -d' ' -f5 corrected/data/fleet-time)" = -7200000 ]; }
+
+corrected() {
+  cc -shared -fPIC -o "$WORK/clock.so" "$ROOT/tests/c/clock.c"
+  # 7,200,000 ms, and no hidden time, as little-endian integers.
+  printf '\0\335\155\0\0\0\0\0\0\0\0\0\0\0\0\0' >"$WORK/clock"
+  LD_PRELOAD=$WORK/clock.so FAULTY_CLOCK_CONTROL=$WORK/clock start_node 0 corrected up --fleet-name corrected
+  retry at 0 database create demo
+  retry test -e corrected/data/fleet-time
+  dd if=/dev/zero of="$WORK/clock" bs=16 count=1 conv=notrunc status=none
+  retry has_offset
+  retry at 0 put /expires 'in 99 years' --ttl 36135d --db demo
+  export_databases 0 corrected/expected demo
+  at 0 backup corrected/backup
+  stop_nodes TERM
+}
+
 mkdir "$WORK/fixtures"
 cd "$WORK/fixtures"
 standalone
 fleet
+corrected
 # These files describe the machine, not the data. `peers` would make tests dial the ports of this run.
-find standalone/data fleet/{node-*,replica,till}/data \
+find {standalone,corrected}/data fleet/{node-*,replica,till}/data \
   \( -name 'LOG*' -o -name 'OPTIONS-*' -o -name LOCK -o -name kvdb.lock -o -name kvdb.toml -o -name peers \) -delete
 if grep -rlF "$WORK" .; then die 'the files above contain a path of this machine'; fi
 cp -R . "$OUTPUT"

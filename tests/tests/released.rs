@@ -51,8 +51,12 @@ const V0_4: Release = Release {
     partitioned: true,
     ..V0_3
 };
-const RELEASES: [Release; 4] = [V0_1, V0_2, V0_3, V0_4];
-const INVITED: [Release; 3] = [V0_2, V0_3, V0_4];
+const V0_5: Release = Release {
+    commit: "8b202d63",
+    ..V0_4
+};
+const RELEASES: [Release; 5] = [V0_1, V0_2, V0_3, V0_4, V0_5];
+const INVITED: [Release; 4] = [V0_2, V0_3, V0_4, V0_5];
 
 fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
@@ -345,27 +349,81 @@ fn edge_replica_keeps_its_grant_and_syncs_its_offline_write() {
 
 #[test]
 fn rebased_till_keeps_its_partitions_its_prefix_and_its_excluded_write() {
-    let nodes = V0_4.fleet();
-    let mut till = V0_4.node("fleet/till", "data");
+    for release in [V0_4, V0_5] {
+        let nodes = release.fleet();
+        let mut till = release.node("fleet/till", "data");
+        relocate(&till, nodes.each_ref().map(|node| node.peer));
+        till.start();
+        let read = |node, key| cli_until(node, &["get", key, "--db", "events"], &[ABSENT, RETRY]);
+        assert_eq!(read(&nodes[1], "/till/a/offline"), "unsynced");
+        let excluded = cli(&till, &["replicas", "excluded", "--db", "events"]);
+        assert!(excluded.contains("/till/b/excluded"), "{excluded}");
+        let refused = till.request("PUT", "/v1/databases/events/keys/till/b/new", "1");
+        assert_eq!(refused.unwrap().status, 403);
+        // A get finds a key only if it still hashes to the same partition.
+        for user in 13..30 {
+            let name = cli(
+                &till,
+                &["get", &format!("/user/{user}/name"), "--db", "events"],
+            );
+            assert_eq!(name, format!("user {user}"));
+        }
+        cli(&nodes[1], &["rm", "/till/a/offline", "--db", "events"]);
+        release.assert_contents(&nodes[1], "fleet/expected", &["events"]);
+        stop_and_verify(&mut till);
+    }
+}
+
+#[test]
+fn till_keeps_its_add_only_prefix_and_its_counter() {
+    let nodes = V0_5.fleet();
+    let mut till = V0_5.node("fleet/till", "data");
     relocate(&till, nodes.each_ref().map(|node| node.peer));
     till.start();
-    let read = |node, key| cli_until(node, &["get", key, "--db", "events"], &[ABSENT, RETRY]);
-    assert_eq!(read(&nodes[1], "/till/a/offline"), "unsynced");
-    let excluded = cli(&till, &["replicas", "excluded", "--db", "events"]);
-    assert!(excluded.contains("/till/b/excluded"), "{excluded}");
-    let refused = till.request("PUT", "/v1/databases/events/keys/till/b/new", "1");
+    let run = |node, args: &[&str]| cli(node, &[args, &["--db", "events"]].concat());
+    let refused = till.request("PUT", "/v1/databases/events/keys/till/receipts/1", "void");
     assert_eq!(refused.unwrap().status, 403);
-    // A get finds a key only if it still hashes to the same partition.
-    for user in 13..30 {
-        let name = cli(
-            &till,
-            &["get", &format!("/user/{user}/name"), "--db", "events"],
-        );
-        assert_eq!(name, format!("user {user}"));
+    run(&till, &["put", "/till/receipts/2", "paid"]);
+    run(&till, &["counter", "add", "/till/a/stock", "1"]);
+    // `wait` fails while a write is excluded.
+    run(&till, &["replicas", "excluded", "--discard", "1"]);
+    cli(&till, &["wait", "--wait", "1m"]);
+    assert_eq!(run(&nodes[1], &["get", "/till/receipts/2"]), "paid");
+    assert_eq!(run(&nodes[1], &["counter", "get", "/till/a/stock"]), "43\n");
+    let widen = ["replicas", "grant", "shop", "--writable", "events:/till"];
+    let refused = try_cli(&nodes[0], &widen);
+    assert!(format!("{refused:?}").contains("add-only"), "{refused:?}");
+}
+
+#[test]
+fn fleet_keeps_its_agreed_voters() {
+    let mut members: Vec<_> = V0_5
+        .read("fleet/members")
+        .lines()
+        .map(Value::from)
+        .collect();
+    members.sort_by_key(Value::to_string);
+    for node in &V0_5.fleet() {
+        let placement = &document(node, &["placement", "quorum"])["databases"][0];
+        let mut voters = placement["voters"][0]["peer_ids"]
+            .as_array()
+            .unwrap()
+            .clone();
+        voters.sort_by_key(Value::to_string);
+        assert_eq!(voters, members, "{placement}");
     }
-    cli(&nodes[1], &["rm", "/till/a/offline", "--db", "events"]);
-    V0_4.assert_contents(&nodes[1], "fleet/expected", &["events"]);
-    stop_and_verify(&mut till);
+}
+
+/// A running fleet would adapt its offset to this machine's clock.
+#[test]
+fn data_and_backup_of_a_fleet_with_corrected_clocks_keep_their_expiries() {
+    for mut node in [V0_5.node("corrected", "data"), V0_5.restored("corrected")] {
+        node.set("KVDB_P2P_ENABLED", "false");
+        // Without its roster, a member's directory opens as a standalone node.
+        fs::remove_file(node.path("data/fleet.roster")).ok();
+        node.start();
+        V0_5.assert_contents(&node, "corrected/expected", &["demo"]);
+    }
 }
 
 /// Not from `golden.sh`: strace killed this till as it opened `rebase/<id>`, after it had switched to the office's copy. Its last
@@ -407,7 +465,7 @@ fn till_that_was_killed_during_a_rebase_completes_it_without_its_fleet() {
 #[test]
 fn stores_keep_their_touches_ballots_and_request_records() {
     let members = |release| (1..=3).map(move |number| (release, number));
-    for (release, number) in [V0_3, V0_4].into_iter().flat_map(members) {
+    for (release, number) in [V0_3, V0_4, V0_5].into_iter().flat_map(members) {
         let node = release.node(&format!("fleet/node-{number}"), "data");
         let store = open_store(node.path("data"));
         for name in ["demo", "quorum"] {
