@@ -84,8 +84,10 @@ pub type Entries = Vec<(Key, Option<Bytes>)>;
 
 /// The registry's name as a database.
 pub const REGISTRY_NAME: &str = "_fleet";
-/// The protocol level of this release. Level 2 adds quorum checks, registry leases and non-voting new members.
-pub const PROTOCOL_LEVEL: u64 = 2;
+/// The level of a bare [`Controller`](crate::Controller), which adds quorum checks, registry leases and non-voting new members.
+pub(crate) const QUORUM_CHECK_LEVEL: u64 = 2;
+#[doc(hidden)]
+pub const PROTOCOL_LEVEL: u64 = QUORUM_CHECK_LEVEL;
 /// The level of a [`Member`](crate::member::Member), which adds format version 2 and agreement on conditional writes.
 pub const FORMAT_2_LEVEL: u64 = 3;
 /// The level from which members exchange the fleet's time, and ops can keep an expiry or depend on one.

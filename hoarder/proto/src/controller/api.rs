@@ -21,7 +21,9 @@ use crate::membership::Membership;
 use crate::names::{MemberName, MemberNames, Zone};
 use crate::read::{Location, Version};
 use crate::recovery::{Offer, Origin, Plan, RecoveryError};
-use crate::registry::{DatabaseSettings, FORMAT_2_LEVEL, NewSettings, Registry};
+use crate::registry::{
+    DatabaseSettings, FORMAT_2_LEVEL, NewSettings, QUORUM_CHECK_LEVEL, Registry,
+};
 use crate::replicas::{ReplicaGrant, Standing};
 
 use crate::{Durability, Moment, StoreId};
@@ -242,10 +244,10 @@ impl Controller {
         self.cx.is_reachable(peer)
     }
 
-    /// Whether every member that has ever started supports this release's protocol level.
+    /// Whether every member that has ever started makes quorum checks, which release 0.1.0 did not.
     #[must_use]
     pub fn is_upgraded(&self) -> bool {
-        self.cx.is_upgraded()
+        self.cx.supports(QUORUM_CHECK_LEVEL)
     }
 
     pub(crate) fn counts_in_defaults(&self) -> bool {

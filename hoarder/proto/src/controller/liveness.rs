@@ -14,7 +14,7 @@ use crate::limits::SUSPECT_AFTER;
 use crate::links::Cuts;
 use crate::membership::{Action, Heard};
 use crate::names::Zone;
-use crate::registry::FORMAT_2_LEVEL;
+use crate::registry::{FORMAT_2_LEVEL, QUORUM_CHECK_LEVEL};
 use crate::wire::{Frame, Heartbeat};
 use crate::{Moment, Output};
 
@@ -161,7 +161,7 @@ impl Liveness {
             .collect();
         let cuts = self.cuts.current(&cx.options.membership, now);
 
-        if !zones.is_empty() && !cx.is_upgraded() {
+        if !zones.is_empty() && !cx.supports(QUORUM_CHECK_LEVEL) {
             // Older members ignore zones, and all members must choose the same holders.
             zones.clear();
         }

@@ -21,7 +21,7 @@ pub(super) struct Timekeeping {
 }
 
 /// Whether a member shows its clock only in heartbeats.
-fn is_outdated(cx: &Context, peer: &PeerId) -> bool {
+fn predates_fleet_time(cx: &Context, peer: &PeerId) -> bool {
     let level = cx.registry.protocol(peer).unwrap_or(EXPIRY_LEVEL);
     level.min(cx.local.level) < EXPIRY_LEVEL
 }
@@ -35,7 +35,7 @@ impl Timekeeping {
             RETRY
         };
         let live = cx.membership.live().iter();
-        let responds = |it: &&PeerId| cx.links.is_responsive(it) && !is_outdated(cx, it);
+        let responds = |it: &&PeerId| cx.links.is_responsive(it) && !predates_fleet_time(cx, it);
         let sources: Vec<PeerId> = live.filter(responds).take(SOURCES).copied().collect();
         self.asked.retain(|_, at| now < *at + interval);
         for peer in sources {
@@ -80,7 +80,7 @@ pub(super) fn receive(cx: &mut Context, from: PeerId, message: TimeMessage, now:
 
 /// Takes the clock in an older member's heartbeat for its guess.
 pub(super) fn heartbeat(cx: &mut Context, from: PeerId, system: WallTime, now: Moment) {
-    if is_outdated(cx, &from) {
+    if predates_fleet_time(cx, &from) {
         let report = TimeReport {
             system,
             time: system,

@@ -237,11 +237,11 @@ impl Adoption {
 
 fn fits_layout(fleet: &impl FleetView, name: &DatabaseName) -> bool {
     let (registry, own) = (fleet.registry(), partitioning_of(name));
-    let is_upgraded = |peer| registry.protocol(&peer).is_none_or(|it| it >= EXPIRY_LEVEL);
+    let has_fleet_time = |peer| registry.protocol(&peer).is_none_or(|it| it >= EXPIRY_LEVEL);
     layouts(registry)
         .get(&base_name(name))
         .is_ok_and(|layout| layout.map(|it| it.partitioning()) == own)
-        && (own.is_none() || fleet.membership().others().all(is_upgraded))
+        && (own.is_none() || fleet.membership().others().all(has_fleet_time))
 }
 
 /// The matching offers of current members.

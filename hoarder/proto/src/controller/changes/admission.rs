@@ -25,9 +25,9 @@ use crate::join::{
 };
 use crate::limits::DEFAULT_DEADLINE;
 use crate::names::MemberName;
-use crate::registry::invitations::Record;
 use crate::registry::replicas::{Grant, GrantError, site_key};
 use crate::registry::{Entries, encode_number};
+use crate::registry::{QUORUM_CHECK_LEVEL, invitations::Record};
 use crate::{Moment, Output};
 
 /// How long an expired invitation stays listed, and is refused as expired instead of unknown.
@@ -225,7 +225,7 @@ fn issue(
     wall_ms: u64,
 ) -> Result<Entries, RegistryError> {
     // An older member would count a joiner in majorities before it has started.
-    if !cx.is_upgraded() {
+    if !cx.supports(QUORUM_CHECK_LEVEL) {
         return Err(InviteError::NotUpgraded.into());
     }
     let mut entries = evict_invitation(cx, wall_ms)?;

@@ -6,7 +6,9 @@ use crate::controller::context::Context;
 use crate::interface::RegistryError;
 use crate::limits::MAX_MEMBERS;
 use crate::membership::public_key;
-use crate::registry::{Configuration, Entries, Voters, encode_number, member_key, retiring_key};
+use crate::registry::{
+    Configuration, Entries, QUORUM_CHECK_LEVEL, Voters, encode_number, member_key, retiring_key,
+};
 use crate::{Moment, Output};
 
 /// Applies the addition of a member.
@@ -24,10 +26,10 @@ pub(crate) fn member_added(cx: &mut Context, peer: PeerId, now: Moment) {
 
 /// Updates the voters of the registry, after a change of the members or of their configuration.
 pub(crate) fn update_voters(cx: &mut Context) {
-    let upgraded = cx.is_upgraded();
+    let has_learners = cx.supports(QUORUM_CHECK_LEVEL);
     let added = cx.registry.added().iter();
     let learners =
-        added.filter(|(peer, known)| upgraded && !**known && cx.registry.store(peer).is_none());
+        added.filter(|(peer, known)| has_learners && !**known && cx.registry.store(peer).is_none());
     cx.membership
         .set_learners(learners.map(|(peer, _)| *peer).collect());
     cx.fleet = in_force(cx);

@@ -152,7 +152,7 @@ impl Removal {
                 if *it == cx.me {
                     !view.is_catching_up(id)
                 } else {
-                    sync.has_caught_up(it) || cx.is_outdated(it)
+                    sync.has_caught_up(it) || cx.predates_agreed_voters(it)
                 }
             };
             return match all.find(|id| {

@@ -26,7 +26,7 @@ use crate::links::Links;
 use crate::membership::{Action, Membership};
 use crate::reconcile::Reconcile;
 use crate::registry::{
-    Configuration, DatabaseSettings, EXPIRY_LEVEL, Holders, NewSettings, PROTOCOL_LEVEL,
+    Configuration, DatabaseSettings, EXPIRY_LEVEL, Holders, NewSettings, QUORUM_CHECK_LEVEL,
     REGISTRY_NAME, Registry, Stage, VOTERS_LEVEL, Voters, half, majority, registry_id,
 };
 use crate::replicas::ReplicaGrant;
@@ -123,7 +123,7 @@ impl Context {
                 draining: false,
                 refuses: None,
                 leaving: false,
-                level: PROTOCOL_LEVEL,
+                level: QUORUM_CHECK_LEVEL,
             },
             last: now,
             epoch: membership.epoch(),
@@ -273,11 +273,6 @@ impl Context {
             .is_some_and(|record| record.store == self.local.store)
     }
 
-    /// Whether every member that has ever started supports this release's protocol level.
-    pub(crate) fn is_upgraded(&self) -> bool {
-        self.supports(PROTOCOL_LEVEL)
-    }
-
     /// Whether voters change by agreement, which begins once no member is outdated. Programs that drive the controller at a
     /// level below 4 cannot announce level 5, so for them it begins once all members have the same level.
     pub(crate) fn agrees_on_voters(&self) -> bool {
@@ -292,7 +287,7 @@ impl Context {
     }
 
     /// Whether the member last ran a release that does not know the agreed voters.
-    pub(crate) fn is_outdated(&self, peer: &PeerId) -> bool {
+    pub(crate) fn predates_agreed_voters(&self, peer: &PeerId) -> bool {
         self.local.level >= VOTERS_LEVEL
             && self
                 .registry
@@ -302,7 +297,7 @@ impl Context {
 
     /// Such a member would count other quorums, so it is treated as down once agreement has begun.
     pub(crate) fn is_locked_out(&self, peer: &PeerId) -> bool {
-        self.is_outdated(peer) && self.registry.decisions.have_begun()
+        self.predates_agreed_voters(peer) && self.registry.decisions.have_begun()
     }
 
     /// Whether the peer is a member that is not being forgotten.
@@ -319,6 +314,7 @@ impl Context {
         });
     }
 
+    /// Whether every member that has ever started has this protocol level.
     pub(crate) fn supports(&self, level: u64) -> bool {
         let supports = |peer| self.registry.protocol(&peer).is_none_or(|it| it >= level);
         self.local.level >= level && self.membership.others().all(supports)
@@ -500,7 +496,7 @@ impl Context {
 
     /// The defaults for the size and protocol level of this fleet.
     pub(crate) fn default_settings(&self) -> NewSettings {
-        if !self.is_upgraded() {
+        if !self.supports(QUORUM_CHECK_LEVEL) {
             return DatabaseSettings::default().into();
         }
         let counts = |it: &&PeerId| self.fleet.is_voter(it) || self.membership.live().contains(it);

@@ -145,7 +145,7 @@ impl Diagnosis<'_> {
             .cx
             .membership
             .others()
-            .filter(|it| self.0.cx.is_outdated(it));
+            .filter(|it| self.0.cx.predates_agreed_voters(it));
         outdated.map(|peer| format!("{peer} runs an older release; upgrade or forget it"))
     }
 
