@@ -277,6 +277,7 @@ fn startup(config: &mut DaemonConfig) -> Startup {
             holders: it.holders,
             durability: None,
         }),
+        durability: config.durability,
         name: config.member_name.take(),
         default_name: host_name,
         zone: config.zone.clone(),

@@ -56,6 +56,7 @@ pub fn assemble(node: Node, fleet: Option<Fleet>, replica: Option<Replica>) -> K
             copies: LocalCopies::new(node),
             demand: fleet.as_ref().map(Fleet::stream_demand).unwrap_or_default(),
             fleet,
+            durability: None,
         },
         replica,
         counters: Arc::default(),

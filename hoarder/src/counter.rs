@@ -29,7 +29,9 @@ use crate::handle::{CallError, Handle};
 use crate::limits::{ANSWER_GRACE, MAX_DEADLINE};
 use crate::local::LocalCopies;
 use crate::read::{ReadFailure, Reader, Served};
-use crate::{Durability, Fleet, FleetError, ReadOptions, WriteOptions, driver};
+use crate::{
+    Durability, Fleet, FleetError, ReadOptions, WriteDone, WriteOptions, driver, new_request,
+};
 
 /// A node's adds take turns, so an attempt fails only after a delete or a late write of an abandoned add.
 const MAX_ATTEMPTS: usize = 8;
@@ -38,7 +40,7 @@ const MAX_LISTINGS: usize = 16;
 /// The request records that an add looks up at once.
 const MAX_LOOKUPS: usize = 256;
 
-/// Why a counter could not be read or changed. Nothing was written.
+/// Why a counter could not be read or changed. Nothing was written, unless a [`FleetError`] says otherwise.
 #[derive(Debug, Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum CounterError {
@@ -93,7 +95,9 @@ pub struct Add<'a> {
     pub request: Option<RequestId>,
     /// The caller may have sent an unanswered attempt to another node.
     pub may_be_elsewhere: bool,
-    /// They apply in a fleet.
+    /// The caller's writes are buffered, whatever the node's default.
+    pub is_buffered: bool,
+    /// The durability and the deadline.
     pub options: WriteOptions,
 }
 
@@ -206,16 +210,50 @@ impl Default for CounterWriter {
 
 impl CounterWriter {
     /// Adds to a counter. `commit` writes one op with a request id, and returns its dot and result, or `None` if its condition
-    /// failed.
+    /// failed. Outside a fleet, the result comes with the confirmation of the add's barrier, if it has one.
     ///
     /// # Errors
     /// A [`CounterError`], or that of `commit`.
     pub async fn add<T, E, F>(
         &self,
         database: &Handle<'_>,
+        mut add: Add<'_>,
+        commit: impl Fn(Op, Option<RequestId>, WriteOptions) -> F,
+    ) -> Result<(T, Option<WriteDone>), E>
+    where
+        E: From<CounterError>,
+        F: Future<Output = Result<Option<(Option<Dot>, T)>, E>>,
+    {
+        let barrier = database.barrier(&add.options, add.is_buffered);
+        let barrier = barrier.map_err(CounterError::from)?;
+        // An add waits after its turn, so that an absent peer does not hold up the counter's other adds.
+        if barrier.is_some() {
+            add.options.durability = Some(Durability::Local);
+        }
+        let (dot, written) = self.add_in_turn(database, add, commit).await?;
+        let Some(barrier) = barrier else {
+            return Ok((written, None));
+        };
+        let (copies, request) = (
+            &database.all.copies,
+            add.request.unwrap_or_else(new_request),
+        );
+        let confirm = async {
+            let unknown = FleetError::Unknown { request };
+            let part = part_of(database, add.key).map_err(|_| unknown.clone())?;
+            let copy = copies.open(&part).await.map_err(|_| unknown)?;
+            let me = copies.node.peer_id();
+            barrier.confirm(&copy, me, dot, request).await
+        };
+        Ok((written, Some(confirm.await.map_err(CounterError::from)?)))
+    }
+
+    async fn add_in_turn<T, E, F>(
+        &self,
+        database: &Handle<'_>,
         add: Add<'_>,
         commit: impl Fn(Op, Option<RequestId>, WriteOptions) -> F,
-    ) -> Result<T, E>
+    ) -> Result<(Option<Dot>, T), E>
     where
         E: From<CounterError>,
         F: Future<Output = Result<Option<(Option<Dot>, T)>, E>>,
@@ -252,13 +290,14 @@ impl CounterWriter {
                 None => (
                     self.local_writer(&database.all.copies, &copy, add.key)
                         .await?,
-                    None,
+                    add.options.durability,
                 ),
             };
             let commit = |op, writer| {
                 let options = WriteOptions {
                     durability,
-                    deadline: left(),
+                    // A local add waits for its turn without a limit.
+                    deadline: if is_local { deadline } else { left() },
                     ..add.options
                 };
                 commit(op, id_of(writer), options)
@@ -278,7 +317,7 @@ impl CounterWriter {
                         lookups.push(commit(lookup(key_of(writer)?), writer));
                     }
                     let found = try_join_all(lookups).await?.into_iter().flatten().next();
-                    if let Some((_, repeated)) = found {
+                    if let Some(repeated) = found {
                         return Ok(repeated);
                     }
                 }
@@ -287,7 +326,7 @@ impl CounterWriter {
                 if let Some((own, dot)) = self.local.lock().get_mut(&copy).zip(dot) {
                     own.written.raise(dot.replica, dot.seq);
                 }
-                return Ok(written);
+                return Ok((dot, written));
             }
         }
         Err(busy().into())

@@ -1,5 +1,6 @@
 //! The database handle that every front end calls. Only this layer chooses between local copies and the fleet.
 
+mod barrier;
 mod catalog;
 mod split;
 
@@ -13,8 +14,8 @@ use futures::future::{join_all, try_join_all};
 use hoarder_proto::internal::Outcome;
 use kvdb::internal::{Partitions, clock_of};
 use kvdb::{
-    Batch, Database, DeleteError, DropError, OpenDatabaseError, PurgeReport, ReadError, Selection,
-    WatchOptions, WriteError, WriteRefusal, Written,
+    Batch, Database, DeleteError, DropError, HoldersError, OpenDatabaseError, PurgeReport,
+    ReadError, Selection, WatchOptions, WriteError, WriteRefusal, Written,
 };
 
 use crate::fleet::causes::cause_of;
@@ -26,9 +27,10 @@ use crate::read::pattern::PatternWatch;
 use crate::read::purge::merge_reports;
 use crate::read::{DeleteFailure, Reader, StreamDemand};
 use crate::{
-    DatabaseSettings, DatabaseView, Fleet, FleetError, ReadOptions, RegistryError, Serving,
-    WriteDone, WriteOptions,
+    DatabaseSettings, DatabaseView, Durability, Fleet, FleetError, ReadOptions, RegistryError,
+    Serving, WriteDone, WriteOptions,
 };
+pub(crate) use barrier::Barrier;
 pub use catalog::{Location, Summary};
 pub use split::Split;
 
@@ -38,6 +40,8 @@ pub struct Databases {
     pub(crate) copies: LocalCopies,
     pub(crate) fleet: Option<Fleet>,
     pub(crate) demand: StreamDemand,
+    /// The default of writes outside a fleet.
+    pub(crate) durability: Option<Durability>,
 }
 
 impl Databases {
@@ -67,6 +71,7 @@ impl Databases {
                 copies,
                 fleet,
                 demand,
+                ..
             },
             matches,
         ) = (self.clone(), Arc::new(matches));
@@ -78,6 +83,11 @@ impl Databases {
             options,
             deadline,
         }
+    }
+
+    /// The default durability of a standalone peer or edge replica, if it has one.
+    pub fn durability(&self) -> Option<Durability> {
+        self.durability
     }
 
     /// Signals when a read finds no free listing or watch slot.
@@ -105,6 +115,9 @@ pub enum CallError {
     FleetDelete(#[from] DeleteFailure),
     #[error(transparent)]
     Drop(#[from] DropError),
+    /// The node cannot wait for others, so nothing was written.
+    #[error(transparent)]
+    Holders(#[from] HoldersError),
 }
 
 impl From<FleetError> for CallError {
@@ -136,7 +149,7 @@ impl CallError {
 pub struct Committed {
     /// Its dot and outcomes.
     pub written: Written,
-    /// The holders' confirmation, without the outcomes; `None` outside a fleet.
+    /// The holders' confirmation, without the outcomes; `None` outside a fleet, unless the write has waited for a barrier.
     pub fleet: Option<WriteDone>,
 }
 
@@ -149,7 +162,7 @@ pub struct Width {
     pub forwarded: usize,
 }
 
-/// One database, plain or partitioned, on a node of any mode. Deadlines and a fleet's durabilities have no effect outside a fleet.
+/// One database, plain or partitioned, on a node of any mode.
 #[derive(Debug)]
 pub struct Handle<'a> {
     pub(crate) all: &'a Databases,
@@ -324,11 +337,6 @@ impl Handle<'_> {
         })
     }
 
-    /// Whether every write needs a request id. An id costs a record, and a local write is in doubt only after a disk failure.
-    pub fn needs_request_ids(&self) -> bool {
-        self.fleet.is_some()
-    }
-
     /// Writes a batch atomically. With `ordered`, a fleet's holders agree on it even if it has no conditions.
     pub async fn write(
         &self,
@@ -340,16 +348,7 @@ impl Handle<'_> {
             let result = fleet.write(self.name, batch, options, ordered).await;
             return self.confirmed(fleet, result).await;
         }
-        let copy = self
-            .all
-            .copies
-            .open(self.parts()?.of_batch(&batch)?)
-            .await?;
-        let written = copy.batch(batch).await?;
-        Ok(Committed {
-            written,
-            fleet: None,
-        })
+        self.write_locally(batch, options).await
     }
 
     /// Runs independent writes together, so that they share group commits.
@@ -407,11 +406,7 @@ impl Handle<'_> {
         if let Some(fleet) = &self.fleet {
             return Ok(fleet.delete_prefix(self.name, prefix, options).await?);
         }
-        let mut deleted = 0;
-        for copy in self.local(&prefix.clone().into()).await? {
-            deleted += copy.delete_prefix(prefix).await?;
-        }
-        Ok(deleted)
+        self.delete_prefix_locally(prefix, options).await
     }
 
     /// As [`Fleet::purge`].

@@ -22,10 +22,11 @@ use crate::limits::DEFAULT_DEADLINE;
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WriteOptions {
-    /// The acknowledgements to wait for; `None` uses the database's default. A write that asks for fewer than the write quorum
-    /// skips the quorum check, and later reads may miss it.
+    /// The acknowledgements to wait for; `None` uses the database's default in a fleet, and otherwise the node's. In a fleet, a write
+    /// that asks for fewer than the write quorum skips the quorum check, and later reads may miss it.
     pub durability: Option<Durability>,
-    /// Commit even if too few holders are available for the quorum check or the confirmation.
+    /// Commit even if too few holders are available for the quorum check or the confirmation. A standalone peer or edge replica
+    /// always does.
     pub attempt: bool,
     /// Allow a previously ready holder that is catching up to execute an unconditional `local` or `prefer` write.
     pub stale: bool,

@@ -215,11 +215,16 @@ impl From<Op> for Batch {
 }
 
 pub(crate) mod internal {
-    use super::{Batch, Op, Write, WriteOp};
+    use super::{Batch, Durability, Op, Write, WriteOp};
 
     /// A batch's contents.
     pub fn write_of(batch: &Batch) -> &Write {
         &batch.write
+    }
+
+    /// The result of [`Batch::durability`].
+    pub fn durability_of(batch: &Batch) -> Option<Durability> {
+        batch.durability
     }
 
     /// A batch's ops, to change them.

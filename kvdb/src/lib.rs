@@ -57,6 +57,7 @@ pub mod internal {
     pub use crate::api::conversion::Conversions;
     pub use crate::api::edge::{EdgeCopy, EdgeStore, is_connected};
     pub use crate::api::fleet::set_quorum_check;
+    pub use crate::api::holders::holders_within;
     pub use crate::api::member::{Replication, commit_group, stored_ballots};
     pub use crate::api::node::PARTITION_STREAMS_FACTOR;
     pub use crate::api::partitions::Partitions;
@@ -65,7 +66,7 @@ pub mod internal {
     pub use crate::api::time::{as_of, clock_of, hides_expired};
     pub use crate::api::unreplicated::unreplicated_bytes;
     pub use crate::api::watch::{QuorumCheck, ServedWatch};
-    pub use crate::batch::internal::{batch_of, op_of, ops_mut, write_of};
+    pub use crate::batch::internal::{batch_of, durability_of, op_of, ops_mut, write_of};
     pub use crate::clock::node::Clock;
     pub use crate::maintenance::backup::restore::restore_while;
     pub use crate::shards::{IndexedDirectory, indexed_directories};

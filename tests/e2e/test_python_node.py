@@ -556,3 +556,14 @@ def test_synced_replica_reports_a_bad_invitation(directory: Path, member: Member
     for invitation, cause in (used, "cannot join: .*used"), (used[:-9], "truncated or mistyped"):
         with pytest.raises(kvdb.Error, match=cause):
             kvdb.start_replica(directory, invitation)
+
+
+def test_replica_waits_for_a_member_by_default_or_per_write(member: Member, directory: Path) -> None:
+    with kvdb.start_replica(directory, member.invite(), durability="require(2)") as db:
+        assert db.put("/receipts/1", "paid", deadline=50).durability == "require(2)"
+        assert member.get("/receipts/1").content == b"paid"
+        member.node.kill()
+        assert not db.put("/receipts/2", "paid", durability="prefer(2)", deadline=2).confirmed
+        with kvdb.Client(db.url, token=db.token, retry_for=0) as hasty, pytest.raises(kvdb.MaybeWritten) as raised:
+            hasty.put("/receipts/3", "paid", deadline=2)
+        assert (raised.value.code, raised.value.outcome) == ("unconfirmed", "written")

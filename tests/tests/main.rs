@@ -10,6 +10,7 @@
 
 mod architecture;
 mod backup;
+mod barrier;
 mod cluster;
 mod compact;
 mod copies;

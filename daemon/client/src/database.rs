@@ -50,11 +50,11 @@ pub enum Durability {
     Sync,
     /// Not yet synced; a power failure on that node can lose the write.
     Buffered,
-    /// Fleet only: on disk on this many holders, or the write fails with [`Code::Unconfirmed`].
+    /// On disk on this many nodes, or the write fails with [`Code::Unconfirmed`].
     Require(u8),
-    /// Fleet only: waits for this many holders, but succeeds with fewer at the deadline.
+    /// Waits for this many nodes, but succeeds with fewer at the deadline.
     Prefer(u8),
-    /// Fleet only: on disk on one holder.
+    /// On disk on one node.
     Local,
 }
 
@@ -84,9 +84,9 @@ pub enum Condition {
 pub struct WriteOptions {
     /// Overrides the default durability of the node or database.
     pub durability: Option<Durability>,
-    /// Fleet only: how long to wait for confirmation.
+    /// How long to wait for confirmation.
     pub deadline: Option<Duration>,
-    /// Fleet only: write even if too few holders are ready to confirm.
+    /// Write even if too few holders are ready to confirm, as a node outside a fleet always does.
     pub attempt: bool,
     /// A precondition; nothing is written if it fails.
     pub condition: Option<Condition>,

@@ -297,22 +297,22 @@ impl WriteArgs {
     }
 }
 
-/// How to write in a fleet.
+/// How many nodes a write waits for.
 #[derive(Args)]
 pub(super) struct FleetWriteArgs {
-    /// In a fleet: wait until K holders have the write on disk; exit code 4 on timeout [default: the database's durability]
+    /// Wait until K nodes have the write on disk; exit code 4 on timeout [default: the database's or node's durability]
     #[arg(long, value_name = "K", conflicts_with_all = ["prefer", "local", "durability"], value_parser = clap::value_parser!(u8).range(1..))]
     pub(super) require: Option<u8>,
-    /// In a fleet: wait for K holders, but succeed with fewer at the deadline
+    /// Wait for K nodes, but succeed with fewer at the deadline
     #[arg(long, value_name = "K", conflicts_with_all = ["local", "durability"], value_parser = clap::value_parser!(u8).range(1..))]
     pub(super) prefer: Option<u8>,
-    /// In a fleet: wait only until one holder has the write on disk
+    /// Wait only until one node has the write on disk
     #[arg(long, conflicts_with = "durability")]
     pub(super) local: bool,
-    /// In a fleet: write even if too few holders are ready to confirm it
+    /// Write even if too few holders are ready to confirm it, as a standalone peer or edge replica always does
     #[arg(long)]
     pub(super) attempt: bool,
-    /// In a fleet: timeout for confirmation, at most 1m [default: the node's setting]
+    /// Timeout for confirmation, at most 1m [default: the node's setting]
     #[arg(long, value_name = "TIME", value_parser = duration)]
     pub(super) deadline: Option<Duration>,
 }

@@ -31,7 +31,7 @@ pub(super) fn put(args: &PutArgs) -> Result<(), Failure> {
     show(&written, args.json)
 }
 
-/// Prints the result of a write. In a pipe and without `--json`, only a fleet has anything to report.
+/// Prints the result of a write. In a pipe and without `--json`, only a write that has waited for holders has anything to report.
 pub(super) fn show(written: &Written, json: bool) -> Result<(), Failure> {
     match &written.holders {
         _ if json => print_json(written),

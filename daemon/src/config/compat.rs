@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
-use super::faults::ConfigError;
+use super::faults::{ConfigError, Faults};
 use super::schema::Settings;
 use super::setting::{RawToken, loss_id};
 use super::validated::Config;
@@ -154,9 +154,15 @@ impl Config {
     /// Applies defaults and validates the result.
     ///
     /// # Errors
-    /// As [`Settings::resolve`].
+    /// As [`Settings::resolve`], or the durability is one that this type cannot hold.
     pub fn resolve(raw: Raw) -> Result<Self, ConfigError> {
-        Ok(Settings::from(raw).resolve()?.base)
+        let (settings, mut faults) = (Settings::from(raw), Faults::default());
+        let (config, durability) = (settings.resolve()?, &settings.node.durability);
+        if config.durability.is_some() {
+            let problem = "needs `Settings::resolve` and `Daemon::start_with`";
+            faults.add(durability, format!("{:?}", durability.get()), problem);
+        }
+        faults.finish().map(|()| config.base)
     }
 }
 

@@ -24,6 +24,7 @@ use super::validated::{
 };
 use super::{dial, fleet, log};
 use crate::limits::MIN_TOKEN_BYTES;
+use crate::service::write::{fleet_durability, parse_durability};
 
 /// Replaces a secret in an error.
 pub(super) const HIDDEN: &str = "(hidden)";
@@ -68,15 +69,7 @@ impl Settings {
         if self.redis.databases.given.is_some() {
             databases.extend(redis.iter().flat_map(|it| it.databases.clone()));
         }
-        let durability = match node.durability.get().as_str() {
-            "sync" => Durability::Sync,
-            "buffered" => Durability::Buffered,
-            other => {
-                let problem = "must be \"sync\" or \"buffered\"";
-                faults.add(&node.durability, format!("{other:?}"), problem);
-                Durability::Sync
-            }
-        };
+        let (durability, barrier) = durability(&node.durability, &mut faults);
         let (log, warning) = log::normalize(&node.log.get());
         if let Err(error) = EnvFilter::try_new(&log) {
             let problem = format!("not a log filter ({error})");
@@ -119,6 +112,7 @@ impl Settings {
             allowed_origins: faults.parse_all(&self.http.allowed_origins, WANTED_ORIGIN),
             require_tokens: self.http.require_tokens.get(),
             trust_tokens_offline: self.http.trust_tokens_offline.get(),
+            durability: barrier,
             redis,
             base: Config {
                 node,
@@ -178,6 +172,27 @@ impl Settings {
             })
             .collect()
     }
+}
+
+/// The durability on the local disk, and the barrier after it.
+fn durability(
+    setting: &Setting<String>,
+    faults: &mut Faults,
+) -> (Durability, Option<hoarder::Durability>) {
+    use kvdb_client::Durability::{Buffered, Local, Sync};
+    match parse_durability(&setting.get()) {
+        Ok(Sync) => {}
+        Ok(Buffered) => return (Durability::Buffered, None),
+        Ok(Local) | Err(_) => {
+            let problem = format!(
+                "must be \"sync\" or \"buffered\", or \"require(k)\" or \"prefer(k)\" with k from 1 to {}",
+                hoarder::limits::MAX_HOLDERS
+            );
+            faults.add(setting, format!("{:?}", setting.get()), problem);
+        }
+        Ok(barrier) => return (Durability::Sync, Some(fleet_durability(barrier))),
+    }
+    (Durability::Sync, None)
 }
 
 fn http(http: &Http, faults: &mut Faults) -> HttpConfig {

@@ -25,9 +25,10 @@ settings! {
         /// Databases to create at startup if missing.
         /// Existing databases are always opened.
         databases: Vec<String>, default(vec!["default".into()]), value_name("NAME,...");
-        /// Default write durability: sync or buffered.
+        /// Default write durability: sync, buffered, require(k) or prefer(k).
         /// "sync" acknowledges a write once it is on disk. "buffered" acknowledges it earlier: the
-        /// write survives a crash of kvdb, but a power failure can lose it.
+        /// write survives a crash of kvdb, but a power failure can lose it. With "require(2)", a standalone
+        /// peer or edge replica waits until a second node has the write on disk too.
         durability: String, default("sync".into());
         /// Delay between hiding and deleting an expired value.
         /// Keeps nodes with slow clocks from losing it early.

@@ -18,6 +18,8 @@ pub struct DaemonConfig {
     /// Discovery, relaying and advertised addresses.
     pub discovery: kvdb::DiscoveryOptions,
     pub(crate) dial: kvdb::DialOptions,
+    /// The default of a standalone peer or edge replica, if that is `require(k)` or `prefer(k)`.
+    pub(crate) durability: Option<hoarder::Durability>,
     pub(crate) tls: Option<super::TlsConfig>,
     pub(crate) require_tokens: bool,
     pub(crate) trust_tokens_offline: bool,
@@ -44,6 +46,7 @@ impl From<Config> for DaemonConfig {
             base,
             discovery: kvdb::DiscoveryOptions::default(),
             dial: kvdb::DialOptions::default(),
+            durability: None,
             tls: None,
             require_tokens: false,
             trust_tokens_offline: false,

@@ -2,8 +2,8 @@
 
 use hoarder::internal::{Add, CallError, CounterError, counters_of, read_counter};
 use kvdb::{Key, Prefix};
-use kvdb_client::ReadOptions;
 use kvdb_client::api::internal::Counter;
+use kvdb_client::{Durability, ReadOptions};
 
 use super::budget::Call;
 use super::errors::{ReadProblem, no_database};
@@ -44,24 +44,28 @@ impl Write<'_> {
             .reader(&self.database, &ReadOptions::default())
             .await?;
         let database = service.database(&self.database);
+        let (in_fleet, options) = (service.member_id().is_some(), self.options(service)?);
+        let needs_id = !in_fleet && database.needs_request_id(&options);
+        let request = self.request.or_else(|| needs_id.then(hoarder::new_request));
         let add = Add {
             key,
             amount,
-            request: self.request,
+            request,
             may_be_elsewhere: fails_over && caller.began().is_some(),
-            options: self.options(service)?,
+            is_buffered: self.durability == Some(Durability::Buffered),
+            options,
         };
-        let in_fleet = service.member_id().is_some();
         let commit = |op, request, options: hoarder::WriteOptions| async move {
             let mut write = Write {
                 database: self.database.clone(),
                 request,
                 ..*self
             };
-            if in_fleet {
-                write.durability = options.durability.map(client_durability);
-                write.deadline = Some(options.deadline);
-            }
+            write.durability = options
+                .durability
+                .map(client_durability)
+                .or(self.durability);
+            write.deadline = Some(options.deadline);
             match write.one(op).await {
                 Ok(receipt) => Ok(Some((receipt.dot, receipt))),
                 Err(failure) if failure.problem.code == Code::ConditionFailed => Ok(None),
@@ -69,10 +73,24 @@ impl Write<'_> {
             }
         };
         let added = counters_of(&service.kvdb).add(&database, add, commit).await;
-        added.map_err(|failure| match (failure.problem.code, caller.began()) {
-            (Code::DatabaseNotFound, None) if in_fleet => no_database(&self.database).into(),
-            _ => failure,
-        })
+        let (mut receipt, confirmation) = added.map_err(|mut failure: WriteProblem| {
+            match (failure.problem.code, caller.began(), request) {
+                (Code::DatabaseNotFound, None, _) if in_fleet => {
+                    return no_database(&self.database).into();
+                }
+                // A local commit has its writer's id, which a retry must not use.
+                (Code::Unconfirmed | Code::NoAnswer, _, Some(id)) => {
+                    failure.problem.write.get_or_insert_default().request = Some(hex::encode(id.0));
+                }
+                _ => {}
+            }
+            failure
+        })?;
+        if let Some(done) = confirmation {
+            let durability = self.applied_durability(service, &done).await;
+            (receipt.durability, receipt.fleet) = (durability.map(client_durability), Some(done));
+        }
+        Ok(receipt)
     }
 }
 
@@ -81,6 +99,8 @@ impl From<CounterError> for Problem {
         let code = match error {
             CounterError::Call(error) => match *error {
                 CallError::Open(error) => return error.into(),
+                CallError::Holders(error) => return error.into(),
+                CallError::Fleet(failure, _) => return failure.error.into(),
                 other => return Self::new(Code::Internal, other.to_string()),
             },
             CounterError::Read(failure) => return failure.into(),

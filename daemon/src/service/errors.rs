@@ -72,6 +72,7 @@ impl Service {
             CallError::Read(error) => error.into(),
             CallError::Delete(error) => error.into(),
             CallError::Drop(error) => error.into(),
+            CallError::Holders(error) => error.into(),
             CallError::Fleet(failure, cause) => with_cause(in_database(name, failure.error), cause),
             CallError::FleetDelete(failure) => super::purge::fleet_problem(name, failure),
         }

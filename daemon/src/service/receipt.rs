@@ -14,7 +14,7 @@ pub(crate) struct Receipt {
     pub(crate) dot: Option<Dot>,
     pub(crate) ops: Vec<OpOutcome>,
     pub(crate) form: Form,
-    /// With the caller's own request id, and without `ops`.
+    /// The confirmation of a fleet or of a peer's barrier, with the caller's own request id and without `ops`.
     pub(crate) fleet: Option<WriteDone>,
     pub(crate) durability: Option<Durability>,
 }

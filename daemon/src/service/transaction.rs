@@ -62,10 +62,7 @@ impl<'a> Transaction<'a> {
         if write_of(&batch).ops.is_empty() {
             return Ok(());
         }
-        let request = service
-            .database(self.database)
-            .needs_request_ids()
-            .then_some(request);
+        let request = service.member_id().map(|_| request);
         let written = self.write(request).ordered(batch).await?;
         if has_effect && written.dot.is_none() {
             return Err(Problem::new(

@@ -80,13 +80,14 @@ impl Write<'_> {
         batch
     }
 
-    /// As [`Self::batch`], but a fleet orders it with the conditional writes. Succeeds only if the write is confirmed.
+    /// As [`Self::batch`], but a fleet orders it with the conditional writes, and so must confirm it.
     pub(crate) async fn ordered(&self, batch: Batch) -> Result<Receipt, Problem> {
         self.caller.after_first_sync(self.deadline).await?;
         let service = self.admit(&batch).await?;
         let written = self.submit(service, batch, true).await;
         let written = written.map_err(|it| *it.problem)?;
-        if written.fleet.as_ref().is_some_and(|it| !it.confirmed) {
+        let is_short = written.fleet.as_ref().is_some_and(|it| !it.confirmed);
+        if is_short && service.member_id().is_some() {
             let detail =
                 "too few holders have the write; it is committed and will keep replicating";
             return Err(Problem::new(Code::Unconfirmed, detail));
@@ -102,7 +103,7 @@ impl Write<'_> {
     ) -> Result<Receipt, WriteProblem> {
         let (began, options) = (Instant::now(), self.options(service)?);
         let database = self.caller.guard(&self.database);
-        let (request, batch) = self.identify(&database, batch, self.request);
+        let (request, batch) = self.identify(&database, &options, batch, self.request);
         let result = database.write(batch, options, ordered).await;
         self.respond(service, (request, began), result).await
     }
@@ -118,7 +119,8 @@ impl Write<'_> {
             Ok(options) => options,
             Err(problem) => return writes.iter().map(|_| Err(problem.clone().into())).collect(),
         };
-        let identify = |(batch, id)| self.identify(&database, self.in_fleet_time(batch), id);
+        let identify =
+            |(batch, id)| self.identify(&database, &options, self.in_fleet_time(batch), id);
         let (requests, batches): (Vec<_>, Vec<_>) = writes.into_iter().map(identify).unzip();
         let results = database.write_each(batches, options).await;
         let mut receipts = Vec::with_capacity(results.len());
@@ -141,7 +143,8 @@ impl Write<'_> {
         let service =
             caller.authorize_in(Scope::Write, name, Target::Ops(&write_of(&batch).ops))?;
         let (began, database) = (Instant::now(), caller.guard(name));
-        let (request, empty) = self.identify(&database, Batch::new(), self.request);
+        let options = self.options(service)?;
+        let (request, empty) = self.identify(&database, &options, Batch::new(), self.request);
         let split = database
             .split(&self.in_fleet_time(batch.clone()), &empty)
             .await;
@@ -182,38 +185,35 @@ impl Write<'_> {
         self.caller.check_valid().map(|()| service)
     }
 
-    /// Refuses options that need a fleet, and a retry whose database was dropped meanwhile.
+    /// Refuses a retry whose database was dropped meanwhile.
     pub(super) fn options(&self, service: &Service) -> Result<hoarder::WriteOptions, Problem> {
-        let is_local = matches!(
-            self.durability,
-            None | Some(Durability::Sync | Durability::Buffered)
-        );
-        if !is_local || self.deadline.is_some() || self.attempt {
-            let detail = "this node is not in a fleet; use durability sync or buffered, \
-                          without deadline or attempt";
-            service
-                .fleet()
-                .map_err(|_| Problem::new(Code::NoFleet, detail))?;
-        }
         if (self.caller.began()).is_some_and(|it| service.drops.any_since(&self.database, it)) {
             return Err(dropped(&self.database));
         }
+        // Outside a fleet, the batch says that it is buffered.
+        let is_synced =
+            |it: &Durability| *it != Durability::Buffered || service.member_id().is_some();
         Ok(hoarder::WriteOptions {
-            durability: self.durability.map(fleet_durability),
+            durability: self.durability.filter(is_synced).map(fleet_durability),
             attempt: self.attempt,
             deadline: self.caller.limit(self.deadline.unwrap_or(service.deadline)),
             ..Default::default()
         })
     }
 
-    /// Adds the request id and the local durability. Every fleet write has an id, so that an error can say how to retry it safely.
+    /// Adds the request id and the local durability. With the id, an error can say how to retry the write safely.
     fn identify(
         &self,
         database: &Handle<'_>,
+        options: &hoarder::WriteOptions,
         mut batch: Batch,
         request: Option<RequestId>,
     ) -> (Option<RequestId>, Batch) {
-        let request = request.or_else(|| database.needs_request_ids().then(hoarder::new_request));
+        let request = request.or_else(|| {
+            database
+                .needs_request_id(options)
+                .then(hoarder::new_request)
+        });
         if let Some(request) = request {
             batch = batch.request(self.caller.request_id(request));
         }
@@ -268,9 +268,8 @@ impl Write<'_> {
             _ => {}
         }
         let is_final = failure.outcome == Outcome::Refused;
-        let id = format!("{:032x}", u128::from_be_bytes(request.0));
-        let mut failure =
-            WriteProblem::from(service.problem(&self.database, error).with_request(id));
+        let problem = service.problem(&self.database, error);
+        let mut failure = WriteProblem::from(problem.with_request(hex::encode(request.0)));
         failure.is_final = failure.is_final.and(Some(is_final));
         if failure.problem.code == Code::NotReady
             && (self.durability.is_some() || self.attempt)
@@ -282,13 +281,16 @@ impl Write<'_> {
         failure
     }
 
-    async fn applied_durability(
+    pub(super) async fn applied_durability(
         &self,
         service: &Service,
         done: &WriteDone,
     ) -> Option<hoarder::Durability> {
         if let Some(asked) = self.durability {
             return Some(fleet_durability(asked));
+        }
+        if let Some(default) = service.databases().durability() {
+            return Some(default);
         }
         let copies = u8::try_from(done.holders.len()).ok()?;
         let default = service.fleet().ok()?.durability(&self.database).await;
@@ -325,13 +327,13 @@ pub(crate) fn parse_durability(text: &str) -> Result<Durability, Problem> {
     };
     durability.ok_or_else(|| {
         Problem::bad_request(format!(
-            "durability={text:?}: expected sync or buffered, or in a fleet local, require(k) or \
-             prefer(k), with k from 1 to {MAX_HOLDERS}"
+            "durability={text:?}: expected sync, buffered, local, require(k) or prefer(k), \
+             with k from 1 to {MAX_HOLDERS}"
         ))
     })
 }
 
-pub(super) fn fleet_durability(durability: Durability) -> hoarder::Durability {
+pub(crate) fn fleet_durability(durability: Durability) -> hoarder::Durability {
     match durability {
         Durability::Require(count) => hoarder::Durability::Require(count),
         Durability::Prefer(count) => hoarder::Durability::Prefer(count),

@@ -56,12 +56,12 @@ fn bad_adds_are_refused_with_their_cause(mode: Mode) {
     }
     assert_eq!(node.db("GET", "counters/other", b"").status, 400);
     assert_eq!(node.db("GET", "counters/n", b"").json()["value"], i64::MAX);
-    let local = node.db("POST", "counters/m?durability=local", one.as_bytes());
-    let cause = match mode {
-        Mode::Standalone => "not in a fleet",
-        Mode::Fleet => "needs the write quorum",
+    let (path, cause) = match mode {
+        Mode::Standalone => ("counters/m?durability=require(2)", "has no network"),
+        Mode::Fleet => ("counters/m?durability=local", "needs the write quorum"),
     };
-    assert!(local.text().contains(cause), "{}", local.text());
+    let refused = node.db("POST", path, one.as_bytes());
+    assert!(refused.text().contains(cause), "{}", refused.text());
     for method in ["GET", "POST"] {
         let missing = node.send(method, "/v1/databases/x/counters/n", &[], one.as_bytes());
         assert_eq!(missing.json()["code"], "database_not_found");

@@ -47,9 +47,8 @@ const BAD_REQUESTS: &str = r#"
 405 method_not_allowed GET /v1/fleet/drain
 400 bad_request POST /v1/fleet/members/x/forget
 400 bad_request GET /v1/fleet/members/x/can-stop
-409 no_fleet PUT …/keys/a?durability=require(2) v
+409 no_network PUT …/keys/a?durability=require(2) v
 400 bad_request PUT …/keys/a?durability=require(9) v
-409 no_fleet PUT …/keys/a?deadline_ms=500 v
 404 key_not_found GET …/keys/a?stale=true
 404 key_not_found GET …/keys/a?deadline_ms=500
 405 method_not_allowed DELETE /v1/status
@@ -118,7 +117,7 @@ fn bad_requests_return_problems_and_change_nothing(mode: Mode) {
         ("POST", "/v1/peers", &blank, 413, "body_too_long"),
     ]) {
         // These errors arise only without a fleet or a network.
-        if mode == Mode::Fleet && ["no_fleet", "dial_failed"].contains(&code) {
+        if mode == Mode::Fleet && ["no_fleet", "no_network", "dial_failed"].contains(&code) {
             continue;
         }
         let response = node.send(method, path, &[], body);

@@ -58,7 +58,7 @@ impl<'a> BatchBuilder<'a> {
         self
     }
 
-    /// Sets the acknowledgements to wait for. It has no effect outside a fleet.
+    /// Sets the acknowledgements to wait for; see [`Database::with_writes`].
     pub fn durability(mut self, durability: Durability) -> Self {
         self.options.durability = Some(durability);
         self

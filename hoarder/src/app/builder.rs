@@ -11,7 +11,7 @@ use multiaddr::Protocol;
 
 use super::{Error, ErrorKind, Kvdb, Started, Startup};
 use crate::join::{Bootstrap, Enrollment, Formation, Seed};
-use crate::{MemberName, Options, Replica};
+use crate::{Durability, MemberName, Options, Replica};
 
 const DEFAULT_PORT: u16 = 7071;
 /// How long a node waits for a dropped predecessor to release the directory and the port.
@@ -27,6 +27,7 @@ pub struct Builder {
     config: NodeConfig,
     /// An invalid argument is reported by `open`.
     bootstrap: Result<Option<Bootstrap>, Error>,
+    durability: Option<Durability>,
     listen: Option<SocketAddr>,
     name: Option<Result<MemberName, Error>>,
     options: Options,
@@ -38,6 +39,7 @@ impl Builder {
         Self {
             config: NodeOptions::new(directory).into(),
             bootstrap: Ok(None),
+            durability: None,
             listen: None,
             name: None,
             options: Options::default(),
@@ -94,6 +96,13 @@ impl Builder {
     /// Sets the address for peers, over TCP and QUIC. The default is `0.0.0.0:7071`, except that an edge replica only dials.
     pub fn listen(mut self, address: SocketAddr) -> Self {
         self.listen = Some(address);
+        self
+    }
+
+    /// Sets the default durability of a standalone peer's or edge replica's writes; see [`crate::Database::with_writes`]. A member
+    /// refuses to open with it, because each database of a fleet has its own.
+    pub fn durability(mut self, durability: Durability) -> Self {
+        self.durability = Some(durability);
         self
     }
 
@@ -154,6 +163,7 @@ impl Builder {
             member: bootstrap.is_some().then_some(self.options),
             bootstrap,
             settings: None,
+            durability: self.durability,
             name,
             default_name: || None,
             zone: crate::driver::ZoneSetting::Keep,

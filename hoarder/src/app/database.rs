@@ -6,11 +6,11 @@ use bytes::Bytes;
 use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
 use hoarder_proto::internal::Outcome;
 use kvdb::{
-    Batch, DatabaseName, Entry, ListItem, ListOptions, Op, PeerId, Prefix, RequestId, WriteError,
-    WriteRefusal, Written,
+    Batch, DatabaseName, Entry, Key, ListItem, ListOptions, Op, PeerId, Prefix, RequestId,
+    WriteError, WriteRefusal, Written,
 };
 
-use super::error::Unsettled;
+use super::error::{Repeatable, Unsettled};
 use super::swap::swap;
 use super::watch::{Watch, changes};
 use super::{BatchBuilder, Change, Error, ErrorKind, Event, Kvdb, Start, Update};
@@ -27,7 +27,7 @@ pub type Stream<T> = BoxStream<'static, Result<T, Error>>;
 /// A database on a node of any mode. Cloning is cheap. Keys and prefixes are paths such as `/rack/7`.
 ///
 /// On a fleet member, a write returns once a quorum has it on disk, and a read observes all such writes. On a standalone peer or
-/// an edge replica, calls use the local copy, which syncs in the background.
+/// an edge replica, calls use the local copy, which syncs in the background. Writes there can [wait for other nodes](Self::with_writes).
 ///
 /// Every call fails with an [`Error`], whose kind says whether a write may exist. A write whose future is dropped may still be
 /// committed, but never in part.
@@ -56,7 +56,10 @@ impl Database {
         Self { reads, ..self }
     }
 
-    /// Sets the durability and deadline of this handle's writes. They have no effect outside a fleet.
+    /// Sets the durability and deadline of this handle's writes.
+    ///
+    /// A standalone peer or edge replica commits a write, and then waits until enough connected nodes have it on disk. Under
+    /// `Require`, the write fails with [`ErrorKind::MaybeWritten`] at the deadline, and [`Self::retry`] waits again.
     pub fn with_writes(self, writes: impl Into<WriteOptions>) -> Self {
         let writes = writes.into();
         Self { writes, ..self }
@@ -143,7 +146,14 @@ impl Database {
             );
             return Err(ErrorKind::Invalid.because(cause));
         };
-        match self.send(write.batch.clone(), write.options, true).await {
+        let repeated = match write.write.clone() {
+            Repeatable::Batch(batch) => self.send(batch, write.options, true).await,
+            Repeatable::Add(key, amount, request) => {
+                self.add_with(key, amount, Some(request), write.options)
+                    .await
+            }
+        };
+        match repeated {
             Err(error) if error.kind() != ErrorKind::ConditionFailed => {
                 Err(error.leaving(write.clone()))
             }
@@ -157,7 +167,7 @@ impl Database {
         options: WriteOptions,
     ) -> Result<Written, Error> {
         if batch.request_id().is_none() {
-            if !self.handle()?.needs_request_ids() {
+            if !self.handle()?.needs_request_id(&options) {
                 return self.send(batch, options, false).await;
             }
             batch = batch.request(new_request());
@@ -166,7 +176,7 @@ impl Database {
             Err(error) if error.kind() == ErrorKind::MaybeWritten => {
                 Err(error.leaving(Unsettled {
                     database: self.name.clone(),
-                    batch,
+                    write: Repeatable::Batch(batch),
                     options,
                 }))
             }
@@ -265,7 +275,7 @@ impl Database {
     ///
     /// After [`ErrorKind::MaybeWritten`], pass the error to [`Self::retry`]; if its condition fails, nothing was added.
     pub async fn add(&self, key: &str, amount: i64) -> Result<Written, Error> {
-        self.add_with(key, amount, None).await
+        self.add_with(key.parse()?, amount, None, self.writes).await
     }
 
     /// As [`Self::add`], with a request id. A retry counts once: on any member, on this node after a restart, and on a peer that has
@@ -276,37 +286,52 @@ impl Database {
         amount: i64,
         request: RequestId,
     ) -> Result<Written, Error> {
-        self.add_with(key, amount, Some(request)).await
+        self.add_with(key.parse()?, amount, Some(request), self.writes)
+            .await
     }
 
     async fn add_with(
         &self,
-        key: &str,
+        key: Key,
         amount: i64,
         request: Option<RequestId>,
+        options: WriteOptions,
     ) -> Result<Written, Error> {
         let handle = &self.handle()?;
+        let is_local = self.kvdb.fleet().is_none();
+        let needs_id = is_local && handle.needs_request_id(&options);
+        let request = request.or_else(|| needs_id.then(new_request));
         let add = Add {
-            key: &key.parse()?,
+            key: &key,
             amount,
             request,
             may_be_elsewhere: false,
-            options: self.writes,
+            is_buffered: false,
+            options,
         };
         let commit = |op, request: Option<RequestId>, options| async move {
             let batch = request.into_iter().fold(Batch::from(op), Batch::request);
-            let written = if handle.needs_request_ids() {
-                self.commit(batch, options).await
-            } else {
-                // The error must not name the writer's own id, which `add_once` would not recognize.
+            let written = if is_local {
                 self.send(batch, options, false).await
+            } else {
+                self.commit(batch, options).await
             };
             match written {
                 Err(error) if error.kind() == ErrorKind::ConditionFailed => Ok(None),
                 written => written.map(|it| Some((it.dot, it))),
             }
         };
-        Box::pin(self.kvdb.counters.add(handle, add, commit)).await
+        let added = Box::pin(self.kvdb.counters.add(handle, add, commit)).await;
+        match (added, request) {
+            (Err(error), Some(request)) if is_local && error.kind() == ErrorKind::MaybeWritten => {
+                Err(error.leaving(Unsettled {
+                    database: self.name.clone(),
+                    write: Repeatable::Add(key, amount, request),
+                    options,
+                }))
+            }
+            (added, _) => added.map(|(written, _)| written),
+        }
     }
 
     /// Lists the keys below a prefix in order, from one snapshot. `/a` covers `/a/b`, but not `/a` or `/ab`.
@@ -460,7 +485,7 @@ mod tests {
                 .because("no response")
                 .leaving(Unsettled {
                     database: db.name.clone(),
-                    batch: Batch::from(op).request(new_request()),
+                    write: Repeatable::Batch(Batch::from(op).request(new_request())),
                     options: WriteOptions {
                         attempt,
                         ..WriteOptions::default()

@@ -4,8 +4,8 @@ use std::error::Error as StdError;
 use std::fmt;
 
 use kvdb::{
-    Batch, CloseError, DatabaseName, DatabaseNameError, DeleteError, KeyError, OpenDatabaseError,
-    OpenError, RequestId, WriteError, WriteRefusal,
+    Batch, CloseError, DatabaseName, DatabaseNameError, DeleteError, Key, KeyError,
+    OpenDatabaseError, OpenError, RequestId, WriteError, WriteRefusal,
 };
 
 use super::StartFailure;
@@ -19,8 +19,16 @@ use crate::{FleetError, PartitionError, Refusal, RegistryError, WriteOptions};
 #[derive(Clone)]
 pub(super) struct Unsettled {
     pub(super) database: DatabaseName,
-    pub(super) batch: Batch,
+    pub(super) write: Repeatable,
     pub(super) options: WriteOptions,
+}
+
+/// What a retry sends again.
+#[derive(Clone)]
+pub(super) enum Repeatable {
+    Batch(Batch),
+    /// Outside a fleet, the batch of an add has its writer's id instead of the caller's.
+    Add(Key, i64, RequestId),
 }
 
 /// A failed call. [`Error::kind`] says what to do about it.
@@ -70,10 +78,13 @@ impl Error {
         self.kind
     }
 
-    /// The request id of a write that may exist. A member's writes have one, as do all updates and batches that were given one.
-    /// A prefix deletion has none, and is safe to repeat.
+    /// The request id of a write that may exist. A member's writes have one, as do all updates, writes that wait for other
+    /// nodes or have a deadline, and batches that were given one. A prefix deletion has none, and is safe to repeat.
     pub fn request(&self) -> Option<RequestId> {
-        self.write.as_ref()?.batch.request_id()
+        match &self.write.as_ref()?.write {
+            Repeatable::Batch(batch) => batch.request_id(),
+            Repeatable::Add(.., request) => Some(*request),
+        }
     }
 
     /// Whether the node failed to start because its directory or port is in use, which may pass.
@@ -147,6 +158,7 @@ impl From<CallError> for Error {
             CallError::Delete(error) => error.into(),
             CallError::Read(error) => ReadFailure::from(error).into(),
             CallError::FleetDelete(error) => error.into(),
+            CallError::Holders(error) => ErrorKind::Invalid.because(error),
             CallError::Drop(error) => ErrorKind::Failed.because(error),
             CallError::Fleet(failure, diagnosis) => Self {
                 diagnosis,

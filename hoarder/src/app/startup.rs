@@ -7,9 +7,12 @@ use kvdb::{NetworkError, Node, NodeConfig, OpenError, StoreOpenError};
 
 use super::{Kvdb, assemble};
 use crate::driver::{Imports, ZoneSetting};
+use crate::handle::Barrier;
 use crate::join::{Bootstrap, Enrollment, JoinError, Replacement};
 use crate::limits::{DEFAULT_DEADLINE, RETRY_DELAY};
-use crate::{DatabaseSettings, Fleet, FleetError, MemberName, Options, Replica, driver};
+use crate::{
+    DatabaseSettings, Durability, Fleet, FleetError, MemberName, Options, Replica, driver,
+};
 
 /// How to start a node. The directory of an edge replica always starts as one.
 #[derive(Debug)]
@@ -24,6 +27,8 @@ pub struct Startup {
     pub member: Option<Options>,
     /// The settings of the standalone databases that a fleet takes over.
     pub settings: Option<DatabaseSettings>,
+    /// The default of a standalone peer or edge replica.
+    pub durability: Option<Durability>,
     /// Replaces any recorded name.
     pub name: Option<MemberName>,
     /// The name of a node that has none.
@@ -70,6 +75,7 @@ impl Startup {
     /// # Errors
     /// See [`StartFailure`].
     pub async fn run(mut self) -> Result<Started, StartFailure> {
+        self.check_durability()?;
         let (directory, began) = (&self.node.base.data_dir, driver::now());
         // A node that has yet to join needs its network first.
         let has_joined = self.bootstrap.is_none() || Enrollment::exists(directory);
@@ -87,6 +93,23 @@ impl Startup {
             drop(node.close().await);
         }
         started
+    }
+
+    fn check_durability(&self) -> Result<(), FleetError> {
+        let Some(durability) = self.durability else {
+            return Ok(());
+        };
+        let is_replica = Replica::is_enrolled(&self.node.base.data_dir)
+            || matches!(&self.bootstrap, Some(Bootstrap::Join(token)) if token.replica);
+        let cause = match Barrier::check(durability, self.node.base.network.is_some()) {
+            _ if self.member.is_some() && !is_replica => {
+                "a member's writes have the durability of their database; set that with `kvdb db durability`".to_owned()
+            }
+            Err(error) => error.to_string(),
+            Ok(()) => return Ok(()),
+        };
+        let cause = format!("the node's default durability does not apply: {cause}");
+        Err(FleetError::Start { cause })
     }
 
     async fn start(mut self, node: Node) -> Result<Started, StartFailure> {
@@ -130,8 +153,10 @@ impl Startup {
                 wait_until_counted(fleet).await?;
             }
         }
+        let mut kvdb = assemble(node, fleet, replica);
+        kvdb.databases.durability = self.durability;
         Ok(Started {
-            kvdb: assemble(node, fleet, replica),
+            kvdb,
             is_founder: is_new && !is_invited,
             replacement,
         })

@@ -211,3 +211,67 @@ async fn retry_settles_an_unconfirmed_write_without_repeating_it() {
         ErrorKind::MaybeWritten
     );
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn peer_waits_for_a_second_copy_and_its_retries_count_once() {
+    let key = hoarder::NetworkKey::new([7; 32]);
+    let first = Kvdb::temporary().peers(key, &[]);
+    let first = first
+        .durability(Durability::Require(2))
+        .open()
+        .await
+        .unwrap();
+    let db = first.database("d").await.unwrap();
+    let within = |deadline| {
+        db.clone().with_writes(WriteOptions {
+            deadline,
+            ..WriteOptions::default()
+        })
+    };
+    let hasty = within(Duration::from_secs(2));
+    let (put, add, other_add, deletion) = tokio::join!(
+        hasty.put("/k", "v"),
+        hasty.add("/n", 5),
+        hasty.add("/n", 2),
+        hasty.delete_prefix("/absent"),
+    );
+    assert_eq!(deletion.unwrap_err().kind(), ErrorKind::MaybeWritten);
+    let errors = [put, add, other_add].map(Result::unwrap_err);
+    for error in &errors {
+        assert!(error.kind() == ErrorKind::MaybeWritten && error.request().is_some());
+    }
+    let local = db.write().put("/local", "").durability(Durability::Local);
+    local.commit().await.unwrap();
+
+    let seed = first.node().listen_addresses()[0].to_string();
+    let second = Kvdb::temporary().peers(key, &[&seed]).open().await.unwrap();
+    let copy = second.database("d").await.unwrap();
+    let patient = within(Duration::from_secs(60));
+    let request = errors[1].request().unwrap();
+    patient.add_once("/n", 5, request).await.unwrap();
+    for error in &errors {
+        while let Err(again) = db.retry(error).await {
+            assert_eq!(again.request(), error.request(), "{again}");
+        }
+    }
+    assert_eq!(copy.counter("/n").await.unwrap(), 7);
+    patient.delete("/k").await.unwrap();
+    assert!(copy.get("/k").await.unwrap().is_none());
+    second.close().await.unwrap();
+    first.close().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_refuses_a_durability_that_it_cannot_provide() {
+    let kvdb = Kvdb::temporary().open().await.unwrap();
+    let db = kvdb.database("d").await.unwrap();
+    for durability in [Durability::Require(2), Durability::Prefer(0)] {
+        let db = db.clone().with_writes(durability);
+        let results = [db.put("/k", "v").await, db.add("/n", 1).await];
+        for error in results.map(Result::unwrap_err) {
+            assert_eq!(error.kind(), ErrorKind::Invalid, "{error}");
+        }
+    }
+    assert_eq!(db.list("/").await.unwrap().count().await, 0);
+    kvdb.close().await.unwrap();
+}

@@ -114,7 +114,7 @@ impl Database {
         timeout: Duration,
     ) -> Result<Vec<PeerId>, HoldersError> {
         let mut holders = Vec::new();
-        let held = self.until_held(dot, count, &mut holders);
+        let held = self.until_held(Some(dot), count, &mut holders);
         match tokio::time::timeout(timeout, held).await {
             Ok(held) => held.map(|()| holders),
             Err(_) => Err(HoldersError::TooFew {
@@ -126,17 +126,22 @@ impl Database {
         }
     }
 
-    /// Keeps in `holders` who is known to have it on disk.
+    /// Keeps in `holders` the nodes that have the block on disk or, without a dot, every block merged so far.
     async fn until_held(
         &self,
-        dot: Dot,
+        dot: Option<Dot>,
         count: usize,
         holders: &mut Vec<PeerId>,
     ) -> Result<(), HoldersError> {
-        // The caller's time-out ends this one too.
-        self.wait_for(dot, Duration::MAX)
-            .await
-            .map_err(|_| HoldersError::Closed)?;
+        let blocks = match dot {
+            Some(dot) => {
+                // The caller's time-out ends this one too.
+                let merged = self.wait_for(dot, Duration::MAX).await;
+                merged.map_err(|_| HoldersError::Closed)?;
+                VersionVector::from_iter([(dot.replica, dot.seq)])
+            }
+            None => self.merged(),
+        };
         self.sync().await.map_err(|error| match error {
             WriteError::Closed => HoldersError::Closed,
             error => HoldersError::Sync(error),
@@ -146,12 +151,16 @@ impl Database {
             return Ok(());
         }
         let net = self.node().net().ok_or(HoldersError::NoNetwork)?;
-        let mut enough = |peers: Vec<PeerId>| {
+        let mut enough = |copies: Vec<(PeerId, VersionVector)>| {
             holders.truncate(1);
-            holders.extend(peers);
+            for (peer, durable) in copies {
+                if durable.dominates(&blocks) && !holders.contains(&peer) {
+                    holders.push(peer);
+                }
+            }
             holders.len() >= count
         };
-        if net.until_held(self.id(), dot, &mut enough).await {
+        if net.until_durable(self.id(), &mut enough).await {
             Ok(())
         } else {
             Err(HoldersError::Closed)
@@ -180,4 +189,22 @@ impl Database {
             }),
         }
     }
+}
+
+/// As [`Database::wait_for_holders`], but returns fewer nodes at the timeout. Without a dot, it waits for every block merged so far.
+///
+/// # Errors
+/// Any [`HoldersError`] but a timeout.
+pub async fn holders_within(
+    database: &Database,
+    dot: Option<Dot>,
+    count: usize,
+    timeout: Duration,
+) -> Result<Vec<PeerId>, HoldersError> {
+    let mut holders = Vec::new();
+    let held = database.until_held(dot, count, &mut holders);
+    tokio::time::timeout(timeout, held)
+        .await
+        .unwrap_or(Ok(()))?;
+    Ok(holders)
 }

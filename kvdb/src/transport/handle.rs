@@ -483,6 +483,16 @@ impl NetHandle {
             .await
     }
 
+    /// Waits until `enough` accepts the result of [`Self::durable`]; `false` if the network stops.
+    pub(crate) async fn until_durable(
+        &self,
+        database: DatabaseId,
+        enough: &mut (dyn FnMut(Vec<(PeerId, VersionVector)>) -> bool + Send),
+    ) -> bool {
+        self.until(&database, |it| it.durable(&database), enough)
+            .await
+    }
+
     /// Waits until the peer has all of these blocks on disk; `false` if the network stops.
     pub(crate) async fn until_covered(
         &self,

@@ -64,9 +64,9 @@ class WriteOptions(TypedDict, total=False):
     request: str | None
     """The request id, 32 hex digits; by default a new one. An error's outcome covers only the attempts of its own call."""
     durability: str | None
-    """Such as `require(3)` or `local`; by default the database's."""
+    """Such as `require(3)` or `local`; by default the database's in a fleet, and otherwise the node's."""
     deadline: Duration | None
-    """In a fleet, how long a member works on each attempt."""
+    """How long a node works on each attempt."""
 
 
 def new_request() -> str:

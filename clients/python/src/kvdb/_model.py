@@ -55,7 +55,7 @@ class Written:
     """A successful write.
 
     `dot` is None if it changed nothing. `confirmed` is False if a `prefer(k)` write reached fewer holders. `durability`
-    is the level that a fleet applied, and None elsewhere.
+    is the level that applied; outside a fleet, it is None unless that is `require(k)` or `prefer(k)`.
     """
 
     dot: str | None

@@ -84,6 +84,7 @@ def start_replica(
     invitation: str | None = None,
     *,
     database: str = "default",
+    durability: str | None = None,
     timeout: Duration = 60,
 ) -> NodeClient:
     """Starts an edge replica, and returns its client. Otherwise it is like `start`.
@@ -91,8 +92,10 @@ def start_replica(
     The first start needs an invitation from `kvdb invite --replica`, and waits until the replica has `database`.
     Later starts work offline, with the same invitation or none. If a new invitation cannot be redeemed within 20 s or half
     of `timeout`, the replica starts with its saved grant and logs a warning. A refused invitation is an error.
+
+    `durability` is the default of all writes. With `require(2)`, a write waits until a member has it on disk too.
     """
-    launch = Launch(directory, database, timeout)
+    launch = Launch(directory, database, timeout, durability)
     invitation = "".join((invitation or "").split())
     try:
         launch.refuse_member()
@@ -131,13 +134,16 @@ def is_shared(directory: os.stat_result) -> bool:
 class Launch:
     """One start of a node, within a deadline."""
 
-    def __init__(self, directory: str | os.PathLike[str], database: str, timeout: Duration) -> None:
+    def __init__(
+        self, directory: str | os.PathLike[str], database: str, timeout: Duration, durability: str | None = None
+    ) -> None:
         if not os.fspath(directory):
             raise ValueError("the directory must not be empty")
         # Validates the name before anything is created.
         AsyncClient("http://127.0.0.1", database=database)
         self.directory = Path(directory).absolute()
         self._database = database
+        self._durability = durability
         self._timeout = seconds("timeout", timeout, 0, MAX_TTL)
         self._began = time.monotonic()
         self._binary = find_binary()
@@ -177,6 +183,8 @@ class Launch:
         token = secrets.token_hex(32)
         # Without `--config`, the node would read kvdb.toml in its directory.
         flags = [f"--data-dir={self.directory}", f"--config={os.devnull}"]
+        if self._durability is not None:
+            flags.append(f"--durability={self._durability}")
         # Through NOTIFY_SOCKET, the node would report to systemd in the program's name.
         inherited = {name: value for name, value in os.environ.items() if not re.match("KVDB_|NOTIFY_SOCKET$", name)}
         # Other users can read a process's arguments, but not its environment.

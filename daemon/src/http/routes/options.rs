@@ -17,7 +17,7 @@ const CONFIRMED: Param = param("confirmed", Flag, "Do not rely on the lease");
 pub(in crate::http) const DEADLINE: Param = param(
     "deadline_ms",
     Number(DEADLINE_MS.0, DEADLINE_MS.1),
-    "Fleet deadline",
+    "Deadline of a write, or of a read in a fleet",
 )
 .or_header("kvdb-deadline-ms");
 const AT: Param = param("at", Text, "Wait for the write with this dot first");
@@ -50,7 +50,7 @@ pub(super) fn read(call: &Call) -> Result<Read<'_>, Problem> {
 const DURABILITY: Param = param(
     "durability",
     Text,
-    "`sync`, `buffered`; in a fleet `require(k)`, `prefer(k)`, `local`",
+    "`sync`, `buffered`, `local`, `require(k)` or `prefer(k)`",
 )
 .or_header("kvdb-durability");
 const REQUEST: Param =
