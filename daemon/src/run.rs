@@ -272,6 +272,7 @@ fn startup(config: &mut DaemonConfig) -> Startup {
         node,
         release_timeout: Duration::ZERO,
         bootstrap: config.bootstrap.take(),
+        may_leave_peers: config.may_leave_peers,
         member: fleet.map(|it| it.options.clone()),
         settings: configured.map(|it| DatabaseSettings {
             holders: it.holders,

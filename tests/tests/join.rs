@@ -6,6 +6,7 @@ mod counters;
 mod founder;
 mod imports;
 mod offline;
+mod peers;
 mod revocation;
 mod shops;
 

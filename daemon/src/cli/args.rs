@@ -27,7 +27,7 @@ pub(super) enum Command {
     Init(InitArgs),
     /// Run a node of a private fleet: found one, join one, or restart
     #[command(after_help = help::UP)]
-    Up(Box<RunArgs>),
+    Up(Box<UpArgs>),
     /// Print a token with which another node can join the fleet
     #[command(after_help = super::invite::EXAMPLES)]
     Invite(super::invite::InviteArgs),
@@ -155,6 +155,15 @@ pub(super) struct InitArgs {
     /// Give a copy of another node's directory its own identity, and keep its data and configuration
     #[arg(long)]
     pub(super) new_identity: bool,
+}
+
+#[derive(Args)]
+pub(super) struct UpArgs {
+    /// Found a fleet even if the data directory has standalone peers, which then no longer sync with it
+    #[arg(long)]
+    pub(super) leave_peers: bool,
+    #[command(flatten)]
+    pub(super) run: RunArgs,
 }
 
 #[derive(Args, Clone)]

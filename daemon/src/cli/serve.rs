@@ -15,7 +15,7 @@ use rustix::io::Errno;
 use sd_notify::NotifyState;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::args::{Cli, InitArgs, RunArgs};
+use super::args::{Cli, InitArgs, RunArgs, UpArgs};
 use super::failure::{Exit, Failure};
 use super::output::{escape, note, print_bytes};
 use super::reload::Reloader;
@@ -93,8 +93,13 @@ fn new_identity(args: &InitArgs) -> Result<(), Failure> {
 }
 
 /// `kvdb up`
-pub(super) fn up(mut args: RunArgs) -> Result<(), Failure> {
-    args.mode = Mode::Up;
+pub(super) fn up(up: UpArgs) -> Result<(), Failure> {
+    let mut args = up.run;
+    args.mode = if up.leave_peers {
+        Mode::UpLeavingPeers
+    } else {
+        Mode::Up
+    };
     // The default directory may contain the configuration file.
     if args.config.is_none() {
         args.flags = args.flags.with_default_data_dir();
@@ -181,7 +186,7 @@ pub(super) fn configuration(args: RunArgs) -> Result<DaemonConfig, Failure> {
         None => Settings::default(),
     };
     let mut settings = args.flags.over(file);
-    if args.mode == Mode::Up {
+    if args.mode != Mode::Run {
         settings = settings.with_default_data_dir();
     }
     settings

@@ -20,8 +20,10 @@ const MAX_SECRET_FILE_BYTES: usize = 64 << 10;
 pub(crate) enum Mode {
     /// A standalone node.
     Run,
-    /// The founder of a private fleet.
+    /// The founder of a private fleet, unless it has standalone peers.
     Up,
+    /// The founder of a private fleet in any case.
+    UpLeavingPeers,
 }
 
 impl Settings {
@@ -88,7 +90,7 @@ pub(super) fn resolve(
     }
     // `run` must not open a private fleet's data to any peer.
     let restarts = enrolled && settings.p2p.enabled.get();
-    let applies = !listed && (mode == Mode::Up || joins || forms || restarts);
+    let applies = !listed && (mode != Mode::Run || joins || forms || restarts);
     applies.then(|| requested.unwrap_or(Bootstrap::Found))
 }
 

@@ -12,6 +12,7 @@ use kvdb::{DatabaseName, NodeOptions};
 /// A daemon's complete configuration. New options go here, because applications construct [`Config`] field by field.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
+#[expect(clippy::struct_excessive_bools, reason = "independent settings")]
 pub struct DaemonConfig {
     /// The node, its HTTP API and its fleet.
     pub base: Config,
@@ -31,6 +32,8 @@ pub struct DaemonConfig {
     pub(crate) database_labels: usize,
     /// How the node gets its fleet; `None` if it is standalone or has a member list.
     pub(crate) bootstrap: Option<hoarder::join::Bootstrap>,
+    /// `kvdb up --leave-peers`
+    pub(crate) may_leave_peers: bool,
     /// This member's name; `None` uses the host name.
     pub(crate) member_name: Option<hoarder::MemberName>,
     pub(crate) replace_by_name: bool,
@@ -56,6 +59,7 @@ impl From<Config> for DaemonConfig {
             log_format: super::LogFormat::default(),
             database_labels: kvdb::limits::MAX_OPEN_DATABASES,
             bootstrap: None,
+            may_leave_peers: false,
             member_name: None,
             replace_by_name: false,
             zone: ZoneSetting::Keep,

@@ -69,7 +69,8 @@ impl Builder {
         self
     }
 
-    /// Founds a fleet, as `kvdb up` does. The directory's standalone databases become the fleet's.
+    /// Founds a fleet, as `kvdb up` does. The directory's standalone databases become the fleet's, and no longer sync with
+    /// their peers.
     pub fn found(mut self) -> Self {
         self.bootstrap = Ok(Some(Bootstrap::Found));
         self
@@ -162,6 +163,7 @@ impl Builder {
             release_timeout: RELEASE_TIMEOUT,
             member: bootstrap.is_some().then_some(self.options),
             bootstrap,
+            may_leave_peers: true,
             settings: None,
             durability: self.durability,
             name,

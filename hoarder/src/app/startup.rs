@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use hoarder_proto::internal::counts_in_defaults;
+use hoarder_proto::registry::registry_name;
+use kvdb::internal::all_known_peers;
 use kvdb::{NetworkError, Node, NodeConfig, OpenError, StoreOpenError};
 
 use super::{Kvdb, assemble};
@@ -23,6 +25,8 @@ pub struct Startup {
     pub release_timeout: Duration,
     /// How the node enters a private fleet.
     pub bootstrap: Option<Bootstrap>,
+    /// Whether a standalone node that has peers may found a fleet.
+    pub may_leave_peers: bool,
     /// `None` for a standalone node. Without a bootstrap or members, the node is a fleet of its own.
     pub member: Option<Options>,
     /// The settings of the standalone databases that a fleet takes over.
@@ -125,6 +129,9 @@ impl Startup {
             // Before the invitation is used up.
             options.check(me).map_err(FleetError::from)?;
         }
+        if matches!(self.bootstrap, Some(Bootstrap::Found)) && !self.may_leave_peers {
+            check_has_no_peers(&node).await?;
+        }
         let is_invited = matches!(self.bootstrap, Some(Bootstrap::Join(_)));
         let joins = !matches!(self.bootstrap, None | Some(Bootstrap::Found));
         let mut enrollment = None;
@@ -161,6 +168,34 @@ impl Startup {
             replacement,
         })
     }
+}
+
+/// A fleet admits only its members, so founding one would cut a standalone node off from its peers for good.
+async fn check_has_no_peers(node: &Node) -> Result<(), FleetError> {
+    let directory = node.data_dir();
+    if Enrollment::exists(directory) || Replica::is_enrolled(directory) {
+        return Ok(());
+    }
+    // A restored node, or the member of a configured list, knows its fleet as peers.
+    let has_fleet = || Ok(Enrollment::is_private(node)? || node.has_database(&registry_name())?);
+    let unreadable = |error: kvdb::ReadError| FleetError::Start {
+        cause: error.to_string(),
+    };
+    let peers = all_known_peers(node).await;
+    let Some(peer) = peers.first() else {
+        return Ok(());
+    };
+    if has_fleet().map_err(unreadable)? {
+        return Ok(());
+    }
+    let cause = format!(
+        "{} belongs to a standalone node that syncs with {} other(s), such as {peer}; start it with `kvdb run` to stay with them. \
+         `kvdb up --leave-peers` founds a fleet that they cannot reach; the only way back is then `kvdb export`, and \
+         `kvdb import` at a peer",
+        directory.display(),
+        peers.len()
+    );
+    Err(FleetError::Start { cause })
 }
 
 /// Without this wait, a database that is created right after the join would confirm its first writes on one disk. A timeout is no

@@ -1,5 +1,6 @@
 //! Waits for writes to become durable on other nodes.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crdt::{Dot, VersionVector};
@@ -8,6 +9,7 @@ use libp2p::PeerId;
 use thiserror::Error;
 
 use crate::api::database::Database;
+use crate::api::node::Node;
 
 /// An error waiting for replication.
 #[derive(Debug, Clone, Error)]
@@ -207,4 +209,13 @@ pub async fn holders_within(
         .await
         .unwrap_or(Ok(()))?;
     Ok(holders)
+}
+
+/// The [known peers](Database::known_peers) of all databases, open or closed.
+pub async fn all_known_peers(node: &Node) -> BTreeSet<PeerId> {
+    let Some(net) = node.inner().net() else {
+        return BTreeSet::new();
+    };
+    let known = net.all_holders().await.unwrap_or_default().into_values();
+    known.flat_map(BTreeMap::into_keys).collect()
 }
