@@ -2,6 +2,7 @@
 
 mod batch;
 mod builder;
+mod dag;
 mod database;
 mod error;
 #[cfg(feature = "json")]

@@ -53,6 +53,7 @@ pub mod health {
 /// What the other crates of this workspace need. No part of the API: any release may change it.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::api::car::{Car, Dag, Imported};
     pub use crate::api::checksums::{ChecksumReport, Checksums};
     pub use crate::api::conversion::Conversions;
     pub use crate::api::edge::{EdgeCopy, EdgeStore, is_connected};
@@ -73,6 +74,7 @@ pub mod internal {
     pub use crate::transport::{EventLoop, lacks_protocol};
     pub use crate::transport::{Exchange, predates_0_5, runs_0_5_or_later};
     pub use kvdb_proto::clock::internal::Offset;
+    pub use kvdb_proto::internal::car::CarError;
     pub use kvdb_proto::internal::{
         Authors, CopyPhase, CopyRecord, HeldDeletes, RebaseError, excluded_page, unsent_blocks,
     };

@@ -11,6 +11,7 @@
 mod architecture;
 mod backup;
 mod barrier;
+mod car;
 mod cluster;
 mod compact;
 mod copies;

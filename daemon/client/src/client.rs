@@ -8,7 +8,7 @@ use crdt::DatabaseName;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use ureq::http::{Method, Request, Response};
-use ureq::{Agent, Body, Error};
+use ureq::{Agent, AsSendBody, Body, Error, SendBody};
 
 use crate::database::{Database, SERVED_BY, header};
 use crate::delay::{NOT_AFTER, not_after, retry_age};
@@ -266,6 +266,26 @@ impl Client {
         self.attempt(at, &call)
     }
 
+    /// Makes one attempt at a write with a body of any size.
+    pub(crate) fn upload(
+        &self,
+        path: &str,
+        kind: &str,
+        body: &mut dyn std::io::Read,
+    ) -> Result<Response<Body>, ClientError> {
+        let call = Call {
+            reads: false,
+            method: Method::POST,
+            path,
+            kind,
+            // A refusal would otherwise be lost when the server stops reading.
+            header: Some(("expect", "100-continue")),
+            body: &[],
+        };
+        let at = (self.current_server(), None);
+        self.attempt_with(at, &call, SendBody::from_reader(body))
+    }
+
     /// Makes one attempt at a read without a body.
     pub(crate) fn get_once(&self, at: usize, path: &str) -> Result<Response<Body>, ClientError> {
         let call = Call {
@@ -319,8 +339,17 @@ impl Client {
 
     fn attempt(
         &self,
+        at: (usize, Option<Instant>),
+        call: &Call<'_>,
+    ) -> Result<Response<Body>, ClientError> {
+        self.attempt_with(at, call, call.body)
+    }
+
+    fn attempt_with(
+        &self,
         (at, began): (usize, Option<Instant>),
         call: &Call<'_>,
+        body: impl AsSendBody,
     ) -> Result<Response<Body>, ClientError> {
         let server = self.servers.get(at).map_or("", String::as_str);
         let reads = call.reads;
@@ -353,7 +382,7 @@ impl Client {
         let sent = if matches!(call.method, Method::GET | Method::HEAD) {
             self.agent.run(request.body(()).map_err(bad)?)
         } else {
-            self.agent.run(request.body(call.body).map_err(bad)?)
+            self.agent.run(request.body(body).map_err(bad)?)
         };
         let response = sent.map_err(|error| unreached(server, &error, reads))?;
         self.fleet.observe(&response);

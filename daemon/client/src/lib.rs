@@ -25,6 +25,7 @@ pub mod api;
 #[cfg(feature = "async")]
 mod asynchronous;
 mod backlog;
+mod car;
 mod client;
 mod compat;
 mod conflicts;

@@ -79,6 +79,9 @@ pub(super) enum Command {
     History(super::dag::HistoryArgs),
     /// Show a database's latest blocks; concurrent writers leave several
     Heads(super::dag::HeadsArgs),
+    /// Read a block by its CID, or export and import blocks as CAR files
+    #[command(subcommand, arg_required_else_help = false, after_help = super::car::EXAMPLES)]
+    Dag(super::car::DagCommand),
     /// Show the node's addresses, databases and peers
     Status(StatusArgs),
     /// List peers or connect to one

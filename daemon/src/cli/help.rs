@@ -27,7 +27,7 @@ const GROUPS: &[(&str, &[&str])] = &[
             "wait",
         ],
     ),
-    ("Database", &["db", "databases", "heads", "drop"]),
+    ("Database", &["db", "databases", "heads", "dag", "drop"]),
     (
         "Fleet",
         &[

@@ -6,6 +6,7 @@
 mod args;
 mod backup;
 mod batch;
+mod car;
 mod compact;
 mod counter;
 mod dag;
@@ -111,6 +112,7 @@ fn execute(command: Command) -> Result<ExitCode, Failure> {
         Command::Resolve(args) => siblings::resolve(&args),
         Command::History(args) => dag::history(&args),
         Command::Heads(args) => dag::heads(&args),
+        Command::Dag(command) => car::dag(command),
         Command::Conflicts(args) => list::conflicts(&args),
         Command::Status(args) => match &args.partitions {
             Some(name) => partitions::show(name, &args.show),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use axum::body::{Body, HttpBody as _};
 use axum::http::{Request, header};
 use bytes::Bytes;
+use futures::stream::{self, BoxStream};
 use futures::{FutureExt as _, StreamExt as _};
 use parking_lot::Mutex;
 use tokio::time::timeout;
@@ -98,6 +99,22 @@ impl Upload {
                 format!("the body took longer than {} s", BODY_TIMEOUT.as_secs()),
             )),
         }
+    }
+
+    /// The body, with a timeout for each chunk. Until the first is asked for, [`Self::discard`] can still drain it.
+    pub(super) fn chunks(&self) -> Result<BoxStream<'_, Result<Bytes, Problem>>, Problem> {
+        self.queued.lock().clone().map(|it| it.0).transpose()?;
+        let chunks = stream::try_unfold(None, move |chunks| async move {
+            let mut chunks = Option::unwrap_or_else(chunks, || self.take().into_data_stream());
+            let chunk = timeout(BODY_TIMEOUT, chunks.next()).await.map_err(|_| {
+                let detail = format!("the body paused for {} s", BODY_TIMEOUT.as_secs());
+                Problem::new(Code::BodyTimeout, detail)
+            })?;
+            let chunk = chunk.transpose();
+            let chunk = chunk.map_err(|_| Problem::bad_request("the request body is truncated"))?;
+            Ok::<_, Problem>(chunk.map(|it| (it, Some(chunks))))
+        });
+        Ok(chunks.boxed())
     }
 
     /// Drains an unread body. Closing a socket with unread data resets the connection, and the

@@ -10,6 +10,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri, header};
 use bytes::Bytes;
 use crdt::WallTime;
+use futures::stream::BoxStream;
 use kvdb::DatabaseName;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
@@ -268,6 +269,17 @@ impl Call {
 
     /// Reads the body, or fails with `code` if it exceeds `limit` bytes.
     pub(super) async fn body(&self, limit: usize, code: Code) -> Result<Bytes, Problem> {
+        self.check_encoding()?;
+        self.exchange.body.read(&self.caller, limit, code).await
+    }
+
+    /// Streams a body of any size.
+    pub(super) fn upload(&self) -> Result<BoxStream<'_, Result<Bytes, Problem>>, Problem> {
+        self.check_encoding()?;
+        self.exchange.body.chunks()
+    }
+
+    fn check_encoding(&self) -> Result<(), Problem> {
         for coding in self.headers.get_all(header::CONTENT_ENCODING) {
             if !coding.is_empty() && !coding.as_bytes().eq_ignore_ascii_case(b"identity") {
                 return Err(Problem::bad_request(format!(
@@ -276,7 +288,7 @@ impl Call {
                 )));
             }
         }
-        self.exchange.body.read(&self.caller, limit, code).await
+        Ok(())
     }
 
     /// Parses a body, within the node's CPU budget if it is large.

@@ -7,6 +7,7 @@
 mod auth;
 mod backend;
 pub(crate) mod budget;
+pub(crate) mod car;
 pub(crate) mod certificates;
 mod counters;
 mod credential;

@@ -81,7 +81,10 @@ fn every_operation_needs_exactly_its_documented_scope() {
             assert!(["/healthz", "/readyz"].contains(&path.as_str()), "{path}");
             continue;
         };
-        let reads = method == "GET" || path.ends_with("/get-many") || path == "/v1/watch";
+        let reads = method == "GET"
+            || ["/get-many", "/export-car", "/v1/watch"]
+                .iter()
+                .any(|it| path.ends_with(it));
         assert!(reads || needed != "read", "{method} {path}");
         assert_eq!(send("unknown", &method, &path).status, 401, "{path}");
         // The body of a watch never ends.

@@ -34,7 +34,7 @@ pub type Stream<T> = BoxStream<'static, Result<T, Error>>;
 #[derive(Debug, Clone)]
 pub struct Database {
     name: DatabaseName,
-    kvdb: Kvdb,
+    pub(super) kvdb: Kvdb,
     reads: ReadOptions,
     writes: WriteOptions,
 }

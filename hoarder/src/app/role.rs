@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use hoarder_proto::Controller;
 use hoarder_proto::internal::locate_decider;
-use kvdb::internal::Disks;
+use kvdb::internal::{CarError, Disks};
 use kvdb::{DatabaseName, PeerId, Streams};
 
 use super::Kvdb;
@@ -57,6 +57,12 @@ impl Role<'_> {
     pub fn has_exact_conditions(self) -> bool {
         self.0.fleet().is_some()
             || (self.0.node().streams().is_none() && self.0.replica().is_none())
+    }
+
+    /// Fails unless the node may merge blocks from a file. In a fleet, those would bypass quorums and grants.
+    pub fn check_import(self) -> Result<(), CarError> {
+        let is_standalone = self.0.fleet().is_none() && self.0.replica().is_none();
+        is_standalone.then_some(()).ok_or(CarError::InFleet)
     }
 
     /// The other member that orders a database's writes.

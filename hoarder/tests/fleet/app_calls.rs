@@ -275,3 +275,51 @@ async fn node_refuses_a_durability_that_it_cannot_provide() {
     assert_eq!(db.list("/").await.unwrap().count().await, 0);
     kvdb.close().await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn car_file_carries_a_long_history_to_a_standalone_node() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("d.car");
+    let open = async |builder: hoarder::Builder| {
+        let buffered = builder.configure(|it, _| it.base.durability = kvdb::Durability::Buffered);
+        let kvdb = buffered.open().await.unwrap();
+        (kvdb.database("d").await.unwrap(), kvdb)
+    };
+    let (a, first) = open(Kvdb::temporary()).await;
+    let (b, second) = open(Kvdb::temporary()).await;
+    let (member, third) = open(Kvdb::temporary().found()).await;
+    a.put("/first", "").await.unwrap();
+    let copy = first.node().database(&name("d")).await.unwrap();
+    let oldest = copy.heads().unwrap()[0].hash;
+    // More than two steps of an export or a search.
+    for n in 0..2_100 {
+        a.put(&format!("/{n}"), "").await.unwrap();
+    }
+    let since = b.version().await.unwrap();
+    let chunks = a.export_car(Some(&since)).await.unwrap();
+    a.put("/later", "").await.unwrap();
+    let chunks: Vec<_> = chunks.map(Result::unwrap).collect().await;
+    std::fs::write(&path, chunks.concat()).unwrap();
+
+    let refused = member.import_car(&path).await.unwrap_err();
+    assert_eq!(refused.kind(), ErrorKind::Invalid);
+    // Spawning checks that the future is `Send`.
+    let (importer, file) = (b.clone(), path.clone());
+    let import = tokio::spawn(async move { importer.import_car(file).await });
+    assert_eq!(import.await.unwrap().unwrap(), 2_101);
+    assert_eq!(b.import_car(&path).await.unwrap(), 0);
+    let cid = oldest.cid().to_string();
+    let block = b.block(&cid).await.unwrap().unwrap();
+    assert_eq!(kvdb::BlockHash::of(&block), oldest);
+    assert_eq!(member.block(&cid).await.unwrap(), None);
+
+    // An export fails instead of leaving out what a purge discards meanwhile.
+    let overtaken = a.export_car(None).await.unwrap();
+    let key: hoarder::Key = "/first".parse().unwrap();
+    let report = copy.purge(key, Duration::from_secs(60)).await.unwrap();
+    assert!(report.is_complete());
+    assert!(overtaken.any(|it| std::future::ready(it.is_err())).await);
+    for kvdb in [first, second, third] {
+        kvdb.close().await.unwrap();
+    }
+}

@@ -5,6 +5,7 @@
 
 #![deny(missing_docs)]
 
+mod car;
 pub mod clock;
 mod codec;
 #[cfg(test)]
@@ -45,6 +46,11 @@ pub use watch::{
 /// What the other crates of this workspace need. No part of the API: any release may change it.
 #[doc(hidden)]
 pub mod internal {
+    /// CAR files.
+    pub mod car {
+        pub use crate::car::*;
+    }
+
     /// The declarations of wire and file formats.
     pub mod codec {
         pub use crate::codec::*;

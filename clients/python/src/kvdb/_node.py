@@ -15,6 +15,7 @@ from pathlib import Path
 
 from ._async import AsyncClient
 from ._blocking import Client
+from ._dag import Dag
 from ._errors import Error, from_response
 from ._model import MAX_TTL, Duration, seconds
 from ._process import Process, find_binary, log
@@ -53,6 +54,35 @@ class NodeClient(Client):
         process.on_death = super().close
         self.url = url
         self.token = token
+        self._node_database = database
+
+    def _dag(self) -> Dag:
+        # Another user may have taken the port of a node that has stopped.
+        if self._runner.closed or self._process.status is not None:
+            raise Error("the client is closed")
+        return Dag(self.url, self.token, self._node_database)
+
+    def block(self, cid: str) -> bytes | None:
+        """Returns the DAG-CBOR bytes of a block, or None if the node does not retain it."""
+        return self._dag().block(cid)
+
+    def version(self) -> str:
+        """Names the blocks that this node has, for `export_car` on any node."""
+        return self._dag().version()
+
+    def export_car(self, path: str | os.PathLike[str], since: str | None = None) -> None:
+        """Writes a CAR file with the blocks that a `version` lacks, and fails if some are no longer retained.
+
+        The empty version lacks all blocks. Without `since`, the file has whatever is retained.
+        """
+        self._dag().export_car(Path(path), since)
+
+    def import_car(self, path: str | os.PathLike[str]) -> int:
+        """Merges the blocks of a CAR file, and returns how many were new. An edge replica refuses that.
+
+        A file that is refused changes nothing. After `MaybeWritten`, repeat the import.
+        """
+        return self._dag().import_car(Path(path))
 
     def close(self) -> None:
         """Closes the client and stops the node. In a forked child, it closes only the client."""

@@ -42,6 +42,30 @@ pub struct NewDatabase {
     pub partitions: Option<u8>,
 }
 
+/// The blocks that a node has of a database.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct DagVersion {
+    /// The last dot of each writer, separated by commas.
+    pub version: String,
+}
+
+/// The blocks to export.
+#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct CarExport {
+    /// Leave out the blocks of this version. Without it, all retained blocks are exported.
+    pub since: Option<String>,
+}
+
+/// The result of an import.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct CarImported {
+    /// The blocks in the file.
+    pub blocks: u64,
+    /// Those that the node lacked.
+    pub merged: u64,
+}
+
 /// A counter's value.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct Counter {

@@ -59,11 +59,11 @@ const STAMP: HeaderName = HeaderName::from_static("kvdb-stamp");
 const EXPIRES_AT: HeaderName = HeaderName::from_static("kvdb-expires-ms");
 const SIBLINGS: HeaderName = HeaderName::from_static("kvdb-siblings");
 
-/// A value's bytes.
+/// The bytes of a value, block or file.
 #[derive(utoipa::ToSchema)]
 #[schema(value_type = String, format = Binary)]
 #[expect(dead_code, reason = "it only describes a body")]
-struct Binary(Vec<u8>);
+pub(super) struct Binary(Vec<u8>);
 
 pub(super) fn all() -> Vec<Route> {
     vec![

@@ -1,5 +1,6 @@
 //! The routes. To add one, write its handler and list it in the `all` function of the same file.
 
+mod car;
 mod databases;
 pub(super) mod direct;
 mod fleet;
@@ -32,6 +33,7 @@ pub(super) fn all() -> OpenApiRouter {
         many::all(),
         streams::all(),
         databases::all(),
+        car::all(),
         maintenance::all(),
         purge::all(),
         tokens::all(),

@@ -1,0 +1,142 @@
+//! The CAR (v1) container: a header, and then each block after its CID. Each of these sections begins with its length as a varint.
+
+use std::collections::BTreeSet;
+use std::io::Read;
+
+use bytes::Bytes;
+use crdt::BlockHash;
+use crdt::codec::cbor::{CborError, Reader, Writer};
+use crdt::limits::MAX_BLOCK_BYTES;
+
+use super::CarError;
+
+/// CID version 1, DAG-CBOR, sha2-256 of 32 bytes.
+const CID_PREFIX: [u8; 4] = [0x01, 0x71, 0x12, 0x20];
+const CID_BYTES: usize = CID_PREFIX.len() + 32;
+/// Tag 42, a byte string of 37, and the identity multibase.
+const LINK_PREFIX: [u8; 5] = [0xd8, 0x2a, 0x58, 0x25, 0x00];
+/// The DAG-CBOR map `{"roots": […], "version": 1}`, around its list.
+const HEADER_START: &[u8] = b"\xa2\x65roots";
+const HEADER_END: &[u8] = b"\x67version\x01";
+const MAX_SECTION_BYTES: usize = CID_BYTES + MAX_BLOCK_BYTES;
+/// Enough for that length.
+const MAX_VARINT_BYTES: usize = 4;
+
+/// The first section of a file.
+pub fn car_header(roots: &BTreeSet<BlockHash>) -> Vec<u8> {
+    let mut header = Writer::default();
+    header.raw(HEADER_START).array(roots.len());
+    for root in roots {
+        header.raw(&LINK_PREFIX).raw(&CID_PREFIX).raw(&root.0);
+    }
+    let (header, mut out) = (header.raw(HEADER_END).as_slice(), Vec::new());
+    push_varint(&mut out, header.len());
+    out.extend_from_slice(header);
+    out
+}
+
+/// Appends a block to a file.
+pub fn push_section(out: &mut Vec<u8>, hash: BlockHash, block: &[u8]) {
+    push_varint(out, CID_BYTES + block.len());
+    for part in [&CID_PREFIX[..], &hash.0[..], block] {
+        out.extend_from_slice(part);
+    }
+}
+
+fn push_varint(out: &mut Vec<u8>, mut number: usize) {
+    while number >= 0x80 {
+        out.push(number.to_le_bytes()[0] | 0x80);
+        number >>= 7;
+    }
+    out.push(number.to_le_bytes()[0]);
+}
+
+/// Reads a file one block at a time.
+#[derive(Debug)]
+pub struct CarReader<R> {
+    input: R,
+    at: u64,
+    /// The roots whose blocks have not been read yet.
+    roots: BTreeSet<BlockHash>,
+}
+
+impl<R: Read> CarReader<R> {
+    /// Reads the header.
+    ///
+    /// # Errors
+    /// The header is malformed or truncated.
+    pub fn open(input: R) -> Result<Self, CarError> {
+        let (at, roots) = (0, BTreeSet::new());
+        let mut reader = Self { input, at, roots };
+        let header = reader.section()?.ok_or(CarError::Truncated { bytes: 0 })?;
+        let cause = "an invalid header";
+        reader.roots = read_roots(header).map_err(|_| CarError::Malformed { at, cause })?;
+        Ok(reader)
+    }
+
+    /// The next block, which matches its CID.
+    ///
+    /// # Errors
+    /// The section is malformed, corrupt or truncated, or the file ends without one of its roots.
+    pub fn next_block(&mut self) -> Result<Option<Bytes>, CarError> {
+        let at = self.at;
+        let Some(mut section) = self.section()? else {
+            return match self.roots.first() {
+                Some(_) => Err(CarError::Truncated { bytes: at }),
+                None => Ok(None),
+            };
+        };
+        if section.len() < CID_BYTES || !section.starts_with(&CID_PREFIX) {
+            let cause = "a CID that is not of version 1, DAG-CBOR and sha2-256";
+            return Err(CarError::Malformed { at, cause });
+        }
+        let block = section.split_off(CID_BYTES);
+        let hash = BlockHash::of(&block);
+        if !section.ends_with(&hash.0) {
+            return Err(CarError::Corrupt { at });
+        }
+        self.roots.remove(&hash);
+        Ok(Some(block))
+    }
+
+    /// `None` at the end of the file.
+    fn section(&mut self) -> Result<Option<Bytes>, CarError> {
+        let (at, mut length) = (self.at, 0);
+        for index in 0..MAX_VARINT_BYTES {
+            let byte = match self.take(1) {
+                Err(CarError::Truncated { .. }) if index == 0 => return Ok(None),
+                byte => byte?.first().copied().unwrap_or_default(),
+            };
+            length |= usize::from(byte & 0x7f) << (7 * index);
+            if byte < 0x80 && length <= MAX_SECTION_BYTES {
+                return self.take(length).map(|it| Some(it.into()));
+            } else if byte < 0x80 {
+                break;
+            }
+        }
+        let cause = "a section that is longer than the largest block";
+        Err(CarError::Malformed { at, cause })
+    }
+
+    fn take(&mut self, length: usize) -> Result<Vec<u8>, CarError> {
+        let mut bytes = Vec::with_capacity(length);
+        let mut limited = self.input.by_ref().take(length as u64);
+        self.at += limited.read_to_end(&mut bytes)? as u64;
+        if bytes.len() < length {
+            return Err(CarError::Truncated { bytes: self.at });
+        }
+        Ok(bytes)
+    }
+}
+
+fn read_roots(header: Bytes) -> Result<BTreeSet<BlockHash>, CborError> {
+    let (mut header, mut roots) = (Reader::new(header), BTreeSet::new());
+    header.literal("a map", HEADER_START)?;
+    for _ in 0..header.array("the roots", MAX_SECTION_BYTES)? {
+        header.literal("a link", &LINK_PREFIX)?;
+        header.literal("a CID", &CID_PREFIX)?;
+        roots.insert(BlockHash(header.raw()?));
+    }
+    header.literal("the version", HEADER_END)?;
+    header.finish().map(|()| roots)
+}

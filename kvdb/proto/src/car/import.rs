@@ -1,0 +1,115 @@
+//! Checks a file against a node's copies, in bounded steps.
+
+use std::collections::BTreeMap;
+use std::io::Read;
+use std::sync::Arc;
+
+use crdt::{Block, DatabaseId, Dot, Verifier, VersionVector};
+
+use super::{CarError, CarReader, MAX_NEW_WRITERS, STEP_BYTES};
+use crate::PeerId;
+use crate::identity::peer_of;
+use crate::replication::access::Policy;
+
+/// Blocks whose signatures are verified together.
+const STEP_BLOCKS: usize = 256;
+/// Ranges of missing blocks that an error lists.
+const MAX_LISTED_GAPS: usize = 8;
+
+/// One pass over a file.
+#[derive(Debug)]
+pub struct CarImport<R> {
+    reader: CarReader<R>,
+    /// For each partition, its blocks, those read so far, and those found to be missing.
+    known: BTreeMap<DatabaseId, VersionVector>,
+    me: PeerId,
+    policy: Arc<Policy>,
+    new_writers: usize,
+    missing: u64,
+    gaps: Vec<String>,
+}
+
+impl<R: Read> CarImport<R> {
+    /// Starts a pass for a node with these versions of a database's partitions. A file has no sender whose rights could be
+    /// checked, so the policy applies to the author of each new block.
+    ///
+    /// # Errors
+    /// As [`CarReader::open`].
+    pub fn begin(
+        input: R,
+        known: BTreeMap<DatabaseId, VersionVector>,
+        me: PeerId,
+        policy: Arc<Policy>,
+    ) -> Result<Self, CarError> {
+        Ok(Self {
+            reader: CarReader::open(input)?,
+            known,
+            me,
+            policy,
+            new_writers: 0,
+            missing: 0,
+            gaps: Vec::new(),
+        })
+    }
+
+    /// The next valid blocks, which can be merged in this order; none at the end.
+    ///
+    /// # Errors
+    /// See [`CarError`]. After a gap, the call reads on to report all that is missing.
+    pub fn step(&mut self, verifier: &mut dyn Verifier) -> Result<Vec<Block>, CarError> {
+        loop {
+            let (mut sections, mut bytes) = (Vec::new(), 0);
+            while sections.len() < STEP_BLOCKS
+                && bytes < STEP_BYTES
+                && let Some(block) = self.reader.next_block()?
+            {
+                bytes += block.len();
+                sections.push(block);
+            }
+            let blocks = Block::verify_all(sections, verifier).into_iter();
+            let blocks = blocks.collect::<Result<Vec<_>, _>>()?;
+            blocks.iter().try_for_each(|it| self.admit(it))?;
+            if self.missing == 0 {
+                return Ok(blocks);
+            } else if blocks.is_empty() {
+                let (count, listed) = (self.missing, self.gaps.join(", "));
+                return Err(CarError::Missing { count, listed });
+            }
+        }
+    }
+
+    fn admit(&mut self, block: &Block) -> Result<(), CarError> {
+        let (database, dot) = (block.database(), block.dot());
+        let known = self.known.get_mut(&database);
+        let known = known.ok_or(CarError::Foreign(database))?;
+        if known.covers(&dot) {
+            return Ok(());
+        }
+        let author = peer_of(&block.author().public_key);
+        if !author.is_some_and(|it| it == self.me || self.policy.may_write(&it, &database)) {
+            return Err(CarError::Author { dot, author });
+        }
+        let (writers, seq) = (known.len(), dot.seq - 1);
+        for needed in [Dot { seq, ..dot }].into_iter().chain(block.builds_on()) {
+            let seq = known.get(&needed.replica) + 1;
+            if seq > needed.seq {
+                continue;
+            }
+            self.missing = self.missing.saturating_add(needed.seq - seq + 1);
+            let first = Dot { seq, ..needed };
+            match self.gaps.len() {
+                ..MAX_LISTED_GAPS if first == needed => self.gaps.push(first.to_string()),
+                ..MAX_LISTED_GAPS => self.gaps.push(format!("{first} to {}", needed.seq)),
+                MAX_LISTED_GAPS => self.gaps.push("and more".to_owned()),
+                _ => {}
+            }
+            known.raise(needed.replica, needed.seq);
+        }
+        known.raise(dot.replica, dot.seq);
+        self.new_writers += known.len() - writers;
+        if self.new_writers > MAX_NEW_WRITERS {
+            return Err(CarError::TooManyWriters);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,111 @@
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use crdt::{Author, Block, Change, Draft, Ed25519Signer, Op, Parent, Signer as _, Stamp, Zip215};
+
+use super::*;
+use crate::replication::access::Policy;
+
+const DATABASE: DatabaseId = DatabaseId([7; 32]);
+
+/// Three blocks of one writer.
+fn chain() -> Vec<Block> {
+    let (signer, mut blocks) = (Ed25519Signer::from_seed([1; 32]), Vec::<Block>::new());
+    for seq in 1..=3 {
+        let (public_key, value) = (signer.public_key(), "v".into());
+        let parent = blocks.last().map(|it| Parent {
+            dot: it.dot(),
+            hash: it.hash(),
+        });
+        let op = Op {
+            key: "/k".parse().unwrap(),
+            change: Change::Put {
+                value,
+                expiry: None,
+            },
+            superseded: Vec::new(),
+            kept: Vec::new(),
+        };
+        let draft = Draft {
+            database: DATABASE,
+            author: Author {
+                public_key,
+                nonce: 1,
+            },
+            seq,
+            stamp: Stamp(seq),
+            parents: Vec::from_iter(parent),
+            ops: vec![op],
+            answers: Vec::new(),
+        };
+        blocks.push(Block::seal(draft, &signer).unwrap());
+    }
+    blocks
+}
+
+fn file(blocks: &[Block]) -> Vec<u8> {
+    let mut file = car_header(&BTreeSet::from_iter(blocks.last().map(Block::hash)));
+    for block in blocks {
+        push_section(&mut file, block.hash(), block.bytes());
+    }
+    file
+}
+
+/// The number of blocks that a node with this version accepts.
+fn check(file: &[u8], version: &str) -> Result<usize, CarError> {
+    let known = [(DATABASE, parse_version(version)?)].into();
+    let policy = Arc::new(Policy::default());
+    let mut import = CarImport::begin(file, known, PeerId::random(), policy)?;
+    let mut count = 0;
+    loop {
+        match import.step(&mut Zip215(rand::rng()))?.len() {
+            0 => return Ok(count),
+            more => count += more,
+        }
+    }
+}
+
+#[test]
+fn every_truncation_and_every_changed_byte_is_refused() {
+    let whole = file(&chain());
+    assert_eq!(check(&whole, "").unwrap(), 3);
+    for at in 0..whole.len() {
+        let cut = check(&whole[..at], "");
+        assert!(matches!(cut, Err(CarError::Truncated { .. })), "{at}");
+        let mut changed = whole.clone();
+        changed[at] ^= 1;
+        assert!(check(&changed, "").is_err(), "{at}");
+    }
+}
+
+#[test]
+fn file_must_connect_to_the_version() {
+    let blocks = chain();
+    let (last, first) = (file(&blocks[2..]), blocks[0].dot());
+    let error = check(&last, "").unwrap_err().to_string();
+    assert!(error.contains(&format!(": {first} to 2;")), "{error}");
+    let error = check(&last, &first.to_string()).unwrap_err().to_string();
+    assert!(
+        error.contains(&format!(": {};", blocks[1].dot())),
+        "{error}"
+    );
+    assert_eq!(check(&last, &blocks[1].dot().to_string()).unwrap(), 1);
+}
+
+#[test]
+fn oversized_section_is_refused_before_it_is_read() {
+    for length in [&[0xff, 0xff, 0xff, 0x7f][..], &[0xff; 10]] {
+        let file = [&file(&[])[..], length].concat();
+        assert!(matches!(check(&file, ""), Err(CarError::Malformed { .. })));
+    }
+}
+
+#[test]
+fn fuzz_corpus_is_read_or_refused() {
+    let is_whole = |file: &&bytes::Bytes| {
+        CarReader::open(&file[..]).is_ok_and(|mut reader| {
+            std::iter::from_fn(|| reader.next_block().transpose()).all(|it| it.is_ok())
+        })
+    };
+    assert!(crate::corpus::corpus("car").iter().filter(is_whole).count() > 0);
+}

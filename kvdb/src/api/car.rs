@@ -1,0 +1,206 @@
+//! Blocks by address, and their export and import as CAR files.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{BufReader, Seek as _};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use crdt::{Block, BlockHash, Source, VersionVector, View as _, Zip215};
+use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
+use kvdb_proto::error::{ReadError, read_error};
+use kvdb_proto::internal::car::{
+    CarError, CarExport, CarImport, car_header, find_block, parse_version, version_text,
+};
+use kvdb_proto::{PeerId, WriteError};
+
+use super::database::Database;
+use super::pacer::Pacer;
+
+/// The blocks of a database: one copy, or one of each partition. No two partitions have a writer in common, so they share a
+/// version and a file.
+#[derive(Debug, Clone)]
+pub struct Dag(pub Vec<Database>);
+
+/// A file that is being exported.
+pub struct Car {
+    /// Its bytes. An error is the last item.
+    pub chunks: BoxStream<'static, Result<Bytes, CarError>>,
+    /// Older blocks are left out, because they are no longer retained.
+    pub is_compacted: bool,
+}
+
+/// The result of an import.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Imported {
+    /// The blocks in the file.
+    pub blocks: u64,
+    /// Those that this node lacked.
+    pub merged: u64,
+}
+
+#[expect(clippy::missing_errors_doc, reason = "the error type lists the causes")]
+impl Dag {
+    /// The merged blocks, as text for [`Self::export`] on any node.
+    pub fn version(&self) -> String {
+        let mut version = VersionVector::default();
+        for copy in &self.0 {
+            version.merge(&copy.merged());
+        }
+        version_text(&version)
+    }
+
+    /// A retained block. This searches the history from its end.
+    pub async fn block(&self, hash: BlockHash) -> Result<Option<Bytes>, CarError> {
+        for copy in &self.0 {
+            let mut last = copy.shared().stats().meta.revision;
+            while last > 0 {
+                let copy = copy.clone();
+                let step = blocking(move || {
+                    let pacer = Pacer::default();
+                    pacer.pause(|| true);
+                    let found = copy.with_view(|view| find_block(view, hash, &mut last))?;
+                    pacer.pause(|| found.is_none() && last > 0 && !copy.is_closed());
+                    Ok((found, last))
+                });
+                match step.await? {
+                    (None, next) => last = next,
+                    (found, _) => return Ok(found),
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// The blocks that a [version](Self::version) lacks, or else all retained ones.
+    pub async fn export(self, since: Option<String>) -> Result<Car, CarError> {
+        let parts = blocking(move || {
+            let since = since.as_deref().map(parse_version).transpose()?;
+            let begin = |copy: Database| {
+                let export =
+                    copy.with_view(|view| Ok(CarExport::begin(view, since.as_ref())))??;
+                Ok::<_, CarError>((copy, export))
+            };
+            self.0.into_iter().map(begin).collect::<Result<Vec<_>, _>>()
+        });
+        let mut parts = parts.await?;
+        let roots = parts.iter().flat_map(|(_, it)| &it.roots);
+        let header = car_header(&roots.copied().collect::<BTreeSet<_>>());
+        let is_compacted = parts.iter().any(|(_, it)| it.is_compacted);
+        parts.reverse();
+        let sections = stream::try_unfold(parts, |mut parts| {
+            blocking(move || {
+                let Some((copy, export)) = parts.last_mut() else {
+                    return Ok(None);
+                };
+                let sections = copy.with_view(|view| Ok(export.step(view)))??;
+                if sections.is_none() {
+                    parts.pop();
+                }
+                Ok(Some((sections.unwrap_or_default(), parts)))
+            })
+        });
+        let chunks = stream::iter([Ok(header)]).chain(sections);
+        let chunks = chunks.try_filter(|it| std::future::ready(!it.is_empty()));
+        Ok(Car {
+            chunks: chunks.map_ok(Bytes::from).boxed(),
+            is_compacted,
+        })
+    }
+
+    /// Checks a whole file, and then merges its blocks like a peer's. They are on disk on return.
+    pub async fn import(&self, file: File, me: PeerId) -> Result<Imported, CarError> {
+        let (file, mut imported) = (Arc::new(file), Imported::default());
+        let mut check = self.begin(&file, me).await?;
+        while let Some((blocks, next)) = step(check).await? {
+            let dag = self.clone();
+            blocking(move || dag.check_forks(&blocks)).await?;
+            check = next;
+        }
+        let merge = async {
+            // The file may have changed, so this pass checks it again.
+            let mut pass = self.begin(&file, me).await?;
+            while let Some((blocks, next)) = step(pass).await? {
+                imported.blocks += blocks.len() as u64;
+                for copy in &self.0 {
+                    imported.merged += merge(copy, &blocks).await?;
+                }
+                pass = next;
+            }
+            for copy in &self.0 {
+                copy.sync().await?;
+            }
+            Ok::<_, CarError>(())
+        };
+        let merged = merge.await.map_err(Box::new);
+        merged.map_err(CarError::Interrupted).map(|()| imported)
+    }
+
+    async fn begin(&self, file: &Arc<File>, me: PeerId) -> Result<Pass, CarError> {
+        let known = self.0.iter().map(|it| (it.id(), it.merged())).collect();
+        let net = self.0.first().and_then(|it| it.node().net());
+        let policy = net.map(|it| it.gate.policy()).unwrap_or_default();
+        let mut file = Arc::clone(file);
+        blocking(move || {
+            file.rewind()?;
+            CarImport::begin(BufReader::new(file), known, me, policy)
+        })
+        .await
+    }
+
+    fn check_forks(&self, blocks: &[Block]) -> Result<(), CarError> {
+        for copy in &self.0 {
+            let fork = copy.with_view(|view| {
+                for block in blocks.iter().filter(|it| it.database() == copy.id()) {
+                    let kept = view.block_hash(&block.dot());
+                    let kept = kept.map_err(|error| read_error(&error))?;
+                    if kept.is_some_and(|it| it != block.hash()) {
+                        return Ok(Some(block.dot()));
+                    }
+                }
+                Ok(None)
+            });
+            if let Some(dot) = fork? {
+                return Err(CarError::Fork(dot));
+            }
+        }
+        Ok(())
+    }
+}
+
+type Pass = CarImport<BufReader<Arc<File>>>;
+
+async fn step(mut pass: Pass) -> Result<Option<(Vec<Block>, Pass)>, CarError> {
+    blocking(move || {
+        let blocks = pass.step(&mut Zip215(rand::rng()))?;
+        Ok((!blocks.is_empty()).then_some((blocks, pass)))
+    })
+    .await
+}
+
+/// Merges the blocks that belong to a copy, and returns how many were new.
+async fn merge(copy: &Database, blocks: &[Block]) -> Result<u64, CarError> {
+    let own = blocks.iter().filter(|it| it.database() == copy.id());
+    let own: Vec<_> = own.cloned().collect();
+    if own.is_empty() {
+        return Ok(0);
+    }
+    let _pinned = copy.pin().await;
+    let delivery = copy.engine().deliver(copy.id(), own, Source::default());
+    let delivery = delivery.await.map_err(|error| copy.unwritten(error))?;
+    if let Some(dot) = delivery.disagreements.first() {
+        return Err(CarError::Fork(*dot));
+    }
+    // Only a repair can have taken away what these blocks build on.
+    if delivery.held + delivery.dropped > 0 {
+        return Err(WriteError::Repairing.into());
+    }
+    Ok(delivery.merged as u64)
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, CarError> + Send + 'static,
+) -> Result<T, CarError> {
+    let done: Result<_, ReadError> = crate::maintenance::blocking(|| Ok(work())).await;
+    done?
+}
