@@ -53,8 +53,7 @@ struct Args {
     /// The binary to test [default: the kvdb beside this program]
     #[arg(long)]
     kvdb: Option<PathBuf>,
-    /// Start the nodes with this binary of 0.3.0 or later, and upgrade them one at a time. The seed then selects only features of
-    /// 0.3.0; from 0.4.0 on, --features can name any
+    /// Start the nodes with this binary of 0.5.0 or later, and upgrade them one at a time
     #[arg(long)]
     upgrade_from: Option<PathBuf>,
     /// Has no effect: every anomaly fails a run

@@ -1,8 +1,7 @@
 //! The features and the schedule that a seed selects.
 //!
 //! Contention (bursts, locks, leases, transactions, mixed) or `drain` adds a member that holds nothing. Bursts, locks and
-//! leases give up on a member after 1 s. With `--upgrade-from`, a seed selects only what 0.3.0 supports, because the binary
-//! of 0.4.0 reports that version too. `--features` can name any feature.
+//! leases give up on a member after 1 s. With `--upgrade-from`, a seed does not select `mixed`, which release 0.5.0 fails.
 //!
 //! Nodes have default settings, except that faults of links route them through proxies and turn discovery and relays off, and
 //! that `offline-edge` shortens the delay before expired values are deleted to 2 s.
@@ -133,8 +132,8 @@ impl Feature {
         Self::Suspend,
     ];
 
-    /// Whether releases up to 0.3.0 lack the feature, or it provokes anomalies in them that no check can tell from new ones.
-    fn needs_release_0_4(self) -> bool {
+    /// Whether `select_features` draws it apart from the basic features.
+    fn has_own_generator(self) -> bool {
         Self::CONTENDERS.contains(&self)
             || Self::CLOCK_FAULTS.contains(&self)
             || matches!(
@@ -346,11 +345,11 @@ fn select_features(args: &Args, random: &mut StdRng) -> Vec<Feature> {
     // A generator of their own, so that these features leave the schedules of the others as they are.
     let mut own = StdRng::seed_from_u64(!args.seed);
     features.retain(|feature| match feature {
-        // Older releases have no Redis front end.
-        Redis => args.seed % 2 == 1 && args.upgrade_from.is_none(),
+        Redis => args.seed % 2 == 1,
+        Feature::Mixed => own.random_bool(0.6) && args.upgrade_from.is_none(),
         // Rarer, so that many runs keep a plain database.
-        Feature::ManyPartitions => own.random_bool(0.25) && args.upgrade_from.is_none(),
-        _ if feature.needs_release_0_4() => own.random_bool(0.6) && args.upgrade_from.is_none(),
+        Feature::ManyPartitions => own.random_bool(0.25),
+        _ if feature.has_own_generator() => own.random_bool(0.6),
         _ => random.random_bool(0.6),
     });
     if !args.features.is_empty() {

@@ -429,10 +429,7 @@ impl Run<'_> {
                 {
                     return Err(format!("live members and ready holders: {views:?}").into());
                 }
-                // Changes of voters wait for the last upgrade.
-                let nodes = &self.fleet.nodes[..members];
-                let is_upgraded = nodes.iter().all(|it| it.program == self.args.program());
-                for node in nodes.iter().filter(|_| is_upgraded) {
+                for node in &self.fleet.nodes[..members] {
                     let page = node.json("/v1/fleet/placement").ok_or("no placement")?;
                     let mut all = page["databases"].as_array().into_iter().flatten();
                     if let Some(placement) = all.find(|it| !has_full_tolerance(it)) {
