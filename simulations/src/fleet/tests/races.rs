@@ -28,9 +28,7 @@ fn delegated_commit_acknowledges_only_what_is_on_disk() {
 
 #[test]
 fn failed_quorum_check_does_not_refuse_a_forwarded_write() {
-    let mut fleet = Harness::running(1, 3);
-    let (db, _) = fleet.create_with_quorum(0, "a", 3, 2);
-    fleet.until_placed(db, 10);
+    let (mut fleet, db) = Harness::with_quorum_of_two(1);
     let decider = fleet.node_of(fleet.controller(0).serving(&db)[0]);
     let others = [(decider + 1) % 3, (decider + 2) % 3];
     fleet.faults().lagging.insert(decider);
