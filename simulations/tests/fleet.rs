@@ -26,11 +26,17 @@ fn scripted_wipe_among_random_faults_waits_until_it_is_survivable() {
 /// A member dies after giving a read-only replica a block that the others lack. The replica rebases, and later gets the block again.
 #[test]
 fn checkers_follow_a_replica_through_its_rebase() {
-    let outcome = run(
-        &load("mixed").unwrap(),
-        1_798_634_679_023,
-        Extras::default(),
-    );
+    let mut scenario = load("fleet-calm").unwrap();
+    let script = [
+        "quorum 2\nedge 3 read-only",
+        "20 cut 0 1\n20 cut 0 2\n20.1 write 0 1\n21 down 0",
+        "60 join 0 1\n60 join 0 2\n60 up 0",
+    ];
+    (scenario.script, scenario.nodes) = (script.join("\n"), 4);
+    (scenario.fleet.members, scenario.fleet.holders) = (3, 3);
+    (scenario.fleet.databases, scenario.fleet.clients) = (1, 0);
+    (scenario.fleet.start_ms, scenario.faults.seconds) = (4_000, 70);
+    let outcome = run(&scenario, 0, Extras::default());
     assert_eq!(outcome.violation, None);
     assert!(outcome.marks["rebases"] > 0);
 }
