@@ -39,6 +39,8 @@ type Lease struct {
 	ttl      time.Duration
 	ctx      context.Context
 	end      context.CancelCauseFunc
+	// hasOtherMembers is whether the client has several servers, and a fleet granted the lease.
+	hasOtherMembers bool
 	// number is the fencing number, or 0 before the first use.
 	number atomic.Int64
 
@@ -161,7 +163,7 @@ func (c *Client) obtain(ctx context.Context, key string, write func(context.Cont
 			return nil, &failure
 		}
 	}
-	l := &Lease{client: c, key: key, dot: put.Dot, ttl: ttl, sent: sent}
+	l := &Lease{client: c, key: key, dot: put.Dot, ttl: ttl, sent: sent, hasOtherMembers: put.Durability != "" && len(c.servers) > 1}
 	l.ctx, l.end = context.WithCancelCause(c.life)
 	if !l.Held() {
 		return nil, temporary(Written, "acquiring %s took longer than its TTL of %v allows", key, ttl)
@@ -284,7 +286,7 @@ func (l *Lease) touch() bool {
 	// With a new id for each attempt, a delayed one could shorten the lifetime that a later one has set.
 	options := []Option{TTL(l.ttl), IfMatch(l.dot), Request(uniqueID())}
 	// A member that is cut off from its fleet must leave time to try another. Other nodes reject a deadline.
-	if l.client.fleet.Load() != nil {
+	if l.hasOtherMembers {
 		options = append(options, Deadline(min(max(l.ttl/6, 500*time.Millisecond), 10*time.Second)))
 	}
 	send := func() (Result, error) {
@@ -292,7 +294,7 @@ func (l *Lease) touch() bool {
 		switch {
 		case err != nil:
 			return Result{}, err
-		case l.client.fleet.Load() != nil && len(l.client.servers) > 1:
+		case l.hasOtherMembers:
 			return l.client.race(l.ctx, touch, term(l.ttl)/10)
 		}
 		return l.client.write(l.ctx, touch)

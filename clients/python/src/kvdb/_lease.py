@@ -60,11 +60,12 @@ class AsyncLease:
     so code that blocks the loop can lose the lease.
     """
 
-    def __init__(self, keys: Keys, key: str, dot: str, ttl: float, sent: Instant) -> None:
+    def __init__(self, keys: Keys, key: str, dot: str, ttl: float, sent: Instant, in_fleet: bool = False) -> None:
         self.key = key
         self.dot = dot
         self._keys = keys
         self._ttl = ttl
+        self._has_other_members = in_fleet and len(keys._transport.servers) > 1
         # The lifetime on the server began no earlier than this.
         self._sent = sent
         self._reason: str | None = None
@@ -117,7 +118,7 @@ class AsyncLease:
                     raise ConditionFailed(f"{key} expired while it was acquired", error.code) from None
                 message = f"{key} was written, but cannot be renewed: {error}"
                 raise MaybeWritten(message, error.code, "written", error.retry) from error
-        lease = cls(keys, key, dot, ttl, sent)
+        lease = cls(keys, key, dot, ttl, sent, in_fleet=bool(written.durability))
         if not lease.held:
             lease._check()
             raise MaybeWritten(f"acquiring {key} took longer than its ttl of {ttl} s allows", None, "written", True)
@@ -213,13 +214,13 @@ class AsyncLease:
         # With a new id for each attempt, a delayed one could shorten the lifetime that a later one has set.
         params = {"key": self.key, "ttl_ms": ttl_ms(self._ttl), "request": new_request()}
         # A member that is cut off from its fleet must leave time to try another. Other nodes reject a deadline.
-        transport = self._keys._transport
-        if transport.has_other_members:
+        if self._has_other_members:
             params["deadline_ms"] = ttl_ms(min(max(self._ttl / 6, 0.5), 10))
         call, pauses = Call("PATCH", "keys", params, condition(self.dot), urgent=True), backoff(0.02, 1)
+        transport = self._keys._transport
         while self.held:
             try:
-                if transport.has_other_members:
+                if self._has_other_members:
                     written = await transport.race(call, parse_written, min(self._ttl, LONGEST_TERM) * HEAD_START)
                 else:
                     written = await transport.fetch(call, parse_written)

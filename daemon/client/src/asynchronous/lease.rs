@@ -197,10 +197,9 @@ impl Keeper {
             match action {
                 Action::Wait(pause) => drop(timeout(pause, changed).await),
                 Action::Renew(touch, race) => {
-                    let reply = if self.database.router.servers.settings.fleet.is_known() {
-                        renew(&self.database, touch, race).await
-                    } else {
-                        send(&self.database, touch).await
+                    let reply = match race.filter(|_| self.database.router.servers.all.len() > 1) {
+                        Some(race) => renew(&self.database, touch, race).await,
+                        None => send(&self.database, touch).await,
                     };
                     self.change(|tenure| tenure.renewed(reply, now()));
                 }

@@ -239,10 +239,9 @@ impl Keeper {
                 Action::Wait(pause) => drop(self.changed.wait_timeout(tenure, pause)),
                 Action::Renew(touch, race) => {
                     drop(tenure);
-                    let reply = if self.database.client().fleet.is_known() {
-                        race.run(&self.database, &touch)
-                    } else {
-                        send(&self.database, &touch)
+                    let reply = match race.filter(|_| self.database.client().servers.len() > 1) {
+                        Some(race) => race.run(&self.database, &touch),
+                        None => send(&self.database, &touch),
                     };
                     self.change(|tenure| tenure.renewed(reply, now()));
                 }

@@ -222,8 +222,8 @@ pub(crate) fn unless_taken<T>(result: Result<T, ClientError>) -> Result<Option<T
 pub(crate) enum Action {
     /// Wait this long, or until the owner closes the lease.
     Wait(Duration),
-    /// Send the write, in a race if the servers are several members of a fleet, and call [`Tenure::renewed`].
-    Renew(Write, Race),
+    /// Send the write, and call [`Tenure::renewed`]. In a fleet, a client with several servers runs the race.
+    Renew(Write, Option<Race>),
     /// Acquire a new tenure, and call [`Tenure::reacquired`].
     Acquire(Spec),
     /// Send the write, if any, and stop.
@@ -310,7 +310,7 @@ impl Tenure {
                     head_start: self.spec.term() / 10,
                     limit: self.spec.trusted().saturating_sub(now.since(*since)),
                 };
-                Action::Renew(self.touch(Some(request)), race)
+                Action::Renew(self.touch(Some(request)), self.in_fleet.then_some(race))
             }
         }
     }
