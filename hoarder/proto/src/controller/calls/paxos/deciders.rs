@@ -11,7 +11,7 @@
 //! nearer to each other than the decider is to any quorum, since quorums intersect, so no member has a reason to move back. One slow
 //! link or disk can defeat that argument. A member therefore asks another holder here too, and waits before it does so again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crdt::DatabaseId;
@@ -169,23 +169,31 @@ impl Deciders {
         }
     }
 
-    /// The calls that have waited too long, each with the holder that it waits for.
+    /// The calls that have waited too long, each with the holder that it waits for. The other small calls at that holder leave with
+    /// them, or they would wait out the doubled timeout that is meant for its successor.
     pub(super) fn overdue<'a>(
         &self,
         view: View<'_>,
         call: impl Fn(u64) -> Option<&'a Call>,
     ) -> Vec<(u64, DatabaseId, PeerId)> {
-        let overdue = |(number, (peer, since)): (&u64, &(PeerId, Moment))| {
-            let call = call(*number)?;
+        let (mut overdue, mut others) = (Vec::new(), Vec::new());
+        for (&number, &(peer, since)) in &self.attempts {
+            let Some(call) = call(number) else { continue };
             let is_large = matches!(&call.operation, Operation::Write { payload, .. } if payload.len() > MAX_REROUTED_BYTES);
             let timeout = if is_large {
                 FORWARD_PATIENCE
             } else {
-                self.timeout(view, &call.database, peer)
+                self.timeout(view, &call.database, &peer)
             };
-            (view.cx.last >= *since + timeout).then_some((*number, call.database, *peer))
-        };
-        self.attempts.iter().filter_map(overdue).collect()
+            if view.cx.last >= since + timeout {
+                overdue.push((number, call.database, peer));
+            } else if !is_large {
+                others.push((number, call.database, peer));
+            }
+        }
+        let late: BTreeSet<_> = overdue.iter().map(|it| (it.1, it.2)).collect();
+        overdue.extend(others.into_iter().filter(|it| late.contains(&(it.1, it.2))));
+        overdue
     }
 
     /// Suspects a decider after a timeout, and gives the next one twice as long, however distant it is.
