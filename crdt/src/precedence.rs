@@ -28,7 +28,7 @@ use crate::{
 };
 
 /// No block has an op with this index, so no request that a client names can pass for the record of a last put.
-const NO_OP: u32 = u32::MAX;
+pub(crate) const NO_OP: u32 = u32::MAX;
 /// Bounds the memory of a snapshot join. Another holder applies the rule to the rest.
 const MAX_JOINED: usize = 65_536;
 

@@ -6,8 +6,11 @@ use sha2::{Digest as _, Sha256};
 
 use crate::duplicates::Twin;
 use crate::mutation::{Mutation, active};
+use crate::precedence::NO_OP;
 use crate::write::{IfExpiry, WriteOp};
-use crate::{Block, Condition, Expiry, RequestId, RequestRecord, Stamp, Turn, VersionVector, View};
+use crate::{
+    Block, Condition, Dot, Expiry, RequestId, RequestRecord, Stamp, Turn, VersionVector, View,
+};
 
 /// How many records a holder keeps from the moment that another holder fell behind, however many follow. The requests that the
 /// other holder may have committed too are among the first.
@@ -39,6 +42,16 @@ pub fn refusal_id(request: RequestId, ops: &[WriteOp]) -> Option<RequestId> {
     hash.finalize().first_chunk().copied().map(RequestId)
 }
 
+/// The id under which a holder records the attempt that a block has displaced from its request's record.
+#[must_use]
+pub fn displaced_id(block: Dot) -> RequestId {
+    let hash = Sha256::new_with_prefix(b"kvdb/displaced/1")
+        .chain_update(block.replica.0)
+        .chain_update(block.seq.to_be_bytes())
+        .finalize();
+    RequestId(hash.first_chunk().copied().unwrap_or_default())
+}
+
 /// The records of one database, as a turn leaves them so far.
 pub(crate) struct Records<'a, V> {
     pub(crate) view: &'a V,
@@ -62,6 +75,22 @@ impl<V: View> Records<'_, V> {
             twins.extend(other.and_then(|it| Twin::of(block, &answer.ops, it)));
         }
         Ok(twins)
+    }
+
+    /// Notes the oldest attempt that a block outranks. Nothing else shows a purge that the block repeats an earlier request.
+    pub(crate) fn note_displaced(
+        &mut self,
+        block: &Block,
+        twins: &[Twin<'_>],
+    ) -> Result<(), V::Error> {
+        let others = twins.iter().filter(|it| !it.ops.is_empty());
+        if let Some((stamp, dot)) = others.map(|it| it.record.rank()).min()
+            && (stamp, dot) < (block.stamp(), block.dot())
+        {
+            let ops = vec![NO_OP];
+            self.offer(displaced_id(block.dot()), RequestRecord { dot, ops, stamp })?;
+        }
+        Ok(())
     }
 
     /// Stores a record unless a higher copy is known, and returns the previous record.

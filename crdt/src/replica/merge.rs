@@ -217,6 +217,10 @@ impl<V: View> Merger<'_, V> {
                 || other.is_some_and(is_ours)
         });
         drop_reused_ids(block, &mut twins, self.view, self.turn)?;
+        if self.replica.removes_all_duplicates {
+            let mut records = self.replica.records(self.view, self.turn);
+            records.note_displaced(block, &twins)?;
+        }
         self.replica.reissues.observe(
             block,
             &twins,

@@ -153,11 +153,6 @@ where
         self.0.removes_all_duplicates.store(true, Ordering::Relaxed);
     }
 
-    /// Whether [`Self::remove_all_duplicates`] is on, as it is on a member of a fleet.
-    pub(crate) fn is_holder(&self) -> bool {
-        self.0.removes_all_duplicates.load(Ordering::Relaxed)
-    }
-
     /// The time by which blocks are stamped.
     pub(crate) fn now(&self) -> crdt::WallTime {
         self.0.now()

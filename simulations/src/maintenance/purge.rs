@@ -15,6 +15,7 @@ use crdt::{
     Block, Change, DatabaseId, Dot, Key, KeyRange, Order, Prefix, Projection, RequestId,
     SnapshotWrite, Store as _, VersionVector, View, WallTime, WriteSet,
 };
+use kvdb_proto::ReadError;
 use kvdb_proto::engine::machine::{Reply, Work};
 use kvdb_proto::error::read_error;
 use kvdb_proto::internal::{Late, LateSearch};
@@ -25,7 +26,6 @@ use kvdb_proto::purge::{
 use kvdb_proto::replication::access::Policy;
 use kvdb_proto::replication::internal::abort_interrupted_snapshots;
 use kvdb_proto::replication::status::{NetworkView, PeerStatus};
-use kvdb_proto::{PeerId, ReadError};
 
 use super::Network;
 use crate::fleet::FleetObservation;
@@ -193,8 +193,6 @@ fn keeps(view: &impl View, dot: &Dot) -> bool {
 struct Inspector<'a> {
     network: Network<'a>,
     host: &'a Host,
-    /// The node's id, if it is a member of a fleet.
-    holder: Option<PeerId>,
     wall: WallTime,
 }
 
@@ -237,7 +235,7 @@ impl PurgeStore for Inspector<'_> {
         let Ok(view) = disk.contents().view(&request.database) else {
             return Ok(Late::None);
         };
-        let late = search.run(request, &view, self.holder, self.wall);
+        let late = search.run(request, &view, self.wall);
         Ok(match late.map_err(|error| read_error(&error))? {
             // The real driver waits for a sync here.
             Late::Found(it) if !disk.synced_vv(&it.database).dominates(&it.horizon) => {
@@ -370,7 +368,6 @@ impl World {
         id: NodeId,
         call: impl FnOnce(&mut PurgeScheduler, &Inspector<'_>, Time) -> T,
     ) -> Option<T> {
-        let holder = self.peer_of(id).filter(|_| self.is_holder(id));
         let wall = self.nodes.get(id)?.clock.read(self.now);
         let process = self.nodes.get(id)?.process()?;
         let host = self.purges.hosts.get_mut(&id)?;
@@ -378,7 +375,6 @@ impl World {
         let node = Inspector {
             network: Network(process, self.now),
             host,
-            holder,
             wall,
         };
         let result = call(&mut scheduler, &node, process.uptime(self.now));

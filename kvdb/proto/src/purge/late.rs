@@ -1,23 +1,19 @@
 //! Finds the copies of purged values that arrive after the horizon.
 //!
-//! **The rule.** A *late copy* was written before this node accepted the horizon, is merged afterwards, and takes no effect: it is
-//! a surplus attempt, a put that a holder removes as overwritten, or a lost proposal. Once no row has it any more, the node that
-//! found it extends the horizon to its own heads, so that every node erases again.
+//! **The rule.** A *late copy* is merged after this node accepted the horizon, and is another attempt of a put from before
+//! then, or a lost proposal from before then. The node that finds one extends the horizon to its own heads, so that every node
+//! erases again. It first waits until a lost proposal has left its row.
 //!
 //! Ordinary writes that race with a purge are no late copies. They would otherwise extend the horizon for as long as clients write.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 
-use crdt::internal::{Role, has_outbid_proposal, is_lost_proposal};
+use crdt::internal::{displaced_id, has_outbid_proposal, is_lost_proposal};
 use crdt::limits::MAX_CLOCK_DRIFT_MS;
-use crdt::{Block, Change, Clock, Dot, ReplicaId, Stamp, View, WallTime};
+use crdt::{Block, Change, Clock, ReplicaId, Stamp, View, WallTime};
 
 use super::{Request, Target};
-use crate::PeerId;
-use crate::identity::peer_of;
 
-/// A holder removes a value in the commit that merges it, so at most this many log entries later.
-const REMOVED_WITHIN_BLOCKS: u64 = 4_096;
 /// Bounds [`LateSearch::recent_writers`].
 const MAX_RECENT_WRITERS: usize = 4_096;
 
@@ -55,15 +51,14 @@ impl LateSearch {
         }
     }
 
-    /// Searches the blocks merged since the last run. `holder` is this node's id if it is a member of a fleet.
+    /// Searches the blocks merged since the last run.
     ///
     /// # Errors
-    /// The view cannot be read. The next run searches the same blocks.
+    /// The view cannot be read. The next run continues at the same block.
     pub fn run<V: View>(
         &mut self,
         request: &Request,
         view: &V,
-        holder: Option<PeerId>,
         now: WallTime,
     ) -> Result<Late, V::Error> {
         let until = match self.until {
@@ -71,7 +66,7 @@ impl LateSearch {
             None => Clock::resume(view.state()?.meta.clock).tick(now),
         };
         self.until = Some(until);
-        self.has_found = self.has_found || self.search_log(view, until, holder)?;
+        self.has_found = self.has_found || self.search_log(view, until)?;
         if has_outbid_proposal(request.database, until, view)? {
             return Ok(Late::Unsettled);
         }
@@ -82,86 +77,53 @@ impl LateSearch {
         Ok(Late::Found(Request::new(request.database, name, &heads)))
     }
 
-    fn search_log<V: View>(
-        &mut self,
-        view: &V,
-        until: Stamp,
-        holder: Option<PeerId>,
-    ) -> Result<bool, V::Error> {
-        // The blocks from before the purge that a removal may still follow, with their revisions.
-        let mut early: VecDeque<(u64, Dot)> = VecDeque::new();
-        let (mut revision, mut recent_writers) = (self.revision, self.recent_writers.clone());
-        for entry in view.log(revision + 1) {
+    fn search_log<V: View>(&mut self, view: &V, until: Stamp) -> Result<bool, V::Error> {
+        for entry in view.log(self.revision + 1) {
             let entry = entry?;
-            revision = entry.revision;
-            let is_past = |it: &(u64, Dot)| it.0 + REMOVED_WITHIN_BLOCKS < revision;
-            early.drain(..early.partition_point(is_past));
-            if !entry.names_block()
-                || early.is_empty() && recent_writers.contains(&entry.dot.replica)
+            if entry.names_block()
+                && !self.recent_writers.contains(&entry.dot.replica)
+                && let Some(stored) = view.block(&entry.dot)?
+                && let Ok(block) = Block::from_store(stored.bytes)
             {
-                continue;
-            }
-            let stored = view.block(&entry.dot)?;
-            let Some(block) = stored.and_then(|it| Block::from_store(it.bytes).ok()) else {
-                continue;
-            };
-            if holder.is_some_and(|me| removes_any(&block, &early, me)) {
-                return Ok(true);
-            }
-            if block.stamp() <= until {
-                if is_lost_proposal(&block, view)? || has_surplus_put(&block, view)? {
+                if repeats_put(&block, until, view)?
+                    || block.stamp() <= until && is_lost_proposal(&block, view)?
+                {
                     return Ok(true);
                 }
-                // An agreed write was visible until a put overwrote it, like any value that raced with the purge.
-                if Role::of(&block).0 != Role::Agreed {
-                    early.push_back((revision, entry.dot));
+                if block.stamp().unix_ms() > until.unix_ms().saturating_add(MAX_CLOCK_DRIFT_MS)
+                    && self.recent_writers.len() < MAX_RECENT_WRITERS
+                {
+                    self.recent_writers.insert(entry.dot.replica);
                 }
-            } else if block.stamp().unix_ms() > until.unix_ms().saturating_add(MAX_CLOCK_DRIFT_MS)
-                && recent_writers.len() < MAX_RECENT_WRITERS
-            {
-                recent_writers.insert(entry.dot.replica);
             }
+            self.revision = entry.revision;
         }
-        (self.revision, self.recent_writers) = (revision, recent_writers);
         Ok(false)
     }
 }
 
-/// Whether the block has a put of a request whose record names another attempt.
-fn has_surplus_put<V: View>(block: &Block, view: &V) -> Result<bool, V::Error> {
+/// Whether the block has a put of a request that has another attempt stamped up to `until`.
+fn repeats_put<V: View>(block: &Block, until: Stamp, view: &V) -> Result<bool, V::Error> {
     let is_put = |at: &u32| {
         let op = usize::try_from(*at).ok().and_then(|at| block.ops().get(at));
         op.is_some_and(|op| op.change != Change::Tombstone)
     };
-    for answer in block.answers() {
-        if answer.ops.iter().any(is_put)
-            && let Some(record) = view.request(&answer.request)?
-            && record.dot != block.dot()
-        {
+    let puts = || (block.answers().iter()).filter(|it| it.ops.iter().any(is_put));
+    let displaced = puts().next().map(|_| displaced_id(block.dot()));
+    for id in puts().map(|it| it.request).chain(displaced) {
+        let record = view.request(&id)?;
+        if record.is_some_and(|it| it.dot != block.dot() && it.stamp <= until) {
             return Ok(true);
         }
     }
     Ok(false)
 }
 
-/// Whether the holder has removed one of these blocks' values by itself. Its clients' deletes have a request id.
-///
-/// This also finds a late attempt that outranks the confirmed one, and has thus taken its place in the record.
-fn removes_any(block: &Block, blocks: &VecDeque<(u64, Dot)>, holder: PeerId) -> bool {
-    let ops = block.ops().iter();
-    let deletes = ops.filter(|op| op.change == Change::Tombstone && op.touch().is_none());
-    let mut removed = deletes.flat_map(|op| &op.superseded);
-    block.answers().is_empty()
-        && removed.any(|dot| blocks.iter().any(|it| it.1 == *dot))
-        && peer_of(&block.author().public_key) == Some(holder)
-}
-
 #[cfg(test)]
 mod tests {
     use crdt::testing::MemoryStore;
     use crdt::{
-        DatabaseId, Durability, Ed25519Signer, Heads, Key, LocalOp, RequestId, Signer as _, Source,
-        Store as _,
+        DatabaseId, Durability, Ed25519Signer, Heads, Key, LocalOp, RequestId, Source, Store as _,
     };
 
     use super::*;
@@ -239,15 +201,14 @@ mod tests {
             self.turn(work, PURGED_AT);
             let request = Request::new(DATABASE, "d".parse().unwrap(), &Heads::default());
             let view = self.engine.store().view(&DATABASE).unwrap();
-            let me = peer_of(&self.signer.public_key());
-            let late = self.search.run(&request, &view, me, WallTime(PURGED_AT));
+            let late = self.search.run(&request, &view, WallTime(PURGED_AT));
             matches!(late.unwrap(), Late::Found(_))
         }
     }
 
     #[test]
     fn late_attempt_extends_the_horizon_whichever_attempt_counts() {
-        for stamp in [PURGED_AT - 3_000, PURGED_AT - 1_000] {
+        for stamp in [PURGED_AT - 3_000, PURGED_AT - 1_000, PURGED_AT + 1_000] {
             let attempt = Holder::new(2).write(1, Some("secret"), stamp);
             assert!(Holder::purged().finds(attempt), "{stamp}");
         }

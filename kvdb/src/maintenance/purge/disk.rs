@@ -87,10 +87,8 @@ impl PurgeStore for Disk {
         let Some((shard, record)) = self.find(request)? else {
             return Ok(Late::None);
         };
-        let net = self.net.as_ref().filter(|_| shard.engine.is_holder());
-        let (holder, now) = (net.map(NetHandle::peer_id), shard.engine.now());
-        let late =
-            shard.read(|store| search.run(request, &store.snapshot(&record.id)?, holder, now))?;
+        let now = shard.engine.now();
+        let late = shard.read(|store| search.run(request, &store.snapshot(&record.id)?, now))?;
         if matches!(late, Late::Found(_)) {
             let synced = tokio::runtime::Handle::current().block_on(shard.engine.sync());
             synced.map_err(|error| read_error(&error))?;
