@@ -49,7 +49,7 @@ pub mod internal {
     pub use crate::ballots::outbid::{has_outbid_proposal, is_lost_proposal};
     pub use crate::buffers::{Buffers, drain, emptied, refill};
     pub use crate::inheritance::{keeps_expiry_of, updates_id};
-    pub use crate::precedence::{Role, is_last_put};
+    pub use crate::precedence::{Role, is_derived};
     pub use crate::records::{PINNED_REQUESTS, displaced_id, refusal_id};
     pub use crate::reissue::manifest::{Fate, Manifest, Manifests, encloses};
     pub use crate::replica::{Site, handle_writes, set_site};

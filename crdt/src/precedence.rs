@@ -100,8 +100,8 @@ fn last_put_id(key: &Key) -> RequestId {
     RequestId(hash.first_chunk().copied().unwrap_or_default())
 }
 
-/// Whether a record names the last put of a key, and no request.
-pub fn is_last_put(record: &RequestRecord) -> bool {
+/// Whether a holder has derived a record, such as that of a key's last put, so that no block lists it.
+pub fn is_derived(record: &RequestRecord) -> bool {
     record.ops == [NO_OP]
 }
 
@@ -112,7 +112,7 @@ pub(crate) fn last_put<V: View>(
     turn: &Turn,
 ) -> Result<Option<Rank>, V::Error> {
     let record = turn.request(view, &last_put_id(key))?;
-    Ok(record.filter(is_last_put).map(|it| it.rank()))
+    Ok(record.filter(is_derived).map(|it| it.rank()))
 }
 
 pub(crate) fn outlives(sibling: &Sibling, expiry: Option<Expiry>) -> bool {

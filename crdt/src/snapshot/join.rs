@@ -19,7 +19,7 @@ use crate::heads::{Head, Heads};
 use crate::key::{Key, KeyRange};
 use crate::limits::{MAX_CATCH_UP_BYTES, MAX_JOIN_BYTES, MAX_JOIN_ROWS, MAX_ROW_VALUE_BYTES};
 use crate::mutation::{Mutation, active};
-use crate::precedence::{Findings, is_last_put};
+use crate::precedence::{Findings, is_derived};
 use crate::reissue::Reissues;
 use crate::row::{Digest, Row, Sibling};
 use crate::store::{
@@ -398,7 +398,7 @@ impl SnapshotJoin {
                         None if !active(Mutation::SnapshotRequestsLost) => {
                             piece.requests.push((request, record));
                         }
-                        Some(mine) if is_last_put(&record) => {
+                        Some(mine) if is_derived(&record) => {
                             self.order.last_put(request, &mine, record);
                         }
                         Some(mine)

@@ -1,6 +1,6 @@
 //! A request is applied once on one node, and every retry gets the highest copy that the node knows.
 
-use crdt::internal::is_last_put;
+use crdt::internal::is_derived;
 use crdt::{DatabaseId, Dot, Store as _, View as _};
 
 use super::{Check, Merging, Model, Verdict};
@@ -78,7 +78,7 @@ impl Check for Idempotency {
         let mut known = 0;
         for found in view.requests(None) {
             let (request, record) = found.map_err(|error| error.to_string())?;
-            if is_last_put(&record) {
+            if is_derived(&record) {
                 continue;
             }
             if !copy.covers(&record.dot) {
