@@ -375,7 +375,7 @@ impl Tenure {
             .spec
             .write(Method::PATCH, Some(Condition::IfMatch(self.dot)));
         touch.options.request = request;
-        // A member that is cut off from its fleet must leave time to try another. Other nodes reject a deadline.
+        // A member that is cut off from its fleet must leave time to try another. Other nodes of 0.5.0 reject a deadline.
         let deadline = (self.spec.ttl / 6).clamp(MIN_DEADLINE, MAX_DEADLINE);
         touch.options.deadline = self.in_fleet.then_some(deadline);
         touch
