@@ -244,13 +244,12 @@ impl PurgeMachine {
         match (stored, known) {
             (Stored::Absent { removals }, None) => self.remains.observe(*removals),
             (Stored::Absent { removals }, Some(purge)) => {
-                if matches!(purge.phase, Phase::Removed(_)) {
-                    return PurgeState::Done;
-                }
-                // Even an erased replica may have received a snapshot chunk before it was removed.
+                // Even an erased replica may have received a snapshot chunk before it was removed, and a new one can come and go
+                // between two calls.
                 let state = self.remains.observe(*removals);
-                purge.phase = match state {
-                    PurgeState::Done => Phase::Removed(now),
+                purge.phase = match (purge.phase, state) {
+                    (Phase::Removed(at), _) => Phase::Removed(at),
+                    (_, PurgeState::Done) => Phase::Removed(now),
                     _ => Phase::Waiting,
                 };
                 state

@@ -197,6 +197,18 @@ fn node_without_a_replica_erases_only_after_a_removal() {
 }
 
 #[test]
+fn replica_that_came_and_went_between_two_polls_is_erased() {
+    let mut machine = erased(5);
+    for removals in 1..=2 {
+        let absent = Stored::Absent { removals };
+        assert_eq!(machine.accept(&request(5), &absent, LATER), Erasing);
+        assert_eq!(job(&mut machine, LATER), Some(Job::EraseRemoved(removals)));
+        machine.finished(Done, LATER);
+        assert_eq!(machine.accept(&request(5), &absent, LATER), Done);
+    }
+}
+
+#[test]
 fn response_to_an_older_horizon_is_ignored() {
     let mut machine = erased(5);
     assert!(asks(&mut machine, Link::Replicating, START));
