@@ -91,12 +91,8 @@ fn lagging_holder_observes_confirmed_writes() {
         404
     );
     assert_eq!(after_lag("put", "PUT", "demo/keys/put/29").status, 200);
-    let conflicts = retry_5xx(&fleet, 1, "GET", "demo/conflicts", "");
-    assert!(
-        conflicts.status == 200 && !conflicts.text().contains("/put/29"),
-        "{}",
-        conflicts.head
-    );
+    let value = retry_5xx(&fleet, 1, "GET", "demo/keys/put/29", "");
+    assert_eq!(value.header("kvdb-siblings"), Some("1"));
 }
 
 #[test]

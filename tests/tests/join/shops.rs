@@ -158,7 +158,7 @@ fn site_sends_each_permitted_write_once_after_its_grant_was_narrowed() {
     for host in tills.iter().chain([&office]) {
         wait_for("equal copies", || host.keys() == ["/7/a", "/7/b", "/price"]);
     }
-    assert_eq!(office.sh("conflicts"), "");
+    assert_no_siblings(&office);
     let till = &tills[0];
     till.refuses("put /count 6 --db stock", "may not write to stock");
     assert_eq!(till.sh("replicas excluded"), r#"{"delete":"/price"}"#);
@@ -294,7 +294,7 @@ fn originals_that_arrive_after_a_rebase_neither_duplicate_nor_revive_values() {
         second.start(&["up"]);
         second.run(&WAIT);
         assert_eq!(office.keys(), ["/7/kept", "/8/a", "/price"]);
-        assert_eq!(office.sh("conflicts"), "");
+        assert_no_siblings(&office);
     }
 }
 
@@ -693,4 +693,10 @@ fn add_only_prefix_never_becomes_writable_for_its_tills() {
 
     office.sh(&format!("replicas remove {} --yes", till.0.peer_id()));
     office.sh("replicas grant shop --writable default");
+}
+
+/// Unlike `kvdb conflicts`, this also finds a write that was applied twice.
+fn assert_no_siblings(host: &Host) {
+    let count = |command| host.sh(command).lines().count();
+    assert_eq!(count("export --siblings"), count("export"));
 }
