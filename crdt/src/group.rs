@@ -51,15 +51,19 @@ pub(crate) struct Group {
 struct Roles {
     /// `None` while no op depends on it.
     block: Option<Role>,
-    /// The keys of the unordered deletes, which leave no value and therefore fit any block.
+    /// The keys of the ops that chose their siblings.
     unordered: Vec<Key>,
 }
 
 impl Roles {
     fn add(&mut self, op: &Op, role: Role, of_write: Role) {
-        if role != of_write && op.change == Change::Tombstone {
+        if role != of_write {
             self.unordered.push(op.key.clone());
-        } else if !op.key.is_reserved() && self.block != Some(Role::Unordered) {
+            // A delete leaves no value, and therefore fits any block.
+            if op.change != Change::Tombstone {
+                self.block.get_or_insert(role);
+            }
+        } else if !op.key.is_reserved() {
             self.block = Some(role);
         }
     }

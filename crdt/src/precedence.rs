@@ -57,7 +57,7 @@ impl Role {
         ]
     }
 
-    /// The entry that gives a block this role. `unordered` are its deletes that chose their siblings.
+    /// The entry that gives a block this role. `unordered` are its ops that chose their siblings.
     pub(crate) fn entry(self, block: Dot, unordered: Vec<u32>) -> Option<Answer> {
         if self == Self::Unordered {
             return None;
@@ -79,15 +79,23 @@ impl Role {
         found.unwrap_or((Self::Unordered, &[]))
     }
 
-    /// The role of a merged block, given a lookup of request records.
+    /// The role of a merged value. If its block has unordered ops and is discarded, the value may be one of them.
     pub(crate) fn recorded<E>(
-        block: Dot,
+        (key, dot): (&Key, Dot),
         record: impl Fn(&RequestId) -> Result<Option<RequestRecord>, E>,
+        block: impl FnOnce() -> Result<Option<Block>, E>,
     ) -> Result<Self, E> {
-        for (role, id) in Self::ids(block) {
-            if record(&id)?.is_some_and(|it| it.dot == block) {
-                return Ok(role);
-            }
+        for (role, id) in Self::ids(dot) {
+            let Some(record) = record(&id)?.filter(|it| it.dot == dot) else {
+                continue;
+            };
+            let is_other = |block: &Block, at: &u32| {
+                let op = usize::try_from(*at).ok().and_then(|at| block.ops().get(at));
+                op.is_none_or(|op| op.key != *key)
+            };
+            let is_ordered = record.ops.is_empty()
+                || block()?.is_some_and(|block| record.ops.iter().all(|at| is_other(&block, at)));
+            return Ok(if is_ordered { role } else { Self::Unordered });
         }
         Ok(Self::Unordered)
     }
@@ -251,7 +259,14 @@ impl Precedence {
             let row = turn.row(view, &key)?.row.clone();
             let mut siblings = Vec::with_capacity(row.siblings().len());
             for it in row.siblings() {
-                siblings.push((it, Role::recorded(it.dot, |id| turn.request(view, id))?));
+                siblings.push((
+                    it,
+                    Role::recorded(
+                        (&key, it.dot),
+                        |id| turn.request(view, id),
+                        || turn.block(view, &it.dot),
+                    )?,
+                ));
             }
             let dots = overwritten(&siblings, last_put(&key, view, turn)?);
             if !dots.is_empty() {

@@ -8,7 +8,7 @@ use crate::limits::MAX_OP_SUPERSEDED;
 use crate::mutation::{Mutation, active};
 use crate::precedence::{Role, outlives};
 use crate::write::{Action, WriteOp};
-use crate::{Change, Dot, Expiry, Key, Row, Sibling, View, WallTime};
+use crate::{Block, Change, Dot, Expiry, Key, Row, Sibling, View, WallTime};
 
 /// The effect of a put or delete on a row.
 pub(crate) struct Replacement {
@@ -52,11 +52,19 @@ impl Replacement {
         if is_ordered && let Change::Put { expiry, .. } = change {
             // It overwrites the key. Only offline values stay for a later merge, and not to return after a lifetime that the op sets.
             let limit = expiry.filter(|_| matches!(op.action, Action::Put(..)));
+            let role_of = |dot| {
+                let block = || {
+                    Ok(view
+                        .block(&dot)?
+                        .and_then(|it| Block::from_store(it.bytes).ok()))
+                };
+                Role::recorded((&op.key, dot), |id| view.request(id), block)
+            };
             for it in row.siblings() {
                 if !gone.contains(&it.dot)
                     && (it.is_expired(now)
                         || outlives(it, limit)
-                        || Role::recorded(it.dot, |id| view.request(id))? != Role::Unordered)
+                        || role_of(it.dot)? != Role::Unordered)
                 {
                     gone.insert(it.dot);
                 }

@@ -452,6 +452,43 @@ fn only_a_quorum_put_of_the_last_hour_overwrites_an_update() {
 }
 
 #[test]
+fn a_put_with_seen_changes_only_its_own_place_in_the_order() {
+    let beside = |value, name| WriteOp {
+        key: key(name),
+        seen: Some(Vec::new()),
+        ..put(value, u64::MAX)
+    };
+    let (mut fleet, checked) = (Fleet::new(1), Origin::Checked(WallTime(START)));
+    let mut first = write(1, put(1, u64::MAX), checked);
+    first.ops.push(WriteOp {
+        seen: None,
+        ..beside(1, "/log")
+    });
+    fleet.commit(1, first);
+    fleet.settle();
+    let mut batch = write(2, put(2, u64::MAX), checked);
+    batch.ops.push(beside(2, "/log"));
+    fleet.commit(0, batch);
+    fleet.advance(10);
+    let version = fleet.winner(1, START).unwrap().1;
+    for (request, name) in [(3, KEY), (4, "/log")] {
+        let update = WriteOp {
+            key: key(name),
+            ..if_match(put(request, u64::MAX), Some(version))
+        };
+        let blocks = sealed(&fleet.propose(1, request, update));
+        fleet.nodes[1].deliver(blocks, 1);
+    }
+    fleet.settle();
+    let values = |name| {
+        let siblings = fleet.nodes[2].row(name).into_siblings().into_iter();
+        siblings.filter_map(|it| it.value).collect::<Vec<_>>()
+    };
+    assert_eq!(values(KEY), [&[2][..]]);
+    assert_eq!(values("/log"), [&[4][..], &[2]]);
+}
+
+#[test]
 fn an_offline_put_survives_the_delete_of_a_later_value() {
     let mut fleet = Fleet::new(1);
     fleet.commit(0, write(1, put(1, u64::MAX), Origin::Edge));
