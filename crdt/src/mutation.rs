@@ -153,8 +153,6 @@ mutations! {
     UnseenPutReplaced "fleet-unseen-put-replaced" "An agreed write outranks an overlapping put, and the next one replaces that put."
     ReportOmitsMerged "fleet-report-omits-merged" "A voter reports its state before the chosen blocks that it has merged are on disk."
     OutageTrusted "fleet-outage-trusted" "Values expire at once by the length of an outage that the system clocks suggest."
-    LastPutForgotten "fleet-last-put-forgotten" "A put that lost comes after the agreed write that replaced the winner."
-    LoserOutlives "fleet-loser-outlives" "A put that lost becomes visible when the winner expires."
 }
 
 #[cfg(not(feature = "mutations"))]

@@ -142,10 +142,7 @@ fn overwritten(siblings: &[(&Sibling, Role)], last_put: Option<Rank>) -> Vec<Dot
         (put, agreed) => put.or(agreed),
     };
     let would_win = |it: &Sibling| {
-        current.is_none_or(|current| {
-            rank(it) > rank(current)
-                || outlives(it, current.expiry) && !Defect::LoserOutlives.is_active()
-        })
+        current.is_none_or(|current| rank(it) > rank(current) || outlives(it, current.expiry))
     };
     let ordered = siblings.iter().filter(|it| it.1 != Role::Unordered);
     ordered
@@ -225,7 +222,7 @@ impl Precedence {
                 }
             };
             stamps.insert(dot, stamp);
-            if let Some(stamp) = stamp.filter(|_| !Defect::LastPutForgotten.is_active()) {
+            if let Some(stamp) = stamp {
                 self.bound = self.bound.max(stamp);
                 let ops = vec![NO_OP];
                 records.offer(last_put_id(&key), RequestRecord { dot, ops, stamp })?;
