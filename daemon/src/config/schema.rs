@@ -56,7 +56,7 @@ settings! {
         /// Allows a non-loopback address with only the tokens from `kvdb token create`.
         require_tokens: bool, default(false);
         /// Accept a fleet's stored tokens while this member is cut off.
-        /// A revoked token can then write with durability local or prefer until the revocation arrives.
+        /// A revoked token can then write here until the revocation arrives.
         trust_tokens_offline: bool, default(false);
         /// Origins whose web pages may call the API (CORS).
         /// Each is a scheme, a host and an optional port. The pages still need a token; if the API has

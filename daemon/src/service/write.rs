@@ -271,11 +271,8 @@ impl Write<'_> {
         let problem = service.problem(&self.database, error);
         let mut failure = WriteProblem::from(problem.with_request(hex::encode(request.0)));
         failure.is_final = failure.is_final.and(Some(is_final));
-        if failure.problem.code == Code::NotReady
-            && (self.durability.is_some() || self.attempt)
-            && self.caller.needs_revocations()
-        {
-            failure.problem.detail += "; at any durability, a stored token needs a member that can check for revocations, \
+        if failure.problem.code == Code::NotReady && self.caller.needs_revocations() {
+            failure.problem.detail += "; with a stored token, a write also needs half of the members, \
                                        or http.trust_tokens_offline";
         }
         failure

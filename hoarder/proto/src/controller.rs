@@ -39,7 +39,7 @@ use crate::limits::{
     CLIENT_FAILOVER, HOUSEKEEPING_INTERVAL, LONG_PAUSE, MAX_DEADLINE, MIN_LINK_TIMEOUT,
     REGISTRY_LEASE, SUSPEND_THRESHOLD,
 };
-use crate::registry::{Entries, NewSettings, Touched};
+use crate::registry::{Entries, NewSettings, Touched, half};
 use crate::routing::{self, Origin};
 use crate::wire::{Body, Frame, Report};
 use crate::{Moment, StoreId};
@@ -283,11 +283,13 @@ impl Controller {
         since: Moment,
         now: Moment,
     ) -> (bool, Vec<Output>) {
-        let has_lease = self.leases.covers(&self.cx, database, since);
-        // Such a write waits for a lease on its way, if the member can get one.
-        if calls::needs_quorum(self.view(), database, operation) {
-            let is_reachable = |peer: &PeerId| self.cx.is_reachable(peer);
-            let will_wait = || Leases::can_grant(&self.cx, database, is_reachable);
+        let has_lease = self.leases.covers_registry(&self.cx, since);
+        let (cx, quorum) = (&self.cx, self.databases.write_quorum(database));
+        // Such a write waits for a lease from as many members on its way, if the member can get one.
+        if usize::from(quorum) >= half(cx.membership.known())
+            && calls::needs_quorum(self.view(), database, operation)
+        {
+            let will_wait = || Leases::can_grant(cx, database, |peer| cx.is_reachable(peer));
             return (has_lease || will_wait(), Vec::new());
         }
         self.leases.renew(&mut self.cx, now, now);

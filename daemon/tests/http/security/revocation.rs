@@ -209,3 +209,34 @@ fn returning_member_sends_no_data_from_after_a_revocation() {
         }
     }
 }
+
+#[test]
+#[ignore = "slow"]
+fn isolated_sole_holder_refuses_stored_tokens() {
+    let (fleet, links, root, holders) = start(1, Duration::ZERO);
+    let tenant = root.create_tenant();
+    tenant.check("PUT", "keys/a/own", 200);
+    let other = root.at(&fleet[(holders[0] + 1) % 3].url());
+    other.check("GET", "/v1/tokens", 200);
+    links.isolate(holders[0]);
+    other.check("DELETE", "/v1/tokens/tenant", 200);
+    thread::sleep(hoarder::limits::REGISTRY_LEASE);
+    tenant.check("PUT", "keys/a/late?deadline_ms=1000", 503);
+}
+
+#[test]
+#[ignore = "slow"]
+fn restarted_survivor_of_a_pair_accepts_stored_tokens() {
+    let mut fleet = Fleet::new(env!("CARGO_BIN_EXE_kvdb"), 2).with("KVDB_DATABASES", "d");
+    fleet.start();
+    fleet.wait_converged("d");
+    let root = User::root(&fleet[0].url());
+    wait_for("a put", || root.send("PUT", "keys/a", "").status == 200);
+    fleet[1].kill();
+    fleet[0].kill();
+    fleet[0].spawn();
+    fleet[0].wait_up();
+    wait_for("a local write", || {
+        root.send("PUT", "keys/a?durability=local", "").status == 200
+    });
+}

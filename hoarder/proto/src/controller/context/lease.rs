@@ -109,6 +109,13 @@ impl Leases {
             || Self::can_grant(cx, database, |peer| self.is_valid(peer, at))
     }
 
+    /// Whether this node knows every registry change that a majority had stored a lease before `at`. Unlike [`Self::covers`], this
+    /// does not rely on a database's holders, which a revocation need not reach.
+    pub(crate) fn covers_registry(&self, cx: &Context, at: Moment) -> bool {
+        let counts = |peer: &PeerId| *peer == cx.me || self.is_valid(peer, at);
+        cx.membership.is_share(half, counts)
+    }
+
     /// Whether these members, together with this node, are enough for a lease.
     pub(crate) fn can_grant(
         cx: &Context,
