@@ -381,6 +381,41 @@ fn voters_span_all_zones_while_two_members_join_at_different_speeds() {
 }
 
 #[test]
+#[ignore = "slow"]
+fn drain_waits_for_the_restarting_member_of_its_zone() {
+    let zones = ["x", "y", "z", "x", "z"];
+    let nodes = zones.map(|zone| {
+        let mut node = node();
+        node.set("KVDB_FLEET_ZONE", zone);
+        node
+    });
+    let (mut fleet, keys) = populate(Fleet::invite_all(nodes.into()), &partitions(8));
+    let is_voting = |fleet: &DemoFleet, member: usize| {
+        let mut is_voting = false;
+        for placement in placements(&fleet[0]) {
+            for set in placement["voters"].as_array().unwrap() {
+                let voters = strings(&set["peer_ids"]);
+                let has_zone = voters.iter().any(|it| zones[fleet.index_of(it)] == "z");
+                assert!(has_zone, "{placement}");
+                is_voting |= voters.contains(&fleet.ids[member]);
+            }
+        }
+        is_voting
+    };
+    let (drained, absent) = if is_voting(&fleet, 2) { (2, 4) } else { (4, 2) };
+    fleet[absent].stop();
+    assert_eq!(super::drain(&fleet, drained, &json!({})).status, 200);
+    let end = Instant::now() + Duration::from_secs(20);
+    while Instant::now() < end {
+        assert!(is_voting(&fleet, drained));
+        std::thread::sleep(Duration::from_millis(200));
+    }
+    fleet[absent].spawn();
+    wait_for("the drain", || !is_voting(&fleet, drained));
+    assert_serves(&fleet, &keys);
+}
+
+#[test]
 #[ignore = "slow; needs Linux"]
 fn survivor_of_a_pair_writes_although_a_third_member_died_while_copying() {
     let (mut fleet, keys) = start(2, "");

@@ -106,7 +106,11 @@ fn database_step(view: View<'_>, database: &DatabaseId) -> Option<Step> {
     let is_up = |peer: &PeerId| cx.membership.live().contains(peer) && holders.has_copy(peer);
     let target = with_quorum(view, database, wanted_voters(view, database, is_up))?;
     let is_due = target != *current || target.write != holders.configuration.copies;
-    if is_due && target.is_read_quorum(is_up) && target.meets_all_reads(is_up) {
+    if is_due
+        && target.is_read_quorum(is_up)
+        && target.meets_all_reads(is_up)
+        && !awaits_zone(cx, current, &target)
+    {
         return Some(Step::Begin(target));
     }
     let grace = cx.options.claims.dead_claim_grace;
@@ -116,6 +120,34 @@ fn database_step(view: View<'_>, database: &DatabaseId) -> Option<Step> {
     claimants
         .find(|peer| !current.contains(peer) && is_gone(peer))
         .map(Step::Evict)
+}
+
+/// Whether the target would double up in one zone and leave another, whose live voter an absent member could replace.
+fn awaits_zone(cx: &Context, current: &Voters, target: &Voters) -> bool {
+    let zone = |peer: &PeerId| cx.topology.zones.get(peer);
+    let voters_in = |wanted: &Zone| {
+        target
+            .peers
+            .iter()
+            .filter(|it| zone(it) == Some(wanted))
+            .count()
+    };
+    let is_left = |left: &Zone| {
+        let is_live = |peer: &&PeerId| cx.membership.live().contains(peer);
+        voters_in(left) == 0
+            && current
+                .peers
+                .iter()
+                .filter(is_live)
+                .any(|it| zone(it) == Some(left))
+    };
+    let mut absent = cx.topology.absent.keys().filter_map(zone);
+    absent.any(is_left)
+        && target
+            .peers
+            .iter()
+            .filter_map(zone)
+            .any(|it| voters_in(it) > 1)
 }
 
 /// The desired holders that vote or have caught up. Other voters keep their places until learners are ready to take them, first
