@@ -215,7 +215,8 @@ fn next_page(
             for sibling in row.siblings() {
                 let shown = progress.offset.shown(sibling.expiry);
                 if let Some(shown) = shown.and_then(Expiry::at_unix_ms)
-                    && !is_from_fleet(node, &database, sibling.dot)?
+                    // A row does not say who has touched a value.
+                    && (row.generation(&sibling.dot) > 0 || !is_from_fleet(node, &database, sibling.dot)?)
                 {
                     touches.push((entry.key.clone(), sibling.dot, to.stored(shown)));
                 }
