@@ -95,6 +95,10 @@ DELETE /v1/fleet/invitations/{id} | | 404
 GET /v1/fleet/members/{peer}/can-stop | | 404
 PUT /v1/fleet/members/{peer} | | 200
 POST /v1/fleet/members/{peer}/forget | | 200
+GET blocks/{cid} | | 404
+GET version | | 200
+POST export-car | | 200
+POST import-car | x | 400
 DELETE keys/{key} | | 200
 DELETE keys?key=/a/s | | 200
 POST compact?min_age_seconds=0&max_bytes=0&alone=true | | 200
@@ -377,6 +381,7 @@ fn flood_every_route(node: &Node, target: Target) {
                 .to_peer_id()
                 .to_string(),
         ),
+        ("{cid}", super::ABSENT_CID.to_owned()),
         ("{unknown}", format!("{}999999", dot.as_str().unwrap())),
         ("{costly}", format!("(?i){}", "%5Cp%7BAny%7D".repeat(16))),
         ("{backup}", node.path("backup").display().to_string()),

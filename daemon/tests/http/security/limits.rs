@@ -41,6 +41,7 @@ fn example(path: &str, operation: &Value) -> (String, &'static str) {
     let path = path
         .replace("{db}", "d")
         .replace("{key}", "ab/k")
+        .replace("{cid}", super::ABSENT_CID)
         .replace(['{', '}'], "");
     (format!("{path}?{}", query.join("&")), body)
 }

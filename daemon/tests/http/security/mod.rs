@@ -21,6 +21,7 @@ use serde_json::{Value, json};
 
 use crate::support::send;
 
+const ABSENT_CID: &str = "bafyreihyrpefhacm6kkp4ql6j6udakdit7g3dmkzfriqfykhjw6cad5lrm";
 const ALL_SCOPES: [&str; 3] = ["read", "write", "admin"];
 
 /// A token holder who uses one node over plain HTTP.
