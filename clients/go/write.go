@@ -187,7 +187,7 @@ func encodeOps(ops []Op) (encoded [][]byte, err error) {
 //
 // change gets nil for an absent key. It runs again whenever another write came first, up to 200 times. If it fails, Update
 // writes nothing and returns an error that wraps its error. Without a [TTL], the value keeps its expiry.
-// Other siblings stay. It also takes [Durability].
+// Siblings stay, unless a fleet has ordered them before the winner. It also takes [Durability].
 func (c *Client) Update(ctx context.Context, key string, change func(old *Entry) ([]byte, error), options ...Option) ([]byte, error) {
 	value, _, err := c.swap(ctx, key, options, func(old []Entry) ([]byte, int, error) {
 		if len(old) == 0 {

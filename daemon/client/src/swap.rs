@@ -87,7 +87,8 @@ impl<'a> Swap<'a> {
 
 impl Database {
     /// Replaces a key's value with `change(value)` by compare-and-swap, and returns the new value. If `change` returns `None`,
-    /// nothing is written. Other siblings stay, and so does the expiry unless the options have a TTL.
+    /// nothing is written. The expiry stays unless the options have a TTL, and so do the siblings that no fleet has ordered
+    /// before the winner.
     ///
     /// `change` runs again whenever another write came first, up to 200 times. A standalone node or edge replica compares with its
     /// own copy, so updates on different nodes become siblings.

@@ -204,7 +204,7 @@ impl Database {
     }
 
     /// Replaces a key's value with `change(value)` by compare-and-swap, and returns the new value. If `change` returns `None`,
-    /// nothing is written. The expiry and any other siblings stay.
+    /// nothing is written. The expiry stays, and so do the siblings that no fleet has ordered before the winner.
     ///
     /// `change` runs again whenever another write came first, up to 200 times. Standalone peers and edge replicas compare with
     /// their own copy, so updates on different nodes become siblings: see [`Self::resolve`].

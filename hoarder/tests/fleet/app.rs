@@ -72,11 +72,11 @@ async fn check_verbs(db: &Database) {
     assert_eq!((&counted.value[..], counted.expiry), (&[8][..], expiry));
     assert_eq!(db.update("/n", |_| None::<String>).await.unwrap(), None);
 
-    // An update leaves the losing sibling for the merge.
-    db.update("/c", increment).await.unwrap();
-    db.batch(Op::put(key("/c"), vec![5]).seen([]))
-        .await
-        .unwrap();
+    // An update leaves a sibling that no quorum has ordered for the merge.
+    for value in [1, 5] {
+        let beside = Op::put(key("/c"), vec![value]).seen([]);
+        db.batch(beside).await.unwrap();
+    }
     db.update("/c", increment).await.unwrap();
     let concat = |all: &[Entry]| all.iter().map(|it| it.value[0]).collect::<Vec<_>>();
     assert_eq!(db.resolve("/c", concat).await.unwrap().unwrap(), [6, 1][..]);

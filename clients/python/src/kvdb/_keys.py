@@ -294,7 +294,9 @@ class Keys:
     async def update(
         self, key: str, change: Callable[[bytes | None], Value | None], *, ttl: Duration | None = None
     ) -> bytes | None:
-        """Replaces the winner with `change(value)` by compare-and-swap, and returns the new value. Other siblings stay.
+        """Replaces the winner with `change(value)` by compare-and-swap, and returns the new value.
+
+        Siblings stay, unless a fleet has ordered them before the winner.
 
         `change` gets None for an absent key, and returns None to write nothing. It runs again whenever another write came
         first, up to 200 times. Without a `ttl`, the value keeps its expiry.
