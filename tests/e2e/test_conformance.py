@@ -304,10 +304,15 @@ def test_replica_reports_its_backlog_and_waits_until_it_is_sent(users: list[User
     step()
 
 
-def test_update_keeps_siblings_and_resolve_merges_them(user: User) -> None:
+def test_update_keeps_unordered_siblings_and_resolve_merges_them(user: User) -> None:
     db, key = user.connect(), user.key()
     assert (db("siblings", key), db("resolve", key)) == ([], None)
     assert db("update", key, b"a") == {"value": b"a"}
+    db("put", key, b"b", seen=[])
+    # A quorum has ordered the first value, so an update replaces it too.
+    assert (db("update", key, b"!"), len(db("siblings", key))) == ({"value": b"b!"}, 1)
+    db("delete", key)
+    db("put", key, b"a", seen=[])
     db("put", key, b"b", seen=[])
     winner, loser = db("siblings", key)
     assert (winner["value"], {winner["value"], loser["value"]}) == (user.stored(), {b"a", b"b"})
