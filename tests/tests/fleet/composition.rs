@@ -98,12 +98,13 @@ fn race_puts(
     query: &str,
     is_raced: fn(&Response) -> bool,
 ) -> String {
-    let mut keys = (0..).map(|number| format!("/{name}/{number}"));
+    let mut keys = (0..).map(|number| (number, format!("/{name}/{number}")));
     wait_for("overlapping puts", || {
-        let key = keys.next()?;
+        // Two members may delegate their puts to the same holder, but not all three.
+        let (number, key) = keys.next()?;
         thread::scope(|scope| {
-            scope.spawn(|| fleet[1].confirm(&key, "short", query));
-            fleet[2].confirm(&key, "long", "");
+            scope.spawn(|| fleet[number % 3].confirm(&key, "short", query));
+            fleet[(number + 1) % 3].confirm(&key, "long", "");
         });
         is_raced(&fleet[0].read(&key)?).then_some(key)
     })
