@@ -106,6 +106,7 @@ impl Ledger {
                 }
             }
             Observation::Fleet(FleetObservation::Served {
+                node,
                 database,
                 asked,
                 dot,
@@ -116,9 +117,11 @@ impl Ledger {
                 lowest,
                 ..
             }) if !self.dropped.contains(database) => {
+                // With W = N, a cut link between two holders adds a voter.
+                let has_spare_voter = model.quorums.voters(*node, database) > Some((*k).into());
+                let proposal = proposal_of(*database, *dot, model)
+                    .filter(|_| k < holders || *holders == 1 || has_spare_voter);
                 // A disk may have been destroyed while its acknowledgement was in flight.
-                let proposal =
-                    proposal_of(*database, *dot, model).filter(|_| k < holders || *holders == 1);
                 let stored = proposal.as_ref().unwrap_or(dot);
                 let lost = |node: &&NodeId| contains(&self.destroyed, **node, *database, stored);
                 self.writes.entry(*database).or_default().push(Confirmed {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::{DatabaseId, RequestId, WriteSet};
 use hoarder_proto::Durability;
+use hoarder_proto::internal::voter_zones;
 use hoarder_proto::registry::{Registry, Touched, registry_id};
 
 use crate::fleet::{Asked, FleetObservation};
@@ -52,6 +53,14 @@ impl Quorums {
             // Holders mark attempts only once every member is upgraded.
             Observation::Fleet(FleetObservation::Attempts { .. }) => self.is_outdated = false,
             _ => {}
+        }
+    }
+
+    /// The number of a database's voters in a node's registry; `None` during a change.
+    pub(super) fn voters(&self, node: NodeId, database: &DatabaseId) -> Option<usize> {
+        match &voter_zones(self.registries.get(&node)?, database)[..] {
+            [voters] => Some(voters.len()),
+            _ => None,
         }
     }
 
