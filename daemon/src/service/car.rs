@@ -18,7 +18,7 @@ use crate::config::Scope;
 use crate::limits::MAX_BLOCK_BYTES;
 use crate::problem::{Code, Problem};
 
-/// The memory of an export or import: a step with the largest block, as it is read, decoded and passed on.
+/// The memory of an export or import: a step with the largest block, as it is read, decoded and forwarded.
 const TRANSFER_BYTES: usize = 4 * MAX_BLOCK_BYTES;
 /// An import's disk space in multiples of its file, which is stored, and then becomes rows and history.
 const IMPORT_COPIES: u64 = 3;
