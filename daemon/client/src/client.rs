@@ -171,9 +171,10 @@ impl Client {
         }
     }
 
-    /// Whether later attempts should go elsewhere: overload, a full disk or a lost link may affect only one member of a fleet.
+    /// Whether later attempts should go elsewhere: the server did not respond, or it is a member of a fleet, where overload, a full
+    /// disk or a lost link may affect only one.
     pub(crate) fn avoids(&self, error: &ClientError) -> bool {
-        error.retry && self.fleet.is_known()
+        error.is_server_specific() || (error.retry && self.fleet.is_known())
     }
 
     /// Returns a handle to a database without contacting a server.

@@ -383,6 +383,18 @@ mod tests {
     }
 
     #[test]
+    fn next_call_avoids_a_server_that_died_during_a_write() {
+        let ((dying, _), (next, _)) = (server(), server());
+        let urls = [&dying, &next].map(|it| format!("http://{}", it.local_addr().unwrap()));
+        let client = Client::new(urls).unwrap().with_probe_timeout(None);
+        let serving = std::thread::spawn(move || drop(accept(&dying, "DELETE /v1/x ")));
+        let error = client.send(Method::DELETE, "/v1/x", "", b"").unwrap_err();
+        serving.join().unwrap();
+        assert_eq!(error.outcome, Outcome::MaybeWritten);
+        assert_eq!(client.current_server(), 1);
+    }
+
+    #[test]
     fn response_timeout_applies_without_probes() {
         let (_never_accepting, client) = server();
         let client = client

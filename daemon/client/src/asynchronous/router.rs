@@ -157,7 +157,7 @@ impl Router {
 
     /// Fails over if the error calls for it. The callers would too, but they may have been cancelled.
     pub(super) fn failed(&self, server: usize, error: &ClientError) {
-        if error.is_server_specific() || self.servers.settings.avoids(error) {
+        if self.servers.settings.avoids(error) {
             self.fail_over(server);
         }
     }
