@@ -11,6 +11,7 @@ pub(crate) mod database;
 mod discovery;
 pub(crate) mod edge;
 pub(crate) mod fleet;
+pub(crate) mod generations;
 mod health;
 pub(crate) mod holders;
 pub(crate) mod list_stream;

@@ -510,13 +510,20 @@ impl Node {
     /// # Errors
     /// When a store cannot be written.
     pub async fn forget_drops(&self) -> Result<(), ReadError> {
+        self.forget_drops_of(|_| true).await
+    }
+
+    pub(super) async fn forget_drops_of(
+        &self,
+        wanted: impl Fn(&DatabaseName) -> bool + Send + 'static,
+    ) -> Result<(), ReadError> {
         let _one = self.0.lifecycle.lock().await;
         let shards = Arc::clone(&self.0.shards);
         let forget = move || {
             shards
                 .all()
                 .iter()
-                .try_for_each(|shard| shard.read(RocksStore::forget_drops))
+                .try_for_each(|shard| shard.read(|store| store.forget_drops(&wanted)))
         };
         blocking(forget).await
     }

@@ -156,11 +156,17 @@ pub(super) fn generations(
     tagged(inner, GENERATION, read_generation)
 }
 
-/// Removes the generation counters of all dropped names.
-pub(super) fn forget_generations(inner: &Inner) -> Result<(), StoreError> {
+/// Removes the generation counters of the `wanted` names.
+pub(super) fn forget_generations(
+    inner: &Inner,
+    wanted: &dyn Fn(&DatabaseName) -> bool,
+) -> Result<(), StoreError> {
     let mut batch = WriteBatch::default();
     for entry in generations(inner) {
-        batch.delete_cf(inner.family(Family::Catalog), generation_key(&entry?.0));
+        let (name, _) = entry?;
+        if wanted(&name) {
+            batch.delete_cf(inner.family(Family::Catalog), generation_key(&name));
+        }
     }
     if batch.is_empty() {
         Ok(())

@@ -234,10 +234,13 @@ impl RocksStore {
         catalog::generations(&self.0.inner).collect()
     }
 
-    /// Forgets which names were dropped, so that any generation of them can be created again.
-    pub(crate) fn forget_drops(&self) -> Result<(), StoreError> {
+    /// Forgets that the `wanted` names were dropped, so that any generation of them can be created again.
+    pub(crate) fn forget_drops(
+        &self,
+        wanted: &dyn Fn(&DatabaseName) -> bool,
+    ) -> Result<(), StoreError> {
         let _creating = self.0.creating.lock();
-        catalog::forget_generations(&self.0.inner)
+        catalog::forget_generations(&self.0.inner, wanted)
     }
 
     /// The ids of dropped generations that peers may still offer: the last ones of each name.

@@ -7,6 +7,7 @@ use crdt::{DatabaseId, VersionVector};
 
 use super::Moment;
 use super::machine::{NetMachine, Output};
+pub use super::sync::offers::nearby_generations;
 use super::wire::Frame;
 use crate::PeerId;
 
@@ -57,6 +58,14 @@ pub fn abort_interrupted_snapshots<R>(machine: &mut NetMachine<R>) -> Vec<Output
 /// Reports that a frame is arriving slowly.
 pub fn frame_progressed<R>(machine: &mut NetMachine<R>, peer: &PeerId) {
     machine.sync.frame_progressed(peer);
+}
+
+/// The connected peers that offer each of the `wanted` databases, whether it is open here, dropped or unknown.
+pub fn offers<R>(
+    machine: &NetMachine<R>,
+    wanted: impl Fn(&DatabaseId) -> bool,
+) -> BTreeMap<DatabaseId, Vec<PeerId>> {
+    machine.sync.offers(wanted, machine.now)
 }
 
 /// What the network knows about an edge replica's copy.

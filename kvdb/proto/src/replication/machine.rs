@@ -338,7 +338,7 @@ pub struct NetMachine<R> {
     /// The memory reservation of the blocks being passed to the sync machine.
     room: Option<R>,
     random: Box<dyn FnMut() -> u64 + Send>,
-    now: Moment,
+    pub(super) now: Moment,
     pub(super) out: Vec<Output<R>>,
 }
 

@@ -36,6 +36,7 @@ impl<R> NetMachine<R> {
 
     /// The state of replication with each peer.
     pub fn observe(&mut self, now: Moment) -> NetworkSample {
+        self.now = self.now.max(now);
         // A lasting fault recurs with the next dial, or when the penalty ends.
         self.faults.0.retain(|peer, (at, _)| {
             self.book.is_refused(peer, now)

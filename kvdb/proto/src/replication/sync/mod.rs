@@ -16,6 +16,7 @@ mod exchange;
 mod feed;
 mod holders;
 mod observe;
+pub(super) mod offers;
 mod peer;
 mod ranges;
 mod relay;

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::offers::InterruptedOffers;
 use super::session::Lag;
 use super::source::Arrivals;
 use super::*;
@@ -35,6 +36,7 @@ pub(super) struct Peer {
     pub(super) arrivals: Arrivals,
     /// Databases for which the peer has sent `Open` since its last `Close`.
     pub(super) remote_open: BTreeSet<DatabaseId>,
+    pub(super) interrupted: InterruptedOffers,
     /// `remote_open` reached its limit for databases that are not open locally.
     pub(super) more_open: bool,
     /// Databases for which this node has sent `Open` since its last `Close`.
@@ -151,6 +153,7 @@ impl SyncMachine {
             Frame::Dropped(database) => {
                 if let Some(peer) = self.peers.get_mut(&from) {
                     peer.remote_open.remove(&database);
+                    peer.interrupted.remove(&database);
                 }
                 self.end_session(from, database);
                 self.offline.forget(&database, &from);
@@ -282,18 +285,22 @@ impl SyncMachine {
     }
 
     fn remote_opened(&mut self, from: PeerId, database: DatabaseId) {
-        if self.dropped.contains(&database) && self.access.may_read(&from, &database) {
+        let is_dropped = self.dropped.contains(&database) && self.access.may_read(&from, &database);
+        if is_dropped {
             self.send(from, Frame::Dropped(database));
-            return;
         }
         let Some(peer) = self.peers.get_mut(&from) else {
             return;
         };
+        peer.interrupted.remove(&database);
         // Memory is bounded by the local databases, however many the peer opens.
         if self.locals.contains_key(&database)
             || peer.remote_open.len() < self.locals.len() + MAX_STRANGE_DATABASES
         {
             peer.remote_open.insert(database);
+            if is_dropped {
+                return;
+            }
             if let Some(until) = peer.defer_session(database, self.now) {
                 // As if it were closed here until then.
                 self.close_first(from, database);
@@ -331,6 +338,7 @@ impl SyncMachine {
             *left -= 1;
             if *left == 0 {
                 peer.closing.remove(&database);
+                peer.interrupted.acknowledged(&database, self.now);
             }
             return;
         }
@@ -352,10 +360,13 @@ impl SyncMachine {
 
     /// Initiates a close and expects the peer's `Close` in return.
     fn close_first(&mut self, with: PeerId, database: DatabaseId) {
-        self.close(with, database);
         if let Some(peer) = self.peers.get_mut(&with) {
             *peer.closing.entry(database).or_default() += 1;
+            if peer.remote_open.contains(&database) {
+                peer.interrupted.insert(database);
+            }
         }
+        self.close(with, database);
     }
 
     /// Withdraws the offer of a database that was closed locally.

@@ -1,0 +1,49 @@
+//! Lets a standalone node adopt the generation of a database that its peers have.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crdt::internal::partition::base_name;
+use crdt::{DatabaseId, DatabaseName};
+use kvdb_proto::error::ReadError;
+use kvdb_proto::replication::internal::{nearby_generations, offers};
+use libp2p::PeerId;
+
+use super::node::Node;
+use crate::maintenance::blocking;
+
+/// A node that never had a name finds its generations below this one.
+const FIRST_GENERATIONS: u64 = 1_024;
+
+/// The generations of a name that connected peers offer, whether this node has them open, has dropped them or lacks them. Peers
+/// offer only hashes, so this finds the first 1,024 generations and those near this node's. Each partition has its own name.
+pub async fn peer_generations(node: &Node, name: &DatabaseName) -> BTreeMap<u64, Vec<PeerId>> {
+    let Some(net) = node.inner().net() else {
+        return BTreeMap::new();
+    };
+    let (shards, name) = (Arc::clone(&node.inner().shards), name.clone());
+    let candidates = blocking(move || {
+        let here = shards.generation(&name).unwrap_or(0);
+        let generations = (0..FIRST_GENERATIONS).chain(nearby_generations(here));
+        let ids = generations.map(|it| (DatabaseId::of(&name, it), it));
+        Ok::<_, ReadError>(ids.collect::<BTreeMap<_, _>>())
+    });
+    let candidates = candidates.await.unwrap_or_default();
+    let found = net.call(move |machine| {
+        let offered = offers(machine, |id| candidates.contains_key(id)).into_iter();
+        offered
+            .filter_map(|(id, peers)| Some((*candidates.get(&id)?, peers)))
+            .collect()
+    });
+    found.await.unwrap_or_default()
+}
+
+/// As [`Node::forget_drops`], for one name and its partitions.
+///
+/// # Errors
+/// When a store cannot be written.
+pub async fn forget_drop(node: &Node, name: &DatabaseName) -> Result<(), ReadError> {
+    let name = name.clone();
+    node.forget_drops_of(move |it| *it == name || base_name(it) == name)
+        .await
+}
