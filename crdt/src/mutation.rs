@@ -153,6 +153,8 @@ mutations! {
     UnseenPutReplaced "fleet-unseen-put-replaced" "An agreed write outranks an overlapping put, and the next one replaces that put."
     ReportOmitsMerged "fleet-report-omits-merged" "A voter reports its state before the chosen blocks that it has merged are on disk."
     OutageTrusted "fleet-outage-trusted" "Values expire at once by the length of an outage that the system clocks suggest."
+    ReaderKeepsRefused "group-reader-keeps-refused" "A read-only subscriber keeps the writes that every writer has refused."
+    ReaderRelaysAll "group-reader-relays-all" "A node accepts any block from a read-only subscriber."
 }
 
 #[cfg(not(feature = "mutations"))]

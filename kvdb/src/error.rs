@@ -169,6 +169,9 @@ pub enum DropError {
     /// The name is partitioned, or is that of a partition.
     #[error(transparent)]
     Partition(#[from] crdt::PartitionError),
+    /// The database is shared by tickets, so a new one of that name would split its group.
+    #[error("this node subscribes to {0}; remove its copy with `kvdb unsubscribe {0}`")]
+    Subscribed(DatabaseName),
 }
 
 /// An error waiting for a dot.

@@ -59,6 +59,7 @@ pub mod internal {
     pub use crate::api::edge::{EdgeCopy, EdgeStore, is_connected};
     pub use crate::api::fleet::set_quorum_check;
     pub use crate::api::generations::{forget_drop, peer_generations};
+    pub use crate::api::groups::Sharing;
     pub use crate::api::holders::{all_known_peers, holders_within};
     pub use crate::api::member::{Replication, commit_group, stored_ballots};
     pub use crate::api::node::PARTITION_STREAMS_FACTOR;

@@ -194,7 +194,9 @@ impl From<WriteError> for Problem {
             WriteError::HistoryFull { limit, .. } => Self::new(Code::HistoryFull, detail)
                 .with_limit(usize::try_from(limit).unwrap_or(usize::MAX)),
             WriteError::DiskFull { .. } => Self::new(Code::DiskFull, detail),
-            WriteError::ReadOnly | WriteError::NotGranted { .. } => super::edge::refused(detail),
+            WriteError::ReadOnly | WriteError::NotGranted { .. } | WriteError::NotWriter { .. } => {
+                super::edge::refused(detail)
+            }
             WriteError::TimeUnknown => Self::new(Code::NotReady, detail),
             WriteError::Repairing => Self::new(Code::Repairing, detail),
             WriteError::Dropped => Self::new(Code::Dropped, detail),
@@ -293,6 +295,7 @@ impl From<DropError> for Problem {
             DropError::Store { cause } if disk_full(&cause) => {
                 Self::new(Code::DiskFull, detail).maybe_written()
             }
+            DropError::Subscribed(_) => Self::bad_request(detail),
             DropError::Closed => Self::new(Code::Closed, detail),
             DropError::Unavailable { .. } => Self::new(Code::DirectoryUnavailable, detail),
             _ => Self::new(Code::Internal, detail).maybe_written(),

@@ -106,7 +106,9 @@ impl From<DeleteError> for Problem {
         let code = match error {
             DeleteError::Read(error) => Self::from(error).code,
             DeleteError::Write(
-                error @ (kvdb::WriteError::ReadOnly | kvdb::WriteError::NotGranted { .. }),
+                error @ (kvdb::WriteError::ReadOnly
+                | kvdb::WriteError::NotGranted { .. }
+                | kvdb::WriteError::NotWriter { .. }),
             ) => return error.into(),
             DeleteError::Write(error) => Self::from(error).code,
             _ => Code::Internal,

@@ -82,5 +82,8 @@ pub mod internal {
     pub use crate::list::conflict::is_conflict;
     pub use crate::list::gaps::{MIN_GAP_TOMBSTONES, PinnedGaps, RowGaps};
     pub use crate::purge::late::{Late, LateSearch};
+    pub use crate::replication::access::groups::{
+        GroupRules, Subscribers, group_rules, set_group_rules,
+    };
     pub use crate::replication::access::withheld::{is_withheld, replace_rules, withhold};
 }

@@ -527,8 +527,8 @@ impl Database {
             return Err(self.unwritten(WriteError::Closed));
         }
         match self.node().net() {
-            Some(net) if net.gate.is_read_only() => Err(WriteError::ReadOnly),
-            _ => Ok(()),
+            Some(net) => net.gate.check_writable(&self.id()),
+            None => Ok(()),
         }
     }
 

@@ -12,6 +12,7 @@ mod discovery;
 pub(crate) mod edge;
 pub(crate) mod fleet;
 pub(crate) mod generations;
+pub(crate) mod groups;
 mod health;
 pub(crate) mod holders;
 pub(crate) mod list_stream;

@@ -10,6 +10,7 @@ use crdt::{DatabaseId, DatabaseName, Durability, Store as _};
 use futures::future::BoxFuture;
 use kvdb_proto::engine::types::WriteError;
 use kvdb_proto::error::{ReadError, read_error};
+use kvdb_proto::internal::group_rules;
 use kvdb_proto::limits::{
     MAX_LIST_STREAMS, MAX_OPEN_DATABASES, MAX_STORE_OPEN_FILES, MAX_WATCHERS,
 };
@@ -757,6 +758,10 @@ pub(super) async fn unlink(
     let found =
         found.filter(|(_, record)| generation.is_none_or(|wanted| wanted == record.generation));
     let (place, record) = found.ok_or_else(|| DropError::NotFound(name.clone()))?;
+    let is_shared = |net: &NetHandle| group_rules(&net.gate.policy().rules).is_shared(&record.id);
+    if dropped_for_all && node.net().is_some_and(is_shared) {
+        return Err(DropError::Subscribed(name));
+    }
     let shared = place.engine.shared(&record.id);
     if let Some(shared) = &shared {
         if dropped_for_all {

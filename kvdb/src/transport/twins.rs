@@ -34,7 +34,10 @@ pub(super) fn serve(links: &Links, gate: Arc<GateControl>) {
                 stream.write_all(&instance).await.ok()?;
                 stream.flush().await.ok()?;
                 stream.read_exact(&mut [0]).await.ok()?;
-                let trusted = matches!(gate.policy().of(&peer), Access::Member | Access::Peer);
+                let trusted = matches!(
+                    gate.policy().of(&peer),
+                    Access::Member | Access::Peer | Access::Subscriber
+                );
                 trusted.then(|| gate.twin_witness.record(peer))
             }));
         }

@@ -86,7 +86,7 @@ impl<R: Read> CarImport<R> {
             return Ok(());
         }
         let author = peer_of(&block.author().public_key);
-        if !author.is_some_and(|it| it == self.me || self.policy.may_write(&it, &database)) {
+        if !author.is_some_and(|it| it == self.me || self.policy.is_writer(&it, &database)) {
             return Err(CarError::Author { dot, author });
         }
         let (writers, seq) = (known.len(), dot.seq - 1);

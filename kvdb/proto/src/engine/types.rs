@@ -105,6 +105,12 @@ pub enum WriteError {
         /// What the grant permits.
         cause: String,
     },
+    /// Nothing was written: this node is a read-only subscriber of the database, was removed from its group, or is leaving it.
+    #[error("{cause}; nothing was written")]
+    NotWriter {
+        /// Which of these applies.
+        cause: &'static str,
+    },
 }
 
 /// How far history was dropped.

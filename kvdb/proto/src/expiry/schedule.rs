@@ -270,8 +270,9 @@ impl CleanupMachine {
         let mut copies: BTreeMap<DatabaseId, Vec<PeerId>> = BTreeMap::new();
         for peer in network.peers() {
             if access.counts_as_copy(&peer.peer) {
-                for session in peer.databases {
-                    copies.entry(session.database).or_default().push(peer.peer);
+                let shared = peer.databases.iter().map(|it| it.database);
+                for database in shared.filter(|it| access.may_write(&peer.peer, it)) {
+                    copies.entry(database).or_default().push(peer.peer);
                 }
             }
         }
@@ -302,12 +303,13 @@ impl CleanupMachine {
         let CleanupOptions {
             grace, retention, ..
         } = self.options;
-        let is_full = network.access().rules.role == LocalRole::Full;
+        let rules = &network.access().rules;
+        let is_full = rules.role == LocalRole::Full;
         let Some(scanned) = &mut visit.scanned else {
             let retention = u64::try_from(retention.as_millis()).unwrap_or(u64::MAX);
-            // Edge replicas never delete for the fleet. Their reads hide the values until the holders' deletes arrive.
+            // Edge replicas and read-only subscribers never delete. Their reads hide the values until the others' deletes arrive.
             let confirmed = visit.horizon.map_or(now, |horizon| horizon.min(now));
-            let horizon = if is_full {
+            let horizon = if is_full && !rules.groups.read_only.contains_key(&visit.database) {
                 confirmed.min(visit.released)
             } else {
                 WallTime(0)

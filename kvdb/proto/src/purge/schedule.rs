@@ -216,7 +216,9 @@ impl PurgeScheduler {
 
 /// The peers to send a database's purge to.
 fn links(peers: &[PeerStatus], access: &Policy, database: &DatabaseId) -> BTreeMap<PeerId, Link> {
-    let is_limited = access.is_read_only() || access.rules.edge.own.contains_key(database);
+    let is_limited = access.is_read_only()
+        || access.rules.edge.own.contains_key(database)
+        || access.rules.groups.read_only.contains_key(database);
     let permitted = |it: &&PeerStatus| access.may_read(&it.peer, database) && !is_limited;
     let link = |status: &PeerStatus| {
         if status.databases.iter().any(|it| it.database == *database) {

@@ -87,3 +87,11 @@ pub fn sessions<R>(machine: &NetMachine<R>, database: &DatabaseId) -> Sessions {
         is_downloading: machine.sync.is_rebasing(database),
     }
 }
+
+/// What each peer with a session has on disk, and whether this node has caught up with it.
+pub fn session_progress<R>(
+    machine: &NetMachine<R>,
+    database: &DatabaseId,
+) -> BTreeMap<PeerId, (VersionVector, bool)> {
+    machine.sync.progress(database)
+}

@@ -161,6 +161,7 @@ impl EdgeCopy {
 
     /// Fails unless this node may change every key below the prefix.
     pub fn check_writable(&self, prefix: &crdt::Prefix) -> Result<(), kvdb_proto::WriteError> {
+        self.0.check_writable()?;
         self.0.check_grant_below(prefix)
     }
 

@@ -6,7 +6,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Context;
 use std::time::{Duration, Instant};
 
+use crdt::DatabaseId;
 use futures::task::AtomicWaker;
+use kvdb_proto::WriteError;
+use kvdb_proto::internal::group_rules;
 use kvdb_proto::replication::access::{Gatekeeper, Policy};
 use kvdb_proto::replication::limits::HANDSHAKE_TIMEOUT;
 use libp2p::core::transport::Boxed;
@@ -24,7 +27,7 @@ pub(crate) struct GateControl {
     changed: AtomicBool,
     waker: AtomicWaker,
     paused: watch::Sender<bool>,
-    /// A copy of [`Policy::is_read_only`], so that writes take no lock.
+    /// Whether any database refuses local writes, so that other nodes' writes take no lock.
     read_only: AtomicBool,
     /// The last peer that saw another process with this node's identity.
     pub(crate) twin_witness: Sighting,
@@ -54,13 +57,21 @@ impl GateControl {
     }
 
     pub(in crate::transport) fn set_policy(&self, policy: Arc<Policy>) {
-        self.read_only
-            .store(policy.is_read_only(), Ordering::Relaxed);
+        let read_only = policy.is_read_only() || !group_rules(&policy.rules).read_only.is_empty();
+        self.read_only.store(read_only, Ordering::Relaxed);
         self.update(|keeper| keeper.set_policy(policy));
     }
 
-    pub(crate) fn is_read_only(&self) -> bool {
-        self.read_only.load(Ordering::Relaxed)
+    pub(crate) fn check_writable(&self, database: &DatabaseId) -> Result<(), WriteError> {
+        if !self.read_only.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let policy = self.policy();
+        match group_rules(&policy.rules).read_only.get(database) {
+            Some(&cause) => Err(WriteError::NotWriter { cause }),
+            None if policy.is_read_only() => Err(WriteError::ReadOnly),
+            None => Ok(()),
+        }
     }
 
     pub(crate) fn set_paused(&self, paused: bool) {

@@ -13,14 +13,16 @@ use crate::replication::Moment;
 use crate::replication::limits::{GUEST_TIMEOUT, MAX_GUESTS, PIN_TIMEOUT};
 
 /// The lowest tier for each protocol prefix. Any other protocol needs [`Tier::Full`].
-const PROTOCOLS: [(&str, Tier); 10] = [
+const PROTOCOLS: [(&str, Tier); 12] = [
     ("/ipfs/ping/", Tier::Guest),
     ("/kvdb/join/", Tier::Guest),
     ("/kvdb/access/", Tier::Guest),
+    ("/kvdb/group/", Tier::Guest),
     ("/ipfs/id/", Tier::Replica),
     ("/kvdb/sync/", Tier::Replica),
     ("/kvdb/purge/", Tier::Replica),
     ("/kvdb/clock/", Tier::Replica),
+    ("/kvdb/copies/", Tier::Replica),
     ("/kvdb/instance/", Tier::Replica),
     ("/libp2p/circuit/relay/", Tier::Replica),
     ("/libp2p/dcutr", Tier::Replica),

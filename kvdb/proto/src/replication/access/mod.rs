@@ -2,6 +2,7 @@
 //! machine applies it to databases.
 
 mod gatekeeper;
+pub(crate) mod groups;
 #[cfg(test)]
 mod tests;
 pub(crate) mod withheld;
@@ -13,6 +14,8 @@ use libp2p_identity::PeerId;
 
 use crate::edge::scope::{EdgeRules, Scope};
 pub use gatekeeper::{Gatekeeper, Tier};
+use groups::GroupRules;
+use withheld::is_withheld;
 
 /// A peer's rights on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,6 +36,8 @@ pub enum Access {
     Guest,
     /// No connection.
     Refused,
+    /// Sync of the databases that are shared with the peer by tickets.
+    Subscriber,
 }
 
 impl Access {
@@ -47,7 +52,7 @@ impl Access {
     pub fn tier(&self) -> Option<Tier> {
         match self {
             Self::Member | Self::Peer => Some(Tier::Full),
-            Self::Replica { .. } => Some(Tier::Replica),
+            Self::Replica { .. } | Self::Subscriber => Some(Tier::Replica),
             Self::Guest => Some(Tier::Guest),
             Self::Refused => None,
         }
@@ -78,6 +83,7 @@ pub struct AccessRules {
     /// This node's own role.
     pub role: LocalRole,
     pub(crate) edge: EdgeRules,
+    pub(crate) groups: GroupRules,
     pub(crate) withheld: BTreeSet<DatabaseId>,
 }
 
@@ -100,6 +106,7 @@ impl Policy {
             Some(access) => access,
             None if self.rules.role != LocalRole::Full => &Access::Refused,
             None if self.allow.as_ref().is_none_or(|allow| allow.contains(peer)) => &Access::Peer,
+            None if self.rules.groups.peers.contains(peer) => &Access::Subscriber,
             None if self.guests => &Access::Guest,
             None => &Access::Refused,
         }
@@ -120,20 +127,35 @@ impl Policy {
     /// Whether the peer may receive a database, or learn that it exists.
     #[must_use]
     pub fn may_read(&self, peer: &PeerId, database: &DatabaseId) -> bool {
+        !is_withheld(&self.rules, database) && self.admits(peer, database)
+    }
+
+    /// As [`Self::may_read`], even if the database is withheld for now.
+    fn admits(&self, peer: &PeerId, database: &DatabaseId) -> bool {
+        if let Some(subscribers) = self.rules.groups.shared.get(database) {
+            return subscribers.peers.contains(peer);
+        }
         match self.of(peer) {
-            _ if self.rules.withheld.contains(database) => false,
             Access::Member => true,
             _ if self.rules.reserved.contains(database) => false,
             Access::Peer => true,
             Access::Replica { databases, .. } => databases.contains(database),
-            Access::Guest | Access::Refused => false,
+            Access::Subscriber | Access::Guest | Access::Refused => false,
         }
     }
 
     /// Whether this node accepts writes to a database, or to part of it, from the peer.
     #[must_use]
     pub fn may_write(&self, peer: &PeerId, database: &DatabaseId) -> bool {
-        self.may_read(peer, database)
+        self.may_read(peer, database) && self.is_writer(peer, database)
+    }
+
+    /// Whether the blocks that a node has signed are valid here, whoever carries them.
+    pub(crate) fn is_writer(&self, peer: &PeerId, database: &DatabaseId) -> bool {
+        if let Some(subscribers) = self.rules.groups.shared.get(database) {
+            return subscribers.writers.contains(peer);
+        }
+        self.admits(peer, database)
             && !matches!(self.of(peer), Access::Replica { read_only, .. } if *read_only)
             && self.scope(peer, database).is_none_or(|it| !it.is_empty())
     }
@@ -145,7 +167,20 @@ impl Policy {
     /// Whether the peer takes part in a database's gossip. Replicas do not, because subscriptions reveal every database.
     #[must_use]
     pub fn may_gossip(&self, peer: &PeerId, database: &DatabaseId) -> bool {
-        self.of(peer).tier() == Some(Tier::Full) && self.may_read(peer, database)
+        self.of(peer).tier() == Some(Tier::Full)
+            && self.is_gossiped(database)
+            && self.admits(peer, database)
+    }
+
+    /// Gossip reaches every peer that asks for a topic, so it cannot be limited to some of them.
+    pub(crate) fn is_gossiped(&self, database: &DatabaseId) -> bool {
+        !self.rules.groups.is_shared(database) && !is_withheld(&self.rules, database)
+    }
+
+    /// Whether this node keeps history and expired values for a former peer. A standalone node does so only if the peer may return.
+    pub(crate) fn awaits(&self, peer: &PeerId, database: &DatabaseId) -> bool {
+        let is_standalone = self.rules.role == LocalRole::Full && self.rules.peers.is_empty();
+        !is_standalone || self.admits(peer, database)
     }
 
     /// Whether the peer's acknowledgements count toward durability. Those of replicas and removed nodes do not.

@@ -13,13 +13,18 @@ pub fn withhold(rules: &mut AccessRules, database: DatabaseId, is_withheld: bool
     }
 }
 
-/// Whether a database is withheld.
+/// Whether a database is withheld or paused.
 pub fn is_withheld(rules: &AccessRules, database: &DatabaseId) -> bool {
-    rules.withheld.contains(database)
+    rules.withheld.contains(database) || rules.groups.paused.contains(database)
 }
 
-/// Replaces the rules, but withholds the same databases as before.
+/// Replaces the rules, but withholds and shares the same databases as before.
 pub fn replace_rules(rules: &mut AccessRules, new: AccessRules) {
     let withheld = std::mem::take(&mut rules.withheld);
-    *rules = AccessRules { withheld, ..new };
+    let groups = std::mem::take(&mut rules.groups);
+    *rules = AccessRules {
+        groups,
+        withheld,
+        ..new
+    };
 }

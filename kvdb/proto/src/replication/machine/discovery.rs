@@ -40,6 +40,9 @@ impl<R> Replication for NetMachine<R> {
     }
 
     fn is_full_peer(&self, peer: &PeerId) -> bool {
-        matches!(self.access().of(peer), Access::Member | Access::Peer)
+        matches!(
+            self.access().of(peer),
+            Access::Member | Access::Peer | Access::Subscriber
+        )
     }
 }

@@ -279,6 +279,7 @@ impl<R> NetMachine<R> {
             gossip::Output::Unsubscribe(database) => {
                 self.out.push(Output::Unsubscribe(gossip::topic(&database)));
             }
+            gossip::Output::Publish(database, _) if !self.access().is_gossiped(&database) => {}
             gossip::Output::Publish(database, data) => self
                 .out
                 .push(Output::Publish(gossip::topic(&database), data)),

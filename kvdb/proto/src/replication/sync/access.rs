@@ -19,7 +19,8 @@ impl SyncMachine {
         let before = std::mem::replace(&mut self.access, policy);
         let same_role = before.rules.role == self.access.rules.role;
         let same_reserved = before.rules.reserved == self.access.rules.reserved
-            && before.rules.withheld == self.access.rules.withheld;
+            && before.rules.withheld == self.access.rules.withheld
+            && before.rules.groups == self.access.rules.groups;
         let same_scopes = before.rules.edge.peers == self.access.rules.edge.peers;
         let mut changed = Vec::new();
         for (peer, state) in &self.peers {
@@ -47,6 +48,10 @@ impl SyncMachine {
         for (peer, database) in changed {
             self.withdraw_offer(peer, database);
             self.offer_new(peer, database);
+        }
+        // A subscriber that returns has lost its copy, so its old progress must not count.
+        for (database, subscribers) in &self.access.rules.groups.shared {
+            self.offline.retain(database, &subscribers.peers);
         }
         for database in &before.rules.edge.stuck - &self.access.rules.edge.stuck {
             for id in self.ranked_sessions(&database) {

@@ -2,7 +2,9 @@
 
 use crdt::VersionVector;
 use crdt::internal::only_adding;
+use crdt::mutation::Defect;
 
+use super::feed::author;
 use super::round::raise_bounded;
 use super::{Block, Dot, Moment, PeerId, SessionId, SyncMachine};
 use crate::edge::scope::may_replace;
@@ -33,8 +35,16 @@ impl SyncMachine {
             return;
         };
         let (peer, database) = (&session.peer, &session.database);
-        if is_rebasing || !self.access.may_write(peer, database) {
+        if is_rebasing {
             return blocks.clear();
+        }
+        if !self.access.may_write(peer, database) {
+            // A read-only subscriber may carry the writes of others.
+            let is_shared = self.access.rules.groups.is_shared(database);
+            let is_writer = |author| {
+                self.access.is_writer(&author, database) || Defect::ReaderRelaysAll.is_active()
+            };
+            return blocks.retain(|block| is_shared && author(block).is_some_and(is_writer));
         }
         let (scope, discarded) = (
             self.access.scope(peer, database),

@@ -11,7 +11,7 @@ use crate::replication::limits::{
 };
 use crate::replication::pop_due;
 
-fn author(block: &Block) -> Option<PeerId> {
+pub(super) fn author(block: &Block) -> Option<PeerId> {
     crate::identity::peer_of(&block.author().public_key)
 }
 

@@ -72,6 +72,12 @@ impl OfflinePeers {
         known
     }
 
+    pub(super) fn retain(&mut self, database: &DatabaseId, kept: &BTreeSet<PeerId>) {
+        if let Some(peers) = self.0.get_mut(database) {
+            peers.retain(|peer, _| kept.contains(peer));
+        }
+    }
+
     pub(super) fn forget_all(&mut self, database: &DatabaseId) {
         self.0.remove(database);
     }
@@ -95,7 +101,7 @@ impl SyncMachine {
             .into_iter()
             .map(|database| {
                 // Edge replicas must not displace a copy when `recall` applies its limit.
-                let mut holders = self.holders(&database);
+                let mut holders = self.recorded(&database);
                 let mut excess = holders.len().saturating_sub(MAX_KNOWN_HOLDERS);
                 holders.retain(|peer, _| {
                     let keep = excess == 0 || self.access.counts_as_copy(peer);
@@ -175,9 +181,16 @@ impl SyncMachine {
     }
 
     /// The last reported durable version vectors of current peers and up to [`MAX_KNOWN_HOLDERS`] former ones, including
-    /// those from earlier runs. A returning peer's entry is replaced after an anti-entropy round.
+    /// those from earlier runs. A returning peer's entry is replaced after an anti-entropy round. A standalone node leaves out the
+    /// peers that it no longer admits.
     #[must_use]
     pub fn holders(&self, database: &DatabaseId) -> BTreeMap<PeerId, VersionVector> {
+        let mut holders = self.recorded(database);
+        holders.retain(|peer, _| self.access.awaits(peer, database));
+        holders
+    }
+
+    fn recorded(&self, database: &DatabaseId) -> BTreeMap<PeerId, VersionVector> {
         let offline = self.offline.0.get(database);
         let mut holders: BTreeMap<PeerId, VersionVector> = offline
             .into_iter()
