@@ -6,7 +6,7 @@ mod message;
 mod proof;
 #[cfg(test)]
 mod tests;
-mod token;
+pub(crate) mod token;
 
 use thiserror::Error;
 

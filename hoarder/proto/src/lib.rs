@@ -8,6 +8,7 @@ pub mod agreement;
 pub mod barrier;
 pub mod claims;
 pub mod controller;
+mod group;
 mod ids;
 mod interface;
 pub mod join;
@@ -30,6 +31,11 @@ pub mod wire;
 /// What the other crates of this workspace need. No part of the API: any release may change it.
 #[doc(hidden)]
 pub mod internal {
+    /// Databases that standalone peers share by tickets.
+    pub mod group {
+        pub use crate::group::*;
+    }
+
     pub use crate::controller::causes::{explain, is_futile, report_impairments};
     pub use crate::controller::edge::{
         change_grant, replica_states, replicas_with_copy, report_copies, respond_to_poll,

@@ -88,7 +88,7 @@ pub struct InvitationSecret(pub [u8; 16]);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InvitationProof {
     pub(crate) id: InvitationId,
-    pub(super) masked_key: Proof,
+    pub(crate) masked_key: Proof,
 }
 
 fn stored_key(client_key: &[u8; 32]) -> [u8; 32] {

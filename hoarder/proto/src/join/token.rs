@@ -52,6 +52,23 @@ fn checksum(body: &[u8]) -> [u8; 4] {
     hash.first_chunk().copied().unwrap_or_default()
 }
 
+/// Binary data as one word, with a checksum against copying errors.
+pub(crate) fn to_text(prefix: &str, body: &[u8]) -> String {
+    let encoded = URL_SAFE_NO_PAD.encode([body, &checksum(body)].concat());
+    format!("{prefix}{encoded}")
+}
+
+/// Reverses [`to_text`]. Ignores whitespace, because terminals and mail wrap long lines.
+pub(crate) fn from_text(prefix: &str, text: &str) -> Result<Bytes, TokenError> {
+    let text: String = text.split_whitespace().collect();
+    let encoded = text.strip_prefix(prefix).ok_or(TokenError::Prefix)?;
+    let bytes = URL_SAFE_NO_PAD.decode(encoded).unwrap_or_default();
+    let parts = bytes.split_last_chunk();
+    let checked = parts.filter(|(body, sum)| checksum(body) == **sum);
+    let (body, _) = checked.ok_or(TokenError::Corrupt)?;
+    Ok(Bytes::copy_from_slice(body))
+}
+
 impl Token {
     /// Assembles a token.
     ///
@@ -82,9 +99,7 @@ impl Token {
 
     /// The text to give to the joiner. It contains the secret.
     pub fn reveal(&self) -> String {
-        let body = Standard.encode(self);
-        let encoded = URL_SAFE_NO_PAD.encode([&body[..], &checksum(&body)].concat());
-        format!("{PREFIX}{encoded}")
+        to_text(PREFIX, &Standard.encode(self))
     }
 
     pub(super) fn decode(body: Bytes) -> Result<Self, WireError> {
@@ -97,13 +112,6 @@ impl std::str::FromStr for Token {
 
     /// Ignores whitespace, because terminals and mail wrap long lines.
     fn from_str(text: &str) -> Result<Self, TokenError> {
-        let text: String = text.split_whitespace().collect();
-        let encoded = text.strip_prefix(PREFIX).ok_or(TokenError::Prefix)?;
-        let bytes = URL_SAFE_NO_PAD.decode(encoded).unwrap_or_default();
-        bytes
-            .split_last_chunk()
-            .filter(|(body, sum)| checksum(body) == **sum)
-            .and_then(|(body, _)| Self::decode(Bytes::copy_from_slice(body)).ok())
-            .ok_or(TokenError::Corrupt)
+        Self::decode(from_text(PREFIX, text)?).map_err(|_| TokenError::Corrupt)
     }
 }

@@ -1,0 +1,134 @@
+//! Why a subscription was not changed.
+
+use crdt::DatabaseName;
+use kvdb_proto::PeerId;
+use thiserror::Error;
+
+use super::{MAX_CHANGES, MAX_SUBSCRIBERS};
+use crate::limits::MAX_INVITATIONS;
+
+/// Why the node that issued a ticket did not admit its bearer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
+#[non_exhaustive]
+pub enum TicketRefusal {
+    /// The issuer has no such ticket.
+    #[error(
+        "the ticket is no longer valid: it has expired, its issuer has unsubscribed, or a subscriber was removed or made read-only since; get a new one with `kvdb share`"
+    )]
+    Unknown,
+    /// The ticket has expired.
+    #[error("the ticket has expired; get a new one with `kvdb share`")]
+    Expired,
+    /// The group cannot take another node.
+    #[error(
+        "the group has reached its limit of {MAX_SUBSCRIBERS} subscribers, or of {} admissions in all", MAX_CHANGES / 2
+    )]
+    Full,
+}
+
+/// A failed call of a subscription. Nothing has changed, except possibly after [`Self::Failed`] or [`Self::Unreachable`].
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[non_exhaustive]
+pub enum GroupError {
+    /// The node is in a fleet, or has no network.
+    #[error(
+        "only a standalone peer with a network has subscriptions; start one with `kvdb peer`, or in a fleet use `kvdb invite`"
+    )]
+    NotPeer,
+    /// Tickets would protect nothing.
+    #[error(
+        "this node admits any peer to its databases; start it with `kvdb peer`, or set `p2p.allow` or a network key"
+    )]
+    Open,
+    /// The text is not a ticket.
+    #[error(
+        "this is not a database name, and as a ticket it is truncated or mistyped; copy the whole line that `kvdb share` printed"
+    )]
+    Ticket,
+    /// The ticket is this node's own.
+    #[error("this node issued the ticket; use it on another node")]
+    OwnTicket,
+    /// The issuer refused the ticket.
+    #[error(transparent)]
+    Refused(#[from] TicketRefusal),
+    /// No peer responded. Repeating the call is safe.
+    #[error("{cause}")]
+    Unreachable {
+        /// Which node, and why.
+        cause: String,
+    },
+    /// The node has no such database.
+    #[error("there is no database {0}")]
+    NotFound(DatabaseName),
+    /// The database has no roster.
+    #[error(
+        "{0} is not shared by tickets; to shut a peer out, take it off `p2p.allow` on every other node and send SIGHUP"
+    )]
+    NotShared(DatabaseName),
+    /// Only a writer changes the group.
+    #[error(
+        "this node may not write {0}, so it cannot change its group; ask a subscriber that may"
+    )]
+    NotWriter(DatabaseName),
+    /// The node has unsubscribed.
+    #[error("this node has unsubscribed from {0}; return with `kvdb subscribe {0}`")]
+    Left(DatabaseName),
+    /// The group has removed this node.
+    #[error("this node was removed from the group of {0}; subscribe again with a new ticket")]
+    Removed(DatabaseName),
+    /// The peer is not in the group.
+    #[error("{0} is not a subscriber; see `kvdb subscribers`")]
+    NoSubscriber(PeerId),
+    /// A node cannot restrict itself, and a restriction grants nothing.
+    #[error(
+        "a subscriber can only remove another one or make it read-only; to leave, run `kvdb unsubscribe`, and to let a node write, give it a new ticket"
+    )]
+    NoRestriction,
+    /// The database has partitions.
+    #[error("{0} is partitioned; only a plain database can be shared, paused or unsubscribed")]
+    Partitioned(DatabaseName),
+    /// The database syncs with peers that have no ticket.
+    #[error(
+        "{name} syncs with {count} peer(s) through a network key or `p2p.allow`, and would stop until they subscribe with `--merge`; confirm that with `--leave-peers`"
+    )]
+    HasPeers {
+        /// The database.
+        name: DatabaseName,
+        /// Its known peers.
+        count: usize,
+    },
+    /// The node has other data under the name.
+    #[error(
+        "this node has its own database {0}; add its values to the group with `--merge`, or save it with `kvdb export` and remove it with `kvdb unsubscribe {0} --force`"
+    )]
+    HasData(DatabaseName),
+    /// The node has data under the name that cannot merge with the group's.
+    #[error(
+        "this node has a database {0} of another group or generation; save it with `kvdb export`, and remove it with `kvdb unsubscribe {0}`"
+    )]
+    OtherGroup(DatabaseName),
+    /// Removing the copy would lose writes.
+    #[error(
+        "{blocks} write(s) to {name} have not reached another subscriber that may keep them; connect one and repeat, or lose them with `--force`"
+    )]
+    Unsent {
+        /// The database.
+        name: DatabaseName,
+        /// The number of blocks.
+        blocks: u64,
+    },
+    /// The ticket cannot be created as requested.
+    #[error(
+        "a ticket must be valid for a second to a year, and at most {MAX_INVITATIONS} at a time"
+    )]
+    TicketLimit,
+    /// The node cannot be dialled.
+    #[error("this node has no address for a ticket; set `p2p.listen` or `p2p.advertise`")]
+    NoAddress,
+    /// The store has failed, or the node is closed.
+    #[error("{cause}")]
+    Failed {
+        /// The failure.
+        cause: String,
+    },
+}

@@ -1,0 +1,579 @@
+//! The model of a group: nodes share, restrict, write, leave and restart in random order, and hear of it in random order.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crdt::{ReplicaId, Signed, Signer, Verifier, VersionVector};
+use kvdb_proto::PeerId;
+use sha2::{Digest as _, Sha256, Sha512};
+
+use super::roster::writers;
+use super::*;
+use crate::join::InvitationSecret;
+use crate::testing::{assert_pinned, key, member};
+
+const NODES: usize = 6;
+const DAY: Duration = Duration::from_secs(86_400);
+
+const ACTIVE: Presence = Presence {
+    state: SubscriptionState::Active,
+    name: None,
+    addresses: Vec::new(),
+};
+
+/// Signs with a hash, which is much faster than Ed25519.
+struct Fake([u8; 32]);
+
+impl Signer for Fake {
+    fn public_key(&self) -> [u8; 32] {
+        self.0
+    }
+
+    fn sign(&self, message: &[u8]) -> [u8; 64] {
+        Sha512::digest([&self.0, message].concat()).into()
+    }
+}
+
+impl Verifier for Fake {
+    fn verify(&mut self, batch: &[Signed]) -> Vec<bool> {
+        let is_valid = |it: &Signed| Self(it.public_key).sign(&it.message) == it.signature;
+        batch.iter().map(is_valid).collect()
+    }
+}
+
+struct Node {
+    id: PeerId,
+    key: [u8; 32],
+    group: Option<Group>,
+    merged: VersionVector,
+}
+
+#[derive(Default)]
+struct World {
+    nodes: Vec<Node>,
+    /// The author and the dependencies of each block. Every block has a writer id of its own.
+    blocks: BTreeMap<ReplicaId, (PeerId, VersionVector)>,
+    now: Duration,
+    draws: u64,
+}
+
+impl World {
+    fn new(seed: u64) -> Self {
+        let node = |number| Node {
+            id: member(number),
+            key: key(number),
+            group: None,
+            merged: VersionVector::default(),
+        };
+        let mut world = Self {
+            nodes: (1..).take(NODES).map(node).collect(),
+            draws: seed << 32,
+            ..Self::default()
+        };
+        let me = world.id(0);
+        world.with(0, |group, host| {
+            *group = Some(Group::found(
+                me,
+                [7; 16],
+                ("notes".parse().unwrap(), 0),
+                host,
+            ));
+        });
+        world
+    }
+
+    fn bytes(&mut self) -> [u8; 16] {
+        self.draws += 1;
+        *Sha256::digest(self.draws.to_be_bytes())
+            .first_chunk()
+            .unwrap()
+    }
+
+    fn below(&mut self, limit: usize) -> usize {
+        usize::from(self.bytes()[0]) % limit
+    }
+
+    fn id(&self, node: usize) -> PeerId {
+        self.nodes[node].id
+    }
+
+    fn group(&self, node: usize) -> &Group {
+        self.nodes[node].group.as_ref().unwrap()
+    }
+
+    /// The right that one node believes another to have, while both have a copy.
+    fn right(&self, node: usize, of: usize) -> Option<Right> {
+        let group = self.nodes[node].group.as_ref();
+        let group = group.filter(|it| it.is_subscribed() && it.right() != Right::Removed)?;
+        group.roster().subscribers().get(&self.id(of)).copied()
+    }
+
+    fn with<T>(
+        &mut self,
+        node: usize,
+        call: impl FnOnce(&mut Option<Group>, &mut Host<'_>) -> T,
+    ) -> T {
+        let Node {
+            key, group, merged, ..
+        } = &mut self.nodes[node];
+        let mut host = Host {
+            signer: &Fake(*key),
+            verifier: &mut Fake(*key),
+            now_ms: self.now.as_secs() * 1_000,
+            merged,
+        };
+        let result = call(group, &mut host);
+        if let Some(group) = group {
+            group.observe(ACTIVE, |_| true, &host);
+        }
+        result
+    }
+
+    fn issue(&mut self, node: usize, right: Right) -> Option<Ticket> {
+        let (secret, address) = (
+            InvitationSecret(self.bytes()),
+            "/ip4/10.0.0.1/tcp/1".parse().unwrap(),
+        );
+        self.with(node, |group, host| {
+            group
+                .as_mut()?
+                .issue(secret, (right, DAY), &[address], host)
+                .ok()
+        })
+    }
+
+    fn ask(&mut self, from: usize, to: usize, request: &Request) -> Response {
+        let (peer, request) = (self.id(from), Request::decode(request.encode()).unwrap());
+        let response = self.with(to, |group, host| match group {
+            Some(group) => group.respond(peer, &request, host),
+            None => request.refusal(),
+        });
+        Response::decode(response.encode()).unwrap()
+    }
+
+    fn redeem(&mut self, node: usize, ticket: &Ticket) -> Result<(), TicketRefusal> {
+        let (me, issuer) = (
+            self.id(node),
+            (0..NODES).find(|it| self.id(*it) == ticket.issuer).unwrap(),
+        );
+        match self.ask(node, issuer, &Request::redeem(ticket, &me)) {
+            Response::Admitted(roster, target) => self.with(node, |group, host| {
+                *group = Some(Group::join(
+                    me,
+                    ticket,
+                    (roster, target),
+                    group.as_ref(),
+                    host,
+                ));
+                Ok(())
+            }),
+            Response::Refused(refusal) => Err(refusal),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn admit(&mut self, issuer: usize, node: usize, right: Right) {
+        let ticket = self.issue(issuer, right).unwrap();
+        self.redeem(node, &ticket).unwrap();
+    }
+
+    fn restrict(&mut self, node: usize, other: usize, right: Right) -> bool {
+        let peer = self.id(other);
+        self.with(node, |group, host| {
+            group
+                .as_mut()
+                .is_some_and(|it| it.restrict(peer, right, host).is_ok())
+        })
+    }
+
+    /// Returns whether a request was due.
+    fn exchange(&mut self, from: usize, to: usize, is_answered: bool) -> bool {
+        let peer = self.id(to);
+        let Some(request) = self.nodes[from]
+            .group
+            .as_ref()
+            .and_then(|it| it.request(&peer))
+        else {
+            return false;
+        };
+        let response = self.ask(from, to, &request);
+        if is_answered {
+            self.with(from, |group, host| {
+                group
+                    .as_mut()
+                    .unwrap()
+                    .responded(peer, &request, response, host);
+            });
+        }
+        true
+    }
+
+    fn write(&mut self, node: usize) -> ReplicaId {
+        let (block, node) = (ReplicaId(self.bytes()), &mut self.nodes[node]);
+        self.blocks.insert(block, (node.id, node.merged.clone()));
+        node.merged.raise(block, 1);
+        block
+    }
+
+    fn syncs(&self, a: usize, b: usize) -> bool {
+        a != b && self.right(a, b).is_some() && self.right(b, a).is_some()
+    }
+
+    /// Replication's half of the rule. Returns whether a block was merged.
+    fn sync(&mut self, from: usize, to: usize) -> bool {
+        if !self.syncs(from, to) {
+            return false;
+        }
+        let (writers, sender) = (writers(self.group(to).roster().rights()), self.id(from));
+        let (offered, merged) = (self.nodes[from].merged.clone(), &mut self.nodes[to].merged);
+        let before = merged.len();
+        for (block, _) in offered.iter() {
+            let (author, needed) = &self.blocks[&block];
+            if (writers.contains(&sender) || writers.contains(author)) && merged.dominates(needed) {
+                merged.raise(block, 1);
+            }
+        }
+        merged.len() > before
+    }
+
+    fn copies(&self, node: usize) -> BTreeMap<PeerId, VersionVector> {
+        let peers = (0..NODES).filter(|it| self.syncs(node, *it));
+        peers
+            .map(|it| (self.id(it), self.nodes[it].merged.clone()))
+            .collect()
+    }
+
+    fn roll_back(&mut self, node: usize) -> bool {
+        let copies = self.copies(node);
+        let Node {
+            group: Some(group),
+            merged,
+            ..
+        } = &mut self.nodes[node]
+        else {
+            return false;
+        };
+        let author = |block: &ReplicaId| Some(self.blocks[block].0);
+        let due = (0..2).find_map(|_| {
+            self.now += Duration::from_secs(3);
+            group.rollback(merged, &copies, author, self.now)
+        });
+        due.map(|it| *merged = copies[&it.from].clone()).is_some()
+    }
+
+    fn leave(&mut self, node: usize) {
+        let copies = self.copies(node);
+        let Node { group, merged, .. } = &mut self.nodes[node];
+        if unsent(group.as_ref(), merged, &copies) == 0
+            && let Some(group) = group
+        {
+            group.leave(&std::mem::take(merged));
+        }
+        self.with(node, |_, _| ());
+    }
+
+    fn step(&mut self, tickets: &mut Vec<Ticket>) {
+        let (a, right) = (
+            self.below(NODES),
+            [Right::Write, Right::Write, Right::Read][self.below(3)],
+        );
+        let b = (a + 1 + self.below(NODES - 1)) % NODES;
+        match self.below(32) {
+            0..4 => tickets.extend(self.issue(a, right)),
+            4..9 => {
+                if let Some(ticket) = tickets.last().filter(|it| it.issuer != self.id(a)) {
+                    _ = self.redeem(a, ticket);
+                }
+            }
+            9 => _ = self.restrict(a, b, Right::Read),
+            10 => _ = self.restrict(a, b, Right::Removed),
+            11..15 if self.right(a, a) == Some(Right::Write) => _ = self.write(a),
+            15..19 => _ = self.sync(a, b),
+            19 => _ = self.roll_back(a),
+            20 => self.leave(a),
+            21 | 22 => self.with(a, |group, _| _ = group.as_mut().map(Group::resume)),
+            23 => {
+                let me = self.id(a);
+                self.with(a, |group, _| {
+                    *group = group
+                        .take()
+                        .map(|it| Group::decode(me, it.encode()).unwrap());
+                });
+            }
+            draw => _ = self.exchange(a, b, draw != 24),
+        }
+    }
+
+    /// Connects the nodes until nothing more happens.
+    fn settle(&mut self, nodes: &[usize]) {
+        for _ in 0..2 {
+            self.run(nodes);
+            // A guest is disconnected after a while, and asks again.
+            for &node in nodes {
+                let hosts = nodes.iter().filter(|it| self.right(**it, node).is_some());
+                let hosts: Vec<_> = hosts.map(|it| self.id(*it)).collect();
+                self.with(node, |group, host| {
+                    group
+                        .as_mut()?
+                        .observe(ACTIVE, |it| hosts.contains(it), host);
+                    Some(())
+                });
+            }
+        }
+        self.run(nodes);
+    }
+
+    fn describe(&self) -> String {
+        let number = |peer: PeerId| (0..NODES).find(|it| self.id(*it) == peer).unwrap();
+        let change = |it: &super::roster::Change| {
+            format!(
+                "{}:{:?}.{}.{} by {}",
+                number(it.peer),
+                it.right,
+                it.admission,
+                it.step,
+                number(it.by)
+            )
+        };
+        let line = |node: &Node| {
+            let group = node.group.as_ref()?;
+            let changes: Vec<_> = group.roster().changes.iter().map(change).collect();
+            let present: Vec<_> = group
+                .roster()
+                .subscribers()
+                .into_keys()
+                .map(number)
+                .collect();
+            Some(format!(
+                "{} {present:?} {} blocks {changes:?}\n",
+                number(node.id),
+                node.merged.len()
+            ))
+        };
+        self.nodes.iter().filter_map(line).collect()
+    }
+
+    fn run(&mut self, nodes: &[usize]) {
+        for _ in 0..100 {
+            let mut is_busy = false;
+            for (&a, &b) in nodes.iter().flat_map(|a| nodes.iter().map(move |b| (a, b))) {
+                // A removed node dials nobody, and is only told of its removal if it connects.
+                let wants = |from: usize, to| {
+                    self.nodes[from]
+                        .group
+                        .as_ref()
+                        .is_some_and(|it| it.wanted_peers().contains_key(&self.id(to)))
+                };
+                if wants(a, b) || wants(b, a) {
+                    is_busy |=
+                        self.exchange(a, b, true) | self.exchange(a, b, true) | self.sync(a, b);
+                }
+            }
+            if !is_busy && !nodes.iter().any(|it| self.roll_back(*it)) {
+                return;
+            }
+        }
+        panic!("the group never rests");
+    }
+
+    fn writers(&self) -> Vec<usize> {
+        let nodes = 0..NODES;
+        nodes
+            .filter(|it| self.right(*it, *it) == Some(Right::Write))
+            .collect()
+    }
+}
+
+const ALL: [usize; NODES] = [0, 1, 2, 3, 4, 5];
+
+#[test]
+fn subscribers_converge_whatever_they_heard_first() {
+    let seeds = std::env::var("TIMES").map_or(1, |it| it.parse().unwrap()) * 200;
+    let (mut compared, mut refused) = (0, 0);
+    for seed in 0..seeds {
+        let (mut world, mut tickets) = (World::new(seed), Vec::new());
+        (0..150).for_each(|_| world.step(&mut tickets));
+        world.settle(&ALL);
+        let writers = world.writers();
+        let is_refused = |node: usize| {
+            ALL.iter()
+                .any(|it| world.group(node).is_refused_by(&world.id(*it)))
+        };
+        // A node that only a former writer has admitted is no subscriber, and is told so.
+        for &writer in writers.iter().filter(|it| !is_refused(**it)) {
+            for other in ALL
+                .into_iter()
+                .filter(|it| world.right(writer, *it).is_some())
+            {
+                let context = || {
+                    format!(
+                        "seed {seed}, nodes {writer} and {other}\n{}",
+                        world.describe()
+                    )
+                };
+                let (ours, theirs) = (world.group(writer).roster(), world.group(other).roster());
+                if theirs.right(&world.id(writer)) == Some(Right::Write) {
+                    assert!(ours.rights() == theirs.rights(), "{}", context());
+                    assert!(
+                        world.nodes[writer].merged == world.nodes[other].merged,
+                        "{}",
+                        context()
+                    );
+                    compared += u64::from(other != writer);
+                } else {
+                    // Writers that restrict each other split the group, unless a third writer is left that both sides accept.
+                    let writes = |node, it| world.right(node, it) == Some(Right::Write);
+                    let is_common = |it: &usize| writes(writer, *it) && writes(other, *it);
+                    assert!(!writers.iter().any(is_common), "{}", context());
+                }
+            }
+        }
+        // Every other node now writes, and hands that to every reader.
+        let Some(&writer) = writers.first() else {
+            continue;
+        };
+        let others = ALL
+            .into_iter()
+            .filter(|it| world.group(writer).roster().right(&world.id(*it)) != Some(Right::Write));
+        let others = others.collect::<Vec<_>>();
+        let blocks = others.iter().map(|it| world.write(*it)).collect::<Vec<_>>();
+        for (&from, &to) in others
+            .iter()
+            .flat_map(|a| others.iter().map(move |b| (a, b)))
+        {
+            let merged = world.nodes[from].merged.clone();
+            world.nodes[to].merged.merge(&merged);
+        }
+        world.settle(&ALL);
+        assert!(
+            blocks
+                .iter()
+                .all(|it| world.nodes[writer].merged.get(it) == 0),
+            "seed {seed}"
+        );
+        refused += blocks.len() as u64;
+    }
+    assert!(compared > seeds && refused > seeds, "{compared}, {refused}");
+}
+
+#[test]
+fn node_is_admitted_by_a_subscriber_that_missed_its_issuer() {
+    let mut world = World::new(0);
+    world.admit(0, 1, Right::Write);
+    world.admit(0, 2, Right::Write);
+    world.admit(2, 3, Right::Read);
+    let block = world.write(2);
+    world.settle(&[0, 2, 3]);
+    assert!(world.restrict(2, 0, Right::Removed));
+    world.settle(&[2, 3]);
+    world.settle(&[1, 3]);
+    assert_eq!(
+        world.group(1).roster().rights(),
+        world.group(3).roster().rights()
+    );
+    assert_eq!(
+        (world.right(1, 0), world.nodes[1].merged.get(&block)),
+        (None, 1)
+    );
+}
+
+#[test]
+fn reader_discards_a_write_only_once_every_writer_has_refused_it() {
+    let mut world = World::new(0);
+    for (node, right) in [(1, Right::Write), (2, Right::Write), (3, Right::Read)] {
+        world.admit(0, node, right);
+    }
+    world.settle(&ALL);
+    let (kept, lost) = (world.write(2), {
+        world.sync(2, 1);
+        world.write(2)
+    });
+    while world.sync(2, 3) {}
+    assert!(world.restrict(0, 2, Right::Read));
+    // Node 1 is away, and might have both.
+    let away = world.nodes[1].group.take();
+    world.settle(&[0, 2, 3]);
+    assert_eq!(world.nodes[3].merged.len(), 2);
+    world.nodes[1].group = away;
+    (0..2).for_each(|_| _ = world.exchange(1, 0, true));
+    world.settle(&ALL);
+    for node in &world.nodes[..4] {
+        assert_eq!((node.merged.get(&kept), node.merged.get(&lost)), (1, 0));
+    }
+}
+
+#[test]
+fn ticket_expires_and_a_restriction_anywhere_voids_it() {
+    let mut world = World::new(0);
+    let first = world.issue(0, Right::Write).unwrap();
+    for node in [1, 2] {
+        world.redeem(node, &first).unwrap();
+    }
+    world.settle(&ALL);
+    assert!(world.restrict(1, 2, Right::Removed));
+    world.settle(&ALL);
+    assert_eq!(world.group(2).right(), Right::Removed);
+    for node in [2, 3] {
+        assert_eq!(world.redeem(node, &first), Err(TicketRefusal::Unknown));
+    }
+    let mut second = world.issue(0, Right::Read).unwrap();
+    world.redeem(2, &second).unwrap();
+    assert!(world.issue(2, Right::Read).is_none() && !world.restrict(2, 1, Right::Removed));
+    world.now += DAY;
+    assert_eq!(world.redeem(3, &second), Err(TicketRefusal::Expired));
+    second.secret.0[0] ^= 1;
+    assert_eq!(world.redeem(3, &second), Err(TicketRefusal::Unknown));
+}
+
+#[test]
+fn stranger_learns_nothing_and_cannot_forge_an_admission() {
+    let mut world = World::new(0);
+    let (founder, stranger, mut roster) =
+        (world.id(0), world.id(5), world.group(0).roster().clone());
+    let mut by_itself = roster.clone();
+    roster.set_right(&[7; 16], (founder, &Fake(key(6))), stranger, Right::Write);
+    by_itself.set_right(&[7; 16], (stranger, &Fake(key(6))), stranger, Right::Write);
+    for roster in [roster, by_itself] {
+        assert_eq!(
+            world.ask(5, 0, &Request::Merge([7; 16], roster)),
+            Response::Unknown
+        );
+    }
+    assert_eq!(
+        world
+            .group(0)
+            .roster()
+            .rights()
+            .into_keys()
+            .collect::<BTreeSet<_>>(),
+        [founder].into()
+    );
+}
+
+#[test]
+fn ticket_and_record_keep_their_bytes() {
+    let mut world = World::new(0);
+    let ticket = world.issue(0, Right::Read).unwrap();
+    let text = ticket.reveal();
+    assert_eq!(
+        format!(" {}\n{} ", &text[..40], &text[40..]).parse(),
+        Ok(ticket.clone())
+    );
+    assert_eq!(
+        text[..text.len() - 1].parse::<Ticket>(),
+        Err(GroupError::Ticket)
+    );
+    assert!(
+        Ticket::resembles(&text[..20])
+            && !format!("{ticket:?}").contains(&format!("{:?}", ticket.secret.0))
+    );
+    let request = Request::redeem(&ticket, &world.id(1));
+    let messages = [
+        request.encode(),
+        world.ask(1, 0, &request).encode(),
+        world.group(0).encode(),
+        text.into(),
+    ];
+    assert!(messages[..3].iter().all(|it| read_any(it) == 1));
+    assert_pinned(&messages, "c9f06d95285b89b3");
+}
