@@ -21,6 +21,7 @@ use kvdb::{CloseError, DatabaseName, Node};
 use tempfile::TempDir;
 
 use crate::counter::CounterWriter;
+use crate::group::{GroupError, Groups, ShareOptions, SubscribeOptions};
 use crate::handle::Databases;
 use crate::join::InviteOptions;
 use crate::local::LocalCopies;
@@ -45,6 +46,7 @@ pub use watch::{Change, Event, Start};
 pub struct Kvdb {
     databases: Databases,
     replica: Option<Replica>,
+    groups: Option<Groups>,
     counters: Arc<CounterWriter>,
     /// Last, so that the node stops before its directory is deleted.
     _temporary: Option<Arc<TempDir>>,
@@ -60,6 +62,7 @@ pub fn assemble(node: Node, fleet: Option<Fleet>, replica: Option<Replica>) -> K
             durability: None,
         },
         replica,
+        groups: None,
         counters: Arc::default(),
         _temporary: None,
     }
@@ -86,6 +89,9 @@ pub async fn stop(kvdb: &Kvdb, timeout: Duration) -> Result<(), CloseError> {
     if let Some(replica) = kvdb.replica() {
         replica.close().await;
     }
+    if let Some(groups) = &kvdb.groups {
+        groups.close();
+    }
     kvdb.node().close().await
 }
 
@@ -102,7 +108,7 @@ impl Kvdb {
     }
 
     /// Opens a database. A standalone peer or member creates it if necessary; in a fleet, it grows to three holders. A standalone
-    /// peer syncs only the databases that it has opened in this run.
+    /// peer syncs its subscriptions, and the other databases that it has opened in this run.
     ///
     /// # Errors
     /// The name is invalid, creating the database needs members that are unreachable, or a replica has no grant for it.
@@ -146,6 +152,42 @@ impl Kvdb {
             }
         }
         Ok(database)
+    }
+
+    /// Shares a database of a standalone peer, and returns a ticket with which any node can [subscribe](Self::subscribe) for a day,
+    /// to read and write. The ticket is a secret. [`Groups::share`] has more options.
+    ///
+    /// # Errors
+    /// See [`GroupError`].
+    pub async fn share(&self, database: &str) -> Result<String, Error> {
+        let name = DatabaseName::parse(database)?;
+        Ok(self
+            .groups()?
+            .share(&name, ShareOptions::default())
+            .await?
+            .reveal())
+    }
+
+    /// Subscribes to the database of a ticket, or by its name to one that this node has paused or left, and waits until it has caught
+    /// up. That wait has no timeout; if the future is dropped during it, the download continues.
+    ///
+    /// # Errors
+    /// See [`GroupError`].
+    pub async fn subscribe(&self, ticket_or_name: &str) -> Result<Database, Error> {
+        let groups = self.groups()?;
+        let name = groups
+            .subscribe(ticket_or_name, SubscribeOptions::default())
+            .await?;
+        groups.caught_up(&name).await?;
+        Ok(Database::new(self.clone(), name))
+    }
+
+    /// A standalone peer's subscriptions: to pause or leave them, and to list or remove subscribers.
+    ///
+    /// # Errors
+    /// The node is in a fleet, or has no network.
+    pub fn groups(&self) -> Result<&Groups, GroupError> {
+        self.groups.as_ref().ok_or(GroupError::NotPeer)
     }
 
     /// Creates a token that admits one new member within an hour. [`Fleet::invite`] has more options.

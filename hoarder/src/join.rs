@@ -35,6 +35,7 @@ pub use hoarder_proto::join::{
     FleetSecret, Invitation, InvitationId, InvitationState, InviteError, InviteOptions,
     JoinRefusal, ShortSecret, Token, TokenError,
 };
+pub(crate) use redeem::connect;
 pub use replacement::Replacement;
 pub use seed::{InvalidSeed, Seed};
 

@@ -4,7 +4,7 @@
 //!
 //! | Mode | [`Builder`] call | Reads and writes |
 //! | --- | --- | --- |
-//! | Standalone | None, or [`peers`](Builder::peers) to replicate | Local |
+//! | Standalone | None; to replicate, [`sharing`](Builder::sharing) or [`peers`](Builder::peers) | Local |
 //! | Fleet member | [`found`](Builder::found), [`join`](Builder::join) or [`form`](Builder::form) | By quorum |
 //! | Edge replica | [`join`](Builder::join) with a token from [`Kvdb::invite_replica`] | Local, synced with the fleet |
 //!
@@ -19,8 +19,8 @@
 //! # }
 //! ```
 //!
-//! The modules are the layer below: [`fleet`] for administration and the details of each call, [`join`] for invitations, and
-//! [`read`] for history and reads of many keys.
+//! The modules are the layer below: [`fleet`] for administration and the details of each call, [`join`] for invitations,
+//! [`group`] for tickets and subscribers, and [`read`] for history and reads of many keys.
 
 #![deny(missing_docs)]
 
@@ -30,12 +30,14 @@ mod counter;
 mod driver;
 mod error;
 pub mod fleet;
+pub mod group;
 mod handle;
 pub mod join;
 mod local;
 mod parts;
 pub mod read;
 mod replica;
+mod salvage;
 mod types;
 
 /// What the other crates of this workspace need. No part of the API: any release may change it.
@@ -58,6 +60,7 @@ pub mod internal {
     pub use crate::read::pattern::{DatabaseCursor, PatternUpdate, PatternWatch};
     pub use crate::read::snapshot::list_keys;
     pub use crate::replica::{backlog::confirms, downloaded, edge_of, has_discarded, knows_time};
+    pub use crate::salvage::SalvageFile;
     pub use hoarder_proto::internal::{Fault, Offer, Resolution, Round, Sequel, Ticket, Verdict};
     pub use hoarder_proto::internal::{Grant, LastSync, Outcome, replica_states, site_grant};
     pub use hoarder_proto::internal::{survives, voters};

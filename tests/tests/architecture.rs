@@ -29,13 +29,13 @@ const LAYERS: [(&str, &[&str], &str); 4] = [
     (
         "hoarder/src",
         &["crate"],
-        "error types parts local driver fleet read handle counter replica join app",
+        "error types parts local driver fleet read handle counter replica join salvage group app",
     ),
     (
         "hoarder/proto/src",
         &["crate"],
         "names sequencing barrier read wire placement registry membership links reconcile claims routing \
-         replicas join recovery interface replay controller member",
+         replicas join group recovery interface replay controller member",
     ),
     (
         "hoarder/proto/src/controller",

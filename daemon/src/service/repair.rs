@@ -1,18 +1,11 @@
 //! Verifies and compares replicas, and replaces a corrupt or divergent replica with a peer's.
 
-use std::fs::{self, File};
-use std::io::{self, BufWriter, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::{Path, PathBuf};
-use std::time::UNIX_EPOCH;
-
-use kvdb::internal::Disks;
+use hoarder::internal::SalvageFile;
 use kvdb::{
-    CompareState, Comparison, Damage, Database, DatabaseName, Expiry, Key, Node, PeerId,
-    RepairError, RepairLoss, Salvage, SavedSibling, Side, Verified,
+    CompareState, Comparison, Damage, Database, DatabaseName, PeerId, RepairError, RepairLoss,
+    Side, Verified,
 };
 use kvdb_client::api;
-use serde::Serialize;
 
 use super::auth::Caller;
 use super::backend::Service;
@@ -20,7 +13,6 @@ use super::budget::Resource;
 use super::grant::Target;
 use super::strings;
 use crate::config::Scope;
-use crate::encoding::Encoding;
 use crate::problem::Problem;
 
 enum Replica {
@@ -99,18 +91,18 @@ pub(crate) async fn repair(
     let (node, owned) = (service.node.clone(), name.clone());
     let create = move || Ok(SalvageFile::create(node, &owned).map_err(RepairError::Save)?);
     let file = Box::new(super::blocking(create).await?);
-    let path = file.path.clone();
+    let path = file.path().to_owned();
     let mut document = api::Repaired::default();
     let (saved_keys, unreadable) = if let Replica::Open(database) = replica {
         let done = database.repair(from, loss, file).await;
-        let done = done.inspect_err(|_| remove_if_empty(&path))?;
+        let done = done.inspect_err(|_| SalvageFile::remove_if_empty(&path))?;
         document.repaired = Some(true);
         document.verified = Some(report(&done.verified));
         document.compared = Some(done.compared.as_ref().map(comparison));
         (done.saved, done.unreadable)
     } else {
         let done = service.node.begin_anew(name, from, loss, file).await;
-        let done = done.inspect_err(|_| remove_if_empty(&path))?;
+        let done = done.inspect_err(|_| SalvageFile::remove_if_empty(&path))?;
         // A fleet reopens its replicas itself.
         if !in_fleet {
             service.node.database(name).await?;
@@ -129,12 +121,6 @@ pub(crate) async fn repair(
         },
         ..document
     })
-}
-
-fn remove_if_empty(path: &Path) {
-    if fs::metadata(path).is_ok_and(|file| file.len() == 0) {
-        drop(fs::remove_file(path));
-    }
 }
 
 pub(crate) fn report(verified: &Verified) -> api::Verified {
@@ -170,94 +156,12 @@ fn comparison(comparison: &Comparison) -> api::Comparison {
     }
 }
 
-/// Bytes of saved values between checks of the free space. A repair of a few keys therefore works on a full disk.
-const CHECK_BYTES: u64 = 1 << 20;
-
-/// An NDJSON file of the values that a repair replaces, with one [`SavedKey`] per line. It is removed unless it is finished.
-struct SalvageFile {
-    node: Node,
-    path: PathBuf,
-    file: BufWriter<File>,
-    unchecked_bytes: u64,
-    is_finished: bool,
-}
-
-impl Drop for SalvageFile {
-    fn drop(&mut self) {
-        if !self.is_finished {
-            drop(fs::remove_file(&self.path));
-        }
-    }
-}
-
-#[derive(Serialize)]
-struct SavedKey<'a> {
-    key: &'a str,
-    siblings: Vec<SavedValue>,
-}
-
-#[derive(Serialize)]
-struct SavedValue {
-    dot: String,
-    encoding: Option<Encoding>,
-    expires_unix_ms: Option<u64>,
-    stamp: String,
-    value: Option<String>,
-}
-
-impl SalvageFile {
-    fn create(node: Node, name: &DatabaseName) -> io::Result<Self> {
-        let directory = node.data_dir().join("salvage");
-        fs::create_dir_all(&directory)?;
-        let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
-        let path = directory.join(format!("{name}-{now}.ndjson"));
-        let mut options = File::options();
-        options.write(true).create_new(true).mode(0o600);
-        Ok(Self {
-            node,
-            file: BufWriter::new(options.open(&path)?),
-            path,
-            unchecked_bytes: 0,
-            is_finished: false,
-        })
-    }
-}
-
-impl Salvage for SalvageFile {
-    fn save(&mut self, key: &Key, siblings: &[SavedSibling]) -> io::Result<()> {
-        let siblings = siblings.iter().map(|sibling| {
-            let (encoding, value) = sibling.value.as_deref().map(Encoding::encode).unzip();
-            SavedValue {
-                dot: sibling.dot.to_string(),
-                encoding,
-                expires_unix_ms: sibling.expiry.map(Expiry::unix_ms),
-                stamp: sibling.stamp.to_string(),
-                value,
-            }
-        });
-        let line = SavedKey {
-            key: key.as_str(),
-            siblings: siblings.collect(),
-        };
-        let line = serde_json::to_string(&line)?;
-        self.unchecked_bytes += line.len() as u64;
-        if self.unchecked_bytes >= CHECK_BYTES {
-            Disks(&self.node).check_home(std::mem::take(&mut self.unchecked_bytes))?;
-        }
-        writeln!(self.file, "{line}")
-    }
-
-    fn finish(&mut self) -> io::Result<()> {
-        self.file.flush()?;
-        self.file.get_ref().sync_all()?;
-        self.is_finished = true;
-        Ok(())
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::process::Command;
+    use std::{fs, io};
+
+    use kvdb::{Key, Node, Salvage as _};
 
     use super::*;
 
@@ -271,7 +175,10 @@ mod tests {
             .await
             .unwrap();
         let mut file = SalvageFile::create(node, &"demo".parse().unwrap()).unwrap();
-        let (path, key) = (file.path.clone(), Key::parse(&"k".repeat(1_000)).unwrap());
+        let (path, key) = (
+            file.path().to_owned(),
+            Key::parse(&"k".repeat(1_000)).unwrap(),
+        );
         let error = std::iter::repeat_with(|| file.save(&key, &[])).find_map(Result::err);
         let written = fs::metadata(&path).unwrap().len();
         drop(file);

@@ -19,8 +19,8 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Configures and opens a [`Kvdb`]. No mode admits a peer that lacks a key, a token or a secret.
 ///
-/// Of [`peers`](Self::peers), [`found`](Self::found), [`join`](Self::join) and [`form`](Self::form), the last call applies. With
-/// none, a member or replica restarts in its fleet, and any other node has no network.
+/// Of [`sharing`](Self::sharing), [`peers`](Self::peers), [`found`](Self::found), [`join`](Self::join) and [`form`](Self::form), the
+/// last call applies. With none, a member or replica restarts in its fleet, and any other node has no network.
 #[derive(Debug)]
 #[must_use]
 pub struct Builder {
@@ -51,6 +51,13 @@ impl Builder {
         let mut builder = Self::new(PathBuf::new());
         builder.temporary = true;
         builder.listen((Ipv4Addr::LOCALHOST, 0).into())
+    }
+
+    /// Runs a standalone peer that admits no node without a ticket, as `kvdb peer` does; see [`Kvdb::share`] and [`Kvdb::subscribe`].
+    pub fn sharing(mut self) -> Self {
+        self.config.base.network.get_or_insert_default();
+        self.bootstrap = Ok(None);
+        self
     }
 
     /// Runs a standalone peer that syncs with the nodes that have the same key. One reachable seed, such as `host:7071`, is enough
@@ -107,7 +114,7 @@ impl Builder {
         self
     }
 
-    /// Names a member or a new replica, for `kvdb status` and the console.
+    /// Names a member, a new replica or a subscriber, for `kvdb status` and the console.
     pub fn name(mut self, name: MemberName) -> Self {
         self.name = Some(Ok(name));
         self

@@ -10,6 +10,7 @@ use kvdb::{
 
 use super::StartFailure;
 use crate::counter::CounterError;
+use crate::group::GroupError;
 use crate::handle::CallError;
 use crate::join::JoinError;
 use crate::read::{DeleteFailure, FailureKind, ReadFailure};
@@ -207,6 +208,12 @@ classify! {
     DatabaseNameError { _ => Invalid, }
     OpenError { _ => Failed, }
     CloseError { _ => Failed, }
+    GroupError {
+        GroupError::NotFound(_) => NoDatabase,
+        GroupError::Unreachable { .. } | GroupError::Unsent { .. } => Unavailable,
+        GroupError::Failed { .. } => Failed,
+        _ => Invalid,
+    }
     JoinError {
         JoinError::Unavailable { .. } => Unavailable,
         JoinError::Storage { .. } | JoinError::Fleet(_) => Failed,
@@ -222,6 +229,7 @@ classify! {
         WriteError::Refused(WriteRefusal::Condition { .. }) => ConditionFailed,
         WriteError::Refused(WriteRefusal::Arriving { .. }) | WriteError::Unknown { .. } => MaybeWritten,
         WriteError::Refused(_) | WriteError::ReadOnly | WriteError::NotGranted { .. } => Invalid,
+        WriteError::NotWriter { .. } => Invalid,
         WriteError::QueueFull { .. } | WriteError::HistoryFull { .. } | WriteError::Repairing => Unavailable,
         WriteError::TimeUnknown | WriteError::DiskFull { .. } => Unavailable,
         WriteError::Dropped => NoDatabase,
@@ -244,7 +252,7 @@ classify! {
         _ => Invalid,
     }
     DeleteError {
-        DeleteError::Write(WriteError::ReadOnly | WriteError::NotGranted { .. }) => Invalid,
+        DeleteError::Write(WriteError::ReadOnly | WriteError::NotGranted { .. } | WriteError::NotWriter { .. }) => Invalid,
         _ => MaybeWritten,
     }
     ReadFailure {

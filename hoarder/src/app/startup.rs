@@ -9,6 +9,7 @@ use kvdb::{NetworkError, Node, NodeConfig, OpenError, StoreOpenError};
 
 use super::{Kvdb, assemble};
 use crate::driver::{Imports, ZoneSetting};
+use crate::group::{Groups, shared_database};
 use crate::handle::Barrier;
 use crate::join::{Bootstrap, Enrollment, JoinError, Replacement};
 use crate::limits::{DEFAULT_DEADLINE, RETRY_DELAY};
@@ -84,7 +85,7 @@ impl Startup {
         // A node that has yet to join needs its network first.
         let has_joined = self.bootstrap.is_none() || Enrollment::exists(directory);
         self.node.await_access =
-            Replica::is_enrolled(directory) || (self.member.is_some() && has_joined);
+            Replica::is_enrolled(directory) || self.member.is_none() || has_joined;
         let node = loop {
             match Node::open_with(self.node.clone()).await {
                 Err(error) if is_in_use(&error) && began.elapsed() < self.release_timeout => {}
@@ -142,6 +143,7 @@ impl Startup {
         let is_new = enrollment.as_ref().is_some_and(Enrollment::is_new);
         let replacement = enrollment.as_ref().and_then(|it| it.replacement(&node));
         let (mut fleet, mut replica) = (None, None);
+        let mut groups = None;
         if Replica::is_enrolled(&directory) {
             replica = Some(Replica::start(node.clone(), directory).await?);
         } else if let Some(options) = self.member {
@@ -159,8 +161,16 @@ impl Startup {
             if joins && is_new {
                 wait_until_counted(fleet).await?;
             }
+        } else if let Some(network) = &self.node.base.network {
+            let (name, has_key) = (
+                self.name.or_else(self.default_name),
+                network.network_key.is_some(),
+            );
+            let started = Groups::start(node.clone(), name, has_key).await;
+            groups = Some(started.map_err(|cause| FleetError::Start { cause })?);
         }
         let mut kvdb = assemble(node, fleet, replica);
+        kvdb.groups = groups;
         kvdb.databases.durability = self.durability;
         Ok(Started {
             kvdb,
@@ -182,18 +192,25 @@ async fn check_has_no_peers(node: &Node) -> Result<(), FleetError> {
         cause: error.to_string(),
     };
     let peers = all_known_peers(node).await;
-    let Some(peer) = peers.first() else {
-        return Ok(());
+    let shared = shared_database(node)
+        .await
+        .map_err(|cause| FleetError::Start { cause })?;
+    let (state, command) = match (shared, peers.first()) {
+        (Some(name), _) => (format!("shares {name} by tickets"), "peer"),
+        (None, Some(peer)) => (
+            format!("syncs with {} other(s), such as {peer}", peers.len()),
+            "run",
+        ),
+        (None, None) => return Ok(()),
     };
     if has_fleet().map_err(unreadable)? {
         return Ok(());
     }
     let cause = format!(
-        "{} belongs to a standalone node that syncs with {} other(s), such as {peer}; start it with `kvdb run` to stay with them. \
+        "{} belongs to a standalone node that {state}; start it with `kvdb {command}` to stay with its peers. \
          `kvdb up --leave-peers` founds a fleet that they cannot reach; the only way back is then `kvdb export`, and \
          `kvdb import` at a peer",
-        directory.display(),
-        peers.len()
+        directory.display()
     );
     Err(FleetError::Start { cause })
 }

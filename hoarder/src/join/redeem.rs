@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use hoarder_proto::join::{JoinRefusal, Request, Response, Roster, Token};
-use kvdb::Node;
+use kvdb::{Multiaddr, Node, PeerId};
 use tokio::time::{sleep, timeout};
 
 use super::JoinError;
@@ -54,7 +54,7 @@ pub(super) async fn redeem(
 
 /// Fails if the attempt should be repeated.
 async fn attempt(node: &Node, token: &Token, request: &Request) -> Result<Response, String> {
-    connect(node, token).await?;
+    connect(node, token.issuer, &token.addresses).await?;
     match exchange::request(node, token.issuer, request)
         .await?
         .response
@@ -64,9 +64,14 @@ async fn attempt(node: &Node, token: &Token, request: &Request) -> Result<Respon
     }
 }
 
-async fn connect(node: &Node, token: &Token) -> Result<(), String> {
+/// Connects to a node at the first of its addresses that works.
+pub(crate) async fn connect(
+    node: &Node,
+    issuer: PeerId,
+    addresses: &[Multiaddr],
+) -> Result<(), String> {
     let mut dials = FuturesUnordered::new();
-    for (rank, address) in (0..).zip(&token.addresses) {
+    for (rank, address) in (0..).zip(addresses) {
         dials.push(async move {
             sleep(DIAL_STAGGER * rank).await;
             (address, node.probe(address.clone()).await)
@@ -75,7 +80,7 @@ async fn connect(node: &Node, token: &Token) -> Result<(), String> {
     let mut causes = Vec::new();
     while let Some((address, outcome)) = dials.next().await {
         match outcome {
-            Ok(peer) if peer == token.issuer => return Ok(()),
+            Ok(peer) if peer == issuer => return Ok(()),
             Ok(_) => causes.push(format!("{address} leads to another node")),
             Err(error) => causes.push(error.to_string()),
         }

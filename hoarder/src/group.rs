@@ -1,0 +1,442 @@
+//! Databases that standalone peers share by tickets, and their subscribers.
+//!
+//! [`Kvdb::share`](crate::Kvdb::share) and [`Kvdb::subscribe`](crate::Kvdb::subscribe) cover the usual case, and
+//! [`Kvdb::groups`](crate::Kvdb::groups) the rest.
+
+mod driver;
+mod redeem;
+mod state;
+mod status;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use hoarder_proto::internal::group::{Group, unsent};
+#[doc(inline)]
+pub use hoarder_proto::internal::group::{
+    GroupError, Right, SubscriptionState, Ticket, TicketRefusal,
+};
+use hoarder_proto::join::InvitationSecret;
+use kvdb::internal::{Sharing, forget_drop, peer_generations};
+use kvdb::{DatabaseId, DatabaseInfo, DatabaseName, Node, PeerId};
+use tokio::time::{sleep, timeout};
+
+use crate::MemberName;
+use crate::limits::{DEFAULT_DEADLINE, RETRY_DELAY};
+use driver::Driver;
+use state::failed;
+pub(crate) use state::shared_database;
+pub use status::{Link, Subscriber, Subscription};
+
+/// How long a change waits for the connected subscribers to hear of it.
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The options of [`Groups::share`].
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct ShareOptions {
+    /// The ticket's bearers may only read.
+    pub read_only: bool,
+    /// How long the ticket admits nodes, a day by default. Those that it has admitted stay.
+    pub ttl: Duration,
+    /// Shares the database although it syncs with peers that have no ticket, which ends that.
+    pub leave_peers: bool,
+}
+
+impl Default for ShareOptions {
+    fn default() -> Self {
+        Self {
+            read_only: false,
+            ttl: Duration::from_secs(24 * 3_600),
+            leave_peers: false,
+        }
+    }
+}
+
+/// The options of [`Groups::subscribe`].
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct SubscribeOptions {
+    /// If this node has its own database of that name, its values become the group's. Otherwise the call fails.
+    pub merge: bool,
+}
+
+/// A standalone peer's subscriptions. Clones share them.
+///
+/// Pausing, unsubscribing and subscribing by name also work for the databases that sync through a network key or an allow list.
+/// Every change is on disk when its call returns, and completes even if the future is dropped.
+#[derive(Debug, Clone)]
+pub struct Groups(Arc<Driver>);
+
+#[expect(clippy::missing_errors_doc, reason = "`GroupError` gives the causes")]
+impl Groups {
+    pub(crate) async fn start(
+        node: Node,
+        name: Option<MemberName>,
+        has_key: bool,
+    ) -> Result<Self, String> {
+        Driver::start(node, name, has_key).await.map(Self)
+    }
+
+    pub(crate) fn close(&self) {
+        self.0.close();
+    }
+
+    /// Runs one change at a time, to its end.
+    async fn change<
+        T: Send + 'static,
+        F: Future<Output = Result<T, GroupError>> + Send + 'static,
+    >(
+        &self,
+        change: impl FnOnce(Self) -> F,
+    ) -> Result<T, GroupError> {
+        let (driver, change) = (Arc::clone(&self.0), change(self.clone()));
+        let task = tokio::spawn(async move {
+            let _one = driver.changing.lock().await;
+            change.await
+        });
+        task.await.map_err(failed)?
+    }
+
+    /// Issues a ticket for any number of nodes, and creates the database if necessary. From then on, only subscribers get the
+    /// database. This node must be reachable when the ticket is used.
+    pub async fn share(
+        &self,
+        name: &DatabaseName,
+        options: ShareOptions,
+    ) -> Result<Ticket, GroupError> {
+        let name = name.clone();
+        self.change(|this| async move {
+            let (driver, node) = (&this.0, &this.0.node);
+            driver.check_private()?;
+            let (info, group) = (this.info(&name).await?, driver.group(&name).await);
+            let is_new = group
+                .as_ref()
+                .is_none_or(|it| !it.is_subscribed() && info.is_some());
+            let mut generation = 0;
+            if is_new {
+                let count = node
+                    .database(&name)
+                    .await
+                    .map_err(failed)?
+                    .known_peers()
+                    .await
+                    .len();
+                if count > 0 && !options.leave_peers && group.is_none() {
+                    return Err(GroupError::HasPeers { name, count });
+                }
+                generation = this.existing(&name).await?.generation;
+            }
+            let right = if options.read_only {
+                Right::Read
+            } else {
+                Right::Write
+            };
+            let (secret, addresses) = (InvitationSecret(rand::random()), node.dialable_addresses());
+            let database = (name.clone(), generation);
+            let issued = driver.update(&name, |group, host| {
+                group.take_if(|_| is_new);
+                let found = || Group::found(node.peer_id(), rand::random(), database, host);
+                let group = group.get_or_insert_with(found);
+                group.issue(secret, (right, options.ttl), &addresses, host)
+            });
+            issued.await
+        })
+        .await
+    }
+
+    /// Subscribes to the database of a ticket, or by name to one that this node has paused or left. Returns its name as soon as the
+    /// download can begin; see [`Self::caught_up`].
+    pub async fn subscribe(
+        &self,
+        ticket_or_name: &str,
+        options: SubscribeOptions,
+    ) -> Result<DatabaseName, GroupError> {
+        let name = DatabaseName::parse(ticket_or_name.trim()).ok();
+        let Some(name) = name.filter(|_| !Ticket::resembles(ticket_or_name)) else {
+            return self.redeem(ticket_or_name.parse()?, options).await;
+        };
+        self.change(|this| async move {
+            match this.0.group(&name).await {
+                Some(mut group) => {
+                    group.resume()?;
+                    let generation = group.database().1;
+                    this.clear_name(&name, generation, options.merge).await?;
+                    this.0
+                        .update_group(&name, |group, _| group.resume())
+                        .await?;
+                    this.open(&name, generation).await?;
+                }
+                None if this.0.is_paused(&name).await => this.0.set_paused(&name, None).await?,
+                None => this.follow_peers(&name).await?,
+            }
+            Ok(name)
+        })
+        .await
+    }
+
+    async fn redeem(
+        &self,
+        ticket: Ticket,
+        options: SubscribeOptions,
+    ) -> Result<DatabaseName, GroupError> {
+        self.0.check_private()?;
+        self.check_name(&ticket, &options).await?;
+        let admission = redeem::redeem(&self.0.node, &ticket).await?;
+        self.change(|this| async move {
+            let (name, me) = (ticket.database.clone(), this.0.node.peer_id());
+            this.check_name(&ticket, &options).await?;
+            this.clear_name(&name, ticket.generation, options.merge)
+                .await?;
+            let joined = this.0.update(&name, |group, host| {
+                *group = Some(Group::join(me, &ticket, admission, group.as_ref(), host));
+                Ok(())
+            });
+            joined.await?;
+            this.open(&name, ticket.generation).await?;
+            Ok(name)
+        })
+        .await
+    }
+
+    /// Subscribes without a ticket, to the generation that most connected peers have.
+    async fn follow_peers(&self, name: &DatabaseName) -> Result<(), GroupError> {
+        let own = self
+            .info(name)
+            .await?
+            .filter(|it| it.keys > 0)
+            .map(|it| it.generation);
+        let offered = timeout(DEFAULT_DEADLINE, async {
+            loop {
+                let offers = peer_generations(&self.0.node, name).await.into_iter();
+                match offers
+                    .max_by_key(|(generation, peers)| (own == Some(*generation), peers.len()))
+                {
+                    Some((generation, _)) => return generation,
+                    None => sleep(RETRY_DELAY).await,
+                }
+            }
+        });
+        let generation = offered.await.map_err(|_| GroupError::Unreachable {
+            cause: format!("no connected peer offers {name}; start one, or subscribe with a ticket from `kvdb share`"),
+        })?;
+        self.clear_name(name, generation, true).await?;
+        self.open(name, generation).await
+    }
+
+    /// Waits until this node has what the group had when it subscribed, and what its connected subscribers have. There is no timeout.
+    pub async fn caught_up(&self, name: &DatabaseName) -> Result<(), GroupError> {
+        loop {
+            let status = self.status(name).await?;
+            match (status.right, status.state) {
+                (Right::Removed, _) => return Err(GroupError::Removed(name.clone())),
+                (_, SubscriptionState::Left) => return Err(GroupError::Left(name.clone())),
+                _ if status.is_caught_up => return Ok(()),
+                _ => sleep(RETRY_DELAY).await,
+            }
+        }
+    }
+
+    /// Stops replicating a database until [`Self::subscribe`] is called with its name, also across restarts. The copy stays
+    /// readable and writable.
+    pub async fn pause(&self, name: &DatabaseName) -> Result<(), GroupError> {
+        let name = name.clone();
+        self.change(|this| async move {
+            let generation = this.existing(&name).await?.generation;
+            this.0.set_paused(&name, Some(generation)).await
+        })
+        .await
+    }
+
+    /// Removes this node's copy; the other subscribers keep theirs. Unless forced, it waits a few seconds for them to acknowledge
+    /// every write, and otherwise fails with [`GroupError::Unsent`].
+    pub async fn unsubscribe(&self, name: &DatabaseName, force: bool) -> Result<(), GroupError> {
+        let name = name.clone();
+        self.change(|this| async move {
+            let info = this.existing(&name).await?;
+            this.0.set_leaving(Some(info.id)).await;
+            let left = this.leave(&info, force).await;
+            this.0.set_leaving(None).await;
+            left?;
+            this.0.announced(&name, ANNOUNCE_TIMEOUT).await;
+            Ok(())
+        })
+        .await
+    }
+
+    /// A crash between the steps leaves the node subscribed, and it fetches the copy again.
+    async fn leave(&self, info: &DatabaseInfo, force: bool) -> Result<(), GroupError> {
+        let (node, name) = (&self.0.node, &info.name);
+        let mut sent = crdt::VersionVector::default();
+        if !force {
+            let database = self.0.copies.open(name).await.map_err(failed)?;
+            // Commits the writes that are already queued. A full disk has none, and must not prevent leaving.
+            drop(database.sync().await);
+            let began = crate::driver::now();
+            loop {
+                sent = database.merged();
+                let (group, holders) = (
+                    self.0.group(name).await,
+                    Sharing(node).holders(info.id).await,
+                );
+                let blocks = unsent(
+                    group.as_ref().filter(|it| it.is_subscribed()),
+                    &sent,
+                    &holders,
+                );
+                if blocks == 0 {
+                    break;
+                }
+                if began.elapsed() >= DEFAULT_DEADLINE
+                    || Sharing(node).sessions(info.id).await.is_empty()
+                {
+                    return Err(GroupError::Unsent {
+                        name: name.clone(),
+                        blocks,
+                    });
+                }
+                sleep(RETRY_DELAY).await;
+            }
+        }
+        node.remove_copy(name, info.generation)
+            .await
+            .map_err(failed)?;
+        let left = self.0.update(name, |group, _| {
+            if let Some(group) = group.as_mut().filter(|it| it.is_subscribed()) {
+                group.leave(&sent);
+            }
+            Ok(group.is_some())
+        });
+        if !left.await? {
+            Sharing(node).report_removed(info.id).await;
+        }
+        self.0.set_paused(name, None).await
+    }
+
+    /// Removes another subscriber or makes it read-only, for the whole group, and voids the earlier tickets. It waits a few seconds
+    /// for the connected subscribers to hear of that; the others hear when they connect to any that has.
+    pub async fn restrict(
+        &self,
+        name: &DatabaseName,
+        peer: PeerId,
+        right: Right,
+    ) -> Result<(), GroupError> {
+        let name = name.clone();
+        self.change(|this| async move {
+            if this.0.group(&name).await.is_none() {
+                this.existing(&name).await?;
+            }
+            this.0
+                .update_group(&name, |group, host| group.restrict(peer, right, host))
+                .await?;
+            this.0.announced(&name, ANNOUNCE_TIMEOUT).await;
+            Ok(())
+        })
+        .await
+    }
+
+    /// This node's subscription to a database, with the subscribers. Without tickets, those are the peers that it has synced with.
+    pub async fn status(&self, name: &DatabaseName) -> Result<Subscription, GroupError> {
+        Subscription::of(&self.0, name).await
+    }
+
+    /// The databases that this node shares by tickets, has left, or has paused.
+    pub async fn names(&self) -> Vec<DatabaseName> {
+        self.0.names().await
+    }
+
+    /// The local copy, which must be plain and readable.
+    async fn info(&self, name: &DatabaseName) -> Result<Option<DatabaseInfo>, GroupError> {
+        self.0.check_plain(name)?;
+        let node = self.0.node.clone();
+        let all = kvdb::task::spawn_blocking(move || node.databases()).await;
+        let mut all = all.map_err(failed)?.map_err(failed)?.into_iter();
+        match all.find(|it| it.name == *name) {
+            Some(DatabaseInfo {
+                unavailable: Some(cause),
+                ..
+            }) => Err(GroupError::Failed { cause }),
+            found => Ok(found),
+        }
+    }
+
+    async fn existing(&self, name: &DatabaseName) -> Result<DatabaseInfo, GroupError> {
+        self.info(name)
+            .await?
+            .ok_or_else(|| GroupError::NotFound(name.clone()))
+    }
+
+    /// Fails before the ticket is used if the node's own database is in the way.
+    async fn check_name(
+        &self,
+        ticket: &Ticket,
+        options: &SubscribeOptions,
+    ) -> Result<(), GroupError> {
+        let name = &ticket.database;
+        if self
+            .0
+            .group(name)
+            .await
+            .is_some_and(|it| it.is_subscribed() && !it.is_of(ticket))
+        {
+            return Err(GroupError::OtherGroup(name.clone()));
+        }
+        self.obstacle(name, ticket.generation, options.merge)
+            .await
+            .map(drop)
+    }
+
+    /// An empty database that must make way for the group's. One with values is an error, unless it can merge with that.
+    async fn obstacle(
+        &self,
+        name: &DatabaseName,
+        generation: u64,
+        merge: bool,
+    ) -> Result<Option<DatabaseInfo>, GroupError> {
+        let Some(info) = self.info(name).await? else {
+            return Ok(None);
+        };
+        let is_same = info.id == DatabaseId::of(name, generation);
+        let merges = merge
+            || self
+                .0
+                .group(name)
+                .await
+                .is_some_and(|it| it.is_subscribed());
+        match info.keys {
+            _ if is_same && merges => Ok(None),
+            0 if is_same && self.0.merged(name).await.is_empty() => Ok(None),
+            0 => Ok(Some(info)),
+            _ if is_same => Err(GroupError::HasData(name.clone())),
+            _ => Err(GroupError::OtherGroup(name.clone())),
+        }
+    }
+
+    /// Lets the name take this generation.
+    async fn clear_name(
+        &self,
+        name: &DatabaseName,
+        generation: u64,
+        merge: bool,
+    ) -> Result<(), GroupError> {
+        let node = &self.0.node;
+        if let Some(empty) = self.obstacle(name, generation, merge).await? {
+            node.remove_copy(name, empty.generation)
+                .await
+                .map_err(failed)?;
+        }
+        if self.info(name).await?.is_none() {
+            forget_drop(node, name).await.map_err(failed)?;
+        }
+        Ok(())
+    }
+
+    async fn open(&self, name: &DatabaseName, generation: u64) -> Result<(), GroupError> {
+        self.0
+            .node
+            .database_at(name, generation)
+            .await
+            .map_err(failed)?;
+        self.0.set_paused(name, None).await
+    }
+}

@@ -1,0 +1,48 @@
+//! The bearer's side of a ticket.
+
+use std::time::Duration;
+
+use crdt::VersionVector;
+use hoarder_proto::internal::group::{GroupError, Request, Response, Roster, Ticket};
+use kvdb::Node;
+use tokio::time::{sleep, timeout};
+
+use super::driver::ask;
+use crate::join::connect;
+
+/// How long a node retries an unreachable issuer. It is below the clients' timeouts.
+const TIMEOUT: Duration = Duration::from_secs(15);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The group's roster, and the blocks that its issuer has.
+pub(super) async fn redeem(
+    node: &Node,
+    ticket: &Ticket,
+) -> Result<(Roster, VersionVector), GroupError> {
+    if ticket.issuer == node.peer_id() {
+        return Err(GroupError::OwnTicket);
+    }
+    node.admit_guests(true).await;
+    let request = Request::redeem(ticket, &node.peer_id());
+    let mut last = "the dial timed out".to_owned();
+    let attempts = async {
+        loop {
+            last = match connect(node, ticket.issuer, &ticket.addresses).await {
+                Err(cause) => cause,
+                Ok(()) => match ask(node, ticket.issuer, &request).await {
+                    Some(Response::Admitted(roster, target)) => return Ok((roster, target)),
+                    Some(Response::Refused(refusal)) => return Err(refusal.into()),
+                    _ => "it does not respond; check its disk and its log".to_owned(),
+                },
+            };
+            sleep(RETRY_INTERVAL).await;
+        }
+    };
+    let outcome = timeout(TIMEOUT, attempts).await;
+    outcome.map_err(|_| GroupError::Unreachable {
+        cause: format!(
+            "cannot reach the ticket's issuer {}: {last}; start it, or get a ticket from another subscriber",
+            ticket.issuer
+        ),
+    })?
+}

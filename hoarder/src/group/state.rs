@@ -1,0 +1,107 @@
+//! A node's subscriptions, as unreplicated records: `group/NAME` has a [`Group`], and `paused/NAME` a generation as text.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+
+use bytes::Bytes;
+use hoarder_proto::internal::group::{Group, GroupError};
+use kvdb::internal::Sharing;
+use kvdb::{DatabaseId, DatabaseName, Node};
+use kvdb_proto::internal::GroupRules;
+
+const GROUP: &str = "group/";
+const PAUSED: &str = "paused/";
+
+pub(super) fn failed(error: impl Display) -> GroupError {
+    let cause = error.to_string();
+    GroupError::Failed { cause }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct State {
+    pub(super) groups: BTreeMap<DatabaseName, Group>,
+    pub(super) paused: BTreeMap<DatabaseName, u64>,
+    /// The database whose writes must stop, because its copy is about to be removed.
+    pub(super) leaving: Option<DatabaseId>,
+}
+
+impl State {
+    /// An unreadable record is an error: without it, the node would not know whom to refuse.
+    pub(super) async fn load(node: &Node) -> Result<Self, String> {
+        let (me, node, mut state) = (node.peer_id(), node.clone(), Self::default());
+        let records = kvdb::task::spawn_blocking(move || node.local_records()).await;
+        let records = records.map_err(|it| it.to_string())?;
+        for (key, value) in records.map_err(|it| it.to_string())? {
+            let corrupt = || format!("the record {key} is corrupt, or from a newer release");
+            if key.starts_with(GROUP) {
+                let group = Group::decode(me, value).map_err(|_| corrupt())?;
+                state.groups.insert(group.database().0.clone(), group);
+            } else if let Some(name) = key.strip_prefix(PAUSED) {
+                let generation = String::from_utf8_lossy(&value).parse().ok();
+                let entry = name.parse().ok().zip(generation);
+                state.paused.extend([entry.ok_or_else(corrupt)?]);
+            }
+        }
+        Ok(state)
+    }
+
+    pub(super) async fn put_group(&mut self, node: &Node, group: Group) -> Result<(), GroupError> {
+        let name = group.database().0.clone();
+        if !self
+            .groups
+            .get(&name)
+            .is_some_and(|it| it.is_stored_as(&group))
+        {
+            store(node, format!("{GROUP}{name}"), Some(group.encode())).await?;
+        }
+        self.groups.insert(name, group);
+        Ok(())
+    }
+
+    pub(super) async fn set_paused(
+        &mut self,
+        node: &Node,
+        name: &DatabaseName,
+        generation: Option<u64>,
+    ) -> Result<(), GroupError> {
+        if self.paused.get(name) != generation.as_ref() {
+            let text = generation.map(|it| it.to_string().into());
+            store(node, format!("{PAUSED}{name}"), text).await?;
+            self.paused.remove(name);
+            self.paused.extend(generation.map(|it| (name.clone(), it)));
+        }
+        Ok(())
+    }
+
+    pub(super) fn rules(&self) -> GroupRules {
+        let mut rules = GroupRules::default();
+        self.groups.values().for_each(|it| it.add_rules(&mut rules));
+        let paused = self
+            .paused
+            .iter()
+            .map(|(name, it)| DatabaseId::of(name, *it));
+        rules.paused.extend(paused);
+        let cause = "this node is unsubscribing from the database";
+        rules.read_only.extend(self.leaving.map(|it| (it, cause)));
+        rules
+    }
+
+    pub(super) fn shared_database(&self) -> Option<&DatabaseName> {
+        let mut groups = self.groups.iter();
+        groups.find(|it| it.1.is_subscribed()).map(|it| it.0)
+    }
+}
+
+/// One of the databases that a node subscribes to by ticket.
+pub(crate) async fn shared_database(node: &Node) -> Result<Option<DatabaseName>, String> {
+    Ok(State::load(node).await?.shared_database().cloned())
+}
+
+async fn store(node: &Node, key: String, value: Option<Bytes>) -> Result<(), GroupError> {
+    let node = node.clone();
+    let stored = kvdb::task::spawn_blocking(move || match value {
+        Some(value) => node.put_local_record(&key, &value, &[]),
+        None => Sharing(&node).remove_record(&key),
+    });
+    stored.await.map_err(failed)?.map_err(failed)
+}

@@ -1,0 +1,126 @@
+//! Saves the values that a repair or a rollback discards.
+
+use std::fs::{self, File};
+use std::io::{self, BufWriter, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use crdt::VersionVector;
+use kvdb::internal::Disks;
+use kvdb::{DatabaseName, Expiry, Key, Node, Salvage, SavedSibling};
+use serde::Serialize;
+
+/// Bytes of saved values between checks of the free space. A repair of a few keys therefore works on a full disk.
+const CHECK_BYTES: u64 = 1 << 20;
+
+/// An NDJSON file of the values that a repair replaces, with one key per line. It is removed unless it is finished.
+#[derive(Debug)]
+pub struct SalvageFile {
+    node: Node,
+    /// Blocks whose values other nodes have, and that need no saving.
+    pub(crate) elsewhere: VersionVector,
+    path: PathBuf,
+    file: BufWriter<File>,
+    unchecked_bytes: u64,
+    is_finished: bool,
+}
+
+impl Drop for SalvageFile {
+    fn drop(&mut self) {
+        if !self.is_finished {
+            drop(fs::remove_file(&self.path));
+        }
+    }
+}
+
+#[derive(Serialize)]
+struct SavedKey<'a> {
+    key: &'a str,
+    siblings: Vec<SavedValue>,
+}
+
+#[derive(Serialize)]
+struct SavedValue {
+    dot: String,
+    encoding: Option<&'static str>,
+    expires_unix_ms: Option<u64>,
+    stamp: String,
+    value: Option<String>,
+}
+
+impl SalvageFile {
+    /// Creates the file in the node's directory `salvage`.
+    ///
+    /// # Errors
+    /// Those of the file system.
+    pub fn create(node: Node, name: &DatabaseName) -> io::Result<Self> {
+        let directory = node.data_dir().join("salvage");
+        fs::create_dir_all(&directory)?;
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
+        let path = directory.join(format!("{name}-{now}.ndjson"));
+        let mut options = File::options();
+        options.write(true).create_new(true).mode(0o600);
+        Ok(Self {
+            node,
+            elsewhere: VersionVector::default(),
+            file: BufWriter::new(options.open(&path)?),
+            path,
+            unchecked_bytes: 0,
+            is_finished: false,
+        })
+    }
+
+    /// Where it is.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Removes a finished file that has no values.
+    pub fn remove_if_empty(path: &Path) {
+        if fs::metadata(path).is_ok_and(|file| file.len() == 0) {
+            drop(fs::remove_file(path));
+        }
+    }
+}
+
+impl Salvage for SalvageFile {
+    fn save(&mut self, key: &Key, siblings: &[SavedSibling]) -> io::Result<()> {
+        if !siblings.is_empty() && siblings.iter().all(|it| self.elsewhere.covers(&it.dot)) {
+            return Ok(());
+        }
+        let encode = |bytes: &[u8]| match std::str::from_utf8(bytes) {
+            Ok(text) => ("utf8", text.to_owned()),
+            Err(_) => ("base64", STANDARD.encode(bytes)),
+        };
+        let siblings = siblings.iter().map(|sibling| {
+            let (encoding, value) = sibling.value.as_deref().map(encode).unzip();
+            SavedValue {
+                dot: sibling.dot.to_string(),
+                encoding,
+                expires_unix_ms: sibling.expiry.map(Expiry::unix_ms),
+                stamp: sibling.stamp.to_string(),
+                value,
+            }
+        });
+        let line = SavedKey {
+            key: key.as_str(),
+            siblings: siblings.collect(),
+        };
+        let line = serde_json::to_string(&line)?;
+        self.unchecked_bytes += line.len() as u64;
+        if self.unchecked_bytes >= CHECK_BYTES {
+            Disks(&self.node).check_home(std::mem::take(&mut self.unchecked_bytes))?;
+        }
+        writeln!(self.file, "{line}")
+    }
+
+    fn finish(&mut self) -> io::Result<()> {
+        self.file.flush()?;
+        self.file.get_ref().sync_all()?;
+        self.is_finished = true;
+        Ok(())
+    }
+}
