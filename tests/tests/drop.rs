@@ -2,6 +2,8 @@
 
 use futures::StreamExt as _;
 use harness::embedded::{connect, eventually, key, name, network};
+use kvdb::health::Reason;
+use kvdb::internal::{forget_drop, peer_generations};
 use kvdb::{
     Batch, Database, DropError, ListOptions, Node, OpenDatabaseError, Prefix, ReadError, WriteError,
 };
@@ -179,6 +181,64 @@ async fn peer_does_not_resurrect_a_dropped_generation() {
     })
     .await;
     assert_eq!(db_b.stats().unwrap().keys, 1);
+    for node in [a, b] {
+        node.close().await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_generations_are_reported_on_both_sides_until_one_gives_way() {
+    let [dir_a, dir_b, disk] = temp_dirs();
+    let open_b = async || {
+        let mut options = buffered(&dir_b).network(network());
+        options.directories = vec![disk.path().to_owned()];
+        Node::open(options).await.unwrap()
+    };
+    let conflicts = async |nodes: [&Node; 2], count| {
+        eventually("the conditions to change", async || {
+            let has = |node: &&Node| node.health().count(Reason::GenerationConflict) == count;
+            nodes.iter().all(has)
+        })
+        .await;
+    };
+    let (a, b, demo) = (open(&dir_a, true).await, open_b().await, name("demo"));
+    let (db_a, db_b) = (open_db(&a, "demo").await, open_db(&b, "demo").await);
+    connect(&b, &a).await;
+    put(&db_a, "/old", "1").await;
+    converge(&[&db_a, &db_b]).await;
+    let at_a = [(0, vec![a.peer_id()])].into();
+    b.drop_database(&demo).await.unwrap();
+    assert_eq!(peer_generations(&b, &demo).await, at_a);
+    // Both directories then have a drop of the name.
+    for text in ["other", "demo"] {
+        open_db(&b, text).await;
+    }
+    b.drop_database(&demo).await.unwrap();
+    b.drop_database(&name("other")).await.unwrap();
+    b.close().await.unwrap();
+
+    let b = open_b().await;
+    open_db(&b, "demo").await;
+    connect(&b, &a).await;
+    conflicts([&a, &b], 1).await;
+    let at_b = [(2, vec![b.peer_id()])].into();
+    assert_eq!(peer_generations(&a, &demo).await, at_b);
+
+    b.remove_copy(&demo, 2).await.unwrap();
+    assert_eq!(peer_generations(&b, &demo).await, at_a);
+    assert!(b.database_at(&demo, 0).await.is_err());
+    forget_drop(&b, &demo).await.unwrap();
+    assert!(b.database_at(&name("other"), 0).await.is_err());
+    let db_b = b.database_at(&demo, 0).await.unwrap();
+    assert_eq!(converge(&[&db_a, &db_b]).await, 1);
+    conflicts([&a, &b], 0).await;
+    b.close().await.unwrap();
+
+    let b = open_b().await;
+    let db_b = open_db(&b, "demo").await;
+    connect(&b, &a).await;
+    put(&db_a, "/new", "1").await;
+    assert_eq!(converge(&[&db_a, &db_b]).await, 2);
     for node in [a, b] {
         node.close().await.unwrap();
     }

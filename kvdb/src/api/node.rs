@@ -454,6 +454,7 @@ impl Node {
                 cause: error.to_string(),
             },
         })?;
+        shared.generation.get_or_init(|| record.generation);
         Ok(Database::new(
             name.clone(),
             record.id,

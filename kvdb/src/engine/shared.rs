@@ -35,6 +35,8 @@ pub(crate) struct ReplicaStats {
 pub(crate) struct Shared {
     /// Set by the first handle, since the engine knows databases only by id.
     pub(crate) name: OnceLock<DatabaseName>,
+    /// Set before the name.
+    pub(crate) generation: OnceLock<u64>,
     current: RwLock<State>,
     closed: AtomicBool,
     dropped: AtomicBool,
@@ -130,6 +132,7 @@ impl Shared {
         });
         Self {
             name: OnceLock::new(),
+            generation: OnceLock::new(),
             current,
             closed: AtomicBool::new(false),
             dropped: AtomicBool::new(false),

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use kvdb_proto::engine::history::HistoryOptions;
+use kvdb_proto::health::internal::GenerationCheck;
 use kvdb_proto::health::{FleetSample, Health, Monitor, Reason, Sample, sample_interval};
 use kvdb_proto::limits::HEALTH_TIMEOUT;
 use libp2p::Multiaddr;
@@ -58,6 +59,7 @@ pub(crate) struct HealthTask {
     net: Option<NetHandle>,
     options: HealthOptions,
     monitor: Monitor,
+    generations: GenerationCheck,
     started: Instant,
     latest: watch::Sender<Health>,
     fleet: watch::Receiver<Option<FleetSample>>,
@@ -79,6 +81,7 @@ impl HealthTask {
             net,
             options,
             monitor: Monitor::default(),
+            generations: GenerationCheck::default(),
             started: crate::clock::now(),
             latest,
             fleet: fleet.subscribe(),
@@ -114,7 +117,8 @@ impl HealthTask {
 
     async fn update(&mut self) {
         let fleet = self.fleet.borrow().clone();
-        let expects_peers = fleet.is_some() || self.options.mdns;
+        let is_standalone = fleet.is_none();
+        let expects_peers = !is_standalone || self.options.mdns;
         let FleetSample { findings, members } = fleet.unwrap_or_default();
         let mut sample = Sample {
             findings,
@@ -144,6 +148,15 @@ impl HealthTask {
             match &mut sample.network {
                 Some(network) => network.expects_peers |= expects_peers,
                 None => sample.findings.add_node(Reason::NetworkStopped, "the replication task does not respond; check the CPU load, or restart this node"),
+            }
+            if is_standalone
+                && sample.network.is_some()
+                && let Ok(offers) = timeout(HEALTH_TIMEOUT, net.unmatched_offers()).await
+                && !offers.is_empty()
+            {
+                let open = self.shards.open_generations();
+                self.generations
+                    .update(&open, &offers, &mut sample.findings);
             }
             if let Some(peer) = net.gate.twin_witness.recent() {
                 let message = format!(

@@ -1,8 +1,10 @@
 //! Samples the data directories for the health monitor and for metrics.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::Relaxed;
 
+use crdt::{DatabaseId, DatabaseName};
 use kvdb_proto::engine::growth::Pressure;
 use kvdb_proto::engine::history::HistoryOptions;
 use kvdb_proto::engine::internal::Level;
@@ -193,6 +195,21 @@ impl Shards {
                 });
             }
         }
+    }
+
+    /// The name and generation of each open database.
+    pub(crate) fn open_generations(&self) -> BTreeMap<DatabaseId, (DatabaseName, u64)> {
+        let describe = |id| {
+            let replica = self.of(&id)?.engine.shared(&id)?;
+            Some((
+                id,
+                (replica.name.get()?.clone(), *replica.generation.get()?),
+            ))
+        };
+        self.open_databases()
+            .into_iter()
+            .filter_map(describe)
+            .collect()
     }
 
     /// Whether [`Self::observe_closed`] may find anything.

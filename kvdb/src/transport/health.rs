@@ -1,7 +1,10 @@
 //! Samples the network for the health monitor.
 
+use std::collections::BTreeMap;
+
 use crdt::DatabaseId;
 use kvdb_proto::health::NetworkSample;
+use kvdb_proto::replication::internal::offers;
 use libp2p::PeerId;
 
 use super::NetHandle;
@@ -17,5 +20,14 @@ impl NetHandle {
             sample.add_failure(failure);
         }
         Some(sample)
+    }
+
+    /// The databases that peers have open and this node has not.
+    pub(crate) async fn unmatched_offers(&self) -> BTreeMap<DatabaseId, Vec<PeerId>> {
+        let found = self.call(|machine| {
+            let open = machine.sync_machine().locals();
+            offers(machine, |id| !open.contains_key(id))
+        });
+        found.await.unwrap_or_default()
     }
 }

@@ -4,6 +4,7 @@
 //! replication do no work for monitoring.
 
 mod conditions;
+mod generations;
 mod impairment;
 mod lag;
 mod monitor;
@@ -27,6 +28,7 @@ pub use sample::{
 /// What the other crates of this workspace need. No part of the API: any release may change it.
 #[doc(hidden)]
 pub mod internal {
+    pub use super::generations::GenerationCheck;
     pub use super::impairment::{Impact, Impairment};
 }
 

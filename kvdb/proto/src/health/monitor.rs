@@ -17,6 +17,7 @@ use crate::replication::Moment;
 /// The findings that can explain why a node is isolated.
 const ISOLATION_CAUSES: &[Reason] = &[
     Reason::Removed,
+    Reason::GenerationConflict,
     Reason::Refused,
     Reason::HandshakeFailed,
     Reason::SeedUnreachable,

@@ -141,4 +141,6 @@ reasons! {
     WritesExcluded = "writes_excluded", Warning, after 0 s;
     /// This member's disk syncs much more slowly than those of the other members.
     DiskSlow = "disk_slow", Warning, after 10 s;
+    /// A connected peer has another generation of a database, so the two do not replicate it.
+    GenerationConflict = "generation_conflict", Critical, after 3 s;
 }

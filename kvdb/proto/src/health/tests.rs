@@ -193,3 +193,33 @@ fn database_that_the_peer_closed_isolates_a_node_but_not_an_edge_replica() {
     rig.sample.network.as_mut().unwrap().edge_replica = true;
     assert_eq!(rig.reasons(5), []);
 }
+
+#[test]
+fn other_generation_of_a_name_is_one_finding_while_it_is_offered() {
+    let at = |name: &str, generation| {
+        let name: crdt::DatabaseName = name.parse().unwrap();
+        (crdt::DatabaseId::of(&name, generation), (name, generation))
+    };
+    let (mut check, mut rig) = (internal::GenerationCheck::default(), Rig::new());
+    let mut messages = |ours, offered: &[(&str, u64)]| {
+        let offer = |(name, generation): &(&str, u64)| (at(name, *generation).0, vec![rig.id]);
+        let offers = offered.iter().map(offer).collect();
+        rig.sample.findings = Findings::default();
+        check.update(
+            &[at("shop", ours)].into(),
+            &offers,
+            &mut rig.sample.findings,
+        );
+        let conditions = rig.run(4).conditions.into_iter();
+        conditions.map(|it| it.message).collect::<Vec<_>>()
+    };
+    assert!(messages(1, &[("other", 0)]).is_empty());
+    let found = messages(1, &[("shop", 0), ("shop", 65), ("other", 0)]);
+    assert_eq!(found.len(), 1);
+    for part in ["generation 1 here", "generation 0 on", "generation 65 on"] {
+        assert!(found[0].contains(part), "{found:?}");
+    }
+    assert_eq!(messages(1, &[("shop", 65)]).len(), 1);
+    assert!(messages(0, &[("shop", 65)]).is_empty());
+    assert_eq!(messages(u64::MAX, &[("shop", u64::MAX - 64)]).len(), 1);
+}

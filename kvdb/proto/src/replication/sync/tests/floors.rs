@@ -355,6 +355,43 @@ fn peer_offering_a_dropped_database_is_notified() {
 }
 
 #[test]
+fn offer_is_listed_throughout_a_local_drop_until_the_peer_withdraws_it() {
+    let (mut world, db) = (World::of(2), database("d"));
+    (0..2).for_each(|n| world.open(n, db));
+    world.connect(0, 1);
+    world.settle();
+    let offered = BTreeMap::from([(db, vec![world.nodes[1].id])]);
+    let offers = |world: &World| world.nodes[0].machine.offers(|_| true, world.now);
+    world.input(0, Input::News(EngineEvent::Closed(db)));
+    drop(world.nodes[0].machine.drop_databases(&[db]));
+    assert_eq!(offers(&world), offered);
+    while world.step() {
+        assert_eq!(offers(&world), offered);
+    }
+    world.pass(Duration::from_secs(60));
+    assert_eq!(offers(&world), offered);
+    world.input(1, Input::News(EngineEvent::Closed(db)));
+    world.settle();
+    assert_eq!(offers(&world), BTreeMap::new());
+}
+
+#[test]
+fn offer_ends_when_both_peers_close_at_once() {
+    let (mut world, db) = (World::of(2), database("d"));
+    (0..2).for_each(|n| world.open(n, db));
+    world.connect(0, 1);
+    world.settle();
+    (0..2).for_each(|n| world.input(n, Input::News(EngineEvent::Closed(db))));
+    world.pass(Duration::from_secs(2));
+    assert!(
+        world.nodes[0]
+            .machine
+            .offers(|_| true, world.now)
+            .is_empty()
+    );
+}
+
+#[test]
 fn longest_offline_peer_is_evicted() {
     let (db, local, durable) = (database("d"), Local::default(), VersionVector::default());
     let peers: Vec<PeerId> = (1..=u8::MAX)
