@@ -1,5 +1,6 @@
 //! Ordered startup and shutdown of a node and its front ends.
 
+use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -9,6 +10,7 @@ use std::time::Duration;
 use hoarder::internal::{Parts, Role, StartFailure, Startup, databases_of, is_in_use, stop};
 use hoarder::join::{Bootstrap, Enrollment, JoinError};
 use hoarder::{DatabaseSettings, FleetError, Kvdb, MemberName, OptionsError, Serving};
+use kvdb::internal::AllowList;
 use kvdb::limits::MAX_OPEN_DATABASES;
 use kvdb::{
     CloseError, DatabaseName, Node, NodeOptions, OpenDatabaseError, OpenError, PeerId, ReadError,
@@ -34,6 +36,8 @@ pub struct Daemon {
     redis: Option<redis::Server>,
     /// Any member may have to order the Redis writes of the others.
     router: tokio_util::sync::DropGuard,
+    /// `p2p.allow` at startup.
+    allow: Option<BTreeSet<PeerId>>,
 }
 
 /// A startup failure. Nothing was modified unless the store's error says otherwise.
@@ -178,6 +182,7 @@ impl Daemon {
             server,
             redis,
             router,
+            allow: config.base.node.network.and_then(|it| it.allow),
         })
     }
 
@@ -198,6 +203,36 @@ impl Daemon {
     /// If the configuration turns TLS on or off. Nothing is changed then.
     pub fn reload(&self, config: &DaemonConfig) -> Result<(), String> {
         self.server.reload(config)
+    }
+
+    /// As [`Self::reload`], and a standalone node also applies `p2p.allow`. A reload never opens a node to all peers.
+    pub(crate) async fn reload_with_peers(&self, config: &DaemonConfig) -> Result<(), String> {
+        let node = self.node();
+        let network = config.base.node.network.as_ref();
+        let Some(network) = network.filter(|_| node.streams().is_some()) else {
+            return self.reload(config);
+        };
+        let is_standalone = self.kvdb.fleet().is_none() && self.kvdb.replica().is_none();
+        match &network.allow {
+            Some(peers) if is_standalone => {
+                AllowList::check(peers).map_err(|error| error.to_string())?;
+                self.reload(config)?;
+                AllowList(node).replace(peers.clone()).await;
+            }
+            None if is_standalone && !node.is_open_to_all() => {
+                let error = "removing p2p.allow admits any peer, and needs a restart; to admit none, set it to []";
+                return Err(error.to_owned());
+            }
+            allow => {
+                self.reload(config)?;
+                if *allow != self.allow {
+                    tracing::warn!(
+                        "keeping the previous p2p.allow: on a fleet member or edge replica, a change needs a restart"
+                    );
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Opens the data directories that are new in a configuration. Returns the failures.

@@ -53,6 +53,7 @@ pub mod health {
 /// What the other crates of this workspace need. No part of the API: any release may change it.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::api::allow_list::AllowList;
     pub use crate::api::car::{Car, Dag, Imported};
     pub use crate::api::checksums::{ChecksumReport, Checksums};
     pub use crate::api::conversion::Conversions;

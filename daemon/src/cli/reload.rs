@@ -1,4 +1,4 @@
-//! Reloads certificates, tokens, quotas and the log filter on SIGHUP, and adds new data directories.
+//! Reloads certificates, tokens, quotas, the allow list and the log filter on SIGHUP, and adds new data directories.
 
 use std::convert::Infallible;
 
@@ -20,7 +20,7 @@ impl Reloader {
         while hangups.recv().await.is_some() {
             match self.reload(daemon).await {
                 Ok(()) => tracing::info!(
-                    "reloaded certificates, tokens, quotas and the log filter; other settings need a restart, except new data directories"
+                    "reloaded certificates, tokens, quotas and the log filter; other settings need a restart, except new data directories and a standalone node's p2p.allow"
                 ),
                 Err(error) => {
                     tracing::error!(error, "cannot reload; keeping the previous settings");
@@ -36,7 +36,7 @@ impl Reloader {
         let config = read
             .map_err(|error| error.to_string())?
             .map_err(|failure| failure.message)?;
-        daemon.reload(&config)?;
+        daemon.reload_with_peers(&config).await?;
         let filter_error = self.log.set_filter(&config.base.log).err();
         for warning in config.warnings.iter().chain(&filter_error) {
             tracing::warn!("{warning}");

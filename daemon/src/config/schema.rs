@@ -122,6 +122,7 @@ settings! {
         network_key_file: PathBuf, example(r#""network.key""#);
         /// Peer ids allowed to connect.
         /// If unset: any peer with the network key, or in a fleet only its members.
+        /// SIGHUP reloads it on a standalone node.
         allow: Vec<String>, value_name("PEER_ID,..."), example("[]");
         /// Seconds between announcements.
         rebroadcast_seconds: u64, default(10), range(REBROADCAST_SECONDS.0, REBROADCAST_SECONDS.1);

@@ -1,6 +1,7 @@
 //! The handles that applications use: [`node::Node`], [`database::Database`] and their streams.
 
 mod access;
+pub(crate) mod allow_list;
 pub(crate) mod car;
 pub(crate) mod checksums;
 pub(crate) mod claims;

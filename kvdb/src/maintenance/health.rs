@@ -142,7 +142,7 @@ impl HealthTask {
         }
         if let Some(net) = &self.net {
             let probes = self.monitor.take_probes(self.started.elapsed());
-            sample.network = timeout(HEALTH_TIMEOUT, net.observe(probes))
+            sample.network = timeout(HEALTH_TIMEOUT, net.observe(probes, is_standalone))
                 .await
                 .unwrap_or_default();
             match &mut sample.network {

@@ -21,7 +21,7 @@ use kvdb_proto::engine::types::WriteError;
 use kvdb_proto::replication::access::{Access, Policy};
 use kvdb_proto::replication::backend::{Backend, SnapshotView as _, read};
 use kvdb_proto::replication::gossip::GossipOptions;
-use kvdb_proto::replication::internal::{abort_interrupted_snapshots, download};
+use kvdb_proto::replication::internal::{abort_interrupted_snapshots, dial_added_peers, download};
 use kvdb_proto::replication::limits::{EVENT_QUEUE, MAX_DURABLE_CHANGES};
 use kvdb_proto::replication::machine::{Input, NetMachine, NetMachineOptions, Output, Ticket};
 use kvdb_proto::replication::sync::{OpenedView, RepairFailure};
@@ -788,6 +788,7 @@ impl<B: Backend> Driver<B> {
     /// Updates the gate and the machine in one step.
     fn change_access(&mut self, change: impl FnOnce(&mut Policy)) {
         let mut policy = self.machine.lock().access().clone();
+        let listed = policy.allow.clone();
         change(&mut policy);
         for (peer, access) in &policy.rules.peers {
             if matches!(access, Access::Member | Access::Replica { .. }) {
@@ -799,6 +800,10 @@ impl<B: Backend> Driver<B> {
         self.network.event_loop.set_policy(Arc::clone(&policy));
         let outputs = self.machine.lock().set_access(policy, self.now());
         self.execute(outputs);
+        if let Some(before) = &listed {
+            let now = self.now();
+            dial_added_peers(&mut self.machine.lock(), &mut self.discovery, before, now);
+        }
         self.touch_status();
     }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use crdt::DatabaseId;
 use kvdb_proto::health::NetworkSample;
+use kvdb_proto::health::internal::is_shut_out;
 use kvdb_proto::replication::internal::offers;
 use libp2p::PeerId;
 
@@ -12,12 +13,19 @@ use super::handle::Command;
 
 impl NetHandle {
     /// Schedules the monitor's probes and takes a sample; `None` if the network has stopped.
-    pub(crate) async fn observe(&self, probes: Vec<(PeerId, DatabaseId)>) -> Option<NetworkSample> {
+    pub(crate) async fn observe(
+        &self,
+        probes: Vec<(PeerId, DatabaseId)>,
+        is_standalone: bool,
+    ) -> Option<NetworkSample> {
         let mut sample = self
             .request(|reply| Command::Observe(probes, reply))
             .await?;
+        let policy = self.gate.policy();
         for failure in self.dial_failures() {
-            sample.add_failure(failure);
+            if !(is_standalone && is_shut_out(&failure, &sample, &policy)) {
+                sample.add_failure(failure);
+            }
         }
         Some(sample)
     }

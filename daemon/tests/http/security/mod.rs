@@ -1,5 +1,6 @@
 //! Tokens, TLS, reloading and private fleets.
 
+mod allow_list;
 mod budgets;
 #[cfg(target_os = "linux")]
 mod floods;

@@ -17,9 +17,16 @@ pub(super) struct Reloadable {
 
 impl Reloadable {
     pub(super) fn start(directory: &Path, settings: &str) -> Self {
+        Self::start_as("run --p2p-enabled false", directory, settings)
+    }
+
+    /// Starts it with this command and its flags.
+    pub(super) fn start_as(verb: &str, directory: &Path, settings: &str) -> Self {
         let config = directory.join("kvdb.toml");
         std::fs::write(&config, settings).unwrap();
-        let line = "run --config kvdb.toml --data-dir data --databases d --p2p-enabled false --http-listen 127.0.0.1:0";
+        let line = format!(
+            "{verb} --config kvdb.toml --data-dir data --databases d --http-listen 127.0.0.1:0"
+        );
         let running =
             Running::spawn(command(&line.split(' ').collect::<Vec<_>>()).current_dir(directory));
         let url = running.url.clone();

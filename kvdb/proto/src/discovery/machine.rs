@@ -244,6 +244,20 @@ impl Discovery {
         self.seeds.failures().chain(peers)
     }
 
+    /// Dials a missing peer at its saved addresses without waiting for its backoff, and looks it up once.
+    pub(crate) fn retry(&mut self, id: PeerId, now: Moment) {
+        if id == self.me || self.session(&id).is_some() {
+            return;
+        }
+        if let Some(peer) = self.peers.get_mut(&id) {
+            peer.dialer.reset(now);
+        }
+        if self.routers() > 0 {
+            self.out.push(Action::Lookup(id));
+        }
+        self.wake = Some(now);
+    }
+
     fn session(&self, id: &PeerId) -> Option<&Session> {
         self.peers.get(id)?.session.as_ref()
     }

@@ -113,6 +113,20 @@ impl Rig {
 }
 
 #[test]
+fn retried_peer_is_dialled_despite_backoff_or_looked_up() {
+    let mut rig = Rig::new();
+    rig.connect(1, Route::Accepted(at(1)));
+    rig.outcomes = [(at(2), Err("refused"))].into();
+    rig.send(Event::Saved(vec![(id(2), vec![at(2)])]));
+    rig.run(40_000);
+    assert_eq!(rig.dials(0), []);
+    rig.machine.retry(id(2), rig.now);
+    assert_eq!(rig.dials(0), [at(2)]);
+    rig.machine.retry(id(3), rig.now);
+    assert!(rig.run(0).contains(&Action::Lookup(id(3))));
+}
+
+#[test]
 fn kept_peer_is_looked_up_and_followed_to_a_new_address_despite_backoff() {
     let mut rig = Rig::new();
     rig.connect(1, Route::Accepted(at(1)));

@@ -30,6 +30,7 @@ pub use sample::{
 pub mod internal {
     pub use super::generations::GenerationCheck;
     pub use super::impairment::{Impact, Impairment};
+    pub use super::sample::is_shut_out;
 }
 
 /// A node's health at the last sample.

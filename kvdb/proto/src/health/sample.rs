@@ -8,6 +8,7 @@ use multiaddr::Multiaddr;
 
 use super::{Findings, Reason};
 use crate::discovery::{DialFailure, REJECTED};
+use crate::replication::access::Policy;
 
 /// A node's state.
 #[derive(Debug, Clone, Default)]
@@ -87,6 +88,13 @@ impl NetworkSample {
             self.seeds.insert(address, fault(Reason::SeedUnreachable));
         }
     }
+}
+
+/// Whether a standalone node's dial failed on purpose: it refuses that peer, and syncs with others. A removed peer can still be a
+/// seed, since seeds change only with a restart.
+pub fn is_shut_out(failure: &DialFailure, sample: &NetworkSample, policy: &Policy) -> bool {
+    failure.peer.is_some_and(|it| !policy.of(&it).replicates())
+        && sample.peers.values().any(|it| it.connected)
 }
 
 /// The state of replication with one peer.

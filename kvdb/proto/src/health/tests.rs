@@ -223,3 +223,18 @@ fn other_generation_of_a_name_is_one_finding_while_it_is_offered() {
     assert!(messages(0, &[("shop", 65)]).is_empty());
     assert_eq!(messages(u64::MAX, &[("shop", u64::MAX - 64)]).len(), 1);
 }
+
+#[test]
+fn refused_seed_is_a_fault_only_for_a_node_without_peers() {
+    let (mut sample, seed) = (NetworkSample::default(), PeerId::random());
+    let failure = DialFailure::new(Some(seed), None, "not allowed".into());
+    let policy = |allow| crate::replication::access::Policy {
+        allow,
+        ..Default::default()
+    };
+    let (open, closed) = (policy(None), policy(Some([].into())));
+    assert!(!internal::is_shut_out(&failure, &sample, &closed));
+    sample.peers.entry(PeerId::random()).or_default().connected = true;
+    assert!(internal::is_shut_out(&failure, &sample, &closed));
+    assert!(!internal::is_shut_out(&failure, &sample, &open));
+}

@@ -1,6 +1,6 @@
 //! What only this workspace's drivers need. No part of the API: any release may change it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::codec::cbor::Writer;
 use crdt::{DatabaseId, VersionVector};
@@ -10,6 +10,7 @@ use super::machine::{NetMachine, Output};
 pub use super::sync::offers::nearby_generations;
 use super::wire::Frame;
 use crate::PeerId;
+use crate::discovery::Discovery;
 
 /// Gives a drained list of outputs back to the state machine that returned it.
 pub fn recycle<T>(current: &mut Vec<T>, drained: Vec<T>) {
@@ -58,6 +59,21 @@ pub fn abort_interrupted_snapshots<R>(machine: &mut NetMachine<R>) -> Vec<Output
 /// Reports that a frame is arriving slowly.
 pub fn frame_progressed<R>(machine: &mut NetMachine<R>, peer: &PeerId) {
     machine.sync.frame_progressed(peer);
+}
+
+/// Dials the peers that the allow list has gained since it was `before`.
+pub fn dial_added_peers<R>(
+    machine: &mut NetMachine<R>,
+    discovery: &mut Discovery,
+    before: &BTreeSet<PeerId>,
+    now: Moment,
+) {
+    let listed = machine.access().allow.iter().flatten().copied();
+    let added: Vec<PeerId> = listed.filter(|it| !before.contains(it)).collect();
+    for peer in added {
+        machine.retry(peer, now);
+        discovery.retry(peer, now);
+    }
 }
 
 /// The connected peers that offer each of the `wanted` databases, whether it is open here, dropped or unknown.

@@ -194,6 +194,16 @@ impl PeerBook {
         }
     }
 
+    /// Ends the backoff of the addresses that may lead to a peer.
+    pub(super) fn retry(&mut self, peer: PeerId, now: Moment) {
+        for target in &mut self.targets {
+            if target.peer.is_none_or(|it| it == peer) {
+                target.backoff.reset();
+                target.next = now;
+            }
+        }
+    }
+
     pub(super) fn failures(&self) -> impl Iterator<Item = DialFailure> {
         let missing = self
             .targets

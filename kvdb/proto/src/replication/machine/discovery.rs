@@ -18,6 +18,11 @@ impl<R> NetMachine<R> {
         Vec::from_iter(known.map(|addresses| Output::Redial(peer, addresses)))
     }
 
+    /// Dials a peer's seeds and mDNS addresses without waiting for their backoff.
+    pub(crate) fn retry(&mut self, peer: PeerId, now: Moment) {
+        self.book.retry(peer, now);
+    }
+
     /// Replaces the addresses that the DNS seeds resolve to.
     pub fn set_seed_records(&mut self, records: &[Multiaddr], now: Moment) {
         self.book.set_records(records, now);

@@ -1,0 +1,41 @@
+//! Replaces the allow list of a running standalone node.
+
+use std::collections::BTreeSet;
+
+use kvdb_proto::replication::limits::MAX_CONFIGURED_ADDRESSES;
+use libp2p::PeerId;
+
+use super::node::Node;
+use crate::transport::NetworkError;
+
+/// A node's [allow list](crate::NetworkOptions::allow).
+#[derive(Debug, Clone, Copy)]
+pub struct AllowList<'a>(pub &'a Node);
+
+impl AllowList<'_> {
+    /// Checks a list as the node's next start would.
+    ///
+    /// # Errors
+    /// The list is too long.
+    pub fn check(peers: &BTreeSet<PeerId>) -> Result<(), NetworkError> {
+        let (what, len) = ("allow", peers.len());
+        if len > MAX_CONFIGURED_ADDRESSES {
+            return Err(NetworkError::TooMany { what, len });
+        }
+        Ok(())
+    }
+
+    /// Replaces the list until the node closes. Removed peers are disconnected, and added ones dialled.
+    pub async fn replace(self, peers: BTreeSet<PeerId>) {
+        let Some(net) = self.0.inner().net() else {
+            return;
+        };
+        net.change_access(move |policy| {
+            if policy.allow.as_ref() != Some(&peers) {
+                tracing::info!(peers = peers.len(), "changed the allow list");
+                policy.allow = Some(peers);
+            }
+        })
+        .await;
+    }
+}
