@@ -3,6 +3,7 @@
 use std::fmt::Display;
 
 use kvdb_client::api::QuarantinedBlock;
+use kvdb_client::{Client, Database};
 
 use super::args::{KnownPeersArgs, QuarantineArgs};
 use super::failure::Failure;
@@ -59,10 +60,20 @@ fn reason(block: &QuarantinedBlock) -> String {
 
 /// `kvdb known-peers`
 pub(super) fn known_peers(args: &KnownPeersArgs) -> Result<(), Failure> {
-    let database = args.show.server.client()?.database(&args.name);
+    let client = args.show.server.client()?;
+    let database = client.database(&args.name);
     if let Some(peer) = &args.forget {
         args.show.server.one()?;
-        return forgotten(database.forget_peer(peer)?.forgotten, true);
+        let is_forgotten = database.forget_peer(peer)?.forgotten;
+        let id = || member_id(&client, peer).unwrap_or_else(|| peer.clone());
+        if !is_forgotten && is_known(&database, &id()) {
+            return Err(Failure::absent(format!(
+                "cannot forget {peer}, because it is connected and replicates {}; stop it first or, on a standalone node, \
+                 remove it from p2p.allow and send SIGHUP",
+                args.name
+            )));
+        }
+        return forgotten(is_forgotten, true);
     }
     let known = database.known_peers()?;
     if args.show.json {
@@ -82,6 +93,18 @@ pub(super) fn known_peers(args: &KnownPeersArgs) -> Result<(), Failure> {
             .iter()
             .map(|peer| format!("{} lacks={}", peer.peer_id, peer.lacks_blocks)),
     )
+}
+
+fn member_id(client: &Client, name: &str) -> Option<String> {
+    let fleet = client.members().ok()?;
+    let mut members = fleet.members.iter();
+    let member = members.find(|it| it.name.as_deref() == Some(name))?;
+    Some(member.peer_id.clone())
+}
+
+fn is_known(database: &Database, peer: &str) -> bool {
+    let known = database.known_peers();
+    known.is_ok_and(|known| known.peers.iter().any(|it| it.peer_id == peer))
 }
 
 fn forgotten(any: bool, result: impl Display) -> Result<(), Failure> {

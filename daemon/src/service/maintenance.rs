@@ -172,6 +172,12 @@ pub(crate) async fn forget_peer(
 ) -> Result<api::PeerForgotten, Problem> {
     let service = caller.authorize_maintenance(name).await?;
     let database = service.replica(name).await?;
-    let forgotten = database.forget_peer(peer).await;
+    // A connected peer stays known, even if the record of its last absence is deleted.
+    let forgotten = database.forget_peer(peer).await
+        && database
+            .known_peers()
+            .await
+            .iter()
+            .all(|it| it.peer != peer);
     Ok(api::PeerForgotten { forgotten })
 }

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::process::run;
-use crate::support::{TestNode, kvdb, send, until};
+use crate::support::{TestNode, failed, kvdb, send, until};
 
 const LISTEN: &str = "listen = ['/ip4/127.0.0.1/tcp/0']";
 
@@ -74,6 +74,25 @@ fn node_that_loses_its_seed_still_serves_and_reports_its_lag() {
         node.node().health().count(kvdb::health::Reason::Isolated),
         1
     );
+}
+
+#[test]
+fn only_an_absent_peer_can_be_forgotten() {
+    let seed = TestNode::with_network();
+    let mut node = seeded_by(&seed, "");
+    let id = node.node().peer_id().to_string();
+    let forget = || seed.kvdb(&["known-peers", "d", "--forget", &id], b"");
+    // After the restart, the seed also has a record of the peer's absence.
+    for _ in 0..2 {
+        wait_until_in_sync(&node.url());
+        let (code, line) = failed(&forget());
+        assert!(code == 1 && line.contains("it is connected"), "{line}");
+        node.restart();
+    }
+    wait_until_in_sync(&node.url());
+    node.stop();
+    until(forget, |output| output.status.success());
+    assert!(failed(&forget()).1.contains("nothing to forget"));
 }
 
 #[test]

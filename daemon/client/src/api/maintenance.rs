@@ -121,7 +121,7 @@ pub struct KnownPeer {
     pub peer_id: String,
 }
 
-/// Whether the peer was known.
+/// Whether the peer was forgotten. One that is unknown, or replicates the database now, is not.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct PeerForgotten {
     pub forgotten: bool,
