@@ -224,13 +224,31 @@ fn check_link(health: &PeerHealth, peer: &PeerSample, sample: &Sample, findings:
             "; start it, or run `kvdb members forget` if it is lost",
         );
     } else if !peer.connected && is_expected(peer) {
-        let advice = if peer.wanted {
-            "; check that it runs and is reachable"
-        } else {
-            "; start it, or run `kvdb known-peers DATABASE --forget PEER` if it is gone"
-        };
-        report(Reason::PeerUnreachable, "is not connected", advice);
+        let kept = retention(health, peer, sample).unwrap_or_default();
+        let advice = format!("; check that it runs and is reachable{kept}");
+        report(Reason::PeerUnreachable, "is not connected", &advice);
     }
+}
+
+/// What a standalone node keeps for an absent peer, and how to stop that.
+fn retention(health: &PeerHealth, peer: &PeerSample, sample: &Sample) -> Option<String> {
+    let names = peer
+        .databases
+        .keys()
+        .filter_map(|id| sample.databases.get(id));
+    let name = names.min().filter(|_| sample.members.is_none())?;
+    let (databases, each) = match peer.databases.len() - 1 {
+        0 => (format!("database {name}"), ""),
+        more => (
+            format!("database {name} and {more} more"),
+            ", for each database",
+        ),
+    };
+    Some(format!(
+        ". Until it returns, this node keeps history for it (blocks that it lacks: {}) and deletes no expired values in {databases}. \
+         If it is gone for good, run `kvdb known-peers {name} --forget {}` on every node{each}, or remove it from p2p.allow",
+        health.ahead_blocks, health.peer
+    ))
 }
 
 fn check_pair(pair: &ReplicaPair, lag: &Lag, now: Moment) -> Option<(Reason, &'static str)> {

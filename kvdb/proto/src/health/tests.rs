@@ -238,3 +238,19 @@ fn refused_seed_is_a_fault_only_for_a_node_without_peers() {
     assert!(internal::is_shut_out(&failure, &sample, &closed));
     assert!(!internal::is_shut_out(&failure, &sample, &open));
 }
+
+#[test]
+fn absent_peer_is_reported_with_what_is_kept_for_it() {
+    let mut rig = Rig::new();
+    (rig.peer.connected, rig.peer.wanted) = (false, true);
+    rig.set(501, 1);
+    let message = rig.run(11).conditions.remove(1).message;
+    let forget = format!("`kvdb known-peers d --forget {}`", rig.id);
+    for part in ["lacks: 500", "expired values", &forget] {
+        assert!(message.contains(part), "{message}");
+    }
+    // A seed is still wanted after it was forgotten.
+    rig.peer.databases.clear();
+    let message = rig.run(1).conditions.remove(1).message;
+    assert!(message.ends_with("is reachable"), "{message}");
+}
