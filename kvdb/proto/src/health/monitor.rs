@@ -72,6 +72,7 @@ impl Monitor {
                 // Discovery bounds connections, so a known peer may be disconnected on purpose.
                 if (alone || peer.wanted || peer.fault.is_some())
                     && !(network.edge_replica && is_away(peer))
+                    && !has_other_key(peer)
                 {
                     check_link(&health, peer, &sample, &mut findings);
                 }
@@ -174,6 +175,11 @@ impl PeerHistory {
 fn is_expected(peer: &PeerSample) -> bool {
     let refused = matches!(&peer.fault, Some(fault) if fault.reason == Reason::Refused);
     peer.wanted || refused || !peer.databases.is_empty()
+}
+
+/// mDNS also finds the nodes of other groups. Their handshakes fail, and that is no fault.
+fn has_other_key(peer: &PeerSample) -> bool {
+    !is_expected(peer) && matches!(&peer.fault, Some(it) if it.reason == Reason::HandshakeFailed)
 }
 
 /// An edge replica reports such peers as one condition, and only if it reaches no member.
@@ -321,9 +327,12 @@ fn check_node(network: &NetworkSample, sample: &Sample, findings: &mut Findings)
         !sample.databases.is_empty() && connected().all(|peer| peer.databases.is_empty())
     };
     if isolated {
-        let cause = findings
-            .first_of(ISOLATION_CAUSES)
-            .unwrap_or("no peer was found; check that the other nodes run and are reachable");
+        let unexplained = if network.peers.values().any(has_other_key) {
+            "handshakes fail with the nodes that were found; if they belong to this group, compare the network keys"
+        } else {
+            "no peer was found; check that the other nodes run and are reachable"
+        };
+        let cause = findings.first_of(ISOLATION_CAUSES).unwrap_or(unexplained);
         let message = format!("this node is not replicating: {cause}");
         findings.add_node(Reason::Isolated, message);
     }

@@ -254,3 +254,23 @@ fn absent_peer_is_reported_with_what_is_kept_for_it() {
     let message = rig.run(1).conditions.remove(1).message;
     assert!(message.ends_with("is reachable"), "{message}");
 }
+
+#[test]
+fn failed_handshake_is_a_fault_only_with_an_expected_peer() {
+    let mut rig = Rig::new();
+    let cause = crate::discovery::HANDSHAKE_HINT.to_owned();
+    let failure = DialFailure::new(Some(PeerId::random()), None, cause);
+    let network = rig.sample.network.as_mut().unwrap();
+    network.expects_peers = true;
+    network.add_failure(failure.clone());
+    assert_eq!(rig.reasons(60), []);
+    rig.peer = PeerSample::default();
+    assert_eq!(rig.reasons(5), [Reason::Isolated]);
+    assert!(rig.run(1).conditions[0].message.contains("network keys"));
+    let network = rig.sample.network.as_mut().unwrap();
+    network.add_failure(DialFailure {
+        kept: true,
+        ..failure
+    });
+    assert_eq!(rig.reasons(5), [Reason::Isolated, Reason::HandshakeFailed]);
+}

@@ -14,7 +14,7 @@ use super::limits::{
     MAX_REMEMBERED_PEERS, MIN_PENALTY, MIN_REDIAL, SHORT_CONNECTION, STABLE_CONNECTION,
 };
 use super::machine::Ticket;
-use crate::discovery::{DialFailure, REJECTED};
+use crate::discovery::{DialFailure, HANDSHAKE_HINT, REJECTED};
 
 const REDIAL: Backoff = Backoff::new(MIN_REDIAL, MAX_REDIAL);
 const REOPEN: Backoff = Backoff::new(Duration::from_millis(100), MAX_REDIAL);
@@ -287,7 +287,8 @@ impl PeerBook {
                 return;
             }
         }
-        if target.ourself || target.last_cause.as_ref() == Some(&cause) {
+        let is_other_group = target.reason == DialReason::Found && cause.contains(HANDSHAKE_HINT);
+        if target.ourself || is_other_group || target.last_cause.as_ref() == Some(&cause) {
             tracing::debug!(address = %target.address, cause, "still cannot connect");
         } else {
             tracing::warn!(address = %target.address, cause, "cannot connect; retrying indefinitely");
