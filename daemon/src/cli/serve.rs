@@ -24,7 +24,7 @@ use crate::config::{DaemonConfig, Mode, Settings, default_file};
 use crate::logging::{self, Queue};
 use crate::run::{self, Daemon, StartError};
 
-/// Niceness added to the threads that serve peers. The benchmark's `attack-p99` row measures the effect.
+/// Niceness added to the threads that serve the peers of an open node. The benchmark's `attack-p99` row measures the effect.
 #[cfg(target_os = "linux")]
 const PEERS_NICE: i32 = 15;
 
@@ -138,9 +138,13 @@ fn run_node(mut config: DaemonConfig, reloader: Reloader, log: &Arc<Queue>) -> R
         tracing::warn!(name, "ignoring unknown environment variable");
     }
     let runtime = runtime()?;
-    // In a fleet, clients wait for peer traffic, so a lower priority would only delay them.
+    // Only a node that admits anyone needs the protection. Its price is that other programs can delay replication.
     let standalone = config.base.fleet.is_none() && config.bootstrap.is_none();
-    let for_peers = standalone.then(runtime_for_peers).transpose()?;
+    let network = config.base.node.network.as_ref();
+    let is_open = network.is_some_and(|it| it.allow.is_none() && it.network_key.is_none());
+    let for_peers = (standalone && is_open)
+        .then(runtime_for_peers)
+        .transpose()?;
     if let Some(network) = &mut config.base.node.network {
         network.runtime = for_peers.as_ref().map(|peers| peers.handle().clone());
     }
@@ -201,7 +205,7 @@ fn runtime() -> Result<tokio::runtime::Runtime, Failure> {
         .map_err(|error| Failure::retry(format!("cannot start threads: {error}")))
 }
 
-/// Lower-priority threads, so that peers cannot starve this node's clients.
+/// Lower-priority threads, so that unknown peers cannot starve this node's clients.
 fn runtime_for_peers() -> Result<tokio::runtime::Runtime, Failure> {
     // An absolute value, because a thread inherits the niceness of the one that spawns it.
     #[cfg(target_os = "linux")]
