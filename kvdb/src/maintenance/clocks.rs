@@ -19,11 +19,11 @@ use crate::transport::{NetHandle, OpenError};
 
 /// How long a peer may take to respond, and this node to merge its blocks.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// Time between comparisons, and how many peers each asks.
+/// Time between comparisons at first and while the clocks differ, and how many peers each asks.
 const INTERVAL: Duration = Duration::from_secs(30);
 const SAMPLES: usize = 4;
-/// The same on an edge replica, whose polls report a new offset.
-const EDGE_INTERVAL: Duration = Duration::from_secs(300);
+/// The interval doubles up to this. A node notices a jump of its own clock, and an edge replica's polls report a new offset.
+const MAX_INTERVAL: Duration = Duration::from_secs(300);
 /// Time between searches for a peer until one has responded, and for a jump of the system clock.
 const POLL: Duration = Duration::from_secs(1);
 /// The same while an edge replica lacks the time.
@@ -150,12 +150,10 @@ impl Clocks {
                 // The members' clocks may have been set too, and their offset follows a moment later.
                 interval = if has_jumped {
                     POLL
+                } else if self.own.is_edge() || self.problem().is_none() {
+                    (interval * 2).min(MAX_INTERVAL)
                 } else {
-                    (interval * 2).min(if self.own.is_edge() {
-                        EDGE_INTERVAL
-                    } else {
-                        INTERVAL
-                    })
+                    (interval * 2).min(INTERVAL)
                 };
             }
             tokio::select! {
