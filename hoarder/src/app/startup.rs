@@ -86,6 +86,8 @@ impl Startup {
         let has_joined = self.bootstrap.is_none() || Enrollment::exists(directory);
         self.node.await_access =
             Replica::is_enrolled(directory) || self.member.is_none() || has_joined;
+        self.node.discovery.is_standalone =
+            self.member.is_none() && self.bootstrap.is_none() && !Replica::is_enrolled(directory);
         let node = loop {
             match Node::open_with(self.node.clone()).await {
                 Err(error) if is_in_use(&error) && began.elapsed() < self.release_timeout => {}

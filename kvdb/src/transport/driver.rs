@@ -476,6 +476,7 @@ impl<B: Backend> Driver<B> {
             }
             Output::Unlink(peer) => drop(self.links.remove(&peer)),
             Output::Send(peer, frame) => {
+                self.network.pinger.sending(peer, &frame);
                 if let Some(error) = self
                     .links
                     .get(&peer)
@@ -798,6 +799,7 @@ impl<B: Backend> Driver<B> {
         let policy = Arc::new(policy);
         self.network.gate().set_policy(Arc::clone(&policy));
         self.network.event_loop.set_policy(Arc::clone(&policy));
+        self.network.pinger.policy_changed();
         let outputs = self.machine.lock().set_access(policy, self.now());
         self.execute(outputs);
         if let Some(before) = &listed {

@@ -102,10 +102,11 @@ impl fmt::Display for Endpoint {
 #[cfg(target_os = "linux")]
 pub(super) fn with_timeouts(
     socket: libp2p::tcp::tokio::TcpStream,
+    keepalive: Duration,
 ) -> libp2p::tcp::tokio::TcpStream {
     let timeout = kvdb_proto::discovery::limits::UNACKNOWLEDGED_TIMEOUT;
     let keepalive = socket2::TcpKeepalive::new()
-        .with_time(super::stack::KEEPALIVE)
+        .with_time(keepalive)
         .with_interval(timeout / 10);
     let options = socket2::SockRef::from(&socket.0);
     let result = options.set_tcp_user_timeout(Some(timeout));
@@ -118,6 +119,7 @@ pub(super) fn with_timeouts(
 #[cfg(not(target_os = "linux"))]
 pub(super) fn with_timeouts(
     socket: libp2p::tcp::tokio::TcpStream,
+    _keepalive: Duration,
 ) -> libp2p::tcp::tokio::TcpStream {
     socket
 }

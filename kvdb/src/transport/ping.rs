@@ -1,8 +1,11 @@
 //! libp2p's ping protocol, with an interval that grows with the number of connections.
 //!
 //! libp2p-ping has one fixed interval, but a peer's older connections must answer within seconds when it connects again.
+//! Between standalone peers, the interval applies only while the connection is in use; [`IdlePings`] schedules the other pings.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,11 +14,14 @@ use kvdb_proto::discovery::limits::{
     MAX_PING_INTERVAL, PING_INTERVAL, PING_TIMEOUT, UNACKNOWLEDGED_TIMEOUT,
 };
 use kvdb_proto::replication::access::{Access, LocalRole};
+use kvdb_proto::replication::internal::IdlePings;
+use kvdb_proto::replication::wire::{Frame, HaveKind};
 use libp2p::swarm::ConnectionId;
-use libp2p::{PeerId, Stream};
-use tokio::sync::{mpsc, watch};
+use libp2p::{Multiaddr, PeerId, Stream};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::gate::GateControl;
 use super::links::{Link, Links};
@@ -33,15 +39,19 @@ const MEMBER_INTERVAL: Duration = Duration::from_secs(300);
 /// On such a link, a ping may wait behind a snapshot's chunks.
 const EDGE_TIMEOUT: Duration = Duration::from_secs(90);
 
+/// How long the connections to one peer are pinged quickly once there are several, so that discovery can find the dead ones.
+const COMPARISON: Duration = Duration::from_secs(10);
+
+type Key = (PeerId, ConnectionId);
+
 /// A round-trip time, or `None` if the connection has stopped responding.
 pub(super) type Pong = (PeerId, ConnectionId, Option<Duration>);
 
 /// Pings every connection. Dropping it ends all tasks.
 pub(super) struct Pinger {
     /// Each connection's interval; `None` while its peer has another. Its task ends when the sender is dropped.
-    intervals: BTreeMap<(PeerId, ConnectionId), watch::Sender<Option<Duration>>>,
-    started: Instant,
-    gate: Arc<GateControl>,
+    intervals: BTreeMap<Key, watch::Sender<Option<Duration>>>,
+    idle: Arc<Idle>,
     sender: mpsc::Sender<Pong>,
     pub(super) pongs: mpsc::Receiver<Pong>,
     _server: JoinSet<()>,
@@ -50,14 +60,18 @@ pub(super) struct Pinger {
 impl Pinger {
     pub(super) fn new(links: &Links, gate: Arc<GateControl>) -> Self {
         let (sender, pongs) = mpsc::channel(64);
+        let idle = Arc::new(Idle {
+            connections: Mutex::default(),
+            started: Instant::now(),
+            gate,
+        });
         let mut server = JoinSet::new();
         if let Some(incoming) = links.listen(PROTOCOL) {
-            server.spawn(serve(incoming));
+            server.spawn(serve(incoming, Arc::clone(&idle)));
         }
         Self {
             intervals: BTreeMap::new(),
-            started: Instant::now(),
-            gate,
+            idle,
             sender,
             pongs,
             _server: server,
@@ -72,14 +86,16 @@ impl Pinger {
         let (interval, receiver) = watch::channel(Some(PING_INTERVAL));
         self.intervals.insert((peer, id), interval);
         self.update_intervals();
-        let policy = self.gate.policy();
+        let connection = Connection::default();
+        self.idle.connections.lock().insert((peer, id), connection);
+        let policy = self.idle.gate.policy();
         let edge_interval = match (policy.rules.role, policy.of(&peer)) {
             (LocalRole::Full, Access::Replica { .. }) => Some(MEMBER_INTERVAL),
             (LocalRole::Full, _) | (_, Access::Replica { .. }) => None,
             _ => Some(EDGE_INTERVAL),
         };
         let schedule = Schedule {
-            started: self.started,
+            idle: Arc::clone(&self.idle),
             interval: receiver,
             edge_interval,
             timeout: match edge_interval {
@@ -94,7 +110,38 @@ impl Pinger {
 
     pub(super) fn closed(&mut self, peer: PeerId, id: ConnectionId) {
         self.intervals.remove(&(peer, id));
+        self.idle.connections.lock().remove(&(peer, id));
         self.update_intervals();
+    }
+
+    /// Ends the idleness of a peer's connections if it must answer the frame.
+    pub(super) fn sending(&self, peer: PeerId, frame: &Frame) {
+        if let Frame::Blocks { .. }
+        | Frame::Have {
+            kind: HaveKind::Question,
+            ..
+        } = frame
+        {
+            for (_, connection) in self.idle.connections.lock().range_mut(keys_of(peer)) {
+                if connection.pings.used() {
+                    connection.changed.notify_one();
+                }
+            }
+        }
+    }
+
+    /// See [`IdlePings::observed_at`].
+    pub(super) fn observed_at(&self, key: Key, observed: &Multiaddr, own: &[IpAddr]) {
+        if let Some(connection) = self.idle.connections.lock().get_mut(&key) {
+            connection.pings.observed_at(observed, own);
+        }
+    }
+
+    /// A connected peer may have become a member.
+    pub(super) fn policy_changed(&self) {
+        for connection in self.idle.connections.lock().values() {
+            connection.changed.notify_one();
+        }
     }
 
     /// A connection whose interval shrinks to the minimum is pinged at once.
@@ -114,8 +161,63 @@ impl Pinger {
     }
 }
 
-struct Schedule {
+fn keys_of(peer: PeerId) -> RangeInclusive<Key> {
+    (peer, ConnectionId::new_unchecked(0))..=(peer, ConnectionId::new_unchecked(usize::MAX))
+}
+
+/// The idle schedules, shared with the tasks that send and answer pings.
+struct Idle {
+    connections: Mutex<BTreeMap<Key, Connection>>,
     started: Instant,
+    gate: Arc<GateControl>,
+}
+
+#[derive(Default)]
+struct Connection {
+    pings: IdlePings,
+    /// The next ping may be due earlier.
+    changed: Arc<Notify>,
+}
+
+impl Idle {
+    fn sent(&self, key: Key) {
+        if let Some(connection) = self.connections.lock().get_mut(&key) {
+            let now = self.started.elapsed();
+            connection.pings.sent(now, rand::random());
+        }
+    }
+
+    /// A stream does not name its connection, so the ping counts only if the peer has just one.
+    fn received(&self, peer: PeerId) {
+        let mut connections = self.connections.lock();
+        let mut own = connections.range_mut(keys_of(peer));
+        if let (Some((_, only)), None) = (own.next(), own.next()) {
+            only.pings.received(self.started.elapsed());
+        }
+    }
+
+    /// When the next ping is due; `None` unless that is in the future.
+    fn due(&self, key: Key) -> Option<(Instant, Arc<Notify>)> {
+        if !self.gate.policy().is_standalone_link(&key.0) {
+            return None;
+        }
+        let connections = self.connections.lock();
+        let connection = connections.get(&key)?;
+        let due = self.started + connection.pings.due(connections.len())?;
+        (due > Instant::now()).then(|| (due, Arc::clone(&connection.changed)))
+    }
+
+    /// Waits for as long as the connection needs no ping.
+    async fn wait(&self, key: Key) {
+        while let Some((due, changed)) = self.due(key) {
+            // Either way, the schedule decides.
+            let _ = timeout_at(due, changed.notified()).await;
+        }
+    }
+}
+
+struct Schedule {
+    idle: Arc<Idle>,
     interval: watch::Receiver<Option<Duration>>,
     /// Replaces the interval between an edge replica and a member, whose link may be metered.
     edge_interval: Option<Duration>,
@@ -129,7 +231,9 @@ async fn run(
     pongs: mpsc::Sender<Pong>,
 ) {
     let (mut stream, mut unanswered) = (None, None);
+    let mut changed_at = Instant::now();
     loop {
+        schedule.idle.sent((peer, id));
         let deadline = *unanswered.get_or_insert_with(Instant::now) + schedule.timeout;
         let mut exchange = Box::pin(ping(&link, &mut stream));
         let time = match timeout_at(deadline, &mut exchange).await {
@@ -145,9 +249,20 @@ async fn run(
         }
         let usual = schedule.interval.borrow().filter(|_| time.is_some());
         let interval = usual.map_or(PING_INTERVAL, |it| schedule.edge_interval.unwrap_or(it));
-        let pause = until_next_round(schedule.started.elapsed(), interval);
-        if let Ok(Err(_)) = timeout(pause, schedule.interval.changed()).await {
-            return;
+        let may_idle = time.is_some() && (usual.is_some() || changed_at.elapsed() >= COMPARISON);
+        let pause = async {
+            sleep(until_next_round(schedule.idle.started.elapsed(), interval)).await;
+            if may_idle {
+                schedule.idle.wait((peer, id)).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            changed = schedule.interval.changed() => match changed {
+                Ok(()) => changed_at = Instant::now(),
+                Err(_) => return,
+            },
+            () = pause => {}
         }
     }
 }
@@ -175,7 +290,7 @@ async fn ping(link: &Link, kept: &mut Option<Stream>) -> Option<Duration> {
     })
 }
 
-async fn serve(mut incoming: mpsc::Receiver<(PeerId, Stream)>) {
+async fn serve(mut incoming: mpsc::Receiver<(PeerId, Stream)>, idle: Arc<Idle>) {
     let mut tasks: Vec<(PeerId, JoinHandle<Option<()>>)> = Vec::new();
     while let Some((peer, stream)) = incoming.recv().await {
         tasks.retain(|(_, task)| !task.is_finished());
@@ -183,14 +298,15 @@ async fn serve(mut incoming: mpsc::Receiver<(PeerId, Stream)>) {
         same_peer
             .skip(STREAMS_PER_PEER - 1)
             .for_each(|(_, task)| task.abort());
-        tasks.push((peer, tokio::spawn(echo(stream))));
+        tasks.push((peer, tokio::spawn(echo(stream, peer, Arc::clone(&idle)))));
     }
 }
 
-async fn echo(mut stream: Stream) -> Option<()> {
+async fn echo(mut stream: Stream, peer: PeerId, idle: Arc<Idle>) -> Option<()> {
     let mut payload = [0; 32];
     loop {
         stream.read_exact(&mut payload).await.ok()?;
+        idle.received(peer);
         stream.write_all(&payload).await.ok()?;
         stream.flush().await.ok()?;
     }

@@ -4,7 +4,8 @@ use std::io;
 use std::time::Duration;
 
 use futures::{AsyncRead, AsyncWrite};
-use kvdb_proto::discovery::limits::MAX_STREAMS;
+use kvdb_proto::discovery::limits::{MAX_STREAMS, UNACKNOWLEDGED_TIMEOUT};
+use kvdb_proto::replication::internal::MAX_IDLE_PING_INTERVAL;
 use kvdb_proto::replication::limits::HANDSHAKE_TIMEOUT;
 use libp2p::core::muxing::StreamMuxerBox;
 use libp2p::core::transport::Boxed;
@@ -28,8 +29,9 @@ const STREAM_WINDOW_BYTES: u32 = 512 << 10;
 const STALLED_STREAMS: u32 = 640;
 
 /// Longer than the intervals of pings, so that an idle connection of an edge replica carries only those.
-pub(super) const KEEPALIVE: std::time::Duration = std::time::Duration::from_secs(30);
-const QUIC_IDLE_TIMEOUT_MS: u32 = 40_000;
+pub(super) const KEEPALIVE: Duration = Duration::from_secs(30);
+/// The same for a standalone node. QUIC uses the shorter idle timeout of the two ends, and that end sends the keep-alives.
+const STANDALONE_KEEPALIVE: Duration = MAX_IDLE_PING_INTERVAL.saturating_add(KEEPALIVE);
 
 type Stack = Boxed<(PeerId, StreamMuxerBox)>;
 
@@ -37,12 +39,18 @@ pub(super) fn build(
     identity: &Keypair,
     key: Option<NetworkKey>,
     dial: DialOptions,
+    is_standalone: bool,
     circuits: relay::client::Transport,
     event_loop: &EventLoop,
 ) -> Result<Stack, String> {
     let noise = noise::Config::new(identity).map_err(|error| error.to_string())?;
     let tcp = tcp::tokio::Transport::new(tcp::Config::default().nodelay(true));
-    let tcp = tcp.map(|socket, _| with_timeouts(socket));
+    let keepalive = if is_standalone {
+        STANDALONE_KEEPALIVE
+    } else {
+        KEEPALIVE
+    };
+    let tcp = tcp.map(move |socket, _| with_timeouts(socket, keepalive));
     // Expires before the overall timeout, which therefore means that the host was reached.
     let tcp = TransportTimeout::with_outgoing_timeout(tcp, HANDSHAKE_TIMEOUT * 4 / 5)
         .map_err(|error| socket_failed(&error));
@@ -58,8 +66,9 @@ pub(super) fn build(
     if key.is_none() {
         let mut config = quic::Config::new(identity);
         config.max_concurrent_stream_limit = MAX_STREAMS.into();
-        config.keep_alive_interval = KEEPALIVE;
-        config.max_idle_timeout = QUIC_IDLE_TIMEOUT_MS;
+        config.keep_alive_interval = keepalive;
+        let idle_timeout = (keepalive + UNACKNOWLEDGED_TIMEOUT).as_millis();
+        config.max_idle_timeout = idle_timeout.try_into().unwrap_or(u32::MAX);
         config.max_stream_data = STREAM_WINDOW_BYTES;
         config.max_connection_data = STALLED_STREAMS * STREAM_WINDOW_BYTES;
         let quic = quic::tokio::Transport::new(config)

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
-use kvdb_proto::discovery::address::{is_quic, is_relayed};
+use kvdb_proto::discovery::address::{ip, is_quic, is_relayed};
 
 use kvdb_proto::discovery::{self, DiscoveryOptions, Route};
 use kvdb_proto::replication::limits::{
@@ -138,7 +138,7 @@ impl From<Input<OwnedSemaphorePermit>> for Event {
 pub(super) struct Network {
     swarm: OnWake<Swarm<Gate<Behaviour>>>,
     presence: Presence,
-    pinger: Pinger,
+    pub(super) pinger: Pinger,
     pub(super) event_loop: EventLoop,
     /// One swarm event can concern both machines.
     events: VecDeque<Event>,
@@ -164,6 +164,7 @@ impl Network {
             identity,
             options.network_key,
             dial.clone(),
+            discovery.is_standalone,
             relayed,
             &event_loop,
         )
@@ -310,7 +311,13 @@ impl Network {
                 peer_id,
                 connection_id: id,
                 ref info,
-            })) => self.links().identified(peer_id, id, &info.agent_version),
+            })) => {
+                self.links().identified(peer_id, id, &info.agent_version);
+                let direct = self.swarm.listeners().filter(|it| !is_relayed(it));
+                let own: Vec<_> = direct.filter_map(ip).collect();
+                self.pinger
+                    .observed_at((peer_id, id), &info.observed_addr, &own);
+            }
             _ => {}
         }
     }

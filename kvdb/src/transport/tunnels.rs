@@ -21,6 +21,7 @@ use super::endpoint::{Endpoint, with_timeouts};
 use super::errors::{PROXY, SOCKET, WEBSOCKET, chain};
 use super::options::DialOptions;
 use super::proxy::Proxy;
+use super::stack::KEEPALIVE;
 use super::websocket::{self, Socket, WebSocket};
 
 /// The time for each of the proxy's response, a direct connection, and the TLS and WebSocket handshakes.
@@ -129,7 +130,8 @@ impl Transport for Tunnels {
                 _ => {}
             }
             event.map_upgrade(|socket| {
-                let accept = async { websocket::accept(with_timeouts(socket.await?).0).await };
+                let accept =
+                    async { websocket::accept(with_timeouts(socket.await?, KEEPALIVE).0).await };
                 step(WEBSOCKET, accept).boxed()
             })
         })
@@ -149,7 +151,7 @@ async fn connect(
         Some(proxy) => through(proxy, target).await?,
         None => step(SOCKET, target.connect()).await?,
     };
-    let socket = with_timeouts(tcp::tokio::TcpStream(socket));
+    let socket = with_timeouts(tcp::tokio::TcpStream(socket), KEEPALIVE);
     match websocket {
         Some(it) => {
             step(

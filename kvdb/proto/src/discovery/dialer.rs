@@ -29,6 +29,8 @@ pub(super) struct Dialer {
     next_attempt: Moment,
     next_round: Moment,
     rounds: u32,
+    /// When the backoff was last reset.
+    since: Moment,
     /// The last failure of the best address that has failed.
     pub(super) failure: Option<(Option<Multiaddr>, String)>,
 }
@@ -104,7 +106,12 @@ impl Dialer {
 
     /// Resets the backoff and allows a round at `at`.
     pub(super) fn reset(&mut self, at: Moment) {
-        (self.rounds, self.next_round) = (0, at);
+        (self.rounds, self.next_round, self.since) = (0, at, at);
+    }
+
+    /// How long the peer has been missing.
+    pub(super) fn absence(&self, now: Moment) -> Moment {
+        now.saturating_sub(self.since)
     }
 
     pub(super) fn stop(&mut self) {

@@ -22,8 +22,8 @@ pub const PRUNE_AFTER: Duration = Duration::from_secs(15);
 pub const PEERS_PER_DATABASE: usize = 8;
 /// Databases whose provider records a node stores.
 pub const MAX_PROVIDER_KEYS: usize = 4_096;
-/// Lifetime of a provider record.
-pub const PROVIDER_TTL: Duration = Duration::from_secs(1_800);
+/// Lifetime of a provider record: two of the longest intervals between refreshes.
+pub const PROVIDER_TTL: Duration = Duration::from_secs(7_200);
 /// Relays at which a node holds a reservation.
 pub const MAX_RELAYS: usize = 2;
 /// Circuits that a node relays.
@@ -32,7 +32,7 @@ pub const MAX_CIRCUITS: usize = 1_024;
 pub const MAX_CIRCUITS_PER_PEER: usize = 256;
 /// Streams per connection: forwarded reads in both directions, circuits and the node's own protocols.
 pub const MAX_STREAMS: u16 = 2_048;
-/// Interval between pings on a connection, at a node with few connections.
+/// Interval between pings on a connection that is in use or leads to a member, at a node with few connections.
 pub const PING_INTERVAL: Duration = Duration::from_secs(2);
 /// The interval grows with the number of connections, up to this.
 pub const MAX_PING_INTERVAL: Duration = Duration::from_secs(20);

@@ -20,12 +20,17 @@ use crate::limits::REMEMBERED_REDIAL;
 use crate::replication::Moment;
 use crate::replication::limits::{MAX_REDIAL, SHORT_CONNECTION};
 
-const KEPT_REDIAL: Backoff = Backoff::new(Moment::from_millis(100), Moment::from_secs(5));
+const MIN_KEPT_REDIAL: Moment = Moment::from_millis(100);
+const MAX_KEPT_REDIAL: Moment = Moment::from_secs(5);
+/// A kept standalone peer may stay away for weeks, and dials by itself when it returns.
+const MAX_ABSENT_REDIAL: Moment = Moment::from_secs(300);
 const REDIAL: Backoff = Backoff::new(REMEMBERED_REDIAL, MAX_REDIAL);
 /// Between attempts to replace a relayed connection with a direct one.
 const UPGRADE: Backoff = Backoff::new(Moment::from_secs(5), Moment::from_secs(60));
 const REFRESH: Backoff = Backoff::new(Moment::from_millis(500), Moment::from_secs(300));
 const SLOW_REFRESH: Backoff = Backoff::new(Moment::from_secs(300), Moment::from_secs(300));
+/// Between the refreshes of a node that has enough peers for each of its databases.
+const IDLE_REFRESH: Moment = Moment::from_secs(3_600);
 /// The larger peer id waits this long before it dials, so that a pair rarely opens two connections.
 const YIELD: Moment = Moment::from_millis(80);
 /// Head start of the seeds over saved and kept peers, which are often the same nodes.
@@ -105,6 +110,7 @@ pub struct Discovery {
     next_refresh: Moment,
     /// The number of routers at the last refresh.
     refreshed_with: usize,
+    refreshed_at: Moment,
     searches: BTreeSet<DatabaseId>,
     next_search: Moment,
     next_lookup: Moment,
@@ -124,6 +130,7 @@ impl Discovery {
             refresh: REFRESH,
             next_refresh: Moment::ZERO,
             refreshed_with: 0,
+            refreshed_at: Moment::ZERO,
             searches: BTreeSet::new(),
             next_search: Moment::ZERO,
             next_lookup: Moment::ZERO,
@@ -463,7 +470,12 @@ impl Discovery {
             if wanted && dialer.next_round().is_some_and(|at| timer.is_due(at)) {
                 let backoff = match (relayed, peer.kept) {
                     (true, _) => UPGRADE,
-                    (false, true) => KEPT_REDIAL,
+                    (false, true) if node.is_standalone_link(id) => {
+                        let longest = dialer.absence(timer.now) / 10;
+                        let longest = longest.clamp(MAX_KEPT_REDIAL, MAX_ABSENT_REDIAL);
+                        Backoff::new(MIN_KEPT_REDIAL, longest)
+                    }
+                    (false, true) => Backoff::new(MIN_KEPT_REDIAL, MAX_KEPT_REDIAL),
                     (false, false) => REDIAL,
                 };
                 dialer.start(first_attempt(self.me, *id, timer.now));
@@ -552,17 +564,24 @@ impl Discovery {
         });
         let by_database = routers >= SMALL_NETWORK && strangers;
         if routers > 0 && timer.is_due(self.next_refresh) {
+            let is_idle = by_database
+                && self.refresh.delay() == SLOW_REFRESH.delay()
+                && timer.now < self.refreshed_at + IDLE_REFRESH
+                && self.has_enough_peers(node);
             // In a large network, quick refreshes end once they find nothing, since each costs dozens of requests.
             if std::mem::replace(&mut self.refreshed_with, routers) == routers
                 && routers >= SMALL_NETWORK
             {
                 self.refresh = SLOW_REFRESH;
             }
-            self.out.push(Action::Refresh);
             self.next_refresh = timer.now + self.refresh.next_delay();
             timer.wake_at(self.next_refresh);
-            if by_database && self.searches.is_empty() {
-                self.searches.extend(node.databases());
+            if !is_idle {
+                self.refreshed_at = timer.now;
+                self.out.push(Action::Refresh);
+                if by_database && self.searches.is_empty() {
+                    self.searches.extend(node.databases());
+                }
             }
         }
         if !by_database {
@@ -574,6 +593,22 @@ impl Discovery {
             self.next_search = timer.now + SEARCH_GAP;
             timer.wake_at(self.next_search);
         }
+    }
+
+    /// The number of connected peers that share each database.
+    fn sharers(&self, node: &dyn Replication) -> BTreeMap<DatabaseId, usize> {
+        let mut sharers = BTreeMap::new();
+        for database in self.sessions().flat_map(|(id, _)| node.shared_with(id)) {
+            *sharers.entry(database).or_default() += 1;
+        }
+        sharers
+    }
+
+    /// Whether a search would lead to no dial, whatever it found.
+    fn has_enough_peers(&self, node: &dyn Replication) -> bool {
+        let sharers = self.sharers(node);
+        let has_enough = |database| sharers.get(&database) >= Some(&PEERS_PER_DATABASE);
+        node.databases().into_iter().all(has_enough)
     }
 
     /// Disconnects surplus peers: first those that share no database, then those whose databases have the most other peers.
@@ -589,10 +624,7 @@ impl Discovery {
         if candidates.len() <= DISCOVERED_PEERS {
             return;
         }
-        let mut sharers: BTreeMap<DatabaseId, usize> = BTreeMap::new();
-        for database in self.sessions().flat_map(|(id, _)| node.shared_with(id)) {
-            *sharers.entry(database).or_default() += 1;
-        }
+        let mut sharers = self.sharers(node);
         while candidates.len() > DISCOVERED_PEERS {
             candidates.sort_by_cached_key(|(id, since)| {
                 let shared = node.shared_with(id);

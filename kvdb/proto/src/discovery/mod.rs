@@ -10,6 +10,7 @@ pub mod address;
 mod connections;
 mod dialer;
 mod failure;
+pub(crate) mod idle;
 pub mod limits;
 mod machine;
 mod seeds;
@@ -32,6 +33,7 @@ use crate::replication::Moment;
 /// How a node finds its peers and is found by them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
+#[expect(clippy::struct_excessive_bools, reason = "independent options")]
 pub struct DiscoveryOptions {
     /// Finds peers through connected peers, and lets them pass on this node's addresses. Default: on.
     pub enabled: bool,
@@ -41,6 +43,9 @@ pub struct DiscoveryOptions {
     pub open_relay: bool,
     /// Addresses announced in place of the listen addresses, for a node behind port forwarding. Default: none.
     pub advertise: Vec<Multiaddr>,
+    /// The node will be neither a fleet member nor an edge replica, which rely on the transports' keep-alives.
+    #[doc(hidden)]
+    pub is_standalone: bool,
 }
 
 impl Default for DiscoveryOptions {
@@ -50,6 +55,7 @@ impl Default for DiscoveryOptions {
             relay: true,
             open_relay: false,
             advertise: Vec::new(),
+            is_standalone: false,
         }
     }
 }
@@ -60,8 +66,7 @@ impl DiscoveryOptions {
         Self {
             enabled: false,
             relay: false,
-            open_relay: false,
-            advertise: Vec::new(),
+            ..Self::default()
         }
     }
 }
@@ -154,6 +159,11 @@ pub trait Replication {
     fn shared_with(&self, peer: &PeerId) -> Vec<DatabaseId>;
     /// Whether the peer has unrestricted access. Other peers are not dialled unasked, nor used as relays.
     fn is_full_peer(&self, peer: &PeerId) -> bool;
+    /// Whether neither end of the link to the peer is there as a fleet member or an edge replica.
+    #[doc(hidden)]
+    fn is_standalone_link(&self, _peer: &PeerId) -> bool {
+        false
+    }
 }
 
 /// Compares deadlines with the present, and collects the earliest that is still ahead.

@@ -13,6 +13,7 @@ fn at(n: usize) -> Multiaddr {
 
 const RARE: DatabaseId = DatabaseId([1; 32]);
 const RESTRICTED: usize = 9_999;
+const STANDALONE: usize = 9_998;
 
 /// The peers that share [`RARE`].
 struct Sharers(Vec<PeerId>);
@@ -28,6 +29,10 @@ impl Replication for Sharers {
 
     fn is_full_peer(&self, peer: &PeerId) -> bool {
         *peer != id(RESTRICTED)
+    }
+
+    fn is_standalone_link(&self, peer: &PeerId) -> bool {
+        *peer == id(STANDALONE)
     }
 }
 
@@ -140,6 +145,28 @@ fn kept_peer_is_looked_up_and_followed_to_a_new_address_despite_backoff() {
     assert_eq!(rig.dials(0), [at(3)]);
     assert_eq!(rig.dials(60_000), []);
     assert_eq!(rig.machine.failures().count(), 0);
+}
+
+#[test]
+fn only_a_standalone_kept_peer_is_dialled_rarely_after_a_long_absence() {
+    for (peer, dials_an_hour) in [(1, 720), (STANDALONE, 12)] {
+        let mut rig = Rig::new();
+        rig.outcomes.insert(at(1), Err("refused"));
+        rig.send(Event::Keep(id(peer), vec![at(1)]));
+        for _absence in 0..2 {
+            assert!(rig.dials(60_000).len() >= 16);
+            rig.run(3_600_000);
+            assert_eq!(rig.dials(3_600_000).len(), dials_an_hour);
+            let connection = rig.connection();
+            rig.send(Event::Connected(
+                id(peer),
+                connection,
+                Route::Accepted(at(1)),
+            ));
+            rig.run(60_000);
+            rig.send(Event::Closed(id(peer), connection));
+        }
+    }
 }
 
 #[test]
@@ -279,6 +306,20 @@ fn large_network_is_searched_by_database() {
     assert!(rig.run(0).contains(&Action::Search(RARE)));
     rig.send(Event::Providers(RARE, vec![id(0), id(1), id(50)]));
     assert_eq!(rig.run(0), [Action::Lookup(id(50))]);
+}
+
+#[test]
+fn idle_node_with_enough_peers_for_its_databases_refreshes_hourly() {
+    let mut rig = Rig::new();
+    for n in 1..40 {
+        rig.connect(n, Route::Accepted(at(n)));
+    }
+    rig.node.0.extend((1..=PEERS_PER_DATABASE).map(id));
+    rig.run(60_000);
+    let hourly = [Action::Refresh, Action::Search(RARE)];
+    assert_eq!(rig.run(3_600_000), hourly);
+    rig.node.0.pop();
+    assert_eq!(rig.run(300_000), hourly);
 }
 
 #[test]

@@ -11,6 +11,7 @@ pub use super::sync::offers::nearby_generations;
 use super::wire::Frame;
 use crate::PeerId;
 use crate::discovery::Discovery;
+pub use crate::discovery::idle::{IdlePings, MAX_INTERVAL as MAX_IDLE_PING_INTERVAL};
 
 /// Gives a drained list of outputs back to the state machine that returned it.
 pub fn recycle<T>(current: &mut Vec<T>, drained: Vec<T>) {

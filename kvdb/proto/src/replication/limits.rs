@@ -92,7 +92,7 @@ pub const MAX_PUBLISHERS_PER_DATABASE: usize = 1_024;
 /// Boots remembered per publisher, so that announcements of an earlier run are known as stale.
 pub const MAX_BOOTS_PER_PUBLISHER: usize = 4;
 /// The longest time between two announcements of a database in which nothing changes, in rebroadcast intervals; but no longer
-/// than [`MAX_SYNC_GAP`].
+/// than [`MAX_SYNC_GAP`]. Outside a fleet, it applies for every four subscribers.
 pub const MAX_ANNOUNCE_INTERVALS: u32 = 30;
 /// Advertised intervals of silence before resyncing and reconnecting to a subscriber. With jitter, one lost announcement can
 /// cause a gap of 4.3 intervals.
@@ -109,7 +109,7 @@ pub const MAX_QUESTIONS_PER_SECOND: u32 = 20;
 pub const MAX_SESSIONS_PER_SECOND: u32 = 4;
 /// Minimum time between full log scans for a peer that lacks compacted blocks.
 pub const BELOW_FLOOR_READ_INTERVAL: Duration = Duration::from_secs(5);
-/// Longest back-off of exchanges that bring nothing; at least this often everything is compared.
+/// Longest back-off of exchanges that bring nothing, and the time between the rounds of equal copies in a small group.
 pub const MAX_SYNC_GAP: Duration = Duration::from_secs(600);
 
 /// Within this time a frame that has begun must be complete, or have brought another 128 KiB.
@@ -243,6 +243,10 @@ pub(crate) const WIDE_ACK_DELAY: Duration = Duration::from_secs(2);
 pub(crate) const RELAY_MEMORY: Duration = Duration::from_secs(5);
 /// The time between an edge replica's rounds while it is in sync. Each of its partitions has its own.
 pub(crate) const REPLICA_SYNC_GAP: Duration = Duration::from_secs(3_600);
+/// Between standalone peers with equal copies, rounds are [`MAX_SYNC_GAP`] apart for every this many peers of the database.
+pub(crate) const PEERS_PER_SYNC_GAP: usize = 8;
+/// The limit of that time.
+pub(crate) const MAX_IDLE_SYNC_GAP: Duration = Duration::from_secs(3_600);
 /// How long an edge replica's source may make no progress.
 pub(crate) const SOURCE_CHECK: Duration = Duration::from_secs(3);
 /// The rate at which a slow link still counts as working: 32 kbit/s.

@@ -190,6 +190,16 @@ impl Policy {
         rule.is_none_or(|access| access.tier() == Some(Tier::Full))
     }
 
+    /// Whether the peer replicates, and neither end of the link is there as a fleet member or an edge replica.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_standalone_link(&self, peer: &PeerId) -> bool {
+        let access = self.of(peer);
+        self.rules.role == LocalRole::Full
+            && access.replicates()
+            && !matches!(access, Access::Member | Access::Replica { .. })
+    }
+
     /// The edge replicas of a database, connected or not.
     pub fn replicas_of(&self, database: DatabaseId) -> impl Iterator<Item = PeerId> {
         let named = self.rules.peers.keys().copied();

@@ -5,9 +5,9 @@
 //! Messages go to all subscribers, because the gossipsub mesh of a small cluster is often empty. With more than 16 peers, about
 //! four of the author's neighbours forward its gossip, instead of all.
 //!
-//! Announcements repeat every 10 s (± 30 %) for every four subscribers, backing off to 5 min when idle. Each states its interval,
-//! so a receiver can tell an idle peer from a broken subscription. They are not forwarded, because only a neighbour can sync with
-//! the publisher.
+//! Announcements repeat every 10 s (± 30 %) for every four subscribers, backing off to 5 min when idle; outside a fleet, to 5 min
+//! for every four subscribers. Each states its interval, so a receiver can tell an idle peer from a broken subscription. They are
+//! not forwarded, because only a neighbour can sync with the publisher.
 
 mod liveness;
 mod rate;
@@ -28,7 +28,7 @@ use super::limits::{
     GOSSIP_BLOCK_COST, GOSSIP_COST, GOSSIP_COST_PER_PEER, GOSSIP_COST_PER_PEER_PER_SECOND,
     GOSSIP_COST_PER_SECOND, MAX_ANNOUNCE_INTERVALS, MAX_BOOTS_PER_PUBLISHER, MAX_GOSSIP_AHEAD,
     MAX_GOSSIP_BLOCK_BYTES, MAX_GOSSIP_PAUSE, MAX_PUBLISHERS_PER_DATABASE, MAX_SYNC_GAP,
-    MIN_ANNOUNCE_GAP, WIDE_PEERS,
+    MIN_ANNOUNCE_GAP, REBROADCAST_INTERVAL, WIDE_PEERS,
 };
 use super::local::Locals;
 use super::wire::{Announce, Message, WireError};
@@ -164,6 +164,7 @@ struct Topic {
 pub struct GossipMachine {
     me: PeerId,
     options: GossipOptions,
+    pub(crate) is_in_fleet: bool,
     topics: BTreeMap<DatabaseId, Topic>,
     /// When each database is announced.
     due: BTreeSet<(Moment, DatabaseId)>,
@@ -211,6 +212,7 @@ impl GossipMachine {
         Self {
             me,
             options,
+            is_in_fleet: false,
             topics,
             due,
             liveness,
@@ -321,11 +323,16 @@ impl GossipMachine {
         interval * (700 + thousandth) / 1_000
     }
 
-    /// The announcement interval of a busy database. It grows with the subscribers, so that each gets a constant rate.
-    fn shortest_interval(&self, database: DatabaseId) -> Duration {
+    /// The factor by which intervals grow with the subscribers, so that each gets a constant rate.
+    fn shares(&self, database: DatabaseId) -> u32 {
         let shares = self.subscribers(&database).count() / ANNOUNCERS_PER_INTERVAL;
         let shares = u32::try_from(shares).unwrap_or(u32::MAX);
-        (self.options.interval * shares.clamp(1, MAX_ANNOUNCE_INTERVALS))
+        shares.clamp(1, MAX_ANNOUNCE_INTERVALS)
+    }
+
+    /// The announcement interval of a busy database.
+    fn shortest_interval(&self, database: DatabaseId) -> Duration {
+        (self.options.interval * self.shares(database))
             .min(MAX_SYNC_GAP)
             .max(self.options.interval)
     }
@@ -333,8 +340,13 @@ impl GossipMachine {
     /// The announcement interval, which grows with idle time so that unused databases cost little.
     fn interval(&self, database: DatabaseId, active_at: Moment, now: Moment) -> Duration {
         let longest = (self.options.interval * MAX_ANNOUNCE_INTERVALS).min(MAX_SYNC_GAP);
-        now.saturating_sub(active_at)
-            .min(longest)
+        let shares = if self.is_in_fleet {
+            1
+        } else {
+            self.shares(database)
+        };
+        (now.saturating_sub(active_at).min(longest) * shares)
+            .min(REBROADCAST_INTERVAL.1)
             .max(self.shortest_interval(database))
     }
 

@@ -295,6 +295,22 @@ fn idle_announcements_back_off_until_a_change_or_new_subscriber() {
 }
 
 #[test]
+fn idle_standalone_peer_sends_no_more_announcements_in_a_larger_group() {
+    let sent = |peers: u8, is_in_fleet| {
+        let db = database("d");
+        let mut a = Node::new(1, db);
+        a.machine.is_in_fleet = is_in_fleet;
+        for other in 2..=peers {
+            a.handle(Input::Subscribed(peer(other), db), secs(0));
+        }
+        announced(&mut a, 0, 3_600);
+        announced(&mut a, 3_600, 14_400).len() * usize::from(peers - 1)
+    };
+    assert!(sent(40, false) <= sent(8, false));
+    assert_eq!(sent(40, true), 39 * 36);
+}
+
+#[test]
 fn liveness_timeout_follows_the_announced_interval() {
     let db = database("d");
     let (mut a, mut b) = (Node::new(1, db), Node::new(2, db));

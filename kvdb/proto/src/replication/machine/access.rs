@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crdt::{DatabaseId, VersionVector};
 
 use super::{Moment, NetMachine, Output, gossip};
-use crate::replication::access::Policy;
+use crate::replication::access::{Access, Policy};
 
 impl<R> NetMachine<R> {
     /// The policy in force.
@@ -39,6 +39,7 @@ impl<R> NetMachine<R> {
     /// Replaces the policy, and starts or ends the sessions and subscriptions that it affects.
     pub fn set_access(&mut self, policy: Arc<Policy>, now: Moment) -> Vec<Output<R>> {
         self.now = self.now.max(now);
+        self.gossip.is_in_fleet = policy.rules.peers.values().any(|it| *it == Access::Member);
         let mut changes = Vec::new();
         for (peer, topics) in &self.subscriptions {
             for database in topics.iter().filter_map(|topic| self.topics.get(topic)) {

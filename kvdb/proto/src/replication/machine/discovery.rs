@@ -50,4 +50,8 @@ impl<R> Replication for NetMachine<R> {
             Access::Member | Access::Peer | Access::Subscriber
         )
     }
+
+    fn is_standalone_link(&self, peer: &PeerId) -> bool {
+        self.access().is_standalone_link(peer)
+    }
 }

@@ -1,7 +1,6 @@
 //! Routes engine events to gossip and sync, and translates their outputs.
 
 use super::*;
-use crate::replication::access::Access;
 use crate::replication::limits::{
     LAST_WORDS, MAX_GOSSIP_DELIVERIES, MAX_MEMBER_TOPICS, MAX_REMEMBERED_PEERS,
 };
@@ -57,10 +56,9 @@ impl<R> NetMachine<R> {
 
     /// Subscriptions and announcements would be most of the cost of a member's idle databases.
     fn skips_gossip(&self, database: &DatabaseId) -> bool {
-        let rules = &self.access().rules;
-        self.gossip.topics() >= MAX_MEMBER_TOPICS
-            && !rules.reserved.contains(database)
-            && rules.peers.values().any(|access| *access == Access::Member)
+        self.gossip.is_in_fleet
+            && self.gossip.topics() >= MAX_MEMBER_TOPICS
+            && !self.access().rules.reserved.contains(database)
     }
 
     pub(super) fn gossip_delivered(

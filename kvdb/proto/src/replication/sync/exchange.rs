@@ -1,5 +1,7 @@
 //! Anti-entropy rounds: summary requests and responses, version vector exchange and retry scheduling.
 
+use std::collections::BTreeMap;
+
 use super::edge::wants_all;
 use super::round::Request;
 use super::session::{Duty, Lag, Session};
@@ -8,8 +10,8 @@ use super::{
     SyncMachine,
 };
 use crate::replication::limits::{
-    MAX_FRAME_ENTRIES, MAX_QUESTIONS_PER_SECOND, MAX_SYNC_DELAY, MAX_SYNC_GAP, MIN_SYNC_GAP,
-    SYNC_GAP_PER_WRITER, SYNC_QUIET,
+    MAX_FRAME_ENTRIES, MAX_IDLE_SYNC_GAP, MAX_QUESTIONS_PER_SECOND, MAX_SYNC_DELAY, MAX_SYNC_GAP,
+    MIN_SYNC_GAP, PEERS_PER_SYNC_GAP, SYNC_GAP_PER_WRITER, SYNC_QUIET,
 };
 use crate::replication::pop_due;
 use crate::replication::wire::{HaveEntry, HaveKind, Summary};
@@ -152,8 +154,13 @@ impl SyncMachine {
             self.restart_session(peer, database);
             return;
         }
-        let next = self.now + session.idle_gap;
-        self.set_timer(id, next);
+        let mut gap = session.idle_gap;
+        if self.access.is_standalone_link(&peer) {
+            let peers = self.ranks.get(&database).map_or(0, BTreeMap::len);
+            let shares = u32::try_from(peers / PEERS_PER_SYNC_GAP).unwrap_or(u32::MAX);
+            gap = (gap * shares.max(1)).min(MAX_IDLE_SYNC_GAP);
+        }
+        self.set_timer(id, self.now + gap);
         if ours != theirs {
             self.report(Report::Disagreement(peer, database));
             self.disagrees(database, peer, (ours.digest, theirs.digest));

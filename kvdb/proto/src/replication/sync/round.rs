@@ -2,7 +2,7 @@
 //!
 //! A round starts:
 //!
-//! - on every new stream, and 10 min after the last round;
+//! - on every new stream, and 10 min after the last round, or up to an hour among many standalone peers;
 //! - 300 ms after blocks had to be held or dropped;
 //! - when gossip reveals a missing block, or a peer misses five announcements;
 //! - when a peer without a live feed does not acknowledge a new block in time;

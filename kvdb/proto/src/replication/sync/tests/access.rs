@@ -166,3 +166,31 @@ fn member_refuses_blocks_and_snapshots_beyond_the_prefix_whoever_signed_them() {
     assert_eq!(world.block_counts(&db), [1, 3, 3]);
     assert_eq!(world.nodes[0].engine.replica(&db).pending(), (0, 0));
 }
+
+#[test]
+fn idle_rounds_grow_apart_with_the_number_of_standalone_peers_only() {
+    for (peers, access, gaps) in [
+        (7, Access::Peer, 1),
+        (39, Access::Peer, 4),
+        (39, Access::Member, 1),
+    ] {
+        let (mut world, db) = opened(peers + 1);
+        for n in 1..=usize::from(peers) {
+            let (id, access) = (world.nodes[n].id, access.clone());
+            world.change_access(0, |policy| drop(policy.rules.peers.insert(id, access)));
+            world.connect(0, n);
+        }
+        world.settle();
+        // The first sessions began among fewer peers.
+        for n in 1..world.nodes.len() {
+            world.input(0, Input::StartSync(db, world.nodes[n].id, None));
+        }
+        world.settle();
+        let wait = world.nodes[0]
+            .machine
+            .wake()
+            .unwrap()
+            .saturating_sub(world.now);
+        assert_eq!(wait.as_secs().div_ceil(MAX_SYNC_GAP.as_secs()), gaps);
+    }
+}
