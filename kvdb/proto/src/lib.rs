@@ -79,6 +79,7 @@ pub mod internal {
         omits_values, read_retained_bytes, read_retained_key, restore_block, retained_bytes_key,
         retained_prefix, write_block,
     };
+    pub use crate::health::subscriptions::apply_subscriptions;
     pub use crate::list::conflict::is_conflict;
     pub use crate::list::gaps::{MIN_GAP_TOMBSTONES, PinnedGaps, RowGaps};
     pub use crate::purge::late::{Late, LateSearch};

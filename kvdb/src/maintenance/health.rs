@@ -169,10 +169,15 @@ impl HealthTask {
             {
                 let message = format!(
                     "any host that reaches {address} can read and write every database, regardless of HTTP tokens; \
-                     use `kvdb up`, set p2p.network_key_file or p2p.allow, or set p2p.listen to a loopback address"
+                     use `kvdb peer` or `kvdb up`, set p2p.network_key_file or p2p.allow, or set p2p.listen to a loopback address"
                 );
                 sample.findings.add_node(Reason::OpenAccess, message);
             }
+            kvdb_proto::internal::apply_subscriptions(
+                &mut self.monitor,
+                &mut sample,
+                &net.gate.policy(),
+            );
         }
         let health = self.monitor.update(sample, self.started.elapsed());
         self.latest.send_replace(health);

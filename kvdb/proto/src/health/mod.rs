@@ -10,6 +10,7 @@ mod lag;
 mod monitor;
 mod reason;
 mod sample;
+pub(crate) mod subscriptions;
 #[cfg(test)]
 mod tests;
 

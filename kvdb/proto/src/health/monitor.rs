@@ -1,6 +1,6 @@
 //! Diagnoses replication from a sequence of samples.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crdt::DatabaseId;
@@ -40,6 +40,8 @@ pub fn sample_interval(replicas: usize) -> Duration {
 pub struct Monitor {
     conditions: Conditions,
     peers: BTreeMap<PeerId, PeerHistory>,
+    /// The databases that no connected peer needs to have.
+    pub(super) exempt: BTreeSet<DatabaseId>,
 }
 
 #[derive(Debug, Default)]
@@ -99,7 +101,7 @@ impl Monitor {
                     peers.push(health);
                 }
             }
-            check_node(&network, &sample, &mut findings);
+            check_node(&network, &sample, &self.exempt, &mut findings);
         }
         Health {
             peers,
@@ -288,7 +290,12 @@ fn check_pair(pair: &ReplicaPair, lag: &Lag, now: Moment) -> Option<(Reason, &'s
 }
 
 /// Reports unreachable seeds, databases without peers, and isolation.
-fn check_node(network: &NetworkSample, sample: &Sample, findings: &mut Findings) {
+fn check_node(
+    network: &NetworkSample,
+    sample: &Sample,
+    exempt: &BTreeSet<DatabaseId>,
+    findings: &mut Findings,
+) {
     for (address, fault) in &network.seeds {
         findings.add(fault.reason, || {
             let message = format!(
@@ -314,7 +321,8 @@ fn check_node(network: &NetworkSample, sample: &Sample, findings: &mut Findings)
             || !network.seeds.is_empty()
             || network.peers.values().any(is_expected)
     } else {
-        for (id, name) in &sample.databases {
+        let expected = || sample.databases.iter().filter(|it| !exempt.contains(it.0));
+        for (id, name) in expected() {
             if !connected().any(|peer| peer.databases.contains_key(id)) {
                 findings.add(Reason::DatabaseUnshared, || {
                     let message = format!(
@@ -324,7 +332,7 @@ fn check_node(network: &NetworkSample, sample: &Sample, findings: &mut Findings)
                 });
             }
         }
-        !sample.databases.is_empty() && connected().all(|peer| peer.databases.is_empty())
+        expected().next().is_some() && connected().all(|peer| peer.databases.is_empty())
     };
     if isolated {
         let unexplained = if network.peers.values().any(has_other_key) {

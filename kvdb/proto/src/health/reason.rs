@@ -67,7 +67,7 @@ impl PartialOrd for Reason {
 
 // Add new reasons last, because programs can cast them to numbers.
 reasons! {
-    /// This node was removed from its fleet.
+    /// This node was removed from its fleet, or from the group of a shared database.
     Removed = "removed", Critical, after 0 s;
     /// Another process runs under this node's identity.
     DuplicateIdentity = "duplicate_identity", Critical, after 3 s;
