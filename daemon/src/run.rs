@@ -91,6 +91,12 @@ pub enum StartError {
         /// The underlying error.
         source: std::io::Error,
     },
+    /// A standalone node cannot start with these settings, or cannot read its subscriptions.
+    #[error("{cause}")]
+    Standalone {
+        /// The cause and its remedy.
+        cause: String,
+    },
 }
 
 impl StartError {
@@ -141,7 +147,14 @@ impl Daemon {
         let redis = bind_redis(config.redis.take()).await?;
         let alone = matches!(config.bootstrap, Some(Bootstrap::Found));
         let restored = kvdb::backup::restored_from(&config.base.node.data_dir);
-        let started = Box::pin(startup(&mut config).run()).await?;
+        let started = match Box::pin(startup(&mut config).run()).await {
+            Err(StartFailure::Fleet(FleetError::Start { cause }))
+                if config.base.fleet.is_none() =>
+            {
+                return Err(StartError::Standalone { cause });
+            }
+            started => started?,
+        };
         let (kvdb, databases) = (started.kvdb, &config.base.databases);
         let is_standalone = kvdb.fleet().is_none() && kvdb.replica().is_none();
         if is_standalone && let Err(error) = open_databases(&kvdb, databases.clone()).await {

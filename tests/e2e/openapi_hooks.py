@@ -29,6 +29,9 @@ def before_call(_context: HookContext, case: Case[Any], _kwargs: dict[str, Any])
         case.query["to"] = os.environ["BACKUP_DIRECTORY"]
     if isinstance(case.body, dict) and isinstance(case.body.get("address"), str):
         case.body["address"] = "/ip4/127.0.0.1/tcp/1"
+    # A name would make the node wait for a peer that offers it.
+    if isinstance(case.body, dict) and isinstance(case.body.get("ticket_or_name"), str):
+        case.body["ticket_or_name"] = "kvdbticket1_"
     for name in ["wait", "timeout_ms"]:
         if str(case.query.get(name)).isdecimal() and int(case.query[name]) <= MAX_WAIT_MS:
             case.query[name] = 1
@@ -39,7 +42,7 @@ def before_call(_context: HookContext, case: Case[Any], _kwargs: dict[str, Any])
 def use_existing_data(case: Case[Any]) -> None:
     """Fuzzing gets an existing database. The coverage phase also gets valid parameters, so that requests succeed."""
     if "db" in case.path_parameters:
-        lifecycle = case.path.endswith("{db}") and case.method != "GET"
+        lifecycle = case.path.endswith(("{db}", "/unsubscribe")) and case.method != "GET"
         case.path_parameters["db"] = "scratch" if lifecycle else "default"
     if case.meta and case.meta.phase.name == "fuzzing":
         return

@@ -35,6 +35,7 @@ mod delay;
 pub mod encoding;
 mod error;
 mod fleet_id;
+mod groups;
 mod holder;
 mod host;
 mod invitations;

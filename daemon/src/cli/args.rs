@@ -9,7 +9,7 @@ use kvdb::{DatabaseName, Dot};
 use kvdb_client::{Client, Condition, Database, Durability, ReadOptions, WriteOptions};
 
 use super::failure::Failure;
-use super::help;
+use super::{groups, help};
 use crate::config::{Mode, Settings};
 use crate::limits::WORK_TIMEOUT;
 
@@ -25,13 +25,29 @@ pub(super) struct Cli {
 pub(super) enum Command {
     /// Create a node's data directory, identity and configuration file
     Init(InitArgs),
+    /// Run a standalone peer, which admits no node without a ticket
+    #[command(after_help = help::PEER, mut_arg("fleet.name", |name| name.visible_alias("name")))]
+    Peer(Box<RunArgs>),
+    /// Print a ticket with which other peers can subscribe to a database
+    #[command(after_help = groups::SHARE)]
+    Share(groups::ShareArgs),
+    /// Fetch a shared database and keep it in sync, or resume one
+    #[command(after_help = groups::SUBSCRIBE)]
+    Subscribe(groups::SubscribeArgs),
+    /// Stop syncing a database, and keep this peer's copy
+    Pause(groups::PauseArgs),
+    /// Remove this peer's copy of a database; the other peers keep theirs
+    Unsubscribe(groups::UnsubscribeArgs),
+    /// List a database's subscribers, remove one or make it read-only
+    #[command(after_help = groups::SUBSCRIBERS)]
+    Subscribers(groups::SubscribersArgs),
     /// Run a node of a private fleet: found one, join one, or restart
     #[command(after_help = help::UP)]
     Up(Box<UpArgs>),
     /// Print a token with which another node can join the fleet
     #[command(after_help = super::invite::EXAMPLES)]
     Invite(super::invite::InviteArgs),
-    /// Run a node, standalone unless it has a fleet
+    /// Run a node that is standalone unless it has a fleet, and by default admits any peer
     #[command(after_help = help::RUN)]
     Run(Box<RunArgs>),
     /// Write a value from an argument, a file or standard input
@@ -677,7 +693,7 @@ pub(super) struct ShowArgs {
 
 #[derive(Args)]
 pub(super) struct WaitArgs {
-    /// The dot to wait for, as printed by `put --json` or `get --json` [default on an edge replica: all its writes]
+    /// The dot to wait for, as printed by `put --json` or `get --json` [default: on an edge replica, all its writes; on a standalone peer, those of the other peers]
     pub(super) dot: Option<Dot>,
     /// Instead of a dot, wait until this peer has all of the node's current writes on disk
     #[arg(long, value_name = "PEER", conflicts_with_all = ["dot", "holders"])]

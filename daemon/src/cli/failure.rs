@@ -103,7 +103,8 @@ fn with_next_step(error: &ClientError) -> String {
         }
         (Some(Code::DatabaseExists), _) => message.replace(" or PATCH", ""),
         (None, _) if message.contains("Connection refused") => {
-            message + "; start a node with `kvdb up`, or name a running one with --server"
+            message
+                + "; start a node with `kvdb peer` or `kvdb up`, or name a running one with --server"
         }
         (None, _)
             if ["Connection reset", "protocol: "]

@@ -3,7 +3,14 @@
 use clap::Command;
 
 const GROUPS: &[(&str, &[&str])] = &[
-    ("Node", &["up", "invite", "init", "run", "status", "peers"]),
+    (
+        "Node",
+        &["peer", "up", "invite", "init", "run", "status", "peers"],
+    ),
+    (
+        "Sharing",
+        &["share", "subscribe", "pause", "unsubscribe", "subscribers"],
+    ),
     (
         "Key",
         &[
@@ -83,8 +90,10 @@ pub(super) fn foreign_command(word: &str) -> Option<String> {
         "read" | "cat" => "get",
         "delete" | "remove" => "rm",
         "list" | "keys" | "scan" => "ls",
-        "start" | "serve" | "server" | "agent" => "up",
-        "join" => "up --join TOKEN",
+        "start" | "serve" | "server" | "agent" => "up` for a fleet, or `kvdb peer",
+        "join" => "up --join TOKEN` for a fleet, or `kvdb subscribe TICKET",
+        "leave" => "unsubscribe",
+        "resume" | "unpause" => "subscribe NAME",
         "incr" | "decr" => "counter add",
         "txn" => "batch",
         "expire" | "persist" => "touch",
@@ -99,7 +108,7 @@ pub(super) fn foreign_command(word: &str) -> Option<String> {
 
 pub(super) const ROOT: &str = "\
 Examples:
-  kvdb up   # then, in another terminal:
+  kvdb peer   # or `kvdb up` for a fleet; then, in another terminal:
   kvdb put /rack/7 up
   kvdb get /rack/7
   kvdb ls /rack
@@ -114,6 +123,16 @@ Exit codes:
   3  unavailable; retry
   4  the write may exist; retry with the same --request id";
 
+pub(super) const PEER: &str = "\
+The data directory defaults to $XDG_DATA_HOME/kvdb or ~/.local/share/kvdb. The settings are those of
+`kvdb run`, but p2p.allow is empty unless a network key is set. Of the fleet settings, only the name applies.
+
+Several peers on one host each need their own --data-dir, --http-listen and --p2p-listen.
+
+Examples:
+  kvdb peer    # then, in another terminal: kvdb share notes
+  kvdb peer --name b --data-dir b --http-listen 127.0.0.1:7080 --p2p-listen /ip4/0.0.0.0/tcp/7081";
+
 pub(super) const UP: &str = "\
 The data directory defaults to $XDG_DATA_HOME/kvdb or ~/.local/share/kvdb.
 Once it belongs to a fleet, the same command restarts the node.
@@ -126,6 +145,7 @@ Examples:
 pub(super) const RUN: &str = "\
 Flags override KVDB_ environment variables, which override the configuration file.
 The file that `kvdb init` writes lists each setting's default and range.
+For a standalone node that admits nobody without a ticket, use `kvdb peer`.
 
 Examples:
   kvdb run --data-dir data --p2p-enabled false
@@ -179,7 +199,7 @@ Example:
 
 pub(super) const WAIT: &str = "\
 On an edge replica, it waits until the fleet has confirmed the write, or without a dot the writes
-to all databases.
+to all databases. On a standalone peer without a dot, it waits until --db has caught up with the other peers.
 
 --holders counts this node and connected peers that have the database open and report the write
 on disk. Unlike a fleet's write barrier, it does not guarantee that they keep the write.

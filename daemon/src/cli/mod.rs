@@ -15,6 +15,7 @@ mod export;
 mod exposed;
 mod failure;
 mod fleet;
+mod groups;
 mod health;
 mod help;
 mod import;
@@ -55,8 +56,10 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::error::ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand;
+use clap::error::{ContextKind, ErrorKind};
 use clap::{CommandFactory as _, FromArgMatches as _};
 
+use crate::service::groups::has_ticket;
 use args::{Cli, Command};
 use failure::{Exit, Failure};
 
@@ -69,7 +72,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     {
         return report(&Failure::bad_input(advice));
     }
-    let matches = help::grouped(Cli::command()).try_get_matches_from(args);
+    let matches = help::grouped(Cli::command()).try_get_matches_from(&args);
     let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         Err(error) if !error.use_stderr() => {
@@ -83,7 +86,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
             drop(error.print());
             return Exit::BadInput.into();
         }
-        Err(error) => return report(&Failure::bad_input(one_line(&error.to_string()))),
+        Err(error) => return report(&Failure::bad_input(usage_error(&error, &args))),
     };
     execute(cli.command).unwrap_or_else(|failure| report(&failure))
 }
@@ -92,6 +95,12 @@ fn execute(command: Command) -> Result<ExitCode, Failure> {
     match command {
         Command::Init(args) => serve::init(&args),
         Command::Run(args) => serve::run(*args),
+        Command::Peer(args) => serve::peer(*args),
+        Command::Share(args) => groups::share(&args),
+        Command::Subscribe(args) => groups::subscribe(&args),
+        Command::Pause(args) => groups::pause(&args),
+        Command::Unsubscribe(args) => groups::unsubscribe(&args),
+        Command::Subscribers(args) => groups::subscribers(&args),
         Command::Up(args) => serve::up(*args),
         Command::Invite(args) => invite::invite(args),
         Command::Put(args) => key::put(&args),
@@ -154,6 +163,25 @@ fn report(failure: &Failure) -> ExitCode {
         output::note(&failure.message);
     }
     failure.exit.into()
+}
+
+/// Clap quotes the argument that it rejects, which may be a ticket or a piece of one.
+fn usage_error(error: &clap::Error, args: &[OsString]) -> String {
+    let is_secret = args.get(1).is_some_and(|it| it == "subscribe")
+        || args.iter().any(|it| has_ticket(&it.to_string_lossy()));
+    let problem = match (error.kind(), error.get(ContextKind::InvalidArg)) {
+        _ if !is_secret => return one_line(&error.to_string()),
+        (ErrorKind::MissingRequiredArgument | ErrorKind::ArgumentConflict, _) => {
+            return one_line(&error.to_string());
+        }
+        (ErrorKind::ValueValidation | ErrorKind::InvalidValue, Some(argument)) => {
+            format!("invalid value for '{argument}'")
+        }
+        _ => "unexpected argument".to_owned(),
+    };
+    format!(
+        "{problem}, not shown because it may be a ticket; a ticket is one word, see `kvdb subscribe --help`"
+    )
 }
 
 /// Joins clap's error and its suggestions, without the usage.

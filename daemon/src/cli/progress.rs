@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
 
+use super::output::{escape, note};
+
 const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A spinner that becomes a bar once the total is known.
@@ -20,6 +22,30 @@ impl Progress {
 
     pub(super) fn items(action: &str, unit: &str) -> Self {
         Self::new(action, "{human_pos}", "/{human_len}", &format!(" {unit}"))
+    }
+
+    /// A spinner with a line of text, for [`Self::set_status`].
+    pub(super) fn status(text: &str) -> Self {
+        let progress = Self::new("", "", "", "");
+        let style = ProgressStyle::with_template("{spinner} ({elapsed}) {wide_msg}");
+        progress
+            .bar
+            .set_style(style.unwrap_or_else(|_| ProgressStyle::default_spinner()));
+        progress.set_status(text);
+        progress
+    }
+
+    pub(super) fn set_status(&self, text: &str) {
+        self.bar.set_message(escape(text));
+    }
+
+    pub(super) fn is_visible(&self) -> bool {
+        !self.bar.is_hidden()
+    }
+
+    /// Writes a lasting line above the bar.
+    pub(super) fn note(&self, message: &str) {
+        self.bar.suspend(|| note(message));
     }
 
     fn new(action: &str, done: &str, total: &str, unit: &str) -> Self {

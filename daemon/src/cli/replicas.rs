@@ -188,9 +188,7 @@ pub(super) fn wait(args: &WaitArgs) -> Result<(), Failure> {
     {
         Ok(_) if is_terminal() => print("OK (the fleet has confirmed all writes)"),
         Ok(_) => Ok(()),
-        Err(error) if error.code() == Some(Code::NoFleet) => Err(Failure::bad_input(
-            "give a dot or --peer; this node is not an edge replica",
-        )),
+        Err(error) if error.code() == Some(Code::NoFleet) => super::groups::wait(args),
         Err(error) => Err(error.into()),
     }
 }

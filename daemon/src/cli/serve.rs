@@ -1,4 +1,4 @@
-//! `init`, `up` and `run`.
+//! `init`, `peer`, `up` and `run`.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -94,12 +94,21 @@ fn new_identity(args: &InitArgs) -> Result<(), Failure> {
 
 /// `kvdb up`
 pub(super) fn up(up: UpArgs) -> Result<(), Failure> {
-    let mut args = up.run;
-    args.mode = if up.leave_peers {
+    let mode = if up.leave_peers {
         Mode::UpLeavingPeers
     } else {
         Mode::Up
     };
+    run_as(mode, up.run)
+}
+
+/// `kvdb peer`
+pub(super) fn peer(args: RunArgs) -> Result<(), Failure> {
+    run_as(Mode::Peer, args)
+}
+
+fn run_as(mode: Mode, mut args: RunArgs) -> Result<(), Failure> {
+    args.mode = mode;
     // The default directory may contain the configuration file.
     if args.config.is_none() {
         args.flags = args.flags.with_default_data_dir();
@@ -255,7 +264,8 @@ async fn serve(config: DaemonConfig, reloader: Reloader, log: Arc<Queue>) -> Res
     let redis = daemon.redis_address().map(tracing::field::display);
     tracing::info!(%url, redis, %peer, listen = ?daemon.node().listen_addresses(), "started");
     // For scripts that wait for it. The reader may be gone or stalled.
-    let ready = format!("ready {url} {peer}\n{}", welcome::greeting(&daemon));
+    let greeting = welcome::greeting(&daemon, reloader.args.mode);
+    let ready = format!("ready {url} {peer}\n{greeting}");
     kvdb::task::spawn_blocking(move || {
         log.wait();
         drop(std::io::stdout().write_all(ready.as_bytes()));

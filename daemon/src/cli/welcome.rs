@@ -1,4 +1,4 @@
-//! What `up` and `run` tell the person who starts a node.
+//! What `peer`, `up` and `run` tell the person who starts a node.
 
 use std::fs::{File, TryLockError};
 use std::io::IsTerminal as _;
@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use super::failure::Failure;
 use super::output::escape;
+use crate::config::Mode;
 use crate::run::Daemon;
 
 /// A start passes through unhealthy states, which are worth a warning only if they last this long.
 const SETTLING: Duration = Duration::from_secs(15);
 
 /// The next steps, if standard output is a terminal.
-pub(super) fn greeting(daemon: &Daemon) -> String {
+pub(super) fn greeting(daemon: &Daemon, mode: Mode) -> String {
     let node = daemon.node();
     if !std::io::stdout().is_terminal() {
         return String::new();
@@ -33,6 +34,9 @@ pub(super) fn greeting(daemon: &Daemon) -> String {
     text.extend(["  Next      kvdb put /hello world", &server, "\n"]);
     if hoarder::join::Enrollment::exists(node.data_dir()) {
         text.extend(["  Add nodes kvdb invite", &server, "\n"]);
+    } else if mode == Mode::Peer && node.streams().is_some() {
+        text.extend(["  Share     kvdb share default", &server, "\n"]);
+        text.extend(["  Or join   kvdb subscribe TICKET", &server, "\n"]);
     }
     text + "\n"
 }

@@ -20,6 +20,8 @@ const MAX_SECRET_FILE_BYTES: usize = 64 << 10;
 pub(crate) enum Mode {
     /// A standalone node.
     Run,
+    /// A standalone node that is private by default. It refuses to be part of a fleet.
+    Peer,
     /// The founder of a private fleet, unless it has standalone peers.
     Up,
     /// The founder of a private fleet in any case.
@@ -40,6 +42,29 @@ impl Settings {
         *given = given.take().or(base.map(|base| base.join("kvdb")));
         self
     }
+}
+
+/// Refuses the settings and the directory of a fleet for `kvdb peer`, which uses only the name.
+pub(super) fn check_peer(settings: &Settings, faults: &mut Faults) {
+    for setting in settings.all().into_iter().filter(|it| it.is_given()) {
+        let key = setting.spec().key;
+        if key.starts_with("fleet.") && key != "fleet.name" {
+            let problem = "`kvdb peer` runs no fleet; remove the setting, or use `kvdb up`";
+            faults.add_key(key, "(set)", problem);
+        }
+    }
+    let directory = settings.node.data_dir.get();
+    let owner = if hoarder::Replica::is_enrolled(&directory) {
+        "an edge replica"
+    } else if Enrollment::exists(&directory) || directory.join("fleet.state").exists() {
+        "a fleet member"
+    } else {
+        return;
+    };
+    let problem = format!(
+        "belongs to {owner}; start that with `kvdb up`, or give `kvdb peer` another --data-dir"
+    );
+    faults.add(&settings.node.data_dir, directory.display(), problem);
 }
 
 /// Returns `None` for a standalone node or a fleet with a configured member list.

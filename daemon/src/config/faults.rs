@@ -34,8 +34,17 @@ impl Faults {
         value: impl Display,
         problem: impl Display,
     ) {
+        self.add_key(setting.spec.key, value, problem);
+    }
+
+    pub(super) fn add_key(
+        &mut self,
+        key: &'static str,
+        value: impl Display,
+        problem: impl Display,
+    ) {
         self.0.push(Fault {
-            key: setting.spec.key,
+            key,
             value: value.to_string(),
             problem: problem.to_string(),
         });

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use hoarder::internal::ZoneSetting;
-use hoarder::join::Seed;
+use hoarder::join::{Bootstrap, Seed};
 use kvdb::limits::MAX_SHARDS;
 use kvdb::{
     DatabaseName, DiscoveryOptions, Durability, HistoryOptions, NetworkKey, NetworkOptions,
@@ -83,11 +83,10 @@ impl Settings {
         let http = http(&self.http, &mut faults);
         let mut warnings = Vec::from_iter(warning);
         warnings.extend(self.exposed_secrets());
-        let bootstrap = bootstrap::resolve(self, mode, &mut faults, &mut warnings);
-        let fleet = fleet::resolve(self, bootstrap.is_some(), &mut faults);
+        let (bootstrap, fleet) = self.membership(mode, &mut faults, &mut warnings);
         let mut node = NodeOptions {
             durability,
-            network: network(&self.p2p, fleet.as_ref(), &mut faults),
+            network: network(&self.p2p, mode, fleet.as_ref(), &mut faults),
             store: store(&self.store, &mut faults),
             directories: directories(&self.store.directories, &data_dir, &mut faults),
             history: history(&self.history, &mut faults),
@@ -148,6 +147,21 @@ impl Settings {
             },
         };
         faults.finish().map(|()| config)
+    }
+
+    fn membership(
+        &self,
+        mode: Mode,
+        faults: &mut Faults,
+        warnings: &mut Vec<String>,
+    ) -> (Option<Bootstrap>, Option<FleetConfig>) {
+        if mode == Mode::Peer {
+            bootstrap::check_peer(self, faults);
+            return (None, None);
+        }
+        let bootstrap = bootstrap::resolve(self, mode, faults, warnings);
+        let fleet = fleet::resolve(self, bootstrap.is_some(), faults);
+        (bootstrap, fleet)
     }
 
     /// Warnings about files with secrets that every local user can read.
@@ -246,7 +260,12 @@ pub(super) fn check_exposure(
     }
 }
 
-fn network(p2p: &P2p, fleet: Option<&FleetConfig>, faults: &mut Faults) -> Option<NetworkOptions> {
+fn network(
+    p2p: &P2p,
+    mode: Mode,
+    fleet: Option<&FleetConfig>,
+    faults: &mut Faults,
+) -> Option<NetworkOptions> {
     let multiaddr = |ip| format!("must be a multiaddr such as /ip4/{ip}/tcp/7071");
     let restricted = p2p.allow.given.is_some();
     let mut network = NetworkOptions {
@@ -258,6 +277,9 @@ fn network(p2p: &P2p, fleet: Option<&FleetConfig>, faults: &mut Faults) -> Optio
         rebroadcast_interval: Duration::from_secs(faults.number(&p2p.rebroadcast_seconds)),
         runtime: None,
     };
+    if mode == Mode::Peer && network.network_key.is_none() {
+        network.allow.get_or_insert_default();
+    }
     if let Some(fleet) = fleet {
         if !p2p.enabled.get() {
             faults.add(&p2p.enabled, false, "must be true in a fleet");

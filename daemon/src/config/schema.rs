@@ -198,7 +198,7 @@ settings! {
         /// 1 to 5, and at most the number of members. If unset, databases grow with the fleet to
         /// 3 holders and require(2), which keeps serving when one holder fails.
         holders: u64, example("2");
-        /// This member's name, accepted in place of its peer id.
+        /// This node's name as a member or subscriber, accepted in place of its peer id.
         /// Defaults to its last name, or the host name. Members that share a name get a suffix from their peer ids.
         name: String, value_name("NAME"), example("\"node-1\"");
         /// Member names are unique, so a node that joins by the secret replaces a dead member of its name.

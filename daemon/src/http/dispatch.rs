@@ -19,6 +19,7 @@ use super::{charged, console, revocation, routes};
 use crate::config::Scope;
 use crate::problem::{Code, Problem};
 use crate::service::Caller;
+use crate::service::groups::has_ticket;
 
 static ROUTER: LazyLock<Router> = LazyLock::new(|| routes::all().into());
 
@@ -97,7 +98,11 @@ async fn route(exchange: Arc<Exchange>, mut request: Request<Body>) -> Response 
 fn no_route(method: &Method, path: &str, refusal: &Response) -> Response {
     let Some(allowed) = refusal.headers().get(header::ALLOW) else {
         let path: String = path.chars().take(100).collect();
-        let detail = format!("there is no route {path:?}");
+        let detail = if has_ticket(&path) {
+            "a ticket belongs in the body of POST /v1/subscriptions".to_owned()
+        } else {
+            format!("there is no route {path:?}")
+        };
         return Problem::new(Code::RouteNotFound, detail).into_response();
     };
     let allowed = allowed.to_str().unwrap_or_default().replace(',', ", ");

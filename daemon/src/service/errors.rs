@@ -194,9 +194,8 @@ impl From<WriteError> for Problem {
             WriteError::HistoryFull { limit, .. } => Self::new(Code::HistoryFull, detail)
                 .with_limit(usize::try_from(limit).unwrap_or(usize::MAX)),
             WriteError::DiskFull { .. } => Self::new(Code::DiskFull, detail),
-            WriteError::ReadOnly | WriteError::NotGranted { .. } | WriteError::NotWriter { .. } => {
-                super::edge::refused(detail)
-            }
+            WriteError::ReadOnly | WriteError::NotGranted { .. } => super::edge::refused(detail),
+            WriteError::NotWriter { .. } => super::groups::not_writer(detail),
             WriteError::TimeUnknown => Self::new(Code::NotReady, detail),
             WriteError::Repairing => Self::new(Code::Repairing, detail),
             WriteError::Dropped => Self::new(Code::Dropped, detail),

@@ -19,6 +19,7 @@ mod exposition;
 pub(crate) mod fleet;
 mod fleet_id;
 pub(crate) mod grant;
+pub(crate) mod groups;
 pub(crate) mod health;
 pub(crate) mod invitations;
 mod keyring;

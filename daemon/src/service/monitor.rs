@@ -9,7 +9,7 @@ use strum::VariantArray as _;
 
 use super::backend::{Service, file_limit};
 use super::budget::{Budget, Resource};
-use super::quota;
+use super::{groups, quota};
 use crate::limits::MONITOR_INTERVAL;
 
 pub(super) type Finding = (Reason, String);
@@ -28,7 +28,11 @@ pub(crate) async fn run(service: &Service) -> Infallible {
 
 async fn report(service: &Service) -> Infallible {
     let mut unconfirmed = service.is_unconfirmed_founder().await;
+    let mut shut_out = Vec::new();
     loop {
+        // A stalled disk must not hold up the other findings.
+        let checked = tokio::time::timeout(MONITOR_INTERVAL, groups::findings(service)).await;
+        shut_out = checked.unwrap_or(shut_out);
         let founding = service.check_founding(&mut unconfirmed).await;
         let open = kvdb::task::spawn_blocking(open_files).await.ok().flatten();
         let certificates = service.certificates.lock().clone();
@@ -42,9 +46,8 @@ async fn report(service: &Service) -> Infallible {
             quotas(&service.quotas.report()),
             founding,
         ];
-        service
-            .node
-            .set_findings(findings.into_iter().flatten().collect());
+        let findings = findings.into_iter().flatten().chain(shut_out.clone());
+        service.node.set_findings(findings.collect());
         tokio::time::sleep(MONITOR_INTERVAL).await;
     }
 }

@@ -15,6 +15,7 @@ mod data;
 mod databases;
 mod edge;
 mod fleet;
+mod groups;
 mod health;
 #[doc(hidden)]
 pub mod internal;
@@ -34,6 +35,7 @@ pub use dag::*;
 pub use data::*;
 pub use databases::*;
 pub use fleet::*;
+pub use groups::*;
 pub use health::*;
 pub use invitations::*;
 pub use maintenance::*;

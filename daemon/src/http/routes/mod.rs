@@ -4,6 +4,7 @@ mod car;
 mod databases;
 pub(super) mod direct;
 mod fleet;
+mod groups;
 mod invitations;
 mod keys;
 mod maintenance;
@@ -33,6 +34,7 @@ pub(super) fn all() -> OpenApiRouter {
         many::all(),
         streams::all(),
         databases::all(),
+        groups::all(),
         car::all(),
         maintenance::all(),
         purge::all(),

@@ -105,6 +105,13 @@ POST compact?min_age_seconds=0&max_bytes=0&alone=true | | 200
 POST delete-prefix?prefix=/w | | 200
 POST purge?prefix=/&wait=0 | | 200
 GET purge?wait=60000 | | 200
+POST /v1/tickets | {"database":"d"} | 400
+POST /v1/subscriptions | {"ticket_or_name":"kvdbticket1_"} | 400
+GET subscribers | | 200
+DELETE subscribers/{peer} | | 400
+POST subscribers/{peer}/read-only | | 400
+POST pause | | 200
+POST unsubscribe | | 409
 DELETE /v1/databases/{db} | | 200
 "#;
 
@@ -152,7 +159,9 @@ impl Flood {
             Target::Standalone => {
                 !self.target.starts_with("/v1/fleet") && !self.body.contains("holders")
             }
-            Target::Holder => true,
+            Target::Holder => !["/tickets", "/subscri", "/pause"]
+                .iter()
+                .any(|it| self.target.contains(it)),
             Target::NonHolder => ["/keys", "-many", "/batch", "/siblings", "/list"]
                 .iter()
                 .any(|it| self.target.contains(it)),

@@ -1,0 +1,122 @@
+//! Tickets, and the subscriptions of a standalone peer.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// Asks for a ticket.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct ShareRequest {
+    /// The database, which is created if it is missing.
+    pub database: String,
+    /// Share it although it syncs with peers that have no ticket, which ends that.
+    #[serde(default)]
+    pub leave_peers: bool,
+    /// The ticket's bearers may only read.
+    #[serde(default)]
+    pub read_only: bool,
+    /// How long the ticket admits nodes; one day by default.
+    pub ttl_ms: Option<u64>,
+}
+
+impl ShareRequest {
+    /// A ticket to read and write a database.
+    pub fn new(database: &crdt::DatabaseName) -> Self {
+        Self {
+            database: database.to_string(),
+            leave_peers: false,
+            read_only: false,
+            ttl_ms: None,
+        }
+    }
+}
+
+/// A new ticket. `Debug` hides it.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct Shared {
+    pub database: String,
+    /// The secret for `kvdb subscribe`. It cannot be retrieved again.
+    pub ticket: String,
+}
+
+impl std::fmt::Debug for Shared {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Shared({}, ..)", self.database)
+    }
+}
+
+/// Asks a node to subscribe. `Debug` hides the ticket.
+#[derive(Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct SubscribeRequest {
+    /// If the node has its own database of that name, add its values to the group's.
+    #[serde(default)]
+    pub merge: bool,
+    /// A ticket, or the name of a database that the node has paused or left, or that its listed peers have.
+    pub ticket_or_name: String,
+}
+
+impl SubscribeRequest {
+    /// A subscription that merges no local values.
+    pub fn new(ticket_or_name: impl Into<String>) -> Self {
+        Self {
+            merge: false,
+            ticket_or_name: ticket_or_name.into(),
+        }
+    }
+}
+
+impl std::fmt::Debug for SubscribeRequest {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "SubscribeRequest(merge: {}, ..)", self.merge)
+    }
+}
+
+/// A node's subscription to a database, and the subscribers that it knows.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct Subscription {
+    /// No blocks are missing, and the node has what its connected subscribers have. At least one is connected, unless there is none.
+    pub caught_up: bool,
+    pub database: String,
+    /// Whether the database is shared by tickets, and not through a network key or an allow list.
+    pub has_tickets: bool,
+    /// The blocks that this node has yet to fetch, of those that the group had when it subscribed.
+    pub missing_blocks: u64,
+    /// This node's right: `write`, `read` or `removed`.
+    pub right: String,
+    /// `active`, `paused` or `left`.
+    pub state: String,
+    /// By peer id, including this node.
+    pub subscribers: Vec<Subscriber>,
+    /// The blocks that the group would lose with this node's copy.
+    pub unsent_blocks: u64,
+}
+
+/// A node of a database's group.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct Subscriber {
+    /// The blocks of this node that it has not acknowledged; null if the two have not synced.
+    pub lacks_blocks: Option<u64>,
+    /// `local` for this node, `offline`, or `connected`. A connected node with another list of subscribers is `differs`, or
+    /// `refuses` if it does not accept this node.
+    pub link: String,
+    /// The name that it gives itself, which need not be unique.
+    pub name: Option<String>,
+    pub peer_id: String,
+    /// `write`, `read` or `removed`.
+    pub right: String,
+    /// `active`, `paused` or `left`, as it last said.
+    pub state: String,
+}
+
+/// The node has removed its copy.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct Unsubscribed {
+    pub database: String,
+}

@@ -1,0 +1,56 @@
+//! Tickets and subscriptions. These calls concern one standalone peer, so use a client with one server.
+
+#![expect(
+    clippy::missing_errors_doc,
+    reason = "every call fails as `Client::send` does"
+)]
+
+use ureq::http::Method;
+
+use crate::api::{self, Subscription};
+use crate::{Client, ClientError, Database, Document, encode};
+
+impl Client {
+    /// Issues a ticket, with which any number of nodes can subscribe to a database while the server is reachable.
+    pub fn share(&self, request: &api::ShareRequest) -> Result<api::Shared, ClientError> {
+        self.call_with(Method::POST, "/v1/tickets", request)
+    }
+
+    /// Subscribes to a database, and returns once the download can begin. [`Database::subscription`] reports its progress.
+    pub fn subscribe(
+        &self,
+        request: &api::SubscribeRequest,
+    ) -> Result<Document<Subscription>, ClientError> {
+        self.call_with(Method::POST, "/v1/subscriptions", request)
+    }
+}
+
+impl Database {
+    /// Returns the server's subscription to this database, with the subscribers.
+    pub fn subscription(&self) -> Result<Document<Subscription>, ClientError> {
+        self.client().get_json(&self.url("/subscribers"))
+    }
+
+    /// Stops replicating this database and keeps the copy, until [`Client::subscribe`] is called with its name.
+    pub fn pause(&self) -> Result<Document<Subscription>, ClientError> {
+        self.client().call(Method::POST, &self.url("/pause"))
+    }
+
+    /// Removes the server's copy. Unless forced, it fails with `would_lose` if that copy has writes that the group lacks.
+    pub fn unsubscribe(&self, force: bool) -> Result<api::Unsubscribed, ClientError> {
+        let url = self.url("/unsubscribe").with("force", force);
+        self.client().call(Method::POST, &url)
+    }
+
+    /// Removes a subscriber for the whole group. `peer` is its peer id, a unique start or end of that, or its unique name.
+    pub fn remove_subscriber(&self, peer: &str) -> Result<Document<Subscription>, ClientError> {
+        let url = self.url(&format!("/subscribers/{}", encode(peer)));
+        self.client().call(Method::DELETE, &url)
+    }
+
+    /// Makes a subscriber read-only for the whole group. `peer` is as in [`Self::remove_subscriber`].
+    pub fn make_read_only(&self, peer: &str) -> Result<Document<Subscription>, ClientError> {
+        let url = self.url(&format!("/subscribers/{}/read-only", encode(peer)));
+        self.client().call(Method::POST, &url)
+    }
+}

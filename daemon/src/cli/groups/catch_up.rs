@@ -1,0 +1,118 @@
+//! Waits until a standalone peer has caught up with a database's group, and says what it is waiting for.
+
+use std::time::{Duration, Instant};
+
+use kvdb::DatabaseName;
+use kvdb_client::api::{DatabaseStats, Subscription};
+use kvdb_client::{Client, Document};
+
+use super::{labels, others};
+use crate::cli::args::WaitArgs;
+use crate::cli::failure::Failure;
+use crate::cli::output::{is_terminal, print};
+use crate::cli::progress::Progress;
+use crate::cli::table::Count;
+use crate::problem::Code;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Every subscription begins without a connected subscriber, so an obstacle is worth a note only if it lasts this long.
+const SETTLING: Duration = Duration::from_secs(3);
+
+/// `kvdb wait` without a dot, on a node that is not an edge replica.
+pub(in crate::cli) fn wait(args: &WaitArgs) -> Result<(), Failure> {
+    let (client, name) = (super::client(&args.client.server)?, &args.client.db);
+    let status = match client.database(name).subscription() {
+        Err(error) if matches!(error.code(), Some(Code::NoNetwork | Code::RouteNotFound)) => {
+            return Err(Failure::bad_input(
+                "give a dot or --peer; this node is not an edge replica, or a standalone peer with a network",
+            ));
+        }
+        status => status?,
+    };
+    follow(&client, name, status, Some(args.wait))?;
+    if is_terminal() {
+        print(format!("OK (this node has caught up with {name})"))?;
+    }
+    Ok(())
+}
+
+/// Polls the subscription until it has caught up.
+pub(super) fn follow(
+    client: &Client,
+    name: &DatabaseName,
+    mut status: Document<Subscription>,
+    timeout: Option<Duration>,
+) -> Result<Document<Subscription>, Failure> {
+    let (began, progress) = (Instant::now(), Progress::status("catching up"));
+    let (mut unblocked, mut noted) = (began, None);
+    loop {
+        check_active(&status)?;
+        if status.caught_up {
+            return Ok(status);
+        }
+        let obstacle = obstacle(&status);
+        let state = obstacle.clone().unwrap_or_else(|| download(&status));
+        if timeout.is_some_and(|it| began.elapsed() >= it) {
+            return Err(Failure::retry(format!(
+                "{name} has not caught up yet: {state}; the node keeps trying, and `kvdb wait --db {name}` waits again"
+            )));
+        }
+        if obstacle.is_none() {
+            unblocked = Instant::now();
+        } else if timeout.is_none() && unblocked.elapsed() >= SETTLING && noted != obstacle {
+            // With a timeout, the error says it.
+            progress.note(&format!("{state}; still waiting"));
+            noted = obstacle;
+        }
+        if progress.is_visible() {
+            let stats = client.get_json::<DatabaseStats>(&format!("/v1/databases/{name}"));
+            let keys = Count(stats.map_or(0, |it| it.keys));
+            progress.set_status(&format!("{name}: {keys} keys; {state}"));
+        }
+        std::thread::sleep(POLL_INTERVAL);
+        status = client.database(name).subscription()?;
+    }
+}
+
+/// Fails if waiting cannot help.
+fn check_active(status: &Subscription) -> Result<(), Failure> {
+    let name = &status.database;
+    let problem = match (status.right.as_str(), status.state.as_str()) {
+        ("removed", _) => format!(
+            "this node was removed from the group of {name}; subscribe again with a new ticket"
+        ),
+        (_, "paused") => format!("{name} is paused; resume it with `kvdb subscribe {name}`"),
+        (_, "left") => {
+            format!("this node has unsubscribed from {name}; return with `kvdb subscribe {name}`")
+        }
+        _ => return Ok(()),
+    };
+    Err(Failure::bad_input(problem))
+}
+
+/// Why no subscriber can send data now.
+fn obstacle(status: &Subscription) -> Option<String> {
+    let connected = || others(status).filter(|it| it.link != "offline");
+    Some(if others(status).next().is_none() {
+        "this node knows no peer that has the database".to_owned()
+    } else if connected().next().is_none() {
+        let all = labels(others(status));
+        format!("no subscriber is reachable; start one of {all}")
+    } else if connected().all(|it| it.link == "refuses") {
+        "every connected subscriber refuses this node; get a new ticket from one of them".to_owned()
+    } else if connected().all(|it| it.state == "paused" || it.link == "refuses") {
+        let paused = labels(connected().filter(|it| it.state == "paused"));
+        format!("no connected subscriber replicates the database; resume it on one of {paused}")
+    } else {
+        return None;
+    })
+}
+
+fn download(status: &Subscription) -> String {
+    let sources = others(status).filter(|it| it.state == "active");
+    let sources = labels(sources.filter(|it| !matches!(it.link.as_str(), "offline" | "refuses")));
+    match status.missing_blocks {
+        0 => format!("waiting for {sources}"),
+        blocks => format!("{} blocks to fetch from {sources}", Count(blocks)),
+    }
+}

@@ -1,0 +1,300 @@
+//! The `share`, `subscribe`, `pause`, `unsubscribe` and `subscribers` commands.
+
+mod catch_up;
+
+use std::path::Path;
+use std::time::Duration;
+
+use clap::Args;
+use hoarder::group::ShareOptions;
+use kvdb::DatabaseName;
+use kvdb_client::api::{ShareRequest, SubscribeRequest, Subscriber, Subscription};
+use kvdb_client::{Client, Database};
+
+use super::args::{ServerArgs, ShowArgs, duration};
+use super::failure::Failure;
+use super::input::read_bounded;
+use super::output::{fields, is_terminal, note, or, print, print_json, print_lines};
+use super::table::Table;
+use crate::limits::MAX_JSON_BODY_BYTES;
+use crate::service::groups::has_ticket;
+
+pub(super) use catch_up::wait;
+
+pub(super) const SHARE: &str = "\
+The ticket is a secret. It admits any number of nodes until it expires, while this node is reachable.
+The database is created if necessary. From then on, only its subscribers get it.
+
+Examples:
+  kvdb share notes    # then, on another peer: kvdb subscribe TICKET
+  kvdb share notes --read-only --ttl 1h";
+
+pub(super) const SUBSCRIBE: &str = "\
+Returns once this node has caught up. If you interrupt the wait, the download continues.
+A name resumes a database that this node has paused or left, or fetches one from the peers that
+have its network key or are on its allow list.
+
+Examples:
+  kvdb subscribe TICKET
+  kvdb subscribe -        # reads the ticket from standard input, so that `ps` does not show it
+  kvdb subscribe notes --timeout 1m";
+
+pub(super) const SUBSCRIBERS: &str = "\
+Any subscriber that may write can remove another one or make it read-only. That applies to the whole
+group, and voids all earlier tickets. PEER is a peer id, a unique start or end of one, or a unique name.
+
+Examples:
+  kvdb subscribers notes
+  kvdb subscribers notes --read-only laptop
+  kvdb subscribers notes --remove laptop";
+
+#[derive(Args)]
+pub(super) struct ShareArgs {
+    /// The database
+    #[arg(value_parser = name)]
+    name: DatabaseName,
+    /// Let the ticket's bearers read, but not write
+    #[arg(long)]
+    read_only: bool,
+    /// How long the ticket admits nodes; those that it has admitted stay [default: 1d]
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    ttl: Option<Duration>,
+    /// Share it even if it syncs with peers that have no ticket, which then no longer get it
+    #[arg(long)]
+    leave_peers: bool,
+    #[command(flatten)]
+    show: ShowArgs,
+}
+
+#[derive(Args)]
+pub(super) struct SubscribeArgs {
+    /// A ticket from `kvdb share`, or a database's name; `-` is standard input
+    #[arg(value_name = "TICKET|NAME")]
+    ticket_or_name: String,
+    /// If this node has its own database of that name, add its values to the group's
+    #[arg(long)]
+    merge: bool,
+    /// Wait at most this long to catch up; exit code 3 on timeout [default: no limit]
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    timeout: Option<Duration>,
+    /// Return once the download can begin
+    #[arg(long, conflicts_with = "timeout")]
+    no_wait: bool,
+    #[command(flatten)]
+    show: ShowArgs,
+}
+
+#[derive(Args)]
+pub(super) struct PauseArgs {
+    /// The database
+    #[arg(value_parser = name)]
+    name: DatabaseName,
+    #[command(flatten)]
+    server: ServerArgs,
+}
+
+#[derive(Args)]
+pub(super) struct UnsubscribeArgs {
+    /// The database
+    #[arg(value_parser = name)]
+    name: DatabaseName,
+    /// Remove the copy even if it has writes that no other subscriber has
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    server: ServerArgs,
+}
+
+#[derive(Args)]
+pub(super) struct SubscribersArgs {
+    /// The database
+    #[arg(value_parser = name)]
+    name: DatabaseName,
+    /// Remove this subscriber from the group; it keeps the data that it has
+    #[arg(long, value_name = "PEER", value_parser = no_ticket, conflicts_with = "read_only")]
+    remove: Option<String>,
+    /// Accept no more writes from this subscriber
+    #[arg(long, value_name = "PEER", value_parser = no_ticket)]
+    read_only: Option<String>,
+    #[command(flatten)]
+    show: ShowArgs,
+}
+
+/// These arguments become part of a URL.
+fn no_ticket(text: &str) -> Result<String, String> {
+    if has_ticket(text) {
+        return Err("only `kvdb subscribe` takes a ticket".to_owned());
+    }
+    Ok(text.to_owned())
+}
+
+fn name(text: &str) -> Result<DatabaseName, String> {
+    DatabaseName::parse(&no_ticket(text)?).map_err(|error| error.to_string())
+}
+
+/// Each peer has its own subscriptions, so these commands never fail over.
+fn client(server: &ServerArgs) -> Result<Client, Failure> {
+    server.one()?.client()
+}
+
+fn database(server: &ServerArgs, name: &DatabaseName) -> Result<Database, Failure> {
+    Ok(client(server)?.database(name))
+}
+
+/// `kvdb share`
+pub(super) fn share(args: &ShareArgs) -> Result<(), Failure> {
+    let ttl = args.ttl.unwrap_or(ShareOptions::default().ttl);
+    let mut request = ShareRequest::new(&args.name);
+    (request.read_only, request.leave_peers) = (args.read_only, args.leave_peers);
+    request.ttl_ms = Some(ttl.as_millis().try_into().unwrap_or(u64::MAX));
+    let shared = client(&args.show.server)?.share(&request)?;
+    if args.show.json {
+        return print_json(&shared);
+    }
+    print(&shared.ticket)?;
+    if is_terminal() {
+        note(format!(
+            "for {}, any node with this ticket can join to {} {}; on another peer, run: kvdb subscribe TICKET",
+            humantime::format_duration(ttl),
+            if args.read_only {
+                "read"
+            } else {
+                "read and write"
+            },
+            args.name
+        ));
+    }
+    Ok(())
+}
+
+/// `kvdb subscribe`
+pub(super) fn subscribe(args: &SubscribeArgs) -> Result<(), Failure> {
+    let client = client(&args.show.server)?;
+    let mut request = SubscribeRequest::new(&args.ticket_or_name);
+    request.merge = args.merge;
+    if args.ticket_or_name == "-" {
+        let text = read_bounded(Path::new("-"), MAX_JSON_BODY_BYTES, "the ticket")?;
+        request.ticket_or_name = String::from_utf8_lossy(&text).into_owned();
+    }
+    let mut status = {
+        let _progress = super::progress::Progress::status("contacting the group");
+        client.subscribe(&request)?
+    };
+    if !args.no_wait {
+        let name = DatabaseName::parse(&status.database).map_err(Failure::bad_input)?;
+        status = catch_up::follow(&client, &name, status, args.timeout)?;
+    }
+    if args.show.json {
+        return print_json(&status);
+    }
+    let name = &status.database;
+    if !is_terminal() {
+        return print(format!("database {name} subscribed"));
+    }
+    let right = if status.right == "read" {
+        " (read-only)"
+    } else {
+        ""
+    };
+    print(if args.no_wait {
+        format!("subscribed to {name}{right}; `kvdb wait --db {name}` waits for its data")
+    } else {
+        format!("subscribed to {name}{right} and caught up; try `kvdb ls --db {name}`")
+    })
+}
+
+/// `kvdb pause`
+pub(super) fn pause(args: &PauseArgs) -> Result<(), Failure> {
+    let name = &args.name;
+    database(&args.server, name)?.pause()?;
+    print(format!("database {name} paused"))?;
+    if is_terminal() {
+        note(format!("resume it with: kvdb subscribe {name}"));
+    }
+    Ok(())
+}
+
+/// `kvdb unsubscribe`
+pub(super) fn unsubscribe(args: &UnsubscribeArgs) -> Result<(), Failure> {
+    database(&args.server, &args.name)?.unsubscribe(args.force)?;
+    print(format!("database {} unsubscribed", args.name))
+}
+
+/// `kvdb subscribers`
+pub(super) fn subscribers(args: &SubscribersArgs) -> Result<(), Failure> {
+    let database = database(&args.show.server, &args.name)?;
+    let (status, change) = match (&args.remove, &args.read_only) {
+        (Some(peer), _) => (database.remove_subscriber(peer)?, Some((peer, "removed"))),
+        (_, Some(peer)) => (database.make_read_only(peer)?, Some((peer, "is read-only"))),
+        _ => (database.subscription()?, None),
+    };
+    match change {
+        _ if args.show.json => print_json(&status)?,
+        Some((peer, change)) => print(format!("subscriber {peer} {change}"))?,
+        None => list(&status)?,
+    }
+    let unaware = labels(others(&status).filter(|it| it.link != "connected"));
+    if change.is_some() && !unaware.is_empty() {
+        note(format!(
+            "not heard yet by {unaware}; each hears when it connects to a subscriber that has"
+        ));
+    }
+    Ok(())
+}
+
+fn list(status: &Subscription) -> Result<(), Failure> {
+    if !is_terminal() {
+        return print_lines(status.subscribers.iter().map(|it| {
+            format!(
+                "subscriber {} {} lacks_blocks={} name={}",
+                it.peer_id,
+                fields!(it => right, state, link),
+                or(it.lacks_blocks, "null"),
+                or(it.name.as_ref(), "-")
+            )
+        }));
+    }
+    let mut table = Table::new(["NAME", "RIGHT", "STATE", "LINK", ">LACKS", "PEER"]);
+    let mut subscribers: Vec<_> = status.subscribers.iter().collect();
+    subscribers.sort_by_key(|it| (it.right == "removed", &it.name));
+    for it in subscribers {
+        let (name, lacks) = (or(it.name.as_ref(), "-"), or(it.lacks_blocks, "-"));
+        let state: &str = if it.right == "removed" {
+            "-"
+        } else {
+            &it.state
+        };
+        table.row([&name, &it.right, &state, &it.link, &lacks, &it.peer_id])?;
+    }
+    table.flush()
+}
+
+/// The other nodes that have a copy for the group.
+fn others(status: &Subscription) -> impl Iterator<Item = &Subscriber> {
+    let has_copy = |it: &&Subscriber| it.right != "removed" && it.state != "left";
+    let subscribers = status.subscribers.iter();
+    subscribers.filter(|it| it.link != "local").filter(has_copy)
+}
+
+/// Any node can take any name, so each comes with the end of its peer id.
+fn labels<'a>(subscribers: impl Iterator<Item = &'a Subscriber>) -> String {
+    let label = |it: &Subscriber| {
+        let id = &it.peer_id;
+        let end = id.get(id.len().saturating_sub(8)..).unwrap_or(id);
+        match &it.name {
+            Some(name) => format!("{name} (…{end})"),
+            None => format!("…{end}"),
+        }
+    };
+    subscribers.map(label).collect::<Vec<_>>().join(", ")
+}
+
+/// For the prompt of `kvdb drop`, if the node is a standalone peer that shares the database.
+pub(super) fn advice_against_drop(server: &ServerArgs, name: &DatabaseName) -> Option<String> {
+    let status = database(server, name).ok()?.subscription().ok()?;
+    (status.has_tickets || others(&status).next().is_some()).then(|| {
+        format!(
+            ". This node shares it with peers: to remove only its copy and be able to return, run `kvdb unsubscribe {name}` instead"
+        )
+    })
+}

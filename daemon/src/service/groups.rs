@@ -1,0 +1,305 @@
+//! Tickets, subscriptions and subscribers of a standalone peer.
+
+use std::time::Duration;
+
+pub(crate) use hoarder::group::Right;
+use hoarder::group::{
+    GroupError, Groups, Link, ShareOptions, SubscribeOptions, Subscriber, Subscription,
+    SubscriptionState,
+};
+use kvdb::health::Reason;
+use kvdb::{DatabaseName, PeerId};
+use kvdb_client::api;
+
+use super::auth::Caller;
+use super::backend::Service;
+use super::budget::Resource;
+use super::grant::Target;
+use super::monitor::Finding;
+use super::strings;
+use crate::config::Scope;
+use crate::problem::{Code, Problem};
+
+/// A shorter part of a peer id could match by accident, as when it is meant as a name.
+const MIN_ID_CHARS: usize = 4;
+
+/// Whether a text has the start of a ticket, and so must stay out of logs and errors.
+pub(crate) fn has_ticket(text: &str) -> bool {
+    text.contains("kvdbticket")
+}
+
+/// The refusal of a change by a node that the group does not let write.
+pub(super) fn not_writer(detail: String) -> Problem {
+    titled(
+        Code::Forbidden,
+        "This node may not write the database",
+        detail,
+    )
+}
+
+fn titled(code: Code, title: &str, detail: String) -> Problem {
+    let mut problem = Problem::new(code, detail);
+    problem.title = title.into();
+    problem
+}
+
+impl From<GroupError> for Problem {
+    fn from(error: GroupError) -> Self {
+        let detail = error.to_string();
+        match error {
+            GroupError::NotPeer => titled(Code::NoNetwork, "Not a standalone peer", detail),
+            GroupError::NotFound(_) => Self::new(Code::DatabaseNotFound, detail),
+            GroupError::NoSubscriber(_) => no_subscriber(detail),
+            GroupError::NotWriter(_) | GroupError::Removed(_) => not_writer(detail),
+            GroupError::HasData(_) | GroupError::OtherGroup(_) => {
+                Self::new(Code::DatabaseExists, detail)
+            }
+            GroupError::Unsent { .. } => {
+                titled(Code::WouldLose, "Unsubscribing would lose writes", detail)
+            }
+            GroupError::Refused(_) => titled(Code::BadRequest, "Not admitted", detail),
+            GroupError::Unreachable { .. } => Self::new(Code::DialFailed, detail),
+            GroupError::Failed { .. } => Self::new(Code::Internal, detail).maybe_written(),
+            _ => Self::bad_request(detail),
+        }
+    }
+}
+
+fn no_subscriber(detail: String) -> Problem {
+    titled(Code::NoMember, "No such subscriber", detail)
+}
+
+/// Runs a change to its end. It keeps its slot even if the client leaves, which bounds the changes that wait for their turn.
+async fn change<T: Send + 'static, F: Future<Output = Result<T, Problem>> + Send + 'static>(
+    caller: &Caller,
+    service: &Service,
+    change: impl FnOnce(Groups) -> F,
+) -> Result<T, Problem> {
+    let change = change(service.kvdb.groups()?.clone());
+    let slot = caller.slot(Resource::Waits).await?;
+    let task = tokio::spawn(async move {
+        let _slot = slot;
+        change.await
+    });
+    let failed = |error: tokio::task::JoinError| Problem::new(Code::Internal, error.to_string());
+    task.await.map_err(|it| failed(it).maybe_written())?
+}
+
+/// Needs a token without limits, because a subscriber outlasts the token.
+pub(crate) async fn share(
+    caller: &Caller,
+    request: api::ShareRequest,
+) -> Result<api::Shared, Problem> {
+    let service = caller.authorize(Scope::Admin)?;
+    let name = DatabaseName::parse(&request.database)?;
+    let mut options = ShareOptions::default();
+    options.ttl = request.ttl_ms.map_or(options.ttl, Duration::from_millis);
+    (options.read_only, options.leave_peers) = (request.read_only, request.leave_peers);
+    let share = |groups: Groups| async move { Ok(groups.share(&name, options).await?) };
+    let ticket = change(caller, service, share).await?;
+    // Without its text, the ticket admits nobody.
+    caller.check_valid()?;
+    let mut shared = api::Shared::default();
+    (shared.database, shared.ticket) = (request.database, ticket.reveal());
+    Ok(shared)
+}
+
+/// Needs a token without limits, because the ticket chooses the database and the addresses to dial.
+pub(crate) async fn subscribe(
+    caller: &Caller,
+    request: api::SubscribeRequest,
+) -> Result<api::Subscription, Problem> {
+    let service = caller.authorize(Scope::Admin)?;
+    let mut options = SubscribeOptions::default();
+    options.merge = request.merge;
+    let subscribe = |groups: Groups| async move {
+        let name = groups.subscribe(&request.ticket_or_name, options).await?;
+        describe(&groups, &name).await
+    };
+    change(caller, service, subscribe).await
+}
+
+pub(crate) async fn status(
+    caller: &Caller,
+    name: &DatabaseName,
+) -> Result<api::Subscription, Problem> {
+    let service = caller.authorize_in(Scope::Read, name, Target::Database)?;
+    describe(service.kvdb.groups()?, name).await
+}
+
+pub(crate) async fn pause(
+    caller: &Caller,
+    name: DatabaseName,
+) -> Result<api::Subscription, Problem> {
+    let service = caller.authorize_in(Scope::Admin, &name, Target::Database)?;
+    let pause = |groups: Groups| async move {
+        groups.pause(&name).await?;
+        describe(&groups, &name).await
+    };
+    change(caller, service, pause).await
+}
+
+pub(crate) async fn unsubscribe(
+    caller: &Caller,
+    name: DatabaseName,
+    force: bool,
+) -> Result<api::Unsubscribed, Problem> {
+    let service = caller.authorize_in(Scope::Admin, &name, Target::Database)?;
+    let mut done = api::Unsubscribed::default();
+    done.database = name.to_string();
+    let leave = |groups: Groups| async move { Ok(groups.unsubscribe(&name, force).await?) };
+    change(caller, service, leave).await.map(|()| done)
+}
+
+pub(crate) async fn restrict(
+    caller: &Caller,
+    name: DatabaseName,
+    peer: String,
+    right: Right,
+) -> Result<api::Subscription, Problem> {
+    let service = caller.authorize_in(Scope::Admin, &name, Target::Database)?;
+    let restrict = |groups: Groups| async move {
+        let subscribers = groups.status(&name).await?.subscribers;
+        let known = subscribers.iter().map(|it| (it.peer, it.name.as_ref()));
+        let peer = find(
+            &peer,
+            known.map(|(id, name)| (id, name.map(hoarder::MemberName::as_str))),
+        )?;
+        groups.restrict(&name, peer, right).await?;
+        describe(&groups, &name).await
+    };
+    change(caller, service, restrict).await
+}
+
+/// Nodes choose their own names, so a name never wins over a part of another node's id.
+fn find<'a>(
+    text: &str,
+    subscribers: impl Iterator<Item = (PeerId, Option<&'a str>)>,
+) -> Result<PeerId, Problem> {
+    if let Ok(peer) = text.parse() {
+        return Ok(peer);
+    }
+    let part = text.trim_start_matches('…');
+    let matches = |(peer, name): &(PeerId, Option<&str>)| {
+        let id = peer.to_string();
+        *name == Some(text)
+            || (part.len() >= MIN_ID_CHARS && (id.starts_with(part) || id.ends_with(part)))
+    };
+    let found: Vec<_> = subscribers.filter(matches).map(|it| it.0).collect();
+    match found[..] {
+        [peer] => Ok(peer),
+        [] => Err(no_subscriber(format!(
+            "no subscriber has this name, or a peer id that starts or ends with it (give at least {MIN_ID_CHARS} characters); see `kvdb subscribers`"
+        ))),
+        _ => Err(Problem::bad_request(format!(
+            "several subscribers match; give one of the peer ids {}",
+            strings(&found).join(", ")
+        ))),
+    }
+}
+
+async fn describe(groups: &Groups, name: &DatabaseName) -> Result<api::Subscription, Problem> {
+    let status = groups.status(name).await?;
+    let mut document = api::Subscription::default();
+    document.caught_up = status.is_caught_up;
+    document.database = name.to_string();
+    document.has_tickets = status.has_tickets;
+    document.missing_blocks = status.missing;
+    document.right = right(status.right).into();
+    document.state = state(status.state).into();
+    document.subscribers = status.subscribers.iter().map(subscriber).collect();
+    document.unsent_blocks = status.unsent;
+    Ok(document)
+}
+
+fn subscriber(subscriber: &Subscriber) -> api::Subscriber {
+    let mut document = api::Subscriber::default();
+    document.lacks_blocks = subscriber.lacks;
+    document.link = String::from(match subscriber.link {
+        Link::Local => "local",
+        Link::Connected => "connected",
+        Link::Differs => "differs",
+        Link::Refuses => "refuses",
+        _ => "offline",
+    });
+    document.name = subscriber.name.as_ref().map(|it| it.as_str().to_owned());
+    document.peer_id = subscriber.peer.to_string();
+    document.right = right(subscriber.right).into();
+    document.state = state(subscriber.state).into();
+    document
+}
+
+fn right(right: Right) -> &'static str {
+    match right {
+        Right::Write => "write",
+        Right::Read => "read",
+        _ => "removed",
+    }
+}
+
+fn state(state: SubscriptionState) -> &'static str {
+    match state {
+        SubscriptionState::Active => "active",
+        SubscriptionState::Paused => "paused",
+        _ => "left",
+    }
+}
+
+/// At most one finding for each reason, about the groups that have shut this node out while it still has their data.
+pub(super) async fn findings(service: &Service) -> Vec<Finding> {
+    let Ok(groups) = service.kvdb.groups() else {
+        return Vec::new();
+    };
+    let mut findings = Vec::<Finding>::new();
+    for name in groups.names().await {
+        let found = groups.status(&name).await.ok().as_ref().and_then(finding);
+        let is_new = |new: &Finding| findings.iter().all(|it| it.0 != new.0);
+        let found = found.filter(is_new);
+        findings.extend(found);
+    }
+    findings
+}
+
+fn finding(status: &Subscription) -> Option<Finding> {
+    let links = status.subscribers.iter().map(|it| it.link);
+    let mut connected = links.filter(|it| !matches!(it, Link::Local | Link::Offline));
+    let is_refused =
+        connected.next() == Some(Link::Refuses) && connected.all(|it| it == Link::Refuses);
+    let (reason, problem) = match status.right {
+        _ if status.state == SubscriptionState::Left => return None,
+        Right::Removed => (Reason::Removed, "this node was removed from the group of"),
+        _ if is_refused => (
+            Reason::Refused,
+            "no connected subscriber accepts this node in the group of",
+        ),
+        _ => return None,
+    };
+    let name = &status.database;
+    let message = format!(
+        "{problem} {name}; subscribe again with a new ticket, or save what you need with `kvdb export` and run `kvdb unsubscribe {name} --force`"
+    );
+    Some((reason, message))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn subscriber_is_found_only_by_a_unique_name_or_part_of_its_id() {
+        let new = || kvdb::Keypair::generate_ed25519().public().to_peer_id();
+        let ids = [new(), new(), new(), new()];
+        let [a, b, ..] = ids.map(|it| it.to_string());
+        let names = [Some("a"), Some("twin"), Some("twin"), Some(&b[40..])];
+        let lookup = |text: &str| find(text, ids.into_iter().zip(names)).map_err(|it| it.code);
+        for text in ["a", &a, &a[..20], &a[44..], &format!("…{}", &a[44..])] {
+            assert_eq!(lookup(text), Ok(ids[0]), "{text}");
+        }
+        for text in ["twin", "12D3KooW", &b[40..]] {
+            assert_eq!(lookup(text), Err(Code::BadRequest), "{text}");
+        }
+        for text in ["", "other", &a[a.len() - 3..]] {
+            assert_eq!(lookup(text), Err(Code::NoMember), "{text}");
+        }
+    }
+}
