@@ -63,6 +63,7 @@ const FILES: &[(&str, &str)] = embed![
     "views/overview/quotas.js",
     "views/sidebar.js",
     "views/sign-in.js",
+    "views/subscribers.js",
     "views/tokens.js",
 ];
 

@@ -18,6 +18,10 @@ import { getJson } from "./http.js";
  *   claims: {id: string, name: string, peer_id: string, state: string}[]}} Placement
  * @typedef {{database: string, limit_bytes: number, used_bytes: number | null, refusals: number,
  *   missing: boolean}} Quota
+ * @typedef {{peer_id: string, name: string | null, right: string, state: string, link: string,
+ *   lacks_blocks: number | null}} Subscriber
+ * @typedef {{has_tickets: boolean, right: string, state: string, caught_up: boolean, missing_blocks: number,
+ *   subscribers: Subscriber[]}} Subscription
  * @typedef {{after?: string, limit: number}} Page
  * @typedef {Awaited<ReturnType<typeof readCluster>>} Cluster
  */
@@ -35,6 +39,10 @@ export const listMembers = () => getList("v1/fleet/members", "members");
 
 /** @type {() => Promise<Replica[]>} */
 export const listReplicas = () => getList("v1/fleet/replicas", "replicas");
+
+/** @type {(database: string, signal: AbortSignal) => Promise<Subscription>} */
+export const readSubscription = (database, signal) =>
+  getJson(`v1/databases/${encodeURIComponent(database)}/subscribers`, { signal });
 
 /** @type {(query: Page) => Promise<Placement[]>} */
 const listPlacements = (query) => getList("v1/fleet/placement", "databases", query);

@@ -38,6 +38,11 @@ export class Session {
     return this.grant.scopes.includes("write") && !this.node?.replica?.read_only;
   }
 
+  /** Only a standalone peer has subscribers. */
+  get seesSubscribers() {
+    return this.node !== undefined && !this.node.fleet && !this.node.replica;
+  }
+
   /** Updates the names of databases and nodes. */
   async refresh() {
     if (this.seesCluster) this.node ??= await getJson("v1/status");

@@ -8,6 +8,7 @@ const PATHS = {
   value: "M6 3h8l4 4v14H6zM10 12h4M10 16h4",
   conflicts: "M12 21v-8L5 5M12 13l7-8M4 9V4h5M20 9V4h-5",
   dag: "M4 3h4v4H4zM4 17h4v4H4zM16 3h4v4h-4zM6 7v10M18 7c0 7-12 3-12 10",
+  subscribers: "M10 3h4v4h-4zM3 17h4v4H3zM17 17h4v4h-4zM11 7 6 17M13 7l5 10M7 19h10",
   tokens: "M12 12h9v4M17 12v3M12 12a4.5 4.5 0 1 0-9 0 4.5 4.5 0 0 0 9 0",
   ok: "M5 13l5 5 9-11",
   warning: "M12 3 2 20h20zM12 10v4M12 17v.1",

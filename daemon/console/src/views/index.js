@@ -9,11 +9,13 @@ import { conflictsPage } from "./conflicts.js";
 import { dagPage } from "./dag/page.js";
 import { keysPage } from "./keys/page.js";
 import { overviewPage } from "./overview/page.js";
+import { subscribersPage } from "./subscribers.js";
 import { tokensPage } from "./tokens.js";
 
 /**
  * @typedef {{session: Session, traffic: Traffic, database: Database, route: Route, signal: AbortSignal}} Context
- * @typedef {{id: string, title: string, icon: IconName, needs: "seesCluster" | "seesAllKeys" | "canRead" | "isAdmin",
+ * @typedef {{id: string, title: string, icon: IconName,
+ *   needs: "seesCluster" | "seesAllKeys" | "seesSubscribers" | "canRead" | "isAdmin",
  *   page: (context: Context) => HTMLElement}} View
  */
 
@@ -23,6 +25,7 @@ const VIEWS = [
   { id: "keys", title: "Keys", icon: "folder", needs: "canRead", page: keysPage },
   { id: "conflicts", title: "Conflicts", icon: "conflicts", needs: "canRead", page: conflictsPage },
   { id: "dag", title: "DAG", icon: "dag", needs: "seesAllKeys", page: dagPage },
+  { id: "subscribers", title: "Subscribers", icon: "subscribers", needs: "seesSubscribers", page: subscribersPage },
   { id: "tokens", title: "Tokens", icon: "tokens", needs: "isAdmin", page: tokensPage },
 ];
 
