@@ -3,16 +3,17 @@
 with kvdb.Client("http://127.0.0.1:7070") as db:
     db.put("/rack/7", "up")
 
-`start` and `start_replica` run a node for this program, and return its client.
+`start`, `start_peer` and `start_replica` run a node for this program, and return its client.
 """
 
 from ._async import AsyncClient
 from ._blocking import Client, DatabasesWatch, Lease, LocalMap, Registration, Watch
 from ._databases import AsyncDatabasesWatch, DatabaseEvent
 from ._errors import ConditionFailed, Error, LeaseLost, MaybeWritten, Outcome
+from ._groups import Subscriber, Subscription
 from ._lease import AsyncLease, AsyncRegistration
 from ._model import Backlog, Delete, Entry, Event, Put, Written
-from ._node import NodeClient, start, start_replica
+from ._node import NodeClient, start, start_peer, start_replica
 from ._watch import AsyncLocalMap, AsyncWatch
 
 __all__ = [
@@ -39,8 +40,11 @@ __all__ = [
     "Outcome",
     "Put",
     "Registration",
+    "Subscriber",
+    "Subscription",
     "Watch",
     "Written",
     "start",
+    "start_peer",
     "start_replica",
 ]

@@ -11,6 +11,7 @@ from typing import Literal, Self
 
 from ._databases import AsyncDatabasesWatch
 from ._errors import Error
+from ._groups import Groups
 from ._keys import Keys
 from ._lease import AsyncLease, AsyncRegistration
 from ._model import MAX_TTL, Duration, Value, checked_key, seconds, to_bytes
@@ -24,7 +25,7 @@ MAX_LOCK_WATCH = 10
 MAX_RETRY_FOR = 3600
 
 
-class AsyncClient(Keys):
+class AsyncClient(Keys, Groups):
     """A client of one database, for one event loop and one process. Connections open on first use.
 
     A write that is cancelled may still take effect. Give it a `request` id to be able to repeat it.

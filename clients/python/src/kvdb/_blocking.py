@@ -274,6 +274,13 @@ class Client(Blocking[AsyncClient]):
     delete_prefix = blocking(AsyncClient.delete_prefix)
     backlog = blocking(AsyncClient.backlog)
     wait_sent = blocking(AsyncClient.wait_sent)
+    share = blocking(AsyncClient.share)
+    subscribe = blocking(AsyncClient.subscribe)
+    pause = blocking(AsyncClient.pause)
+    unsubscribe = blocking(AsyncClient.unsubscribe)
+    subscribers = blocking(AsyncClient.subscribers)
+    remove_subscriber = blocking(AsyncClient.remove_subscriber)
+    make_read_only = blocking(AsyncClient.make_read_only)
 
     def list(
         self, prefix: str = "/", *, after: str | None = None, reverse: bool = False, **options: Unpack[ListOptions]

@@ -1,9 +1,11 @@
-"""Starts a private node or an edge replica for this program."""
+"""Starts a private node, a standalone peer or an edge replica for this program."""
 
 import base64
 import hashlib
+import ipaddress
 import json
 import logging
+import math
 import os
 import re
 import secrets
@@ -30,7 +32,7 @@ REPLICA_FILE = "replica.state"
 MEMBER_FILES = ("fleet.state", "fleet.roster")
 # The node's entries in its directory (docs/reference/formats.md), and their drafts.
 OWN_FILES = (
-    r"(store|identity|peers|holders|purges|shards|drops|fleet-time|replica|rebase|excluded|backup-view)"
+    r"(store|identity|peers|holders|purges|shards|drops|fleet-time|replica|rebase|excluded|salvage|backup-view)"
     r"(\.(key|state|past|new))?"
 )
 # With such an invitation, `kvdb up` would add a member to the fleet. The CBOR array of hoarder/proto/src/join/token.rs
@@ -39,7 +41,7 @@ MEMBER_INVITATION = rb"\x84\x50.{16}\x58\x26.{38}\x00"
 
 
 class NodeClient(Client):
-    """A client that owns a node; `start` and `start_replica` create it. The node runs until `close` or the program's end.
+    """A client that owns a node; the `start` functions create it. The node runs until `close` or the program's end.
 
     Attributes:
         url: The node's URL, for further clients. It is valid until `close`, or the end of the program and its forked
@@ -92,21 +94,64 @@ class NodeClient(Client):
             self._process.stop()
 
 
-def start(directory: str | os.PathLike[str], *, database: str = "default", timeout: Duration = 60) -> NodeClient:
+def start(
+    directory: str | os.PathLike[str],
+    *,
+    database: str = "default",
+    history_age: Duration | None = None,
+    history_mib: int | None = None,
+    timeout: Duration = 60,
+) -> NodeClient:
     """Starts a private node, which has no peers, and returns its client. The directory and database are created if missing.
 
     The node ignores `KVDB_` variables and configuration files, and logs to the logger `kvdb.node`. Raises `Error` if it
     fails to start or takes longer than `timeout`.
+
+    The node keeps blocks for `export_car` until they are older than `history_age`, or a database has more than
+    `history_mib` of them.
     """
-    launch = Launch(directory, database, timeout)
-    try:
-        launch.refuse_member()
-        if launch.has(REPLICA_FILE):
-            raise launch.error("the directory belongs to an edge replica; use kvdb.start_replica")
-        launch.prepare_directory()
-        return launch.run(["run", "--p2p-enabled=false", f"--databases={database}"], {})
-    except OSError as error:
-        raise launch.error(str(error)) from error
+    arguments = ["run", "--p2p-enabled=false", *history_flags(history_age, history_mib)]
+    return Launch(directory, database, timeout).standalone(arguments)
+
+
+def start_peer(
+    directory: str | os.PathLike[str],
+    *,
+    database: str = "default",
+    listen: str = "0.0.0.0:7071",
+    name: str | None = None,
+    durability: str | None = None,
+    history_age: Duration | None = None,
+    history_mib: int | None = None,
+    timeout: Duration = 60,
+) -> NodeClient:
+    """Starts a standalone peer, which admits no node without a ticket, and returns its client. Otherwise it is like `start`.
+
+    `listen` is the IP address and port for other peers, and `name` is what they call this one; by default the host name.
+    `durability` is the default of all writes. With `require(2)`, a write waits until a second subscriber has it on disk.
+    """
+    arguments = ["peer", f"--p2p-listen={multiaddrs(listen)}", *history_flags(history_age, history_mib)]
+    if name is not None:
+        arguments.append(f"--name={name}")
+    return Launch(directory, database, timeout, durability).standalone(arguments)
+
+
+def history_flags(age: Duration | None, mib: int | None) -> list[str]:
+    flags = [] if mib is None else [f"--history-max-mib={mib}"]
+    if age is not None:
+        flags.append(f"--history-min-age-seconds={math.ceil(seconds('history_age', age, 0, MAX_TTL))}")
+    return flags
+
+
+def multiaddrs(listen: str) -> str:
+    """The TCP and QUIC addresses of `IP:PORT`."""
+    host, _, port = listen.rpartition(":")
+    with suppress(ValueError):
+        address = ipaddress.ip_address(host.removeprefix("[").removesuffix("]"))
+        if 0 <= (number := int(port)) < 1 << 16:
+            base = f"/ip{address.version}/{address}"
+            return f"{base}/tcp/{number},{base}/udp/{number}/quic-v1"
+    raise ValueError(f"listen must be an IP address and a port, such as 0.0.0.0:7071, not {listen!r}")
 
 
 def start_replica(
@@ -232,6 +277,16 @@ class Launch:
                 raise
             process.stop()
             time.sleep(4 * POLL_INTERVAL)
+
+    def standalone(self, arguments: Sequence[str]) -> NodeClient:
+        try:
+            self.refuse_member()
+            if self.has(REPLICA_FILE):
+                raise self.error("the directory belongs to an edge replica; use kvdb.start_replica")
+            self.prepare_directory()
+            return self.run([*arguments, f"--databases={self._database}"], {})
+        except OSError as error:
+            raise self.error(str(error)) from error
 
     def up(self, invitation: str, timeout: float | None = None) -> NodeClient:
         return self.run(["up", "--p2p-listen="], {"KVDB_FLEET_JOIN": invitation} if invitation else {}, timeout)

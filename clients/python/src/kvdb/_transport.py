@@ -106,6 +106,7 @@ class Transport:
         self._peer_ids: dict[Server, str | None] = {}
         self._avoid_until = dict.fromkeys(self.servers, -math.inf)
         self._next_search = -math.inf
+        self.database = database
         self._base = f"/v1/databases/{database}/"
         self._headers = {"authorization": f"Bearer {token}"} if token else {}
         # The server stops a deletion whose client has gone only if it names itself.

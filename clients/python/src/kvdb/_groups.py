@@ -1,0 +1,142 @@
+"""Tickets, subscriptions and subscribers of a standalone peer."""
+
+import asyncio
+import json
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, fields
+from time import monotonic
+from typing import Any
+from urllib.parse import quote
+
+from ._errors import Error
+from ._model import Duration, seconds, ttl_ms
+from ._transport import JSON, Call, Params, Transport
+
+POLL_INTERVAL = 0.1
+
+
+@dataclass(frozen=True, slots=True)
+class Subscriber:
+    """A node of a database's group.
+
+    Attributes:
+        name: What the node calls itself. It need not be unique.
+        right: `write`, `read` or `removed`.
+        state: `active`, `paused` or `left`, as the node last said.
+        link: `local` for the server itself, `offline`, or `connected`. A connected node with another list of
+            subscribers is `differs`, or `refuses` if it does not accept the server.
+        lacks_blocks: The server's blocks that the node has not acknowledged, or None if the two have not synced.
+    """
+
+    peer_id: str
+    name: str | None
+    right: str
+    state: str
+    link: str
+    lacks_blocks: int | None
+
+
+@dataclass(frozen=True, slots=True)
+class Subscription:
+    """The server's subscription to a database. `right` and `state` are as in `Subscriber`.
+
+    `missing_blocks` are those that it has yet to fetch, and `unsent_blocks` those that the group would lose with its copy.
+    """
+
+    database: str
+    has_tickets: bool
+    right: str
+    state: str
+    caught_up: bool
+    missing_blocks: int
+    unsent_blocks: int
+    subscribers: Sequence[Subscriber]
+
+
+def decode_subscription(document: Any) -> Subscription:
+    def known(kind: type[Subscriber | Subscription], record: Any) -> dict[str, Any]:
+        return {field.name: record[field.name] for field in fields(kind)}
+
+    values = known(Subscription, document)
+    values["subscribers"] = [Subscriber(**known(Subscriber, it)) for it in values["subscribers"]]
+    return Subscription(**values)
+
+
+class Groups:
+    """The calls of `AsyncClient` that concern its server as a standalone peer."""
+
+    _transport: Transport
+
+    async def share(self, *, read_only: bool = False, ttl: Duration | None = None, leave_peers: bool = False) -> str:
+        """Returns a secret ticket, with which any number of nodes can subscribe to this database for `ttl`, or a day.
+
+        The server must be reachable when the ticket is used. If the database syncs with peers that have no ticket,
+        sharing ends that, which `leave_peers` must confirm.
+        """
+        request = {"read_only": read_only, "ttl_ms": ttl_ms(ttl), "leave_peers": leave_peers}
+        shared = await self._ask_peer("POST", "/v1/tickets", body={"database": self._transport.database, **request})
+        return str(shared["ticket"])
+
+    async def subscribe(
+        self,
+        ticket: str | None = None,
+        *,
+        merge: bool = False,
+        timeout: Duration | None = None,  # noqa: ASYNC109 (the blocking client has no other way)
+    ) -> Subscription:
+        """Subscribes to a ticket's database, or resumes this one after `pause` or `unsubscribe`, and waits to catch up.
+
+        The client keeps using its own database, so create it with the name of the ticket's. With `merge`, the server's own
+        values under that name become the group's. After `timeout`, the call raises an `Error` with the code
+        `not_caught_up`, and the download continues.
+        """
+        limit = math.inf if timeout is None else seconds("timeout", timeout, 0, math.inf)
+        request = {"ticket_or_name": self._transport.database if ticket is None else ticket, "merge": merge}
+        status = decode_subscription(await self._ask_peer("POST", "/v1/subscriptions", body=request))
+        name, give_up = status.database, monotonic() + limit
+        while True:
+            if status.right == "removed":
+                raise Error(f"this node was removed from the group of {name}; get a new ticket", "forbidden")
+            if status.state != "active":
+                raise Error(f"{name} was paused or unsubscribed before it had caught up")
+            if status.caught_up:
+                return status
+            if monotonic() >= give_up:
+                connected = sum(it.link in ("connected", "differs") for it in status.subscribers)
+                state = f"{status.missing_blocks} blocks to fetch, {connected} subscribers connected"
+                raise Error(f"{name} has not caught up yet: {state}", "not_caught_up", retry=True)
+            await asyncio.sleep(POLL_INTERVAL)
+            status = decode_subscription(await self._ask_peer("GET", f"/v1/databases/{name}/subscribers"))
+
+    async def pause(self) -> None:
+        """Stops syncing this database until `subscribe`, also across restarts. The copy stays readable and writable."""
+        await self._ask_peer("POST", "pause")
+
+    async def unsubscribe(self, *, force: bool = False) -> None:
+        """Removes the server's copy. Unless forced, it fails with the code `would_lose` if the group lacks some writes."""
+        await self._ask_peer("POST", "unsubscribe", {"force": force})
+
+    async def subscribers(self) -> Subscription:
+        """Lists this database's subscribers, with the state of the server's own subscription."""
+        return decode_subscription(await self._ask_peer("GET", "subscribers"))
+
+    async def remove_subscriber(self, peer: str) -> Subscription:
+        """Removes a subscriber for the whole group, and voids all earlier tickets.
+
+        `peer` is its peer id, a unique start or end of that, or its unique name. In the result, the subscribers that have
+        heard of the change have the link `connected`.
+        """
+        return decode_subscription(await self._ask_peer("DELETE", f"subscribers/{quote(peer, safe='')}"))
+
+    async def make_read_only(self, peer: str) -> Subscription:
+        """Makes a subscriber read-only for the whole group; otherwise like `remove_subscriber`."""
+        return decode_subscription(await self._ask_peer("POST", f"subscribers/{quote(peer, safe='')}/read-only"))
+
+    async def _ask_peer(self, method: str, route: str, params: Params | None = None, body: Any = None) -> Any:
+        if len(self._transport.servers) > 1:
+            raise ValueError("each peer has its own subscriptions; use a client with one server")
+        effect = None if method == "GET" else "the change may have been made"
+        headers, data = ({}, None) if body is None else (JSON, json.dumps(body).encode())
+        call = Call(method, route, params or {}, headers, data, urgent=True, effect=effect, repeat="never")
+        return await self._transport.fetch(call, lambda _, response: json.loads(response))
