@@ -48,13 +48,13 @@ def test_snippet_prints_the_documented_output(
 def test_snippets_that_start_a_node_run_with_the_binary_on_path(
     cluster: Cluster, packages: Packages, tmp_path: Path
 ) -> None:
-    _, private, replica, test = snippets("python")
+    _, private, replica, peers, test = snippets("python")
     member = cluster.add()
     member.start(command="up")
     member.cli("db", "create", "sales")
     (tmp_path / "kvdb").symlink_to(BINARY)
     variables = {"PATH": str(tmp_path), "INVITATION": member.cli("invite", "--replica=sales")}
-    for name, code in {"private.py": private, "replica.py": replica, "test_it.py": test}.items():
+    for name, code in {"private.py": private, "replica.py": replica, "peers.py": peers, "test_it.py": test}.items():
         (tmp_path / name).write_text(code)
         run(sys.executable, "-m", "mypy", "--strict", f"--python-executable={packages.python}", name, cwd=tmp_path)
         run(packages.python, name, cwd=tmp_path, **variables)
