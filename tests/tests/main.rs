@@ -20,6 +20,7 @@ mod discovery;
 mod drop;
 mod fleet;
 mod golden;
+mod groups;
 mod growth;
 mod holders;
 mod hostile;

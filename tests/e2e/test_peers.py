@@ -1,0 +1,82 @@
+"""Ticket groups through Python's own peers, and in the console."""
+
+import os
+from contextlib import suppress
+from pathlib import Path
+
+import kvdb
+import pytest
+from playwright.sync_api import Page, expect
+
+from cluster import BINARY, TIMEOUT, Api, Cluster, free_port, wait_until
+from console import link, region, visit
+
+
+@pytest.fixture(autouse=True)
+def _binary_on_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "kvdb").symlink_to(BINARY)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+
+
+def peer(directory: Path) -> kvdb.NodeClient:
+    return kvdb.start_peer(directory, database="notes", listen=f"127.0.0.1:{free_port()}", name=directory.name)
+
+
+def test_python_peers_share_pause_leave_and_restrict(tmp_path: Path) -> None:
+    with peer(tmp_path / "a") as a, peer(tmp_path / "b") as b:
+        a.put("/1", "x")
+        ticket = a.share(ttl=600)
+        with pytest.raises(kvdb.Error, match="truncated or mistyped"):
+            b.subscribe(ticket[:-9])
+        assert b.subscribe(ticket, timeout=TIMEOUT).database == "notes"
+        assert b.get("/1")
+
+        b.pause()
+        b.put("/2", "x")
+        with pytest.raises(kvdb.Error) as refused:
+            b.unsubscribe()
+        assert refused.value.code == "would_lose"
+        b.subscribe(timeout=TIMEOUT)
+        wait_until(lambda: b.subscribers().unsent_blocks == 0)
+        b.unsubscribe()
+        b.subscribe(timeout=TIMEOUT)
+        assert [entry.key for entry in b.list()] == ["/1", "/2"]
+
+        wait_until(lambda: {it.name for it in a.subscribers().subscribers} == {"a", "b"})
+        assert {it.name: it.right for it in a.make_read_only("b").subscribers} == {"a": "write", "b": "read"}
+        wait_until(lambda: b.subscribers().right == "read")
+        with pytest.raises(kvdb.Error, match="read-only subscriber"):
+            b.put("/3", "x")
+        a.remove_subscriber("b")
+        wait_until(lambda: b.subscribers().right == "removed")
+    with pytest.raises(ValueError, match="IP address and a port"):
+        kvdb.start_peer(tmp_path / "c", listen="7071")
+
+
+def test_embedded_node_has_the_given_history_retention(tmp_path: Path) -> None:
+    def retains(name: str, history_age: int, history_mib: int) -> bool:
+        with kvdb.start(tmp_path / name, history_age=history_age, history_mib=history_mib) as db:
+            db.put("/k", "x")
+            db.put("/k", "y")
+            Api(db.url, db.token).request("POST", "compact").raise_for_status()
+            with suppress(kvdb.Error):
+                db.export_car(tmp_path / "all.car", since="")
+                return True
+        return False
+
+    assert [retains("long", 86_400, 512), retains("young", 0, 512), retains("small", 86_400, 0)] == [True, False, False]
+
+
+def test_console_shows_the_subscribers(page: Page, cluster: Cluster) -> None:
+    a, b = cluster.add(), cluster.add()
+    for node in (a, b):
+        node.flags += ["--name", node.directory.name]
+        node.start(command="peer")
+    visit(page, a)
+    link(page, "Subscribers").click()
+    expect(region(page, "Subscribers")).to_contain_text("kvdb share default")
+    b.cli("subscribe", a.cli("share", "default", "--read-only").strip())
+    row = region(page, "Subscribers").get_by_role("row").filter(has_text="node-2")
+    expect(row.get_by_role("cell")).to_contain_text(["node-2", "read-only", "active", "connected"])
+    b.kill()
+    expect(row).to_contain_text("offline")
