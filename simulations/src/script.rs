@@ -118,7 +118,8 @@ impl Script {
         let mut script = Self::default();
         for line in text.lines() {
             let words = words(line);
-            if !words.is_empty() && !Directives::is_directive(&words) {
+            let is_rate = crate::groups::Operation::parse(&words).is_some();
+            if !words.is_empty() && !is_rate && !Directives::is_directive(&words) {
                 script
                     .line(&words)
                     .ok_or_else(|| format!("invalid script line: {line}"))?;

@@ -174,6 +174,7 @@ impl World {
         let reachable = self
             .nodes
             .get(node)
+            .filter(|_| self.admits_writes(node))
             .is_some_and(|node| node.process().is_some() && node.frozen.is_none());
         if reachable {
             self.observe(&Observation::Asked {

@@ -220,6 +220,7 @@ pub struct World {
     /// The number of the last background task.
     pub(crate) tasks: u64,
     pub(crate) purges: Purges,
+    pub(crate) groups: crate::groups::Groups,
 }
 
 impl std::fmt::Debug for World {
@@ -302,6 +303,7 @@ impl World {
             fleet,
             tasks: 0,
             purges: Purges::default(),
+            groups: crate::groups::Groups::of(&scenario.script),
         };
         world.by_peer = world
             .nodes
@@ -472,6 +474,7 @@ impl World {
 
     pub(crate) fn observe(&mut self, observation: &Observation<'_>) {
         self.track_files(observation);
+        self.audit_groups(observation);
         let mut checkers = std::mem::take(&mut self.checkers);
         for checker in &mut checkers {
             let found = checker.observe(self.now, observation, &self.view());
@@ -669,6 +672,7 @@ impl World {
         self.fleet_settled()
             && self.copies_settled()
             && self.purges_complete()
+            && self.groups.is_settled()
             && self.databases.iter().all(|database| {
                 let mut first = None;
                 self.nodes

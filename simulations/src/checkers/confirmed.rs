@@ -41,6 +41,11 @@ impl Check for Confirmed {
                 ));
             }
         }
+        if let Observation::Fleet(crate::fleet::FleetObservation::Released { node, database }) =
+            seen
+        {
+            self.confirmed.remove(&(*node, *database));
+        }
         Ok(())
     }
 

@@ -140,6 +140,7 @@ pub fn all(scenario: &Scenario) -> Vec<Box<dyn Checker>> {
     let history = history::History::new(scenario.history.holders);
     let retention = retention::Retention::new(scenario.upkeep.grace_ms);
     let mut all = Checkers::new();
+    all.has_group = crate::groups::Groups::of(&scenario.script).is_enabled();
     if scenario.fleet.members > 0 {
         all.model.quorums.is_outdated = !Directives::of(&scenario.script).outdated.is_empty();
         all.checks.extend(fleet::all(scenario));
@@ -165,6 +166,8 @@ pub struct Checkers {
     /// The replica that was audited last.
     audited: usize,
     switches: u64,
+    /// Readers may discard their blocks. The group's own checks say when.
+    has_group: bool,
     broken: Option<&'static str>,
 }
 
@@ -218,6 +221,7 @@ impl Checkers {
             commits: 0,
             audited: 0,
             switches: 0,
+            has_group: false,
             broken: None,
         }
     }
@@ -261,7 +265,11 @@ impl Checkers {
         let wall = world.wall(node, at);
         for set in sets {
             let is_edge = !world.members.is_empty() && !world.members.contains(&node);
-            if model::replaces(set) && !is_edge {
+            if model::replaces(set) && self.has_group {
+                let database = set.database;
+                let released = FleetObservation::Released { node, database };
+                self.each(|check, model| check.seen(&Observation::Fleet(&released), model))?;
+            } else if model::replaces(set) && !is_edge {
                 self.broken = Some("causal closure");
                 return Err(format!(
                     "n{node} discards its blocks, which only an edge replica may"

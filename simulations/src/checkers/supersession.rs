@@ -7,6 +7,7 @@ use crdt::limits::MAX_OP_SUPERSEDED;
 use crdt::{Block, Change, DatabaseId, Dot, Key, Op};
 
 use super::{Check, Copy, Merging, Model, Verdict};
+use crate::fleet::FleetObservation;
 use crate::observe::{NodeId, Observation};
 
 /// Whether an op only removes values that a holder may remove unasked: those that another merged block has put for the same request,
@@ -139,7 +140,8 @@ impl Check for Supersession {
     }
 
     fn seen(&mut self, seen: &Observation<'_>, _: &Model) -> Verdict {
-        self.is_fleet |= matches!(seen, Observation::Fleet(_));
+        // A standalone subscriber also releases its copy.
+        self.is_fleet |= matches!(seen, Observation::Fleet(it) if !matches!(it, FleetObservation::Released { .. }));
         let (node, ops, asked) = match seen {
             Observation::Asked { node, ops, .. } => (*node, *ops, true),
             Observation::Answered { node, ops, .. } => (*node, *ops, false),

@@ -54,6 +54,7 @@ impl World {
         self.schedule_compaction(id);
         self.start_cleanup(id);
         self.start_purger(id);
+        self.start_group(id);
     }
 
     /// Runs a task after the delay, unless the process ends first. A pause delays it.

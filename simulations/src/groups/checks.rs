@@ -1,0 +1,291 @@
+//! The guarantees of a group, judged from the nodes' disks and rosters.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crdt::{Dot, SnapshotWrite, VersionVector, WriteSet};
+use hoarder_proto::internal::group::{Group, Right, Roster};
+use kvdb_proto::replication::machine::Output;
+use kvdb_proto::replication::wire::{Frame, SnapshotFrame};
+
+use super::Groups;
+use crate::node::Reservation;
+use crate::observe::{NodeId, Observation};
+use crate::time::Time;
+use crate::world::World;
+
+const CONVERGE: &str = "subscribers converge";
+const RESTRICTED: &str = "restricted nodes stay out";
+const NOT_LOST: &str = "a group loses no accepted write";
+const PRIVATE: &str = "only subscribers receive blocks";
+const NO_HISTORY: &str = "no history for former subscribers";
+
+/// Longer than a redial takes, so that a partition is not mistaken for a split.
+const STABLE: Time = Time::secs(40);
+
+#[derive(Debug, Default)]
+pub(super) struct Audit {
+    written: VersionVector,
+    /// The blocks that no subscriber may accept, each with its author and the rogues that may have taken it.
+    bans: BTreeMap<Dot, BTreeSet<NodeId>>,
+    /// What each writer has had on disk since it became one.
+    kept: BTreeMap<NodeId, VersionVector>,
+    /// The copies that were removed by force, or by nodes that were no writers.
+    forfeited: VersionVector,
+    /// A rollback can complete after a restart.
+    rollbacks: BTreeSet<NodeId>,
+    healed_at: Option<Time>,
+    diverged_at: Time,
+    is_settled: bool,
+}
+
+impl Audit {
+    pub(super) fn allow_rollback(&mut self, id: NodeId) {
+        self.rollbacks.insert(id);
+    }
+}
+
+impl Groups {
+    pub(crate) fn is_settled(&self) -> bool {
+        !self.is_enabled() || self.audit.is_settled
+    }
+}
+
+impl World {
+    fn fail_group(&mut self, checker: &'static str, what: &str) {
+        let nodes = (0..self.nodes.len()).map(|id| self.describe_subscriber(id));
+        let nodes = nodes.collect::<Vec<_>>().join("\n");
+        self.note_violation(checker, Err(format!("{what}\n{nodes}")));
+    }
+
+    pub(super) fn describe_subscriber(&self, id: NodeId) -> String {
+        let Some(group) = self.groups.group(id) else {
+            return format!("n{id}: a stranger");
+        };
+        let (roster, copy) = (group.roster(), self.shared_blocks(id));
+        let entries = self.nodes.iter().filter_map(|it| {
+            let state = roster
+                .presence(&it.peer)
+                .map(|it| format!("/{:?}", it.state));
+            let (right, state) = (roster.right(&it.peer)?, state.unwrap_or_default());
+            Some(format!("n{} {right:?}{state}", it.id))
+        });
+        let (entries, blocks) = (Vec::from_iter(entries), copy.iter().map(|it| it.1));
+        let left = if group.is_subscribed() { "" } else { "left, " };
+        format!(
+            "n{id}: {left}{} blocks, {}",
+            blocks.sum::<u64>(),
+            entries.join(", ")
+        )
+    }
+
+    /// The right of one node in the roster of another.
+    fn right_at(&self, viewer: NodeId, of: NodeId) -> Option<Right> {
+        self.groups
+            .group(viewer)?
+            .roster()
+            .right(&self.peer_of(of)?)
+    }
+
+    /// A ban ends when a subscriber regards a node that may have the block as a writer.
+    pub(super) fn review_bans(&mut self) {
+        let trusts = |viewer, of| {
+            let right = self.groups.subscribed(viewer).map(Group::right);
+            viewer != of
+                && right.is_some_and(|it| it != Right::Removed)
+                && self.right_at(viewer, of) == Some(Right::Write)
+        };
+        let all = || 0..self.nodes.len();
+        let trusted: BTreeSet<_> = all().filter(|of| all().any(|it| trusts(it, *of))).collect();
+        let Groups { nodes, audit, .. } = &mut self.groups;
+        audit.bans.retain(|_, carriers| {
+            carriers.extend(nodes.iter().filter(|it| it.1.is_rogue).map(|it| *it.0));
+            carriers.is_disjoint(&trusted)
+        });
+    }
+
+    pub(crate) fn audit_groups(&mut self, seen: &Observation<'_>) {
+        match seen {
+            _ if !self.groups.is_enabled() => {}
+            Observation::Committed { node, writes, .. } => {
+                for set in *writes {
+                    self.audit_commit(*node, set);
+                }
+            }
+            Observation::Healed => self.groups.audit.healed_at = Some(self.now),
+            _ => {}
+        }
+    }
+
+    fn audit_commit(&mut self, id: NodeId, set: &WriteSet) {
+        let is_replace = |it: &SnapshotWrite| matches!(it, SnapshotWrite::Replace { .. });
+        if set.snapshot.iter().any(is_replace) {
+            self.count("group_rolled_back");
+            if !self.groups.audit.rollbacks.remove(&id) {
+                self.fail_group(NOT_LOST, &format!("n{id} replaces its copy unasked"));
+            }
+        }
+        for dot in set.blocks.iter().map(|(_, block)| block.dot()) {
+            let audit = &mut self.groups.audit;
+            if !audit.written.covers(&dot) {
+                audit.written.raise(dot.replica, dot.seq);
+                audit.bans.insert(dot, [id].into());
+                self.review_bans();
+                let is_restricted = self.right_at(id, id) > Some(Right::Write);
+                if is_restricted && self.groups.audit.bans.contains_key(&dot) {
+                    self.count("group_writes_banned");
+                }
+            }
+        }
+        let merged: VersionVector = set.vv.iter().map(|it| (it.0, it.1.seq)).collect();
+        let mut bans = self.groups.audit.bans.iter();
+        if let Some((dot, carriers)) = bans.find(|it| merged.covers(it.0) && !it.1.contains(&id)) {
+            let what = format!("n{id} merges {dot}, which only the non-writers {carriers:?} had");
+            self.fail_group(RESTRICTED, &what);
+        }
+    }
+
+    pub(super) fn audit_output(&mut self, id: NodeId, output: &Output<Reservation>) {
+        let Some(node) = self.groups.nodes.get(&id).filter(|it| !it.is_rogue) else {
+            return;
+        };
+        let group = node.group.as_ref();
+        match output {
+            Output::Send(
+                peer,
+                Frame::Blocks { .. } | Frame::Snapshot(_, SnapshotFrame::Chunk { .. }),
+            ) => {
+                let group = group.filter(|it| !node.is_paused && it.right() != Right::Removed);
+                if !group.is_some_and(|it| it.roster().subscribers().contains_key(peer)) {
+                    let what = format!("n{id} sends data to {:?}", self.node_of(peer));
+                    self.fail_group(PRIVATE, &what);
+                }
+            }
+            Output::Publish(..) if group.is_some_and(Group::is_subscribed) => {
+                self.fail_group(PRIVATE, &format!("n{id} gossips a shared database"));
+            }
+            _ => {}
+        }
+    }
+
+    /// Runs before a node removes its copy. `sent` is `None` if the user forces that.
+    pub(super) fn audit_removal(&mut self, id: NodeId, sent: Option<&VersionVector>) {
+        let mut elsewhere = self.groups.audit.forfeited.clone();
+        for other in (0..self.nodes.len()).filter(|it| *it != id) {
+            elsewhere.merge(&self.shared_blocks(other));
+        }
+        if let Some(dot) = sent.and_then(|it| it.first_beyond(&elsewhere)) {
+            let what = format!("n{id} unsubscribes with the last copy of {dot}");
+            self.fail_group(NOT_LOST, &what);
+        }
+        if sent.is_none() || !self.groups.is_writer(id) {
+            let copy = self.shared_blocks(id);
+            self.groups.audit.forfeited.merge(&copy);
+        }
+        self.groups.audit.kept.remove(&id);
+    }
+
+    pub(super) fn audit_subscriber(&mut self, id: NodeId) -> Option<()> {
+        let (database, process) = (self.shared()?, self.process(id)?);
+        let durable: VersionVector = process.engine.durable(&database).into_iter().collect();
+        let (holders, merged) = (process.machine.holders(&database), self.shared_blocks(id));
+        let listed = self.groups.subscribed(id)?.roster().subscribers();
+        if let Some(peer) = holders.keys().find(|it| !listed.contains_key(it))
+            && !self.groups.node(id).is_rogue
+        {
+            let what = format!("n{id} keeps history for {:?}", self.node_of(peer));
+            self.fail_group(NO_HISTORY, &what);
+        }
+        if self.groups.is_writer(id) && !self.groups.audit.rollbacks.contains(&id) {
+            let kept = self.groups.audit.kept.entry(id).or_default();
+            kept.merge(&durable);
+            if let Some(dot) = kept.first_beyond(&merged) {
+                self.fail_group(NOT_LOST, &format!("the writer n{id} has lost {dot}"));
+            }
+        } else {
+            let audit = &mut self.groups.audit;
+            audit.kept.remove(&id);
+            if audit.rollbacks.contains(&id) {
+                audit.forfeited.merge(&merged);
+            }
+        }
+        Some(())
+    }
+
+    /// Once the subscribers have converged, leaves the largest part of the group to the other checkers.
+    pub(super) fn audit_convergence(&mut self) -> Option<()> {
+        let healed_at = self.groups.audit.healed_at?;
+        let writers = (0..self.nodes.len()).filter(|it| self.groups.is_writer(*it));
+        let parts: Result<Vec<_>, _> = writers.map(|it| self.part_of(it)).collect();
+        let (audit, limit) = (&mut self.groups.audit, self.scenario.equal_within_s);
+        match parts {
+            Err((checker, what)) => {
+                audit.diverged_at = self.now;
+                if audit.is_settled || healed_at + Time::secs(limit) <= self.now + STABLE + STABLE {
+                    self.fail_group(checker, &what);
+                }
+            }
+            Ok(_) if audit.is_settled || self.now < audit.diverged_at.max(healed_at) + STABLE => {}
+            Ok(parts) => {
+                audit.is_settled = true;
+                let largest = parts.iter().max_by_key(|it| it.len()).cloned();
+                let largest = largest.unwrap_or_default();
+                self.count(match largest.len() {
+                    _ if parts.iter().any(|it| *it != largest) => "group_split",
+                    0 | 1 => "group_dissolved",
+                    _ => "group_converged",
+                });
+                let outside = self.nodes.iter_mut().filter(|it| !largest.contains(&it.id));
+                outside.for_each(|it| it.databases.clear());
+            }
+        }
+        Some(())
+    }
+
+    /// The exceptions of the group's own model: writers that restrict each other split the group, and so does an admission by a
+    /// node that the others had already restricted.
+    fn is_split(&self, writer: NodeId, other: NodeId) -> bool {
+        let is_rival = |it| {
+            self.right_at(it, it) == Some(Right::Write)
+                && self.right_at(writer, it) > Some(Right::Write)
+        };
+        let trusts = self.right_at(other, writer) == Some(Right::Write)
+            && self.right_at(other, other) != Some(Right::Removed);
+        self.right_at(other, writer).is_none() || (!trusts && (0..self.nodes.len()).any(is_rival))
+    }
+
+    /// The nodes that have a writer's rights and blocks, or why the group has not converged.
+    fn part_of(&self, writer: NodeId) -> Result<BTreeSet<NodeId>, (&'static str, String)> {
+        let roster = |id| self.groups.group(id).map(Group::roster);
+        let rights = |id| roster(id).map(Roster::rights).unwrap_or_default();
+        let listed = roster(writer).map(Roster::subscribers).unwrap_or_default();
+        let (blocks, mut part) = (self.shared_blocks(writer), BTreeSet::new());
+        let mut is_whole = true;
+        for peer in rights(writer).keys() {
+            let other = self.node_of(peer).unwrap_or(writer);
+            let differ = |what: &str| Err((CONVERGE, format!("n{writer} and n{other} {what}")));
+            let theirs = self.shared_blocks(other);
+            if self.is_split(writer, other) {
+                is_whole &= !listed.contains_key(peer);
+            } else if self.groups.subscribed(other).is_none() {
+                if listed.contains_key(peer) {
+                    return Err((NO_HISTORY, format!("n{writer} still waits for n{other}")));
+                }
+            } else if rights(other) != rights(writer) {
+                return differ("have different rights");
+            } else if theirs != blocks {
+                let only = [blocks.beyond(&theirs), theirs.beyond(&blocks)];
+                return differ(&format!("have different blocks: {only:?}"));
+            } else {
+                part.insert(other);
+            }
+        }
+        let floors = self.shared_state(writer).unwrap_or_default().floors;
+        let compacts = self.scenario.history.interval_ms > 0 && !self.groups.audit.is_settled;
+        match blocks.first_beyond(&floors) {
+            Some(dot) if is_whole && compacts => {
+                Err((NO_HISTORY, format!("n{writer} never compacts {dot}")))
+            }
+            _ => Ok(part),
+        }
+    }
+}
