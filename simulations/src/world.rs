@@ -305,11 +305,7 @@ impl World {
             purges: Purges::default(),
             groups: crate::groups::Groups::of(&scenario.script),
         };
-        world.by_peer = world
-            .nodes
-            .iter()
-            .map(|node| (node.peer, node.id))
-            .collect();
+        world.by_peer = world.nodes.iter().map(|it| (it.peer, it.id)).collect();
         world.topics = world
             .databases
             .iter()

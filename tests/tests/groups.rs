@@ -121,6 +121,7 @@ fn wait_keys(nodes: &[&Node], expected: &str) {
 }
 
 #[test]
+#[expect(clippy::many_single_char_names, reason = "the peers' names")]
 fn five_peers_go_through_every_step_while_one_is_away() {
     let [mut a, mut b, mut c, mut d, mut e] = peers(["a", "b", "c", "d", "e"]);
     let ticket = ok(&a, "share notes");

@@ -69,7 +69,7 @@ impl World {
             let (right, state) = (roster.right(&it.peer)?, state.unwrap_or_default());
             Some(format!("n{} {right:?}{state}", it.id))
         });
-        let (entries, blocks) = (Vec::from_iter(entries), copy.iter().map(|it| it.1));
+        let (entries, blocks) = (entries.collect::<Vec<_>>(), copy.iter().map(|it| it.1));
         let left = if group.is_subscribed() { "" } else { "left, " };
         format!(
             "n{id}: {left}{} blocks, {}",

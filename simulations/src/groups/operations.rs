@@ -136,7 +136,13 @@ impl World {
                 "group_unsubscribing"
             }
             Operation::Restrict(right) => {
-                let peers = Vec::from_iter(self.groups.group(id)?.roster().rights().into_keys());
+                let peers = self
+                    .groups
+                    .group(id)?
+                    .roster()
+                    .rights()
+                    .into_keys()
+                    .collect::<Vec<_>>();
                 let peer = *self.random.pick(&peers)?;
                 self.update_group(id, |group, host| {
                     group.as_mut()?.restrict(peer, right, host).ok()

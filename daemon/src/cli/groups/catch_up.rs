@@ -65,8 +65,8 @@ pub(super) fn follow(
             noted = obstacle;
         }
         if progress.is_visible() {
-            let stats = client.get_json::<DatabaseStats>(&format!("/v1/databases/{name}"));
-            let keys = Count(stats.map_or(0, |it| it.keys));
+            let copy = client.get_json::<DatabaseStats>(&format!("/v1/databases/{name}"));
+            let keys = Count(copy.map_or(0, |it| it.keys));
             progress.set_status(&format!("{name}: {keys} keys; {state}"));
         }
         std::thread::sleep(POLL_INTERVAL);

@@ -422,8 +422,8 @@ fn subscribers_converge_whatever_they_heard_first() {
                     compared += u64::from(other != writer);
                 } else {
                     // Writers that restrict each other split the group, unless a third writer is left that both sides accept.
-                    let writes = |node, it| world.right(node, it) == Some(Right::Write);
-                    let is_common = |it: &usize| writes(writer, *it) && writes(other, *it);
+                    let accepts = |node, it| world.right(node, it) == Some(Right::Write);
+                    let is_common = |it: &usize| accepts(writer, *it) && accepts(other, *it);
                     assert!(!writers.iter().any(is_common), "{}", context());
                 }
             }
