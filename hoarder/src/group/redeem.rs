@@ -27,13 +27,11 @@ pub(super) async fn redeem(
     let mut last = "the dial timed out".to_owned();
     let attempts = async {
         loop {
-            last = match connect(node, ticket.issuer, &ticket.addresses).await {
+            last = match attempt(node, ticket, &request).await {
+                Ok(Some(Response::Admitted(roster, target))) => return Ok((roster, target)),
+                Ok(Some(Response::Refused(refusal))) => return Err(refusal.into()),
+                Ok(_) => "it does not respond; check its disk and its log".to_owned(),
                 Err(cause) => cause,
-                Ok(()) => match ask(node, ticket.issuer, &request).await {
-                    Some(Response::Admitted(roster, target)) => return Ok((roster, target)),
-                    Some(Response::Refused(refusal)) => return Err(refusal.into()),
-                    _ => "it does not respond; check its disk and its log".to_owned(),
-                },
             };
             sleep(RETRY_INTERVAL).await;
         }
@@ -45,4 +43,17 @@ pub(super) async fn redeem(
             ticket.issuer
         ),
     })?
+}
+
+/// Prefers an existing connection, because a further one may be closed as surplus with the request on it.
+async fn attempt(
+    node: &Node,
+    ticket: &Ticket,
+    request: &Request,
+) -> Result<Option<Response>, String> {
+    if let Some(response) = ask(node, ticket.issuer, request).await {
+        return Ok(Some(response));
+    }
+    connect(node, ticket.issuer, &ticket.addresses).await?;
+    Ok(ask(node, ticket.issuer, request).await)
 }
