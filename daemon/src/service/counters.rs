@@ -99,6 +99,7 @@ impl From<CounterError> for Problem {
         let code = match error {
             CounterError::Call(error) => match *error {
                 CallError::Open(error) => return error.into(),
+                CallError::Write(error) => return error.into(),
                 CallError::Holders(error) => return error.into(),
                 CallError::Fleet(failure, _) => return failure.error.into(),
                 other => return Self::new(Code::Internal, other.to_string()),
