@@ -241,16 +241,29 @@ impl World {
         Some(())
     }
 
-    /// The exceptions of the group's own model: writers that restrict each other split the group, and so does an admission by a
-    /// node that the others had already restricted.
+    /// Writers that restrict each other split the group, unless a third writer is left that both sides accept.
     fn is_split(&self, writer: NodeId, other: NodeId) -> bool {
-        let is_rival = |it| {
-            self.right_at(it, it) == Some(Right::Write)
-                && self.right_at(writer, it) > Some(Right::Write)
+        let accepts = |viewer, it| {
+            self.groups.subscribed(viewer).is_some()
+                && self.right_at(viewer, viewer) != Some(Right::Removed)
+                && self.right_at(viewer, it) == Some(Right::Write)
         };
-        let trusts = self.right_at(other, writer) == Some(Right::Write)
-            && self.right_at(other, other) != Some(Right::Removed);
-        self.right_at(other, writer).is_none() || (!trusts && (0..self.nodes.len()).any(is_rival))
+        let is_common = |it| self.groups.is_writer(it) && accepts(writer, it) && accepts(other, it);
+        self.right_at(other, writer) != Some(Right::Write) && !(0..self.nodes.len()).any(is_common)
+    }
+
+    /// Whether a node of the writer's roster does not accept it as a subscriber, as after an admission by a former writer.
+    fn is_refused(&self, writer: NodeId) -> bool {
+        let refuses = |it| {
+            self.groups.group(it).is_some()
+                && self
+                    .right_at(writer, it)
+                    .is_some_and(|it| it != Right::Removed)
+                && self
+                    .right_at(it, writer)
+                    .is_none_or(|it| it == Right::Removed)
+        };
+        (0..self.nodes.len()).any(refuses)
     }
 
     /// The nodes that have a writer's rights and blocks, or why the group has not converged.
@@ -264,7 +277,8 @@ impl World {
             let other = self.node_of(peer).unwrap_or(writer);
             let differ = |what: &str| Err((CONVERGE, format!("n{writer} and n{other} {what}")));
             let theirs = self.shared_blocks(other);
-            if self.is_split(writer, other) {
+            let differs = rights(other) != rights(writer) || theirs != blocks;
+            if self.is_split(writer, other) || (differs && self.is_refused(writer)) {
                 is_whole &= !listed.contains_key(peer);
             } else if self.groups.subscribed(other).is_none() {
                 if listed.contains_key(peer) {

@@ -205,7 +205,9 @@ impl World {
     }
 
     fn tick_group(&mut self, id: NodeId) {
-        self.spawn(id, TICK, move |world| world.tick_group(id));
+        // Idle ticks would take most of a run's time.
+        let pause = if self.healed { Time(TICK.0 * 4) } else { TICK };
+        self.spawn(id, pause, move |world| world.tick_group(id));
         self.audit_subscriber(id);
         if id == 0 {
             self.audit_convergence();
@@ -225,7 +227,15 @@ impl World {
 
     fn observe_presence(&mut self, id: NodeId) -> Option<()> {
         let connection = |it| Some((self.peer_of(it)?, self.net.conns_of(id, it).next()?.0));
-        let current: BTreeMap<_, _> = self.net.connected(id).filter_map(connection).collect();
+        let mut current: BTreeMap<_, _> = self.net.connected(id).filter_map(connection).collect();
+        // The gate disconnects a guest after a while, and the guest then asks again.
+        if self.random.below(8) == 0 {
+            let me = self.peer_of(id)?;
+            let host = |peer: &PeerId| self.process(self.node_of(peer)?);
+            current.retain(|peer, _| {
+                host(peer).is_some_and(|it| it.machine.access().of(&me).replicates())
+            });
+        }
         let node = self.groups.node(id);
         let before = std::mem::replace(&mut node.connections, current.clone());
         let stayed = |peer: &PeerId| {
