@@ -11,7 +11,7 @@ mod status;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hoarder_proto::internal::group::{Group, unsent};
+use hoarder_proto::internal::group::{Group, unsent_on_leaving};
 #[doc(inline)]
 pub use hoarder_proto::internal::group::{
     GroupError, Right, SubscriptionState, Ticket, TicketRefusal,
@@ -279,7 +279,7 @@ impl Groups {
                     self.0.group(name).await,
                     Sharing(node).holders(info.id).await,
                 );
-                let blocks = unsent(
+                let blocks = unsent_on_leaving(
                     group.as_ref().filter(|it| it.is_subscribed()),
                     &sent,
                     &holders,

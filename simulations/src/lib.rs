@@ -12,7 +12,7 @@
 //! | Fleet | `Member`: the controller, opening, idle closing, waking, freezing, write grouping | Member links; the contents of calls, which are not the real payloads |
 //! | Expiry, request cleanup | `CleanupMachine` | |
 //! | Purge | `PurgeScheduler` and the steps of each job | The request exchange; a model of the values left in files |
-//! | Ticket groups | `Group`, `unsent`, and the repair that rolls a reader back | The calls and the background task. Requests take no time |
+//! | Ticket groups | `Group`, `unsent_on_leaving`, and the repair that rolls a reader back | The calls and the background task. Requests take no time |
 //! | Compaction | The plan | The schedule, without history pressure or the hard limit |
 //! | Listings, siblings, watches | Holder selection, queries, watch resumption | The tasks at both ends of a read |
 //! | Edge replicas | `Follower` | Its polling loop. Polls take no time, and the replica stays connected to every member |

@@ -201,6 +201,13 @@ impl Driver {
         let mut applied = self.applied.lock().await;
         applied.state.leaving = database;
         self.apply(&mut applied).await;
+        self.hurry();
+    }
+
+    async fn is_leaving(&self, name: &DatabaseName) -> bool {
+        let state = &self.applied.lock().await.state;
+        let id = |group: &Group| DatabaseId::of(name, group.database().1);
+        state.leaving.is_some() && state.leaving == state.groups.get(name).map(id)
     }
 
     /// Changes or creates a group. Nothing changes unless that succeeds and is stored. Not cancel safe.
@@ -490,7 +497,7 @@ impl Ticker {
             || !before.keys().chain(self.connected.keys()).all(stayed);
         let mut due = Vec::new();
         for name in names.iter().filter(|_| is_due) {
-            let is_paused = driver.is_paused(name).await;
+            let is_paused = driver.is_paused(name).await || driver.is_leaving(name).await;
             let presence = Presence {
                 state: if is_paused {
                     SubscriptionState::Paused

@@ -170,7 +170,9 @@ impl World {
     /// Runs before a node removes its copy. `sent` is `None` if the user forces that.
     pub(super) fn audit_removal(&mut self, id: NodeId, sent: Option<&VersionVector>) {
         let mut elsewhere = self.groups.audit.forfeited.clone();
-        for other in (0..self.nodes.len()).filter(|it| *it != id) {
+        // A returning writer could not fetch a reader's copy.
+        let counts = |it| !self.groups.is_writer(id) || self.right_at(id, it) == Some(Right::Write);
+        for other in (0..self.nodes.len()).filter(|it| *it != id && counts(*it)) {
             elsewhere.merge(&self.shared_blocks(other));
         }
         if let Some(dot) = sent.and_then(|it| it.first_beyond(&elsewhere)) {

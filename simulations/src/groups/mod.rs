@@ -243,7 +243,7 @@ impl World {
             now.is_some_and(|now| before.get(peer).is_none_or(|it| it == now))
         };
         let presence = Presence {
-            state: if node.is_paused {
+            state: if node.is_paused || node.is_leaving {
                 SubscriptionState::Paused
             } else {
                 SubscriptionState::Active

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use crdt::{Change, Durability, Expiry, Key, LocalOp, RequestId, VersionVector};
-use hoarder_proto::internal::group::{Group, Request, Response, Right, unsent};
+use hoarder_proto::internal::group::{Group, Request, Response, Right, unsent_on_leaving};
 use hoarder_proto::join::InvitationSecret;
 use kvdb_proto::engine::machine::Work;
 
@@ -222,7 +222,7 @@ impl World {
     fn leave_once_sent(&mut self, id: NodeId, deadline: Time) -> Option<()> {
         let (sent, sessions) = (self.shared_blocks(id), self.shared_sessions(id)?);
         let holders = self.process(id)?.machine.holders(&self.shared()?);
-        if unsent(self.groups.group(id), &sent, &holders) == 0 {
+        if unsent_on_leaving(self.groups.group(id), &sent, &holders) == 0 {
             self.remove_shared(id, Some(sent));
         } else if self.now >= deadline || sessions.is_empty() {
             self.count("group_unsent");

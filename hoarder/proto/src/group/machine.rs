@@ -125,6 +125,28 @@ pub fn unsent(
     missing(merged, &union(copies))
 }
 
+/// The number of blocks that keep a node from unsubscribing unforced. It must present itself as paused until it has left.
+///
+/// A writer relies only on active writers that have seen it paused, so two writers never rely on each other. It does not rely on
+/// readers, because after its return it would refuse their snapshots, and the blocks of former writers that they carry.
+pub fn unsent_on_leaving(
+    group: Option<&Group>,
+    merged: &VersionVector,
+    holders: &BTreeMap<PeerId, VersionVector>,
+) -> u64 {
+    let Some(group) = group.filter(|it| it.right() == Right::Write) else {
+        return unsent(group, merged, holders);
+    };
+    let state = |peer: &PeerId| group.roster().presence(peer).map(|it| it.state);
+    let stays = |peer: &PeerId| {
+        state(&group.me) == Some(SubscriptionState::Paused)
+            && state(peer) == Some(SubscriptionState::Active)
+            && group.agrees_with(peer)
+    };
+    let writers = group.other_writers().into_iter().filter(stays);
+    missing(merged, &union(writers.filter_map(|it| holders.get(&it))))
+}
+
 fn dialable(addresses: &[Multiaddr]) -> Vec<Multiaddr> {
     let fitting = addresses.iter().filter(|it| it.len() <= MAX_ADDRESS_BYTES);
     fitting.take(MAX_ADDRESSES).cloned().collect()
