@@ -236,6 +236,15 @@ impl World {
                     0 | 1 => "group_dissolved",
                     _ => "group_converged",
                 });
+                let blocks = largest.first().map(|it| self.shared_blocks(*it));
+                let is_ahead = |id| {
+                    blocks
+                        .as_ref()
+                        .is_some_and(|it| self.keeps_last_copy(id, it))
+                };
+                if (0..self.nodes.len()).any(is_ahead) {
+                    self.count("group_reader_ahead");
+                }
                 let outside = self.nodes.iter_mut().filter(|it| !largest.contains(&it.id));
                 outside.for_each(|it| it.databases.clear());
             }
@@ -268,6 +277,23 @@ impl World {
         (0..self.nodes.len()).any(refuses)
     }
 
+    /// Whether a reader is ahead of the writers, and must not roll back because it has the last copy of a writer's blocks: those
+    /// of a subscribed writer, or compacted ones with nothing refused among them.
+    fn keeps_last_copy(&self, reader: NodeId, accepted: &VersionVector) -> bool {
+        let state = self.shared_state(reader).unwrap_or_default();
+        let extra = state.vv.iter().filter(|it| accepted.get(it.0) < it.1.seq);
+        let author = |key| self.nodes.iter().position(|it| it.author.0 == key);
+        let authors: Vec<_> = extra
+            .filter_map(|it| author(it.1.author.public_key))
+            .collect();
+        let may_write = |it: &NodeId| self.right_at(reader, *it) == Some(Right::Write);
+        let is_present = |it: &NodeId| may_write(it) && self.groups.subscribed(*it).is_some();
+        self.right_at(reader, reader) == Some(Right::Read)
+            && state.merged().dominates(accepted)
+            && (authors.iter().any(is_present)
+                || (authors.iter().all(may_write) && !accepted.dominates(&state.floors)))
+    }
+
     /// The nodes that have a writer's rights and blocks, or why the group has not converged.
     fn part_of(&self, writer: NodeId) -> Result<BTreeSet<NodeId>, (&'static str, String)> {
         let roster = |id| self.groups.group(id).map(Group::roster);
@@ -288,6 +314,8 @@ impl World {
                 }
             } else if rights(other) != rights(writer) {
                 return differ("have different rights");
+            } else if self.keeps_last_copy(other, &blocks) {
+                is_whole = false;
             } else if theirs != blocks {
                 let only = [blocks.beyond(&theirs), theirs.beyond(&blocks)];
                 return differ(&format!("have different blocks: {only:?}"));
