@@ -205,6 +205,7 @@ impl<S: Store> Engine<S> {
             outcome.durable = synced;
             let replica = self.resume(database).map_err(|_| JoinFailure::Store)?;
             self.open.insert(database, replica);
+            self.replaced_during_sync.insert(database);
             outcome.replaced.push(database);
             return Ok(None);
         }

@@ -194,6 +194,8 @@ pub struct Engine<S> {
     pub(crate) built: BTreeMap<DatabaseId, SnapshotJoin>,
     /// Databases that take nothing in, because the process ended when they were about to be replaced.
     pub(super) replacing: BTreeSet<DatabaseId>,
+    /// Replaced since the last background sync began. That sync does not cover the blocks that they merge a second time.
+    pub(super) replaced_during_sync: BTreeSet<DatabaseId>,
     /// Version vector entries committed but not yet synced.
     unsynced: BTreeMap<(DatabaseId, ReplicaId), u64>,
     /// Whether received blocks are among them, which a peer waits to see acknowledged.
@@ -242,6 +244,7 @@ impl<S: Store> Engine<S> {
             built: BTreeMap::new(),
             frozen: BTreeSet::new(),
             replacing: BTreeSet::new(),
+            replaced_during_sync: BTreeSet::new(),
             unsynced: BTreeMap::new(),
             owes_sync: false,
             commits: 0,
@@ -325,6 +328,7 @@ impl<S: Store> Engine<S> {
 
     pub(super) fn begin_sync(&mut self) -> Unsynced {
         self.owes_sync = false;
+        self.replaced_during_sync.clear();
         self.unsynced
             .iter()
             .map(|(&(database, replica), &seq)| (database, Dot { replica, seq }))
@@ -342,6 +346,7 @@ impl<S: Store> Engine<S> {
     }
 
     pub(super) fn end_sync(&mut self, mut covered: Unsynced) -> Unsynced {
+        covered.retain(|(database, _)| !self.replaced_during_sync.contains(database));
         // A replica that was replaced, or removed and opened again, has less than was committed before.
         covered.retain(|(database, dot)| self.open.get(database).is_some_and(|it| it.covers(dot)));
         for (database, dot) in &covered {
@@ -611,9 +616,13 @@ impl<S: Store> Engine<S> {
 
     /// A sync has covered everything. Tells what of it counts.
     pub(super) fn all_synced(&mut self) -> Entries {
+        // A background sync may still be running.
+        let replaced = std::mem::take(&mut self.replaced_during_sync);
         let covered = self.begin_sync();
         self.unsynced.clear();
-        by_database(self.end_sync(covered))
+        let covered = self.end_sync(covered);
+        self.replaced_during_sync = replaced;
+        by_database(covered)
     }
 
     pub(super) fn note_unsynced(&mut self, database: DatabaseId, vv: &[(ReplicaId, u64)]) {
