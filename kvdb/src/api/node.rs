@@ -759,7 +759,8 @@ pub(super) async fn unlink(
     let found =
         found.filter(|(_, record)| generation.is_none_or(|wanted| wanted == record.generation));
     let (place, record) = found.ok_or_else(|| DropError::NotFound(name.clone()))?;
-    let is_shared = |net: &NetHandle| group_rules(&net.gate.policy().rules).is_shared(&record.id);
+    let is_shared =
+        |net: &NetHandle| group_rules(&net.gate.policy().rules).is_subscribed(&record.id);
     if dropped_for_all && node.net().is_some_and(is_shared) {
         return Err(DropError::Subscribed(name));
     }

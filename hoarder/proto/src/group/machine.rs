@@ -293,22 +293,30 @@ impl Group {
     }
 
     /// Adds this group to the node's access rules.
+    ///
+    /// A node with a network key may have a database of the same id for other peers, so the group's data goes only to nodes that
+    /// have introduced themselves, and a node that has left keeps that id private.
     pub fn add_rules(&self, rules: &mut GroupRules) {
         let (database, right) = (
             DatabaseId::of(&self.record.name, self.record.generation),
             self.right(),
         );
         let subscribers = Subscribers {
-            peers: self.others().into_keys().collect(),
+            peers: self
+                .others()
+                .into_keys()
+                .filter(|it| self.roster().presence(it).is_some())
+                .collect(),
             writers: writers(self.roster().rights()),
         };
         let cause = match (self.record.phase, right) {
-            (Phase::Left, _) => return,
+            (Phase::Left, _) => return rules.share(database, Subscribers::default()),
             (Phase::Leaving, _) | (_, Right::Write) => None,
             (_, Right::Read) => Some("this node is a read-only subscriber of the database"),
             (_, Right::Removed) => Some("this node was removed from the database's group"),
         };
         rules.share(database, subscribers);
+        rules.expect(self.others().into_keys());
         rules.read_only.extend(cause.map(|it| (database, it)));
         if !self.is_subscribed() || right == Right::Removed {
             rules.paused.insert(database);

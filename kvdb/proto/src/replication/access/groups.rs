@@ -35,6 +35,18 @@ impl GroupRules {
         self.shared.insert(database, subscribers);
     }
 
+    /// Lets peers connect as subscribers, which alone gives them no database.
+    pub fn expect(&mut self, peers: impl IntoIterator<Item = PeerId>) {
+        self.peers.extend(peers);
+    }
+
+    /// Whether this node is in a database's group. One that has left shares the database with nobody.
+    pub fn is_subscribed(&self, database: &DatabaseId) -> bool {
+        self.shared
+            .get(database)
+            .is_some_and(|it| !it.writers.is_empty())
+    }
+
     /// Whether a database is limited to its subscribers.
     pub fn is_shared(&self, database: &DatabaseId) -> bool {
         self.shared.contains_key(database)
