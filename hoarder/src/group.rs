@@ -25,7 +25,7 @@ use crate::MemberName;
 use crate::limits::{DEFAULT_DEADLINE, RETRY_DELAY};
 use driver::Driver;
 use state::failed;
-pub(crate) use state::shared_database;
+pub(crate) use state::{restrict_offline, shared_database};
 pub use status::{Link, Subscriber, Subscription};
 
 /// How long a change waits for the connected subscribers to hear of it.

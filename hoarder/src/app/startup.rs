@@ -9,7 +9,7 @@ use kvdb::{NetworkError, Node, NodeConfig, OpenError, StoreOpenError};
 
 use super::{Kvdb, assemble};
 use crate::driver::{Imports, ZoneSetting};
-use crate::group::{Groups, shared_database};
+use crate::group::{Groups, restrict_offline, shared_database};
 use crate::handle::Barrier;
 use crate::join::{Bootstrap, Enrollment, JoinError, Replacement};
 use crate::limits::{DEFAULT_DEADLINE, RETRY_DELAY};
@@ -170,6 +170,10 @@ impl Startup {
             );
             let started = Groups::start(node.clone(), name, has_key).await;
             groups = Some(started.map_err(|cause| FleetError::Start { cause })?);
+        } else {
+            restrict_offline(&node)
+                .await
+                .map_err(|cause| FleetError::Start { cause })?;
         }
         let mut kvdb = assemble(node, fleet, replica);
         kvdb.groups = groups;

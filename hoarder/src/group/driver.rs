@@ -120,7 +120,7 @@ impl Driver {
         for (name, group) in groups.iter().filter(|it| it.1.is_subscribed()) {
             match driver.node.database_at(name, group.database().1).await {
                 Ok(_) => {}
-                // It was dropped while the node had no network.
+                // It was dropped through the `kvdb` crate alone, which knows no groups.
                 Err(OpenDatabaseError::Generation { .. }) => {
                     let left = driver.update_group(name, |group, _| {
                         group.leave(&VersionVector::default());

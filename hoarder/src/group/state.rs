@@ -97,6 +97,14 @@ pub(crate) async fn shared_database(node: &Node) -> Result<Option<DatabaseName>,
     Ok(State::load(node).await?.shared_database().cloned())
 }
 
+/// Without a network, the rules still apply to local writes and to imported files.
+pub(crate) async fn restrict_offline(node: &Node) -> Result<(), String> {
+    Sharing(node)
+        .set_rules(State::load(node).await?.rules())
+        .await;
+    Ok(())
+}
+
 async fn store(node: &Node, key: String, value: Option<Bytes>) -> Result<(), GroupError> {
     let node = node.clone();
     let stored = kvdb::task::spawn_blocking(move || match value {

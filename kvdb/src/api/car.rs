@@ -138,8 +138,8 @@ impl Dag {
 
     async fn begin(&self, file: &Arc<File>, me: PeerId) -> Result<Pass, CarError> {
         let known = self.0.iter().map(|it| (it.id(), it.merged())).collect();
-        let net = self.0.first().and_then(|it| it.node().net());
-        let policy = net.map(|it| it.gate.policy()).unwrap_or_default();
+        let policy = self.0.first().map(|it| it.node().gate.policy());
+        let policy = policy.unwrap_or_default();
         let mut file = Arc::clone(file);
         blocking(move || {
             file.rewind()?;

@@ -526,10 +526,7 @@ impl Database {
         if self.is_closed() {
             return Err(self.unwritten(WriteError::Closed));
         }
-        match self.node().net() {
-            Some(net) => net.gate.check_writable(&self.id()),
-            None => Ok(()),
-        }
+        self.node().gate.check_writable(&self.id())
     }
 
     pub(super) fn engine(&self) -> &EngineHandle<RocksStore> {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use crdt::{DatabaseId, VersionVector};
 use kvdb_proto::ReadError;
 use kvdb_proto::internal::{GroupRules, set_group_rules};
+use kvdb_proto::replication::access::Policy;
 use kvdb_proto::replication::internal::session_progress;
 use libp2p::PeerId;
 
@@ -17,11 +18,15 @@ pub struct Sharing<'a>(pub &'a Node);
 impl Sharing<'_> {
     /// Puts rules in force, and accepts connections if the node was waiting for them.
     pub async fn set_rules(self, rules: GroupRules) {
-        if let Some(net) = self.0.inner().net() {
-            net.change_access(|policy| set_group_rules(&mut policy.rules, rules))
-                .await;
-            net.gate.set_paused(false);
-        }
+        let node = self.0.inner();
+        let Some(net) = node.net() else {
+            let mut policy = Policy::default();
+            set_group_rules(&mut policy.rules, rules);
+            return node.gate.set_policy(policy.into());
+        };
+        net.change_access(|policy| set_group_rules(&mut policy.rules, rules))
+            .await;
+        net.gate.set_paused(false);
     }
 
     /// What each peer that syncs the database now has on disk, and whether this node has caught up with it.

@@ -34,7 +34,7 @@ use crate::shards::{
     DatabaseInfo, EngineBackend, PlaceError, Shard, ShardStatus, Shards, Stores, identity,
 };
 use crate::store::{DiskUse, RocksStore, StoreOptions, allowed_files};
-use crate::transport::{DialError, NetHandle, check_advertised, spawn_with};
+use crate::transport::{DialError, GateControl, NetHandle, check_advertised, spawn_with};
 
 /// A wide listing reads all partitions at once, so they have their own slots, and this many times more.
 pub const PARTITION_STREAMS_FACTOR: usize = 4;
@@ -56,6 +56,8 @@ pub(crate) struct Inner {
     signer: Identity,
     pub(crate) shards: Arc<Shards>,
     net: Option<NetHandle>,
+    /// The network's gate, or one that only holds the rules for local calls.
+    pub(crate) gate: Arc<GateControl>,
     pub(crate) durability: Durability,
     pub(crate) compactor: Arc<Compactor>,
     pub(crate) purger: Arc<Purger>,
@@ -250,6 +252,7 @@ impl Node {
             home,
             signer: Identity(signer),
             shards,
+            gate: net.as_ref().map(|it| it.gate.clone()).unwrap_or_default(),
             net,
             durability,
             compactor,
@@ -759,9 +762,7 @@ pub(super) async fn unlink(
     let found =
         found.filter(|(_, record)| generation.is_none_or(|wanted| wanted == record.generation));
     let (place, record) = found.ok_or_else(|| DropError::NotFound(name.clone()))?;
-    let is_shared =
-        |net: &NetHandle| group_rules(&net.gate.policy().rules).is_subscribed(&record.id);
-    if dropped_for_all && node.net().is_some_and(is_shared) {
+    if dropped_for_all && group_rules(&node.gate.policy().rules).is_subscribed(&record.id) {
         return Err(DropError::Subscribed(name));
     }
     let shared = place.engine.shared(&record.id);

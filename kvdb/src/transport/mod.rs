@@ -39,6 +39,7 @@ pub use event_loop::EventLoop;
 pub use event_source::EventSource;
 pub use exchange::Exchange;
 pub use gate::ConnectionPin;
+pub(crate) use gate::GateControl;
 pub use handle::{DialError, DurableChange, DurableChanges, NetHandle};
 pub(crate) use links::OpenError;
 pub(crate) use options::check_advertised;

@@ -56,7 +56,7 @@ impl GateControl {
         Arc::clone(self.keeper.lock().policy())
     }
 
-    pub(in crate::transport) fn set_policy(&self, policy: Arc<Policy>) {
+    pub(crate) fn set_policy(&self, policy: Arc<Policy>) {
         let read_only = policy.is_read_only() || !group_rules(&policy.rules).read_only.is_empty();
         self.read_only.store(read_only, Ordering::Relaxed);
         self.update(|keeper| keeper.set_policy(policy));
