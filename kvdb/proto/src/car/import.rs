@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::Read;
 use std::sync::Arc;
 
-use crdt::{Block, DatabaseId, Dot, Verifier, VersionVector};
+use crdt::{Block, BlockHash, DatabaseId, Dot, Verifier, VersionVector};
 
 use super::{CarError, CarReader, MAX_NEW_WRITERS, STEP_BYTES};
 use crate::PeerId;
@@ -24,6 +24,8 @@ pub struct CarImport<R> {
     known: BTreeMap<DatabaseId, VersionVector>,
     me: PeerId,
     policy: Arc<Policy>,
+    /// The blocks of authors that may not write, until a later block links to them.
+    unvouched: BTreeMap<BlockHash, (Dot, Option<PeerId>)>,
     new_writers: usize,
     missing: u64,
     gaps: Vec<String>,
@@ -31,7 +33,8 @@ pub struct CarImport<R> {
 
 impl<R: Read> CarImport<R> {
     /// Starts a pass for a node with these versions of a database's partitions. A file has no sender whose rights could be
-    /// checked, so the policy applies to the author of each new block.
+    /// checked, so the author of each new block must be a writer, or a writer's later block must build on it. Only the end of a pass
+    /// shows that, so merge nothing in the first.
     ///
     /// # Errors
     /// As [`CarReader::open`].
@@ -46,6 +49,7 @@ impl<R: Read> CarImport<R> {
             known,
             me,
             policy,
+            unvouched: BTreeMap::new(),
             new_writers: 0,
             missing: 0,
             gaps: Vec::new(),
@@ -69,7 +73,10 @@ impl<R: Read> CarImport<R> {
             let blocks = Block::verify_all(sections, verifier).into_iter();
             let blocks = blocks.collect::<Result<Vec<_>, _>>()?;
             blocks.iter().try_for_each(|it| self.admit(it))?;
-            if self.missing == 0 {
+            let is_over = blocks.is_empty() || self.unvouched.len() > MAX_NEW_WRITERS;
+            if is_over && let Some((dot, author)) = self.unvouched.values().min().copied() {
+                return Err(CarError::Author { dot, author });
+            } else if self.missing == 0 {
                 return Ok(blocks);
             } else if blocks.is_empty() {
                 let (count, listed) = (self.missing, self.gaps.join(", "));
@@ -86,8 +93,11 @@ impl<R: Read> CarImport<R> {
             return Ok(());
         }
         let author = peer_of(&block.author().public_key);
+        for parent in block.parents() {
+            self.unvouched.remove(&parent.hash);
+        }
         if !author.is_some_and(|it| it == self.me || self.policy.is_writer(&it, &database)) {
-            return Err(CarError::Author { dot, author });
+            self.unvouched.insert(block.hash(), (dot, author));
         }
         let (writers, seq) = (known.len(), dot.seq - 1);
         for needed in [Dot { seq, ..dot }].into_iter().chain(block.builds_on()) {
