@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crdt::{Dot, VersionVector};
 use kvdb_proto::engine::types::WriteError;
+use kvdb_proto::internal::group_rules;
 use libp2p::PeerId;
 use thiserror::Error;
 
@@ -102,7 +103,8 @@ impl Database {
     /// is connected and after its own acknowledgement. A `buffered` write is durable locally only after the next sync, so
     /// the writer may count last.
     ///
-    /// Unlike a fleet barrier, this counts any node with the database open and does not guarantee that it keeps its copy.
+    /// Unlike a fleet barrier, this counts any node with the database open, except a read-only subscriber, and does not
+    /// guarantee that it keeps its copy.
     ///
     /// # Errors
     /// See [`HoldersError`]. The write is not rolled back and continues to replicate.
@@ -155,8 +157,12 @@ impl Database {
         let net = self.node().net().ok_or(HoldersError::NoNetwork)?;
         let mut enough = |copies: Vec<(PeerId, VersionVector)>| {
             holders.truncate(1);
+            // A read-only subscriber discards the write if its author is removed.
+            let policy = net.gate.policy();
+            let is_shared = group_rules(&policy.rules).is_shared(&self.id());
+            let keeps = |peer: &PeerId| !is_shared || policy.may_write(peer, &self.id());
             for (peer, durable) in copies {
-                if durable.dominates(&blocks) && !holders.contains(&peer) {
+                if durable.dominates(&blocks) && !holders.contains(&peer) && keeps(&peer) {
                     holders.push(peer);
                 }
             }
