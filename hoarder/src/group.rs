@@ -57,8 +57,29 @@ impl Default for ShareOptions {
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct SubscribeOptions {
-    /// If this node has its own database of that name, its values become the group's. Otherwise the call fails.
+    /// If this node has its own database of that name, its values become the group's. Otherwise, or if the node may
+    /// only read, the call fails.
     pub merge: bool,
+}
+
+/// What becomes of the values in a node's own database when it subscribes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OwnValues {
+    Merge,
+    /// The caller has not asked to merge them.
+    Private,
+    /// The group would not accept them.
+    Refused,
+}
+
+impl OwnValues {
+    fn of(options: &SubscribeOptions, is_reader: bool) -> Self {
+        match options.merge {
+            _ if is_reader => Self::Refused,
+            true => Self::Merge,
+            false => Self::Private,
+        }
+    }
 }
 
 /// A standalone peer's subscriptions. Clones share them.
@@ -161,7 +182,12 @@ impl Groups {
                 Some(mut group) => {
                     group.resume()?;
                     let generation = group.database().1;
-                    this.clear_name(&name, generation, options.merge).await?;
+                    this.clear_name(
+                        &name,
+                        generation,
+                        OwnValues::of(&options, group.right() == Right::Read),
+                    )
+                    .await?;
                     this.0
                         .update_group(&name, |group, _| group.resume())
                         .await?;
@@ -186,8 +212,12 @@ impl Groups {
         self.change(|this| async move {
             let (name, me) = (ticket.database.clone(), this.0.node.peer_id());
             this.check_name(&ticket, &options).await?;
-            this.clear_name(&name, ticket.generation, options.merge)
-                .await?;
+            this.clear_name(
+                &name,
+                ticket.generation,
+                OwnValues::of(&options, ticket.read_only),
+            )
+            .await?;
             let joined = this.0.update(&name, |group, host| {
                 *group = Some(Group::join(me, &ticket, admission, group.as_ref(), host));
                 Ok(())
@@ -220,7 +250,7 @@ impl Groups {
         let generation = offered.await.map_err(|_| GroupError::Unreachable {
             cause: format!("no connected peer offers {name}; start one, or subscribe with a ticket from `kvdb share`"),
         })?;
-        self.clear_name(name, generation, true).await?;
+        self.clear_name(name, generation, OwnValues::Merge).await?;
         self.open(name, generation).await
     }
 
@@ -381,9 +411,13 @@ impl Groups {
         {
             return Err(GroupError::OtherGroup(name.clone()));
         }
-        self.obstacle(name, ticket.generation, options.merge)
-            .await
-            .map(drop)
+        self.obstacle(
+            name,
+            ticket.generation,
+            OwnValues::of(options, ticket.read_only),
+        )
+        .await
+        .map(drop)
     }
 
     /// An empty database that must make way for the group's. One with values is an error, unless it can merge with that.
@@ -391,13 +425,13 @@ impl Groups {
         &self,
         name: &DatabaseName,
         generation: u64,
-        merge: bool,
+        own: OwnValues,
     ) -> Result<Option<DatabaseInfo>, GroupError> {
         let Some(info) = self.info(name).await? else {
             return Ok(None);
         };
         let is_same = info.id == DatabaseId::of(name, generation);
-        let merges = merge
+        let merges = own == OwnValues::Merge
             || self
                 .0
                 .group(name)
@@ -407,6 +441,9 @@ impl Groups {
             _ if is_same && merges => Ok(None),
             0 if is_same && self.0.merged(name).await.is_empty() => Ok(None),
             0 => Ok(Some(info)),
+            _ if is_same && own == OwnValues::Refused => {
+                Err(GroupError::ReaderHasData(name.clone()))
+            }
             _ if is_same => Err(GroupError::HasData(name.clone())),
             _ => Err(GroupError::OtherGroup(name.clone())),
         }
@@ -417,10 +454,10 @@ impl Groups {
         &self,
         name: &DatabaseName,
         generation: u64,
-        merge: bool,
+        own: OwnValues,
     ) -> Result<(), GroupError> {
         let node = &self.0.node;
-        if let Some(empty) = self.obstacle(name, generation, merge).await? {
+        if let Some(empty) = self.obstacle(name, generation, own).await? {
             node.remove_copy(name, empty.generation)
                 .await
                 .map_err(failed)?;

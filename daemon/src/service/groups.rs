@@ -51,7 +51,7 @@ impl From<GroupError> for Problem {
             GroupError::NotFound(_) => Self::new(Code::DatabaseNotFound, detail),
             GroupError::NoSubscriber(_) => no_subscriber(detail),
             GroupError::NotWriter(_) | GroupError::Removed(_) => not_writer(detail),
-            GroupError::HasData(_) | GroupError::OtherGroup(_) => {
+            GroupError::HasData(_) | GroupError::ReaderHasData(_) | GroupError::OtherGroup(_) => {
                 Self::new(Code::DatabaseExists, detail)
             }
             GroupError::Unsent { .. } => {

@@ -4,7 +4,7 @@
 //! request  = [0, group, digest] | [1, group, roster] | [2, group, ticket id, proof]
 //! response = [0] (equal) | [1, roster] | [2] (unknown node) | [3, roster, version vector] (admitted) | [4, refusal]
 //! roster   = [peer, admission, step, right, signer, signature, …], [[peer, version, state, name, [address, …], signature], …]
-//! ticket   = "kvdbticket1_" + base64url(secret, group, database, generation, issuer, [address, …], first 4 bytes of SHA-256)
+//! ticket   = "kvdbticket1_" + base64url(secret, group, database, generation, read-only, issuer, [address, …], 4 bytes of SHA-256)
 //! record   = 1, group, database, generation, phase, version vector, [ticket id, verifier, right, expiry, …], roster
 //! ```
 //!
@@ -88,7 +88,7 @@ records! {
     Presence [state: OneOf("a state", &STATES), name, addresses: ADDRESSES];
     SignedPresence [version: "a version", presence, signature: "a signature"];
     Roster [changes: Set("changes", MAX_CHANGES, Standard), presences: Map("presences", MAX_CHANGES, Standard, Standard)];
-    Ticket [secret, group: "a group", database: "a name", generation: "a generation", issuer, addresses: ADDRESSES];
+    Ticket [secret, group: "a group", database: "a name", generation: "a generation", read_only: "a right", issuer, addresses: ADDRESSES];
     Issued [id, verifier: "a verifier", right: RIGHT, expires_ms: "an expiry"];
     Record [
         version: OneOf("a version", &[0_u8, 1]), id: "a group", name: "a name", generation: "a generation",

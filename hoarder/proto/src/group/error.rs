@@ -42,7 +42,7 @@ pub enum GroupError {
     Open,
     /// The text is not a ticket.
     #[error(
-        "this is not a database name, and as a ticket it is truncated or mistyped; copy the whole line that `kvdb share` printed"
+        "this is neither a database name nor a whole ticket; copy the whole line that `kvdb share` printed"
     )]
     Ticket,
     /// The ticket is this node's own.
@@ -102,6 +102,11 @@ pub enum GroupError {
         "this node has its own database {0}; add its values to the group with `--merge`, or save it with `kvdb export` and remove it with `kvdb unsubscribe {0} --force`"
     )]
     HasData(DatabaseName),
+    /// The node has its own data under the name, which the group would refuse.
+    #[error(
+        "this node has its own database {0}, and may only read the group's; save it with `kvdb export`, and remove it with `kvdb unsubscribe {0} --force`"
+    )]
+    ReaderHasData(DatabaseName),
     /// The node has data under the name that cannot merge with the group's.
     #[error(
         "this node has a database {0} of another group or generation; save it with `kvdb export`, and remove it with `kvdb unsubscribe {0}`"

@@ -373,6 +373,7 @@ impl Group {
         Ok(Ticket {
             database: record.name.clone(),
             generation: record.generation,
+            read_only: right == Right::Read,
             issuer: self.me,
             addresses,
             group: record.id,

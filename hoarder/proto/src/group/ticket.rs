@@ -4,7 +4,7 @@ use crdt::DatabaseName;
 use kvdb_proto::{Multiaddr, PeerId};
 
 use super::{GroupError, GroupId, Request, Right};
-use crate::join::token::{from_text, to_text};
+use crate::join::token::{self, from_text, to_text};
 use crate::join::{InvitationId, InvitationSecret};
 use crate::wire::codec::{Field as _, Standard};
 
@@ -18,6 +18,8 @@ pub struct Ticket {
     pub database: DatabaseName,
     /// The database's generation.
     pub generation: u64,
+    /// Whether its bearers may only read. The issuer relies on its own record instead.
+    pub read_only: bool,
     /// The subscriber that redeems the ticket. Its identity authenticates the group.
     pub issuer: PeerId,
     /// The issuer's addresses.
@@ -41,9 +43,11 @@ impl Ticket {
         to_text(PREFIX, &Standard.encode(self))
     }
 
-    /// Whether a text is, or is part of, a ticket instead of a database's name. Such a text must stay out of messages.
+    /// Whether a text is, or is part of, a ticket or an invitation instead of a database's name. Such a text must stay out of messages.
     pub fn resembles(text: &str) -> bool {
-        text.contains(PREFIX) || DatabaseName::parse(text.trim()).is_err()
+        text.contains(PREFIX)
+            || text.contains(token::PREFIX)
+            || DatabaseName::parse(text.trim()).is_err()
     }
 }
 

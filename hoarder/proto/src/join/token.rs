@@ -12,7 +12,7 @@ use super::{InvitationId, InvitationSecret, InviteError, MAX_ADDRESS_BYTES, MAX_
 use crate::wire::WireError;
 use crate::wire::codec::{Field as _, Standard, encodings, records};
 
-const PREFIX: &str = "kvdb1_";
+pub(crate) const PREFIX: &str = "kvdb1_";
 
 /// Everything a node needs to join. Parse it with [`str::parse`]; `Debug` hides the secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
