@@ -3,6 +3,7 @@
 //! [`Kvdb::share`](crate::Kvdb::share) and [`Kvdb::subscribe`](crate::Kvdb::subscribe) cover the usual case, and
 //! [`Kvdb::groups`](crate::Kvdb::groups) the rest.
 
+mod departure;
 mod driver;
 mod redeem;
 mod state;
@@ -11,18 +12,19 @@ mod status;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hoarder_proto::internal::group::{Group, unsent_on_leaving};
+use hoarder_proto::internal::group::Group;
 #[doc(inline)]
 pub use hoarder_proto::internal::group::{
     GroupError, Right, SubscriptionState, Ticket, TicketRefusal,
 };
 use hoarder_proto::join::InvitationSecret;
-use kvdb::internal::{Sharing, forget_drop, peer_generations};
+use kvdb::internal::{forget_drop, peer_generations};
 use kvdb::{DatabaseId, DatabaseInfo, DatabaseName, Node, PeerId};
 use tokio::time::{sleep, timeout};
 
 use crate::MemberName;
 use crate::limits::{DEFAULT_DEADLINE, RETRY_DELAY};
+use departure::Departure;
 use driver::Driver;
 use state::failed;
 pub(crate) use state::{restrict_offline, shared_database};
@@ -278,69 +280,22 @@ impl Groups {
         .await
     }
 
-    /// Removes this node's copy; the other subscribers keep theirs. Unless forced, it waits a few seconds for them to acknowledge
-    /// every write, and otherwise fails with [`GroupError::Unsent`].
+    /// Removes this node's copy; the other subscribers keep theirs. Unless forced, it waits a few seconds for a connected writer to
+    /// acknowledge every write, and otherwise fails with [`GroupError::Unsent`].
     pub async fn unsubscribe(&self, name: &DatabaseName, force: bool) -> Result<(), GroupError> {
         let name = name.clone();
         self.change(|this| async move {
-            let info = this.existing(&name).await?;
-            this.0.set_leaving(Some(info.id)).await;
-            let left = this.leave(&info, force).await;
-            this.0.set_leaving(None).await;
-            left?;
+            let copy = this.listed(&name).await?;
+            let group = this.0.group(&name).await.filter(Group::is_subscribed);
+            let generation = group.map(|it| it.database().1);
+            let generation = copy.as_ref().map(|it| it.generation).or(generation);
+            let generation = generation.ok_or_else(|| GroupError::NotFound(name.clone()))?;
+            let departure = Departure::new(&this.0, &name, generation);
+            departure.run(copy.is_some(), force).await?;
             this.0.announced(&name, ANNOUNCE_TIMEOUT).await;
             Ok(())
         })
         .await
-    }
-
-    /// A crash between the steps leaves the node subscribed, and it fetches the copy again.
-    async fn leave(&self, info: &DatabaseInfo, force: bool) -> Result<(), GroupError> {
-        let (node, name) = (&self.0.node, &info.name);
-        let mut sent = crdt::VersionVector::default();
-        if !force {
-            let database = self.0.copies.open(name).await.map_err(failed)?;
-            // Commits the writes that are already queued. A full disk has none, and must not prevent leaving.
-            drop(database.sync().await);
-            let began = crate::driver::now();
-            loop {
-                sent = database.merged();
-                let (group, holders) = (
-                    self.0.group(name).await,
-                    Sharing(node).holders(info.id).await,
-                );
-                let blocks = unsent_on_leaving(
-                    group.as_ref().filter(|it| it.is_subscribed()),
-                    &sent,
-                    &holders,
-                );
-                if blocks == 0 {
-                    break;
-                }
-                if began.elapsed() >= DEFAULT_DEADLINE
-                    || Sharing(node).sessions(info.id).await.is_empty()
-                {
-                    return Err(GroupError::Unsent {
-                        name: name.clone(),
-                        blocks,
-                    });
-                }
-                sleep(RETRY_DELAY).await;
-            }
-        }
-        node.remove_copy(name, info.generation)
-            .await
-            .map_err(failed)?;
-        let left = self.0.update(name, |group, _| {
-            if let Some(group) = group.as_mut().filter(|it| it.is_subscribed()) {
-                group.leave(&sent);
-            }
-            Ok(group.is_some())
-        });
-        if !left.await? {
-            Sharing(node).report_removed(info.id).await;
-        }
-        self.0.set_paused(name, None).await
     }
 
     /// Removes another subscriber or makes it read-only, for the whole group, and voids the earlier tickets. It waits a few seconds
@@ -375,13 +330,18 @@ impl Groups {
         self.0.names().await
     }
 
-    /// The local copy, which must be plain and readable.
-    async fn info(&self, name: &DatabaseName) -> Result<Option<DatabaseInfo>, GroupError> {
+    /// The local copy, which must be plain.
+    async fn listed(&self, name: &DatabaseName) -> Result<Option<DatabaseInfo>, GroupError> {
         self.0.check_plain(name)?;
         let node = self.0.node.clone();
         let all = kvdb::task::spawn_blocking(move || node.databases()).await;
         let mut all = all.map_err(failed)?.map_err(failed)?.into_iter();
-        match all.find(|it| it.name == *name) {
+        Ok(all.find(|it| it.name == *name))
+    }
+
+    /// As [`Self::listed`], if it is readable.
+    async fn info(&self, name: &DatabaseName) -> Result<Option<DatabaseInfo>, GroupError> {
+        match self.listed(name).await? {
             Some(DatabaseInfo {
                 unavailable: Some(cause),
                 ..

@@ -18,7 +18,7 @@ mod ticket;
 pub(crate) use codec::read_any;
 pub use codec::{PROTOCOL, Request, Response};
 pub use error::{GroupError, TicketRefusal};
-pub use machine::{Group, Host, Rollback, missing, unsent, unsent_on_leaving};
+pub use machine::{Group, Host, Rollback, missing, union, unsent, unsent_on_leaving};
 pub use roster::{GroupId, Presence, Right, Roster, SubscriptionState};
 pub use ticket::Ticket;
 

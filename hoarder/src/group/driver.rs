@@ -199,9 +199,15 @@ impl Driver {
 
     pub(super) async fn set_leaving(&self, database: Option<DatabaseId>) {
         let mut applied = self.applied.lock().await;
-        applied.state.leaving = database;
+        (applied.state.leaving, applied.state.is_withdrawn) = (database, false);
         self.apply(&mut applied).await;
         self.hurry();
+    }
+
+    pub(super) async fn withdraw_leaving(&self) {
+        let mut applied = self.applied.lock().await;
+        applied.state.is_withdrawn = true;
+        self.apply(&mut applied).await;
     }
 
     async fn is_leaving(&self, name: &DatabaseName) -> bool {

@@ -23,6 +23,8 @@ pub(super) struct State {
     pub(super) paused: BTreeMap<DatabaseName, u64>,
     /// The database whose writes must stop, because its copy is about to be removed.
     pub(super) leaving: Option<DatabaseId>,
+    /// That database is no longer offered either.
+    pub(super) is_withdrawn: bool,
 }
 
 impl State {
@@ -81,6 +83,9 @@ impl State {
             .iter()
             .map(|(name, it)| DatabaseId::of(name, *it));
         rules.paused.extend(paused);
+        rules
+            .paused
+            .extend(self.leaving.filter(|_| self.is_withdrawn));
         let cause = "this node is unsubscribing from the database";
         rules.read_only.extend(self.leaving.map(|it| (it, cause)));
         rules

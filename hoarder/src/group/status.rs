@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use hoarder_proto::internal::group::{GroupError, Right, SubscriptionState, missing, unsent};
+use hoarder_proto::internal::group::{
+    GroupError, Right, SubscriptionState, missing, union, unsent,
+};
 use kvdb::internal::Sharing;
 use kvdb::{DatabaseId, DatabaseName, OpenDatabaseError, PeerId};
 
@@ -124,18 +126,27 @@ impl Subscription {
                 lacks: holders.get(&peer).map(|it| missing(&merged, it)),
             }
         };
-        let missing = group.as_ref().map_or(0, |it| missing(it.target(), &merged));
-        let is_alone = group
-            .as_ref()
-            .is_some_and(|it| it.roster().subscribers().keys().eq([&me]));
+        let others = group.as_ref().map(|it| it.roster().subscribers());
+        let others = others.map(|all| all.into_keys().filter(|it| *it != me).collect::<Vec<_>>());
+        let mut missing_blocks = group.as_ref().map_or(0, |it| missing(it.target(), &merged));
+        // Blocks that no subscriber has any more will never arrive.
+        if others
+            .iter()
+            .flatten()
+            .all(|it| sessions.get(it).is_some_and(|it| it.1))
+        {
+            let offered = union(sessions.values().map(|it| &it.0));
+            missing_blocks = missing_blocks.min(missing(&offered, &merged));
+        }
+        let is_alone = others.is_some_and(|it| it.is_empty());
         let is_synced = (is_alone || !sessions.is_empty()) && sessions.values().all(|it| it.1);
         Ok(Self {
             database: name.clone(),
             has_tickets: group.is_some(),
             state,
             right: rights.get(&me).copied().unwrap_or(Right::Removed),
-            is_caught_up: state == SubscriptionState::Active && missing == 0 && is_synced,
-            missing,
+            is_caught_up: state == SubscriptionState::Active && missing_blocks == 0 && is_synced,
+            missing: missing_blocks,
             unsent: unsent(group.as_ref(), &merged, &holders),
             subscribers: rights.iter().map(subscriber).collect(),
         })

@@ -6,7 +6,7 @@ use crdt::{DatabaseId, VersionVector};
 use kvdb_proto::ReadError;
 use kvdb_proto::internal::{GroupRules, set_group_rules};
 use kvdb_proto::replication::access::Policy;
-use kvdb_proto::replication::internal::session_progress;
+use kvdb_proto::replication::internal::{session_progress, standing_offers};
 use libp2p::PeerId;
 
 use super::node::Node;
@@ -36,6 +36,15 @@ impl Sharing<'_> {
         };
         let sessions = net.call(move |machine| session_progress(machine, &database));
         sessions.await.unwrap_or_default()
+    }
+
+    /// See [`standing_offers`].
+    pub async fn offers(self, database: DatabaseId) -> Vec<PeerId> {
+        let Some(net) = self.0.inner().net() else {
+            return Vec::new();
+        };
+        let offers = net.call(move |machine| standing_offers(machine, &database));
+        offers.await.unwrap_or_default()
     }
 
     /// What each known peer had on disk when it last said so.

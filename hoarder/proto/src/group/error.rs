@@ -114,7 +114,7 @@ pub enum GroupError {
     OtherGroup(DatabaseName),
     /// Removing the copy would lose writes.
     #[error(
-        "{blocks} write(s) to {name} have not reached another subscriber that may keep them; connect one and repeat, or lose them with `--force`"
+        "{blocks} write(s) to {name} are on no connected subscriber that may write and stays; connect one and repeat, or risk losing them with `--force`"
     )]
     Unsent {
         /// The database.

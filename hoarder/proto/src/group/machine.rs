@@ -106,21 +106,23 @@ pub fn missing(wanted: &VersionVector, present: &VersionVector) -> u64 {
     wanted.iter().map(gap).fold(0, u64::saturating_add)
 }
 
-fn union<'a>(vectors: impl Iterator<Item = &'a VersionVector>) -> VersionVector {
+/// The blocks that any of these has.
+pub fn union<'a>(vectors: impl Iterator<Item = &'a VersionVector>) -> VersionVector {
     let mut all = VersionVector::default();
     vectors.for_each(|it| all.merge(it));
     all
 }
 
-/// The number of blocks that the group would lose with this copy. A reader's copy counts only if no other writer has one, because
-/// no node accepts a reader's snapshot.
+/// The number of blocks that the group would lose with this copy. For a writer, only other writers' copies count.
 pub fn unsent(
     group: Option<&Group>,
     merged: &VersionVector,
     holders: &BTreeMap<PeerId, VersionVector>,
 ) -> u64 {
-    let writers = group.map(Group::other_writers).unwrap_or_default();
-    let counts = |peer| writers.is_empty() || writers.contains(peer);
+    let writers = group
+        .filter(|it| it.right() == Right::Write)
+        .map(Group::other_writers);
+    let counts = |peer| writers.as_ref().is_none_or(|it| it.contains(peer));
     let copies = holders.iter().filter(|it| counts(it.0)).map(|it| it.1);
     missing(merged, &union(copies))
 }
@@ -271,6 +273,13 @@ impl Group {
         self.outcome(peer, self.roster().digest()) == Some(&Outcome::Equal)
     }
 
+    /// Whether these peers have heard that this node is paused or leaving, so that none relies on its later acknowledgements.
+    pub fn is_known_as_paused(&self, mut connected: impl Iterator<Item = PeerId>) -> bool {
+        let own = self.roster().presence(&self.me);
+        own.is_some_and(|it| it.state == SubscriptionState::Paused)
+            && connected.all(|it| self.request(&it).is_none())
+    }
+
     /// Whether a connected peer does not accept this node as a subscriber.
     pub fn is_refused_by(&self, peer: &PeerId) -> bool {
         let contact = self.contacts.get(peer);
@@ -407,9 +416,9 @@ impl Group {
         }
     }
 
-    /// Records that the copy is gone. `sent` are the blocks that a return must fetch again.
-    pub fn leave(&mut self, sent: &VersionVector) {
-        (self.record.phase, self.record.target) = (Phase::Leaving, bounded(sent));
+    /// Records that the copy is gone. `kept` are the blocks that the group has, which a return must fetch again.
+    pub fn leave(&mut self, kept: &VersionVector) {
+        (self.record.phase, self.record.target) = (Phase::Leaving, bounded(kept));
         self.record.tickets.clear();
     }
 

@@ -112,3 +112,8 @@ pub fn session_progress<R>(
 ) -> BTreeMap<PeerId, (VersionVector, bool)> {
     machine.sync.progress(database)
 }
+
+/// The peers that have offered a database since they saw this node withdraw its own offer.
+pub fn standing_offers<R>(machine: &NetMachine<R>, database: &DatabaseId) -> Vec<PeerId> {
+    machine.sync.standing_offers(database)
+}
