@@ -473,13 +473,9 @@ fn nothing_is_kept_for_a_peer_that_is_taken_off_the_allow_list() {
 
 #[test]
 fn peer_of_a_key_group_leaves_and_returns_by_name() {
-    let mut nodes = named(["a", "b"]);
-    let seed = nodes[0].peer;
-    nodes[1].bootstrap(&[seed]);
-    for node in &mut nodes {
-        start(node.set("KVDB_P2P_NETWORK_KEY", "ab".repeat(32)));
-    }
-    let [a, b] = nodes;
+    let [mut a, mut b] = with_key(["a", "b"]);
+    start(&mut a);
+    start(&mut b);
     ok(&a, "db create notes");
     ok(&a, "put /1 x");
     subscribe(&b, "notes");
@@ -505,6 +501,102 @@ fn peer_of_a_key_group_leaves_and_returns_by_name() {
     subscribe(&b, "notes");
     ok(&b, "put /4 x");
     wait_keys(&[&a, &b], "1 2 3 4");
+}
+
+/// Stopped nodes with one network key, whose seed is the first.
+fn with_key<const N: usize>(names: [&str; N]) -> [Node; N] {
+    let mut nodes = named(names);
+    let seed = nodes[0].peer;
+    for node in &mut nodes {
+        node.set("KVDB_P2P_NETWORK_KEY", "ab".repeat(32));
+    }
+    for node in &mut nodes[1..] {
+        node.bootstrap(&[seed]);
+    }
+    nodes
+}
+
+#[test]
+fn two_peers_never_both_leave_unforced() {
+    for has_tickets in [true, false] {
+        let [mut a, mut b] = with_key(["a", "b"]);
+        start(&mut a);
+        start(&mut b);
+        ok(&a, "db create notes");
+        let ticket = has_tickets.then(|| ok(&a, "share notes"));
+        subscribe(&b, ticket.as_deref().unwrap_or("notes"));
+        ok(&a, "put /1 x --require 2 --deadline 1m");
+        b.stop();
+        wait_for("the absence", || {
+            let all = subscription(&a)["subscribers"].take();
+            all.as_array()
+                .unwrap()
+                .iter()
+                .any(|it| it["link"] == "offline")
+        });
+        fails(&a, "unsubscribe notes", 2, "--force");
+        start(&mut b);
+        ok(&b, "put /2 x --require 2 --deadline 1m");
+        std::thread::scope(|scope| {
+            for node in [&a, &b] {
+                let mut command = node.cli(&["unsubscribe", "notes"]);
+                scope.spawn(move || output(&mut command, ""));
+            }
+        });
+        assert!([keys(&a), keys(&b)].contains(&"1 2".to_owned()));
+    }
+}
+
+#[test]
+fn reader_confirms_no_write_and_merges_no_values_even_offline() {
+    let [a, mut b] = peers(["a", "b"]);
+    let ticket = ok(&a, "share notes --read-only");
+    ok(&b, "db create notes");
+    ok(&b, "put /own x");
+    fails(
+        &b,
+        &format!("subscribe {ticket} --merge"),
+        2,
+        "may only read",
+    );
+    ok(&b, "unsubscribe notes --force");
+    subscribe(&b, &ticket);
+    wait_synced(&[&a, &b]);
+    fails(&a, "put /1 x --require 2 --deadline 1s", 4, "");
+    wait_keys(&[&b], "1");
+    b.stop();
+    start(b.set("KVDB_P2P_ENABLED", "false"));
+    fails(&b, "put /no x", 2, "read-only subscriber");
+}
+
+#[test]
+fn connected_peers_share_further_databases() {
+    let [a, b] = peers(["a", "b"]);
+    for number in 0..5 {
+        ok(&a, &format!("db create g{number}"));
+        ok(&a, &format!("put /k x --db g{number}"));
+        subscribe(&b, &ok(&a, &format!("share g{number}")));
+        assert_eq!(ok(&b, &format!("get /k --db g{number}")), "x");
+    }
+}
+
+#[test]
+fn database_that_is_created_after_leaving_stays_private() {
+    let [mut a, mut b, mut c] = with_key(["a", "b", "c"]);
+    for node in [&mut a, &mut b, &mut c] {
+        start(node);
+    }
+    form(&[&a, &b, &c]);
+    ok(&a, "put /group x --require 3 --deadline 1m");
+    c.kill();
+    ok(&b, "unsubscribe notes");
+    wait_seen(&a, &b, |it| it["state"] == "left");
+    a.kill();
+    ok(&b, "db create notes");
+    ok(&b, "put /private x");
+    start(&mut c);
+    wait_seen(&c, &b, |it| it["state"] == "left");
+    assert_eq!([keys(&b), keys(&c)], ["private", "group"]);
 }
 
 #[test]

@@ -86,7 +86,8 @@ impl<'a> Departure<'a> {
                 needed = copy.merged();
             }
             let blocks = unsent_on_leaving(group.as_ref(), &needed, &holders);
-            let is_futile = !connected.iter().any(|it| holders.contains_key(&it.peer));
+            let is_futile = !connected.iter().any(|it| holders.contains_key(&it.peer))
+                || (is_known && self.driver.is_paused(self.name).await);
             if blocks == 0 || is_futile || began.elapsed() >= DEFAULT_DEADLINE {
                 return blocks;
             }

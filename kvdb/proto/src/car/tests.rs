@@ -10,8 +10,14 @@ const DATABASE: DatabaseId = DatabaseId([7; 32]);
 
 /// Three blocks of one writer.
 fn chain() -> Vec<Block> {
-    let (signer, mut blocks) = (Ed25519Signer::from_seed([1; 32]), Vec::<Block>::new());
-    for seq in 1..=3 {
+    chain_of(&[(1, 1), (1, 2), (1, 3)])
+}
+
+/// Blocks with these authors and seqs, each on the one before.
+fn chain_of(writes: &[(u8, u64)]) -> Vec<Block> {
+    let mut blocks = Vec::<Block>::new();
+    for &(author, seq) in writes {
+        let signer = Ed25519Signer::from_seed([author; 32]);
         let (public_key, value) = (signer.public_key(), "v".into());
         let parent = blocks.last().map(|it| Parent {
             dot: it.dot(),
@@ -33,7 +39,7 @@ fn chain() -> Vec<Block> {
                 nonce: 1,
             },
             seq,
-            stamp: Stamp(seq),
+            stamp: Stamp(blocks.len() as u64 + 1),
             parents: Vec::from_iter(parent),
             ops: vec![op],
             answers: Vec::new(),
@@ -53,8 +59,12 @@ fn file(blocks: &[Block]) -> Vec<u8> {
 
 /// The number of blocks that a node with this version accepts.
 fn check(file: &[u8], version: &str) -> Result<usize, CarError> {
+    check_with(file, version, Policy::default())
+}
+
+fn check_with(file: &[u8], version: &str, policy: Policy) -> Result<usize, CarError> {
     let known = [(DATABASE, parse_version(version)?)].into();
-    let policy = Arc::new(Policy::default());
+    let policy = Arc::new(policy);
     let mut import = CarImport::begin(file, known, PeerId::random(), policy)?;
     let mut count = 0;
     loop {
@@ -90,6 +100,23 @@ fn file_must_connect_to_the_version() {
         "{error}"
     );
     assert_eq!(check(&last, &blocks[1].dot().to_string()).unwrap(), 1);
+}
+
+#[test]
+fn block_of_another_author_needs_a_writer_that_builds_on_it() {
+    let writer = crate::identity::peer_of(&Ed25519Signer::from_seed([1; 32]).public_key());
+    let check = |writes| {
+        let policy = Policy {
+            allow: Some(writer.into_iter().collect()),
+            ..Policy::default()
+        };
+        check_with(&file(&chain_of(writes)), "", policy)
+    };
+    assert_eq!(check(&[(2, 1), (3, 1), (1, 1)]).unwrap(), 3);
+    assert!(matches!(
+        check(&[(2, 1), (1, 1), (3, 1)]),
+        Err(CarError::Author { .. })
+    ));
 }
 
 #[test]
