@@ -98,6 +98,13 @@ impl Findings {
         found.map(|(_, message)| message.as_str())
     }
 
+    /// Replaces the message of a problem, if that is listed.
+    pub(super) fn reword(&mut self, reason: Reason, subject: Subject, message: String) {
+        if let Some(listed) = self.listed.get_mut(&(reason, subject)) {
+            *listed = message;
+        }
+    }
+
     pub(super) fn has(&self, reason: Reason, subject: Subject) -> bool {
         self.listed.contains_key(&(reason, subject))
     }

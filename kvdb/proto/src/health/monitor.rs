@@ -42,6 +42,8 @@ pub struct Monitor {
     peers: BTreeMap<PeerId, PeerHistory>,
     /// The databases that no connected peer needs to have.
     pub(super) exempt: BTreeSet<DatabaseId>,
+    /// What to say of each subscriber that is absent, in place of the advice for a listed peer.
+    pub(super) absences: BTreeMap<PeerId, String>,
 }
 
 #[derive(Debug, Default)]
@@ -100,6 +102,9 @@ impl Monitor {
                 if peer.connected || is_expected(peer) {
                     peers.push(health);
                 }
+            }
+            for (peer, message) in std::mem::take(&mut self.absences) {
+                findings.reword(Reason::PeerUnreachable, Subject::peer(peer), message);
             }
             check_node(&network, &sample, &self.exempt, &mut findings);
         }

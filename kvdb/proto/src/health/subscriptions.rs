@@ -24,4 +24,17 @@ pub fn apply_subscriptions(monitor: &mut Monitor, sample: &mut Sample, policy: &
     monitor.exempt = databases
         .filter(|it| !connected().any(|(peer, _)| policy.may_gossip(peer, it)))
         .collect();
+    for (id, peer) in network.peers.iter().filter(|it| !it.1.connected) {
+        let mut shared = rules.shared.keys().filter(|it| policy.may_read(id, it));
+        if let Some(name) = shared.find_map(|it| sample.databases.get(it)) {
+            let cause = peer.fault.as_ref().map(|it| format!(": {}", it.cause));
+            let message = format!(
+                "peer {id} is not connected{}; check that it runs and is reachable. Until it returns, this node keeps history and \
+                 expired values of {name} for it. If it is gone for good, run `kvdb subscribers {name} --remove {id}` on a \
+                 subscriber that may write",
+                cause.unwrap_or_default()
+            );
+            monitor.absences.insert(*id, message);
+        }
+    }
 }
