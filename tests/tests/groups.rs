@@ -306,7 +306,10 @@ fn ticket_is_in_no_log_and_no_error() {
         assert!((400..500).contains(&response.status), "{response:?}");
         errors.push(response.text());
     }
-    subscribe(&b, &ticket);
+    // A repeated command finds the issuer connected.
+    for _ in 0..4 {
+        subscribe(&b, &ticket);
+    }
     a.stop();
     b.stop();
     assert!(b.log().contains("admin request"));
@@ -438,6 +441,7 @@ fn nothing_is_kept_for_a_removed_subscriber() {
     let [a, b, mut c] = nodes;
     form(&[&a, &b, &c]);
     c.kill();
+    a.wait_log("run `kvdb subscribers notes --remove ");
     expired_value_goes_after([&a, &b], || drop(ok(&b, "subscribers notes --remove c")));
 }
 
