@@ -26,7 +26,7 @@ def test_python_peers_share_pause_leave_and_restrict(tmp_path: Path) -> None:
     with peer(tmp_path / "a") as a, peer(tmp_path / "b") as b:
         a.put("/1", "x")
         ticket = a.share(ttl=600)
-        with pytest.raises(kvdb.Error, match="truncated or mistyped"):
+        with pytest.raises(kvdb.Error, match="whole ticket"):
             b.subscribe(ticket[:-9])
         assert b.subscribe(ticket, timeout=TIMEOUT).database == "notes"
         assert b.get("/1")

@@ -199,9 +199,7 @@ impl Node {
             .map_err(|error| OpenError::Thread(error.into()))??;
         let (shards, peer_id) = (Arc::new(shards), keypair.public().to_peer_id());
         let backend = EngineBackend::new(Arc::clone(&shards));
-        let listeners = network
-            .as_ref()
-            .map_or(0, |network| network.listeners().count());
+        let listeners = network.as_ref().map_or(0, |it| it.listeners().count());
         let start = |(net, first): (_, &Arc<Shard>)| {
             let (events, dial) = (first.engine.news(), &config.dial);
             let (discovery, paused) = (config.discovery, config.await_access);
