@@ -574,6 +574,20 @@ fn reader_confirms_no_write_and_merges_no_values_even_offline() {
 }
 
 #[test]
+fn restore_voids_tickets() {
+    let [mut a, b] = peers(["a", "b"]);
+    let ticket = ok(&a, "share notes");
+    a.stop();
+    fs::write(a.path("data/kvdb.restored"), b.peer_id()).unwrap();
+    start(&mut a);
+    fails(&b, &format!("subscribe {ticket}"), 2, "no longer valid");
+    let ticket = ok(&a, "share notes");
+    a.stop();
+    start(&mut a);
+    subscribe(&b, &ticket);
+}
+
+#[test]
 fn connected_peers_share_further_databases() {
     let [a, b] = peers(["a", "b"]);
     for number in 0..5 {

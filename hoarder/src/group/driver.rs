@@ -89,7 +89,9 @@ impl Driver {
         name: Option<MemberName>,
         has_key: bool,
     ) -> Result<Arc<Self>, String> {
-        let state = State::load(&node).await?;
+        let mut state = State::load(&node).await?;
+        let voided = state.void_restored_tickets(&node).await;
+        voided.map_err(|it| it.to_string())?;
         let (shared, groups) = (state.shared_database().cloned(), state.groups.clone());
         let driver = Arc::new(Self {
             copies: LocalCopies::new(node.clone()),

@@ -5,6 +5,7 @@ use std::fmt::Display;
 
 use bytes::Bytes;
 use hoarder_proto::internal::group::{Group, GroupError};
+use kvdb::backup::{clear_restored, restored_from};
 use kvdb::internal::Sharing;
 use kvdb::{DatabaseId, DatabaseName, Node};
 use kvdb_proto::internal::GroupRules;
@@ -47,8 +48,25 @@ impl State {
         Ok(state)
     }
 
+    /// Handles a restore from a backup, once.
+    pub(super) async fn void_restored_tickets(&mut self, node: &Node) -> Result<(), GroupError> {
+        // A fleet needs the marker too, but its nodes have no groups.
+        if self.groups.is_empty() || restored_from(node.data_dir()).map_err(failed)?.is_none() {
+            return Ok(());
+        }
+        for mut group in self.groups.clone().into_values() {
+            group.void_tickets();
+            self.put_group(node, group).await?;
+        }
+        clear_restored(node.data_dir()).map_err(failed)
+    }
+
     pub(super) async fn put_group(&mut self, node: &Node, group: Group) -> Result<(), GroupError> {
         let name = group.database().0.clone();
+        if self.groups.is_empty() {
+            // This group's tickets are newer than any restore.
+            clear_restored(node.data_dir()).map_err(failed)?;
+        }
         if !self
             .groups
             .get(&name)

@@ -422,6 +422,11 @@ impl Group {
         self.record.tickets.clear();
     }
 
+    /// Voids all tickets, as after a restore: the backup may predate a restriction that has voided them.
+    pub fn void_tickets(&mut self) {
+        self.record.tickets.clear();
+    }
+
     /// Subscribes again, with the right that this node had.
     pub fn resume(&mut self) -> Result<(), GroupError> {
         if self.right() == Right::Removed {
