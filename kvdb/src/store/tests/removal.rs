@@ -156,7 +156,10 @@ fn s13_few_large_values_of_a_dropped_database_leave_the_disk() {
                 .extension()
                 .is_some_and(|kind| kind == "sst" || kind == "blob")
         });
-        tables.map(|file| file.metadata().unwrap().len()).sum()
+        // RocksDB may delete a file after it was listed.
+        tables
+            .map(|file| file.metadata().map_or(0, |it| it.len()))
+            .sum()
     };
     assert!(on_disk() > 6_000_000);
     store.drop_database(&name("large")).unwrap().unwrap();
