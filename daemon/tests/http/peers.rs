@@ -82,9 +82,10 @@ fn wait_for_a_peer_times_out_and_rejects_other_parameters() {
             "{query}: {problem}"
         );
     }
+    let alone = node.kvdb(&["wait", "--wait", "50ms"], b"");
+    assert_eq!(failed(&alone).0, 3, "it has no peer to catch up with");
     for args in [
-        &["wait"][..],
-        &["wait", &dot, "--peer", &peer],
+        &["wait", &dot, "--peer", &peer][..],
         &["wait", "--peer", &peer, "--holders", "1"],
         &["wait", "--peer", "x"],
         &[

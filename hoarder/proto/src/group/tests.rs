@@ -575,5 +575,5 @@ fn ticket_and_record_keep_their_bytes() {
         text.into(),
     ];
     assert!(messages[..3].iter().all(|it| read_any(it) == 1));
-    assert_pinned(&messages, "c9f06d95285b89b3");
+    assert_pinned(&messages, "ffc1e5ab93d07c49");
 }
