@@ -38,9 +38,12 @@ impl IdlePings {
         self.is_used = false;
     }
 
-    /// The peer has sent a ping.
+    /// The peer has sent a ping. If that has crossed this node's own, both keep their random turns, or they would cross again.
     pub fn received(&mut self, now: Moment) {
-        (self.last_ping, self.turn) = (now, Duration::ZERO);
+        if now >= self.last_ping + self.turn {
+            self.turn = Duration::ZERO;
+        }
+        self.last_ping = now;
     }
 
     /// This node has sent data that the peer must answer. Returns whether the connection was idle.
@@ -119,6 +122,17 @@ mod tests {
     fn udp_mapping_is_refreshed_within_30_seconds_in_a_large_group() {
         let times = pings(40, [QUIC_THROUGH_NAT, QUIC]);
         assert!(longest_gap(&times) < Duration::from_secs(30));
+    }
+
+    #[test]
+    fn ends_whose_pings_have_crossed_take_turns_again() {
+        let [first, second] = [0, 1_500].map(|random| {
+            let mut end = IdlePings::default();
+            end.sent(Moment::from_secs(10), random);
+            end.received(Moment::from_millis(10_200));
+            end.due(1).unwrap()
+        });
+        assert_eq!(second.saturating_sub(first), Duration::from_millis(1_500));
     }
 
     #[test]
