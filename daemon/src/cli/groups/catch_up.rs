@@ -111,8 +111,13 @@ fn obstacle(status: &Subscription) -> Option<String> {
 fn download(status: &Subscription) -> String {
     let sources = others(status).filter(|it| it.state == "active");
     let sources = labels(sources.filter(|it| !matches!(it.link.as_str(), "offline" | "refuses")));
+    let absent = labels(others(status).filter(|it| it.link == "offline"));
     match status.missing_blocks {
         0 => format!("waiting for {sources}"),
+        blocks if !absent.is_empty() => format!(
+            "{} blocks to fetch from {sources}, or from {absent} (offline)",
+            Count(blocks)
+        ),
         blocks => format!("{} blocks to fetch from {sources}", Count(blocks)),
     }
 }
