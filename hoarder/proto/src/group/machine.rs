@@ -113,15 +113,15 @@ pub fn union<'a>(vectors: impl Iterator<Item = &'a VersionVector>) -> VersionVec
     all
 }
 
-/// The number of blocks that the group would lose with this copy. For a writer, only other writers' copies count.
+/// The number of blocks that the group would lose with this copy. A reader may discard blocks, so its copy counts only for
+/// another reader, in a group that has no writer left.
 pub fn unsent(
     group: Option<&Group>,
     merged: &VersionVector,
     holders: &BTreeMap<PeerId, VersionVector>,
 ) -> u64 {
-    let writers = group
-        .filter(|it| it.right() == Right::Write)
-        .map(Group::other_writers);
+    let has_writer = |it: &&Group| it.right() == Right::Write || !it.other_writers().is_empty();
+    let writers = group.filter(has_writer).map(Group::other_writers);
     let counts = |peer| writers.as_ref().is_none_or(|it| it.contains(peer));
     let copies = holders.iter().filter(|it| counts(it.0)).map(|it| it.1);
     missing(merged, &union(copies))
