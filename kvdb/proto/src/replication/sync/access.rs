@@ -53,6 +53,16 @@ impl SyncMachine {
         for (database, subscribers) in &self.access.rules.groups.shared {
             self.offline.retain(database, &subscribers.peers);
         }
+        // A reader may have offered a writer's blocks before this node knew that writer.
+        let policy = Arc::clone(&self.access);
+        for (database, current) in &policy.rules.groups.shared {
+            let earlier = before.rules.groups.shared.get(database);
+            if earlier.is_some_and(|it| !current.writers.is_subset(&it.writers)) {
+                for reader in current.peers.difference(&current.writers) {
+                    self.start_sync(*database, *reader, None);
+                }
+            }
+        }
         for database in &before.rules.edge.stuck - &self.access.rules.edge.stuck {
             for id in self.ranked_sessions(&database) {
                 self.make_ready(id);
