@@ -187,12 +187,10 @@ impl Idle {
         }
     }
 
-    /// A stream does not name its connection, so the ping counts only if the peer has just one.
+    /// A stream does not name its connection, so the ping counts for all. The ends take turns, and each then pings every one.
     fn received(&self, peer: PeerId) {
-        let mut connections = self.connections.lock();
-        let mut own = connections.range_mut(keys_of(peer));
-        if let (Some((_, only)), None) = (own.next(), own.next()) {
-            only.pings.received(self.started.elapsed());
+        for (_, connection) in self.connections.lock().range_mut(keys_of(peer)) {
+            connection.pings.received(self.started.elapsed());
         }
     }
 

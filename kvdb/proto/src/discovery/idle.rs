@@ -14,7 +14,7 @@ use crate::replication::Moment;
 /// The shortest interval. NAT routers keep a UDP mapping for 30 s.
 const MIN_INTERVAL: Duration = Duration::from_secs(25);
 /// The longest interval. Stateful firewalls keep a UDP flow for two minutes, and NAT routers keep a TCP mapping for longer.
-pub const MAX_INTERVAL: Duration = Duration::from_secs(100);
+pub const MAX_INTERVAL: Duration = Duration::from_secs(115);
 const INTERVAL_PER_CONNECTION: Duration = Duration::from_secs(3);
 /// The end that pinged last waits longer by one to three times this. The random part separates two ends that pinged at once.
 const TURN_MS: u64 = 1_000;
