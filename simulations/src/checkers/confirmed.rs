@@ -43,6 +43,7 @@ impl Check for Confirmed {
         }
         if let Observation::Fleet(crate::fleet::FleetObservation::Released { node, database }) =
             seen
+            && model.has_group
         {
             self.confirmed.remove(&(*node, *database));
         }
@@ -77,7 +78,7 @@ impl Check for Confirmed {
     fn finish(&mut self, world: &WorldView<'_>, model: &Model) -> Verdict {
         for ((by, database), dots) in &self.confirmed {
             // A node that left for good, or that its group has shut out, may have had unreplicated writes.
-            let is_present = world.is_up(*by) && world.keeps(*by, database);
+            let is_present = world.is_up(*by) && (!model.has_group || world.keeps(*by, database));
             for dot in dots.iter().filter(|_| is_present) {
                 if let Some(node) = lacking(*database, dot, world, model) {
                     return Err(format!("{dot}, confirmed by n{by}, never reached n{node}"));

@@ -140,7 +140,7 @@ pub fn all(scenario: &Scenario) -> Vec<Box<dyn Checker>> {
     let history = history::History::new(scenario.history.holders);
     let retention = retention::Retention::new(scenario.upkeep.grace_ms);
     let mut all = Checkers::new();
-    all.has_group = crate::groups::Groups::of(&scenario.script).is_enabled();
+    all.model.has_group = crate::groups::Groups::of(&scenario.script).is_enabled();
     if scenario.fleet.members > 0 {
         all.model.quorums.is_outdated = !Directives::of(&scenario.script).outdated.is_empty();
         all.checks.extend(fleet::all(scenario));
@@ -166,8 +166,6 @@ pub struct Checkers {
     /// The replica that was audited last.
     audited: usize,
     switches: u64,
-    /// Readers may discard their blocks. The group's own checks say when.
-    has_group: bool,
     broken: Option<&'static str>,
 }
 
@@ -221,7 +219,6 @@ impl Checkers {
             commits: 0,
             audited: 0,
             switches: 0,
-            has_group: false,
             broken: None,
         }
     }
@@ -265,7 +262,7 @@ impl Checkers {
         let wall = world.wall(node, at);
         for set in sets {
             let is_edge = !world.members.is_empty() && !world.members.contains(&node);
-            if model::replaces(set) && self.has_group {
+            if model::replaces(set) && self.model.has_group {
                 let database = set.database;
                 let released = FleetObservation::Released { node, database };
                 self.each(|check, model| check.seen(&Observation::Fleet(&released), model))?;

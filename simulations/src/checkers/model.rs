@@ -242,6 +242,8 @@ type Folded = (FxHashSet<Dot>, Rc<Reference>);
 /// All copies of all nodes, and every block ever committed.
 #[derive(Debug, Default)]
 pub struct Model {
+    /// The nodes form a ticket group, so they may discard blocks or be shut out. The group's own checks say when.
+    pub(crate) has_group: bool,
     /// The time.
     pub now: Time,
     /// The first block committed under each dot.
