@@ -383,7 +383,7 @@ fn offline_writes_of_a_removed_or_demoted_node_never_enter() {
     );
     ok(&a, "put /2 x");
     wait_keys(&[&a, &reader], "1 2");
-    // The reader may have passed on the first key before it heard.
+    // The reader may have forwarded the first key before it heard of the removal.
     assert!(!keys(&removed).contains('2'));
 }
 

@@ -399,7 +399,7 @@ fn subscribers_converge_whatever_they_heard_first() {
             ALL.iter()
                 .any(|it| world.group(node).is_refused_by(&world.id(*it)))
         };
-        // A node that only a former writer has admitted is no subscriber, and is told so.
+        // A node that only a former writer has admitted is refused by the others.
         for &writer in writers.iter().filter(|it| !is_refused(**it)) {
             for other in ALL
                 .into_iter()

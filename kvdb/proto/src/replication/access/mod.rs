@@ -150,7 +150,7 @@ impl Policy {
         self.may_read(peer, database) && self.is_writer(peer, database)
     }
 
-    /// Whether the blocks that a node has signed are valid here, whoever carries them.
+    /// Whether this node accepts the blocks that a peer has signed, also from another sender.
     pub(crate) fn is_writer(&self, peer: &PeerId, database: &DatabaseId) -> bool {
         if let Some(subscribers) = self.rules.groups.shared.get(database) {
             return subscribers.writers.contains(peer);
