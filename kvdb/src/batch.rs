@@ -187,10 +187,6 @@ impl Batch {
         self.write.request
     }
 
-    pub(crate) fn sets_expiry(&self) -> bool {
-        self.write.ops.iter().any(|op| op.action.sets_expiry())
-    }
-
     /// The number of ops.
     pub fn len(&self) -> usize {
         self.write.ops.len()

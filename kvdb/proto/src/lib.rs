@@ -56,6 +56,7 @@ pub mod internal {
         pub use crate::codec::*;
     }
 
+    pub use crate::edge::callers::{check_grant, needs_time, prepare_at_edge, prepare_standalone};
     pub use crate::edge::excluded::{
         Authors, SUBTOTAL, decode_excluded, encode_excluded, excluded_page,
     };
@@ -70,7 +71,6 @@ pub mod internal {
     };
     pub use crate::edge::scope::{
         EdgeRules, Scope, edge_rules, follow_site, is_in_site, may_replace, own_scope,
-        recorded_request,
     };
     pub use crate::edge::switch::{Switch, SwitchPlan, is_built};
     pub use crate::edge::unsent::{obstacles, unsent_blocks};

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use crdt::internal::Origin;
 use crdt::internal::partition::is_partition;
 use crdt::{
     BlockHash, DatabaseId, DatabaseName, Dot, Durability, Key, Quarantined, ReplicaId, Row,
@@ -13,6 +12,7 @@ use crdt::{
 use kvdb_proto::DatabaseStats;
 use kvdb_proto::engine::types::{WriteError, Written};
 use kvdb_proto::error::{ReadError, read_error};
+use kvdb_proto::internal::{needs_time, prepare_standalone};
 use kvdb_proto::limits::{MAX_PAGE_BYTES, MAX_PAGE_ITEMS};
 use kvdb_proto::list::{Entry, ListItem, ListOptions, Page, visible, walk};
 use kvdb_proto::watch::Position;
@@ -81,34 +81,25 @@ impl Database {
         self.1.unwrap_or_else(|| self.0.node.clocks.own.for_reads())
     }
 
-    /// Checks and marks the writes of an edge replica.
+    /// Checks and marks a caller's writes.
     async fn prepare(&self, batches: &mut [Batch]) -> Result<(), WriteError> {
         let clock = &self.0.node.clocks.own;
         if !clock.is_edge() {
-            for batch in batches
-                .iter_mut()
-                .filter(|it| it.write.origin == Origin::Local)
-            {
-                batch.write.origin = Origin::Edge;
+            for batch in batches {
+                prepare_standalone(&mut batch.write);
             }
             return Ok(());
         }
-        if batches.iter().any(Batch::sets_expiry) {
+        if batches.iter().any(|it| needs_time(&it.write)) {
             clock
                 .wait(TIME_TIMEOUT)
                 .await
                 .ok_or(WriteError::TimeUnknown)?;
         }
         self.await_switch().await;
-        let add_only = self.scope().unwrap_or_default().add_only;
-        batches.iter_mut().try_for_each(|batch| {
-            batch.write.origin = Origin::Edge;
-            batch.write.add_only = add_only.clone();
-            if let Some(id) = &mut batch.write.request {
-                *id = self.recorded_request(*id, &batch.write.ops)?;
-            }
-            self.check_grant(batch.write.ops.iter().map(|op| Some(&op.key)))
-        })
+        batches
+            .iter_mut()
+            .try_for_each(|batch| self.prepare_at_edge(&mut batch.write))
     }
 
     /// The name.

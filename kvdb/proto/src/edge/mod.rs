@@ -1,6 +1,7 @@
 //! Edge replicas with a grant for part of a database. `docs/design/edge.md` states the rules.
 
 mod adds;
+pub(crate) mod callers;
 pub(crate) mod excluded;
 pub(crate) mod held;
 pub(crate) mod image;

@@ -151,7 +151,7 @@ fn identifying_keys(ops: &[WriteOp]) -> Vec<&Key> {
 ///
 /// # Errors
 /// Those of `author`.
-pub fn recorded_request<E>(
+pub(super) fn recorded_request<E>(
     policy: &Policy,
     database: &DatabaseId,
     id: RequestId,

@@ -1,8 +1,8 @@
 //! Keeps an edge replica's callers within its grant, and away from a copy that is half rebased.
 
-use crdt::internal::{WriteOp, encloses};
+use crdt::internal::{Write, encloses};
 use crdt::{Key, RequestId, Store as _, View as _};
-use kvdb_proto::internal::{Scope, own_scope, recorded_request};
+use kvdb_proto::internal::{Scope, check_grant, own_scope, prepare_at_edge};
 use kvdb_proto::{ReadError, WriteError};
 use parking_lot::RwLockReadGuard;
 
@@ -15,15 +15,10 @@ impl Database {
         own_scope(&self.node().net()?.gate.policy(), &self.id()).cloned()
     }
 
-    /// See [`recorded_request`].
-    pub(crate) fn recorded_request(
-        &self,
-        request: RequestId,
-        ops: &[WriteOp],
-    ) -> Result<RequestId, WriteError> {
-        let (Some(net), id) = (self.node().net(), self.id()) else {
-            return Ok(request);
-        };
+    /// See [`prepare_at_edge`]. A node without a network has no grant to keep.
+    pub(crate) fn prepare_at_edge(&self, write: &mut Write) -> Result<(), WriteError> {
+        let (net, id) = (self.node().net(), self.id());
+        let policy = net.map(|it| it.gate.policy()).unwrap_or_default();
         let author = |request: &RequestId| {
             self.shard().read(|store| {
                 let Some(record) = store
@@ -38,10 +33,10 @@ impl Database {
                     .map(|it| it.public_key))
             })
         };
-        recorded_request(&net.gate.policy(), &id, request, ops, author).map_err(|error| {
-            WriteError::Read {
+        prepare_at_edge(write, (self.name(), &id), &policy, |request| {
+            author(request).map_err(|error| WriteError::Read {
                 cause: error.to_string(),
-            }
+            })
         })
     }
 
@@ -50,28 +45,7 @@ impl Database {
         &self,
         keys: impl IntoIterator<Item = Option<&'a Key>>,
     ) -> Result<(), WriteError> {
-        let Some(scope) = self.scope() else {
-            return Ok(());
-        };
-        let Some(key) = keys
-            .into_iter()
-            .find(|key| !key.is_some_and(|it| scope.includes(it)))
-        else {
-            return Ok(());
-        };
-        let writable = scope.prefixes.iter().map(|it| format!("{:?}", it.as_str()));
-        let add_only = scope.add_only.prefixes();
-        let add_only = add_only.map(|it| format!("{:?} (new keys only)", it.as_str()));
-        let prefixes: Vec<_> = writable.chain(add_only).collect();
-        let (name, prefixes) = (self.name(), prefixes.join(", "));
-        let cause = match key.map(Key::as_str) {
-            _ if prefixes.is_empty() => format!("may not write to {name}"),
-            Some(key) => format!("may write to {name} only below {prefixes}, not at {key:?}"),
-            None => format!(
-                "may write to {name} only below {prefixes}, and this operation affects other keys"
-            ),
-        };
-        Err(WriteError::NotGranted { cause })
+        check_grant(self.scope().as_ref(), self.name(), keys)
     }
 
     /// As [`Self::check_grant`], for all keys below a prefix.

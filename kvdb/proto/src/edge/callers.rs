@@ -1,0 +1,71 @@
+//! Prepares a caller's write on a node that commits it without a quorum: a standalone node or an edge replica.
+
+use crdt::internal::{Origin, Write};
+use crdt::{DatabaseId, DatabaseName, Key, RequestId};
+
+use super::scope::{Scope, own_scope, recorded_request};
+use crate::WriteError;
+use crate::replication::access::Policy;
+
+/// Prepares a write on a standalone node. One that is marked as an attempt stays so.
+pub fn prepare_standalone(write: &mut Write) {
+    if write.origin == Origin::Local {
+        write.origin = Origin::Edge;
+    }
+}
+
+/// Whether an edge replica must know its fleet's time before it accepts the write.
+pub fn needs_time(write: &Write) -> bool {
+    write.ops.iter().any(|op| op.action.sets_expiry())
+}
+
+/// Prepares a write on an edge replica, and may be repeated. `author` finds the key that signed a request's merged block.
+///
+/// # Errors
+/// The grant excludes a key, or `author` fails.
+pub fn prepare_at_edge(
+    write: &mut Write,
+    (name, database): (&DatabaseName, &DatabaseId),
+    policy: &Policy,
+    author: impl Fn(&RequestId) -> Result<Option<[u8; 32]>, WriteError>,
+) -> Result<(), WriteError> {
+    let scope = own_scope(policy, database);
+    write.origin = Origin::Edge;
+    write.add_only = scope.map(|it| it.add_only.clone()).unwrap_or_default();
+    if let Some(id) = &mut write.request {
+        *id = recorded_request(policy, database, *id, &write.ops, author)?;
+    }
+    check_grant(scope, name, write.ops.iter().map(|op| Some(&op.key)))
+}
+
+/// Checks that a replica may write these keys. `None` stands for an operation on keys that it cannot name.
+///
+/// # Errors
+/// The first key outside the scope.
+pub fn check_grant<'a>(
+    scope: Option<&Scope>,
+    name: &DatabaseName,
+    keys: impl IntoIterator<Item = Option<&'a Key>>,
+) -> Result<(), WriteError> {
+    let Some(scope) = scope else {
+        return Ok(());
+    };
+    let Some(key) = keys
+        .into_iter()
+        .find(|key| !key.is_some_and(|it| scope.includes(it)))
+    else {
+        return Ok(());
+    };
+    let writable = scope.prefixes.iter().map(|it| format!("{:?}", it.as_str()));
+    let add_only = scope.add_only.prefixes();
+    let add_only = add_only.map(|it| format!("{:?} (new keys only)", it.as_str()));
+    let prefixes = writable.chain(add_only).collect::<Vec<_>>().join(", ");
+    let cause = match key.map(Key::as_str) {
+        _ if prefixes.is_empty() => format!("may not write to {name}"),
+        Some(key) => format!("may write to {name} only below {prefixes}, not at {key:?}"),
+        None => format!(
+            "may write to {name} only below {prefixes}, and this operation affects other keys"
+        ),
+    };
+    Err(WriteError::NotGranted { cause })
+}
