@@ -10,7 +10,8 @@ use kvdb_proto::engine::types::{WriteError, Written};
 use kvdb_proto::identity::peer_of;
 
 use crate::Input;
-use crate::wire::{Code, Refusal, WireError};
+use crate::wire::WireError;
+use crate::writes::refuse_malformed;
 
 /// One step on a local copy.
 #[derive(Debug)]
@@ -158,11 +159,7 @@ impl Task {
                             };
                             writes.push((Token(*call), write));
                         }
-                        Err(error) => {
-                            let refusal = Refusal::from(error).encode();
-                            plan.responses
-                                .push(Input::Answered(*call, Code::Refused, refusal));
-                        }
+                        Err(error) => plan.responses.push(refuse_malformed(*call, error)),
                     }
                 }
                 let ballots = read()?;

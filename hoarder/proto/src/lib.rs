@@ -27,6 +27,7 @@ pub mod replicas;
 pub mod routing;
 mod sequencing;
 pub mod wire;
+mod writes;
 
 /// What the other crates of this workspace need. No part of the API: any release may change it.
 #[doc(hidden)]
@@ -56,6 +57,9 @@ pub mod internal {
     pub use crate::wire::checksums::{decode_checksums, encode_checksums};
     pub use crate::wire::ops::{decode_write, encode_write};
     pub use crate::wire::selection::{decode_keys, encode_keys};
+    pub use crate::writes::{
+        COMMIT_DURABILITY, WriteMode, answer_commit, decode_commit, refuse_malformed, submit_write,
+    };
 
     use std::collections::{BTreeMap, BTreeSet};
 

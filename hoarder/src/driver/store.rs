@@ -5,14 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use crdt::internal::{Origin, Write};
+use crdt::internal::Origin;
 use crdt::{DatabaseId, DatabaseName, Key, Signer};
 use hoarder_proto::agreement::Task;
 use hoarder_proto::controller::Input;
-use hoarder_proto::internal::{decode_write, defers_sync, run_task};
+use hoarder_proto::internal::{
+    COMMIT_DURABILITY, answer_commit, decode_commit, defers_sync, refuse_malformed, run_task,
+};
 use hoarder_proto::member::{self, Commit};
 
-use hoarder_proto::wire::{Code, Get, Refusal, encode_entry, encode_outcomes};
+use hoarder_proto::wire::{Code, Get, Refusal, encode_entry};
 use kvdb::internal::{batch_of, commit_group};
 use kvdb::{
     Batch, Database, DropError, ListItem, ListOptions, Node, OpenDatabaseError, Prefix, ReadError,
@@ -193,23 +195,14 @@ pub(super) async fn commit(
 ) -> member::Event<Database> {
     let (mut answers, mut calls, mut batches) =
         (Vec::with_capacity(group.len()), Vec::new(), Vec::new());
-    for (call, request, payload) in group {
-        match decode_write(payload) {
-            Ok(ops) => {
-                let batch = batch_of(Write {
-                    add_only: crdt::internal::AddOnly::default(),
-                    request: Some(request),
-                    ops,
-                    origin,
-                });
+    for commit in group {
+        let call = commit.0;
+        match decode_commit(commit, origin) {
+            Ok(write) => {
                 calls.push(call);
-                // The block replicates during the local fsync, so the holders' fsyncs overlap.
-                batches.push(batch.durability(crdt::Durability::Buffered));
+                batches.push(batch_of(write).durability(COMMIT_DURABILITY));
             }
-            Err(error) => {
-                let refusal = Refusal::from(error);
-                answers.push(Input::Answered(call, Code::Refused, refusal.encode()));
-            }
+            Err(error) => answers.push(refuse_malformed(call, error)),
         }
     }
     let written = commit_group(&database, batches).await;
@@ -218,7 +211,7 @@ pub(super) async fn commit(
         calls
             .into_iter()
             .zip(written)
-            .map(|(call, it)| answer(&database, call, it)),
+            .map(|(call, it)| answer(&database, call, &it)),
     );
     member::Event::Committed(database.id(), answers)
 }
@@ -242,7 +235,7 @@ pub(super) fn agree(database: Database, task: Task, events: mpsc::Sender<Event>)
             }
             let results = plan.results.drain(..);
             plan.responses
-                .extend(results.map(|(call, result)| answer(&database, call, result)));
+                .extend(results.map(|(call, result)| answer(&database, call, &result)));
         }
         if !defers_sync(&task) {
             database.sync_soon();
@@ -251,19 +244,11 @@ pub(super) fn agree(database: Database, task: Task, events: mpsc::Sender<Event>)
     });
 }
 
-fn answer(database: &Database, call: u64, written: Result<Written, WriteError>) -> Input {
-    match written {
-        Ok(Written { dot, ops, .. }) => match dot {
-            Some(dot) => Input::Committed(call, dot, encode_outcomes(&ops)),
-            None => Input::Needless(call, database.merged(), encode_outcomes(&ops)),
-        },
-        Err(error) => {
-            if matches!(error, WriteError::Unknown { .. }) {
-                tracing::error!(database = %database.name(), %error, "a write failed");
-            }
-            member::failed_commit(call, &error)
-        }
+fn answer(database: &Database, call: u64, written: &Result<Written, WriteError>) -> Input {
+    if let Err(error @ WriteError::Unknown { .. }) = written {
+        tracing::error!(database = %database.name(), %error, "a write failed");
     }
+    answer_commit(call, written, || database.merged())
 }
 
 /// The size of a value is known only after it is read, so the process bounds the number of reads from the disk.

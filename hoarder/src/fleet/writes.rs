@@ -4,20 +4,20 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use bytes::Bytes;
+use crdt::internal::Action;
 use crdt::internal::partition::is_partition;
-use crdt::internal::{Action, WriteOp};
 use crdt::{DatabaseName, Key, RequestId, WallTime};
 use futures::future::{FutureExt as _, MaybeDone, OptionFuture, join_all, maybe_done};
-use hoarder_proto::internal::{Outcome, Submission, encode_write};
-use hoarder_proto::wire::{Code, Operation, decode_outcomes};
+use hoarder_proto::internal::{Outcome, Submission, WriteMode, submit_write};
+use hoarder_proto::wire::{Code, decode_outcomes};
 use kvdb::internal::write_of;
-use kvdb::{Batch, Op, WriteRefusal};
+use kvdb::{Batch, Op};
 use tokio::sync::oneshot;
 
 use super::calls::{Call, Response, failure};
 use super::{Fleet, FleetError, Unconfirmed, WriteDone, WriteOptions};
 use crate::driver::{Command, new_request};
-use crate::limits::{MAX_CALL_BYTES, MAX_GROUP_WRITES, MAX_HOLDERS, RETRY_DELAY};
+use crate::limits::{MAX_GROUP_WRITES, MAX_HOLDERS, RETRY_DELAY};
 use crate::parts::Parts;
 use crate::{Durability, UnconfirmedReason};
 
@@ -152,7 +152,6 @@ impl Fleet {
                 None => self.await_time(options, call).boxed().await?,
             };
         }
-        let ordered = ordered || ops.iter().any(WriteOp::depends_on_version);
         // Until then, the member does not know whether its fleet stores format version 2.
         if ops.iter().any(|op| matches!(op.action, Action::Touch(_))) {
             let is_synced = call.within(self.look(|it, _| it.has_synced_registry()));
@@ -301,41 +300,24 @@ fn encode(
     database: &DatabaseName,
     batch: &Batch,
     options: &WriteOptions,
-    conditional: bool,
+    is_ordered: bool,
     now: WallTime,
 ) -> Result<Submission, FleetError> {
-    if let Some(refusal) = write_of(batch).exceeded_limit() {
-        return Err(FleetError::Refused(refusal.into()));
-    }
-    let payload = encode_write(&write_of(batch).ops, now);
-    if payload.len() > MAX_CALL_BYTES {
-        let bytes = payload.len();
-        let refusal = WriteRefusal::BatchTooLarge { bytes };
-        return Err(FleetError::Refused(refusal.into()));
-    }
+    let mode = WriteMode {
+        durability: options.durability,
+        is_ordered,
+        attempt: options.attempt,
+        stale: options.stale,
+    };
+    let request = batch.request_id().unwrap_or_else(new_request);
+    let submission = submit_write((database, request), write_of(batch), mode, now)
+        .map_err(|refusal| FleetError::Refused(refusal.into()))?;
     if let Some(needed) = options.durability.map(Durability::needed)
         && !(1..=MAX_HOLDERS).contains(&needed)
     {
         return Err(FleetError::Durability { needed });
     }
-    let operation = Operation::Write {
-        durability: options.durability,
-        conditional,
-        attempt: options.attempt,
-        stale: options.stale,
-        payload,
-    };
-    Ok(Submission {
-        name: database.clone(),
-        request: batch.request_id().unwrap_or_else(new_request),
-        operation,
-        deletes: write_of(batch)
-            .ops
-            .iter()
-            .any(|it| it.action == Action::Delete),
-        age: None,
-        is_revocable: false,
-    })
+    Ok(submission)
 }
 
 fn written(request: RequestId, (code, answer, took): Response) -> Result<WriteDone, WriteFailure> {

@@ -1,0 +1,99 @@
+//! The steps of a fleet's write that lie outside the member's state machine, and that every driver performs in the same way.
+//!
+//! The caller's member encodes the write with [`submit_write`]. The holder decodes it with [`decode_commit`], commits it with
+//! [`COMMIT_DURABILITY`], starts a sync, and passes [`answer_commit`] of the result to its member.
+
+use crdt::internal::{Action, Origin, Write, WriteOp};
+use crdt::{DatabaseName, RequestId, VersionVector, WallTime, WriteRefusal};
+use kvdb_proto::{WriteError, Written};
+
+use crate::limits::MAX_CALL_BYTES;
+use crate::member::callers::Submission;
+use crate::member::{Commit, failed_commit};
+use crate::wire::ops::{decode_write, encode_write};
+use crate::wire::{Code, Operation, Refusal, WireError, encode_outcomes};
+use crate::{Durability, Input};
+
+/// The block replicates during the local fsync, so the holders' fsyncs overlap.
+pub const COMMIT_DURABILITY: crdt::Durability = crdt::Durability::Buffered;
+
+/// What a caller asks of the holders.
+#[derive(Debug, Clone, Copy)]
+pub struct WriteMode {
+    /// The database's default if `None`.
+    pub durability: Option<Durability>,
+    /// The holders agree on the write even if none of its ops requires that.
+    pub is_ordered: bool,
+    /// A holder commits it even if too few are live.
+    pub attempt: bool,
+    /// A holder that is not ready may commit it.
+    pub stale: bool,
+}
+
+/// Encodes a caller's write. Times to live count from `now`.
+///
+/// # Errors
+/// The write exceeds a limit.
+pub fn submit_write(
+    (name, request): (&DatabaseName, RequestId),
+    write: &Write,
+    mode: WriteMode,
+    now: WallTime,
+) -> Result<Submission, WriteRefusal> {
+    if let Some(refusal) = write.exceeded_limit() {
+        return Err(refusal);
+    }
+    let payload = encode_write(&write.ops, now);
+    if payload.len() > MAX_CALL_BYTES {
+        let bytes = payload.len();
+        return Err(WriteRefusal::BatchTooLarge { bytes });
+    }
+    let operation = Operation::Write {
+        durability: mode.durability,
+        conditional: mode.is_ordered || write.ops.iter().any(WriteOp::depends_on_version),
+        attempt: mode.attempt,
+        stale: mode.stale,
+        payload,
+    };
+    Ok(Submission {
+        name: name.clone(),
+        request,
+        operation,
+        deletes: write.ops.iter().any(|it| it.action == Action::Delete),
+        age: None,
+        is_revocable: false,
+    })
+}
+
+/// The write for the holder's engine.
+///
+/// # Errors
+/// The payload is malformed; respond with [`refuse_malformed`].
+pub fn decode_commit((_, request, payload): Commit, origin: Origin) -> Result<Write, WireError> {
+    Ok(Write {
+        request: Some(request),
+        ops: decode_write(payload)?,
+        origin,
+        ..Write::default()
+    })
+}
+
+/// The response to a call whose payload cannot be decoded.
+pub fn refuse_malformed(call: u64, error: WireError) -> Input {
+    Input::Answered(call, Code::Refused, Refusal::from(error).encode())
+}
+
+/// The response to a committed or proposed write. One that changes nothing waits for the blocks that the copy has `merged`.
+pub fn answer_commit(
+    call: u64,
+    result: &Result<Written, WriteError>,
+    merged: impl FnOnce() -> VersionVector,
+) -> Input {
+    match result {
+        Ok(Written { dot, ops, .. }) => match dot {
+            Some(dot) => Input::Committed(call, *dot, encode_outcomes(ops)),
+            None => Input::Needless(call, merged(), encode_outcomes(ops)),
+        },
+        Err(error) => failed_commit(call, error),
+    }
+}
