@@ -70,7 +70,8 @@ impl Check for Supersession {
         if !merging.local {
             return Ok(());
         }
-        for op in block.ops().iter().filter(|op| op.touch().is_none()) {
+        let ops = (0..).zip(block.ops());
+        for (position, op) in ops.filter(|(_, op)| op.touch().is_none()) {
             let named: BTreeSet<Dot> = op.superseded.iter().copied().collect();
             let had: BTreeSet<Dot> = before.row(&op.key).into_iter().collect();
             if block.answers().is_empty() && is_cleanup(op, before, model, block.database()) {
@@ -103,12 +104,14 @@ impl Check for Supersession {
                 }
                 continue;
             }
-            // A delete may have found a put of the same group. A request in a fleet also removes expired values.
+            // A delete may have found a put of the same group. A caller's delete also removes expired values. Only a fleet
+            // records that as the outcome of its request.
             let alone = self
                 .open
                 .get(&(node, op.key.clone()))
                 .is_none_or(|open| *open == 0);
-            let removes_expired = self.is_fleet && !block.answers().is_empty() && !had.is_empty();
+            let is_outcome = block.answers().iter().any(|it| it.ops == [position]);
+            let removes_expired = !had.is_empty() && (self.is_fleet || !is_outcome);
             if op.change == Change::Tombstone
                 && alone
                 && !removes_expired
