@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crdt::{DatabaseId, Dot, Durability};
+use crdt::{DatabaseId, Dot, Durability, WriteSet};
 
+use super::model::replaces;
 use super::{Check, Copy, Model, Verdict, lacking};
 use crate::observe::{NodeId, Observation, WorldView};
 
@@ -16,6 +17,16 @@ pub(super) struct Confirmed {
 impl Check for Confirmed {
     fn name(&self) -> &'static str {
         "synced writes survive"
+    }
+
+    /// A rebase discards blocks, and issues their values again under other dots.
+    fn committed(&mut self, node: NodeId, set: &WriteSet, model: &Model) -> Verdict {
+        if replaces(set)
+            && let Some(dots) = self.confirmed.get_mut(&(node, set.database))
+        {
+            dots.retain(|dot| model.copy(node, set.database).covers(dot));
+        }
+        Ok(())
     }
 
     fn seen(&mut self, seen: &Observation<'_>, model: &Model) -> Verdict {
