@@ -1,7 +1,8 @@
 //! Drives a node's engine: its inbox, the duration of turns and syncs, and its replies.
 
+use kvdb_proto::engine::internal::{self, Screened, Task};
 use kvdb_proto::engine::machine::{Engine, Entries, Reply, TurnEnv, TurnOutcome, Work};
-use kvdb_proto::engine::queue::{inbox_cost, work_bytes};
+use kvdb_proto::engine::queue::inbox_cost;
 use kvdb_proto::engine::types::{SnapshotOutcome, WriteError};
 use kvdb_proto::limits::{INBOX_WAIT, MAX_INBOX_BYTES};
 use kvdb_proto::replication::backend::{PlainLog, read};
@@ -21,15 +22,18 @@ const COMMIT: (u64, u64) = (20, 40);
 /// The mean duration of an fsync in microseconds.
 const SYNC: u64 = 1_500;
 
-/// Whether a turn with this work waits for an fsync.
-pub(crate) fn syncs(work: &Work) -> bool {
+/// Whether a turn with this task waits for an fsync.
+pub(crate) fn syncs(task: &Task) -> bool {
     matches!(
-        work,
-        Work::Sync
-            | Work::Write {
-                durability: Durability::Sync,
-                ..
-            }
+        task,
+        Task::Write(_, _, Durability::Sync)
+            | Task::Work(
+                Work::Sync
+                    | Work::Write {
+                        durability: Durability::Sync,
+                        ..
+                    }
+            )
     )
 }
 
@@ -81,7 +85,8 @@ impl World {
     }
 
     /// Hands work to the engine; waits in the lobby when the inbox is full.
-    pub(crate) fn submit(&mut self, id: NodeId, work: Work, sender: Sender) {
+    pub(crate) fn submit(&mut self, id: NodeId, work: impl Into<Task>, sender: Sender) {
+        let work = work.into();
         #[cfg(test)]
         let Some((work, sender)) = self.intercept_work(id, work, sender) else {
             return;
@@ -90,7 +95,7 @@ impl World {
         let Some(process) = self.process_mut(id) else {
             return;
         };
-        let bytes = work_bytes(&work);
+        let bytes = work.bytes();
         let cost = inbox_cost(bytes);
         if !process.lobby.is_empty() || process.inbox_used + cost > MAX_INBOX_BYTES {
             process.lobby.push_back((deadline, work, bytes, sender));
@@ -100,7 +105,7 @@ impl World {
             return;
         }
         process.inbox_used += cost;
-        process.queue.push(work, bytes, (cost, sender));
+        internal::push(&mut process.queue, work, bytes, (cost, sender));
         self.begin_turn(id);
     }
 
@@ -117,25 +122,31 @@ impl World {
             return;
         }
         process.busy = true;
-        let (works, senders) = process.queue.take();
+        let (tasks, senders) = internal::take(&mut process.queue, &mut process.engine);
         let mut takes = COMMIT.0 + self.random.exponential(COMMIT.1);
-        if works.iter().any(syncs) {
+        if tasks.iter().any(syncs) {
             takes += self.random.exponential(SYNC) * factor;
         }
-        self.after(Time(takes), Event::Turn(id, incarnation, works, senders));
+        process.turn = tasks;
+        let senders = senders.into_iter().collect();
+        self.after(
+            Time(takes),
+            Event::Turn(id, incarnation, Vec::new(), senders),
+        );
     }
 
-    pub(crate) fn turn(
-        &mut self,
-        id: NodeId,
-        incarnation: u64,
-        works: Vec<Work>,
-        senders: Vec<(usize, Sender)>,
-    ) {
-        if !self.lives(id, incarnation) {
-            return;
+    pub(crate) fn end_turn(&mut self, id: NodeId, incarnation: u64, senders: Vec<(usize, Sender)>) {
+        if self.lives(id, incarnation)
+            && let Some(process) = self.process_mut(id)
+        {
+            let tasks = std::mem::take(&mut process.turn);
+            self.turn(id, tasks, senders);
         }
-        let now = self.now;
+    }
+
+    pub(crate) fn turn(&mut self, id: NodeId, tasks: Vec<Task>, senders: Vec<(usize, Sender)>) {
+        let (now, incarnation) = (self.now, self.incarnation(id));
+        let is_holder = self.fleet.is_enabled() && !self.is_edge(id);
         let Some(node) = self.nodes.get_mut(id) else {
             return;
         };
@@ -154,7 +165,10 @@ impl World {
             signer: &signer,
             random: &mut draw,
         };
-        let outcome = process.engine.turn(works, &mut env);
+        if !is_holder {
+            kvdb_proto::internal::follow_site(&mut process.engine, process.machine.access());
+        }
+        let outcome = Screened::default().turn(&mut process.engine, tasks, &mut env);
         process.random = random;
         process.busy = false;
         let disk = process.engine.store();
@@ -228,7 +242,7 @@ impl World {
         self.say_synced(id, said);
     }
 
-    /// Runs an edge replica's call between two turns, and publishes its outcome. The checkers do not see its commits.
+    /// Runs an edge replica's call between two turns, and publishes its outcome.
     pub(crate) fn turn_at_once(
         &mut self,
         id: NodeId,
@@ -277,7 +291,7 @@ impl World {
         }
     }
 
-    fn replied(&mut self, id: NodeId, sender: Sender, reply: Reply) {
+    pub(crate) fn replied(&mut self, id: NodeId, sender: Sender, reply: Reply) {
         match (sender, reply) {
             (Sender::Client(client, attempt), Reply::Written(answer)) => {
                 self.answered(client, attempt, id, &answer);
@@ -389,14 +403,14 @@ impl World {
                     waited: INBOX_WAIT,
                 };
                 let reply = match &work {
-                    Work::Write { .. } => Reply::Written(Err(full)),
-                    Work::Blocks { .. } => Reply::Delivered(Err(full)),
-                    _ => Reply::Done(Err(full)),
+                    Task::Write(..) | Task::Work(Work::Write { .. }) => Reply::Written(Err(full)),
+                    Task::Work(Work::Blocks { .. }) => Reply::Delivered(Err(full)),
+                    Task::Work(_) => Reply::Done(Err(full)),
                 };
                 self.replied(id, sender, reply);
             } else {
                 process.inbox_used += cost;
-                process.queue.push(work, bytes, (cost, sender));
+                internal::push(&mut process.queue, work, bytes, (cost, sender));
             }
         }
         self.begin_turn(id);

@@ -9,13 +9,14 @@
 //! | --- | --- | --- |
 //! | Engine | Merge, turns, group commit, the fsync schedule | The inbox and its threads |
 //! | Replication | Sync, gossip, snapshots, access rules, wire encodings | Connections, streams and the gossip mesh |
-//! | Fleet | `Member`: the controller, opening, idle closing, waking, freezing, write grouping | Member links; the contents of calls, which are not the real payloads |
+//! | Writes | The check against a grant; the encoding of a call, its decoding at the holder, and the response | |
+//! | Fleet | `Member`: the controller, opening, idle closing, waking, freezing, write grouping | Member links; the payloads of gets |
 //! | Expiry, request cleanup | `CleanupMachine` | |
 //! | Purge | `PurgeScheduler` and the steps of each job | The request exchange; a model of the values left in files |
 //! | Ticket groups | `Group`, `unsent_on_leaving`, and the repair that rolls a reader back | The calls and the background task. Requests take no time |
 //! | Compaction | The plan | The schedule, without history pressure or the hard limit |
 //! | Listings, siblings, watches | Holder selection, queries, watch resumption | The tasks at both ends of a read |
-//! | Edge replicas | `Follower` | Its polling loop. Polls take no time, and the replica stays connected to every member |
+//! | Edge replicas | `EdgeMachine`, and the steps of a rebase | The polls, which take no time; the records of copies, which are durable at once |
 //!
 //! How faults are modelled:
 //!
@@ -76,6 +77,7 @@ pub mod trace;
 mod watchers;
 pub mod workload;
 pub mod world;
+mod writes;
 
 /// Internals that kvdb's other crates use. They are no part of the API, and may change in any release.
 #[doc(hidden)]

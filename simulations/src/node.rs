@@ -8,7 +8,8 @@ use crdt::testing::{FakeSigner, FakeVerifier, MemoryStore};
 use crdt::{DatabaseId, Ed25519Signer, Signer as _, SnapshotId, SnapshotWrite};
 use kvdb_proto::engine::events::EventBuffer;
 use kvdb_proto::engine::history::Ages;
-use kvdb_proto::engine::machine::{Engine, Reply, Work};
+use kvdb_proto::engine::internal::Task;
+use kvdb_proto::engine::machine::{Engine, Reply};
 use kvdb_proto::engine::queue::WorkQueue;
 use kvdb_proto::engine::sync_schedule::SyncSchedule;
 use kvdb_proto::identity::peer_of;
@@ -105,7 +106,9 @@ pub struct Process {
     pub machine: NetMachine<Reservation>,
     pub(crate) queue: WorkQueue<(usize, Sender)>,
     /// Work that waits for inbox capacity, with its deadline.
-    pub(crate) lobby: VecDeque<(Time, Work, usize, Sender)>,
+    pub(crate) lobby: VecDeque<(Time, Task, usize, Sender)>,
+    /// The tasks of the turn in progress.
+    pub(crate) turn: Vec<Task>,
     pub(crate) inbox_used: usize,
     pub(crate) events: EventBuffer,
     /// When the monotonic clock was zero. A suspend moves it.
@@ -302,6 +305,7 @@ impl Node {
             machine,
             queue: WorkQueue::default(),
             lobby: VecDeque::new(),
+            turn: Vec::new(),
             inbox_used: 0,
             events: EventBuffer::default(),
             started: now,

@@ -310,6 +310,7 @@ pub struct WorldView<'a> {
     pub(crate) databases: &'a [DatabaseId],
     /// Empty without a fleet.
     pub(crate) members: &'a std::collections::BTreeSet<NodeId>,
+    pub(crate) exact_ops: &'a crate::writes::ExactOps,
 }
 
 impl<'a> WorldView<'a> {

@@ -27,8 +27,8 @@
 //! In a fleet `h0`, `h1`… is a ready holder of the first database in placement order, `o0`… another member: who that is is
 //! said once, when a line first names it. What else there is in a fleet is in [`crate::fleet`].
 
-use crdt::{Change, Durability, Key, LocalOp, RequestId};
-use kvdb_proto::engine::machine::Work;
+use crdt::internal::Write;
+use crdt::{Change, Durability, Key, LocalOp};
 
 use crate::fleet::{Directives, FleetAct};
 use crate::node::Sender;
@@ -363,30 +363,9 @@ impl World {
         let Some(database) = self.databases.first().copied() else {
             return;
         };
-        let (durability, request) = (Durability::Buffered, RequestId(self.random.id()));
-        if self
-            .nodes
-            .get(node)
-            .is_some_and(|node| node.process().is_some())
-        {
-            self.observe(&Observation::Asked {
-                client: SCRIPT_CLIENT,
-                node,
-                database,
-                request,
-                ops: &ops,
-                durability,
-            });
-            self.submit(
-                node,
-                Work::Write {
-                    database,
-                    ops,
-                    request: None,
-                    durability,
-                },
-                Sender::Nobody,
-            );
+        if self.process(node).is_some() {
+            let write = (Write::from_local(ops, None), Durability::Buffered);
+            self.submit_write(SCRIPT_CLIENT, (node, database), write, Sender::Nobody);
         }
     }
 }

@@ -1,12 +1,12 @@
 //! Clients without a fleet. Each writes, and retries with the same request id after a timeout.
 
 use bytes::Bytes;
+use crdt::internal::Write;
 use crdt::testing::MemoryStore;
 use crdt::{
     Change, Condition, DatabaseId, Durability, Expiry, Key, LocalOp, RequestId, Store as _, Terms,
     View as _, WallTime, WriteRefusal,
 };
-use kvdb_proto::engine::machine::Work;
 use kvdb_proto::engine::types::{WriteError, Written};
 
 use crate::node::Sender;
@@ -177,24 +177,8 @@ impl World {
             .filter(|_| self.admits_writes(node))
             .is_some_and(|node| node.process().is_some() && node.frozen.is_none());
         if reachable {
-            self.observe(&Observation::Asked {
-                client: id,
-                node,
-                database,
-                request,
-                ops: &ops,
-                durability,
-            });
-            self.submit(
-                node,
-                Work::Write {
-                    database,
-                    ops,
-                    request: Some(request),
-                    durability,
-                },
-                Sender::Client(id, number),
-            );
+            let write = (Write::from_local(ops, Some(request)), durability);
+            self.submit_write(id, (node, database), write, Sender::Client(id, number));
         }
     }
 
@@ -260,22 +244,9 @@ impl World {
                 ops,
                 ..
             } = client.next(id, database, now, &workload);
-            let durability = Durability::Buffered;
-            self.observe(&Observation::Asked {
-                client: id,
-                node,
-                database,
-                request,
-                ops: &ops,
-                durability,
-            });
-            let work = Work::Write {
-                database,
-                ops: ops.clone(),
-                request: Some(request),
-                durability,
-            };
-            self.submit(node, work, Sender::Crowd(id, database, request, ops));
+            let write = Write::from_local(ops.clone(), Some(request));
+            let sender = Sender::Crowd(id, database, request, ops);
+            self.submit_write(id, (node, database), (write, Durability::Buffered), sender);
         }
         true
     }

@@ -30,6 +30,7 @@ pub enum Event {
     Boot(NodeId),
     Thaw(NodeId),
     Tick(NodeId, u64),
+    /// The process keeps the tasks of its turn, since `Work` cannot express every write. The list here is empty.
     Turn(NodeId, u64, Vec<Work>, Vec<(usize, Sender)>),
     BeginSync(NodeId, u64),
     EndSync(NodeId, u64, Entries, usize),
@@ -419,6 +420,7 @@ impl World {
             nodes: &self.nodes,
             databases: &self.databases,
             members: &self.fleet.members,
+            exact_ops: &self.fleet.exact_ops,
         }
     }
 
@@ -547,9 +549,7 @@ impl World {
             Event::Boot(node) => self.boot(node),
             Event::Thaw(node) => self.thaw(node),
             Event::Tick(node, incarnation) => self.tick(node, incarnation),
-            Event::Turn(node, incarnation, works, senders) => {
-                self.turn(node, incarnation, works, senders);
-            }
+            Event::Turn(node, incarnation, _, senders) => self.end_turn(node, incarnation, senders),
             Event::BeginSync(node, incarnation) => self.begin_sync(node, incarnation),
             Event::EndSync(node, incarnation, entries, mark) => {
                 self.end_sync(node, incarnation, &entries, mark);
@@ -634,7 +634,7 @@ fn brief(event: &Event) -> String {
     match event {
         Event::Input(_, _, input) => format!("{input:?}"),
         Event::Fleet(event) => format!("{event:?}"),
-        Event::Turn(_, _, works, _) => format!("{} pieces of work", works.len()),
+        Event::Turn(.., senders) => format!("{} pieces of work", senders.len()),
         Event::Frame(stream, side, bytes) => {
             format!("stream {stream} from {side:?}, {} bytes", bytes.len())
         }

@@ -65,7 +65,8 @@ pub mod internal {
 
     use kvdb_proto::clock::internal::{Resumed, Terms};
 
-    use crate::agreement::{Plan, Task};
+    use crate::agreement::{Kind, Plan, Task};
+    use crate::wire::Body;
     use crate::{Controller, Moment};
 
     /// Gives a drained list of actions back to the member, which fills it again.
@@ -93,6 +94,22 @@ pub mod internal {
         env: &mut crdt::Env<'_>,
     ) -> Result<Plan, V::Error> {
         task.plan(view, env, |_, payload| decode_write(payload.clone()))
+    }
+
+    /// The calls that a task proposes.
+    pub fn proposed_calls(task: &Task) -> &[crate::member::Commit] {
+        match &task.kind {
+            Kind::Propose(_, calls) => calls,
+            _ => &[],
+        }
+    }
+
+    /// The operation in the body of a [`Frame::Call`](crate::wire::Frame::Call), if that forwards one.
+    pub fn forwarded_operation(body: bytes::Bytes) -> Option<crate::wire::Operation> {
+        match Body::decode(body) {
+            Ok(Body::Operation(operation, _)) => Some(operation),
+            _ => None,
+        }
     }
 
     /// The origin of the writes of a database's [`Action::Commit`](crate::member::Action::Commit), given that action's time.
@@ -176,7 +193,7 @@ pub mod internal {
         .collect()
     }
 
-    /// Announces protocol level 4, whose driver must use [`run_task`] and [`decode_write`].
+    /// Announces protocol level 4, whose driver must use [`run_task`] and [`decode_commit`].
     pub fn enable_expiry_level(controller: &mut Controller) {
         controller.set_level(crate::registry::EXPIRY_LEVEL);
     }

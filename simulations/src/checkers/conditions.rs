@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crdt::internal::{Write, refusal_id};
 use crdt::{Condition, DatabaseId, Dot, Key, OpOutcome, RequestId, WallTime, WriteRefusal};
 use kvdb_proto::engine::types::WriteError;
 
@@ -88,7 +87,7 @@ impl Check for Conditions {
                     return Ok(());
                 };
                 self.any = true;
-                let refusal = refusal_id(*request, &Write::from_local(ops.to_vec(), None).ops);
+                let refusal = model.refusal_id(*request, ops);
                 if refusal.is_some_and(|it| self.records.contains(&it)) {
                     self.repeated.insert((*client, *request));
                 }
@@ -137,7 +136,10 @@ impl Check for Conditions {
                         {
                             self.judged += 1;
                             self.refused.insert((*node, *request));
-                            let condition = (!is_repeated).then_some(condition);
+                            // The op's condition on the expiry may be the one that has failed.
+                            let exact = model.exact_ops(request).get(at);
+                            let is_alone = exact.is_none_or(|it| it.if_expiry.is_none());
+                            let condition = (is_alone && !is_repeated).then_some(condition);
                             self.failed(*node, condition, *current, asked.as_ref())?;
                         }
                         _ => {}

@@ -374,6 +374,7 @@ impl Checker for Checkers {
     fn observe(&mut self, at: Time, seen: &Observation<'_>, world: &WorldView<'_>) -> Verdict {
         self.model.now = at;
         self.model.quorums.seen(seen);
+        self.model.learn_ops(seen, world);
         match seen {
             Observation::Committed { node, writes, .. } => {
                 self.committed(at, *node, writes, world)?;

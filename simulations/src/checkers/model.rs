@@ -5,16 +5,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use bytes::Bytes;
+use crdt::internal::{Write, WriteOp, refusal_id};
 use crdt::testing::Reference;
 use crdt::{
-    Block, Change, DatabaseId, Dot, Expiry, Key, ReplicaId, RequestId, SnapshotWrite, Stamp,
-    WallTime, WriteSet,
+    Block, Change, DatabaseId, Dot, Expiry, Key, LocalOp, ReplicaId, RequestId, SnapshotWrite,
+    Stamp, WallTime, WriteSet,
 };
 use rustc_hash::{FxHashMap, FxHashSet};
 
 use crate::disk::Batch;
-use crate::observe::NodeId;
+use crate::fleet::FleetObservation;
+use crate::observe::{NodeId, Observation, WorldView};
 use crate::time::Time;
+use crate::writes::ExactOps;
 
 /// A put as the model keeps it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -259,6 +262,7 @@ pub struct Model {
     /// A cache of the last fold of each database, since most nodes have merged the same blocks.
     folded: RefCell<BTreeMap<DatabaseId, Folded>>,
     empty: Copy,
+    exact_ops: ExactOps,
     pub(super) quorums: super::fleet::quorums::Quorums,
 }
 
@@ -274,6 +278,31 @@ impl Model {
         self.copies
             .range((node, DatabaseId([0; 32]))..=(node, DatabaseId([255; 32])))
             .map(|((_, id), copy)| (*id, copy))
+    }
+
+    /// Keeps those ops of a request that its observation cannot show.
+    pub(super) fn learn_ops(&mut self, seen: &Observation<'_>, world: &WorldView<'_>) {
+        let request = match seen {
+            Observation::Asked { request, .. } => *request,
+            Observation::Fleet(FleetObservation::Asked { asked, .. }) => asked.request,
+            _ => return,
+        };
+        if let Some(ops) = world.exact_ops.get(&request) {
+            self.exact_ops.insert(request, ops.clone());
+        }
+    }
+
+    /// The ops of a request that keeps an expiry or depends on one. Empty for other requests.
+    pub(super) fn exact_ops(&self, request: &RequestId) -> &[WriteOp] {
+        self.exact_ops.get(request).map_or(&[], Vec::as_slice)
+    }
+
+    /// The id under which holders record that the request's condition has failed.
+    pub(super) fn refusal_id(&self, request: RequestId, ops: &[LocalOp]) -> Option<RequestId> {
+        match self.exact_ops(&request) {
+            [] => refusal_id(request, &Write::from_local(ops.to_vec(), None).ops),
+            exact => refusal_id(request, exact),
+        }
     }
 
     /// Whether the block's writer began with a promise.

@@ -2,6 +2,7 @@
 
 use crdt::Durability;
 use hoarder_proto::wire::Frame;
+use kvdb_proto::engine::internal::Task;
 use kvdb_proto::engine::machine::Work;
 
 use super::{FAULTS, Strike};
@@ -33,19 +34,18 @@ pub(crate) struct Stalls {
     breakpoint: Option<(&'static str, Time)>,
 }
 
-fn step_of(event: &Event) -> Option<&'static str> {
-    let is_commit = |work: &Work| {
-        matches!(
+fn step_of(event: &Event, turn: &[Task]) -> Option<&'static str> {
+    let is_commit = |task: &Task| match task {
+        Task::Write(_, write, durability) => {
+            write.request.is_some() && *durability == Durability::Buffered
+        }
+        Task::Work(work) => matches!(
             work,
-            Work::Write {
-                request: Some(_),
-                durability: Durability::Buffered,
-                ..
-            } | Work::Blocks {
+            Work::Blocks {
                 source: crdt::Source::SEALED_HERE | crdt::Source::PROPOSAL,
                 ..
             }
-        )
+        ),
     };
     let step = match event {
         Event::Fleet(FleetEvent::Input(_, _, input))
@@ -59,7 +59,7 @@ fn step_of(event: &Event) -> Option<&'static str> {
             1
         }
         Event::Fleet(FleetEvent::Read(..)) => 2,
-        Event::Turn(_, _, works, _) if works.iter().any(is_commit) => 3,
+        Event::Turn(..) if turn.iter().any(is_commit) => 3,
         Event::News(..) => 4,
         Event::BeginSync(..) => 5,
         Event::EndSync(..) => 6,
@@ -69,9 +69,9 @@ fn step_of(event: &Event) -> Option<&'static str> {
     STEPS.get(step).copied()
 }
 
-fn waits_for_fsync(event: &Event) -> bool {
+fn waits_for_fsync(event: &Event, turn: &[Task]) -> bool {
     match event {
-        Event::Turn(_, _, works, _) => works.iter().any(crate::engine::syncs),
+        Event::Turn(..) => turn.iter().any(crate::engine::syncs),
         _ => matches!(event, Event::EndSync(..)),
     }
 }
@@ -118,8 +118,10 @@ impl World {
     /// Returns the event unless the node's process or disk holds it up.
     pub(crate) fn unless_stalled(&mut self, id: NodeId, event: Event) -> Option<Event> {
         let breakpoint = self.nodes.get(id).and_then(|node| node.stalls.breakpoint);
+        let turn = self.process(id).map_or(&[][..], |it| it.turn.as_slice());
+        let needs_fsync = waits_for_fsync(&event, turn);
         if let Some((step, length)) = breakpoint
-            && step_of(&event) == Some(step)
+            && step_of(&event, turn) == Some(step)
             && self.fleet.clients.iter().any(FleetClient::is_waiting)
             && self.pause(id, length)
         {
@@ -128,7 +130,7 @@ impl World {
         }
         match self.nodes.get_mut(id) {
             Some(node) if node.frozen.is_some() => node.stalled.push_back(event),
-            Some(node) if self.now < node.stalls.fsync_hangs_until && waits_for_fsync(&event) => {
+            Some(node) if self.now < node.stalls.fsync_hangs_until && needs_fsync => {
                 self.count("fsyncs_hung");
                 self.after(RECHECK, event);
             }

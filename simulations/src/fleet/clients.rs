@@ -6,10 +6,11 @@ use bytes::Bytes;
 use crdt::internal::partition::{base_name, partitioning_of};
 use crdt::{Change, Condition, Dot, Expiry, Key, LocalOp, RequestId, Terms, WriteRefusal};
 use hoarder_proto::controller::{RecordDone, RegistryError};
-use hoarder_proto::internal::{Submission, create_partitioned};
-use hoarder_proto::wire::{Answer, Code, Operation, Refusal};
+use hoarder_proto::internal::create_partitioned;
+use hoarder_proto::wire::{Answer, Code, Refusal};
 use hoarder_proto::{Durability, Input};
 
+use super::calls::Calls;
 use super::listing::{self, Version};
 use super::mix::MAX_TTL_MS;
 use super::{Directives, FleetEvent, FleetObservation, request};
@@ -39,7 +40,7 @@ const CHAIN: &str = "/chain/0";
 /// What a client wants.
 #[derive(Debug, Clone)]
 pub struct Asked {
-    /// Its number, which the payload carries.
+    /// Its number.
     pub number: u64,
     /// Who.
     pub client: usize,
@@ -345,28 +346,21 @@ impl World {
         let Some((database, _)) = controller.registry().current(name) else {
             return false;
         };
+        let now = self.view().wall(node, self.now);
+        let Some(submission) = Calls::encode(&asked, name, true, now) else {
+            return false;
+        };
         self.observe_fleet(&FleetObservation::Asked {
             node,
             database,
             asked: &asked,
         });
-        let operation = match &asked.read {
-            Some(key) => {
-                let payload = Bytes::copy_from_slice(key.as_str().as_bytes());
-                Operation::Read {
-                    stale: asked.stale,
-                    confirmed: asked.is_confirmed_read(),
-                    payload,
-                }
-            }
-            None => Operation::Write {
-                durability: asked.durability,
-                conditional: asked.conditional,
-                attempt: false,
-                stale: true,
-                payload: Bytes::copy_from_slice(&asked.number.to_be_bytes()),
-            },
-        };
+        let operation = submission.operation.clone();
+        self.fleet.calls.begin(token, &asked);
+        // The member retries the calls of clients. Probes and scripts make single attempts.
+        if asked.client < self.fleet.clients.len() {
+            self.fleet.calls.submissions.insert(token, submission);
+        }
         let patience = CALL_TIMEOUT.duration();
         let input = Input::Call {
             token,
@@ -377,31 +371,6 @@ impl World {
         };
         self.queue_input(node, input);
         true
-    }
-
-    /// A client's call in the form that the real driver submits.
-    pub(super) fn submission(&self, call: &Input) -> Option<Submission> {
-        let Input::Call {
-            token,
-            request,
-            operation,
-            ..
-        } = call
-        else {
-            return None;
-        };
-        let (client, _) = self.fleet.tokens.get(token)?;
-        self.fleet.clients.get(*client)?;
-        // Not the client's current call: it may have given this one up while the node was paused.
-        let asked = (self.fleet.asked.values()).rfind(|it| it.request == *request)?;
-        Some(Submission {
-            name: self.fleet.names.get(asked.name)?.clone(),
-            request: *request,
-            operation: operation.clone(),
-            deletes: asked.deletes(),
-            age: None,
-            is_revocable: false,
-        })
     }
 
     /// Retries at another member.

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use crate::maintenance::Callback;
 use bytes::Bytes;
 use crdt::testing::{FakeSigner, FakeVerifier};
-use crdt::{DatabaseId, DatabaseName};
+use crdt::{DatabaseId, DatabaseName, RequestId};
 use hoarder_proto::controller::{FleetTime, Options, Start};
 use hoarder_proto::internal::Callers;
 use hoarder_proto::limits::{BEST_EFFORT_CHECK, MEMBER_TICK};
 use hoarder_proto::member::{self, Action, Found, Freshness, Load};
 use hoarder_proto::registry::{Registry, registry_id};
-use hoarder_proto::wire::{Answer, Frame};
+use hoarder_proto::wire::{Answer, Code, Frame};
 use hoarder_proto::{Controller, Input, Moment, Output, PeerId, StoreId};
 use kvdb_proto::health::internal::{Impact, Impairment};
 
@@ -477,11 +477,13 @@ impl World {
         }
     }
 
-    /// The member retries the calls of clients. Probes and scripts make single attempts.
     fn submit_calls(&mut self, id: NodeId, calls: Vec<Input>) {
         let calls: Vec<_> = calls
             .into_iter()
-            .map(|it| (self.submission(&it), it))
+            .map(|it| match it {
+                Input::Call { token, .. } => (self.fleet.calls.submissions.remove(&token), it),
+                _ => (None, it),
+            })
             .collect();
         for (_, call) in calls.iter().filter(|it| it.0.is_some()) {
             if let (
@@ -656,13 +658,7 @@ impl World {
                     self.queue_input(id, Input::Room(database, u64::MAX));
                 }
             }
-            Action::Reply(token, code, answer) => {
-                if let Some(member) = self.member_mut(id) {
-                    member.generations.remove(&token);
-                }
-                self.served(id, code, &answer);
-                self.fleet_answer(id, token, code, &answer);
-            }
+            Action::Reply(token, code, answer) => self.reply(id, token, code, &answer),
             Action::Record(token, outcome) => self.fleet_record(token, outcome),
             Action::Located(token, source) => {
                 match self
@@ -677,6 +673,16 @@ impl World {
                 }
             }
         }
+    }
+
+    fn reply(&mut self, id: NodeId, token: u64, code: Code, answer: &Answer) {
+        if let Some(member) = self.member_mut(id) {
+            member.generations.remove(&token);
+        }
+        if let Some(number) = self.fleet.calls.end(token) {
+            self.served(id, number, code, answer);
+        }
+        self.fleet_answer(id, token, code, answer);
     }
 
     fn set_time(&mut self, id: NodeId, time: FleetTime) {
@@ -741,10 +747,22 @@ impl World {
     }
 
     fn member_frame(&mut self, id: NodeId, peer: PeerId, frame: &Frame) {
-        if let Frame::Reply { code, body, .. } = frame
+        if let Frame::Call {
+            call,
+            request,
+            body,
+            ..
+        } = frame
+        {
+            let (calls, request) = (&mut self.fleet.calls, RequestId(*request));
+            calls.forward((id, *call), (request, body), &self.fleet.asked);
+        }
+        if let Frame::Reply { call, code, body } = frame
+            && let Some(sender) = self.node_of(&peer)
+            && let Some(number) = self.fleet.calls.forwarded((sender, *call))
             && let Ok(answer) = Answer::decode(body.clone())
         {
-            self.served(id, *code, &answer);
+            self.served(id, number, *code, &answer);
         }
         if matches!(frame, Frame::Fallen { .. }) {
             self.count("falls_told");

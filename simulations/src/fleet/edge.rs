@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use crdt::{DatabaseId, Env, Source, Store as _};
+use crdt::{DatabaseId, DatabaseName, Env, Source, Store as _};
 use hoarder_proto::internal::{
     CopySample, Edge, EdgeAction, EdgeMachine, EdgeObservation, LongPoll, respond_to_poll,
 };
@@ -43,6 +43,14 @@ pub(crate) struct SimEdge {
 impl World {
     pub(crate) fn is_edge(&self, id: NodeId) -> bool {
         self.is_scripted_edge(id) || self.fleet.edges.contains_key(&id)
+    }
+
+    /// The name of a database in a replica's grant.
+    pub(crate) fn edge_database(&self, id: NodeId, database: &DatabaseId) -> Option<&DatabaseName> {
+        let edge = self.fleet.edges.get(&id)?.machine.as_ref()?.edge();
+        let mut all = edge.follower().databases();
+        let found = all.find(|(name, generation)| DatabaseId::of(name, *generation) == *database);
+        found.map(|(name, _)| name)
     }
 
     fn edge_machine(&mut self, id: NodeId) -> Option<&mut EdgeMachine> {

@@ -1,12 +1,12 @@
 //! The operator and the application of the replica that the `edge` directive names. It writes below `/edge`.
 
+use crdt::internal::Write;
 use crdt::internal::partition::base_name;
 use crdt::{Change, DatabaseId, Durability, Key, LocalOp};
 use hoarder_proto::replicas::{POLL_INTERVAL, ReplicaGrant, Standing};
 use kvdb_proto::clock::internal::Terms;
 
 use super::request;
-use crate::node::Sender;
 use crate::observe::NodeId;
 use crate::time::Time;
 use crate::world::World;
@@ -79,10 +79,12 @@ impl World {
             let key = Key::parse(&format!("/edge/{}", number % 4)).ok()?;
             let (value, expiry) = (number.to_string().into(), self.draw_expiry(id));
             let ops = vec![LocalOp::new(key, Change::Put { value, expiry })];
-            let question = self.question(database, request(number), ops, Durability::Sync);
-            let work = self.member_write(id, &question);
-            self.count("edge_writes");
-            self.submit(id, work, Sender::Nobody);
+            let write = Write::from_local(ops, Some(request(number)));
+            self.write_locally((id, database), write, Durability::Sync, |world, result| {
+                if result.is_ok() {
+                    world.count("edge_writes");
+                }
+            });
         }
         Some(())
     }

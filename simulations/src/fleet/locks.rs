@@ -3,10 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use crdt::internal::{Action, Lifetime, WriteOp};
+use crdt::internal::{Action, Lifetime, Write, WriteOp};
 use crdt::{Condition, DatabaseId, Dot, Durability, Key, WriteRefusal};
 use hoarder_proto::wire::{Answer, Code, Refusal};
-use kvdb_proto::engine::machine::Reply;
 
 use super::{Asked, request};
 use crate::observe::NodeId;
@@ -156,7 +155,7 @@ impl World {
     /// Renews the edge replica's session, or starts one.
     pub(super) fn renew_session(&mut self, id: NodeId, database: DatabaseId) -> Option<()> {
         let (key, began) = (Key::parse("/edge/session").ok()?, self.now);
-        let time = self.nodes.get(id)?.clock.trusted(began)?;
+        self.nodes.get(id)?.clock.trusted(began)?;
         let (number, lifetime) = (self.fleet.number(), Lifetime::For(TTL_MS));
         let action = if self.versions(id, &database, &key)?.is_empty() {
             if began < self.fleet.locks.session_until {
@@ -166,15 +165,22 @@ impl World {
         } else {
             Action::Touch(lifetime)
         };
-        let ops = vec![WriteOp::new(key, action).to_local(time)];
-        let question = self.question(database, request(number), ops, Durability::Sync);
-        let work = self.member_write(id, &question);
-        self.submit_then(id, work, move |world, reply| {
-            if matches!(reply, Reply::Written(Ok(written)) if written.dot.is_some()) {
-                world.count("sessions_renewed");
-                world.fleet.locks.session_until = began + SHORTEST;
-            }
-        });
+        let write = Write {
+            request: Some(request(number)),
+            ops: vec![WriteOp::new(key, action)],
+            ..Write::default()
+        };
+        self.write_locally(
+            (id, database),
+            write,
+            Durability::Sync,
+            move |world, result| {
+                if result.is_ok_and(|written| written.dot.is_some()) {
+                    world.count("sessions_renewed");
+                    world.fleet.locks.session_until = began + SHORTEST;
+                }
+            },
+        );
         Some(())
     }
 }

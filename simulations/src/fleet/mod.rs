@@ -1,6 +1,7 @@
 //! Simulated fleets: each member runs the production [`member::Member`] beside its engine and replication machine.
 
 mod access;
+mod calls;
 mod clients;
 mod directives;
 mod drill;
@@ -169,15 +170,17 @@ pub(crate) struct Fleet {
     pub(crate) names: Vec<DatabaseName>,
     pub(crate) streams: BTreeMap<u64, MemberStream>,
     pub(crate) clients: Vec<FleetClient>,
-    /// What calls ask for, by the number in their payload.
+    /// What calls ask for, by their numbers.
     pub(crate) asked: BTreeMap<u64, Asked>,
+    calls: calls::Calls,
+    pub(crate) exact_ops: crate::writes::ExactOps,
     /// Callers by the token of their call.
     pub(crate) tokens: BTreeMap<u64, (usize, u64)>,
     pub(crate) next: u64,
-    /// What a member's block, as the answer to a question, waits for.
-    pub(crate) dots: BTreeMap<(NodeId, Dot, u64), (DatabaseId, Durability)>,
-    /// The writes, by dot and number, for which a holder has responded in its own name.
-    served: BTreeSet<(kvdb_proto::PeerId, Dot, u64)>,
+    /// The database of each request that a holder has committed, and its default durability at that time.
+    dots: BTreeMap<(NodeId, Dot, RequestId), (DatabaseId, Durability)>,
+    /// The writes for which a holder has responded in its own name.
+    served: BTreeSet<(kvdb_proto::PeerId, Dot, RequestId)>,
     /// Requests in the registry's and the databases' names, so that each write has a caller of its own.
     pub(crate) callers: usize,
     /// Members that were not there from the beginning.

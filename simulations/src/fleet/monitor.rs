@@ -182,33 +182,32 @@ impl World {
     }
 
     /// Reports the outcome of a write that this holder committed or delegated, as opposed to one that it relays.
-    pub(super) fn served(&mut self, id: NodeId, code: Code, answer: &Answer) {
+    pub(super) fn served(&mut self, id: NodeId, number: u64, code: Code, answer: &Answer) {
         let (Code::Done | Code::Unconfirmed, Some(dot)) = (code, answer.dot) else {
             return;
         };
-        let Ok(number) = answer.payload.as_ref().try_into().map(u64::from_be_bytes) else {
-            return;
-        };
-        // Both a relayed and a delegated write name another holder, but only the former has been served there.
-        if self.peer_of(id) == Some(answer.served_by) {
-            self.fleet.served.insert((answer.served_by, dot, number));
-        } else if self.fleet.served.contains(&(answer.served_by, dot, number)) {
-            return;
-        }
-        let committed = |by: NodeId| self.fleet.dots.get(&(by, dot, number)).copied();
-        let delegated = || {
-            let (database, _) = (0..self.nodes.len()).find_map(committed)?;
-            Some((database, self.waited_for(id, &database, number)))
-        };
-        let Some((database, durability)) = committed(id).or_else(delegated) else {
-            return;
-        };
-        if committed(id).is_none() {
-            self.count("writes_delegated");
-        }
         let Some(asked) = self.fleet.asked.get(&number).cloned() else {
             return;
         };
+        // Both a relayed and a delegated write name another holder, but only the former has been served there.
+        let write = (answer.served_by, dot, asked.request);
+        if self.peer_of(id) == Some(answer.served_by) {
+            self.fleet.served.insert(write);
+        } else if self.fleet.served.contains(&write) {
+            return;
+        }
+        let committed = |by: NodeId| self.fleet.dots.get(&(by, dot, asked.request)).copied();
+        let delegated = || {
+            let (database, _) = (0..self.nodes.len()).find_map(committed)?;
+            Some((database, self.default_durability(id, &database)))
+        };
+        let Some((database, default)) = committed(id).or_else(delegated) else {
+            return;
+        };
+        let durability = asked.durability.unwrap_or(default);
+        if committed(id).is_none() {
+            self.count("writes_delegated");
+        }
         let Some(controller) = self.controller(id) else {
             return;
         };
@@ -253,17 +252,10 @@ impl World {
         self.observe_fleet(&seen);
     }
 
-    /// The durability of a write that a holder has just committed.
-    pub(crate) fn waited_for(&self, id: NodeId, database: &DatabaseId, number: u64) -> Durability {
-        let asked = self
-            .fleet
-            .asked
-            .get(&number)
-            .and_then(|asked| asked.durability);
-        let Some(controller) = self.controller(id) else {
-            return asked.unwrap_or(Durability::Local);
-        };
-        controller.durability(database, asked)
+    /// The durability that a holder now gives to a write that names none.
+    pub(super) fn default_durability(&self, id: NodeId, database: &DatabaseId) -> Durability {
+        self.controller(id)
+            .map_or(Durability::Local, |it| it.durability(database, None))
     }
 
     /// A member is about to write a claim of its own, or to remove it.

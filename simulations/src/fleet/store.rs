@@ -4,33 +4,37 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use crdt::ballots::Ballots;
-use crdt::internal::{Origin, checked_attempt};
+use crdt::internal::{Action, Lifetime, Write, WriteOp};
 use crdt::{
-    Change, DatabaseId, Dot, Durability, Key, KeyRange, LocalOp, Order, Prefix, Projection,
-    RequestId, Store as _, VersionVector, View as _, WallTime,
+    DatabaseId, Dot, Durability, Key, KeyRange, Order, Prefix, Projection, RequestId, Store as _,
+    VersionVector, View as _, WallTime,
 };
 use hoarder_proto::agreement::Task;
-use hoarder_proto::internal::commit_origin;
+use hoarder_proto::internal::{
+    COMMIT_DURABILITY, answer_commit, commit_origin, decode_commit, proposed_calls,
+    refuse_malformed, run_task,
+};
 use hoarder_proto::member::{self, Commit};
 use hoarder_proto::registry::registry_id;
 use hoarder_proto::wire::Code;
 use hoarder_proto::{Input, replay};
+use kvdb_proto::engine::internal::Task as EngineTask;
 use kvdb_proto::engine::machine::{Reply, Work};
 use kvdb_proto::engine::types::{WriteError, Written};
+use kvdb_proto::internal::prepare_standalone;
 
 use super::listing::{self, Version};
 use super::{FleetObservation, Handle};
 use crate::node::Sender;
-use crate::observe::{NodeId, Observation};
+use crate::observe::NodeId;
 use crate::world::World;
-
-/// Clients of members' engines have numbers from here on, one for each write.
-const CALLERS: usize = 1_000_000;
+use crate::writes::Question;
 
 /// The purpose of work that a member submitted to its engine.
 #[derive(Debug)]
 #[expect(missing_docs, reason = "the names say it")]
 pub enum FleetWork {
+    /// The number is unused.
     Commit {
         call: u64,
         number: u64,
@@ -56,81 +60,29 @@ pub(super) struct Group {
     responses: Vec<Input>,
 }
 
-/// A write as the checkers see it.
-#[derive(Debug)]
-pub struct Question {
-    client: usize,
-    database: DatabaseId,
-    request: RequestId,
-    ops: Vec<LocalOp>,
-    durability: Durability,
-}
-
 impl World {
-    /// A write in the name of a member.
-    pub(super) fn member_write(&mut self, id: NodeId, question: &Question) -> Work {
-        let Question {
-            client,
-            database,
-            request,
-            ops,
-            durability,
-        } = question;
-        let (client, database, request, durability) = (*client, *database, *request, *durability);
-        self.observe(&Observation::Asked {
-            client,
-            node: id,
-            database,
-            request,
-            ops,
-            durability,
-        });
-        Work::Write {
-            database,
-            ops: ops.clone(),
-            request: Some(request),
-            durability,
-        }
-    }
-
-    pub(super) fn question(
-        &mut self,
-        database: DatabaseId,
-        request: RequestId,
-        ops: Vec<LocalOp>,
-        durability: Durability,
-    ) -> Question {
-        self.fleet.callers += 1;
-        Question {
-            client: CALLERS + self.fleet.callers,
-            database,
-            request,
-            ops,
-            durability,
-        }
-    }
-
     pub(crate) fn write_registry(
         &mut self,
         id: NodeId,
         token: u64,
         changes: Vec<(Key, Option<Bytes>)>,
     ) {
-        let ops = changes.into_iter().map(|(key, value)| {
-            let change = value.map_or(Change::Tombstone, |value| Change::Put {
-                value,
-                expiry: None,
-            });
-            LocalOp::new(key, change)
-        });
-        let ops = ops.collect();
-        let request = RequestId(self.random.id());
-        let question = self.question(registry_id(), request, ops, Durability::Sync);
-        let work = self.member_write(id, &question);
+        let op = |(key, value): (Key, Option<Bytes>)| {
+            let put = |value| Action::Put(value, Lifetime::Forever);
+            WriteOp::new(key, value.map_or(Action::Delete, put))
+        };
+        let mut write = Write {
+            ops: changes.into_iter().map(op).collect(),
+            ..Write::default()
+        };
+        prepare_standalone(&mut write);
+        let (client, database) = (self.new_caller(), registry_id());
+        let question = self.ask(client, (id, database), &write, Durability::Sync);
+        let sender = Sender::Fleet(FleetWork::Registry { token, question });
         self.submit(
             id,
-            work,
-            Sender::Fleet(FleetWork::Registry { token, question }),
+            EngineTask::Write(database, write, Durability::Sync),
+            sender,
         );
     }
 
@@ -143,11 +95,10 @@ impl World {
         began: Option<WallTime>,
     ) {
         let database = *handle;
-        let member = self.member(id);
-        let marker = match member.map(|it| commit_origin(&it.machine, &database, began)) {
-            Some(Origin::Checked(began)) => Some(checked_attempt(began)),
-            _ => began.map(LocalOp::attempt),
+        let Some(member) = self.member(id) else {
+            return;
         };
+        let origin = commit_origin(&member.machine, &database, began);
         let Some(process) = self.nodes.get_mut(id).and_then(|node| node.process_mut()) else {
             return;
         };
@@ -170,28 +121,22 @@ impl World {
         if group.len() > 1 {
             self.count("fleet_groups");
         }
-        for (call, request, payload) in group {
-            let number = payload.as_ref().try_into().map_or(0, u64::from_be_bytes);
-            let Some(asked) = self.fleet.asked.get(&number) else {
-                let response = Input::Answered(call, Code::NotReady, Bytes::new());
-                self.write_ended(id, database, response);
-                continue;
-            };
-            let question =
-                self.question(database, request, asked.ops.clone(), Durability::Buffered);
-            let mut work = self.member_write(id, &question);
-            if let Work::Write { ops, .. } = &mut work {
-                ops.extend(marker.clone());
+        for commit in group {
+            let call = commit.0;
+            match decode_commit(commit, origin) {
+                Ok(write) => {
+                    let client = self.new_caller();
+                    let question = self.ask(client, (id, database), &write, COMMIT_DURABILITY);
+                    let work = FleetWork::Commit {
+                        call,
+                        number: 0,
+                        question,
+                    };
+                    let task = EngineTask::Write(database, write, COMMIT_DURABILITY);
+                    self.submit(id, task, Sender::Fleet(work));
+                }
+                Err(error) => _ = self.write_ended(id, database, refuse_malformed(call, error)),
             }
-            self.submit(
-                id,
-                work,
-                Sender::Fleet(FleetWork::Commit {
-                    call,
-                    number,
-                    question,
-                }),
-            );
         }
         if let Some(process) = self.nodes.get_mut(id).and_then(|node| node.process_mut()) {
             process.busy = was_busy;
@@ -202,7 +147,6 @@ impl World {
     /// Performs a step of agreement.
     pub(super) fn member_agree(&mut self, id: NodeId, handle: Handle, task: Task) {
         let (database, mut random) = (*handle, self.random.split());
-        let mut numbers = BTreeMap::new();
         let mut plan = self.nodes.get(id).and_then(|node| {
             let engine = &node.process()?.engine;
             engine.replica(&database)?;
@@ -211,33 +155,16 @@ impl World {
                 signer: &node.author,
                 random: &mut || random.next(),
             };
-            let decode = |call, payload: &Bytes| {
-                let number = payload.as_ref().try_into().map_or(0, u64::from_be_bytes);
-                numbers.insert(call, number);
-                Ok(self
-                    .fleet
-                    .asked
-                    .get(&number)
-                    .map(|it| it.ops.clone())
-                    .unwrap_or_default())
-            };
-            task.run(&engine.store().view(&database).ok()?, &mut env, decode)
-                .ok()
+            run_task(&task, &engine.store().view(&database).ok()?, &mut env).ok()
         });
         let mut delivery = None;
         if let Some(plan) = &mut plan {
             for (call, result) in std::mem::take(&mut plan.results) {
-                let number = numbers.get(&call).copied().unwrap_or(0);
-                let question = self.question(
-                    database,
-                    super::request(number),
-                    Vec::new(),
-                    Durability::Buffered,
-                );
-                plan.responses.push(match result {
-                    Ok(written) => self.written(id, (call, number), &question, &written),
-                    Err(error) => member::failed_commit(call, &error),
-                });
+                if let Some((_, request, _)) = proposed_calls(&task).iter().find(|it| it.0 == call)
+                {
+                    let response = self.answer((id, database), (call, *request), &result);
+                    plan.responses.push(response);
+                }
             }
             let (blocks, source) = (plan.blocks.clone(), plan.source);
             delivery = (!blocks.is_empty()).then_some(Work::Blocks {
@@ -372,19 +299,13 @@ impl World {
     /// Handles the engine's reply to a member's work.
     pub(crate) fn member_replied(&mut self, id: NodeId, work: FleetWork, reply: Reply) {
         match (work, reply) {
-            (
-                FleetWork::Commit {
-                    call,
-                    number,
-                    question,
-                },
-                Reply::Written(result),
-            ) => {
+            (FleetWork::Commit { call, question, .. }, Reply::Written(result)) => {
                 self.observe_answer(id, &question, &result);
-                let response = match result {
-                    Ok(written) => self.written(id, (call, number), &question, &written),
-                    Err(error) => member::failed_commit(call, &error),
-                };
+                let answer =
+                    self.answer((id, question.database), (call, question.request), &result);
+                let response = self
+                    .check_replay(id, call, &result, &question)
+                    .unwrap_or(answer);
                 self.write_ended(id, question.database, response);
             }
             (FleetWork::Registry { token, question }, Reply::Written(result)) => {
@@ -417,44 +338,36 @@ impl World {
         }
     }
 
-    /// The response to a write that the engine accepted.
-    fn written(
+    /// The response to a write that a holder has committed or proposed.
+    fn answer(
         &mut self,
-        id: NodeId,
-        (call, number): (u64, u64),
-        question: &Question,
-        written: &Written,
+        (id, database): (NodeId, DatabaseId),
+        (call, request): (u64, RequestId),
+        result: &Result<Written, WriteError>,
     ) -> Input {
-        // One block may contain several writes, so the payload names this one.
-        let payload = Bytes::copy_from_slice(&number.to_be_bytes());
-        let database = question.database;
-        let Some(dot) = written.dot else {
-            return Input::Needless(
-                call,
-                self.stored(id, &database).unwrap_or_default(),
-                payload,
-            );
-        };
-        let durability = self.waited_for(id, &database, number);
-        self.fleet
-            .dots
-            .insert((id, dot, number), (database, durability));
-        let is_upgraded = self
-            .controller(id)
-            .is_some_and(hoarder_proto::Controller::is_upgraded_to_format_2);
-        (replay::is_replay(&written.ops) && !is_upgraded)
-            .then(|| self.check_replay(id, call, dot, question))
-            .flatten()
-            .unwrap_or(Input::Committed(call, dot, payload))
+        if let Ok(Written { dot: Some(dot), .. }) = result {
+            let default = self.default_durability(id, &database);
+            self.fleet
+                .dots
+                .insert((id, *dot, request), (database, default));
+        }
+        let merged = || self.stored(id, &database).unwrap_or_default();
+        answer_commit(call, result, merged)
     }
 
+    /// What a program that drives a controller of protocol level 2 adds to a commit.
     fn check_replay(
         &mut self,
         id: NodeId,
         call: u64,
-        dot: crdt::Dot,
+        result: &Result<Written, WriteError>,
         question: &Question,
     ) -> Option<Input> {
+        let written = result.as_ref().ok()?;
+        let is_upgraded = self.controller(id)?.is_upgraded_to_format_2();
+        let dot = written
+            .dot
+            .filter(|_| replay::is_replay(&written.ops) && !is_upgraded)?;
         let objection = replay::exclusive_keys(&question.ops)
             .iter()
             .find_map(|key| {
@@ -467,31 +380,6 @@ impl World {
             })?;
         self.count("replays_contested");
         Some(objection)
-    }
-
-    fn observe_answer(
-        &mut self,
-        id: NodeId,
-        question: &Question,
-        answer: &Result<Written, WriteError>,
-    ) {
-        let Question {
-            client,
-            database,
-            request,
-            ops,
-            durability,
-        } = question;
-        let (client, database, request, durability) = (*client, *database, *request, *durability);
-        self.observe(&Observation::Answered {
-            client,
-            node: id,
-            database,
-            request,
-            ops,
-            durability,
-            answer,
-        });
     }
 
     pub(crate) fn open_database(&mut self, id: NodeId, database: DatabaseId) {

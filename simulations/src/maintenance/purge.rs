@@ -607,8 +607,8 @@ impl World {
         self.count("purged_while_closed");
         let then = Sender::Compaction(super::Callback(Box::new(then)));
         let senders = [Sender::Nobody, then, Sender::Nobody].map(|sender| (0, sender));
-        let works = vec![Work::Open(database), work, Work::Close(database)];
-        self.turn(id, self.incarnation(id), works, senders.into());
+        let works = [Work::Open(database), work, Work::Close(database)];
+        self.turn(id, works.map(Into::into).into(), senders.into());
     }
 
     fn erase_files(&mut self, id: NodeId, erased: Option<DatabaseId>) -> Option<StepResult> {

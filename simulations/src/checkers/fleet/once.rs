@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crdt::internal::{self, Write};
 use crdt::{DatabaseId, Dot, RequestId, WriteSet};
 use hoarder_proto::Durability;
 use hoarder_proto::registry::{Registry, registry_id};
@@ -14,10 +13,6 @@ use hoarder_proto::wire::Code;
 use super::super::{Check, Model, Verdict};
 use crate::fleet::{Asked, FleetObservation};
 use crate::observe::{NodeId, Observation, WorldView};
-
-fn refusal_id(request: RequestId, ops: &[crdt::LocalOp]) -> Option<RequestId> {
-    internal::refusal_id(request, &Write::from_local(ops.to_vec(), None).ops)
-}
 
 #[derive(Debug, Default)]
 pub(super) struct Once {
@@ -41,7 +36,8 @@ impl Once {
     fn note_exemption(&mut self, database: &DatabaseId, asked: &Asked, model: &Model) {
         if asked.conditional && !model.quorums.needs_agreement(database, asked) {
             self.proposed.insert(asked.request);
-            self.proposed.extend(refusal_id(asked.request, &asked.ops));
+            self.proposed
+                .extend(model.refusal_id(asked.request, &asked.ops));
         }
         let Some(durability) = asked.durability else {
             return;
@@ -51,7 +47,8 @@ impl Once {
             || known.any(|live| durability.needed() < live.settings.write_quorum())
         {
             self.exempt.insert(asked.request);
-            self.exempt.extend(refusal_id(asked.request, &asked.ops));
+            self.exempt
+                .extend(model.refusal_id(asked.request, &asked.ops));
         }
     }
 
@@ -99,7 +96,8 @@ impl Check for Once {
                 // A database that was dropped and created again has none of the records.
                 if self.databases.entry(asked.request).or_insert(*database) != database {
                     self.exempt.insert(asked.request);
-                    self.exempt.extend(refusal_id(asked.request, &asked.ops));
+                    self.exempt
+                        .extend(model.refusal_id(asked.request, &asked.ops));
                 }
             }
             Observation::Fleet(FleetObservation::Served {

@@ -11,13 +11,14 @@ use hoarder_proto::claims::Readiness;
 use hoarder_proto::controller::RecordDone;
 use hoarder_proto::internal::{Callers, Submission};
 use hoarder_proto::registry::ClaimState;
-use hoarder_proto::wire::{Answer, Code, Operation};
+use hoarder_proto::wire::{Answer, Code, Operation, encode_ops};
 use hoarder_proto::{Controller, Durability, Input, PeerId, StoreId};
 use kvdb_proto::replication::gossip::topic;
 
 use super::interceptor::{Interceptor, RegistryResult};
 use crate::checkers;
 use crate::disk::SimDisk;
+use crate::fleet::calls::Calls;
 use crate::fleet::clients::SCRIPTED;
 use crate::fleet::{Asked, FleetEvent, FleetObservation, request};
 use crate::observe::{End, NodeId, Observation};
@@ -464,7 +465,7 @@ impl Harness {
         })
     }
 
-    /// The payload of the response is the token.
+    /// Makes one attempt, with exactly these options.
     pub(super) fn write(&mut self, node: NodeId, database: DatabaseId, write: Write) -> Token {
         let mut asked = self.next_call();
         let id = write.request.unwrap_or(asked.number);
@@ -477,7 +478,7 @@ impl Harness {
             conditional: write.conditional,
             attempt: write.attempt,
             stale: !write.conditional,
-            payload: Bytes::copy_from_slice(&asked.number.to_be_bytes()),
+            payload: encode_ops(&asked.ops),
         };
         self.call(node, database, asked, operation)
     }
@@ -504,44 +505,20 @@ impl Harness {
     ) -> Token {
         let mut asked = self.next_call();
         asked.request = request(id);
-        let operation = match call {
-            Submitted::Get(key) => {
-                let payload = key.as_str().to_owned().into();
-                asked.read = Some(key);
-                Operation::Read {
-                    stale: false,
-                    confirmed: false,
-                    payload,
-                }
-            }
+        match call {
+            Submitted::Get(key) => asked.read = Some(key),
             Submitted::Write { ops, conditional } => {
                 (asked.ops, asked.conditional) = (ops, conditional);
-                let payload = Bytes::copy_from_slice(&asked.number.to_be_bytes());
-                Operation::Write {
-                    durability: None,
-                    conditional,
-                    attempt: false,
-                    stale: false,
-                    payload,
-                }
             }
-        };
-        let name = self
-            .controller(node)
-            .registry()
-            .name_of(&db)
-            .unwrap()
-            .0
-            .clone();
-        let call = Submission {
-            name,
-            request: asked.request,
-            operation,
-            deletes: asked.deletes(),
-            age: None,
-            is_revocable: false,
-        };
+        }
+        let (name, _) = self.controller(node).registry().name_of(&db).unwrap();
+        let now = self.world.view().wall(node, self.world.now);
+        let mut call = Calls::encode(&asked, name, false, now).unwrap();
+        if let Operation::Read { confirmed, .. } = &mut call.operation {
+            *confirmed = false;
+        }
         let token = self.world.fleet.number();
+        self.world.fleet.calls.begin(token, &asked);
         self.world
             .observe_fleet(&crate::fleet::FleetObservation::Asked {
                 node,
@@ -645,6 +622,7 @@ impl Harness {
             database,
             asked: &asked,
         });
+        self.world.fleet.calls.begin(token, &asked);
         self.world.fleet.asked.insert(token, asked);
         self.world.fleet.tokens.insert(token, (SCRIPTED, token));
         self.input(

@@ -10,6 +10,7 @@ use hoarder_proto::member::{self, Action};
 use hoarder_proto::registry::registry_id;
 use hoarder_proto::wire::{Answer, Code, Frame, Report};
 use kvdb_proto::PeerId;
+use kvdb_proto::engine::internal::Task;
 use kvdb_proto::engine::machine::Work;
 use kvdb_proto::health::internal::Impairment;
 
@@ -204,9 +205,12 @@ impl World {
     pub(crate) fn intercept_work(
         &mut self,
         id: NodeId,
-        work: Work,
+        task: Task,
         sender: Sender,
-    ) -> Option<(Work, Sender)> {
+    ) -> Option<(Task, Sender)> {
+        let Task::Work(work) = task else {
+            return Some((task, sender));
+        };
         let blocks = self.new_blocks(id, &work);
         let fits = blocks <= self.free_blocks(id);
         if let Some(faults) = &mut self.fleet.interceptor
@@ -219,7 +223,7 @@ impl World {
             faults.withheld.push((id, work, sender));
             return None;
         }
-        Some((work, sender))
+        Some((work.into(), sender))
     }
 
     pub(super) fn retry_withheld_work(&mut self) {

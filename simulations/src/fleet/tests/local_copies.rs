@@ -5,7 +5,6 @@ use hoarder_proto::wire::Code;
 
 use super::harness::{Harness, Read, SECOND, Write, put};
 use crate::fleet::request;
-use crate::node::Sender;
 use crate::observe::NodeId;
 
 /// Three members that each hold `count` databases with a write quorum of two, and may open `limit`.
@@ -27,11 +26,10 @@ pub(super) fn majority_fleet(count: usize, limit: usize) -> (Harness, Vec<Databa
 fn write_unsynced(fleet: &mut Harness, node: NodeId, database: DatabaseId) {
     let number = fleet.world.fleet.number();
     let ops = vec![put(Key::parse("/internal").unwrap(), "unsynced")];
-    let question = fleet
+    let write = crdt::internal::Write::from_local(ops, Some(request(number)));
+    fleet
         .world
-        .question(database, request(number), ops, Durability::Buffered);
-    let work = fleet.world.member_write(node, &question);
-    fleet.world.submit(node, work, Sender::Nobody);
+        .write_unchecked((node, database), write, Durability::Buffered);
 }
 
 fn unready_cause(fleet: &Harness, node: NodeId) -> Option<String> {

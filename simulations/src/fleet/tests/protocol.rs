@@ -9,7 +9,7 @@ use hoarder_proto::registry::{Claim, ClaimState, claim_key, registry_id};
 use hoarder_proto::wire::{Code, Cover, Frame, Heartbeat, Purpose, Report};
 use hoarder_proto::{Epoch, Input, Output, StoreId};
 
-use super::harness::{Harness, SECOND, Write};
+use super::harness::{Harness, SECOND, Write, key};
 use crate::node::Node;
 
 const FLOOD: u64 = 10_000;
@@ -187,6 +187,8 @@ fn response_for_an_earlier_process_does_not_complete_a_new_call() {
             write
         });
         fleet.faults().lagging.clear();
-        assert_eq!(fleet.await_done(write, 15).payload[..], write.to_be_bytes());
+        let dot = fleet.await_done(write, 15).dot;
+        let stored = fleet.world.versions(holders[0], &db, &key(write)).unwrap();
+        assert_eq!(dot, Some(stored[0].dot));
     }
 }

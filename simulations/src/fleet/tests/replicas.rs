@@ -10,7 +10,7 @@ use kvdb_proto::replication::access::AccessRules;
 
 use super::harness::{Harness, SECOND, TIMEOUT, Write, key, name, put, seeds};
 use crate::fleet::request;
-use crate::node::{Node, Sender};
+use crate::node::Node;
 use crate::observe::NodeId;
 
 const EDGE: NodeId = 3;
@@ -69,11 +69,9 @@ impl Harness {
     fn write_at_edge(&mut self, database: DatabaseId) {
         let number = self.world.fleet.number();
         let ops = vec![put(key(number), "edge")];
-        let question = self
-            .world
-            .question(database, request(number), ops, crdt::Durability::Sync);
-        let work = self.world.member_write(EDGE, &question);
-        self.world.submit(EDGE, work, Sender::Nobody);
+        let write = crdt::internal::Write::from_local(ops, Some(request(number)));
+        self.world
+            .write_unchecked((EDGE, database), write, crdt::Durability::Sync);
     }
 }
 

@@ -7,7 +7,6 @@ use kvdb_proto::replication::access::{Access, AccessRules};
 
 use super::harness::{Harness, SECOND, TIMEOUT, Write, name, put};
 use crate::fleet::request;
-use crate::node::Sender;
 use crate::observe::NodeId;
 use crate::time::Time;
 
@@ -104,11 +103,9 @@ impl Harness {
             .scope(&peer, &name("prices"))
             .unwrap()
             .request(id, &[&ops[0].key]);
-        let question = self
-            .world
-            .question(sales(node), id, ops, crdt::Durability::Sync);
-        let work = self.world.member_write(node, &question);
-        self.world.submit(node, work, Sender::Nobody);
+        let write = crdt::internal::Write::from_local(ops, Some(id));
+        self.world
+            .write_unchecked((node, sales(node)), write, crdt::Durability::Sync);
     }
 
     /// Polls a member, and returns the seconds until the next poll.

@@ -3,10 +3,9 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use crdt::{Change, DatabaseId, Key, LocalOp, Prefix, Store as _, View as _};
+use crdt::{Change, DatabaseId, Durability, Key, LocalOp, Prefix, Store as _, View as _};
 use hoarder_proto::internal::{Grant, change_grant};
 use hoarder_proto::replicas::ReplicaGrant;
-use kvdb_proto::engine::machine::{Reply, Work};
 use kvdb_proto::internal::{CopyRecord, own_scope};
 
 use super::harness::{Harness, SECOND, TIMEOUT, Write, name, put};
@@ -140,28 +139,17 @@ impl Shop {
     fn write(&mut self, till: NodeId, op: LocalOp) {
         let (world, key) = (&mut self.fleet.world, op.key.clone());
         let id = request(world.fleet.number());
-        let Some(process) = world
-            .process(till)
-            .filter(|it| it.engine.replica(&self.sales).is_some())
-        else {
+        if world.view().replica(till, &self.sales).is_none() {
             return;
-        };
-        // `Work::Write` cannot keep an add out of its request's record.
-        let request = own_scope(process.machine.access(), &self.sales)
-            .filter(|it| !it.add_only.covers(&key))
-            .map(|it| it.request(id, &[&key]));
-        let (database, ops, durability) = (self.sales, vec![op], crdt::Durability::Sync);
+        }
+        let write = crdt::internal::Write::from_local(vec![op], Some(id));
         let receipts = Rc::clone(&self.receipts);
-        world.submit_then(
-            till,
-            Work::Write {
-                database,
-                ops,
-                request,
-                durability,
-            },
-            move |_, reply| {
-                assert!(matches!(reply, Reply::Written(Ok(_))), "{reply:?}");
+        world.write_locally(
+            (till, self.sales),
+            write,
+            Durability::Sync,
+            move |_, result| {
+                assert!(result.is_ok(), "{result:?}");
                 receipts
                     .borrow_mut()
                     .extend(key.as_str().starts_with("/in").then_some(key));

@@ -1,0 +1,96 @@
+//! Encodes the calls of clients as a real member does, and finds the call that a reply belongs to.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use crdt::internal::Write;
+use crdt::{DatabaseName, RequestId, WallTime};
+use hoarder_proto::internal::{Submission, WriteMode, forwarded_operation, submit_write};
+use hoarder_proto::wire::Operation;
+
+use super::Asked;
+use crate::observe::NodeId;
+
+/// The numbers of the calls, by what a message says about them.
+#[derive(Debug, Default)]
+pub(crate) struct Calls {
+    /// Several calls may share a request id, with different durabilities.
+    by_request: BTreeMap<RequestId, Vec<u64>>,
+    by_token: BTreeMap<u64, u64>,
+    /// By the member that has forwarded a call, and its own number for it.
+    forwarded: BTreeMap<(NodeId, u64), u64>,
+    /// The calls that their members are to retry, by token, until the member takes them.
+    pub(super) submissions: BTreeMap<u64, Submission>,
+}
+
+impl Calls {
+    /// Records an attempt.
+    pub(super) fn begin(&mut self, token: u64, asked: &Asked) {
+        self.by_token.insert(token, asked.number);
+        let numbers = self.by_request.entry(asked.request).or_default();
+        if !numbers.contains(&asked.number) {
+            numbers.push(asked.number);
+        }
+    }
+
+    /// The call that a member replies to.
+    pub(super) fn end(&mut self, token: u64) -> Option<u64> {
+        self.by_token.remove(&token)
+    }
+
+    /// Records a `Call` frame, if it forwards a client's write.
+    pub(super) fn forward(
+        &mut self,
+        sender: (NodeId, u64),
+        (request, body): (RequestId, &Bytes),
+        asked: &BTreeMap<u64, Asked>,
+    ) -> Option<()> {
+        let mut numbers = self.by_request.get(&request)?.iter();
+        let Operation::Write { durability, .. } = forwarded_operation(body.clone())? else {
+            return None;
+        };
+        let is_it = |number: &&u64| {
+            asked
+                .get(*number)
+                .is_some_and(|it| it.durability == durability)
+        };
+        self.forwarded.insert(sender, *numbers.rfind(is_it)?);
+        Some(())
+    }
+
+    /// The call that a `Reply` frame to this member belongs to.
+    pub(super) fn forwarded(&self, sender: (NodeId, u64)) -> Option<u64> {
+        self.forwarded.get(&sender).copied()
+    }
+
+    /// A call as its member submits it. Times to live count from `now`.
+    pub(super) fn encode(
+        asked: &Asked,
+        name: &DatabaseName,
+        stale: bool,
+        now: WallTime,
+    ) -> Option<Submission> {
+        if let Some(key) = &asked.read {
+            return Some(Submission {
+                name: name.clone(),
+                request: asked.request,
+                operation: Operation::Read {
+                    stale: asked.stale,
+                    confirmed: asked.is_confirmed_read(),
+                    payload: Bytes::copy_from_slice(key.as_str().as_bytes()),
+                },
+                deletes: false,
+                age: None,
+                is_revocable: false,
+            });
+        }
+        let mode = WriteMode {
+            durability: asked.durability,
+            is_ordered: asked.conditional,
+            attempt: false,
+            stale,
+        };
+        let write = Write::from_local(asked.ops.clone(), None);
+        submit_write((name, asked.request), &write, mode, now).ok()
+    }
+}
