@@ -159,9 +159,13 @@ impl Check for Once {
         Ok(())
     }
 
-    fn finish(&mut self, _: &WorldView<'_>, model: &Model) -> Verdict {
+    fn finish(&mut self, world: &WorldView<'_>, model: &Model) -> Verdict {
         let mut answers: BTreeMap<RequestId, Dot> = BTreeMap::new();
-        for block in model.blocks.values() {
+        // Edge replicas commit without a quorum, and a rebase repeats their request ids.
+        let edges = (0..world.nodes()).filter(|it| !world.members.contains(it));
+        let edges: BTreeSet<_> = edges.map(|it| world.public_key(it)).collect();
+        let blocks = model.blocks.values();
+        for block in blocks.filter(|it| !edges.contains(&it.author().public_key)) {
             for answer in block.answers() {
                 if let Some(other) = answers.insert(answer.request, block.dot())
                     && !self.may_repeat(&answer.request)
