@@ -281,8 +281,9 @@ impl Checkers {
             }
             for (_, block) in &set.blocks {
                 let new = !self.model.blocks.contains_key(&(set.database, block.dot()));
-                // The blocks of a term are sealed on a snapshot, before they are merged.
+                // The blocks of a term are sealed on a snapshot, before they are merged. So are a rebase's deletes.
                 let local = new
+                    && !(is_edge && block.stamp() == crdt::internal::Manifest::STAMP)
                     && block.author().public_key == world.public_key(node)
                     && !self.model.is_term(block);
                 self.each(|check, model| {
