@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crdt::internal::Role;
+use crdt::internal::{Manifest, Role};
 use crdt::limits::MAX_OP_SUPERSEDED;
 use crdt::{Block, Change, DatabaseId, Dot, Key, Op};
 
@@ -11,7 +11,7 @@ use crate::fleet::FleetObservation;
 use crate::observe::{NodeId, Observation};
 
 /// Whether an op only removes values that a holder may remove unasked: those that another merged block has put for the same request,
-/// and ordered values at a key that another writer has an ordered write of.
+/// ordered values at a key that another writer has an ordered write of, and the originals and reissues of a merged manifest.
 fn is_cleanup(op: &Op, before: &Copy, model: &Model, database: DatabaseId) -> bool {
     let block = |dot: &Dot| model.blocks.get(&(database, *dot));
     let is_ordered = |it: &Block| Role::of(it).0 != Role::Unordered;
@@ -24,7 +24,11 @@ fn is_cleanup(op: &Op, before: &Copy, model: &Model, database: DatabaseId) -> bo
                 && other.ops().iter().any(|it| it.key == op.key)
                 && is_ordered(own)
                 && is_ordered(other);
-            other.dot() != own.dot() && (is_twin || is_rival)
+            let is_listed = Manifest::of(other).is_some_and(|it| {
+                let is_reissue = other.dot().replica == own.dot().replica;
+                it.covers(&op.key) && (is_reissue || it.originals().any(|it| it.0 == own.dot()))
+            });
+            other.dot() != own.dot() && (is_twin || is_rival || is_listed)
         })
     };
     let mut values = op.superseded.iter().map(block);
