@@ -15,12 +15,11 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crdt::internal::partition::partitioning_of;
-use crdt::{ReplicaId, VersionVector};
 use futures::TryStreamExt as _;
 use futures::future::try_join_all;
-use kvdb::internal::EdgeCopy;
-use kvdb::{DatabaseName, Dot, Entry, Key, KeyError, ListItem, ListOptions, Op, Prefix, RequestId};
-use kvdb_proto::internal::SUBTOTAL;
+use hoarder_proto::internal::{LocalWriter, Tally, local_request, lookup, subtotal_key};
+use kvdb::internal::{EdgeCopy, op_of};
+use kvdb::{DatabaseName, Dot, Key, KeyError, ListItem, ListOptions, Op, Prefix, RequestId};
 use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -101,64 +100,17 @@ pub struct Add<'a> {
     pub options: WriteOptions,
 }
 
-#[derive(Debug)]
-struct Subtotal {
-    writer: u64,
-    dot: Dot,
-    total: i128,
-}
-
-impl Subtotal {
-    fn key(counter: &Key, writer: u64) -> Result<Key, KeyError> {
-        Key::parse(&format!("{}/{SUBTOTAL}{writer:016x}", counter.as_str()))
-    }
-
-    fn parse(counter: &Key, entry: &Entry) -> Option<Self> {
-        let writer = u64::from_str_radix(entry.key.as_str().rsplit_once(SUBTOTAL)?.1, 16).ok()?;
-        let total = std::str::from_utf8(&entry.value).ok()?.parse().ok()?;
-        let dot = entry.dot;
-        (Self::key(counter, writer).ok()? == entry.key).then_some(Self { writer, dot, total })
-    }
-}
-
-/// One snapshot of a counter.
-#[derive(Debug, Default)]
-struct Tally {
-    subtotals: Vec<Subtotal>,
-    sum: i128,
-}
-
-impl Tally {
-    async fn read(reader: &Reader, counter: &Key) -> Result<Served<Self>, CounterError> {
-        let options = ListOptions::new(Prefix::parse(counter.as_str())?);
-        let (mut items, mut tally) = (reader.list(options).await?, Self::default());
-        while let Some(ListItem::Entry(entry)) = items.value.try_next().await? {
-            let parsed = Subtotal::parse(counter, &entry)
-                .and_then(|it| Some((tally.sum.checked_add(it.total)?, it)));
-            let Some((sum, subtotal)) = parsed else {
-                let (counter, key) = (counter.clone(), entry.key);
-                return Err(CounterError::ForeignKey { counter, key });
-            };
-            tally.sum = sum;
-            tally.subtotals.push(subtotal);
+async fn read_tally(reader: &Reader, counter: &Key) -> Result<Served<Tally>, CounterError> {
+    let options = ListOptions::new(Prefix::parse(counter.as_str())?);
+    let (mut items, mut tally) = (reader.list(options).await?, Tally::default());
+    while let Some(ListItem::Entry(entry)) = items.value.try_next().await? {
+        let included = tally.include(counter, &entry.key, entry.dot, &entry.value);
+        if included.is_none() {
+            let (counter, key) = (counter.clone(), entry.key);
+            return Err(CounterError::ForeignKey { counter, key });
         }
-        Ok(items.with(tally))
     }
-
-    /// The put that adds to a writer's subtotal; `None` on overflow. Disconnected writers can together leave the range, so an
-    /// add toward it is always allowed.
-    fn add(&self, key: Key, writer: u64, amount: i64) -> Option<Op> {
-        let sum = self.sum.checked_add(amount.into())?;
-        if i64::try_from(sum).is_err() && (sum < 0) == (amount < 0) {
-            return None;
-        }
-        Some(match self.subtotals.iter().find(|it| it.writer == writer) {
-            Some(own) => {
-                Op::put(key, own.total.checked_add(amount.into())?.to_string()).if_match(own.dot)
-            }
-            None => Op::put(key, amount.to_string()).if_absent(),
-        })
-    }
+    Ok(items.with(tally))
 }
 
 /// A counter's value, which is 0 before the first add.
@@ -166,23 +118,10 @@ impl Tally {
 /// # Errors
 /// The listing fails, has a foreign key, or sums to more than 64 bits.
 pub async fn read_counter(reader: &Reader, key: &Key) -> Result<Served<i64>, CounterError> {
-    let tally = Tally::read(reader, key).await?;
-    let (counter, sum) = (key.clone(), tally.value.sum);
+    let tally = read_tally(reader, key).await?;
+    let (counter, sum) = (key.clone(), tally.value.sum());
     let value = i64::try_from(sum).map_err(|_| CounterError::OutOfRange { counter, sum })?;
     Ok(tally.with(value))
-}
-
-/// A put whose condition never holds, so it succeeds only as the retry of a recorded request.
-fn lookup(key: Key) -> Op {
-    let replica = ReplicaId([0; 16]);
-    Op::put(key, "").if_match(Dot { replica, seq: 1 })
-}
-
-/// A writer of a local copy, and the blocks that it has written there.
-#[derive(Debug)]
-struct LocalWriter {
-    id: u64,
-    written: VersionVector,
 }
 
 /// A database, or one of its counters.
@@ -266,12 +205,9 @@ impl CounterWriter {
             self.enter(gate, permits, (!is_local).then(left))
         };
         let busy = || CounterError::Busy(add.key.clone());
-        let key_of = |writer| Subtotal::key(add.key, writer).map_err(CounterError::from);
+        let key_of = |writer| subtotal_key(add.key, writer).map_err(CounterError::from);
         let id_of = |writer| match add.request {
-            // Ids begin with the time, which keeps them cheap to index.
-            Some(RequestId(id)) if is_local => Some(RequestId(
-                (u128::from_be_bytes(id) ^ u128::from(writer)).to_be_bytes(),
-            )),
+            Some(id) if is_local => Some(local_request(id, writer)),
             request => request,
         };
         let _turn = enter(Some(add.key), 1).await.ok_or_else(busy)?;
@@ -282,7 +218,7 @@ impl CounterWriter {
                 ..ReadOptions::default()
             };
             let reader = database.reader(options).await.map_err(CounterError::from)?;
-            let tally = Tally::read(&reader, add.key).await?.value;
+            let tally = read_tally(&reader, add.key).await?.value;
             drop(listing);
             let copy = part_of(database, add.key)?;
             let (writer, durability) = match &database.fleet {
@@ -300,7 +236,7 @@ impl CounterWriter {
                     deadline: if is_local { deadline } else { left() },
                     ..add.options
                 };
-                commit(op, id_of(writer), options)
+                commit(op_of(op), id_of(writer), options)
             };
             let put = match tally.add(key_of(writer)?, writer, add.amount) {
                 _ if is_local && add.may_be_elsewhere => Err(CounterError::Elsewhere),
@@ -308,8 +244,7 @@ impl CounterWriter {
             };
             if add.request.is_some() {
                 // The put finds a record under its own id by itself.
-                let others = tally.subtotals.iter().map(|it| it.writer);
-                let others = others.filter(|it| is_local && *it != writer);
+                let others = tally.writers().filter(|it| is_local && *it != writer);
                 let writers: Vec<_> = others.chain(put.is_err().then_some(writer)).collect();
                 for writers in writers.chunks(MAX_LOOKUPS) {
                     let mut lookups = Vec::with_capacity(writers.len());
@@ -324,7 +259,7 @@ impl CounterWriter {
             }
             if let Some((dot, written)) = commit(put?, writer).await? {
                 if let Some((own, dot)) = self.local.lock().get_mut(&copy).zip(dot) {
-                    own.written.raise(dot.replica, dot.seq);
+                    own.wrote(dot);
                 }
                 return Ok((dot, written));
             }
@@ -353,7 +288,7 @@ impl CounterWriter {
         permit.await.ok()?.ok()
     }
 
-    /// The writer of a local copy. A repair or rebase can discard writes that another node has, and so ends a writer as a restore does.
+    /// The writer of a local copy.
     async fn local_writer(
         &self,
         copies: &LocalCopies,
@@ -365,13 +300,11 @@ impl CounterWriter {
         let permitted = EdgeCopy::new(&copy).check_writable(&Prefix::parse(counter.as_str())?);
         permitted.map_err(CallError::from)?;
         let mut writers = self.local.lock();
-        if let Some(own) = writers.get(name)
-            && copy.merged().dominates(&own.written)
-        {
-            return Ok(own.id);
+        if let Some(id) = writers.get(name).and_then(|it| it.id_in(&copy.merged())) {
+            return Ok(id);
         }
-        let (id, written) = (rand::random(), VersionVector::default());
-        writers.insert(name.clone(), LocalWriter { id, written });
+        let id = rand::random();
+        writers.insert(name.clone(), LocalWriter::new(id));
         Ok(id)
     }
 }

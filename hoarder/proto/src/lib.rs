@@ -8,6 +8,7 @@ pub mod agreement;
 pub mod barrier;
 pub mod claims;
 pub mod controller;
+mod counter;
 mod group;
 mod ids;
 mod interface;
@@ -43,6 +44,7 @@ pub mod internal {
         site_grant,
     };
     pub use crate::controller::slow_disk::report_sync_time;
+    pub use crate::counter::{LocalWriter, Tally, local_request, lookup, subtotal_key};
     pub use crate::member::callers::{Callers, Outcome, Submission};
     pub use crate::read::resume::is_repeat;
     pub use crate::registry::partitions::layouts;
