@@ -40,8 +40,7 @@
 //! - Disk usage. Tests declare a disk full.
 //! - Changing N and W in one call, and the code of older releases. `fleet-upgrade` only lowers a member's protocol level.
 //! - The exchange of clocks between standalone peers, and the write-back of `confirmed` listings.
-//! - Puts that keep an expiry and conditions on one, an edge replica's saved time, and rules 8 to 11 of `docs/design/expiry.md`
-//!   for reads and watches.
+//! - An edge replica's saved time, and rules 8 to 11 of `docs/design/expiry.md` for reads and watches.
 //! - Prefix deletion, so a simulated purge covers only the deletes and overwrites of the workload.
 //! - Flow control and `at` waits in fleet reads, and the delay of watch events until they replicate.
 //! - Races between threads. Each event is atomic, so a process never pauses within an engine turn or a call of a state machine.
@@ -64,6 +63,7 @@ mod maintenance;
 pub mod net;
 pub mod node;
 pub mod observe;
+mod ops;
 pub mod random;
 pub mod runner;
 pub mod scenario;

@@ -1,7 +1,7 @@
 //! Clients without a fleet. Each writes, and retries with the same request id after a timeout.
 
 use bytes::Bytes;
-use crdt::internal::Write;
+use crdt::internal::{Write, WriteOp};
 use crdt::testing::MemoryStore;
 use crdt::{
     Change, Condition, DatabaseId, Durability, Expiry, Key, LocalOp, RequestId, Store as _, Terms,
@@ -9,8 +9,10 @@ use crdt::{
 };
 use kvdb_proto::engine::types::{WriteError, Written};
 
+use crate::fleet::Directives;
 use crate::node::Sender;
 use crate::observe::{ClientId, NodeId, Observation};
+use crate::ops;
 use crate::random::Random;
 use crate::scenario::Workload;
 use crate::time::Time;
@@ -22,6 +24,8 @@ struct Attempt {
     database: DatabaseId,
     request: RequestId,
     ops: Vec<LocalOp>,
+    /// What is submitted; `ops` is its released form.
+    exact: Vec<WriteOp>,
     durability: Durability,
     number: u64,
 }
@@ -143,6 +147,8 @@ impl World {
                     .map(|node| node.disk().contents());
                 attempt.depend(store, now, &mut client.random);
             }
+            let store = self.nodes.get(client.node).map(|it| it.disk().contents());
+            attempt.vary(store, now, &self.fleet.directives, &mut client.random);
             if attempt.ops.is_empty() || self.skipped.contains(&(id, client.made)) {
                 let wait = Time(client.random.exponential(workload.think_ms * 1_000));
                 client.made += 1;
@@ -162,7 +168,7 @@ impl World {
         let Attempt {
             database,
             request,
-            ops,
+            exact,
             durability,
             ..
         } = attempt.clone();
@@ -177,8 +183,13 @@ impl World {
             .filter(|_| self.admits_writes(node))
             .is_some_and(|node| node.process().is_some() && node.frozen.is_none());
         if reachable {
-            let write = (Write::from_local(ops, Some(request)), durability);
-            self.submit_write(id, (node, database), write, Sender::Client(id, number));
+            let write = Write {
+                request: Some(request),
+                ops: exact,
+                ..Write::default()
+            };
+            let sender = Sender::Client(id, number);
+            self.submit_write(id, (node, database), (write, durability), sender);
         }
     }
 
@@ -345,6 +356,28 @@ impl World {
 }
 
 impl Attempt {
+    /// Applies the `touch` and `update` directives.
+    fn vary(
+        &mut self,
+        store: Option<&MemoryStore>,
+        now: WallTime,
+        directives: &Directives,
+        random: &mut Random,
+    ) {
+        let touches = directives.touch_percent;
+        for op in self.ops.iter_mut().filter(|it| it.terms.is_none()) {
+            if let Change::Put { expiry, .. } = op.change
+                && touches > 0
+                && random.below(100) < touches
+            {
+                *op = LocalOp::touch(op.key.clone(), expiry);
+            }
+        }
+        let row = |key: &Key| store?.view(&self.database).ok()?.row(key).ok();
+        self.exact = ops::vary(&self.ops, row, (directives.update_percent, now), random);
+        self.ops = self.exact.iter().map(|op| op.to_local(now)).collect();
+    }
+
     /// Adds a condition or the siblings to replace, from a fresh read.
     fn depend(&mut self, store: Option<&MemoryStore>, now: WallTime, random: &mut Random) {
         let [op] = self.ops.as_mut_slice() else {
@@ -408,6 +441,7 @@ impl Client {
             database,
             request: RequestId(self.random.id()),
             ops,
+            exact: Vec::new(),
             durability,
             number: 0,
         }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crdt::internal::{Write, WriteOp};
-use crdt::{DatabaseId, Durability, LocalOp, RequestId, Store as _, View as _};
+use crdt::{DatabaseId, Durability, Key, LocalOp, RequestId, Row, Store as _, View as _};
 use kvdb_proto::engine::internal::Task;
 use kvdb_proto::engine::machine::Reply;
 use kvdb_proto::engine::types::{WriteError, Written};
@@ -97,6 +97,12 @@ impl World {
             (dot.seq <= entry.seq).then_some(entry.author.public_key)
         };
         prepare_at_edge(write, (name, database), policy, |it| Ok(author(it)))
+    }
+
+    /// A key's row on a node's disk.
+    pub(crate) fn row(&self, id: NodeId, database: &DatabaseId, key: &Key) -> Option<Row> {
+        let view = self.nodes.get(id)?.disk().contents().view(database).ok()?;
+        view.row(key).ok()
     }
 
     pub(crate) fn new_caller(&mut self) -> ClientId {

@@ -21,6 +21,7 @@ pub(crate) mod fleet;
 mod heads;
 mod history;
 mod idempotency;
+mod lifetimes;
 mod memory;
 mod metadata;
 mod model;
@@ -145,7 +146,9 @@ pub fn all(scenario: &Scenario) -> Vec<Box<dyn Checker>> {
         all.model.quorums.is_outdated = !Directives::of(&scenario.script).outdated.is_empty();
         all.checks.extend(fleet::all(scenario));
     }
+    let is_ordered = Directives::of(&scenario.script).default_durability;
     let all = all
+        .with(Box::new(lifetimes::Lifetimes::new(is_ordered)))
         .with(Box::new(expected::Expected(script.end)))
         .with(Box::new(visible));
     vec![Box::new(

@@ -1,15 +1,17 @@
 //! Encodes the calls of clients as a real member does, and finds the call that a reply belongs to.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
-use crdt::internal::Write;
+use crdt::internal::{Write, WriteOp};
 use crdt::{DatabaseName, RequestId, WallTime};
 use hoarder_proto::internal::{Submission, WriteMode, forwarded_operation, submit_write};
 use hoarder_proto::wire::Operation;
 
 use super::Asked;
 use crate::observe::NodeId;
+use crate::time::Time;
 
 /// The numbers of the calls, by what a message says about them.
 #[derive(Debug, Default)]
@@ -19,6 +21,10 @@ pub(crate) struct Calls {
     by_token: BTreeMap<u64, u64>,
     /// By the member that has forwarded a call, and its own number for it.
     forwarded: BTreeMap<(NodeId, u64), u64>,
+    /// The ops of the calls whose `Asked` may show only an approximation.
+    pub(super) ops: BTreeMap<u64, Vec<WriteOp>>,
+    /// When the first attempt of each request began.
+    began: BTreeMap<RequestId, Time>,
     /// The calls that their members are to retry, by token, until the member takes them.
     pub(super) submissions: BTreeMap<u64, Submission>,
 }
@@ -31,6 +37,12 @@ impl Calls {
         if !numbers.contains(&asked.number) {
             numbers.push(asked.number);
         }
+    }
+
+    /// The age that a client sends with a retry; `None` for the first attempt.
+    pub(super) fn age(&mut self, request: RequestId, now: Time) -> Option<Duration> {
+        let began = *self.began.entry(request).or_insert(now);
+        (began < now).then(|| now.since(began).duration())
     }
 
     /// The call that a member replies to.
@@ -65,6 +77,7 @@ impl Calls {
 
     /// A call as its member submits it. Times to live count from `now`.
     pub(super) fn encode(
+        &self,
         asked: &Asked,
         name: &DatabaseName,
         stale: bool,
@@ -90,7 +103,10 @@ impl Calls {
             attempt: false,
             stale,
         };
-        let write = Write::from_local(asked.ops.clone(), None);
+        let mut write = Write::from_local(asked.ops.clone(), None);
+        if let Some(exact) = self.ops.get(&asked.number) {
+            write.ops.clone_from(exact);
+        }
         submit_write((name, asked.request), &write, mode, now).ok()
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use crdt::internal::WriteOp;
 use crdt::internal::partition::{base_name, partitioning_of};
 use crdt::{Change, Condition, Dot, Expiry, Key, LocalOp, RequestId, Terms, WriteRefusal};
 use hoarder_proto::controller::{RecordDone, RegistryError};
@@ -10,11 +11,11 @@ use hoarder_proto::internal::create_partitioned;
 use hoarder_proto::wire::{Answer, Code, Refusal};
 use hoarder_proto::{Durability, Input};
 
-use super::calls::Calls;
 use super::listing::{self, Version};
 use super::mix::MAX_TTL_MS;
 use super::{Directives, FleetEvent, FleetObservation, request};
 use crate::observe::NodeId;
+use crate::ops;
 use crate::random::Random;
 use crate::scenario::FleetSpec;
 use crate::time::Time;
@@ -270,9 +271,37 @@ impl World {
                 let quorum = self.fleet.directives.quorum.map(Durability::Require);
                 asked.durability = asked.durability.or(quorum);
             }
+            self.vary_call(node, &mut asked);
             self.fleet.asked.insert(fresh, asked);
         }
         self.ask_fleet(id);
+    }
+
+    /// Applies the `update` directive. The client has read the key at the first node that has it.
+    fn vary_call(&mut self, node: NodeId, asked: &mut Asked) -> Option<()> {
+        let percent = Some(self.fleet.directives.update_percent).filter(|it| *it > 0)?;
+        let name = self.fleet.names.get(asked.name)?;
+        let (database, _) = self.controller(node)?.registry().current(name)?;
+        let (now, mut random) = (self.view().wall(node, self.now), self.random.split());
+        let row = |key: &Key| (0..self.nodes.len()).find_map(|id| self.row(id, &database, key));
+        let mut ops = ops::vary(&asked.ops, row, (percent, now), &mut random);
+        // The checkers of histories expect a write to replace all siblings, so these have their own keys and durability.
+        if let [op] = ops.as_mut_slice()
+            && op.key.as_str().starts_with("/kept/")
+            && !op.is_conditional()
+            && let Some(quorum) = self.fleet.directives.quorum
+            && random.below(100) < percent
+        {
+            op.key = Key::parse(&format!("/named/{}", random.below(2))).ok()?;
+            let dots: Vec<_> = row(&op.key)?.dots().collect();
+            op.seen = Some(dots.into_iter().filter(|_| random.below(4) > 0).collect());
+            asked.durability = Some(Durability::Require(quorum));
+            self.count("siblings_named");
+        }
+        asked.ops = ops.iter().map(|op| op.to_local(now)).collect();
+        asked.conditional |= ops.iter().any(WriteOp::depends_on_version);
+        self.fleet.calls.ops.insert(asked.number, ops);
+        Some(())
     }
 
     /// The end of the current period without writes.
@@ -346,10 +375,16 @@ impl World {
         let Some((database, _)) = controller.registry().current(name) else {
             return false;
         };
+        let exact = self.fleet.calls.ops.get(&asked.number).cloned();
+        let has_ttl = exact.iter().flatten().any(|op| op.action.sets_expiry());
+        if has_ttl && self.member(node).is_none_or(|it| it.is_time_disputed) {
+            return false;
+        }
         let now = self.view().wall(node, self.now);
-        let Some(submission) = Calls::encode(&asked, name, true, now) else {
+        let Some(mut submission) = self.fleet.calls.encode(&asked, name, true, now) else {
             return false;
         };
+        self.keep_exact_ops(asked.request, &exact.unwrap_or_default());
         self.observe_fleet(&FleetObservation::Asked {
             node,
             database,
@@ -359,6 +394,9 @@ impl World {
         self.fleet.calls.begin(token, &asked);
         // The member retries the calls of clients. Probes and scripts make single attempts.
         if asked.client < self.fleet.clients.len() {
+            if asked.read.is_none() {
+                submission.age = self.fleet.calls.age(asked.request, self.now);
+            }
             self.fleet.calls.submissions.insert(token, submission);
         }
         let patience = CALL_TIMEOUT.duration();

@@ -11,7 +11,8 @@
 //! partitioned             # the databases are the partitions of one; clients call each directly
 //! move-keys 400           # all clients move to new keys every 400 ms
 //! ttl 30                  # this percentage of the puts below /keys expires
-//! touch 10                # this percentage of the writes below /keys is a touch
+//! touch 10                # this percentage of the writes below /keys is a touch, with or without a fleet
+//! update 30               # likewise for puts that keep an expiry, and conditions on one; some writes name their siblings
 //! chain                   # half of the conditional writes and reads go to keys that nothing else writes
 //! locks                   # clients compete for a lock of 3 s, and the clocks keep changing
 //! locks 20                # the same, with a lock of 20 s
@@ -99,6 +100,7 @@ pub(crate) struct Directives {
     /// All clients move to new keys this often, so that no later write hides a lost value. 0 means never.
     pub(crate) move_keys_ms: u64,
     pub(crate) touch_percent: u64,
+    pub(crate) update_percent: u64,
     pub(crate) ttl_percent: u64,
     /// The edge replica, and whether it is read-only.
     pub(crate) edge: Option<(NodeId, bool)>,
@@ -150,6 +152,7 @@ impl Directives {
             ["default-durability"] => self.default_durability = true,
             ["move-keys", ms] => self.move_keys_ms = ms.parse().ok()?,
             ["touch", percent] => self.touch_percent = percent.parse().ok()?,
+            ["update", percent] => self.update_percent = percent.parse().ok()?,
             ["expect", "time"] => self.expect.time = true,
             [at, "hang", node, seconds] => self
                 .steps

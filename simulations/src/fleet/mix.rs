@@ -67,6 +67,7 @@ pub(crate) fn draw(scenario: &mut Scenario, random: &mut Random) {
     }
     if ttls {
         directive("touch 10".to_owned());
+        directive("update 15".to_owned());
         directive(format!("ttl {}", random.between(20, 90)));
     }
     if purge {

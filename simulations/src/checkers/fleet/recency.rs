@@ -8,6 +8,7 @@ pub mod register;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crdt::internal::Action;
 use crdt::{Change, Condition, DatabaseId, Dot, Key, RequestId, WriteRefusal};
 use hoarder_proto::wire::{Answer, Code, Refusal};
 
@@ -58,7 +59,7 @@ impl Recency {
         }
     }
 
-    fn request(&mut self, database: DatabaseId, asked: &Asked) {
+    fn request(&mut self, database: DatabaseId, asked: &Asked, model: &Model) {
         let started = self.position;
         let first = self
             .starts
@@ -85,7 +86,10 @@ impl Recency {
                 write.value = Some(value.clone());
                 // Positions are not times, so this checker cannot tell an early expiry from a timely one.
                 let is_touched = touches.iter().any(|op| op.key == *key);
-                write.expires = (expiry.is_some() || is_touched).then_some(started);
+                let mut exact = model.exact_ops(&asked.request).iter();
+                let is_kept =
+                    exact.any(|op| op.key == *key && matches!(op.action, Action::Update(_)));
+                write.expires = (expiry.is_some() || is_touched || is_kept).then_some(started);
             }
             let register = self
                 .registers
@@ -238,7 +242,7 @@ impl Check for Recency {
         "confirmed writes are observed"
     }
 
-    fn seen(&mut self, seen: &Observation<'_>, _: &Model) -> Verdict {
+    fn seen(&mut self, seen: &Observation<'_>, model: &Model) -> Verdict {
         let Observation::Fleet(seen) = seen else {
             return Ok(());
         };
@@ -246,7 +250,7 @@ impl Check for Recency {
         match seen {
             FleetObservation::Asked {
                 database, asked, ..
-            } => self.request(*database, asked),
+            } => self.request(*database, asked, model),
             FleetObservation::Answered {
                 node,
                 asked,

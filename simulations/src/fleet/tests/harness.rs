@@ -18,7 +18,6 @@ use kvdb_proto::replication::gossip::topic;
 use super::interceptor::{Interceptor, RegistryResult};
 use crate::checkers;
 use crate::disk::SimDisk;
-use crate::fleet::calls::Calls;
 use crate::fleet::clients::SCRIPTED;
 use crate::fleet::{Asked, FleetEvent, FleetObservation, request};
 use crate::observe::{End, NodeId, Observation};
@@ -513,7 +512,12 @@ impl Harness {
         }
         let (name, _) = self.controller(node).registry().name_of(&db).unwrap();
         let now = self.world.view().wall(node, self.world.now);
-        let mut call = Calls::encode(&asked, name, false, now).unwrap();
+        let mut call = self
+            .world
+            .fleet
+            .calls
+            .encode(&asked, name, false, now)
+            .unwrap();
         if let Operation::Read { confirmed, .. } = &mut call.operation {
             *confirmed = false;
         }

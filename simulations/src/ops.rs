@@ -1,0 +1,34 @@
+//! The `update` directive: draws the kinds of op that the released [`LocalOp`] cannot express.
+
+use crdt::internal::{Action, IfExpiry, Lifetime, WriteOp};
+use crdt::{Key, LocalOp, Row, WallTime};
+
+use crate::random::Random;
+
+/// Turns `percent` of the puts below `/keys` into updates, and gives as many single ops a condition on the expiry that `row` shows.
+/// The other expiries become times to live, which each attempt counts from its own start.
+pub(crate) fn vary(
+    ops: &[LocalOp],
+    row: impl Fn(&Key) -> Option<Row>,
+    (percent, now): (u64, WallTime),
+    random: &mut Random,
+) -> Vec<WriteOp> {
+    let mut all: Vec<_> = ops.iter().cloned().map(WriteOp::from).collect();
+    let is_varied = |op: &&mut WriteOp| percent > 0 && op.key.as_str().starts_with("/keys/");
+    for op in all.iter_mut().filter(is_varied) {
+        if let Action::Put(_, lifetime) | Action::Touch(lifetime) = &mut op.action
+            && let Lifetime::Until(expiry) = *lifetime
+        {
+            *lifetime = Lifetime::For(expiry.unix_ms().saturating_sub(now.0));
+        }
+        if let Action::Put(value, _) = &op.action
+            && random.below(100) < percent
+        {
+            op.action = Action::Update(value.clone());
+        }
+        if ops.len() == 1 && random.below(100) < percent {
+            op.if_expiry = row(&op.key).and_then(|it| Some(IfExpiry(it.winner(now)?.expiry)));
+        }
+    }
+    all
+}
