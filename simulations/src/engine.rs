@@ -73,6 +73,8 @@ impl World {
         }
         self.begin_member(id);
         self.start_maintenance(id);
+        self.start_site(id);
+        self.start_counters(id);
         self.arm(id);
     }
 

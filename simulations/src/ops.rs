@@ -5,7 +5,7 @@ use crdt::{Key, LocalOp, Row, WallTime};
 
 use crate::random::Random;
 
-/// Turns `percent` of the puts below `/keys` into updates, and gives as many single ops a condition on the expiry that `row` shows.
+/// Turns `percent` of the puts below `/keys` and `/prices` into updates, and gives as many single ops a condition on the expiry that `row` shows.
 /// The other expiries become times to live, which each attempt counts from its own start.
 pub(crate) fn vary(
     ops: &[LocalOp],
@@ -14,7 +14,10 @@ pub(crate) fn vary(
     random: &mut Random,
 ) -> Vec<WriteOp> {
     let mut all: Vec<_> = ops.iter().cloned().map(WriteOp::from).collect();
-    let is_varied = |op: &&mut WriteOp| percent > 0 && op.key.as_str().starts_with("/keys/");
+    let is_varied = |op: &&mut WriteOp| {
+        let key = op.key.as_str();
+        percent > 0 && (key.starts_with("/keys/") || key.starts_with("/prices/"))
+    };
     for op in all.iter_mut().filter(is_varied) {
         if let Action::Put(_, lifetime) | Action::Touch(lifetime) = &mut op.action
             && let Lifetime::Until(expiry) = *lifetime

@@ -134,6 +134,8 @@ fn run_world(world: &mut World, scenario: &Scenario) -> Option<Time> {
             world.watchers_read_all();
             world.observe(&Observation::Equal);
             world.finish();
+            world.check_site();
+            world.check_counters();
             return Some(equal_after);
         }
     }

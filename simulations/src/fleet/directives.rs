@@ -22,6 +22,8 @@
 //! explicit-quorum         # conditional writes ask for the `quorum` with require(k), instead of by default
 //! default-durability      # no client asks for one disk
 //! edge 3 writable         # node 3 is an edge replica of all databases; or read-only
+//! site 3 4                # nodes 3 and 4 are tills of one site, whose grant keeps changing
+//! counters                # the tills, or all nodes without a fleet, add to a counter
 //! zones a b c a           # the zones of nodes 0 to 3; no change of voters may use fewer zones, so each must keep a member
 //! far 2 50                # the links of node 2 take 50 ms longer each way
 //! max-open 1              # members close idle databases beyond this number
@@ -104,6 +106,8 @@ pub(crate) struct Directives {
     pub(crate) ttl_percent: u64,
     /// The edge replica, and whether it is read-only.
     pub(crate) edge: Option<(NodeId, bool)>,
+    pub(crate) site: Vec<NodeId>,
+    pub(crate) counters: bool,
     /// By node.
     pub(crate) zones: Vec<Zone>,
     /// A distant node, and what that adds to its links.
@@ -161,6 +165,13 @@ impl Directives {
             ["edge", node, access @ ("writable" | "read-only")] => {
                 self.edge = Some((node.parse().ok()?, *access == "read-only"));
             }
+            ["site", tills @ ..] => {
+                self.site = tills
+                    .iter()
+                    .map(|it| it.parse().ok())
+                    .collect::<Option<_>>()?;
+            }
+            ["counters"] => self.counters = true,
             ["zones", zones @ ..] => {
                 self.zones = zones
                     .iter()

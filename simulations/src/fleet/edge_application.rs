@@ -13,6 +13,10 @@ use crate::world::World;
 
 impl World {
     pub(super) fn is_scripted_edge(&self, id: NodeId) -> bool {
+        self.has_edge_application(id) || self.fleet.directives.site.contains(&id)
+    }
+
+    fn has_edge_application(&self, id: NodeId) -> bool {
         self.fleet
             .directives
             .edge
@@ -31,14 +35,14 @@ impl World {
                     .time
                     .set(Some(time), Terms::default(), node.clock.reading(self.now));
             }
-            if self.is_scripted_edge(id)
+            if self.has_edge_application(id)
                 && self.poll_standing(id, member) == Some(Standing::Unknown)
             {
                 self.grant_edge(member);
             }
         }
         for (name, generation) in edge.follower().databases() {
-            if self.is_scripted_edge(id) {
+            if self.has_edge_application(id) {
                 self.use_at_edge(id, DatabaseId::of(name, generation));
             }
         }

@@ -97,7 +97,8 @@ pub(crate) fn draw(scenario: &mut Scenario, random: &mut Random) {
 }
 
 impl World {
-    /// In a mix, whether the edge replica has every database, and all copies have the same blocks, even closed ones.
+    /// Whether every add to a counter has ended. In a mix or with a site, also whether the edge replicas have every database, and
+    /// all copies have the same blocks, even closed ones.
     pub(crate) fn copies_settled(&self) -> bool {
         let settled = |name| {
             let database = DatabaseId::of(name, 0);
@@ -107,6 +108,7 @@ impl World {
                 .next()
                 .is_some_and(|(_, first)| copies.all(|(_, copy)| copy == first))
         };
-        !self.fleet.directives.mix || self.fleet.names.iter().all(settled)
+        let has_edges = self.fleet.directives.mix || !self.fleet.directives.site.is_empty();
+        self.fleet.counters.are_settled() && (!has_edges || self.fleet.names.iter().all(settled))
     }
 }

@@ -18,6 +18,7 @@ mod monitor;
 mod observation;
 mod reads;
 mod script;
+mod site;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -163,6 +164,8 @@ pub(crate) struct Fleet {
     pub(crate) members: BTreeSet<NodeId>,
     pub(crate) directives: Directives,
     locks: locks::Locks,
+    site: site::Site,
+    pub(crate) counters: crate::counters::Counters,
     /// The controllers' options, before the scenario's settings are applied.
     options: Options,
     #[cfg(test)]

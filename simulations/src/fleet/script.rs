@@ -343,7 +343,7 @@ impl World {
         self.scripted_call(node, token, asked);
     }
 
-    fn scripted_call(&mut self, node: NodeId, token: u64, asked: Asked) {
+    pub(super) fn scripted_call(&mut self, node: NodeId, token: u64, asked: Asked) {
         let number = asked.number;
         self.fleet.asked.insert(number, asked);
         self.fleet.tokens.insert(token, (SCRIPTED, number));

@@ -200,7 +200,7 @@ impl World {
     }
 
     /// The version vector of a database on a node's disk.
-    pub(super) fn stored(&self, id: NodeId, database: &DatabaseId) -> Option<VersionVector> {
+    pub(crate) fn stored(&self, id: NodeId, database: &DatabaseId) -> Option<VersionVector> {
         let view = self.nodes.get(id)?.disk().contents().view(database).ok()?;
         let state = view.state().ok()?;
         Some(state.vv.iter().map(|it| (*it.0, it.1.seq)).collect())
@@ -264,7 +264,7 @@ impl World {
     }
 
     /// The unexpired siblings at and below `path`, each key's winner first.
-    pub(super) fn versions(
+    pub(crate) fn versions(
         &self,
         id: NodeId,
         database: &DatabaseId,
