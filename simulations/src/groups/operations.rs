@@ -1,7 +1,8 @@
 //! What the users of a group do. The script line `group share 20` lets each node try `share` every 20 s on average.
 
 use bytes::Bytes;
-use crdt::{Change, Durability, Expiry, Key, LocalOp, RequestId, VersionVector};
+use crdt::internal::Write;
+use crdt::{Change, Durability, Expiry, Key, LocalOp, VersionVector};
 use hoarder_proto::internal::group::{Group, Request, Response, Right, unsent_on_leaving};
 use hoarder_proto::join::InvitationSecret;
 use kvdb_proto::engine::machine::Work;
@@ -10,7 +11,7 @@ use super::TICK;
 use crate::fleet::FleetObservation;
 use crate::node::Sender;
 use crate::observe::{NodeId, Observation};
-use crate::script::{SCRIPT_CLIENT, time};
+use crate::script::time;
 use crate::time::Time;
 use crate::world::World;
 
@@ -169,22 +170,8 @@ impl World {
             value: Bytes::from(format!("{id}/{}", self.now)),
             expiry: Expiry::at_unix_ms(end).filter(|_| self.random.below(4) == 0),
         };
-        let (ops, durability) = (vec![LocalOp::new(key, put)], Durability::Buffered);
-        self.observe(&Observation::Asked {
-            client: SCRIPT_CLIENT,
-            node: id,
-            database,
-            request: RequestId([0; 16]),
-            ops: &ops,
-            durability,
-        });
-        let work = Work::Write {
-            database,
-            ops,
-            request: None,
-            durability,
-        };
-        self.submit(id, work, Sender::Nobody);
+        let write = Write::from_local(vec![LocalOp::new(key, put)], None);
+        self.write_locally((id, database), write, Durability::Buffered, |_, _| ());
         Some("group_written")
     }
 
