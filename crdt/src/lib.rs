@@ -55,7 +55,6 @@ pub mod internal {
     pub use crate::replica::{Site, handle_writes, set_site};
     pub use crate::snapshot::purpose::{is_rebase, rebase_head};
     pub use crate::snapshot::switch::{built_vv, switch_steps};
-    pub use crate::touch::checked_attempt;
     pub use crate::write::{Action, IfExpiry, Lifetime, Origin, Write, WriteOp};
 
     /// The names of partitions, and the routing of keys to them.

@@ -9,9 +9,7 @@ use sha2::{Digest as _, Sha256};
 
 use crate::limits::MAX_UINT;
 use crate::write::Origin;
-use crate::{
-    Change, Condition, Dot, Expiry, Key, LocalOp, Op, ReplicaId, Sibling, Terms, View, WallTime,
-};
+use crate::{Change, Dot, Expiry, Key, LocalOp, Op, ReplicaId, Sibling, Terms, View, WallTime};
 
 /// Values from this size on are worth remembering the hash of.
 const MIN_REMEMBERED_BYTES: u32 = 16 << 10;
@@ -119,13 +117,6 @@ impl Op {
     }
 }
 
-/// As [`LocalOp::attempt`], for [`Origin::Checked`].
-pub fn checked_attempt(began: WallTime) -> LocalOp {
-    let mut op = LocalOp::attempt(began);
-    op.terms.get_or_insert_default().condition = Some(Condition::IfAbsent);
-    op
-}
-
 impl LocalOp {
     /// Sets or removes the expiry of the unexpired values at a key. The outcome is
     /// [`Replaced`](crate::OpOutcome::Replaced), or [`Absent`](crate::OpOutcome::Absent) if there are none.
@@ -149,10 +140,7 @@ impl LocalOp {
 
     pub(crate) fn attempted(&self) -> Option<Origin> {
         let began = WallTime(self.number().filter(|_| self.key.is_reserved())?);
-        Some(match self.terms.as_ref()?.condition {
-            Some(_) => Origin::Checked(began),
-            None => Origin::Attempt(began),
-        })
+        Some(Origin::Attempt(began))
     }
 
     /// No block has seq 0, so such a dot is free to carry a number.
