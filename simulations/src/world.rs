@@ -30,7 +30,7 @@ pub enum Event {
     Boot(NodeId),
     Thaw(NodeId),
     Tick(NodeId, u64),
-    /// The process keeps the tasks of its turn, since `Work` cannot express every write. The list here is empty.
+    /// The list of work is unused: `Work` cannot express every write, so the process keeps the tasks of its turn.
     Turn(NodeId, u64, Vec<Work>, Vec<(usize, Sender)>),
     BeginSync(NodeId, u64),
     EndSync(NodeId, u64, Entries, usize),

@@ -118,10 +118,11 @@ impl World {
         write: &Write,
         durability: Durability,
     ) -> Question {
-        let (request, now) = (
-            write.request.unwrap_or(RequestId([0; 16])),
-            self.view().wall(node, self.now),
-        );
+        // Checkers tell writes apart by their ids, so a write without one is shown with one that no block has.
+        let request = write.request.unwrap_or_else(|| {
+            RequestId((u128::MAX << 64 | self.new_caller() as u128).to_be_bytes())
+        });
+        let now = self.view().wall(node, self.now);
         let ops: Vec<_> = write.ops.iter().map(|op| op.to_local(now)).collect();
         self.keep_exact_ops(request, &write.ops);
         self.observe(&Observation::Asked {
