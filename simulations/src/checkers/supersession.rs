@@ -60,6 +60,8 @@ pub(super) struct Supersession {
     is_fleet: bool,
     /// The number of pending puts of each key.
     open: BTreeMap<(NodeId, Key), u64>,
+    /// Likewise for deletes.
+    deleting: BTreeMap<(NodeId, Key), u64>,
     /// The seen dots of the submitted writes of each key.
     named: BTreeMap<(NodeId, Key), Vec<BTreeSet<Dot>>>,
 }
@@ -109,13 +111,15 @@ impl Check for Supersession {
                 continue;
             }
             // A delete may have found a put of the same group. A caller's delete also removes expired values. Only a fleet
-            // records that as the outcome of its request.
+            // records that as the outcome of its request, and only there may another node have taken the call.
             let alone = self
                 .open
                 .get(&(node, op.key.clone()))
                 .is_none_or(|open| *open == 0);
             let is_outcome = block.answers().iter().any(|it| it.ops == [position]);
-            let removes_expired = !had.is_empty() && (self.is_fleet || !is_outcome);
+            let is_asked = self.deleting.get(&(node, op.key.clone())) > Some(&0);
+            let is_call = self.is_fleet && !block.answers().is_empty();
+            let removes_expired = !had.is_empty() && (is_call || (is_asked && !is_outcome));
             if op.change == Change::Tombstone
                 && alone
                 && !removes_expired
@@ -162,8 +166,13 @@ impl Check for Supersession {
                     .push(seen.iter().copied().collect());
             }
         }
-        for op in ops.iter().filter(|op| op.change != Change::Tombstone) {
-            let open = self.open.entry((node, op.key.clone())).or_default();
+        for op in ops {
+            let counts = match op.change {
+                Change::Put { .. } => &mut self.open,
+                Change::Tombstone if op.touches().is_none() => &mut self.deleting,
+                Change::Tombstone => continue,
+            };
+            let open = counts.entry((node, op.key.clone())).or_default();
             *open = if asked {
                 *open + 1
             } else {
