@@ -11,7 +11,7 @@ use crate::fleet::FleetObservation;
 use crate::observe::{NodeId, Observation};
 
 /// Whether an op only removes values that a holder may remove unasked: those that another merged block has put for the same request,
-/// ordered values at a key that another writer has an ordered write of, and the originals and reissues of a merged manifest.
+/// ordered values at a key that another writer has an ordered write of, and values that are also merged under another dot.
 fn is_cleanup(op: &Op, before: &Copy, model: &Model, database: DatabaseId) -> bool {
     let block = |dot: &Dot| model.blocks.get(&(database, *dot));
     let is_ordered = |it: &Block| Role::of(it).0 != Role::Unordered;
@@ -24,17 +24,30 @@ fn is_cleanup(op: &Op, before: &Copy, model: &Model, database: DatabaseId) -> bo
                 && other.ops().iter().any(|it| it.key == op.key)
                 && is_ordered(own)
                 && is_ordered(other);
-            let is_listed = Manifest::of(other).is_some_and(|it| {
-                let is_reissue = other.dot().replica == own.dot().replica;
-                it.covers(&op.key) && (is_reissue || it.originals().any(|it| it.0 == own.dot()))
-            });
-            other.dot() != own.dot() && (is_twin || is_rival || is_listed)
+            other.dot() != own.dot() && (is_twin || is_rival)
         })
+    };
+    let has_other_dot = |own: &Block| {
+        let manifest = |it: &Block| Some((it.dot().replica, Manifest::of(it)?));
+        let manifests = before.order.iter().filter_map(block).filter_map(manifest);
+        let manifests: BTreeMap<_, _> = manifests.filter(|it| it.1.covers(&op.key)).collect();
+        let own = own.dot();
+        let carried = manifests
+            .get(&own.replica)
+            .and_then(|it| it.carried_by(own.seq));
+        let original = carried.unwrap_or(own);
+        let speakers = manifests.iter().filter_map(|(&replica, it)| {
+            let (_, seq) = it.originals().find(|it| it.0 == original)?;
+            Some(Dot { replica, seq })
+        });
+        speakers
+            .chain([original])
+            .any(|it| it != own && before.covers(&it))
     };
     let mut values = op.superseded.iter().map(block);
     op.change == Change::Tombstone
         && !op.superseded.is_empty()
-        && values.all(|it| it.is_some_and(is_removable))
+        && values.all(|it| it.is_some_and(|it| is_removable(it) || has_other_dot(it)))
 }
 
 /// The siblings among the `seen` dots, and the unexpired ones with the bytes and the expiry of such a sibling.
