@@ -286,7 +286,7 @@ impl Checkers {
                 let new = !self.model.blocks.contains_key(&(set.database, block.dot()));
                 // The blocks of a term are sealed on a snapshot, before they are merged. So are a rebase's deletes.
                 let local = new
-                    && !(is_edge && block.stamp() == crdt::internal::Manifest::STAMP)
+                    && !(is_edge && has_rebased_deletes(block))
                     && block.author().public_key == world.public_key(node)
                     && !self.model.is_term(block);
                 self.each(|check, model| {
@@ -434,6 +434,16 @@ fn lacking(
             && world.keeps(*node, &database)
             && !model.copy(*node, database).covers(dot)
     })
+}
+
+/// Whether a block has the form in which a rebase repeats deletes and touches.
+fn has_rebased_deletes(block: &crdt::Block) -> bool {
+    block.stamp() == crdt::internal::Manifest::STAMP
+        && block.answers().is_empty()
+        && block
+            .ops()
+            .iter()
+            .all(|it| it.change == crdt::Change::Tombstone)
 }
 
 /// A node's log must be a suffix of its merge order, without gaps or missing blocks.
