@@ -1,11 +1,13 @@
-//! A holder that knows a request's outcome responds to retries with it. A request has one outcome, with two exceptions:
+//! A holder that knows a request's outcome responds to retries with it. A request has one outcome, with three exceptions:
 //!
 //! - It skips the quorum check: the retry of a local write, or of one below the write quorum, can overtake its block.
 //! - After a fault, it reached two engines without agreement.
+//! - Two edge replicas were each asked for it. A rebase also repeats a request, with the same outcome under another dot.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crdt::{DatabaseId, Dot, RequestId, WriteSet};
+use crdt::internal::Manifest;
+use crdt::{Block, DatabaseId, Dot, RequestId, WriteSet};
 use hoarder_proto::Durability;
 use hoarder_proto::registry::{Registry, registry_id};
 use hoarder_proto::wire::Code;
@@ -52,10 +54,13 @@ impl Once {
         }
     }
 
+    fn is_retried(&self, request: &RequestId) -> bool {
+        self.submissions.get(request).is_some_and(|it| *it > 1)
+    }
+
     fn may_repeat(&self, request: &RequestId) -> bool {
-        let is_retried = self.submissions.get(request).is_some_and(|it| *it > 1);
         self.exempt.contains(request)
-            || (self.faults && (is_retried || self.proposed.contains(request)))
+            || (self.faults && (self.is_retried(request) || self.proposed.contains(request)))
     }
 }
 
@@ -160,18 +165,30 @@ impl Check for Once {
     }
 
     fn finish(&mut self, world: &WorldView<'_>, model: &Model) -> Verdict {
-        let mut answers: BTreeMap<RequestId, Dot> = BTreeMap::new();
-        // Edge replicas commit without a quorum, and a rebase repeats their request ids.
+        let mut answers: BTreeMap<RequestId, &Block> = BTreeMap::new();
         let edges = (0..world.nodes()).filter(|it| !world.members.contains(it));
         let edges: BTreeSet<_> = edges.map(|it| world.public_key(it)).collect();
-        let blocks = model.blocks.values();
-        for block in blocks.filter(|it| !edges.contains(&it.author().public_key)) {
+        let is_reissue = |block: &Block| {
+            let first = Dot {
+                seq: 1,
+                ..block.dot()
+            };
+            let first = model.blocks.get(&(block.database(), first));
+            first.and_then(Manifest::of).is_some()
+        };
+        let are_two_edges = |one: &Block, other: &Block| {
+            let [one, other] = [one, other].map(|it| it.author().public_key);
+            one != other && edges.contains(&one) && edges.contains(&other)
+        };
+        for block in model.blocks.values().filter(|it| !is_reissue(it)) {
             for answer in block.answers() {
-                if let Some(other) = answers.insert(answer.request, block.dot())
+                if let Some(other) = answers.insert(answer.request, block)
                     && !self.may_repeat(&answer.request)
+                    && !(self.is_retried(&answer.request) && are_two_edges(block, other))
                 {
                     return Err(format!(
-                        "{other} and {} apply the same request",
+                        "{} and {} apply the same request",
+                        other.dot(),
                         block.dot()
                     ));
                 }
