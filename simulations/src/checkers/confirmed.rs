@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::{DatabaseId, Dot, Durability, WriteSet};
 
-use super::model::replaces;
+use super::model::{aliases, replaces};
 use super::{Check, Copy, Model, Verdict, lacking};
 use crate::observe::{NodeId, Observation, WorldView};
 
@@ -12,6 +12,16 @@ use crate::observe::{NodeId, Observation, WorldView};
 pub(super) struct Confirmed {
     /// The writes that each node confirmed and really synced, until its disk is replaced.
     confirmed: BTreeMap<(NodeId, DatabaseId), BTreeSet<Dot>>,
+    /// Those that a rebase has discarded since.
+    discarded: BTreeSet<(NodeId, DatabaseId, Dot)>,
+}
+
+/// Whether every node has a block, or another that speaks for the same values.
+fn has_arrived(database: DatabaseId, dot: Dot, world: &WorldView<'_>, model: &Model) -> bool {
+    let blocks = model.blocks.values().filter(|it| it.database() == database);
+    let dots = aliases(dot, blocks, |_| true);
+    dots.iter()
+        .any(|it| lacking(database, it, world, model).is_none())
 }
 
 impl Check for Confirmed {
@@ -24,7 +34,10 @@ impl Check for Confirmed {
         if replaces(set)
             && let Some(dots) = self.confirmed.get_mut(&(node, set.database))
         {
-            dots.retain(|dot| model.copy(node, set.database).covers(dot));
+            let copy = model.copy(node, set.database);
+            let lost = dots.extract_if(.., |dot| !copy.covers(dot));
+            self.discarded
+                .extend(lost.map(|dot| (node, set.database, dot)));
         }
         Ok(())
     }
@@ -73,6 +86,7 @@ impl Check for Confirmed {
         if image {
             // Unreplicated writes are lost with the disk.
             self.confirmed.remove(&(node, database));
+            self.discarded.retain(|it| (it.0, it.1) != (node, database));
             return Ok(());
         }
         match before
@@ -94,6 +108,13 @@ impl Check for Confirmed {
                 if let Some(node) = lacking(*database, dot, world, model) {
                     return Err(format!("{dot}, confirmed by n{by}, never reached n{node}"));
                 }
+            }
+        }
+        for &(by, database, dot) in self.discarded.iter().filter(|it| world.is_up(it.0)) {
+            if !has_arrived(database, dot, world, model) {
+                return Err(format!(
+                    "n{by} confirmed {dot}, and discarded it without a reissue"
+                ));
             }
         }
         Ok(())

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use bytes::Bytes;
-use crdt::internal::{Write, WriteOp, refusal_id};
+use crdt::internal::{Manifest, Write, WriteOp, refusal_id};
 use crdt::testing::Reference;
 use crdt::{
     Block, Change, DatabaseId, Dot, Expiry, Key, LocalOp, ReplicaId, RequestId, SnapshotWrite,
@@ -504,6 +504,23 @@ pub(super) fn replaces(set: &WriteSet) -> bool {
     set.snapshot
         .iter()
         .any(|write| matches!(write, SnapshotWrite::Replace { .. }))
+}
+
+/// The original of a block, and the blocks that speak for it by the `wanted` manifests among `blocks`.
+pub(super) fn aliases<'a>(
+    dot: Dot,
+    blocks: impl Iterator<Item = &'a Block>,
+    wanted: impl Fn(&Manifest) -> bool,
+) -> Vec<Dot> {
+    let manifest = |it: &Block| Some((it.dot().replica, Manifest::of(it).filter(&wanted)?));
+    let manifests: BTreeMap<_, _> = blocks.filter_map(manifest).collect();
+    let own = manifests.get(&dot.replica);
+    let original = own.and_then(|it| it.carried_by(dot.seq)).unwrap_or(dot);
+    let speakers = manifests.iter().filter_map(|(&replica, it)| {
+        let (_, seq) = it.originals().find(|it| it.0 == original)?;
+        Some(Dot { replica, seq })
+    });
+    speakers.chain([original]).collect()
 }
 
 /// Everything that must be merged before a block.

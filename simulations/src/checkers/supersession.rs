@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crdt::internal::{Manifest, Role};
+use crdt::internal::Role;
 use crdt::limits::MAX_OP_SUPERSEDED;
 use crdt::{Block, Change, DatabaseId, Dot, Key, Op};
 
+use super::model::aliases;
 use super::{Check, Copy, Merging, Model, Verdict};
 use crate::fleet::FleetObservation;
 use crate::observe::{NodeId, Observation};
@@ -28,21 +29,9 @@ fn is_cleanup(op: &Op, before: &Copy, model: &Model, database: DatabaseId) -> bo
         })
     };
     let has_other_dot = |own: &Block| {
-        let manifest = |it: &Block| Some((it.dot().replica, Manifest::of(it)?));
-        let manifests = before.order.iter().filter_map(block).filter_map(manifest);
-        let manifests: BTreeMap<_, _> = manifests.filter(|it| it.1.covers(&op.key)).collect();
-        let own = own.dot();
-        let carried = manifests
-            .get(&own.replica)
-            .and_then(|it| it.carried_by(own.seq));
-        let original = carried.unwrap_or(own);
-        let speakers = manifests.iter().filter_map(|(&replica, it)| {
-            let (_, seq) = it.originals().find(|it| it.0 == original)?;
-            Some(Dot { replica, seq })
-        });
-        speakers
-            .chain([original])
-            .any(|it| it != own && before.covers(&it))
+        let merged = before.order.iter().filter_map(block);
+        let dots = aliases(own.dot(), merged, |it| it.covers(&op.key));
+        dots.iter().any(|it| *it != own.dot() && before.covers(it))
     };
     let mut values = op.superseded.iter().map(block);
     op.change == Change::Tombstone
