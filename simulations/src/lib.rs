@@ -10,7 +10,7 @@
 //! | Engine | Merge, turns, group commit, the fsync schedule | The inbox and its threads |
 //! | Replication | Sync, gossip, snapshots, access rules, wire encodings | Connections, streams and the gossip mesh |
 //! | Writes | The check against a grant; the encoding of a call, its decoding at the holder, and the response | |
-//! | Fleet | `Member`: the controller, opening, idle closing, waking, freezing, write grouping | Member links; the payloads of gets |
+//! | Fleet | `Member`: the controller, opening, idle closing, waking, freezing, write grouping, the encoding of gets | Member links; the listings and sibling reads of plain clients |
 //! | Counters | The ops, the request ids and the end of a writer | The sequence of an add |
 //! | Expiry, request cleanup | `CleanupMachine` | |
 //! | Purge | `PurgeScheduler` and the steps of each job | The request exchange; a model of the values left in files |

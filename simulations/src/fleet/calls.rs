@@ -1,13 +1,13 @@
 //! Encodes the calls of clients as a real member does, and finds the call that a reply belongs to.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
 use crdt::internal::{Write, WriteOp};
 use crdt::{DatabaseName, RequestId, WallTime};
 use hoarder_proto::internal::{Submission, WriteMode, forwarded_operation, submit_write};
-use hoarder_proto::wire::Operation;
+use hoarder_proto::wire::{Get, Operation};
 
 use super::Asked;
 use crate::observe::NodeId;
@@ -23,6 +23,8 @@ pub(crate) struct Calls {
     forwarded: BTreeMap<(NodeId, u64), u64>,
     /// The ops of the calls whose `Asked` may show only an approximation.
     pub(super) ops: BTreeMap<u64, Vec<WriteOp>>,
+    /// The reads that are gets. The others return all siblings at and below their key; see [`super::listing`].
+    pub(super) gets: BTreeSet<u64>,
     /// When the first attempt of each request began.
     began: BTreeMap<RequestId, Time>,
     /// The calls that their members are to retry, by token, until the member takes them.
@@ -84,13 +86,19 @@ impl Calls {
         now: WallTime,
     ) -> Option<Submission> {
         if let Some(key) = &asked.read {
+            let payload = if self.gets.contains(&asked.number) {
+                let (key, at, wait_ms) = (key.clone(), None, 0);
+                Get { key, at, wait_ms }.encode()
+            } else {
+                Bytes::copy_from_slice(key.as_str().as_bytes())
+            };
             return Some(Submission {
                 name: name.clone(),
                 request: asked.request,
                 operation: Operation::Read {
                     stale: asked.stale,
                     confirmed: asked.is_confirmed_read(),
-                    payload: Bytes::copy_from_slice(key.as_str().as_bytes()),
+                    payload,
                 },
                 deletes: false,
                 age: None,

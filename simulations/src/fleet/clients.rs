@@ -8,7 +8,7 @@ use crdt::internal::partition::{base_name, partitioning_of};
 use crdt::{Change, Condition, Dot, Expiry, Key, LocalOp, RequestId, Terms, WriteRefusal};
 use hoarder_proto::controller::{RecordDone, RegistryError};
 use hoarder_proto::internal::create_partitioned;
-use hoarder_proto::wire::{Answer, Code, Refusal};
+use hoarder_proto::wire::{Answer, Code, Refusal, decode_entry};
 use hoarder_proto::{Durability, Input};
 
 use super::listing::{self, Version};
@@ -251,7 +251,7 @@ impl World {
                 tries: 0,
                 again: false,
             });
-            let node = client.node;
+            let (node, is_get) = (client.node, client.made.is_multiple_of(2));
             for op in asked
                 .ops
                 .iter_mut()
@@ -272,6 +272,11 @@ impl World {
                 asked.durability = asked.durability.or(quorum);
             }
             self.vary_call(node, &mut asked);
+            // A get shows only the winner, so half of the reads of a key ask for its siblings instead.
+            let is_key = |it: &Key| it.as_str().matches('/').count() > 1;
+            if asked.read.as_ref().is_some_and(is_key) && is_get {
+                self.fleet.calls.gets.insert(fresh);
+            }
             self.fleet.asked.insert(fresh, asked);
         }
         self.ask_fleet(id);
@@ -479,6 +484,7 @@ impl World {
         let Some(asked) = self.fleet.asked.get(&attempt.asked).cloned() else {
             return;
         };
+        let answer = &self.decode_get(&asked, code, answer.clone());
         self.observe_fleet(&FleetObservation::Answered {
             node,
             asked: &asked,
@@ -534,6 +540,20 @@ impl World {
             self.count("fleet_repeats");
         }
         self.at(self.now + wait, Event::Fleet(FleetEvent::Client(id)));
+    }
+
+    /// Turns the entry that a get has returned into the form that the checkers read.
+    fn decode_get(&mut self, asked: &Asked, code: Code, mut answer: Answer) -> Answer {
+        if let Some(key) = asked.read.as_ref().filter(|_| code == Code::Done)
+            && self.fleet.calls.gets.contains(&asked.number)
+        {
+            match decode_entry(key, answer.payload.clone()) {
+                Ok(entry) => answer.payload = listing::encode(&[entry.into()]),
+                Err(error) => self.note_violation("responses decode", Err(error.to_string())),
+            }
+            self.count("fleet_gets");
+        }
+        answer
     }
 
     /// Creates the missing databases, and checks again later.

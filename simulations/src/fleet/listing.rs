@@ -1,8 +1,11 @@
-//! The response to a simulated read: every sibling of one key, or of all keys below it. The controller treats payloads as
-//! opaque, so this one format stands for `get`, `siblings` and `list`.
+//! What a read has returned, in the one format that the checkers read: the versions of a key, or of all keys below it.
+//!
+//! Gets and the reads of the `readers` directive use the real encodings, and their clients convert the result. The other reads are
+//! calls with a path as their request and this format as their response, so that every scenario checks siblings and listings.
 
 use bytes::Bytes;
 use crdt::{Dot, Key, ReplicaId};
+use kvdb_proto::list::Entry;
 
 /// One live value of a key.
 #[derive(Debug, Clone)]
@@ -12,6 +15,17 @@ pub(crate) struct Version {
     pub(crate) value: Bytes,
     /// The key may have other values that the response omits.
     pub(crate) hides_siblings: bool,
+}
+
+impl From<Entry> for Version {
+    fn from(winner: Entry) -> Self {
+        Self {
+            key: winner.key,
+            dot: winner.dot,
+            value: winner.value,
+            hides_siblings: winner.siblings > 1,
+        }
+    }
 }
 
 /// Whether a read of `path` returns `key`.

@@ -16,12 +16,13 @@ use hoarder_proto::internal::{
 };
 use hoarder_proto::member::{self, Commit};
 use hoarder_proto::registry::registry_id;
-use hoarder_proto::wire::Code;
+use hoarder_proto::wire::{Code, Get, encode_entry};
 use hoarder_proto::{Input, replay};
 use kvdb_proto::engine::internal::Task as EngineTask;
 use kvdb_proto::engine::machine::{Reply, Work};
 use kvdb_proto::engine::types::{WriteError, Written};
 use kvdb_proto::internal::prepare_standalone;
+use kvdb_proto::list::{Entry, visible};
 
 use super::listing::{self, Version};
 use super::{FleetObservation, Handle};
@@ -227,22 +228,28 @@ impl World {
             .get(id)
             .and_then(|node| node.process()?.engine.replica(&database))
             .is_some();
-        let key = std::str::from_utf8(payload)
-            .ok()
-            .and_then(|text| Key::parse(text).ok());
+        let get = Get::decode(payload.clone()).ok();
+        let path = || Key::parse(std::str::from_utf8(payload).ok()?).ok();
+        let key = get.as_ref().map(|it| it.key.clone()).or_else(path);
         let Some(key) = key.filter(|_| open) else {
             return self.fleet_input(id, said(Code::NotReady, Bytes::new()));
         };
         if self.member(id).is_some_and(|it| !it.is_time_disputed) {
             self.check_time(id);
         }
-        let Some(versions) = self.versions(id, &database, &key) else {
+        let found = match get {
+            Some(_) => self
+                .entries_at(id, &database, &key)
+                .map(|all| all.first().map(|it| (it.value.clone(), encode_entry(it)))),
+            None => self.versions(id, &database, &key).map(|all| {
+                all.first()
+                    .map(|it| (it.value.clone(), listing::encode(&all)))
+            }),
+        };
+        let Some((value, response)) = found.map(Option::unzip) else {
             return self.fleet_input(id, said(Code::NotReady, Bytes::new()));
         };
-        let (value, since) = (
-            versions.first().map(|version| &version.value),
-            self.caught_up(id, &database),
-        );
+        let (value, since) = (value.as_ref(), self.caught_up(id, &database));
         self.observe_fleet(&FleetObservation::Read {
             node: id,
             database,
@@ -250,17 +257,15 @@ impl World {
             value,
             since,
         });
-        self.fleet_input(
-            id,
-            said(
-                if versions.is_empty() {
-                    Code::Absent
-                } else {
-                    Code::Done
-                },
-                listing::encode(&versions),
-            ),
-        );
+        let code = value.map_or(Code::Absent, |_| Code::Done);
+        self.fleet_input(id, said(code, response.unwrap_or_default()));
+    }
+
+    /// The unexpired siblings of a key, winner first.
+    fn entries_at(&self, id: NodeId, database: &DatabaseId, key: &Key) -> Option<Vec<Entry>> {
+        let view = self.nodes.get(id)?.disk().contents().view(database).ok()?;
+        let now = self.view().wall(id, self.now);
+        visible(&view, key, &view.row(key).ok()?, now).ok()
     }
 
     /// The unexpired siblings at and below `path`, each key's winner first.
