@@ -243,9 +243,7 @@ impl CounterWriter {
                 put => put.ok_or_else(|| CounterError::Overflow(add.key.clone())),
             };
             if add.request.is_some() {
-                // The put finds a record under its own id by itself.
-                let others = tally.writers().filter(|it| is_local && *it != writer);
-                let writers: Vec<_> = others.chain(put.is_err().then_some(writer)).collect();
+                let writers = tally.searched(writer, is_local, put.is_ok());
                 for writers in writers.chunks(MAX_LOOKUPS) {
                     let mut lookups = Vec::with_capacity(writers.len());
                     for &writer in writers {

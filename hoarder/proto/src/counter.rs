@@ -49,9 +49,12 @@ impl Tally {
         self.sum
     }
 
-    /// The writers that have a subtotal.
-    pub fn writers(&self) -> impl Iterator<Item = u64> {
-        self.subtotals.iter().map(|it| it.writer)
+    /// The writers under whose ids an add must [`lookup`] its request first. Members share one id, and a put finds a record under
+    /// its own id by itself.
+    pub fn searched(&self, writer: u64, is_local: bool, has_put: bool) -> Vec<u64> {
+        let writers = self.subtotals.iter().map(|it| it.writer);
+        let others = writers.filter(|it| is_local && *it != writer);
+        others.chain((!has_put).then_some(writer)).collect()
     }
 
     /// The put that adds to a writer's subtotal; `None` on overflow. Disconnected writers can together leave the range, so an
