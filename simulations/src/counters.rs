@@ -19,6 +19,12 @@ const PAUSE: Time = Time::ms(400);
 /// How many of a node's latest adds its caller may repeat.
 const RECENT: usize = 20;
 
+/// Whether a call lists the counter or adds to it.
+pub(crate) fn is_counter_call(asked: &crate::fleet::Asked) -> bool {
+    let key = asked.read.as_ref().or(asked.ops.first().map(|op| &op.key));
+    key.is_some_and(|it| it.as_str().starts_with(COUNTER))
+}
+
 #[derive(Debug, Clone, Copy)]
 struct Add {
     request: RequestId,

@@ -9,6 +9,7 @@ use hoarder_proto::wire::{Answer, Code, Refusal};
 use super::super::{Check, Model, Verdict};
 use super::recency::chains::Chains;
 use super::recency::register::Position;
+use crate::counters::is_counter_call;
 use crate::fleet::{Asked, FleetObservation, listing};
 use crate::observe::{Observation, WorldView};
 
@@ -102,6 +103,8 @@ impl Check for Linearizable {
         };
         self.position += 1;
         match seen {
+            // The attempts of an add write different keys and values. The counter has its own check of what its reads see.
+            FleetObservation::Asked { asked, .. } if is_counter_call(asked) => {}
             FleetObservation::Asked {
                 database, asked, ..
             } => self.request(*database, asked, model),

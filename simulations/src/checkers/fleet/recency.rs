@@ -13,6 +13,7 @@ use crdt::{Change, Condition, DatabaseId, Dot, Key, RequestId, WriteRefusal};
 use hoarder_proto::wire::{Answer, Code, Refusal};
 
 use super::super::{Check, Model, Verdict};
+use crate::counters::is_counter_call;
 use crate::fleet::listing::{self, Version};
 use crate::fleet::{Asked, FleetObservation};
 use crate::observe::Observation;
@@ -248,6 +249,8 @@ impl Check for Recency {
         };
         self.position += 1;
         match seen {
+            // The attempts of an add write different keys and values. The counter has its own check of what its reads see.
+            FleetObservation::Asked { asked, .. } if is_counter_call(asked) => {}
             FleetObservation::Asked {
                 database, asked, ..
             } => self.request(*database, asked, model),

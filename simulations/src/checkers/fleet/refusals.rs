@@ -1,13 +1,15 @@
 //! A refusal is final: no attempt of a request takes effect while its client has reason to believe that it was not written.
 //!
-//! That is so after a failed condition, and when every call of the request has ended as not written.
+//! That is so after a failed condition, and when every call of the request has ended as not written. A failed condition is final
+//! for its ops: an add to a counter then reads again, and tries other ops under the same id.
 
 use std::collections::BTreeMap;
 
-use crdt::{DatabaseId, RequestId, WriteRefusal};
+use crdt::{DatabaseId, LocalOp, RequestId, WriteRefusal};
 use hoarder_proto::wire::{Code, Refusal};
 
 use super::super::{Check, Merging, Model, Verdict};
+use crate::counters::is_counter_call;
 use crate::fleet::FleetObservation;
 use crate::observe::Observation;
 
@@ -17,7 +19,8 @@ struct Request {
     database: Option<DatabaseId>,
     /// Calls that have not ended as not written.
     undecided: u64,
-    has_failed_condition: bool,
+    /// The ops of the calls so far, and whether their condition has failed.
+    forms: Vec<(Vec<LocalOp>, bool)>,
     is_applied: bool,
 }
 
@@ -28,7 +31,7 @@ pub(super) struct Refusals {
 
 impl Request {
     fn check(&self, id: &RequestId) -> Verdict {
-        if self.is_applied && (self.undecided == 0 || self.has_failed_condition) {
+        if self.is_applied && (self.undecided == 0 || self.forms.iter().all(|it| it.1)) {
             return Err(format!("{id:?} was refused, but has taken effect"));
         }
         Ok(())
@@ -58,6 +61,11 @@ impl Check for Refusals {
                 let request = self.requests.entry(asked.request).or_default();
                 request.database = Some(*database);
                 request.undecided += 1;
+                if request.forms.is_empty()
+                    || is_counter_call(asked) && request.forms.iter().all(|it| it.0 != asked.ops)
+                {
+                    request.forms.push((asked.ops.clone(), false));
+                }
                 Ok(())
             }
             Observation::Fleet(FleetObservation::Answered {
@@ -72,10 +80,13 @@ impl Check for Refusals {
                 let refusal = Refusal::decode(answer.payload.clone());
                 request.undecided = request.undecided.saturating_sub(1);
                 let is_agreed = |it| model.quorums.needs_agreement(&it, asked);
-                request.has_failed_condition |= *code == Code::Refused
+                let has_failed = *code == Code::Refused
                     && request.database.is_some_and(is_agreed)
                     && !model.is_forgotten(&asked.request)
                     && matches!(refusal, Ok(Refusal::Write(WriteRefusal::Condition { .. })));
+                for (ops, is_refused) in &mut request.forms {
+                    *is_refused |= has_failed && (*ops == asked.ops || !is_counter_call(asked));
+                }
                 request.check(&asked.request)
             }
             _ => Ok(()),
