@@ -11,7 +11,7 @@
 //! | Replication | Sync, gossip, snapshots, access rules, wire encodings | Connections, streams and the gossip mesh |
 //! | Writes | The check against a grant; the encoding of a call, its decoding at the holder, and the response | |
 //! | Fleet | `Member`: the controller, opening, idle closing, waking, freezing, write grouping, the encoding of gets | Member links; the listings and sibling reads of plain clients |
-//! | Counters | The ops, the request ids and the end of a writer | The sequence of an add |
+//! | Counters | The ops, the request ids, the lookups and the end of a writer | The sequence of an add |
 //! | Expiry, request cleanup | `CleanupMachine` | |
 //! | Purge | `PurgeScheduler` and the steps of each job | The request exchange; a model of the values left in files |
 //! | Ticket groups | `Group`, `unsent_on_leaving`, and the repair that rolls a reader back | The calls and the background task. Requests take no time |
@@ -37,7 +37,6 @@
 //! - The real store, libp2p, HTTP, tokens and the clients' retry logic.
 //! - Discovery, relays, connection gating and the join protocol's streams. Nodes start with each other's addresses.
 //! - Backups, restores, repairs, moves between directories, and reopening a failed store: the process restarts instead.
-//! - Counters on members, and the retry of an add at another node.
 //! - Disk usage. Tests declare a disk full.
 //! - Changing N and W in one call, and the code of older releases. `fleet-upgrade` only lowers a member's protocol level.
 //! - The exchange of clocks between standalone peers, and the write-back of `confirmed` listings.

@@ -7,11 +7,17 @@ use bytes::Bytes;
 use crdt::internal::{Write, WriteOp};
 use crdt::{DatabaseName, RequestId, WallTime};
 use hoarder_proto::internal::{Submission, WriteMode, forwarded_operation, submit_write};
-use hoarder_proto::wire::{Get, Operation};
+use hoarder_proto::wire::{Answer, Code, Get, Operation};
 
-use super::Asked;
+use super::clients::SCRIPTED;
+use super::{Asked, FleetObservation};
+use crate::maintenance::Callback;
 use crate::observe::NodeId;
 use crate::time::Time;
+use crate::world::World;
+
+/// The client of [`World::call_then`].
+pub(super) const CALLBACK_CLIENT: usize = SCRIPTED - 3;
 
 /// The numbers of the calls, by what a message says about them.
 #[derive(Debug, Default)]
@@ -29,6 +35,40 @@ pub(crate) struct Calls {
     began: BTreeMap<RequestId, Time>,
     /// The calls that their members are to retry, by token, until the member takes them.
     pub(super) submissions: BTreeMap<u64, Submission>,
+    /// What continues after each call of [`World::call_then`], by token.
+    pub(super) callbacks: BTreeMap<u64, Callback<(Code, Answer)>>,
+}
+
+impl World {
+    /// Makes a call that the member retries until its deadline, as the methods of `Fleet` do. `then` gets the response, unless the
+    /// process ends first. Returns `None` if the member cannot take the call.
+    pub(crate) fn call_then(
+        &mut self,
+        node: NodeId,
+        mut asked: Asked,
+        then: impl FnOnce(&mut Self, Code, Answer) + 'static,
+    ) -> Option<()> {
+        let (number, since) = (asked.number, self.now);
+        asked.client = CALLBACK_CLIENT;
+        self.fleet.asked.insert(number, asked.clone());
+        let token = self.fleet.number();
+        self.call_fleet(node, token, number).then_some(())?;
+        let replied = move |world: &mut Self, (code, answer): (Code, Answer)| {
+            world.observe_fleet(&FleetObservation::Answered {
+                node,
+                asked: &asked,
+                since,
+                code,
+                answer: &answer,
+            });
+            then(world, code, answer);
+        };
+        self.fleet
+            .calls
+            .callbacks
+            .insert(token, Callback::new(replied));
+        Some(())
+    }
 }
 
 impl Calls {

@@ -11,6 +11,7 @@ use hoarder_proto::internal::create_partitioned;
 use hoarder_proto::wire::{Answer, Code, Refusal, decode_entry};
 use hoarder_proto::{Durability, Input};
 
+use super::calls::CALLBACK_CLIENT;
 use super::listing::{self, Version};
 use super::mix::MAX_TTL_MS;
 use super::{Directives, FleetEvent, FleetObservation, request};
@@ -398,7 +399,7 @@ impl World {
         let operation = submission.operation.clone();
         self.fleet.calls.begin(token, &asked);
         // The member retries the calls of clients. Probes and scripts make single attempts.
-        if asked.client < self.fleet.clients.len() {
+        if asked.client < self.fleet.clients.len() || asked.client == CALLBACK_CLIENT {
             if asked.read.is_none() {
                 submission.age = self.fleet.calls.age(asked.request, self.now);
             }

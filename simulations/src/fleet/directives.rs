@@ -23,7 +23,7 @@
 //! default-durability      # no client asks for one disk
 //! edge 3 writable         # node 3 is an edge replica of all databases; or read-only
 //! site 3 4                # nodes 3 and 4 are tills of one site, whose grant keeps changing
-//! counters                # the tills, or all nodes without a fleet, add to a counter
+//! counters                # every node adds to a counter, with or without a fleet
 //! zones a b c a           # the zones of nodes 0 to 3; no change of voters may use fewer zones, so each must keep a member
 //! far 2 50                # the links of node 2 take 50 ms longer each way
 //! max-open 1              # members close idle databases beyond this number

@@ -682,7 +682,10 @@ impl World {
         if let Some(number) = self.fleet.calls.end(token) {
             self.served(id, number, code, answer);
         }
-        self.fleet_answer(id, token, code, answer);
+        match self.fleet.calls.callbacks.remove(&token) {
+            Some(then) => then.call(self, (code, answer.clone())),
+            None => self.fleet_answer(id, token, code, answer),
+        }
     }
 
     fn set_time(&mut self, id: NodeId, time: FleetTime) {
