@@ -256,7 +256,7 @@ impl World {
                         world.added(id, add, &written.ops, "adds_repeated");
                     }
                     Ok(written) => {
-                        world.added(id, add, &written.ops, "adds_found_under_earlier_writer")
+                        world.added(id, add, &written.ops, "adds_found_under_earlier_writer");
                     }
                     Err(WriteError::Refused(WriteRefusal::Condition { .. })) => {
                         return world.continue_add(caller, (database, add), steps);

@@ -35,9 +35,10 @@ impl Check for Confirmed {
             && let Some(dots) = self.confirmed.get_mut(&(node, set.database))
         {
             let copy = model.copy(node, set.database);
-            let lost = dots.extract_if(.., |dot| !copy.covers(dot));
+            let lost = dots.iter().filter(|dot| !copy.covers(dot));
             self.discarded
-                .extend(lost.map(|dot| (node, set.database, dot)));
+                .extend(lost.map(|dot| (node, set.database, *dot)));
+            dots.retain(|dot| copy.covers(dot));
         }
         Ok(())
     }
