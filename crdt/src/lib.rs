@@ -24,6 +24,7 @@ pub mod input;
 pub mod key;
 mod key_builder;
 pub mod limits;
+mod mirror;
 pub mod mutation;
 mod partition;
 mod pending;
@@ -54,8 +55,13 @@ pub mod internal {
     pub use crate::reissue::manifest::{Fate, Manifest, Manifests, encloses};
     pub use crate::replica::{Site, handle_writes, set_site};
     pub use crate::snapshot::purpose::{is_rebase, rebase_head};
-    pub use crate::snapshot::switch::{built_vv, switch_steps};
+    pub use crate::snapshot::switch::{built_vv, is_in_place, join_mirror, switch_steps};
     pub use crate::write::{Action, IfExpiry, Lifetime, Origin, Write, WriteOp};
+
+    /// Catching up by comparing ranges.
+    pub mod mirror {
+        pub use crate::mirror::*;
+    }
 
     /// The names of partitions, and the routing of keys to them.
     pub mod partition {

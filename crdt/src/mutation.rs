@@ -155,6 +155,8 @@ mutations! {
     OutageTrusted "fleet-outage-trusted" "Values expire at once by the length of an outage that the system clocks suggest."
     ReaderKeepsRefused "group-reader-keeps-refused" "A read-only subscriber keeps the writes that every writer has refused."
     ReaderRelaysAll "group-reader-relays-all" "A node accepts any block from a read-only subscriber."
+    MirrorUnpreserved "mirror-unpreserved" "Local commits change the mirror while a node catches up."
+    MirrorValueUnawaited "mirror-value-unawaited" "A range counts as equal although one of its values has arrived only in part."
 }
 
 #[cfg(not(feature = "mutations"))]

@@ -130,6 +130,12 @@ impl Turn {
         Ok(stored.and_then(|it| Block::from_store(it.bytes).ok()))
     }
 
+    /// The rows that this turn has changed so far.
+    pub(crate) fn changed_rows(&self) -> impl Iterator<Item = (&Key, &Row)> {
+        let changed = self.rows.iter().filter(|(_, it)| it.changed);
+        changed.map(|(key, it)| (key, &it.row))
+    }
+
     /// Writes a row as it is, for a mutation.
     pub(crate) fn show(&mut self, key: &Key, row: &Row) {
         let row = TurnRow {
@@ -300,6 +306,17 @@ impl Step {
             changed,
             switched: turn.switched,
         }
+    }
+
+    /// Makes a switch write its patches as ordinary rows. Its metadata already counts them.
+    pub(crate) fn patch_live_rows(&mut self) {
+        self.writes.snapshot.retain_mut(|write| match write {
+            SnapshotWrite::Patch(rows) => {
+                self.writes.rows.append(rows);
+                false
+            }
+            _ => true,
+        });
     }
 
     pub(crate) fn meta(&self) -> Meta {

@@ -1,6 +1,7 @@
 //! The storage interface: the reads that merging needs and the write sets that it produces.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use bytes::Bytes;
 
@@ -184,6 +185,30 @@ pub trait View {
 
     /// The requests that the store keeps, the oldest stamps first. Ends after the first error.
     fn oldest_requests(&self) -> impl Iterator<Item = Result<(Stamp, RequestId), Self::Error>>;
+
+    /// [`Self::oldest_requests`] from a stamp on. Stores override this with a seek.
+    #[doc(hidden)]
+    fn requests_since(
+        &self,
+        stamp: Stamp,
+    ) -> impl Iterator<Item = Result<(Stamp, RequestId), Self::Error>> {
+        (self.oldest_requests()).skip_while(move |it| it.as_ref().is_ok_and(|it| it.0 < stamp))
+    }
+
+    /// The records of [`Store::write_mirror`] in a range, ascending. Ends after the first error.
+    #[doc(hidden)]
+    fn mirror_records(
+        &self,
+        _range: Range<Bytes>,
+    ) -> impl Iterator<Item = Result<(Bytes, Bytes), Self::Error>> {
+        std::iter::empty()
+    }
+
+    /// One record of [`Store::write_mirror`].
+    #[doc(hidden)]
+    fn mirror_record(&self, _key: &[u8]) -> Result<Option<Bytes>, Self::Error> {
+        Ok(None)
+    }
 }
 
 /// The outcome of a request.
@@ -385,7 +410,7 @@ pub enum SnapshotWrite {
         revision: u64,
     },
     /// Makes the built rows live, and deletes the old rows and staged chunks. The log gets an entry without a block
-    /// ([`LogEntry::names_block`]).
+    /// ([`LogEntry::names_block`]). Directly after `Discard`, nothing is built, and the live rows stay.
     Switch {
         /// That entry's revision.
         revision: u64,
@@ -418,6 +443,14 @@ pub struct WriteSet {
 }
 
 impl WriteSet {
+    /// Whether the set switches to a snapshot by changing the live rows.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn switches_in_place(&self) -> bool {
+        use SnapshotWrite::{Discard, Replace, Switch};
+        matches!(self.snapshot[..], [Discard, Switch { .. } | Replace { .. }])
+    }
+
     /// Whether nothing is to be written.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -475,5 +508,16 @@ pub trait Store {
     #[doc(hidden)]
     fn prepare_switch(&mut self, _database: &DatabaseId) -> Result<bool, Self::Error> {
         Ok(false)
+    }
+
+    /// Writes or deletes staged records in order, as one buffered batch. They are discarded with the staged chunks. Only the
+    /// stores of this workspace keep them, and only their drivers let a node catch up that way.
+    #[doc(hidden)]
+    fn write_mirror(
+        &mut self,
+        _database: &DatabaseId,
+        _records: &[(Bytes, Option<Bytes>)],
+    ) -> Result<(), Self::Error> {
+        Ok(())
     }
 }

@@ -258,7 +258,7 @@ impl Manifests {
     }
 
     /// Whether a block is a reissue or has one.
-    pub(super) fn concerns(&self, dot: Dot) -> bool {
+    pub(crate) fn concerns(&self, dot: Dot) -> bool {
         self.get(&dot.replica).is_some() || self.speakers(dot).next().is_some()
     }
 

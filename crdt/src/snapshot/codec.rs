@@ -125,7 +125,7 @@ impl Cursor {
 
 /// What a chunk holds: items of one part, ascending.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Items {
+pub(crate) enum Items {
     Replicas(Vec<(ReplicaId, VvEntry)>),
     Heads(Vec<(Dot, Head)>),
     Requests(Vec<(RequestId, RequestRecord)>),
@@ -226,26 +226,12 @@ impl Builder {
 
     pub(super) fn head(&mut self, dot: &Dot, head: &Head) {
         self.items += 1;
-        self.out
-            .array(4)
-            .bytes(&dot.replica.0)
-            .uint(dot.seq)
-            .bytes(&head.hash.0)
-            .uint(head.stamp.0);
+        write_head(self.out.array(4), dot, head);
     }
 
     pub(super) fn request(&mut self, request: &RequestId, record: &RequestRecord) {
         self.items += 1;
-        self.out
-            .array(5)
-            .bytes(&request.0)
-            .bytes(&record.dot.replica.0)
-            .uint(record.dot.seq)
-            .uint(record.stamp.0);
-        self.out.array(record.ops.len());
-        for op in &record.ops {
-            self.out.uint(u64::from(*op));
-        }
+        write_request(self.out.array(5), request, record);
     }
 
     /// One sibling with its value: an item of its own, so that a row of any size can be cut.
@@ -278,6 +264,20 @@ impl Builder {
     }
 }
 
+pub(crate) fn write_head(out: &mut Writer, dot: &Dot, head: &Head) {
+    out.bytes(&dot.replica.0).uint(dot.seq);
+    out.bytes(&head.hash.0).uint(head.stamp.0);
+}
+
+pub(crate) fn write_request(out: &mut Writer, request: &RequestId, record: &RequestRecord) {
+    out.bytes(&request.0).bytes(&record.dot.replica.0);
+    out.uint(record.dot.seq).uint(record.stamp.0);
+    out.array(record.ops.len());
+    for op in &record.ops {
+        out.uint(u64::from(*op));
+    }
+}
+
 /// Reads a chunk without computing checks.
 pub(super) fn decode(database: &DatabaseId, bytes: Bytes) -> Result<Items, SnapshotError> {
     if bytes.len() > MAX_CHUNK_BYTES {
@@ -291,8 +291,14 @@ pub(super) fn decode(database: &DatabaseId, bytes: Bytes) -> Result<Items, Snaps
     let count = input.array("items", MAX_CHUNK_ITEMS)?;
     let items = match part {
         REPLICAS => Items::Replicas(sorted("replicas", count, || replica(database, &mut input))?),
-        HEADS => Items::Heads(sorted("heads", count, || head(&mut input))?),
-        REQUESTS => Items::Requests(sorted("requests", count, || request(&mut input))?),
+        HEADS => Items::Heads(sorted("heads", count, || {
+            input.array_of("a head", 4)?;
+            head(&mut input)
+        })?),
+        REQUESTS => Items::Requests(sorted("requests", count, || {
+            input.array_of("a request", 5)?;
+            request(&mut input)
+        })?),
         ROWS => Items::Rows(rows(&mut input, count)?),
         _ => return Err(SnapshotError::Value { what: "a part" }),
     };
@@ -327,16 +333,14 @@ fn replica(
     Ok((author.replica(database), VvEntry { seq, author }))
 }
 
-fn head(input: &mut Reader) -> Result<(Dot, Head), SnapshotError> {
-    input.array_of("a head", 4)?;
+pub(crate) fn head(input: &mut Reader) -> Result<(Dot, Head), SnapshotError> {
     let dot = dot(input)?;
     let hash = BlockHash(input.bytes_of("a hash")?);
     let stamp = Stamp(input.uint("a stamp")?);
     Ok((dot, Head { hash, stamp }))
 }
 
-fn request(input: &mut Reader) -> Result<(RequestId, RequestRecord), SnapshotError> {
-    input.array_of("a request", 5)?;
+pub(crate) fn request(input: &mut Reader) -> Result<(RequestId, RequestRecord), SnapshotError> {
     let id = RequestId(input.bytes_of("a request")?);
     let dot = dot(input)?;
     let stamp = Stamp(input.uint("a stamp")?);
@@ -361,10 +365,7 @@ fn rows(input: &mut Reader, count: usize) -> Result<Vec<(Key, Row)>, SnapshotErr
         }
         let key = key(input)?;
         let (dot, stamp) = (dot(input)?, Stamp(input.uint("a stamp")?));
-        let expiry = match input.uint("an expiry")? {
-            0 => None,
-            ms => Some(Expiry::at_unix_ms(ms).ok_or(SnapshotError::Value { what: "an expiry" })?),
-        };
+        let expiry = expiry(input)?;
         let check = Check(u128::from_be_bytes(input.bytes_of("a check")?));
         let value = input.bytes("a value", MAX_VALUE_BYTES)?;
         if items == 8 {
@@ -403,7 +404,14 @@ fn rows(input: &mut Reader, count: usize) -> Result<Vec<(Key, Row)>, SnapshotErr
     Ok(rows.into_iter().map(row).collect())
 }
 
-fn dot(input: &mut Reader) -> Result<Dot, SnapshotError> {
+pub(crate) fn expiry(input: &mut Reader) -> Result<Option<Expiry>, SnapshotError> {
+    Ok(match input.uint("an expiry")? {
+        0 => None,
+        ms => Some(Expiry::at_unix_ms(ms).ok_or(SnapshotError::Value { what: "an expiry" })?),
+    })
+}
+
+pub(crate) fn dot(input: &mut Reader) -> Result<Dot, SnapshotError> {
     Ok(Dot {
         replica: ReplicaId(input.bytes_of("a replica")?),
         seq: seq(input)?,
@@ -417,7 +425,7 @@ fn seq(input: &mut Reader) -> Result<u64, SnapshotError> {
     }
 }
 
-fn key(input: &mut Reader) -> Result<Key, SnapshotError> {
+pub(crate) fn key(input: &mut Reader) -> Result<Key, SnapshotError> {
     let bytes = input.text("a key", MAX_KEY_BYTES)?;
     Key::from_stored(&bytes).map_err(|_| SnapshotError::Value { what: "a key" })
 }

@@ -3,6 +3,8 @@
 //! Joined rows are built in key order beside the live rows. Concurrent merges change only the live rows; their keys are read from
 //! the log and joined again, the last of them in the batch that switches. Reads, merges and acknowledgements therefore move from
 //! the old state to the new one atomically.
+//!
+//! The other side is either staged chunks or a complete mirror. A mirror with few differences is applied [in place](super::in_place).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::iter::Peekable;
@@ -11,6 +13,7 @@ use bytes::Bytes;
 use thiserror::Error;
 
 use super::codec::{Items, decode};
+use super::in_place::InPlace;
 use super::{Purpose, SnapshotError, SnapshotHead};
 use crate::block::{Block, RequestId};
 use crate::database::DatabaseId;
@@ -18,6 +21,8 @@ use crate::dot::{Dot, ReplicaId, VersionVector};
 use crate::heads::{Head, Heads};
 use crate::key::{Key, KeyRange};
 use crate::limits::{MAX_CATCH_UP_BYTES, MAX_JOIN_BYTES, MAX_JOIN_ROWS, MAX_ROW_VALUE_BYTES};
+use crate::mirror::source::Source;
+use crate::mirror::{Goal, Mirror, MirrorError};
 use crate::mutation::{Mutation, active};
 use crate::precedence::{Findings, is_derived};
 use crate::reissue::Reissues;
@@ -44,6 +49,25 @@ pub enum JoinError<E: std::error::Error> {
     /// Blocks merged during the join were compacted. Restart the join.
     #[error("blocks merged during the snapshot join were compacted; the join must restart")]
     Stale,
+}
+
+fn mirror_error<E: std::error::Error>(error: MirrorError<E>) -> JoinError<E> {
+    match error {
+        MirrorError::Store(error) => JoinError::Store(error),
+        MirrorError::Corrupt => JoinError::Invalid(SnapshotError::Value {
+            what: "a staged record",
+        }),
+    }
+}
+
+/// Updates a digest and a number of keys for one changed row.
+pub(crate) fn replace_in_totals(totals: &mut (Digest, u64), key: &Key, old: &Row, new: &Row) {
+    let (digest, keys) = totals;
+    old.siblings().iter().for_each(|it| digest.remove(it.check));
+    new.siblings().iter().for_each(|it| digest.add(it.check));
+    if !key.is_reserved() {
+        *keys = (*keys + u64::from(!new.is_empty())).saturating_sub((!old.is_empty()).into());
+    }
 }
 
 /// The outcome of a join, for the switch.
@@ -86,6 +110,9 @@ pub struct SnapshotJoin {
     heads: BTreeMap<Dot, Head>,
     /// Version vector and heads have come as a whole.
     complete: bool,
+    /// Takes the place of the chunks.
+    mirror: Option<Source>,
+    pub(super) in_place: Option<InPlace>,
     /// The next chunk.
     chunk: u64,
     ended: bool,
@@ -165,10 +192,32 @@ impl SnapshotJoin {
         let is_rebase = super::purpose::is_rebase(&head);
         let (purpose, head) = Purpose::unwrap(head)?;
         Ok(Self {
-            database,
-            head: SnapshotHead::decode(head)?,
-            purpose,
             is_rebase,
+            ..Self::of(database, SnapshotHead::decode(head)?, purpose, revision)
+        })
+    }
+
+    pub(super) fn of_mirror(
+        (database, revision): (DatabaseId, u64),
+        (head, goal): (SnapshotHead, Goal),
+        is_in_place: bool,
+    ) -> Self {
+        Self {
+            is_rebase: goal == Goal::Rebase,
+            mirror: Some(Source::new(goal, !is_in_place)),
+            in_place: is_in_place.then(InPlace::default),
+            ..Self::of(database, head, goal.purpose(), revision)
+        }
+    }
+
+    fn of(database: DatabaseId, head: SnapshotHead, purpose: Purpose, revision: u64) -> Self {
+        Self {
+            database,
+            head,
+            purpose,
+            is_rebase: false,
+            mirror: None,
+            in_place: None,
             vv: BTreeMap::new(),
             their_vv: VersionVector::default(),
             heads: BTreeMap::new(),
@@ -187,7 +236,7 @@ impl SnapshotJoin {
             duplicates: BTreeMap::new(),
             reissues: Reissues::default(),
             order: Findings::default(),
-        })
+        }
     }
 
     /// Limits each step to `rows` rows.
@@ -213,6 +262,7 @@ impl SnapshotJoin {
     #[must_use]
     pub fn needs_after(&self) -> u64 {
         match self.phase {
+            _ if self.in_place.is_some() => u64::MAX,
             Phase::Begin | Phase::Rows => self.base,
             Phase::CatchUp(at) => at,
         }
@@ -239,6 +289,9 @@ impl SnapshotJoin {
                 .read(&view.row(&Key::ballots())?, view)?;
             (vv, vv)
         };
+        if self.in_place.is_some() {
+            return self.piece_in_place(view, all);
+        }
         if self.phase == Phase::Begin {
             piece.writes.push(SnapshotWrite::Build);
             self.phase = Phase::Rows;
@@ -294,16 +347,78 @@ impl SnapshotJoin {
             };
             self.phase = Phase::CatchUp(to);
             if to == revision {
-                piece.joined = Some(Joined {
-                    head: self.head,
-                    vv: self.vv.clone(),
-                    heads: self.heads.iter().map(|(dot, head)| (*dot, *head)).collect(),
-                    replaces: self.purpose.replaces(),
-                    digest: self.digest,
-                    keys: self.keys,
-                });
+                piece.joined = Some(self.joined());
             }
         }
+        Ok(piece)
+    }
+
+    fn joined(&self) -> Joined {
+        Joined {
+            head: self.head,
+            vv: self.vv.clone(),
+            heads: self.heads.iter().map(|(dot, head)| (*dot, *head)).collect(),
+            replaces: self.purpose.replaces(),
+            digest: self.digest,
+            keys: self.keys,
+        }
+    }
+
+    /// First takes in everything but the rows. The last piece then changes all rows that differ.
+    fn piece_in_place<V: View>(
+        &mut self,
+        view: &V,
+        merged: &VersionVector,
+    ) -> Result<JoinPiece, JoinError<V::Error>> {
+        let goal = self.mirror.as_ref().map_or(Goal::Join, |it| it.goal);
+        let (mirror, mut piece) = (Mirror { view, goal, merged }, JoinPiece::default());
+        if !matches!(self.phase, Phase::CatchUp(_)) {
+            let (rows, bytes) = (self.most_rows, MAX_JOIN_BYTES);
+            if self.load((view, merged), &mut piece, &mut Budget { rows, bytes })? {
+                return Ok(piece);
+            }
+            self.complete().map_err(JoinError::Invalid)?;
+            if let Some(in_place) = &mut self.in_place
+                && (goal != Goal::Join
+                    || in_place
+                        .search(&mirror, &self.their_vv, &mut self.reissues, rows)
+                        .map_err(mirror_error)?)
+            {
+                self.phase = Phase::CatchUp(self.base);
+            }
+            return Ok(piece);
+        }
+        let pairs = self
+            .in_place
+            .replace(InPlace::default())
+            .unwrap_or_default();
+        let (meta, mut rows) = (view.state()?.meta, Vec::new());
+        let mut totals = (meta.digest, meta.keys);
+        for pair in pairs.pairs(&mirror).map_err(mirror_error)? {
+            let (key, mine, theirs) = (&pair.key, &pair.mine, &pair.theirs);
+            if let Some(dot) = theirs.dots().find(|it| !self.their_vv.covers(it)) {
+                let what = "the sibling";
+                return Err(JoinError::Invalid(SnapshotError::NotCovered { what, dot }));
+            }
+            let row = if goal == Goal::Join {
+                let row = Row::join(mine, merged, theirs, &self.their_vv);
+                let sides = [(mine, merged), (theirs, &self.their_vv)];
+                (self.reissues).joined(key, &row, sides, &VersionVector::default());
+                if !self.their_vv.dominates(merged) {
+                    (self.order).row((key, &row), (merged, &self.their_vv), view)?;
+                }
+                row
+            } else {
+                theirs.clone()
+            };
+            if row != *mine {
+                replace_in_totals(&mut totals, key, mine, &row);
+                rows.push(pair.write(row));
+            }
+        }
+        (self.digest, self.keys) = totals;
+        piece.writes = vec![SnapshotWrite::Discard, SnapshotWrite::Patch(rows)];
+        piece.joined = Some(self.joined());
         Ok(piece)
     }
 
@@ -346,18 +461,24 @@ impl SnapshotJoin {
     /// Takes in the parts of a chunk that are kept in memory; `false` at the end of the snapshot.
     fn load<V: View>(
         &mut self,
-        view: &V,
+        (view, merged): (&V, &VersionVector),
         piece: &mut JoinPiece,
         budget: &mut Budget,
     ) -> Result<bool, JoinError<V::Error>> {
         if self.ended {
             return Ok(false);
         }
-        let (next, bytes) = view.staged_chunk(self.chunk)?.ok_or(JoinError::Stale)?;
-        self.chunk += 1;
-        self.ended = next.is_empty();
+        let items = if let Some(source) = &mut self.mirror {
+            let goal = source.goal;
+            let items = source.next(&Mirror { view, goal, merged }, self.most_rows);
+            self.ended = source.is_done();
+            items.map_err(mirror_error)?
+        } else {
+            let (next, bytes) = view.staged_chunk(self.chunk)?.ok_or(JoinError::Stale)?;
+            (self.chunk, self.ended) = (self.chunk + 1, next.is_empty());
+            decode(&self.database, bytes).map_err(JoinError::Invalid)?
+        };
         let late = SnapshotError::Order { what: "parts" };
-        let items = decode(&self.database, bytes).map_err(JoinError::Invalid)?;
         budget.load(&items);
         match items {
             Items::Replicas(_) | Items::Heads(_) if self.complete => {
@@ -473,18 +594,9 @@ impl SnapshotJoin {
                 }
             }
             let stored = built.siblings().iter().map(Dropped::of).collect();
-            built
-                .siblings()
-                .iter()
-                .for_each(|sibling| self.digest.remove(sibling.check));
-            joined
-                .siblings()
-                .iter()
-                .for_each(|sibling| self.digest.add(sibling.check));
-            if !key.is_reserved() {
-                self.keys += u64::from(!joined.is_empty());
-                self.keys -= u64::from(!built.is_empty());
-            }
+            let mut totals = (self.digest, self.keys);
+            replace_in_totals(&mut totals, &key, &built, &joined);
+            (self.digest, self.keys) = totals;
             rows.push(RowWrite::replacing(key, stored, joined));
         }
         if !rows.is_empty() {
@@ -517,7 +629,10 @@ impl<V: View, I: Iterator<Item = Result<(Key, Row), V::Error>>> Walk<'_, V, I> {
             }
             let Some((key, row)) = self.join.rows.pop_front() else {
                 budget.spend(0);
-                if self.join.load(self.view, self.piece, &mut budget)? {
+                if self
+                    .join
+                    .load((self.view, self.vv), self.piece, &mut budget)?
+                {
                     continue;
                 }
                 self.join.complete().map_err(JoinError::Invalid)?;

@@ -3,7 +3,8 @@
 //! A snapshot is one consistent view of a replica: version vector, heads, requests and rows, in this order, cut into
 //! chunks. Joining it gives exactly the state of the union of both merged sets ([`Row::join`], [`Heads::join`]).
 
-mod codec;
+pub(crate) mod codec;
+mod in_place;
 mod join;
 pub(crate) mod purpose;
 mod read;
@@ -22,6 +23,7 @@ use crate::mutation::{Mutation, active};
 use crate::row::Digest;
 
 pub use codec::{Chunk, chunk_hash};
+pub(crate) use join::replace_in_totals;
 pub use join::{JoinError, JoinPiece, Joined, SnapshotJoin};
 pub use purpose::Purpose;
 pub use read::{Piece, SnapshotReadError, read_piece, snapshot_head};

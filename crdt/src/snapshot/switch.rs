@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::{Joined, SnapshotJoin};
+use super::{Joined, SnapshotHead, SnapshotJoin};
+use crate::mirror::{Mirror, MirrorError};
 use crate::store::{ReplicaState, Staged, StoredBlock};
 use crate::{
     BlockHash, Dot, Env, Expiry, Key, KeyRange, LogEntry, Order, Projection, Replica, RequestId,
@@ -30,6 +31,7 @@ pub fn switch_steps<V: View>(
         patched: BTreeMap::new(),
         entry: LogEntry::switch(replica.meta().revision + 1),
         keeps_history: !joined.replaces,
+        is_in_place: is_in_place(&join),
     };
     for write in &writes {
         if let SnapshotWrite::Patch(rows) = write {
@@ -44,7 +46,10 @@ pub fn switch_steps<V: View>(
     } else {
         replica.vv()
     };
-    let switch = replica.switch(joined, writes);
+    let mut switch = replica.switch(joined, writes);
+    if after.is_in_place {
+        switch.patch_live_rows();
+    }
     replica.reissues.findings = std::mem::take(&mut join.reissues.findings);
     let mut turn = replica.begin();
     if is_watched {
@@ -58,6 +63,30 @@ pub fn switch_steps<V: View>(
     Ok([switch, replica.finish(turn)])
 }
 
+/// Starts to join a complete mirror, in place if its differences take at most `max_bytes`.
+///
+/// # Errors
+/// The view cannot be read.
+pub fn join_mirror<V: View>(
+    replica: &Replica,
+    mirror: &Mirror<'_, V>,
+    head: SnapshotHead,
+    max_bytes: u64,
+) -> Result<SnapshotJoin, MirrorError<V::Error>> {
+    let is_in_place = mirror.fits_in_place(&head, replica.meta(), max_bytes)?;
+    let copy = (replica.database(), replica.meta().revision);
+    Ok(SnapshotJoin::of_mirror(
+        copy,
+        (head, mirror.goal),
+        is_in_place,
+    ))
+}
+
+/// Whether a join builds no rows.
+pub fn is_in_place(join: &SnapshotJoin) -> bool {
+    join.in_place.is_some()
+}
+
 /// The version vector of a rebase's snapshot, once its rows are built.
 pub fn built_vv(join: &SnapshotJoin) -> Option<&VersionVector> {
     join.built_vv()
@@ -69,20 +98,30 @@ struct Switched<'a, V> {
     patched: BTreeMap<Key, Row>,
     entry: LogEntry,
     keeps_history: bool,
+    is_in_place: bool,
 }
 
 impl<V: View> View for Switched<'_, V> {
     type Error = V::Error;
 
     fn row(&self, key: &Key) -> Result<Row, V::Error> {
-        self.patched
-            .get(key)
-            .cloned()
-            .map_or_else(|| self.built(key), Ok)
+        match self.patched.get(key) {
+            Some(row) => Ok(row.clone()),
+            None if self.is_in_place => self.before.row(key),
+            None => self.built(key),
+        }
     }
 
     fn value(&self, key: &Key, dot: &Dot) -> Result<Option<Bytes>, V::Error> {
-        match self.before.built_value(key, dot)? {
+        let built = if self.is_in_place {
+            let mut siblings = self.patched.get(key).into_iter().flat_map(Row::siblings);
+            siblings
+                .find(|it| it.dot == *dot)
+                .and_then(|it| it.value.clone())
+        } else {
+            self.before.built_value(key, dot)?
+        };
+        match built {
             // The last piece has yet to copy it.
             None => self.before.value(key, dot),
             built => Ok(built),

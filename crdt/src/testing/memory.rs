@@ -1,7 +1,7 @@
 //! A store in memory.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
+use std::ops::{Bound, Range};
 
 use bytes::Bytes;
 use thiserror::Error;
@@ -40,6 +40,7 @@ struct Contents {
     meta: Meta,
     requests: BTreeMap<RequestId, RequestRecord>,
     staged: Option<(Bytes, Vec<(Bytes, Bytes)>)>,
+    mirror: BTreeMap<Bytes, Bytes>,
     built: Option<Built>,
 }
 
@@ -114,12 +115,28 @@ impl Store for MemoryStore {
         }
         Ok(())
     }
+
+    fn write_mirror(
+        &mut self,
+        database: &DatabaseId,
+        records: &[(Bytes, Option<Bytes>)],
+    ) -> Result<(), MemoryStoreError> {
+        let contents = self.databases.get_mut(database);
+        let mirror = &mut contents.ok_or(MemoryStoreError(*database))?.mirror;
+        for (key, record) in records {
+            match record {
+                Some(record) => mirror.insert(key.clone(), record.clone()),
+                None => mirror.remove(key),
+            };
+        }
+        Ok(())
+    }
 }
 
 impl Contents {
     fn write(&mut self, set: &WriteSet, apart_above: u32) {
         for write in &set.snapshot {
-            self.snapshot(write, apart_above);
+            self.snapshot(write, apart_above, set.switches_in_place());
         }
         for write in &set.rows {
             write_row(&mut self.rows, &mut self.values, write, apart_above);
@@ -176,10 +193,11 @@ impl Contents {
 }
 
 impl Contents {
-    fn snapshot(&mut self, write: &SnapshotWrite, apart_above: u32) {
+    fn snapshot(&mut self, write: &SnapshotWrite, apart_above: u32, is_in_place: bool) {
         match write {
-            SnapshotWrite::Discard => (self.staged, self.built) = (None, None),
+            SnapshotWrite::Discard => (self.staged, self.built, self.mirror) = Default::default(),
             SnapshotWrite::Begin { head } => {
+                self.mirror.clear();
                 (self.staged, self.built) = (Some((head.clone(), Vec::new())), None);
             }
             SnapshotWrite::Chunk { index, next, bytes } => {
@@ -194,10 +212,12 @@ impl Contents {
                     (self.blocks, self.log, self.vv) = Default::default();
                     (self.floors, self.packed, self.spilled) = Default::default();
                 }
-                let built = self.built.take().unwrap_or_default();
-                debug_assert!(built.sealed, "rows are sealed before they are switched to");
-                (self.rows, self.values) = (built.rows, built.values);
-                self.staged = None;
+                if !is_in_place {
+                    let built = self.built.take().unwrap_or_default();
+                    debug_assert!(built.sealed, "rows are sealed before they are switched to");
+                    (self.rows, self.values) = (built.rows, built.values);
+                }
+                (self.staged, self.mirror) = Default::default();
                 self.log.insert(*revision, LogEntry::switch(*revision));
             }
             write => {
@@ -379,6 +399,18 @@ impl View for MemoryView<'_> {
             .ok()
             .and_then(|index| chunks.get(index))
             .cloned())
+    }
+
+    fn mirror_records(
+        &self,
+        range: Range<Bytes>,
+    ) -> impl Iterator<Item = Result<(Bytes, Bytes), MemoryStoreError>> {
+        let all = (!range.is_empty()).then(|| self.0.mirror.range(range));
+        (all.into_iter().flatten()).map(|(key, record)| Ok((key.clone(), record.clone())))
+    }
+
+    fn mirror_record(&self, key: &[u8]) -> Result<Option<Bytes>, MemoryStoreError> {
+        Ok(self.0.mirror.get(key).cloned())
     }
 
     fn built_value(&self, key: &Key, dot: &Dot) -> Result<Option<Bytes>, MemoryStoreError> {

@@ -1,0 +1,87 @@
+//! The staged header that says what a database's staged records are for.
+
+use bytes::Bytes;
+
+use crate::codec::cbor::{Reader, Writer};
+use crate::snapshot::purpose::{is_rebase, rebase_head};
+use crate::snapshot::{Purpose, SnapshotError, codec};
+use crate::{Dot, VersionVector};
+
+/// How a complete mirror is applied.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Goal {
+    Join,
+    /// Replaces the copy when its edge replica says so.
+    Rebase,
+    /// Replaces a copy that may be corrupt, so the mirror takes nothing from it.
+    Repair(Purpose),
+}
+
+impl Goal {
+    pub(crate) fn purpose(self) -> Purpose {
+        match self {
+            Self::Join => Purpose::Join,
+            Self::Rebase => Purpose::ReplaceAndLose,
+            Self::Repair(purpose) => purpose,
+        }
+    }
+
+    pub(crate) fn uses_copy(self) -> bool {
+        !matches!(self, Self::Repair(_))
+    }
+}
+
+/// `[[witness], [writer, seq, …], 0]`, wrapped like a snapshot's header. The last item keeps it from passing for a wrapping.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Header {
+    pub goal: Goal,
+    /// A block that the first sender had and this copy lacked. The records are worth keeping until the copy has it.
+    pub witness: Option<Dot>,
+    /// The blocks of which no value is staged. A join does not stage the values of the blocks that it has merged.
+    pub merged: VersionVector,
+}
+
+impl Header {
+    pub fn encode(&self) -> Bytes {
+        let merged = self.merged.iter().filter(|_| self.goal == Goal::Join);
+        let merged: Vec<_> = merged.map(|(replica, seq)| Dot { replica, seq }).collect();
+        let mut out = Writer::default();
+        out.array(3);
+        for dots in [self.witness.as_slice(), &merged] {
+            out.array(2 * dots.len());
+            for dot in dots {
+                out.bytes(&dot.replica.0).uint(dot.seq);
+            }
+        }
+        out.uint(0);
+        match self.goal {
+            Goal::Rebase => rebase_head(out.as_slice()),
+            goal => goal.purpose().wrap(out.into_bytes()),
+        }
+    }
+
+    /// `None` for the header of a snapshot.
+    pub fn decode(staged: &Bytes) -> Option<Self> {
+        let (purpose, bytes) = Purpose::unwrap(staged.clone()).ok()?;
+        let mut input = Reader::new(bytes);
+        input.array_of("a header", 3).ok()?;
+        let mut dots = || -> Result<Vec<Dot>, SnapshotError> {
+            let count = input.array("dots", input.left())? / 2;
+            (0..count).map(|_| codec::dot(&mut input)).collect()
+        };
+        Some(Self {
+            goal: match purpose {
+                _ if is_rebase(staged) => Goal::Rebase,
+                Purpose::Join => Goal::Join,
+                purpose => Goal::Repair(purpose),
+            },
+            witness: dots().ok()?.pop(),
+            merged: (dots().ok()?.iter().map(|it| (it.replica, it.seq))).collect(),
+        })
+    }
+}
+
+/// Whether what is staged under this header may include a value from one of these blocks.
+pub fn may_hold_values_of(staged: &Bytes, blocks: &VersionVector) -> bool {
+    Header::decode(staged).is_none_or(|it| it.goal != Goal::Join || !it.merged.dominates(blocks))
+}

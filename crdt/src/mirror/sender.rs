@@ -1,0 +1,251 @@
+//! The sender's side: responds to requests from one view, and keeps no state between them.
+
+use bytes::Bytes;
+
+use super::LEAF_ENTRIES;
+use super::entry::{self, Entry, Position, Span, short_id};
+use crate::snapshot::SnapshotReadError;
+use crate::{Dot, Key, Projection, ReplicaState, Sibling, VersionVector, View};
+
+/// A response takes at least this many frames of its budget, so a lost frame costs little.
+const MIN_FRAMES: usize = 4;
+const MAX_FRAMES: usize = 16;
+/// What a listed span or a piece of a value costs besides its content.
+const ITEM_BYTES: usize = 8;
+
+/// The number of a span's entries, and the sum of their hashes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Summary {
+    pub span: Span,
+    pub count: u64,
+    pub sum: u128,
+}
+
+/// Asks for the entries of a span.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Listing {
+    pub span: Span,
+    /// The short ids of the values to omit; `None` to omit all.
+    pub omitted: Option<Vec<u32>>,
+}
+
+/// Asks for a value from an offset on.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Wanted {
+    pub key: Key,
+    pub dot: Dot,
+    pub offset: u32,
+    pub len: u32,
+}
+
+/// The sender works through the items in order, until it has used the request's budget.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Request {
+    Compare(Vec<Summary>),
+    List(Vec<Listing>),
+    Values(Vec<Wanted>),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Verdict {
+    Equal,
+    Differs,
+    /// Differs, and the sender has so few entries there that a listing is cheaper than a split.
+    Sparse,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Listed {
+    /// Where the rest of the span begins, if the entries end before it does.
+    pub rest: Option<Position>,
+    pub entries: Vec<Entry>,
+}
+
+/// One frame of a response.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Response {
+    Verdicts(Vec<Verdict>),
+    Listed(Vec<Listed>),
+    /// Each piece continues the first unfinished value.
+    Pieces(Vec<Bytes>),
+}
+
+impl Response {
+    pub fn size_hint(&self) -> usize {
+        let listed = |it: &Listed| {
+            let entries: usize = it.entries.iter().map(Entry::size_hint).sum();
+            ITEM_BYTES + it.rest.as_ref().map_or(0, Bytes::len) + entries
+        };
+        match self {
+            Self::Verdicts(all) => all.len(),
+            Self::Listed(all) => all.iter().map(listed).sum(),
+            Self::Pieces(all) => all.iter().map(|it| ITEM_BYTES + it.len()).sum(),
+        }
+    }
+}
+
+/// Fills frames up to a budget.
+struct Frames<T> {
+    full: Vec<Vec<T>>,
+    current: Vec<T>,
+    bytes: usize,
+    max_bytes: usize,
+    max_count: usize,
+}
+
+impl<T> Frames<T> {
+    fn new(budget: usize, max_frame_bytes: usize) -> Self {
+        let max_bytes = (budget / MIN_FRAMES).min(max_frame_bytes).max(1);
+        Self {
+            full: Vec::new(),
+            current: Vec::new(),
+            bytes: 0,
+            max_bytes,
+            max_count: (budget / max_bytes).clamp(1, MAX_FRAMES),
+        }
+    }
+
+    fn is_full(&self) -> bool {
+        self.bytes >= self.max_bytes
+    }
+
+    /// Adds an item whose content is already counted. Returns whether the budget allows more.
+    fn push(&mut self, item: T) -> bool {
+        self.current.push(item);
+        self.bytes += ITEM_BYTES;
+        if self.is_full() {
+            self.full.push(std::mem::take(&mut self.current));
+            self.bytes = 0;
+        }
+        self.full.len() < self.max_count
+    }
+
+    fn finish(mut self, response: fn(Vec<T>) -> Response) -> Vec<Response> {
+        if !self.current.is_empty() || self.full.is_empty() {
+            self.full.push(self.current);
+        }
+        self.full.into_iter().map(response).collect()
+    }
+}
+
+struct Sender<'a, V> {
+    view: &'a V,
+    state: &'a ReplicaState,
+    merged: VersionVector,
+}
+
+type Sent<T, V> = Result<T, SnapshotReadError<<V as View>::Error>>;
+
+/// The frames of the response, of about `budget` bytes in all. The state must match the view.
+pub fn respond<V: View>(
+    (view, state): (&V, &ReplicaState),
+    request: &Request,
+    budget: usize,
+    max_frame_bytes: usize,
+) -> Sent<Vec<Response>, V> {
+    let sender = Sender {
+        view,
+        state,
+        merged: state.merged(),
+    };
+    match request {
+        Request::Compare(all) => {
+            let verdicts = all.iter().map(|it| sender.compare(it));
+            Ok(vec![Response::Verdicts(
+                verdicts.collect::<Result<_, _>>()?,
+            )])
+        }
+        Request::List(all) => sender.list(all, Frames::new(budget, max_frame_bytes)),
+        Request::Values(all) => sender.values(all, Frames::new(budget, max_frame_bytes)),
+    }
+}
+
+impl<V: View> Sender<'_, V> {
+    fn entries<'s>(
+        &'s self,
+        span: &'s Span,
+        projection: Projection,
+    ) -> impl Iterator<Item = Result<(Position, Entry), V::Error>> {
+        let stored = entry::of_store((self.view, &self.merged), span, projection);
+        entry::of_state(self.state, span).map(Ok).chain(stored)
+    }
+
+    /// Reads no more entries than the receiver has read.
+    fn compare(&self, theirs: &Summary) -> Result<Verdict, V::Error> {
+        let (mut count, mut sum) = (0, 0_u128);
+        for found in self.entries(&theirs.span, Projection::Keys) {
+            (count, sum) = (count + 1, sum.wrapping_add(found?.1.hash()));
+            if count > theirs.count.max(LEAF_ENTRIES) {
+                return Ok(Verdict::Differs);
+            }
+        }
+        Ok(if (count, sum) == (theirs.count, theirs.sum) {
+            Verdict::Equal
+        } else if count <= LEAF_ENTRIES {
+            Verdict::Sparse
+        } else {
+            Verdict::Differs
+        })
+    }
+
+    /// A value that is larger than a frame is only named, and the receiver fetches it in pieces.
+    fn list(&self, all: &[Listing], mut frames: Frames<Listed>) -> Sent<Vec<Response>, V> {
+        for Listing { span, omitted } in all {
+            let mut entries = Vec::new();
+            for found in self.entries(span, Projection::Rows) {
+                let (position, mut entry) = found?;
+                if frames.is_full() {
+                    let (rest, entries) = (Some(position.clone()), std::mem::take(&mut entries));
+                    if !frames.push(Listed { rest, entries }) {
+                        return Ok(frames.finish(Response::Listed));
+                    }
+                }
+                if let Entry::Sibling(key, sibling, _) = &mut entry {
+                    let is_wanted =
+                        |ids: &Vec<u32>| ids.is_empty() || !ids.contains(&short_id(&position));
+                    let is_sent = sibling.len as usize <= frames.max_bytes
+                        && omitted.as_ref().is_some_and(is_wanted);
+                    sibling.value = is_sent.then(|| self.value(key, sibling)).transpose()?;
+                }
+                frames.bytes += entry.size_hint();
+                entries.push(entry);
+            }
+            let rest = None;
+            if !frames.push(Listed { rest, entries }) {
+                break;
+            }
+        }
+        Ok(frames.finish(Response::Listed))
+    }
+
+    fn value(&self, key: &Key, sibling: &Sibling) -> Sent<Bytes, V> {
+        match &sibling.value {
+            Some(value) => Ok(value.clone()),
+            None => (self.view.value(key, &sibling.dot)?).ok_or_else(|| missing(key, sibling.dot)),
+        }
+    }
+
+    fn values(&self, all: &[Wanted], mut frames: Frames<Bytes>) -> Sent<Vec<Response>, V> {
+        for wanted in all {
+            let row = self.view.row(&wanted.key)?;
+            let sibling = row.siblings().iter().find(|it| it.dot == wanted.dot);
+            let sibling = sibling.filter(|it| wanted.offset < it.len);
+            let sibling = sibling.ok_or_else(|| missing(&wanted.key, wanted.dot))?;
+            let value = self.value(&wanted.key, sibling)?;
+            let mut rest = value.slice(value.len().min(wanted.offset as usize)..);
+            while !rest.is_empty() {
+                let piece = rest.split_to(rest.len().min(frames.max_bytes - frames.bytes));
+                frames.bytes += piece.len();
+                if !frames.push(piece) {
+                    return Ok(frames.finish(Response::Pieces));
+                }
+            }
+        }
+        Ok(frames.finish(Response::Pieces))
+    }
+}
+
+fn missing<E: std::error::Error>(key: &Key, dot: Dot) -> SnapshotReadError<E> {
+    let key = key.clone();
+    SnapshotReadError::MissingValue { key, dot }
+}

@@ -1,0 +1,264 @@
+//! Reads a mirror: the copy's entries, overlaid with the staged records.
+
+use std::cmp::Ordering;
+
+use bytes::{Bytes, BytesMut};
+use thiserror::Error;
+
+use super::entry::{self, END, Entry, Position, Span, sibling_position};
+use super::header::Goal;
+use crate::codec::cbor::{Reader, Writer};
+use crate::snapshot::SnapshotError;
+use crate::{Dot, Key, Projection, Row, Sibling, VersionVector, View};
+
+/// Writes a staged record, or deletes it.
+pub type RecordWrite = (Bytes, Option<Bytes>);
+
+#[derive(Debug, Error)]
+pub enum MirrorError<E: std::error::Error> {
+    #[error(transparent)]
+    Store(#[from] E),
+    #[error("a staged record or a stored value is missing or corrupt")]
+    Corrupt,
+}
+
+pub(super) type Read<T, V> = Result<T, MirrorError<<V as View>::Error>>;
+
+/// What is staged at a position.
+#[derive(Debug, Clone)]
+pub(super) enum Record {
+    /// The copy has an entry here, and the sender has none.
+    Hidden,
+    /// The sender's entry, and the bytes of its value that are staged as pieces. Only a small value is in the entry.
+    Present(Entry, u32),
+}
+
+impl Record {
+    pub(super) fn encode(&self) -> Bytes {
+        let mut out = Writer::default();
+        if let Self::Present(entry, received) = self {
+            out = Writer::with_capacity(entry.size_hint() + 8);
+            entry.write(out.uint((*received).into()));
+        }
+        out.into_bytes()
+    }
+
+    fn decode(bytes: Bytes) -> Result<Self, SnapshotError> {
+        if bytes.is_empty() {
+            return Ok(Self::Hidden);
+        }
+        let mut input = Reader::new(bytes);
+        let received = u32::try_from(input.uint("a length")?).unwrap_or(u32::MAX);
+        Ok(Self::Present(Entry::read(&mut input)?, received))
+    }
+}
+
+/// Pieces sort after all entries, so a comparison reads none.
+pub(super) fn piece_key(position: &[u8], offset: u32) -> Bytes {
+    [&[END], position, &offset.to_be_bytes()].concat().into()
+}
+
+/// What the copy and the staging area have at one position.
+#[derive(Debug, Default)]
+pub(super) struct Slot {
+    pub(super) own: Option<Entry>,
+    pub(super) staged: Option<Record>,
+}
+
+impl Slot {
+    pub(super) fn mirrored(&self) -> Option<&Entry> {
+        match &self.staged {
+            Some(Record::Hidden) => None,
+            Some(Record::Present(entry, _)) => Some(entry),
+            None => self.own.as_ref(),
+        }
+    }
+
+    /// The staged sibling whose value has not arrived in full.
+    pub(super) fn unfinished(&self) -> Option<&Sibling> {
+        match &self.staged {
+            Some(Record::Present(Entry::Sibling(_, sibling, _), received)) => {
+                (sibling.value.is_none() && *received < sibling.len).then_some(sibling)
+            }
+            _ => None,
+        }
+    }
+}
+
+/// A database's mirror in one view.
+#[derive(Debug)]
+pub struct Mirror<'a, V> {
+    pub view: &'a V,
+    pub goal: Goal,
+    /// The blocks that the copy has merged.
+    pub merged: &'a VersionVector,
+}
+
+impl<'a, V: View> Mirror<'a, V> {
+    /// A join takes no value from a merged block: the copy has that value, or has removed it.
+    pub(super) fn needs_value(&self, dot: &Dot) -> bool {
+        self.goal != Goal::Join || !self.merged.covers(dot)
+    }
+
+    pub(super) fn record(&self, position: &[u8]) -> Read<Option<Record>, V> {
+        let record = self.view.mirror_record(position)?.map(Record::decode);
+        record.transpose().map_err(|_| MirrorError::Corrupt)
+    }
+
+    pub(super) fn records(
+        &self,
+        span: &Span,
+    ) -> impl Iterator<Item = Read<(Position, Record), V>> + use<'a, V> {
+        let all = (self.view).mirror_records(span.start.clone()..span.end.clone());
+        all.map(|found| {
+            let (position, bytes) = found?;
+            let record = Record::decode(bytes).map_err(|_| MirrorError::Corrupt)?;
+            Ok((position, record))
+        })
+    }
+
+    /// The copy's writers and heads change with each write, so the mirror has only staged ones.
+    pub(super) fn slots(
+        &self,
+        span: &Span,
+        projection: Projection,
+    ) -> impl Iterator<Item = Read<(Position, Slot), V>> + use<'a, V> {
+        let own = (self.goal.uses_copy())
+            .then(|| entry::of_store((self.view, self.merged), span, projection));
+        let mut own = own.into_iter().flatten().peekable();
+        let mut staged = self.records(span).peekable();
+        let mut next = move || {
+            let order = match (own.peek(), staged.peek()) {
+                (None, None) => return Ok(None),
+                (Some(Ok(a)), Some(Ok(b))) => a.0.cmp(&b.0),
+                (Some(Err(_)), _) | (_, None) => Ordering::Less,
+                (_, Some(_)) => Ordering::Greater,
+            };
+            let (a, own) = own.next_if(|_| order.is_le()).transpose()?.unzip();
+            let (b, staged) = staged.next_if(|_| order.is_ge()).transpose()?.unzip();
+            Ok(a.or(b).map(|position| (position, Slot { own, staged })))
+        };
+        std::iter::from_fn(move || next().transpose())
+    }
+
+    /// The staged pieces of a value, with their keys.
+    pub(super) fn pieces(&self, position: &[u8]) -> Read<Vec<(Bytes, Bytes)>, V> {
+        let range = piece_key(position, 0)..piece_key(position, u32::MAX);
+        Ok(self.view.mirror_records(range).collect::<Result<_, _>>()?)
+    }
+
+    pub(super) fn joined_pieces(&self, position: &[u8]) -> Read<BytesMut, V> {
+        let mut value = BytesMut::new();
+        for (_, piece) in self.pieces(position)? {
+            value.extend_from_slice(&piece);
+        }
+        Ok(value)
+    }
+
+    /// The value of one of the copy's siblings.
+    pub(super) fn own_value(&self, key: &Key, sibling: &Sibling) -> Read<Bytes, V> {
+        match &sibling.value {
+            Some(value) => Ok(value.clone()),
+            None => (self.view.value(key, &sibling.dot)?).ok_or(MirrorError::Corrupt),
+        }
+    }
+
+    /// Supplies the value of a sibling of a complete mirror, if applying it needs that.
+    pub(crate) fn fill(&self, key: &Key, sibling: &mut Sibling) -> Read<(), V> {
+        if sibling.value.is_some() || !self.needs_value(&sibling.dot) {
+            return Ok(());
+        }
+        let position = sibling_position(key, &sibling.dot);
+        let value = match self.record(&position)? {
+            None => self.own_value(key, sibling)?,
+            Some(Record::Present(
+                Entry::Sibling(
+                    _,
+                    Sibling {
+                        value: Some(it), ..
+                    },
+                    _,
+                ),
+                _,
+            )) => it,
+            Some(_) => self.joined_pieces(&position)?.freeze(),
+        };
+        if value.len() != sibling.len as usize {
+            return Err(MirrorError::Corrupt);
+        }
+        sibling.value = Some(value);
+        Ok(())
+    }
+
+    /// The mirror's rows from a position on, without large values.
+    pub(crate) fn rows_in(
+        &self,
+        span: &Span,
+    ) -> impl Iterator<Item = Read<(Key, Row), V>> + use<'a, V> {
+        let entry = |found: Read<(Position, Slot), V>| {
+            let found = found.map(|(_, slot)| match (slot.staged, slot.own) {
+                (Some(Record::Present(Entry::Sibling(key, sibling, generation), _)), _)
+                | (None, Some(Entry::Sibling(key, sibling, generation))) => {
+                    Some((key, sibling, generation))
+                }
+                _ => None,
+            });
+            found.transpose()
+        };
+        let slots = self.slots(span, Projection::Rows);
+        let mut entries = slots.filter_map(entry).peekable();
+        let mut next = move || {
+            let Some((key, sibling, generation)) = entries.next().transpose()? else {
+                return Ok(None);
+            };
+            let (mut generations, mut siblings) = (vec![(sibling.dot, generation)], vec![sibling]);
+            while let Some(more) = entries.next_if(|it| it.as_ref().map_or(true, |it| it.0 == key))
+            {
+                let (_, sibling, generation) = more?;
+                generations.push((sibling.dot, generation));
+                siblings.push(sibling);
+            }
+            let row = Row::new(siblings).with_generations(generations);
+            Ok(Some((key, row)))
+        };
+        std::iter::from_fn(move || next().transpose())
+    }
+
+    /// All rows. Only the reserved one has its large values.
+    pub fn rows(&self) -> impl Iterator<Item = Read<(Key, Row), V>> {
+        self.rows_in(&Span::ROWS).map(|found| {
+            let (key, row) = found?;
+            if key.is_reserved() {
+                return Ok((key.clone(), self.filled(&key, &row)?));
+            }
+            Ok((key, row))
+        })
+    }
+
+    pub(crate) fn row(&self, key: &Key) -> Read<Row, V> {
+        let found = self.rows_in(&Span::of_key(key)).next().transpose()?;
+        Ok(found.map(|it| it.1).unwrap_or_default())
+    }
+
+    pub(crate) fn filled(&self, key: &Key, row: &Row) -> Read<Row, V> {
+        let mut siblings = row.siblings().to_vec();
+        for sibling in &mut siblings {
+            self.fill(key, sibling)?;
+        }
+        let generations = row.dots().map(|dot| (dot, row.generation(&dot)));
+        Ok(Row::new(siblings).with_generations(generations))
+    }
+
+    /// The values that are staged in whole or in part.
+    pub fn staged_values(&self) -> Read<Vec<(Key, Dot)>, V> {
+        let mut values = Vec::new();
+        for found in self.records(&Span::ROWS) {
+            if let (_, Record::Present(Entry::Sibling(key, sibling, _), received)) = found?
+                && (received > 0 || sibling.value.is_some())
+            {
+                values.push((key, sibling.dot));
+            }
+        }
+        Ok(values)
+    }
+}
