@@ -256,6 +256,8 @@ impl History<'_> {
                     self.bytes += block.bytes.len();
                     self.batch.push((entry, block.hash, block.bytes));
                 }
+                // A catch-up has raised the floor, so the store no longer keeps the block's large values.
+                None if self.state.floors.covers(&entry.dot) => {}
                 None => verified.block(entry.dot, "it is missing"),
             }
             if self.batch.len() >= VERIFY_BATCH_BLOCKS || self.bytes >= VERIFY_BATCH_BYTES {

@@ -5,7 +5,7 @@ use std::iter::Peekable;
 
 use bytes::Bytes;
 use crdt::codec::cbor::{Reader, Writer};
-use crdt::internal::{Manifests, keeps_expiry_of, updates_id};
+use crdt::internal::{Manifests, keeps_expiry_of, mirror, updates_id};
 use crdt::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use crdt::snapshot::{Chunk, chunk_hash};
 use crdt::{
@@ -278,11 +278,22 @@ pub fn prepare_image(
     database: DatabaseId,
     view: &impl View,
 ) -> Result<u64, RebaseError> {
-    let staged = view.staged()?.filter(crdt::Staged::is_complete);
-    let chunk = |index| Ok(view.staged_chunk(index)?.ok_or("a chunk is missing")?.1);
-    let chunks = (0..staged.ok_or("the download was discarded")?.chunks).map(chunk);
-    let mut update = Update::new(records, database);
-    update.save_differences(live_rows(view), chunk_rows(database, chunks), view)?;
+    const DISCARDED: &str = "the download was discarded";
+    let (staged, mut update) = (
+        view.staged()?.ok_or(DISCARDED)?,
+        Update::new(records, database),
+    );
+    if let Some(mirror::Header { goal, merged, .. }) = mirror::Header::decode(&staged.head) {
+        let merged = &merged;
+        let mirror = mirror::Mirror { view, goal, merged };
+        update.save_differences(live_rows(view), mirror.rows().map(|it| Ok(it?)), view)?;
+    } else if staged.is_complete() {
+        let chunk = |index| Ok(view.staged_chunk(index)?.ok_or("a chunk is missing")?.1);
+        let rows = chunk_rows(database, (0..staged.chunks).map(chunk));
+        update.save_differences(live_rows(view), rows, view)?;
+    } else {
+        return Err(DISCARDED.into());
+    }
     update.flush()?;
     Ok(view.state()?.meta.revision)
 }

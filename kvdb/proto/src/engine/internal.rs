@@ -5,6 +5,7 @@ use crdt::{DatabaseId, Dot, Durability, Store};
 
 use super::events::EventBuffer;
 use super::machine::{Engine, Few, TurnOutcome, Work};
+pub use super::mirror::{MirrorStep, MirrorTask, Taken};
 pub use super::oversized::Oversized;
 use super::queue::{self, WorkQueue};
 pub use super::space::{HistoryLimit, Level, MAX_STEP_BYTES, Screened, Space, is_retry};
@@ -15,6 +16,8 @@ use crate::format::watermark::Watermark;
 pub enum Task {
     /// Gets the reply of [`Work::Write`].
     Write(DatabaseId, Write, Durability),
+    /// Gets [`super::machine::Reply::Done`].
+    Mirror(MirrorTask),
     /// Anything else.
     Work(Work),
 }
@@ -28,7 +31,12 @@ impl From<Work> for Task {
 impl Task {
     /// As [`queue::is_received`].
     pub fn is_received(&self) -> bool {
-        matches!(self, Self::Work(work) if queue::is_received(work))
+        self.is_staging() || matches!(self, Self::Work(work) if queue::is_received(work))
+    }
+
+    /// Whether it belongs to an incoming snapshot or mirror.
+    pub fn is_staging(&self) -> bool {
+        matches!(self, Self::Mirror(_) | Self::Work(Work::Stage { .. }))
     }
 
     /// As [`queue::work_bytes`].
@@ -36,6 +44,7 @@ impl Task {
         let of_op = |op: &WriteOp| queue::op_bytes(&op.key, op.action.value(), op.seen.as_deref());
         match self {
             Self::Write(_, write, _) => write.ops.iter().map(of_op).sum(),
+            Self::Mirror(task) => task.bytes(),
             Self::Work(work) => queue::work_bytes(work),
         }
     }
@@ -43,6 +52,7 @@ impl Task {
     pub(super) fn has_request_id(&self) -> bool {
         match self {
             Self::Write(_, write, _) => write.request.is_some(),
+            Self::Mirror(_) => false,
             Self::Work(work) => queue::has_request_id(work),
         }
     }
@@ -56,6 +66,11 @@ pub fn push<T>(queue: &mut WorkQueue<T>, task: Task, bytes: usize, sender: T) {
 /// As [`WorkQueue::take`].
 pub fn take<T, S>(queue: &mut WorkQueue<T>, engine: &mut Engine<S>) -> (Vec<Task>, Few<T>) {
     queue.take_tasks(std::mem::take(&mut engine.spare.tasks))
+}
+
+/// Lowers the size up to which a mirror is applied in place, so that small stores can build new rows too.
+pub fn limit_in_place<S>(engine: &mut Engine<S>, bytes: u64) {
+    engine.max_in_place_bytes = bytes;
 }
 
 /// Gives the memory of an outcome to the next turn.

@@ -1,6 +1,7 @@
 //! Applies staged snapshots incrementally between turns, so that writes are not blocked.
 
-use crdt::internal::{built_vv, is_rebase, switch_steps};
+use crdt::internal::mirror::{Header, Mirror};
+use crdt::internal::{built_vv, is_rebase, join_mirror, switch_steps};
 use crdt::snapshot::{JoinError, SnapshotJoin};
 use crdt::{Committed, DatabaseId, Durability, Effect, Env, SnapshotWrite, Store, View};
 
@@ -40,6 +41,7 @@ impl<S: Store> Engine<S> {
             Staging::Goes => {}
             Staging::Anew => {
                 self.joins.remove(&database);
+                self.passes.remove(&database);
                 self.built.remove(&database);
                 // What was to take its place is gone.
                 self.replacing.remove(&database);
@@ -92,6 +94,7 @@ impl<S: Store> Engine<S> {
         outcome: &mut TurnOutcome,
     ) {
         if self.poison().is_some() {
+            self.passes.remove(&database);
             outcome.snapshots.push((database, SnapshotOutcome::Failed));
             return;
         }
@@ -119,6 +122,9 @@ impl<S: Store> Engine<S> {
             }
         }
         if !self.joins.contains_key(&database) {
+            if !self.built.contains_key(&database) {
+                self.passes.remove(&database);
+            }
             // Replaced, or not to be any more.
             self.replacing.remove(&database);
         }
@@ -143,12 +149,29 @@ impl<S: Store> Engine<S> {
         let (vv, revision) = (replica.vv(), replica.meta().revision);
         let (join, piece) = {
             let view = self.store.view(&database).map_err(|_| JoinFailure::Store)?;
-            let mut join = match join {
-                Some(join) => join,
-                None => {
+            let finished = self
+                .passes
+                .get(&database)
+                .and_then(|it| Some((it.goal, it.finished?)));
+            let mut join = match (join, finished) {
+                (Some(join), _) => join,
+                (None, Some((goal, (head, in_place_bytes)))) => {
+                    let (view, merged) = (&view, &vv);
+                    join_mirror(
+                        replica,
+                        &Mirror { view, goal, merged },
+                        head,
+                        in_place_bytes,
+                    )
+                    .map_err(|_| JoinFailure::Store)?
+                    .in_pieces_of(rows)
+                }
+                (None, None) => {
                     let staged = view
                         .staged()
                         .map_err(|_| JoinFailure::Store)?
+                        // A mirror that was not preserved needs another pass.
+                        .filter(|it| Header::decode(&it.head).is_none())
                         .ok_or(JoinFailure::Store)?;
                     let join = SnapshotJoin::new(database, staged.head, revision);
                     join.map_err(|error| invalid(error.to_string()))?

@@ -4,7 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use crdt::internal::{Buffers, Site, Write, drain, emptied, handle_writes, set_site};
+use crdt::internal::mirror::preserve;
+use crdt::internal::{Buffers, Site, Write, drain, emptied, handle_writes, is_in_place, set_site};
 use crdt::limits::MAX_JOIN_ROWS;
 use crdt::mutation::{Mutation, active};
 use crdt::snapshot::{Purpose, SnapshotJoin};
@@ -16,6 +17,7 @@ use crdt::{
 
 use super::internal::{Task, Unsynced};
 use super::join::Staging;
+use super::mirror::{MAX_IN_PLACE_BYTES, Pass};
 use super::types::{Delivery, SnapshotOutcome, Truncated, WriteError, Written};
 use crate::limits::MAX_WRITERS_KEPT;
 
@@ -188,6 +190,9 @@ pub struct Engine<S> {
     pub(super) writers: BTreeMap<DatabaseId, (Author, u64)>,
     /// Snapshots that are staged, and the joins that have begun.
     pub(super) joins: BTreeMap<DatabaseId, Option<SnapshotJoin>>,
+    /// The databases whose mirrors must be preserved: from the start of a pass until its join ends.
+    pub(super) passes: BTreeMap<DatabaseId, Pass>,
+    pub(super) max_in_place_bytes: u64,
     /// Databases that take nothing in, because somebody wants it so.
     pub(crate) frozen: BTreeSet<DatabaseId>,
     /// The joins of rebases that lack only their switch. The databases accept writes meanwhile.
@@ -241,6 +246,8 @@ impl<S: Store> Engine<S> {
             open: BTreeMap::new(),
             writers: BTreeMap::new(),
             joins: BTreeMap::new(),
+            passes: BTreeMap::new(),
+            max_in_place_bytes: MAX_IN_PLACE_BYTES,
             built: BTreeMap::new(),
             frozen: BTreeSet::new(),
             replacing: BTreeSet::new(),
@@ -421,7 +428,11 @@ impl<S: Store> Engine<S> {
         } else {
             Durability::Buffered
         };
-        match self.commit(steps, durability) {
+        let committed = self.commit(steps, durability);
+        if !self.passes.is_empty() {
+            self.tidy_mirrors(committed.is_ok());
+        }
+        match committed {
             Ok(committed) => {
                 for (part, step) in parts.into_iter().zip(committed) {
                     self.release(part, step, &mut outcome, &mut replies);
@@ -444,9 +455,11 @@ impl<S: Store> Engine<S> {
         }
         for (index, database) in closing {
             let built = self.built.remove(&database);
-            if self.joins.remove(&database).flatten().or(built).is_some() {
+            let join = self.joins.remove(&database).flatten().or(built);
+            if join.is_some_and(|it| !is_in_place(&it)) {
                 self.forget_built(database);
             }
+            self.passes.remove(&database);
             self.frozen.remove(&database);
             self.replacing.remove(&database);
             if let Some(replica) = self.open.remove(&database) {
@@ -491,6 +504,10 @@ impl<S: Store> Engine<S> {
                 Task::Work(work) => work,
                 Task::Write(database, write, durability) => {
                     add(database, write, durability);
+                    continue;
+                }
+                Task::Mirror(task) => {
+                    set(replies, index, Reply::Done(self.mirror_step(task)));
                     continue;
                 }
             };
@@ -678,8 +695,13 @@ impl<S: Store> Engine<S> {
             .and_then(|view| part.run(job, replica, env, &view, &mut turn));
         match worked {
             Ok(()) => {
+                let preserved = (self.passes.get(&database))
+                    .map(|pass| preserve(&self.store.view(&database)?, pass.goal, &turn));
                 steps.push(self.spare.replica.finish(replica, turn));
                 parts.push(part);
+                if let Some(preserved) = preserved {
+                    self.preserve_mirror(database, preserved);
+                }
             }
             Err(error) => {
                 // Nothing of this turn is committed: go on from what the store has.

@@ -7,6 +7,7 @@ pub mod history;
 pub mod internal;
 mod join;
 pub mod machine;
+pub(crate) mod mirror;
 mod oversized;
 pub mod queue;
 mod space;

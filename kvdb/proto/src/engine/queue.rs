@@ -60,7 +60,7 @@ impl<T> WorkQueue<T> {
         let (tasks, senders) = self.take_tasks(Vec::new());
         let work = |(task, sender)| match task {
             Task::Work(work) => Some((work, sender)),
-            Task::Write(..) => None,
+            Task::Write(..) | Task::Mirror(_) => None,
         };
         tasks.into_iter().zip(senders).filter_map(work).unzip()
     }

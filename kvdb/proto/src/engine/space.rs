@@ -7,11 +7,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crdt::internal::Write;
+use crdt::internal::mirror::Goal;
 use crdt::snapshot::{Purpose, SnapshotHead};
 use crdt::{Block, Change, DatabaseId, SnapshotWrite, Source, Store, View as _};
 
-use super::internal::Task;
+use super::internal::{MirrorTask, Task};
 use super::machine::{Engine, Reply, TurnEnv, TurnOutcome, Work};
+use super::mirror::MirrorStep;
 use super::oversized::Oversized;
 use super::types::WriteError;
 use crate::replication::access::Policy;
@@ -202,40 +204,43 @@ impl Space {
                         screened.behind.extend((!is_edge).then_some(*database));
                     }
                 }
-                Task::Work(Work::Stage {
-                    database,
-                    write: write @ SnapshotWrite::Chunk { .. },
-                }) if is_exhausted && is_limited(database) => {
-                    // A failed transfer starts over, so its earlier chunks only take space.
-                    *write = SnapshotWrite::Discard;
+                Task::Mirror(MirrorTask {
+                    step: MirrorStep::Finish(_, in_place_bytes),
+                    ..
+                }) if self.reserve > 0 => {
+                    // One commit goes to the log and then to a table, and cannot be stopped halfway.
+                    *in_place_bytes = (self.free / 3).min(*in_place_bytes);
+                }
+                _ => {}
+            }
+            // A rebase can wait, so it does not take the space of the replica's own writes.
+            let is_rebase = |id| (engine.passes.get(&id)).is_some_and(|it| it.goal == Goal::Rebase);
+            match Download::of(&task) {
+                Some((database, Download::Part))
+                    if (is_exhausted || is_full && is_rebase(database))
+                        && is_limited(&database) =>
+                {
+                    // What has arrived cannot be applied, and only takes space.
+                    let write = SnapshotWrite::Discard;
+                    task = Work::Stage { database, write }.into();
                     screened
                         .failed
                         .push((tasks.len(), Reply::Done(Err(error()))));
-                    screened.behind.insert(*database);
-                    oversized.failed(copy(*database), now);
+                    screened.behind.insert(database);
+                    oversized.failed(copy(database), now);
                 }
-                Task::Work(Work::Stage {
-                    database,
-                    write: SnapshotWrite::Begin { head },
-                }) => {
+                Some((database, Download::Part)) => oversized.progressed(&database, now),
+                Some((database, Download::Join { keys })) => {
                     oversized.retain(|it| engine.replica(it).is_some());
                     for joining in engine.joins.keys() {
                         oversized.progressed(joining, now);
                     }
-                    // An operator's repair is always tried.
-                    if let Ok((Purpose::Join, head)) = Purpose::unwrap(head.clone())
-                        && let Ok(head) = SnapshotHead::decode(head)
-                        && !oversized.admit(copy(*database), head.keys, self.free, now)
-                    {
+                    if !oversized.admit(copy(database), keys, self.free, now) {
                         screened.removed.push((index, Reply::Done(Err(error()))));
                         continue;
                     }
                 }
-                Task::Work(Work::Stage {
-                    database,
-                    write: SnapshotWrite::Chunk { .. },
-                }) => oversized.progressed(database, now),
-                _ => {}
+                None => {}
             }
             tasks.push(task);
         }
@@ -248,6 +253,41 @@ impl Space {
             }
         }
         screened
+    }
+}
+
+/// A step of a snapshot or a pass that needs space.
+enum Download {
+    /// The start of a join. An operator's repair is always tried.
+    Join {
+        keys: u64,
+    },
+    Part,
+}
+
+impl Download {
+    fn of(task: &Task) -> Option<(DatabaseId, Self)> {
+        Some(match task {
+            Task::Mirror(MirrorTask { database, step, .. }) => match *step {
+                MirrorStep::Start {
+                    goal: Goal::Join,
+                    keys,
+                    ..
+                } => (*database, Self::Join { keys }),
+                MirrorStep::Take(_) => (*database, Self::Part),
+                _ => return None,
+            },
+            Task::Work(Work::Stage { database, write }) => match write {
+                SnapshotWrite::Begin { head } => {
+                    let (purpose, head) = Purpose::unwrap(head.clone()).ok()?;
+                    let keys = SnapshotHead::decode(head).ok()?.keys;
+                    (purpose == Purpose::Join).then_some((*database, Self::Join { keys }))?
+                }
+                SnapshotWrite::Chunk { .. } => (*database, Self::Part),
+                _ => return None,
+            },
+            _ => return None,
+        })
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::future::Future;
 
+use crdt::internal::mirror::{Goal, Request, Response, Split};
 use crdt::limits::CHUNK_BYTES;
 use crdt::snapshot::{Piece, chunk_hash, read_piece, snapshot_head};
 use crdt::{
@@ -11,7 +12,9 @@ use crdt::{
 use thiserror::Error;
 
 use super::ranges::{RangeRead, RangeTask};
+use super::sync::catch_up::Survey;
 use super::sync::{OpenedView, ReadChunk, ReadFrom};
+use crate::engine::mirror::{MirrorStep, Taken};
 use crate::engine::types::{Delivery, LogChunk, WriteError};
 
 /// The store could not read.
@@ -54,6 +57,12 @@ pub trait SnapshotView: Send + Sync + 'static {
     /// # Errors
     /// The store cannot be read.
     fn read(&self, at: &Cursor) -> Result<ReadChunk, BackendError>;
+
+    /// See [`Backend::KEEPS_MIRRORS`].
+    #[doc(hidden)]
+    fn respond(&self, _request: Request, _budget: usize) -> Result<Vec<Response>, BackendError> {
+        Err(BackendError(NO_MIRRORS.to_owned()))
+    }
 }
 
 /// Engine and store, as replication sees them.
@@ -91,7 +100,28 @@ pub trait Backend: LogSource + Clone + Send + Sync + 'static {
     /// # Errors
     /// The store cannot be read.
     fn view(&self, database: &DatabaseId) -> Result<Self::View, BackendError>;
+
+    /// Whether it implements the hidden methods of this trait and of its view. If not, its node transfers whole snapshots.
+    #[doc(hidden)]
+    const KEEPS_MIRRORS: bool = false;
+
+    /// Blocks the thread.
+    #[doc(hidden)]
+    fn survey(&self, _: &DatabaseId, _: Goal, _: &[Split]) -> Result<Survey, BackendError> {
+        Err(BackendError(NO_MIRRORS.to_owned()))
+    }
+
+    #[doc(hidden)]
+    fn stage_mirror(
+        &self,
+        _: DatabaseId,
+        _: MirrorStep,
+    ) -> impl Future<Output = Result<Taken, WriteError>> + Send {
+        std::future::ready(Err(WriteError::Closed))
+    }
 }
+
+const NO_MIRRORS: &str = "this store cannot compare ranges";
 
 /// A store copy used as a point-in-time view in tests and simulations.
 #[derive(Debug)]

@@ -2,16 +2,25 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crdt::codec::cbor::Writer;
 use crdt::{DatabaseId, VersionVector};
 
 use super::Moment;
 use super::machine::{NetMachine, Output};
+pub use super::sync::catch_up::{Transfer, TransferPhase};
 pub use super::sync::offers::nearby_generations;
-use super::wire::Frame;
 use crate::PeerId;
 use crate::discovery::Discovery;
 pub use crate::discovery::idle::{IdlePings, MAX_INTERVAL as MAX_IDLE_PING_INTERVAL};
+
+/// Catching up by rows.
+pub mod catch_up {
+    pub use crate::replication::catch_up::*;
+}
+
+/// The copies that are catching up by rows.
+pub fn transfers<R>(machine: &NetMachine<R>) -> Vec<Transfer> {
+    machine.sync.transfers(machine.now)
+}
 
 /// Gives a drained list of outputs back to the state machine that returned it.
 pub fn recycle<T>(current: &mut Vec<T>, drained: Vec<T>) {
@@ -34,11 +43,6 @@ pub fn durable_into<R>(
     machine.durable_into(database, spare)
 }
 
-/// Appends the bytes of [`Frame::encode`].
-pub fn write_frame(frame: &Frame, writer: &mut Writer) {
-    crate::codec::Messages::append(frame, writer);
-}
-
 /// Downloads a holder's copy for a rebase, or without a holder discards the download.
 pub fn download<R>(
     machine: &mut NetMachine<R>,
@@ -52,7 +56,7 @@ pub fn download<R>(
     })
 }
 
-/// Closes the views of outgoing snapshots whose receivers have disconnected, so that they do not block a purge.
+/// Closes the views of all passes, and of the snapshots whose receivers have disconnected, so that they do not block a purge.
 pub fn abort_interrupted_snapshots<R>(machine: &mut NetMachine<R>) -> Vec<Output<R>> {
     machine.abort_interrupted_snapshots()
 }

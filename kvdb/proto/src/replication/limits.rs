@@ -261,3 +261,36 @@ pub(crate) const REPLICA_START_GAP: Duration = Duration::from_millis(20);
 pub(crate) const REPLICA_START_BURST: u32 = 16;
 /// Deliveries of edge replicas in the engine's queue, where members' blocks wait behind them.
 pub(crate) const MAX_REPLICA_DELIVERIES: usize = 2;
+
+/// The databases that a node fetches from one sender at a time.
+pub(crate) const MAX_FETCHES_PER_PEER: usize = 4;
+/// The spans or values of one catch-up request. With the longest keys, they fill half a frame.
+pub(crate) const MAX_ASKED_ITEMS: usize = 1_024;
+/// The time that a response should take on its link.
+pub(crate) const RESPONSE_TIME: Duration = Duration::from_secs(2);
+/// The first and smallest budget of a response: [`RESPONSE_TIME`] at 64 kbit/s.
+pub(crate) const MIN_RESPONSE_BYTES: usize = 16 << 10;
+/// The largest budget of a response.
+pub(crate) const MAX_RESPONSE_BYTES: usize = 2 << 20;
+/// The bytes of responses that the engine stages in one turn.
+pub(crate) const STAGED_BYTES: usize = 128 << 10;
+/// The time between the rounds of a session that waits for a pass.
+pub(crate) const CATCH_UP_SYNC_GAP: Duration = Duration::from_secs(5);
+/// The responses that a node reads at a time.
+pub(crate) const MAX_CATCH_UP_READS: usize = 3;
+/// The open views for passes. Beyond it, a copy evicts an edge replica's view, and a replica shares one or waits.
+pub(crate) const MAX_VIEWS: usize = 256;
+/// With this many views of a database, edge replicas share the newest.
+pub(crate) const MAX_VIEWS_PER_DATABASE: usize = 4;
+/// The receivers that a node keeps views or history for, beyond which it accepts only copies.
+pub(crate) const MAX_LEASES: usize = 4_096;
+/// The same for one peer, including the databases that it is applying.
+pub(crate) const MAX_LEASES_PER_PEER: usize = 4 * MAX_FETCHES_PER_PEER;
+/// How long a view of an empty database lasts.
+pub(crate) const VIEW_LIFETIME: Duration = Duration::from_secs(600);
+/// What each key adds, so that a pass has the time to compare all of them.
+pub(crate) const VIEW_LIFETIME_PER_KEY: Duration = Duration::from_millis(1);
+/// A view without requests closes after this time.
+pub(crate) const VIEW_IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+/// The pause between a view's end and the next pass.
+pub(crate) const VIEW_RETRY: Duration = Duration::from_millis(250);

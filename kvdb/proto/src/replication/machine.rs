@@ -561,6 +561,11 @@ impl<R> NetMachine<R> {
         self.handle(Input::Tick, now)
     }
 
+    /// The epoch of a peer's current stream.
+    pub(super) fn epoch_of(&self, peer: &PeerId) -> Option<Epoch> {
+        self.links.get(peer).map(|it| it.epoch)
+    }
+
     /// Runs a call of the sync machine.
     pub(super) fn call_sync(
         &mut self,

@@ -3,6 +3,7 @@
 pub mod access;
 pub mod backend;
 mod budget;
+mod catch_up;
 pub mod gossip;
 #[doc(hidden)]
 pub mod internal;

@@ -371,6 +371,12 @@ impl Watcher {
                 return Ok(false);
             }
             let stored = view.block(&dot).map_err(|error| read_error(&error))?;
+            if stored.is_none()
+                && (view.state().map_err(|error| read_error(&error))?.floors).covers(&dot)
+            {
+                // The catch-up that has raised the floor follows in the log.
+                return Ok(false);
+            }
             // Dropped history goes from log and blocks in one batch: this is damage.
             let stored = stored.ok_or_else(|| ReadError::Store {
                 cause: format!("the block {dot} of the log is missing"),

@@ -33,6 +33,11 @@ impl SendWindow {
         self.blocks.iter().map(|(dot, _)| *dot)
     }
 
+    /// The first unacknowledged block, with its bytes.
+    pub(super) fn oldest(&self) -> Option<(Dot, u64)> {
+        self.blocks.front().copied()
+    }
+
     /// The unused credit, once it is at least half; refilling earlier would cause many small log reads.
     pub(super) fn refill(&self) -> Option<u64> {
         (self.in_flight() <= self.credit / 2).then(|| self.credit - self.in_flight())

@@ -10,8 +10,9 @@ use super::{
     SyncMachine,
 };
 use crate::replication::limits::{
-    MAX_FRAME_ENTRIES, MAX_IDLE_SYNC_GAP, MAX_QUESTIONS_PER_SECOND, MAX_SYNC_DELAY, MAX_SYNC_GAP,
-    MIN_SYNC_GAP, PEERS_PER_SYNC_GAP, SYNC_GAP_PER_WRITER, SYNC_QUIET,
+    CATCH_UP_SYNC_GAP, MAX_FRAME_ENTRIES, MAX_IDLE_SYNC_GAP, MAX_QUESTIONS_PER_SECOND,
+    MAX_SYNC_DELAY, MAX_SYNC_GAP, MIN_SYNC_GAP, PEERS_PER_SYNC_GAP, SYNC_GAP_PER_WRITER,
+    SYNC_QUIET,
 };
 use crate::replication::pop_due;
 use crate::replication::wire::{HaveEntry, HaveKind, Summary};
@@ -58,10 +59,11 @@ impl SyncMachine {
         let Some(session) = self.sessions.get_mut(&id) else {
             return;
         };
-        let allowed = session
-            .round
-            .requested_at
-            .map_or(at, |last| at.max(last + session.round.backoff.delay()));
+        let mut gap = session.round.backoff.delay();
+        if self.catch_up.is_busy_with(session) {
+            gap = gap.max(CATCH_UP_SYNC_GAP);
+        }
+        let allowed = (session.round.requested_at).map_or(at, |last| at.max(last + gap));
         if session.round.due.is_some_and(|due| due <= allowed) {
             return;
         }
@@ -148,7 +150,7 @@ impl SyncMachine {
         session.round.due = None;
         session.reported.clone_from(local.vv());
         session.sender.restart(local.vv().clone(), local, self.now);
-        session.below_floor = false;
+        (session.below_floor, session.offered) = (false, None);
         if session.durable.truncated {
             // All writers are now known, so a new session recovers the truncated entries.
             self.restart_session(peer, database);
@@ -167,6 +169,7 @@ impl SyncMachine {
             return;
         }
         self.agrees(database, peer);
+        self.review_mirror(database);
         self.renew_truncated(database);
         if !before {
             self.report(Report::Synced(peer, database));
@@ -223,11 +226,13 @@ impl SyncMachine {
         let before = session.status();
         let (link, listed) = ((&peer, &session.database), &theirs.vector.entries);
         (session.lag, session.below_floor) = if wants_all(&self.access, link, local.vv(), listed) {
-            (Lag::between(local, &theirs.vector), theirs.below_floor)
+            session.offered.take_if(|it| local.covers(it));
+            let needs_rows = theirs.below_floor || session.offered.is_some();
+            (Lag::between(local, &theirs.vector), needs_rows)
         } else {
             (Lag::Synced, false)
         };
-        let below_floor = session.below_floor;
+        let (below_floor, is_synced) = (session.below_floor, session.is_synced());
         session.reported.clone_from(&theirs.vector.entries);
         session
             .sender
@@ -242,7 +247,11 @@ impl SyncMachine {
         }
         // If the replicas diverged after the summaries matched, the peer still needs this list.
         self.send_list(id);
+        self.offer_rows(id);
         self.make_ready(id);
+        if is_synced {
+            self.review_mirror(database);
+        }
         if self
             .sessions
             .get(&id)

@@ -123,6 +123,7 @@ impl SyncMachine {
             session.sender.relay.relayed(self.now);
         }
         session.sender.finish_read(chunk, revision);
+        self.offer_rows(id);
         self.make_ready(id);
     }
 

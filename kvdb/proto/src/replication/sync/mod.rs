@@ -10,6 +10,7 @@
 mod access;
 mod acks;
 mod admission;
+pub(super) mod catch_up;
 mod credit;
 mod edge;
 mod exchange;
@@ -48,6 +49,7 @@ use super::wire::{ChunkName, ErrorCode, Frame, PROTOCOL_VERSION};
 use crate::edge::quota::ManifestQuota;
 use crate::engine::types::{Delivery, EngineEvent, LogChunk, Progress};
 use admission::Admission;
+use catch_up::CatchUp;
 pub use holders::Holders;
 use holders::OfflinePeers;
 use peer::Peer;
@@ -325,6 +327,7 @@ pub struct SyncMachine {
     /// however often the peer reopens it.
     reads: BTreeMap<SessionId, (PeerId, DatabaseId)>,
     snapshots: Snapshots,
+    catch_up: CatchUp,
     /// On an edge replica, the databases whose source is being checked.
     sources: BTreeMap<DatabaseId, SourceWatch>,
     /// This node has asked a member for standby. That binds it for the stream, even if its role changes.
@@ -357,6 +360,7 @@ impl SyncMachine {
             dropped: BTreeSet::new(),
             reads: BTreeMap::new(),
             snapshots: Snapshots::new(boot),
+            catch_up: CatchUp::default(),
             sources: BTreeMap::new(),
             wants_standby: false,
             comparisons: Comparisons::default(),
@@ -395,6 +399,7 @@ impl SyncMachine {
                 self.tick();
                 self.offer_tick();
                 self.release_credit_tick();
+                self.catch_up_tick();
                 self.snapshot_tick();
                 self.source_tick();
                 self.compare_tick();
@@ -416,7 +421,8 @@ impl SyncMachine {
             .chain(self.flushes.first().map(|(at, _)| *at))
             .chain(self.admission.wake())
             .chain(self.sources.values().filter_map(|it| it.due))
-            .chain(self.snapshots.wake());
+            .chain(self.catch_up.wake())
+            .chain(self.snapshots.wake(|it| self.is_staging(it)));
         timers.chain(self.comparisons.wake(&self.peers)).min()
     }
 

@@ -25,6 +25,7 @@ pub(super) struct RequestCounts {
 const READS_FORMAT_2: u64 = 1;
 const OFFERS_STANDBY: u64 = 2;
 const WANTS_STANDBY: u64 = 4;
+const FETCHES_ROWS: u64 = 8;
 
 /// The stream with one peer.
 #[derive(Debug, Default)]
@@ -58,6 +59,10 @@ pub(super) struct Peer {
 }
 
 impl Peer {
+    pub(super) fn fetches_rows(&self) -> bool {
+        (self.hello).is_some_and(|it| it.features & self.features & FETCHES_ROWS != 0)
+    }
+
     pub(super) fn request_counts(
         &mut self,
         database: DatabaseId,
@@ -96,7 +101,8 @@ impl SyncMachine {
             _ => 0,
         };
         self.wants_standby |= standby == WANTS_STANDBY;
-        let features = READS_FORMAT_2 | standby;
+        let rows = self.catch_up.newcomer_bytes.map_or(0, |_| FETCHES_ROWS);
+        let features = READS_FORMAT_2 | standby | rows;
         let peer = Peer {
             features,
             ..Peer::default()
@@ -409,6 +415,7 @@ impl SyncMachine {
         let mut session = Session::new(with, database, hello.credit_bytes.min(SYNC_CREDIT_BYTES));
         let agrees = |ours, theirs| peer.features & ours != 0 && hello.features & theirs != 0;
         session.pulls = agrees(WANTS_STANDBY, OFFERS_STANDBY);
+        session.fetches_rows = peer.fetches_rows();
         let is_standby = session.pulls || agrees(OFFERS_STANDBY, WANTS_STANDBY);
         if is_standby {
             (session.duty, session.idle_gap) = (Duty::Standby, REPLICA_SYNC_GAP);
@@ -439,6 +446,7 @@ impl SyncMachine {
         } else {
             self.set_timer(id, self.now + FIRST_QUESTION_WAIT);
         }
+        self.catch_up_session_began(with, database);
     }
 
     pub(super) fn end_session(&mut self, with: PeerId, database: DatabaseId) {
@@ -455,6 +463,7 @@ impl SyncMachine {
             if let Some(timer) = session.round.timer {
                 self.timers.remove(&(timer, id));
             }
+            self.catch_up_session_ended(&session);
             self.admission.ended(id, session.receiver.withheld_until);
             if let Some(local) = self.locals.get(&database) {
                 self.offline

@@ -33,6 +33,17 @@ pub(super) struct Sender {
     read: LogRead,
     /// When the log was last scanned for a peer below the floor.
     below_floor_read_at: Option<Moment>,
+    offer: Offer,
+}
+
+/// Whether the peer was offered rows instead of blocks.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+enum Offer {
+    #[default]
+    None,
+    /// No block is sent until the peer has this one.
+    Made(Dot),
+    Declined,
 }
 
 /// The peer's position relative to the retained history.
@@ -79,7 +90,47 @@ impl Sender {
     }
 
     pub(super) fn needs_snapshot(&self) -> bool {
-        self.peer == PeerPosition::BelowFloor
+        self.peer == PeerPosition::BelowFloor || self.is_withholding()
+    }
+
+    pub(super) fn is_withholding(&self) -> bool {
+        matches!(self.offer, Offer::Made(_))
+    }
+
+    /// Withholds the queued blocks if they include `cut`, or exceed `newcomer_bytes` for a peer that has at most a tenth of all
+    /// blocks. Returns the block that the peer must get as rows.
+    pub(super) fn withhold(
+        &mut self,
+        local: &Local,
+        newcomer_bytes: Option<usize>,
+        cut: Option<Dot>,
+    ) -> Option<Dot> {
+        match self.offer {
+            Offer::Made(dot) => return Some(dot),
+            Offer::None if self.catching_up && !self.needs_snapshot() => {}
+            _ => return None,
+        }
+        let missing = || self.queue.iter().filter(|it| !self.assumed.covers(&it.0));
+        let is_newcomer = || {
+            let (mut theirs, mut all) = (0, 0);
+            for (replica, seq) in local.vv().iter() {
+                theirs += u128::from(seq.min(self.assumed.get(&replica)));
+                all += u128::from(seq);
+            }
+            10 * theirs <= all
+        };
+        let bytes: usize = missing().map(|it| it.1.len()).sum();
+        let is_long = newcomer_bytes.is_some_and(|it| bytes > it) && is_newcomer();
+        let dot = missing().find(|it| is_long || Some(it.0) == cut)?.0;
+        self.queue.clear();
+        (self.offer, self.cursor) = (Offer::Made(dot), LogCursor::FirstMissing);
+        Some(dot)
+    }
+
+    /// Sends blocks after all.
+    pub(super) fn release(&mut self) {
+        self.catching_up |= self.is_withholding();
+        self.offer = Offer::Declined;
     }
 
     pub(super) fn is_live(&self) -> bool {
@@ -93,6 +144,7 @@ impl Sender {
     /// Whether every block for the peer was sent and acknowledged.
     pub(super) fn is_drained(&self) -> bool {
         !self.knows_peer()
+            || self.is_withholding()
             || (self.at_end() && self.queue.is_empty() && self.window.in_flight() == 0)
     }
 
@@ -103,6 +155,9 @@ impl Sender {
 
     /// Restarts from the peer's reported version vector plus the blocks still in flight.
     pub(super) fn restart(&mut self, theirs: VersionVector, local: &Local, now: Moment) {
+        if matches!(self.offer, Offer::Made(dot) if theirs.covers(&dot)) {
+            self.offer = Offer::None;
+        }
         self.assumed = theirs;
         for dot in self.window.dots() {
             if self.assumed.get(&dot.replica) + 1 == dot.seq {
@@ -176,7 +231,7 @@ impl Sender {
     pub(super) fn next_frame(&mut self) -> Vec<Bytes> {
         let mut blocks = Vec::new();
         let mut frame_bytes = 0;
-        while let Some((dot, bytes)) = self.queue.front() {
+        while let Some((dot, bytes)) = self.queue.front().filter(|_| !self.is_withholding()) {
             if self.assumed.covers(dot) || !self.peer_can_merge(dot, bytes) {
                 self.queue.pop_front();
                 continue;
@@ -195,7 +250,7 @@ impl Sender {
     /// How many bytes to read from the log, if a read is needed.
     pub(super) fn wanted_bytes(&self) -> Option<u64> {
         let sending = self.knows_peer() && (self.live || self.catching_up) && !self.at_end();
-        let idle = self.read == LogRead::Idle && self.queue.is_empty();
+        let idle = self.read == LogRead::Idle && self.queue.is_empty() && !self.is_withholding();
         self.window.refill().filter(|_| sending && idle)
     }
 

@@ -1,6 +1,6 @@
 //! Sync state for one database and one peer.
 
-use crdt::{DatabaseId, ReplicaId, VersionVector};
+use crdt::{DatabaseId, Dot, ReplicaId, VersionVector};
 use libp2p_identity::PeerId;
 
 use super::SessionStatus;
@@ -20,6 +20,10 @@ pub(super) enum Duty {
 }
 
 #[derive(Debug)]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "facts that vary independently"
+)]
 pub(super) struct Session {
     pub(super) peer: PeerId,
     pub(super) database: DatabaseId,
@@ -39,6 +43,10 @@ pub(super) struct Session {
     pub(super) lag: Lag,
     /// The last round showed that this node needs history that the peer has compacted.
     pub(super) below_floor: bool,
+    /// Both sides can catch up by comparing ranges.
+    pub(super) fetches_rows: bool,
+    /// The peer withholds this block, and offers rows instead. That counts as `below_floor`.
+    pub(super) offered: Option<Dot>,
     /// The blocks that the peer has acknowledged as durable.
     pub(super) durable: PeerVector,
     /// The blocks that the peer has listed or sent, durable or not. Used only to measure lag.
@@ -63,6 +71,8 @@ impl Session {
             round: Round::default(),
             lag: Lag::Unknown,
             below_floor: false,
+            fetches_rows: false,
+            offered: None,
             durable: PeerVector::default(),
             reported: VersionVector::default(),
             admitted: VersionVector::default(),

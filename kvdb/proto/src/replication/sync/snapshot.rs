@@ -1,10 +1,12 @@
-//! Snapshot transfer, for replicas that need history their peer has compacted.
+//! Decides when a copy fetches rows and from whom: for history that its peer has compacted, for a rebase, or for a repair.
 //!
-//! The sender keeps its view, and pins the history after it, while the receiver may still resume. The receiver runs one
+//! [`super::catch_up`] fetches them. With a peer of release 0.5.0 or earlier, this module transfers a whole snapshot instead.
+//! Its sender keeps its view, and pins the history after it, while the receiver may still resume. The receiver runs one
 //! transfer per database and resumes only if the sender still has the same view. The engine applies the staged snapshot.
 
 use std::collections::VecDeque;
 
+use crdt::internal::mirror::{Goal, Header};
 use crdt::mutation::{Mutation, active};
 use crdt::snapshot::{Chunk, Purpose, SnapshotHead};
 use crdt::{Backoff, Cursor, SnapshotId, SnapshotWrite, Staged};
@@ -14,7 +16,7 @@ use crate::edge::scope::may_replace;
 use crate::engine::types::SnapshotOutcome;
 use crate::replication::limits::{
     MAX_SNAPSHOT_VIEWS, MAX_SNAPSHOTS_SERVED, MAX_SYNC_GAP, SNAPSHOT_CHUNK_TIME, SNAPSHOT_KEEP,
-    SNAPSHOT_PATIENCE, SNAPSHOT_STALL, SNAPSHOT_WINDOW_CHUNKS,
+    SNAPSHOT_PATIENCE, SNAPSHOT_STALL, SNAPSHOT_WINDOW_CHUNKS, VIEW_RETRY,
 };
 use crate::replication::wire::{ChunkName, EndReason, Resume, SnapshotFrame};
 
@@ -75,6 +77,22 @@ pub enum RepairFailure {
     #[error("this node could not store the snapshot, or the database was closed")]
     Unable,
 }
+
+/// Why an attempt to fetch rows has ended early.
+#[derive(Debug)]
+pub(super) enum Ending {
+    Expired,
+    Disconnected,
+    Stalled,
+    Busy,
+    /// The sender cannot read.
+    Unable,
+    Invalid(String),
+    StoreFailed,
+}
+
+/// Views count from 1, so no transfer has this id.
+const NO_VIEW: SnapshotId = SnapshotId { boot: 0, view: 0 };
 
 /// All transfers of a node.
 #[derive(Debug, Default)]
@@ -178,6 +196,27 @@ impl Snapshots {
         }
     }
 
+    pub(super) fn next_view(&mut self) -> SnapshotId {
+        self.views += 1;
+        SnapshotId {
+            boot: self.boot,
+            view: self.views,
+        }
+    }
+
+    /// A pass is complete, and the engine applies its mirror.
+    pub(super) fn begin_join(&mut self, database: DatabaseId, peer: PeerId, view: SnapshotId) {
+        self.due.remove(&database);
+        self.joining.insert(database);
+        self.joining_from.insert(database, (peer, view));
+    }
+
+    /// The sender of what the engine is applying.
+    pub(super) fn joined_from(&self, database: &DatabaseId) -> Option<PeerId> {
+        let from = self.joining_from.get(database).map(|it| it.0);
+        from.filter(|_| self.joining.contains(database))
+    }
+
     /// The outgoing snapshots that match.
     fn served(&self, matches: impl Fn(&Serving) -> bool) -> Vec<SnapshotId> {
         let found = self.serving.iter().filter(|(_, serving)| matches(serving));
@@ -209,7 +248,7 @@ impl Snapshots {
         self.staged.insert(database, Resume { id, index, at });
     }
 
-    pub(super) fn wake(&self) -> Option<Moment> {
+    pub(super) fn wake(&self, is_staging: impl Fn(&DatabaseId) -> bool) -> Option<Moment> {
         let serving = self.serving.values().map(Serving::expires_at);
         let receiving = self
             .receiving
@@ -219,7 +258,7 @@ impl Snapshots {
         let due = self
             .due
             .iter()
-            .filter(|(database, _)| !self.writing.contains_key(database))
+            .filter(|(database, _)| !is_staging(database))
             .map(|(_, at)| *at);
         serving.chain(receiving).chain(due).min()
     }
@@ -228,13 +267,17 @@ impl Snapshots {
 impl SyncMachine {
     /// Version vectors of snapshots on their way to peers: blocks that one of them does not cover will be asked for next.
     pub fn snapshot_views(&self, database: &DatabaseId) -> impl Iterator<Item = &VersionVector> {
-        self.snapshots.open_views(*database).map(|view| &view.vv)
+        self.open_views(*database).map(|view| &view.vv)
+    }
+
+    fn open_views(&self, database: DatabaseId) -> impl Iterator<Item = &OpenedView> {
+        (self.snapshots.open_views(database)).chain(self.catch_up.views_of(database))
     }
 
     /// The first log revision that follows a snapshot on its way to a peer: with all after it, it is asked for next.
     #[must_use]
     pub fn pinned(&self, database: &DatabaseId) -> Option<u64> {
-        let views = self.snapshots.open_views(*database);
+        let views = self.open_views(*database);
         views.map(|view| view.revision + 1).min()
     }
 
@@ -247,7 +290,18 @@ impl SyncMachine {
     /// Whether a snapshot is being received or joined.
     #[must_use]
     pub fn takes_snapshot(&self, database: &DatabaseId) -> bool {
-        self.snapshots.receiving.contains_key(database) || self.snapshots.joining.contains(database)
+        self.is_receiving(database) || self.snapshots.repairs.contains_key(database)
+    }
+
+    fn is_receiving(&self, database: &DatabaseId) -> bool {
+        self.snapshots.receiving.contains_key(database)
+            || self.catch_up.is_fetching(database)
+            || self.snapshots.joining.contains(database)
+    }
+
+    /// Whether a write to the staging area is on its way to the engine.
+    pub(super) fn is_staging(&self, database: &DatabaseId) -> bool {
+        self.snapshots.writing.contains_key(database) || self.catch_up.is_staging(database)
     }
 
     /// Dispatches a snapshot frame.
@@ -371,6 +425,9 @@ impl SyncMachine {
     }
 
     pub(super) fn view_opened(&mut self, id: SnapshotId, opened: Option<OpenedView>) {
+        let Err(opened) = self.catch_up_view_opened(id, opened) else {
+            return;
+        };
         let Some(serving) = self.snapshots.serving.get_mut(&id) else {
             // The transfer was abandoned.
             self.out.push(Output::CloseView(id));
@@ -484,8 +541,10 @@ impl SyncMachine {
         }
     }
 
-    /// Gives up the transfers that are kept only because their disconnected receivers may resume them.
+    /// Gives up the transfers that are kept only because their disconnected receivers may resume them, and all passes, whose
+    /// receivers lose nothing by it.
     pub(crate) fn abort_interrupted_snapshots(&mut self) -> Vec<Output> {
+        self.end_all_views();
         for id in self.snapshots.served(|it| it.disconnected && !it.is_done()) {
             self.stop_serving(id);
         }
@@ -509,8 +568,8 @@ impl SyncMachine {
             return None;
         }
         self.snapshots.rebases.remove(&database);
-        // Views count from 1, so no transfer has this id.
-        let id = SnapshotId { boot: 0, view: 0 };
+        self.catch_up.discarded(&database);
+        let id = NO_VIEW;
         self.snapshots.staged.remove(&database);
         self.snapshots.writing.insert(database, id);
         Some(Output::Stage {
@@ -546,7 +605,7 @@ impl SyncMachine {
     }
 
     fn is_busy(&self, database: &DatabaseId) -> bool {
-        self.takes_snapshot(database) || self.snapshots.writing.contains_key(database)
+        self.takes_snapshot(database) || self.is_staging(database)
     }
 
     /// Whether a copy to rebase onto is wanted or staged. The database takes no blocks meanwhile, since the copy would lack them.
@@ -582,7 +641,14 @@ impl SyncMachine {
 
     /// Discards the copy of [`Self::rebase`], unless a part of it is being written.
     pub(crate) fn abandon_rebase(&mut self, database: DatabaseId) -> Vec<Output> {
-        if self.is_rebasing(&database) && !self.snapshots.writing.contains_key(&database) {
+        if let Some(holder) = self.snapshots.rebases.get_mut(&database)
+            && self.catch_up.is_fetching(&database)
+        {
+            // The next call discards the records.
+            *holder = None;
+            self.stop_fetch(database);
+        }
+        if self.is_rebasing(&database) && !self.is_staging(&database) {
             if let Some(Receiving {
                 peer, id: Some(id), ..
             }) = self.snapshots.receiving.remove(&database)
@@ -628,7 +694,7 @@ impl SyncMachine {
                 .is_some_and(|(from, _)| *from != peer);
         if let Some(until) = self.snapshots.backoff(&database, self.now) {
             self.snapshots.due.insert(database, until);
-        } else if self.snapshots.writing.contains_key(&database) {
+        } else if self.is_staging(&database) {
             self.snapshots.due.insert(database, self.now);
         } else if other {
             self.snapshots
@@ -645,6 +711,23 @@ impl SyncMachine {
             return;
         };
         self.snapshots.due.remove(&database);
+        self.report(Report::SnapshotBegun(peer, database));
+        if self
+            .sessions
+            .get(&session)
+            .is_some_and(|it| it.fetches_rows)
+        {
+            let goal = match self.snapshots.repairs.get(&database) {
+                _ if self.is_rebasing(&database) => Goal::Rebase,
+                Some(purpose) if purpose.replaces() => Goal::Repair(*purpose),
+                _ => Goal::Join,
+            };
+            self.snapshots.staged.remove(&database);
+            self.snapshots
+                .joining_from
+                .insert(database, (peer, NO_VIEW));
+            return self.fetch(peer, database, goal);
+        }
         let receiving = Receiving {
             session,
             peer,
@@ -662,8 +745,46 @@ impl SyncMachine {
             .get(&database)
             .filter(|staged| staged.index > 0)
             .cloned();
-        self.report(Report::SnapshotBegun(peer, database));
         self.send_snapshot(peer, database, SnapshotFrame::Want(resume));
+    }
+
+    /// Schedules the next attempt to fetch rows, or fails the repair.
+    pub(super) fn attempt_ended(&mut self, peer: PeerId, database: DatabaseId, ending: Ending) {
+        let now = self.now;
+        let (failure, retry) = match ending {
+            Ending::Expired => {
+                self.snapshots.due.insert(database, now + VIEW_RETRY);
+                return;
+            }
+            Ending::Disconnected => (RepairFailure::NotConnected, now),
+            Ending::Stalled => (RepairFailure::PeerUnable, now),
+            Ending::Busy => (RepairFailure::PeerBusy, now + SNAPSHOT_PATIENCE),
+            Ending::Unable => (
+                RepairFailure::PeerUnable,
+                self.snapshots.refuse(database, now),
+            ),
+            Ending::Invalid(cause) => {
+                self.misbehaved(peer, Misbehaviour::Snapshot(cause.clone()));
+                (RepairFailure::Invalid(cause), now + SNAPSHOT_PATIENCE)
+            }
+            Ending::StoreFailed => {
+                self.snapshots.rebases.remove(&database);
+                self.review_source(database);
+                (RepairFailure::Unable, self.snapshots.refuse(database, now))
+            }
+        };
+        if !self.repaired(database, Err(failure)) {
+            self.snapshots.due.insert(database, retry);
+        }
+    }
+
+    /// The sessions whose peers have rows that this node needs. Those that can send only the difference come first.
+    pub(super) fn sessions_below_floor(&self, database: &DatabaseId) -> Vec<SessionId> {
+        let all = self.ranked_sessions(database).into_iter();
+        let all = all.filter_map(|id| Some((id, self.sessions.get(&id)?)));
+        let mut below: Vec<_> = all.filter(|(_, it)| it.below_floor).collect();
+        below.sort_by_key(|(_, it)| !it.fetches_rows);
+        below.into_iter().map(|(id, _)| id).collect()
     }
 
     fn head(&mut self, session: SessionId, index: u64, bytes: Bytes) {
@@ -718,6 +839,7 @@ impl SyncMachine {
                 .queue
                 .push_back(SnapshotWrite::Begin { head: staged });
             self.snapshots.resume_at(database, head.id, 0, Bytes::new());
+            self.catch_up.discarded(&database);
             self.stage_next(database);
         }
     }
@@ -848,6 +970,7 @@ impl SyncMachine {
             self.snapshots.receiving.remove(&database);
             self.snapshots.writing.remove(&database);
         }
+        self.mirror_applied(database, outcome);
         let from = self.snapshots.joining_from.remove(&database);
         let session = from.and_then(|(peer, _)| self.session_id(&peer, &database));
         if *outcome != SnapshotOutcome::Failed {
@@ -896,6 +1019,7 @@ impl SyncMachine {
         };
         match reason {
             EndReason::Joined | EndReason::Unwanted => {
+                self.release_view((peer, database), id);
                 if self
                     .snapshots
                     .serving
@@ -940,7 +1064,9 @@ impl SyncMachine {
             self.snapshots.rebases.insert(database, None);
             head = Purpose::unwrap(head).map(|it| it.1).unwrap_or_default();
         }
-        if staged.is_complete() {
+        if let Some(header) = Header::decode(&staged.head) {
+            self.catch_up.found(database, &header);
+        } else if staged.is_complete() {
             self.snapshots.joining.insert(database);
         } else if let (Ok(head), Some(at)) = (SnapshotHead::decode(head), &staged.next) {
             self.snapshots
@@ -980,6 +1106,7 @@ impl SyncMachine {
 
     /// The database is closed here.
     pub(super) fn snapshot_closed(&mut self, database: DatabaseId) {
+        self.catch_up_closed(database);
         for id in self.snapshots.served(|one| one.database == database) {
             self.stop_serving(id);
         }
@@ -1032,10 +1159,19 @@ impl SyncMachine {
             .map(|(database, _)| *database)
             .collect();
         for database in due {
-            if self.snapshots.writing.contains_key(&database) {
+            if self.is_staging(&database) {
                 continue;
             }
             self.snapshots.due.remove(&database);
+            let last = self.snapshots.joining_from.get(&database).map(|it| it.0);
+            if self.snapshots.repairs.contains_key(&database) && !self.is_receiving(&database) {
+                // Its view has expired.
+                let peer = last.filter(|it| may_replace(&self.access, it, &database));
+                match peer.and_then(|it| self.session_id(&it, &database)) {
+                    Some(session) => self.want_snapshot(session),
+                    None => _ = self.repaired(database, Err(RepairFailure::NotConnected)),
+                }
+            }
             if self.takes_snapshot(&database) {
                 continue;
             }
@@ -1048,13 +1184,7 @@ impl SyncMachine {
                 continue;
             }
             // Use the nearest peer that can serve a snapshot; otherwise the next round finds one.
-            let mut below = self.ranked_sessions(&database);
-            below.retain(|id| self.sessions.get(id).is_some_and(|of| of.below_floor));
-            let last = self
-                .snapshots
-                .joining_from
-                .get(&database)
-                .map(|(peer, _)| *peer);
+            let below = self.sessions_below_floor(&database);
             // Not the one that has just failed, if there is another.
             let other = below
                 .iter()
@@ -1069,6 +1199,10 @@ impl SyncMachine {
         self.repaired(database, Err(RepairFailure::Invalid(cause.clone())));
         self.snapshots.receiving.remove(&database);
         self.misbehaved(peer, Misbehaviour::Snapshot(cause));
+    }
+
+    pub(super) fn end_view(&mut self, peer: PeerId, database: DatabaseId, id: SnapshotId) {
+        self.send_end(peer, database, id, EndReason::Unwanted);
     }
 
     fn send_end(&mut self, peer: PeerId, database: DatabaseId, id: SnapshotId, reason: EndReason) {

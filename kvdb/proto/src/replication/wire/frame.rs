@@ -5,7 +5,7 @@
 //!
 //! | Kind | Fields |
 //! | --- | --- |
-//! | 0 hello | version (1), features (bits: 1 reads format version 2, 2 offers standby, 4 wants it), largest frame, credit |
+//! | 0 hello | version (1), features (bits: 1 reads format version 2, 2 offers standby, 4 wants it, 8 reads the frames of `catch_up`), largest frame, credit |
 //! | 1 open, 2 close, 7 dropped | none; `close` is echoed unless two cross |
 //! | 3 have | 0 request or 1 response, VV hash, entry count, heads hash, digest |
 //! | 4 have list | `[writer, seq, floor, …]` (up to 2,048 entries), last-part flag |
@@ -20,6 +20,8 @@
 //! | 21 ask | number, exclusive start key (empty for none), end key |
 //! | 22 parts | number, VV hash, up to 64 of `[last key, count, digest, …]`, key reached (empty at the end) |
 //! | 23 refused | number, 0 busy or 1 unable |
+//!
+//! Kinds 16 to 19 transfer a whole snapshot, to or from a peer without feature 8. Kind 20 also releases the view of a pass.
 //!
 //! Heads, cursors and chunks are CBOR inside byte strings. A head is `[boot id, view, clock, digest, keys, VV entries, heads]`. A
 //! cursor is `[part]`, `[part, after]`, `[1, writer, seq]` or, within a row, `[4, key, writer, seq]`. A chunk is `[part, [item, …]]`,

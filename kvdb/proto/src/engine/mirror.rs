@@ -1,0 +1,249 @@
+//! Keeps the mirrors of the databases that are catching up: stages what arrives, and preserves it across local commits.
+
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use crdt::internal::mirror::{
+    Changes, Entry, Goal, Header, Mirror, MirrorError, Preserved, RecordWrite, Span, Wanted,
+};
+use crdt::snapshot::SnapshotError;
+use crdt::{DatabaseId, Dot, Durability, SnapshotHead, SnapshotWrite, Store, View as _};
+
+use super::join::Staging;
+use super::machine::Engine;
+use super::types::WriteError;
+
+/// The largest difference that is applied to the live rows, in one commit. A larger one builds new rows piece by piece.
+pub(crate) const MAX_IN_PLACE_BYTES: u64 = 32 << 20;
+
+/// A part of a sender's response.
+#[derive(Debug, Clone)]
+pub enum Received {
+    /// All entries of a span.
+    Listed(Span, Vec<Entry>),
+    /// The piece of a value at an offset.
+    Piece(Wanted, Bytes),
+}
+
+impl Received {
+    pub(crate) fn bytes(&self) -> usize {
+        64 + match self {
+            Self::Listed(_, entries) => entries.iter().map(Entry::size_hint).sum(),
+            Self::Piece(_, piece) => piece.len(),
+        }
+    }
+}
+
+/// A step of a pass.
+#[derive(Debug, Clone)]
+pub enum MirrorStep {
+    /// Begins to preserve the mirror. Keeps the staged records of an earlier pass with the same goal.
+    Start {
+        /// How the mirror will be applied.
+        goal: Goal,
+        /// See [`Header::witness`].
+        witness: Option<Dot>,
+        /// The keys of the sender's copy.
+        keys: u64,
+        /// Discards those records.
+        is_fresh: bool,
+    },
+    /// Corrects the mirror.
+    Take(Vec<Received>),
+    /// The mirror equals the view with this header. Idle turns apply it, in place if that takes at most this many bytes.
+    Finish(SnapshotHead, u64),
+    /// Ends an unfinished pass, and keeps its records.
+    Stop,
+}
+
+/// What a step has found.
+#[derive(Debug, Clone, Default)]
+pub struct Taken {
+    /// The values that remain to be fetched.
+    pub wanted: Vec<Wanted>,
+    /// What the sender did wrong.
+    pub invalid: Option<SnapshotError>,
+}
+
+/// A step for the engine, which replies with `Done`.
+#[derive(Debug)]
+pub struct MirrorTask {
+    /// The database.
+    pub database: DatabaseId,
+    /// What to do.
+    pub step: MirrorStep,
+    /// Set before a successful reply, which has no field for it.
+    pub taken: Arc<OnceLock<Taken>>,
+}
+
+impl MirrorTask {
+    pub(crate) fn bytes(&self) -> usize {
+        match &self.step {
+            MirrorStep::Take(all) => all.iter().map(Received::bytes).sum(),
+            _ => 0,
+        }
+    }
+}
+
+/// A pass in progress. It is never stored: after a restart or a failure, a new pass compares everything again.
+#[derive(Debug)]
+pub(super) struct Pass {
+    pub(super) goal: Goal,
+    /// The arguments of [`MirrorStep::Finish`].
+    pub(super) finished: Option<(SnapshotHead, u64)>,
+    /// What to write once the current turn is committed.
+    after_commit: Vec<RecordWrite>,
+}
+
+fn failure(error: impl std::fmt::Display) -> WriteError {
+    let cause = error.to_string();
+    WriteError::Read { cause }
+}
+
+impl<S: Store> Engine<S> {
+    pub(super) fn mirror_step(&mut self, task: MirrorTask) -> Result<(), WriteError> {
+        let database = task.database;
+        let mut taken = Taken::default();
+        let ended = || failure("the comparison with the sender was interrupted");
+        match task.step {
+            MirrorStep::Start {
+                goal,
+                witness,
+                is_fresh,
+                ..
+            } => self.start_pass(database, goal, witness, is_fresh)?,
+            MirrorStep::Take(all) => {
+                let goal = self.passes.get(&database).ok_or_else(ended)?.goal;
+                taken = self.take(database, goal, all)?;
+            }
+            MirrorStep::Finish(head, bytes) => {
+                let pass = self.passes.get_mut(&database).ok_or_else(ended)?;
+                pass.finished = Some((head, bytes.min(self.max_in_place_bytes)));
+                self.joins.insert(database, None);
+            }
+            MirrorStep::Stop => drop(self.passes.remove(&database)),
+        }
+        task.taken.get_or_init(|| taken);
+        Ok(())
+    }
+
+    fn start_pass(
+        &mut self,
+        database: DatabaseId,
+        goal: Goal,
+        witness: Option<Dot>,
+        is_fresh: bool,
+    ) -> Result<(), WriteError> {
+        let replica = self.open.get_mut(&database).ok_or(WriteError::Closed)?;
+        let staged = self.store.view(&database).and_then(|it| it.staged());
+        let header = (staged.map_err(failure)?).and_then(|it| Header::decode(&it.head));
+        if is_fresh || header.is_none_or(|it| it.goal != goal) {
+            let merged = replica.vv();
+            let head = Header {
+                goal,
+                witness,
+                merged,
+            }
+            .encode();
+            let step = replica.stage(vec![SnapshotWrite::Begin { head }], Vec::new());
+            self.commit([step].into(), Durability::Buffered)?;
+        }
+        self.staged(database, Staging::Anew);
+        let pass = Pass {
+            goal,
+            finished: None,
+            after_commit: Vec::new(),
+        };
+        self.passes.insert(database, pass);
+        Ok(())
+    }
+
+    fn take(
+        &mut self,
+        database: DatabaseId,
+        goal: Goal,
+        all: Vec<Received>,
+    ) -> Result<Taken, WriteError> {
+        let merged = &self.open.get(&database).ok_or(WriteError::Closed)?.vv();
+        let (mut changes, mut all) = (Changes::default(), all.into_iter().peekable());
+        while changes.invalid.is_none() && all.peek().is_some() {
+            let view = self.store.view(&database).map_err(failure)?;
+            let mirror = Mirror {
+                view: &view,
+                goal,
+                merged,
+            };
+            // Spans do not overlap, but a piece builds on what was written before it.
+            let mut is_first = true;
+            while let Some(next) = all.next_if(|it| is_first || matches!(it, Received::Listed(..)))
+            {
+                is_first = false;
+                match next {
+                    _ if changes.invalid.is_some() => Ok(()),
+                    Received::Listed(span, entries) => {
+                        mirror.correct(&database, &span, entries, &mut changes)
+                    }
+                    Received::Piece(wanted, piece) => mirror.append(&wanted, piece, &mut changes),
+                }
+                .map_err(failure)?;
+            }
+            drop(view);
+            self.write_mirror(&database, &std::mem::take(&mut changes.writes))?;
+        }
+        let Changes {
+            wanted, invalid, ..
+        } = changes;
+        Ok(Taken { wanted, invalid })
+    }
+
+    fn write_mirror(
+        &mut self,
+        database: &DatabaseId,
+        records: &[RecordWrite],
+    ) -> Result<(), WriteError> {
+        if let Some(cause) = self.poison().map(str::to_owned) {
+            return Err(WriteError::Poisoned { cause });
+        }
+        if records.is_empty() {
+            return Ok(());
+        }
+        self.store.write_mirror(database, records).map_err(|error| {
+            if !self.store.goes_on() {
+                self.set_poison(error.to_string());
+            }
+            failure(error)
+        })
+    }
+
+    /// Runs before a turn's commit. The turn goes on if this fails, and the pass ends.
+    pub(super) fn preserve_mirror(
+        &mut self,
+        database: DatabaseId,
+        preserved: Result<Preserved, MirrorError<S::Error>>,
+    ) {
+        let written = preserved.map_err(failure).and_then(|it| {
+            self.write_mirror(&database, &it.before)?;
+            Ok(it.after)
+        });
+        match (written, self.passes.get_mut(&database)) {
+            (Ok(after), Some(pass)) => pass.after_commit = after,
+            _ => {
+                self.passes.remove(&database);
+                // The next piece of the join reports the failure.
+                if self.built.remove(&database).is_some() || self.joins.contains_key(&database) {
+                    self.joins.insert(database, None);
+                }
+            }
+        }
+    }
+
+    /// Runs after a turn's commit.
+    pub(super) fn tidy_mirrors(&mut self, is_committed: bool) {
+        let all = self.passes.iter_mut();
+        let all = all.map(|(database, it)| (*database, std::mem::take(&mut it.after_commit)));
+        for (database, records) in all.filter(|_| is_committed).collect::<Vec<_>>() {
+            // A record that stays hides nothing.
+            drop(self.write_mirror(&database, &records));
+        }
+    }
+}

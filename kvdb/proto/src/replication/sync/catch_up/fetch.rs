@@ -1,0 +1,184 @@
+//! One attempt to catch up from one sender: its link, its outstanding request, and the size of its responses.
+
+use crdt::SnapshotHead;
+use crdt::internal::mirror::{Goal, Response};
+
+use super::pass::{Pass, Unexpected};
+use crate::PeerId;
+use crate::engine::mirror::Received;
+use crate::replication::Moment;
+use crate::replication::limits::{
+    MAX_RESPONSE_BYTES, MIN_RESPONSE_BYTES, RESPONSE_TIME, SNAPSHOT_PATIENCE, SNAPSHOT_STALL,
+};
+use crate::replication::wire::catch_up::CatchUpFrame;
+
+/// What a response's last entries may add to its budget. A request record can take 50 KiB.
+const EXCESS_BYTES: usize = 1 << 20;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Link {
+    /// Other databases are being fetched from this sender.
+    Queued,
+    Up,
+    /// The session ended at this time. The sender keeps its view, so the pass can go on in the next one.
+    Down(Moment),
+}
+
+#[derive(Debug)]
+struct Outstanding {
+    number: u64,
+    sent_at: Moment,
+    /// When the sender last showed progress.
+    heard_at: Moment,
+    bytes: usize,
+}
+
+#[derive(Debug)]
+pub(super) struct Fetch {
+    /// Tags the results of this attempt's reads and writes.
+    pub(super) id: u64,
+    pub(super) peer: PeerId,
+    pub(super) goal: Goal,
+    pub(super) link: Link,
+    /// Known once the sender has opened a view.
+    pub(super) head: Option<SnapshotHead>,
+    /// Begins once the engine preserves the mirror.
+    pub(super) pass: Option<Pass>,
+    /// Bytes that have arrived, and that the engine has not written yet.
+    pub(super) unstaged: usize,
+    /// The sender's count of bulk arrivals at the last check for a stall.
+    pub(super) bulk: u64,
+    outstanding: Option<Outstanding>,
+    /// Sized so that a response takes about [`RESPONSE_TIME`]. Other frames then wait no longer behind it.
+    budget: usize,
+}
+
+impl Fetch {
+    pub(super) fn new(id: u64, peer: PeerId, goal: Goal) -> Self {
+        Self {
+            id,
+            peer,
+            goal,
+            link: Link::Queued,
+            head: None,
+            pass: None,
+            unstaged: 0,
+            bulk: 0,
+            outstanding: None,
+            budget: MIN_RESPONSE_BYTES,
+        }
+    }
+
+    /// When to give up on the sender.
+    pub(super) fn deadline(&self) -> Option<Moment> {
+        match self.link {
+            Link::Down(since) => Some(since + SNAPSHOT_PATIENCE),
+            _ => Some(self.outstanding.as_ref()?.heard_at + SNAPSHOT_STALL),
+        }
+    }
+
+    pub(super) fn heard(&mut self, now: Moment) {
+        if let Some(outstanding) = &mut self.outstanding {
+            outstanding.heard_at = now;
+        }
+    }
+
+    pub(super) fn disconnect(&mut self, now: Moment) {
+        self.link = Link::Down(now);
+        if self.outstanding.take().is_some() {
+            self.budget = (self.budget / 4).max(MIN_RESPONSE_BYTES);
+        }
+    }
+
+    pub(super) fn awaits(&self, peer: &PeerId, number: u64) -> bool {
+        self.peer == *peer && (self.outstanding.as_ref()).is_some_and(|it| it.number == number)
+    }
+
+    /// The view that the mirror now equals.
+    pub(super) fn completed(&self) -> Option<SnapshotHead> {
+        let is_done = self.unstaged == 0 && self.pass.as_ref().is_some_and(Pass::is_done);
+        self.head.filter(|_| is_done)
+    }
+
+    pub(super) fn next_request(&mut self, number: u64, now: Moment) -> Option<CatchUpFrame> {
+        if self.link != Link::Up || self.outstanding.is_some() || self.unstaged > self.budget * 2 {
+            return None;
+        }
+        let frame = match self.head {
+            None => CatchUpFrame::Open(number),
+            Some(head) => {
+                let request = self.pass.as_mut()?.next_request(self.budget)?;
+                CatchUpFrame::Ask(number, head.id, self.budget, request)
+            }
+        };
+        self.outstanding = Some(Outstanding {
+            number,
+            sent_at: now,
+            heard_at: now,
+            bytes: 0,
+        });
+        Some(frame)
+    }
+
+    pub(super) fn opened(&mut self, head: SnapshotHead) -> Result<(), Unexpected> {
+        self.outstanding = None;
+        self.head.replace(head).map_or(Ok(()), |_| Err(Unexpected))
+    }
+
+    pub(super) fn receive(
+        &mut self,
+        response: Response,
+        is_last: bool,
+        now: Moment,
+    ) -> Result<Vec<Received>, Unexpected> {
+        let (outstanding, pass) =
+            (self.outstanding.as_mut().zip(self.pass.as_mut())).ok_or(Unexpected)?;
+        outstanding.bytes += response.size_hint();
+        outstanding.heard_at = now;
+        let (bytes, took) = (outstanding.bytes, now.saturating_sub(outstanding.sent_at));
+        if bytes > 2 * self.budget + EXCESS_BYTES {
+            return Err(Unexpected);
+        }
+        let received = pass.receive(response)?;
+        self.unstaged += received.iter().map(Received::bytes).sum::<usize>();
+        if is_last {
+            self.outstanding = None;
+            self.budget = match took {
+                _ if took > 2 * RESPONSE_TIME => self.budget / 2,
+                _ if took < RESPONSE_TIME / 8 => self.budget.max(4 * bytes),
+                _ if took < RESPONSE_TIME => self.budget.max(2 * bytes),
+                _ => self.budget,
+            }
+            .clamp(MIN_RESPONSE_BYTES, MAX_RESPONSE_BYTES);
+        }
+        Ok(received)
+    }
+}
+
+/// The bytes received, and their recent rate.
+#[derive(Debug, Default)]
+pub(super) struct Meter {
+    pub(super) bytes: u64,
+    /// Two recent times, each with the bytes received before it. The rate is measured since the older one.
+    marks: Option<[(Moment, u64); 2]>,
+}
+
+impl Meter {
+    const WINDOW: Moment = Moment::from_secs(5);
+
+    pub(super) fn add(&mut self, bytes: usize, now: Moment) {
+        let mark = (now, self.bytes);
+        let [older, newer] = self.marks.get_or_insert([mark; 2]);
+        if now >= newer.0 + Self::WINDOW {
+            *older = std::mem::replace(newer, mark);
+        }
+        self.bytes += bytes as u64;
+    }
+
+    pub(super) fn bytes_per_second(&self, now: Moment) -> u64 {
+        self.marks.map_or(0, |[(since, before), _]| {
+            let millis = u64::try_from(now.saturating_sub(since).as_millis()).unwrap_or(u64::MAX);
+            (self.bytes - before).saturating_mul(1_000) / millis.max(1_000)
+        })
+    }
+}

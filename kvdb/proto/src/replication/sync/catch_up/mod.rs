@@ -1,0 +1,635 @@
+//! Catching up by rows: the receiver compares its [mirror](crdt::internal::mirror) with a sender's view, and fetches what differs.
+//!
+//! The receiver makes one request at a time, and the sender keeps nothing but the view. Whatever ends a pass, its records stay
+//! staged, and the next pass starts from them, with any sender. [`super::snapshot`] decides when and from whom to fetch.
+
+mod fetch;
+mod offer;
+mod pass;
+mod server;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use crdt::internal::mirror::{Goal, Header, Request, Response, Split, Surveyed};
+use crdt::{DatabaseId, Dot, SnapshotId};
+
+use super::session::Session;
+use super::snapshot::Ending;
+use super::{Moment, OpenedView, PeerId, SessionId, SyncMachine};
+use crate::edge::scope::may_replace;
+use crate::engine::mirror::{MAX_IN_PLACE_BYTES, MirrorStep, Received, Taken};
+use crate::engine::types::SnapshotOutcome;
+use crate::replication::limits::{MAX_FETCHES_PER_PEER, STAGED_BYTES};
+use crate::replication::wire::catch_up::{CatchUpFrame, Refusal};
+use fetch::{Fetch, Link, Meter};
+use pass::Pass;
+use server::{Effects, Server};
+
+/// After this many, a staged record may be corrupt, so the next pass starts without them.
+const MAX_STORE_FAILURES: u8 = 3;
+
+/// Work for the driver, which does it after the machine's ordinary outputs.
+#[derive(Debug)]
+pub enum Action {
+    /// Write this frame to the peer's sync stream.
+    Send(PeerId, DatabaseId, CatchUpFrame),
+    /// Read from a view, and report [`Event::Responded`].
+    Respond {
+        /// Echoed in the event.
+        ticket: u64,
+        /// The view, which may have been closed.
+        view: SnapshotId,
+        /// What to read.
+        request: Request,
+        /// About how many bytes.
+        budget: usize,
+    },
+    /// Read a database's mirror, and report [`Event::Surveyed`] with the same ticket.
+    Survey(DatabaseId, u64, Goal, Vec<Split>),
+    /// Give a step to the engine, and report [`Event::Staged`].
+    Stage(DatabaseId, MirrorStep),
+}
+
+/// The parts of a survey, and what remains of its splits.
+pub type Survey = (Vec<Surveyed>, Vec<Split>);
+
+/// What the driver reports. `None` stands for a failure of the store.
+#[derive(Debug)]
+pub enum Event {
+    /// A frame has arrived.
+    Frame(PeerId, DatabaseId, CatchUpFrame),
+    /// The result of [`Action::Respond`].
+    Responded(u64, Option<Vec<Response>>),
+    /// The result of [`Action::Survey`].
+    Surveyed(DatabaseId, u64, Option<Survey>),
+    /// The result of [`Action::Stage`].
+    Staged(DatabaseId, Option<Taken>),
+}
+
+/// A copy that is catching up by rows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Transfer {
+    /// The database.
+    pub database: DatabaseId,
+    /// The sender, or the peer that the node waits for; `None` if no connected peer can send.
+    pub peer: Option<PeerId>,
+    /// What the node is doing.
+    pub phase: TransferPhase,
+    /// The keys of the sender's copy; 0 until they are known.
+    pub keys: u64,
+    /// An estimate of those that remain to be compared or fetched.
+    pub keys_left: u64,
+    /// The bytes received since this process began to catch up.
+    pub received_bytes: u64,
+    /// Their recent rate.
+    pub bytes_per_second: u64,
+}
+
+/// The phase of a [`Transfer`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TransferPhase {
+    /// The sender is busy or disconnected, or has not responded yet.
+    Waiting,
+    /// Ranges are being compared and fetched.
+    Receiving,
+    /// Everything has arrived.
+    Applying,
+}
+
+/// A database with a staged mirror.
+#[derive(Debug, Default)]
+struct Mirrored {
+    /// See [`Header::witness`].
+    witness: Option<Dot>,
+    meter: Meter,
+    /// The last attempt's keys in all, and those that it left.
+    keys: (u64, u64),
+    /// The attempts that the local store has ended.
+    failures: u8,
+}
+
+/// A database's steps for the engine, each with its attempt. They go one at a time, to keep their order.
+#[derive(Debug, Default)]
+struct Steps {
+    waiting: VecDeque<(u64, MirrorStep)>,
+    running: Option<(u64, Running)>,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Running {
+    Start,
+    Take(usize),
+    Finish,
+    Stop,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct CatchUp {
+    /// A longer history is not sent to a newcomer. `None` under a driver that does not perform [`Action`]s.
+    pub(super) newcomer_bytes: Option<usize>,
+    pub(super) actions: Vec<Action>,
+    server: Server,
+    fetches: BTreeMap<DatabaseId, Fetch>,
+    mirrors: BTreeMap<DatabaseId, Mirrored>,
+    steps: BTreeMap<DatabaseId, Steps>,
+    /// The databases whose last attempt has failed, so that they prefer blocks.
+    declining: BTreeSet<DatabaseId>,
+    cuts: offer::Cuts,
+    /// Numbers attempts and requests.
+    numbers: u64,
+}
+
+impl CatchUp {
+    pub(super) fn is_fetching(&self, database: &DatabaseId) -> bool {
+        self.fetches.contains_key(database)
+    }
+
+    /// Whether a session's blocks wait for a pass, so that its rounds can find nothing new.
+    pub(super) fn is_busy_with(&self, session: &Session) -> bool {
+        session.sender.is_withholding()
+            || (session.below_floor && self.is_fetching(&session.database))
+            || (session.sender.needs_snapshot()
+                && self.server.serves(&(session.peer, session.database)))
+    }
+
+    pub(super) fn is_staging(&self, database: &DatabaseId) -> bool {
+        self.steps.contains_key(database)
+    }
+
+    pub(super) fn views_of(&self, database: DatabaseId) -> impl Iterator<Item = &OpenedView> {
+        self.server.views_of(database)
+    }
+
+    pub(super) fn wake(&self) -> Option<Moment> {
+        let deadlines = self.fetches.values().filter_map(Fetch::deadline);
+        deadlines.chain(self.server.wake()).min()
+    }
+
+    /// A mirror from an earlier run is staged.
+    pub(super) fn found(&mut self, database: DatabaseId, header: &Header) {
+        self.mirrors.entry(database).or_default().witness = header.witness;
+    }
+
+    /// The staging area was emptied.
+    pub(super) fn discarded(&mut self, database: &DatabaseId) {
+        self.mirrors.remove(database);
+    }
+
+    fn stage(&mut self, database: DatabaseId, attempt: u64, step: MirrorStep) {
+        let steps = self.steps.entry(database).or_default();
+        match (steps.waiting.back_mut(), step) {
+            (Some((last, MirrorStep::Take(all))), MirrorStep::Take(mut more))
+                if *last == attempt && weight(all) < STAGED_BYTES =>
+            {
+                all.append(&mut more);
+            }
+            (_, step) => steps.waiting.push_back((attempt, step)),
+        }
+        self.run_next_step(database);
+    }
+
+    fn run_next_step(&mut self, database: DatabaseId) {
+        let Some(steps) = (self.steps.get_mut(&database)).filter(|it| it.running.is_none()) else {
+            return;
+        };
+        let Some((attempt, step)) = steps.waiting.pop_front() else {
+            self.steps.remove(&database);
+            return;
+        };
+        let running = match &step {
+            MirrorStep::Start { .. } => Running::Start,
+            MirrorStep::Take(all) => Running::Take(weight(all)),
+            MirrorStep::Finish(..) => Running::Finish,
+            MirrorStep::Stop => Running::Stop,
+        };
+        steps.running = Some((attempt, running));
+        self.actions.push(Action::Stage(database, step));
+    }
+}
+
+fn weight(received: &[Received]) -> usize {
+    received.iter().map(Received::bytes).sum()
+}
+
+impl SyncMachine {
+    /// Processes one event, and returns the ordinary outputs.
+    pub(crate) fn catch_up_event(&mut self, event: Event, now: Moment) -> Vec<super::Output> {
+        self.now = self.now.max(now);
+        match event {
+            Event::Frame(peer, database, frame) => self.catch_up_frame(peer, database, frame),
+            Event::Responded(ticket, frames) => {
+                let failed = self.serve(|it, effects| it.responded(ticket, frames, effects));
+                if let Some(id) = failed.and_then(|it| self.session_id(&it.0, &it.1)) {
+                    self.rows_declined(id);
+                }
+            }
+            Event::Surveyed(database, attempt, survey) => {
+                let fetch = self.catch_up.fetches.get_mut(&database);
+                let pass = fetch.filter(|it| it.id == attempt);
+                match (pass.and_then(|it| it.pass.as_mut()), survey) {
+                    (Some(pass), Some((parts, rest))) => pass.surveyed(parts, rest),
+                    (Some(_), None) => self.end_fetch(database, Ending::StoreFailed),
+                    (None, _) => {}
+                }
+                self.drive(database);
+            }
+            Event::Staged(database, taken) => self.step_done(database, taken),
+        }
+        std::mem::take(&mut self.out)
+    }
+
+    pub(crate) fn enable_catch_up(&mut self, newcomer_bytes: usize) {
+        self.catch_up.newcomer_bytes = Some(newcomer_bytes);
+    }
+
+    pub(crate) fn take_actions(&mut self) -> Vec<Action> {
+        std::mem::take(&mut self.catch_up.actions)
+    }
+
+    fn serve<T>(&mut self, call: impl FnOnce(&mut Server, &mut Effects<'_>) -> T) -> T {
+        let effects = &mut Effects {
+            outputs: &mut self.out,
+            actions: &mut self.catch_up.actions,
+            now: self.now,
+        };
+        call(&mut self.catch_up.server, effects)
+    }
+
+    /// Ignores the frames of an ended session, and the responses to a request that was given up.
+    fn catch_up_frame(&mut self, peer: PeerId, database: DatabaseId, frame: CatchUpFrame) {
+        let Some(id) = self.target(peer, database) else {
+            return;
+        };
+        if !self.sessions.get(&id).is_some_and(|it| it.fetches_rows) {
+            return;
+        }
+        let (client, now) = ((peer, database), self.now);
+        let fetch = self.catch_up.fetches.get_mut(&database);
+        let awaiting = |number| fetch.filter(|it| it.awaits(&peer, number));
+        let taken = match frame {
+            CatchUpFrame::Offer(dot) => return self.rows_offered(id, dot),
+            CatchUpFrame::Decline => return self.rows_declined(id),
+            CatchUpFrame::Open(number) => return self.open_view(id, client, number),
+            CatchUpFrame::Ask(number, view, budget, request) => {
+                self.frame_progressed(&peer);
+                let asked = (client, number, view);
+                return self.serve(|it, effects| it.ask(asked, (request, budget), effects));
+            }
+            CatchUpFrame::Refused(number, reason) => {
+                let ending = match reason {
+                    Refusal::Busy => Ending::Busy,
+                    Refusal::Unable => Ending::Unable,
+                    Refusal::Expired => Ending::Expired,
+                };
+                if awaiting(number).is_some() {
+                    self.end_fetch(database, ending);
+                }
+                return;
+            }
+            CatchUpFrame::Opened(number, head) => awaiting(number).map(|fetch| {
+                fetch.opened(head)?;
+                let (goal, keys) = (fetch.goal, head.keys);
+                let start = MirrorStep::Start {
+                    goal,
+                    witness: None,
+                    keys,
+                    is_fresh: false,
+                };
+                Ok((fetch.id, start, 0))
+            }),
+            CatchUpFrame::Data(number, response, is_last) => awaiting(number).map(|fetch| {
+                let bytes = response.size_hint();
+                let received = fetch.receive(response, is_last, now)?;
+                Ok((fetch.id, MirrorStep::Take(received), bytes))
+            }),
+        };
+        match taken {
+            None => {}
+            Some(Err(pass::Unexpected)) => {
+                let cause = "a response does not match its request".to_owned();
+                self.end_fetch(database, Ending::Invalid(cause));
+            }
+            Some(Ok((attempt, step, bytes))) => self.take(id, attempt, step, bytes),
+        }
+    }
+
+    fn open_view(&mut self, id: SessionId, client: server::Client, number: u64) {
+        let revision = self.locals.get(&client.1).map(super::Local::revision);
+        if let Some(revision) = revision.filter(|_| self.count_request(id)) {
+            let asked = (client, number, self.access.counts_as_copy(&client.0));
+            let theirs = self.sessions.get(&id).map(|it| it.reported.clone());
+            let view = (
+                revision,
+                &theirs.unwrap_or_default(),
+                self.snapshots.next_view(),
+            );
+            self.serve(|it, effects| it.open(asked, view, effects));
+        }
+    }
+
+    fn take(&mut self, id: SessionId, attempt: u64, mut step: MirrorStep, bytes: usize) {
+        let Some(session) = self.sessions.get(&id) else {
+            return;
+        };
+        let (peer, database) = (session.peer, session.database);
+        let mirror = self.catch_up.mirrors.entry(database).or_default();
+        mirror.meter.add(bytes, self.now);
+        if let MirrorStep::Start {
+            goal,
+            witness,
+            is_fresh,
+            ..
+        } = &mut step
+            && let Some(local) = self.locals.get(&database)
+        {
+            let ahead = session.reported.iter().filter(|_| *goal == Goal::Join);
+            let ahead = ahead.map(|(replica, seq)| Dot { replica, seq });
+            *witness = (ahead.filter(|it| !local.covers(it)))
+                .max_by_key(|it| it.seq - local.vv().get(&it.replica));
+            mirror.witness = *witness;
+            *is_fresh = mirror.failures >= MAX_STORE_FAILURES;
+            mirror.failures %= MAX_STORE_FAILURES;
+        }
+        if !matches!(&step, MirrorStep::Take(all) if all.is_empty()) {
+            self.catch_up.stage(database, attempt, step);
+        }
+        self.frame_progressed(&peer);
+        if let Some((fetch, peer)) =
+            (self.catch_up.fetches.get_mut(&database)).zip(self.peers.get(&peer))
+        {
+            fetch.bulk = peer.arrivals.bulk;
+        }
+        self.drive(database);
+    }
+
+    fn step_done(&mut self, database: DatabaseId, taken: Option<Taken>) {
+        let steps = self.catch_up.steps.get_mut(&database);
+        let Some((attempt, step)) = steps.and_then(|it| it.running.take()) else {
+            return;
+        };
+        self.catch_up.run_next_step(database);
+        let fetch = self.catch_up.fetches.get_mut(&database);
+        match (step, fetch.filter(|it| it.id == attempt), taken) {
+            (Running::Finish, _, None) => self.snapshot_outcome(database, &SnapshotOutcome::Failed),
+            (_, None, _) => {}
+            (_, Some(_), None) => self.end_fetch(database, Ending::StoreFailed),
+            (
+                _,
+                Some(_),
+                Some(Taken {
+                    invalid: Some(error),
+                    ..
+                }),
+            ) => {
+                self.end_fetch(database, Ending::Invalid(error.to_string()));
+            }
+            (step, Some(fetch), Some(taken)) => {
+                if let Running::Take(bytes) = step {
+                    fetch.unstaged -= bytes;
+                }
+                fetch
+                    .pass
+                    .get_or_insert_with(Pass::default)
+                    .want(taken.wanted);
+                self.drive(database);
+            }
+        }
+    }
+
+    /// Starts an attempt.
+    pub(super) fn fetch(&mut self, peer: PeerId, database: DatabaseId, goal: Goal) {
+        self.catch_up.numbers += 1;
+        let fetch = Fetch::new(self.catch_up.numbers, peer, goal);
+        self.catch_up.fetches.insert(database, fetch);
+        self.admit_fetches(peer);
+    }
+
+    fn admit_fetches(&mut self, peer: PeerId) {
+        let all = self
+            .catch_up
+            .fetches
+            .iter()
+            .filter(|(_, it)| it.peer == peer);
+        let (mut queued, running): (Vec<_>, Vec<_>) = (all
+            .map(|(database, it)| (it.id, *database, it.link)))
+        .partition(|it| it.2 == Link::Queued);
+        queued.sort_unstable_by_key(|it| it.0);
+        queued.truncate(MAX_FETCHES_PER_PEER.saturating_sub(running.len()));
+        for (_, database, _) in queued {
+            if let Some(fetch) = self.catch_up.fetches.get_mut(&database) {
+                fetch.link = Link::Up;
+            }
+            self.drive(database);
+        }
+    }
+
+    /// Starts whatever an attempt can do next.
+    fn drive(&mut self, database: DatabaseId) {
+        let all = &mut self.catch_up;
+        let Some(fetch) = all.fetches.get_mut(&database) else {
+            return;
+        };
+        let (peer, attempt) = (fetch.peer, fetch.id);
+        if let Some(head) = fetch.completed() {
+            self.remove_fetch(database);
+            let finish = MirrorStep::Finish(head, MAX_IN_PLACE_BYTES);
+            self.catch_up.stage(database, attempt, finish);
+            self.snapshots.begin_join(database, peer, head.id);
+            return self.admit_fetches(peer);
+        }
+        if let Some(splits) = fetch.pass.as_mut().and_then(Pass::next_survey) {
+            (all.actions).push(Action::Survey(database, attempt, fetch.goal, splits));
+        }
+        if let Some(frame) = fetch.next_request(all.numbers + 1, self.now) {
+            all.numbers += 1;
+            all.actions.push(Action::Send(peer, database, frame));
+        }
+    }
+
+    fn remove_fetch(&mut self, database: DatabaseId) -> Option<Fetch> {
+        let fetch = self.catch_up.fetches.remove(&database)?;
+        if let Some((mirror, keys)) = (self.catch_up.mirrors.get_mut(&database)).zip(keys(&fetch)) {
+            mirror.keys = keys;
+        }
+        Some(fetch)
+    }
+
+    /// Gives up an attempt. What has arrived is still staged, and stays for the next one.
+    pub(super) fn stop_fetch(&mut self, database: DatabaseId) -> Option<PeerId> {
+        let fetch = self.remove_fetch(database)?;
+        if let Some(head) = fetch.head {
+            self.catch_up.stage(database, fetch.id, MirrorStep::Stop);
+            if self.session_id(&fetch.peer, &database).is_some() {
+                self.end_view(fetch.peer, database, head.id);
+            }
+        }
+        self.admit_fetches(fetch.peer);
+        Some(fetch.peer)
+    }
+
+    fn end_fetch(&mut self, database: DatabaseId, ending: Ending) {
+        if let Some(peer) = self.stop_fetch(database) {
+            if matches!(
+                ending,
+                Ending::Unable | Ending::Invalid(_) | Ending::StoreFailed
+            ) {
+                self.decline_offers(database);
+            }
+            if let Some(mirror) = self.catch_up.mirrors.get_mut(&database) {
+                mirror.failures =
+                    (mirror.failures).saturating_add(matches!(ending, Ending::StoreFailed).into());
+            }
+            self.attempt_ended(peer, database, ending);
+        }
+    }
+
+    /// The engine has applied what was staged, or has given up.
+    pub(super) fn mirror_applied(&mut self, database: DatabaseId, outcome: &SnapshotOutcome) {
+        // After a failure of the store, the records may still be there.
+        if *outcome != SnapshotOutcome::Failed {
+            self.catch_up.discarded(&database);
+        }
+        if *outcome == SnapshotOutcome::Joined {
+            self.catch_up.declining.remove(&database);
+        } else {
+            self.decline_offers(database);
+        }
+    }
+
+    /// Runs when a round shows nothing missing. Discards a mirror that blocks have made needless.
+    pub(super) fn review_mirror(&mut self, database: DatabaseId) {
+        self.catch_up.declining.remove(&database);
+        let mirror = self.catch_up.mirrors.get(&database);
+        let has_caught_up = |(mirror, local): (&Mirrored, &super::Local)| {
+            mirror.witness.is_none_or(|it| local.covers(&it))
+        };
+        if mirror
+            .zip(self.locals.get(&database))
+            .is_some_and(has_caught_up)
+            && !self.is_rebasing(&database)
+            && self.sessions_below_floor(&database).is_empty()
+        {
+            let discard = self.discard_staged(database);
+            self.out.extend(discard);
+        }
+    }
+
+    pub(super) fn catch_up_session_began(&mut self, peer: PeerId, database: DatabaseId) {
+        if let Some(fetch) = self.catch_up.fetches.get_mut(&database)
+            && fetch.peer == peer
+            && may_replace(&self.access, &peer, &database)
+            && (self.peers.get(&peer)).is_some_and(super::Peer::fetches_rows)
+        {
+            fetch.link = Link::Queued;
+            self.admit_fetches(peer);
+        }
+    }
+
+    pub(super) fn catch_up_session_ended(&mut self, session: &Session) {
+        let all = &mut self.catch_up;
+        all.server.session_ended((session.peer, session.database));
+        all.cuts.session_ended(session);
+        if let Some(fetch) = all.fetches.get_mut(&session.database)
+            && fetch.peer == session.peer
+            && !matches!(fetch.link, Link::Down(_))
+        {
+            fetch.disconnect(self.now);
+        }
+    }
+
+    pub(super) fn catch_up_closed(&mut self, database: DatabaseId) {
+        self.serve(|it, effects| it.end_views(Some(database), effects));
+        self.stop_fetch(database);
+        self.catch_up.discarded(&database);
+        self.catch_up.declining.remove(&database);
+    }
+
+    /// Returns the result if it is not for a pass.
+    pub(super) fn catch_up_view_opened(
+        &mut self,
+        id: SnapshotId,
+        opened: Option<OpenedView>,
+    ) -> Result<(), Option<OpenedView>> {
+        if !self.catch_up.server.has_view(&id) {
+            return Err(opened);
+        }
+        self.serve(|it, effects| it.opened(id, opened, effects));
+        Ok(())
+    }
+
+    pub(super) fn release_view(&mut self, client: server::Client, id: SnapshotId) {
+        self.serve(|it, effects| it.release_view(client, id, effects));
+    }
+
+    pub(super) fn end_all_views(&mut self) {
+        self.serve(|it, effects| it.end_views(None, effects));
+    }
+
+    pub(super) fn catch_up_tick(&mut self) {
+        self.serve(Server::tick);
+        let mut overdue = Vec::new();
+        for (database, fetch) in &mut self.catch_up.fetches {
+            if fetch.deadline().is_none_or(|at| self.now < at) {
+                continue;
+            }
+            // A response may wait behind the frames of other databases.
+            let bulk = self.peers.get(&fetch.peer).map_or(0, |it| it.arrivals.bulk);
+            match fetch.link {
+                Link::Down(_) => overdue.push((*database, Ending::Disconnected)),
+                _ if std::mem::replace(&mut fetch.bulk, bulk) != bulk => fetch.heard(self.now),
+                _ => overdue.push((*database, Ending::Stalled)),
+            }
+        }
+        for (database, ending) in overdue {
+            self.end_fetch(database, ending);
+        }
+    }
+
+    /// The copies that are catching up by rows.
+    pub(crate) fn transfers(&self, now: Moment) -> Vec<Transfer> {
+        let all = &self.catch_up;
+        let databases: BTreeSet<_> = all.mirrors.keys().chain(all.fetches.keys()).collect();
+        let transfer = |&database| {
+            let (fetch, mirror) = (all.fetches.get(&database), all.mirrors.get(&database));
+            let is_missing = |dot| (self.locals.get(&database)).is_some_and(|it| !it.covers(&dot));
+            let (peer, phase) = match (fetch, self.snapshots.joined_from(&database)) {
+                (Some(it), _) if it.link == Link::Up && it.head.is_some() => {
+                    (Some(it.peer), TransferPhase::Receiving)
+                }
+                (Some(it), _) => (Some(it.peer), TransferPhase::Waiting),
+                (None, Some(peer)) => (Some(peer), TransferPhase::Applying),
+                _ if mirror?.witness.is_some_and(is_missing) || self.is_rebasing(&database) => {
+                    let first = self.sessions_below_floor(&database).first().copied();
+                    let session = first.and_then(|id| self.sessions.get(&id));
+                    (session.map(|it| it.peer), TransferPhase::Waiting)
+                }
+                _ => return None,
+            };
+            let (keys, keys_left) =
+                (fetch.and_then(keys).or(mirror.map(|it| it.keys))).unwrap_or_default();
+            let meter = mirror.map(|it| &it.meter);
+            let rate = meter.filter(|_| phase == TransferPhase::Receiving);
+            Some(Transfer {
+                database,
+                peer,
+                phase,
+                keys,
+                keys_left,
+                received_bytes: meter.map_or(0, |it| it.bytes),
+                bytes_per_second: rate.map_or(0, |it| it.bytes_per_second(now.max(self.now))),
+            })
+        };
+        databases.into_iter().filter_map(transfer).collect()
+    }
+}
+
+/// The keys of an attempt's view, and those that are left.
+fn keys(fetch: &Fetch) -> Option<(u64, u64)> {
+    let keys = fetch.head?.keys;
+    Some((
+        keys,
+        fetch.pass.as_ref().map_or(keys, |it| it.keys_left(keys)),
+    ))
+}

@@ -1,0 +1,117 @@
+//! Chooses rows although the blocks exist.
+//!
+//! **The rule.** A sender withholds its blocks and offers rows if the peer lacks nearly all of a long history, or if the link was
+//! cut twice during the same large block. The peer declines if it may not take rows from that sender, or if that has failed.
+
+use std::collections::BTreeMap;
+
+use crdt::{DatabaseId, Dot};
+
+use super::super::session::Session;
+use super::{Action, CatchUpFrame, SessionId, SyncMachine};
+use crate::PeerId;
+use crate::replication::access::LocalRole;
+use crate::replication::limits::{BLOCKS_FRAME_BYTES, MAX_REMEMBERED_PEERS};
+use crate::replication::sync::edge::wants_all;
+
+/// One cut is more likely a restart than a link that cannot carry the block.
+const MAX_CUTS: u8 = 2;
+
+/// For each peer and database, the large block that was in flight when its last sessions ended, and how often.
+#[derive(Debug, Default)]
+pub(super) struct Cuts(BTreeMap<(PeerId, DatabaseId), (Dot, u8)>);
+
+impl Cuts {
+    pub(super) fn session_ended(&mut self, session: &Session) {
+        let oldest = session.sender.window.oldest();
+        if let Some((dot, _)) = oldest.filter(|it| it.1 > BLOCKS_FRAME_BYTES as u64) {
+            if self.0.len() >= MAX_REMEMBERED_PEERS {
+                self.0.pop_first();
+            }
+            let cut = self.0.entry((session.peer, session.database));
+            let cut = cut.or_insert((dot, 0));
+            *cut = (
+                dot,
+                if cut.0 == dot {
+                    cut.1.saturating_add(1)
+                } else {
+                    1
+                },
+            );
+        }
+    }
+
+    fn block(&self, session: &Session) -> Option<Dot> {
+        let (dot, cuts) = self.0.get(&(session.peer, session.database))?;
+        (*cuts >= MAX_CUTS).then_some(*dot)
+    }
+}
+
+impl SyncMachine {
+    /// Runs when a session has read blocks to send, and at each of its rounds, which repeat a standing offer.
+    pub(in super::super) fn offer_rows(&mut self, id: SessionId) {
+        let Some(session) = self.sessions.get(&id).filter(|it| it.fetches_rows) else {
+            return;
+        };
+        let cut = self.catch_up.cuts.block(session);
+        // A fleet wants a replica's signed blocks, and its watchers every change.
+        let is_upload =
+            self.access.rules.role != LocalRole::Full && self.access.counts_as_copy(&session.peer);
+        let history = self.catch_up.newcomer_bytes.filter(|_| !is_upload);
+        if let Some(session) = self.sessions.get_mut(&id)
+            && let Some(local) = self.locals.get(&session.database)
+            && let Some(dot) = session.sender.withhold(local, history, cut)
+        {
+            let offer = CatchUpFrame::Offer(dot);
+            (self.catch_up.actions).push(Action::Send(session.peer, session.database, offer));
+        }
+    }
+
+    pub(super) fn rows_offered(&mut self, id: SessionId, dot: Dot) {
+        let Some(session) = self.sessions.get_mut(&id) else {
+            return;
+        };
+        let (peer, database) = (session.peer, session.database);
+        let Some(local) = self.locals.get(&database).filter(|it| !it.covers(&dot)) else {
+            // The peer's next round finds that out.
+            return self.schedule_round(id, self.now);
+        };
+        (session.offered, session.below_floor) = (Some(dot), true);
+        if wants_all(
+            &self.access,
+            (&peer, &database),
+            local.vv(),
+            &session.reported,
+        ) && !self.catch_up.declining.contains(&database)
+        {
+            self.below_floor(id);
+        } else {
+            self.decline(id);
+        }
+    }
+
+    /// After a failure, asks for the blocks wherever there are any.
+    pub(super) fn decline_offers(&mut self, database: DatabaseId) {
+        self.catch_up.declining.insert(database);
+        for id in self.ranked_sessions(&database) {
+            self.decline(id);
+        }
+    }
+
+    fn decline(&mut self, id: SessionId) {
+        if let Some(session) = self.sessions.get_mut(&id)
+            && session.offered.take().is_some()
+        {
+            session.below_floor = false;
+            let decline = CatchUpFrame::Decline;
+            (self.catch_up.actions).push(Action::Send(session.peer, session.database, decline));
+        }
+    }
+
+    pub(super) fn rows_declined(&mut self, id: SessionId) {
+        if let Some(session) = self.sessions.get_mut(&id) {
+            session.sender.release();
+            self.make_ready(id);
+        }
+    }
+}

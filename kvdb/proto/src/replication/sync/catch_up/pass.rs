@@ -1,0 +1,228 @@
+//! The receiver's pass over one view: which ranges to survey, compare and list next, and which values to fetch.
+//!
+//! An item stays at the front of its queue until its response has arrived, so a lost request is simply made again.
+
+use std::collections::VecDeque;
+
+use crdt::internal::mirror::{
+    LEAF_ENTRIES, Listed, Listing, MAX_COMPARED_ENTRIES, Request, Response, Span, Split, Surveyed,
+    TOP_ENTRIES, Verdict, Wanted,
+};
+
+use crate::engine::mirror::Received;
+use crate::replication::limits::MAX_ASKED_ITEMS;
+
+/// The splits of one survey.
+const MAX_SPLITS: usize = 64;
+/// A response's budget for each span or value that its request names. The sender may not get to the last ones.
+const BUDGET_PER_ITEM: usize = 512;
+/// The same for a comparison, whose request is larger than its response.
+const BUDGET_PER_SUMMARY: usize = 64;
+
+/// A response that does not match its request.
+#[derive(Debug)]
+pub(super) struct Unexpected;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Queue {
+    Compare,
+    List,
+    Values,
+}
+
+#[derive(Debug)]
+pub(super) struct Pass {
+    /// Deeper ones first, which bounds the queues.
+    splits: VecDeque<Split>,
+    is_surveying: bool,
+    compared: VecDeque<Surveyed>,
+    listed: VecDeque<Listing>,
+    wanted: VecDeque<Wanted>,
+    /// The queue of the outstanding request, and how many of its items still have no response.
+    asked: Option<(Queue, usize)>,
+    /// The sender's siblings in the ranges that are equal or listed.
+    siblings: u64,
+}
+
+impl Default for Pass {
+    fn default() -> Self {
+        let (span, size) = (Span::ALL, TOP_ENTRIES);
+        Self {
+            splits: [Split { span, size }].into(),
+            is_surveying: false,
+            compared: VecDeque::new(),
+            listed: VecDeque::new(),
+            wanted: VecDeque::new(),
+            asked: None,
+            siblings: 0,
+        }
+    }
+}
+
+impl Pass {
+    /// Whether nothing is left, unless a listing that is not staged yet names a missing value.
+    pub(super) fn is_done(&self) -> bool {
+        !self.is_surveying
+            && self.splits.is_empty()
+            && self.compared.is_empty()
+            && self.listed.is_empty()
+            && self.wanted.is_empty()
+    }
+
+    /// Counts siblings for keys, so it is only an estimate.
+    pub(super) fn keys_left(&self, keys: u64) -> u64 {
+        (keys.saturating_sub(self.siblings) + self.wanted.len() as u64).min(keys)
+    }
+
+    /// The parts of the mirror to read next.
+    pub(super) fn next_survey(&mut self) -> Option<Vec<Split>> {
+        let is_ahead = self.compared.len() + self.listed.len() >= MAX_ASKED_ITEMS;
+        if self.is_surveying || is_ahead {
+            return None;
+        }
+        let mut splits = vec![self.splits.pop_front()?];
+        while splits.len() < MAX_SPLITS
+            && self.splits.front().is_some_and(|it| it.size < TOP_ENTRIES)
+        {
+            splits.extend(self.splits.pop_front());
+        }
+        self.is_surveying = true;
+        Some(splits)
+    }
+
+    pub(super) fn surveyed(&mut self, parts: Vec<Surveyed>, rest: Vec<Split>) {
+        self.is_surveying = false;
+        self.splits.extend(rest);
+        for part in parts {
+            if part.is_unfinished || (part.summary.count == 0 && part.size == 0) {
+                self.judge(part, Verdict::Differs);
+            } else {
+                self.compared.push_back(part);
+            }
+        }
+    }
+
+    fn judge(&mut self, part: Surveyed, verdict: Verdict) {
+        let span = part.summary.span;
+        match verdict {
+            Verdict::Equal => self.siblings += part.siblings,
+            _ if part.size <= LEAF_ENTRIES => {
+                let omitted = Some(part.values);
+                self.listed.push_back(Listing { span, omitted });
+            }
+            Verdict::Sparse => {
+                let omitted = None;
+                self.listed.push_back(Listing { span, omitted });
+            }
+            Verdict::Differs => {
+                let size = part.size.div_ceil(LEAF_ENTRIES).max(LEAF_ENTRIES);
+                self.splits.push_front(Split { span, size });
+            }
+        }
+    }
+
+    pub(super) fn want(&mut self, values: Vec<Wanted>) {
+        self.wanted.extend(values);
+    }
+
+    /// Replaces the outstanding request, if there is one. Values come first, so that their queue stays short.
+    pub(super) fn next_request(&mut self, budget: usize) -> Option<Request> {
+        let limit = |each: usize| (budget / each).clamp(1, MAX_ASKED_ITEMS);
+        let (queue, request) = if !self.wanted.is_empty() {
+            let rest = |it: &Wanted| u64::from(it.len - it.offset);
+            let all = within(&self.wanted, rest, budget as u64).take(limit(BUDGET_PER_ITEM));
+            (Queue::Values, Request::Values(all.cloned().collect()))
+        } else if !self.listed.is_empty() {
+            let all = self.listed.iter().take(limit(BUDGET_PER_ITEM));
+            (Queue::List, Request::List(all.cloned().collect()))
+        } else {
+            self.compared.front()?;
+            let count = |it: &Surveyed| it.summary.count;
+            let all = within(&self.compared, count, MAX_COMPARED_ENTRIES - TOP_ENTRIES);
+            let all = all.take(limit(BUDGET_PER_SUMMARY));
+            let all = all.map(|it| it.summary.clone());
+            (Queue::Compare, Request::Compare(all.collect()))
+        };
+        self.asked = Some((queue, crate::replication::wire::catch_up::items(&request)));
+        Some(request)
+    }
+
+    /// Takes a frame of the response, and returns what to stage.
+    pub(super) fn receive(&mut self, response: Response) -> Result<Vec<Received>, Unexpected> {
+        let mut received = Vec::new();
+        match response {
+            Response::Verdicts(all) => {
+                for verdict in all {
+                    *self.left(Queue::Compare)? -= 1;
+                    let part = self.compared.pop_front().ok_or(Unexpected)?;
+                    self.judge(part, verdict);
+                }
+            }
+            Response::Listed(all) => {
+                for listed in all {
+                    received.push(self.take_listed(listed)?);
+                }
+            }
+            Response::Pieces(all) => {
+                for piece in all {
+                    self.left(Queue::Values)?;
+                    let value = self.wanted.front_mut().ok_or(Unexpected)?;
+                    let len = u32::try_from(piece.len()).map_err(|_| Unexpected)?;
+                    if !(1..=value.len - value.offset).contains(&len) {
+                        return Err(Unexpected);
+                    }
+                    received.push(Received::Piece(value.clone(), piece));
+                    value.offset += len;
+                    if value.offset == value.len {
+                        self.wanted.pop_front();
+                        *self.left(Queue::Values)? -= 1;
+                    }
+                }
+            }
+        }
+        Ok(received)
+    }
+
+    fn take_listed(&mut self, Listed { rest, entries }: Listed) -> Result<Received, Unexpected> {
+        use crdt::internal::mirror::Entry::Sibling;
+        self.left(Queue::List)?;
+        let left = &mut self.listed.front_mut().ok_or(Unexpected)?.span;
+        let mut span = left.clone();
+        match rest {
+            Some(rest) if span.start < rest && rest < span.end => {
+                (left.start, span.end) = (rest.clone(), rest);
+            }
+            Some(_) => return Err(Unexpected),
+            None => {
+                self.listed.pop_front();
+                *self.left(Queue::List)? -= 1;
+            }
+        }
+        let of_users =
+            (entries.iter()).filter(|it| matches!(it, Sibling(key, ..) if !key.is_reserved()));
+        self.siblings += of_users.count() as u64;
+        Ok(Received::Listed(span, entries))
+    }
+
+    /// The number of items of a queue that await their response, which is at least one.
+    fn left(&mut self, queue: Queue) -> Result<&mut usize, Unexpected> {
+        match &mut self.asked {
+            Some((asked, left @ 1..)) if *asked == queue => Ok(left),
+            _ => Err(Unexpected),
+        }
+    }
+}
+
+/// The first items, until their weights have reached a limit.
+fn within<T>(
+    items: &VecDeque<T>,
+    weight: impl Fn(&T) -> u64,
+    limit: u64,
+) -> impl Iterator<Item = &T> {
+    let mut sum = 0;
+    items.iter().take_while(move |it| {
+        let has_room = sum < limit;
+        sum += weight(it);
+        has_room
+    })
+}

@@ -1,0 +1,343 @@
+//! The sender's side: views for the receivers' passes, and the queue of their reads.
+//!
+//! A receiver holds no slot while its link carries a response, so a slow one delays nobody. A view ends after a time that depends
+//! only on the database's size, which bounds the disk space that it pins. Its receivers then start a pass over a new view.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use crdt::internal::mirror::{Request, Response};
+use crdt::{DatabaseId, SnapshotHead, SnapshotId, VersionVector};
+
+use super::Action;
+use crate::PeerId;
+use crate::replication::Moment;
+use crate::replication::limits::{
+    MAX_CATCH_UP_READS, MAX_LEASES, MAX_LEASES_PER_PEER, MAX_RESPONSE_BYTES, MAX_VIEWS,
+    MAX_VIEWS_PER_DATABASE, VIEW_IDLE_TIMEOUT, VIEW_LIFETIME, VIEW_LIFETIME_PER_KEY,
+};
+use crate::replication::sync::{OpenedView, Output};
+use crate::replication::wire::catch_up::{CatchUpFrame, Refusal};
+
+/// A receiver of one database.
+pub(super) type Client = (PeerId, DatabaseId);
+
+#[derive(Debug)]
+struct Served {
+    database: DatabaseId,
+    /// Known once the store has opened it.
+    opened: Option<OpenedView>,
+    /// An idle view is closed, and only keeps the history after it for the receivers that are applying it.
+    is_closed: bool,
+    began: Moment,
+    used_at: Moment,
+}
+
+impl Served {
+    fn expires_at(&self) -> Moment {
+        let keys = self.opened.as_ref().map_or(0, |it| it.head.keys);
+        let more = VIEW_LIFETIME_PER_KEY.saturating_mul(u32::try_from(keys).unwrap_or(u32::MAX));
+        self.began + VIEW_LIFETIME + more
+    }
+
+    fn closes_at(&self) -> Option<Moment> {
+        (!self.is_closed && self.opened.is_some()).then_some(self.used_at + VIEW_IDLE_TIMEOUT)
+    }
+}
+
+/// A client's use of a view.
+#[derive(Debug)]
+struct Lease {
+    view: SnapshotId,
+    /// The client counts as a copy, so it goes before edge replicas.
+    is_copy: bool,
+    used_at: Moment,
+    /// The number of the request that waits, for the view to open or, with its arguments, for a turn to read.
+    waiting: Option<(u64, Option<(Request, usize)>)>,
+}
+
+/// Where a server puts what its driver must do.
+pub(super) struct Effects<'a> {
+    pub(super) outputs: &'a mut Vec<Output>,
+    pub(super) actions: &'a mut Vec<Action>,
+    pub(super) now: Moment,
+}
+
+impl Effects<'_> {
+    fn send(&mut self, (peer, database): Client, frame: CatchUpFrame) {
+        self.actions.push(Action::Send(peer, database, frame));
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Server {
+    views: BTreeMap<SnapshotId, Served>,
+    leases: BTreeMap<Client, Lease>,
+    /// The clients whose reads wait, in the order of their requests.
+    queue: VecDeque<Client>,
+    /// The running reads by ticket, each with its client and request number unless that session has ended.
+    reads: BTreeMap<u64, Option<(Client, u64)>>,
+    tickets: u64,
+}
+
+impl Server {
+    pub(super) fn has_view(&self, id: &SnapshotId) -> bool {
+        self.views.contains_key(id)
+    }
+
+    pub(super) fn serves(&self, client: &Client) -> bool {
+        self.leases.contains_key(client)
+    }
+
+    pub(super) fn views_of(&self, database: DatabaseId) -> impl Iterator<Item = &OpenedView> {
+        let all = (self.views.values()).filter(move |it| it.database == database);
+        all.filter_map(|it| it.opened.as_ref())
+    }
+
+    pub(super) fn wake(&self) -> Option<Moment> {
+        let times = |it: &Served| it.closes_at().into_iter().chain([it.expires_at()]);
+        self.views.values().flat_map(times).min()
+    }
+
+    /// Gives a client a view of the copy at `revision`, or, if there are too many, an older one that still has blocks beyond
+    /// `theirs`. A new view gets the id `fresh`.
+    pub(super) fn open(
+        &mut self,
+        (client, number, is_copy): (Client, u64, bool),
+        choice: (u64, &VersionVector, SnapshotId),
+        effects: &mut Effects<'_>,
+    ) {
+        self.release(client, effects);
+        let own = self.leases.iter().filter(|(it, _)| it.0 == client.0);
+        if own.clone().count() >= MAX_LEASES_PER_PEER
+            && let Some((&oldest, _)) = own.min_by_key(|(_, it)| it.used_at)
+        {
+            self.release(oldest, effects);
+        }
+        let has_room = is_copy || self.leases.len() < MAX_LEASES;
+        let view = has_room.then(|| self.choose((client.1, is_copy), choice, effects));
+        let Some(view) = view.flatten() else {
+            return effects.send(client, CatchUpFrame::Refused(number, Refusal::Busy));
+        };
+        let head = self.views.get_mut(&view).and_then(|served| {
+            served.used_at = effects.now;
+            served.opened.as_ref().map(|it| it.head)
+        });
+        let lease = Lease {
+            view,
+            is_copy,
+            used_at: effects.now,
+            waiting: head.is_none().then_some((number, None)),
+        };
+        self.leases.insert(client, lease);
+        if let Some(head) = head {
+            effects.send(client, CatchUpFrame::Opened(number, head));
+        }
+    }
+
+    fn choose(
+        &mut self,
+        (database, is_copy): (DatabaseId, bool),
+        (revision, theirs, fresh): (u64, &VersionVector, SnapshotId),
+        effects: &mut Effects<'_>,
+    ) -> Option<SnapshotId> {
+        let open = || self.views.iter().filter(|(_, it)| !it.is_closed);
+        let own = || open().filter(|(_, it)| it.database == database);
+        let is_full = open().count() >= MAX_VIEWS;
+        if let Some((id, newest)) = own().next_back() {
+            let is_current = (newest.opened.as_ref()).is_none_or(|it| it.revision == revision)
+                && effects.now < newest.began + VIEW_LIFETIME / 2;
+            let is_crowded = is_full || own().count() >= MAX_VIEWS_PER_DATABASE;
+            let is_useful = (newest.opened.as_ref()).is_some_and(|it| !theirs.dominates(&it.vv));
+            if is_current || (is_crowded && is_useful && !is_copy) {
+                return Some(*id);
+            }
+        }
+        if is_full {
+            let serves_copy = |id| (self.leases.values()).any(|it| it.is_copy && it.view == id);
+            let others = open().filter(|(id, _)| is_copy && !serves_copy(**id));
+            let (&oldest, _) = others.min_by_key(|(_, it)| it.used_at)?;
+            self.end(oldest, Refusal::Expired, effects);
+        }
+        let served = Served {
+            database,
+            opened: None,
+            is_closed: false,
+            began: effects.now,
+            used_at: effects.now,
+        };
+        self.views.insert(fresh, served);
+        let id = fresh;
+        effects.outputs.push(Output::OpenView { id, database });
+        Some(id)
+    }
+
+    pub(super) fn opened(
+        &mut self,
+        id: SnapshotId,
+        opened: Option<OpenedView>,
+        effects: &mut Effects<'_>,
+    ) {
+        let head = opened.as_ref().map(|it| it.head);
+        if let Some(served) = self.views.get_mut(&id) {
+            served.opened = opened;
+        }
+        // A header beyond the protocol's limits would pass for a violation.
+        let Some(head) = head.filter(|it| SnapshotHead::decode(it.encode()).is_ok()) else {
+            return self.end(id, Refusal::Unable, effects);
+        };
+        for (client, lease) in self.leases.iter_mut().filter(|(_, it)| it.view == id) {
+            if let Some((number, _)) = lease.waiting.take() {
+                effects.send(*client, CatchUpFrame::Opened(number, head));
+            }
+        }
+    }
+
+    pub(super) fn ask(
+        &mut self,
+        (client, number, view): (Client, u64, SnapshotId),
+        (request, budget): (Request, usize),
+        effects: &mut Effects<'_>,
+    ) {
+        let lease = self.leases.get_mut(&client).filter(|it| it.view == view);
+        let served = (self.views.get_mut(&view)).filter(|it| it.closes_at().is_some());
+        let Some((lease, served)) = lease.zip(served) else {
+            return effects.send(client, CatchUpFrame::Refused(number, Refusal::Expired));
+        };
+        (lease.used_at, served.used_at) = (effects.now, effects.now);
+        let read = Some((request, budget.min(MAX_RESPONSE_BYTES)));
+        if lease.waiting.replace((number, read)).is_none() {
+            self.queue.push_back(client);
+        }
+        self.read(effects);
+    }
+
+    /// Edge replicas leave one read free, so a copy never waits for them.
+    fn read(&mut self, effects: &mut Effects<'_>) {
+        while self.reads.len() < MAX_CATCH_UP_READS {
+            let is_copy = |it: &Client| self.leases.get(it).is_some_and(|it| it.is_copy);
+            let any = (self.reads.len() + 1 < MAX_CATCH_UP_READS).then_some(0);
+            let next = self.queue.iter().position(is_copy).or(any);
+            let Some(client) = next.and_then(|at| self.queue.remove(at)) else {
+                return;
+            };
+            if let Some(lease) = self.leases.get_mut(&client)
+                && let Some((number, Some((request, budget)))) = lease.waiting.take()
+            {
+                self.tickets += 1;
+                self.reads.insert(self.tickets, Some((client, number)));
+                effects.actions.push(Action::Respond {
+                    ticket: self.tickets,
+                    view: lease.view,
+                    request,
+                    budget,
+                });
+            }
+        }
+    }
+
+    /// Returns the client, if the store could not read for it.
+    pub(super) fn responded(
+        &mut self,
+        ticket: u64,
+        frames: Option<Vec<Response>>,
+        effects: &mut Effects<'_>,
+    ) -> Option<Client> {
+        let asked = self.reads.remove(&ticket).flatten();
+        self.read(effects);
+        let (client, number) = asked?;
+        let Some(frames) = frames else {
+            let has_failed = self.leases.contains_key(&client);
+            let reason = if has_failed {
+                Refusal::Unable
+            } else {
+                Refusal::Expired
+            };
+            effects.send(client, CatchUpFrame::Refused(number, reason));
+            self.release(client, effects);
+            return has_failed.then_some(client);
+        };
+        let count = frames.len();
+        for (sent, frame) in (1..).zip(frames) {
+            effects.send(client, CatchUpFrame::Data(number, frame, sent == count));
+        }
+        None
+    }
+
+    /// Forgets the requests of an ended session. Its lease stays, so that the client can go on in the next one.
+    pub(super) fn session_ended(&mut self, client: Client) {
+        if let Some(lease) = self.leases.get_mut(&client) {
+            lease.waiting = None;
+            self.queue.retain(|it| *it != client);
+        }
+        for read in self.reads.values_mut() {
+            read.take_if(|it| it.0 == client);
+        }
+    }
+
+    pub(super) fn release_view(
+        &mut self,
+        client: Client,
+        id: SnapshotId,
+        effects: &mut Effects<'_>,
+    ) {
+        if self.leases.get(&client).is_some_and(|it| it.view == id) {
+            self.release(client, effects);
+        }
+    }
+
+    fn release(&mut self, client: Client, effects: &mut Effects<'_>) {
+        if let Some(view) = self.remove_lease(client, Refusal::Expired, effects)
+            && self.leases.values().all(|it| it.view != view)
+        {
+            self.end(view, Refusal::Expired, effects);
+        }
+    }
+
+    fn remove_lease(
+        &mut self,
+        client: Client,
+        reason: Refusal,
+        effects: &mut Effects<'_>,
+    ) -> Option<SnapshotId> {
+        let lease = self.leases.remove(&client)?;
+        if let Some((number, _)) = lease.waiting {
+            self.queue.retain(|it| *it != client);
+            effects.send(client, CatchUpFrame::Refused(number, reason));
+        }
+        Some(lease.view)
+    }
+
+    /// A view that is still opening is closed when it reports.
+    fn end(&mut self, id: SnapshotId, reason: Refusal, effects: &mut Effects<'_>) {
+        if (self.views.remove(&id)).is_some_and(|it| it.closes_at().is_some()) {
+            effects.outputs.push(Output::CloseView(id));
+        }
+        let leases = self.leases.iter().filter(|(_, it)| it.view == id);
+        for client in leases.map(|(client, _)| *client).collect::<Vec<_>>() {
+            self.remove_lease(client, reason, effects);
+        }
+    }
+
+    /// Ends the views of one database, or of all.
+    pub(super) fn end_views(&mut self, database: Option<DatabaseId>, effects: &mut Effects<'_>) {
+        self.end_where(|it| database.is_none_or(|id| id == it.database), effects);
+    }
+
+    fn end_where(&mut self, is_over: impl Fn(&Served) -> bool, effects: &mut Effects<'_>) {
+        let over = self.views.iter().filter(|(_, it)| is_over(it));
+        for id in over.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.end(id, Refusal::Expired, effects);
+        }
+    }
+
+    pub(super) fn tick(&mut self, effects: &mut Effects<'_>) {
+        let now = effects.now;
+        self.end_where(|it| it.expires_at() <= now, effects);
+        for (id, served) in &mut self.views {
+            if served.closes_at().is_some_and(|at| at <= now) {
+                served.is_closed = true;
+                effects.outputs.push(Output::CloseView(*id));
+            }
+        }
+    }
+}

@@ -1,0 +1,365 @@
+//! Catch-up frames, kinds 24 to 30. A node sends them only if both hellos have feature bit 8.
+//!
+//! Each is `[kind, database id, …]`, followed by its items as a CBOR sequence.
+//!
+//! | Kind | Fields | Items |
+//! | --- | --- | --- |
+//! | 24 offer | the writer and seq of a block that the sender withholds | |
+//! | 25 decline | none | |
+//! | 26 open | number | |
+//! | 27 opened | number, snapshot head | |
+//! | 28 ask | number, boot id, view, budget, type | 0: span, count, sum. 1: span, short ids or null. 2: key, writer, seq, offset, length |
+//! | 29 data | number, last-frame flag, type | 0: verdict. 1: rest of the span or null, count, entries. 2: piece |
+//! | 30 refused | number, 0 busy, 1 unable or 2 expired | |
+//!
+//! A span is two positions. Each is the length of the prefix that it shares with the one before, and the remaining bytes.
+
+use bytes::Bytes;
+use crdt::codec::cbor::{Reader, Writer};
+use crdt::internal::mirror::{
+    Entry, LEAF_ENTRIES, Listed, Listing, MAX_COMPARED_ENTRIES, MAX_POSITION_BYTES, Request,
+    Response, Span, Summary, Verdict, Wanted,
+};
+use crdt::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use crdt::{DatabaseId, Dot, Key, ReplicaId, SnapshotHead, SnapshotId};
+
+use super::{Frame, WireError};
+use crate::codec::{self, Decoded, Field, Messages as _, OneOf, Standard, invalid, number};
+use crate::replication::limits::{MAX_ASKED_ITEMS, MAX_SNAPSHOT_HEAD_BYTES};
+
+const KINDS: std::ops::RangeInclusive<u64> = 24..=30;
+/// Bounds the memory of a decoded response. The smallest item is counted as 8 bytes of a frame of 128 KiB.
+const MAX_RESPONSE_ITEMS: usize = 1 << 15;
+
+const REFUSAL: OneOf<Refusal> = OneOf(
+    "a reason",
+    &[Refusal::Busy, Refusal::Unable, Refusal::Expired],
+);
+const VERDICT: OneOf<Verdict> = OneOf(
+    "a verdict",
+    &[Verdict::Equal, Verdict::Differs, Verdict::Sparse],
+);
+
+/// Why a request has no response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Refusal {
+    /// The sender has too many views; ask again later.
+    Busy,
+    /// The sender cannot read.
+    Unable,
+    /// The view has ended; start a new pass.
+    Expired,
+}
+
+/// A catch-up frame. A response repeats the number of its request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum CatchUpFrame {
+    /// The sender withholds its blocks from this one on, because rows suit this receiver better.
+    Offer(Dot),
+    /// The receiver wants the blocks after all.
+    Decline,
+    /// Asks for a view.
+    Open(u64),
+    /// Describes the view.
+    Opened(u64, SnapshotHead),
+    /// Asks for a response from a view, of about this many bytes.
+    Ask(u64, SnapshotId, usize, Request),
+    /// A frame of a response, and whether it is the last.
+    Data(u64, Response, bool),
+    /// Takes the place of a response.
+    Refused(u64, Refusal),
+}
+
+/// Any frame of a sync stream. [`Frame`] is a released type that cannot grow.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum AnyFrame {
+    /// One that every release reads.
+    Sync(Frame),
+    /// One of a database's catch-up.
+    CatchUp(DatabaseId, CatchUpFrame),
+}
+
+impl From<Frame> for AnyFrame {
+    fn from(frame: Frame) -> Self {
+        Self::Sync(frame)
+    }
+}
+
+impl AnyFrame {
+    /// As [`Frame::decode`].
+    ///
+    /// # Errors
+    /// When it is no frame of this version.
+    pub fn decode(body: Bytes) -> Result<Self, WireError> {
+        let (mut input, width, kind) = codec::open(body.clone())?;
+        if !KINDS.contains(&kind) {
+            return Frame::decode(body).map(Self::Sync);
+        }
+        let database = Standard.read(&mut input)?;
+        let frame = CatchUpFrame::read(kind, &mut input)?;
+        input.finish()?;
+        if width != frame.shape().1 + 1 {
+            return Err(invalid("the number of fields"));
+        }
+        Ok(Self::CatchUp(database, frame))
+    }
+
+    /// Appends the body.
+    pub fn write(&self, out: &mut Writer) {
+        match self {
+            Self::Sync(frame) => frame.append(out),
+            Self::CatchUp(database, frame) => {
+                let (kind, width) = frame.shape();
+                frame.write(out.array(2 + width).uint(kind).bytes(&database.0));
+            }
+        }
+    }
+
+    /// As [`Frame::encode`].
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        let mut out = Writer::with_capacity(self.size_hint());
+        self.write(&mut out);
+        out.into_bytes()
+    }
+
+    /// As [`Frame::size_hint`].
+    #[must_use]
+    pub fn size_hint(&self) -> usize {
+        match self {
+            Self::Sync(frame) => frame.size_hint(),
+            Self::CatchUp(_, CatchUpFrame::Data(_, response, _)) => 160 + response.size_hint(),
+            Self::CatchUp(_, CatchUpFrame::Ask(.., request)) => 160 + 64 * items(request),
+            Self::CatchUp(..) => 160,
+        }
+    }
+}
+
+pub(crate) fn items(request: &Request) -> usize {
+    match request {
+        Request::Compare(all) => all.len(),
+        Request::List(all) => all.len(),
+        Request::Values(all) => all.len(),
+    }
+}
+
+impl CatchUpFrame {
+    /// The kind, and the number of fields after the database id.
+    fn shape(&self) -> (u64, usize) {
+        match self {
+            Self::Offer(_) => (24, 2),
+            Self::Decline => (25, 0),
+            Self::Open(_) => (26, 1),
+            Self::Opened(..) => (27, 2),
+            Self::Ask(..) => (28, 5),
+            Self::Data(..) => (29, 3),
+            Self::Refused(..) => (30, 2),
+        }
+    }
+
+    fn write(&self, out: &mut Writer) {
+        match self {
+            Self::Offer(dot) => _ = out.bytes(&dot.replica.0).uint(dot.seq),
+            Self::Decline => {}
+            Self::Open(number) => _ = out.uint(*number),
+            Self::Opened(number, head) => _ = out.uint(*number).bytes(&head.encode()),
+            Self::Ask(number, view, budget, request) => {
+                out.uint(*number).uint(view.boot).uint(view.view);
+                write_request(request, out.uint(*budget as u64));
+            }
+            Self::Data(number, response, is_last) => {
+                write_response(response, out.uint(*number).uint((*is_last).into()));
+            }
+            Self::Refused(number, reason) => REFUSAL.write(reason, out.uint(*number)),
+        }
+    }
+
+    fn read(kind: u64, input: &mut Reader) -> Decoded<Self> {
+        match kind {
+            24 => return Ok(Self::Offer(dot(input)?)),
+            25 => return Ok(Self::Decline),
+            _ => {}
+        }
+        let asked = input.uint("a number")?;
+        Ok(match kind {
+            26 => Self::Open(asked),
+            27 => {
+                let head = SnapshotHead::decode(input.bytes("a head", MAX_SNAPSHOT_HEAD_BYTES)?);
+                Self::Opened(asked, head.map_err(|_| invalid("a head"))?)
+            }
+            28 => {
+                let (view, budget) = (Standard.read(input)?, number(input, "a budget")?);
+                Self::Ask(asked, view, budget, read_request(input)?)
+            }
+            29 => {
+                let is_last = "a last flag".read(input)?;
+                Self::Data(asked, read_response(input)?, is_last)
+            }
+            _ => Self::Refused(asked, REFUSAL.read(input)?),
+        })
+    }
+}
+
+fn dot(input: &mut Reader) -> Decoded<Dot> {
+    let replica = ReplicaId(input.bytes_of("a replica")?);
+    let seq = input.uint("a seq")?;
+    Ok(Dot { replica, seq })
+}
+
+/// The last position of a frame.
+#[derive(Default)]
+struct Positions(Bytes);
+
+impl Positions {
+    fn write(&mut self, span: &Span, out: &mut Writer) {
+        for position in [&span.start, &span.end] {
+            let pairs = self.0.iter().zip(position);
+            let shared = pairs.take_while(|(a, b)| a == b).count();
+            out.uint(shared as u64).bytes(&position.slice(shared..));
+            self.0 = position.clone();
+        }
+    }
+
+    fn read(&mut self, input: &mut Reader) -> Decoded<Span> {
+        let mut next = || -> Decoded<Bytes> {
+            let shared = self.0.get(..number::<usize>(input, "a prefix")?);
+            let shared = shared.ok_or(invalid("a prefix"))?;
+            let rest = input.bytes("a position", MAX_POSITION_BYTES - shared.len())?;
+            self.0 = [shared, &rest].concat().into();
+            Ok(self.0.clone())
+        };
+        let (start, end) = (next()?, next()?);
+        (start < end && end <= Span::ALL.end)
+            .then_some(Span { start, end })
+            .ok_or(invalid("a span"))
+    }
+}
+
+fn write_request(request: &Request, out: &mut Writer) {
+    let mut positions = Positions::default();
+    match request {
+        Request::Compare(all) => {
+            out.uint(0);
+            for Summary { span, count, sum } in all {
+                positions.write(span, out);
+                out.uint(*count).bytes(&sum.to_be_bytes());
+            }
+        }
+        Request::List(all) => {
+            out.uint(1);
+            for Listing { span, omitted } in all {
+                positions.write(span, out);
+                let bytes = omitted.iter().flatten().flat_map(|it| it.to_be_bytes());
+                match omitted {
+                    Some(_) => out.bytes(&bytes.collect::<Vec<_>>()),
+                    None => out.null(),
+                };
+            }
+        }
+        Request::Values(all) => {
+            out.uint(2);
+            for it in all {
+                out.text(it.key.as_str()).bytes(&it.dot.replica.0);
+                out.uint(it.dot.seq)
+                    .uint(it.offset.into())
+                    .uint(it.len.into());
+            }
+        }
+    }
+}
+
+/// Reads at least one item, up to the end of the frame.
+fn sequence<T>(
+    input: &mut Reader,
+    limit: usize,
+    mut item: impl FnMut(&mut Reader) -> Decoded<T>,
+) -> Decoded<Vec<T>> {
+    let mut all = vec![item(input)?];
+    while input.left() > 0 {
+        if all.len() == limit {
+            return Err(invalid("the number of items"));
+        }
+        all.push(item(input)?);
+    }
+    Ok(all)
+}
+
+fn read_request(input: &mut Reader) -> Decoded<Request> {
+    let (mut positions, mut compared) = (Positions::default(), 0_u64);
+    Ok(match input.uint("a type")? {
+        0 => Request::Compare(sequence(input, MAX_ASKED_ITEMS, |input| {
+            let (span, count) = (positions.read(input)?, input.uint("a count")?);
+            let sum = u128::from_be_bytes(input.bytes_of("a sum")?);
+            compared = compared.saturating_add(count);
+            (compared <= MAX_COMPARED_ENTRIES)
+                .then_some(Summary { span, count, sum })
+                .ok_or(invalid("a count"))
+        })?),
+        1 => Request::List(sequence(input, MAX_ASKED_ITEMS, |input| {
+            let span = positions.read(input)?;
+            let limit = usize::try_from(4 * LEAF_ENTRIES).unwrap_or_default();
+            let omitted = input.bytes_or_null("short ids", limit)?.map(|bytes| {
+                let ids = bytes.as_chunks().0.iter();
+                ids.map(|it| u32::from_be_bytes(*it)).collect()
+            });
+            Ok(Listing { span, omitted })
+        })?),
+        2 => Request::Values(sequence(input, MAX_ASKED_ITEMS, |input| {
+            let key = Key::from_stored(&input.text("a key", MAX_KEY_BYTES)?);
+            Ok(Wanted {
+                key: key.map_err(|_| invalid("a key"))?,
+                dot: dot(input)?,
+                offset: number(input, "an offset")?,
+                len: number(input, "a length")?,
+            })
+        })?),
+        _ => return Err(invalid("a type")),
+    })
+}
+
+fn write_response(response: &Response, out: &mut Writer) {
+    match response {
+        Response::Verdicts(all) => {
+            out.uint(0);
+            for verdict in all {
+                VERDICT.write(verdict, out);
+            }
+        }
+        Response::Listed(all) => {
+            out.uint(1);
+            for Listed { rest, entries } in all {
+                match rest {
+                    Some(rest) => out.bytes(rest),
+                    None => out.null(),
+                };
+                out.uint(entries.len() as u64);
+                for entry in entries {
+                    entry.write(out);
+                }
+            }
+        }
+        Response::Pieces(all) => {
+            out.uint(2);
+            for piece in all {
+                out.bytes(piece);
+            }
+        }
+    }
+}
+
+fn read_response(input: &mut Reader) -> Decoded<Response> {
+    Ok(match input.uint("a type")? {
+        0 => Response::Verdicts(sequence(input, MAX_ASKED_ITEMS, |it| VERDICT.read(it))?),
+        1 => Response::Listed(sequence(input, MAX_RESPONSE_ITEMS, |input| {
+            let rest = input.bytes_or_null("a position", MAX_POSITION_BYTES)?;
+            let entries = (0..input.uint("a count")?).map(|_| Entry::read(input));
+            let entries = entries.collect::<Result<_, _>>();
+            let entries = entries.map_err(|_| invalid("an entry"))?;
+            Ok(Listed { rest, entries })
+        })?),
+        2 => Response::Pieces(sequence(input, MAX_RESPONSE_ITEMS, |input| {
+            Ok(input.bytes("a piece", MAX_VALUE_BYTES)?)
+        })?),
+        _ => return Err(invalid("a type")),
+    })
+}
