@@ -149,6 +149,11 @@ impl HealthTask {
                 Some(network) => network.expects_peers |= expects_peers,
                 None => sample.findings.add_node(Reason::NetworkStopped, "the replication task does not respond; check the CPU load, or restart this node"),
             }
+            if sample.network.is_some()
+                && let Ok(peers) = timeout(HEALTH_TIMEOUT, net.moving_links()).await
+            {
+                kvdb_proto::health::internal::set_moving_links(&mut self.monitor, peers);
+            }
             if is_standalone
                 && sample.network.is_some()
                 && let Ok(offers) = timeout(HEALTH_TIMEOUT, net.unmatched_offers()).await

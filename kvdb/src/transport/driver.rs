@@ -21,7 +21,9 @@ use kvdb_proto::engine::types::WriteError;
 use kvdb_proto::replication::access::{Access, Policy};
 use kvdb_proto::replication::backend::{Backend, SnapshotView as _, read};
 use kvdb_proto::replication::gossip::GossipOptions;
-use kvdb_proto::replication::internal::{abort_interrupted_snapshots, dial_added_peers, download};
+use kvdb_proto::replication::internal::{
+    abort_interrupted_snapshots, dial_added_peers, download, frames_arriving,
+};
 use kvdb_proto::replication::limits::{EVENT_QUEUE, MAX_DURABLE_CHANGES};
 use kvdb_proto::replication::machine::{Input, NetMachine, NetMachineOptions, Output, Ticket};
 use kvdb_proto::replication::sync::{OpenedView, RepairFailure};
@@ -332,6 +334,10 @@ impl<B: Backend> Driver<B> {
     fn timers(&mut self) {
         let now = self.now();
         if self.machine.lock().wake().is_some_and(|at| at <= now) {
+            // The check of a source cannot wait for a health sample, and an edge replica has few links.
+            if self.machine.lock().access().rules.role != crate::LocalRole::Full {
+                self.report_slow_frames();
+            }
             self.input(Input::Tick);
         }
         if self.discovery.wake().is_some_and(|at| at <= now) {
@@ -340,6 +346,15 @@ impl<B: Backend> Driver<B> {
         if self.status_due.is_some_and(|at| at <= now) {
             self.status_due = None;
             self.publish_status();
+        }
+    }
+
+    fn report_slow_frames(&mut self) {
+        let slow = self.links.iter().filter(|(_, link)| link.progress.take());
+        let slow: Vec<PeerId> = slow.map(|(peer, _)| *peer).collect();
+        if !slow.is_empty() {
+            let outputs = frames_arriving(&mut self.machine.lock(), &slow, self.now());
+            self.execute(outputs);
         }
     }
 
@@ -380,11 +395,6 @@ impl<B: Backend> Driver<B> {
         }
         let durable = input.tells_durable();
         let mut machine = self.machine.lock();
-        if matches!(input, Input::Tick) && machine.access().rules.role != crate::LocalRole::Full {
-            for (peer, _) in self.links.iter().filter(|(_, it)| it.progress.take()) {
-                kvdb_proto::replication::internal::frame_progressed(&mut machine, peer);
-            }
-        }
         let from = if let Input::Stream(peer, ..) = &input {
             Some(*peer)
         } else {
@@ -851,6 +861,7 @@ impl<B: Backend> Driver<B> {
                 for (peer, database) in probes {
                     self.machine.lock().probe(peer, database);
                 }
+                self.report_slow_frames();
                 let _ = reply.send(self.machine.lock().observe(self.now()));
             }
             Command::Dropped(databases) => {

@@ -1,11 +1,11 @@
 //! Samples the network for the health monitor.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::DatabaseId;
 use kvdb_proto::health::NetworkSample;
 use kvdb_proto::health::internal::is_shut_out;
-use kvdb_proto::replication::internal::offers;
+use kvdb_proto::replication::internal::{moving_links, offers};
 use libp2p::PeerId;
 
 use super::NetHandle;
@@ -28,6 +28,12 @@ impl NetHandle {
             }
         }
         Some(sample)
+    }
+
+    /// The peers whose links were moving data at the last sample.
+    pub(crate) async fn moving_links(&self) -> BTreeSet<PeerId> {
+        let found = self.call(|machine| moving_links(machine));
+        found.await.unwrap_or_default().into_keys().collect()
     }
 
     /// The databases that peers have open and this node has not.

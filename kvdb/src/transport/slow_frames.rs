@@ -1,24 +1,33 @@
-//! Tells a slow link from a silent one.
+//! Notices the frames that arrive slowly.
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures::AsyncRead;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// A frame that takes longer is slow.
 const SLOW: Duration = Duration::from_millis(500);
 
-/// Set when more of a slow frame arrives.
+/// The progress of the frame that is being read.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Progress(Arc<AtomicBool>);
+pub(super) struct Progress(Arc<Mutex<PartialFrame>>);
+
+#[derive(Debug, Default)]
+struct PartialFrame {
+    /// When its first byte arrived.
+    began: Option<Instant>,
+    has_grown: bool,
+}
 
 impl Progress {
+    /// Whether the frame is slow, and more of it has arrived since this was last true.
     pub(super) fn take(&self) -> bool {
-        self.0.swap(false, Relaxed)
+        let mut frame = self.0.lock();
+        frame.began.is_some_and(|at| at.elapsed() >= SLOW) && std::mem::take(&mut frame.has_grown)
     }
 }
 
@@ -26,8 +35,6 @@ impl Progress {
 pub(super) struct SlowFrames<R> {
     inner: R,
     progress: Progress,
-    /// When the frame's first byte arrived.
-    began: Option<Instant>,
 }
 
 impl<R> SlowFrames<R> {
@@ -35,7 +42,6 @@ impl<R> SlowFrames<R> {
         Self {
             inner,
             progress: Progress::default(),
-            began: None,
         }
     }
 
@@ -44,7 +50,7 @@ impl<R> SlowFrames<R> {
     }
 
     pub(super) fn frame_ended(&mut self) {
-        self.began = None;
+        self.progress.0.lock().began = None;
     }
 }
 
@@ -55,10 +61,30 @@ impl<R: AsyncRead + Unpin> AsyncRead for SlowFrames<R> {
         buffer: &mut [u8],
     ) -> Poll<std::io::Result<usize>> {
         let read = ready!(Pin::new(&mut self.inner).poll_read(context, buffer));
-        let now = Instant::now();
-        if now >= *self.began.get_or_insert(now) + SLOW {
-            self.progress.0.store(true, Relaxed);
-        }
+        let mut frame = self.progress.0.lock();
+        frame.began.get_or_insert_with(Instant::now);
+        frame.has_grown = true;
         Poll::Ready(read)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::AsyncReadExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_new_bytes_of_a_slow_incomplete_frame_are_progress() {
+        let mut stream = SlowFrames::new(futures::io::repeat(7));
+        let (progress, mut byte) = (stream.progress(), [0]);
+        stream.read_exact(&mut byte).await.unwrap();
+        tokio::time::sleep(SLOW).await;
+        assert_eq!([progress.take(), progress.take()], [true, false]);
+        stream.read_exact(&mut byte).await.unwrap();
+        assert!(progress.take());
+        stream.read_exact(&mut byte).await.unwrap();
+        stream.frame_ended();
+        assert!(!progress.take());
     }
 }

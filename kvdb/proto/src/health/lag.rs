@@ -74,6 +74,13 @@ impl Lag {
         });
     }
 
+    /// Data is on its way, though no block is complete yet.
+    pub(super) fn link_moved(&mut self, now: Moment) {
+        if let Some(checkpoint) = &mut self.checkpoint {
+            (checkpoint.progressed_at, checkpoint.probed) = (now, false);
+        }
+    }
+
     /// How long the checkpoint has been outstanding.
     pub(super) fn age(&self, now: Moment) -> Duration {
         now.saturating_sub(self.checkpoint.as_ref().map_or(now, |at| at.taken_at))

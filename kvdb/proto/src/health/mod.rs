@@ -31,6 +31,7 @@ pub use sample::{
 pub mod internal {
     pub use super::generations::GenerationCheck;
     pub use super::impairment::{Impact, Impairment};
+    pub use super::monitor::set_moving_links;
     pub use super::sample::is_shut_out;
 }
 

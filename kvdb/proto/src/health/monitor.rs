@@ -44,6 +44,13 @@ pub struct Monitor {
     pub(super) exempt: BTreeSet<DatabaseId>,
     /// What to say of each subscriber that is absent, in place of the advice for a listed peer.
     pub(super) absences: BTreeMap<PeerId, String>,
+    /// See [`set_moving_links`].
+    moving: BTreeSet<PeerId>,
+}
+
+/// Names the peers whose links are moving data, which counts as progress at the next [`Monitor::update`].
+pub fn set_moving_links(monitor: &mut Monitor, peers: BTreeSet<PeerId>) {
+    monitor.moving = peers;
 }
 
 #[derive(Debug, Default)]
@@ -57,7 +64,7 @@ impl Monitor {
     /// Evaluates a sample, and logs the conditions that were raised or cleared.
     pub fn update(&mut self, mut sample: Sample, now: Moment) -> Health {
         let mut findings = std::mem::take(&mut sample.findings);
-        let mut peers = Vec::new();
+        let (mut peers, moving) = (Vec::new(), std::mem::take(&mut self.moving));
         if let Some(mut network) = sample.network.take() {
             if let Some(members) = &sample.members {
                 // Edge replicas and former members may stay away.
@@ -73,6 +80,10 @@ impl Monitor {
             for (id, peer) in &network.peers {
                 let history = self.peers.entry(*id).or_default();
                 let health = history.update(*id, peer, &sample, now);
+                // An edge replica exchanges blocks with one member, and the others wait for that.
+                if moving.contains(id) || (network.edge_replica && !moving.is_empty()) {
+                    history.lags.values_mut().for_each(|it| it.link_moved(now));
+                }
                 // Discovery bounds connections, so a known peer may be disconnected on purpose.
                 if (alone || peer.wanted || peer.fault.is_some())
                     && !(network.edge_replica && is_away(peer))

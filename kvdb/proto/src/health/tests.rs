@@ -96,6 +96,29 @@ fn slow_catch_up_is_lag_and_only_no_progress_is_a_stall() {
 }
 
 #[test]
+fn moving_link_is_no_stall_until_it_stops() {
+    for (ours, theirs) in [(1, 2), (2, 1)] {
+        for (is_own_link, is_edge) in [(true, false), (false, true), (false, false)] {
+            let mut rig = Rig::new();
+            rig.set(ours, theirs);
+            rig.sample.network.as_mut().unwrap().edge_replica = is_edge;
+            let moving = if is_own_link {
+                rig.id
+            } else {
+                PeerId::random()
+            };
+            let mut stalls = 0;
+            for _ in 0..60 {
+                internal::set_moving_links(&mut rig.monitor, [moving].into());
+                stalls += rig.run(1).count(Reason::SyncStalled);
+            }
+            assert_eq!(stalls == 0, is_own_link || is_edge);
+            assert_eq!(rig.reasons(31), [Reason::SyncStalled]);
+        }
+    }
+}
+
+#[test]
 fn silent_diverged_and_compacted_replicas_have_their_own_reasons() {
     let mut rig = Rig::new();
     rig.set(0, 0).theirs = None;

@@ -61,9 +61,18 @@ pub fn abort_interrupted_snapshots<R>(machine: &mut NetMachine<R>) -> Vec<Output
     machine.abort_interrupted_snapshots()
 }
 
-/// Reports that a frame is arriving slowly.
-pub fn frame_progressed<R>(machine: &mut NetMachine<R>, peer: &PeerId) {
-    machine.sync.frame_progressed(peer);
+/// Reports the peers from which more of a slow frame has arrived, but not yet all of it.
+pub fn frames_arriving<R>(
+    machine: &mut NetMachine<R>,
+    from: &[PeerId],
+    now: Moment,
+) -> Vec<Output<R>> {
+    machine.call_sync(now, |sync| sync.frames_arriving(from, now))
+}
+
+/// The peers whose links were moving data at the last health sample, and when each last did.
+pub fn moving_links<R>(machine: &NetMachine<R>) -> BTreeMap<PeerId, Moment> {
+    machine.sync.moving_links(machine.now)
 }
 
 /// Dials the peers that the allow list has gained since it was `before`.

@@ -138,7 +138,7 @@ impl SyncMachine {
         let Some(session) = self.sessions.get_mut(&id) else {
             return;
         };
-        let peer = session.peer;
+        let (peer, in_flight) = (session.peer, session.sender.window.in_flight());
         let falls = durable
             .iter()
             .any(|(replica, seq)| session.durable.entries.get(replica) > *seq);
@@ -164,6 +164,9 @@ impl SyncMachine {
         let is_first = !std::mem::replace(&mut session.has_acknowledged, true);
         if pulls && session.duty == Duty::Standby && (is_first || !session.is_synced()) {
             session.lag = Lag::between(local, &session.durable);
+        }
+        if !is_first && durable.is_empty() && session.sender.window.in_flight() == in_flight {
+            self.link_moved(&peer);
         }
         self.make_ready(id);
         if pulls {

@@ -24,6 +24,7 @@ mod relay;
 mod round;
 mod sender;
 mod session;
+mod slow_links;
 mod snapshot;
 mod source;
 #[cfg(test)]

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::offers::InterruptedOffers;
 use super::session::Lag;
+use super::slow_links::Movement;
 use super::source::Arrivals;
 use super::*;
 use crate::replication::access::Access;
@@ -35,6 +36,7 @@ pub(super) struct Peer {
     /// The features in this node's first frame.
     features: u64,
     pub(super) arrivals: Arrivals,
+    pub(super) movement: Movement,
     /// Databases for which the peer has sent `Open` since its last `Close`.
     pub(super) remote_open: BTreeSet<DatabaseId>,
     pub(super) interrupted: InterruptedOffers,
@@ -76,6 +78,11 @@ impl Peer {
             };
         }
         counts
+    }
+
+    /// Whether this node is an edge replica, and the peer a member.
+    pub(super) fn is_pulled_from(&self) -> bool {
+        self.features & WANTS_STANDBY != 0
     }
 
     /// Counts a new session. Above the rate limit, returns when it may start.

@@ -2,12 +2,13 @@
 //!
 //! **The rule.** A session between an edge replica and a member starts on *standby*, where it carries only acknowledgements. The
 //! replica starts rounds with one holder of each database, its *source*, and the members spread its blocks among themselves. It
-//! changes the source if that makes no progress from one check to the next.
+//! changes the source if that makes no progress from one check to the next, but not in the middle of a frame, because the
+//! old source would still send the rest.
 
 use crdt::{Backoff, DatabaseId, VersionVector};
 
 use super::session::{Duty, Lag, Session};
-use super::{Moment, PeerId, SessionId, SyncMachine};
+use super::{Moment, SessionId, SyncMachine};
 use crate::replication::limits::{
     BLOCKS_FRAME_BYTES, MAX_SYNC_GAP, SLOWEST_BYTES_PER_SECOND, SOURCE_CHECK,
 };
@@ -25,6 +26,7 @@ pub(super) struct Arrivals {
 struct Pending {
     source: SessionId,
     arrivals: Arrivals,
+    is_within_frame: bool,
     owes_response: bool,
     /// The blocks of the other holders, which the source must deliver.
     offered: VersionVector,
@@ -52,13 +54,6 @@ impl Default for SourceWatch {
 }
 
 impl SyncMachine {
-    /// Records that part of a slow frame has arrived.
-    pub(crate) fn frame_progressed(&mut self, peer: &PeerId) {
-        if let Some(peer) = self.peers.get_mut(peer) {
-            peer.arrivals.bulk += 1;
-        }
-    }
-
     /// A database's sessions in which this node is the edge replica, nearest holder first.
     fn pulls(&self, database: &DatabaseId) -> Vec<(SessionId, &Session)> {
         let all = self.ranked_sessions(database).into_iter();
@@ -136,6 +131,7 @@ impl SyncMachine {
         let pending = Pending {
             source,
             arrivals: self.peers.get(&session.peer)?.arrivals,
+            is_within_frame: self.is_within_frame(&session.peer),
             owes_response: session.sender.window.in_flight() > 0 || session.round.is_awaited(),
             offered,
             taken: theirs
@@ -170,6 +166,7 @@ impl SyncMachine {
             let is_silent = it.owes_response && it.arrivals.frames == now.arrivals.frames;
             (is_silent || lags(&it))
                 && it.arrivals.bulk == now.arrivals.bulk
+                && !now.is_within_frame
                 && !self.takes_snapshot(&database)
         });
         if has_stalled {

@@ -4,6 +4,7 @@ mod floors;
 mod hostile;
 mod ranges;
 mod repairs;
+mod slow_links;
 mod snapshots;
 
 use std::collections::VecDeque;

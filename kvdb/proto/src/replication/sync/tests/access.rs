@@ -5,7 +5,7 @@ use crate::replication::access::{Access, LocalRole};
 use crate::replication::limits::{MAX_FEEDS_PER_DATABASE, MAX_KNOWN_HOLDERS};
 
 impl World {
-    fn change_access(&mut self, n: usize, change: impl FnOnce(&mut Policy)) {
+    pub(super) fn change_access(&mut self, n: usize, change: impl FnOnce(&mut Policy)) {
         let machine = &mut self.nodes[n].machine;
         let mut policy = machine.access().clone();
         change(&mut policy);
