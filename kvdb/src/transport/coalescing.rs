@@ -1,6 +1,9 @@
 //! Sends the queued frames of all streams of a connection in one write.
 //!
 //! Yamux flushes after each frame, and reads only when it has no more to send. Deferring the flush to that read delays nothing.
+//!
+//! A large frame starts a new write, because Noise releases nothing of a message until all of it has arrived. At 64 kbit/s, a full
+//! message would hide the beginning of a large block for 8 s, and an edge replica would take its source for dead.
 
 use std::io;
 use std::pin::Pin;
@@ -9,6 +12,9 @@ use std::task::{Context, Poll, ready};
 use futures::{AsyncRead, AsyncWrite};
 use libp2p::core::upgrade::{InboundConnectionUpgrade, OutboundConnectionUpgrade, UpgradeInfo};
 use libp2p::yamux;
+
+/// Yamux writes the body of a frame at once, and splits data into frames of 16 KiB.
+const LARGE_FRAME_BYTES: usize = 8 << 10;
 
 /// Yamux over a [`Coalescing`] socket.
 #[derive(Clone)]
@@ -77,6 +83,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Coalescing<S> {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        if self.owes_flush && bytes.len() >= LARGE_FRAME_BYTES {
+            ready!(Pin::new(&mut self.socket).poll_flush(cx))?;
+        }
         self.owes_flush = true;
         Pin::new(&mut self.socket).poll_write(cx, bytes)
     }
@@ -88,5 +97,22 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Coalescing<S> {
     fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut self.socket).poll_flush(cx))?;
         Pin::new(&mut self.socket).poll_close(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::AsyncWriteExt as _;
+    use futures::io::BufWriter;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn small_frames_do_not_wait_for_a_large_one() {
+        let mut socket = Coalescing::from(BufWriter::with_capacity(64 << 10, Vec::<u8>::new()));
+        for (len, sent) in [(4, 0), (12, 0), (LARGE_FRAME_BYTES, 16)] {
+            socket.write_all(&vec![7; len]).await.unwrap();
+            assert_eq!(socket.socket.get_ref().len(), sent);
+        }
     }
 }
