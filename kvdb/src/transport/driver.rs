@@ -22,7 +22,7 @@ use kvdb_proto::replication::access::{Access, Policy};
 use kvdb_proto::replication::backend::{Backend, SnapshotView as _, read};
 use kvdb_proto::replication::gossip::GossipOptions;
 use kvdb_proto::replication::internal::{
-    abort_interrupted_snapshots, dial_added_peers, download, frames_arriving,
+    abort_interrupted_snapshots, dial_added_peers, download, frames_arriving, moving_links,
 };
 use kvdb_proto::replication::limits::{EVENT_QUEUE, MAX_DURABLE_CHANGES};
 use kvdb_proto::replication::machine::{Input, NetMachine, NetMachineOptions, Output, Ticket};
@@ -355,6 +355,18 @@ impl<B: Backend> Driver<B> {
         if !slow.is_empty() {
             let outputs = frames_arriving(&mut self.machine.lock(), &slow, self.now());
             self.execute(outputs);
+        }
+    }
+
+    /// Pings and writes can wait for minutes behind the data on a moving link.
+    fn postpone_timeouts(&self) {
+        let moving = moving_links(&self.machine.lock());
+        for (peer, at) in moving {
+            let at = tokio::time::Instant::from_std(self.started + at);
+            self.network.pinger.link_moved(peer, at);
+            if let Some(link) = self.links.get(&peer) {
+                link.has_moved.store(true, Ordering::Relaxed);
+            }
         }
     }
 
@@ -863,6 +875,7 @@ impl<B: Backend> Driver<B> {
                 }
                 self.report_slow_frames();
                 let _ = reply.send(self.machine.lock().observe(self.now()));
+                self.postpone_timeouts();
             }
             Command::Dropped(databases) => {
                 let outputs = self.machine.lock().drop_databases(&databases, self.now());

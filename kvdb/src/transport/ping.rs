@@ -36,7 +36,7 @@ const STREAMS_PER_PEER: usize = 4;
 const EDGE_INTERVAL: Duration = Duration::from_secs(25);
 /// The same in the other direction.
 const MEMBER_INTERVAL: Duration = Duration::from_secs(300);
-/// On such a link, a ping may wait behind a snapshot's chunks.
+/// On such a link, a ping may wait behind data.
 const EDGE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// How long the connections to one peer are pinged quickly once there are several, so that discovery can find the dead ones.
@@ -130,6 +130,13 @@ impl Pinger {
         }
     }
 
+    /// Postpones the timeout of the peer's pings, which may wait behind the data that moved at this time.
+    pub(super) fn link_moved(&self, peer: PeerId, at: Instant) {
+        for (_, connection) in self.idle.connections.lock().range_mut(keys_of(peer)) {
+            connection.moved_at = Some(at);
+        }
+    }
+
     /// See [`IdlePings::observed_at`].
     pub(super) fn observed_at(&self, key: Key, observed: &Multiaddr, own: &[IpAddr]) {
         if let Some(connection) = self.idle.connections.lock().get_mut(&key) {
@@ -177,9 +184,17 @@ struct Connection {
     pings: IdlePings,
     /// The next ping may be due earlier.
     changed: Arc<Notify>,
+    /// See [`Pinger::link_moved`].
+    moved_at: Option<Instant>,
 }
 
 impl Idle {
+    /// Since when a connection with an unanswered ping has shown no sign of life.
+    fn silent_since(&self, key: Key, unanswered: Instant) -> Instant {
+        let moved_at = self.connections.lock().get(&key).and_then(|it| it.moved_at);
+        moved_at.map_or(unanswered, |at| at.max(unanswered))
+    }
+
     fn sent(&self, key: Key) {
         if let Some(connection) = self.connections.lock().get_mut(&key) {
             let now = self.started.elapsed();
@@ -232,16 +247,20 @@ async fn run(
     let mut changed_at = Instant::now();
     loop {
         schedule.idle.sent((peer, id));
-        let deadline = *unanswered.get_or_insert_with(Instant::now) + schedule.timeout;
+        let sent = *unanswered.get_or_insert_with(Instant::now);
+        let deadline = || schedule.idle.silent_since((peer, id), sent) + schedule.timeout;
         let mut exchange = Box::pin(ping(&link, &mut stream));
-        let time = match timeout_at(deadline, &mut exchange).await {
-            Ok(time) => time,
-            // This node may have been paused itself.
-            Err(_) => timeout(PING_INTERVAL, &mut exchange).await.ok().flatten(),
+        let time = loop {
+            match timeout_at(deadline(), &mut exchange).await {
+                Ok(time) => break time,
+                Err(_) if Instant::now() < deadline() => {}
+                // This node may have been paused itself.
+                Err(_) => break timeout(PING_INTERVAL, &mut exchange).await.ok().flatten(),
+            }
         };
         drop(exchange);
         unanswered.take_if(|_| time.is_some());
-        if time.is_some() || Instant::now() >= deadline {
+        if time.is_some() || Instant::now() >= deadline() {
             // Fails only if the network has ended.
             let _ = pongs.send((peer, id, time)).await;
         }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -36,10 +36,10 @@ const KEPT_BUFFER_BYTES: usize = 4 << 10;
 const SMALL_FRAME_BYTES: usize = 1 << 10;
 /// Initial buffer size for a frame; enough for a typical frame of small blocks.
 const INITIAL_BUFFER_BYTES: usize = BLOCKS_FRAME_BYTES + (4 << 10);
-/// Bytes that must arrive per [`FRAME_TIMEOUT`], about 1/30 of a 1 Mbit/s link. A per-frame timeout
+/// Bytes that must arrive per [`FRAME_TIMEOUT`], since many peers may share 64 kbit/s. A per-frame timeout
 /// would stop large blocks on slow links; a per-byte timeout would let a trickling peer hold a
 /// stream and its buffer for days.
-const PIECE_BYTES: usize = 128 << 10;
+const PIECE_BYTES: usize = 16 << 10;
 
 /// A stream event. Blocks hold part of their peer's memory budget until merged.
 pub(super) type StreamEvent = kvdb_proto::replication::machine::StreamEvent<OwnedSemaphorePermit>;
@@ -73,6 +73,8 @@ pub(super) struct Link {
     all: Arc<AtomicUsize>,
     reader: AbortHandle,
     pub(super) progress: Progress,
+    /// Set this to grant a blocked write another [`WRITE_TIMEOUT`].
+    pub(super) has_moved: Arc<AtomicBool>,
     /// Dropping this starts the writer's flush timeout.
     _alive: oneshot::Sender<()>,
 }
@@ -120,7 +122,9 @@ impl Link {
     {
         let (reading, writing) = stream.split();
         let (frames, queue) = mpsc::unbounded_channel();
+        let has_moved = Arc::new(AtomicBool::new(false));
         let writer = Writer {
+            has_moved: Arc::clone(&has_moved),
             reports: reports.clone(),
             peer,
             epoch,
@@ -147,6 +151,7 @@ impl Link {
             all,
             reader,
             progress,
+            has_moved,
             _alive: alive,
         }
     }
@@ -213,6 +218,7 @@ pub(super) fn longest_queue(links: &BTreeMap<PeerId, Link>, all: usize) -> Optio
 }
 
 struct Writer {
+    has_moved: Arc<AtomicBool>,
     reports: Reports,
     peer: PeerId,
     epoch: u64,
@@ -250,7 +256,7 @@ impl Writer {
         let (mut unreported, mut body) = (0, crdt::codec::cbor::Writer::default());
         while let Some((frame, mut counted)) = frames.recv().await {
             if let Some(pause) = counted.pause.take() {
-                patiently(stream.flush()).await?;
+                self.patiently(stream.flush()).await?;
                 drop(pause.await);
             }
             let size = counted.bytes;
@@ -261,7 +267,7 @@ impl Writer {
             let header = header(body.as_slice()).map_err(std::io::Error::other)?;
             for mut left in [header.as_slice(), body.as_slice()] {
                 while !left.is_empty() {
-                    let written = patiently(stream.write(left)).await?;
+                    let written = self.patiently(stream.write(left)).await?;
                     if written == 0 {
                         return Err(std::io::ErrorKind::WriteZero.into());
                     }
@@ -271,7 +277,7 @@ impl Writer {
             crdt::internal::reset_writer(&mut body, KEPT_BUFFER_BYTES);
             drop(counted);
             if frames.is_empty() {
-                patiently(stream.flush()).await?;
+                self.patiently(stream.flush()).await?;
             }
             if matches!(frame, Frame::Blocks { .. }) {
                 unreported += size;
@@ -281,20 +287,27 @@ impl Writer {
                 let _ = self.reports.send((self.peer, self.epoch, event)).await;
             }
         }
-        patiently(stream.close()).await
+        self.patiently(stream.close()).await
     }
-}
 
-async fn patiently<T>(io: impl Future<Output = std::io::Result<T>>) -> std::io::Result<T> {
-    let late = || {
-        std::io::Error::new(
-            std::io::ErrorKind::TimedOut,
-            format!("writing to the peer timed out after {WRITE_TIMEOUT:?}"),
-        )
-    };
-    timeout(WRITE_TIMEOUT, io)
-        .await
-        .unwrap_or_else(|_| Err(late()))
+    async fn patiently<T>(
+        &self,
+        io: impl Future<Output = std::io::Result<T>>,
+    ) -> std::io::Result<T> {
+        let mut io = std::pin::pin!(io);
+        loop {
+            self.has_moved.store(false, Ordering::Relaxed);
+            if let Ok(result) = timeout(WRITE_TIMEOUT, &mut io).await {
+                return result;
+            }
+            if !self.has_moved.load(Ordering::Relaxed) {
+                return Err(std::io::Error::new(
+                    std::io::ErrorKind::TimedOut,
+                    format!("writing to the peer timed out after {WRITE_TIMEOUT:?}"),
+                ));
+            }
+        }
+    }
 }
 
 async fn read<R: AsyncRead + Unpin>(
@@ -406,13 +419,12 @@ async fn read_body<R: AsyncRead + Unpin>(
             spare.resize(len, 0);
             return read_exact(&mut *stream, spare).await.map(|()| None);
         }
-        let mut body = vec![0; buffer_size(0, len)];
-        read_exact(&mut *stream, &mut body).await?;
-        Ok(Some((len, body)))
+        Ok(Some(len))
     };
-    let Some((len, mut body)) = within(time_limit, beginning).await? else {
+    let Some(len) = within(time_limit, beginning).await? else {
         return Ok(spare.split().freeze());
     };
+    let mut body: Vec<u8> = Vec::new();
     while body.len() < len {
         let come = body.len();
         let room = buffer_size(come, len);
@@ -550,6 +562,24 @@ mod tests {
             &mut link(pieces, each),
             None,
             FRAME_TIMEOUT / faster,
+        )
+        .await;
+        assert!(read.unwrap() == body);
+    }
+
+    #[tokio::test]
+    async fn frame_gets_through_a_link_that_several_peers_share() {
+        // A piece takes a seventh of the limit, so 128 KiB exceed it.
+        let (body, each) = (vec![7; 256 << 10], Duration::from_millis(150));
+        let pieces = framed(&body)
+            .chunks(PIECE_BYTES)
+            .map(<[u8]>::to_vec)
+            .collect();
+        let read = read_body(
+            &mut BytesMut::new(),
+            &mut link(pieces, each),
+            None,
+            7 * each,
         )
         .await;
         assert!(read.unwrap() == body);

@@ -112,9 +112,9 @@ pub const BELOW_FLOOR_READ_INTERVAL: Duration = Duration::from_secs(5);
 /// Longest back-off of exchanges that bring nothing, and the time between the rounds of equal copies in a small group.
 pub const MAX_SYNC_GAP: Duration = Duration::from_secs(600);
 
-/// Within this time a frame that has begun must be complete, or have brought another 128 KiB.
+/// Within this time a frame that has begun must be complete, or have brought another 16 KiB.
 pub const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
-/// A peer that takes no byte of a waiting frame for this long is disconnected.
+/// A peer that takes no byte of a waiting frame for this long is disconnected, unless its link is moving.
 pub const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 /// A stream must bring its Hello within this time.
 pub const HELLO_TIMEOUT: Duration = Duration::from_secs(20);
