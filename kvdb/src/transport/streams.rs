@@ -571,10 +571,7 @@ mod tests {
     async fn frame_gets_through_a_link_that_several_peers_share() {
         // A piece takes a seventh of the limit, so 128 KiB exceed it.
         let (body, each) = (vec![7; 256 << 10], Duration::from_millis(150));
-        let pieces = framed(&body)
-            .chunks(PIECE_BYTES)
-            .map(<[u8]>::to_vec)
-            .collect();
+        let pieces = framed(&body).chunks(16 << 10).map(<[u8]>::to_vec).collect();
         let read = read_body(
             &mut BytesMut::new(),
             &mut link(pieces, each),
