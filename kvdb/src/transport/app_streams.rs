@@ -95,6 +95,17 @@ impl Streams {
     ) -> Result<Stream, OpenError> {
         self.2.open(peer, protocol).await
     }
+
+    /// As [`Self::negotiate`], with the caller's timeout.
+    pub(super) async fn negotiate_within(
+        &self,
+        peer: PeerId,
+        protocol: &'static str,
+        timeout: Duration,
+    ) -> Result<Stream, OpenError> {
+        let link = self.2.newest(peer).ok_or(OpenError::Unreachable)?;
+        link.open_within(protocol, timeout).await
+    }
 }
 
 /// Whether a peer responds that it does not speak the protocol. False if it is unreachable.

@@ -31,7 +31,9 @@ impl Exchange {
         request: &[u8],
     ) -> Result<Bytes, OpenError> {
         let exchange = async {
-            let stream = streams.negotiate(peer, self.protocol).await?;
+            let stream = streams
+                .negotiate_within(peer, self.protocol, self.timeout)
+                .await?;
             let response = self.send(stream, request).await;
             response.ok_or(OpenError::Unreachable)
         };

@@ -7,6 +7,7 @@ use std::convert::Infallible;
 use std::future::{Ready, ready};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
 
 use kvdb_proto::discovery::limits::MAX_STREAMS;
 use libp2p::core::Endpoint;
@@ -24,6 +25,8 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 /// Concurrent negotiations per connection; half of what a swarm accepts.
 const MAX_NEGOTIATIONS: usize = 64;
+/// The time to open a stream, unless the caller gives another.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Reply = oneshot::Sender<Result<Stream, OpenError>>;
 type Request = (&'static str, Reply);
@@ -40,7 +43,7 @@ pub(crate) enum OpenError {
 /// One connection.
 #[derive(Clone)]
 pub(super) struct Link(
-    mpsc::Sender<Request>,
+    mpsc::Sender<(Request, Duration)>,
     pub(super) ConnectionId,
     /// Whether the peer predates release 0.5.0, once that is known.
     pub(super) Arc<OnceLock<bool>>,
@@ -48,9 +51,18 @@ pub(super) struct Link(
 
 impl Link {
     pub(super) async fn open(&self, protocol: &'static str) -> Result<Stream, OpenError> {
+        self.open_within(protocol, OPEN_TIMEOUT).await
+    }
+
+    /// Opening takes a round trip, which waits behind the connection's data.
+    pub(super) async fn open_within(
+        &self,
+        protocol: &'static str,
+        timeout: Duration,
+    ) -> Result<Stream, OpenError> {
         let (reply, stream) = oneshot::channel();
         // A closed connection drops the reply.
-        drop(self.0.send((protocol, reply)).await);
+        drop(self.0.send(((protocol, reply), timeout)).await);
         stream.await.unwrap_or(Err(OpenError::Unreachable))
     }
 }
@@ -227,7 +239,7 @@ impl NetworkBehaviour for Links {
 pub(super) struct Handler {
     peer: PeerId,
     links: Links,
-    requests: mpsc::Receiver<Request>,
+    requests: mpsc::Receiver<(Request, Duration)>,
     negotiating: usize,
 }
 
@@ -249,11 +261,12 @@ impl ConnectionHandler for Handler {
     ) -> Poll<ConnectionHandlerEvent<Self::OutboundProtocol, Self::OutboundOpenInfo, Infallible>>
     {
         while self.negotiating < MAX_NEGOTIATIONS
-            && let Some((name, reply)) = ready!(self.requests.poll_recv(cx))
+            && let Some(((name, reply), timeout)) = ready!(self.requests.poll_recv(cx))
         {
             if !reply.is_closed() {
                 self.negotiating += 1;
-                let protocol = SubstreamProtocol::new(ReadyUpgrade::new(name), (name, reply));
+                let protocol = SubstreamProtocol::new(ReadyUpgrade::new(name), (name, reply))
+                    .with_timeout(timeout);
                 return Poll::Ready(ConnectionHandlerEvent::OutboundSubstreamRequest { protocol });
             }
         }

@@ -260,7 +260,8 @@ impl Edge {
         records: &CopyRecords,
     ) -> FleetSample {
         let mut sample = self.follower.observe(connected);
-        if !is_online && self.follower.assignment().is_some() {
+        // On a slow link, the response to a poll can wait for minutes behind the member's data.
+        if !is_online && connected.is_empty() && self.follower.assignment().is_some() {
             let message = "no member responds to this replica; check the network, or join with a new invitation if the fleet was restored";
             sample.findings = Findings::default();
             sample.findings.add_node(Reason::Isolated, message);

@@ -1,3 +1,4 @@
+use kvdb_proto::PeerId;
 use kvdb_proto::replication::access::LocalRole;
 
 use super::edge::Edge;
@@ -201,4 +202,24 @@ fn member_holds_a_poll_until_more_than_the_registry_version_changes() {
     assert_eq!(reply(response(2, 7), 0, HOLD_TIME), Some(false));
     assert_eq!(reply(response(2, 8), 0, Moment::ZERO), Some(true));
     assert_eq!(reply(response(1, 7), -6_000, Moment::ZERO), Some(true));
+}
+
+#[test]
+fn replica_that_syncs_is_not_isolated_while_its_poll_is_unanswered() {
+    use kvdb_proto::health::{Monitor, Reason, Sample};
+
+    let edge = Edge::decode_file(&standing(0, 0, 1).encode_file()).unwrap();
+    let reasons = |syncing: &[PeerId]| {
+        let fleet = edge.observe(&syncing.iter().copied().collect(), false, &BTreeMap::new());
+        let sample = Sample {
+            findings: fleet.findings,
+            ..Sample::default()
+        };
+        let mut monitor = Monitor::default();
+        monitor.update(sample.clone(), NOW);
+        let health = monitor.update(sample, Moment::from_secs(5));
+        health.counts.into_keys().collect::<Vec<_>>()
+    };
+    assert_eq!(reasons(&[]), [Reason::Isolated]);
+    assert_eq!(reasons(&[member(1)]), []);
 }
