@@ -99,6 +99,9 @@ impl fmt::Display for Endpoint {
 }
 
 /// Lets the kernel detect a vanished host. Unlike a short ping timeout, this spares links that are merely slow.
+///
+/// Do not use it toward a proxy that forwards to a slow link. The kernel also counts the time for which the proxy's window is
+/// closed (tcp(7)), and it could detect only that the proxy has vanished. Pings watch such a connection from end to end.
 #[cfg(target_os = "linux")]
 pub(super) fn with_timeouts(
     socket: libp2p::tcp::tokio::TcpStream,

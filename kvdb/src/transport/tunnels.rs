@@ -130,8 +130,8 @@ impl Transport for Tunnels {
                 _ => {}
             }
             event.map_upgrade(|socket| {
-                let accept =
-                    async { websocket::accept(with_timeouts(socket.await?, KEEPALIVE).0).await };
+                // The other end is a reverse proxy, so `with_timeouts` does not apply.
+                let accept = async { websocket::accept(socket.await?.0).await };
                 step(WEBSOCKET, accept).boxed()
             })
         })
@@ -149,19 +149,23 @@ async fn connect(
 ) -> io::Result<Socket> {
     let socket = match options.proxy_for(target) {
         Some(proxy) => through(proxy, target).await?,
-        None => step(SOCKET, target.connect()).await?,
+        None => direct(SOCKET, target).await?,
     };
-    let socket = with_timeouts(tcp::tokio::TcpStream(socket), KEEPALIVE);
     match websocket {
         Some(it) => {
             step(
                 WEBSOCKET,
-                it.connect(socket.0, target, &options.roots).boxed(),
+                it.connect(socket, target, &options.roots).boxed(),
             )
             .await
         }
-        None => Ok(Box::new(socket)),
+        None => Ok(Box::new(tcp::tokio::TcpStream(socket))),
     }
+}
+
+async fn direct(label: &str, target: &Endpoint) -> io::Result<TcpStream> {
+    let socket = step(label, target.connect()).await?;
+    Ok(with_timeouts(tcp::tokio::TcpStream(socket), KEEPALIVE).0)
 }
 
 async fn through(proxy: &Proxy, target: &Endpoint) -> io::Result<TcpStream> {
@@ -173,7 +177,7 @@ async fn through(proxy: &Proxy, target: &Endpoint) -> io::Result<TcpStream> {
     match step(&format!("{PROXY}{}: ", proxy.endpoint), tunnel).await {
         Err(refusal) if proxy.direct_fallback => {
             let label = format!("{refusal}; without the proxy: ");
-            step(&label, target.connect()).await
+            direct(&label, target).await
         }
         outcome => outcome,
     }
