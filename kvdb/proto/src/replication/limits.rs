@@ -140,7 +140,7 @@ pub const MAX_REDIAL: Duration = Duration::from_secs(30);
 pub const MIN_REDIAL: Duration = Duration::from_secs(1);
 /// A connection that closes sooner was probably rejected.
 pub(crate) const SHORT_CONNECTION: Duration = Duration::from_millis(500);
-/// A connection that lasted this long was a good one: the next redial waits [`MIN_REDIAL`] again.
+/// A connection that lasted this long was a good one, and so was a stream: the next is opened at once.
 pub const STABLE_CONNECTION: Duration = Duration::from_secs(30);
 /// How long a peer's streams are refused after it broke the protocol, doubling each time.
 pub const MIN_PENALTY: Duration = Duration::from_secs(5);

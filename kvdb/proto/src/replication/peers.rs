@@ -17,6 +17,8 @@ use super::machine::Ticket;
 use crate::discovery::{DialFailure, HANDSHAKE_HINT, REJECTED};
 
 const REDIAL: Backoff = Backoff::new(MIN_REDIAL, MAX_REDIAL);
+/// A connection that lasted this long resets [`REDIAL`]. Some load balancers end every connection after 30 s.
+const USEFUL_CONNECTION: Duration = Duration::from_secs(10);
 const REOPEN: Backoff = Backoff::new(Duration::from_millis(100), MAX_REDIAL);
 const PENALTY: Backoff = Backoff::new(MIN_PENALTY, MAX_PENALTY);
 
@@ -353,7 +355,7 @@ impl PeerBook {
         {
             let stable = target
                 .connected_at
-                .is_some_and(|at| at + STABLE_CONNECTION <= now);
+                .is_some_and(|at| at + USEFUL_CONNECTION <= now);
             if stable {
                 target.backoff.reset();
             } else if target
@@ -582,7 +584,7 @@ mod tests {
         book.dialled(0, Ok(id(99)), now, 0);
         book.connected(peer, id(99), address(1), true, 1, now);
         assert_eq!((book.due(now).len(), book.wake()), (0, None));
-        now += STABLE_CONNECTION;
+        now += Duration::from_secs(25);
         book.disconnected(peer, 0, now, 0);
         assert_eq!(book.wake(), Some(now + MIN_REDIAL));
     }
