@@ -9,6 +9,7 @@ use futures::future::select_ok;
 use kvdb_proto::discovery::address::{host_name, ip};
 use libp2p::Multiaddr;
 use libp2p::multiaddr::Protocol;
+use libp2p::tcp::tokio::TcpStream as TcpSocket;
 use tokio::net::{TcpStream, lookup_host};
 
 /// Records tried per host name.
@@ -99,31 +100,33 @@ impl fmt::Display for Endpoint {
 }
 
 /// Lets the kernel detect a vanished host. Unlike a short ping timeout, this spares links that are merely slow.
-///
-/// Do not use it toward a proxy that forwards to a slow link. The kernel also counts the time for which the proxy's window is
-/// closed (tcp(7)), and it could detect only that the proxy has vanished. Pings watch such a connection from end to end.
+pub(super) fn with_timeouts(socket: TcpSocket, keepalive: Duration) -> TcpSocket {
+    #[cfg(target_os = "linux")]
+    {
+        let timeout = kvdb_proto::discovery::limits::UNACKNOWLEDGED_TIMEOUT;
+        let options = socket2::SockRef::from(&socket.0);
+        if let Err(error) = options.set_tcp_user_timeout(Some(timeout)) {
+            tracing::debug!(%error, "cannot set the TCP timeout");
+        }
+    }
+    with_keepalive(socket, keepalive)
+}
+
+/// As [`with_timeouts`], but only while the connection is idle. This suits a proxy that forwards to a slow link, because the
+/// other timeout also counts the time for which the proxy's window is closed (tcp(7)).
 #[cfg(target_os = "linux")]
-pub(super) fn with_timeouts(
-    socket: libp2p::tcp::tokio::TcpStream,
-    keepalive: Duration,
-) -> libp2p::tcp::tokio::TcpStream {
-    let timeout = kvdb_proto::discovery::limits::UNACKNOWLEDGED_TIMEOUT;
+pub(super) fn with_keepalive(socket: TcpSocket, keepalive: Duration) -> TcpSocket {
     let keepalive = socket2::TcpKeepalive::new()
         .with_time(keepalive)
-        .with_interval(timeout / 10);
-    let options = socket2::SockRef::from(&socket.0);
-    let result = options.set_tcp_user_timeout(Some(timeout));
-    if let Err(error) = result.and_then(|()| options.set_tcp_keepalive(&keepalive)) {
-        tracing::debug!(%error, "cannot set the TCP timeouts");
+        .with_interval(kvdb_proto::discovery::limits::UNACKNOWLEDGED_TIMEOUT / 10);
+    if let Err(error) = socket2::SockRef::from(&socket.0).set_tcp_keepalive(&keepalive) {
+        tracing::debug!(%error, "cannot set the TCP keep-alive");
     }
     socket
 }
 
 #[cfg(not(target_os = "linux"))]
-pub(super) fn with_timeouts(
-    socket: libp2p::tcp::tokio::TcpStream,
-    _keepalive: Duration,
-) -> libp2p::tcp::tokio::TcpStream {
+pub(super) fn with_keepalive(socket: TcpSocket, _keepalive: Duration) -> TcpSocket {
     socket
 }
 
@@ -141,5 +144,21 @@ mod tests {
         for name in ["", "a b", "a\r\nb", "a@b", "a:1"] {
             assert_eq!(endpoint(name), None, "{name:?}");
         }
+    }
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn socket_to_a_proxy_has_keep_alives_but_no_timeout_for_a_closed_window() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let socket = TcpStream::connect(listener.local_addr().unwrap()).await;
+        let options = |socket: &TcpSocket| {
+            let options = socket2::SockRef::from(&socket.0);
+            let has_timeout = options.tcp_user_timeout().unwrap().is_some();
+            (options.keepalive().unwrap(), has_timeout)
+        };
+        let idle = Duration::from_secs(30);
+        let socket = with_keepalive(libp2p::tcp::tokio::TcpStream(socket.unwrap()), idle);
+        assert_eq!(options(&socket), (true, false));
+        assert_eq!(options(&with_timeouts(socket, idle)), (true, true));
     }
 }

@@ -17,7 +17,7 @@ use libp2p::{Multiaddr, tcp};
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
 
-use super::endpoint::{Endpoint, with_timeouts};
+use super::endpoint::{Endpoint, with_keepalive, with_timeouts};
 use super::errors::{PROXY, SOCKET, WEBSOCKET, chain};
 use super::options::DialOptions;
 use super::proxy::Proxy;
@@ -130,8 +130,9 @@ impl Transport for Tunnels {
                 _ => {}
             }
             event.map_upgrade(|socket| {
-                // The other end is a reverse proxy, so `with_timeouts` does not apply.
-                let accept = async { websocket::accept(socket.await?.0).await };
+                // The other end is a reverse proxy.
+                let accept =
+                    async { websocket::accept(with_keepalive(socket.await?, KEEPALIVE).0).await };
                 step(WEBSOCKET, accept).boxed()
             })
         })
@@ -172,7 +173,7 @@ async fn through(proxy: &Proxy, target: &Endpoint) -> io::Result<TcpStream> {
     let tunnel = async {
         let mut socket = proxy.endpoint.connect().await?;
         proxy.tunnel(&mut socket, target).await?;
-        Ok(socket)
+        Ok(with_keepalive(tcp::tokio::TcpStream(socket), KEEPALIVE).0)
     };
     match step(&format!("{PROXY}{}: ", proxy.endpoint), tunnel).await {
         Err(refusal) if proxy.direct_fallback => {
