@@ -23,6 +23,7 @@ use kvdb_proto::replication::backend::{Backend, SnapshotView as _, read};
 use kvdb_proto::replication::gossip::GossipOptions;
 use kvdb_proto::replication::internal::{
     abort_interrupted_snapshots, dial_added_peers, download, frames_arriving, moving_links,
+    postpone_challenges,
 };
 use kvdb_proto::replication::limits::{EVENT_QUEUE, MAX_DURABLE_CHANGES};
 use kvdb_proto::replication::machine::{Input, NetMachine, NetMachineOptions, Output, Ticket};
@@ -359,9 +360,10 @@ impl<B: Backend> Driver<B> {
     }
 
     /// Pings and writes can wait for minutes behind the data on a moving link.
-    fn postpone_timeouts(&self) {
+    fn postpone_timeouts(&mut self) {
         let moving = moving_links(&self.machine.lock());
         for (peer, at) in moving {
+            postpone_challenges(&mut self.discovery, &peer, at);
             let at = tokio::time::Instant::from_std(self.started + at);
             self.network.pinger.link_moved(peer, at);
             if let Some(link) = self.links.get(&peer) {

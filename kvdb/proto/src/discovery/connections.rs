@@ -19,11 +19,16 @@ const MISSED_PONGS: u32 = 3;
 /// A challenge lasts at least this long. Each new connection causes pings on all of them, so several pongs can arrive at once.
 const MIN_CHALLENGE: Moment = Moment::from_secs(1);
 
+/// A challenge lasts this long beyond the last movement of data, behind which its ping may wait.
+const AFTER_MOVEMENT: Moment = Moment::from_secs(20);
+
 /// A demand that a connection answer a ping.
 #[derive(Debug)]
 struct Challenge {
     began: Moment,
     deadline: Moment,
+    /// The earliest time at which it may fail, whatever the deadline.
+    postponed_to: Moment,
     /// Pings answered on other connections since.
     missed: u32,
 }
@@ -49,6 +54,7 @@ impl Connections {
             older.challenge.get_or_insert(Challenge {
                 began: now,
                 deadline,
+                postponed_to: now,
                 missed: 0,
             });
         }
@@ -79,6 +85,16 @@ impl Connections {
             }
         }
         challenged
+    }
+
+    /// Records that data was moving slowly on one of the connections.
+    pub(super) fn link_moved(&mut self, at: Moment) {
+        for challenge in self.0.values_mut().filter_map(|it| it.challenge.as_mut()) {
+            // Earlier movement says nothing about a peer that has restarted since.
+            if at >= challenge.began {
+                challenge.postponed_to = at + AFTER_MOVEMENT;
+            }
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -118,8 +134,9 @@ impl Connections {
     /// Whether a challenge has just expired.
     pub(super) fn take_expired(&mut self, timer: &mut Timer) -> bool {
         let challenges = self.0.values_mut().map(|each| &mut each.challenge);
-        let expired =
-            challenges.filter_map(|challenge| challenge.take_if(|it| timer.is_due(it.deadline)));
+        let expired = challenges.filter_map(|challenge| {
+            challenge.take_if(|it| timer.is_due(it.deadline.max(it.postponed_to)))
+        });
         expired.count() > 0
     }
 
@@ -139,5 +156,25 @@ impl Connections {
             }
         }
         ids
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn challenge_does_not_fail_while_data_is_moving() {
+        let (mut connections, at) = (Connections::default(), Moment::from_secs);
+        let [older, newer] = [1, 2].map(ConnectionId::new_unchecked);
+        connections.add(older, Route::Relayed, at(0));
+        connections.add(newer, Route::Relayed, at(1));
+        for now in (2..100).map(at) {
+            connections.link_moved(now);
+            connections.pong(newer);
+            assert!(!connections.take_expired(&mut Timer { now, next: None }));
+        }
+        let now = at(100) + AFTER_MOVEMENT;
+        assert!(connections.take_expired(&mut Timer { now, next: None }));
     }
 }

@@ -265,6 +265,13 @@ impl Discovery {
         self.wake = Some(now);
     }
 
+    /// See [`Connections::link_moved`].
+    pub(crate) fn link_moved(&mut self, id: &PeerId, at: Moment) {
+        if let Some(session) = self.session_mut(id) {
+            session.connections.link_moved(at);
+        }
+    }
+
     fn session(&self, id: &PeerId) -> Option<&Session> {
         self.peers.get(id)?.session.as_ref()
     }

@@ -75,6 +75,11 @@ pub fn moving_links<R>(machine: &NetMachine<R>) -> BTreeMap<PeerId, Moment> {
     machine.sync.moving_links(machine.now)
 }
 
+/// Keeps discovery from taking a connection for dead because its ping waits behind the data of one of [`moving_links`].
+pub fn postpone_challenges(discovery: &mut Discovery, peer: &PeerId, moved_at: Moment) {
+    discovery.link_moved(peer, moved_at);
+}
+
 /// Dials the peers that the allow list has gained since it was `before`.
 pub fn dial_added_peers<R>(
     machine: &mut NetMachine<R>,
