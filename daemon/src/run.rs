@@ -258,6 +258,11 @@ impl Daemon {
         added.await.unwrap_or_else(|error| vec![error.to_string()])
     }
 
+    /// The copies that are catching up by rows.
+    pub(crate) async fn transfers(&self) -> Vec<kvdb_client::api::Transfer> {
+        crate::service::transfers::list(&self.kvdb).await
+    }
+
     /// The node.
     pub fn node(&self) -> &Node {
         self.kvdb.node()

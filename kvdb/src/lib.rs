@@ -68,6 +68,7 @@ pub mod internal {
     pub use crate::api::selection::SelectedKeys;
     pub use crate::api::space::Disks;
     pub use crate::api::time::{as_of, clock_of, hides_expired};
+    pub use crate::api::transfers::transfers;
     pub use crate::api::unreplicated::unreplicated_bytes;
     pub use crate::api::watch::{QuorumCheck, ServedWatch};
     pub use crate::batch::internal::{batch_of, durability_of, op_of, ops_mut, write_of};
@@ -81,6 +82,7 @@ pub mod internal {
     pub use kvdb_proto::internal::{
         Authors, CopyPhase, CopyRecord, HeldDeletes, RebaseError, excluded_page, unsent_blocks,
     };
+    pub use kvdb_proto::replication::internal::{Transfer, TransferPhase};
 }
 
 pub use api::claims::ClaimError;

@@ -47,6 +47,7 @@ mod status;
 mod table;
 mod tls;
 mod token;
+mod transfers;
 mod tree;
 mod verify;
 mod watch;

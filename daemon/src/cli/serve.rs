@@ -19,7 +19,7 @@ use super::args::{Cli, InitArgs, RunArgs, UpArgs};
 use super::failure::{Exit, Failure};
 use super::output::{escape, note, print_bytes};
 use super::reload::Reloader;
-use super::welcome;
+use super::{transfers, welcome};
 use crate::config::{DaemonConfig, Mode, Settings, default_file};
 use crate::logging::{self, Queue};
 use crate::run::{self, Daemon, StartError};
@@ -277,6 +277,7 @@ async fn serve(config: DaemonConfig, reloader: Reloader, log: Arc<Queue>) -> Res
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}
         never = reloader.run(&daemon, hangups) => match never {},
+        never = transfers::report(&daemon) => match never {},
         cause = daemon.failed() => {
             drop(daemon.stop().await);
             return Err(Failure::new(Exit::Retry, cause));

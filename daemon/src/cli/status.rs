@@ -12,6 +12,7 @@ use super::node::{address, peer_line, sync_state};
 use super::output::{fields, is_terminal, note, or, print, print_json, print_lines};
 use super::replicas::status_lines;
 use super::table::{Count, Size, Table, age};
+use super::transfers;
 
 /// `kvdb status`
 pub(super) fn status(args: &ShowArgs) -> Result<(), Failure> {
@@ -50,6 +51,7 @@ fn for_pipe(response: &StatusResponse, server: &ServerArgs) -> Result<(), Failur
     print_lines(status.databases.iter().map(database_line))?;
     print_lines(status.peers.iter().map(peer_line))?;
     status.health.iter().for_each(health::note_problems);
+    transfers::lines(&response.transfers).iter().for_each(note);
     conflicts(response).for_each(note);
     unused_quotas(response).for_each(note);
     Ok(())
@@ -69,6 +71,7 @@ fn for_terminal(response: &StatusResponse, server: &ServerArgs) -> Result<(), Fa
         .as_ref()
         .is_none_or(|it| it.conditions.is_empty());
     problems.extend(readiness(status, unexplained));
+    problems.extend(transfers::lines(&response.transfers));
     problems.extend(conflicts(response));
     problems.extend(unused_quotas(response));
     print_lines(

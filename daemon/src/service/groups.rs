@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crdt::internal::partition::base_name;
 pub(crate) use hoarder::group::Right;
 use hoarder::group::{
     GroupError, Groups, Link, ShareOptions, SubscribeOptions, Subscriber, Subscription,
@@ -124,7 +125,13 @@ pub(crate) async fn status(
     name: &DatabaseName,
 ) -> Result<api::Subscription, Problem> {
     let service = caller.authorize_in(Scope::Read, name, Target::Database)?;
-    describe(service.kvdb.groups()?, name).await
+    let mut document = describe(service.kvdb.groups()?, name).await?;
+    document.transfers = super::transfers::list(&service.kvdb).await;
+    // The token may be limited to this database.
+    document
+        .transfers
+        .retain(|it| DatabaseName::parse(&it.database).is_ok_and(|part| base_name(&part) == *name));
+    Ok(document)
 }
 
 pub(crate) async fn pause(

@@ -45,6 +45,7 @@ mod timeliness;
 mod token_store;
 pub(crate) mod tokens;
 pub(crate) mod transaction;
+pub(crate) mod transfers;
 pub(crate) mod watch;
 pub(crate) mod workspace;
 pub(crate) mod write;

@@ -102,6 +102,7 @@ async fn status(caller: &Caller) -> Result<api::StatusResponse, Problem> {
         watchers: status.watchers,
     });
     response.disk_by_database = disk_by_database;
+    response.transfers = super::transfers::list(&service.kvdb).await;
     Ok(response)
 }
 

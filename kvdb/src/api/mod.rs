@@ -28,5 +28,6 @@ pub(crate) mod repair;
 pub(crate) mod selection;
 pub(crate) mod space;
 pub(crate) mod time;
+pub(crate) mod transfers;
 pub(crate) mod unreplicated;
 pub(crate) mod watch;

@@ -342,6 +342,12 @@ impl NetHandle {
             .unwrap_or_default()
     }
 
+    /// The copies that are catching up by rows.
+    pub(crate) fn transfers(&self) -> Vec<kvdb_proto::replication::internal::Transfer> {
+        self.read(kvdb_proto::replication::internal::transfers)
+            .unwrap_or_default()
+    }
+
     /// `None` if the network has stopped.
     fn read<T>(&self, query: impl FnOnce(&Machine) -> T) -> Option<T> {
         Some(query(&self.machine.upgrade()?.lock()))

@@ -92,6 +92,9 @@ pub struct Subscription {
     pub state: String,
     /// By peer id, including this node.
     pub subscribers: Vec<Subscriber>,
+    /// The progress while the copy is catching up by rows. Only a `GET` reports it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub transfers: Vec<super::Transfer>,
     /// The blocks that the group would lose with this node's copy.
     pub unsent_blocks: u64,
 }

@@ -49,6 +49,30 @@ pub struct StatusResponse {
     pub quotas: Vec<Quota>,
     #[serde(flatten)]
     pub status: Status,
+    /// The copies that are catching up by rows, with those that wait last.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub transfers: Vec<Transfer>,
+}
+
+/// The progress of a copy that is catching up by rows.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct Transfer {
+    pub bytes_per_second: u64,
+    /// The name of the database or partition, or else its id.
+    pub database: String,
+    /// The size of the sender's copy; 0 until it is known.
+    pub keys: u64,
+    /// The keys still to compare or fetch.
+    pub keys_left: u64,
+    /// The sender, or the peer that this node waits for. Null if no connected peer can send the copy.
+    pub peer_id: Option<String>,
+    /// That peer's name, if it is a member.
+    pub peer_name: Option<String>,
+    /// `waiting`, `receiving` or `applying`.
+    pub phase: String,
+    /// Since this process began to catch up.
+    pub received_bytes: u64,
 }
 
 /// The size limit of a database.
@@ -72,6 +96,7 @@ impl From<Status> for StatusResponse {
             disk_by_database: BTreeMap::new(),
             quotas: Vec::new(),
             status,
+            transfers: Vec::new(),
         }
     }
 }

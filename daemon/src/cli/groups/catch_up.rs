@@ -12,6 +12,7 @@ use crate::cli::failure::Failure;
 use crate::cli::output::{is_terminal, print};
 use crate::cli::progress::Progress;
 use crate::cli::table::Count;
+use crate::cli::transfers::{self, LOG_INTERVAL};
 use crate::problem::Code;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -44,14 +45,16 @@ pub(super) fn follow(
     timeout: Option<Duration>,
 ) -> Result<Document<Subscription>, Failure> {
     let (began, progress) = (Instant::now(), Progress::status("catching up"));
-    let (mut unblocked, mut noted) = (began, None);
+    let (mut unblocked, mut noted, mut reported) = (began, None, began);
     loop {
         check_active(&status)?;
         if status.caught_up {
             return Ok(status);
         }
         let obstacle = obstacle(&status);
-        let state = obstacle.clone().unwrap_or_else(|| download(&status));
+        let transfer = transfer(&status).filter(|_| obstacle.is_none());
+        let state = obstacle.as_ref().or(transfer.as_ref());
+        let state = state.cloned().unwrap_or_else(|| download(&status));
         if timeout.is_some_and(|it| began.elapsed() >= it) {
             return Err(Failure::retry(format!(
                 "{name} has not caught up yet: {state}; the node keeps trying, and `kvdb wait --db {name}` waits again"
@@ -64,7 +67,13 @@ pub(super) fn follow(
             progress.note(&format!("{state}; still waiting"));
             noted = obstacle;
         }
-        if progress.is_visible() {
+        if transfer.is_some() {
+            progress.set_status(&state);
+            if !progress.is_visible() && reported.elapsed() >= LOG_INTERVAL {
+                progress.note(&state);
+                reported = Instant::now();
+            }
+        } else if progress.is_visible() {
             let copy = client.get_json::<DatabaseStats>(&format!("/v1/databases/{name}"));
             let keys = Count(copy.map_or(0, |it| it.keys));
             progress.set_status(&format!("{name}: {keys} keys; {state}"));
@@ -106,6 +115,14 @@ fn obstacle(status: &Subscription) -> Option<String> {
     } else {
         return None;
     })
+}
+
+/// The progress of a copy that is catching up by rows.
+fn transfer(status: &Subscription) -> Option<String> {
+    let mut transfer = status.transfers.first()?.clone();
+    let sender = others(status).find(|it| transfer.peer_id.as_ref() == Some(&it.peer_id));
+    transfer.peer_name = sender.map(|it| labels(std::iter::once(it)));
+    Some(transfers::line(&transfer))
 }
 
 fn download(status: &Subscription) -> String {
