@@ -22,6 +22,8 @@ import { getJson } from "./http.js";
  *   lacks_blocks: number | null}} Subscriber
  * @typedef {{has_tickets: boolean, right: string, state: string, caught_up: boolean, missing_blocks: number,
  *   subscribers: Subscriber[]}} Subscription
+ * @typedef {{database: string, peer_id: string | null, phase: string, keys: number, keys_left: number,
+ *   received_bytes: number, bytes_per_second: number}} Transfer
  * @typedef {{after?: string, limit: number}} Page
  * @typedef {Awaited<ReturnType<typeof readCluster>>} Cluster
  */
@@ -48,7 +50,7 @@ export const readSubscription = (database, signal) =>
 const listPlacements = (query) => getList("v1/fleet/placement", "databases", query);
 
 /** @type {() => Promise<{health: Health, peers: Connection[], conflicts: Record<string, number>,
- *   quotas?: Quota[]}>} */
+ *   quotas?: Quota[], transfers?: Transfer[]}>} */
 export const readStatus = () => getJson("v1/status");
 
 /**
@@ -67,7 +69,7 @@ export async function readCluster(fleet, page) {
   const unplaced = databases.databases.filter(({ name }) => fleet && !placements.some((it) => it.name === name));
   const more = await Promise.all(unplaced.map(({ name }) => getJson(`v1/fleet/placement/${name}`)));
   const all = [...placements, ...more];
-  const { health, peers: connections, quotas = [] } = status;
+  const { health, peers: connections, quotas = [], transfers = [] } = status;
   const conflicts = new Map(Object.entries(status.conflicts));
-  return { fleet, health, connections, conflicts, quotas, ...databases, members, replicas, placements: all };
+  return { fleet, health, connections, conflicts, quotas, transfers, ...databases, members, replicas, placements: all };
 }

@@ -10,6 +10,7 @@ import { databasesCard } from "./databases.js";
 import { healthCard } from "./health.js";
 import { nodesCard } from "./nodes.js";
 import { quotasCard } from "./quotas.js";
+import { transfersCard } from "./transfers.js";
 
 const PAGE_DATABASES = 25;
 
@@ -21,6 +22,7 @@ export function overviewPage({ session, traffic, route, signal }) {
     const latency = chart("Latency", traffic.samples, ["p50", "p99"], duration);
     return [
       healthCard(cluster, session),
+      cluster.transfers.length > 0 && transfersCard(cluster.transfers, session),
       nodesCard(cluster, session),
       h("div", { class: "columns" }, throughput, latency),
       databasesCard(cluster, session, route),
