@@ -122,7 +122,17 @@ impl SimDisk {
             at: self.history.len(),
             had,
         });
+        let before = std::mem::take(&mut self.live);
         self.live = self.replayed();
+        for database in &self.databases {
+            let all = Bytes::new()..Bytes::from_static(&[u8::MAX]);
+            let records = before.view(database).into_iter();
+            let records =
+                records.flat_map(|it| it.mirror_records(all.clone()).flatten().collect::<Vec<_>>());
+            let records: Vec<_> = records.map(|(key, record)| (key, Some(record))).collect();
+            // The database was just created.
+            let _ = self.live.write_mirror(database, &records);
+        }
     }
 
     /// The store's id and opening count.
@@ -316,6 +326,18 @@ impl Store for SimDisk {
         })
     }
 
+    /// A loss of power or a restore loses these records, which the next pass must tolerate.
+    fn write_mirror(
+        &mut self,
+        database: &DatabaseId,
+        records: &[(Bytes, Option<Bytes>)],
+    ) -> Result<(), DiskError> {
+        if self.faults.full {
+            return Err(DiskError::Full);
+        }
+        Ok(self.live.write_mirror(database, records)?)
+    }
+
     fn commit(&mut self, writes: &[WriteSet], durability: Durability) -> Result<(), DiskError> {
         if self.faults.full {
             return Err(DiskError::Full);
@@ -464,6 +486,18 @@ impl View for SimView<'_> {
     fn staged_chunk(&self, index: u64) -> Result<Option<(Bytes, Bytes)>, DiskError> {
         self.disk.read()?;
         Ok(self.inner.staged_chunk(index)?)
+    }
+
+    fn mirror_records(
+        &self,
+        range: std::ops::Range<Bytes>,
+    ) -> impl Iterator<Item = Result<(Bytes, Bytes), DiskError>> {
+        self.read_first(self.inner.mirror_records(range))
+    }
+
+    fn mirror_record(&self, key: &[u8]) -> Result<Option<Bytes>, DiskError> {
+        self.disk.read()?;
+        Ok(self.inner.mirror_record(key)?)
     }
 
     fn built_value(&self, key: &Key, dot: &Dot) -> Result<Option<Bytes>, DiskError> {

@@ -41,8 +41,9 @@ impl World {
         }
     }
 
-    /// Sets the timer for the machine's next deadline.
+    /// Follows each call of the machine: performs its catch-up actions, and sets the timer for its next deadline.
     pub(crate) fn arm(&mut self, id: NodeId) {
+        self.perform_catch_up(id);
         let now = self.now;
         let Some(node) = self.nodes.get_mut(id) else {
             return;
@@ -108,7 +109,7 @@ impl World {
             Output::OpenStream(peer) => self.open_stream(id, peer),
             Output::Link(peer, epoch) => self.link(id, peer, epoch),
             Output::Unlink(peer) => self.unlink(id, peer),
-            Output::Send(peer, frame) => self.send(id, peer, frame),
+            Output::Send(peer, frame) => self.send(id, peer, frame.into()),
             Output::ReadLog {
                 session,
                 database,

@@ -66,6 +66,7 @@ impl World {
         if let Some(process) = self.process_mut(id) {
             process.engine.remove_all_duplicates(is_holder);
         }
+        self.configure_catch_up(id);
         self.observe(&Observation::Booted { node: id });
         self.count("boots");
         for database in databases {
@@ -236,6 +237,9 @@ impl World {
             .flat_map(|writes| writes.iter())
             .filter(|set| crate::checkers::switches(set))
         {
+            if set.switches_in_place() {
+                self.count("switched_in_place");
+            }
             self.observe(&Observation::Switched {
                 node: id,
                 database: set.database,
@@ -407,7 +411,7 @@ impl World {
                 let reply = match &work {
                     Task::Write(..) | Task::Work(Work::Write { .. }) => Reply::Written(Err(full)),
                     Task::Work(Work::Blocks { .. }) => Reply::Delivered(Err(full)),
-                    Task::Work(_) => Reply::Done(Err(full)),
+                    Task::Work(_) | Task::Mirror(_) => Reply::Done(Err(full)),
                 };
                 self.replied(id, sender, reply);
             } else {

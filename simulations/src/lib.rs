@@ -47,6 +47,7 @@
 //! - Monotonic clocks that run at different rates. The timers of read tasks also keep running during a suspend.
 //! - Signatures, which are replaced by hashes; hash collisions; two validly signed blocks with one dot.
 
+mod catch_up;
 pub mod checkers;
 pub mod cli;
 pub mod clock;

@@ -6,6 +6,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use kvdb_proto::ConnectionId;
+use kvdb_proto::replication::internal::catch_up::{AnyFrame, CatchUpFrame};
 use kvdb_proto::replication::wire::Frame;
 
 use crate::observe::NodeId;
@@ -150,6 +151,7 @@ pub(crate) struct Conn {
 #[derive(Debug)]
 pub(crate) enum Item {
     Frame(Frame, u64),
+    CatchUp(crdt::DatabaseId, CatchUpFrame, u64),
     Garbage(String, u64),
     End(&'static str),
 }
@@ -158,7 +160,7 @@ pub(crate) enum Item {
 #[derive(Debug, Default)]
 pub(crate) struct Flow {
     /// Frames that wait for the writer.
-    pub(crate) queue: VecDeque<Frame>,
+    pub(crate) queue: VecDeque<AnyFrame>,
     pub(crate) queued_bytes: usize,
     /// Bytes on their way or waiting for the reader.
     pub(crate) in_flight: u64,

@@ -8,6 +8,7 @@ use crdt::snapshot::Chunk;
 use crdt::testing::FakeVerifier;
 use crdt::{Block, BlockError};
 use kvdb_proto::PeerId;
+use kvdb_proto::replication::internal::catch_up::{self, AnyFrame};
 use kvdb_proto::replication::limits::{
     FAREWELL, PEER_UNMERGED_BYTES, WRITE_QUEUE_BYTES, WRITE_TIMEOUT,
 };
@@ -244,7 +245,7 @@ impl World {
         }
     }
 
-    pub(crate) fn send(&mut self, id: NodeId, peer: PeerId, frame: Frame) {
+    pub(crate) fn send(&mut self, id: NodeId, peer: PeerId, frame: AnyFrame) {
         let Some(other) = self.node_of(&peer) else {
             return;
         };
@@ -255,7 +256,7 @@ impl World {
             .copied();
         let Some((stream, side)) = link else { return };
         match &frame {
-            Frame::Blocks { database, blocks } => {
+            AnyFrame::Sync(Frame::Blocks { database, blocks }) => {
                 if self.is_edge(id) && !self.is_edge(other) {
                     self.count("blocks_from_edges");
                 }
@@ -266,16 +267,16 @@ impl World {
                     blocks,
                 });
             }
-            Frame::Error {
+            AnyFrame::Sync(Frame::Error {
                 code: ErrorCode::Protocol,
                 text,
-            } => self.observe(&Observation::CutOff {
+            }) => self.observe(&Observation::CutOff {
                 node: id,
                 what: text,
             }),
-            Frame::Ack {
+            AnyFrame::Sync(Frame::Ack {
                 database, durable, ..
-            } if !durable.is_empty() => {
+            }) if !durable.is_empty() => {
                 self.observe(&Observation::Acked {
                     node: id,
                     to: other,
@@ -323,7 +324,7 @@ impl World {
             };
             let hint = frame.size_hint();
             flow.queued_bytes = flow.queued_bytes.saturating_sub(hint);
-            let blocks = matches!(frame, Frame::Blocks { .. });
+            let blocks = matches!(frame, AnyFrame::Sync(Frame::Blocks { .. }));
             let mut written = now;
             for bytes in self.on_the_wire(from, to, frame) {
                 let Some(flow) = self
@@ -353,7 +354,11 @@ impl World {
     }
 
     /// The bytes that go out for a frame, as the sender's version, its honesty and the path's faults make them.
-    fn on_the_wire(&mut self, from: NodeId, to: NodeId, mut frame: Frame) -> Vec<Bytes> {
+    fn on_the_wire(&mut self, from: NodeId, to: NodeId, frame: AnyFrame) -> Vec<Bytes> {
+        // Only values have checksums there. The transport authenticates the rest, and a sender of rows is trusted with them.
+        let AnyFrame::Sync(mut frame) = frame else {
+            return vec![frame.encode()];
+        };
         let Some(node) = self.nodes.get_mut(from) else {
             return Vec::new();
         };
@@ -440,8 +445,9 @@ impl World {
             return;
         }
         let len = bytes.len() as u64;
-        let item = match Frame::decode(bytes) {
-            Ok(frame) => Item::Frame(frame, len),
+        let item = match AnyFrame::decode(bytes) {
+            Ok(AnyFrame::Sync(frame)) => Item::Frame(frame, len),
+            Ok(AnyFrame::CatchUp(database, frame)) => Item::CatchUp(database, frame, len),
             Err(error) => Item::Garbage(error.to_string(), len),
         };
         stream.flows.of(side).unread.push_back(item);
@@ -519,7 +525,19 @@ impl World {
             let Some(peer) = self.peer_of(other) else {
                 return;
             };
-            self.input_to(me, incarnation, Input::Stream(peer, epoch, event));
+            match event {
+                Read::Sync(event) => {
+                    self.input_to(me, incarnation, Input::Stream(peer, epoch, event));
+                }
+                Read::CatchUp(database, frame) if self.lives(me, incarnation) => {
+                    self.catch_up_event(
+                        me,
+                        catch_up::Event::Frame(peer, database, frame),
+                        Some(epoch),
+                    );
+                }
+                Read::CatchUp(..) => {}
+            }
         }
     }
 
@@ -644,12 +662,14 @@ impl Verified {
     }
 }
 
-fn event_of(
-    item: Item,
-    room: Reservation,
-    verified: &mut Verified,
-) -> (StreamEvent<Reservation>, u64) {
-    match item {
+enum Read {
+    Sync(StreamEvent<Reservation>),
+    CatchUp(crdt::DatabaseId, catch_up::CatchUpFrame),
+}
+
+fn event_of(item: Item, room: Reservation, verified: &mut Verified) -> (Read, u64) {
+    let (event, len) = match item {
+        Item::CatchUp(database, frame, len) => return (Read::CatchUp(database, frame), len),
         Item::Garbage(what, len) => (StreamEvent::Garbage(what), len),
         Item::End(cause) => (StreamEvent::Ended(cause.to_owned()), 0),
         Item::Frame(Frame::Blocks { database, blocks }, len) => {
@@ -671,5 +691,6 @@ fn event_of(
             (event, len)
         }
         Item::Frame(frame, len) => (StreamEvent::Frame(frame), len),
-    }
+    };
+    (Read::Sync(event), len)
 }

@@ -214,7 +214,7 @@ impl Driver {
                 if let Some(Ok(database)) = self.copies.get(&id).filter(|_| holder.is_some())
                     && !self.store.sessions(id).await.is_downloading
                 {
-                    if let Err(error) = EdgeCopy::new(database).check_space().await {
+                    if let Err(error) = EdgeCopy::new(database).check_space() {
                         self.machine
                             .switched(id, Err(error.to_string()), self.started.elapsed());
                         return Err(error);

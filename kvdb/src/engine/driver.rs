@@ -20,7 +20,7 @@ use crdt::{
     SnapshotWrite, Source, Stamp, Store,
 };
 use kvdb_proto::engine::history::HistoryOptions;
-use kvdb_proto::engine::internal::Task;
+use kvdb_proto::engine::internal::{MirrorStep, MirrorTask, Taken, Task};
 use kvdb_proto::engine::machine::{Engine, Reply, Work};
 use kvdb_proto::engine::types::{Delivery, Truncated, WriteError, Written};
 use parking_lot::Mutex;
@@ -337,6 +337,16 @@ where
         self.done(Work::Stage { database, write }).await
     }
 
+    pub(crate) async fn stage_mirror(
+        &self,
+        database: DatabaseId,
+        step: MirrorStep,
+    ) -> Result<Taken, WriteError> {
+        let (task, taken) = MirrorTask::new(database, step);
+        self.done(Task::Mirror(task)).await?;
+        Ok(taken.get().cloned().unwrap_or_default())
+    }
+
     /// Takes no write and no block in from now on, or does so again.
     ///
     /// # Errors
@@ -546,7 +556,7 @@ where
         drop(self.0.store.lock().take());
     }
 
-    async fn done(&self, work: Work) -> Result<(), WriteError> {
+    async fn done(&self, work: impl Into<Task>) -> Result<(), WriteError> {
         match self.ask(work, false).await? {
             Reply::Done(result) => result,
             _ => Err(WriteError::Closed),

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use crdt::{DatabaseId, Store};
 use kvdb_proto::engine::internal::{Level, Oversized, Screened, Space, Task};
-use kvdb_proto::engine::machine::{Engine, TurnOutcome, Work};
+use kvdb_proto::engine::machine::{Engine, TurnOutcome};
 use kvdb_proto::engine::queue::inbox_cost;
 use kvdb_proto::engine::types::SnapshotOutcome;
 use kvdb_proto::replication::access::Policy;
@@ -129,9 +129,7 @@ impl Gauge {
         let bytes = |tasks: &[Task]| tasks.iter().map(|it| inbox_cost(it.bytes()) as u64).sum();
         let (before, mut added): (u64, u64) = (self.work_bytes.load(Relaxed), bytes(tasks));
         let (mut space, mut screened) = (self.space(), Screened::default());
-        let is_staging = tasks
-            .iter()
-            .any(|it| matches!(it, Task::Work(Work::Stage { .. })));
+        let is_staging = tasks.iter().any(Task::is_staging);
         if space.level >= Level::Full
             || is_staging
             || engine.joining()
@@ -146,7 +144,7 @@ impl Gauge {
             screened = space.screen(tasks, engine, &policy, (&mut oversized, self.uptime()));
             *self.oversized.lock() = oversized;
             if let Some(database) = screened.abandoned {
-                tracing::warn!(%database, "no space to apply a snapshot, which takes twice the size of the database and its history; will retry");
+                tracing::warn!(%database, "no space to apply a snapshot; will retry");
             }
             added = bytes(tasks);
             let mut state = self.state.lock();

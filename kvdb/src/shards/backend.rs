@@ -2,13 +2,16 @@
 
 use std::sync::Arc;
 
+use crdt::internal::mirror::{Goal, Request, Response, Split};
 use crdt::{Block, Cursor, DatabaseId, Dot, SnapshotId, SnapshotWrite, Source};
 use futures::future::OptionFuture;
+use kvdb_proto::engine::internal::{MirrorStep, Taken};
 use kvdb_proto::engine::types::{Delivery, EngineEvent, LogChunk, WriteError};
 use kvdb_proto::error::ReadError;
 use kvdb_proto::replication::backend::{
     Backend, BackendError, LogSource, SnapshotView, opened_view,
 };
+use kvdb_proto::replication::internal::catch_up::{Survey, survey};
 use kvdb_proto::replication::ranges::{RangeRead, RangeTask, read_range};
 use kvdb_proto::replication::sync::{OpenedView, ReadChunk};
 
@@ -74,6 +77,29 @@ impl Backend for EngineBackend {
         })
     }
 
+    const KEEPS_MIRRORS: bool = true;
+
+    fn survey(
+        &self,
+        database: &DatabaseId,
+        goal: Goal,
+        splits: &[Split],
+    ) -> Result<Survey, BackendError> {
+        self.read(database, |store| {
+            Ok(survey(&store.snapshot(database)?, goal, splits))
+        })?
+        .map_err(|error| BackendError(error.to_string()))
+    }
+
+    async fn stage_mirror(
+        &self,
+        database: DatabaseId,
+        step: MirrorStep,
+    ) -> Result<Taken, WriteError> {
+        let shard = self.0.of(&database).ok_or(WriteError::Closed)?;
+        shard.engine.stage_mirror(database, step).await
+    }
+
     type View = RocksSnapshotView;
 
     fn view(&self, database: &DatabaseId) -> Result<RocksSnapshotView, BackendError> {
@@ -95,6 +121,10 @@ impl SnapshotView for RocksSnapshotView {
             .state()
             .map_err(|error| BackendError(error.to_string()))?;
         Ok(opened_view(id, &state))
+    }
+
+    fn respond(&self, request: Request, budget: usize) -> Result<Vec<Response>, BackendError> {
+        (self.0.respond(request, budget)).map_err(|error| BackendError(error.to_string()))
     }
 
     fn read(&self, at: &Cursor) -> Result<ReadChunk, BackendError> {

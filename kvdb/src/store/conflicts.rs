@@ -50,7 +50,14 @@ impl Conflicts {
         write: impl FnOnce() -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
         let _committing = self.committing.lock();
-        let counted = sets.filter(|(_, numbers)| self.counts.lock().contains_key(&numbers.rows));
+        let counted = sets.filter(|(set, numbers)| {
+            let mut counts = self.counts.lock();
+            if set.switches_in_place() {
+                // The next set of the commit changes the same rows again.
+                counts.remove(&numbers.rows);
+            }
+            counts.contains_key(&numbers.rows)
+        });
         let changes = counted.map(|(set, numbers)| {
             let before = RocksView::live(inner, Arc::clone(numbers));
             (numbers.rows, change(set, &before))

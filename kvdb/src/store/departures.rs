@@ -84,8 +84,22 @@ impl Departures {
 
     /// Journals a commit, or ends the journal if that is impossible.
     pub(super) fn record(&self, sets: &[WriteSet], batch: &WriteBatch) {
+        // A snapshot's steps also write outside the batch.
+        let is_whole = |database: &DatabaseId| {
+            let set = sets.iter().find(|it| it.database == *database);
+            set.map(|it| it.snapshot.is_empty())
+        };
+        self.record_batch(is_whole, batch);
+    }
+
+    /// `is_whole` says whether the batch has all of a database's changes, if it has any.
+    pub(super) fn record_batch(
+        &self,
+        is_whole: impl Fn(&DatabaseId) -> Option<bool>,
+        batch: &WriteBatch,
+    ) {
         self.journal.lock().take_if(|journal| {
-            let Some(set) = sets.iter().find(|it| it.database == journal.database) else {
+            let Some(is_whole) = is_whole(&journal.database) else {
                 return false;
             };
             let is_complete = visit(batch, |id, key, value| {
@@ -98,8 +112,7 @@ impl Departures {
                         .push((*family, key.to_vec(), value.map(<[u8]>::to_vec)));
                 }
             });
-            // A snapshot's steps also write outside the batch.
-            !is_complete || !set.snapshot.is_empty() || journal.bytes > MAX_JOURNAL_BYTES
+            !is_complete || !is_whole || journal.bytes > MAX_JOURNAL_BYTES
         });
     }
 

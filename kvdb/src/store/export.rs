@@ -4,9 +4,11 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use crdt::internal::mirror::{Request, Response, respond};
 use crdt::limits::CHUNK_BYTES;
 use crdt::snapshot::{Piece, SnapshotReadError, read_piece};
 use crdt::{Cursor, DatabaseId, ReplicaState, View as _};
+use kvdb_proto::replication::internal::catch_up::RESPONSE_FRAME_BYTES;
 use parking_lot::Mutex;
 use thiserror::Error;
 
@@ -27,6 +29,11 @@ pub struct ExportView {
 enum Ask {
     State(SyncSender<ReplicaState>),
     Read(Cursor, SyncSender<Result<Piece, ExportError>>),
+    Respond(
+        Request,
+        usize,
+        SyncSender<Result<Vec<Response>, ExportError>>,
+    ),
 }
 
 /// Why a standing view cannot be read.
@@ -90,6 +97,14 @@ impl ExportView {
         self.ask(|reply| Ask::Read(at.clone(), reply))?
     }
 
+    pub(crate) fn respond(
+        &self,
+        request: Request,
+        budget: usize,
+    ) -> Result<Vec<Response>, ExportError> {
+        self.ask(|reply| Ask::Respond(request, budget, reply))?
+    }
+
     fn ask<T>(&self, ask: impl FnOnce(SyncSender<T>) -> Ask) -> Result<T, ExportError> {
         let (reply, answer) = sync_channel(1);
         let asks = self.asks.as_ref().ok_or(ExportError::Ended)?;
@@ -115,6 +130,10 @@ fn serve(
             Ok(Ask::Read(at, reply)) => {
                 _ = reply
                     .send(read_piece(&view, &state, &at, CHUNK_BYTES).map_err(ExportError::from));
+            }
+            Ok(Ask::Respond(request, budget, reply)) => {
+                let frames = respond((&view, &state), &request, budget, RESPONSE_FRAME_BYTES);
+                _ = reply.send(frames.map_err(ExportError::from));
             }
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => break,

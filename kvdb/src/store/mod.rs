@@ -30,6 +30,7 @@ mod files;
 mod lifecycle;
 mod local_records;
 mod migrate;
+mod mirror;
 mod moving;
 mod options;
 mod reclaim;
@@ -444,7 +445,7 @@ impl Store for RocksStore {
             if !set.snapshot.is_empty() {
                 let done = inner.staging_area().run(
                     (**numbers, self.path()),
-                    &set.snapshot,
+                    set,
                     &mut assembly,
                     &mut switches,
                 );
@@ -490,6 +491,14 @@ impl Store for RocksStore {
         let (inner, numbers) = (&self.0.inner, self.numbers(database)?);
         let staging = inner.staging_area();
         staging.restore_history(inner, *numbers, crdt::limits::MAX_JOIN_BYTES)
+    }
+
+    fn write_mirror(
+        &mut self,
+        database: &DatabaseId,
+        records: &[(bytes::Bytes, Option<bytes::Bytes>)],
+    ) -> Result<(), StoreError> {
+        self.write_records(database, records)
     }
 
     fn goes_on(&self) -> bool {

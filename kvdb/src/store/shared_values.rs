@@ -5,13 +5,14 @@
 //! raises the writer's floor to 5 deletes both.
 //!
 //! A snapshot replaces the rows and their values, but keeps the history, so [`restore_history`] first makes those blocks whole.
-//! It moves a retained value into its block, so that an abandoned join leaves no second copy of it.
+//! It moves a retained value into its block, so that an abandoned join leaves no second copy of it. A join in place
+//! restores nothing: a block that it leaves below a floor may lose its large values, and then counts as discarded.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use crdt::{Dot, Dropped, Durability, Key, ReplicaId, View as _, WriteSet};
+use crdt::{Dot, Dropped, Durability, Key, ReplicaId, SnapshotWrite, View as _, WriteSet};
 use kvdb_proto::format::layout::{self, Family, Writer};
 use kvdb_proto::internal::{
     omits_values, read_retained_bytes, read_retained_key, retained_bytes_key, retained_prefix,
@@ -32,12 +33,24 @@ pub(super) struct Releases<'a>(BTreeMap<(u32, u32), Release<'a>>);
 struct Release<'a> {
     values: Vec<(&'a Key, &'a Dropped)>,
     floors: BTreeMap<ReplicaId, u64>,
+    /// The commit discards all history, and [`delete_all_retained`] has run.
+    is_replaced: bool,
 }
 
 impl<'a> Releases<'a> {
     pub(super) fn add(&mut self, set: &'a WriteSet, Numbers { number, rows }: Numbers) {
+        if set.switches_in_place()
+            && matches!(set.snapshot.last(), Some(SnapshotWrite::Replace { .. }))
+        {
+            self.0.entry((number, rows)).or_default().is_replaced = true;
+        }
         for write in &set.rows {
-            for dropped in write.removed().filter(|it| layout::is_apart(it.len)) {
+            // A replacement can undo a touch, and keeps the value.
+            let stays = |dot: Dot| write.row.dots().any(|it| it == dot);
+            for dropped in write
+                .removed()
+                .filter(|it| layout::is_apart(it.len) && !stays(it.dot))
+            {
                 let release = self.0.entry((number, rows)).or_default();
                 release.values.push((&write.key, dropped));
             }
@@ -60,7 +73,11 @@ impl Release<'_> {
     fn write(mut self, numbers: Numbers, out: &mut Assembly<'_>) -> Result<(), StoreError> {
         let (inner, rows) = (out.inner, numbers.rows);
         let (view, values) = (live(inner, numbers), inner.family(Family::Values));
-        let before = retained_bytes(inner, rows)?;
+        let before = if self.is_replaced {
+            0
+        } else {
+            retained_bytes(inner, rows)?
+        };
         let mut bytes = before;
         for (&replica, &floor) in self.floors.iter().filter(|_| before > 0) {
             let seqs = view.floor(&replica)?.saturating_add(1)..=floor;
@@ -75,7 +92,7 @@ impl Release<'_> {
                     .entry(dot.replica)
                     .or_insert(view.floor(&dot.replica)?),
             };
-            if dot.seq <= floor {
+            if dot.seq <= floor || self.is_replaced {
                 out.key.value_key(rows, key, dot);
                 out.delete(values);
             } else {
@@ -91,6 +108,26 @@ impl Release<'_> {
         }
         Ok(())
     }
+}
+
+/// Runs before a replacement in place adds its rows, which may bring a retained value back.
+pub(super) fn delete_all_retained(
+    out: &mut Assembly<'_>,
+    numbers: Numbers,
+) -> Result<(), StoreError> {
+    if retained_bytes(out.inner, numbers.rows)? > 0 {
+        for (replica, entry) in live(out.inner, numbers).state()?.vv {
+            delete_retained(
+                out.inner,
+                &mut out.batch,
+                numbers.rows,
+                replica,
+                1..=entry.seq,
+            )?;
+        }
+        put_retained_bytes(out.inner, &mut out.batch, numbers.rows, 0);
+    }
+    Ok(())
 }
 
 /// Deletes the retained values of a writer's blocks, and returns their bytes.

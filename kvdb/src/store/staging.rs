@@ -11,7 +11,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 
 use crdt::snapshot::Purpose;
-use crdt::{Dot, Durability, Expiry, Key, LogEntry, Row, SnapshotWrite};
+use crdt::{Dot, Durability, Expiry, Key, LogEntry, Row, SnapshotWrite, WriteSet};
 use kvdb_proto::format::catalog::local_record_key;
 use kvdb_proto::format::layout::{self, Family, Malformed, Writer};
 use kvdb_proto::limits::{BUILD_BATCH_BYTES, BUILD_FILE_BYTES};
@@ -23,7 +23,7 @@ use super::commit::Assembly;
 use super::error::{Locate as _, StoreError};
 use super::options::row_files;
 use super::rocks::Inner;
-use super::shared_values::restore_history;
+use super::shared_values::{delete_all_retained, restore_history};
 
 /// Files of rows that were not taken in yet.
 const BUILDING: &str = "building";
@@ -130,7 +130,7 @@ impl StagingArea {
     pub(super) fn run(
         &self,
         (numbers, directory): (Numbers, &Path),
-        writes: &[SnapshotWrite],
+        set: &WriteSet,
         assembly: &mut Assembly<'_>,
         switches: &mut Vec<Numbers>,
     ) -> Result<(), StoreError> {
@@ -140,23 +140,20 @@ impl StagingArea {
             inner,
             batch: WriteBatch::default(),
         };
-        for write in writes {
+        for write in &set.snapshot {
             match write {
                 SnapshotWrite::Discard => {
-                    assembly.staging_clear(number);
+                    assembly.staging_discard(number)?;
                     self.forget(number, directory);
                 }
                 SnapshotWrite::Begin { head } => {
-                    assembly.staging_clear(number);
+                    assembly.staging_discard(number)?;
                     assembly.staging_head(number, head);
                     self.forget(number, directory);
                 }
                 SnapshotWrite::Chunk { index, next, bytes } => {
                     assembly.staging_chunk(number, *index, next, bytes);
-                    let sequence = inner.rocks().latest_sequence_number();
-                    assembly.record.version().put(&sequence.to_be_bytes());
-                    let (catalog, key) = (inner.family(Family::Catalog), last_chunk_key(number));
-                    assembly.batch.put_cf(catalog, key, assembly.record.bytes());
+                    assembly.note_staged(number);
                 }
                 SnapshotWrite::Build => {
                     self.forget(number, directory);
@@ -192,6 +189,19 @@ impl StagingArea {
                     built.sealed = true;
                 }
                 SnapshotWrite::Patch(rows) => assembly.patch(rows, self.rows(number)?),
+                SnapshotWrite::Switch { revision } if set.switches_in_place() => {
+                    assembly.log_switch(number, *revision);
+                }
+                SnapshotWrite::Replace { revision } if set.switches_in_place() => {
+                    delete_all_retained(assembly, numbers)?;
+                    assembly.clear_replica(number);
+                    assembly.switch(
+                        number,
+                        numbers.rows,
+                        *revision,
+                        Some(StoreId(rand::random())),
+                    )?;
+                }
                 SnapshotWrite::Switch { revision } | SnapshotWrite::Replace { revision } => {
                     let mut store = None;
                     if matches!(write, SnapshotWrite::Replace { .. }) {
@@ -201,7 +211,7 @@ impl StagingArea {
                         self.restore_history(inner, numbers, usize::MAX)?;
                     }
                     let rows = self.rows(number)?;
-                    assembly.switch(number, rows, LogEntry::switch(*revision), store)?;
+                    assembly.switch(number, rows, *revision, store)?;
                     switches.push(Numbers { rows, ..numbers });
                 }
             }
@@ -340,7 +350,8 @@ impl StagingArea {
     }
 }
 
-/// The record of the sequence number at a database's last chunk. It outlives the chunk, whose bytes stay in the files.
+/// The record of the sequence number at a database's last chunk, or at the end of its last mirror. It outlives them, since their
+/// bytes stay in the files.
 pub(super) fn last_chunk_key(number: u32) -> Vec<u8> {
     local_record_key(&format!("last-chunk-{number}"))
 }
@@ -429,6 +440,23 @@ impl Assembly<'_> {
             .delete_range_cf(self.inner.family(Family::Staging), &range.start, &range.end);
     }
 
+    /// A mirror's values stay in the files, so a purge must erase again.
+    fn staging_discard(&mut self, number: u32) -> Result<(), StoreError> {
+        let head = self.key.staging_head_key(number).bytes();
+        if self.inner.get(Family::Staging, head, |_| Ok(()))?.is_some() {
+            self.note_staged(number);
+        }
+        self.staging_clear(number);
+        Ok(())
+    }
+
+    fn note_staged(&mut self, number: u32) {
+        let sequence = self.inner.rocks().latest_sequence_number();
+        self.record.version().put(&sequence.to_be_bytes());
+        let (catalog, key) = (self.inner.family(Family::Catalog), last_chunk_key(number));
+        self.batch.put_cf(catalog, key, self.record.bytes());
+    }
+
     fn staging_head(&mut self, number: u32, head: &[u8]) {
         self.key.staging_head_key(number);
         self.record.staging_head(head);
@@ -454,13 +482,17 @@ impl Assembly<'_> {
         &mut self,
         number: u32,
         rows: u32,
-        entry: LogEntry,
+        revision: u64,
         store: Option<StoreId>,
     ) -> Result<(), StoreError> {
         self.staging_clear(number);
-        self.key.log_key(number, entry.revision);
-        self.record.log(&entry.dot, 0);
-        self.put(self.inner.family(Family::Log));
+        self.log_switch(number, revision);
         catalog::switch_rows(self.inner, &mut self.batch, number, rows, store)
+    }
+
+    fn log_switch(&mut self, number: u32, revision: u64) {
+        self.key.log_key(number, revision);
+        self.record.log(&LogEntry::switch(revision).dot, 0);
+        self.put(self.inner.family(Family::Log));
     }
 }

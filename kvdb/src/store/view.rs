@@ -18,7 +18,7 @@ use kvdb_proto::internal::{PinnedGaps, omits_values, read_ages, restore_block, r
 use super::catalog::Numbers;
 use super::error::{Locate as _, StoreError};
 use super::rocks::{Inner, NotCached, Snapshot};
-use super::row_gaps;
+use super::{mirror, row_gaps};
 
 /// Room for most keys of records, so that building one allocates once.
 const KEY_CAPACITY: usize = 128;
@@ -466,7 +466,34 @@ impl View for RocksView<'_> {
     }
 
     fn oldest_requests(&self) -> impl Iterator<Item = Result<(Stamp, RequestId), StoreError>> {
-        let range = layout::number_range(self.numbers.number);
+        self.requests_since(Stamp(0))
+    }
+
+    fn mirror_records(
+        &self,
+        range: Range<Bytes>,
+    ) -> impl Iterator<Item = Result<(Bytes, Bytes), StoreError>> {
+        let key =
+            |key: &[u8]| with_key_buffer(|it| mirror::key(it, self.numbers.number, key).to_vec());
+        self.records(
+            Family::Staging,
+            key(&range.start)..key(&range.end),
+            Ascending,
+            mirror::read,
+        )
+    }
+
+    fn mirror_record(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        let key = |buffer: &mut Writer| _ = mirror::key(buffer, self.numbers.number, key);
+        self.get(Family::Staging, key, layout::read_staging_head)
+    }
+
+    fn requests_since(
+        &self,
+        stamp: Stamp,
+    ) -> impl Iterator<Item = Result<(Stamp, RequestId), StoreError>> {
+        let mut range = layout::number_range(self.numbers.number);
+        range.start.extend_from_slice(&stamp.0.to_be_bytes());
         let groups = self.records(Family::Ages, range, Ascending, read_ages);
         groups.flat_map(|group| match group {
             Ok(group) => group.into_iter().map(Ok).collect(),

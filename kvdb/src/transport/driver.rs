@@ -2,6 +2,7 @@
 //!
 //! It is a part of the [event loop](super::EventLoop), and never blocks. Log reads run on blocking threads.
 
+mod catch_up;
 mod discovery;
 #[cfg(test)]
 mod tests;
@@ -21,6 +22,9 @@ use kvdb_proto::engine::types::WriteError;
 use kvdb_proto::replication::access::{Access, Policy};
 use kvdb_proto::replication::backend::{Backend, SnapshotView as _, read};
 use kvdb_proto::replication::gossip::GossipOptions;
+use kvdb_proto::replication::internal::catch_up::{
+    AnyFrame, Event as CatchUpEvent, NEWCOMER_BYTES, enable, take_actions,
+};
 use kvdb_proto::replication::internal::{
     abort_interrupted_snapshots, dial_added_peers, download, frames_arriving, moving_links,
     postpone_challenges,
@@ -41,7 +45,7 @@ use super::EventSource;
 use super::app_streams::Streams;
 use super::handle::{Command, NetHandle, Shared};
 use super::options::{NetworkError, NetworkOptions};
-use super::streams::{Link, StreamEvent, longest_queue};
+use super::streams::{Link, Report, longest_queue};
 use super::swarm::{Event, Network};
 use super::verifier::BlockVerifier;
 
@@ -63,6 +67,7 @@ enum Done<V> {
     /// Passed to the machine unchanged.
     Input(Box<Input<OwnedSemaphorePermit>>),
     Discovery(DiscoveryEvent),
+    CatchUp(CatchUpEvent),
     ViewOpened(SnapshotId, Option<(OpenedView, Arc<V>)>),
     Opened(PeerId, Result<Stream, String>),
     Incoming(PeerId, Stream),
@@ -129,7 +134,7 @@ pub(crate) fn spawn_with<B: Backend, N: EventSource>(
     let streams = Streams::new(network.control(), commands.downgrade(), network.links());
     let (durable, _) = broadcast::channel(MAX_DURABLE_CHANGES);
 
-    let machine = NetMachine::new(NetMachineOptions {
+    let mut machine = NetMachine::new(NetMachineOptions {
         me,
         bootstrap,
         gossip: GossipOptions {
@@ -141,6 +146,9 @@ pub(crate) fn spawn_with<B: Backend, N: EventSource>(
         gossip_random: Box::new(rand::random),
         random: Box::new(rand::random),
     });
+    if B::KEEPS_MIRRORS {
+        enable(&mut machine, NEWCOMER_BYTES);
+    }
     let (machine, event_loop) = (Arc::new(Mutex::new(machine)), network.event_loop.clone());
     let handle = NetHandle {
         peer: me,
@@ -236,7 +244,7 @@ pub(super) struct Driver<B: Backend> {
     status_pause: Moment,
     shared: Arc<Mutex<Shared>>,
     durable: broadcast::Sender<DatabaseId>,
-    reports: mpsc::Sender<(PeerId, u64, StreamEvent)>,
+    reports: mpsc::Sender<(PeerId, u64, Report)>,
     verifier: Arc<BlockVerifier>,
     /// Bytes queued for all peers.
     queued: Arc<AtomicUsize>,
@@ -248,7 +256,7 @@ impl<B: Backend> Driver<B> {
         mut self,
         mut events: N,
         mut commands: mpsc::Receiver<Command>,
-        mut streams: mpsc::Receiver<(PeerId, u64, StreamEvent)>,
+        mut streams: mpsc::Receiver<(PeerId, u64, Report)>,
         mut finished: mpsc::Receiver<Done<B::View>>,
     ) {
         let mut handles = true;
@@ -450,13 +458,20 @@ impl<B: Backend> Driver<B> {
         for output in outputs {
             self.output(output, Some((id, &from)));
         }
+        self.execute(Vec::new());
     }
 
     fn execute(&mut self, mut outputs: Vec<Output<OwnedSemaphorePermit>>) {
         for output in outputs.drain(..) {
             self.output(output, None);
         }
-        kvdb_proto::replication::internal::recycle_outputs(&mut self.machine.lock(), outputs);
+        let mut machine = self.machine.lock();
+        kvdb_proto::replication::internal::recycle_outputs(&mut machine, outputs);
+        let actions = take_actions(&mut machine);
+        drop(machine);
+        for action in actions {
+            self.perform(action);
+        }
     }
 
     fn output(
@@ -501,19 +516,7 @@ impl<B: Backend> Driver<B> {
             Output::Unlink(peer) => drop(self.links.remove(&peer)),
             Output::Send(peer, frame) => {
                 self.network.pinger.sending(peer, &frame);
-                if let Some(error) = self
-                    .links
-                    .get(&peer)
-                    .and_then(|link| link.send(frame).err())
-                {
-                    tracing::warn!(%peer, %error, "disconnecting");
-                    self.input(Input::QueueFull(peer));
-                } else if let Some((worst, queued)) =
-                    longest_queue(&self.links, self.queued.load(Ordering::Relaxed))
-                {
-                    tracing::warn!(peer = %worst, queued, "send queues are full; disconnecting the peer with the largest backlog");
-                    self.input(Input::QueueFull(worst));
-                }
+                self.send(peer, frame.into());
             }
             Output::OpenView { .. }
             | Output::ReadView { .. }
@@ -560,6 +563,18 @@ impl<B: Backend> Driver<B> {
             }
             // The machine already logs it and shows it in the status.
             Output::Disagreement(..) => self.touch_status(),
+        }
+    }
+
+    fn send(&mut self, peer: PeerId, frame: AnyFrame) {
+        if let Some(error) = (self.links.get(&peer)).and_then(|link| link.send(frame).err()) {
+            tracing::warn!(%peer, %error, "disconnecting");
+            self.input(Input::QueueFull(peer));
+        } else if let Some((worst, queued)) =
+            longest_queue(&self.links, self.queued.load(Ordering::Relaxed))
+        {
+            tracing::warn!(peer = %worst, queued, "send queues are full; disconnecting the peer with the largest backlog");
+            self.input(Input::QueueFull(worst));
         }
     }
 
@@ -703,9 +718,14 @@ impl<B: Backend> Driver<B> {
         });
     }
 
-    fn stream_event(&mut self, peer: PeerId, epoch: u64, event: StreamEvent) {
+    fn stream_event(&mut self, peer: PeerId, epoch: u64, report: Report) {
         self.touch_status();
-        self.input(Input::Stream(peer, epoch, event));
+        match report {
+            Report::Sync(event) => self.input(Input::Stream(peer, epoch, event)),
+            Report::CatchUp(database, frame, _room) => {
+                self.catch_up_event(CatchUpEvent::Frame(peer, database, frame), Some(epoch));
+            }
+        }
     }
 
     fn finished(&mut self, done: Done<B::View>) {
@@ -718,6 +738,7 @@ impl<B: Backend> Driver<B> {
                 });
                 self.input(Input::ViewOpened(id, opened));
             }
+            Done::CatchUp(event) => self.catch_up_event(event, None),
             Done::Discovery(event) => self.discover(event),
             Done::Input(input) => self.input(*input),
             Done::Opened(peer, outcome) => {

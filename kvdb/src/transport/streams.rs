@@ -11,7 +11,7 @@ use futures::future::AbortHandle;
 use futures::io::{
     AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader, BufWriter,
 };
-use kvdb_proto::replication::internal::write_frame;
+use kvdb_proto::replication::internal::catch_up::{AnyFrame, CatchUpFrame};
 use kvdb_proto::replication::limits::{
     ALL_WRITE_QUEUES_BYTES, BLOCKS_FRAME_BYTES, FAREWELL, FRAME_TIMEOUT, HELLO_TIMEOUT,
     MAX_FRAME_ENTRIES, PEER_QUEUE_BYTES, PEER_UNMERGED_BYTES, WRITE_QUEUE_BYTES, WRITE_TIMEOUT,
@@ -41,6 +41,9 @@ const INITIAL_BUFFER_BYTES: usize = BLOCKS_FRAME_BYTES + (4 << 10);
 /// stream and its buffer for days.
 const PIECE_BYTES: usize = 16 << 10;
 
+/// The least memory charged for a catch-up frame, whose positions grow when they are decoded.
+const CATCH_UP_BYTES: usize = 256 << 10;
+
 /// A stream event. Blocks hold part of their peer's memory budget until merged.
 pub(super) type StreamEvent = kvdb_proto::replication::machine::StreamEvent<OwnedSemaphorePermit>;
 
@@ -67,7 +70,7 @@ pub(super) struct Link {
     vector_bytes: AtomicUsize,
     /// What the next frame waits for.
     pub(super) pause: parking_lot::Mutex<Option<oneshot::Receiver<()>>>,
-    frames: mpsc::UnboundedSender<(Frame, Queued)>,
+    frames: mpsc::UnboundedSender<(AnyFrame, Queued)>,
     queued: Arc<AtomicUsize>,
     /// The same of all links.
     all: Arc<AtomicUsize>,
@@ -105,7 +108,14 @@ impl Drop for Queued {
 }
 
 /// Carries stream events to the driver, tagged with peer and epoch.
-pub(super) type Reports = mpsc::Sender<(PeerId, u64, StreamEvent)>;
+pub(super) type Reports = mpsc::Sender<(PeerId, u64, Report)>;
+
+#[derive(Debug)]
+pub(super) enum Report {
+    Sync(StreamEvent),
+    /// It holds part of its peer's memory budget until the driver has taken it.
+    CatchUp(crdt::DatabaseId, CatchUpFrame, OwnedSemaphorePermit),
+}
 
 impl Link {
     pub(super) fn start<S>(
@@ -140,7 +150,7 @@ impl Link {
                     error => StreamEvent::Ended(error.to_string()),
                 };
                 // Fails only if the driver has stopped.
-                let _ = reports.send((peer, epoch, event)).await;
+                let _ = reports.send((peer, epoch, Report::Sync(event))).await;
             }
         });
         Self {
@@ -165,7 +175,8 @@ impl Link {
     ///
     /// # Errors
     /// When the peer does not read.
-    pub(super) fn send(&self, frame: Frame) -> Result<(), QueueFull> {
+    pub(super) fn send(&self, frame: impl Into<AnyFrame>) -> Result<(), QueueFull> {
+        let frame = frame.into();
         let bytes = frame.size_hint();
         let queued = self.queued.fetch_add(bytes, Ordering::Relaxed);
         self.all.fetch_add(bytes, Ordering::Relaxed);
@@ -179,8 +190,8 @@ impl Link {
             self.vector_bytes.store(0, Ordering::Relaxed);
         }
         let entries = match &frame {
-            Frame::HaveList { entries, .. } => entries.len(),
-            Frame::Ack { durable, .. } => durable.len(),
+            AnyFrame::Sync(Frame::HaveList { entries, .. }) => entries.len(),
+            AnyFrame::Sync(Frame::Ack { durable, .. }) => durable.len(),
             _ => 0,
         };
         if entries == MAX_FRAME_ENTRIES {
@@ -228,7 +239,7 @@ impl Writer {
     async fn run<W: AsyncWrite + Unpin>(
         self,
         mut stream: W,
-        mut frames: mpsc::UnboundedReceiver<(Frame, Queued)>,
+        mut frames: mpsc::UnboundedReceiver<(AnyFrame, Queued)>,
         gone: oneshot::Receiver<()>,
     ) {
         let late = async {
@@ -243,7 +254,11 @@ impl Writer {
         if let Err(error) = end {
             let _ = self
                 .reports
-                .send((self.peer, self.epoch, StreamEvent::Ended(error.to_string())))
+                .send((
+                    self.peer,
+                    self.epoch,
+                    Report::Sync(StreamEvent::Ended(error.to_string())),
+                ))
                 .await;
         }
     }
@@ -251,7 +266,7 @@ impl Writer {
     async fn write<W: AsyncWrite + Unpin>(
         &self,
         stream: &mut W,
-        frames: &mut mpsc::UnboundedReceiver<(Frame, Queued)>,
+        frames: &mut mpsc::UnboundedReceiver<(AnyFrame, Queued)>,
     ) -> std::io::Result<()> {
         let (mut unreported, mut body) = (0, crdt::codec::cbor::Writer::default());
         while let Some((frame, mut counted)) = frames.recv().await {
@@ -263,7 +278,7 @@ impl Writer {
             if size > KEPT_BUFFER_BYTES {
                 body = crdt::codec::cbor::Writer::with_capacity(size);
             }
-            write_frame(&frame, &mut body);
+            frame.write(&mut body);
             let header = header(body.as_slice()).map_err(std::io::Error::other)?;
             for mut left in [header.as_slice(), body.as_slice()] {
                 while !left.is_empty() {
@@ -279,11 +294,11 @@ impl Writer {
             if frames.is_empty() {
                 self.patiently(stream.flush()).await?;
             }
-            if matches!(frame, Frame::Blocks { .. }) {
+            if matches!(frame, AnyFrame::Sync(Frame::Blocks { .. })) {
                 unreported += size;
             }
             if unreported >= REPORT_BYTES {
-                let event = StreamEvent::Written(std::mem::take(&mut unreported));
+                let event = Report::Sync(StreamEvent::Written(std::mem::take(&mut unreported)));
                 let _ = self.reports.send((self.peer, self.epoch, event)).await;
             }
         }
@@ -323,7 +338,21 @@ async fn read<R: AsyncRead + Unpin>(
     loop {
         let body = read_body(&mut spare, &mut stream, wait.take(), FRAME_TIMEOUT).await?;
         stream.frame_ended();
-        let event = match Frame::decode(body)? {
+        let permits = u32::try_from(body.len().max(CATCH_UP_BYTES)).unwrap_or(u32::MAX);
+        let frame = match AnyFrame::decode(body)? {
+            AnyFrame::Sync(frame) => frame,
+            AnyFrame::CatchUp(database, frame) => {
+                let Ok(permit) = Arc::clone(&room).acquire_many_owned(permits).await else {
+                    return Ok(());
+                };
+                let report = Report::CatchUp(database, frame, permit);
+                if reports.send((peer, epoch, report)).await.is_err() {
+                    return Ok(());
+                }
+                continue;
+            }
+        };
+        let event = match frame {
             Frame::Snapshot(database, SnapshotFrame::Chunk { name, hash, bytes }) => {
                 let permits = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
                 let Ok(permit) = Arc::clone(&room).acquire_many_owned(permits).await else {
@@ -352,7 +381,11 @@ async fn read<R: AsyncRead + Unpin>(
             }
             frame => StreamEvent::Frame(frame),
         };
-        if reports.send((peer, epoch, event)).await.is_err() {
+        if reports
+            .send((peer, epoch, Report::Sync(event)))
+            .await
+            .is_err()
+        {
             return Ok(());
         }
     }

@@ -39,6 +39,7 @@ fn step_of(event: &Event, turn: &[Task]) -> Option<&'static str> {
         Task::Write(_, write, durability) => {
             write.request.is_some() && *durability == Durability::Buffered
         }
+        Task::Mirror(_) => false,
         Task::Work(work) => matches!(
             work,
             Work::Blocks {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::{Dot, SnapshotWrite, VersionVector, WriteSet};
 use hoarder_proto::internal::group::{Group, Right, Roster};
+use kvdb_proto::replication::internal::catch_up::CatchUpFrame;
 use kvdb_proto::replication::machine::Output;
 use kvdb_proto::replication::wire::{Frame, SnapshotFrame};
 
@@ -144,6 +145,29 @@ impl World {
         }
     }
 
+    pub(crate) fn audit_catch_up(
+        &mut self,
+        id: NodeId,
+        peer: &kvdb_proto::PeerId,
+        frame: &CatchUpFrame,
+    ) {
+        if matches!(frame, CatchUpFrame::Data(..)) {
+            self.audit_receiver(id, peer);
+        }
+    }
+
+    fn audit_receiver(&mut self, id: NodeId, peer: &kvdb_proto::PeerId) {
+        let Some(node) = self.groups.nodes.get(&id).filter(|it| !it.is_rogue) else {
+            return;
+        };
+        let group =
+            (node.group.as_ref()).filter(|it| !node.is_paused && it.right() != Right::Removed);
+        if !group.is_some_and(|it| it.roster().subscribers().contains_key(peer)) {
+            let what = format!("n{id} sends data to {:?}", self.node_of(peer));
+            self.fail_group(PRIVATE, &what);
+        }
+    }
+
     pub(super) fn audit_output(&mut self, id: NodeId, output: &Output<Reservation>) {
         let Some(node) = self.groups.nodes.get(&id).filter(|it| !it.is_rogue) else {
             return;
@@ -153,13 +177,7 @@ impl World {
             Output::Send(
                 peer,
                 Frame::Blocks { .. } | Frame::Snapshot(_, SnapshotFrame::Chunk { .. }),
-            ) => {
-                let group = group.filter(|it| !node.is_paused && it.right() != Right::Removed);
-                if !group.is_some_and(|it| it.roster().subscribers().contains_key(peer)) {
-                    let what = format!("n{id} sends data to {:?}", self.node_of(peer));
-                    self.fail_group(PRIVATE, &what);
-                }
-            }
+            ) => self.audit_receiver(id, peer),
             Output::Publish(..) if group.is_some_and(Group::is_subscribed) => {
                 self.fail_group(PRIVATE, &format!("n{id} gossips a shared database"));
             }

@@ -11,6 +11,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use crdt::internal::mirror::{Goal, Header, Mirror, may_hold_values_of};
 use crdt::{
     Block, Change, DatabaseId, Dot, Key, KeyRange, Order, Prefix, Projection, RequestId,
     SnapshotWrite, Store as _, VersionVector, View, WallTime, WriteSet,
@@ -116,7 +117,13 @@ impl Host {
         }
         for write in &set.snapshot {
             files.chunks |= matches!(write, SnapshotWrite::Chunk { .. });
-            files.last_chunk += u64::from(matches!(write, SnapshotWrite::Chunk { .. }));
+            files.last_chunk += u64::from(matches!(
+                write,
+                SnapshotWrite::Chunk { .. }
+                    | SnapshotWrite::Discard
+                    | SnapshotWrite::Begin { .. }
+                    | SnapshotWrite::Replace { .. }
+            ));
             files.rows += u64::from(matches!(write, SnapshotWrite::Switch { .. }));
         }
     }
@@ -171,9 +178,17 @@ fn live(view: &impl View) -> Values {
     values
 }
 
-/// The values in the rows and the history.
+fn staged(view: &impl View) -> Vec<(Key, Dot)> {
+    let (goal, merged) = (Goal::Join, &VersionVector::default());
+    Mirror { view, goal, merged }
+        .staged_values()
+        .unwrap_or_default()
+}
+
+/// The values in the rows, the history and the mirror.
 fn stored(view: &impl View) -> Values {
     let mut values = live(view);
+    values.extend(staged(view));
     let block = |dot| Block::from_store(view.block(&dot).ok()??.bytes).ok();
     for block in view.log(0).flatten().filter_map(|entry| block(entry.dot)) {
         values.extend(puts(&block));
@@ -207,7 +222,7 @@ impl NetworkView for Inspector<'_> {
 }
 
 impl PurgeStore for Inspector<'_> {
-    fn inspect(&self, request: &Request, _: Option<&Request>) -> Result<Stored, ReadError> {
+    fn inspect(&self, request: &Request, accepted: Option<&Request>) -> Result<Stored, ReadError> {
         let (process, host) = (self.network.0, self.host);
         let Ok(view) = process.engine.store().contents().view(&request.database) else {
             let removals = host.files.values().map(|files| files.removals).sum();
@@ -222,7 +237,10 @@ impl PurgeStore for Inspector<'_> {
             last_chunk: files.last_chunk,
             revision: state.meta.revision,
             merged: state.merged(),
-            staged: matches!(view.staged(), Ok(Some(_))),
+            staged: view.staged().ok().flatten().is_some_and(|staged| {
+                let mut all = accepted.into_iter().chain([request]);
+                all.any(|it| may_hold_values_of(&staged.head, &it.horizon))
+            }),
         }))
     }
 
@@ -247,6 +265,20 @@ impl PurgeStore for Inspector<'_> {
 }
 
 impl World {
+    pub(crate) fn track_staged_values(&mut self, id: NodeId, database: DatabaseId) -> Option<()> {
+        self.fleet.directives.purge?;
+        let values = staged(&self.nodes.get(id)?.disk().contents().view(&database).ok()?);
+        let files = self
+            .purges
+            .hosts
+            .entry(id)
+            .or_default()
+            .files
+            .entry(database);
+        files.or_default().values.extend(values);
+        Some(())
+    }
+
     /// Keeps the model of the files up to date.
     pub(crate) fn track_files(&mut self, seen: &Observation<'_>) {
         let hosts = &mut self.purges.hosts;
@@ -621,7 +653,8 @@ impl World {
             if view.is_none() || erased == Some(*database) {
                 files.values = view.as_ref().map(stored).unwrap_or_default();
                 (files.carried).retain(|dot, _| view.as_ref().is_some_and(|it| keeps(it, dot)));
-                files.chunks = view.is_some_and(|view| matches!(view.staged(), Ok(Some(_))));
+                let staged = view.and_then(|view| view.staged().ok().flatten());
+                files.chunks = staged.is_some_and(|it| Header::decode(&it.head).is_none());
             }
         }
         self.count("purges_erased");

@@ -73,10 +73,21 @@ pub struct MirrorTask {
     /// What to do.
     pub step: MirrorStep,
     /// Set before a successful reply, which has no field for it.
-    pub taken: Arc<OnceLock<Taken>>,
+    taken: Arc<OnceLock<Taken>>,
 }
 
 impl MirrorTask {
+    /// Also returns where the engine puts its findings.
+    pub fn new(database: DatabaseId, step: MirrorStep) -> (Self, Arc<OnceLock<Taken>>) {
+        let taken = Arc::default();
+        let task = Self {
+            database,
+            step,
+            taken: Arc::clone(&taken),
+        };
+        (task, taken)
+    }
+
     pub(crate) fn bytes(&self) -> usize {
         match &self.step {
             MirrorStep::Take(all) => all.iter().map(Received::bytes).sum(),

@@ -264,8 +264,10 @@ pub(crate) const MAX_REPLICA_DELIVERIES: usize = 2;
 
 /// The databases that a node fetches from one sender at a time.
 pub(crate) const MAX_FETCHES_PER_PEER: usize = 4;
-/// The spans or values of one catch-up request. With the longest keys, they fill half a frame.
+/// The spans or values of one catch-up request.
 pub(crate) const MAX_ASKED_ITEMS: usize = 1_024;
+/// The bytes of their positions or keys, apart from the last.
+pub(crate) const MAX_ASKED_BYTES: usize = 128 << 10;
 /// The time that a response should take on its link.
 pub(crate) const RESPONSE_TIME: Duration = Duration::from_secs(2);
 /// The first and smallest budget of a response: [`RESPONSE_TIME`] at 64 kbit/s.

@@ -11,7 +11,7 @@ mod released;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crdt::{DatabaseId, Env, KeyRange, Order, Projection, Source, VersionVector, View as _};
+use crdt::{DatabaseId, Env, Source, VersionVector};
 use kvdb_proto::internal::{
     CopyRecord, HeldDeletes, RebaseError, Records, Switch, SwitchPlan, Update, prepare_image,
 };
@@ -27,8 +27,6 @@ use crate::task::spawn_blocking;
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a rebase waits for a moment without readers.
 const READERS_TIMEOUT: Duration = Duration::from_secs(60);
-/// The stored size of a sibling, besides its key and value.
-const ROW_BYTES: u64 = 64;
 /// The size at which a delivery to the engine ends.
 const DELIVERY_BYTES: usize = 1 << 20;
 
@@ -131,32 +129,18 @@ impl EdgeCopy {
         spawn_blocking(move || self.0.with_view(|view| Ok(read(view)))?).await?
     }
 
-    /// Fails if a rebase would take the disk's reserve, and so stop writes. It stages one more copy, and builds another.
-    pub async fn check_space(&self) -> Result<(), RebaseError> {
-        let database = self.0.clone();
-        self.view(move |view| {
-            let mut bytes = 0;
-            for found in view.scan(KeyRange::stored(), Order::Ascending, Projection::Keys) {
-                let (key, row) = found?;
-                bytes += key.as_bytes().len() as u64
-                    + row
-                        .siblings()
-                        .iter()
-                        .map(|it| u64::from(it.len) + ROW_BYTES)
-                        .sum::<u64>();
-            }
-            let space = database.node().shards.space_for(database.name())?;
-            if space.free >= space.needed() + 2 * bytes {
-                return Ok(());
-            }
-            Err(format!(
+    /// Fails if the disk is full. A download that fills it is discarded.
+    pub fn check_space(&self) -> Result<(), RebaseError> {
+        let space = self.0.node().shards.space_for(self.0.name())?;
+        match space.needed().saturating_sub(space.free) {
+            0 => Ok(()),
+            bytes => Err(format!(
                 "the rebase of {} needs {} MiB more free disk space",
-                database.name(),
-                (space.needed() + 2 * bytes - space.free).div_ceil(1 << 20)
+                self.0.name(),
+                bytes.div_ceil(1 << 20)
             )
-            .into())
-        })
-        .await
+            .into()),
+        }
     }
 
     /// Fails unless this node may change every key below the prefix.

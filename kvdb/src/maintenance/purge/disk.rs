@@ -72,7 +72,12 @@ impl PurgeStore for Disk {
                     // Read after the version vector, so that it includes those blocks.
                     revision: store.meta(&record.id)?.revision,
                     merged,
-                    staged: view.staged()?.is_some(),
+                    staged: view.staged()?.is_some_and(|staged| {
+                        let mut all = accepted.into_iter().chain([request]);
+                        all.any(|it| {
+                            crdt::internal::mirror::may_hold_values_of(&staged.head, &it.horizon)
+                        })
+                    }),
                 };
                 let unchanged = store.find_database(&record.name)?.as_ref() == Some(&record);
                 Ok(unchanged.then_some(replica))

@@ -25,11 +25,14 @@ use crdt::{DatabaseId, Dot, Key, ReplicaId, SnapshotHead, SnapshotId};
 
 use super::{Frame, WireError};
 use crate::codec::{self, Decoded, Field, Messages as _, OneOf, Standard, invalid, number};
-use crate::replication::limits::{MAX_ASKED_ITEMS, MAX_SNAPSHOT_HEAD_BYTES};
+use crate::replication::limits::{MAX_ASKED_BYTES, MAX_ASKED_ITEMS, MAX_SNAPSHOT_HEAD_BYTES};
 
 const KINDS: std::ops::RangeInclusive<u64> = 24..=30;
 /// Bounds the memory of a decoded response. The smallest item is counted as 8 bytes of a frame of 128 KiB.
 const MAX_RESPONSE_ITEMS: usize = 1 << 15;
+
+/// A request's keys or positions, or a response's frame with its last entry, and their overhead.
+const MAX_BYTES: usize = 4 * MAX_ASKED_BYTES;
 
 const REFUSAL: OneOf<Refusal> = OneOf(
     "a reason",
@@ -94,6 +97,9 @@ impl AnyFrame {
         let (mut input, width, kind) = codec::open(body.clone())?;
         if !KINDS.contains(&kind) {
             return Frame::decode(body).map(Self::Sync);
+        }
+        if body.len() > MAX_BYTES {
+            return Err(invalid("the length of a catch-up frame"));
         }
         let database = Standard.read(&mut input)?;
         let frame = CatchUpFrame::read(kind, &mut input)?;
@@ -206,9 +212,9 @@ fn dot(input: &mut Reader) -> Decoded<Dot> {
     Ok(Dot { replica, seq })
 }
 
-/// The last position of a frame.
+/// The last position of a frame, and the bytes of all that were read.
 #[derive(Default)]
-struct Positions(Bytes);
+struct Positions(Bytes, usize);
 
 impl Positions {
     fn write(&mut self, span: &Span, out: &mut Writer) {
@@ -229,7 +235,8 @@ impl Positions {
             Ok(self.0.clone())
         };
         let (start, end) = (next()?, next()?);
-        (start < end && end <= Span::ALL.end)
+        self.1 += start.len() + end.len();
+        (start < end && end <= Span::ALL.end && self.1 <= 2 * MAX_ASKED_BYTES)
             .then_some(Span { start, end })
             .ok_or(invalid("a span"))
     }

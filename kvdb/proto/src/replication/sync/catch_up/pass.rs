@@ -10,7 +10,7 @@ use crdt::internal::mirror::{
 };
 
 use crate::engine::mirror::Received;
-use crate::replication::limits::MAX_ASKED_ITEMS;
+use crate::replication::limits::{MAX_ASKED_BYTES, MAX_ASKED_ITEMS};
 
 /// The splits of one survey.
 const MAX_SPLITS: usize = 64;
@@ -128,19 +128,27 @@ impl Pass {
     /// Replaces the outstanding request, if there is one. Values come first, so that their queue stays short.
     pub(super) fn next_request(&mut self, budget: usize) -> Option<Request> {
         let limit = |each: usize| (budget / each).clamp(1, MAX_ASKED_ITEMS);
+        let bytes = budget.min(MAX_ASKED_BYTES) as u64;
+        let len = |it: &Span| (it.start.len() + it.end.len()) as u64;
         let (queue, request) = if !self.wanted.is_empty() {
-            let rest = |it: &Wanted| u64::from(it.len - it.offset);
-            let all = within(&self.wanted, rest, budget as u64).take(limit(BUDGET_PER_ITEM));
-            (Queue::Values, Request::Values(all.cloned().collect()))
+            let all = within(
+                self.wanted.iter(),
+                |it| it.key.as_bytes().len() as u64,
+                bytes,
+            );
+            let all = within(all, |it| u64::from(it.len - it.offset), budget as u64);
+            let all = all.take(limit(BUDGET_PER_ITEM)).cloned();
+            (Queue::Values, Request::Values(all.collect()))
         } else if !self.listed.is_empty() {
-            let all = self.listed.iter().take(limit(BUDGET_PER_ITEM));
-            (Queue::List, Request::List(all.cloned().collect()))
+            let all = within(self.listed.iter(), |it| len(&it.span), bytes);
+            let all = all.take(limit(BUDGET_PER_ITEM)).cloned();
+            (Queue::List, Request::List(all.collect()))
         } else {
             self.compared.front()?;
-            let count = |it: &Surveyed| it.summary.count;
-            let all = within(&self.compared, count, MAX_COMPARED_ENTRIES - TOP_ENTRIES);
-            let all = all.take(limit(BUDGET_PER_SUMMARY));
-            let all = all.map(|it| it.summary.clone());
+            let all = self.compared.iter().map(|it| &it.summary);
+            let all = within(all, |it| len(&it.span), bytes);
+            let all = within(all, |it| it.count, MAX_COMPARED_ENTRIES - TOP_ENTRIES);
+            let all = all.take(limit(BUDGET_PER_SUMMARY)).cloned();
             (Queue::Compare, Request::Compare(all.collect()))
         };
         self.asked = Some((queue, crate::replication::wire::catch_up::items(&request)));
@@ -214,13 +222,13 @@ impl Pass {
 }
 
 /// The first items, until their weights have reached a limit.
-fn within<T>(
-    items: &VecDeque<T>,
+fn within<'a, T: 'a>(
+    items: impl Iterator<Item = &'a T>,
     weight: impl Fn(&T) -> u64,
     limit: u64,
-) -> impl Iterator<Item = &T> {
+) -> impl Iterator<Item = &'a T> {
     let mut sum = 0;
-    items.iter().take_while(move |it| {
+    items.take_while(move |it| {
         let has_room = sum < limit;
         sum += weight(it);
         has_room

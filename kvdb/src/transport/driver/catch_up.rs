@@ -1,0 +1,58 @@
+//! Performs the actions of catching up by rows.
+
+use kvdb_proto::engine::types::WriteError;
+use kvdb_proto::replication::backend::{Backend, SnapshotView as _};
+use kvdb_proto::replication::internal::catch_up::{self, Action, AnyFrame, Event};
+use kvdb_proto::replication::machine::Epoch;
+
+use super::{Done, Driver};
+
+impl<B: Backend> Driver<B> {
+    pub(super) fn catch_up_event(&mut self, event: Event, epoch: Option<Epoch>) {
+        let outputs = catch_up::handle(&mut self.machine.lock(), (event, epoch), self.now());
+        self.execute(outputs);
+    }
+
+    pub(super) fn perform(&mut self, action: Action) {
+        let backend = self.backend.clone();
+        match action {
+            Action::Send(peer, database, frame) => {
+                self.send(peer, AnyFrame::CatchUp(database, frame));
+            }
+            Action::Respond {
+                ticket,
+                view,
+                request,
+                budget,
+            } => {
+                let view = self.views.get(&view).cloned();
+                self.spawn_blocking(move || {
+                    let frames = view.and_then(|view| {
+                        let frames = view.respond(request, budget);
+                        let warn = |error: &_| tracing::warn!(%error, "cannot read rows for a peer");
+                        frames.inspect_err(warn).ok()
+                    });
+                    Done::CatchUp(Event::Responded(ticket, frames))
+                });
+            }
+            Action::Survey(database, ticket, goal, splits) => self.spawn_blocking(move || {
+                let survey = backend.survey(&database, goal, &splits);
+                if let Err(error) = &survey {
+                    tracing::warn!(%database, %error, "cannot read rows to compare them with a peer's");
+                }
+                Done::CatchUp(Event::Surveyed(database, ticket, survey.ok()))
+            }),
+            Action::Stage(database, step) => self.spawn(async move {
+                let taken = backend.stage_mirror(database, step).await;
+                match &taken {
+                    Ok(_) | Err(WriteError::Closed) => {}
+                    Err(WriteError::DiskFull { free, .. }) => {
+                        tracing::warn!(%database, free, "failed to stage a snapshot for lack of space; will retry");
+                    }
+                    Err(error) => tracing::warn!(%database, %error, "failed to stage snapshot data"),
+                }
+                Done::CatchUp(Event::Staged(database, taken.ok()))
+            }),
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! Performs the actions of catching up by rows.
+
+use crdt::internal::mirror::respond;
+use crdt::{Store as _, View as _};
+use kvdb_proto::engine::internal::{MirrorTask, Task};
+use kvdb_proto::engine::machine::Reply;
+use kvdb_proto::replication::backend::PlainView;
+use kvdb_proto::replication::internal::catch_up::{
+    self, Action, AnyFrame, Event, NEWCOMER_BYTES, RESPONSE_FRAME_BYTES,
+};
+use kvdb_proto::replication::machine::Epoch;
+
+use crate::maintenance::Callback;
+use crate::node::Sender;
+use crate::observe::NodeId;
+use crate::time::Time;
+use crate::world::World;
+
+impl World {
+    /// Scales the limits with the scenario's chunks, so that small databases take every path. The seed decides which nodes build
+    /// new rows for any difference and, if chunks are small, which run a release that transfers whole snapshots.
+    pub(crate) fn configure_catch_up(&mut self, id: NodeId) -> Option<()> {
+        let chunk_bytes = self.scenario.history.chunk_bytes;
+        let [kind, other, ..] = self
+            .nodes
+            .get(id)?
+            .peer
+            .to_bytes()
+            .last_chunk::<2>()
+            .copied()?;
+        let process = self.process_mut(id)?;
+        if kind % 4 == 0 {
+            kvdb_proto::engine::internal::limit_in_place(&mut process.engine, 0);
+        }
+        if other % 6 != 0 || chunk_bytes >= RESPONSE_FRAME_BYTES {
+            catch_up::enable(&mut process.machine, NEWCOMER_BYTES.min(chunk_bytes * 8));
+        }
+        Some(())
+    }
+
+    pub(crate) fn catch_up_event(&mut self, id: NodeId, event: Event, epoch: Option<Epoch>) {
+        let now = self.now;
+        let Some(process) = self.process_mut(id) else {
+            return;
+        };
+        let now = process.uptime(now).duration();
+        for output in catch_up::handle(&mut process.machine, (event, epoch), now) {
+            self.output(id, output);
+        }
+        self.arm(id);
+    }
+
+    pub(crate) fn perform_catch_up(&mut self, id: NodeId) -> Option<()> {
+        for action in catch_up::take_actions(&mut self.process_mut(id)?.machine) {
+            self.perform_action(id, action);
+        }
+        Some(())
+    }
+
+    fn perform_action(&mut self, id: NodeId, action: Action) -> Option<()> {
+        let frame_bytes = RESPONSE_FRAME_BYTES.min(self.scenario.history.chunk_bytes);
+        let process = self.process_mut(id)?;
+        let event = match action {
+            Action::Send(peer, database, frame) => {
+                self.audit_catch_up(id, &peer, &frame);
+                self.send(id, peer, AnyFrame::CatchUp(database, frame));
+                return Some(());
+            }
+            Action::Respond {
+                ticket,
+                view,
+                request,
+                budget,
+            } => {
+                let frames = process
+                    .views
+                    .get(&view)
+                    .and_then(|PlainView(store, database)| {
+                        let view = store.view(database).ok()?;
+                        respond((&view, &view.state().ok()?), &request, budget, frame_bytes).ok()
+                    });
+                Event::Responded(ticket, frames)
+            }
+            Action::Survey(database, ticket, goal, splits) => {
+                let view = process.engine.store().view(&database).ok();
+                let survey = view.and_then(|it| catch_up::survey(&it, goal, &splits).ok());
+                Event::Surveyed(database, ticket, survey)
+            }
+            Action::Stage(database, step) => {
+                let (task, taken) = MirrorTask::new(database, step);
+                let replied = move |world: &mut Self, reply| {
+                    let taken = taken.get().filter(|_| matches!(reply, Reply::Done(Ok(()))));
+                    if taken.is_some_and(|it| !it.wanted.is_empty()) {
+                        world.count("values_fetched_by_name");
+                    }
+                    world.track_staged_values(id, database);
+                    world.catch_up_event(id, Event::Staged(database, taken.cloned()), None);
+                };
+                self.submit(
+                    id,
+                    Task::Mirror(task),
+                    Sender::Compaction(Callback::new(replied)),
+                );
+                return Some(());
+            }
+        };
+        let delay = Time(50 + self.random.exponential(300));
+        self.spawn(id, delay, move |world| {
+            world.catch_up_event(id, event, None);
+        });
+        Some(())
+    }
+}
