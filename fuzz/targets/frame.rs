@@ -1,7 +1,8 @@
-//! A sync frame has one encoding.
+//! A sync frame has one encoding, and a catch-up frame survives its own.
 #![no_main]
 
 use bytes::Bytes;
+use kvdb_proto::replication::internal::catch_up::AnyFrame;
 use kvdb_proto::replication::wire::{Frame, PROTOCOL_VERSION, frame_len, header};
 use libfuzzer_sys::fuzz_target;
 
@@ -10,6 +11,10 @@ fuzz_target!(|data: &[u8]| {
         && let Ok(len) = frame_len(*head)
     {
         assert_eq!(u32::from_be_bytes(*head) as usize, len);
+    }
+    // A position may share less than it could with the one before.
+    if let Ok(frame @ AnyFrame::CatchUp(..)) = AnyFrame::decode(Bytes::copy_from_slice(data)) {
+        assert_eq!(AnyFrame::decode(frame.encode()), Ok(frame));
     }
     if let Ok(frame) = Frame::decode(Bytes::copy_from_slice(data)) {
         // Error frames and other versions' hellos are decoded leniently.

@@ -35,6 +35,8 @@ pub struct Surveyed {
     pub siblings: u64,
     /// The short ids of the values that this node has, if the part is small enough to be listed.
     pub values: Vec<u32>,
+    /// Likewise, the hashes of its entries, except those that lack a part of their value.
+    pub hashes: Vec<u128>,
     /// A value is still missing, so the part counts as different.
     pub is_unfinished: bool,
 }
@@ -51,6 +53,7 @@ impl Surveyed {
             size: 0,
             siblings: 0,
             values: Vec::new(),
+            hashes: Vec::new(),
             is_unfinished: false,
         }
     }
@@ -116,14 +119,19 @@ impl<V: View> Mirror<'_, V> {
                 }
             }
             part.size += 1;
+            let is_missing = (slot.unfinished()).is_some_and(|it| self.needs_value(&it.dot))
+                && !Defect::MirrorValueUnawaited.is_active();
             if let Some(entry) = slot.mirrored() {
+                let hash = entry.hash();
                 part.summary.count += 1;
-                part.summary.sum = part.summary.sum.wrapping_add(entry.hash());
+                part.summary.sum = part.summary.sum.wrapping_add(hash);
+                if part.size <= LEAF_ENTRIES && !is_missing {
+                    part.hashes.push(hash);
+                }
                 part.siblings +=
                     u64::from(matches!(entry, Entry::Sibling(key, ..) if !key.is_reserved()));
             }
-            let is_missing = (slot.unfinished()).is_some_and(|it| self.needs_value(&it.dot));
-            part.is_unfinished |= is_missing && !Defect::MirrorValueUnawaited.is_active();
+            part.is_unfinished |= is_missing;
             let is_sibling = matches!(
                 slot.mirrored().or(slot.own.as_ref()),
                 Some(Entry::Sibling(..))
@@ -138,12 +146,12 @@ impl<V: View> Mirror<'_, V> {
         Ok((parts, None))
     }
 
-    /// Makes a span of the mirror equal to the sender's entries there.
+    /// Makes a span of the mirror equal to the sender's entries there: those with the `equal` hashes, and `entries`.
     pub fn correct(
         &self,
         database: &DatabaseId,
         span: &Span,
-        entries: Vec<Entry>,
+        (equal, entries): (&[u128], Vec<Entry>),
         changes: &mut Changes,
     ) -> Read<(), V> {
         let slots = self.slots(span, Projection::Rows);
@@ -166,6 +174,7 @@ impl<V: View> Mirror<'_, V> {
                 return Ok(());
             }
         }
+        slots.retain(|_, slot| slot.mirrored().is_none_or(|it| !equal.contains(&it.hash())));
         for (position, slot) in slots {
             if slot.own.is_none() || slot.mirrored().is_some() {
                 self.drop_pieces(&position, &slot, changes)?;

@@ -25,6 +25,8 @@ pub struct Summary {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Listing {
     pub span: Span,
+    /// The hashes of the receiver's entries there, if there are at most [`LEAF_ENTRIES`]. The sender omits those that it has too.
+    pub mirrored: Vec<u128>,
     /// The short ids of the values to omit; `None` to omit all.
     pub omitted: Option<Vec<u32>>,
 }
@@ -54,10 +56,13 @@ pub enum Verdict {
     Sparse,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Listed {
     /// Where the rest of the span begins, if the entries end before it does.
     pub rest: Option<Position>,
+    /// One bit for each of [`Listing::mirrored`], set if the sender has that entry before `rest`.
+    pub equal: u8,
+    /// The other entries.
     pub entries: Vec<Entry>,
 }
 
@@ -190,15 +195,25 @@ impl<V: View> Sender<'_, V> {
 
     /// A value that is larger than a frame is only named, and the receiver fetches it in pieces.
     fn list(&self, all: &[Listing], mut frames: Frames<Listed>) -> Sent<Vec<Response>, V> {
-        for Listing { span, omitted } in all {
-            let mut entries = Vec::new();
+        for Listing {
+            span,
+            mirrored,
+            omitted,
+        } in all
+        {
+            let mut listed = Listed::default();
             for found in self.entries(span, Projection::Rows) {
                 let (position, mut entry) = found?;
                 if frames.is_full() {
-                    let (rest, entries) = (Some(position.clone()), std::mem::take(&mut entries));
-                    if !frames.push(Listed { rest, entries }) {
+                    listed.rest = Some(position.clone());
+                    if !frames.push(std::mem::take(&mut listed)) {
                         return Ok(frames.finish(Response::Listed));
                     }
+                }
+                let hash = mirrored.first().map(|_| entry.hash());
+                if let Some((bit, _)) = (0..u8::BITS).zip(mirrored).find(|it| Some(*it.1) == hash) {
+                    listed.equal |= 1 << bit;
+                    continue;
                 }
                 if let Entry::Sibling(key, sibling, _) = &mut entry {
                     let is_wanted =
@@ -208,10 +223,9 @@ impl<V: View> Sender<'_, V> {
                     sibling.value = is_sent.then(|| self.value(key, sibling)).transpose()?;
                 }
                 frames.bytes += entry.size_hint();
-                entries.push(entry);
+                listed.entries.push(entry);
             }
-            let rest = None;
-            if !frames.push(Listed { rest, entries }) {
+            if !frames.push(listed) {
                 break;
             }
         }

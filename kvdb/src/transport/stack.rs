@@ -65,6 +65,10 @@ pub(super) fn build(
     let tunnels = private(tunnels, key, &noise, timeout, event_loop);
     if key.is_none() {
         let mut config = quic::Config::new(identity);
+        if is_standalone {
+            // The probes cost 11 kB for each connection, and a returning peer gets several. Larger packets would save 1 %.
+            config = config.disable_path_mtu_discovery();
+        }
         config.max_concurrent_stream_limit = MAX_STREAMS.into();
         config.keep_alive_interval = keepalive;
         let idle_timeout = (keepalive + UNACKNOWLEDGED_TIMEOUT).as_millis();

@@ -19,8 +19,8 @@ pub(crate) const MAX_IN_PLACE_BYTES: u64 = 32 << 20;
 /// A part of a sender's response.
 #[derive(Debug, Clone)]
 pub enum Received {
-    /// All entries of a span.
-    Listed(Span, Vec<Entry>),
+    /// All entries of a span: the hashes of those that the mirror has, and the others.
+    Listed(Span, Vec<u128>, Vec<Entry>),
     /// The piece of a value at an offset.
     Piece(Wanted, Bytes),
 }
@@ -28,7 +28,7 @@ pub enum Received {
 impl Received {
     pub(crate) fn bytes(&self) -> usize {
         64 + match self {
-            Self::Listed(_, entries) => entries.iter().map(Entry::size_hint).sum(),
+            Self::Listed(.., entries) => entries.iter().map(Entry::size_hint).sum(),
             Self::Piece(_, piece) => piece.len(),
         }
     }
@@ -191,8 +191,8 @@ impl<S: Store> Engine<S> {
                 is_first = false;
                 match next {
                     _ if changes.invalid.is_some() => Ok(()),
-                    Received::Listed(span, entries) => {
-                        mirror.correct(&database, &span, entries, &mut changes)
+                    Received::Listed(span, equal, entries) => {
+                        mirror.correct(&database, &span, (&equal, entries), &mut changes)
                     }
                     Received::Piece(wanted, piece) => mirror.append(&wanted, piece, &mut changes),
                 }

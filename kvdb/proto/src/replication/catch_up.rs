@@ -5,6 +5,7 @@ use crdt::internal::mirror::{Goal, Mirror, MirrorError, Split};
 
 use super::Moment;
 use super::machine::{Epoch, NetMachine, Output};
+pub use super::sync::catch_up::model::check as check_model;
 pub use super::sync::catch_up::{Action, Event, Survey};
 pub use super::wire::catch_up::{AnyFrame, CatchUpFrame};
 

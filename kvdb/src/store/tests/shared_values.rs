@@ -54,6 +54,41 @@ impl Fixture {
 }
 
 #[test]
+fn catching_up_leaves_a_sound_store_without_stray_values() {
+    let seeds = std::env::var("SEEDS").map_or(16, |it| it.parse().unwrap());
+    for seed in 0..seeds {
+        let Fixture {
+            dir: _dir,
+            store,
+            writer,
+        } = Fixture::new();
+        let id = writer.replica.database();
+        let store = kvdb_proto::replication::internal::catch_up::check_model(store, id, seed);
+        let verified = store.verify(&id).unwrap();
+        assert!(verified.is_sound(), "seed {seed}: {:?}", verified.damages);
+        store.remove_dropped().unwrap();
+        let view = store.view(&id).unwrap();
+        let rows = view.scan(
+            crdt::KeyRange::stored(),
+            crdt::Order::Ascending,
+            crdt::Projection::Keys,
+        );
+        let siblings = rows.flat_map(|it| it.unwrap().1.into_siblings());
+        let live: u64 = siblings
+            .map(|it| u64::from(it.len))
+            .filter(|it| *it > 512)
+            .sum();
+        let retained = retained_bytes(&store.0.inner, store.numbers(&id).unwrap().rows).unwrap();
+        let records = store.raw_records(Family::Values).unwrap();
+        let values = records
+            .iter()
+            .map(|it| it.1.len() as u64 - 1)
+            .filter(|it| *it > 512);
+        assert_eq!(values.sum::<u64>(), live + retained, "seed {seed}");
+    }
+}
+
+#[test]
 fn large_value_is_stored_once_until_it_leaves_its_row_and_the_history() {
     for len in [513, 65_535, 65_536] {
         let mut fixture = Fixture::new();

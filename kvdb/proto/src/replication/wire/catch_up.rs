@@ -8,8 +8,8 @@
 //! | 25 decline | none | |
 //! | 26 open | number | |
 //! | 27 opened | number, snapshot head | |
-//! | 28 ask | number, boot id, view, budget, type | 0: span, count, sum. 1: span, short ids or null. 2: key, writer, seq, offset, length |
-//! | 29 data | number, last-frame flag, type | 0: verdict. 1: rest of the span or null, count, entries. 2: piece |
+//! | 28 ask | number, boot id, view, budget, type | 0: span, count, sum. 1: span, hashes, short ids or null. 2: key, writer, seq, offset, length |
+//! | 29 data | number, last-frame flag, type | 0: verdict. 1: rest of the span or null, a bit for each equal hash, count, entries. 2: piece |
 //! | 30 refused | number, 0 busy, 1 unable or 2 expired | |
 //!
 //! A span is two positions. Each is the length of the prefix that it shares with the one before, and the remaining bytes.
@@ -254,8 +254,19 @@ fn write_request(request: &Request, out: &mut Writer) {
         }
         Request::List(all) => {
             out.uint(1);
-            for Listing { span, omitted } in all {
+            for Listing {
+                span,
+                mirrored,
+                omitted,
+            } in all
+            {
                 positions.write(span, out);
+                out.bytes(
+                    &mirrored
+                        .iter()
+                        .flat_map(|it| it.to_be_bytes())
+                        .collect::<Vec<_>>(),
+                );
                 let bytes = omitted.iter().flatten().flat_map(|it| it.to_be_bytes());
                 match omitted {
                     Some(_) => out.bytes(&bytes.collect::<Vec<_>>()),
@@ -305,11 +316,22 @@ fn read_request(input: &mut Reader) -> Decoded<Request> {
         1 => Request::List(sequence(input, MAX_ASKED_ITEMS, |input| {
             let span = positions.read(input)?;
             let limit = usize::try_from(4 * LEAF_ENTRIES).unwrap_or_default();
+            let hashes = input.bytes("hashes", 4 * limit)?;
+            let mirrored = hashes
+                .as_chunks()
+                .0
+                .iter()
+                .map(|it| u128::from_be_bytes(*it))
+                .collect();
             let omitted = input.bytes_or_null("short ids", limit)?.map(|bytes| {
                 let ids = bytes.as_chunks().0.iter();
                 ids.map(|it| u32::from_be_bytes(*it)).collect()
             });
-            Ok(Listing { span, omitted })
+            Ok(Listing {
+                span,
+                mirrored,
+                omitted,
+            })
         })?),
         2 => Request::Values(sequence(input, MAX_ASKED_ITEMS, |input| {
             let key = Key::from_stored(&input.text("a key", MAX_KEY_BYTES)?);
@@ -334,12 +356,17 @@ fn write_response(response: &Response, out: &mut Writer) {
         }
         Response::Listed(all) => {
             out.uint(1);
-            for Listed { rest, entries } in all {
+            for Listed {
+                rest,
+                equal,
+                entries,
+            } in all
+            {
                 match rest {
                     Some(rest) => out.bytes(rest),
                     None => out.null(),
                 };
-                out.uint(entries.len() as u64);
+                out.uint((*equal).into()).uint(entries.len() as u64);
                 for entry in entries {
                     entry.write(out);
                 }
@@ -359,10 +386,15 @@ fn read_response(input: &mut Reader) -> Decoded<Response> {
         0 => Response::Verdicts(sequence(input, MAX_ASKED_ITEMS, |it| VERDICT.read(it))?),
         1 => Response::Listed(sequence(input, MAX_RESPONSE_ITEMS, |input| {
             let rest = input.bytes_or_null("a position", MAX_POSITION_BYTES)?;
+            let equal = number(input, "the equal entries")?;
             let entries = (0..input.uint("a count")?).map(|_| Entry::read(input));
             let entries = entries.collect::<Result<_, _>>();
             let entries = entries.map_err(|_| invalid("an entry"))?;
-            Ok(Listed { rest, entries })
+            Ok(Listed {
+                rest,
+                equal,
+                entries,
+            })
         })?),
         2 => Response::Pieces(sequence(input, MAX_RESPONSE_ITEMS, |input| {
             Ok(input.bytes("a piece", MAX_VALUE_BYTES)?)

@@ -4,6 +4,7 @@
 //! staged, and the next pass starts from them, with any sender. [`super::snapshot`] decides when and from whom to fetch.
 
 mod fetch;
+pub(crate) mod model;
 mod offer;
 mod pass;
 mod server;

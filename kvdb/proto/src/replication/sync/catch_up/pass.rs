@@ -107,12 +107,20 @@ impl Pass {
         match verdict {
             Verdict::Equal => self.siblings += part.siblings,
             _ if part.size <= LEAF_ENTRIES => {
-                let omitted = Some(part.values);
-                self.listed.push_back(Listing { span, omitted });
+                let (mirrored, omitted) = (part.hashes, Some(part.values));
+                self.listed.push_back(Listing {
+                    span,
+                    mirrored,
+                    omitted,
+                });
             }
             Verdict::Sparse => {
-                let omitted = None;
-                self.listed.push_back(Listing { span, omitted });
+                let (mirrored, omitted) = (Vec::new(), None);
+                self.listed.push_back(Listing {
+                    span,
+                    mirrored,
+                    omitted,
+                });
             }
             Verdict::Differs => {
                 let size = part.size.div_ceil(LEAF_ENTRIES).max(LEAF_ENTRIES);
@@ -191,10 +199,25 @@ impl Pass {
         Ok(received)
     }
 
-    fn take_listed(&mut self, Listed { rest, entries }: Listed) -> Result<Received, Unexpected> {
+    fn take_listed(
+        &mut self,
+        Listed {
+            rest,
+            equal,
+            entries,
+        }: Listed,
+    ) -> Result<Received, Unexpected> {
         use crdt::internal::mirror::Entry::Sibling;
         self.left(Queue::List)?;
-        let left = &mut self.listed.front_mut().ok_or(Unexpected)?.span;
+        let Listing {
+            span: left,
+            mirrored,
+            ..
+        } = self.listed.front_mut().ok_or(Unexpected)?;
+        let equal = (0..u8::BITS)
+            .zip(&*mirrored)
+            .filter(|it| equal >> it.0 & 1 == 1);
+        let equal: Vec<_> = equal.map(|it| *it.1).collect();
         let mut span = left.clone();
         match rest {
             Some(rest) if span.start < rest && rest < span.end => {
@@ -208,8 +231,8 @@ impl Pass {
         }
         let of_users =
             (entries.iter()).filter(|it| matches!(it, Sibling(key, ..) if !key.is_reserved()));
-        self.siblings += of_users.count() as u64;
-        Ok(Received::Listed(span, entries))
+        self.siblings += (of_users.count() + equal.len()) as u64;
+        Ok(Received::Listed(span, equal, entries))
     }
 
     /// The number of items of a queue that await their response, which is at least one.
