@@ -6,6 +6,7 @@ use hoarder_proto::wire::Code;
 use super::harness::{Harness, Read, SECOND, Write, put};
 use crate::fleet::request;
 use crate::observe::NodeId;
+use crate::time::Time;
 
 /// Three members that each hold `count` databases with a write quorum of two, and may open `limit`.
 pub(super) fn majority_fleet(count: usize, limit: usize) -> (Harness, Vec<DatabaseId>) {
@@ -85,7 +86,7 @@ fn member_that_cannot_catch_up_is_not_ready_until_it_has() {
 #[test]
 fn member_whose_writes_do_not_reach_its_disk_is_not_ready() {
     let (mut fleet, databases) = majority_fleet(1, 1);
-    let factor = std::mem::replace(&mut fleet.world.nodes[0].sync_factor, 100_000);
+    fleet.world.hang_fsyncs(0, Time::secs(15));
     fleet.write(0, databases[0], Write::default());
     fleet.until(12, |fleet| unready_cause(fleet, 0).is_some());
     let cause = unready_cause(&fleet, 0).unwrap();
@@ -93,8 +94,7 @@ fn member_whose_writes_do_not_reach_its_disk_is_not_ready() {
         cause.contains("d0 has not reached this node's disk"),
         "{cause}"
     );
-    fleet.world.nodes[0].sync_factor = factor;
-    fleet.until(3_600, |fleet| unready_cause(fleet, 0).is_none());
+    fleet.until(20, |fleet| unready_cause(fleet, 0).is_none());
 }
 
 #[test]
