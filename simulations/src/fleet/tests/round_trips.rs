@@ -201,6 +201,10 @@ fn write_through_a_holder_with_an_outdated_registry_is_not_committed_elsewhere()
 #[test]
 fn busy_callers_at_three_holders_share_large_blocks() {
     let (mut fleet, databases) = majority_fleet(1, 1);
+    // The harness's slow fsyncs sometimes outlast both a group's wait and the period for which a member stays busy.
+    for node in &mut fleet.world.nodes {
+        node.sync_factor = 1;
+    }
     let write = |fleet: &mut Harness, node| fleet.write(node, databases[0], Write::default());
     let nodes = (0..3).cycle().take(64);
     let mut callers: Vec<_> = nodes.map(|node| (node, write(&mut fleet, node))).collect();
