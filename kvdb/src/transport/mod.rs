@@ -44,4 +44,4 @@ pub use handle::{DialError, DurableChange, DurableChanges, NetHandle};
 pub(crate) use links::OpenError;
 pub(crate) use options::check_advertised;
 pub use options::{DialOptions, NetworkError, NetworkKey, NetworkOptions};
-pub use proxy::Proxy;
+pub use proxy::{Proxy, proxy_local_addresses};

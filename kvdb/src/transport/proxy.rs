@@ -32,6 +32,12 @@ pub struct Proxy {
     pub(super) endpoint: Endpoint,
     /// `user:password`, in base64.
     credentials: Option<String>,
+    covers_local: bool,
+}
+
+/// Makes a node dial even local addresses through the proxy, so that a test cluster controls all its links.
+pub fn proxy_local_addresses(proxy: &mut Proxy) {
+    proxy.covers_local = true;
 }
 
 impl Proxy {
@@ -62,6 +68,7 @@ impl Proxy {
             direct_fallback: false,
             endpoint: Endpoint::new(host, url.port().unwrap_or(80)),
             credentials: (credentials != ":").then(encode),
+            covers_local: false,
         })
     }
 
@@ -74,7 +81,8 @@ impl Proxy {
             }
             Host::Name(name) => is_within(name, "localhost"),
         };
-        !local && !self.bypass.iter().any(|rule| matches(rule.trim(), target))
+        (self.covers_local || !local)
+            && !self.bypass.iter().any(|rule| matches(rule.trim(), target))
     }
 
     /// Asks the proxy at the other end of `socket` for a tunnel.
