@@ -1,4 +1,4 @@
-//! A fleet of real nodes inside the calling process, for applications' tests.
+//! Real fleet members or standalone peers inside the calling process, for applications' tests.
 //!
 //! ```rust,no_run
 //! use daemon::testing::Cluster;
@@ -9,17 +9,24 @@
 //!     db.put(&"/a".parse()?, b"1", &Default::default())?;
 //!     cluster.kill(0)?;
 //!     assert!(db.get(&"/a".parse()?, &Default::default())?.is_some());
-//!     cluster.restart(0)
+//!     cluster.restart(0)?;
+//!     cluster.cut(&[0], &[1, 2])?;
+//!     let minority = cluster.database_on(0, "app")?;
+//!     assert!(minority.put(&"/a".parse()?, b"2", &Default::default()).is_err());
+//!     cluster.heal()
 //! }
 //! ```
 
+mod network;
+
+use std::collections::BTreeMap;
 use std::error::Error;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use kvdb::{DatabaseName, Multiaddr};
+use kvdb::{DatabaseName, Node};
 use kvdb_client::api::DatabaseSettings;
 use kvdb_client::{Client, Database};
 use tempfile::TempDir;
@@ -28,6 +35,7 @@ use tokio::runtime::{Builder, Runtime};
 
 use crate::config::Settings;
 use crate::run::{Daemon, init};
+use network::Network;
 
 type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
@@ -35,14 +43,25 @@ type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Fleet members with their own stores, threads and loopback ports. Dropping the cluster stops them and deletes their data.
+/// Fleet members or standalone peers with their own stores, threads and loopback ports. Dropping the cluster stops them and
+/// deletes their data.
 ///
 /// All calls block. In an async test, use `spawn_blocking`.
 pub struct Cluster {
     members: Vec<Member>,
+    kind: Kind,
     settings: String,
+    /// The secret that every node requires of its clients.
+    token: Option<String>,
+    network: Network,
     /// Declared last, so that the nodes stop before their files are deleted.
     _directory: TempDir,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Fleet,
+    Peers,
 }
 
 struct Member {
@@ -66,11 +85,36 @@ impl Cluster {
     }
 
     /// As [`Self::start`], with settings in the format of `kvdb.toml`. The cluster chooses the data directories, addresses
-    /// and members, and its clients send no token.
+    /// and members, turns off relays and mDNS, and its clients send no token.
     ///
     /// # Errors
     /// As [`Self::start`], or if the settings are invalid.
     pub fn start_with(size: usize, settings: &str) -> Result<Self> {
+        Self::new(Kind::Fleet, size, settings, None)
+    }
+
+    /// Starts `size` standalone peers, numbered from 0, and connects each to all others. They admit no other node.
+    ///
+    /// # Errors
+    /// As [`Self::start`].
+    pub fn start_peers(size: usize) -> Result<Self> {
+        Self::start_peers_with(size, "")
+    }
+
+    /// As [`Self::start_peers`], with settings as for [`Self::start_with`].
+    ///
+    /// # Errors
+    /// As [`Self::start_with`].
+    pub fn start_peers_with(size: usize, settings: &str) -> Result<Self> {
+        Self::new(Kind::Peers, size, settings, None)
+    }
+
+    pub(crate) fn new(
+        kind: Kind,
+        size: usize,
+        settings: &str,
+        token: Option<String>,
+    ) -> Result<Self> {
         if size == 0 {
             return Err("a cluster needs at least one node".into());
         }
@@ -88,30 +132,40 @@ impl Cluster {
         };
         let mut cluster = Self {
             members: (0..size).map(member).collect::<Result<_>>()?,
+            kind,
             settings: settings.to_owned(),
+            token,
+            network: Network::start(size)?,
             _directory: root,
         };
         (0..size).try_for_each(|index| cluster.launch(index))?;
-        cluster.wait_until_ready()?;
+        cluster.connect()?;
         Ok(cluster)
     }
 
-    /// Each member's HTTP URL, which survives restarts.
+    /// Each node's HTTP URL, which survives restarts.
     pub fn urls(&self) -> Vec<String> {
         self.members.iter().map(Member::url).collect()
     }
 
-    /// Creates a database if it is missing, and waits for its running holders. The handle starts with member 0, fails
-    /// over, and retries for up to a minute.
+    /// Creates a database if it is missing, and waits for its running holders. Between peers, every running one gets it. The
+    /// handle starts with node 0, fails over, and retries for up to a minute.
     ///
     /// # Errors
     /// If the name is invalid, or too few members are running.
     pub fn database(&self, name: &str) -> Result<Database> {
         let name: DatabaseName = name.parse()?;
-        let database = Client::new(self.urls())?.database(&name);
-        wait(|| Ok(database.create(&DatabaseSettings::default())?))?;
+        let create = |database: &Database| {
+            wait(|| Ok(database.create(&DatabaseSettings::default())?)).map(drop)
+        };
+        let database = self.client(self.urls())?.database(&name);
+        create(&database)?;
         for member in self.running() {
-            let client = Client::new([member.url()])?;
+            let client = self.client([member.url()])?;
+            if self.kind == Kind::Peers {
+                create(&client.database(&name))?;
+                continue;
+            }
             wait(|| {
                 let placement = client.placement(&name)?;
                 let mut holders = self
@@ -127,80 +181,200 @@ impl Cluster {
         Ok(database.with_retries(TIMEOUT))
     }
 
-    /// Stops a member abruptly: its connections break, and it neither finishes requests nor notifies the fleet. Its store
+    /// A handle that calls only one node, and does not retry. [`Self::database`] creates the database.
+    ///
+    /// # Errors
+    /// If there is no such node, or the name is invalid.
+    pub fn database_on(&self, index: usize, name: &str) -> Result<Database> {
+        let client = self.client([self.member(index)?.url()])?;
+        Ok(client.database(&name.parse()?).with_retries(Duration::ZERO))
+    }
+
+    /// Stops a node abruptly: its connections break, and it neither finishes requests nor notifies the others. Its store
     /// closes normally, so this does not simulate a power failure.
     ///
     /// # Errors
-    /// If there is no such member.
+    /// If there is no such node.
     pub fn kill(&mut self, index: usize) -> Result<()> {
-        let member = self.member(index)?;
-        let addresses = member.peer_addresses();
+        let member = self.member_mut(index)?;
+        let port = member.peer_port();
         if let Some(running) = member.running.take() {
             drop(running);
             member.reserved = reserve(member.http.port()).ok();
-            // The port in /ip4/ADDRESS/tcp/PORT.
-            let ports = addresses
-                .iter()
-                .filter_map(|address| address.split('/').nth(4)?.parse().ok());
-            member.retired.extend(ports.flat_map(reserve));
+            member.retired.extend(port.into_iter().flat_map(reserve));
         }
         Ok(())
     }
 
-    /// Restarts a member with its data, killing it first if necessary. If all members are then running, waits until they
-    /// are ready.
+    /// Restarts a node with its data, identity and URL, killing it first if necessary. Its cuts remain. If all nodes are
+    /// then running and no link is cut, waits until they are ready.
     ///
     /// # Errors
-    /// If there is no such member, or it cannot start.
+    /// If there is no such node, or it cannot start.
     pub fn restart(&mut self, index: usize) -> Result<()> {
         self.kill(index)?;
         // The previous store's threads may still hold its lock.
         wait(|| self.launch(index))?;
-        if self.running().count() == self.members.len() {
-            self.wait_until_ready()?;
+        self.wait_until_ready()
+    }
+
+    /// Breaks every link between a node of `side` and a node of `other`, in both directions, until [`Self::heal`]. Cuts
+    /// add up, and clients still reach every node. A node on neither side keeps its links, and so passes on the writes of both.
+    ///
+    /// The connections are closed and new ones fail, so the nodes notice a cut sooner than they would notice lost packets.
+    ///
+    /// # Errors
+    /// If there is no such node, a side is empty, or a node is on both sides. Nothing is cut then.
+    pub fn cut(&mut self, side: &[usize], other: &[usize]) -> Result<()> {
+        if side.is_empty() || other.is_empty() {
+            return Err("each side of a cut needs at least one node".into());
         }
-        Ok(())
+        if let Some(index) = side.iter().find(|index| other.contains(index)) {
+            return Err(format!("node {index} is on both sides of the cut").into());
+        }
+        for &index in side.iter().chain(other) {
+            self.member(index)?;
+        }
+        self.network.cut(side, other);
+        self.wait_for_pairs(|a, b, is_cut| {
+            if is_cut && (a.is_connected_to(b) || b.is_connected_to(a)) {
+                return Err("they are still connected".into());
+            }
+            Ok(())
+        })
+    }
+
+    /// Ends all cuts, and reconnects the running nodes. If all nodes are running, waits until they are ready.
+    ///
+    /// # Errors
+    /// If that takes over a minute.
+    pub fn heal(&mut self) -> Result<()> {
+        self.network.heal();
+        self.connect()
+    }
+
+    /// Waits until all running nodes with a link between them have the same values in the databases that both have open.
+    ///
+    /// # Errors
+    /// If that takes over a minute, as it may while clients keep writing.
+    pub fn wait_converged(&self) -> Result<()> {
+        self.wait_for_pairs(|a, b, is_cut| {
+            let Some((a, b)) = a.node().zip(b.node()).filter(|_| !is_cut) else {
+                return Ok(());
+            };
+            let open = a.databases()?.into_iter().filter(|it| it.open);
+            let digests: BTreeMap<_, _> = open.map(|it| (it.id, it.digest)).collect();
+            for copy in b.databases()? {
+                if copy.open && digests.get(&copy.id).is_some_and(|it| *it != copy.digest) {
+                    return Err(format!("their copies of {} still differ", copy.name).into());
+                }
+            }
+            Ok(())
+        })
+    }
+
+    pub(crate) fn is_running(&self, index: usize) -> Result<bool> {
+        Ok(self.member(index)?.running.is_some())
+    }
+
+    /// Dials the missing links, which the nodes themselves would do only after a backoff.
+    fn connect(&self) -> Result<()> {
+        self.wait_for_pairs(|a, b, _| {
+            if a.is_connected_to(b) && b.is_connected_to(a) {
+                return Ok(());
+            }
+            if let Some(((runtime, daemon), address)) = b.running.as_ref().zip(a.peer_address()) {
+                runtime.block_on(daemon.node().dial(address.parse()?))?;
+            }
+            Err("they are not connected".into())
+        })?;
+        self.wait_until_ready()
+    }
+
+    /// Waits until one pass over all pairs of running nodes succeeds. The check's last argument is whether their link is cut.
+    fn wait_for_pairs(&self, check: impl Fn(&Member, &Member, bool) -> Result<()>) -> Result<()> {
+        let all = self.members.iter().enumerate();
+        let running = all.filter(|(_, member)| member.running.is_some());
+        wait(|| {
+            for (i, a) in running.clone() {
+                for (j, b) in running.clone().filter(|(j, _)| i < *j) {
+                    check(a, b, self.network.is_cut(i, j))
+                        .map_err(|error| format!("timed out on nodes {i} and {j}: {error}"))?;
+                }
+            }
+            Ok(())
+        })
     }
 
     fn launch(&mut self, index: usize) -> Result<()> {
-        let peers: Vec<_> = self.members.iter().map(|m| m.peer.clone()).collect();
-        let bootstrap: Vec<_> = self.running().flat_map(Member::peer_addresses).collect();
-        let custom = self.settings.clone();
         let member = self.member(index)?;
-        let fixed = format!(
-            "data_dir = '.'\n[http]\nlisten = '{}'\n[fleet]\nmembers = {peers:?}\n\
-             [p2p]\nlisten = ['/ip4/127.0.0.1/tcp/0']\nbootstrap = {bootstrap:?}",
+        let peers: Vec<_> = self.members.iter().map(|m| &m.peer).collect();
+        let bootstrap: Vec<_> = self.running().filter_map(Member::peer_address).collect();
+        let (membership, defaults) = match self.kind {
+            Kind::Fleet => ("fleet.members", "fleet.reserve_mib = 0"),
+            Kind::Peers => ("p2p.allow", ""),
+        };
+        // A relay would carry a link around its cut.
+        let mut fixed = format!(
+            "data_dir = '.'\nhttp.listen = '{}'\n{membership} = {peers:?}\n\
+             p2p.listen = ['/ip4/127.0.0.1/tcp/0']\np2p.bootstrap = {bootstrap:?}\np2p.advertise = []\n\
+             p2p.enabled = true\np2p.relay = false\np2p.mdns = false\n",
             member.http
         );
-        let parse = |text| Settings::parse(text, &member.directory);
-        let defaults = parse("databases = []\n[fleet]\nreserve_mib = 0")?;
-        let config = parse(&fixed)?
-            .over(parse(&custom)?)
-            .over(defaults)
+        if let Some(token) = &self.token {
+            let scopes = "', scopes = ['read', 'write', 'admin'] }]";
+            fixed.extend(["http.tokens = [{ token = '", token, scopes]);
+        }
+        let parse = |text: &str| Settings::parse(text, &member.directory);
+        let mut config = parse(&fixed)?
+            .over(parse(&self.settings)?)
+            .over(parse(&format!("databases = []\n{defaults}"))?)
             .resolve()?;
+        config.dial.proxy = self.network.proxy(index);
         let runtime = runtime()?;
+        let member = self.member_mut(index)?;
         member.reserved = None;
         let daemon = runtime.block_on(Daemon::start_with(config))?;
         member.http = daemon.url().trim_start_matches("http://").parse()?;
         member.running = Some((runtime, daemon));
+        if let Some(port) = member.peer_port() {
+            self.network.register(index, port);
+        }
         Ok(())
     }
 
+    /// Does not wait during a fault, which may keep a node from ever being ready.
     fn wait_until_ready(&self) -> Result<()> {
+        if self.running().count() < self.members.len() || self.network.has_cuts() {
+            return Ok(());
+        }
         for url in self.urls() {
-            let client = Client::new([url])?;
+            let client = self.client([url])?;
             wait(|| Ok(client.send(kvdb_client::Method::GET, "/readyz", "", &[])?))?;
         }
         Ok(())
+    }
+
+    fn client(&self, urls: impl IntoIterator<Item = String>) -> Result<Client> {
+        let client = Client::new(urls)?;
+        Ok(match &self.token {
+            Some(token) => client.with_token(token),
+            None => client,
+        })
     }
 
     fn running(&self) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(|m| m.running.is_some())
     }
 
-    fn member(&mut self, index: usize) -> Result<&mut Member> {
-        let last = self.members.len() - 1;
-        let missing = || format!("no member {index}; choose 0 to {last}").into();
+    fn member(&self, index: usize) -> Result<&Member> {
+        let missing = || no_node(index, self.members.len());
+        self.members.get(index).ok_or_else(missing)
+    }
+
+    fn member_mut(&mut self, index: usize) -> Result<&mut Member> {
+        let size = self.members.len();
+        let missing = || no_node(index, size);
         self.members.get_mut(index).ok_or_else(missing)
     }
 }
@@ -210,17 +384,28 @@ impl Member {
         format!("http://{}", self.http)
     }
 
-    fn peer_addresses(&self) -> Vec<String> {
-        let addresses = self
-            .running
-            .as_ref()
-            .map(|(_, daemon)| daemon.node().listen_addresses());
-        addresses
-            .iter()
-            .flatten()
-            .map(Multiaddr::to_string)
-            .collect()
+    fn node(&self) -> Option<&Node> {
+        self.running.as_ref().map(|(_, daemon)| daemon.node())
     }
+
+    fn peer_address(&self) -> Option<String> {
+        let address = self.node()?.listen_addresses().pop()?;
+        Some(format!("{address}/p2p/{}", self.peer))
+    }
+
+    /// The port in /ip4/ADDRESS/tcp/PORT.
+    fn peer_port(&self) -> Option<u16> {
+        self.peer_address()?.split('/').nth(4)?.parse().ok()
+    }
+
+    fn is_connected_to(&self, other: &Self) -> bool {
+        let peers = self.node().map(Node::peers).unwrap_or_default();
+        peers.iter().any(|it| it.peer.to_string() == other.peer)
+    }
+}
+
+fn no_node(index: usize, size: usize) -> Box<dyn Error + Send + Sync> {
+    format!("no node {index}; choose 0 to {}", size - 1).into()
 }
 
 fn runtime() -> io::Result<Runtime> {
