@@ -151,6 +151,9 @@ pub(super) enum Command {
     /// Print the keys and values below a prefix as NDJSON
     #[command(after_help = help::EXPORT)]
     Export(ExportArgs),
+    /// Run temporary nodes for a test, and inject the faults named on standard input
+    #[command(after_help = help::TEST_CLUSTER)]
+    TestCluster(super::test_cluster::TestClusterArgs),
     /// Print a shell completion script
     Completions {
         /// The shell

@@ -52,6 +52,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         "Maintenance",
         &["verify", "compact", "quarantine", "known-peers"],
     ),
+    ("Testing", &["test-cluster"]),
     ("Shell", &["completions", "man"]),
 ];
 
@@ -262,6 +263,23 @@ A value with a TTL also has "expires_ms". An export ends with {"end": {"count": 
 Examples:
   kvdb export /rack > rack.ndjson
   kvdb import rack.ndjson --db inventory"#;
+
+pub(super) const TEST_CLUSTER: &str = "\
+The nodes run in this process, on loopback ports, and are numbered from 0. The first line of output
+is `ready TOKEN URL...`, with the clients' token and each node's URL. Each line of input is then one
+command, and gets the response `ok` or `error MESSAGE`:
+
+  kill 0           break node 0's connections and stop it; its store closes normally
+  restart 0        start a killed node with its data, identity and URL
+  cut 0 1,2        break the links between node 0 and nodes 1 and 2; clients still reach all three
+  heal             end all cuts, and reconnect the nodes
+  wait-converged   wait until linked nodes have the same values
+
+`stop`, or the end of the input, stops the nodes and deletes their data.
+
+Examples:
+  kvdb test-cluster --peers 2
+  kvdb test-cluster --members 3 --db inventory";
 
 pub(super) const VERIFY: &str = "\
 Examples:

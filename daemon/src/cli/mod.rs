@@ -45,6 +45,7 @@ mod siblings;
 mod signals;
 mod status;
 mod table;
+mod test_cluster;
 mod tls;
 mod token;
 mod transfers;
@@ -148,6 +149,7 @@ fn execute(command: Command) -> Result<ExitCode, Failure> {
         Command::Wait(args) => node::wait(&args),
         Command::Import(args) => import::import(&args),
         Command::Export(args) => export::export(&args),
+        Command::TestCluster(args) => test_cluster::run(&args),
         Command::Completions { shell } => manual::completions(shell),
         Command::Man { directory } => manual::man(&directory),
     }?;
