@@ -36,7 +36,7 @@ EDGE := package(tests) & test(/^join::/)
 FLOODS := test(::floods::)
 SIMULATED := package(simulations)
 PYTEST := KVDB_TEST_BINARY=$(TARGET)/debug/kvdb tests/e2e/.venv/bin/pytest -n 3 --dist loadfile --durations 5
-CLIENT_TESTS := $(wildcard tests/e2e/test_conformance*.py) tests/e2e/test_snippets.py tests/e2e/test_python_node.py
+CLIENT_TESTS := $(wildcard tests/e2e/test_conformance*.py) tests/e2e/test_snippets.py $(wildcard tests/e2e/test_python_*.py)
 REDIS_TESTS := $(wildcard tests/e2e/test_redis*.py)
 SUITES = $(shell awk '/^[a-z]/ { print $$1 }' .ci/suites)
 

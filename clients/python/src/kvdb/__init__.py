@@ -3,11 +3,13 @@
 with kvdb.Client("http://127.0.0.1:7070") as db:
     db.put("/rack/7", "up")
 
-`start`, `start_peer` and `start_replica` run a node for this program, and return its client.
+`start`, `start_peer` and `start_replica` run a node for this program, and return its client. `Cluster` runs several
+for a test.
 """
 
 from ._async import AsyncClient
 from ._blocking import Client, DatabasesWatch, Lease, LocalMap, Registration, Watch
+from ._cluster import Cluster
 from ._databases import AsyncDatabasesWatch, DatabaseEvent
 from ._errors import ConditionFailed, Error, LeaseLost, MaybeWritten, Outcome
 from ._groups import Subscriber, Subscription
@@ -25,6 +27,7 @@ __all__ = [
     "AsyncWatch",
     "Backlog",
     "Client",
+    "Cluster",
     "ConditionFailed",
     "DatabaseEvent",
     "DatabasesWatch",
