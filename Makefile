@@ -32,6 +32,7 @@ export RUST_TEST_THREADS ?= 4
 # The ignored tests of each suite, as filters of cargo-nextest. `test-storage` takes the rest, so none is left out.
 FLEET := (test(/^(redis::)?(fleet|crash|released)::/) - package(simulations)) | package(hoarder) | package(history)
 NETWORK := test(/^(networks|hostile|transport)::/)
+CATCHING_UP := package(tests) & test(/^catching_up::/)
 EDGE := package(tests) & test(/^join::/)
 FLOODS := test(::floods::)
 SIMULATED := package(simulations)
@@ -77,6 +78,9 @@ test-fleet: setup ## run the slow fleet, crash and history tests (needs Linux an
 test-network: setup
 	scripts/nextest '$(NETWORK)'
 
+test-catch-up: setup
+	scripts/nextest '$(CATCHING_UP)'
+
 test-edge: setup
 	scripts/nextest '$(EDGE)'
 
@@ -84,7 +88,7 @@ test-floods: setup
 	scripts/nextest '$(FLOODS)'
 
 test-storage: setup
-	scripts/nextest 'not ($(FLEET) | $(NETWORK) | $(EDGE) | $(FLOODS) | $(SIMULATED))'
+	scripts/nextest 'not ($(FLEET) | $(NETWORK) | $(CATCHING_UP) | $(EDGE) | $(FLOODS) | $(SIMULATED))'
 
 e2e-build:
 	scripts/setup.sh --ci

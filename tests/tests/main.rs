@@ -12,6 +12,7 @@ mod architecture;
 mod backup;
 mod barrier;
 mod car;
+mod catching_up;
 mod cluster;
 mod compact;
 mod copies;

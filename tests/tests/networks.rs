@@ -63,7 +63,7 @@ pub(crate) struct Host {
 }
 
 impl Host {
-    fn new(address: &str) -> Self {
+    pub(crate) fn new(address: &str) -> Self {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
         let space = format!("kvdb{}-{number}", std::process::id());
@@ -89,6 +89,34 @@ impl Host {
 
     pub(crate) fn shell(&self, script: &str) {
         stdout(Command::new("ip").args(["netns", "exec", &self.space, "sh", "-ec", script]));
+    }
+
+    /// The body of a successful response from a server in this namespace.
+    pub(crate) fn get(&self, url: &str) -> Option<String> {
+        let mut curl = Command::new("ip");
+        curl.args(["netns", "exec", &self.space]);
+        let output = curl.args(["curl", "-sf", "--noproxy", "*", url]).output();
+        let output = output.unwrap();
+        output
+            .status
+            .success()
+            .then(|| String::from_utf8(output.stdout).unwrap())
+    }
+
+    /// Limits what a device sends.
+    pub(crate) fn limit(&self, device: &str, rate: &str) {
+        self.shell(&format!(
+            "tc qdisc replace dev {device} root tbf rate {rate} burst 4000 latency 1s"
+        ));
+    }
+
+    /// The IP bytes that a device has received and sent.
+    pub(crate) fn traffic(&self, device: &str) -> [u64; 2] {
+        let show = ["-n", &self.space, "-s", "-j", "link", "show", device];
+        let link: Value = serde_json::from_str(&stdout(Command::new("ip").args(show))).unwrap();
+        let count = |direction, field| link[0]["stats64"][direction][field].as_u64().unwrap();
+        // Without the Ethernet headers.
+        ["rx", "tx"].map(|it| count(it, "bytes") - 14 * count(it, "packets"))
     }
 
     /// The output of a CLI command, if it succeeds.

@@ -21,7 +21,7 @@ impl Host {
     }
 
     /// Gives `other` an interface `eth0` whose far end is `name` on this host.
-    fn cable(&self, name: &str, other: &Self, address: &str) {
+    pub(crate) fn cable(&self, name: &str, other: &Self, address: &str) {
         let space = &other.space;
         self.shell(&format!(
             "ip link add name {name} type veth peer name eth0 netns {space}; ip link set {name} up"

@@ -96,42 +96,17 @@ impl Chain {
 
     /// The body of a successful response.
     fn till_get(&self, path: &str) -> Option<String> {
-        let mut curl = std::process::Command::new("ip");
-        curl.args(["netns", "exec", &self.net.hosts[1].space]);
-        curl.args(["curl", "-sf", "--noproxy", "*", &(self.till.url() + path)]);
-        let output = curl.output().unwrap();
-        output
-            .status
-            .success()
-            .then(|| String::from_utf8(output.stdout).unwrap())
+        self.net.hosts[1].get(&(self.till.url() + path))
     }
 
     fn limit(&self, rate: &str) {
         for host in &self.net.hosts {
-            host.shell(&format!(
-                "tc qdisc replace dev {DEVICE} root tbf rate {rate} burst 4000 latency 1s"
-            ));
+            host.limit(DEVICE, rate);
         }
     }
 
     fn bytes(&self) -> u64 {
-        let mut ip = std::process::Command::new("ip");
-        let link = stdout(ip.args([
-            "-n",
-            &self.net.hosts[1].space,
-            "-s",
-            "-j",
-            "link",
-            "show",
-            DEVICE,
-        ]));
-        let link: Value = serde_json::from_str(&link).unwrap();
-        let count = |direction, field| link[0]["stats64"][direction][field].as_u64().unwrap();
-        // Without the Ethernet headers.
-        ["rx", "tx"]
-            .map(|it| count(it, "bytes") - 14 * count(it, "packets"))
-            .iter()
-            .sum()
+        self.net.hosts[1].traffic(DEVICE).iter().sum()
     }
 
     /// Returns the bytes that cross the link meanwhile.

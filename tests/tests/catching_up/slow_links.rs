@@ -1,0 +1,134 @@
+//! Transfers at 64 kbit/s finish, cross the link once, and delay no other node.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use harness::{TIMEOUT, scale};
+
+use super::assert_at_most;
+use super::lan::{Lan, Machine, TCP, age, keys, poll};
+
+const RATE: &str = "64kbit";
+/// Several times what the largest transfer needs at that rate.
+const SLOW_TIMEOUT: Duration = Duration::from_secs(400);
+/// The default of some load balancers. It is enough for 240 kB.
+const CONNECTION_LIFETIME: Duration = Duration::from_secs(30);
+
+fn payload() -> usize {
+    scale(360_000, 600_000)
+}
+
+/// The reasons of a node's critical health conditions.
+fn critical_conditions(machine: &Machine) -> Vec<String> {
+    let status = machine.json("/v1/status").unwrap();
+    let conditions = status["health"]["conditions"].as_array().unwrap().iter();
+    let critical = conditions.filter(|it| it["severity"] == "critical");
+    critical
+        .filter_map(|it| Some(it["reason"].as_str()?.to_owned()))
+        .collect()
+}
+
+fn check_first_copy_with_cuts(count: usize, value_bytes: usize) {
+    let lan = Lan::new();
+    let (mut office, mut replica) = (lan.machine(), lan.machine());
+    // As behind a load balancer.
+    office.node.set("KVDB_P2P_LISTEN", TCP);
+    replica.node.set("KVDB_P2P_LISTEN", TCP);
+    office.found();
+    office.import(keys("/k", 0..count), value_bytes);
+    office.discard_history();
+    let digest = office.digest();
+    lan.limit(&replica, RATE);
+    replica.join(&office, "--replica default");
+
+    let (start, limit) = (Instant::now(), 2 * payload() as u64);
+    let (mut cuts, mut critical) = (0, BTreeSet::new());
+    // A node is isolated until its first connection.
+    poll("the download starts", TIMEOUT, || replica.bytes() > 50_000);
+    let is_complete = poll("the first copy", SLOW_TIMEOUT, || {
+        if start.elapsed() > CONNECTION_LIFETIME * (cuts + 1) {
+            cuts += 1;
+            let ports = "sport = 7071 or dport = 7071";
+            let kill = format!("ss -HKt state established '( {ports} )'");
+            replica.host.shell(&kill);
+        }
+        critical.extend(
+            [&office, &replica]
+                .into_iter()
+                .flat_map(critical_conditions),
+        );
+        let is_complete = replica.digest() == digest;
+        (is_complete || replica.bytes() > limit).then_some(is_complete)
+    });
+    let seconds = start.elapsed().as_secs();
+    println!("complete: {is_complete}, after {seconds} s and {cuts} cuts; critical: {critical:?}");
+    let what = format!("first copy of {count} × {value_bytes} bytes");
+    assert_at_most(&what, replica.bytes(), limit);
+    assert!(critical.is_empty(), "{critical:?}");
+    let counters = replica.json("/v1/status").unwrap()["network"].take();
+    assert!(counters["disconnections"].as_u64() > Some(0), "no cut");
+}
+
+#[test]
+#[ignore = "needs root for network namespaces"]
+fn first_copy_of_small_values_finishes_although_connections_last_30_s() {
+    // A key and its metadata take about 30 bytes.
+    check_first_copy_with_cuts(payload() / 130, 100);
+}
+
+#[test]
+#[ignore = "needs root for network namespaces"]
+fn first_copy_of_one_large_value_finishes_although_connections_last_30_s() {
+    check_first_copy_with_cuts(1, payload());
+}
+
+#[test]
+#[ignore = "needs root for network namespaces"]
+fn slow_replicas_delay_neither_a_fast_replica_nor_a_member() {
+    let lan = Lan::new();
+    let [office] = lan.fleet();
+    // The slow replicas need 13 minutes for this, which is far beyond the timeout of the fast nodes.
+    office.import(keys("/k", 0..300), 20_000);
+    office.discard_history();
+    let slow = ["first", "second"].map(|site| {
+        let mut replica = lan.machine();
+        lan.limit(&replica, RATE);
+        replica.join(&office, &format!("--replica default --site {site}"));
+        replica
+    });
+    poll("both downloads run", TIMEOUT, || {
+        slow.iter().all(|replica| replica.bytes() > 80_000)
+    });
+    let _fast = [("replica", "--replica default"), ("member", "")].map(|(role, flags)| {
+        let (mut fast, start) = (lan.machine(), Instant::now());
+        fast.join(&office, flags);
+        fast.wait_equal(&office);
+        let (seconds, bytes) = (start.elapsed().as_secs(), fast.bytes());
+        println!("first copy of a fast {role}: {seconds} s, {bytes} bytes");
+        fast
+    });
+    for replica in &slow {
+        assert_ne!(replica.digest(), office.digest(), "the link is not slow");
+    }
+}
+
+#[test]
+#[ignore = "needs root for network namespaces"]
+fn large_value_crosses_a_slow_link_once_among_three_members() {
+    let lan = Lan::new();
+    let members: [Machine; 3] = lan.fleet();
+    age(&members);
+    let mut replica = lan.machine();
+    replica.join(&members[0], "--replica default");
+    replica.wait_equal(&members[0]);
+    lan.limit(&replica, RATE);
+    let (before, size) = (replica.bytes_when_idle(), scale(400 << 10, 1 << 20));
+    members[0].import(keys("/k", 0..1), size);
+    let digest = members[0].digest();
+    poll("the value", SLOW_TIMEOUT, || replica.digest() == digest);
+    let (what, bytes) = (
+        format!("one value of {size} bytes"),
+        replica.bytes_when_idle() - before,
+    );
+    assert_at_most(&what, bytes, size as u64 * 13 / 10);
+}
