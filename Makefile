@@ -7,7 +7,7 @@ DIST := cargo build --profile dist --locked
 SIM := $(TARGET)/release/simulations
 # Rows of `make bench`, separated by commas; empty for all.
 ROWS ?=
-# A kvdb binary for `make dist`, `make test-dist`, `make bench-redis` and the x86-64 members of `make test-aarch64`; empty to build one.
+# A kvdb binary for `make dist`, `make test-dist`, `make bench-iroh`, `make bench-redis` and the x86-64 members of `make test-aarch64`; empty to build one.
 BINARY ?=
 # The CPU of `make dist`: aarch64 to cross-compile; empty for this machine's. Other tools set ARCH in the environment, so that is ignored.
 ARCH :=
@@ -18,8 +18,9 @@ DIST_BUILD = $(if $(PGO),scripts/pgo.sh $(DIST_BINARY),$(if $(ARCH),scripts/cros
 # Releases of `make compat`: commits or `latest`; empty for all.
 RELEASES ?=
 PEERS := --manifest-path tests/peers/Cargo.toml
+IROH := --manifest-path tests/peers/iroh/Cargo.toml
 PEERS_TARGET := $(TARGET)/peers
-# Flags of `make t`, `make history`, `make cost`, `make bench-peers` and `make bench-redis`.
+# Flags of `make t`, `make history`, `make cost`, `make bench-peers`, `make bench-iroh` and `make bench-redis`.
 ARGS ?=
 
 # The package of `make t`, and a part of the tests' names; empty for all of its quick tests.
@@ -171,6 +172,7 @@ check-quick: lint-format lint-clippy lint-api lint-mutations lint-peers lint-fuz
 lint-format: setup
 	cargo fmt --all --check
 	cargo fmt $(PEERS) --check
+	cargo fmt $(IROH) --check
 
 lint-clippy: setup
 	cargo clippy --all-targets --locked --keep-going -- -D warnings
@@ -184,6 +186,9 @@ lint-mutations: setup
 lint-peers:
 	@scripts/setup.sh --peers
 	cargo clippy $(PEERS) --target-dir $(PEERS_TARGET) --locked -- -D warnings
+
+lint-iroh:
+	cargo clippy $(IROH) --target-dir $(TARGET)/iroh --locked -- -D warnings
 
 lint-fuzz: setup
 	@if command -v jq >/dev/null; then scripts/fuzz --check; else echo 'skipped: the fuzz targets, since jq is not installed'; fi
@@ -243,11 +248,16 @@ bench-quick: setup
 	scripts/build.sh bench kvdb
 	$(TARGET)/release/bench --quick --out /dev/null
 
-bench-peers: ## benchmark against etcd and NATS KV (needs Linux and Go; see ARGS=--help); updates docs/benchmarks.md
+bench-peers: $(if $(ARGS),,bench-iroh) ## benchmark against etcd and NATS KV, and without ARGS also iroh-docs (needs Linux and Go; see ARGS=--help); updates docs/benchmarks.md
 	@scripts/setup.sh --peers
 	$(DIST) --bin kvdb
 	cargo build --release --locked $(PEERS) --target-dir $(PEERS_TARGET)
 	scripts/bench-peers.sh $(PEERS_TARGET)/release/bench-peers --kvdb $(TARGET)/dist/kvdb $(or $(ARGS),--page docs/benchmarks.md)
+
+bench-iroh: ## benchmark standalone peers against iroh-docs (needs Linux and Rust 1.91; see ARGS=--help); updates docs/benchmarks.md
+	$(if $(BINARY),,$(DIST) --bin kvdb)
+	cargo build --release --locked $(IROH) --target-dir $(TARGET)/iroh
+	$(TARGET)/iroh/release/bench-iroh --kvdb "$(or $(BINARY),$(TARGET)/dist/kvdb)" $(or $(ARGS),--page docs/benchmarks.md)
 
 bench-redis: ## compare a fleet with Redis under redis-benchmark (needs Linux and root; see ARGS=--help)
 	scripts/setup.sh --ci

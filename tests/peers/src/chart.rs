@@ -2,7 +2,8 @@
 
 use std::fmt::{self, Display, Formatter};
 
-use crate::report::{Report, number};
+use crate::page::number;
+use crate::report::Report;
 use crate::systems::System;
 
 const COLUMNS: usize = 2;

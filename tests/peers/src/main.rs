@@ -3,6 +3,7 @@
 mod chart;
 mod data;
 mod load;
+mod page;
 mod processes;
 mod report;
 mod rows;

@@ -6,17 +6,17 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 
 use crate::Args;
 use crate::chart::Chart;
 use crate::load::Sample;
+use crate::page::{self, number};
 use crate::processes::output;
 use crate::rows::Row;
 use crate::systems::System;
 
-const BEGIN: &str = "<!-- bench-peers: begin -->";
-const END: &str = "<!-- bench-peers: end -->";
+const SECTION: &str = "bench-peers";
 const CHART: &str = "benchmarks-peers.svg";
 
 type Figure = fn(&Sample) -> Option<f64>;
@@ -31,7 +31,9 @@ pub struct Report {
 impl Report {
     /// Fails before any measurement if a program or the page is unusable.
     pub fn new(args: &Args) -> Result<Self> {
-        args.page.as_deref().map(surroundings).transpose()?;
+        if let Some(path) = &args.page {
+            page::check(path, SECTION)?;
+        }
         let mut parts = Vec::new();
         for program in args
             .systems
@@ -88,12 +90,10 @@ impl Report {
     }
 
     /// Replaces the marked part of a page, and the chart beside it.
-    pub fn publish(&self, page: &Path) -> Result<()> {
-        let (before, after) = surroundings(page)?;
-        fs::write(page.with_file_name(CHART), Chart(self).to_string())?;
-        let text =
-            format!("{before}{BEGIN}\n\n![Operations a second]({CHART})\n\n{self:#}\n{END}{after}");
-        Ok(fs::write(page, text)?)
+    pub fn publish(&self, path: &Path) -> Result<()> {
+        fs::write(path.with_file_name(CHART), Chart(self).to_string())?;
+        let text = format!("![Operations a second]({CHART})\n\n{self:#}");
+        page::replace(path, SECTION, &text)
     }
 
     fn sorted(&self, row: Row, system: System, figure: Figure) -> Vec<f64> {
@@ -199,16 +199,6 @@ impl Display for Report {
     }
 }
 
-/// The text before and after the generated part of a page.
-fn surroundings(page: &Path) -> Result<(String, String)> {
-    let text =
-        fs::read_to_string(page).with_context(|| format!("cannot read {}", page.display()))?;
-    let parts = text
-        .split_once(BEGIN)
-        .and_then(|(before, rest)| Some((before.to_owned(), rest.split_once(END)?.1.to_owned())));
-    parts.with_context(|| format!("add the lines {BEGIN} and {END} to {}", page.display()))
-}
-
 fn header(f: &mut Formatter<'_>, titles: &[impl Display]) -> fmt::Result {
     line(f, titles.iter().map(|title| Some(title.to_string())))?;
     writeln!(f, "| --- |{}", " ---: |".repeat(titles.len() - 1))
@@ -219,18 +209,4 @@ fn line(f: &mut Formatter<'_>, cells: impl IntoIterator<Item = Option<String>>) 
         write!(f, "| {} ", cell.as_deref().unwrap_or("n/a"))?;
     }
     writeln!(f, "|")
-}
-
-pub fn number(value: f64) -> String {
-    match value {
-        ..10.0 => format!("{value:.2}"),
-        10.0..100.0 => format!("{value:.1}"),
-        _ => {
-            let mut digits = format!("{value:.0}");
-            for at in (1..digits.len().saturating_sub(2)).rev().step_by(3) {
-                digits.insert(at, ',');
-            }
-            digits
-        }
-    }
 }
