@@ -7,6 +7,7 @@ mod database;
 mod error;
 #[cfg(feature = "json")]
 mod json;
+mod portable;
 mod role;
 mod startup;
 mod swap;
@@ -30,13 +31,15 @@ use crate::{Fleet, FleetError, PartitionError, Partitioning, Replica, ReplicaGra
 pub use batch::BatchBuilder;
 pub use builder::Builder;
 pub use database::{Database, Stream};
-pub use error::{Error, ErrorKind};
+use error::Because as _;
+pub use error::Error;
+#[doc(inline)]
+pub use hoarder_proto::db::{Change, Db, DbError, ErrorKind, Update};
 #[cfg(feature = "json")]
 pub use json::Json;
 pub use role::Role;
 pub use startup::{StartFailure, Started, Startup, is_in_use};
-pub use swap::Update;
-pub use watch::{Change, Event, Start};
+pub use watch::{Event, Start};
 
 /// A running node: a standalone peer, a fleet member or an edge replica. Clones share the node.
 ///

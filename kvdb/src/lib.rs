@@ -71,7 +71,8 @@ pub mod internal {
     pub use crate::api::transfers::transfers;
     pub use crate::api::unreplicated::unreplicated_bytes;
     pub use crate::api::watch::{QuorumCheck, ServedWatch};
-    pub use crate::batch::internal::{batch_of, durability_of, op_of, ops_mut, write_of};
+    pub use crate::batch::internal::{batch_of, durability_of, ops_mut, write_of};
+    pub use kvdb_proto::internal::op_of;
     pub use crate::clock::node::Clock;
     pub use crate::maintenance::backup::restore::restore_while;
     pub use crate::shards::{IndexedDirectory, indexed_directories};

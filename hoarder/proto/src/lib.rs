@@ -9,6 +9,7 @@ pub mod barrier;
 pub mod claims;
 pub mod controller;
 mod counter;
+pub mod db;
 mod group;
 mod ids;
 mod interface;
@@ -45,6 +46,9 @@ pub mod internal {
     };
     pub use crate::controller::slow_disk::report_sync_time;
     pub use crate::counter::{LocalWriter, Tally, local_request, lookup, subtotal_key};
+    pub use crate::db::error::{db_error, kind_of_read, kind_of_refusal, kind_of_write};
+    pub use crate::db::sealed::Sealed;
+    pub use crate::db::swap::{SWAP_RETRIES, Swap};
     pub use crate::member::callers::{Callers, Outcome, Submission};
     pub use crate::read::resume::is_repeat;
     pub use crate::registry::partitions::layouts;

@@ -9,6 +9,7 @@ use std::time::Duration;
 use kvdb::{Multiaddr, NetworkKey, NetworkOptions, NodeConfig, NodeOptions};
 use multiaddr::Protocol;
 
+use super::error::Because as _;
 use super::{Error, ErrorKind, Kvdb, Started, Startup};
 use crate::join::{Bootstrap, Enrollment, Formation, Seed};
 use crate::{Durability, MemberName, Options, Replica};

@@ -7,6 +7,7 @@ use futures::stream::{StreamExt as _, TryStreamExt as _};
 use kvdb::BlockHash;
 use kvdb::internal::{CarError, Dag};
 
+use super::error::Because as _;
 use super::{Database, Error, ErrorKind, Role, Stream};
 use crate::Serving;
 

@@ -10,7 +10,7 @@ use kvdb::{
     WriteError, WriteRefusal, Written,
 };
 
-use super::error::{Repeatable, Unsettled};
+use super::error::{Because as _, Repeatable, Unsettled};
 use super::swap::swap;
 use super::watch::{Watch, changes};
 use super::{BatchBuilder, Change, Error, ErrorKind, Event, Kvdb, Start, Update};
@@ -36,7 +36,7 @@ pub struct Database {
     name: DatabaseName,
     pub(super) kvdb: Kvdb,
     reads: ReadOptions,
-    writes: WriteOptions,
+    pub(super) writes: WriteOptions,
 }
 
 #[expect(clippy::missing_errors_doc, reason = "documented on the type")]

@@ -3,18 +3,20 @@
 use std::error::Error as StdError;
 use std::fmt;
 
+use ErrorKind::{Closed, Failed, Invalid, MaybeWritten, NoDatabase, Unavailable};
+use hoarder_proto::internal::{kind_of_read, kind_of_refusal, kind_of_write};
 use kvdb::{
     Batch, CloseError, DatabaseName, DatabaseNameError, DeleteError, Key, KeyError,
-    OpenDatabaseError, OpenError, RequestId, WriteError, WriteRefusal,
+    OpenDatabaseError, OpenError, RequestId, WriteError,
 };
 
-use super::StartFailure;
+use super::{ErrorKind, StartFailure};
 use crate::counter::CounterError;
 use crate::group::GroupError;
 use crate::handle::CallError;
 use crate::join::JoinError;
-use crate::read::{DeleteFailure, FailureKind, ReadFailure};
-use crate::{FleetError, PartitionError, Refusal, RegistryError, WriteOptions};
+use crate::read::{DeleteFailure, ReadFailure};
+use crate::{FleetError, PartitionError, RegistryError, WriteOptions};
 
 /// A write that may exist, with its request id.
 #[derive(Clone)]
@@ -41,28 +43,13 @@ pub struct Error {
     pub(super) write: Option<Box<Unsettled>>,
 }
 
-/// The class of an [`Error`]. Only [`ErrorKind::MaybeWritten`] can leave a write behind.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum ErrorKind {
-    /// An argument is malformed or exceeds a limit, or the node's mode does not allow the call.
-    Invalid,
-    /// The database was dropped, or is not granted to this replica.
-    NoDatabase,
-    /// A write's precondition does not hold.
-    ConditionFailed,
-    /// The call may succeed later.
-    Unavailable,
-    /// The write may exist. If the error has a [request id](Error::request), [`crate::Database::retry`] finds out.
-    MaybeWritten,
-    /// The node is closed.
-    Closed,
-    /// The node cannot start, or its store has failed.
-    Failed,
+/// Creates an error of a kind.
+pub(super) trait Because {
+    fn because(self, cause: impl Into<Box<dyn StdError + Send + Sync>>) -> Error;
 }
 
-impl ErrorKind {
-    pub(super) fn because(self, cause: impl Into<Box<dyn StdError + Send + Sync>>) -> Error {
+impl Because for ErrorKind {
+    fn because(self, cause: impl Into<Box<dyn StdError + Send + Sync>>) -> Error {
         let cause = cause.into();
         Error {
             kind: self,
@@ -95,15 +82,15 @@ impl Error {
 
     pub(super) fn leaving(self, write: Unsettled) -> Self {
         let cause = match self.kind {
-            ErrorKind::MaybeWritten => self.cause,
+            MaybeWritten => self.cause,
             _ => format!("the write may exist, and its retry failed: {self}").into(),
         };
         Self {
-            kind: ErrorKind::MaybeWritten,
+            kind: MaybeWritten,
             cause,
             diagnosis: self
                 .diagnosis
-                .filter(|_| self.kind == ErrorKind::MaybeWritten),
+                .filter(|_| self.kind == MaybeWritten),
             write: Some(Box::new(write)),
         }
     }
@@ -142,10 +129,10 @@ impl StdError for Error {
 
 /// Implements `From` for each type, with the kind that its `match` arms give.
 macro_rules! classify {
-    ($($source:ty { $($pattern:pat => $kind:ident,)+ })+) => {$(
+    ($($source:ty { $($pattern:pat => $kind:expr,)+ })+) => {$(
         impl From<$source> for Error {
             fn from(error: $source) -> Self {
-                match &error { $($pattern => ErrorKind::$kind,)+ }.because(error)
+                match &error { $($pattern => $kind,)+ }.because(error)
             }
         }
     )+};
@@ -159,8 +146,8 @@ impl From<CallError> for Error {
             CallError::Delete(error) => error.into(),
             CallError::Read(error) => ReadFailure::from(error).into(),
             CallError::FleetDelete(error) => error.into(),
-            CallError::Holders(error) => ErrorKind::Invalid.because(error),
-            CallError::Drop(error) => ErrorKind::Failed.because(error),
+            CallError::Holders(error) => Invalid.because(error),
+            CallError::Drop(error) => Failed.because(error),
             CallError::Fleet(failure, diagnosis) => Self {
                 diagnosis,
                 ..failure.error.into()
@@ -183,7 +170,7 @@ impl From<DeleteFailure> for Error {
     fn from(error: DeleteFailure) -> Self {
         match error {
             DeleteFailure::NotStarted(failure) => failure.into(),
-            _ => ErrorKind::MaybeWritten.because(error),
+            _ => MaybeWritten.because(error),
         }
     }
 }
@@ -195,9 +182,9 @@ impl From<CounterError> for Error {
             CounterError::Read(failure) => failure.into(),
             CounterError::Fleet(error) => error.into(),
             CounterError::Busy(_) | CounterError::Elsewhere => {
-                ErrorKind::Unavailable.because(error)
+                Unavailable.because(error)
             }
-            _ => ErrorKind::Invalid.because(error),
+            _ => Invalid.because(error),
         }
     }
 }
@@ -225,26 +212,16 @@ classify! {
         OpenDatabaseError::Partition(_) => Invalid,
         _ => Failed,
     }
-    WriteError {
-        WriteError::Refused(WriteRefusal::Condition { .. }) => ConditionFailed,
-        WriteError::Refused(WriteRefusal::Arriving { .. }) | WriteError::Unknown { .. } => MaybeWritten,
-        WriteError::Refused(_) | WriteError::ReadOnly | WriteError::NotGranted { .. } => Invalid,
-        WriteError::NotWriter { .. } => Invalid,
-        WriteError::QueueFull { .. } | WriteError::HistoryFull { .. } | WriteError::Repairing => Unavailable,
-        WriteError::TimeUnknown | WriteError::DiskFull { .. } => Unavailable,
-        WriteError::Dropped => NoDatabase,
-        WriteError::Closed => Closed,
-        _ => Failed,
-    }
+    WriteError { error => kind_of_write(error), }
+    ReadFailure { failure => kind_of_read(failure), }
     FleetError {
-        FleetError::Refused(Refusal::Write(WriteRefusal::Condition { .. })) => ConditionFailed,
+        FleetError::Refused(refusal) => kind_of_refusal(refusal),
         FleetError::Unconfirmed(_)
         | FleetError::Unknown { .. }
         | FleetError::Registry(RegistryError::Unknown | RegistryError::Unconfirmed | RegistryError::Retiring) => MaybeWritten,
         FleetError::NotReady
         | FleetError::NotEnoughHolders { .. }
         | FleetError::Behind { .. }
-        | FleetError::Refused(Refusal::Busy { .. } | Refusal::Full { .. })
         | FleetError::Registry(RegistryError::NotReady) => Unavailable,
         FleetError::NoDatabase => NoDatabase,
         FleetError::Closed => Closed,
@@ -254,12 +231,5 @@ classify! {
     DeleteError {
         DeleteError::Write(WriteError::ReadOnly | WriteError::NotGranted { .. } | WriteError::NotWriter { .. }) => Invalid,
         _ => MaybeWritten,
-    }
-    ReadFailure {
-        ReadFailure { kind: FailureKind::NoDatabase | FailureKind::Dropped, .. } => NoDatabase,
-        ReadFailure { kind: FailureKind::Closed, .. } => Closed,
-        ReadFailure { kind: FailureKind::NoTime, .. } => Invalid,
-        ReadFailure { kind: FailureKind::ReadFailed | FailureKind::Internal, .. } => Failed,
-        _ => Unavailable,
     }
 }

@@ -8,6 +8,7 @@ use kvdb::{Entry, Key, Written};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::error::Because as _;
 use super::{Database, Error, ErrorKind, Stream, Update};
 
 /// A view of a [`Database`] whose values are a `T` in JSON. A value that does not convert is [`ErrorKind::Invalid`].

@@ -5,21 +5,8 @@ use kvdb::{
     Entry, Expiry, Key, Prefix, WatchChange, WatchCursor, WatchFrom, WatchOptions, WatchPut,
 };
 
-use super::{Error, Stream};
+use super::{Change, Error, Stream};
 use crate::read::{FailureKind, ReadFailure, ReadStream, Reader, Served, WatchUpdate};
-
-/// An event of [`crate::Database::watch`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Change {
-    /// The key has this value now.
-    Put(Entry),
-    /// The key was deleted or has expired.
-    Deleted(Key),
-    /// All current values have been reported, and changes follow.
-    Listed,
-    /// Changes were missed. Discard the state built so far; the current values follow again.
-    Reset,
-}
 
 /// Where [`crate::Database::watch_from`] begins.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -22,6 +22,7 @@ pub mod histogram;
 pub mod identity;
 pub mod limits;
 pub mod list;
+mod op;
 pub mod pattern;
 pub mod purge;
 pub mod replication;
@@ -36,6 +37,7 @@ pub use libp2p_identity::PeerId;
 pub use libp2p_swarm::ConnectionId;
 pub use list::{After, Entry, ListItem, ListOptions, Page};
 pub use multiaddr::Multiaddr;
+pub use op::Op;
 pub use pattern::{PatternError, Patterns};
 pub use stats::DatabaseStats;
 pub use watch::{
@@ -82,6 +84,7 @@ pub mod internal {
     pub use crate::health::subscriptions::apply_subscriptions;
     pub use crate::list::conflict::is_conflict;
     pub use crate::list::gaps::{MIN_GAP_TOMBSTONES, PinnedGaps, RowGaps};
+    pub use crate::op::{op_of, write_op_of};
     pub use crate::purge::late::{Late, LateSearch};
     pub use crate::replication::access::groups::{
         GroupRules, Subscribers, group_rules, set_group_rules,

@@ -20,7 +20,7 @@ use super::database::Database;
 use super::node::Node;
 use super::time::{as_of, clock_of};
 use crate::batch::Batch;
-use crate::batch::internal::op_of;
+use crate::internal::op_of;
 use crate::maintenance::blocking;
 use crate::{DatabaseInfo, OpenDatabaseError};
 
