@@ -70,7 +70,8 @@ pub mod internal {
 #[cfg(feature = "json")]
 pub use app::Json;
 pub use app::{
-    BatchBuilder, Builder, Change, Database, Db, DbError, Error, ErrorKind, Event, Kvdb, Start, Stream, Update,
+    BatchBuilder, Builder, Change, Database, Db, DbError, Error, ErrorKind, Event, Kvdb, Start,
+    Stream, Update,
 };
 #[doc(inline)]
 pub use crdt::{PartitionError, Partitioning};

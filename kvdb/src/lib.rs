@@ -72,7 +72,6 @@ pub mod internal {
     pub use crate::api::unreplicated::unreplicated_bytes;
     pub use crate::api::watch::{QuorumCheck, ServedWatch};
     pub use crate::batch::internal::{batch_of, durability_of, ops_mut, write_of};
-    pub use kvdb_proto::internal::op_of;
     pub use crate::clock::node::Clock;
     pub use crate::maintenance::backup::restore::restore_while;
     pub use crate::shards::{IndexedDirectory, indexed_directories};
@@ -80,6 +79,7 @@ pub mod internal {
     pub use crate::transport::{Exchange, predates_0_5, runs_0_5_or_later};
     pub use kvdb_proto::clock::internal::Offset;
     pub use kvdb_proto::internal::car::CarError;
+    pub use kvdb_proto::internal::op_of;
     pub use kvdb_proto::internal::{
         Authors, CopyPhase, CopyRecord, HeldDeletes, RebaseError, excluded_page, unsent_blocks,
     };

@@ -88,9 +88,7 @@ impl Error {
         Self {
             kind: MaybeWritten,
             cause,
-            diagnosis: self
-                .diagnosis
-                .filter(|_| self.kind == MaybeWritten),
+            diagnosis: self.diagnosis.filter(|_| self.kind == MaybeWritten),
             write: Some(Box::new(write)),
         }
     }
@@ -181,9 +179,7 @@ impl From<CounterError> for Error {
             CounterError::Call(error) => (*error).into(),
             CounterError::Read(failure) => failure.into(),
             CounterError::Fleet(error) => error.into(),
-            CounterError::Busy(_) | CounterError::Elsewhere => {
-                Unavailable.because(error)
-            }
+            CounterError::Busy(_) | CounterError::Elsewhere => Unavailable.because(error),
             _ => Invalid.because(error),
         }
     }

@@ -258,7 +258,7 @@ impl Space {
 
 /// A step of a snapshot or a pass that needs space.
 enum Download {
-    /// The start of a join. An operator's repair is always tried.
+    /// The start of a join or a rebase. An operator's repair is always tried.
     Join {
         keys: u64,
     },
@@ -270,7 +270,7 @@ impl Download {
         Some(match task {
             Task::Mirror(MirrorTask { database, step, .. }) => match *step {
                 MirrorStep::Start {
-                    goal: Goal::Join,
+                    goal: Goal::Join | Goal::Rebase,
                     keys,
                     ..
                 } => (*database, Self::Join { keys }),

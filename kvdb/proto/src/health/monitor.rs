@@ -81,7 +81,8 @@ impl Monitor {
                 let history = self.peers.entry(*id).or_default();
                 let health = history.update(*id, peer, &sample, now);
                 // An edge replica exchanges blocks with one member, and the others wait for that.
-                if moving.contains(id) || (network.edge_replica && !moving.is_empty()) {
+                let is_moving = moving.contains(id) || (network.edge_replica && !moving.is_empty());
+                if is_moving {
                     history.lags.values_mut().for_each(|it| it.link_moved(now));
                 }
                 // Discovery bounds connections, so a known peer may be disconnected on purpose.
@@ -97,6 +98,7 @@ impl Monitor {
                         .get(database)
                         .zip(sample.databases.get(database))
                         && let Some((reason, problem)) = check_pair(pair, lag, now)
+                        && !(is_moving && reason == Reason::AwaitingSnapshot)
                     {
                         findings.add(reason, || {
                             let subject = Subject {

@@ -227,7 +227,9 @@ impl Link {
             for frame in frames {
                 self.carry(database, CatchUpFrame::Data(1, frame.clone(), false));
                 let received = self.pass.receive(frame).unwrap();
-                received.iter().for_each(|it| self.note(it));
+                for part in &received {
+                    self.note(part);
+                }
                 let taken = node.step(MirrorStep::Take(received));
                 assert_eq!(taken.invalid, None);
                 self.pass.want(taken.wanted);
@@ -357,7 +359,7 @@ pub fn check<S: Store>(store: S, database: DatabaseId, seed: u64) -> S {
     };
     let in_place_bytes = [0, u64::MAX][random.below(2)];
     let outcome = link.finish(&mut node, in_place_bytes, |node| {
-        node.write_any(random, keys)
+        node.write_any(random, keys);
     });
     assert_eq!(outcome, SnapshotOutcome::Joined, "seed {seed}");
     let ours = node.blocks.iter().filter(|_| goal == Goal::Join);

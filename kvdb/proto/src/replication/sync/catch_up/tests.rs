@@ -205,7 +205,7 @@ impl Sender {
             let head = snapshot_head(id, &ReplicaState::default());
             let vv = [(ReplicaId([1; 16]), revision)].into_iter().collect();
             self.call(|it, effects| {
-                it.opened(id, Some(OpenedView { head, vv, revision }), effects)
+                it.opened(id, Some(OpenedView { head, vv, revision }), effects);
             });
         }
         match self.actions.pop() {
