@@ -42,7 +42,6 @@ pub(crate) mod sealed {
     async_fn_in_trait,
     reason = "the futures of a real database are `Send`, and those of a simulated one are not"
 )]
-#[expect(clippy::missing_errors_doc, reason = "documented on the trait")]
 pub trait Db: Clone + sealed::Sealed {
     /// The result of [`Self::watch`]. An error is the last item.
     type Watch: Stream<Item = Result<Change, DbError>> + Unpin + 'static;
