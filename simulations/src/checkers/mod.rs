@@ -402,6 +402,10 @@ impl Checker for Checkers {
             Observation::Healed => self.glance(world)?,
             // A snapshot switch can change every row.
             Observation::Switched { node, database } => {
+                if *database == hoarder_proto::registry::registry_id() {
+                    let rows = stored_rows(*node, database, world)?;
+                    self.model.quorums.switched(*node, &rows);
+                }
                 self.each(|check, model| check.glance(*node, *database, world, model))?;
             }
             _ => {}

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crdt::{DatabaseId, RequestId, WriteSet};
+use crdt::{DatabaseId, Key, RequestId, Row, WriteSet};
 use hoarder_proto::Durability;
 use hoarder_proto::internal::voter_zones;
 use hoarder_proto::registry::{Registry, Touched, registry_id};
@@ -16,28 +16,36 @@ pub(in crate::checkers) struct Quorums {
     pub(in crate::checkers) is_outdated: bool,
     /// The requests that began meanwhile.
     early: BTreeSet<RequestId>,
-    registries: BTreeMap<NodeId, Registry>,
+    pub(super) registries: BTreeMap<NodeId, Registry>,
+    /// The databases whose records the last commit of a registry changed.
+    pub(super) touched: BTreeSet<DatabaseId>,
     /// The highest write quorum so far, which a lagging holder may still use.
     highest: BTreeMap<DatabaseId, u8>,
 }
 
 impl Quorums {
     pub(in crate::checkers) fn committed(&mut self, node: NodeId, set: &WriteSet) {
-        if set.database != registry_id() {
-            return;
+        if set.database == registry_id() {
+            self.apply(node, set.rows.iter().map(|it| (&it.key, &it.row)));
         }
-        let (registry, mut touched) = (self.registries.entry(node).or_default(), Vec::new());
-        for write in &set.rows {
-            let value = write
-                .row
-                .siblings()
-                .first()
-                .and_then(|it| it.value.as_ref());
-            if let Touched::Databases(databases) = registry.apply(&write.key, value) {
-                touched.extend(databases);
+    }
+
+    /// A snapshot has replaced all rows of a node's registry.
+    pub(in crate::checkers) fn switched(&mut self, node: NodeId, rows: &[(Key, Row)]) {
+        self.registries.remove(&node);
+        self.apply(node, rows.iter().map(|(key, row)| (key, row)));
+    }
+
+    fn apply<'a>(&mut self, node: NodeId, rows: impl Iterator<Item = (&'a Key, &'a Row)>) {
+        let registry = self.registries.entry(node).or_default();
+        self.touched.clear();
+        for (key, row) in rows {
+            let value = row.siblings().first().and_then(|it| it.value.as_ref());
+            if let Touched::Databases(databases) = registry.apply(key, value) {
+                self.touched.extend(databases);
             }
         }
-        for database in touched {
+        for &database in &self.touched {
             if let Some(live) = registry.live(&database) {
                 let highest = self.highest.entry(database).or_default();
                 *highest = live.settings.write_quorum().max(*highest);

@@ -1,11 +1,11 @@
 //! A change of a database's voters adds none whose zone is unknown, and spreads them over no fewer zones than before.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use crdt::WriteSet;
 use hoarder_proto::internal::voter_zones;
 use hoarder_proto::names::Zone;
-use hoarder_proto::registry::{Registry, Touched, registry_id};
+use hoarder_proto::registry::registry_id;
 
 use super::super::{Check, Model, Verdict};
 use crate::observe::NodeId;
@@ -14,7 +14,6 @@ use crate::observe::NodeId;
 pub(super) struct Zones {
     /// Every member has a zone.
     is_enabled: bool,
-    registries: BTreeMap<NodeId, Registry>,
     changes: u64,
 }
 
@@ -32,22 +31,17 @@ impl Check for Zones {
         "voters stay spread over zones"
     }
 
-    fn committed(&mut self, node: NodeId, set: &WriteSet, _: &Model) -> Verdict {
+    fn committed(&mut self, node: NodeId, set: &WriteSet, model: &Model) -> Verdict {
         if !self.is_enabled || set.database != registry_id() {
             return Ok(());
         }
-        let (registry, mut touched) = (self.registries.entry(node).or_default(), BTreeSet::new());
-        for write in &set.rows {
-            let value = write
-                .row
-                .siblings()
-                .first()
-                .and_then(|it| it.value.as_ref());
-            if let Touched::Databases(databases) = registry.apply(&write.key, value) {
-                touched.extend(databases);
-            }
-        }
-        for database in touched.iter().filter(|it| **it != registry_id()) {
+        let registry = model.quorums.registries.get(&node).ok_or("no registry")?;
+        for database in model
+            .quorums
+            .touched
+            .iter()
+            .filter(|it| **it != registry_id())
+        {
             if let [old, new] = voter_zones(registry, database).as_slice() {
                 self.changes += 1;
                 let [before, after] = [old, new].map(|it| {
