@@ -28,6 +28,18 @@ fn critical_conditions(machine: &Machine) -> Vec<String> {
         .collect()
 }
 
+/// Whether a node's status shows whom it receives from, what is left, and the rate.
+fn shows_progress(machine: &Machine) -> bool {
+    let transfer = machine.json("/v1/status").unwrap()["transfers"][0].take();
+    let is_positive = |field| transfer[field].as_u64() > Some(0);
+    transfer["database"] == "default"
+        && transfer["peer_id"].is_string()
+        && ["keys", "received_bytes", "bytes_per_second"]
+            .into_iter()
+            .all(is_positive)
+        && transfer["keys_left"].as_u64() <= transfer["keys"].as_u64()
+}
+
 fn check_first_copy_with_cuts(count: usize, value_bytes: usize) {
     let lan = Lan::new();
     let (mut office, mut replica) = (lan.machine(), lan.machine());
@@ -45,6 +57,7 @@ fn check_first_copy_with_cuts(count: usize, value_bytes: usize) {
     let (mut cuts, mut critical) = (0, BTreeSet::new());
     // A node is isolated until its first connection.
     poll("the download starts", TIMEOUT, || replica.bytes() > 50_000);
+    poll("the progress", TIMEOUT, || shows_progress(&replica));
     let is_complete = poll("the first copy", SLOW_TIMEOUT, || {
         if start.elapsed() > CONNECTION_LIFETIME * (cuts + 1) {
             cuts += 1;
