@@ -206,8 +206,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Restarts a node with its data, identity and URL, killing it first if necessary. Its cuts remain. If all nodes are
-    /// then running and no link is cut, waits until they are ready.
+    /// Restarts a node with its data, identity and URL, killing it first if necessary. Its cuts remain. If all members of a
+    /// fleet are then running and no link is cut, waits until they are ready.
     ///
     /// # Errors
     /// If there is no such node, or it cannot start.
@@ -244,7 +244,7 @@ impl Cluster {
         })
     }
 
-    /// Ends all cuts, and reconnects the running nodes. If all nodes are running, waits until they are ready.
+    /// Ends all cuts, and reconnects the running nodes. If all members of a fleet are running, waits until they are ready.
     ///
     /// # Errors
     /// If that takes over a minute.
@@ -343,9 +343,11 @@ impl Cluster {
         Ok(())
     }
 
-    /// Does not wait during a fault, which may keep a node from ever being ready.
+    /// Does not wait during a fault, which may keep a member from ever being ready. Peers serve at once, but without a
+    /// database they report that only after a grace period.
     fn wait_until_ready(&self) -> Result<()> {
-        if self.running().count() < self.members.len() || self.network.has_cuts() {
+        let has_fault = self.running().count() < self.members.len() || self.network.has_cuts();
+        if has_fault || self.kind == Kind::Peers {
             return Ok(());
         }
         for url in self.urls() {
