@@ -151,7 +151,7 @@ impl World {
         peer: &kvdb_proto::PeerId,
         frame: &CatchUpFrame,
     ) {
-        if matches!(frame, CatchUpFrame::Data(..)) {
+        if matches!(frame, CatchUpFrame::Data(..) | CatchUpFrame::Piece(..)) {
             self.audit_receiver(id, peer);
         }
     }

@@ -28,6 +28,12 @@ fn critical_conditions(machine: &Machine) -> Vec<String> {
         .collect()
 }
 
+fn cut(machine: &Machine) {
+    let ports = "sport = 7071 or dport = 7071";
+    let kill = format!("ss -HKt state established '( {ports} )'");
+    machine.host.shell(&kill);
+}
+
 /// Whether a node's status shows whom it receives from, what is left, and the rate.
 fn shows_progress(machine: &Machine) -> bool {
     let transfer = machine.json("/v1/status").unwrap()["transfers"][0].take();
@@ -61,9 +67,7 @@ fn check_first_copy_with_cuts(count: usize, value_bytes: usize) {
     let is_complete = poll("the first copy", SLOW_TIMEOUT, || {
         if start.elapsed() > CONNECTION_LIFETIME * (cuts + 1) {
             cuts += 1;
-            let ports = "sport = 7071 or dport = 7071";
-            let kill = format!("ss -HKt state established '( {ports} )'");
-            replica.host.shell(&kill);
+            cut(&replica);
         }
         critical.extend(
             [&office, &replica]
@@ -144,4 +148,30 @@ fn large_value_crosses_a_slow_link_once_among_three_members() {
         replica.bytes_when_idle() - before,
     );
     assert_at_most(&what, bytes, size as u64 * 13 / 10);
+}
+
+#[test]
+#[ignore = "needs root for network namespaces"]
+fn replica_with_a_prefix_uploads_a_value_that_no_connection_can_carry() {
+    let lan = Lan::new();
+    let (mut office, mut till) = (lan.machine(), lan.machine());
+    office.node.set("KVDB_P2P_LISTEN", TCP);
+    till.node.set("KVDB_P2P_LISTEN", TCP);
+    office.found();
+    till.join(&office, "--writable default:/k");
+    till.wait_equal(&office);
+    lan.limit(&till, "800kbit");
+    let (size, per_connection, start) = (1_000_000, 200_000, till.bytes());
+    till.import(keys("/k", 0..1), size);
+    till.run("put /k/sale 1");
+    let (digest, mut cut_at) = (till.digest(), start);
+    poll("the upload", SLOW_TIMEOUT, || {
+        if till.bytes() > cut_at + per_connection {
+            cut(&till);
+            cut_at = till.bytes();
+        }
+        assert!(cut_at - start < 4 * size as u64, "the upload starts over");
+        office.digest() == digest
+    });
+    assert!(cut_at > start, "no cut");
 }

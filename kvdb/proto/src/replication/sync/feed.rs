@@ -56,13 +56,17 @@ impl SyncMachine {
 
     /// Sends one frame or starts one read. Returns whether a frame was sent.
     fn step(&mut self, id: SessionId) -> bool {
+        let Some((peer, database)) = self.sessions.get(&id).map(|it| (it.peer, it.database)) else {
+            return false;
+        };
+        let is_stuck =
+            self.access.rules.edge.stuck.contains(&database) && self.access.counts_as_copy(&peer);
+        if is_stuck || self.send_piece(id) {
+            return false;
+        }
         let Some(session) = self.sessions.get_mut(&id) else {
             return false;
         };
-        let (peer, database) = (session.peer, session.database);
-        if self.access.rules.edge.stuck.contains(&database) && self.access.counts_as_copy(&peer) {
-            return false;
-        }
         let blocks = session.sender.next_frame();
         if !blocks.is_empty() {
             let is_new = |bytes: &bytes::Bytes| {

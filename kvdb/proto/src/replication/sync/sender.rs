@@ -7,6 +7,7 @@ use crdt::mutation::{Mutation, active};
 use crdt::{Block, Dot, ReplicaId, VersionVector};
 
 use super::ReadFrom;
+use super::catch_up::Resume;
 use super::credit::SendWindow;
 use super::relay::Relay;
 use crate::engine::types::{LogChunk, Progress};
@@ -34,6 +35,7 @@ pub(super) struct Sender {
     /// When the log was last scanned for a peer below the floor.
     below_floor_read_at: Option<Moment>,
     offer: Offer,
+    pub(super) resume: Resume,
 }
 
 /// Whether the peer was offered rows instead of blocks.
@@ -227,15 +229,28 @@ impl Sender {
         revision.is_some()
     }
 
+    /// The block that would be sent next, if it has this dot.
+    pub(super) fn next_if(&mut self, wanted: Dot) -> Option<Bytes> {
+        self.skip_unwanted();
+        let (dot, bytes) = self.queue.front().filter(|_| !self.is_withholding())?;
+        (*dot == wanted).then(|| bytes.clone())
+    }
+
+    /// Drops the first queued blocks while the peer has them or cannot merge them.
+    fn skip_unwanted(&mut self) {
+        while let Some((dot, bytes)) = self.queue.front().filter(|_| !self.is_withholding())
+            && (self.assumed.covers(dot) || !self.peer_can_merge(dot, bytes))
+        {
+            self.queue.pop_front();
+        }
+    }
+
     /// Takes as many queued blocks as one frame and the credit allow.
     pub(super) fn next_frame(&mut self) -> Vec<Bytes> {
         let mut blocks = Vec::new();
         let mut frame_bytes = 0;
+        self.skip_unwanted();
         while let Some((dot, bytes)) = self.queue.front().filter(|_| !self.is_withholding()) {
-            if self.assumed.covers(dot) || !self.peer_can_merge(dot, bytes) {
-                self.queue.pop_front();
-                continue;
-            }
             frame_bytes += bytes.len();
             let full = blocks.len() >= MAX_FRAME_BLOCKS || frame_bytes > BLOCKS_FRAME_BYTES;
             if (full && !blocks.is_empty()) || !self.window.try_send(*dot, bytes.len() as u64) {
@@ -243,6 +258,7 @@ impl Sender {
             }
             self.assumed.raise(dot.replica, dot.seq);
             blocks.extend(self.queue.pop_front().map(|(_, bytes)| bytes));
+            self.skip_unwanted();
         }
         blocks
     }

@@ -1,4 +1,4 @@
-//! Catch-up frames, kinds 24 to 30. A node sends them only if both hellos have feature bit 8.
+//! Catch-up frames, kinds 24 to 32. A node sends them only if both hellos have feature bit 8.
 //!
 //! Each is `[kind, database id, …]`, followed by its items as a CBOR sequence.
 //!
@@ -11,6 +11,8 @@
 //! | 28 ask | number, boot id, view, budget, type | 0: span, count, sum. 1: span, hashes, short ids or null. 2: key, writer, seq, offset, length |
 //! | 29 data | number, last-frame flag, type | 0: verdict. 1: rest of the span or null, a bit for each equal hash, count, entries. 2: piece |
 //! | 30 refused | number, 0 busy, 1 unable or 2 expired | |
+//! | 31 piece | the writer, seq and length of a block, offset, bytes | |
+//! | 32 held | the bytes of that block that the receiver has, plus 1; 0 if it has no room | |
 //!
 //! A span is two positions. Each is the length of the prefix that it shares with the one before, and the remaining bytes.
 
@@ -20,14 +22,14 @@ use crdt::internal::mirror::{
     Entry, LEAF_ENTRIES, Listed, Listing, MAX_COMPARED_ENTRIES, MAX_POSITION_BYTES, Request,
     Response, Span, Summary, Verdict, Wanted,
 };
-use crdt::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use crdt::limits::{MAX_BLOCK_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use crdt::{DatabaseId, Dot, Key, ReplicaId, SnapshotHead, SnapshotId};
 
 use super::{Frame, WireError};
 use crate::codec::{self, Decoded, Field, Messages as _, OneOf, Standard, invalid, number};
 use crate::replication::limits::{MAX_ASKED_BYTES, MAX_ASKED_ITEMS, MAX_SNAPSHOT_HEAD_BYTES};
 
-const KINDS: std::ops::RangeInclusive<u64> = 24..=30;
+const KINDS: std::ops::RangeInclusive<u64> = 24..=32;
 /// Bounds the memory of a decoded response. The smallest item is counted as 8 bytes of a frame of 128 KiB.
 const MAX_RESPONSE_ITEMS: usize = 1 << 15;
 
@@ -71,6 +73,10 @@ pub enum CatchUpFrame {
     Data(u64, Response, bool),
     /// Takes the place of a response.
     Refused(u64, Refusal),
+    /// A part of a block: its dot and length, and the offset of these bytes.
+    Piece(Dot, usize, usize, Bytes),
+    /// The offset of the next piece; `None` asks for the whole block in an ordinary frame.
+    Held(Option<usize>),
 }
 
 /// Any frame of a sync stream. [`Frame`] is a released type that cannot grow.
@@ -136,6 +142,7 @@ impl AnyFrame {
             Self::Sync(frame) => frame.size_hint(),
             Self::CatchUp(_, CatchUpFrame::Data(_, response, _)) => 160 + response.size_hint(),
             Self::CatchUp(_, CatchUpFrame::Ask(.., request)) => 160 + 64 * items(request),
+            Self::CatchUp(_, CatchUpFrame::Piece(.., piece)) => 160 + piece.len(),
             Self::CatchUp(..) => 160,
         }
     }
@@ -160,6 +167,8 @@ impl CatchUpFrame {
             Self::Ask(..) => (28, 5),
             Self::Data(..) => (29, 3),
             Self::Refused(..) => (30, 2),
+            Self::Piece(..) => (31, 5),
+            Self::Held(_) => (32, 1),
         }
     }
 
@@ -177,6 +186,11 @@ impl CatchUpFrame {
                 write_response(response, out.uint(*number).uint((*is_last).into()));
             }
             Self::Refused(number, reason) => REFUSAL.write(reason, out.uint(*number)),
+            Self::Piece(dot, len, offset, piece) => {
+                out.bytes(&dot.replica.0).uint(dot.seq);
+                out.uint(*len as u64).uint(*offset as u64).bytes(piece);
+            }
+            Self::Held(offset) => _ = out.uint(offset.map_or(0, |it| it as u64 + 1)),
         }
     }
 
@@ -184,6 +198,18 @@ impl CatchUpFrame {
         match kind {
             24 => return Ok(Self::Offer(dot(input)?)),
             25 => return Ok(Self::Decline),
+            31 => {
+                let (dot, len) = (dot(input)?, number(input, "a length")?);
+                let (offset, piece) = (number(input, "an offset")?, input.bytes("a piece", len)?);
+                return (len <= MAX_BLOCK_BYTES && offset <= len)
+                    .then_some(Self::Piece(dot, len, offset, piece))
+                    .ok_or(invalid("a piece"));
+            }
+            32 => {
+                return Ok(Self::Held(
+                    number::<usize>(input, "an offset")?.checked_sub(1),
+                ));
+            }
             _ => {}
         }
         let asked = input.uint("a number")?;

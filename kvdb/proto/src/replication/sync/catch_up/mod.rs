@@ -7,6 +7,7 @@ mod fetch;
 pub(crate) mod model;
 mod offer;
 mod pass;
+mod pieces;
 mod server;
 #[cfg(test)]
 mod tests;
@@ -26,6 +27,7 @@ use crate::replication::limits::{MAX_FETCHES_PER_PEER, STAGED_BYTES};
 use crate::replication::wire::catch_up::{CatchUpFrame, Refusal};
 use fetch::{Fetch, Link, Meter};
 use pass::Pass;
+pub(super) use pieces::Resume;
 use server::{Effects, Server};
 
 /// After this many, a staged record may be corrupt, so the next pass starts without them.
@@ -138,6 +140,7 @@ pub(super) struct CatchUp {
     /// The databases whose last attempt has failed, so that they prefer blocks.
     declining: BTreeSet<DatabaseId>,
     cuts: offer::Cuts,
+    partial_blocks: pieces::PartialBlocks,
     /// Numbers attempts and requests.
     numbers: u64,
 }
@@ -272,6 +275,10 @@ impl SyncMachine {
         let taken = match frame {
             CatchUpFrame::Offer(dot) => return self.rows_offered(id, dot),
             CatchUpFrame::Decline => return self.rows_declined(id),
+            CatchUpFrame::Piece(dot, len, offset, piece) => {
+                return self.piece_received(client, (dot, len), offset, &piece);
+            }
+            CatchUpFrame::Held(offset) => return self.piece_held(id, offset),
             CatchUpFrame::Open(number) => return self.open_view(id, client, number),
             CatchUpFrame::Ask(number, view, budget, request) => {
                 self.frame_progressed(&peer);

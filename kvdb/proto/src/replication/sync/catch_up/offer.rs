@@ -41,7 +41,7 @@ impl Cuts {
         }
     }
 
-    fn block(&self, session: &Session) -> Option<Dot> {
+    pub(super) fn block(&self, session: &Session) -> Option<Dot> {
         let (dot, cuts) = self.0.get(&(session.peer, session.database))?;
         (*cuts >= MAX_CUTS).then_some(*dot)
     }

@@ -1,0 +1,123 @@
+//! Resumes a large block for a receiver that may not take rows from its sender.
+//!
+//! **The rule.** After a link was cut twice during a block, the sender asks how much of it the receiver has, and sends the rest one
+//! piece at a time. The receiver keeps the pieces in memory across sessions. Flow control counts the block with its last piece.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use crdt::{DatabaseId, Dot};
+
+use super::super::Misbehaviour;
+use super::{Action, CatchUpFrame, SessionId, SyncMachine};
+use crate::PeerId;
+
+const PIECE_BYTES: usize = 16 << 10;
+/// Bounds the receiver's memory, at one block each.
+const MAX_PARTIAL_BLOCKS: usize = 8;
+
+/// How far a session has got with its large block.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub(in super::super) enum Resume {
+    #[default]
+    Unasked,
+    Awaiting,
+    /// The receiver has this many bytes.
+    From(usize),
+    /// The block is sent, or goes in an ordinary frame.
+    Done,
+}
+
+/// The first bytes of one block for each sender and database.
+#[derive(Debug, Default)]
+pub(super) struct PartialBlocks(BTreeMap<(PeerId, DatabaseId), (Dot, Vec<u8>)>);
+
+impl SyncMachine {
+    /// Returns whether the session's next block goes in pieces, and sends one if it is due.
+    pub(in super::super) fn send_piece(&mut self, id: SessionId) -> bool {
+        let Some(session) = self.sessions.get_mut(&id).filter(|it| it.fetches_rows) else {
+            return false;
+        };
+        let cut = self.catch_up.cuts.block(session);
+        let sender = &mut session.sender;
+        let cut = cut.filter(|_| sender.resume != Resume::Done);
+        let Some((dot, block)) = cut.and_then(|dot| Some((dot, sender.next_if(dot)?))) else {
+            return false;
+        };
+        let range = match sender.resume {
+            _ if sender.window.in_flight() > 0 => return true,
+            Resume::Unasked => 0..0,
+            Resume::From(offset) if offset < block.len() => {
+                offset..block.len().min(offset + PIECE_BYTES)
+            }
+            Resume::From(_) => return false,
+            Resume::Awaiting | Resume::Done => return true,
+        };
+        sender.resume = Resume::Awaiting;
+        if range.end == block.len() {
+            sender.resume = Resume::Done;
+            // A large block fills a frame alone.
+            sender.next_frame();
+        }
+        let piece = CatchUpFrame::Piece(dot, block.len(), range.start, block.slice(range));
+        (self.catch_up.actions).push(Action::Send(session.peer, session.database, piece));
+        true
+    }
+
+    pub(super) fn piece_held(&mut self, id: SessionId, offset: Option<usize>) {
+        if let Some(session) = self.sessions.get_mut(&id)
+            && session.sender.resume == Resume::Awaiting
+        {
+            session.sender.resume = offset.map_or(Resume::Done, Resume::From);
+            self.make_ready(id);
+        }
+    }
+
+    /// An empty piece asks where to resume.
+    pub(super) fn piece_received(
+        &mut self,
+        from @ (peer, database): (PeerId, DatabaseId),
+        (dot, len): (Dot, usize),
+        offset: usize,
+        piece: &Bytes,
+    ) {
+        self.frame_progressed(&peer);
+        if piece.is_empty() {
+            let held = CatchUpFrame::Held(self.keep_partial(from, dot));
+            return (self.catch_up.actions).push(Action::Send(peer, database, held));
+        }
+        let all = &mut self.catch_up.partial_blocks.0;
+        let Some((_, held)) = all
+            .get_mut(&from)
+            .filter(|it| it.0 == dot && it.1.len() == offset && offset + piece.len() <= len)
+        else {
+            return self.misbehaved(peer, Misbehaviour::Unasked);
+        };
+        held.extend_from_slice(piece);
+        if held.len() < len {
+            let held = CatchUpFrame::Held(Some(held.len()));
+            return (self.catch_up.actions).push(Action::Send(peer, database, held));
+        }
+        let bytes = std::mem::take(held).into();
+        all.remove(&from);
+        match crdt::internal::verify_block(bytes, |_| false) {
+            Ok(block) => self.blocks(peer, database, vec![block]),
+            Err(error) => self.misbehaved(peer, Misbehaviour::Garbage(error.to_string())),
+        }
+    }
+
+    /// Makes room for a block's pieces, if need be by evicting those of an ended session. Returns the bytes that it has.
+    fn keep_partial(&mut self, from: (PeerId, DatabaseId), dot: Dot) -> Option<usize> {
+        let all = &self.catch_up.partial_blocks.0;
+        if all.len() >= MAX_PARTIAL_BLOCKS && !all.contains_key(&from) {
+            let ended = *(all.keys()).find(|it| self.session_id(&it.0, &it.1).is_none())?;
+            self.catch_up.partial_blocks.0.remove(&ended);
+        }
+        let partial = self.catch_up.partial_blocks.0.entry(from);
+        let partial = partial.or_insert((dot, Vec::new()));
+        if partial.0 != dot {
+            *partial = (dot, Vec::new());
+        }
+        Some(partial.1.len())
+    }
+}
