@@ -574,6 +574,21 @@ fn reader_confirms_no_write_and_merges_no_values_even_offline() {
 }
 
 #[test]
+fn new_reader_relays_a_long_history_to_a_writer_that_was_away() {
+    let [mut a, b, mut c] = peers(["a", "b", "c"]);
+    form(&[&a, &c]);
+    c.stop();
+    let value = "x".repeat(40_000);
+    for key in 1..=3 {
+        ok(&a, &format!("put /{key} {value}"));
+    }
+    subscribe(&b, &ok(&a, "share notes --read-only"));
+    a.kill();
+    start(&mut c);
+    wait_keys(&[&b, &c], "1 2 3");
+}
+
+#[test]
 fn restore_voids_tickets() {
     let [mut a, b] = peers(["a", "b"]);
     let ticket = ok(&a, "share notes");

@@ -2,6 +2,7 @@
 //!
 //! **The rule.** A sender withholds its blocks and offers rows if the peer lacks nearly all of a long history, or if the link was
 //! cut twice during the same large block. The peer declines if it may not take rows from that sender, or if that has failed.
+//! A node whose own rows would be refused gets the blocks if it may have to relay them.
 
 use std::collections::BTreeMap;
 
@@ -10,6 +11,7 @@ use crdt::{DatabaseId, Dot};
 use super::super::session::Session;
 use super::{Action, CatchUpFrame, SessionId, SyncMachine};
 use crate::PeerId;
+use crate::edge::scope::own_scope;
 use crate::replication::access::LocalRole;
 use crate::replication::limits::{BLOCKS_FRAME_BYTES, MAX_REMEMBERED_PEERS};
 use crate::replication::sync::edge::wants_all;
@@ -57,7 +59,9 @@ impl SyncMachine {
         // A fleet wants a replica's signed blocks, and its watchers every change.
         let is_upload =
             self.access.rules.role != LocalRole::Full && self.access.counts_as_copy(&session.peer);
-        let history = self.catch_up.newcomer_bytes.filter(|_| !is_upload);
+        let is_relay = self.is_relaying_reader(session);
+        let (history, cut) = (self.catch_up.newcomer_bytes, cut.filter(|_| !is_relay));
+        let history = history.filter(|_| !is_upload && !is_relay);
         if let Some(session) = self.sessions.get_mut(&id)
             && let Some(local) = self.locals.get(&session.database)
             && let Some(dot) = session.sender.withhold(local, history, cut)
@@ -65,6 +69,13 @@ impl SyncMachine {
             let offer = CatchUpFrame::Offer(dot);
             (self.catch_up.actions).push(Action::Send(session.peer, session.database, offer));
         }
+    }
+
+    /// Whether the peer only reads a shared database, and another subscriber cannot get the blocks from this node now.
+    fn is_relaying_reader(&self, Session { peer, database, .. }: &Session) -> bool {
+        let is_away = |it: &PeerId| *it != self.me && self.session_id(it, database).is_none();
+        let group = self.access.rules.groups.shared.get(database);
+        group.is_some_and(|it| !it.writers.contains(peer) && it.peers.iter().any(is_away))
     }
 
     pub(super) fn rows_offered(&mut self, id: SessionId, dot: Dot) {
@@ -77,12 +88,17 @@ impl SyncMachine {
             return self.schedule_round(id, self.now);
         };
         (session.offered, session.below_floor) = (Some(dot), true);
-        if wants_all(
-            &self.access,
-            (&peer, &database),
-            local.vv(),
-            &session.reported,
-        ) && !self.catch_up.declining.contains(&database)
+        // The other replicas of a site take no rows from one that is limited to prefixes.
+        let is_relay = own_scope(&self.access, &database).is_some()
+            && self.access.replicas_of(database).any(|it| it != self.me);
+        if !is_relay
+            && wants_all(
+                &self.access,
+                (&peer, &database),
+                local.vv(),
+                &session.reported,
+            )
+            && !self.catch_up.declining.contains(&database)
         {
             self.below_floor(id);
         } else {
