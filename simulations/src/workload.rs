@@ -30,7 +30,7 @@ struct Attempt {
     number: u64,
 }
 
-/// A replacement for the scenario's workload.
+/// A replacement for the workload of a scenario without a fleet. [`crate::app`] runs async code on nodes of any mode.
 pub trait Application {
     /// A client's next batch. It reads at the node that it is going to write to; an empty batch writes nothing this time.
     fn next(

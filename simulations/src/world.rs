@@ -343,8 +343,12 @@ impl World {
         }
     }
 
-    /// Replaces the scenario's workload with an application.
+    /// Replaces the scenario's workload with an application. A fleet has no such workload, so its run ends with a violation.
     pub fn run_application(&mut self, application: Box<dyn crate::workload::Application>) {
+        if self.fleet.is_enabled() {
+            let what = "a `workload::Application` cannot run in a fleet; use `simulations::app`";
+            self.note_violation("the application runs", Err(what.to_owned()));
+        }
         self.application = Some(application);
     }
 
