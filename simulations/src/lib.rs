@@ -1,5 +1,7 @@
 //! Whole clusters of the real state machines in one thread, under virtual time, from one seed.
 //!
+//! To test your own application, start with [`app`].
+//!
 //! A [`world::World`] has nodes, each with kvdb's engine and replication machine over a simulated disk, a network with
 //! faults between them, and clients that write. What happens is one heap of events; [`observe::Checker`]s look at each.
 //!
@@ -47,6 +49,7 @@
 //! - Monotonic clocks that run at different rates. The timers of read tasks also keep running during a suspend.
 //! - Signatures, which are replaced by hashes; hash collisions; two validly signed blocks with one dot.
 
+pub mod app;
 mod catch_up;
 pub mod checkers;
 pub mod cli;

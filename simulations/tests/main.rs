@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "test helpers")]
 
 mod agreement_model;
+mod app;
 mod cases_wide;
 mod chaos;
 mod determinism;

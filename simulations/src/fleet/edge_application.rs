@@ -13,7 +13,9 @@ use crate::world::World;
 
 impl World {
     pub(super) fn is_scripted_edge(&self, id: NodeId) -> bool {
-        self.has_edge_application(id) || self.fleet.directives.site.contains(&id)
+        self.has_edge_application(id)
+            || self.fleet.directives.site.contains(&id)
+            || self.is_hosted_edge(id)
     }
 
     fn has_edge_application(&self, id: NodeId) -> bool {

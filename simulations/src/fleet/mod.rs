@@ -9,6 +9,7 @@ mod driver;
 mod edge;
 mod edge_application;
 mod faults;
+mod hosted;
 mod invitations;
 mod links;
 pub(crate) mod listing;
@@ -41,7 +42,7 @@ pub use clients::Asked;
 pub(crate) use clients::FleetClient;
 pub(crate) use directives::{Directives, Expectations};
 pub use observation::FleetObservation;
-pub(crate) use reads::WATCH_CLIENT;
+pub(crate) use reads::{HostedRead, WATCH_CLIENT};
 pub use script::{FleetAct, is_number, who};
 pub use store::FleetWork;
 
@@ -163,6 +164,8 @@ pub(crate) struct Fleet {
     /// The allow-list; empty when there is no fleet.
     pub(crate) members: BTreeSet<NodeId>,
     pub(crate) directives: Directives,
+    /// Present if a user's application runs on the nodes, with or without a fleet; the range has its edge replicas.
+    hosted: Option<std::ops::Range<NodeId>>,
     locks: locks::Locks,
     site: site::Site,
     pub(crate) counters: crate::counters::Counters,

@@ -4,7 +4,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use crdt::{DatabaseId, DatabaseName, Store as _, View as _, WallTime};
+use crdt::{DatabaseId, DatabaseName, Expiry, Store as _, View as _, WallTime};
 use hoarder_proto::Controller;
 use hoarder_proto::limits::{WATCH_CATCH_UP, WATCH_CHECK_FAILURES, WATCH_CHECK_INTERVAL};
 use hoarder_proto::member::{Freshness, Source};
@@ -189,17 +189,8 @@ impl Replica {
     }
 
     fn snapshot<'a>(&self, world: &'a mut World) -> Result<Snapshot<'a>, ReadFailure> {
-        let snapshot = world.nodes.get_mut(self.node).and_then(|node| {
-            let now = node.clock.read(world.now);
-            let process = node.process_mut()?;
-            process.recent_of(*self.database)?;
-            Some(Snapshot {
-                view: process.engine.store().view(&self.database).ok()?,
-                recent: process.recent.get(&*self.database)?,
-                now,
-            })
-        });
-        snapshot.ok_or_else(|| ReadFailure::not_holder(Vec::new()))
+        Snapshot::of(world, self.node, *self.database)
+            .ok_or_else(|| ReadFailure::not_holder(Vec::new()))
     }
 }
 
@@ -220,14 +211,29 @@ impl Lookup {
     }
 }
 
-struct Snapshot<'a> {
+pub(super) struct Snapshot<'a> {
     view: SimView<'a>,
     recent: &'a Recent,
     now: WallTime,
+    /// Watches report expiries. The checkers of a scenario's watches know nothing of them.
+    has_expiries: bool,
 }
 
-impl Snapshot<'_> {
-    fn run(&self, query: &Query) -> Result<(Vec<Record>, Option<Feed>), ReadFailure> {
+impl<'a> Snapshot<'a> {
+    pub(super) fn of(world: &'a mut World, id: NodeId, database: DatabaseId) -> Option<Self> {
+        let node = world.nodes.get_mut(id)?;
+        let now = node.clock.read(world.now);
+        let process = node.process_mut()?;
+        process.recent_of(database)?;
+        Some(Self {
+            view: process.engine.store().view(&database).ok()?,
+            recent: process.recent.get(&database)?,
+            now,
+            has_expiries: world.fleet.hosted.is_some(),
+        })
+    }
+
+    pub(super) fn run(&self, query: &Query) -> Result<(Vec<Record>, Option<Feed>), ReadFailure> {
         let items = match query {
             Query::List(options) => self.list(options)?,
             Query::Siblings { key, .. } => {
@@ -260,13 +266,16 @@ impl Snapshot<'_> {
         cursor: Option<&WatchCursor>,
     ) -> Result<(Vec<Record>, Feed), ReadFailure> {
         let prefix = options.prefix.clone();
-        let watcher = match cursor {
+        let mut watcher = match cursor {
             Some(cursor) => Watcher::resume(prefix, false, self.translate(cursor)?, self.recent),
             None => {
                 let end = end_position(&self.view).map_err(|error| read_error(&error))?;
                 Watcher::new(prefix, false, end, self.recent)
             }
         };
+        if self.has_expiries {
+            watcher = watcher.expiring_after(cursor.map_or(self.now, |_| WallTime(0)));
+        }
         let token = watcher.token();
         let mut feed = Feed {
             watcher,
@@ -276,7 +285,7 @@ impl Snapshot<'_> {
             failed_checks: 0,
         };
         if options.from != WatchFrom::List {
-            return Ok((vec![feed.update(self, None, token)?], feed));
+            return Ok((vec![feed.update(self, (None, None), token)?], feed));
         }
         let mut records = Vec::new();
         for item in self.list(&ListOptions::new(options.prefix.clone()))? {
@@ -289,10 +298,11 @@ impl Snapshot<'_> {
                     len: entry.len,
                     value: Some(entry.value),
                 };
-                records.push(feed.update(self, Some(WatchChange::Put(put)), None)?);
+                let change = (Some(WatchChange::Put(put)), entry.expiry);
+                records.push(feed.update(self, change, None)?);
             }
         }
-        records.push(feed.update(self, Some(WatchChange::Listed), token)?);
+        records.push(feed.update(self, (Some(WatchChange::Listed), None), token)?);
         Ok((records, feed))
     }
 
@@ -308,7 +318,7 @@ impl Snapshot<'_> {
 
 /// An open watch.
 #[derive(Debug)]
-struct Feed {
+pub(super) struct Feed {
     watcher: Watcher,
     writers: RecentWriters,
     next_check: Option<Time>,
@@ -317,11 +327,14 @@ struct Feed {
 }
 
 impl Feed {
-    fn changes(&mut self, snapshot: &Snapshot<'_>) -> Result<Vec<Record>, ReadError> {
+    pub(super) fn changes(&mut self, snapshot: &Snapshot<'_>) -> Result<Vec<Record>, ReadError> {
         let mut records = Vec::new();
-        if self.watcher.look(snapshot.recent) {
-            for event in self.watcher.read(&snapshot.view, snapshot.now)? {
-                records.push(self.update(snapshot, Some(event.change), event.token)?);
+        if self.watcher.look(snapshot.recent) || self.watcher.is_due(snapshot.now) {
+            for (event, expiry) in self
+                .watcher
+                .read_with_expiry(&snapshot.view, snapshot.now)?
+            {
+                records.push(self.update(snapshot, (Some(event.change), expiry), event.token)?);
             }
         }
         Ok(records)
@@ -330,13 +343,13 @@ impl Feed {
     fn update(
         &mut self,
         snapshot: &Snapshot<'_>,
-        change: Option<WatchChange>,
+        (change, expiry): (Option<WatchChange>, Option<Expiry>),
         token: Option<WatchToken>,
     ) -> Result<Record, ReadError> {
         let cursor = token.map(|token| self.writers.cursor(token, &snapshot.view));
         Ok(Record::Update(WatchUpdate {
             change,
-            expiry: None,
+            expiry: expiry.filter(|_| snapshot.has_expiries),
             cursor: cursor.transpose()?,
         }))
     }

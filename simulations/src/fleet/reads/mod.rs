@@ -5,6 +5,7 @@
 
 mod clients;
 mod holder;
+mod hosted;
 mod requester;
 mod stream;
 
@@ -22,6 +23,7 @@ use crate::time::Time;
 use crate::world::{Event, World};
 
 pub(crate) use clients::WATCH_CLIENT;
+pub(crate) use hosted::HostedRead;
 
 /// The resolution of the tasks' timers.
 const POLL_INTERVAL: Time = Time::ms(25);
@@ -61,7 +63,8 @@ impl World {
         let now = self.now;
         let enabled =
             self.fleet.directives.readers && now >= Time::ms(self.scenario.fleet.start_ms);
-        let Some(reads) = self.reads(id).filter(|_| enabled) else {
+        let is_used = enabled || self.fleet.hosted.is_some();
+        let Some(reads) = self.reads(id).filter(|_| is_used) else {
             return;
         };
         let mut reader = std::mem::take(&mut reads.reader);
@@ -73,7 +76,7 @@ impl World {
             self.wake_reads(id, now + POLL_INTERVAL);
         }
         served.retain_mut(|read| read.poll(self));
-        if self.fleet.members.contains(&id) {
+        if enabled && self.fleet.members.contains(&id) {
             reader.poll(self, id);
             for watch in &mut watches {
                 watch.poll(self, was_paused);

@@ -1,0 +1,173 @@
+//! The application's view of a run: its node's database, clock, tasks and randomness.
+
+use std::error::Error;
+use std::fmt;
+use std::rc::Rc;
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use crdt::internal::Write;
+use crdt::{Key, Prefix};
+use futures::stream::LocalBoxStream;
+use hoarder_proto::internal::{Sealed, db_error};
+use kvdb_proto::internal::write_op_of;
+
+use super::cluster::Shared;
+use super::history::{History, MAX_LINES};
+use super::{Change, Cluster, Db, DbError, Durability, Entry, ErrorKind, Op, Result, Written};
+use crate::observe::NodeId;
+use crate::time::Time;
+use crate::world::World;
+
+/// The least and the most microseconds before a call reaches its node. A loop of calls thus advances the time.
+const CALL_DELAY: (u64, u64) = (20, 200);
+
+/// The database on one simulated node; [`Db`] has its calls. Cloning is cheap.
+#[derive(Clone)]
+pub struct Node {
+    pub(super) shared: Rc<Shared>,
+    pub(super) id: NodeId,
+    pub(super) durability: Option<Durability>,
+}
+
+impl fmt::Debug for Node {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Node({})", self.id)
+    }
+}
+
+impl Node {
+    pub(super) fn new(shared: Rc<Shared>, id: NodeId) -> Self {
+        Self {
+            shared,
+            id,
+            durability: None,
+        }
+    }
+
+    /// The node's number.
+    pub fn id(&self) -> usize {
+        self.id
+    }
+
+    /// The node's wall clock, in place of [`SystemTime::now`].
+    pub fn now(&self) -> SystemTime {
+        let time = self.world(|it| Some(it.nodes.get(self.id)?.clock.system(it.now)));
+        SystemTime::UNIX_EPOCH + Duration::from_millis(time.map_or(0, |it| it.0))
+    }
+
+    /// A number below `end` that depends only on the seed. A restart does not repeat the sequence.
+    pub fn random(&self, end: u64) -> u64 {
+        let random = self.shared.randoms.get(self.id);
+        random.map_or(0, |it| it.borrow_mut().below(end))
+    }
+
+    /// Sleeps for a random time, which spreads an application's calls over the faults.
+    pub async fn sleep_up_to(&self, most: Duration) {
+        let length = Time(self.random(Time::from_duration(most).0));
+        self.sleep(length.duration()).await;
+    }
+
+    /// Runs a task in the node's current process, until it ends, the node crashes or the test ends. Its error fails the test.
+    pub fn spawn(&self, task: impl Future<Output = Result> + 'static) {
+        let (node, incarnation) = (self.clone(), self.world(|it| it.incarnation(self.id)));
+        self.shared.executor.spawn(async move {
+            let task = node.shared.executor.within((node.id, incarnation), task);
+            (task.await.unwrap_or(Ok(()))).map_err(|error| node.blame(&*error))
+        });
+    }
+
+    pub(super) fn blame(&self, error: &dyn Error) -> Box<dyn Error> {
+        format!("on n{}: {error}", self.id).into()
+    }
+
+    pub(super) fn world<T>(&self, call: impl FnOnce(&mut World) -> T) -> T {
+        self.shared.executor.world(call)
+    }
+
+    pub(super) fn is_member(&self) -> bool {
+        self.world(|it| it.fleet.members.contains(&self.id))
+    }
+
+    /// Runs a call in the node's process, and records it. If the process ends meanwhile, the error has the kind `lost`.
+    pub(super) async fn call<T>(
+        &self,
+        (paths, text, lost): (Vec<String>, String, ErrorKind),
+        call: impl Future<Output = Result<T, DbError>>,
+        show: impl FnOnce(&mut History, &T) -> String,
+    ) -> Result<T, DbError> {
+        let (executor, history) = (&self.shared.executor, &self.shared.history);
+        let delay = self.world(|it| it.random.between(CALL_DELAY.0, CALL_DELAY.1));
+        executor.sleep(Time(delay)).await;
+        let line = (history.borrow_mut()).begin(executor.now(), self.id, paths, &text);
+        assert!(
+            line < MAX_LINES,
+            "the run has more than {MAX_LINES} calls and merges; let loops sleep, or make the test shorter"
+        );
+        let result = match self.world(|it| self.shared.serving(it, self.id)) {
+            Some(process) => (executor.within(process, call).await)
+                .unwrap_or_else(|| Err(db_error(lost, "the node crashed during the call"))),
+            None => Err(db_error(ErrorKind::Closed, "the node is down")),
+        };
+        let mut history = history.borrow_mut();
+        let shown = match &result {
+            Ok(value) => show(&mut history, value),
+            Err(error) => format!("{:?}", error.kind()),
+        };
+        history.end(executor.now(), line, &text, &shown);
+        result
+    }
+}
+
+impl Sealed for Node {}
+
+impl Db for Node {
+    type Watch = LocalBoxStream<'static, Result<Change, DbError>>;
+
+    async fn get(&self, key: &str) -> Result<Option<Entry>, DbError> {
+        Ok(self.read_key("get", key.parse()?, 1).await?.pop())
+    }
+
+    async fn siblings(&self, key: &str) -> Result<Vec<Entry>, DbError> {
+        self.read_key("siblings", key.parse()?, usize::MAX).await
+    }
+
+    async fn list(&self, prefix: &str) -> Result<Vec<Entry>, DbError> {
+        self.read_prefix(Prefix::parse(prefix)?).await
+    }
+
+    async fn watch(&self, prefix: &str) -> Result<Self::Watch, DbError> {
+        self.open_watch(Prefix::parse(prefix)?).await
+    }
+
+    async fn batch(&self, ops: impl IntoIterator<Item = Op>) -> Result<Written, DbError> {
+        let mut write = Write::default();
+        for op in ops {
+            write.push(write_op_of(op));
+        }
+        self.commit(write).await
+    }
+
+    async fn update<V: Into<Bytes>>(
+        &self,
+        key: &str,
+        change: impl FnMut(Option<&[u8]>) -> Option<V>,
+    ) -> Result<Option<Bytes>, DbError> {
+        self.swap(Key::parse(key)?, change).await
+    }
+
+    async fn retry(&self, error: &DbError) -> Result<Written, DbError> {
+        self.repeat(error).await
+    }
+
+    fn with_durability(&self, durability: Durability) -> Self {
+        Self {
+            durability: Some(durability),
+            ..self.clone()
+        }
+    }
+
+    async fn sleep(&self, duration: Duration) {
+        Cluster(Rc::clone(&self.shared)).sleep(duration).await;
+    }
+}

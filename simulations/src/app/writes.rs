@@ -1,0 +1,273 @@
+//! The writes of a [`Node`]: through the fleet on a member, and otherwise to the local copy, with a barrier.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use crdt::internal::{Action, Write};
+use crdt::{Key, RequestId, VersionVector, WallTime};
+use hoarder_proto::db::Update;
+use hoarder_proto::internal::{
+    Outcome, SWAP_RETRIES, Swap, WriteMode, db_error, kind_of_refusal, kind_of_write, submit_write,
+};
+use hoarder_proto::limits::{ANSWER_GRACE, DEFAULT_DEADLINE, MAX_HOLDERS};
+use hoarder_proto::wire::{Answer, Code, Refusal, decode_outcomes};
+use kvdb_proto::internal::{needs_time, write_op_of};
+
+use super::{Db as _, DbError, Durability, ErrorKind, Node, Written};
+use crate::observe::NodeId;
+use crate::time::Time;
+use crate::world::World;
+
+/// How long an edge replica waits to learn the time.
+const TIME_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A write that may exist.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+struct Unsettled {
+    message: String,
+    write: Write,
+    durability: Option<Durability>,
+}
+
+fn unknown() -> DbError {
+    let message = "no response; the write may or may not exist";
+    db_error(ErrorKind::MaybeWritten, message)
+}
+
+fn unconfirmed() -> DbError {
+    db_error(ErrorKind::MaybeWritten, "written, but not confirmed")
+}
+
+fn not_ready() -> DbError {
+    let message = "no ready holder was reached; nothing was written";
+    db_error(ErrorKind::Unavailable, message)
+}
+
+fn refused(refusal: Refusal) -> DbError {
+    db_error(kind_of_refusal(&refusal), refusal)
+}
+
+/// Ends a member's call, also if its future is dropped.
+struct Call<'a>(&'a Node, u64);
+
+impl Drop for Call<'_> {
+    fn drop(&mut self) {
+        self.0.world(|it| it.end_call((self.0.id, self.1)));
+    }
+}
+
+impl Node {
+    pub(super) async fn commit(&self, mut write: Write) -> Result<Written, DbError> {
+        if self.is_member() || self.durability.is_some_and(|it| it != Durability::Local) {
+            write.request = Some(self.new_request());
+        }
+        self.send(write, self.durability, false).await
+    }
+
+    pub(super) async fn repeat(&self, error: &DbError) -> Result<Written, DbError> {
+        let Some(it) = error.downcast_ref::<Unsettled>() else {
+            let cause = format!("no write can be retried after: {error}");
+            return Err(db_error(ErrorKind::Invalid, cause));
+        };
+        self.send(it.write.clone(), it.durability, true).await
+    }
+
+    pub(super) async fn swap<V: Into<Bytes>>(
+        &self,
+        key: Key,
+        mut change: impl FnMut(Option<&[u8]>) -> Option<V>,
+    ) -> Result<Option<Bytes>, DbError> {
+        let mut swap = Swap::new(key.clone(), 1);
+        loop {
+            let old = self.siblings(key.as_str()).await?;
+            let new = change(old.first().map(|it| &*it.value)).map_or(Update::Keep, Update::put);
+            let Some((op, value)) = swap.attempt(old.iter().map(|it| it.dot).collect(), new) else {
+                return Ok(None);
+            };
+            let write = Write {
+                request: Some(self.new_request()),
+                ops: vec![write_op_of(op)],
+                ..Write::default()
+            };
+            let mut written = self.send(write, self.durability, false).await;
+            for _ in 0..SWAP_RETRIES {
+                match &written {
+                    Err(error) if error.kind() == ErrorKind::MaybeWritten => {
+                        written = self.repeat(error).await;
+                    }
+                    _ => break,
+                }
+            }
+            let Err(error) = written else {
+                return Ok(value);
+            };
+            let most = Time::from_duration(swap.pause_after(error.kind()).ok_or(error)?);
+            let pause = Time(self.world(|it| it.random.below(most.0)));
+            self.sleep(pause.duration()).await;
+        }
+    }
+
+    fn new_request(&self) -> RequestId {
+        RequestId(self.world(|it| it.random.id()))
+    }
+
+    async fn send(
+        &self,
+        write: Write,
+        durability: Option<Durability>,
+        is_retry: bool,
+    ) -> Result<Written, DbError> {
+        if let Some(needed) = durability.map(Durability::needed)
+            && !(1..=MAX_HOLDERS).contains(&needed)
+        {
+            let cause = format!("a write must wait for 1 to {MAX_HOLDERS} holders, not {needed}");
+            return Err(db_error(ErrorKind::Invalid, cause));
+        }
+        let paths = write.ops.iter().map(|op| op.key.to_string()).collect();
+        let ops = self.shared.history.borrow_mut().ops(&write.ops);
+        let text = format!("{}{ops}", if is_retry { "retry: " } else { "" });
+        let attempt = async {
+            if self.is_member() {
+                self.write_in_fleet(&write, durability, is_retry).await
+            } else {
+                self.write_locally(write.clone(), durability).await
+            }
+        };
+        let label = (paths, text, ErrorKind::MaybeWritten);
+        let result = self.call(label, attempt, |history, written: &Written| {
+            written.dot.map_or("no change".into(), |it| history.dot(it))
+        });
+        let result = result.await;
+        result.map_err(|error| {
+            let message = match error.kind() {
+                ErrorKind::MaybeWritten if write.request.is_some() => error.to_string(),
+                kind if !is_retry || kind == ErrorKind::ConditionFailed => return error,
+                _ => format!("the write may exist, and its retry failed: {error}"),
+            };
+            let unsettled = Unsettled {
+                message,
+                write,
+                durability,
+            };
+            db_error(ErrorKind::MaybeWritten, unsettled)
+        })
+    }
+
+    async fn write_in_fleet(
+        &self,
+        write: &Write,
+        durability: Option<Durability>,
+        is_retry: bool,
+    ) -> Result<Written, DbError> {
+        let (name, began) = (&self.shared.name, self.shared.executor.now());
+        if needs_time(write) && self.world(|it| self.trusted_time(it)).is_none() {
+            let ask = |world: &mut World, call| {
+                world.await_time(call, (name, durability), DEFAULT_DEADLINE / 2);
+            };
+            if !matches!(self.ask_member(ask).await, Some((Code::Done, _))) {
+                return Err(not_ready());
+            }
+        }
+        let has_touch = (write.ops.iter()).any(|op| matches!(op.action, Action::Touch(_)));
+        let is_synced = |it: &mut World| Some(it.controller(self.id)?.has_synced_registry());
+        if has_touch && self.world(is_synced) != Some(true) {
+            return Err(not_ready());
+        }
+        let mode = WriteMode {
+            durability,
+            is_ordered: false,
+            attempt: false,
+            stale: true,
+        };
+        let request = write.request.unwrap_or_else(|| self.new_request());
+        let now = self.world(|it| it.view().wall(self.id, it.now));
+        let call =
+            submit_write((name, request), write, mode, now).map_err(|it| refused(it.into()))?;
+        let left = self.time_left(began);
+        let reply = self.ask_member(|world, token| world.submit_call(token, call, left));
+        let (code, answer) = reply.await.ok_or_else(unknown)?;
+        match (Outcome::of(code, &answer), code) {
+            (Outcome::Confirmed, _) => Ok(Written {
+                dot: answer.dot,
+                ops: decode_outcomes(answer.payload).map_err(|_| unknown())?,
+            }),
+            (Outcome::Unconfirmed, _) => Err(unconfirmed()),
+            (Outcome::Unknown, _) => Err(unknown()),
+            (outcome, Code::Refused | Code::NotEnoughHolders) => {
+                let error = Refusal::decode(answer.payload).map_or_else(|_| unknown(), refused);
+                // After an attempt that may have been written, a failed condition counts only if it is final.
+                let is_open = is_retry && outcome == Outcome::NotWritten;
+                match error.kind() {
+                    ErrorKind::ConditionFailed if is_open => Err(unknown()),
+                    _ => Err(error),
+                }
+            }
+            _ => Err(not_ready()),
+        }
+    }
+
+    async fn ask_member(
+        &self,
+        submit: impl FnOnce(&mut World, (NodeId, u64)),
+    ) -> Option<(Code, Answer)> {
+        let (then, reply) = self.callback();
+        let call = Call(self, self.world(|it| it.begin_call(then)));
+        self.world(|it| submit(it, (self.id, call.1)));
+        self.timeout(DEFAULT_DEADLINE + ANSWER_GRACE, reply).await
+    }
+
+    async fn write_locally(
+        &self,
+        write: Write,
+        durability: Option<Durability>,
+    ) -> Result<Written, DbError> {
+        let (executor, database) = (&self.shared.executor, self.shared.database);
+        let began = executor.now();
+        if needs_time(&write) && self.world(|it| it.is_edge(self.id)) {
+            let time = executor.until(|it| self.trusted_time(it));
+            self.timeout(TIME_TIMEOUT, time).await;
+        }
+        let (then, reply) = self.callback();
+        self.world(|world| {
+            let (copy, sync) = ((self.id, database), crdt::Durability::Sync);
+            world.write_locally(copy, write, sync, move |_, result| then(result));
+        });
+        let written = reply.await;
+        let written = written.map_err(|error| db_error(kind_of_write(&error), error))?;
+        let Some(durability) = durability.filter(|it| it.needed() > 1) else {
+            return Ok(written);
+        };
+        let blocks = match written.dot {
+            Some(dot) => VersionVector::from_iter([(dot.replica, dot.seq)]),
+            None => (self.world(|it| it.stored(self.id, &database))).unwrap_or_default(),
+        };
+        let held = executor.until(|world| {
+            let copies = world.process(self.id)?.machine.durable(&database);
+            let holders = copies.iter().filter(|it| it.1.dominates(&blocks)).count();
+            (holders >= durability.needed().into()).then_some(())
+        });
+        match (self.timeout(self.time_left(began), held).await, durability) {
+            (None, Durability::Require(_)) => Err(unconfirmed()),
+            _ => Ok(written),
+        }
+    }
+
+    /// A callback for the world, and the future of its argument.
+    fn callback<T: 'static>(&self) -> (impl FnOnce(T) + use<T>, impl Future<Output = T>) {
+        let slot = Rc::new(Cell::new(None));
+        let filled = Rc::clone(&slot);
+        let argument = self.shared.executor.until(move |_| filled.take());
+        (move |value| slot.set(Some(value)), argument)
+    }
+
+    fn trusted_time(&self, world: &World) -> Option<WallTime> {
+        world.nodes.get(self.id)?.clock.trusted(world.now)
+    }
+
+    fn time_left(&self, began: Time) -> Duration {
+        DEFAULT_DEADLINE.saturating_sub(self.shared.executor.now().since(began).duration())
+    }
+}

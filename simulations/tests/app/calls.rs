@@ -1,0 +1,102 @@
+//! One function that a simulated node and a real one must both pass. `hoarder/tests/fleet/portable.rs` includes this file too.
+
+use std::time::Duration;
+
+use futures::StreamExt as _;
+
+use super::api::{Change, Db, DbError, Durability, Entry, ErrorKind, Key, Op, OpOutcome};
+
+fn kind<T: std::fmt::Debug>(result: Result<T, DbError>) -> ErrorKind {
+    result.unwrap_err().kind()
+}
+
+fn texts(entries: &[Entry]) -> Vec<String> {
+    let text = |it: &Entry| format!("{}={}", it.key, it.value.escape_ascii());
+    entries.iter().map(text).collect()
+}
+
+/// `db` may write below `/t`, which is empty.
+pub(super) async fn check_calls(db: impl Db) -> Result<(), DbError> {
+    check_keys(&db).await?;
+    check_conditions(&db).await?;
+    check_updates(&db).await?;
+    check_watch(&db).await
+}
+
+async fn check_keys(db: &impl Db) -> Result<(), DbError> {
+    let written = db.put("t//a/b/", "two words").await?;
+    let entry = db.get("/t/a/b").await?.unwrap();
+    assert_eq!((Some(entry.dot), entry.siblings), (written.dot, 1));
+    for key in ["/t/a", "/t/ab", "/t/a/a"] {
+        db.put(key, "").await?;
+    }
+    let listed = texts(&db.list("/t/a").await?);
+    assert_eq!(listed, ["/t/a/a=", "/t/a/b=two words"]);
+    assert!(db.delete("/t/a").await?.dot.is_some());
+    assert_eq!(db.get("/t/a").await?, None);
+    assert_eq!(db.delete("/t/a").await?.ops, [OpOutcome::Absent]);
+    assert_eq!(kind(db.get("/..").await), ErrorKind::Invalid);
+    let too_large = vec![0; (1 << 20) + 1];
+    assert_eq!(kind(db.put("/t/a", too_large).await), ErrorKind::Invalid);
+    let nobody = db.with_durability(Durability::Require(0));
+    assert_eq!(kind(nobody.put("/t/a", "").await), ErrorKind::Invalid);
+    Ok(())
+}
+
+async fn check_conditions(db: &impl Db) -> Result<(), DbError> {
+    let (key, other): (Key, Key) = ("/t/c".parse()?, "/t/d".parse()?);
+    let put = |value: &'static str| Op::put(key.clone(), value);
+    let first = db.batch([put("1").if_absent()]).await?.dot.unwrap();
+    let refused = [Op::put(other, ""), put("2").if_absent()];
+    let error = db.batch(refused).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::ConditionFailed);
+    assert_eq!(kind(db.retry(&error).await), ErrorKind::Invalid);
+    assert_eq!(db.get("/t/d").await?, None);
+    db.batch([put("2").if_match(first)]).await?;
+    let outdated = db.batch([put("3").if_match(first)]).await;
+    assert_eq!(kind(outdated), ErrorKind::ConditionFailed);
+    db.batch([put("3").seen([])]).await?;
+    assert_eq!(texts(&db.siblings("/t/c").await?), ["/t/c=3", "/t/c=2"]);
+    Ok(())
+}
+
+async fn check_updates(db: &impl Db) -> Result<(), DbError> {
+    db.put_for("/t/u", "a", Duration::from_secs(3_600)).await?;
+    let expiry = db.get("/t/u").await?.unwrap().expiry;
+    let append = |old: Option<&[u8]>| Some([old.unwrap_or_default(), b"b"].concat());
+    let (one, other) = futures::join!(db.update("/t/u", append), db.update("/t/u", append));
+    assert_ne!(one?, other?);
+    assert_eq!(db.update("/t/u", |_| None::<Vec<u8>>).await?, None);
+    let entry = db.get("/t/u").await?.unwrap();
+    assert!(entry.value == "abb" && entry.expiry == expiry && expiry.is_some());
+    db.batch([Op::touch(entry.key, None)]).await?;
+    assert_eq!(db.get("/t/u").await?.unwrap().expiry, None);
+    Ok(())
+}
+
+async fn next<D: Db>(watch: &mut D::Watch) -> Result<String, DbError> {
+    Ok(match watch.next().await.unwrap()? {
+        Change::Put(it) => format!("{} {} {}", it.key, it.value.len(), it.expiry.is_some()),
+        Change::Deleted(key) => format!("{key} deleted"),
+        other => format!("{other:?}"),
+    })
+}
+
+async fn check_watch<D: Db>(db: &D) -> Result<(), DbError> {
+    db.put_for("/t/w/a", "1", Duration::from_secs(3_600))
+        .await?;
+    let watch = &mut db.watch("/t/w").await?;
+    assert_eq!(next::<D>(watch).await?, "/t/w/a 1 true");
+    assert_eq!(next::<D>(watch).await?, "Listed");
+    db.put("/t/w/b", vec![0; 100_000]).await?;
+    assert_eq!(next::<D>(watch).await?, "/t/w/b 100000 false");
+    let brief = Duration::from_millis(50);
+    assert!(db.timeout(brief, next::<D>(watch)).await.is_none());
+    db.delete("/t/w/b").await?;
+    assert_eq!(next::<D>(watch).await?, "/t/w/b deleted");
+    db.batch([Op::touch("/t/w/a".parse()?, Some(brief))])
+        .await?;
+    assert_eq!(next::<D>(watch).await?, "/t/w/a deleted");
+    assert_eq!(db.get("/t/w/a").await?, None);
+    Ok(())
+}
