@@ -9,6 +9,7 @@ mod counters;
 mod join;
 mod names;
 mod partitions;
+mod portable;
 mod reads;
 mod replicas;
 mod sockets;
