@@ -124,7 +124,7 @@ test-aarch64: $(if $(BINARY),,setup) ## build the aarch64 packages, and run them
 	$(if $(BINARY),,cargo build --locked --bin kvdb)
 	scripts/test-aarch64.sh dist/aarch64 "$(or $(BINARY),$(TARGET)/debug/kvdb)"
 
-test-git: setup ## test `cargo install --git` and a dependency by git URL, on the last commit (needs jq)
+test-git: setup ## test `cargo install --git`, and the libraries and the simulator by git URL, on the last commit (needs jq)
 	scripts/test-git.sh
 
 sim-build: setup

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Tests the last commit through a git URL: `cargo install` gives a working binary, and a separate project can use the libraries.
-# With --resolve-only, stops before compiling.
+# Another project runs the first test of docs/testing.md without RocksDB; --simulation-only stops after that.
+# With --resolve-only, compiles nothing.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -11,7 +12,29 @@ CARGO_TARGET_DIR=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 export CARGO_TARGET_DIR
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
-mkdir "$work/src"
+mkdir -p "$work/src" "$work/application/tests"
+
+# Prints the first code block of a language in a page.
+first_block() { awk -v fence="\`\`\`$1" 'index($0, fence) == 1 { inside = 1; next } inside && /^```/ { exit } inside' "$repo/$2"; }
+
+cd "$work/application"
+printf '[package]\nname = "application"\nedition = "2024"\n\n[workspace]\n\n' >Cargo.toml
+first_block toml docs/testing.md | sed "s|git = \"URL\"|git = \"$url\", rev = \"$rev\"|" >>Cargo.toml
+first_block rust docs/testing.md >tests/first.rs
+git -C "$repo" show "$rev:Cargo.lock" >Cargo.lock
+cargo tree --edges all --prefix none >dependencies
+grep -q '^simulations ' dependencies
+if grep -i rocksdb dependencies; then
+  echo 'the simulator must not depend on RocksDB' >&2
+  exit 1
+fi
+if [ "${1:-}" != --resolve-only ]; then
+  CARGO_PROFILE_DEV_DEBUG=false cargo test --target-dir target | tee results
+  grep -q '^test result: ok. 1 passed' results
+  echo 'ok: a separate project runs a simulation by git URL, without RocksDB'
+fi
+[ "${1:-}" != --simulation-only ] || exit 0
+
 cd "$work"
 
 # The profile, and the features that `daemon` enables, let this project reuse the dependencies that `cargo install` builds.
@@ -33,7 +56,7 @@ END
 sed -n '/^\[profile.release\]/,/^librocksdb-sys/p' "$repo/Cargo.toml" >>Cargo.toml
 printf '%s.opt-level = 0\n' crdt kvdb-proto kvdb hoarder-proto hoarder kvdb-client kvdb-import daemon >>Cargo.toml
 # The README's example writes a key and reads it back.
-awk '/^```rust/ { inside = 1; next } inside && /^```/ { exit } inside' "$repo/README.md" >src/main.rs
+first_block rust README.md >src/main.rs
 grep -q 'fn main' src/main.rs
 
 # A new project has no lock file, so it cannot use yanked versions.
