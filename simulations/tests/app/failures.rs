@@ -1,7 +1,6 @@
 //! What a failed simulation reports.
 
 use std::cell::Cell;
-use std::collections::HashSet;
 use std::rc::Rc;
 use std::task::Poll;
 use std::time::Duration;
@@ -100,9 +99,10 @@ fn errors_and_panics_of_tasks_name_their_node() {
 }
 
 #[test]
+#[expect(clippy::disallowed_types, reason = "the mistake to detect")]
 fn nondeterminism_is_reported_although_the_runs_pass() {
     let order = failure(async |cluster| {
-        for number in (0..20).collect::<HashSet<_>>() {
+        for number in (0..20).collect::<std::collections::HashSet<_>>() {
             cluster.node(0).put(&format!("/{number}"), "").await?;
         }
         Ok(())
