@@ -37,7 +37,7 @@ pub(crate) fn simulate(layout: Layout, seeds: u64) -> Result<(), Failure> {
         });
         let consumer = cluster.run_on(1, async |node| {
             let process = async |message: &[u8]| {
-                node.sleep(Duration::from_millis(200)).await;
+                node.sleep(Duration::from_secs(2)).await;
                 processed.borrow_mut().push(message.to_vec());
             };
             for _ in 0..20 {
