@@ -1,6 +1,7 @@
 """The test cluster of the Python client, and its fixture."""
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -99,3 +100,10 @@ def test_cluster_listens_on_loopback_and_ends_with_its_program(data: Path) -> No
         assert list(data.iterdir())
         owner.send_signal(signal.SIGKILL)
     wait_until(lambda: not list(data.iterdir()) and not is_listening(int(url.rpartition(":")[2])))
+
+
+def test_example_in_the_manual_passes(tmp_path: Path) -> None:
+    (example,) = re.findall(r"^```python\n(.*?)^```", (ROOT / "docs/testing.md").read_text(), re.DOTALL | re.MULTILINE)
+    (tmp_path / "test_it.py").write_text(example)
+    variables = {name: os.environ[name] for name in ("PATH", "PYTHONPATH")} | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    run(sys.executable, "-m", "pytest", "-p", "kvdb._pytest", "test_it.py", cwd=tmp_path, **variables)
