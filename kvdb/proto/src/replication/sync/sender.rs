@@ -99,7 +99,7 @@ impl Sender {
         matches!(self.offer, Offer::Made(_))
     }
 
-    /// Withholds the queued blocks if they include `cut`, or exceed `newcomer_bytes` for a peer that has at most a tenth of all
+    /// Withholds the queued blocks if they include `cut`, or exceed `newcomer_bytes` for a peer that has none of the local
     /// blocks. Returns the block that the peer must get as rows.
     pub(super) fn withhold(
         &mut self,
@@ -113,14 +113,7 @@ impl Sender {
             _ => return None,
         }
         let missing = || self.queue.iter().filter(|it| !self.assumed.covers(&it.0));
-        let is_newcomer = || {
-            let (mut theirs, mut all) = (0, 0);
-            for (replica, seq) in local.vv().iter() {
-                theirs += u128::from(seq.min(self.assumed.get(&replica)));
-                all += u128::from(seq);
-            }
-            10 * theirs <= all
-        };
+        let is_newcomer = || local.vv().iter().all(|it| self.assumed.get(&it.0) == 0);
         let bytes: usize = missing().map(|it| it.1.len()).sum();
         let is_long = newcomer_bytes.is_some_and(|it| bytes > it) && is_newcomer();
         let dot = missing().find(|it| is_long || Some(it.0) == cut)?.0;

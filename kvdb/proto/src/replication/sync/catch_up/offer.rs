@@ -1,6 +1,6 @@
 //! Chooses rows although the blocks exist.
 //!
-//! **The rule.** A sender withholds its blocks and offers rows if the peer lacks nearly all of a long history, or if the link was
+//! **The rule.** A sender withholds its blocks and offers rows if the peer lacks all of a long history, or if the link was
 //! cut twice during the same large block. The peer declines if it may not take rows from that sender, or if that has failed.
 //! A node whose own rows would be refused gets the blocks if it may have to relay them.
 
