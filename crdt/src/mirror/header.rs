@@ -31,12 +31,14 @@ impl Goal {
     }
 }
 
-/// `[[witness], [writer, seq, …], 0]`, wrapped like a snapshot's header. The last item keeps it from passing for a wrapping.
+/// `[[witness], [writer, seq, …], sender, 0]`, wrapped like a snapshot's header. The last item keeps it from passing for a wrapping.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Header {
     pub goal: Goal,
     /// A block that the first sender had and this copy lacked. The records are worth keeping until the copy has it.
     pub witness: Option<Dot>,
+    /// That sender's peer id.
+    pub sender: Bytes,
     /// The blocks of which no value is staged. A join does not stage the values of the blocks that it has merged.
     pub merged: VersionVector,
 }
@@ -46,14 +48,14 @@ impl Header {
         let merged = self.merged.iter().filter(|_| self.goal == Goal::Join);
         let merged: Vec<_> = merged.map(|(replica, seq)| Dot { replica, seq }).collect();
         let mut out = Writer::default();
-        out.array(3);
+        out.array(4);
         for dots in [self.witness.as_slice(), &merged] {
             out.array(2 * dots.len());
             for dot in dots {
                 out.bytes(&dot.replica.0).uint(dot.seq);
             }
         }
-        out.uint(0);
+        out.bytes(&self.sender).uint(0);
         match self.goal {
             Goal::Rebase => rebase_head(out.as_slice()),
             goal => goal.purpose().wrap(out.into_bytes()),
@@ -64,7 +66,7 @@ impl Header {
     pub fn decode(staged: &Bytes) -> Option<Self> {
         let (purpose, bytes) = Purpose::unwrap(staged.clone()).ok()?;
         let mut input = Reader::new(bytes);
-        input.array_of("a header", 3).ok()?;
+        input.array_of("a header", 4).ok()?;
         let mut dots = || -> Result<Vec<Dot>, SnapshotError> {
             let count = input.array("dots", input.left())? / 2;
             (0..count).map(|_| codec::dot(&mut input)).collect()
@@ -77,6 +79,7 @@ impl Header {
             },
             witness: dots().ok()?.pop(),
             merged: (dots().ok()?.iter().map(|it| (it.replica, it.seq))).collect(),
+            sender: input.bytes("a sender", input.left()).ok()?,
         })
     }
 }

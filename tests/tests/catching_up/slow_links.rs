@@ -158,7 +158,7 @@ fn replica_with_a_prefix_uploads_a_value_that_no_connection_can_carry() {
     office.node.set("KVDB_P2P_LISTEN", TCP);
     till.node.set("KVDB_P2P_LISTEN", TCP);
     office.found();
-    till.join(&office, "--writable default:/k");
+    till.join(&office, "--replica default --writable default:/k");
     till.wait_equal(&office);
     lan.limit(&till, "800kbit");
     let (size, per_connection, start) = (1_000_000, 200_000, till.bytes());
@@ -174,4 +174,26 @@ fn replica_with_a_prefix_uploads_a_value_that_no_connection_can_carry() {
         office.digest() == digest
     });
     assert!(cut_at > start, "no cut");
+}
+
+#[test]
+#[ignore = "needs root for network namespaces"]
+fn transfer_ends_when_its_sender_loses_the_right_to_write() {
+    let lan = Lan::new();
+    let ([mut office], mut replica) = (lan.fleet(), lan.machine());
+    replica.node.set("KVDB_FLEET_NAME", "shop");
+    replica.join(&office, "--replica default");
+    replica.wait_equal(&office);
+    let digest = office.digest();
+    office.node.stop();
+    replica.import(keys("/k", 0..100), 20_000);
+    replica.discard_history();
+    lan.limit(&replica, RATE);
+    office.start("up");
+    poll("the upload", TIMEOUT, || shows_progress(&office));
+    office.retry("replicas grant shop --read-only");
+    poll("no transfer is left", TIMEOUT, || {
+        office.json("/v1/status").unwrap()["transfers"].is_null()
+    });
+    assert_eq!(office.digest(), digest);
 }

@@ -43,6 +43,8 @@ pub enum MirrorStep {
         goal: Goal,
         /// See [`Header::witness`].
         witness: Option<Dot>,
+        /// See [`Header::sender`].
+        sender: Bytes,
         /// The keys of the sender's copy.
         keys: u64,
         /// Discards those records.
@@ -120,9 +122,10 @@ impl<S: Store> Engine<S> {
             MirrorStep::Start {
                 goal,
                 witness,
+                sender,
                 is_fresh,
                 ..
-            } => self.start_pass(database, goal, witness, is_fresh)?,
+            } => self.start_pass(database, goal, (witness, sender), is_fresh)?,
             MirrorStep::Take(all) => {
                 let goal = self.passes.get(&database).ok_or_else(ended)?.goal;
                 taken = self.take(database, goal, all)?;
@@ -142,7 +145,7 @@ impl<S: Store> Engine<S> {
         &mut self,
         database: DatabaseId,
         goal: Goal,
-        witness: Option<Dot>,
+        (witness, sender): (Option<Dot>, Bytes),
         is_fresh: bool,
     ) -> Result<(), WriteError> {
         let replica = self.open.get_mut(&database).ok_or(WriteError::Closed)?;
@@ -153,6 +156,7 @@ impl<S: Store> Engine<S> {
             let head = Header {
                 goal,
                 witness,
+                sender,
                 merged,
             }
             .encode();

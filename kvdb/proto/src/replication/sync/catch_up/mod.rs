@@ -106,6 +106,8 @@ pub enum TransferPhase {
 struct Mirrored {
     /// See [`Header::witness`].
     witness: Option<Dot>,
+    /// The peer that had it.
+    sender: Option<PeerId>,
     meter: Meter,
     /// The last attempt's keys in all, and those that it left.
     keys: (u64, u64),
@@ -173,7 +175,8 @@ impl CatchUp {
 
     /// A mirror from an earlier run is staged.
     pub(super) fn found(&mut self, database: DatabaseId, header: &Header) {
-        self.mirrors.entry(database).or_default().witness = header.witness;
+        let mirror = self.mirrors.entry(database).or_default();
+        (mirror.witness, mirror.sender) = (header.witness, PeerId::from_bytes(&header.sender).ok());
     }
 
     /// The staging area was emptied.
@@ -302,6 +305,7 @@ impl SyncMachine {
                 let start = MirrorStep::Start {
                     goal,
                     witness: None,
+                    sender: peer.to_bytes().into(),
                     keys,
                     is_fresh: false,
                 };
@@ -356,7 +360,7 @@ impl SyncMachine {
             let ahead = ahead.map(|(replica, seq)| Dot { replica, seq });
             *witness = (ahead.filter(|it| !local.covers(it)))
                 .max_by_key(|it| it.seq - local.vv().get(&it.replica));
-            mirror.witness = *witness;
+            (mirror.witness, mirror.sender) = (*witness, Some(peer));
             *is_fresh = mirror.failures >= MAX_STORE_FAILURES;
             mirror.failures %= MAX_STORE_FAILURES;
         }
@@ -506,16 +510,22 @@ impl SyncMachine {
         }
     }
 
-    /// Runs when a round shows nothing missing. Discards a mirror that blocks have made needless.
+    /// Whether a mirror's sender has more than this copy, and may still send it. It may have been restricted or restored.
+    fn awaits(&self, database: &DatabaseId, mirror: &Mirrored) -> bool {
+        let (Some(witness), Some(sender)) = (mirror.witness, mirror.sender) else {
+            return false;
+        };
+        let session = self.session_id(&sender, database);
+        let session = session.and_then(|id| self.sessions.get(&id));
+        (self.locals.get(database)).is_some_and(|it| !it.covers(&witness))
+            && may_replace(&self.access, &sender, database)
+            && !session.is_some_and(Session::is_synced)
+    }
+
+    /// Runs when a round shows nothing missing. Discards a mirror that has become needless.
     pub(super) fn review_mirror(&mut self, database: DatabaseId) {
         self.catch_up.declining.remove(&database);
-        let mirror = self.catch_up.mirrors.get(&database);
-        let has_caught_up = |(mirror, local): (&Mirrored, &super::Local)| {
-            mirror.witness.is_none_or(|it| local.covers(&it))
-        };
-        if mirror
-            .zip(self.locals.get(&database))
-            .is_some_and(has_caught_up)
+        if (self.catch_up.mirrors.get(&database)).is_some_and(|it| !self.awaits(&database, it))
             && !self.is_rebasing(&database)
             && self.sessions_below_floor(&database).is_empty()
         {
@@ -601,14 +611,13 @@ impl SyncMachine {
         let databases: BTreeSet<_> = all.mirrors.keys().chain(all.fetches.keys()).collect();
         let transfer = |&database| {
             let (fetch, mirror) = (all.fetches.get(&database), all.mirrors.get(&database));
-            let is_missing = |dot| (self.locals.get(&database)).is_some_and(|it| !it.covers(&dot));
             let (peer, phase) = match (fetch, self.snapshots.joined_from(&database)) {
                 (Some(it), _) if it.link == Link::Up && it.head.is_some() => {
                     (Some(it.peer), TransferPhase::Receiving)
                 }
                 (Some(it), _) => (Some(it.peer), TransferPhase::Waiting),
                 (None, Some(peer)) => (Some(peer), TransferPhase::Applying),
-                _ if mirror?.witness.is_some_and(is_missing) || self.is_rebasing(&database) => {
+                _ if self.awaits(&database, mirror?) || self.is_rebasing(&database) => {
                     let first = self.sessions_below_floor(&database).first().copied();
                     let session = first.and_then(|id| self.sessions.get(&id));
                     (session.map(|it| it.peer), TransferPhase::Waiting)

@@ -146,6 +146,7 @@ impl<S: Store> Node<S> {
         self.step(MirrorStep::Start {
             goal,
             witness: None,
+            sender: bytes::Bytes::new(),
             keys: 0,
             is_fresh: false,
         });
