@@ -25,8 +25,13 @@ fn relative_links_and_anchors_resolve() {
 
 #[test]
 fn pages_with_rust_examples_are_doctests() {
-    let doctests = std::fs::read_to_string(root().join("tests/src/lib.rs")).unwrap()
-        + &std::fs::read_to_string(root().join("daemon/src/lib.rs")).unwrap();
+    let doctests = [
+        "tests/src/lib.rs",
+        "daemon/src/lib.rs",
+        "simulations/tests/app/mod.rs",
+    ]
+    .map(|it| std::fs::read_to_string(root().join(it)).unwrap())
+    .concat();
     for page in Page::all().iter().filter(|page| {
         page.blocks
             .iter()
@@ -34,7 +39,7 @@ fn pages_with_rust_examples_are_doctests() {
     }) {
         let path = page.path.strip_prefix(root()).unwrap().display();
         assert!(
-            doctests.contains(&format!("\"../../{path}\"")),
+            doctests.contains(&format!("../../{path}\"")),
             "include {path} in tests/src/lib.rs"
         );
     }
