@@ -36,7 +36,7 @@ fn cut(machine: &Machine) {
 
 /// Whether a node's status shows whom it receives from, what is left, and the rate.
 fn shows_progress(machine: &Machine) -> bool {
-    let transfer = machine.json("/v1/status").unwrap()["transfers"][0].take();
+    let transfer = machine.json("/v1/status").unwrap()["transfers"][0].clone();
     let is_positive = |field| transfer[field].as_u64() > Some(0);
     transfer["database"] == "default"
         && transfer["peer_id"].is_string()
