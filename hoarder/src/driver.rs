@@ -542,16 +542,7 @@ impl Driver {
                 self.member
                     .handle(member::Event::Durable(database, states), self.now());
             }
-            Action::ReadRegistry => match self.records.changes().await {
-                Ok(entries) => {
-                    if !entries.is_empty() {
-                        self.counters.durabilities.write().clear();
-                        let event = member::Event::Registry(self.registry.merged(), entries);
-                        self.member.handle(event, self.now());
-                    }
-                }
-                Err(error) => tracing::warn!(%error, "cannot read the fleet's registry; retrying"),
-            },
+            Action::ReadRegistry => self.read_registry().await,
             Action::RegistryChanged => self.registry_changed().await,
             Action::WriteRegistry(token, entries) => {
                 store::write_registry(self.registry.clone(), token, entries, events.clone());
@@ -604,6 +595,21 @@ impl Driver {
     fn publish_size(&self) {
         let is_sole = self.controller().membership().known() == 1;
         self.counters.is_sole_member.store(is_sole, Relaxed);
+    }
+
+    async fn read_registry(&mut self) {
+        let mut merged = self.registry.merged();
+        match self.records.changes().await {
+            Ok(entries) => {
+                if !entries.is_empty() {
+                    self.counters.durabilities.write().clear();
+                    merged = self.registry.merged();
+                }
+                let event = member::Event::Registry(merged, entries);
+                self.member.handle(event, self.now());
+            }
+            Err(error) => tracing::warn!(%error, "cannot read the fleet's registry; retrying"),
+        }
     }
 
     async fn registry_changed(&mut self) {

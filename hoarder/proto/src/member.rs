@@ -194,11 +194,13 @@ impl<H: Clone> Member<H> {
                     steps.push_front(Step::ReadRegistry);
                 }
             }
-            Event::Registry(_, entries) if entries.is_empty() => {}
             Event::Registry(merged, entries) => {
+                // Edge replicas compare members by their blocks, so a block counts even if it changes no entry.
                 self.input(Input::RegistryMerged(merged), now);
-                self.input(Input::Registry(entries), now);
-                self.queue.actions.push(Action::RegistryChanged);
+                if !entries.is_empty() {
+                    self.input(Input::Registry(entries), now);
+                    self.queue.actions.push(Action::RegistryChanged);
+                }
             }
             Event::Opened(database, handle) => self.copies(now).opened(database, handle),
             Event::NotOpened { database, retry } => self.copies(now).not_opened(database, retry),
