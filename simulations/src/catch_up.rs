@@ -29,6 +29,9 @@ impl World {
             .last_chunk::<2>()
             .copied()?;
         let process = self.process_mut(id)?;
+        catch_up::verify_pieces_with(&mut process.machine, |bytes| {
+            crdt::Block::verify(bytes, &mut crdt::testing::FakeVerifier)
+        });
         if kind % 4 == 0 {
             kvdb_proto::engine::internal::limit_in_place(&mut process.engine, 0);
         }
@@ -63,6 +66,9 @@ impl World {
         let event = match action {
             Action::Send(peer, database, frame) => {
                 self.audit_catch_up(id, &peer, &frame);
+                if matches!(frame, catch_up::CatchUpFrame::Piece(..)) {
+                    self.count("block_pieces");
+                }
                 self.send(id, peer, AnyFrame::CatchUp(database, frame));
                 return Some(());
             }

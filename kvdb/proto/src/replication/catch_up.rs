@@ -6,7 +6,7 @@ use crdt::internal::mirror::{Goal, Mirror, MirrorError, Split};
 use super::Moment;
 use super::machine::{Epoch, NetMachine, Output};
 pub use super::sync::catch_up::model::check as check_model;
-pub use super::sync::catch_up::{Action, Event, Survey};
+pub use super::sync::catch_up::{Action, Event, Survey, Verify};
 pub use super::wire::catch_up::{AnyFrame, CatchUpFrame};
 
 /// The default for [`enable`]: the longest history that a newcomer is sent as blocks.
@@ -17,6 +17,11 @@ pub const RESPONSE_FRAME_BYTES: usize = 128 << 10;
 /// Promises to call [`take_actions`] after each call of the machine. Call it before any peer connects.
 pub fn enable<R>(machine: &mut NetMachine<R>, newcomer_bytes: usize) {
     machine.sync.enable_catch_up(newcomer_bytes);
+}
+
+/// For a simulation, whose blocks have no real signatures.
+pub fn verify_pieces_with<R>(machine: &mut NetMachine<R>, verify: Verify) {
+    machine.sync.verify_pieces_with(verify);
 }
 
 /// What the driver must do, after the outputs of its last call.

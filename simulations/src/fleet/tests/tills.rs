@@ -411,6 +411,32 @@ fn download_resumes_after_a_cut_or_a_crash_at_any_chunk() {
 }
 
 #[test]
+fn large_receipt_goes_in_pieces_after_repeated_cuts() {
+    let (mut shop, till) = (Shop::open(), TILLS[0]);
+    shop.set_all_online(false);
+    shop.write(till, put("/in/scan".parse().unwrap(), vec![7; 200_000]));
+    let sent = |fleet: &Harness| {
+        ["blocks_from_edges", "block_pieces"].map(|it| fleet.world.counters.get(it).copied())
+    };
+    // The last cuts interrupt the pieces.
+    while shop.count("block_pieces") < 8 {
+        let before = sent(&shop.fleet);
+        shop.set_online(till, true);
+        shop.fleet.until_exactly(120, |it| sent(it) != before);
+        if shop.count("block_pieces") > 0 {
+            let pieces = sent(&shop.fleet)[1].map(|it| it + 3);
+            shop.fleet.until_exactly(120, |it| sent(it)[1] >= pieces);
+        }
+        shop.set_online(till, false);
+    }
+    shop.set_online(till, true);
+    let sales = shop.sales;
+    shop.fleet
+        .until(120, |it| it.vv(0, sales) == it.vv(till, sales));
+    assert_eq!(shop.siblings(&"/in/scan".parse().unwrap()), 1);
+}
+
+#[test]
 fn tills_sync_with_each_other_when_head_office_is_lost_during_a_download() {
     let mut shop = Shop::with_obstacle();
     let sales = shop.sales;

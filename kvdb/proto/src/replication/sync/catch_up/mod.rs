@@ -55,6 +55,9 @@ pub enum Action {
     Stage(DatabaseId, MirrorStep),
 }
 
+/// Decodes a block and checks its signature.
+pub type Verify = fn(bytes::Bytes) -> Result<crdt::Block, crdt::BlockError>;
+
 /// The parts of a survey, and what remains of its splits.
 pub type Survey = (Vec<Surveyed>, Vec<Split>);
 
@@ -135,6 +138,8 @@ pub(super) struct CatchUp {
     /// A longer history is not sent to a newcomer. `None` under a driver that does not perform [`Action`]s.
     pub(super) newcomer_bytes: Option<usize>,
     pub(super) actions: Vec<Action>,
+    /// Replaces the check of real signatures for a block that arrives in pieces.
+    pub(super) verify: Option<Verify>,
     server: Server,
     fetches: BTreeMap<DatabaseId, Fetch>,
     mirrors: BTreeMap<DatabaseId, Mirrored>,
@@ -249,6 +254,10 @@ impl SyncMachine {
 
     pub(crate) fn enable_catch_up(&mut self, newcomer_bytes: usize) {
         self.catch_up.newcomer_bytes = Some(newcomer_bytes);
+    }
+
+    pub(crate) fn verify_pieces_with(&mut self, verify: Verify) {
+        self.catch_up.verify = Some(verify);
     }
 
     pub(crate) fn take_actions(&mut self) -> Vec<Action> {

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use crdt::{DatabaseId, Dot};
 
 use super::super::Misbehaviour;
-use super::{Action, CatchUpFrame, SessionId, SyncMachine};
+use super::{Action, CatchUpFrame, SessionId, SyncMachine, Verify};
 use crate::PeerId;
 
 const PIECE_BYTES: usize = 16 << 10;
@@ -100,7 +100,8 @@ impl SyncMachine {
         }
         let bytes = std::mem::take(held).into();
         all.remove(&from);
-        match crdt::internal::verify_block(bytes, |_| false) {
+        let signed: Verify = |bytes| crdt::internal::verify_block(bytes, |_| false);
+        match self.catch_up.verify.unwrap_or(signed)(bytes) {
             Ok(block) => self.blocks(peer, database, vec![block]),
             Err(error) => self.misbehaved(peer, Misbehaviour::Garbage(error.to_string())),
         }
