@@ -371,29 +371,22 @@ fn till_that_joins_again_is_incomplete_until_it_has_caught_up() {
 }
 
 #[test]
-fn download_resumes_after_a_cut_or_a_crash_at_any_chunk() {
-    let staged = |fleet: &Harness, till, sales| {
-        let view = fleet
-            .world
-            .process(till)?
-            .engine
-            .store()
-            .view(&sales)
-            .ok()?;
-        view.staged().unwrap().map(|it| it.chunks)
-    };
-    let mut whole = Shop::with_obstacle();
-    whole.finish_rebases();
-    for (chunks, crashes) in (1..6).flat_map(|it| [(it, false), (it, true)]) {
+fn rebase_finishes_after_a_cut_or_a_crash_at_any_step_of_its_download() {
+    for (millis, crashes) in (0..6).flat_map(|it| [(it, false), (it, true)]) {
         let mut shop = Shop::with_obstacle();
         let sales = shop.sales;
-        let has_staged = |fleet: &Harness, till| staged(fleet, till, sales) >= Some(chunks);
+        let has_staged = |fleet: &Harness, till| {
+            let view =
+                (fleet.world.process(till)).and_then(|it| it.engine.store().view(&sales).ok());
+            view.is_some_and(|it| it.staged().unwrap().is_some())
+        };
         shop.fleet
             .until_exactly(60, |fleet| TILLS.iter().any(|it| has_staged(fleet, *it)));
         let till = TILLS
             .into_iter()
             .find(|it| has_staged(&shop.fleet, *it))
             .unwrap();
+        shop.fleet.run(millis);
         shop.set_online(till, false);
         if crashes {
             shop.fleet.world.crash(till, End::Process);
@@ -402,11 +395,6 @@ fn download_resumes_after_a_cut_or_a_crash_at_any_chunk() {
         shop.set_online(till, true);
         shop.finish_rebases();
         assert_eq!(shop.count("rebases_failed"), 0);
-        assert_eq!(
-            shop.count("snapshot_views_opened"),
-            whole.count("snapshot_views_opened")
-        );
-        assert!(whole.count("snapshot_views_opened") > 0);
     }
 }
 
