@@ -1,7 +1,7 @@
 //! Applies staged snapshots incrementally between turns, so that writes are not blocked.
 
 use crdt::internal::mirror::{Header, Mirror};
-use crdt::internal::{built_vv, is_rebase, join_mirror, switch_steps};
+use crdt::internal::{built_vv, is_rebase, join_mirror, set_site, switch_steps};
 use crdt::snapshot::{JoinError, SnapshotJoin};
 use crdt::{Committed, DatabaseId, Durability, Effect, Env, SnapshotWrite, Store, View};
 
@@ -146,6 +146,9 @@ impl<S: Store> Engine<S> {
         let invalid = |cause| JoinFailure::Rejected(SnapshotOutcome::Invalid { cause });
         let rows = self.join_rows;
         let replica = self.open.get_mut(&database).ok_or(JoinFailure::Store)?;
+        // The copy may have had no turn since it was opened.
+        replica.remove_all_duplicates(self.removes_all_duplicates);
+        set_site(replica, self.site.clone());
         let (vv, revision) = (replica.vv(), replica.meta().revision);
         let (join, piece) = {
             let view = self.store.view(&database).map_err(|_| JoinFailure::Store)?;

@@ -213,7 +213,7 @@ pub struct Engine<S> {
     pub(super) watched: BTreeSet<DatabaseId>,
     /// Rows of a snapshot that are joined in one turn.
     pub(super) join_rows: usize,
-    removes_all_duplicates: bool,
+    pub(super) removes_all_duplicates: bool,
     pub(crate) site: Option<Site>,
     pub(super) spare: Spare,
 }
