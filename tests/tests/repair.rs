@@ -330,13 +330,9 @@ async fn unreadable_value_in_a_snapshot_join_blocks_no_write_and_is_repaired() {
         open_db(&a, "second").await,
     );
     connect(&a, &b).await;
-    // A second request shows that the first snapshot failed.
-    eventually("a second snapshot request", async || {
-        a.network_counters()
-            .get("sync_snapshots_asked_for")
-            .is_some_and(|times| *times > 1)
-    })
-    .await;
+    // The join changes only the rows that differ, so it never reads the value.
+    let last = "/k/99".parse().unwrap();
+    eventually("the snapshot", async || db.get(&last).unwrap().is_some()).await;
     assert_eq!(a.status().poisoned, None);
     put(&db, "/goes", "on").await;
     put(&second, "/goes", "on").await;
