@@ -234,12 +234,18 @@ fn second_database_is_rebased_after_the_first_was_slow_to_send() {
 #[ignore = "needs root for network namespaces"]
 fn till_sells_through_a_rebase_that_resumes_after_every_interruption() {
     let mut chain = Chain::new();
-    let payload = load(&chain.members[0], "/old", 1_500);
+    load(&chain.members[0], "/old", 1_500);
     chain.join("--replica default");
     sh(&chain.till, "wait --wait 1m");
     chain.net.wire.set(super::Faults::cut([true; 2]));
     sh(&chain.till, "put /prices/tea 1");
     chain.till.kill();
+    // Only these cross the link.
+    let payload = load(&chain.members[0], "/new", 1_500);
+    for member in &chain.members {
+        sh(member, "count /new");
+        sh(member, "compact --min-age-seconds 0 --max-bytes 0 --alone");
+    }
     sh(
         &chain.members[0],
         "replicas grant shop --writable default:/sales",
