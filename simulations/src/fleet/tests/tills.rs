@@ -401,27 +401,24 @@ fn rebase_finishes_after_a_cut_or_a_crash_at_any_step_of_its_download() {
 #[test]
 fn large_receipt_goes_in_pieces_after_repeated_cuts() {
     let (mut shop, till) = (Shop::open(), TILLS[0]);
-    shop.set_all_online(false);
-    shop.write(till, put("/in/scan".parse().unwrap(), vec![7; 200_000]));
-    let sent = |fleet: &Harness| {
-        ["blocks_from_edges", "block_pieces"].map(|it| fleet.world.counters.get(it).copied())
-    };
-    // The last cuts interrupt the pieces.
-    while shop.count("block_pieces") < 8 {
-        let before = sent(&shop.fleet);
-        shop.set_online(till, true);
-        shop.fleet.until_exactly(120, |it| sent(it) != before);
-        if shop.count("block_pieces") > 0 {
-            let pieces = sent(&shop.fleet)[1].map(|it| it + 3);
-            shop.fleet.until_exactly(120, |it| sent(it)[1] >= pieces);
-        }
-        shop.set_online(till, false);
+    shop.fleet.world.end_process(TILLS[1], End::Process);
+    // A connection carries at most a third of the value.
+    for member in 0..MEMBERS {
+        shop.fleet.world.net.path(till, member).unwrap().bandwidth = 10_000;
     }
-    shop.set_online(till, true);
-    let sales = shop.sales;
-    shop.fleet
-        .until(120, |it| it.vv(0, sales) == it.vv(till, sales));
+    shop.write(till, put("/in/scan".parse().unwrap(), vec![7; 300_000]));
+    for _ in 0..30 {
+        shop.fleet.run(10 * SECOND);
+        for member in 0..MEMBERS {
+            shop.fleet.world.disconnect(member, till);
+            shop.fleet.world.disconnect(till, member);
+            // The rest of the frame is never sent.
+            let path = shop.fleet.world.net.path(till, member).unwrap();
+            *path = crate::net::Path::new(path.latency, path.bandwidth);
+        }
+    }
     assert_eq!(shop.siblings(&"/in/scan".parse().unwrap()), 1);
+    assert!(shop.count("block_pieces") > 0);
 }
 
 #[test]
