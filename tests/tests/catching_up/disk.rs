@@ -111,6 +111,8 @@ fn rebase_after_a_restore_needs_no_space_for_a_second_copy() {
     shop.office.run("restore backup data --keep-identity");
     shop.replica.put_each(keys("/readings/unsent", 0..20), 100);
     shop.check_space_to_converge("extra disk space for a rebase of 3 MB");
-    let readings = shop.office.retry("count /readings");
-    assert_eq!(readings, (CHANGED + 20).to_string());
+    // The digests can also be equal for a moment before the replica has reissued its writes.
+    super::lan::poll("all readings", TIMEOUT, || {
+        shop.office.retry("count /readings") == (CHANGED + 20).to_string()
+    });
 }
