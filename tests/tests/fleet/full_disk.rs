@@ -73,9 +73,13 @@ fn members_whose_disks_shrink_keep_a_working_reserve() {
     }
 }
 
+/// A disk in MiB, and a number of values that fit on it once but not twice. It leaves space for the store to compact staged values.
+const FITS_ONCE: (u32, usize) = (128, 240);
+const DOES_NOT_FIT: (u32, usize) = (64, 220);
+
 /// The first member, which has a small disk, returns after the others have written and compacted this many values.
-fn return_to_snapshot(values: usize) -> (DemoFleet, Vec<Mount>) {
-    let (mut fleet, mounts) = start(&[64, 256, 256]);
+fn return_to_snapshot((disk, values): (u32, usize)) -> (DemoFleet, Vec<Mount>) {
+    let (mut fleet, mounts) = start(&[disk, 256, 256]);
     fleet.nodes[0].kill();
     for n in 0..values {
         fleet[1].confirm(&format!("/big/{n}"), noise(), "");
@@ -213,8 +217,11 @@ fn one_full_member_forwards_its_calls_and_catches_up_later() {
 #[test]
 #[ignore = "needs root to mount a file system"]
 fn snapshot_that_does_not_fit_leaves_the_reserve_and_is_discarded() {
-    for (values, refusal) in [(140, "no space to apply"), (220, "failed to stage")] {
-        let (mut fleet, _mounts) = return_to_snapshot(values);
+    for (sizes, refusal) in [
+        (FITS_ONCE, "no space to apply"),
+        (DOES_NOT_FIT, "failed to stage"),
+    ] {
+        let (mut fleet, _mounts) = return_to_snapshot(sizes);
         wait_for("the snapshot to fail", || fleet[0].log().contains(refusal));
         wait_ok("the deletes", || {
             fleet[1].request("POST", "/v1/databases/demo/delete-prefix?prefix=/big", "")
@@ -264,7 +271,7 @@ fn snapshot_is_applied_although_the_history_does_not_fit_twice() {
 #[test]
 #[ignore = "needs root to mount a file system"]
 fn oversized_snapshot_is_reported_and_waits_for_more_space() {
-    let (fleet, _mounts) = return_to_snapshot(140);
+    let (fleet, _mounts) = return_to_snapshot(FITS_ONCE);
     wait_for("a refused header", || {
         fleet[0].log().contains("failed to stage")
     });
