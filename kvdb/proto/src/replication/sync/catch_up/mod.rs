@@ -386,10 +386,16 @@ impl SyncMachine {
     }
 
     fn step_done(&mut self, database: DatabaseId, taken: Option<Taken>) {
-        let steps = self.catch_up.steps.get_mut(&database);
-        let Some((attempt, step)) = steps.and_then(|it| it.running.take()) else {
+        let Some(steps) = self.catch_up.steps.get_mut(&database) else {
             return;
         };
+        let Some((attempt, step)) = steps.running.take() else {
+            return;
+        };
+        if taken.is_none() {
+            // The rest of the response would fail too.
+            (steps.waiting).retain(|it| it.0 != attempt || !matches!(it.1, MirrorStep::Take(_)));
+        }
         self.catch_up.run_next_step(database);
         let fetch = self.catch_up.fetches.get_mut(&database);
         match (step, fetch.filter(|it| it.id == attempt), taken) {
