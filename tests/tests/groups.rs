@@ -589,6 +589,36 @@ fn new_reader_relays_a_long_history_to_a_writer_that_was_away() {
 }
 
 #[test]
+fn offline_update_gets_an_extension_that_a_long_history_follows() {
+    let [mut a, mut b] = peers(["a", "b"]);
+    form(&[&a, &b]);
+    let path = format!("{NOTES}/keys/session");
+    ok(&a, "put /session old --ttl 1h");
+    wait_keys(&[&b], "session");
+    a.stop();
+    let update = b.request("PUT", &format!("{path}?keep_ttl=true"), "new");
+    assert_eq!(update.unwrap().status, 200);
+    b.stop();
+    start(&mut a);
+    ok(&a, "touch /session --ttl 10h");
+    for _ in 0..20 {
+        ok(&a, &format!("put /bulk {}", "x".repeat(10_000)));
+    }
+    let read = |node: &Node| {
+        let response = node.request("GET", &path, "")?;
+        Some((
+            response.text(),
+            response.header("kvdb-expires-ms")?.to_owned(),
+        ))
+    };
+    let expected = Some(("new".to_owned(), read(&a).unwrap().1));
+    start(&mut b);
+    for node in [&a, &b] {
+        wait_for("the extended update", || read(node) == expected);
+    }
+}
+
+#[test]
 fn restore_voids_tickets() {
     let [mut a, b] = peers(["a", "b"]);
     let ticket = ok(&a, "share notes");
