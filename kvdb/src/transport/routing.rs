@@ -5,7 +5,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use crdt::DatabaseId;
-use kvdb_proto::discovery::limits::{MAX_PROVIDER_KEYS, PROVIDER_TTL};
+use kvdb_proto::discovery::limits::{MAX_PROVIDER_KEYS, PROVIDER_TTL, SMALL_NETWORK};
 use kvdb_proto::discovery::{Event, address};
 use libp2p::core::Endpoint;
 use libp2p::core::transport::PortUse;
@@ -76,11 +76,26 @@ impl Routing {
         self.kad.iter_queries().count() < MAX_QUERIES
     }
 
+    fn entries(&mut self) -> usize {
+        self.kad.kbuckets().map(|bucket| bucket.num_entries()).sum()
+    }
+
+    /// Kademlia looks up a key in every bucket whenever its table gains a peer, and has no option against that. In a small
+    /// network, each of those lookups would only repeat the refresh. Returns whether the query has ended.
+    fn cancel_if_redundant(&mut self, query: kad::QueryId) -> bool {
+        if self.entries() < SMALL_NETWORK
+            && let Some(mut query) = self.kad.query_mut(&query)
+            && matches!(query.info(), kad::QueryInfo::Bootstrap { .. })
+        {
+            query.finish();
+        }
+        self.kad.query(&query).is_none()
+    }
+
     /// Looks up this node's neighbours and, in a larger network, a random key. Kademlia itself fills a small table.
     pub(super) fn refresh(&mut self) {
         self.lookup(self.me);
-        let entries: usize = self.kad.kbuckets().map(|bucket| bucket.num_entries()).sum();
-        if entries >= kad::K_VALUE.get() && self.has_capacity() {
+        if self.entries() >= kad::K_VALUE.get() && self.has_capacity() {
             self.kad
                 .get_closest_peers(rand::random::<[u8; 32]>().to_vec());
         }
@@ -226,6 +241,10 @@ impl NetworkBehaviour for Routing {
                     );
                     Event::Reported(peer, addresses.unwrap_or_default())
                 }),
+                ToSwarm::NotifyHandler {
+                    event: THandlerInEvent::<Self>::FindNodeReq { query_id, .. },
+                    ..
+                } if self.cancel_if_redundant(query_id) => None,
                 ToSwarm::NotifyHandler {
                     peer_id,
                     handler,

@@ -1,5 +1,6 @@
 //! The libp2p swarm. Other modules see only [`Event`]s and peers.
 
+mod dials;
 mod on_wake;
 mod presence;
 
@@ -41,6 +42,7 @@ use super::routing::{self, Routing};
 use super::stack;
 use super::throttle::Throttled;
 use super::twins;
+use dials::Dials;
 use on_wake::OnWake;
 use presence::{Presence, relay_service};
 
@@ -137,6 +139,7 @@ impl From<Input<OwnedSemaphorePermit>> for Event {
 /// The swarm.
 pub(super) struct Network {
     swarm: OnWake<Swarm<Gate<Behaviour>>>,
+    dials: Dials,
     presence: Presence,
     pub(super) pinger: Pinger,
     pub(super) event_loop: EventLoop,
@@ -208,7 +211,9 @@ impl Network {
         let config =
             libp2p::swarm::Config::with_tokio_executor().with_idle_connection_timeout(NEVER);
         let gate = Gate::new(behaviour, peer);
-        let mut swarm = Swarm::new(gate.control().pausable(transport), gate, peer, config);
+        let dials = Dials::default();
+        let transport = gate.control().pausable(dials.wrap(transport));
+        let mut swarm = Swarm::new(transport, gate, peer, config);
         for address in &options.listen {
             if options.network_key.is_some() && is_quic(address) {
                 tracing::warn!(%address, "not listening on QUIC: the network key protects TCP only");
@@ -229,6 +234,7 @@ impl Network {
             event_loop,
             pinger: Pinger::new(&swarm.behaviour().links, swarm.behaviour().control()),
             swarm: OnWake::new(swarm),
+            dials,
             presence,
             events,
             checks: JoinSet::new(),
@@ -407,8 +413,8 @@ impl Network {
             },
         };
         let id = opts.connection_id();
-        self.swarm
-            .dial(opts)
+        self.dials
+            .start(id, || self.swarm.dial(opts))
             .map(|()| id)
             .map_err(|error| explain_dial(&error))
     }
@@ -427,6 +433,7 @@ impl Network {
     }
 
     pub(super) fn close_connection(&mut self, connection: ConnectionId) {
+        self.dials.cancel(connection);
         match self.checked.get_mut(&connection) {
             Some(close) => *close = true,
             None => _ = self.swarm.close_connection(connection),

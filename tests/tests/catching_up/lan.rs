@@ -93,12 +93,7 @@ impl Lan {
 
     /// A running standalone peer.
     pub(super) fn peer(&self, seed: Option<&Machine>) -> Machine {
-        self.peer_on(TCP_AND_QUIC, seed)
-    }
-
-    fn peer_on(&self, listen: &str, seed: Option<&Machine>) -> Machine {
         let mut peer = self.machine();
-        peer.node.set("KVDB_P2P_LISTEN", listen);
         peer.node.set("KVDB_DATABASES", "default");
         if let Some(seed) = seed {
             let address = format!("/ip4/{}/tcp/7071", seed.host.address);
@@ -108,11 +103,10 @@ impl Lan {
         peer
     }
 
-    /// Three connected standalone peers. The last one, which tests restart, listens only on TCP. After a short absence, the others
-    /// would often have a QUIC redial pending, which adds a second connection and about 20 kB each.
+    /// Three connected standalone peers.
     pub(super) fn peers(&self) -> [Machine; 3] {
         let first = self.peer(None);
-        let [second, third] = [TCP_AND_QUIC, TCP].map(|it| self.peer_on(it, Some(&first)));
+        let [second, third] = [(); 2].map(|()| self.peer(Some(&first)));
         first.retry("put /met 1");
         second.wait_equal(&first);
         third.wait_equal(&first);

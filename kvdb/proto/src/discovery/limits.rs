@@ -20,6 +20,9 @@ pub const MAX_DISCOVERED_PEERS: usize = 64;
 pub const PRUNE_AFTER: Duration = Duration::from_secs(15);
 /// A node stops dialling the peers of a database once this many are connected.
 pub const PEERS_PER_DATABASE: usize = 8;
+/// With fewer peers than this, a refresh finds the whole network and provider records add nothing.
+#[doc(hidden)]
+pub const SMALL_NETWORK: usize = 8;
 /// Databases whose provider records a node stores.
 pub const MAX_PROVIDER_KEYS: usize = 4_096;
 /// Lifetime of a provider record: two of the longest intervals between refreshes.

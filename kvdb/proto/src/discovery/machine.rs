@@ -7,12 +7,12 @@ use libp2p_identity::PeerId;
 use libp2p_swarm::ConnectionId;
 use multiaddr::{Multiaddr, Protocol};
 
-use super::address::{circuit, is_loopback, is_relayed, ranked, without_peer};
+use super::address::{circuit, is_loopback, is_quic, is_relayed, ranked, without_peer};
 use super::connections::Connections;
 use super::dialer::Dialer;
 use super::limits::{
     DISCOVERED_PEERS, MAX_CANDIDATES, MAX_DIALS, MAX_DISCOVERED_PEERS, MAX_RELAYS,
-    PEERS_PER_DATABASE, PRUNE_AFTER,
+    PEERS_PER_DATABASE, PRUNE_AFTER, SMALL_NETWORK,
 };
 use super::seeds::Seeds;
 use super::{Action, DialFailure, DiscoveryOptions, Event, REJECTED, Replication, Route, Timer};
@@ -28,6 +28,7 @@ const REDIAL: Backoff = Backoff::new(REMEMBERED_REDIAL, MAX_REDIAL);
 /// Between attempts to replace a relayed connection with a direct one.
 const UPGRADE: Backoff = Backoff::new(Moment::from_secs(5), Moment::from_secs(60));
 const REFRESH: Backoff = Backoff::new(Moment::from_millis(500), Moment::from_secs(300));
+const REFRESH_AFTER_ABSENCE: Backoff = Backoff::new(Moment::from_secs(8), Moment::from_secs(300));
 const SLOW_REFRESH: Backoff = Backoff::new(Moment::from_secs(300), Moment::from_secs(300));
 /// Between the refreshes of a node that has enough peers for each of its databases.
 const IDLE_REFRESH: Moment = Moment::from_secs(3_600);
@@ -35,6 +36,8 @@ const IDLE_REFRESH: Moment = Moment::from_secs(3_600);
 const YIELD: Moment = Moment::from_millis(80);
 /// Head start of the seeds over saved and kept peers, which are often the same nodes.
 const SEEDS_FIRST: Moment = Moment::from_millis(200);
+/// The same while a seed is being dialled at one of the peer's addresses. A handshake takes about five round trips.
+const SEED_HANDSHAKE: Moment = Moment::from_secs(2);
 const RESERVE_AGAIN: Moment = Moment::from_secs(5);
 const SEARCH_GAP: Moment = Moment::from_millis(200);
 /// Between lookups of missing peers. One lookup finds up to 20 of them, and costs as many requests.
@@ -43,8 +46,6 @@ const LOOKUP_GAP: Moment = Moment::from_millis(50);
 const LOOKUP_DELAY: Moment = Moment::from_secs(2);
 /// How long a node counts as just started.
 const STARTUP: Moment = Moment::from_secs(15);
-/// With fewer peers than this, a refresh finds the whole network and provider records add nothing.
-const SMALL_NETWORK: usize = 8;
 
 #[derive(Debug, Default, PartialEq, Eq)]
 enum Relay {
@@ -327,6 +328,13 @@ impl Discovery {
         }
         if route != Route::Relayed {
             peer.dialer.stop();
+            // A QUIC dial to a stopped peer keeps retransmitting, and would open a second connection when the peer returns.
+            // TCP dials go on: their listener can finish first, so each end might cancel the connection that the other has kept.
+            let dials = self.dials.iter();
+            let redundant =
+                dials.filter(|(_, (to, at))| *to == id && is_quic(at) && !is_relayed(at));
+            self.out
+                .extend(redundant.map(|(dial, _)| Action::Close(*dial)));
         }
         let session = peer.session.get_or_insert_with(|| Session {
             since: now,
@@ -356,7 +364,8 @@ impl Discovery {
         if !session.route.is_empty() {
             // Only connected peers are in the table, so lookups return current addresses.
             self.out.push(Action::SetRoute(id, Vec::new()));
-            if self.routers() < SMALL_NETWORK {
+            // The lookups of a wanted peer find the same nodes as a refresh.
+            if !peer.is_wanted() && self.routers() < SMALL_NETWORK {
                 self.refresh = REFRESH;
                 self.next_refresh = self.next_refresh.min(now + self.refresh.delay());
             }
@@ -371,7 +380,13 @@ impl Discovery {
         relays: bool,
         now: Moment,
     ) {
-        let small = self.routers() < SMALL_NETWORK;
+        let is_known = self.peers.get(&id).is_some_and(Peer::is_wanted);
+        // A new peer may know nodes that the others do not. After an absence, only the node that was away refreshes.
+        let refresh = if is_known {
+            (self.routers() == 0).then_some(REFRESH_AFTER_ABSENCE)
+        } else {
+            (self.routers() < SMALL_NETWORK).then_some(REFRESH)
+        };
         let Some(Peer {
             session: Some(session),
             dialer,
@@ -393,9 +408,8 @@ impl Discovery {
             session.relay = Relay::Offered(now);
         }
         if routes && self.options.enabled && session.route != addresses {
-            if session.route.is_empty() && small {
-                // The new peer may know nodes that the others do not.
-                (self.refresh, self.next_refresh) = (REFRESH, now);
+            if let Some(refresh) = refresh.filter(|_| session.route.is_empty()) {
+                (self.refresh, self.next_refresh) = (refresh, now);
             }
             session.route.clone_from(&addresses);
             self.out.push(Action::SetRoute(id, addresses.clone()));
@@ -470,6 +484,10 @@ impl Discovery {
         peers.sort_by_key(|(_, peer)| peer.dialer.next_attempt());
         for (id, peer) in peers {
             let (dialer, relayed) = (&mut peer.dialer, peer.session.is_some());
+            if timer.now < SEED_HANDSHAKE && dialer.known().iter().any(|at| node.is_dialling(at)) {
+                timer.wake_at(SEED_HANDSHAKE);
+                continue;
+            }
             let wanted = peer.kept || peer.saved && node.is_full_peer(id);
             if !wanted {
                 dialer.failure = None;

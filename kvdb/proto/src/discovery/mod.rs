@@ -129,7 +129,7 @@ pub enum Event {
 pub enum Action {
     /// Dial, and respond with [`Event::Dialling`].
     Dial(PeerId, Multiaddr),
-    /// Close one connection.
+    /// Close one connection, or cancel its dial.
     Close(ConnectionId),
     /// Close all connections to a peer.
     Disconnect(PeerId),
@@ -162,6 +162,11 @@ pub trait Replication {
     /// Whether neither end of the link to the peer is there as a fleet member or an edge replica.
     #[doc(hidden)]
     fn is_standalone_link(&self, _peer: &PeerId) -> bool {
+        false
+    }
+    /// Whether replication is dialling this address, as it does for a seed.
+    #[doc(hidden)]
+    fn is_dialling(&self, _address: &Multiaddr) -> bool {
         false
     }
 }

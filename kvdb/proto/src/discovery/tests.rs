@@ -13,6 +13,7 @@ fn at(n: usize) -> Multiaddr {
 
 const RARE: DatabaseId = DatabaseId([1; 32]);
 const RESTRICTED: usize = 9_999;
+const SLOW_SEED: usize = 9_997;
 const STANDALONE: usize = 9_998;
 
 /// The peers that share [`RARE`].
@@ -29,6 +30,10 @@ impl Replication for Sharers {
 
     fn is_full_peer(&self, peer: &PeerId) -> bool {
         *peer != id(RESTRICTED)
+    }
+
+    fn is_dialling(&self, address: &Multiaddr) -> bool {
+        *address == at(SLOW_SEED)
     }
 
     fn is_standalone_link(&self, peer: &PeerId) -> bool {
@@ -369,4 +374,48 @@ fn ranking_drops_unusable_addresses_and_bounds_the_rest() {
     assert!(address::ranked(&all).iter().eq(all[..3].iter().rev()));
     let many: Vec<_> = (1..100).map(at).collect();
     assert_eq!(address::ranked(&many), many[..MAX_DIRECT_ADDRESSES]);
+}
+
+#[test]
+fn saved_peer_is_not_dialled_during_the_handshake_with_its_seed() {
+    let mut rig = Rig::new();
+    rig.send(Event::Saved(vec![(id(1), vec![at(SLOW_SEED)])]));
+    let dial = Action::Dial(id(1), at(SLOW_SEED));
+    assert!(!rig.run(1_500).contains(&dial));
+    assert!(rig.run(1_000).contains(&dial));
+}
+
+#[test]
+fn direct_connection_cancels_the_pending_quic_dial() {
+    let mut rig = Rig::new();
+    let quic = "/ip4/192.0.2.1/udp/1/quic-v1".parse().unwrap();
+    rig.send(Event::Keep(id(1), vec![at(1), quic]));
+    rig.run(1_000);
+    let cancel = Action::Close(ConnectionId::new_unchecked(rig.connections));
+    for (route, expected) in [
+        (Route::Relayed, vec![]),
+        (Route::Accepted(at(1)), vec![cancel]),
+    ] {
+        rig.connect(1, route);
+        let mut actions = rig.run(0);
+        actions.retain(|it| matches!(it, Action::Close(_)));
+        assert_eq!(actions, expected);
+    }
+}
+
+#[test]
+fn restart_of_a_saved_peer_causes_a_refresh_only_at_a_node_without_other_peers() {
+    for has_other_peer in [true, false] {
+        let mut rig = Rig::new();
+        rig.send(Event::Saved(vec![(id(1), vec![at(1)])]));
+        let connection = rig.connect(1, Route::Accepted(at(1)));
+        if has_other_peer {
+            rig.connect(2, Route::Accepted(at(2)));
+        }
+        rig.run(70_000);
+        rig.send(Event::Closed(id(1), connection));
+        assert!(!rig.run(5_000).contains(&Action::Refresh));
+        rig.connect(1, Route::Accepted(at(1)));
+        assert_eq!(rig.run(5_000).contains(&Action::Refresh), !has_other_peer);
+    }
 }

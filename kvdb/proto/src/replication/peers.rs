@@ -236,6 +236,11 @@ impl PeerBook {
         due
     }
 
+    pub(super) fn is_dialling(&self, address: &Multiaddr) -> bool {
+        let mut dialled = self.targets.iter().filter(|it| it.dialing.is_some());
+        dialled.any(|it| crate::discovery::address::without_peer(&it.address) == *address)
+    }
+
     /// The dial that `due` asked for has begun, or was refused at once.
     pub(super) fn dialled(
         &mut self,

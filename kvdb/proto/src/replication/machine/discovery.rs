@@ -51,6 +51,10 @@ impl<R> Replication for NetMachine<R> {
         )
     }
 
+    fn is_dialling(&self, address: &Multiaddr) -> bool {
+        self.book.is_dialling(address)
+    }
+
     fn is_standalone_link(&self, peer: &PeerId) -> bool {
         self.access().is_standalone_link(peer)
     }
