@@ -99,20 +99,38 @@ func (d *Datastore) Query(ctx context.Context, q query.Query) (query.Results, er
 	if end := q.Offset + q.Limit; q.Limit > 0 && end >= q.Limit && len(local.Filters)+len(local.Orders) == 0 {
 		options = append(options, kvdb.Limit(end))
 	}
+	ctx, cancel := context.WithCancel(ctx)
 	entries := d.client.List(ctx, ds.NewKey(q.Prefix).String(), options...)
-	return query.ResultsReplaceQuery(query.NaiveQueryApply(local, results(q, entries)), q), nil
+	return query.ResultsReplaceQuery(query.NaiveQueryApply(local, results(q, entries, cancel)), q), nil
 }
 
-func results(q query.Query, entries iter.Seq2[kvdb.Entry, error]) query.Results {
-	next, stop := iter.Pull2(entries)
+// results lists in a goroutine. Callers read from any goroutine, which iter.Pull2 forbids if one is locked to its thread.
+func results(q query.Query, entries iter.Seq2[kvdb.Entry, error], cancel context.CancelFunc) query.Results {
+	listed := make(chan query.Result)
+	// Not the listing's context, whose end the caller must receive as an error.
+	open, stop := context.WithCancel(context.Background())
+	go func() {
+		defer close(listed)
+		for found, err := range entries {
+			entry := query.Entry{Key: found.Key, Value: found.Value, Size: found.Size, Expiration: found.Expires}
+			select {
+			case listed <- query.Result{Entry: entry, Error: err}:
+			case <-open.Done():
+				return
+			}
+		}
+	}()
 	return query.ResultsFromIterator(q, query.Iterator{
 		Next: func() (query.Result, bool) {
-			found, err, ok := next()
-			entry := query.Entry{Key: found.Key, Value: found.Value, Size: found.Size, Expiration: found.Expires}
-			return query.Result{Entry: entry, Error: err}, ok
+			if open.Err() != nil {
+				return query.Result{}, false
+			}
+			result, ok := <-listed
+			return result, ok
 		},
 		Close: func() error {
 			stop()
+			cancel()
 			return nil
 		},
 	})

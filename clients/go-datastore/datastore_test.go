@@ -3,6 +3,7 @@ package kvdbds_test
 import (
 	"crypto/rand"
 	"flag"
+	"runtime"
 	"strings"
 	"testing"
 
@@ -62,6 +63,22 @@ func TestMissingDatabaseIsNotReportedAsEmpty(t *testing.T) {
 		if _, err := results.Rest(); err == nil {
 			t.Errorf("%v succeeded", q)
 		}
+	}
+}
+
+func TestQueryWorksOnALockedThread(t *testing.T) {
+	client, ctx, keys := connect(t), t.Context(), ""
+	check(t, client.CreateDatabase(ctx))
+	store := kvdbds.New(client)
+	check(t, store.Put(ctx, ds.NewKey("a"), nil))
+	runtime.LockOSThread()
+	defer runtime.UnlockOSThread()
+	for entry, err := range ds.QueryIter(ctx, store, query.Query{}) {
+		check(t, err)
+		keys += entry.Key
+	}
+	if keys != "/a" {
+		t.Errorf("listed %q", keys)
 	}
 }
 
