@@ -24,11 +24,6 @@ const (
 	fencingLimit = 1e18
 )
 
-// elapsed reads both clocks: the monotonic one stops during a suspend, and the wall clock can be set back.
-func elapsed(since time.Time) time.Duration {
-	return max(time.Since(since), time.Since(since.Round(0)))
-}
-
 // term is how long an owner relies on a renewal. After a power failure of all members, wrong clocks can end a longer lifetime early.
 func term(ttl time.Duration) time.Duration { return min(ttl, time.Minute) }
 
@@ -46,7 +41,7 @@ type Lease struct {
 
 	mutex sync.Mutex
 	// sent is the earliest time at which the current lifetime can have begun on the server.
-	sent time.Time
+	sent instant
 }
 
 // TryLock takes a lock, or returns [ErrConditionFailed] if it is taken. If the owner dies, the lock is free after the TTL.
@@ -140,7 +135,7 @@ func (c *Client) undo(ctx context.Context, key string, put func(context.Context)
 }
 
 func (c *Client) obtain(ctx context.Context, key string, write func(context.Context) (Result, error), ttl time.Duration, exclusive bool) (*Lease, error) {
-	sent := time.Now()
+	sent := readClocks()
 	put, err := write(ctx)
 	if err != nil {
 		return nil, err
@@ -152,7 +147,7 @@ func (c *Client) obtain(ctx context.Context, key string, write func(context.Cont
 	}
 	// Retries have used up much of the lifetime, which counts from the first attempt.
 	if elapsed(sent) > term(ttl)/3 {
-		sent = time.Now()
+		sent = readClocks()
 		if _, err := c.Touch(ctx, key, ttl, IfMatch(put.Dot)); err != nil {
 			failure := *asError(err)
 			if failure.Code == "condition_failed" {
@@ -263,13 +258,13 @@ func (l *Lease) expire() {
 	}
 }
 
-func (l *Lease) renew(sent time.Time) {
+func (l *Lease) renew(sent instant) {
 	for l.Held() {
-		if delay := term(l.ttl)/3 - elapsed(sent); delay > 0 {
+		if delay := term(l.ttl)/3 - elapsedAtMost(sent); delay > 0 {
 			sleep(l.ctx, min(delay, longestTimer))
 			continue
 		}
-		sent = time.Now()
+		sent = readClocks()
 		if !l.touch() {
 			return
 		}

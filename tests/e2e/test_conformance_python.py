@@ -62,13 +62,14 @@ def test_with_block_releases_a_lock_and_reports_its_loss(node: Node) -> None:
     assert node.get("/lock").content == b"taken"
 
 
-def test_lease_ends_when_only_the_wall_clock_has_passed_its_deadline(
-    node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_lease_survives_a_clock_step_but_not_a_suspend(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     with kvdb.Client(node.url) as db:
         lease, later = db.lock("/lock", ttl=3600), time.time() + 3600
-        # A suspend stops the monotonic clock.
         monkeypatch.setattr(time, "time", lambda: later)
+        assert lease.held
+        # A suspend stops the monotonic clock.
+        resumed = time.clock_gettime(time.CLOCK_BOOTTIME) + 3600
+        monkeypatch.setattr(time, "clock_gettime", lambda _: resumed)
         assert not lease.held
 
 

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import re
+import sys
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -27,18 +28,28 @@ RELEASED = "it was released"
 log = logging.getLogger("kvdb")
 
 
+def boot_time() -> float:
+    """Runs through a suspend. Outside Linux it is the wall clock, which can be set back."""
+    return time.clock_gettime(time.CLOCK_BOOTTIME) if sys.platform == "linux" else time.time()
+
+
 class Instant(NamedTuple):
-    """A reading of both clocks: the monotonic one stops during a suspend, and the wall clock can be set back."""
+    """A reading of the clocks."""
 
     monotonic: float
+    boot: float
     wall: float
 
     @classmethod
     def now(cls) -> Self:
-        return cls(time.monotonic(), time.time())
+        return cls(time.monotonic(), boot_time(), time.time())
 
     def elapsed(self) -> float:
-        return max(time.monotonic() - self.monotonic, time.time() - self.wall)
+        return max(time.monotonic() - self.monotonic, boot_time() - self.boot)
+
+    def elapsed_at_most(self) -> float:
+        """Counts a step of the wall clock too. It may follow a pause of a virtual machine, which a renewal then reveals."""
+        return max(self.elapsed(), time.time() - self.wall)
 
 
 async def undo(keys: Keys, key: str, put: Callable[[], Awaitable[Written]]) -> bool:
@@ -199,7 +210,7 @@ class AsyncLease:
 
     async def _renew(self) -> None:
         while True:
-            if (delay := min(self._ttl, LONGEST_TERM) / 3 - self._sent.elapsed()) > 0:
+            if (delay := min(self._ttl, LONGEST_TERM) / 3 - self._sent.elapsed_at_most()) > 0:
                 await asyncio.sleep(min(delay, LONGEST_TIMER))
                 continue
             sent = Instant.now()

@@ -18,7 +18,18 @@ use tenure::{Action, CLEANUP_TIME, Kind, Moment, Reply, Spec, Tenure, Write, unl
 use waiter::Waiter;
 
 pub(crate) fn now() -> Moment {
-    Moment(Instant::now(), SystemTime::now())
+    let wall = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    #[cfg(target_os = "linux")]
+    let boot = rustix::time::clock_gettime(rustix::time::ClockId::Boottime)
+        .try_into()
+        .unwrap_or(wall);
+    #[cfg(not(target_os = "linux"))]
+    let boot = wall;
+    Moment {
+        monotonic: Instant::now(),
+        boot,
+        wall,
+    }
 }
 
 impl Database {

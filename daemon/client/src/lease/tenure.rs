@@ -5,7 +5,7 @@
 //! to allow for clock error and its own reaction.
 
 use std::fmt::Display;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use crdt::{Backoff, Dot, Key};
 use serde::Deserialize;
@@ -27,14 +27,25 @@ const MAX_DEADLINE: Duration = Duration::from_secs(10);
 /// How long a failed or cancelled call tries to free its lock. Long enough to leave a frozen member.
 pub(crate) const CLEANUP_TIME: Duration = Duration::from_secs(3);
 
-/// A reading of both clocks: the monotonic one stops during a suspend, and the wall clock can be set back.
+/// A reading of the clocks.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Moment(pub(super) Instant, pub(super) SystemTime);
+pub(crate) struct Moment {
+    pub(super) monotonic: Instant,
+    /// Runs through a suspend. Outside Linux it is the wall clock, which can be set back.
+    pub(super) boot: Duration,
+    pub(super) wall: Duration,
+}
 
 impl Moment {
     fn since(self, earlier: Self) -> Duration {
-        let wall = self.1.duration_since(earlier.1).unwrap_or_default();
-        self.0.duration_since(earlier.0).max(wall)
+        let boot = self.boot.saturating_sub(earlier.boot);
+        self.monotonic.duration_since(earlier.monotonic).max(boot)
+    }
+
+    /// Counts a step of the wall clock too. It may follow a pause of a virtual machine, which a renewal then reveals.
+    fn at_most_since(self, earlier: Self) -> Duration {
+        self.since(earlier)
+            .max(self.wall.saturating_sub(earlier.wall))
     }
 }
 
@@ -301,7 +312,7 @@ impl Tenure {
             (_, Some(pause)) => Action::Wait(pause),
             (Phase::Lost(_), None) => Action::Acquire(self.spec.clone()),
             (Phase::Held { since, renewal }, None) => {
-                let due = (self.spec.term() / 3).saturating_sub(now.since(*since));
+                let due = (self.spec.term() / 3).saturating_sub(now.at_most_since(*since));
                 if !due.is_zero() {
                     return Action::Wait(due.min(MAX_TIMER));
                 }
@@ -406,7 +417,11 @@ mod tests {
     fn at(seconds: u64) -> Moment {
         static START: LazyLock<Moment> = LazyLock::new(crate::lease::now);
         let later = Duration::from_secs(seconds);
-        Moment(START.0 + later, START.1 + later)
+        Moment {
+            monotonic: START.monotonic + later,
+            boot: later,
+            wall: later,
+        }
     }
 
     fn receipt(seq: u64) -> Receipt {
@@ -465,8 +480,21 @@ mod tests {
     }
 
     #[test]
-    fn either_clock_ends_a_lease() {
-        for now in [Moment(at(0).0, at(24).1), Moment(at(24).0, at(0).1)] {
+    fn step_of_the_wall_clock_causes_a_renewal_instead_of_a_loss() {
+        let now = Moment {
+            wall: at(60).wall,
+            ..at(1)
+        };
+        let action = acquired(Kind::Lock).next(now, new_request);
+        assert!(matches!(action, Action::Renew(..)));
+    }
+
+    #[test]
+    fn monotonic_or_boot_clock_ends_a_lease() {
+        let Moment {
+            monotonic, boot, ..
+        } = at(24);
+        for now in [Moment { boot, ..at(0) }, Moment { monotonic, ..at(0) }] {
             assert!(acquired(Kind::Lock).check(now).is_err());
         }
     }

@@ -1,0 +1,7 @@
+//go:build !linux
+
+package kvdb
+
+import "time"
+
+func bootTime() time.Duration { return wallTime() }
