@@ -45,6 +45,7 @@ stage() {
   sed 's|/usr/bin/kvdb|/usr/local/bin/kvdb|' "$repo/packaging/kvdb.service" | put "$name/lib/systemd/system/kvdb.service"
   put "$name/share/doc/kvdb/examples/kvdb.toml" <"$repo/packaging/kvdb.toml"
   cp -r --no-preserve=mode "$repo"/{*.md,LICENSE-*,docs,monitoring} "$name/share/doc/kvdb"
+  "$repo/scripts/notices.sh" "$arch-unknown-linux-gnu" | put "$name/share/doc/kvdb/THIRD-PARTY-NOTICES"
   add_linked_files "$name/share/doc/kvdb"
 }
 
@@ -81,7 +82,7 @@ wheel() {
   "$python" -m wheel unpack pure/*.whl --dest unpacked >/dev/null
   root=$(echo unpacked/*)
   install -D -t "$root/${root#*/}.data/scripts" "$name/bin/kvdb"
-  install -D -m 0644 -t "$root/${root#*/}.dist-info/licenses" "$repo"/LICENSE-*
+  install -D -m 0644 -t "$root/${root#*/}.dist-info/licenses" "$name"/share/doc/kvdb/{LICENSE-*,THIRD-PARTY-NOTICES}
   sed -i "s/^Root-Is-Purelib: .*/Root-Is-Purelib: false/; s/^Tag: .*/Tag: py3-none-linux_$arch/" "$root"/*.dist-info/WHEEL
   "$python" -m wheel pack "$root" --dest-dir archives >/dev/null
   tag=$("$python" -m auditwheel show --json archives/*.whl |
@@ -101,6 +102,7 @@ debian_package() {
   {
     printf 'Licensed under Apache 2.0 (/usr/share/common-licenses/Apache-2.0) or MIT, at your option.\n\n'
     cat "$repo/LICENSE-MIT"
+    printf '\nThe notices of the libraries in the binary are in /usr/share/doc/kvdb/THIRD-PARTY-NOTICES.\n'
   } >$root/usr/share/doc/kvdb/copyright
   cp "$repo/packaging/debian/control" debian
   # A tilde sorts a pre-release before its release.

@@ -41,6 +41,12 @@ await() {
 
 setting() { sed -n "s/^$1=//p" $unit; }
 
+has_notices() {
+  for holder in 'Yann Collet' PUC-Rio 'Daan Leijen' 'LevelDB Authors' 'Parity Technologies'; do
+    grep -q "Copyright.*$holder" "$1/THIRD-PARTY-NOTICES"
+  done
+}
+
 # Container images tell dpkg to skip manuals.
 install_package() { dpkg --path-include='*' --install kvdb_*.deb; }
 
@@ -74,8 +80,10 @@ END
 PATH=/nonexistent venv/bin/pytest --quiet test_wheel.py
 venv/bin/pip install --quiet --disable-pip-version-check --no-index --no-deps --target vendored kvdb_client-*.whl
 PATH=/nonexistent PYTHONPATH=vendored venv/bin/python -c 'import kvdb; kvdb.start("data").put("/key", "value")'
+has_notices vendored/*.dist-info/licenses
 
 install_package
+has_notices /usr/share/doc/kvdb
 [ "$(stat -c '%U:%G %a' /etc/kvdb)" = 'root:kvdb 750' ]
 zgrep -q 'zone' /usr/share/man/man1/kvdb-up.1.gz
 [ "$(bash -c '. /usr/share/bash-completion/completions/kvdb
@@ -106,5 +114,6 @@ for path in /usr/bin/kvdb /etc/kvdb $unit; do [ ! -e "$path" ]; done
 
 tar -xf kvdb-*.tar.gz -C /usr/local --strip-components=1 --no-overwrite-dir
 /usr/local/bin/kvdb --version
+has_notices /usr/local/share/doc/kvdb
 systemd-analyze verify --man=no --recursive-errors=no /usr/local$unit
 echo 'ok: the wheel, the Debian package and the tarball install and run'
