@@ -38,6 +38,7 @@ if [ "${1:-}" = --ci ]; then
   has nginx || has /usr/sbin/nginx || packages+=(nginx-light)
   has tinyproxy || packages+=(tinyproxy-bin)
   has haproxy || has /usr/sbin/haproxy || packages+=(haproxy)
+  [[ $(/usr/sbin/squid --version 2>/dev/null) = *--with-openssl* ]] || packages+=(squid-openssl)
   # Contains the server too, without starting it as a service.
   has redis-benchmark || packages+=(redis-tools)
   php --ri redis >/dev/null 2>&1 || packages+=(php-cli php-redis)
@@ -88,10 +89,19 @@ install_packages() {
     fi
     as_root=(sudo)
   fi
+  local name services=()
+  for name in haproxy nginx prometheus squid; do
+    if [[ " ${packages[*]}" = *" $name"* ]] && [ ! -e "/etc/init.d/$name" ]; then services+=("$name"); fi
+  done
   printf 'setup: installing %s\n' "${packages[*]}"
   export DEBIAN_FRONTEND=noninteractive
   "${as_root[@]}" apt-get update -qq
   "${as_root[@]}" apt-get install -y -qq --no-install-recommends "${packages[@]}" </dev/null
+  # Debian starts and enables the service of a new package, but the tests run their own servers.
+  for name in "${services[@]}"; do
+    "${as_root[@]}" invoke-rc.d --quiet "$name" stop
+    "${as_root[@]}" update-rc.d "$name" disable
+  done
 }
 
 # Each environment keeps a copy of the lock file that it was installed from.

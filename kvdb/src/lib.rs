@@ -75,7 +75,9 @@ pub mod internal {
     pub use crate::clock::node::Clock;
     pub use crate::maintenance::backup::restore::restore_while;
     pub use crate::shards::{IndexedDirectory, indexed_directories};
-    pub use crate::transport::{EventLoop, lacks_protocol, proxy_local_addresses};
+    pub use crate::transport::{
+        EventLoop, LOGIN_REJECTED, lacks_protocol, proxy_local_addresses, trust_bundle,
+    };
     pub use crate::transport::{Exchange, predates_0_5, runs_0_5_or_later};
     pub use kvdb_proto::clock::internal::Offset;
     pub use kvdb_proto::internal::car::CarError;

@@ -1,5 +1,8 @@
 //! Validates the proxy and the certificate authorities for outgoing peer connections.
 
+use std::path::Path;
+
+use kvdb::internal::trust_bundle;
 use kvdb::{DialOptions, Proxy};
 
 use super::faults::Faults;
@@ -57,13 +60,44 @@ pub(super) fn resolve(
             faults.add(&p2p.ca_file, file.display(), problem);
         }
     }
+    trust_inherited(&mut options, &environment, warnings);
     options
+}
+
+/// OpenSSL's variables are also set for other programs, so they only add to the system's authorities, and cause no error.
+fn trust_inherited(
+    options: &mut DialOptions,
+    environment: impl Fn(&str) -> Option<String>,
+    warnings: &mut Vec<String>,
+) {
+    let mut trust = |file: &Path| std::fs::read(file).map(|pem| trust_bundle(options, &pem));
+    if let Some(file) = environment("SSL_CERT_FILE").filter(|it| !it.is_empty()) {
+        let problem = match trust(file.as_ref()) {
+            Ok(0) => Some("it has no PEM certificate".to_owned()),
+            outcome => outcome.err().map(|error| error.to_string()),
+        };
+        warnings.extend(problem.map(|it| format!("ignoring SSL_CERT_FILE {file}: {it}")));
+    }
+    let directories = environment("SSL_CERT_DIR").unwrap_or_default();
+    for directory in directories.split(':').filter(|it| !it.is_empty()) {
+        match std::fs::read_dir(directory) {
+            Ok(entries) => {
+                for file in entries
+                    .flatten()
+                    .map(|it| it.path())
+                    .filter(|it| it.is_file())
+                {
+                    // Such a directory can hold other files, such as keys that only root can read.
+                    drop(trust(&file));
+                }
+            }
+            Err(error) => warnings.push(format!("ignoring SSL_CERT_DIR {directory}: {error}")),
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
-
     use super::*;
     use crate::config::Settings;
 
@@ -93,6 +127,21 @@ mod tests {
             ("no_proxy = ['z']", true, r#"Proxy(a:1, ..) ["z"] true"#),
         ] {
             assert_eq!(outcome(p2p, is_replica, &environment), expected, "{p2p}");
+        }
+    }
+
+    #[test]
+    fn unusable_inherited_authorities_are_reported() {
+        for (name, path, expected) in [
+            ("SSL_CERT_FILE", "/dev/null", "it has no PEM certificate"),
+            ("SSL_CERT_FILE", "missing", "No such file"),
+            ("SSL_CERT_DIR", "missing", "No such file"),
+        ] {
+            let text = outcome("", true, &[(name, path)]);
+            assert!(
+                text.starts_with(&format!("ignoring {name} {path}: {expected}")),
+                "{text}"
+            );
         }
     }
 

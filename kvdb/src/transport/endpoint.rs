@@ -12,6 +12,9 @@ use libp2p::multiaddr::Protocol;
 use libp2p::tcp::tokio::TcpStream as TcpSocket;
 use tokio::net::{TcpStream, lookup_host};
 
+/// Common rules of web firewalls block requests without one.
+pub(super) const USER_AGENT: &str = concat!("kvdb/", env!("CARGO_PKG_VERSION"));
+
 /// Records tried per host name.
 const MAX_RECORDS: u32 = 8;
 /// Head start of a record over the next, so that a dead one does not use up the timeout (RFC 8305).

@@ -129,7 +129,7 @@ impl DialOptions {
     pub fn trust(&mut self, pem: &[u8]) -> Result<(), NetworkError> {
         let invalid = |cause: String| NetworkError::Authorities { cause };
         let mut roots = RootCertStore::empty();
-        for certificate in CertificateDer::pem_slice_iter(pem) {
+        for certificate in CertificateDer::pem_slice_iter(&normalized(pem)) {
             let certificate = certificate.map_err(|error| invalid(error.to_string()))?;
             let added = roots.add(certificate);
             added.map_err(|error| invalid(error.to_string()))?;
@@ -150,6 +150,27 @@ impl DialOptions {
         is_websocket(address)
             || Endpoint::of(address).is_some_and(|target| self.proxy_for(&target).is_some())
     }
+}
+
+/// As [`DialOptions::trust`], for a bundle that other programs share: skips what is invalid, and returns how many are valid.
+pub fn trust_bundle(options: &mut DialOptions, pem: &[u8]) -> usize {
+    let pem = normalized(pem);
+    let certificates = CertificateDer::pem_slice_iter(&pem).flatten();
+    options.roots.add_parsable_certificates(certificates).0
+}
+
+/// The parser would skip a section that follows a byte order mark or is indented.
+fn normalized(pem: &[u8]) -> Vec<u8> {
+    let text = String::from_utf8_lossy(pem).replace('\u{feff}', "");
+    let lines: Vec<_> = text.lines().map(str::trim).collect();
+    lines.join("\n").into_bytes()
+}
+
+fn advertising_advice(address: &Multiaddr) -> String {
+    if is_dialable(address) && !is_relayed(address) {
+        return format!("give at most {MAX_DIRECT_ADDRESSES} addresses");
+    }
+    "give one host with /tcp/PORT, /tcp/PORT/tls/ws or /udp/PORT/quic-v1, such as /dns4/kv1.example.com/tcp/7071".to_owned()
 }
 
 /// Why the network did not start.
@@ -200,7 +221,7 @@ pub enum NetworkError {
     },
     /// An advertised address is unusable, or there are too many.
     #[error(
-        "cannot advertise {address}: give at most {MAX_DIRECT_ADDRESSES} addresses, each with one host and port, such as /dns4/kv1.example.com/tcp/7071"
+        "cannot advertise {address}: {}", advertising_advice(.address)
     )]
     Advertise {
         /// The address.

@@ -12,11 +12,15 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio_tungstenite::tungstenite::http::StatusCode;
 use url::Url;
 
-use super::endpoint::{Endpoint, Host};
+use super::endpoint::{Endpoint, Host, USER_AGENT};
 use super::options::NetworkError;
 
 /// Longest accepted head of a proxy's response.
 const MAX_RESPONSE_BYTES: usize = 16 << 10;
+
+/// Marks the error of a wrong password, which a restart would only repeat.
+pub const LOGIN_REJECTED: &str =
+    "check the user name and password; logins pause for 5 to 60 minutes";
 
 /// An HTTP proxy through which a node dials its peers. The proxy resolves their host names, and QUIC addresses are skipped.
 ///
@@ -27,7 +31,7 @@ pub struct Proxy {
     /// Further hosts to dial directly, as in `NO_PROXY`: a domain with its subdomains, an IP address, either of these with a
     /// port, a CIDR range, or `*`. Default: none.
     pub bypass: Vec<String>,
-    /// Dials directly if the proxy is unreachable or refuses the tunnel. Default: off.
+    /// Dials directly if a connection through the proxy fails at any stage. Default: off.
     pub direct_fallback: bool,
     pub(super) endpoint: Endpoint,
     /// `user:password`, in base64.
@@ -72,6 +76,10 @@ impl Proxy {
         })
     }
 
+    pub(super) fn has_credentials(&self) -> bool {
+        self.credentials.is_some()
+    }
+
     /// Whether connections to the target go through the proxy.
     pub(super) fn covers(&self, target: &Endpoint) -> bool {
         let local = match &target.host {
@@ -85,28 +93,35 @@ impl Proxy {
             && !self.bypass.iter().any(|rule| matches(rule.trim(), target))
     }
 
-    /// Asks the proxy at the other end of `socket` for a tunnel.
+    /// Asks the proxy at the other end of `socket` for a tunnel. Rejected credentials are [`io::ErrorKind::PermissionDenied`].
     pub(super) async fn tunnel(
         &self,
         socket: &mut (impl AsyncRead + AsyncWrite + Unpin),
         target: &Endpoint,
     ) -> io::Result<()> {
-        let mut request = format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n");
+        let mut request =
+            format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\nUser-Agent: {USER_AGENT}\r\n");
         if let Some(credentials) = &self.credentials {
             request.extend(["Proxy-Authorization: Basic ", credentials, "\r\n"]);
         }
         socket.write_all((request + "\r\n").as_bytes()).await?;
-        let status = read_status(socket).await?;
+        let mut status = read_status(socket).await?;
+        // Interim responses (RFC 9110, section 15.2). The caller's timeout limits their number.
+        while status.is_informational() && status != StatusCode::SWITCHING_PROTOCOLS {
+            status = read_status(socket).await?;
+        }
+        let explain = |advice| format!("CONNECT {target} returned {status}; {advice}");
         let advice = match status.as_u16() {
             200..300 => return Ok(()),
-            401 | 407 if self.credentials.is_some() => "check the user name and password",
+            401 | 407 if self.has_credentials() => {
+                let kind = io::ErrorKind::PermissionDenied;
+                return Err(io::Error::new(kind, explain(LOGIN_REJECTED)));
+            }
             401 | 407 => "add USER:PASSWORD@ to the proxy's URL",
             403 => "the proxy must allow this host and port, and many allow only port 443",
             _ => "check that the peer runs and that the proxy can resolve and reach it",
         };
-        Err(io::Error::other(format!(
-            "CONNECT {target} returned {status}; {advice}"
-        )))
+        Err(io::Error::other(explain(advice)))
     }
 }
 
@@ -217,13 +232,16 @@ mod tests {
 
     #[tokio::test]
     async fn tunnel_sends_decoded_credentials_and_leaves_the_peers_bytes() {
-        let response = b"HTTP/1.0 200 OK\r\nVia: x\r\n\r\nnonce";
+        let response =
+            b"HTTP/1.1 100\r\n\r\nHTTP/1.1 103 x\r\n\r\nHTTP/1.0 200 OK\r\nVia: x\r\n\r\nnonce";
         let (outcome, request, rest) = exchange("Aladdin:open%20sesame@proxy.test", response).await;
         assert_eq!((outcome, &rest[..]), (Ok(()), &b"nonce"[..]));
         assert_eq!(
             request,
-            "CONNECT [2001:db8::1]:443 HTTP/1.1\r\nHost: [2001:db8::1]:443\r\n\
+            format!(
+                "CONNECT [2001:db8::1]:443 HTTP/1.1\r\nHost: [2001:db8::1]:443\r\nUser-Agent: {USER_AGENT}\r\n\
              Proxy-Authorization: Basic QWxhZGRpbjpvcGVuIHNlc2FtZQ==\r\n\r\n"
+            )
         );
     }
 

@@ -1,6 +1,7 @@
 //! Builds the libp2p transport: TCP, QUIC, HTTP tunnels and relay circuits, with encryption, multiplexing and name resolution.
 
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{AsyncRead, AsyncWrite};
@@ -18,10 +19,11 @@ use super::EventLoop;
 use super::coalescing::Yamux;
 use super::endpoint::with_timeouts;
 use super::errors::{handshake_failed, socket_failed};
+use super::fallback::Fallback;
 use super::handshakes::Handshakes;
 use super::muxer::SpawnedMuxer;
 use super::options::{DialOptions, NetworkKey};
-use super::tunnels::{self, Tunnels};
+use super::tunnels::{self, Route, Tunnels};
 
 /// QUIC's receive window per stream.
 const STREAM_WINDOW_BYTES: u32 = 512 << 10;
@@ -58,11 +60,12 @@ pub(super) fn build(
         tracing::info!("a network key is set: TCP only, QUIC is off");
     }
     let mut direct = private(tcp.boxed(), key, &noise, HANDSHAKE_TIMEOUT, event_loop);
-    let (tunnels, timeout) = (
-        Tunnels::new(dial).boxed(),
-        tunnels::DIAL_TIMEOUT + HANDSHAKE_TIMEOUT,
-    );
-    let tunnels = private(tunnels, key, &noise, timeout, event_loop);
+    let (dial, timeout) = (Arc::new(dial), tunnels::DIAL_TIMEOUT + HANDSHAKE_TIMEOUT);
+    let [proxied, unproxied] = [Route::Proxy(Arc::default()), Route::Direct].map(|route| {
+        let sockets = Tunnels::new(Arc::clone(&dial), route).boxed();
+        private(sockets, key, &noise, timeout, event_loop)
+    });
+    let tunnels = Fallback::new(dial, proxied, unproxied).boxed();
     if key.is_none() {
         let mut config = quic::Config::new(identity);
         if is_standalone {

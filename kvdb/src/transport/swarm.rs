@@ -33,7 +33,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::JoinSet;
 
 use super::EventLoop;
-use super::errors::{chain, explain_dial, explain_listen};
+use super::errors::{WEBSOCKET, chain, explain_dial, explain_listen};
 use super::gate::{Gate, GateControl, ProbeReply};
 use super::links::Links;
 use super::options::{DialOptions, NetworkError, NetworkOptions};
@@ -616,10 +616,15 @@ fn translate(event: SwarmEvent<BehaviourEvent>) -> Option<Event> {
             send_back_addr,
             error,
             ..
-        } if !matches!(error, ListenError::LocalPeerId { .. }) => Event::IncomingFailed {
-            address: send_back_addr,
-            cause: explain_listen(&error),
-        },
+        } if !matches!(error, ListenError::LocalPeerId { .. }) => {
+            let (address, cause) = (send_back_addr, explain_listen(&error));
+            // Load balancers check the port every few seconds, and a peer reports the response itself.
+            if cause.contains(WEBSOCKET) {
+                tracing::debug!(%address, cause, "inbound connection is no WebSocket");
+                return None;
+            }
+            Event::IncomingFailed { address, cause }
+        }
         SwarmEvent::NewListenAddr { address, .. } if !is_relayed(&address) => {
             Event::Listening(address)
         }

@@ -1,6 +1,5 @@
 //! The transport for connections that begin with HTTP: tunnels through a proxy, WebSocket, and the two combined.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -14,11 +13,11 @@ use libp2p::core::Transport;
 use libp2p::core::transport::{DialOpts, ListenerId, TransportError, TransportEvent};
 use libp2p::multiaddr::Protocol;
 use libp2p::{Multiaddr, tcp};
-use parking_lot::Mutex;
 use tokio::net::TcpStream;
 
 use super::endpoint::{Endpoint, with_keepalive, with_timeouts};
 use super::errors::{PROXY, SOCKET, WEBSOCKET, chain};
+use super::logins::Logins;
 use super::options::DialOptions;
 use super::proxy::Proxy;
 use super::stack::KEEPALIVE;
@@ -26,28 +25,29 @@ use super::websocket::{self, Socket, WebSocket};
 
 /// The time for each of the proxy's response, a direct connection, and the TLS and WebSocket handshakes.
 const STEP_TIMEOUT: Duration = Duration::from_secs(8);
-/// The longest that a dial of this transport takes.
-pub(super) const DIAL_TIMEOUT: Duration = STEP_TIMEOUT.saturating_mul(3);
-/// Distinct errors that are logged between two successful dials.
-const MAX_LOGGED: usize = 64;
+/// The longest that a dial of this transport takes, apart from a wait for another login. With libp2p's handshake, it leaves a
+/// joining node the time for a direct attempt.
+pub(super) const DIAL_TIMEOUT: Duration = STEP_TIMEOUT.saturating_mul(2);
+
+/// How to reach the hosts that the proxy covers.
+#[derive(Clone)]
+pub(super) enum Route {
+    Proxy(Arc<Logins>),
+    Direct,
+}
 
 /// Refuses all other addresses as unsupported, which leaves them to the direct transports.
 pub(super) struct Tunnels {
     options: Arc<DialOptions>,
+    route: Route,
     listeners: tcp::tokio::Transport,
-    /// The errors logged since the last successful dial. Discovery reports only the error of a peer's best address, which behind
-    /// a proxy is often a private one that never works.
-    logged: Arc<Mutex<BTreeSet<String>>>,
 }
 
 impl Tunnels {
-    pub(super) fn new(options: DialOptions) -> Self {
-        if let Some(Proxy { endpoint, .. }) = &options.proxy {
-            tracing::info!(proxy = %endpoint, "dialling remote peers through an HTTP proxy");
-        }
+    pub(super) fn new(options: Arc<DialOptions>, route: Route) -> Self {
         Self {
-            options: Arc::new(options),
-            logged: Arc::default(),
+            options,
+            route,
             listeners: tcp::tokio::Transport::new(tcp::Config::default().nodelay(true)),
         }
     }
@@ -94,18 +94,9 @@ impl Transport for Tunnels {
             let skipped = format!("{PROXY}in use, and QUIC cannot pass through it");
             return Err(TransportError::Other(io::Error::other(skipped)));
         }
-        let logged = Arc::clone(&self.logged);
+        let route = self.route.clone();
         Ok(Box::pin(async move {
-            let outcome = connect(&options, &target, WebSocket::of(&address)).await;
-            let mut logged = logged.lock();
-            match outcome.as_ref().map_err(io::Error::to_string) {
-                Ok(_) => logged.clear(),
-                Err(cause) if logged.len() < MAX_LOGGED && logged.insert(cause.clone()) => {
-                    tracing::warn!(%address, cause, "cannot connect");
-                }
-                Err(_) => {}
-            }
-            outcome
+            connect(&options, &route, &target, WebSocket::of(&address)).await
         }))
     }
 
@@ -145,12 +136,13 @@ fn plain_websocket() -> Protocol<'static> {
 
 async fn connect(
     options: &DialOptions,
+    route: &Route,
     target: &Endpoint,
     websocket: Option<WebSocket>,
 ) -> io::Result<Socket> {
-    let socket = match options.proxy_for(target) {
-        Some(proxy) => through(proxy, target).await?,
-        None => direct(SOCKET, target).await?,
+    let socket = match (options.proxy_for(target), route) {
+        (Some(proxy), Route::Proxy(logins)) => through(proxy, logins, target).await?,
+        _ => direct(target).await?,
     };
     match websocket {
         Some(it) => {
@@ -164,29 +156,35 @@ async fn connect(
     }
 }
 
-async fn direct(label: &str, target: &Endpoint) -> io::Result<TcpStream> {
-    let socket = step(label, target.connect()).await?;
+async fn direct(target: &Endpoint) -> io::Result<TcpStream> {
+    let socket = step(SOCKET, target.connect()).await?;
     Ok(with_timeouts(tcp::tokio::TcpStream(socket), KEEPALIVE).0)
 }
 
-async fn through(proxy: &Proxy, target: &Endpoint) -> io::Result<TcpStream> {
+async fn through(proxy: &Proxy, logins: &Logins, target: &Endpoint) -> io::Result<TcpStream> {
     let tunnel = async {
         let mut socket = proxy.endpoint.connect().await?;
         proxy.tunnel(&mut socket, target).await?;
         Ok(with_keepalive(tcp::tokio::TcpStream(socket), KEEPALIVE).0)
     };
-    match step(&format!("{PROXY}{}: ", proxy.endpoint), tunnel).await {
-        Err(refusal) if proxy.direct_fallback => {
-            let label = format!("{refusal}; without the proxy: ");
-            direct(&label, target).await
-        }
-        outcome => outcome,
-    }
+    let outcome = if proxy.has_credentials() {
+        logins.run(limited(tunnel).boxed()).await
+    } else {
+        limited(tunnel).await
+    };
+    outcome.map_err(|error| labelled(&format!("{PROXY}{}: ", proxy.endpoint), &error))
 }
 
 /// Limits the time of one stage of a connection, and labels its error.
 async fn step<T>(label: &str, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    limited(work).await.map_err(|error| labelled(label, &error))
+}
+
+async fn limited<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     let outcome = tokio::time::timeout(STEP_TIMEOUT, work).await;
-    let outcome = outcome.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-    outcome.map_err(|error| io::Error::other(format!("{label}{}", chain(&error))))
+    outcome.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+}
+
+fn labelled(label: &str, error: &io::Error) -> io::Error {
+    io::Error::other(format!("{label}{}", chain(error)))
 }

@@ -14,19 +14,23 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{CertificateError, ClientConfig, RootCertStore};
 use rw_stream_sink::RwStreamSink;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
-use tokio_tungstenite::tungstenite::protocol::WebSocketConfig;
-use tokio_tungstenite::tungstenite::{Error, Message};
+use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
+use tokio_tungstenite::tungstenite::{ClientRequestBuilder, Error, Message};
 use tokio_tungstenite::{WebSocketStream, accept_async_with_config, client_async_with_config};
 
-use super::endpoint::{Endpoint, Host};
+use super::endpoint::{Endpoint, Host, USER_AGENT};
 
 /// Longest accepted message.
 const MAX_MESSAGE_BYTES: usize = 256 << 10;
 /// Longest sent message, and the initial size of each connection's buffers.
 const BUFFER_BYTES: usize = 16 << 10;
+/// The response to any other request, such as a health check (RFC 6455, sections 4.2.1 and 4.4).
+const UPGRADE_REQUIRED: &[u8] =
+    b"HTTP/1.1 426 Upgrade Required\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
+    Connection: upgrade, close\r\nContent-Length: 0\r\n\r\n";
 /// Where Debian, Red Hat, SUSE, and macOS and the BSDs keep their trusted certificates.
 const SYSTEM_BUNDLES: [&str; 4] = [
     "/etc/ssl/certs/ca-certificates.crt",
@@ -52,30 +56,59 @@ pub(super) type Socket = Box<dyn Duplex>;
 /// The WebSocket part of an address.
 pub(super) struct WebSocket {
     tls: bool,
+    /// Replaces the dialled host in TLS and HTTP.
+    name: Option<String>,
     path: String,
 }
 
 impl WebSocket {
     pub(super) fn of(address: &Multiaddr) -> Option<Self> {
-        let mut rest = address.iter().skip(2);
-        let (tls, path) = match (rest.next()?, rest.next()) {
-            (Protocol::Ws(path), _) => (false, path),
-            (Protocol::Wss(path), _) | (Protocol::Tls, Some(Protocol::Ws(path))) => (true, path),
-            _ => return None,
+        let (mut tls, mut name, mut path, mut http_path) = (false, None, None, None);
+        for part in address {
+            match part {
+                Protocol::Tls => tls = true,
+                Protocol::Sni(it) => name = Some(it.into_owned()),
+                Protocol::Ws(it) => path = Some(it),
+                Protocol::Wss(it) => (tls, path) = (true, Some(it)),
+                Protocol::HttpPath(it) => http_path = Some(it),
+                _ => {}
+            }
+        }
+        let path = format!("/{}", http_path.unwrap_or(path?).trim_start_matches('/'));
+        Some(Self { tls, name, path })
+    }
+
+    fn server(&self, dialled: &Endpoint) -> io::Result<Endpoint> {
+        let host = self
+            .name
+            .as_deref()
+            .map_or(Some(dialled.host.clone()), Host::parse);
+        let host = host.ok_or_else(|| io::Error::other("/sni must be followed by a host name"))?;
+        Ok(Endpoint::new(host, dialled.port))
+    }
+
+    /// Omits a default port, because load balancers compare the `Host` header as text (RFC 6455, section 4.1).
+    fn url(&self, server: &Endpoint) -> String {
+        let (scheme, port) = if self.tls {
+            ("wss", ":443")
+        } else {
+            ("ws", ":80")
         };
-        let path = format!("/{}", path.trim_start_matches('/'));
-        Some(Self { tls, path })
+        let server = server.to_string();
+        let authority = server.strip_suffix(port).unwrap_or(&server);
+        format!("{scheme}://{authority}{}", self.path)
     }
 
     /// Runs the client's handshakes. `private` is trusted besides the system's authorities.
     pub(super) async fn connect(
         &self,
         socket: TcpStream,
-        server: &Endpoint,
+        dialled: &Endpoint,
         private: &RootCertStore,
     ) -> io::Result<Socket> {
+        let server = self.server(dialled)?;
         if !self.tls {
-            return upgrade(format!("ws://{server}{}", self.path), socket).await;
+            return upgrade(self.url(&server), socket).await;
         }
         let name = match &server.host {
             Host::Ip(ip) => ServerName::from(*ip),
@@ -83,24 +116,32 @@ impl WebSocket {
         };
         let socket = connector(private)?.connect(name, socket).await;
         let socket = socket.map_err(explain_tls)?;
-        upgrade(format!("wss://{server}{}", self.path), socket).await
+        upgrade(self.url(&server), socket).await
     }
 }
 
 /// Runs the server's handshake, for any path.
-pub(super) async fn accept(socket: TcpStream) -> io::Result<Socket> {
-    let accepted = accept_async_with_config(socket, Some(limits())).await;
-    accepted.map(byte_stream).map_err(io::Error::other)
+pub(super) async fn accept(mut socket: TcpStream) -> io::Result<Socket> {
+    // The handshake refuses bytes after the request, so dropping its buffer loses none.
+    let accepted = accept_async_with_config(&mut socket, Some(limits())).await;
+    if let Err(error) = accepted.map(drop) {
+        socket.write_all(UPGRADE_REQUIRED).await?;
+        return Err(io::Error::other(error));
+    }
+    let messages = WebSocketStream::from_raw_socket(socket, Role::Server, Some(limits())).await;
+    Ok(byte_stream(messages))
 }
 
 async fn upgrade<S>(url: String, socket: S) -> io::Result<Socket>
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
-    match client_async_with_config(&url, socket, Some(limits())).await {
+    let request = ClientRequestBuilder::new(url.parse().map_err(io::Error::other)?);
+    let request = request.with_header("User-Agent", USER_AGENT);
+    match client_async_with_config(request, socket, Some(limits())).await {
         Ok((messages, _)) => Ok(byte_stream(messages)),
         Err(Error::Http(response)) => Err(io::Error::other(format!(
-            "{url} returned {}; check that the peer runs and that the reverse proxy forwards WebSocket upgrades to its /ws port",
+            "{url} returned {}; check that the peer runs, and that the reverse proxy routes this host and path to its /ws port and forwards WebSocket upgrades",
             response.status()
         ))),
         Err(error) => Err(io::Error::other(error)),
@@ -169,6 +210,25 @@ mod tests {
         let client = upgrade("ws://peer.test/".into(), near);
         let (client, server) = tokio::join!(client, tokio_tungstenite::accept_async(far));
         (client.unwrap(), server.unwrap())
+    }
+
+    #[test]
+    fn url_has_the_server_name_and_the_path_but_no_default_port() {
+        for (address, url) in [
+            ("/dns/a.test/tcp/443/wss", "wss://a.test/"),
+            ("/dns/a.test/tcp/443/ws", "ws://a.test:443/"),
+            ("/dns/a.test/tcp/8443/tls/ws", "wss://a.test:8443/"),
+            ("/ip6/::80/tcp/80/x-parity-ws/%2Fa", "ws://[::80]/a"),
+            ("/ip6/::1/tcp/443/tls/sni/b.test/ws", "wss://b.test/"),
+            ("/ip6/::1/tcp/80/ws/http-path/a%2Fb", "ws://[::1]/a/b"),
+            ("/ip6/::1/tcp/1/tls/http-path/%2Fa/ws", "wss://[::1]:1/a"),
+        ] {
+            let address = address.parse().unwrap();
+            assert!(kvdb_proto::discovery::address::is_dialable(&address));
+            let websocket = WebSocket::of(&address).unwrap();
+            let server = websocket.server(&Endpoint::of(&address).unwrap());
+            assert_eq!(websocket.url(&server.unwrap()), url);
+        }
     }
 
     #[tokio::test]

@@ -1,5 +1,7 @@
 //! Edge replicas in a shop that lets only HTTPS out: through tinyproxy, through nginx, and through both.
 
+mod appliances;
+
 use std::fs;
 
 use harness::{Node, Process, command, program, stdout, wait_for};
@@ -256,7 +258,7 @@ fn replica_with_a_network_key_works_through_both_proxies() {
         .set("KVDB_P2P_PROXY", "10.78.0.2:3128"));
     wait_log(&till, "CONNECT front.test:443 returned 407");
     up(till.set("KVDB_P2P_PROXY", PROXY));
-    wait_log(&till, "wss://front.test:443/ returned 502 Bad Gateway");
+    wait_log(&till, "wss://front.test/ returned 502 Bad Gateway");
 }
 
 #[test]

@@ -84,14 +84,26 @@ pub fn is_dialable(address: &Multiaddr) -> bool {
     let rest: Vec<_> = rest
         .take_while(|part| !matches!(part, Protocol::P2p(_)))
         .collect();
-    let port = matches!(
-        rest[..],
-        [Protocol::Tcp(1..)]
-            | [Protocol::Tcp(1..), Protocol::Ws(_) | Protocol::Wss(_)]
-            | [Protocol::Tcp(1..), Protocol::Tls, Protocol::Ws(_)]
-            | [Protocol::Udp(1..), Protocol::QuicV1, ..]
-    );
+    let port = match &rest[..] {
+        [Protocol::Tcp(1..)] | [Protocol::Udp(1..), Protocol::QuicV1, ..] => true,
+        [Protocol::Tcp(1..), layers @ ..] => are_websocket_layers(layers),
+        _ => false,
+    };
     host && port && address.len() <= MAX_ADDRESS_BYTES
+}
+
+/// `/wss` or `[/tls[/sni/NAME]]/ws`, with an optional `/http-path/PATH` on either side of the last part.
+fn are_websocket_layers(layers: &[Protocol<'_>]) -> bool {
+    use Protocol::{HttpPath, Sni, Tls, Ws, Wss};
+    let (has_tls, inner) = match layers {
+        [Tls, Sni(_), inner @ ..] | [Tls, inner @ ..] => (true, inner),
+        inner => (false, inner),
+    };
+    match inner {
+        [Ws(_)] | [Ws(_), HttpPath(_)] | [HttpPath(_), Ws(_)] => true,
+        [Wss(_)] | [Wss(_), HttpPath(_)] | [HttpPath(_), Wss(_)] => !has_tls,
+        _ => false,
+    }
 }
 
 /// A bounded list of the distinct dialable addresses: TCP, WebSocket, QUIC, loopback, circuits. Equals keep their order.
