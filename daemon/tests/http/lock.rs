@@ -108,6 +108,55 @@ fn worker_keeps_the_lock_while_it_handles_sigterm() {
     assert!(owner.wait().code() == Some(143) && is_free(&node));
 }
 
+/// A process and its descendants, parents first.
+fn tree(id: &str) -> Vec<String> {
+    let children = std::fs::read_to_string(format!("/proc/{id}/task/{id}/children")).unwrap();
+    let descendants = children.split_whitespace().flat_map(tree);
+    [id.to_owned()].into_iter().chain(descendants).collect()
+}
+
+#[test]
+fn job_gets_one_sigterm_whichever_processes_are_signalled() {
+    let node = TestNode::start();
+    // The runner may ignore SIGINT, and a handled signal is reset.
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let _entered = runtime.enter();
+    let _handler = signal(SignalKind::interrupt()).unwrap();
+    let script = r#"trap '' TERM; sleep 60 & trap "echo TERM" TERM; trap 'echo INT; kill -9 $!; exit 7' INT
+        echo $PPID; while wait $!; [ $? -gt 128 ]; do :; done"#;
+    for as_systemd in [true, false] {
+        let mut owner = spawn(&node, "1h", script);
+        let (supervisor, id) = (owner.read_line().unwrap(), owner.id().to_string());
+        let targets = if as_systemd {
+            tree(&id)
+        } else {
+            vec![id, supervisor]
+        };
+        for target in targets {
+            kill_process(pid(&target), Signal::TERM).unwrap();
+        }
+        assert_eq!(owner.read_line().unwrap(), "TERM");
+        // Signals are forwarded in order, so a second SIGTERM would precede this one.
+        assert!(!is_free(&node));
+        owner.signal(Signal::INT);
+        assert_eq!(owner.read_line().unwrap(), "INT");
+        assert!(owner.wait().code() == Some(7) && is_free(&node));
+    }
+}
+
+#[test]
+fn script_without_an_interpreter_line_runs_for_a_caller_that_ignores_sigchld() {
+    let (node, dir) = (TestNode::start(), tempfile::tempdir().unwrap());
+    let script = r#"echo 'echo "$1"; exit 7' >job; chmod +x job
+        PATH=$PWD:$PATH env --ignore-signal=CHLD "$0" lock /l -- job 'a  $b'; echo $?"#;
+    let mut shell = harness::command("sh");
+    shell
+        .args(["-c", script, env!("CARGO_BIN_EXE_kvdb")])
+        .current_dir(&dir);
+    let output = harness::stdout(shell.env("KVDB_SERVER", node.url()).env("KVDB_DB", "d"));
+    assert_eq!(output, "a  $b\n7\n");
+}
+
 #[test]
 fn other_signals_reach_only_the_command() {
     let node = TestNode::start();

@@ -12,13 +12,15 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{env, io, thread};
 
+use nix::errno::Errno;
 use nix::spawn::{PosixSpawnAttr, PosixSpawnFileActions, PosixSpawnFlags, posix_spawnp};
 use nix::sys::signal::{SigSet, Signal, kill, killpg};
 use nix::unistd::{Pid, getpgid, getpgrp, getpid, setpgid, setsid};
 use rustix::process::{WaitOptions, WaitStatus};
 
 use super::End;
-use super::relay::Received;
+use super::relay::{Origin, Received};
+use super::witness::StopSignals;
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long the rounds of killing follow each other without a pause.
@@ -34,6 +36,8 @@ pub(super) struct Job {
     in_terminal: bool,
     /// The command's, once it has ended.
     status: Option<WaitStatus>,
+    started: Instant,
+    stops: StopSignals,
 }
 
 impl Job {
@@ -77,11 +81,23 @@ impl Job {
         }
         attributes.set_flags(flags)?;
         let files = PosixSpawnFileActions::init()?;
+        let started = Instant::now();
+        let command = match posix_spawnp(program, &files, &attributes, &arguments, &environment) {
+            // As with `execvp`, a file without `#!` is a shell script.
+            Err(Errno::ENOEXEC) => {
+                let shell = [c"sh", c"-c", cr#"exec "$0" "$@""#].map(CString::from);
+                let arguments = [shell.as_slice(), &arguments].concat();
+                posix_spawnp(c"/bin/sh", &files, &attributes, &arguments, &environment)
+            }
+            spawned => spawned,
+        };
         let job = Self {
-            command: posix_spawnp(program, &files, &attributes, &arguments, &environment)?,
+            command: command?,
             in_terminal,
             group,
             status: None,
+            started,
+            stops: StopSignals::default(),
         };
         if in_terminal {
             // A parent in the same session would make Ctrl-Z stop the job even where no shell can resume it.
@@ -117,9 +133,23 @@ impl Job {
         })
     }
 
-    pub(super) fn forward(&self, received: Received) {
+    /// Notes that a signal was sent to every process that existed at that time.
+    pub(super) fn witnessed(&mut self, signal: Signal, at: Instant) {
+        if at > self.started {
+            self.stops.witnessed(signal, at);
+        }
+    }
+
+    /// Forwards a stop signal that has turned out to be for `kvdb` alone.
+    pub(super) fn forward_due(&mut self) {
+        if let Some(signal) = self.stops.due(Instant::now()) {
+            terminate_descendants(signal);
+        }
+    }
+
+    pub(super) fn forward(&mut self, received: Received) {
         let signal = received.signal;
-        match (signal, received.from_terminal) {
+        match (signal, received.origin == Origin::Terminal) {
             // The terminal has sent it to the command too, unless that has left the group, as `timeout` does.
             (Signal::SIGINT | Signal::SIGQUIT, true) if self.has_command() => {
                 if getpgid(Some(self.command)).is_ok_and(|it| it != self.group) {
@@ -128,8 +158,11 @@ impl Job {
             }
             // Background processes ignore these keys, or do not get them.
             (Signal::SIGINT | Signal::SIGQUIT, true) => terminate_descendants(Signal::SIGTERM),
-            (Signal::SIGTERM | Signal::SIGINT, _) | (Signal::SIGHUP, true) => {
-                terminate_descendants(signal);
+            (Signal::SIGHUP, true) => terminate_descendants(signal),
+            (Signal::SIGTERM | Signal::SIGINT, _) => {
+                if let Some(earlier) = self.stops.received(signal, Instant::now()) {
+                    terminate_descendants(earlier);
+                }
             }
             // A request to reload would kill the helpers of a service.
             _ if self.has_command() => drop(kill(self.command, signal)),

@@ -5,11 +5,13 @@
 //!
 //! ```text
 //! shell ── kvdb (relay.rs) ── supervisor (supervisor.rs) ── job (job.rs)
+//!                          └─ witness (witness.rs)
 //! ```
 
 mod job;
 mod relay;
 mod supervisor;
+mod witness;
 
 use std::ffi::OsString;
 use std::process::ExitCode;

@@ -14,7 +14,9 @@ use nix::sys::signal::{SigSet, Signal, kill};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
 use rustix::io::{FdFlags, fcntl_setfd};
+use tokio::signal::unix::SignalKind;
 
+use super::witness::Witness;
 use super::{End, job, unsupervised};
 use crate::cli::failure::{Exit, Failure};
 
@@ -34,7 +36,16 @@ const NAME: &std::ffi::CStr = c"lock-supervisor";
 #[derive(Clone, Copy)]
 pub(super) struct Received {
     pub(super) signal: Signal,
-    pub(super) from_terminal: bool,
+    pub(super) origin: Origin,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, strum::FromRepr)]
+#[repr(u8)]
+pub(super) enum Origin {
+    Process,
+    Terminal,
+    /// The signal has killed the witness.
+    Witness,
 }
 
 /// The supervisor's end of the pipe.
@@ -60,20 +71,28 @@ impl Link {
     pub(super) fn for_each(mut self, mut handle: impl FnMut(Received)) {
         let mut message = [0; 2];
         while self.0.read_exact(&mut message).is_ok() {
-            if let Ok(signal) = Signal::try_from(i32::from(message[0])) {
-                handle(Received {
-                    signal,
-                    from_terminal: message[1] != 0,
-                });
+            if let Ok(signal) = Signal::try_from(i32::from(message[0]))
+                && let Some(origin) = Origin::from_repr(message[1])
+            {
+                handle(Received { signal, origin });
             }
         }
     }
 }
 
 pub(super) fn run() -> Result<End, Failure> {
-    let supervisor = start().map_err(unsupervised)?;
+    keep_exit_codes().map_err(unsupervised)?;
+    let mut witness = Witness::start();
+    let (supervisor, pipe) = start().map_err(unsupervised)?;
     loop {
         match waitpid(None, Some(WaitPidFlag::WUNTRACED)) {
+            Ok(WaitStatus::Signaled(pid, signal, _))
+                if witness.as_ref().is_some_and(|it| it.pid() == pid) =>
+            {
+                witness = None;
+                let origin = Origin::Witness;
+                send(&pipe, Received { signal, origin });
+            }
             Ok(status) if status.pid() != Some(supervisor) => {}
             Ok(WaitStatus::Exited(_, code)) => return Ok(End::Code(job::low_byte(code))),
             // It blocks these, so it has raised the signal itself.
@@ -93,12 +112,18 @@ pub(super) fn run() -> Result<End, Failure> {
     }
 }
 
+/// The kernel discards them if the caller ignores SIGCHLD. A handler undoes that, and children then get the default action.
+fn keep_exit_codes() -> io::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_io()
+        .build()?;
+    let _entered = runtime.enter();
+    tokio::signal::unix::signal(SignalKind::child()).map(drop)
+}
+
 /// Repeats this command line in a child process.
-fn start() -> io::Result<Pid> {
+fn start() -> io::Result<(Pid, PipeWriter)> {
     let ignored = crate::cli::signals::ignored()?;
-    if ignored.contains(Signal::SIGCHLD) {
-        return Err(io::Error::other("the caller must not ignore SIGCHLD"));
-    }
     let signals: SigSet = FORWARDED.into_iter().collect();
     signals.thread_block()?;
     let mut next = receiver(signals)?;
@@ -109,6 +134,7 @@ fn start() -> io::Result<Pid> {
         .args(env::args_os().skip(1))
         .env(Link::VARIABLE, link.as_raw_fd().to_string())
         .spawn()?;
+    let copy = pipe.try_clone()?;
     thread::spawn(move || {
         while let Ok(received) = next() {
             if !ignored.contains(received.signal) {
@@ -116,12 +142,12 @@ fn start() -> io::Result<Pid> {
             }
         }
     });
-    Ok(Pid::from_raw(supervisor.id().cast_signed()))
+    Ok((Pid::from_raw(supervisor.id().cast_signed()), copy))
 }
 
 fn send(mut pipe: &PipeWriter, received: Received) {
     // A failure means that the supervisor has ended.
-    drop(pipe.write_all(&[received.signal as u8, received.from_terminal.into()]));
+    drop(pipe.write_all(&[received.signal as u8, received.origin as u8]));
 }
 
 #[cfg(target_os = "linux")]
@@ -133,7 +159,7 @@ use other::{DESCRIPTORS, program, receiver};
 mod linux {
     use nix::sys::signalfd::{SfdFlags, SignalFd};
 
-    use super::{Errno, Received, SigSet, Signal, io};
+    use super::{Errno, Origin, Received, SigSet, Signal, io};
 
     pub(super) const DESCRIPTORS: &str = "/proc/self/fd";
 
@@ -149,7 +175,10 @@ mod linux {
             let info = source.read_signal()?.ok_or(Errno::EAGAIN)?;
             Ok(Received {
                 signal: Signal::try_from(info.ssi_signo.cast_signed())?,
-                from_terminal: info.ssi_code == nix::libc::SI_KERNEL,
+                origin: match info.ssi_code {
+                    nix::libc::SI_KERNEL => Origin::Terminal,
+                    _ => Origin::Process,
+                },
             })
         })
     }
@@ -160,7 +189,7 @@ mod linux {
 mod other {
     pub(super) use std::env::current_exe as program;
 
-    use super::{Received, SigSet, Signal, io, job};
+    use super::{Origin, Received, SigSet, Signal, io, job};
 
     pub(super) const DESCRIPTORS: &str = "/dev/fd";
 
@@ -171,7 +200,11 @@ mod other {
             let has_key = matches!(signal, Signal::SIGINT | Signal::SIGQUIT);
             Ok(Received {
                 signal,
-                from_terminal: has_key && job::has_terminal(),
+                origin: if has_key && job::has_terminal() {
+                    Origin::Terminal
+                } else {
+                    Origin::Process
+                },
             })
         })
     }

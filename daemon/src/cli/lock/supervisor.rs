@@ -12,7 +12,7 @@ use kvdb_client::{ClientError, Database, Key, Lease, ReadOptions, WatchEvent, ne
 use nix::sys::signal::Signal;
 
 use super::job::{Job, POLL_INTERVAL};
-use super::relay::{Link, Received};
+use super::relay::{Link, Origin, Received};
 use super::{End, LockArgs, unsupervised};
 use crate::cli::failure::{Exit, Failure};
 use crate::cli::output::{is_terminal, note};
@@ -32,6 +32,8 @@ const QUIET_TIME: Duration = Duration::from_secs(1);
 
 enum Event {
     Signal(Received),
+    /// The witness has died of this signal.
+    Witnessed(Signal, Instant),
     /// The `kvdb` process is gone.
     Orphaned,
     /// The dot of the key's value, or `None` if the key may be absent.
@@ -68,7 +70,12 @@ impl<'a> Supervisor<'a> {
         let (sender, events) = mpsc::channel();
         let signals = sender.clone();
         thread::spawn(move || {
-            link.for_each(|signal| drop(signals.send(Event::Signal(signal))));
+            link.for_each(|received| {
+                drop(signals.send(match received.origin {
+                    Origin::Witness => Event::Witnessed(received.signal, Instant::now()),
+                    Origin::Process | Origin::Terminal => Event::Signal(received),
+                }));
+            });
             drop(signals.send(Event::Orphaned));
         });
         Ok(Self {
@@ -111,7 +118,7 @@ impl<'a> Supervisor<'a> {
             attempt = match self.events.recv_timeout(left.min(recheck)) {
                 Ok(Event::Signal(received)) => Attempt::Interrupted(received.signal),
                 Ok(Event::Orphaned) => Attempt::Interrupted(Signal::SIGTERM),
-                Ok(Event::Watched(Some(_))) if !left.is_zero() => continue,
+                Ok(Event::Watched(Some(_)) | Event::Witnessed(..)) if !left.is_zero() => continue,
                 Ok(Event::Unwatched) => {
                     recheck = RECHECK_UNWATCHED;
                     continue;
@@ -236,13 +243,14 @@ impl<'a> Supervisor<'a> {
             }
             match self.events.recv_timeout(POLL_INTERVAL) {
                 Ok(Event::Signal(received)) => job.forward(received),
+                Ok(Event::Witnessed(signal, at)) => job.witnessed(signal, at),
                 Ok(Event::Orphaned) => return Ok(End::Signal(Signal::SIGTERM)),
                 Ok(Event::Watched(seen)) if seen.as_ref() != Some(&dot) => self.verify(dot.clone()),
                 Ok(Event::Deposed) => {
                     let cause = "its key was deleted or replaced";
                     return Err(lost(format!("the lease on {} was lost: {cause}", self.key)));
                 }
-                _ => {}
+                _ => job.forward_due(),
             }
         }
     }
