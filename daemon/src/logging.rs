@@ -1,5 +1,6 @@
 //! Sets up the process's log on standard error, with a filter that can change at runtime.
 
+mod journal;
 mod queue;
 
 use std::io::IsTerminal as _;
@@ -13,6 +14,7 @@ use tracing_subscriber::{EnvFilter, Layer as _, Registry, fmt, reload};
 
 use crate::config::{DaemonConfig, LogFormat};
 
+pub(crate) use journal::with_priority;
 pub(crate) use queue::{Queue, dropped_lines};
 
 /// Controls the log that [`init`] installed.
@@ -65,7 +67,9 @@ fn install(
     let filter = parse(&config.base.log).unwrap_or_default();
     let (filter, handle) = reload::Layer::new(filter);
     // Reporting a failed write to standard error would panic.
-    let output = fmt::layer().with_writer(writer).log_internal_errors(false);
+    let output = fmt::layer()
+        .with_writer(journal::Prioritized(writer))
+        .log_internal_errors(false);
     let output = match config.log_format {
         LogFormat::Text => output.with_ansi(std::io::stderr().is_terminal()).boxed(),
         LogFormat::Json => output.json().with_span_list(false).boxed(),

@@ -196,9 +196,12 @@ pub(super) struct RunArgs {
     /// Only validate the configuration
     #[arg(long)]
     pub(super) check: bool,
-    /// Stop when standard input has a byte, and die when it ends; for the Python client
+    /// Stop only when standard input has a byte, and die when it ends; for the Python client
     #[arg(long, hide = true)]
     pub(super) owned_by_stdin: bool,
+    /// Settings in the format of kvdb.toml, which may contain secrets; for the Python client
+    #[arg(long, hide = true, env = "KVDB_OWNER_SETTINGS", hide_env_values = true)]
+    pub(super) owner_settings: Option<String>,
     #[command(flatten)]
     pub(super) flags: Settings,
     #[arg(skip = Mode::Run)]

@@ -163,7 +163,7 @@ fn unix_ms() -> u64 {
 
 fn report(failure: &Failure) -> ExitCode {
     if failure.exit != Exit::Done && !failure.message.is_empty() {
-        output::note(&failure.message);
+        output::note_as(tracing::Level::ERROR, &failure.message);
     }
     failure.exit.into()
 }

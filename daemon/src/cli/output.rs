@@ -111,8 +111,13 @@ pub(super) fn print_json_list(name: &str, items: &[impl Serialize]) -> Result<()
 
 /// Writes to standard error, which may be closed.
 pub(super) fn note(message: impl Display) {
-    let message = escape(&message.to_string());
-    drop(writeln!(std::io::stderr(), "kvdb: {message}"));
+    note_as(tracing::Level::INFO, message);
+}
+
+/// As [`note`], with a priority for systemd's journal.
+pub(super) fn note_as(level: tracing::Level, message: impl Display) {
+    let line = format!("kvdb: {}\n", escape(&message.to_string()));
+    drop(std::io::stderr().write_all(&crate::logging::with_priority(level, line.as_bytes())));
 }
 
 /// Formats an optional value.

@@ -18,6 +18,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use super::args::{Cli, InitArgs, RunArgs, UpArgs};
 use super::failure::{Exit, Failure};
 use super::output::{escape, note, print_bytes};
+use super::owner::StopRequests;
 use super::reload::Reloader;
 use super::{transfers, welcome};
 use crate::config::{DaemonConfig, Mode, Settings, default_file};
@@ -124,10 +125,6 @@ pub(super) fn run(args: RunArgs) -> Result<(), Failure> {
         config.warnings.iter().for_each(note);
         return Ok(());
     }
-    if args.owned_by_stdin {
-        super::owner::follow()
-            .map_err(|error| Failure::retry(format!("cannot start threads: {error}")))?;
-    }
     let (log, queue) = logging::init_queued(&config)
         .map_err(|error| Failure::retry(format!("cannot start threads: {error}")))?;
     let served = run_node(config, Reloader { args, log }, &queue).map_err(|failure| {
@@ -198,7 +195,10 @@ pub(super) fn configuration(args: RunArgs) -> Result<DaemonConfig, Failure> {
         Some(path) => Settings::read(&path).map_err(Failure::bad_input)?,
         None => Settings::default(),
     };
-    let mut settings = args.flags.over(file);
+    let text = args.owner_settings.unwrap_or_default();
+    let owners = Settings::parse(&text, "".as_ref())
+        .map_err(|error| Failure::bad_input(format!("settings: {error}")))?;
+    let mut settings = args.flags.over(owners.over(file));
     if args.mode != Mode::Run {
         settings = settings.with_default_data_dir();
     }
@@ -237,8 +237,7 @@ fn runtime_for_peers() -> Result<tokio::runtime::Runtime, Failure> {
 async fn serve(config: DaemonConfig, reloader: Reloader, log: Arc<Queue>) -> Result<(), Failure> {
     // Installed first, so that a signal during startup also stops the node cleanly.
     let no_signals = |error| Failure::retry(format!("cannot wait for signals: {error}"));
-    let mut terminate = signal(SignalKind::terminate()).map_err(no_signals)?;
-    let mut interrupt = signal(SignalKind::interrupt()).map_err(no_signals)?;
+    let mut stops = StopRequests::listen(reloader.args.owned_by_stdin).map_err(no_signals)?;
     let hangups = signal(SignalKind::hangup()).map_err(no_signals)?;
     // Joining can wait indefinitely, and is safe to interrupt.
     let may_wait = config.bootstrap.is_some();
@@ -257,8 +256,7 @@ async fn serve(config: DaemonConfig, reloader: Reloader, log: Arc<Queue>) -> Res
             StartError::Http { .. } | StartError::Redis { .. } => welcome::or_already_running(not_started(&error), &data_dir),
             _ => not_started(&error),
         })?,
-        _ = terminate.recv(), if may_wait => return Ok(()),
-        _ = interrupt.recv(), if may_wait => return Ok(()),
+        () = stops.next(), if may_wait => return Ok(()),
     };
     let (url, peer) = (daemon.url(), daemon.node().peer_id());
     let redis = daemon.redis_address().map(tracing::field::display);
@@ -274,8 +272,7 @@ async fn serve(config: DaemonConfig, reloader: Reloader, log: Arc<Queue>) -> Res
     notify_systemd(NotifyState::Status("serving"));
     notify_systemd(NotifyState::Ready);
     tokio::select! {
-        _ = terminate.recv() => {}
-        _ = interrupt.recv() => {}
+        () = stops.next() => {}
         never = reloader.run(&daemon, hangups) => match never {},
         never = transfers::report(&daemon) => match never {},
         cause = daemon.failed() => {
@@ -287,8 +284,7 @@ async fn serve(config: DaemonConfig, reloader: Reloader, log: Arc<Queue>) -> Res
     notify_systemd(NotifyState::Stopping);
     tokio::select! {
         stopped = daemon.stop() => stopped.map_err(|error| Failure::new(Exit::Unknown, error))?,
-        _ = terminate.recv() => return Err(stopped_at_once()),
-        _ = interrupt.recv() => return Err(stopped_at_once()),
+        () = stops.next() => return Err(stopped_at_once()),
     }
     tracing::info!("stopped");
     Ok(())
@@ -316,6 +312,10 @@ fn not_started(error: &StartError) -> Failure {
             .to_string()
             .contains(text.split(" (").next().unwrap_or(&text))
     };
+    // A service manager would repeat the wrong password with each restart.
+    if error.to_string().contains(kvdb::internal::LOGIN_REJECTED) {
+        return Failure::bad_input(error);
+    }
     if error.is_taken()
         || matches!(error, StartError::Join(JoinError::Unavailable { .. }))
         || TRANSIENT.into_iter().any(says)
@@ -323,5 +323,23 @@ fn not_started(error: &StartError) -> Failure {
         Failure::retry(error)
     } else {
         Failure::bad_input(error)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn join_with_a_rejected_proxy_password_is_not_retried() {
+        let exit = |cause: &str| {
+            let cause = cause.to_owned();
+            not_started(&StartError::Join(JoinError::Unavailable { cause })).exit
+        };
+        assert!(matches!(exit("timed out"), Exit::Retry));
+        assert!(matches!(
+            exit(kvdb::internal::LOGIN_REJECTED),
+            Exit::BadInput
+        ));
     }
 }

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use tracing::Metadata;
+use tracing::{Level, Metadata};
 use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::fmt::writer::EitherWriter;
 
@@ -84,7 +84,7 @@ impl Queue {
 
     /// Queues a fatal error.
     pub(crate) fn push(&self, line: &[u8]) {
-        self.push_as(&FATAL, line);
+        self.push_as(&FATAL, &super::with_priority(Level::ERROR, line));
     }
 
     fn push_as(&self, class: &'static Class, line: &[u8]) {

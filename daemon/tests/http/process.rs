@@ -409,3 +409,33 @@ fn corrupt_wal_stops_startup_until_the_loss_is_accepted() {
         "{log}"
     );
 }
+
+#[test]
+fn lines_have_priorities_only_in_the_journal() {
+    use std::os::unix::fs::MetadataExt as _;
+
+    let mut node = harness::Node::new(env!("CARGO_BIN_EXE_kvdb"));
+    node.set("KVDB_TYPO", "1")
+        .set("JOURNAL_STREAM", "0:0")
+        .start();
+    node.stop();
+    assert!(!node.log().lines().any(|it| it.starts_with('<')));
+    let log = std::fs::metadata(node.path("log")).unwrap();
+    node.set("JOURNAL_STREAM", format!("{}:{}", log.dev(), log.ino()))
+        .start();
+    node.stop();
+    // These fail after and before the log is set up.
+    for (name, value) in [("KVDB_DATA_DIR", "log/data"), ("KVDB_LOG_FORMAT", "xml")] {
+        node.set(name, value).spawn();
+        node.wait_exit();
+    }
+    for (prefix, text) in [
+        ("<4>", "KVDB_TYPO"),
+        ("<6>", "started"),
+        ("<3>kvdb: ", "log/data"),
+        ("<3>kvdb: ", "xml"),
+    ] {
+        let matches = |line: &str| line.starts_with(prefix) && line.contains(text);
+        assert!(node.log().lines().any(matches), "{text}");
+    }
+}
