@@ -175,6 +175,23 @@ for _ in range(20): db.put("/key", "after")
         assert len(node_pids(directory)) == 1
 
 
+@pytest.mark.parametrize("stop", [signal.SIGTERM, signal.SIGINT])
+def test_signal_to_the_whole_service_leaves_the_node_to_the_program(directory: Path, stop: int) -> None:
+    code = f"""
+import signal
+signal.signal({stop}, lambda *_: None)
+print("done", flush=True)
+sys.stdin.read()
+for _ in range(20): db.put("/key", "after")
+db.close()
+assert db._process.status == 0
+"""
+    with python(directory, code) as process:
+        for pid in process.pid, *node_pids(directory):
+            os.kill(pid, stop)
+        assert process.communicate(timeout=TIMEOUT)[0] == "done\n"
+
+
 def test_death_of_the_node_is_logged(directory: Path, caplog: pytest.LogCaptureFixture) -> None:
     with kvdb.start(directory) as db:
         os.kill(node_pids(directory)[0], signal.SIGKILL)
@@ -274,6 +291,42 @@ def test_replica_has_the_data_at_once_and_restarts_offline(directory: Path, memb
         member.start()
         db.wait_sent(TIMEOUT)
     assert member.get("/sale").content == b"offline"
+
+
+def test_first_start_waits_for_all_granted_databases(
+    directory: Path, member: Member, caplog: pytest.LogCaptureFixture
+) -> None:
+    member.cli("db", "create", "config")
+    for number in range(8):
+        member.json("PUT", f"/v1/databases/config/keys/{number}", data=os.urandom(1 << 20))
+    with kvdb.start_replica(directory, member.cli("invite", "--replica=default,config,absent")) as db:
+        member.node.kill()
+        with kvdb.Client(db.url, database="config", token=db.token) as config:
+            assert len(list(config.list(keys_only=True))) == 8
+    assert "may seem absent" not in caplog.text
+
+
+def test_replica_takes_a_name_and_settings(directory: Path, member: Member) -> None:
+    port = free_port()
+    settings = f'fleet.name = "other"\n[p2p]\nlisten = ["/ip4/127.0.0.1/tcp/{port}"]\nproxy = "till:sesame@127.0.0.1:{free_port()}"'
+    with kvdb.start_replica(directory, member.invite(), name="till-7", settings=settings):
+        (pid,) = node_pids(directory)
+        assert "till-7" in member.cli("replicas")
+        assert f"127.0.0.1:{port}" in sockets(pid, "--listening")
+        assert "sesame" not in Path(f"/proc/{pid}/cmdline").read_text()
+    with pytest.raises(kvdb.Error, match="p2p.ca_file = missing.pem: cannot be read"):
+        kvdb.start_replica(directory, ca_file=Path("missing.pem"))
+
+
+def test_bad_settings_are_reported(directory: Path) -> None:
+    for settings, kind, cause in [
+        ("store.cache = 8", kvdb.Error, "settings: line 1: store.cache: unknown key"),
+        ("store.block_cache_mib = 0", kvdb.Error, "store.block_cache_mib = 0"),
+        ("[http]\nlisten = '127.0.0.1:0'", ValueError, "remove http.listen"),
+        ("log: debug", ValueError, "format of kvdb.toml: .*line 1"),
+    ]:
+        with pytest.raises(kind, match=cause):
+            kvdb.start(directory, settings=settings)
 
 
 def test_removed_replica_is_reported(directory: Path, member: Member) -> None:

@@ -21,6 +21,7 @@ from ._dag import Dag
 from ._errors import Error, from_response
 from ._model import MAX_TTL, Duration, seconds
 from ._process import Process, find_binary, log
+from ._settings import checked_keys
 
 # The node's exit status for a cause that may pass, such as a directory that a killed node has yet to release.
 EXIT_RETRY = 3
@@ -100,6 +101,7 @@ def start(
     database: str = "default",
     history_age: Duration | None = None,
     history_mib: int | None = None,
+    settings: str = "",
     timeout: Duration = 60,
 ) -> NodeClient:
     """Starts a private node, which has no peers, and returns its client. The directory and database are created if missing.
@@ -107,11 +109,13 @@ def start(
     The node ignores `KVDB_` variables and configuration files, and logs to the logger `kvdb.node`. Raises `Error` if it
     fails to start or takes longer than `timeout`.
 
+    `settings` is text in the format of kvdb.toml, which the other arguments override.
+
     The node keeps blocks for `export_car` until they are older than `history_age`, or a database has more than
     `history_mib` of them.
     """
     arguments = ["run", "--p2p-enabled=false", *history_flags(history_age, history_mib)]
-    return Launch(directory, database, timeout).standalone(arguments)
+    return Launch(directory, database, timeout, settings).standalone(arguments)
 
 
 def start_peer(
@@ -123,6 +127,7 @@ def start_peer(
     durability: str | None = None,
     history_age: Duration | None = None,
     history_mib: int | None = None,
+    settings: str = "",
     timeout: Duration = 60,
 ) -> NodeClient:
     """Starts a standalone peer, which admits no node without a ticket, and returns its client. Otherwise it is like `start`.
@@ -130,10 +135,10 @@ def start_peer(
     `listen` is the IP address and port for other peers, and `name` is what they call this one; by default the host name.
     `durability` is the default of all writes. With `require(2)`, a write waits until a second subscriber has it on disk.
     """
+    if "p2p.listen" in checked_keys(settings):
+        raise ValueError("remove p2p.listen from settings, and use the argument `listen`")
     arguments = ["peer", f"--p2p-listen={multiaddrs(listen)}", *history_flags(history_age, history_mib)]
-    if name is not None:
-        arguments.append(f"--name={name}")
-    return Launch(directory, database, timeout, durability).standalone(arguments)
+    return Launch(directory, database, timeout, settings, name=name, durability=durability).standalone(arguments)
 
 
 def history_flags(age: Duration | None, mib: int | None) -> list[str]:
@@ -159,18 +164,27 @@ def start_replica(
     invitation: str | None = None,
     *,
     database: str = "default",
+    name: str | None = None,
+    ca_file: str | os.PathLike[str] | None = None,
     durability: str | None = None,
+    settings: str = "",
     timeout: Duration = 60,
 ) -> NodeClient:
     """Starts an edge replica, and returns its client. Otherwise it is like `start`.
 
-    The first start needs an invitation from `kvdb invite --replica`, and waits until the replica has `database`.
+    The first start needs an invitation from `kvdb invite --replica`, and waits until the replica has all its databases.
+    Only `database` is required: if another is still arriving at the timeout, the start logs a warning.
     Later starts work offline, with the same invitation or none. If a new invitation cannot be redeemed within 20 s or half
     of `timeout`, the replica starts with its saved grant and logs a warning. A refused invitation is an error.
 
     `durability` is the default of all writes. With `require(2)`, a write waits until a member has it on disk too.
+    `name` is what the fleet calls a replica that joins; by default the host name. `ca_file` has further certificate
+    authorities for `/tls/ws` addresses, in PEM format.
     """
-    launch = Launch(directory, database, timeout, durability)
+    authorities = None if ca_file is None else os.fspath(ca_file)
+    launch = Launch(
+        directory, database, timeout, settings, fleet_name=name, durability=durability, p2p_ca_file=authorities
+    )
     invitation = "".join((invitation or "").split())
     try:
         launch.refuse_member()
@@ -186,7 +200,7 @@ def start_replica(
         launch.prepare_directory()
         if is_enrolled and invitation:
             return launch.rejoin(invitation)
-        return launch.synced(launch.up(invitation))
+        return launch.synced(launch.up(invitation), is_first=not is_enrolled)
     except OSError as error:
         raise launch.error(str(error)) from error
 
@@ -210,7 +224,7 @@ class Launch:
     """One start of a node, within a deadline."""
 
     def __init__(
-        self, directory: str | os.PathLike[str], database: str, timeout: Duration, durability: str | None = None
+        self, directory: str | os.PathLike[str], database: str, timeout: Duration, settings: str, **flags: str | None
     ) -> None:
         if not os.fspath(directory):
             raise ValueError("the directory must not be empty")
@@ -218,7 +232,9 @@ class Launch:
         AsyncClient("http://127.0.0.1", database=database)
         self.directory = Path(directory).absolute()
         self._database = database
-        self._durability = durability
+        self._settings = settings
+        self._keys = checked_keys(settings)
+        self._flags = [f"--{name.replace('_', '-')}={value}" for name, value in flags.items() if value is not None]
         self._timeout = seconds("timeout", timeout, 0, MAX_TTL)
         self._began = time.monotonic()
         self._binary = find_binary()
@@ -257,13 +273,13 @@ class Launch:
         timeout = timeout or self._timeout
         token = secrets.token_hex(32)
         # Without `--config`, the node would read kvdb.toml in its directory.
-        flags = [f"--data-dir={self.directory}", f"--config={os.devnull}"]
-        if self._durability is not None:
-            flags.append(f"--durability={self._durability}")
+        flags = [f"--data-dir={self.directory}", f"--config={os.devnull}", *self._flags]
         # Through NOTIFY_SOCKET, the node would report to systemd in the program's name.
         inherited = {name: value for name, value in os.environ.items() if not re.match("KVDB_|NOTIFY_SOCKET$", name)}
         # Other users can read a process's arguments, but not its environment.
         environment = {**inherited, **variables, "KVDB_HTTP_TOKENS": f"read+write+admin={token}"}
+        if self._settings:
+            environment["KVDB_OWNER_SETTINGS"] = self._settings
         while True:
             process = Process([self._binary, *arguments, *flags], environment)
             try:
@@ -289,7 +305,8 @@ class Launch:
             raise self.error(str(error)) from error
 
     def up(self, invitation: str, timeout: float | None = None) -> NodeClient:
-        return self.run(["up", "--p2p-listen="], {"KVDB_FLEET_JOIN": invitation} if invitation else {}, timeout)
+        arguments = ["up"] if "p2p.listen" in self._keys else ["up", "--p2p-listen="]
+        return self.run(arguments, {"KVDB_FLEET_JOIN": invitation} if invitation else {}, timeout)
 
     def rejoin(self, invitation: str) -> NodeClient:
         """Falls back on the saved grant if the invitation's issuer does not respond."""
@@ -307,15 +324,15 @@ class Launch:
             return client
         return self.synced(client)
 
-    def synced(self, client: NodeClient) -> NodeClient:
+    def synced(self, client: NodeClient, is_first: bool = False) -> NodeClient:
         try:
-            self._wait_synced(client)
+            self._wait_synced(client, is_first)
         except BaseException:
             client.close()
             raise
         return client
 
-    def _wait_synced(self, client: NodeClient) -> None:
+    def _wait_synced(self, client: NodeClient, is_first: bool) -> None:
         # Slow to import, and most programs start no replica.
         from http.client import HTTPConnection, HTTPException
 
@@ -327,14 +344,32 @@ class Launch:
                 body = response.read()
             return None if response.status == 200 else str(from_response(client.url, response.status, body)), body
 
-        process, cause = client._process, "no response"
+        process, cause, is_usable = client._process, "no response", False
         while process.status is None and (left := self._timeout - self._elapsed) > 0:
             with suppress(ConnectionError, TimeoutError, HTTPException):
-                if (found := self._obstacle(get)) is None:
+                is_usable = (found := self._obstacle(get)) is None
+                found, is_online = (found, True) if found else self._other_download(get)
+                if found is None:
                     return
                 cause = found
+                if not is_online and not is_first:
+                    break
             time.sleep(POLL_INTERVAL)
-        raise self._failure(process, f"it is not ready ({cause}) after the timeout of {self._timeout:g} s")
+        if not is_usable or process.status is not None:
+            raise self._failure(process, f"it is not ready ({cause}) after the timeout of {self._timeout:g} s")
+        log(logging.WARNING, f"the replica has started with {self._database}, but other keys may seem absent: {cause}")
+
+    def _other_download(self, get: Callable[[str], tuple[str | None, bytes]]) -> tuple[str | None, bool]:
+        """What the other granted databases lack, and whether a member is connected."""
+        cause, body = get("/v1/replica")
+        if cause:
+            return cause, True
+        replica = json.loads(body)
+        if not replica["grant"] or not set(replica["grant"]["databases"]) <= set(replica["downloaded"]):
+            # Unlike the grant, this leaves out databases that the fleet has yet to create.
+            cause, body = get("/v1/status")
+            cause = cause or json.loads(body)["replica"].get("not_ready")
+        return cause, replica["offline_seconds"] is None
 
     def _obstacle(self, get: Callable[[str], tuple[str | None, bytes]]) -> str | None:
         """A replica must have downloaded the client's database whole."""

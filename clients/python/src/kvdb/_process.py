@@ -1,8 +1,8 @@
 """Runs the `kvdb` binary as a child process that cannot outlive this one.
 
 The node's standard input is a socket. It stops on a byte, and kills itself when this process's end closes, as that does
-however this process ends. A separate process group keeps Ctrl-C from the node, so that the program can still use it while
-it shuts down.
+however this process ends. It ignores SIGTERM and SIGINT, and has its own process group, so that the program can still use
+it while it shuts down.
 
 On Linux, a socket that is bound but does not listen reserves the node's port. Otherwise another user could take the port
 of a dead node, and receive the requests of its clients. Forked children keep the reservation.
@@ -25,7 +25,13 @@ from ._errors import Error
 
 STOP_TIMEOUT = 20
 MAX_ERROR_LINES = 10
-LEVELS = {"INFO": logging.INFO, "WARN": logging.WARNING, "ERROR": logging.ERROR}
+LEVELS = {
+    "TRACE": logging.DEBUG,
+    "DEBUG": logging.DEBUG,
+    "INFO": logging.INFO,
+    "WARN": logging.WARNING,
+    "ERROR": logging.ERROR,
+}
 
 _logger = logging.getLogger("kvdb.node")
 _running: set["Process"] = set()
@@ -113,7 +119,7 @@ class Process:
                         self._ready_or_exited.set()
                     case [_, level, message] if level in LEVELS:
                         log(LEVELS[level], message)
-                        if level != "INFO":
+                        if LEVELS[level] > logging.INFO:
                             self._messages.append(message)
                     case [_, *_]:
                         self._messages.append(line.removeprefix("kvdb: "))
