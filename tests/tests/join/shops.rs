@@ -700,3 +700,34 @@ fn assert_no_siblings(host: &Host) {
     let count = |command| host.sh(command).lines().count();
     assert_eq!(count("export --siblings"), count("export"));
 }
+
+#[test]
+#[ignore = "slow"]
+fn deletes_that_a_restore_has_lost_do_not_fail_the_wait_of_an_add_only_till() {
+    let mut office = office();
+    let mut till = office.till("--replica default --add-only default:/7");
+    till.sh("put /7/archived v");
+    till.run(&WAIT);
+    office.sh("backup backup");
+    till.sh("put /7/sent v");
+    till.run(&WAIT);
+    let delete = |office: &Host| ["rm /7/archived", "rm /price"].map(|it| office.sh(it));
+    delete(&office);
+    wait_for("the deletes", || till.keys() == ["/7/sent"]);
+    till.sh("compact --min-age-seconds 0 --max-bytes 0 --alone");
+    till.0.stop();
+    office.wipe();
+    office.sh(&format!(
+        "restore backup {} --keep-identity",
+        office.data().display()
+    ));
+    office.start(&["up"]);
+    till.start(&["up"]);
+    till.run(&WAIT);
+    assert_eq!(office.keys(), ["/7/archived", "/7/sent", "/price"]);
+    assert_eq!(till.sh("replicas excluded --others").lines().count(), 2);
+    delete(&office);
+    wait_for("the list to empty itself", || {
+        till.sh("replicas excluded --others").is_empty()
+    });
+}

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use crdt::codec::cbor::{Reader, Writer};
 use crdt::internal::{Fate, Manifests};
-use crdt::limits::MAX_VALUE_BYTES;
+use crdt::limits::{MAX_UINT, MAX_VALUE_BYTES};
 use crdt::{
     Block, DatabaseId, Dot, Env, Key, KeyRange, Order, Prefix, Projection, ReplicaId, Row,
     VersionVector, View,
@@ -166,8 +166,19 @@ impl HeldDeletes {
                 CopyRecord::load(records, &database)?,
                 Update::new(records, database),
             );
-            for write in &excluded {
-                update.exclude(&mut record, write)?;
+            let writers = view.state()?.vv;
+            for mut write in excluded {
+                // The fleet lacks another node's value only after a restore, which has probably lost its delete too.
+                let is_sites = |dot: &Dot| {
+                    let writer = writers.get(&dot.replica);
+                    writer.is_some_and(|it| record.site.contains(&it.author.public_key))
+                };
+                if write.foreign.iter().any(is_sites)
+                    && !scope.is_some_and(|it| it.add_only.covers(&write.key))
+                {
+                    write.foreign.clear();
+                }
+                update.exclude(&mut record, &write)?;
             }
             self.save(&mut update, &mut record);
             update.commit(&record)?;
@@ -258,6 +269,8 @@ impl HeldDeletes {
                 let row = view.row(&key)?;
                 let winner = row.siblings().iter().find(|it| !is_deleted(&it.dot));
                 let mut write = ExcludedWrite::of(&key, winner);
+                // As another node's write, it stays listed until these values are gone, however they are touched.
+                (write.foreign, write.generation) = (op.superseded, MAX_UINT);
                 write.value = winner
                     .map(|it| crate::list::value(view, &key, it))
                     .transpose()?;

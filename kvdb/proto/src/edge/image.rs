@@ -9,15 +9,15 @@ use crdt::internal::{Manifests, keeps_expiry_of, mirror, updates_id};
 use crdt::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use crdt::snapshot::{Chunk, chunk_hash};
 use crdt::{
-    Change, Check, DatabaseId, Dot, Expiry, Key, KeyRange, Order, Prefix, Projection, ReplicaId,
-    RequestId, Row, Sibling, Stamp, VersionVector, View,
+    Block, Change, Check, DatabaseId, Dot, Expiry, Key, KeyRange, Op, Order, Prefix, Projection,
+    ReplicaId, ReplicaState, RequestId, Row, Sibling, Stamp, VersionVector, View,
 };
 
 use super::held::hash;
 use super::rebase::RebaseError;
 use super::records::{List, Records, Update, read_dot};
 use super::scope::Scope;
-use super::unsent::block;
+use super::unsent::{block, unsent_blocks};
 
 /// The first byte of the keys in an image.
 const HEADER: u8 = 0;
@@ -46,7 +46,7 @@ pub(super) struct Header {
     pub(super) others: BTreeSet<ReplicaId>,
     /// The writers of the site's other replicas.
     pub(super) mates: BTreeSet<ReplicaId>,
-    /// Hashes of the keys in the site's unsent blocks; `None` if some of those are compacted.
+    /// Hashes of the keys that the site's retained, unsent blocks change; `None` if the fleet lacks only the site's blocks.
     pub(super) own_keys: Option<BTreeSet<[u8; 8]>>,
 }
 
@@ -362,10 +362,7 @@ impl ImagePlan {
             writers: self.writers(view, &state.merged())?,
             others: signed_by(&|it| !self.site.contains(it)),
             mates: signed_by(&|it| self.site.contains(it) && *it != self.me),
-            own_keys: self.own_keys(
-                view,
-                &super::unsent::unsent_blocks(&state, &self.fleet, &self.site),
-            )?,
+            own_keys: self.own_keys(view, &state)?,
             merged: state.merged(),
         };
         let mut add_only = Writer::default();
@@ -377,18 +374,25 @@ impl ImagePlan {
         update.put(List::Image, &[HEADER], header.encode())
     }
 
+    /// Without its block, a delete or touch has no known author. It counts as the site's only if the fleet lacks no other node's
+    /// blocks, so that what a restore has lost never fails a wait for the site's writes.
     fn own_keys(
         &self,
         view: &impl View,
-        unsent: &VersionVector,
+        state: &ReplicaState,
     ) -> Result<Option<BTreeSet<[u8; 8]>>, RebaseError> {
+        let unsent = unsent_blocks(state, &self.fleet, &self.site);
+        if unsent.dominates(&state.merged().beyond(&self.fleet)) {
+            return Ok(None);
+        }
+        let is_add =
+            |op: &Op| op.change != Change::Tombstone && self.scope.add_only.covers(&op.key);
         let mut keys = BTreeSet::new();
         for (replica, last) in unsent.iter() {
-            for seq in self.fleet.get(&replica) + 1..=last {
-                let Some(block) = block(view, &Dot { replica, seq })? else {
-                    return Ok(None);
-                };
-                keys.extend(block.ops().iter().map(|it| hash(&it.key)));
+            for seq in self.fleet.get(&replica).max(state.floors.get(&replica)) + 1..=last {
+                let block = block(view, &Dot { replica, seq })?;
+                let ops = block.iter().flat_map(Block::ops);
+                keys.extend(ops.filter(|it| !is_add(it)).map(|it| hash(&it.key)));
             }
         }
         Ok(Some(keys))
@@ -400,7 +404,7 @@ impl ImagePlan {
         view: &impl View,
         merged: &VersionVector,
     ) -> Result<BTreeSet<ReplicaId>, RebaseError> {
-        let matters = |op: &crdt::Op| op.key.is_reserved() || self.scope.covers(&op.key);
+        let matters = |op: &Op| op.key.is_reserved() || self.scope.covers(&op.key);
         let mut writers = BTreeSet::new();
         for (replica, last) in merged.beyond(&self.fleet).iter() {
             for seq in self.fleet.get(&replica) + 1..=last {
