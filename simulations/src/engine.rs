@@ -169,7 +169,7 @@ impl World {
             random: &mut draw,
         };
         if !is_holder {
-            kvdb_proto::internal::follow_site(&mut process.engine, process.machine.access());
+            kvdb_proto::internal::follow_edge_rules(&mut process.engine, process.machine.access());
         }
         let outcome = Screened::default().turn(&mut process.engine, tasks, &mut env);
         process.random = random;
@@ -257,7 +257,7 @@ impl World {
         let node = self.nodes.get_mut(id)?;
         let (now, signer) = (node.clock.read(self.now), node.author);
         let process = node.process_mut()?;
-        kvdb_proto::internal::follow_site(&mut process.engine, process.machine.access());
+        kvdb_proto::internal::follow_edge_rules(&mut process.engine, process.machine.access());
         let disk = process.engine.store();
         let (before, said) = (disk.history().len(), disk.said_synced());
         let (signer, random) = (&signer, &mut || process.random.next());

@@ -3,6 +3,7 @@
 mod access;
 mod accidents;
 mod counters;
+mod devices;
 mod founder;
 mod imports;
 mod offline;

@@ -42,6 +42,7 @@ pub(super) async fn describe(replica: &Replica) -> Result<ReplicaProgress, Probl
     let (excluded, names) = (backlog.excluded.into_iter(), edge.names().into_iter());
     Ok(ReplicaProgress {
         downloaded: strings(downloaded(replica)),
+        dropped_values: backlog.dropped,
         excluded_writes: excluded
             .map(|(name, count)| (name.to_string(), count))
             .collect(),

@@ -5,6 +5,7 @@
 
 mod codec;
 pub(crate) mod edge;
+mod evictions;
 mod follower;
 mod health;
 pub(crate) mod hold;

@@ -29,6 +29,8 @@ pub struct Backlog {
     pub excluded: BTreeMap<DatabaseName, u64>,
     /// The number of [lost writes](Replica::lost) in each database that has any.
     pub lost: BTreeMap<DatabaseName, u64>,
+    /// The expired and deleted values that this replica has ever dropped for lack of space, before the fleet confirmed them.
+    pub dropped: u64,
     /// The time since a member last responded, or since the start; `None` while online.
     pub offline_for: Option<Duration>,
 }
@@ -172,6 +174,7 @@ impl Replica {
                 .map(|all| all.iter().map(count).sum()),
             excluded: counts(&records, Authors::Site),
             lost: counts(&records, Authors::Others),
+            dropped: records.values().map(|it| it.dropped).sum(),
             offline_for: self.status().offline_since.map(|at| at.elapsed()),
         })
     }

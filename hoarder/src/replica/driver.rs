@@ -156,8 +156,11 @@ impl Driver {
                 self.store.sessions(*id).await,
             );
             let is_built = sessions.is_downloading && copy.is_built().await;
+            let limits = (copy.space(), copy.is_history_full());
             let sample = copy.view(move |view| {
-                CopySample::of((&edge, &me), &record, (sessions, is_built), view)
+                let mut sample = CopySample::of((&edge, &me), &record, (sessions, is_built), view)?;
+                (sample.space, sample.is_history_full) = limits;
+                Ok(sample)
             });
             // The store reports its own failures.
             samples.extend(sample.await.ok().map(|it| (*id, it)));
@@ -240,6 +243,18 @@ impl Driver {
                 }
                 switched?;
                 tracing::info!(database = %record.name, "rebase complete");
+            }
+            EdgeAction::Survey(survey) => {
+                let (id, copy) = (survey.record.id(), self.copy(&survey.record).await?);
+                let evictor = copy.survey(*survey).await?;
+                self.machine.surveyed(id, evictor, self.started.elapsed());
+            }
+            EdgeAction::Evict(id, evictor) => {
+                let record = records.get(&id).ok_or("the copy has no record")?;
+                if record.eviction.is_none() {
+                    tracing::warn!(database = %record.name, "short of space and unable to send; dropping expired and deleted values until the next rebase");
+                }
+                self.copy(record).await?.evict(*evictor).await?;
             }
             EdgeAction::ReleaseDeletes(id) => {
                 let copy = self

@@ -59,6 +59,8 @@ pub mod internal {
     }
 
     pub use crate::edge::callers::{check_grant, needs_time, prepare_at_edge, prepare_standalone};
+    pub use crate::edge::eviction::survey::{Survey, lacking_for_switch};
+    pub use crate::edge::eviction::{Eviction, Evictor};
     pub use crate::edge::excluded::{
         Authors, SUBTOTAL, decode_excluded, encode_excluded, excluded_page,
     };
@@ -72,7 +74,7 @@ pub mod internal {
         Completeness, CopyPhase, CopyRecord, RecordBatch, RecordScan, Records, Update,
     };
     pub use crate::edge::scope::{
-        EdgeRules, Scope, edge_rules, follow_site, is_in_site, may_replace, own_scope,
+        EdgeRules, Scope, edge_rules, follow_edge_rules, is_in_site, may_replace, own_scope,
     };
     pub use crate::edge::switch::{Switch, SwitchPlan, is_built};
     pub use crate::edge::unsent::{obstacles, unsent_blocks};

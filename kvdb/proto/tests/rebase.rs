@@ -5,9 +5,12 @@
 
 #[path = "rebase/add_only.rs"]
 mod add_only;
+#[path = "rebase/eviction.rs"]
+mod eviction;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::LazyLock;
 
 use bytes::Bytes;
 use crdt::ballots::Ballots;
@@ -30,7 +33,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 
-const DB: DatabaseId = DatabaseId([7; 32]);
+static DB: LazyLock<DatabaseId> = LazyLock::new(|| DatabaseId::of(&"shop".parse().unwrap(), 0));
 const HOLDERS: u8 = 2;
 
 fn site() -> BTreeSet<[u8; 32]> {
@@ -65,13 +68,15 @@ struct Node {
     random: StdRng,
     now: WallTime,
     held: HeldDeletes,
+    /// Those of an eviction, until the next rebase.
+    records: RefCell<BTreeMap<Vec<u8>, Bytes>>,
 }
 
 /// Two holders and three replicas.
 fn nodes(seed: u64) -> [Node; 5] {
     [0, 1, 2, 3, 4].map(|number| {
         let mut store = MemoryStore::with_values_apart_above(8);
-        store.create(DB);
+        store.create(*DB);
         let random = StdRng::seed_from_u64(seed * 5 + u64::from(number));
         Node {
             number,
@@ -80,6 +85,7 @@ fn nodes(seed: u64) -> [Node; 5] {
             random,
             now: WallTime(1_000),
             held: HeldDeletes::default(),
+            records: RefCell::default(),
         }
     })
 }
@@ -87,7 +93,7 @@ fn nodes(seed: u64) -> [Node; 5] {
 impl Node {
     fn open(number: u8, store: &MemoryStore) -> Replica {
         let state = store.view(&DB).unwrap().state().unwrap();
-        let mut replica = Replica::resume(DB, state, PendingLimits::default());
+        let mut replica = Replica::resume(*DB, state, PendingLimits::default());
         replica.remove_all_duplicates(number < HOLDERS);
         set_site(&mut replica, Some(site().into()));
         replica
@@ -218,7 +224,7 @@ impl Node {
             at = piece.next;
         }
         let mut step = self.replica.stage(writes, Vec::new());
-        let mut join = SnapshotJoin::new(DB, head, self.replica.meta().revision).unwrap();
+        let mut join = SnapshotJoin::new(*DB, head, self.replica.meta().revision).unwrap();
         loop {
             self.commit(step);
             meanwhile(self);
@@ -249,18 +255,18 @@ impl Node {
     /// Returns the excluded writes.
     fn rebase(&mut self, holder: &Self, prefixes: &str) -> Vec<ExcludedWrite> {
         let plan = ImagePlan {
-            database: DB,
+            database: *DB,
             scope: scope(prefixes),
             site: site(),
             me: [self.number; 32],
             fleet: holder.replica.vv(),
         };
-        let (image, mut excluded) = (RefCell::new(BTreeMap::new()), Vec::new());
+        let (image, mut excluded) = (std::mem::take(&mut self.records), Vec::new());
         let mut is_saved = false;
         self.join(holder, Purpose::ReplaceAndLose, |node| {
             if !std::mem::replace(&mut is_saved, true) {
-                let revision = prepare_image(&image, DB, &node.view()).unwrap();
-                let mut update = Update::new(&image, DB);
+                let revision = prepare_image(&image, *DB, &node.view()).unwrap();
+                let mut update = Update::new(&image, *DB);
                 plan.complete(&mut update, &node.view(), revision).unwrap();
                 update.flush().unwrap();
             }
@@ -298,7 +304,7 @@ impl Node {
     fn release_deletes(&mut self, prefixes: &str) -> Vec<ExcludedWrite> {
         let (mut held, scope) = (std::mem::take(&mut self.held), scope(prefixes));
         let ((blocks, excluded), _) =
-            self.turn(|_, env, view, _| held.search(DB, Some(&scope), view, env).unwrap());
+            self.turn(|_, env, view, _| held.search(*DB, Some(&scope), view, env).unwrap());
         assert!(blocks.iter().all(|it| scope.permits(it)));
         self.held = held;
         self.deliver(blocks);
@@ -365,7 +371,13 @@ impl Model {
             ops.push(op);
         }
         node.batch(request(step).filter(|_| random.random()), ops);
-        for (value, touch) in touched.iter().flat_map(|key| node.entries(key)) {
+        for key in touched {
+            self.touched(node, key);
+        }
+    }
+
+    fn touched(&mut self, node: &Node, key: &str) {
+        for (value, touch) in node.entries(key) {
             if self.touches.get(&value).is_none_or(|it| touch.beats(*it)) {
                 self.touches.insert(value, touch);
             }
@@ -652,7 +664,7 @@ fn manifest_affects_neither_other_keys_nor_later_writes() {
     let replica = holder.blocks()[0].dot().replica;
     let originals: Vec<_> = (1..9).map(|seq| (Dot { replica, seq }, false)).collect();
     let draft = Draft {
-        database: DB,
+        database: *DB,
         author: Author {
             public_key: [9; 32],
             nonce: 1,
@@ -678,7 +690,7 @@ fn manifest_ends_a_term_and_outlives_the_next() {
     let [mut holder, _, mut till, mut other, _] = nodes(0);
     let promise = |node: &mut Node| {
         let ((term, block), _) =
-            node.turn(|_, env, view, _| Ballots::read(DB, view).unwrap().promise(0, env).unwrap());
+            node.turn(|_, env, view, _| Ballots::read(*DB, view).unwrap().promise(0, env).unwrap());
         node.deliver(vec![block]);
         term
     };
@@ -690,7 +702,7 @@ fn manifest_ends_a_term_and_outlives_the_next() {
     }];
     let propose = |node: &mut Node, term| {
         node.turn(|_, env, view, _| {
-            Ballots::read(DB, view)
+            Ballots::read(*DB, view)
                 .unwrap()
                 .propose(&term, &writes, env, view)
                 .unwrap()
@@ -707,12 +719,15 @@ fn manifest_ends_a_term_and_outlives_the_next() {
     let term = promise(&mut holder);
     let proposal = propose(&mut holder, term).unwrap();
     holder.deliver(proposal.blocks);
-    let (_, chosen) = Ballots::read(DB, &holder.view())
+    let (_, chosen) = Ballots::read(*DB, &holder.view())
         .unwrap()
         .unfinished()
         .unwrap();
     holder.deliver(chosen);
-    assert_eq!(Ballots::read(DB, &holder.view()).unwrap().unsettled(), None);
+    assert_eq!(
+        Ballots::read(*DB, &holder.view()).unwrap().unsettled(),
+        None
+    );
     holder.replica = Node::open(0, &holder.store);
     holder.pull(&other);
     assert_eq!(holder.values(), ["kept"]);

@@ -130,14 +130,14 @@ impl Gauge {
         let (before, mut added): (u64, u64) = (self.work_bytes.load(Relaxed), bytes(tasks));
         let (mut space, mut screened) = (self.space(), Screened::default());
         let is_staging = tasks.iter().any(Task::is_staging);
-        if space.level >= Level::Full
+        if space.refuses_puts(engine)
             || is_staging
             || engine.joining()
             || before % MEASURE_BYTES + added >= MEASURE_BYTES
         {
             space = self.measure();
         }
-        if space.level >= Level::Full || is_staging {
+        if space.refuses_puts(engine) || is_staging {
             let policy = self.policy().unwrap_or_default();
             // Screening reads the disk, for which the readers of this lock must not wait.
             let mut oversized = self.oversized.lock().clone();

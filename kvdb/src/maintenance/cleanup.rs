@@ -8,6 +8,7 @@ use crdt::{DatabaseId, Expiry};
 use futures::future::{OptionFuture, join_all};
 use kvdb_proto::expiry::{CleanupAction, CleanupMachine, CleanupOptions, Scan, Scanned, internal};
 use kvdb_proto::internal::is_withheld;
+use kvdb_proto::replication::internal::{Contact, contacts};
 use kvdb_proto::{ReadError, WriteError};
 use libp2p::PeerId;
 
@@ -69,6 +70,7 @@ impl Cleanup {
                     machine.scanned(scanned);
                 }
                 CleanupAction::Consult(database) => {
+                    let contacts = self.contacts(database).await;
                     let replicas = self.consult_replicas(database).await;
                     let (horizon, absent) = self.consult(database, surveys).await.unzip();
                     machine.consulted(horizon.filter(|_| replicas.is_some()));
@@ -82,6 +84,7 @@ impl Cleanup {
                     internal::replicas_consulted(
                         &mut machine,
                         replicas.into_iter().flatten().chain(absent).collect(),
+                        contacts.unwrap_or_default(),
                     );
                 }
                 CleanupAction::Delete(database, ops, durability) => {
@@ -150,6 +153,11 @@ impl Cleanup {
         let survey = surveys.start(net, database).await?;
         super::clocks::catch_up(&shared, &survey.merged).await?;
         Some((horizon, survey.absent))
+    }
+
+    async fn contacts(&self, database: DatabaseId) -> Option<BTreeMap<PeerId, Contact>> {
+        let (net, now) = (self.net.as_ref()?, self.clocks.own.known()?);
+        net.call(move |it| contacts(it, database, now)).await
     }
 
     async fn consult_replicas(

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use crdt::{DatabaseId, DatabaseName};
 use kvdb_proto::engine::growth::Pressure;
 use kvdb_proto::engine::history::HistoryOptions;
-use kvdb_proto::engine::internal::Level;
+use kvdb_proto::engine::internal::{Level, replica_advice};
 use kvdb_proto::health::{Findings, Reason, Sample, Subject};
 use kvdb_proto::histogram::Histogram;
 use kvdb_proto::limits::{DISK_STALL_TIMEOUT, HEAL_PROBE_BYTES, MAX_OPEN_DATABASES};
@@ -61,7 +61,9 @@ impl Shards {
             if space.reserve == 0 {
                 continue;
             }
-            let advice = "delete keys, drop a database or add space";
+            let policy = shard.engine.gauge().policy().unwrap_or_default();
+            let advice = replica_advice(&policy, None)
+                .unwrap_or("delete keys, drop a database or add space");
             let (needed, least) = (
                 space.needed().div_ceil(1 << 20),
                 self.warn_below.load(Relaxed),

@@ -11,9 +11,11 @@ use hoarder_proto::internal::{
 };
 use kvdb_proto::PeerId;
 use kvdb_proto::clock::internal::{Offset, Terms};
+use kvdb_proto::engine::internal::Space;
 use kvdb_proto::engine::machine::Work;
 use kvdb_proto::internal::{
-    CopyPhase, CopyRecord, HeldDeletes, Switch, SwitchPlan, Update, is_built, prepare_image,
+    CopyPhase, CopyRecord, Evictor, HeldDeletes, Survey, Switch, SwitchPlan, Update, is_built,
+    prepare_image,
 };
 use kvdb_proto::replication::access::Access;
 use kvdb_proto::replication::internal::{download, sessions};
@@ -38,6 +40,8 @@ pub(crate) struct SimEdge {
     pub(super) writes_left: Option<u32>,
     /// The disk has no space for a rebase.
     pub(super) lacks_space: bool,
+    /// What the replica sees of its disk.
+    pub(super) space: Space,
 }
 
 impl World {
@@ -95,10 +99,10 @@ impl World {
                 is_built(&process.engine, &database),
             );
             let view = process.engine.store().view(&database).ok()?;
-            Some((
-                database,
-                CopySample::of((edge, &me), records.get(&database)?, network, &view).ok()?,
-            ))
+            let mut sample =
+                CopySample::of((edge, &me), records.get(&database)?, network, &view).ok()?;
+            sample.space = state.space;
+            Some((database, sample))
         };
         let connected =
             (0..self.nodes.len()).filter(|it| self.net.conns_of(id, *it).next().is_some());
@@ -246,6 +250,8 @@ impl World {
                     self.edge_action(id, next)?;
                 }
             }
+            EdgeAction::Survey(survey) => self.survey_at_edge(id, &survey)?,
+            EdgeAction::Evict(_, evictor) => self.evict_at_edge(id, *evictor)?,
             EdgeAction::ReleaseDeletes(database) => self.release_at_edge(id, database)?,
             EdgeAction::DropRegained(record) => {
                 let view = self.process(id)?.engine.store().view(&record.id()).ok()?;
@@ -323,6 +329,27 @@ impl World {
             }
             self.edge_wrote(id)?;
         }
+    }
+
+    fn survey_at_edge(&mut self, id: NodeId, survey: &Survey) -> Option<()> {
+        let (database, now) = (survey.record.id(), self.since_start(id).duration());
+        let view = self.process(id)?.engine.store().view(&database).ok()?;
+        let evictor = survey.run(&view, self.view().wall(id, self.now), 0).ok()?;
+        self.edge_machine(id)?.surveyed(database, evictor, now);
+        Some(())
+    }
+
+    fn evict_at_edge(&mut self, id: NodeId, mut evictor: Evictor) -> Option<()> {
+        let records = Rc::clone(&self.fleet.edges.get(&id)?.records);
+        while self
+            .turn_at_once(id, |engine, env| {
+                evictor.step(engine, &*records, env).ok()?
+            })
+            .is_some()
+        {
+            self.edge_wrote(id)?;
+        }
+        Some(())
     }
 
     fn release_at_edge(&mut self, id: NodeId, database: DatabaseId) -> Option<()> {

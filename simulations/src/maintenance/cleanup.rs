@@ -6,6 +6,7 @@ use crdt::{LocalOp, RequestId, Store as _, View as _, WallTime};
 use kvdb_proto::engine::machine::{Reply, Work};
 use kvdb_proto::expiry::{CleanupAction, CleanupMachine, CleanupOptions, Scan, Scanned, internal};
 use kvdb_proto::limits::CLOCK_TOLERANCE_MS;
+use kvdb_proto::replication::internal::contacts;
 use kvdb_proto::{PeerId, WriteError};
 
 use super::Network;
@@ -54,9 +55,13 @@ impl World {
                     } else {
                         world.survey(id, database)
                     };
+                    let known = world.process_mut(id).zip(horizon);
+                    let contacts = known
+                        .map(|(it, now)| contacts(&mut it.machine, database, now))
+                        .unwrap_or_default();
                     machine.consulted(horizon.filter(|_| absent.is_some()));
                     replicas.extend(absent.into_iter().flatten().map(|peer| (peer, None)));
-                    internal::replicas_consulted(&mut machine, replicas);
+                    internal::replicas_consulted(&mut machine, replicas, contacts);
                     world.clean_up(id, machine);
                 };
                 if self.fleet.is_enabled() {

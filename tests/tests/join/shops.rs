@@ -8,7 +8,7 @@ const WAIT: [&str; 3] = ["wait", "--wait", "1m"];
 
 impl Host {
     #[track_caller]
-    fn sh(&self, line: &str) -> String {
+    pub(super) fn sh(&self, line: &str) -> String {
         self.run(&line.split(' ').collect::<Vec<_>>())
     }
 
@@ -29,7 +29,7 @@ impl Host {
         self.0.request("PUT", &path, "v").unwrap().json()
     }
 
-    fn keys(&self) -> Vec<String> {
+    pub(super) fn keys(&self) -> Vec<String> {
         let client = kvdb_client::Client::new([self.0.url()]).unwrap();
         let entries = client
             .database(&"default".parse().unwrap())

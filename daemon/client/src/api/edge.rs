@@ -94,6 +94,9 @@ pub struct ReplicaProgress {
     /// The granted databases that the replica has downloaded whole. Those may be out of date; any other lacks keys.
     #[serde(default)]
     pub downloaded: Vec<String>,
+    /// The expired and deleted values that the replica has ever dropped for lack of space, before the fleet confirmed them.
+    #[serde(default)]
+    pub dropped_values: u64,
     /// The number of excluded writes in each database that has any.
     pub excluded_writes: BTreeMap<String, u64>,
     /// Null until all members are upgraded.
@@ -130,6 +133,9 @@ impl std::fmt::Display for ReplicaProgress {
             Some(1) => write!(f, ", 1 write to send"),
             Some(count) => write!(f, ", {count} writes to send"),
         }?;
+        if self.dropped_values > 0 {
+            write!(f, ", {} dropped unsent", self.dropped_values)?;
+        }
         match self
             .excluded_writes
             .values()

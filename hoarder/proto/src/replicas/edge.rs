@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crdt::internal::partition::base_name;
-use crdt::{DatabaseId, DatabaseName, Dot};
+use crdt::{DatabaseId, DatabaseName, Dot, Prefix};
 use kvdb_proto::PeerId;
 use kvdb_proto::health::{Findings, FleetSample, Reason, Subject};
 use kvdb_proto::internal::{Completeness, CopyPhase, CopyRecord, Scope, edge_rules};
@@ -107,6 +107,16 @@ impl Edge {
         self.terms.as_ref().map(|it| &it.grant)
     }
 
+    /// What a rebase may reissue.
+    pub(super) fn rebase_scope(&self, me: &PeerId, name: &DatabaseName) -> Option<Scope> {
+        let grant = self.grant()?;
+        Some(
+            grant
+                .scope(me, name)
+                .unwrap_or_else(|| grant.scope_of(me, [Prefix::root()].into())),
+        )
+    }
+
     /// The names of the members and of the site's replicas.
     pub fn names(&self) -> BTreeMap<PeerId, String> {
         let names = MemberNames(
@@ -179,13 +189,19 @@ impl Edge {
         granted.is_some_and(|it| it.holders.contains(member))
     }
 
-    /// The replica's access rules. The site has no access to a copy that is half rebased.
+    /// The replica's access rules. The site has no access to a copy that is evicted.
     pub fn rules(&self, me: &PeerId, records: &CopyRecords) -> AccessRules {
         let (mut rules, mut databases) = (self.follower.rules(), BTreeSet::new());
         let limits = edge_rules(&mut rules);
         limits
             .discarded
             .extend(records.values().flat_map(|it| &it.discarded));
+        for (id, record) in records {
+            limits.switching.extend(record.is_rebasing.then_some(*id));
+            limits
+                .evicted
+                .extend(record.eviction.clone().map(|it| (*id, it)));
+        }
         if let Some(grant) = self.grant() {
             let mut keys = self.site_keys(*me);
             keys.extend(records.values().flat_map(|it| &it.site));
@@ -210,7 +226,7 @@ impl Edge {
             databases.extend(
                 records
                     .get(&id)
-                    .is_none_or(|it| !it.is_rebasing)
+                    .is_none_or(|it| it.eviction.is_none())
                     .then_some(id),
             );
         }

@@ -9,10 +9,13 @@ use crdt::internal::partition::base_name;
 use crdt::{Backoff, DatabaseId, DatabaseName, VersionVector};
 use kvdb_proto::PeerId;
 use kvdb_proto::health::{FleetSample, Reason, Subject};
-use kvdb_proto::internal::{Completeness, CopyPhase, CopyRecord, SwitchPlan, edge_rules};
+use kvdb_proto::internal::{
+    Completeness, CopyPhase, CopyRecord, Evictor, Survey, SwitchPlan, edge_rules,
+};
 use kvdb_proto::replication::access::AccessRules;
 
 use super::edge::Edge;
+use super::evictions::Evictions;
 use super::hold::{KEEP_OPEN, LongPoll, PollReply};
 use super::poller::{Outcome, Poller};
 use super::rebaser::{Rebaser, Step};
@@ -64,6 +67,10 @@ pub enum EdgeAction {
     Download(DatabaseId, Option<PeerId>),
     /// Run a `Switch`, and call [`EdgeMachine::switched`]. Without a plan, it completes an interrupted one.
     Switch(CopyRecord, Option<SwitchPlan>),
+    /// Run the survey, and call [`EdgeMachine::surveyed`].
+    Survey(Box<Survey>),
+    /// Run all steps of an eviction.
+    Evict(DatabaseId, Box<Evictor>),
     /// Release the held deletes, and call [`EdgeMachine::released`].
     ReleaseDeletes(DatabaseId),
     /// Call [`CopyRecord::drop_regained`].
@@ -102,6 +109,7 @@ pub struct EdgeMachine {
     /// The members whose last response gave this replica its site's turn. A held poll does not repeat that.
     turns: BTreeSet<PeerId>,
     rebaser: Rebaser,
+    evictions: Evictions,
     rules: Option<AccessRules>,
     pause: Backoff,
 }
@@ -118,6 +126,7 @@ impl EdgeMachine {
             pollers: BTreeMap::new(),
             turns: BTreeSet::new(),
             rebaser: Rebaser::default(),
+            evictions: Evictions::default(),
             rules: None,
             pause: PAUSE,
         }
@@ -145,6 +154,17 @@ impl EdgeMachine {
                     .findings
                     .add(Reason::SyncStalled, || (Subject::database(&name), message));
             }
+        }
+        if let Some((id, needed)) = self.evictions.refusing
+            && let Some(name) = records.get(&id).map(|it| base_name(&it.name))
+        {
+            let message = format!(
+                "this replica refuses puts until {} MiB are free, which it needs to send its writes to {name}; reconnect it, let values expire, or add disk space",
+                needed.div_ceil(1 << 20)
+            );
+            sample
+                .findings
+                .add(Reason::DiskFull, || (Subject::database(&name), message));
         }
         sample
     }
@@ -175,7 +195,18 @@ impl EdgeMachine {
         let granted = self.adopt(seen, &mut records, &mut actions);
         self.track(seen, &granted, now);
         let switch = self.rebase(seen, &mut records, &mut actions, now);
-        let mut rules = self.edge.rules(&self.me, &records);
+        let eviction = self.evict(seen, &records, now);
+        let mut rules = match &eviction {
+            // The copy must be cut off before its first eviction.
+            Some(EdgeAction::Evict(id, _)) => {
+                let mut records = records.clone();
+                records
+                    .entry(*id)
+                    .and_modify(|it| _ = it.eviction.get_or_insert_default());
+                self.edge.rules(&self.me, &records)
+            }
+            _ => self.edge.rules(&self.me, &records),
+        };
         edge_rules(&mut rules)
             .stuck
             .extend(self.rebaser.stuck.keys());
@@ -198,6 +229,8 @@ impl EdgeMachine {
         }
         targets.extend(self.edge.site());
         actions.push(EdgeAction::Connect(targets));
+        // It changes the record, which an action after it would overwrite.
+        actions.extend(eviction);
         actions
     }
 
@@ -248,6 +281,12 @@ impl EdgeMachine {
                 }
                 record.phase = CopyPhase::Granted;
                 record.site.extend(&site);
+                // Evictions are blocks that no holder has. Without any, there is nothing to rebase.
+                if !record.is_rebasing
+                    && sample.is_some_and(|it| it.base.is_some() && it.obstacles.is_empty())
+                {
+                    record.eviction = None;
+                }
                 if seen.records.get(&id) != Some(record) {
                     actions.push(EdgeAction::Store(record.clone()));
                 }
@@ -321,7 +360,7 @@ impl EdgeMachine {
                 Step::Switch(id) => {
                     let plan = |record: &mut CopyRecord| {
                         let (scope, sample) = (
-                            self.edge.grant()?.scope(&self.me, &record.name)?,
+                            self.edge.rebase_scope(&self.me, &record.name)?,
                             seen.samples.get(&id)?,
                         );
                         let fleet = sample.base.map(|_| sample.fleet.clone())?;
@@ -336,6 +375,33 @@ impl EdgeMachine {
             }
         }
         switches
+    }
+
+    /// Returns the eviction that the last survey has planned, or the next survey.
+    fn evict(
+        &mut self,
+        seen: &EdgeObservation,
+        records: &CopyRecords,
+        now: Moment,
+    ) -> Option<EdgeAction> {
+        let planned = self.evictions.planned.take();
+        if records.values().any(|it| it.is_rebasing) || self.edge.grant()?.base.read_only {
+            return None;
+        }
+        if let Some((id, evictor)) = planned.filter(|it| seen.samples.contains_key(&it.0)) {
+            self.pause = PAUSE;
+            return Some(EdgeAction::Evict(id, Box::new(evictor)));
+        }
+        let link = (self.is_online(), &self.rebaser.stuck);
+        let (id, set_aside) = self.evictions.next(seen, link, now)?;
+        let (record, sample) = (records.get(&id)?.clone(), seen.samples.get(&id)?);
+        Some(EdgeAction::Survey(Box::new(Survey {
+            scope: self.edge.rebase_scope(&self.me, &record.name)?,
+            record,
+            confirmed: sample.confirmed.clone(),
+            space: sample.space,
+            set_aside,
+        })))
     }
 
     /// Lists the unsent writes of the copies that have left the grant. The copies stay, because a restore of the fleet can undo a
@@ -506,6 +572,14 @@ impl EdgeMachine {
         };
         self.rebaser.failed(database, cause, now);
         Some(EdgeAction::Download(database, None))
+    }
+
+    /// Completes [`EdgeAction::Survey`].
+    pub fn surveyed(&mut self, database: DatabaseId, evictor: Option<Evictor>, now: Moment) {
+        if evictor.is_some() {
+            self.pause = PAUSE;
+        }
+        self.evictions.surveyed(database, evictor, now);
     }
 
     /// Completes [`EdgeAction::ReleaseDeletes`].

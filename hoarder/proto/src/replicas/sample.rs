@@ -2,6 +2,7 @@
 
 use crdt::{Dot, VersionVector, View};
 use kvdb_proto::PeerId;
+use kvdb_proto::engine::internal::Space;
 use kvdb_proto::internal::{CopyRecord, RebaseError, obstacles, unsent_blocks};
 use kvdb_proto::replication::internal::Sessions;
 
@@ -31,6 +32,11 @@ pub struct CopySample {
     pub unsent: VersionVector,
     /// See [`Download`].
     pub download: Download,
+    /// Its disk. The driver sets this and the next field.
+    pub space: Space,
+    /// It refuses puts because of its unsent history.
+    pub is_history_full: bool,
+    pub(super) history_bytes: u64,
     pub(super) sessions: Sessions,
     /// The ready holders that have a session, and whether the copy has caught up with each.
     pub(super) holders: Vec<(PeerId, bool)>,
@@ -61,6 +67,7 @@ impl CopySample {
             merged: state.merged(),
             unsent: unsent_blocks(&state, &confirmed, &record.site),
             confirmed,
+            history_bytes: state.meta.history_bytes,
             reaches_site: edge.site().keys().any(|it| sessions.open.contains_key(it)),
             download: match (sessions.is_downloading, is_built) {
                 (false, _) => Download::None,
@@ -76,7 +83,18 @@ impl CopySample {
         }
         if sample.holders.len() >= majority(quorum.ready.len()) {
             sample.base = sample.holders.first().map(|it| it.0);
-            if let Some(scope) = edge.grant().and_then(|it| it.scope(me, &record.name)) {
+            if record.eviction.is_some() {
+                let next = |(replica, _)| Dot {
+                    replica,
+                    seq: sample.fleet.get(&replica) + 1,
+                };
+                sample.obstacles = sample
+                    .merged
+                    .beyond(&sample.fleet)
+                    .iter()
+                    .map(next)
+                    .collect();
+            } else if let Some(scope) = edge.grant().and_then(|it| it.scope(me, &record.name)) {
                 sample.obstacles = obstacles(view, &sample.merged, &sample.fleet, &scope)?;
             }
         }

@@ -164,10 +164,9 @@ impl CopyRecord {
         let (state, mut update) = (view.state()?, Update::new(records, self.id()));
         let mark = unsent_blocks(&state, sent, &self.site);
         self.phase = CopyPhase::Revoked(0);
-        if mark
-            .iter()
-            .any(|(writer, _)| state.floors.get(&writer) > sent.get(&writer))
-        {
+        if mark.iter().any(|(writer, _)| {
+            self.eviction.is_some() || state.floors.get(&writer) > sent.get(&writer)
+        }) {
             let commits = mark.iter().map(|(writer, seq)| seq - sent.get(&writer));
             self.phase = CopyPhase::Unlisted(commits.sum());
         } else {

@@ -1,7 +1,8 @@
 //! Deletes that a rebase could neither send nor export, because the fleet lacked the value. Another node may still bring it.
 //!
-//! **The rule.** A value that the old copy knew and the new one did not was deleted, unless its key was exported with a value, then or
-//! later. If it arrives, the replica deletes it again, or exports that delete. This needs no history, which a purge may have erased.
+//! **The rule.** A value that the old copy knew and the new one did not was deleted, unless it was evicted, or its key was
+//! exported with a value, then or later.
+//! If it arrives, the replica deletes it again, or exports that delete. This needs no history, which a purge may have erased.
 
 use std::collections::BTreeSet;
 
@@ -15,6 +16,7 @@ use crdt::{
 };
 use sha2::{Digest as _, Sha256};
 
+use super::eviction::list::value_hash;
 use super::excluded::ExcludedWrite;
 use super::rebase::{RebaseError, delete, seal_ops, weight};
 use super::records::{CopyRecord, List, Records, Update};
@@ -24,6 +26,8 @@ use super::scope::Scope;
 const MAX_REBASES: usize = 16;
 /// A rebase that exports so many keys holds no deletes.
 const MAX_EXPORTED: usize = 1 << 20;
+/// The hashes that all rebases but the last may keep on a small disk.
+const MAX_EARLIER_HASHES: usize = 1 << 18;
 /// The memory for the results of one search.
 const SEARCH_BYTES: usize = 32 << 20;
 
@@ -44,6 +48,7 @@ pub struct Discarded {
     pub(super) kept: VersionVector,
     /// Those that only the old copy had.
     pub(super) manifests: Vec<(ReplicaId, Bytes)>,
+    /// Hashes of the exported keys and of the evicted values.
     pub(super) exported: BTreeSet<[u8; 8]>,
 }
 
@@ -52,7 +57,7 @@ impl Discarded {
         self.export_hash(hash(key));
     }
 
-    fn export_hash(&mut self, key: [u8; 8]) {
+    pub(super) fn export_hash(&mut self, key: [u8; 8]) {
         if self.exported.len() < MAX_EXPORTED {
             self.exported.insert(key);
         }
@@ -66,6 +71,9 @@ impl Discarded {
             && !knows(&self.kept)
             && self.exported.len() < MAX_EXPORTED
             && !self.exported.contains(&hash(key))
+            && !self
+                .exported
+                .contains(&value_hash(key, all.original(key, dot)))
     }
 
     pub(super) fn encode(&self) -> Bytes {
@@ -217,6 +225,12 @@ impl HeldDeletes {
             .extend((!rebase.lost.is_empty()).then_some(rebase));
         self.rebases
             .drain(..self.rebases.len().saturating_sub(MAX_REBASES));
+        let earlier = |all: &[Discarded]| -> usize {
+            all.iter().rev().skip(1).map(|it| it.exported.len()).sum()
+        };
+        while earlier(&self.rebases) > MAX_EARLIER_HASHES {
+            self.rebases.remove(0);
+        }
         self.searched = None;
     }
 

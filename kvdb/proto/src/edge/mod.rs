@@ -2,6 +2,7 @@
 
 mod adds;
 pub(crate) mod callers;
+pub(crate) mod eviction;
 pub(crate) mod excluded;
 pub(crate) mod held;
 pub(crate) mod image;

@@ -12,6 +12,7 @@ use crdt::{
 };
 
 use super::adds::Adds;
+use super::eviction::list::EvictedList;
 use super::excluded::{ExcludedWrite, is_subtotal};
 use super::held::{Discarded, hash};
 use super::image::{Header, Image, Record};
@@ -41,7 +42,8 @@ struct Difference<'a> {
     /// The values that neither copy has removed, winner last, each with its original and its current fate.
     alive: Vec<(&'a Sibling, Dot, Fate)>,
     removed: Vec<Dot>,
-    touched: Vec<(Dot, Touch, &'a Sibling)>,
+    /// With the value, unless it is evicted.
+    touched: Vec<(Dot, Touch, Option<&'a Sibling>)>,
 }
 
 impl<'a> Difference<'a> {
@@ -105,7 +107,9 @@ impl Pass {
 /// Compares an image with the current copy.
 pub struct Rebase<'a, V> {
     old: Header,
+    records: &'a dyn Records,
     image: Image<'a>,
+    evicted: Option<EvictedList<'a>>,
     view: &'a V,
     current: VersionVector,
     manifests: Manifests,
@@ -139,7 +143,9 @@ impl<'a, V: View> Rebase<'a, V> {
         manifests.read(&reserved, view)?;
         Ok(Self {
             old,
+            records,
             image,
+            evicted: EvictedList::open(records, *database)?,
             view,
             current: view.state()?.merged(),
             manifests,
@@ -179,12 +185,8 @@ impl<'a, V: View> Rebase<'a, V> {
             let granted = (key, add_only.covers(key));
             let missing = adds.missing(granted, &found.unknown(), found.manifests)?;
             found.alive.retain(|it| missing.contains(&it.0.dot));
-            for (dot, touch, sibling) in found.touched {
-                report(
-                    Some(sibling),
-                    is_foreign.then(|| vec![dot]),
-                    touch.generation,
-                )?;
+            for (dot, touch, sibling) in found.touched.into_iter().filter(|it| it.2.is_some()) {
+                report(sibling, is_foreign.then(|| vec![dot]), touch.generation)?;
             }
             found
                 .alive
@@ -224,6 +226,12 @@ impl<'a, V: View> Rebase<'a, V> {
             }
             Ok(())
         })?;
+        for entry in self.evicted.into_iter().flat_map(EvictedList::entries) {
+            let (original, hash) = entry?;
+            if !self.current.covers(&original) {
+                discarded.export_hash(hash);
+            }
+        }
         Ok(discarded)
     }
 
@@ -237,7 +245,8 @@ impl<'a, V: View> Rebase<'a, V> {
         max_bytes: usize,
         env: &mut Env<'_>,
     ) -> Result<Vec<Block>, RebaseError> {
-        let (prefixes, originals) = self.next_originals();
+        let carried = self.evicted.map(|it| self.carried(it)).transpose()?;
+        let (prefixes, originals) = self.next_originals(carried.as_ref());
         // Deletes come last, so that a key with a new value is never absent.
         if originals.is_empty() {
             return self.adds_then_deletes(max_bytes, env);
@@ -283,8 +292,33 @@ impl<'a, V: View> Rebase<'a, V> {
         self.reissue(&prefixes, pass.originals, env)
     }
 
+    /// The only originals that the manifests of an evicted copy list. Leaving an evicted value out would delete it everywhere, and a
+    /// long outage has too many dead blocks. Held deletes take care of the rest.
+    fn carried(&self, evicted: EvictedList<'_>) -> Result<BTreeSet<Dot>, RebaseError> {
+        let (_, mut image) = Image::open(self.records, &self.old.database)?;
+        let mut carried = BTreeSet::new();
+        while let Some((key, row)) = image.next_row(|_| true)? {
+            if self.old.scope.covers(&key) {
+                carried.extend(row.dots().map(|it| self.manifests.original(&key, it)));
+            }
+        }
+        while let Some(Record { dot, .. }) = image.next_record()? {
+            let manifest = self.manifests.get(&dot.replica);
+            let original = manifest
+                .and_then(|it| it.carried_by(dot.seq))
+                .unwrap_or(dot);
+            if !carried.contains(&original) && !evicted.has_part_of(original)? {
+                carried.insert(original);
+            }
+        }
+        Ok(carried)
+    }
+
     /// Originals that the old copy knew below some of the granted prefixes, and the current one does not.
-    fn next_originals(&self) -> (BTreeSet<Prefix>, BTreeMap<Dot, Remains>) {
+    fn next_originals(
+        &self,
+        only: Option<&BTreeSet<Dot>>,
+    ) -> (BTreeSet<Prefix>, BTreeMap<Dot, Remains>) {
         let (mut chosen, mut originals) = (BTreeSet::new(), BTreeMap::new());
         for &replica in &self.old.writers {
             let (granted, manifest) = (&self.old.scope.prefixes, self.manifests.get(&replica));
@@ -306,7 +340,9 @@ impl<'a, V: View> Rebase<'a, V> {
                 self.current.covers(&dot) && prefixes.iter().all(|one| encloses(&it.prefixes, one))
             };
             let missing = dots.filter(|it| {
-                !self.current.covers(it) && !self.manifests.speakers(*it).any(suffices)
+                only.is_none_or(|only| only.contains(it))
+                    && !self.current.covers(it)
+                    && !self.manifests.speakers(*it).any(suffices)
             });
             let missing = missing.take(Manifest::MAX_ORIGINALS - originals.len());
             originals.extend(missing.map(|it| (it, Remains::default())));
@@ -323,13 +359,18 @@ impl<'a, V: View> Rebase<'a, V> {
     ) -> Result<(), RebaseError> {
         while let Some((key, before)) = self.image.next_row(|_| true)? {
             if prefixes.iter().any(|it| it.covers(&key)) {
-                visit(&key, self.difference(&key, &before, &self.view.row(&key)?))?;
+                visit(&key, self.difference(&key, &before, &self.view.row(&key)?)?)?;
             }
         }
         Ok(())
     }
 
-    fn difference<'r>(&'r self, key: &Key, old: &'r Row, new: &Row) -> Difference<'r> {
+    fn difference<'r>(
+        &'r self,
+        key: &Key,
+        old: &'r Row,
+        new: &Row,
+    ) -> Result<Difference<'r>, RebaseError> {
         let all = &self.manifests;
         let mut found = Difference {
             manifests: all,
@@ -338,9 +379,21 @@ impl<'a, V: View> Rebase<'a, V> {
             touched: Vec::new(),
         };
         let before = |dot| all.fate(key, all.original(key, dot), old, &self.old.merged);
-        found
-            .removed
-            .extend(new.dots().filter(|it| before(*it) == Fate::Gone));
+        let is_news = |ours: &Touch, original| {
+            all.touch(key, original, new)
+                .is_none_or(|it| ours.beats(it))
+        };
+        for dot in new.dots().filter(|it| before(*it) == Fate::Gone) {
+            let original = all.original(key, dot);
+            match self.evicted.map_or(Ok(None), |it| it.get(key, original))? {
+                None => found.removed.push(dot),
+                // The touch that made it expire may be unsent.
+                Some(evicted) => {
+                    let touch = evicted.touch.filter(|it| is_news(it, original));
+                    found.touched.extend(touch.map(|it| (dot, it, None)));
+                }
+            }
+        }
         for sibling in old.siblings().iter().rev() {
             let original = all.original(key, sibling.dot);
             let fate = all.fate(key, original, new, &self.current);
@@ -350,14 +403,12 @@ impl<'a, V: View> Rebase<'a, V> {
             found.alive.push((sibling, original, fate));
             if let Fate::Alive(dot) = fate
                 && let Some(ours) = all.touch(key, original, old)
-                && all
-                    .touch(key, original, new)
-                    .is_none_or(|it| ours.beats(it))
+                && is_news(&ours, original)
             {
-                found.touched.push((dot, ours, sibling));
+                found.touched.push((dot, ours, Some(sibling)));
             }
         }
-        found
+        Ok(found)
     }
 
     fn reissue(

@@ -8,8 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use crdt::codec::cbor::{Reader, Writer};
 use crdt::limits::MAX_KEY_BYTES;
-use crdt::{DatabaseId, DatabaseName, Dot, ReplicaId};
+use crdt::{DatabaseId, DatabaseName, Dot, ReplicaId, WallTime};
 
+use super::eviction::Eviction;
 use super::rebase::RebaseError;
 
 /// The size at which a commit of list entries ends.
@@ -43,8 +44,11 @@ pub struct RecordBatch {
 
 impl Records for RefCell<BTreeMap<Vec<u8>, Bytes>> {
     fn scan(&self, prefix: Vec<u8>) -> RecordScan<'_> {
-        let mut found = self.borrow().clone();
-        found.retain(|key, _| key.starts_with(&prefix));
+        let all = self.borrow();
+        let found = all
+            .range(prefix.clone()..)
+            .take_while(|it| it.0.starts_with(&prefix));
+        let found: Vec<_> = found.map(|(key, it)| (key.clone(), it.clone())).collect();
         Box::new(found.into_iter().map(Ok))
     }
 
@@ -64,6 +68,9 @@ pub(super) enum List {
     Excluded = 3,
     Lost = 4,
     Revoked = 5,
+    Evicted = 6,
+    /// [`CopyRecord::dropped`], apart so that release 0.5.0 can read the record again after the rebase.
+    Dropped = 7,
 }
 
 impl List {
@@ -148,6 +155,7 @@ impl<'a> Update<'a> {
         for (list, is_unused) in [
             (List::Image, is_gone || !record.is_rebasing),
             (List::Held, is_gone),
+            (List::Evicted, is_gone || record.eviction.is_none()),
             (List::Excluded, record.excluded == 0),
             (List::Lost, record.lost == 0),
             (
@@ -161,7 +169,13 @@ impl<'a> Update<'a> {
         }
         if is_gone && record.excluded + record.lost == 0 {
             self.clear(List::Copies, &[]);
+            self.clear(List::Dropped, &[]);
         } else {
+            if record.dropped > 0 {
+                let mut count = Writer::default();
+                count.uint(record.dropped);
+                self.put_last(List::Dropped, &[], count.into_bytes());
+            }
             self.put_last(List::Copies, &[], record.encode());
         }
         self.flush()
@@ -219,6 +233,10 @@ pub struct CopyRecord {
     pub lost: u64,
     /// The number of the next of those.
     pub(super) next_lost: u64,
+    /// Set from an eviction until the next rebase.
+    pub eviction: Option<Eviction>,
+    /// This replica's expired and deleted values that evictions have dropped before the fleet confirmed them.
+    pub dropped: u64,
 }
 
 impl CopyRecord {
@@ -236,6 +254,8 @@ impl CopyRecord {
             excluded: 0,
             lost: 0,
             next_lost: 0,
+            eviction: None,
+            dropped: 0,
         }
     }
 
@@ -288,13 +308,28 @@ impl CopyRecord {
     /// One is unreadable or malformed.
     pub fn all(records: &dyn Records) -> Result<BTreeMap<DatabaseId, Self>, RebaseError> {
         let all = records.scan(vec![List::Copies as u8]);
-        all.map(|it| Self::decode(it?.1).map(|it| (it.id(), it)))
+        all.map(|it| Self::read(records, it?.1).map(|it| (it.id(), it)))
             .collect()
     }
 
     pub(super) fn load(records: &dyn Records, database: &DatabaseId) -> Result<Self, RebaseError> {
+        Ok(Self::find(records, database)?.ok_or("the copy has no record")?)
+    }
+
+    pub(super) fn find(
+        records: &dyn Records,
+        database: &DatabaseId,
+    ) -> Result<Option<Self>, RebaseError> {
         let found = List::Copies.values(records, database).next();
-        Self::decode(found.ok_or("the copy has no record")??)
+        found.map(|it| Self::read(records, it?)).transpose()
+    }
+
+    fn read(records: &dyn Records, bytes: Bytes) -> Result<Self, RebaseError> {
+        let mut this = Self::decode(bytes)?;
+        if let Some(count) = List::Dropped.values(records, &this.id()).next() {
+            this.dropped = Reader::new(count?).uint("a count")?;
+        }
+        Ok(this)
     }
 
     pub(super) fn encode(&self) -> Bytes {
@@ -307,9 +342,13 @@ impl CopyRecord {
         };
         let mut out = Writer::default();
         out.text(self.name.as_str());
+        let eviction = self
+            .eviction
+            .as_ref()
+            .filter(|_| self.phase != CopyPhase::Gone);
         let flags = [
             self.completeness as u64,
-            self.is_rebasing.into(),
+            u64::from(self.is_rebasing) | u64::from(eviction.is_some()) << 1,
             self.holds_deletes.into(),
         ];
         let numbers = [
@@ -326,6 +365,22 @@ impl CopyRecord {
         out.array(self.site.len());
         for key in &self.site {
             out.bytes(key);
+        }
+        // Release 0.5.0 refuses this record, and so cannot send evictions as deletes.
+        if let Some(it) = eviction {
+            out.array(it.exposed.len());
+            for (writer, seq) in it.exposed.iter() {
+                out.bytes(&writer.0).uint(seq);
+            }
+            for number in [
+                it.counted,
+                it.confirmed_bytes,
+                it.removed_bytes,
+                it.rebase_bytes,
+                it.released.0,
+            ] {
+                out.uint(number);
+            }
         }
         write_dots(&mut out, &self.discarded);
         out.into_bytes()
@@ -353,11 +408,23 @@ impl CopyRecord {
             1 => Completeness::Complete,
             _ => Completeness::BeforeJoin,
         };
-        for flag in [&mut this.is_rebasing, &mut this.holds_deletes] {
-            *flag = input.uint("a flag")? > 0;
-        }
+        let flags = input.uint("flags")?;
+        this.is_rebasing = flags & 1 > 0;
+        this.holds_deletes = input.uint("a flag")? > 0;
         for _ in 0..input.array("keys", input.left())? {
             this.site.insert(input.bytes_of("a key")?);
+        }
+        if flags & 2 > 0 {
+            let writers = 0..input.array("writers", input.left())?;
+            let exposed = writers.map(|_| read_dot(&mut input).map(|it| (it.replica, it.seq)));
+            this.eviction = Some(Eviction {
+                exposed: exposed.collect::<Result<_, _>>()?,
+                counted: input.uint("a revision")?,
+                confirmed_bytes: input.uint("a size")?,
+                removed_bytes: input.uint("a size")?,
+                rebase_bytes: input.uint("a size")?,
+                released: WallTime(input.uint("a time")?),
+            });
         }
         this.discarded = read_dots(&mut input)?;
         Ok(this)

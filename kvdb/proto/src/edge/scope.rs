@@ -6,6 +6,7 @@ use crdt::internal::{Action, AddOnly, Manifest, Site, WriteOp, encloses, updates
 use crdt::{Block, DatabaseId, Dot, Key, Prefix, RequestId};
 use sha2::{Digest as _, Sha256};
 
+use super::eviction::Eviction;
 use crate::PeerId;
 use crate::engine::machine::Engine;
 use crate::replication::access::{AccessRules, Policy};
@@ -100,6 +101,10 @@ pub struct EdgeRules {
     pub discarded: BTreeSet<Dot>,
     /// The copies whose rebase has failed. This replica sends members none of their blocks, which they would refuse again.
     pub stuck: BTreeSet<DatabaseId>,
+    /// The evicted copies. No peer gets their blocks or rows.
+    pub evicted: BTreeMap<DatabaseId, Eviction>,
+    /// The copies that are half rebased. They have no sessions, since a peer would conclude that it has all their writes.
+    pub switching: BTreeSet<DatabaseId>,
     /// The empty scope of this replica's site, and the keys that sign its writes.
     pub site: (Scope, Site),
     /// Whether this replica was invited to a site.
@@ -111,9 +116,14 @@ pub fn edge_rules(rules: &mut AccessRules) -> &mut EdgeRules {
     &mut rules.edge
 }
 
-/// Applies [`crdt::internal::set_site`] to every database.
-pub fn follow_site<S: crdt::Store>(engine: &mut Engine<S>, policy: &Policy) {
+/// Applies [`crdt::internal::set_site`] to every database, and sets space aside for the rebases of evicted copies.
+pub fn follow_edge_rules<S: crdt::Store>(engine: &mut Engine<S>, policy: &Policy) {
     engine.site = Some(policy.rules.edge.site.1.clone());
+    let evicted = policy.rules.edge.evicted.iter();
+    engine.rebase_bytes.clear();
+    engine
+        .rebase_bytes
+        .extend(evicted.map(|(id, it)| (*id, it.rebase_bytes)));
 }
 
 /// Whether other replicas may have attempts of this node's requests. A rebase needs the unsent blocks to match them.

@@ -3,8 +3,10 @@
 //! The driver holds the engine from the first step to the last, so writes wait instead of failing. The time grows with the
 //! differences between the copies, not with their size. A crash may follow any commit.
 
+use std::collections::VecDeque;
+
 use crdt::internal::built_vv;
-use crdt::{DatabaseId, Env, Source, Store, VersionVector, View as _};
+use crdt::{Block, DatabaseId, Env, Source, Store, VersionVector, View as _};
 
 use super::held::HeldDeletes;
 use super::image::ImagePlan;
@@ -15,6 +17,8 @@ use crate::engine::machine::{Engine, Reply, TurnEnv, TurnOutcome, Work};
 
 /// The memory for one pass over the image.
 const PASS_BYTES: usize = 32 << 20;
+/// The size at which a commit of reissues ends. A commit is on disk twice until it is flushed.
+const COMMIT_BYTES: usize = 1 << 20;
 
 /// What a rebase needs to know about the fleet.
 #[derive(Debug, Clone)]
@@ -39,6 +43,8 @@ enum Step {
 pub struct Switch {
     database: DatabaseId,
     next: Step,
+    /// The rest of the current pass.
+    sealed: VecDeque<Block>,
     failure: Option<RebaseError>,
 }
 
@@ -55,6 +61,7 @@ impl Switch {
             next: prepared.map_or(Step::Reissue, |(plan, revision)| {
                 Step::SaveImage(plan, revision)
             }),
+            sealed: VecDeque::new(),
             failure: None,
         }
     }
@@ -132,6 +139,7 @@ impl Switch {
             fleet: new.clone(),
         };
         plan.complete(&mut update, &view, revision)?;
+        while record.count_dropped(&view, (&me, new))? {}
         record.is_rebasing = true;
         update.commit(&record)
     }
@@ -148,9 +156,19 @@ impl Switch {
             signer: env.signer,
             random: &mut *env.random,
         };
-        let view = engine.store().view(&database)?;
-        let blocks = Rebase::new(records, &database, &view)?.next_blocks(PASS_BYTES, sealing)?;
-        drop(view);
+        if self.sealed.is_empty() {
+            let view = engine.store().view(&database)?;
+            self.sealed = Rebase::new(records, &database, &view)?
+                .next_blocks(PASS_BYTES, sealing)?
+                .into();
+        }
+        let (mut blocks, mut bytes) = (Vec::new(), 0);
+        while bytes < COMMIT_BYTES
+            && let Some(block) = self.sealed.pop_front()
+        {
+            bytes += block.bytes().len();
+            blocks.push(block);
+        }
         let is_last = blocks.is_empty();
         let outcome = engine.turn(
             vec![
@@ -194,6 +212,8 @@ impl Switch {
             let seq = discarded.kept.get(&replica) + 1;
             record.discard(crdt::Dot { replica, seq });
         }
+        // Nothing is lost if the replacement has failed, and the copy then still has its evictions.
+        record.eviction.take_if(|_| !discarded.lost.is_empty());
         let mut held = HeldDeletes::load(records, &database)?;
         held.add(discarded);
         held.save(&mut update, &mut record);

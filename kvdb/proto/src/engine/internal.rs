@@ -8,7 +8,9 @@ use super::machine::{Engine, Few, TurnOutcome, Work};
 pub use super::mirror::{MirrorStep, MirrorTask, Taken};
 pub use super::oversized::Oversized;
 use super::queue::{self, WorkQueue};
-pub use super::space::{HistoryLimit, Level, MAX_STEP_BYTES, Screened, Space, is_retry};
+pub use super::space::{
+    HistoryLimit, Level, MAX_STEP_BYTES, Screened, Space, is_retry, replica_advice,
+};
 use crate::format::watermark::Watermark;
 
 /// [`Work`], with writes in the form that has every kind of op.

@@ -215,6 +215,8 @@ pub struct Engine<S> {
     pub(super) join_rows: usize,
     pub(super) removes_all_duplicates: bool,
     pub(crate) site: Option<Site>,
+    /// The space that each evicted copy needs for its rebase, besides the size of its history.
+    pub(crate) rebase_bytes: Vec<(DatabaseId, u64)>,
     pub(super) spare: Spare,
 }
 
@@ -261,6 +263,7 @@ impl<S: Store> Engine<S> {
             join_rows: MAX_JOIN_ROWS,
             removes_all_duplicates: false,
             site: None,
+            rebase_bytes: Vec::new(),
             spare: Spare::default(),
         }
     }

@@ -13,10 +13,10 @@ use crdt::{Block, Change, DatabaseId, SnapshotWrite, Source, Store, View as _};
 
 use super::internal::{MirrorTask, Task};
 use super::machine::{Engine, Reply, TurnEnv, TurnOutcome, Work};
-use super::mirror::MirrorStep;
+use super::mirror::{MAX_IN_PLACE_BYTES, MirrorStep};
 use super::oversized::Oversized;
 use super::types::WriteError;
-use crate::replication::access::Policy;
+use crate::replication::access::{LocalRole, Policy};
 use crate::replication::machine::source;
 
 const MIN_RESERVE_BYTES: u64 = 32 << 20;
@@ -29,6 +29,22 @@ pub const MAX_STEP_BYTES: u64 = MAX_RESERVE_BYTES / STEPS_PER_RESERVE;
 const MIN_HISTORY_BYTES: u64 = 64 << 10;
 /// A peer that loses its history needs space for a snapshot, which a disk of the same size lacks.
 const LAGGING_PEER_GRACE: Duration = Duration::from_secs(30);
+
+const ADVICE: &str = "delete keys, drop a database or add disk space (a deleted value keeps its space while it waits for replication, unless it is purged)";
+
+/// What frees space on an edge replica, under its grant for one database or under any. `None` on other nodes.
+pub fn replica_advice(policy: &Policy, database: Option<&DatabaseId>) -> Option<&'static str> {
+    let may_delete = |id| (policy.rules.edge.own.get(id)).is_none_or(|it| !it.prefixes.is_empty());
+    match policy.rules.role {
+        LocalRole::Full => None,
+        LocalRole::Replica if database.is_some_and(may_delete) => Some(
+            "delete keys within this replica's grant or let values expire (while it is offline, most of them), or add disk space",
+        ),
+        _ => Some(
+            "let values expire, remove keys on a member while this replica is connected, or add disk space",
+        ),
+    }
+}
 
 /// A lower limit on history than the options set. It never discards unreplicated blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -121,6 +137,34 @@ impl Space {
         }
     }
 
+    /// The free bytes with which rebases of this size can run. They may use half of the reserve.
+    pub fn for_rebases(self, bytes: u64) -> u64 {
+        self.reserve / 2 + bytes
+    }
+
+    /// As [`Self::needed`], on an edge replica that has set space aside for rebases.
+    pub fn needed_with(self, set_aside: u64) -> u64 {
+        match self.reserve {
+            0 => 0,
+            _ => self.needed().max(self.for_rebases(set_aside)),
+        }
+    }
+
+    /// The free bytes below which such a replica evicts, early enough that steady puts never fail.
+    pub fn evicts_below(self, set_aside: u64) -> u64 {
+        self.needed_with(set_aside) + self.reserve / 4
+    }
+
+    /// The difference that any disk with space for a download applies in place.
+    pub(crate) fn in_place_bytes(self) -> u64 {
+        (self.for_rebases(0) / 3).min(MAX_IN_PLACE_BYTES)
+    }
+
+    /// Whether local puts fail.
+    pub fn refuses_puts<S: Store>(self, engine: &Engine<S>) -> bool {
+        self.level >= Level::Full || self.free < self.needed_with(set_aside(engine))
+    }
+
     /// The free bytes that a copy of existing data must leave, such as a backup. Puts then pass also during a flush.
     pub fn kept_by_copies(self) -> u64 {
         self.reserve + 2 * self.reserve / STEPS_PER_RESERVE
@@ -166,9 +210,10 @@ impl Space {
         let mut screened = Screened::default();
         let is_full = self.level >= Level::Full;
         let copy = |id: DatabaseId| (id, engine.replica(&id).map_or(0, |it| it.meta().revision));
-        let error = || WriteError::DiskFull {
+        let error = |database: &DatabaseId| WriteError::DiskFull {
             free: self.free,
-            needed: self.needed(),
+            needed: self.needed_with(set_aside(engine)),
+            advice: replica_advice(policy, Some(database)).unwrap_or(ADVICE),
         };
         // A drop is a put in the fleet's registry.
         let is_limited = |database: &DatabaseId| !policy.rules.reserved.contains(database);
@@ -176,12 +221,14 @@ impl Space {
         for (index, mut task) in std::mem::take(tasks).into_iter().enumerate() {
             match &mut task {
                 Task::Write(database, write, _)
-                    if is_full
+                    if self.refuses_puts(engine)
                         && is_limited(database)
                         && write.ops.iter().any(|op| op.action.value().is_some())
                         && !is_retry(engine.store(), database, write) =>
                 {
-                    screened.removed.push((index, Reply::Written(Err(error()))));
+                    screened
+                        .removed
+                        .push((index, Reply::Written(Err(error(database)))));
                     continue;
                 }
                 Task::Work(Work::Blocks {
@@ -200,7 +247,7 @@ impl Space {
                         blocks.truncate(first);
                         screened
                             .failed
-                            .push((tasks.len(), Reply::Delivered(Err(error()))));
+                            .push((tasks.len(), Reply::Delivered(Err(error(database)))));
                         screened.behind.extend((!is_edge).then_some(*database));
                     }
                 }
@@ -213,19 +260,14 @@ impl Space {
                 }
                 _ => {}
             }
-            // A rebase can wait, so it does not take the space of the replica's own writes.
-            let is_rebase = |id| (engine.passes.get(&id)).is_some_and(|it| it.goal == Goal::Rebase);
             match Download::of(&task) {
-                Some((database, Download::Part))
-                    if (is_exhausted || is_full && is_rebase(database))
-                        && is_limited(&database) =>
-                {
+                Some((database, Download::Part)) if is_exhausted && is_limited(&database) => {
                     // What has arrived cannot be applied, and only takes space.
                     let write = SnapshotWrite::Discard;
                     task = Work::Stage { database, write }.into();
                     screened
                         .failed
-                        .push((tasks.len(), Reply::Done(Err(error()))));
+                        .push((tasks.len(), Reply::Done(Err(error(&database)))));
                     screened.behind.insert(database);
                     oversized.failed(copy(database), now);
                 }
@@ -236,7 +278,9 @@ impl Space {
                         oversized.progressed(joining, now);
                     }
                     if !oversized.admit(copy(database), keys, self.free, now) {
-                        screened.removed.push((index, Reply::Done(Err(error()))));
+                        screened
+                            .removed
+                            .push((index, Reply::Done(Err(error(&database)))));
                         continue;
                     }
                 }
@@ -254,6 +298,13 @@ impl Space {
         }
         screened
     }
+}
+
+/// The space for the rebases of an engine's evicted copies.
+fn set_aside<S: Store>(engine: &Engine<S>) -> u64 {
+    let all = engine.rebase_bytes.iter();
+    all.filter_map(|(id, bytes)| Some(bytes + engine.replica(id)?.meta().history_bytes))
+        .sum()
 }
 
 /// A step of a snapshot or a pass that needs space.

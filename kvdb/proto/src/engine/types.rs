@@ -86,7 +86,7 @@ pub enum WriteError {
     TimeUnknown,
     /// Nothing was written: the remaining disk space is reserved for deletes, drops and compaction. Puts resume by themselves.
     #[error(
-        "no space for new values: {} MiB free, and puts need {}; nothing was written; delete keys, drop a database or add disk space (a deleted value keeps its space while it waits for replication, unless it is purged)",
+        "no space for new values: {} MiB free, and puts need {}; nothing was written; {advice}",
         free >> 20,
         needed.div_ceil(1 << 20)
     )]
@@ -96,6 +96,8 @@ pub enum WriteError {
         free: u64,
         /// The free bytes from which puts pass.
         needed: u64,
+        /// What frees space on this node.
+        advice: &'static str,
     },
     /// Nothing was written: the write is outside this edge replica's grant.
     #[error(

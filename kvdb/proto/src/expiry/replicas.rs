@@ -60,6 +60,12 @@ impl ReplicaProgress {
         }
     }
 
+    /// Records that this node lacks no renewal that a replica made until a time.
+    pub(super) fn raise(&mut self, database: DatabaseId, peer: PeerId, time: WallTime) {
+        let progress = self.0.entry(database).or_default().entry(peer).or_default();
+        progress.merged = progress.merged.max(time);
+    }
+
     pub(super) fn retain(&mut self, is_open: impl Fn(&DatabaseId) -> bool) {
         self.0.retain(|database, _| is_open(database));
     }

@@ -12,6 +12,7 @@ use crate::limits::{
     MAX_REQUESTS, REQUEST_RETENTION, UPKEEP_INTERVAL, UPKEEP_PAUSE, UPKEEP_REQUESTS,
 };
 use crate::replication::access::LocalRole;
+use crate::replication::internal::Contact;
 use crate::replication::status::NetworkView;
 use crate::{PeerId, WriteError};
 
@@ -125,9 +126,19 @@ pub fn scan<V: View>(
 
 /// Completes [`CleanupAction::Consult`] for the [writable replicas](super::internal::writable_replicas). Each has its current time
 /// if it responds and this node has all its blocks. An [absent](super::internal::Survey) standalone peer counts as one that does not.
-pub fn replicas_consulted(machine: &mut CleanupMachine, replicas: Vec<(PeerId, Option<WallTime>)>) {
+pub fn replicas_consulted(
+    machine: &mut CleanupMachine,
+    replicas: Vec<(PeerId, Option<WallTime>)>,
+    contacts: BTreeMap<PeerId, Contact>,
+) {
     if let Some(visit) = machine.pass.as_mut().and_then(VecDeque::front_mut) {
         let now = visit.horizon.unwrap_or_default();
+        let grace = u64::try_from(machine.options.grace.as_millis()).unwrap_or(u64::MAX);
+        for (peer, Contact { synced, released }) in contacts {
+            // A release names expiries, so it needs no allowance for the replica's clock.
+            let time = synced.max(WallTime(released.0.saturating_add(grace)));
+            machine.replicas.raise(visit.database, peer, time.min(now));
+        }
         visit.released = machine.replicas.update(visit.database, replicas, now);
     }
 }

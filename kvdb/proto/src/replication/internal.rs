@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crdt::{DatabaseId, VersionVector};
+use crdt::{DatabaseId, VersionVector, WallTime};
 
 use super::Moment;
 use super::machine::{NetMachine, Output};
 pub use super::sync::catch_up::{Transfer, TransferPhase};
+pub use super::sync::contacts::Contact;
 pub use super::sync::offers::nearby_generations;
 use crate::PeerId;
 use crate::discovery::Discovery;
@@ -101,6 +102,15 @@ pub fn offers<R>(
     wanted: impl Fn(&DatabaseId) -> bool,
 ) -> BTreeMap<DatabaseId, Vec<PeerId>> {
     machine.sync.offers(wanted, machine.now)
+}
+
+/// What the sessions of a database's writable replicas have shown. `now` is the fleet's time, from which later sessions count.
+pub fn contacts<R>(
+    machine: &mut NetMachine<R>,
+    database: DatabaseId,
+    now: WallTime,
+) -> BTreeMap<PeerId, Contact> {
+    machine.sync.contacts(database, now)
 }
 
 /// What the network knows about an edge replica's copy.

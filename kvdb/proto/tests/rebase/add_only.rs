@@ -115,7 +115,7 @@ fn forge(
         _ => {}
     }
     let draft = Draft {
-        database: DB,
+        database: *DB,
         author,
         seq,
         stamp,
@@ -310,7 +310,7 @@ fn manifest_of_another_site_cannot_make_a_till_drop_a_receipt() {
     let [mut holder, _, mut till, ..] = nodes(0);
     till.granted(1, &[("/receipts/1", put("paid"))]).unwrap();
     let draft = Draft {
-        database: DB,
+        database: *DB,
         author: Author {
             public_key: [9; 32],
             nonce: 1,

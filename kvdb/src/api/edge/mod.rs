@@ -12,16 +12,19 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crdt::{DatabaseId, Env, Source, VersionVector};
+use kvdb_proto::engine::internal::{Level, Space};
 use kvdb_proto::internal::{
-    CopyRecord, HeldDeletes, RebaseError, Records, Switch, SwitchPlan, Update, prepare_image,
+    CopyRecord, Evictor, HeldDeletes, RebaseError, Records, Survey, Switch, SwitchPlan, Update,
+    lacking_for_switch, prepare_image,
 };
+use kvdb_proto::purge::PurgeState;
 use kvdb_proto::replication::internal::{Sessions, sessions};
 use libp2p::PeerId;
 
 use super::database::Database;
 use super::node::Node;
-use crate::store::RocksView;
 use crate::store::edge_records::EdgeRecords;
+use crate::store::{RocksStore, RocksView};
 use crate::task::spawn_blocking;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
@@ -129,10 +132,62 @@ impl EdgeCopy {
         spawn_blocking(move || self.0.with_view(|view| Ok(read(view)))?).await?
     }
 
-    /// Fails if the disk is full. A download that fills it is discarded.
+    /// The last measurement of its disk.
+    pub fn space(&self) -> Space {
+        self.0.shard().engine.gauge().space()
+    }
+
+    /// Whether it refuses puts because of its unsent history.
+    pub fn is_history_full(&self) -> bool {
+        self.0.node().compactor.is_history_full(self.0.shared())
+    }
+
+    /// See [`Survey::run`].
+    pub async fn survey(&self, survey: Survey) -> Result<Option<Evictor>, RebaseError> {
+        // A view that is opened after this reading has every touch of a value that has expired by then.
+        let (database, now) = (self.0.clone(), self.0.shard().engine.watch_time());
+        self.view(move |view| {
+            let stored = database
+                .shard()
+                .read(|it| Ok(it.bytes_of(&database.id())))?;
+            survey.run(view, now, stored.unwrap_or(0))
+        })
+        .await
+    }
+
+    /// Runs all steps of an eviction, and frees the space.
+    pub async fn evict(&self, mut evictor: Evictor) -> Result<(), RebaseError> {
+        let (this, store) = (self.clone(), self.store());
+        let _one = self.0.shared().compacting.lock().await;
+        let run = move || {
+            while this.0.shard().engine.evict(&mut evictor, || store.open())? {
+                this.reclaim_from(Level::Exhausted);
+            }
+            this.reclaim_from(Level::Ample);
+            Ok(())
+        };
+        spawn_blocking(run).await?
+    }
+
+    /// Frees the space of deleted data if the disk is at least this short of it. Blocks the thread.
+    fn reclaim_from(&self, level: Level) {
+        let shard = self.0.shard();
+        if shard.engine.gauge().measure().level >= level {
+            if let Err(error) = shard.read(RocksStore::reclaim_deleted) {
+                tracing::debug!(%error, "cannot free the space of deleted data");
+            }
+            shard.engine.gauge().measure();
+        }
+    }
+
+    /// Fails if the disk has no space for a download. One that does not fit is discarded.
     pub fn check_space(&self) -> Result<(), RebaseError> {
         let space = self.0.node().shards.space_for(self.0.name())?;
-        match space.needed().saturating_sub(space.free) {
+        self.check_lacking(space.for_rebases(0).saturating_sub(space.free))
+    }
+
+    fn check_lacking(&self, bytes: u64) -> Result<(), RebaseError> {
+        match bytes {
             0 => Ok(()),
             bytes => Err(format!(
                 "the rebase of {} needs {} MiB more free disk space",
@@ -177,12 +232,13 @@ impl EdgeCopy {
         let _history_stays = self.0.shared().compacting.lock().await;
         let mut prepared = None;
         if let Some(plan) = plan {
-            let store = store.clone();
-            prepared = Some((
-                plan,
-                self.view(move |view| prepare_image(&store.open()?, id, view))
-                    .await?,
-            ));
+            let (this, fleet) = (self.clone(), plan.fleet.clone());
+            let prepare = self.view(move |view| {
+                let space = this.0.shard().engine.gauge().measure();
+                this.check_lacking(lacking_for_switch(view, &fleet, space)?)?;
+                prepare_image(&this.store().open()?, id, view)
+            });
+            prepared = Some((plan, prepare.await?));
         }
         let run = move || {
             let lock = &database.shared().switching;
@@ -190,12 +246,32 @@ impl EdgeCopy {
                 .try_write_for(READERS_TIMEOUT)
                 .ok_or("readers keep the copy busy")?;
             let mut switch = Switch::new(id, prepared);
-            let result = database.shard().engine.switch(&mut switch, || store.open());
+            // The reissues need the space of the rows that they replace.
+            let reclaim = || Self::new(&database).reclaim_from(Level::Full);
+            let result = database
+                .shard()
+                .engine
+                .switch(&mut switch, || store.open(), reclaim);
             *is_halfway = switch.is_halfway();
             result
         };
         spawn_blocking(run).await??;
-        self.store().erase().await
+        self.store().erase().await?;
+        self.renew_purge().await
+    }
+
+    /// A purge that this replica began before its rebase waits for blocks that no longer exist.
+    async fn renew_purge(&self) -> Result<(), RebaseError> {
+        if self.0.scope().is_none() {
+            let report = self.0.purge_status(&[], Duration::ZERO).await?;
+            if report
+                .nodes
+                .contains(&(self.0.node().peer_id(), PurgeState::Behind))
+            {
+                self.0.purge_deleted().await?;
+            }
+        }
+        Ok(())
     }
 
     /// Applies or exports the [`HeldDeletes`] whose values have arrived. `cached` is the last result, unless a rebase has run since.

@@ -183,7 +183,7 @@ impl<S: Store + Clone> Runner<S> {
         let is_holder = self.removes_all_duplicates.load(Ordering::Relaxed);
         engine.remove_all_duplicates(is_holder);
         if !is_holder && let Some(policy) = self.gauge.policy() {
-            kvdb_proto::internal::follow_site(engine, &policy);
+            kvdb_proto::internal::follow_edge_rules(engine, &policy);
         }
         // A plain load in nearly every turn.
         if self.watchers_changed.load(Ordering::Relaxed)

@@ -1,8 +1,8 @@
-//! Runs the last part of a rebase between two turns.
+//! Runs the last part of a rebase, or a step of an eviction, between two turns.
 
 use crdt::{DatabaseId, Store};
-use kvdb_proto::engine::machine::TurnEnv;
-use kvdb_proto::internal::{RebaseError, Records, Switch, is_built};
+use kvdb_proto::engine::machine::{Engine, TurnEnv, TurnOutcome};
+use kvdb_proto::internal::{Evictor, RebaseError, Records, Switch, is_built};
 
 use super::{EngineHandle, panicked};
 
@@ -18,25 +18,47 @@ impl<S: Store + Clone + Send + 'static> EngineHandle<S> {
         &self,
         switch: &mut Switch,
         records: impl FnOnce() -> Result<R, RebaseError>,
+        after_step: impl Fn(),
     ) -> Result<(), RebaseError> {
         let mut engine = self.0.engine.lock().map_err(|_| panicked())?;
         let (engine, records) = (engine.as_mut().ok_or("the engine has stopped")?, records()?);
+        while self.step(engine, |engine, env| switch.step(engine, &records, env))? {
+            after_step();
+        }
+        Ok(())
+    }
+
+    /// Runs one step, and returns whether there was one.
+    pub(crate) fn evict<R: Records>(
+        &self,
+        evictor: &mut Evictor,
+        records: impl FnOnce() -> Result<R, RebaseError>,
+    ) -> Result<bool, RebaseError> {
+        let mut engine = self.0.engine.lock().map_err(|_| panicked())?;
+        let (engine, records) = (engine.as_mut().ok_or("the engine has stopped")?, records()?);
+        self.step(engine, |engine, env| evictor.step(engine, &records, env))
+    }
+
+    fn step(
+        &self,
+        engine: &mut Engine<S>,
+        step: impl FnOnce(&mut Engine<S>, &mut TurnEnv<'_>) -> Result<Option<TurnOutcome>, RebaseError>,
+    ) -> Result<bool, RebaseError> {
         let env = &mut TurnEnv {
             now: self.0.now(),
             signer: self.0.signer.as_ref(),
             random: &mut rand::random::<u64>,
         };
-        loop {
-            let outcome = switch.step(engine, &records, env);
-            if let Some(cause) = engine.poison() {
-                self.0.poison.lock().get_or_insert(cause.to_owned());
-            }
-            let Some(outcome) = outcome? else {
-                return Ok(());
-            };
-            self.0.gauge.observe(&outcome);
-            self.0.publish(engine, &outcome);
-            self.0.news.notify();
+        let outcome = step(engine, env);
+        if let Some(cause) = engine.poison() {
+            self.0.poison.lock().get_or_insert(cause.to_owned());
         }
+        let Some(outcome) = outcome? else {
+            return Ok(false);
+        };
+        self.0.gauge.observe(&outcome);
+        self.0.publish(engine, &outcome);
+        self.0.news.notify();
+        Ok(true)
     }
 }

@@ -3,9 +3,10 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use crdt::{Change, DatabaseId, Durability, Key, LocalOp, Prefix, Store as _, View as _};
+use crdt::{Change, DatabaseId, Durability, Expiry, Key, LocalOp, Prefix, Store as _, View as _};
 use hoarder_proto::internal::{Grant, change_grant};
 use hoarder_proto::replicas::ReplicaGrant;
+use kvdb_proto::engine::internal::Space;
 use kvdb_proto::internal::{CopyRecord, own_scope};
 
 use super::harness::{Harness, SECOND, TIMEOUT, Write, name, put};
@@ -340,6 +341,40 @@ fn till_that_cannot_rebase_stops_resending_and_continues_once_it_can() {
         } else {
             set_lacks_space(&mut shop, false);
             shop.finish_rebases();
+        }
+    }
+}
+
+#[test]
+fn full_till_evicts_and_returns_with_a_power_failure_at_any_step() {
+    let grants: [&[&str]; 3] = [&[], &["/in", "/out"], &["+/in", "+/out"]];
+    for step in 0.. {
+        let (mut shop, till) = (Shop::open(), TILLS[0]);
+        let key = Key::parse("/out/reading").unwrap();
+        shop.regrant("sales", grants[step as usize % grants.len()]);
+        shop.fleet.run(5 * SECOND);
+        shop.set_all_online(false);
+        let now = shop.fleet.world.view().wall(till, shop.fleet.world.now);
+        let (value, expiry) = (vec![7; 100_000].into(), Expiry::at_unix_ms(now.0 + SECOND));
+        shop.write(
+            till,
+            LocalOp::new(key.clone(), Change::Put { value, expiry }),
+        );
+        shop.fleet.run(2 * SECOND);
+        let edge = shop.fleet.world.fleet.edges.get_mut(&till).unwrap();
+        edge.space = Space::default().measured(30 << 20, 64 << 20);
+        edge.writes_left = Some(step);
+        shop.until(60, |it| it.record(till).unwrap().dropped > 0);
+        shop.fleet.world.fleet.edges.get_mut(&till).unwrap().space = Space::default();
+        shop.set_all_online(true);
+        shop.until(120, |it| it.record(till).unwrap().eviction.is_none());
+        shop.settle();
+        assert_eq!(shop.siblings(&key), 1, "the other till has delivered it");
+        let record = shop.record(till).unwrap();
+        assert_eq!((record.dropped, record.excluded, record.lost), (1, 0, 0));
+        if shop.count("edge_crashes") == 0 {
+            assert!(step >= 8, "there are only {step} steps");
+            break;
         }
     }
 }

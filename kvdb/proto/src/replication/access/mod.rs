@@ -127,7 +127,9 @@ impl Policy {
     /// Whether the peer may receive a database, or learn that it exists.
     #[must_use]
     pub fn may_read(&self, peer: &PeerId, database: &DatabaseId) -> bool {
-        !is_withheld(&self.rules, database) && self.admits(peer, database)
+        !is_withheld(&self.rules, database)
+            && !self.rules.edge.switching.contains(database)
+            && self.admits(peer, database)
     }
 
     /// As [`Self::may_read`], even if the database is withheld for now.
@@ -158,6 +160,11 @@ impl Policy {
         self.admits(peer, database)
             && !matches!(self.of(peer), Access::Replica { read_only, .. } if *read_only)
             && self.scope(peer, database).is_none_or(|it| !it.is_empty())
+    }
+
+    /// Whether this node is an edge replica that must give no peer the database's blocks or rows.
+    pub(crate) fn is_evicted(&self, database: &DatabaseId) -> bool {
+        self.rules.edge.evicted.contains_key(database)
     }
 
     pub(crate) fn scope(&self, peer: &PeerId, database: &DatabaseId) -> Option<&Scope> {

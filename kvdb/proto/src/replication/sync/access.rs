@@ -20,6 +20,8 @@ impl SyncMachine {
         let same_role = before.rules.role == self.access.rules.role;
         let same_reserved = before.rules.reserved == self.access.rules.reserved
             && before.rules.withheld == self.access.rules.withheld
+            && before.rules.edge.switching == self.access.rules.edge.switching
+            && (before.rules.edge.evicted.keys()).eq(self.access.rules.edge.evicted.keys())
             && before.rules.groups == self.access.rules.groups;
         let same_scopes = before.rules.edge.peers == self.access.rules.edge.peers;
         let mut changed = Vec::new();
@@ -38,6 +40,7 @@ impl SyncMachine {
                         policy.may_read(peer, database),
                         policy.may_write(peer, database),
                         policy.scope(peer, database).cloned(),
+                        policy.is_evicted(database),
                     )
                 };
                 if !same_role || rights(&before) != rights(&self.access) {
@@ -68,6 +71,14 @@ impl SyncMachine {
                 self.make_ready(id);
             }
         }
+        for (database, eviction) in &policy.rules.edge.evicted {
+            if before.rules.edge.evicted.get(database) != Some(eviction) {
+                for id in self.ranked_sessions(database) {
+                    self.release_expired(id);
+                }
+            }
+        }
+        self.contacts.retain(&policy);
         std::mem::take(&mut self.out)
     }
 }

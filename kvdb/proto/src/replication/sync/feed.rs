@@ -61,7 +61,7 @@ impl SyncMachine {
         };
         let is_stuck =
             self.access.rules.edge.stuck.contains(&database) && self.access.counts_as_copy(&peer);
-        if is_stuck || self.send_piece(id) {
+        if is_stuck || self.access.is_evicted(&database) || self.send_piece(id) {
             return false;
         }
         let Some(session) = self.sessions.get_mut(&id) else {

@@ -11,6 +11,7 @@ mod access;
 mod acks;
 mod admission;
 pub(super) mod catch_up;
+pub(crate) mod contacts;
 mod credit;
 mod edge;
 mod exchange;
@@ -338,6 +339,7 @@ pub struct SyncMachine {
     /// The virtual time of the rate limit on returning edge replicas.
     replicas_started: Moment,
     manifests: ManifestQuota,
+    contacts: contacts::Contacts,
     access: Arc<Policy>,
     now: Moment,
     pub(super) out: Vec<Output>,
@@ -368,6 +370,7 @@ impl SyncMachine {
             admission: Admission::default(),
             replicas_started: Moment::ZERO,
             manifests: ManifestQuota::default(),
+            contacts: contacts::Contacts::default(),
             access: Arc::default(),
             now: Moment::ZERO,
             out: Vec::new(),

@@ -22,7 +22,11 @@ impl SyncMachine {
             peers.entry(*id).or_default().connected = self.is_established(id);
         }
         // A rebase takes no blocks on purpose, and a copy that waits for one sends none.
-        let is_paused = |id| self.is_rebasing(id) || self.access.rules.edge.stuck.contains(id);
+        let is_paused = |id| {
+            self.is_rebasing(id)
+                || self.access.rules.edge.stuck.contains(id)
+                || self.access.is_evicted(id)
+        };
         for (database, local) in self.locals.iter().filter(|it| !is_paused(it.0)) {
             for (id, mut theirs) in self.holders(database) {
                 let peer = peers.entry(id).or_default();

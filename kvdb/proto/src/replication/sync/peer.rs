@@ -423,6 +423,7 @@ impl SyncMachine {
         let agrees = |ours, theirs| peer.features & ours != 0 && hello.features & theirs != 0;
         session.pulls = agrees(WANTS_STANDBY, OFFERS_STANDBY);
         session.fetches_rows = peer.fetches_rows();
+        session.began_after = self.contacts.time;
         let is_standby = session.pulls || agrees(OFFERS_STANDBY, WANTS_STANDBY);
         if is_standby {
             (session.duty, session.idle_gap) = (Duty::Standby, REPLICA_SYNC_GAP);
@@ -454,6 +455,7 @@ impl SyncMachine {
             self.set_timer(id, self.now + FIRST_QUESTION_WAIT);
         }
         self.catch_up_session_began(with, database);
+        self.release_expired(id);
     }
 
     pub(super) fn end_session(&mut self, with: PeerId, database: DatabaseId) {
@@ -475,6 +477,8 @@ impl SyncMachine {
             if let Some(local) = self.locals.get(&database) {
                 self.offline
                     .session_ended(&session, local, &self.access, self.now);
+                self.contacts
+                    .session_ended(&session, local.vv(), &self.access);
             }
         }
         if let Some(ranks) = self.ranks.get_mut(&database) {

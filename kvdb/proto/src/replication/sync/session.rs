@@ -1,6 +1,6 @@
 //! Sync state for one database and one peer.
 
-use crdt::{DatabaseId, Dot, ReplicaId, VersionVector};
+use crdt::{DatabaseId, Dot, ReplicaId, VersionVector, WallTime};
 use libp2p_identity::PeerId;
 
 use super::SessionStatus;
@@ -28,6 +28,8 @@ pub(super) struct Session {
     pub(super) peer: PeerId,
     pub(super) database: DatabaseId,
     pub(super) duty: Duty,
+    /// A reading of the fleet's time from before the session.
+    pub(super) began_after: WallTime,
     /// This node is an edge replica, and the peer a member that waits to be chosen as its source.
     pub(super) pulls: bool,
     /// The time between rounds while both copies are equal.
@@ -61,6 +63,7 @@ impl Session {
             peer,
             database,
             duty: Duty::Exchange,
+            began_after: WallTime(0),
             pulls: false,
             idle_gap: MAX_SYNC_GAP,
             has_acknowledged: false,

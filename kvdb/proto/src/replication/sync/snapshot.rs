@@ -334,6 +334,9 @@ impl SyncMachine {
             return;
         };
         let (peer, database, now) = (of.peer, of.database, self.now);
+        if self.access.is_evicted(&database) {
+            return self.send_end(peer, database, NO_VIEW, EndReason::Busy);
+        }
         let mine = |serving: &Serving| serving.peer == peer && serving.database == database;
         let answered = |serving: &Serving| {
             serving.opened.is_some() && !serving.disconnected && !serving.is_done()

@@ -1,4 +1,4 @@
-//! Catch-up frames, kinds 24 to 32. A node sends them only if both hellos have feature bit 8.
+//! Catch-up frames, kinds 24 to 33. A node sends them only if both hellos have feature bit 8.
 //!
 //! Each is `[kind, database id, …]`, followed by its items as a CBOR sequence.
 //!
@@ -13,6 +13,7 @@
 //! | 30 refused | number, 0 busy, 1 unable or 2 expired | |
 //! | 31 piece | the writer, seq and length of a block, offset, bytes | |
 //! | 32 held | the bytes of that block that the receiver has, plus 1; 0 if it has no room | |
+//! | 33 release | a time in milliseconds | |
 //!
 //! A span is two positions. Each is the length of the prefix that it shares with the one before, and the remaining bytes.
 
@@ -23,13 +24,13 @@ use crdt::internal::mirror::{
     Response, Span, Summary, Verdict, Wanted,
 };
 use crdt::limits::{MAX_BLOCK_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES};
-use crdt::{DatabaseId, Dot, Key, ReplicaId, SnapshotHead, SnapshotId};
+use crdt::{DatabaseId, Dot, Key, ReplicaId, SnapshotHead, SnapshotId, WallTime};
 
 use super::{Frame, WireError};
 use crate::codec::{self, Decoded, Field, Messages as _, OneOf, Standard, invalid, number};
 use crate::replication::limits::{MAX_ASKED_BYTES, MAX_ASKED_ITEMS, MAX_SNAPSHOT_HEAD_BYTES};
 
-const KINDS: std::ops::RangeInclusive<u64> = 24..=32;
+const KINDS: std::ops::RangeInclusive<u64> = 24..=33;
 /// Bounds the memory of a decoded response. The smallest item is counted as 8 bytes of a frame of 128 KiB.
 const MAX_RESPONSE_ITEMS: usize = 1 << 15;
 
@@ -77,6 +78,8 @@ pub enum CatchUpFrame {
     Piece(Dot, usize, usize, Bytes),
     /// The offset of the next piece; `None` asks for the whole block in an ordinary frame.
     Held(Option<usize>),
+    /// An edge replica has no renewal to send for a value that expired by this time.
+    Release(WallTime),
 }
 
 /// Any frame of a sync stream. [`Frame`] is a released type that cannot grow.
@@ -169,6 +172,7 @@ impl CatchUpFrame {
             Self::Refused(..) => (30, 2),
             Self::Piece(..) => (31, 5),
             Self::Held(_) => (32, 1),
+            Self::Release(_) => (33, 1),
         }
     }
 
@@ -176,6 +180,7 @@ impl CatchUpFrame {
         match self {
             Self::Offer(dot) => _ = out.bytes(&dot.replica.0).uint(dot.seq),
             Self::Decline => {}
+            Self::Release(time) => _ = out.uint(time.0),
             Self::Open(number) => _ = out.uint(*number),
             Self::Opened(number, head) => _ = out.uint(*number).bytes(&head.encode()),
             Self::Ask(number, view, budget, request) => {
@@ -210,6 +215,7 @@ impl CatchUpFrame {
                     number::<usize>(input, "an offset")?.checked_sub(1),
                 ));
             }
+            33 => return Ok(Self::Release(WallTime(input.uint("a time")?))),
             _ => {}
         }
         let asked = input.uint("a number")?;

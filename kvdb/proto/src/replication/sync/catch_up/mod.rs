@@ -291,6 +291,13 @@ impl SyncMachine {
                 return self.piece_received(client, (dot, len), offset, &piece);
             }
             CatchUpFrame::Held(offset) => return self.piece_held(id, offset),
+            CatchUpFrame::Release(time) => {
+                return self.contacts.released(client, time, &self.access);
+            }
+            CatchUpFrame::Open(number) if self.access.is_evicted(&database) => {
+                let refusal = CatchUpFrame::Refused(number, Refusal::Busy);
+                return (self.catch_up.actions).push(Action::Send(peer, database, refusal));
+            }
             CatchUpFrame::Open(number) => return self.open_view(id, client, number),
             CatchUpFrame::Ask(number, view, budget, request) => {
                 self.frame_progressed(&peer);
@@ -557,6 +564,16 @@ impl SyncMachine {
         {
             fetch.link = Link::Queued;
             self.admit_fetches(peer);
+        }
+    }
+
+    /// Lets a holder delete the expired values that the rebase of an evicted copy would otherwise download again.
+    pub(super) fn release_expired(&mut self, id: SessionId) {
+        if let Some(session) = self.sessions.get(&id).filter(|it| it.fetches_rows)
+            && let Some(eviction) = self.access.rules.edge.evicted.get(&session.database)
+        {
+            let frame = CatchUpFrame::Release(eviction.released);
+            (self.catch_up.actions).push(Action::Send(session.peer, session.database, frame));
         }
     }
 

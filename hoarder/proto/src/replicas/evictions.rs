@@ -1,0 +1,95 @@
+//! Decides when a replica surveys a copy for an eviction: when it is short of space, and cannot free it by sending its writes.
+
+use std::collections::BTreeMap;
+
+use crdt::DatabaseId;
+use kvdb_proto::engine::internal::Level;
+use kvdb_proto::internal::Evictor;
+
+use super::machine::EdgeObservation;
+use super::sample::{CopySample, Download};
+use crate::Moment;
+
+/// How long a copy must have been unable to send, and the pause between its surveys, while puts pass.
+const INTERVAL: Moment = Moment::from_secs(10);
+/// The pause while puts fail.
+const URGENT_INTERVAL: Moment = Moment::from_secs(1);
+/// The least pause after a survey, in multiples of its duration.
+const PAUSE_FACTOR: u32 = 4;
+
+#[derive(Debug, Default)]
+struct Schedule {
+    could_send_at: Moment,
+    /// The start and the end of the last survey.
+    surveyed: Option<(Moment, Moment)>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Evictions {
+    copies: BTreeMap<DatabaseId, Schedule>,
+    /// The result of the last survey, until the next plan.
+    pub(super) planned: Option<(DatabaseId, Evictor)>,
+    /// A copy that refuses puts although its disk is not full, and the free bytes that they need.
+    pub(super) refusing: Option<(DatabaseId, u64)>,
+}
+
+impl Evictions {
+    /// The copy to survey now, and the space that is set aside for the others. One at a time, since each changes that space.
+    pub(super) fn next(
+        &mut self,
+        seen: &EdgeObservation,
+        (is_online, stuck): (bool, &BTreeMap<DatabaseId, String>),
+        now: Moment,
+    ) -> Option<(DatabaseId, u64)> {
+        let own = |id: &DatabaseId, sample: &CopySample| {
+            Some(seen.records.get(id)?.eviction.as_ref()?.rebase_bytes + sample.history_bytes)
+        };
+        let total: u64 = seen.samples.iter().filter_map(|(id, it)| own(id, it)).sum();
+        self.copies.retain(|id, _| seen.samples.contains_key(id));
+        self.refusing = None;
+        let mut due = Vec::new();
+        for (id, sample) in &seen.samples {
+            let (copy, own, space) = (
+                self.copies.entry(*id).or_default(),
+                own(id, sample),
+                sample.space,
+            );
+            // A holder closes the sessions of an idle database.
+            if sample.base.is_some() || is_online && sample.unsent.is_empty() {
+                copy.could_send_at = now;
+            }
+            let needed = space.needed_with(total);
+            if own.is_some() && space.free < needed && space.level < Level::Full {
+                self.refusing = Some((*id, needed));
+            }
+            let is_urgent = space.free < needed || sample.is_history_full;
+            let is_short = is_urgent
+                || space.free < space.evicts_below(total) && sample.download == Download::None;
+            let is_wanted = match own {
+                // A crash may have interrupted the last eviction.
+                Some(_) => is_short || stuck.contains_key(id) || copy.surveyed.is_none(),
+                None if stuck.contains_key(id) => is_short || space.level >= Level::Low,
+                None if is_urgent && !is_online => sample.base.is_none(),
+                None => is_short && now >= copy.could_send_at + INTERVAL,
+            };
+            let pause = if is_urgent { URGENT_INTERVAL } else { INTERVAL };
+            let is_due = copy.surveyed.is_none_or(|(start, end)| {
+                now >= end + pause.max(end.saturating_sub(start) * PAUSE_FACTOR)
+            });
+            if is_wanted && is_due {
+                due.push((copy.surveyed, *id, total - own.unwrap_or(0)));
+            }
+        }
+        let (_, id, others) = due.into_iter().min()?;
+        self.copies.get_mut(&id)?.surveyed = Some((now, now));
+        Some((id, others))
+    }
+
+    pub(super) fn surveyed(&mut self, database: DatabaseId, evictor: Option<Evictor>, now: Moment) {
+        let copy = self.copies.get_mut(&database);
+        if let Some((_, end)) = copy.and_then(|it| it.surveyed.as_mut()) {
+            *end = now;
+        }
+        self.planned = evictor.map(|it| (database, it));
+    }
+}

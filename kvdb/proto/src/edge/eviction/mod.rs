@@ -1,0 +1,254 @@
+//! Eviction: frees the expired values and the unsent history of a replica whose disk is full.
+//!
+//! **The rule.** An evicted copy gives no node blocks or rows until it has rebased. It removes expired values with ordinary deletes,
+//! and first lists those that another node may have, so that the rebase can tell them from its clients' deletes.
+
+pub(super) mod list;
+pub(crate) mod survey;
+
+use std::ops::Bound;
+
+use crdt::internal::Manifests;
+use crdt::limits::MAX_OP_SUPERSEDED;
+use crdt::{
+    Change, DatabaseId, Dot, Durability, Key, KeyRange, LocalOp, Order, Prefix, Projection,
+    ReplicaState, Stamp, Store, Terms, VersionVector, View, WallTime,
+};
+
+use super::rebase::RebaseError;
+use super::records::{CopyRecord, Records, Update};
+use super::unsent::block;
+use crate::engine::machine::{Engine, Reply, TurnEnv, TurnOutcome, Work};
+use crate::limits::{UPKEEP_DOTS, UPKEEP_KEYS, UPKEEP_REQUESTS};
+use survey::Selection;
+
+/// The latest request records that an eviction keeps for retries.
+const KEPT_REQUESTS: u64 = 4_096;
+/// The rows that one step reads.
+const STEP_ROWS: usize = 16_384;
+/// The history that one step discards.
+const STEP_BYTES: u64 = 1 << 20;
+
+/// The stored state of a copy from its first eviction until its rebase.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Eviction {
+    /// The blocks at the first eviction. No other node has this replica's later ones.
+    pub(super) exposed: VersionVector,
+    /// [`CopyRecord::dropped`] includes the deletes up to this revision.
+    pub(super) counted: u64,
+    /// The confirmed values that the last eviction has left.
+    pub(super) confirmed_bytes: u64,
+    /// The confirmed values that clients have removed, and that the rebase downloads again.
+    pub(super) removed_bytes: u64,
+    /// The free space that the rebase needed after the last eviction. Later history adds to it.
+    pub rebase_bytes: u64,
+    /// The copy has no renewal to send for a value that expired by this time.
+    pub released: WallTime,
+}
+
+#[derive(Debug)]
+enum Step {
+    Mark,
+    /// Discards the history, and then searches the rest of the rows, if there is any.
+    Truncate(Option<KeyRange>),
+    Delete(KeyRange),
+    Forget,
+    Done,
+}
+
+/// The remaining steps of one eviction. Other turns may run between them, and a crash may follow any.
+#[derive(Debug)]
+pub struct Evictor {
+    database: DatabaseId,
+    selection: Selection,
+    /// The sizes and the time to store.
+    result: Eviction,
+    next: Step,
+    failure: Option<RebaseError>,
+}
+
+fn is_by(state: &ReplicaState, dot: &Dot, author: &[u8; 32]) -> bool {
+    let writer = state.vv.get(&dot.replica);
+    writer.is_some_and(|it| it.author.public_key == *author)
+}
+
+impl CopyRecord {
+    /// Counts the replica's unconfirmed values that it has deleted in the next part of an evicted copy's history. Returns whether
+    /// history remains.
+    pub(super) fn count_dropped(
+        &mut self,
+        view: &impl View,
+        (me, confirmed): (&[u8; 32], &VersionVector),
+    ) -> Result<bool, RebaseError> {
+        let Some(eviction) = &mut self.eviction else {
+            return Ok(false);
+        };
+        let (state, mut bytes) = (view.state()?, 0);
+        let is_unsent = |dot: &Dot| is_by(&state, dot, me) && !confirmed.covers(dot);
+        for entry in view.log(eviction.counted.max(state.meta.log_floor) + 1) {
+            if bytes >= STEP_BYTES {
+                return Ok(true);
+            }
+            let entry = entry?;
+            if is_unsent(&entry.dot)
+                && let Some(block) = block(view, &entry.dot)?
+            {
+                let deletes = (block.ops().iter())
+                    .filter(|it| it.change == Change::Tombstone && it.touch().is_none());
+                let values = deletes.flat_map(|it| &it.superseded);
+                self.dropped += values.filter(|it| is_unsent(it)).count() as u64;
+            }
+            eviction.counted = entry.revision;
+            bytes += u64::from(entry.bytes);
+        }
+        Ok(false)
+    }
+}
+
+impl Evictor {
+    /// Runs the next step, and returns the outcome to publish; `None` at the end. The access rules must already name the copy as
+    /// evicted.
+    ///
+    /// # Errors
+    /// The store has failed.
+    pub fn step<S: Store>(
+        &mut self,
+        engine: &mut Engine<S>,
+        records: &dyn Records,
+        env: &mut TurnEnv<'_>,
+    ) -> Result<Option<TurnOutcome>, RebaseError> {
+        self.failure.take().map_or(Ok(()), Err)?;
+        let view = engine.store().view(&self.database)?;
+        let Some(work) = self.next_work(&view, records, &env.signer.public_key())? else {
+            return Ok(None);
+        };
+        drop(view);
+        let outcome = engine.turn(vec![work], env);
+        if let Some(
+            Reply::Written(Err(error))
+            | Reply::Truncated(Err(error))
+            | Reply::Forgotten(Err(error))
+            | Reply::Done(Err(error)),
+        ) = outcome.replies.first()
+        {
+            self.failure = Some(error.clone().into());
+        }
+        Ok(Some(outcome))
+    }
+
+    /// Stores the records of the next step, and returns its work. The copy must not change before that has run.
+    ///
+    /// # Errors
+    /// The store has failed.
+    pub fn next_work(
+        &mut self,
+        view: &impl View,
+        records: &dyn Records,
+        me: &[u8; 32],
+    ) -> Result<Option<Work>, RebaseError> {
+        let (database, state) = (self.database, view.state()?);
+        let mut record = CopyRecord::load(records, &database)?;
+        let mut update = Update::new(records, database);
+        let work = match std::mem::replace(&mut self.next, Step::Done) {
+            Step::Mark => {
+                let earlier = record.eviction.take().map(|it| (it.exposed, it.counted));
+                let (exposed, counted) = earlier.unwrap_or_else(|| (state.merged(), 0));
+                record.eviction = Some(Eviction {
+                    exposed,
+                    counted,
+                    ..self.result
+                });
+                self.next = Step::Truncate(Some(KeyRange::of(&Prefix::root())));
+                Work::Sync
+            }
+            Step::Truncate(rest) => {
+                self.next = if record.count_dropped(view, (me, &self.selection.confirmed))? {
+                    Step::Truncate(rest)
+                } else {
+                    rest.map_or(Step::Forget, Step::Delete)
+                };
+                let through = record.eviction.as_ref().map_or(0, |it| it.counted);
+                Work::Truncate {
+                    database,
+                    through,
+                    limit: usize::MAX,
+                }
+            }
+            Step::Delete(range) => {
+                let exposed = &record
+                    .eviction
+                    .as_ref()
+                    .ok_or("the copy has rebased")?
+                    .exposed;
+                let is_shared = |dot: &Dot| exposed.covers(dot) || !is_by(&state, dot, me);
+                self.next_deletes(view, range, &mut update, is_shared)?
+            }
+            Step::Forget if state.meta.requests > KEPT_REQUESTS => {
+                if state.meta.requests > KEPT_REQUESTS + UPKEEP_REQUESTS as u64 {
+                    self.next = Step::Forget;
+                }
+                Work::Forget {
+                    database,
+                    before: Stamp(0),
+                    keep: KEPT_REQUESTS,
+                    limit: UPKEEP_REQUESTS,
+                }
+            }
+            Step::Forget | Step::Done => return Ok(None),
+        };
+        update.commit(&record)?;
+        Ok(Some(work))
+    }
+
+    fn next_deletes(
+        &mut self,
+        view: &impl View,
+        mut range: KeyRange,
+        update: &mut Update<'_>,
+        is_shared: impl Fn(&Dot) -> bool,
+    ) -> Result<Work, RebaseError> {
+        let (mut manifests, mut ops, mut dots) = (Manifests::default(), Vec::new(), 0);
+        manifests.read(&view.row(&Key::ballots())?, view)?;
+        self.next = Step::Truncate(None);
+        let rows = view.scan(range.clone(), Order::Ascending, Projection::Keys);
+        for (count, found) in rows.enumerate() {
+            let (key, row) = found?;
+            if count >= STEP_ROWS || ops.len() >= UPKEEP_KEYS || dots >= UPKEEP_DOTS {
+                range.start_from(Bound::Included(key.as_bytes()));
+                self.next = Step::Truncate(Some(range));
+                break;
+            }
+            let chosen = row.siblings().iter();
+            let chosen = chosen.filter(|it| self.selection.includes(&key, it, &manifests));
+            let mut seen = Vec::new();
+            for value in chosen.take(MAX_OP_SUPERSEDED) {
+                if is_shared(&value.dot) || self.selection.confirmed.covers(&value.dot) {
+                    let original = manifests.original(&key, value.dot);
+                    update.list_evicted(&key, original, manifests.touch(&key, original, &row));
+                }
+                seen.push(value.dot);
+            }
+            dots += seen.len();
+            if !seen.is_empty() {
+                let terms = Terms {
+                    condition: None,
+                    seen: Some(seen),
+                };
+                ops.push(LocalOp {
+                    terms: Some(Box::new(terms)),
+                    ..LocalOp::new(key, Change::Tombstone)
+                });
+            }
+        }
+        Ok(if ops.is_empty() {
+            Work::Sync
+        } else {
+            Work::Write {
+                database: self.database,
+                ops,
+                request: None,
+                durability: Durability::Sync,
+            }
+        })
+    }
+}

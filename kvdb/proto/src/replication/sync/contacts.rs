@@ -1,0 +1,109 @@
+//! Remembers what edge replicas' past sessions prove, so that a holder can delete expired values while those replicas are absent.
+//!
+//! **The rule.** A replica lists its blocks in each session. Once this node has those, it has all that the replica wrote before that
+//! session began.
+
+use std::collections::BTreeMap;
+
+use crdt::{DatabaseId, VersionVector, WallTime};
+
+use super::session::Session;
+use super::{PeerId, SyncMachine};
+use crate::replication::access::Policy;
+use crate::replication::limits::MAX_FRAME_ENTRIES;
+
+/// What a replica's sessions have shown about one database.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Contact {
+    /// This node has all that the replica wrote before this time.
+    pub(crate) synced: WallTime,
+    /// The replica has no renewal to send for a value that expired by this time.
+    pub(crate) released: WallTime,
+}
+
+#[derive(Debug, Default)]
+struct Entry {
+    contact: Contact,
+    /// The start of the last session, and the blocks that this node lacked at its end. Another holder may have them.
+    awaited: Option<(WallTime, VersionVector)>,
+}
+
+impl Entry {
+    fn settle(&mut self, merged: &VersionVector) {
+        if let Some((began, _)) = self.awaited.take_if(|it| merged.dominates(&it.1)) {
+            self.contact.synced = began;
+        }
+    }
+}
+
+/// At most one entry for each database of each writable replica. A restart forgets them, which only delays deletions.
+#[derive(Debug, Default)]
+pub(super) struct Contacts {
+    /// The last reading of the fleet's time.
+    pub(super) time: WallTime,
+    entries: BTreeMap<(DatabaseId, PeerId), Entry>,
+}
+
+fn is_awaited(policy: &Policy, (database, peer): &(DatabaseId, PeerId)) -> bool {
+    !policy.counts_as_copy(peer) && policy.may_write(peer, database)
+}
+
+impl Contacts {
+    pub(super) fn session_ended(
+        &mut self,
+        session: &Session,
+        merged: &VersionVector,
+        policy: &Policy,
+    ) {
+        let (key, durable) = ((session.database, session.peer), &session.durable);
+        // A full frame may have had a successor.
+        let is_whole =
+            durable.entries.is_empty() || !durable.entries.len().is_multiple_of(MAX_FRAME_ENTRIES);
+        if is_awaited(policy, &key) && session.knows_progress() && is_whole && !durable.truncated {
+            let mut missing = durable.entries.beyond(merged);
+            missing.merge(&session.reported.beyond(merged));
+            let entry = self.entries.entry(key).or_default();
+            entry.settle(merged);
+            entry.awaited = Some((session.began_after, missing));
+        }
+    }
+
+    pub(super) fn released(
+        &mut self,
+        (peer, database): (PeerId, DatabaseId),
+        time: WallTime,
+        policy: &Policy,
+    ) {
+        if is_awaited(policy, &(database, peer)) {
+            self.entries
+                .entry((database, peer))
+                .or_default()
+                .contact
+                .released = time;
+        }
+    }
+
+    pub(super) fn retain(&mut self, policy: &Policy) {
+        self.entries.retain(|key, _| is_awaited(policy, key));
+    }
+}
+
+impl SyncMachine {
+    /// The contacts with a database's replicas. Later sessions count from `now`.
+    pub(crate) fn contacts(
+        &mut self,
+        database: DatabaseId,
+        now: WallTime,
+    ) -> BTreeMap<PeerId, Contact> {
+        self.contacts.time = now;
+        let contact = |peer| {
+            let entry = self.contacts.entries.get_mut(&(database, peer))?;
+            entry.settle(self.locals.get(&database)?.vv());
+            Some((peer, entry.contact))
+        };
+        self.access
+            .replicas_of(database)
+            .filter_map(contact)
+            .collect()
+    }
+}

@@ -1,0 +1,208 @@
+//! Edge replicas that log readings on a small disk.
+
+use harness::{Response, wait_for};
+
+use super::{Host, join};
+use crate::support::Mount;
+
+const GRACE: &str = "KVDB_EXPIRY_GRACE_SECONDS";
+const WAIT: &str = "wait --wait 2m";
+const VALUE_BYTES: usize = 256 << 10;
+/// More than the 32 MiB that the disk has beyond its reserve.
+const OVERFLOW: u64 = 160;
+
+const WHOLE: &str = "--replica default";
+const PREFIX: &str = "--replica default --writable default:/7";
+const ADD_ONLY: &str = "--replica default --add-only default:/7";
+
+struct Field {
+    centre: Host,
+    /// Unmounted before the device's directory is deleted.
+    _disk: Mount,
+    device: Host,
+}
+
+fn stats(host: &Host) -> serde_json::Value {
+    wait_for("the stats", || host.0.json("/v1/databases/default"))
+}
+
+impl Field {
+    fn new(grant: &str) -> Self {
+        let (centre, mut device) = (Host::started(&["up"]), Host::new());
+        centre.put("/config");
+        std::fs::create_dir(device.0.path(".local")).unwrap();
+        let disk = Mount::new(
+            &["-t", "tmpfs", "-o", "size=64m", "tmpfs"],
+            &device.0.path(".local"),
+        );
+        device.start(&join(&centre.sh(&format!("invite {grant}"))));
+        wait_for("the time", || {
+            device.0.json("/v1/replica").unwrap()["knows_time"] == true
+        });
+        Self {
+            centre,
+            _disk: disk,
+            device,
+        }
+    }
+
+    fn try_put(&self, key_and_query: &str) -> Response {
+        let mut value = vec![0_u8; VALUE_BYTES];
+        rand::fill(&mut value[..]);
+        let path = format!("/v1/databases/default/keys{key_and_query}");
+        self.device.0.request("PUT", &path, value).unwrap()
+    }
+
+    fn put(&self, key_and_query: &str) {
+        wait_for(key_and_query, || {
+            let response = self.try_put(key_and_query);
+            let text = response.text();
+            response.ok().ok_or(text)
+        });
+    }
+
+    /// Puts lasting values until the device refuses one. Returns their number and the error.
+    fn fill(&self) -> (usize, String) {
+        let mut all = (0..OVERFLOW)
+            .map(|it| self.try_put(&format!("/7/live/{it}")))
+            .enumerate();
+        let (count, refusal) = all.find(|it| it.1.status >= 300).unwrap();
+        assert_eq!(refusal.code(), "disk_full");
+        (count, refusal.text())
+    }
+
+    fn dropped(&self) -> u64 {
+        let progress = self.device.0.json("/v1/replica").unwrap();
+        progress["dropped_values"].as_u64().unwrap()
+    }
+
+    /// Leaves the device offline with an expired value that the centre has renewed.
+    fn renew_unseen(&mut self) {
+        for seconds in (1..7).map(|it| 1 << it) {
+            let key = format!("/7/renewed/{seconds}");
+            self.centre.sh(&format!("put {key} v --ttl {seconds}s"));
+            wait_for("the value", || {
+                stats(&self.device)["digest"] == stats(&self.centre)["digest"]
+            });
+            self.device.0.stop();
+            let is_renewed = self
+                .centre
+                .output(&["touch", &key, "--ttl", "1h"])
+                .status
+                .success();
+            if is_renewed {
+                self.centre.0.stop();
+                self.device.start(&["up"]);
+                return wait_for("the expiry", || !self.device.has(&key));
+            }
+            self.device.start(&["up"]);
+        }
+        panic!("the value always expired before its renewal");
+    }
+
+    fn reconnect(&mut self, live_keys: usize) {
+        self.centre.0.set(GRACE, "1");
+        self.centre.start(&["up"]);
+        self.device.sh(WAIT);
+        assert_eq!(self.centre.keys().len(), live_keys);
+        wait_for("equal copies", || {
+            stats(&self.device)["digest"] == stats(&self.centre)["digest"]
+        });
+        assert_eq!(self.device.keys(), self.centre.keys());
+    }
+}
+
+fn check_expired_values_are_freed(grant: &str) {
+    let mut field = Field::new(grant);
+    // The device must evict these too, and they would not fit into its rebase.
+    (0..88).for_each(|it| field.put(&format!("/7/sent/{it}?ttl_ms=1")));
+    field.device.sh(WAIT);
+    field.renew_unseen();
+    (0..16).for_each(|it| field.put(&format!("/7/early/{it}")));
+    (0..OVERFLOW).for_each(|it| field.put(&format!("/7/unsent/{it}?ttl_ms=1")));
+    let dropped = field.dropped();
+    field.device.0.kill();
+    field.device.start(&["up"]);
+    assert!(dropped > 0 && field.dropped() >= dropped);
+    wait_for("the remaining evictions", || field.dropped() == OVERFLOW);
+    assert!(field.device.sh("status").contains("160 dropped unsent"));
+    field.put("/7/late");
+    let (count, refusal) = field.fill();
+    assert_eq!(refusal.contains("delete"), grant != ADD_ONLY, "{refusal}");
+    assert!(!refusal.contains("purge") && !refusal.contains("drop"));
+    field.reconnect(count + 19);
+    assert_eq!(field.device.sh("replicas excluded --others"), "");
+    assert_eq!(field.dropped(), OVERFLOW);
+    for host in [&field.centre, &field.device] {
+        assert!(!host.0.log().contains("diverge"));
+    }
+}
+
+#[test]
+#[ignore = "needs root for mounts"]
+fn offline_device_with_a_whole_grant_frees_its_expired_values() {
+    check_expired_values_are_freed(WHOLE);
+}
+
+#[test]
+#[ignore = "needs root for mounts"]
+fn offline_device_with_an_add_only_grant_frees_its_expired_values() {
+    check_expired_values_are_freed(ADD_ONLY);
+}
+
+#[test]
+#[ignore = "needs root for mounts"]
+fn offline_device_with_a_prefix_frees_its_deleted_values() {
+    let mut field = Field::new(PREFIX);
+    field.put("/7/live/sent");
+    field.device.sh(WAIT);
+    field.centre.0.stop();
+    field.put("/7/kept");
+    let (count, _) = field.fill();
+    field.device.sh("rm -r /7/live");
+    (0..24).for_each(|it| field.put(&format!("/7/late/{it}")));
+    field.reconnect(26);
+    assert_eq!(field.dropped(), count as u64);
+}
+
+#[test]
+#[ignore = "needs root for mounts"]
+fn full_device_returns_its_readings_to_a_restored_centre() {
+    let mut field = Field::new(ADD_ONLY);
+    (0..64).for_each(|it| field.put(&format!("/7/saved/{it}")));
+    field.device.sh(WAIT);
+    field.centre.sh("backup backup");
+    field.put("/7/lost");
+    field.device.sh(WAIT);
+    field.device.sh("compact --min-age-seconds 0 --max-bytes 0");
+    field.centre.wipe();
+    let (count, _) = field.fill();
+    let data = field.centre.data();
+    field.centre.sh(&format!(
+        "restore backup {} --keep-identity",
+        data.display()
+    ));
+    field.reconnect(count + 66);
+}
+
+#[test]
+#[ignore = "slow"]
+fn centre_deletes_expired_values_after_brief_syncs() {
+    let mut centre = Host::new();
+    centre.0.set(GRACE, "8");
+    centre.start(&["up"]);
+    centre.put("/config");
+    let mut device = Host::started(&join(&centre.sh(&format!("invite {PREFIX}"))));
+    device.sh("put /7/reading v --ttl 1ms");
+    device.sh(WAIT);
+    device.0.kill();
+    wait_for("the deletion", || {
+        // Two passes of the centre must not find the device in a row.
+        std::thread::sleep(std::time::Duration::from_secs(3));
+        device.start(&["up"]);
+        device.sh("put /7/state v");
+        device.sh(WAIT);
+        device.0.kill();
+        stats(&centre)["keys"] == 2
+    });
+}
