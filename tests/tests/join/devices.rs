@@ -1,12 +1,13 @@
 //! Edge replicas that log readings on a small disk.
 
-use harness::{Response, wait_for};
+use harness::http::Response;
+use harness::wait_for;
 
 use super::{Host, join};
 use crate::support::Mount;
 
 const GRACE: &str = "KVDB_EXPIRY_GRACE_SECONDS";
-const WAIT: &str = "wait --wait 2m";
+const WAIT: &str = "wait --wait 1m";
 const VALUE_BYTES: usize = 256 << 10;
 /// More than the 32 MiB that the disk has beyond its reserve.
 const OVERFLOW: u64 = 160;
@@ -103,7 +104,9 @@ impl Field {
     fn reconnect(&mut self, live_keys: usize) {
         self.centre.0.set(GRACE, "1");
         self.centre.start(&["up"]);
-        self.device.sh(WAIT);
+        wait_for("the rebase", || {
+            self.device.output(&["wait"]).status.success()
+        });
         assert_eq!(self.centre.keys().len(), live_keys);
         wait_for("equal copies", || {
             stats(&self.device)["digest"] == stats(&self.centre)["digest"]
@@ -125,7 +128,8 @@ fn check_expired_values_are_freed(grant: &str) {
     field.device.start(&["up"]);
     assert!(dropped > 0 && field.dropped() >= dropped);
     wait_for("the remaining evictions", || field.dropped() == OVERFLOW);
-    assert!(field.device.sh("status").contains("160 dropped unsent"));
+    let status = field.device.output(&["status"]).stderr;
+    assert!(String::from_utf8_lossy(&status).contains("160 dropped unsent"));
     field.put("/7/late");
     let (count, refusal) = field.fill();
     assert_eq!(refusal.contains("delete"), grant != ADD_ONLY, "{refusal}");
@@ -169,7 +173,7 @@ fn offline_device_with_a_prefix_frees_its_deleted_values() {
 #[ignore = "needs root for mounts"]
 fn full_device_returns_its_readings_to_a_restored_centre() {
     let mut field = Field::new(ADD_ONLY);
-    (0..64).for_each(|it| field.put(&format!("/7/saved/{it}")));
+    (0..96).for_each(|it| field.put(&format!("/7/saved/{it}")));
     field.device.sh(WAIT);
     field.centre.sh("backup backup");
     field.put("/7/lost");
@@ -182,7 +186,7 @@ fn full_device_returns_its_readings_to_a_restored_centre() {
         "restore backup {} --keep-identity",
         data.display()
     ));
-    field.reconnect(count + 66);
+    field.reconnect(count + 98);
 }
 
 #[test]

@@ -198,12 +198,14 @@ impl EdgeMachine {
         let eviction = self.evict(seen, &records, now);
         let mut rules = match &eviction {
             // The copy must be cut off before its first eviction.
-            Some(EdgeAction::Evict(id, _)) => {
+            Some(EdgeAction::Evict(id, evictor)) => {
                 let mut records = records.clone();
-                records
-                    .entry(*id)
-                    .and_modify(|it| _ = it.eviction.get_or_insert_default());
-                self.edge.rules(&self.me, &records)
+                records.entry(*id).and_modify(|it| {
+                    it.eviction.get_or_insert_default().rebase_bytes = evictor.rebase_bytes();
+                });
+                let mut rules = self.edge.rules(&self.me, &records);
+                edge_rules(&mut rules).evicting = Some(*id);
+                rules
             }
             _ => self.edge.rules(&self.me, &records),
         };

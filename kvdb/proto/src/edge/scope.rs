@@ -103,6 +103,8 @@ pub struct EdgeRules {
     pub stuck: BTreeSet<DatabaseId>,
     /// The evicted copies. No peer gets their blocks or rows.
     pub evicted: BTreeMap<DatabaseId, Eviction>,
+    /// The one whose eviction is running.
+    pub evicting: Option<DatabaseId>,
     /// The copies that are half rebased. They have no sessions, since a peer would conclude that it has all their writes.
     pub switching: BTreeSet<DatabaseId>,
     /// The empty scope of this replica's site, and the keys that sign its writes.
@@ -120,6 +122,7 @@ pub fn edge_rules(rules: &mut AccessRules) -> &mut EdgeRules {
 pub fn follow_edge_rules<S: crdt::Store>(engine: &mut Engine<S>, policy: &Policy) {
     engine.site = Some(policy.rules.edge.site.1.clone());
     let evicted = policy.rules.edge.evicted.iter();
+    engine.evicting = policy.rules.edge.evicting;
     engine.rebase_bytes.clear();
     engine
         .rebase_bytes

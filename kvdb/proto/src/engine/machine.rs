@@ -217,6 +217,7 @@ pub struct Engine<S> {
     pub(crate) site: Option<Site>,
     /// The space that each evicted copy needs for its rebase, besides the size of its history.
     pub(crate) rebase_bytes: Vec<(DatabaseId, u64)>,
+    pub(crate) evicting: Option<DatabaseId>,
     pub(super) spare: Spare,
 }
 
@@ -264,6 +265,7 @@ impl<S: Store> Engine<S> {
             removes_all_duplicates: false,
             site: None,
             rebase_bytes: Vec::new(),
+            evicting: None,
             spare: Spare::default(),
         }
     }

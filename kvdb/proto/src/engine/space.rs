@@ -137,9 +137,10 @@ impl Space {
         }
     }
 
-    /// The free bytes with which rebases of this size can run. They may use half of the reserve.
+    /// The free bytes with which rebases of this size can run. Small ones may use half of the reserve. A large one
+    /// needs that for the compactions of its own files.
     pub fn for_rebases(self, bytes: u64) -> u64 {
-        self.reserve / 2 + bytes
+        self.reserve / 2 + bytes + bytes.min(self.reserve / 2)
     }
 
     /// As [`Self::needed`], on an edge replica that has set space aside for rebases.
@@ -300,11 +301,17 @@ impl Space {
     }
 }
 
-/// The space for the rebases of an engine's evicted copies.
+/// The space for the rebases of an engine's evicted copies. History counts as live until an eviction has measured it.
 fn set_aside<S: Store>(engine: &Engine<S>) -> u64 {
     let all = engine.rebase_bytes.iter();
-    all.filter_map(|(id, bytes)| Some(bytes + engine.replica(id)?.meta().history_bytes))
-        .sum()
+    all.filter_map(|(id, bytes)| {
+        Some(
+            bytes
+                + engine.replica(id)?.meta().history_bytes
+                    * u64::from(engine.evicting != Some(*id)),
+        )
+    })
+    .sum()
 }
 
 /// A step of a snapshot or a pass that needs space.

@@ -63,6 +63,8 @@ pub struct Evictor {
     selection: Selection,
     /// The sizes and the time to store.
     result: Eviction,
+    /// Those sizes lack the writes after this revision.
+    revision: u64,
     next: Step,
     failure: Option<RebaseError>,
 }
@@ -106,6 +108,11 @@ impl CopyRecord {
 }
 
 impl Evictor {
+    /// See [`Eviction::rebase_bytes`].
+    pub fn rebase_bytes(&self) -> u64 {
+        self.result.rebase_bytes
+    }
+
     /// Runs the next step, and returns the outcome to publish; `None` at the end. The access rules must already name the copy as
     /// evicted.
     ///
@@ -167,7 +174,9 @@ impl Evictor {
                 } else {
                     rest.map_or(Step::Forget, Step::Delete)
                 };
-                let through = record.eviction.as_ref().map_or(0, |it| it.counted);
+                let eviction = record.eviction.as_mut().ok_or("the copy has rebased")?;
+                let through = eviction.counted;
+                eviction.rebase_bytes += self.unsurveyed_puts(view, through)?;
                 Work::Truncate {
                     database,
                     through,
@@ -198,6 +207,22 @@ impl Evictor {
         };
         update.commit(&record)?;
         Ok(Some(work))
+    }
+
+    /// The bytes of the blocks with puts since the survey or the last call.
+    fn unsurveyed_puts(&mut self, view: &impl View, through: u64) -> Result<u64, RebaseError> {
+        let mut bytes = 0;
+        for entry in view.log(self.revision + 1) {
+            let entry = entry?;
+            if entry.revision > through {
+                break;
+            }
+            let has_puts = block(view, &entry.dot)?
+                .is_some_and(|it| it.ops().iter().any(|op| op.change != Change::Tombstone));
+            bytes += u64::from(entry.bytes) * u64::from(has_puts);
+            self.revision = entry.revision;
+        }
+        Ok(bytes)
     }
 
     fn next_deletes(

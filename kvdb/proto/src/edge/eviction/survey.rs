@@ -143,7 +143,7 @@ pub fn lacking_for_switch(
     );
     let requests = meta.requests.min(sizes.unsent_blocks) * ENTRY_BYTES;
     let needed = sizes.image + requests + sizes.reissues.saturating_sub(meta.history_bytes);
-    Ok((space.reserve / 4 + needed).saturating_sub(space.free))
+    Ok((space.for_rebases(needed) - space.reserve / 4).saturating_sub(space.free))
 }
 
 /// A request to find out whether an eviction would help a copy.
@@ -192,13 +192,16 @@ impl Survey {
         let dead_history = history.saturating_sub(sizes.unsent + sizes.unsent_blocks * BLOCK_BYTES);
         let garbage = sizes.selected.max(sizes.selected_confirmed + dead_history);
         let helps = match earlier {
-            Some(_) => sizes.selected + history > 0,
+            Some(it) => {
+                sizes.selected + history > 0 || it.rebase_bytes != sizes.rebase(removed, space)
+            }
             None => {
                 garbage >= MIN_GARBAGE_BYTES.max(sizes.unsent / 8)
                     && free(&sizes) >= space.for_rebases(set_aside(&sizes))
             }
         };
         let released = earlier.map(|it| it.released).unwrap_or_default();
+        let revision = view.state()?.meta.revision;
         Ok(helps.then(|| Evictor {
             database: self.record.id(),
             selection,
@@ -209,6 +212,7 @@ impl Survey {
                 released: if has_renewals { released } else { now },
                 ..Eviction::default()
             },
+            revision,
             next: Step::Mark,
             failure: None,
         }))
