@@ -349,7 +349,8 @@ impl Group {
         if write.request.is_some() {
             plan.bytes += ANSWER_BYTES + ANSWER_OP_BYTES * plan.ops.len();
         }
-        plan.bytes += ANSWER_OP_BYTES * plan.roles.unordered.len();
+        let markers = usize::from(write.marker.is_some());
+        plan.bytes += ANSWER_BYTES * markers + ANSWER_OP_BYTES * plan.roles.unordered.len();
         plan.list_updates(write);
         let has_updates = !(self.updates.is_empty() && plan.updates.is_empty());
         let has_role = self.roles.is_listed() || plan.roles.is_listed();
@@ -357,7 +358,7 @@ impl Group {
         let bytes = EMPTY_BLOCK_BYTES + self.bytes + plan.bytes;
         if bytes > MAX_BLOCK_BYTES
             || self.ops.len() + added > MAX_BLOCK_OPS
-            || self.answers.len() + lists >= MAX_BLOCK_REQUESTS
+            || self.answers.len() + lists + markers >= MAX_BLOCK_REQUESTS
         {
             let refused = Judged::Refused(WriteRefusal::BatchTooLarge { bytes });
             return if self.is_empty() {
@@ -384,6 +385,9 @@ impl Group {
             let keys = plan.ops.iter().map(|(_, op, _)| &op.key);
             let named = keys.filter(|key| !is_noop && !write.add_only.covers(key));
             self.answers.insert(request, named.cloned().collect());
+        }
+        if let Some(marker) = write.marker {
+            self.answers.entry(marker).or_default();
         }
         self.updates.extend(plan.updates);
         self.roles.block = self.roles.block.or(plan.roles.block);

@@ -21,6 +21,8 @@ pub struct Write {
     pub origin: Origin,
     /// The add-only prefixes of an edge replica's grant.
     pub add_only: AddOnly,
+    /// A further id that the block records, without ops. It shows that the write was committed, and never makes a value surplus.
+    pub marker: Option<RequestId>,
 }
 
 /// The role in which a node commits a write.

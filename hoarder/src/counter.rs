@@ -9,24 +9,33 @@
 //! - Members agree on every add, so the request's record stops the retry whatever its key.
 //! - Other nodes record the request under an id of each writer's own, and look for it under all of them. With a common id, a node
 //!   that has compacted one attempt would take another for a copy of the same put, and remove a whole subtotal as surplus.
+//!
+//! **An add skips the small subtotals of other runs, unless it is a retry or the sum is near overflow.** A small subtotal is too small
+//! to cause an overflow, and each add to it has also recorded a *marker*: an id that is common to all attempts, but has no ops that
+//! could be surplus. A request without a marker therefore has no attempt among them. Release 0.5.0 wrote no small subtotals.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use crdt::internal::Write;
 use crdt::internal::partition::partitioning_of;
 use futures::TryStreamExt as _;
-use futures::future::try_join_all;
-use hoarder_proto::internal::{LocalWriter, Tally, local_request, lookup, subtotal_key};
-use kvdb::internal::{EdgeCopy, op_of};
-use kvdb::{DatabaseName, Dot, Key, KeyError, ListItem, ListOptions, Op, Prefix, RequestId};
+use hoarder_proto::internal::{
+    LAST_SMALL_WRITER, LocalWriter, Tally, add_marker, local_request, lookup, small_writer,
+    subtotal_key,
+};
+use kvdb::internal::{EdgeCopy, batch_of};
+use kvdb::{
+    After, Batch, Database, DatabaseName, Dot, Entry, Key, KeyError, ListItem, ListOptions, Prefix,
+    RequestId,
+};
 use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::handle::{CallError, Handle};
 use crate::limits::{ANSWER_GRACE, MAX_DEADLINE};
-use crate::local::LocalCopies;
 use crate::read::{ReadFailure, Reader, Served};
 use crate::{
     Durability, Fleet, FleetError, ReadOptions, WriteDone, WriteOptions, driver, new_request,
@@ -36,8 +45,8 @@ use crate::{
 const MAX_ATTEMPTS: usize = 8;
 /// The listing slots that the adds to one database may take.
 const MAX_LISTINGS: usize = 16;
-/// The request records that an add looks up at once.
-const MAX_LOOKUPS: usize = 256;
+/// An add reads a counter with fewer keys than this whole, which takes one listing instead of two.
+const FEW_SUBTOTALS: usize = 8;
 
 /// Why a counter could not be read or changed. Nothing was written, unless a [`FleetError`] says otherwise.
 #[derive(Debug, Error)]
@@ -100,17 +109,77 @@ pub struct Add<'a> {
     pub options: WriteOptions,
 }
 
-async fn read_tally(reader: &Reader, counter: &Key) -> Result<Served<Tally>, CounterError> {
-    let options = ListOptions::new(Prefix::parse(counter.as_str())?);
+fn include(tally: &mut Tally, counter: &Key, entry: Entry) -> Result<(), CounterError> {
+    let included = tally.include(counter, &entry.key, entry.dot, &entry.value);
+    included.ok_or_else(|| CounterError::ForeignKey {
+        counter: counter.clone(),
+        key: entry.key,
+    })
+}
+
+async fn read_tally(
+    reader: &Reader,
+    counter: &Key,
+    select: impl FnOnce(ListOptions) -> ListOptions,
+) -> Result<Served<Tally>, CounterError> {
+    let options = select(ListOptions::new(Prefix::parse(counter.as_str())?));
     let (mut items, mut tally) = (reader.list(options).await?, Tally::default());
     while let Some(ListItem::Entry(entry)) = items.value.try_next().await? {
-        let included = tally.include(counter, &entry.key, entry.dot, &entry.value);
-        if included.is_none() {
-            let (counter, key) = (counter.clone(), entry.key);
-            return Err(CounterError::ForeignKey { counter, key });
-        }
+        include(&mut tally, counter, entry)?;
     }
     Ok(items.with(tally))
+}
+
+/// The subtotals on which a run's add depends. `marker` is the add's, with the copy that would have it.
+async fn read_for_add(
+    reader: &Reader,
+    (add, run): (&Add<'_>, u64),
+    marker: Option<(&Database, RequestId)>,
+) -> Result<Tally, CounterError> {
+    let first = read_tally(reader, add.key, |it| it.limit(FEW_SUBTOTALS)).await?;
+    if first.value.count() < FEW_SUBTOTALS {
+        return Ok(first.value);
+    }
+    let small = After::Key(subtotal_key(add.key, LAST_SMALL_WRITER)?);
+    let mut tally = read_tally(reader, add.key, |it| it.after(small))
+        .await?
+        .value;
+    let own = subtotal_key(add.key, small_writer(run))?;
+    if let Some(entry) = reader.get(&own).await?.value {
+        include(&mut tally, add.key, entry)?;
+    }
+    let is_retry = match marker {
+        Some((copy, id)) => has_records(copy, vec![(id, None)]).await? == [true],
+        None => false,
+    };
+    if is_retry || !tally.is_far_from_overflow(add.amount) {
+        tally = read_tally(reader, add.key, |all| all).await?.value;
+    }
+    Ok(tally)
+}
+
+async fn has_records(
+    copy: &Database,
+    requests: Vec<(RequestId, Option<Key>)>,
+) -> Result<Vec<bool>, CallError> {
+    if requests.is_empty() {
+        return Ok(Vec::new());
+    }
+    Ok(EdgeCopy::new(copy).has_records(requests).await?)
+}
+
+/// Those of the writers that may have made an attempt, given the id of each one's.
+async fn attempted(
+    (copy, counter): (&Database, &Key),
+    writers: Vec<u64>,
+    id_of: impl Fn(u64) -> RequestId,
+) -> Result<Vec<u64>, CounterError> {
+    let mut requests = Vec::with_capacity(writers.len());
+    for &writer in &writers {
+        requests.push((id_of(writer), Some(subtotal_key(counter, writer)?)));
+    }
+    let found = has_records(copy, requests).await?.into_iter().zip(writers);
+    Ok(found.filter(|it| it.0).map(|it| it.1).collect())
 }
 
 /// A counter's value, which is 0 before the first add.
@@ -118,7 +187,7 @@ async fn read_tally(reader: &Reader, counter: &Key) -> Result<Served<Tally>, Cou
 /// # Errors
 /// The listing fails, has a foreign key, or sums to more than 64 bits.
 pub async fn read_counter(reader: &Reader, key: &Key) -> Result<Served<i64>, CounterError> {
-    let tally = read_tally(reader, key).await?;
+    let tally = read_tally(reader, key, |all| all).await?;
     let (counter, sum) = (key.clone(), tally.value.sum());
     let value = i64::try_from(sum).map_err(|_| CounterError::OutOfRange { counter, sum })?;
     Ok(tally.with(value))
@@ -148,8 +217,9 @@ impl Default for CounterWriter {
 }
 
 impl CounterWriter {
-    /// Adds to a counter. `commit` writes one op with a request id, and returns its dot and result, or `None` if its condition
-    /// failed. Outside a fleet, the result comes with the confirmation of the add's barrier, if it has one.
+    /// Adds to a counter. `commit` writes a batch of one op with a request id, which it maps by `scoped`. It returns the dot and
+    /// the result, or `None` if the condition failed. Outside a fleet, the result comes with the confirmation of the add's barrier,
+    /// if it has one.
     ///
     /// # Errors
     /// A [`CounterError`], or that of `commit`.
@@ -157,7 +227,8 @@ impl CounterWriter {
         &self,
         database: &Handle<'_>,
         mut add: Add<'_>,
-        commit: impl Fn(Op, Option<RequestId>, WriteOptions) -> F,
+        scoped: impl Fn(RequestId) -> RequestId,
+        commit: impl Fn(Batch, Option<RequestId>, WriteOptions) -> F,
     ) -> Result<(T, Option<WriteDone>), E>
     where
         E: From<CounterError>,
@@ -169,7 +240,7 @@ impl CounterWriter {
         if barrier.is_some() {
             add.options.durability = Some(Durability::Local);
         }
-        let (dot, written) = self.add_in_turn(database, add, commit).await?;
+        let (dot, written) = self.add_in_turn(database, add, scoped, commit).await?;
         let Some(barrier) = barrier else {
             return Ok((written, None));
         };
@@ -191,7 +262,8 @@ impl CounterWriter {
         &self,
         database: &Handle<'_>,
         add: Add<'_>,
-        commit: impl Fn(Op, Option<RequestId>, WriteOptions) -> F,
+        scoped: impl Fn(RequestId) -> RequestId,
+        commit: impl Fn(Batch, Option<RequestId>, WriteOptions) -> F,
     ) -> Result<(Option<Dot>, T), E>
     where
         E: From<CounterError>,
@@ -210,6 +282,8 @@ impl CounterWriter {
             Some(id) if is_local => Some(local_request(id, writer)),
             request => request,
         };
+        let local_id = add.request.filter(|_| is_local);
+        let marker = local_id.map(|id| add_marker(id, add.key));
         let _turn = enter(Some(add.key), 1).await.ok_or_else(busy)?;
         for _ in 0..MAX_ATTEMPTS {
             let listing = enter(None, MAX_LISTINGS).await.ok_or_else(busy)?;
@@ -218,16 +292,23 @@ impl CounterWriter {
                 ..ReadOptions::default()
             };
             let reader = database.reader(options).await.map_err(CounterError::from)?;
-            let tally = read_tally(&reader, add.key).await?.value;
+            let (run, copy) = if is_local {
+                let local = self.local_writer(database, add.key);
+                local.await.map(|(run, copy)| (run, Some(copy)))?
+            } else {
+                (self.id, None)
+            };
+            let tally = read_for_add(&reader, (&add, run), copy.as_ref().zip(marker)).await?;
             drop(listing);
-            let copy = part_of(database, add.key)?;
-            let (writer, durability) = match &database.fleet {
-                Some(fleet) => (self.id, quorum(fleet, &copy, add.options).await?),
-                None => (
-                    self.local_writer(&database.all.copies, &copy, add.key)
-                        .await?,
-                    add.options.durability,
-                ),
+            // A rebase or repair during the read may have set the writer's subtotal back.
+            if is_local && self.local_writer(database, add.key).await?.0 != run {
+                continue;
+            }
+            let part = part_of(database, add.key)?;
+            let writer = tally.writer_for(run, add.amount);
+            let durability = match &database.fleet {
+                Some(fleet) => quorum(fleet, &part, add.options).await?,
+                None => add.options.durability,
             };
             let commit = |op, writer| {
                 let options = WriteOptions {
@@ -236,27 +317,31 @@ impl CounterWriter {
                     deadline: if is_local { deadline } else { left() },
                     ..add.options
                 };
-                commit(op_of(op), id_of(writer), options)
+                let write = Write {
+                    ops: vec![op],
+                    marker,
+                    ..Write::default()
+                };
+                commit(batch_of(write), id_of(writer), options)
             };
             let put = match tally.add(key_of(writer)?, writer, add.amount) {
                 _ if is_local && add.may_be_elsewhere => Err(CounterError::Elsewhere),
                 put => put.ok_or_else(|| CounterError::Overflow(add.key.clone())),
             };
-            if add.request.is_some() {
-                let writers = tally.searched(writer, is_local, put.is_ok());
-                for writers in writers.chunks(MAX_LOOKUPS) {
-                    let mut lookups = Vec::with_capacity(writers.len());
-                    for &writer in writers {
-                        lookups.push(commit(lookup(key_of(writer)?), writer));
-                    }
-                    let found = try_join_all(lookups).await?.into_iter().flatten().next();
-                    if let Some(repeated) = found {
-                        return Ok(repeated);
-                    }
+            let mut searched = Vec::new();
+            if let Some((copy, id)) = copy.as_ref().zip(local_id) {
+                let id_of = |writer| scoped(local_request(id, writer));
+                searched = attempted((copy, add.key), tally.others(writer), id_of).await?;
+            }
+            // A put finds a record under its own id by itself.
+            searched.extend((add.request.is_some() && put.is_err()).then_some(writer));
+            for writer in searched {
+                if let Some(repeated) = commit(lookup(key_of(writer)?), writer).await? {
+                    return Ok(repeated);
                 }
             }
             if let Some((dot, written)) = commit(put?, writer).await? {
-                if let Some((own, dot)) = self.local.lock().get_mut(&copy).zip(dot) {
+                if let Some((own, dot)) = self.local.lock().get_mut(&part).zip(dot) {
                     own.wrote(dot);
                 }
                 return Ok((dot, written));
@@ -286,24 +371,24 @@ impl CounterWriter {
         permit.await.ok()?.ok()
     }
 
-    /// The writer of a local copy.
+    /// The writer of a local copy, and that copy.
     async fn local_writer(
         &self,
-        copies: &LocalCopies,
-        name: &DatabaseName,
+        database: &Handle<'_>,
         counter: &Key,
-    ) -> Result<u64, CounterError> {
+    ) -> Result<(u64, Database), CounterError> {
+        let (copies, name) = (&database.all.copies, &part_of(database, counter)?);
         let copy = copies.open(name).await.map_err(CallError::from)?;
         // Below an add-only prefix, only the first add of each writer would succeed.
         let permitted = EdgeCopy::new(&copy).check_writable(&Prefix::parse(counter.as_str())?);
         permitted.map_err(CallError::from)?;
         let mut writers = self.local.lock();
         if let Some(id) = writers.get(name).and_then(|it| it.id_in(&copy.merged())) {
-            return Ok(id);
+            return Ok((id, copy));
         }
         let id = rand::random();
         writers.insert(name.clone(), LocalWriter::new(id));
-        Ok(id)
+        Ok((id, copy))
     }
 }
 

@@ -6,10 +6,13 @@
 use std::collections::BTreeMap;
 
 use crdt::internal::{Write, WriteOp};
-use crdt::{DatabaseId, Durability, Key, OpOutcome, RequestId, WallTime, WriteRefusal};
-use hoarder_proto::internal::{LocalWriter, Tally, local_request, lookup, subtotal_key};
+use crdt::{DatabaseId, Durability, Key, OpOutcome, RequestId, Store as _, WallTime, WriteRefusal};
+use hoarder_proto::internal::{
+    LocalWriter, Tally, add_marker, local_request, lookup, subtotal_key,
+};
 use hoarder_proto::wire::{Code, decode_outcomes};
 use kvdb_proto::engine::types::WriteError;
+use kvdb_proto::internal::has_record;
 
 use crate::fleet::listing::{self, Version};
 use crate::fleet::{Asked, request};
@@ -75,6 +78,10 @@ fn tally(mut versions: Vec<Version>) -> Option<Tally> {
 
 fn key_of(writer: u64) -> Option<Key> {
     subtotal_key(&Key::parse(COUNTER).ok()?, writer).ok()
+}
+
+fn marker_of(add: Add) -> Option<RequestId> {
+    Some(add_marker(add.request, &Key::parse(COUNTER).ok()?))
 }
 
 impl World {
@@ -167,12 +174,8 @@ impl World {
         })
     }
 
-    fn put_at_member(
-        &mut self,
-        caller @ (id, writer): Caller,
-        add: Add,
-        tally: &Tally,
-    ) -> Option<()> {
+    fn put_at_member(&mut self, caller @ (id, run): Caller, add: Add, tally: &Tally) -> Option<()> {
+        let writer = tally.writer_for(run, add.amount);
         let op = tally.add(key_of(writer)?, writer, add.amount)?;
         let put = Asked {
             request: add.request,
@@ -201,8 +204,8 @@ impl World {
         Some((database, tally(versions)?))
     }
 
-    /// `CounterWriter::add` on other nodes: looks for the request under every other writer, and then replaces this writer's
-    /// subtotal. An add that began elsewhere is only looked for.
+    /// `CounterWriter::add` on other nodes: looks for a request that has a marker under every other writer, and then replaces this
+    /// writer's subtotal. An add that began elsewhere is only looked for.
     fn add_locally(&mut self, caller @ (id, _): Caller) -> Option<()> {
         let (database, tally) = self.local_tally(id)?;
         let (merged, add) = (self.stored(id, &database)?, self.draw_add(id)?);
@@ -212,9 +215,16 @@ impl World {
         if current.is_none() {
             writers.insert(id, LocalWriter::new(writer));
         }
+        let writer = tally.writer_for(writer, add.amount);
         let put = tally.add(key_of(writer)?, writer, add.amount);
         let put = put.filter(|_| add.origin == id);
-        let searched = tally.searched(writer, true, put.is_some());
+        let process = self.process(id)?;
+        let view = process.engine.store().view(&database).ok()?;
+        let copy = (process.machine.access(), &database);
+        // All subtotals are small here.
+        let is_retry = has_record(copy, (marker_of(add)?, None), &view).ok()?;
+        let others = tally.others(writer).into_iter().filter(|_| is_retry);
+        let searched = others.chain(put.is_none().then_some(writer));
         let mut steps = Vec::from_iter(put.map(|op| (writer, op, true)));
         for other in searched {
             steps.push((other, lookup(key_of(other)?), false));
@@ -239,6 +249,7 @@ impl World {
         let write = Write {
             request: Some(local_request(add.request, writer)),
             ops: vec![op],
+            marker: marker_of(add),
             ..Write::default()
         };
         self.write_locally(

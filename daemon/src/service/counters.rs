@@ -1,7 +1,7 @@
 //! Counters.
 
 use hoarder::internal::{Add, CallError, CounterError, counters_of, read_counter};
-use kvdb::{Key, Prefix};
+use kvdb::{Batch, Key, Prefix};
 use kvdb_client::api::internal::Counter;
 use kvdb_client::{Durability, ReadOptions};
 
@@ -55,7 +55,7 @@ impl Write<'_> {
             is_buffered: self.durability == Some(Durability::Buffered),
             options,
         };
-        let commit = |op, request, options: hoarder::WriteOptions| async move {
+        let commit = |op: Batch, request, options: hoarder::WriteOptions| async move {
             let mut write = Write {
                 database: self.database.clone(),
                 request,
@@ -72,7 +72,10 @@ impl Write<'_> {
                 Err(failure) => Err(failure),
             }
         };
-        let added = counters_of(&service.kvdb).add(&database, add, commit).await;
+        let scoped = |id| caller.request_id(id);
+        let added = counters_of(&service.kvdb)
+            .add(&database, add, scoped, commit)
+            .await;
         let (mut receipt, confirmation) = added.map_err(|mut failure: WriteProblem| {
             match (failure.problem.code, caller.began(), request) {
                 (Code::DatabaseNotFound, None, _) if in_fleet => {
@@ -100,6 +103,7 @@ impl From<CounterError> for Problem {
             CounterError::Call(error) => match *error {
                 CallError::Open(error) => return error.into(),
                 CallError::Write(error) => return error.into(),
+                CallError::Read(error) => return error.into(),
                 CallError::Holders(error) => return error.into(),
                 CallError::Fleet(failure, _) => return failure.error.into(),
                 other => return Self::new(Code::Internal, other.to_string()),

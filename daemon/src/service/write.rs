@@ -7,7 +7,7 @@ use hoarder::internal::{CallError, Committed, Handle, Outcome};
 use hoarder::limits::MAX_HOLDERS;
 use hoarder::{FleetError, WriteDone};
 use kvdb::internal::{ops_mut, write_of};
-use kvdb::{Batch, DatabaseName, Op, RequestId};
+use kvdb::{Batch, DatabaseName, RequestId};
 
 use kvdb_client::Durability;
 use serde::Serialize;
@@ -51,7 +51,7 @@ impl<E: Into<Problem>> From<E> for WriteProblem {
 
 impl Write<'_> {
     /// Puts or deletes one key.
-    pub(crate) async fn one(&self, op: Op) -> Result<Receipt, WriteProblem> {
+    pub(crate) async fn one(&self, op: impl Into<Batch>) -> Result<Receipt, WriteProblem> {
         self.batch(op.into()).await.map(single)
     }
 

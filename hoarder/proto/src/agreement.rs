@@ -152,6 +152,7 @@ impl Task {
                     match decode(*call, payload) {
                         Ok(ops) => {
                             let write = Write {
+                                marker: None,
                                 add_only: crdt::internal::AddOnly::default(),
                                 request: Some(*request),
                                 ops,

@@ -3,6 +3,19 @@
 use crdt::internal::{Action, Lifetime, WriteOp};
 use crdt::{Condition, Dot, Key, KeyError, ReplicaId, RequestId, VersionVector};
 use kvdb_proto::internal::SUBTOTAL;
+use sha2::{Digest as _, Sha256};
+
+/// The writers up to this one have *small* subtotals, which an add need not read. Their keys sort first.
+pub const LAST_SMALL_WRITER: u64 = (1 << 48) - 1;
+/// The largest magnitude of a small subtotal.
+const MAX_SMALL: u128 = 1 << 40;
+/// The largest magnitude of all of them together. Each run also takes a writer id, of which a database can have 2^22.
+const MAX_SMALL_SUM: u128 = MAX_SMALL << 22;
+
+/// The writer of a run's small subtotals.
+pub fn small_writer(run: u64) -> u64 {
+    run & LAST_SMALL_WRITER
+}
 
 #[derive(Debug)]
 struct Subtotal {
@@ -19,7 +32,7 @@ pub fn subtotal_key(counter: &Key, writer: u64) -> Result<Key, KeyError> {
     Key::parse(&format!("{}/{SUBTOTAL}{writer:016x}", counter.as_str()))
 }
 
-/// One snapshot of a counter.
+/// The subtotals that were read from a counter.
 #[derive(Debug, Default)]
 pub struct Tally {
     subtotals: Vec<Subtotal>,
@@ -44,17 +57,37 @@ impl Tally {
         Some(())
     }
 
-    /// The counter's value.
+    /// The number of subtotals.
+    pub fn count(&self) -> usize {
+        self.subtotals.len()
+    }
+
+    /// Their sum.
     pub fn sum(&self) -> i128 {
         self.sum
     }
 
-    /// The writers under whose ids an add must [`lookup`] its request first. Members share one id, and a put finds a record under
-    /// its own id by itself.
-    pub fn searched(&self, writer: u64, is_local: bool, has_put: bool) -> Vec<u64> {
+    /// Whether an add stays in range, whichever small subtotals this tally lacks.
+    pub fn is_far_from_overflow(&self, amount: i64) -> bool {
+        self.sum.saturating_add(amount.into()).unsigned_abs() < MAX_SMALL_SUM
+    }
+
+    /// The writer of a run's next add: its small one, unless that subtotal would outgrow the limit.
+    pub fn writer_for(&self, run: u64, amount: i64) -> u64 {
+        let small = small_writer(run);
+        let own = self.subtotals.iter().find(|it| it.writer == small);
+        let total = own.map_or(0, |it| it.total).saturating_add(amount.into());
+        if total.unsigned_abs() <= MAX_SMALL {
+            small
+        } else {
+            run | (1 << 63)
+        }
+    }
+
+    /// The writers besides this one. Outside a fleet, an add must [`lookup`] its request under their ids first.
+    pub fn others(&self, writer: u64) -> Vec<u64> {
         let writers = self.subtotals.iter().map(|it| it.writer);
-        let others = writers.filter(|it| is_local && *it != writer);
-        others.chain((!has_put).then_some(writer)).collect()
+        writers.filter(|it| *it != writer).collect()
     }
 
     /// The put that adds to a writer's subtotal; `None` on overflow. Disconnected writers can together leave the range, so an
@@ -81,6 +114,17 @@ pub fn lookup(key: Key) -> WriteOp {
 /// The id under which a node outside a fleet records a writer's attempt. Ids begin with the time, which keeps them cheap to index.
 pub fn local_request(RequestId(id): RequestId, writer: u64) -> RequestId {
     RequestId((u128::from_be_bytes(id) ^ u128::from(writer)).to_be_bytes())
+}
+
+/// The marker that every attempt of an add leaves outside a fleet. It keeps the time of the id, and the hash keeps a caller from
+/// choosing the id of another's write.
+pub fn add_marker(RequestId(mut id): RequestId, counter: &Key) -> RequestId {
+    let hash = Sha256::new_with_prefix(b"kvdb/add/1").chain_update(id);
+    let hash = hash.chain_update(counter.as_bytes()).finalize();
+    for (byte, hashed) in id.iter_mut().skip(6).zip(hash) {
+        *byte = hashed;
+    }
+    RequestId(id)
 }
 
 /// A writer of a local copy, and the blocks that it has written there.

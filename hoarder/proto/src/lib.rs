@@ -45,7 +45,10 @@ pub mod internal {
         site_grant,
     };
     pub use crate::controller::slow_disk::report_sync_time;
-    pub use crate::counter::{LocalWriter, Tally, local_request, lookup, subtotal_key};
+    pub use crate::counter::{
+        LAST_SMALL_WRITER, LocalWriter, Tally, add_marker, local_request, lookup, small_writer,
+        subtotal_key,
+    };
     pub use crate::db::error::{db_error, kind_of_read, kind_of_refusal, kind_of_write};
     pub use crate::db::sealed::Sealed;
     pub use crate::db::swap::{SWAP_RETRIES, Swap};

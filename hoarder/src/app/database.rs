@@ -309,8 +309,8 @@ impl Database {
             is_buffered: false,
             options,
         };
-        let commit = |op, request: Option<RequestId>, options| async move {
-            let batch = request.into_iter().fold(Batch::from(op), Batch::request);
+        let commit = |batch, request: Option<RequestId>, options| async move {
+            let batch = request.into_iter().fold(batch, Batch::request);
             let written = if is_local {
                 self.send(batch, options, false).await
             } else {
@@ -321,7 +321,7 @@ impl Database {
                 written => written.map(|it| Some((it.dot, it))),
             }
         };
-        let added = Box::pin(self.kvdb.counters.add(handle, add, commit)).await;
+        let added = Box::pin(self.kvdb.counters.add(handle, add, |id| id, commit)).await;
         match (added, request) {
             (Err(error), Some(request)) if is_local && error.kind() == ErrorKind::MaybeWritten => {
                 Err(error.leaving(Unsettled {

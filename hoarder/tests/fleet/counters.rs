@@ -1,5 +1,6 @@
 //! Counters in each mode, and their model.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -10,6 +11,7 @@ use futures::StreamExt as _;
 use futures::future::try_join_all;
 use harness::embedded::{eventually, name};
 use hoarder::fleet::DatabaseSettings;
+use hoarder::internal::{Add, CounterError, CounterWriter, databases_of};
 use hoarder::{
     Database, Durability, Error, ErrorKind, Kvdb, OpOutcome, Partitioning, RequestId, WriteOptions,
     Written,
@@ -29,6 +31,16 @@ fn is_repeated(written: &Written) -> bool {
 
 async fn subtotals(db: &Database) -> usize {
     db.list(TEA).await.unwrap().count().await
+}
+
+/// Enough small subtotals for an add to skip them.
+const PADDING: usize = 10;
+
+async fn pad(db: &Database, counter: &str) {
+    for writer in 0..PADDING {
+        let key = format!("{counter}/count-0000{writer:x}00000000000");
+        db.put(&key, "0").await.unwrap();
+    }
 }
 
 #[track_caller]
@@ -78,6 +90,42 @@ impl Till {
         });
         let copy = self.copy().await;
         copy.deliver(blocks.unwrap(), Source(1)).await.unwrap();
+    }
+
+    /// The first add of a new run. Returns whether it was a repeat, how many other subtotals it examined, and its write calls.
+    async fn add_in_new_run(&self, request: u32) -> (bool, usize, usize) {
+        let (copy, key, name) = (&self.copy().await, TEA.parse().unwrap(), name("d"));
+        let (examined, calls) = (Cell::new(0), Cell::new(0));
+        let add = Add {
+            key: &key,
+            amount: 1,
+            request: Some(id(request)),
+            may_be_elsewhere: false,
+            is_buffered: true,
+            options: WriteOptions::default(),
+        };
+        let scoped = |id| {
+            examined.set(examined.get() + 1);
+            id
+        };
+        let commit = |batch: kvdb::Batch, id: Option<RequestId>, _| {
+            calls.set(calls.get() + 1);
+            let batch = batch.request(id.unwrap());
+            async move {
+                let written = copy
+                    .batch(batch.durability(kvdb::Durability::Buffered))
+                    .await;
+                Ok::<_, CounterError>(written.ok().map(|it| (it.dot, it)))
+            }
+        };
+        let (run, handle) = (
+            CounterWriter::default(),
+            databases_of(&self.kvdb).get(&name),
+        );
+        let (written, _) = Box::pin(run.add(&handle, add, scoped, commit))
+            .await
+            .unwrap();
+        (is_repeated(&written), examined.get(), calls.get())
     }
 
     /// Discards all blocks without a restart, as a repair from an empty peer would.
@@ -228,7 +276,45 @@ async fn sum_that_overflows_in_a_merge_is_reported_and_can_be_corrected() {
     assert_eq!(b.db.counter(TEA).await.unwrap(), -101);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_retry_examines_the_subtotals_of_1000_earlier_runs() {
+    let root = tempfile::tempdir().unwrap();
+    let till = Till::open(root.path().into()).await;
+    for run in 0..1_000 {
+        let examined = if run < 8 { run as usize } else { 0 };
+        assert_eq!(till.add_in_new_run(run).await, (false, examined, 1));
+    }
+    assert_eq!(till.add_in_new_run(500).await, (true, 1_000, 1));
+    assert_eq!(till.db.counter(TEA).await.unwrap(), 1_000);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn retry_finds_an_attempt_of_release_0_5_which_has_no_marker() {
+    let root = tempfile::tempdir().unwrap();
+    let till = Till::open(root.path().into()).await;
+    pad(&till.db, TEA).await;
+    let writer = 0x5f0c_2a9d_41e7_b386_u128;
+    let put = kvdb::Batch::new().put(format!("{TEA}/count-{writer:x}").parse().unwrap(), "1");
+    let put = put.request(RequestId((writer ^ 7).to_be_bytes()));
+    till.copy().await.batch(put).await.unwrap();
+    assert_eq!(till.add_in_new_run(7).await, (true, 1, 1));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn skipped_subtotals_count_toward_an_overflow() {
+    let root = tempfile::tempdir().unwrap();
+    let till = Till::open(root.path().into()).await;
+    till.db.add(TEA, i64::MAX - 20).await.unwrap();
+    for run in 0..20 {
+        till.add_in_new_run(run).await;
+    }
+    assert_invalid(till.db.add(TEA, 1).await, "would overflow");
+}
+
 async fn check_limits(db: &Database) {
+    for counter in ["/a/full", TEA] {
+        pad(db, counter).await;
+    }
     assert_eq!(db.counter("/a/full").await.unwrap(), 0);
     for (key, limit, request) in [("/a/full", i64::MAX, 1), ("/a/empty", i64::MIN, 2)] {
         for is_retry in [false, true] {

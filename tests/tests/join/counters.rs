@@ -44,6 +44,14 @@ impl Host {
 fn office_and_tills<const N: usize>(writable: &str) -> (Host, [Host; N]) {
     let office = Host::started(&["up"]);
     office.add(97, 0);
+    // Earlier runs, so that a till needs the marker to recognize a retry.
+    for run in 0..8 {
+        office.run(&[
+            "put",
+            &format!("/stock/tea/count-0000{run}00000000000"),
+            "0",
+        ]);
+    }
     let tills = [(); N].map(|()| Host::started(&join(&office.invite_till(writable))));
     for till in &tills {
         till.wait_stock("97");
@@ -61,6 +69,9 @@ fn offline_tills_that_sell_5_and_3_of_97_end_at_89() {
     assert_eq!(tills[0].add(-5, 1), "repeated");
     assert_eq!([tills[0].stock(), tills[1].stock()], ["92", "94"]);
     tills[0].assert_fails(&["counter", "add", "/cash", "1"], r#"only below "/stock""#);
+    let path = "/v1/databases/default/counters/cash";
+    let refused = tills[0].0.request("POST", path, r#"{"add":1}"#);
+    assert_eq!(refused.unwrap().status, 403);
     office.start(&["up"]);
     for host in tills.iter().chain([&office]) {
         host.wait_stock("89");

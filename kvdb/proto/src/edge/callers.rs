@@ -35,6 +35,9 @@ pub fn prepare_at_edge(
     if let Some(id) = &mut write.request {
         *id = recorded_request(policy, database, *id, &write.ops, author)?;
     }
+    if let Some(id) = &mut write.marker {
+        *id = recorded_request::<WriteError>(policy, database, *id, &[], |_| Ok(None))?;
+    }
     check_grant(scope, name, write.ops.iter().map(|op| Some(&op.key)))
 }
 

@@ -186,3 +186,22 @@ pub(super) fn recorded_request<E>(
     }
     Ok(current)
 }
+
+/// Whether a copy has a record under any id that this node or its site may have given a request that puts `key`, or nothing.
+///
+/// # Errors
+/// The view cannot be read.
+pub fn has_record<V: crdt::View>(
+    (policy, database): (&Policy, &DatabaseId),
+    (id, key): (RequestId, Option<&Key>),
+    view: &V,
+) -> Result<bool, V::Error> {
+    let site = &policy.rules.edge.site.0;
+    let scope = own_scope(policy, database).unwrap_or(site);
+    for id in [id, scope.request(id, key.as_slice()), site.request(id, &[])] {
+        if view.request(&id)?.is_some() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}

@@ -31,6 +31,7 @@ impl Node {
             ops: ops.iter().map(op).collect(),
             origin: Origin::Edge,
             add_only: scope(GRANT).add_only,
+            marker: None,
         };
         let writes = vec![(Token(0), write)];
         let ((), effects) =

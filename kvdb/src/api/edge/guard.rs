@@ -2,12 +2,35 @@
 
 use crdt::internal::{Write, encloses};
 use crdt::{Key, RequestId, Store as _, View as _};
-use kvdb_proto::internal::{Scope, check_grant, own_scope, prepare_at_edge};
+use kvdb_proto::error::read_error;
+use kvdb_proto::internal::{Scope, check_grant, has_record, own_scope, prepare_at_edge};
 use kvdb_proto::{ReadError, WriteError};
 use parking_lot::RwLockReadGuard;
 
-use super::CHECK_INTERVAL;
+use super::{CHECK_INTERVAL, EdgeCopy};
 use crate::api::database::Database;
+
+impl EdgeCopy {
+    /// [`has_record`] for each request, in one snapshot. A standalone node's copy can answer too.
+    pub async fn has_records(
+        &self,
+        requests: Vec<(RequestId, Option<Key>)>,
+    ) -> Result<Vec<bool>, ReadError> {
+        let copy = self.0.clone();
+        let policy = copy.node().net().map(|it| it.gate.policy());
+        let (policy, database) = (policy.unwrap_or_default(), copy.id());
+        let found = crate::task::spawn_blocking(move || {
+            copy.with_view(|view| {
+                let find = |(id, key): &(RequestId, Option<Key>)| {
+                    has_record((&policy, &database), (*id, key.as_ref()), view)
+                        .map_err(|error| read_error(&error))
+                };
+                requests.iter().map(find).collect()
+            })
+        });
+        found.await.map_err(|_| ReadError::Closed)?
+    }
+}
 
 impl Database {
     /// The limit on this node's writes, if there is one.
