@@ -278,3 +278,27 @@ tests:
           - exp_labels: { instance: bad, severity: warning }
             exp_annotations:
               summary: "bad drops log lines; check the reader of its standard error."
+
+  - interval: 1m
+    input_series:
+      - { series: 'kvdb_edge_reported_health{replica="good",instance="a"}', values: "0x40" }
+      - { series: 'kvdb_edge_reported_health{replica="low",instance="a"}', values: "1x40" }
+      - { series: 'kvdb_edge_reported_health{replica="full",instance="a"}', values: "2x40" }
+      - { series: 'kvdb_edge_reported_health{replica="full",instance="b"}', values: "2x40" }
+      - { series: 'kvdb_health_conditions{instance="till",reason="offline",severity="warning"}', values: "1x40" }
+    alert_rule_test:
+      - { alertname: KvdbNeedsAttention, eval_time: 30m }
+      - { alertname: KvdbReplicaUnhealthy, eval_time: 4m }
+      - alertname: KvdbReplicaUnhealthy
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { replica: full, severity: critical }
+            exp_annotations:
+              summary: "full has reported a critical condition; run `kvdb replicas` on a member."
+      - { alertname: KvdbReplicaNeedsAttention, eval_time: 29m }
+      - alertname: KvdbReplicaNeedsAttention
+        eval_time: 32m
+        exp_alerts:
+          - exp_labels: { replica: low, severity: warning }
+            exp_annotations:
+              summary: "low has reported a warning; run `kvdb replicas` on a member."

@@ -17,7 +17,7 @@ groups:
           summary: "{{ $labels.instance }} reports {{ $labels.reason }}; run `kvdb status` there."
 
       - alert: KvdbNeedsAttention
-        expr: kvdb_health_conditions{severity="warning", reason!~"under_replicated|clock_skew|quota_low"} > 0
+        expr: kvdb_health_conditions{severity="warning", reason!~"under_replicated|clock_skew|quota_low|offline"} > 0
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -125,3 +125,17 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.replica }} has writes outside its grant; run `kvdb replicas excluded` there."
+
+      - alert: KvdbReplicaUnhealthy
+        expr: max by (job, replica, site) (kvdb_edge_reported_health) == 2
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.replica }} has reported a critical condition; run `kvdb replicas` on a member."
+
+      - alert: KvdbReplicaNeedsAttention
+        expr: max by (job, replica, site) (kvdb_edge_reported_health) == 1
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.replica }} has reported a warning; run `kvdb replicas` on a member."

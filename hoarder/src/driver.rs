@@ -69,6 +69,7 @@ enum Event {
     Member(Box<member::Event<Database>>),
     /// An edge replica has listed its copies.
     Copies(PeerId, hoarder_proto::internal::Copies),
+    Vitals(PeerId, hoarder_proto::internal::LastVitals),
     Polled(PeerId, Request, bool, oneshot::Sender<Response>),
     /// This member reports that the local one was forgotten.
     RemovedBy(PeerId),
@@ -469,6 +470,9 @@ impl Driver {
             }
             Event::Copies(peer, copies) => {
                 hoarder_proto::internal::report_copies(self.member.controller_mut(), peer, &copies);
+            }
+            Event::Vitals(peer, vitals) => {
+                hoarder_proto::internal::report_vitals(self.member.controller_mut(), peer, vitals);
             }
             Event::RemovedBy(peer) => self.member.run(now, |it, _| ((), it.removed_by(&peer))),
         }

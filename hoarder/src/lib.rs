@@ -62,7 +62,9 @@ pub mod internal {
     pub use crate::replica::{backlog::confirms, downloaded, edge_of, has_discarded, knows_time};
     pub use crate::salvage::SalvageFile;
     pub use hoarder_proto::internal::{Fault, Offer, Resolution, Round, Sequel, Ticket, Verdict};
-    pub use hoarder_proto::internal::{Grant, LastSync, Outcome, replica_states, site_grant};
+    pub use hoarder_proto::internal::{
+        Grant, LastSync, LastVitals, Outcome, replica_states, replica_vitals, site_grant,
+    };
     pub use hoarder_proto::internal::{survives, voters};
     pub use hoarder_proto::registry::registry_name;
 }

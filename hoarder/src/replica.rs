@@ -2,6 +2,7 @@
 
 pub(crate) mod backlog;
 mod driver;
+mod outage;
 pub(crate) mod state;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -74,7 +75,8 @@ pub struct ReplicaStatus {
     pub last_contact: Option<Instant>,
     /// Whether a member is connected.
     pub connected: bool,
-    offline_since: Option<Instant>,
+    /// An instant of the current outage, and how long that had lasted by then.
+    offline_since: Option<(Instant, Duration)>,
     /// When each copy was last up to date, with no held delete to repeat.
     settled: BTreeMap<DatabaseId, Instant>,
     edge: Arc<Edge>,

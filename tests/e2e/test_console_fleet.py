@@ -62,12 +62,27 @@ def test_read_only_replica_is_listed_and_offers_no_edits(page: Page, cluster: Cl
     replica.start()
     visit(page, member)
     expect(region(page, "Nodes").get_by_role("row", name="Read-only replica")).to_contain_text(" s ago")
+    expect(region(page, "Replicas")).to_contain_text(re.compile(r"ok.*\d [MG]iB"))
     for node in [member, replica]:
         visit(page, node)
         expect(region(page, "Nodes").get_by_role("row", name="Read-only replica")).to_contain_text("live")
     link(page, "default").click()
     entries(page).click()
     expect(page.get_by_role("button")).to_have_text(["Download"])
+
+
+def test_offline_replica_shows_its_grant_and_backlog_and_is_not_critical(page: Page, cluster: Cluster) -> None:
+    (member,) = cluster.fleet(1)
+    replica = cluster.add()
+    replica.flags += ["--join", member.cli("invite", "--replica=default", "--add-only=default:/log").strip()]
+    replica.start()
+    wait_until(replica.is_ready)
+    member.kill()
+    replica.put("/log/1", b"v")
+    visit(page, replica)
+    cells = region(page, "This replica").get_by_role("cell")
+    expect(cells).to_contain_text(["offline for", "1", "default", "default:/log (add-only)"])
+    expect(region(page, "Health")).to_contain_text(re.compile("Needs attention.*no member responds"))
 
 
 def test_overview_works_on_a_member_that_has_never_met_the_others(page: Page, cluster: Cluster) -> None:

@@ -8,6 +8,7 @@ mod founder;
 mod imports;
 mod offline;
 mod peers;
+mod reports;
 mod revocation;
 mod shops;
 

@@ -3,7 +3,7 @@
 use clap::{Args, Subcommand};
 use kvdb_client::api::ReplicaStatus;
 use kvdb_client::api::internal::{
-    Discard, EdgeReplicas, ExcludedWrites, GrantRequest, Granted, ReplicaProgress,
+    Discard, EdgeReplicas, ExcludedWrites, GrantRequest, Granted, ReplicaProgress, ReplicaReport,
 };
 use kvdb_client::{Document, encode};
 use serde::Serialize;
@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use super::args::{ClientArgs, ServerArgs, ShowArgs, WaitArgs};
 use super::failure::Failure;
 use super::output::{escape, is_terminal, note, or, print, print_json, print_lines};
-use super::table::{Table, age};
+use super::table::{Size, Table, age};
 use crate::problem::Code;
 
 #[derive(Args)]
@@ -219,6 +219,10 @@ fn list(args: &ShowArgs) -> Result<(), Failure> {
         "SITE",
         "LAST SYNC",
         "CONNECTED",
+        "REPORTED",
+        "HEALTH",
+        ">FREE",
+        ">UNSENT",
         ">EXCLUDED",
         "DATABASES",
         "WRITABLE",
@@ -227,6 +231,7 @@ fn list(args: &ShowArgs) -> Result<(), Failure> {
     replicas.sort_by_key(|it| (&it.site, &it.name));
     for it in replicas {
         let writable = write_rights(&it.writable, &it.add_only);
+        let report = it.report.as_ref();
         table.row([
             it.name.as_ref().unwrap_or(&it.peer_id),
             &or(it.site.as_ref(), "-"),
@@ -235,12 +240,23 @@ fn list(args: &ShowArgs) -> Result<(), Failure> {
                 "-",
             ),
             &if it.connected { "yes" } else { "no" },
+            &or(report.map(|it| format!("{} ago", age(it.age_seconds))), "-"),
+            &or(report.map(health), "-"),
+            &or(report.and_then(|it| it.free_bytes).map(Size), "-"),
+            &or(report.map(|it| it.unsent_writes), "-"),
             &it.excluded_writes,
             &it.databases.join(","),
             &or(writable, access(it.read_only)),
         ])?;
     }
     table.flush()
+}
+
+fn health(report: &ReplicaReport) -> String {
+    if report.conditions.is_empty() {
+        return report.health.clone();
+    }
+    format!("{}: {}", report.health, report.conditions.join(","))
 }
 
 /// Piped output has a fixed format, so there the progress goes to standard error.

@@ -61,6 +61,7 @@ const FILES: &[(&str, &str)] = embed![
     "views/overview/nodes.js",
     "views/overview/page.js",
     "views/overview/quotas.js",
+    "views/overview/replicas.js",
     "views/overview/transfers.js",
     "views/sidebar.js",
     "views/sign-in.js",

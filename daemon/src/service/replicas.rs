@@ -2,11 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use hoarder::internal::{Grant, LastSync, change_grant, replica_states, site_grant};
+use hoarder::internal::{
+    Grant, LastSync, LastVitals, change_grant, replica_states, replica_vitals, site_grant,
+};
 use hoarder::{Fleet, FleetError, NameError, RegistryError, Replica};
+use kvdb::health::Severity;
 use kvdb::{DatabaseName, PeerId, Prefix};
 use kvdb_client::api;
-use kvdb_client::api::internal::{EdgeReplica, EdgeReplicas, GrantRequest, Granted};
+use kvdb_client::api::internal::{EdgeReplica, EdgeReplicas, GrantRequest, Granted, ReplicaReport};
 
 use super::auth::Caller;
 use super::backend::Service;
@@ -76,13 +79,27 @@ pub(crate) async fn list(caller: &Caller) -> Result<EdgeReplicas, Problem> {
     Ok(EdgeReplicas { replicas })
 }
 
+fn report(LastVitals { seen_ms, vitals }: LastVitals, now_ms: u64) -> ReplicaReport {
+    ReplicaReport {
+        age_seconds: now_ms.saturating_sub(seen_ms) / 1_000,
+        conditions: strings(vitals.reasons().iter().map(|it| it.as_str())),
+        free_bytes: vitals.free_bytes(),
+        health: vitals.severity.map_or("ok", Severity::as_str).to_owned(),
+        unsent_writes: vitals.unsent,
+    }
+}
+
 async fn all(service: &Service) -> Result<Vec<EdgeReplica>, Problem> {
-    let found = service
-        .fleet()?
-        .look(|fleet, _| (fleet.replica_names(), replica_states(fleet)));
+    let found = service.fleet()?.look(|fleet, _| {
+        let states = replica_states(fleet).into_iter();
+        let states: Vec<_> = states
+            .map(|it| (replica_vitals(fleet, &it.0), it))
+            .collect();
+        (fleet.replica_names(), states)
+    });
     let ((names, states), now) = (found.await?, service.node.time().0);
     let connected: BTreeSet<_> = service.node.peers().iter().map(|it| it.peer).collect();
-    let replica = |(peer, grant, last): (PeerId, Grant, LastSync)| {
+    let replica = |(vitals, (peer, grant, last)): (Option<_>, (PeerId, Grant, LastSync))| {
         let Granted {
             add_only,
             databases,
@@ -104,6 +121,7 @@ async fn all(service: &Service) -> Result<Vec<EdgeReplica>, Problem> {
             name: names.get(&peer),
             peer_id: peer.to_string(),
             read_only: grant.base.read_only,
+            report: vitals.map(|it| report(it, now)),
             site,
             writable,
         }
@@ -130,17 +148,17 @@ pub(super) async fn replica_metrics(replica: &Replica, out: &mut Scrape) -> Resu
 
 pub(super) async fn member_metrics(service: &Service, out: &mut Scrape) -> Result<(), Problem> {
     let replicas = all(service).await?;
-    let each = |value: fn(&EdgeReplica) -> u64| {
-        replicas.iter().map(move |it| {
-            let name = it.name.as_ref().unwrap_or(&it.peer_id).clone();
-            (
-                vec![
-                    ("replica", name),
-                    ("site", it.site.clone().unwrap_or_default()),
-                ],
-                value(it),
-            )
-        })
+    let labels = |it: &EdgeReplica| {
+        vec![
+            ("replica", it.name.as_ref().unwrap_or(&it.peer_id).clone()),
+            ("site", it.site.clone().unwrap_or_default()),
+        ]
+    };
+    let each =
+        |value: fn(&EdgeReplica) -> u64| replicas.iter().map(move |it| (labels(it), value(it)));
+    let reported = |value: fn(&ReplicaReport) -> Option<u64>| {
+        let all = replicas.iter();
+        all.filter_map(move |it| Some((labels(it), value(it.report.as_ref()?)?)))
     };
     out.metric(
         "edge_last_sync_timestamp_seconds",
@@ -152,6 +170,25 @@ pub(super) async fn member_metrics(service: &Service, out: &mut Scrape) -> Resul
         "Writes that a replica has set aside",
     )
     .samples(each(|it| it.excluded_writes));
+    out.metric(
+        "edge_reported_health",
+        "A replica's health: 0 ok, 1 warning, 2 critical",
+    )
+    .samples(reported(|it| match it.health.as_str() {
+        "ok" => Some(0),
+        "warning" => Some(1),
+        _ => Some(2),
+    }));
+    out.metric(
+        "edge_reported_free_bytes",
+        "Free space on a replica's fullest disk",
+    )
+    .samples(reported(|it| it.free_bytes));
+    out.metric(
+        "edge_reported_unsent_writes",
+        "A replica's unconfirmed commits",
+    )
+    .samples(reported(|it| Some(it.unsent_writes)));
     Ok(())
 }
 

@@ -41,8 +41,8 @@ pub mod internal {
 
     pub use crate::controller::causes::{explain, is_futile, report_impairments};
     pub use crate::controller::edge::{
-        change_grant, replica_states, replicas_with_copy, report_copies, respond_to_poll,
-        site_grant,
+        change_grant, replica_states, replica_vitals, replicas_with_copy, report_copies,
+        report_vitals, respond_to_poll, site_grant,
     };
     pub use crate::controller::slow_disk::report_sync_time;
     pub use crate::counter::{
@@ -56,6 +56,7 @@ pub mod internal {
     pub use crate::read::resume::is_repeat;
     pub use crate::registry::partitions::layouts;
     pub use crate::registry::replicas::{Copies, Grant, LastSync};
+    pub use crate::registry::vitals::{LastVitals, Vitals};
     pub use crate::replicas::edge::Edge;
     pub use crate::replicas::hold::{HOLD_PROTOCOL, HOLD_TIME, LongPoll, PollReply};
     pub use crate::replicas::machine::{CopyRecords, EdgeAction, EdgeMachine, EdgeObservation};

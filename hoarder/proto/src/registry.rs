@@ -291,7 +291,7 @@ impl Registry {
                 set(&mut self.zones, peer, zone.map(Zone));
                 Some(Touched::Nothing)
             }
-            ("replica" | "site" | "synced" | "copies" | "add-only", None) => {
+            ("replica" | "site" | "synced" | "vitals" | "copies" | "add-only", None) => {
                 self.take_replica(kind, first, value)
             }
             ("invite" | "redeemed", _) => self.take_invitation(kind, first, second, value),
@@ -432,6 +432,10 @@ impl Registry {
                     self.read(value, records::decode::<replicas::Copies>),
                 );
                 set(&mut self.replicas.copies, peer, record);
+            }
+            "vitals" => {
+                let (peer, record) = (id.parse().ok()?, self.read(value, records::decode));
+                set(&mut self.replicas.vitals, peer, record);
             }
             "add-only" => {
                 let (peer, record) = (
@@ -823,3 +827,4 @@ pub fn read_any(mut data: &[u8]) -> u64 {
 
 #[cfg(test)]
 mod tests;
+pub(crate) mod vitals;

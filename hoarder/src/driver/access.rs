@@ -6,7 +6,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use hoarder_proto::Moment;
-use hoarder_proto::internal::{HOLD_PROTOCOL, LongPoll, Request, Response, respond_to_poll};
+use hoarder_proto::internal::{
+    HOLD_PROTOCOL, LastVitals, LongPoll, Request, Response, respond_to_poll,
+};
 use hoarder_proto::replicas::{POLL_INTERVAL, PROTOCOL, Standing};
 use kvdb::{Access, AccessRules, Multiaddr, Node, PeerId};
 use tokio::sync::{mpsc, oneshot};
@@ -149,6 +151,11 @@ async fn hold(
         .ok()?;
     while is_new || kvdb::internal::is_connected(node, &peer) {
         let response = ask(events, peer, poll.request.clone(), is_new).await?;
+        if let Some(vitals) = poll.vitals.take() {
+            let seen_ms = node.time().0;
+            let report = Event::Vitals(peer, LastVitals { seen_ms, vitals });
+            events.send(report).await.ok()?;
+        }
         match poll.reply(
             response,
             kvdb::internal::clock_of(node).offset(),

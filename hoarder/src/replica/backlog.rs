@@ -31,7 +31,7 @@ pub struct Backlog {
     pub lost: BTreeMap<DatabaseName, u64>,
     /// The expired and deleted values that this replica has ever dropped for lack of space, before the fleet confirmed them.
     pub dropped: u64,
-    /// The time since a member last responded, or since the start; `None` while online.
+    /// How long no member has responded, also across restarts; `None` while online.
     pub offline_for: Option<Duration>,
 }
 
@@ -175,7 +175,10 @@ impl Replica {
             excluded: counts(&records, Authors::Site),
             lost: counts(&records, Authors::Others),
             dropped: records.values().map(|it| it.dropped).sum(),
-            offline_for: self.status().offline_since.map(|at| at.elapsed()),
+            offline_for: self
+                .status()
+                .offline_since
+                .map(|(at, before)| before + at.elapsed()),
         })
     }
 

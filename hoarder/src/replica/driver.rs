@@ -6,11 +6,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hoarder_proto::internal::{
-    CopyRecords, CopySample, EdgeAction, EdgeMachine, EdgeObservation, LongPoll, PollReply,
+    CopyRecords, CopySample, EdgeAction, EdgeMachine, EdgeObservation, LongPoll, PollReply, Vitals,
 };
 use kvdb::health::{Reason, Subject};
 use kvdb::internal::{
-    Conversions, CopyPhase, CopyRecord, EdgeCopy, EdgeStore, HeldDeletes, RebaseError, clock_of,
+    Conversions, CopyPhase, CopyRecord, Disks, EdgeCopy, EdgeStore, HeldDeletes, RebaseError,
+    clock_of,
 };
 use kvdb::task::spawn_blocking;
 use kvdb::{
@@ -19,6 +20,7 @@ use kvdb::{
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 
+use super::outage::Outage;
 use super::{ReplicaStatus, Signals, state};
 use crate::FleetError;
 use crate::driver::{now, polls};
@@ -43,6 +45,7 @@ pub(super) struct Driver {
     /// The errors of the last plan, which are not logged again.
     errors: BTreeSet<String>,
     started: Instant,
+    outage: Outage,
     status: watch::Sender<ReplicaStatus>,
     signals: Arc<Signals>,
 }
@@ -64,6 +67,7 @@ impl Driver {
             unconverted: unconverted.map(|it| (it.name.clone(), it)).collect(),
             machine: EdgeMachine::new(node.peer_id(), edge),
             store: EdgeStore(node.clone()),
+            outage: Outage::load(&node).await,
             node,
             directory,
             copies: BTreeMap::new(),
@@ -127,6 +131,9 @@ impl Driver {
             tracing::error!(%error, "cannot follow the fleet; retrying");
         }
         self.errors = errors;
+        self.outage
+            .record(&self.node, !self.machine.is_online())
+            .await;
         self.publish(self.store.records().await?);
         Ok(())
     }
@@ -166,6 +173,11 @@ impl Driver {
             samples.extend(sample.await.ok().map(|it| (*id, it)));
         }
         Ok(EdgeObservation {
+            vitals: Vitals::of(
+                self.node.health().counts.into_keys(),
+                Disks(&self.node).least_free_bytes(),
+                samples.values().map(CopySample::backlog).sum(),
+            ),
             members: self.members().map(|it| it.peer).collect(),
             records,
             samples,
@@ -351,7 +363,12 @@ impl Driver {
             databases,
             last_contact,
             connected: !syncing.is_empty(),
-            offline_since: (!is_online).then(|| last_contact.unwrap_or(self.started)),
+            offline_since: (!is_online).then(|| {
+                (
+                    last_contact.unwrap_or(self.started),
+                    self.outage.before_start,
+                )
+            }),
             settled: self
                 .machine
                 .settled()

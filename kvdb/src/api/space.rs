@@ -81,6 +81,13 @@ impl Disks<'_> {
         shards.map(|it| it.engine.gauge().changes()).sum()
     }
 
+    /// The least free space of any disk that reports its size, as last measured. Never waits for a disk.
+    pub fn least_free_bytes(self) -> Option<u64> {
+        let shards = self.0.inner().shards.all().iter();
+        let disks = shards.map(|it| it.engine.gauge().space());
+        disks.filter(|it| it.reserve > 0).map(|it| it.free).min()
+    }
+
     /// The reserve of each disk, in the order of [`Node::disk_stats`].
     pub fn reserves(self) -> Vec<u64> {
         let shards = self.0.inner().shards.all().iter();

@@ -7,7 +7,8 @@ use std::rc::Rc;
 use bytes::Bytes;
 use crdt::{DatabaseId, DatabaseName, Env, Source, Store as _};
 use hoarder_proto::internal::{
-    CopySample, Edge, EdgeAction, EdgeMachine, EdgeObservation, LongPoll, respond_to_poll,
+    CopySample, Edge, EdgeAction, EdgeMachine, EdgeObservation, LastVitals, LongPoll, Vitals,
+    report_vitals, respond_to_poll,
 };
 use kvdb_proto::PeerId;
 use kvdb_proto::clock::internal::{Offset, Terms};
@@ -107,11 +108,13 @@ impl World {
         let connected =
             (0..self.nodes.len()).filter(|it| self.net.conns_of(id, *it).next().is_some());
         let peers = connected.filter_map(|it| self.peer_of(it));
+        let samples: BTreeMap<_, _> = edge.follower().databases().filter_map(sample).collect();
         Some(EdgeObservation {
+            vitals: Vitals::of([], None, samples.values().map(CopySample::backlog).sum()),
             members: peers
                 .filter(|it| *process.machine.access().of(it) == Access::Member)
                 .collect(),
-            samples: edge.follower().databases().filter_map(sample).collect(),
+            samples,
             records,
             is_awaited: false,
         })
@@ -417,6 +420,9 @@ impl World {
             self.run_member(member, |it, _| {
                 if is_new {
                     hoarder_proto::internal::report_copies(it.controller_mut(), me, &poll.copies);
+                }
+                if let Some((seen_ms, vitals)) = wall_ms.zip(poll.vitals.clone()) {
+                    report_vitals(it.controller_mut(), me, LastVitals { seen_ms, vitals });
                 }
                 let standing = it.replica_polled(&me, &poll.request.poll);
                 respond_to_poll(

@@ -82,10 +82,27 @@ pub struct EdgeReplica {
     pub name: Option<String>,
     pub peer_id: String,
     pub read_only: bool,
+    /// Null until it has reported. Release 0.5.0 neither sends nor accepts reports.
+    pub report: Option<ReplicaReport>,
     pub site: Option<String>,
     /// Where it may write, as `DATABASE` or `DATABASE:/PREFIX`.
     #[serde(default)]
     pub writable: Vec<String>,
+}
+
+/// What an edge replica last said of itself.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct ReplicaReport {
+    /// The time since a member received it.
+    pub age_seconds: u64,
+    /// The reasons of its health conditions, critical ones first.
+    pub conditions: Vec<String>,
+    /// The free space of its fullest disk, including the reserve; null if unknown.
+    pub free_bytes: Option<u64>,
+    /// `ok`, `warning` or `critical`.
+    pub health: String,
+    /// The commits that the fleet had not confirmed.
+    pub unsent_writes: u64,
 }
 
 /// What an edge replica has yet to send.
@@ -109,7 +126,7 @@ pub struct ReplicaProgress {
     pub lost_writes: BTreeMap<String, u64>,
     /// The names of the members and of the site's replicas, by peer id.
     pub names: BTreeMap<String, String>,
-    /// The time since a member responded, or since the start; null while online.
+    /// How long no member has responded, also across restarts; null while online.
     pub offline_seconds: Option<u64>,
     /// The commits that the fleet has not confirmed; null during a rebase and after removal.
     pub unsent_writes: Option<u64>,

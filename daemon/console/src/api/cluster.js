@@ -11,7 +11,11 @@ import { getJson } from "./http.js";
  * @typedef {{peer_id: string, addresses: string[], round_trip_ms: number | null}} Connection
  * @typedef {{peer_id: string, name: string | null, standing: string, draining: boolean, zone?: string | null}} Member
  * @typedef {{peer_id: string, name: string | null, read_only: boolean, site: string | null,
- *   last_sync_seconds: number | null, excluded_writes: number}} Replica
+ *   last_sync_seconds: number | null, excluded_writes: number, report: Report | null}} Replica
+ * @typedef {{health: Health["state"], conditions: string[], free_bytes: number | null, unsent_writes: number,
+ *   age_seconds: number}} Report
+ * @typedef {{offline_seconds: number | null, unsent_writes: number | null,
+ *   grant: {databases: string[], writable: string[], add_only?: string[]} | null}} Progress
  * @typedef {{name: string, keys: number | null, unavailable?: string | null}} DatabaseSummary
  * @typedef {{name: string, holders: number, durability: string, survives?: number | null,
  *   voters?: {name: string, peer_ids: string[]}[],
@@ -50,7 +54,7 @@ export const readSubscription = (database, signal) =>
 const listPlacements = (query) => getList("v1/fleet/placement", "databases", query);
 
 /** @type {() => Promise<{health: Health, peers: Connection[], conflicts: Record<string, number>,
- *   quotas?: Quota[], transfers?: Transfer[]}>} */
+ *   quotas?: Quota[], transfers?: Transfer[], replica?: object}>} */
 export const readStatus = () => getJson("v1/status");
 
 /**
@@ -71,5 +75,8 @@ export async function readCluster(fleet, page) {
   const all = [...placements, ...more];
   const { health, peers: connections, quotas = [], transfers = [] } = status;
   const conflicts = new Map(Object.entries(status.conflicts));
-  return { fleet, health, connections, conflicts, quotas, transfers, ...databases, members, replicas, placements: all };
+  /** @type {Progress | null} */
+  const progress = status.replica ? await getJson("v1/replica") : null;
+  const node = { health, connections, conflicts, quotas, transfers, progress };
+  return { fleet, ...node, ...databases, members, replicas, placements: all };
 }

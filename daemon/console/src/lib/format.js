@@ -15,6 +15,7 @@ export const plural = (count, noun) => `${integer(count)} ${noun}${count === 1 ?
 /** @param {number} bytes */
 export function size(bytes) {
   if (bytes < 1024) return `${bytes} B`;
+  if (bytes >= 2 ** 30) return `${rounded(bytes / 2 ** 30)} GiB`;
   return bytes < 2 ** 20 ? `${rounded(bytes / 1024)} KiB` : `${rounded(bytes / 2 ** 20)} MiB`;
 }
 

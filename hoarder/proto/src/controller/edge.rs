@@ -9,6 +9,7 @@ use super::{Controller, Output};
 use crate::Moment;
 use crate::names::MemberName;
 use crate::registry::replicas::{Copies, Grant, LastSync};
+use crate::registry::vitals::LastVitals;
 use crate::replicas::Standing;
 use crate::replicas::terms::{Report, Response};
 
@@ -37,6 +38,16 @@ pub fn respond_to_poll(
 /// Records the copies that a long poll reports.
 pub fn report_copies(controller: &mut Controller, peer: PeerId, copies: &Copies) {
     controller.polls.report_copies(&controller.cx, peer, copies);
+}
+
+/// Records the vitals that a long poll reports.
+pub fn report_vitals(controller: &mut Controller, peer: PeerId, vitals: LastVitals) {
+    controller.polls.report_vitals(&controller.cx, peer, vitals);
+}
+
+/// A replica's latest vitals; `None` if it has reported none.
+pub fn replica_vitals(controller: &Controller, peer: &PeerId) -> Option<LastVitals> {
+    controller.polls.last_vitals(&controller.cx, peer)
 }
 
 /// The replicas that may have a copy of a database: it is in their grant, or they have not yet reported its deletion.

@@ -1,5 +1,5 @@
 //! The registry's edge replicas: their grants (`/replica`), their sites' grants (`/site`), their last syncs (`/synced`),
-//! their copies (`/copies`) and their former add-only prefixes (`/add-only`).
+//! their vitals (`/vitals`), their copies (`/copies`) and their former add-only prefixes (`/add-only`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,6 +11,7 @@ use kvdb_proto::PeerId;
 use kvdb_proto::internal::Scope;
 use thiserror::Error;
 
+use super::vitals::LastVitals;
 use super::{Entries, ReplicaGrant, set};
 use crate::limits::{MAX_REPLICA_DATABASES, MAX_WRITABLE_PREFIXES};
 use crate::names::MemberName;
@@ -273,6 +274,10 @@ pub(crate) fn synced_key(peer: &PeerId) -> Option<Key> {
     Key::parse(&format!("/synced/{peer}")).ok()
 }
 
+pub(crate) fn vitals_key(peer: &PeerId) -> Option<Key> {
+    Key::parse(&format!("/vitals/{peer}")).ok()
+}
+
 /// The index of these records.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(crate) struct Replicas {
@@ -280,6 +285,7 @@ pub(crate) struct Replicas {
     by_site: BTreeMap<String, BTreeSet<PeerId>>,
     pub(crate) sites: BTreeMap<String, Grant>,
     pub(crate) synced: BTreeMap<PeerId, LastSync>,
+    pub(crate) vitals: BTreeMap<PeerId, LastVitals>,
     pub(crate) copies: BTreeMap<PeerId, Copies>,
     pub(crate) former_add_only: BTreeMap<PeerId, FormerAddOnly>,
 }

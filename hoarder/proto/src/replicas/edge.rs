@@ -278,9 +278,9 @@ impl Edge {
         let mut sample = self.follower.observe(connected);
         // On a slow link, the response to a poll can wait for minutes behind the member's data.
         if !is_online && connected.is_empty() && self.follower.assignment().is_some() {
-            let message = "no member responds to this replica; check the network, or join with a new invitation if the fleet was restored";
+            let message = "no member responds, so this replica keeps its writes until one does; if that is unexpected, check the network, or join with a new invitation if the fleet was restored";
             sample.findings = Findings::default();
-            sample.findings.add_node(Reason::Isolated, message);
+            sample.findings.add_node(Reason::Offline, message);
         }
         for record in records.values() {
             let name = base_name(&record.name);

@@ -1,7 +1,7 @@
 //! Long polls: `/kvdb/access/2`. The member holds a poll until its response changes, or for [`HOLD_TIME`].
 //!
 //! Each message is a sequence of CBOR byte strings. The request has the tag of the last response, or nothing, a request of
-//! `/kvdb/access/1`, and the registry's record of the replica's copies.
+//! `/kvdb/access/1`, the registry's record of the replica's copies, and optionally its [`Vitals`]. A member ignores any further strings.
 //! The reply has the tag, the clock offset as an `i64`, and that protocol's response unless it is unchanged.
 
 use std::time::Duration;
@@ -12,8 +12,11 @@ use kvdb_proto::clock::internal::Offset;
 use super::Standing;
 use super::terms::{Request, Response};
 use crate::registry::replicas::Copies;
+use crate::registry::vitals::Vitals;
 use crate::wire::WireError;
-use crate::wire::codec::{Messages as _, Reader, Writer, invalid, with_checksum};
+use crate::wire::codec::{
+    Field as _, Messages as _, Reader, Standard, Writer, invalid, with_checksum,
+};
 
 /// The protocol's name.
 pub const HOLD_PROTOCOL: &str = "/kvdb/access/2";
@@ -35,6 +38,8 @@ pub struct LongPoll {
     pub known: Option<Tag>,
     /// The replica's copies, for which purges must wait.
     pub copies: Copies,
+    /// `None` from release 0.5.0, or if they cannot be decoded: that must not keep a replica from syncing.
+    pub vitals: Option<Vitals>,
 }
 
 /// The reply to a poll.
@@ -104,10 +109,12 @@ impl LongPoll {
 
     /// The message's bytes.
     pub fn encode(&self) -> Bytes {
+        let vitals = self.vitals.as_ref().map(|it| Standard.encode(it));
         encode(&[
             self.known.as_ref().map_or(&[], |it| it),
             &self.request.encode(),
             &self.copies.to_bytes(0),
+            &vitals.unwrap_or_default(),
         ])
     }
 
@@ -121,6 +128,8 @@ impl LongPoll {
             known: read_tag(&mut input)?,
             request: Request::decode(&input.bytes("a poll", bytes.len())?)?,
             copies: Copies::from_bytes(input.bytes("copies", bytes.len())?)?,
+            vitals: (input.bytes("vitals", bytes.len()).ok())
+                .and_then(|it| Standard.decode(it).ok()),
         })
     }
 }

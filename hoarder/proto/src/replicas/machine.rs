@@ -24,6 +24,7 @@ use super::terms::{Quorum, Report};
 use super::{POLL_INTERVAL, Poll, Roster};
 use crate::Moment;
 use crate::registry::replicas::Copies;
+use crate::registry::vitals::Vitals;
 
 /// The pause between plans. It is short after a change, since the next usually follows.
 const PAUSE: Backoff = Backoff::new(Moment::from_millis(25), POLL_INTERVAL);
@@ -36,6 +37,8 @@ pub type CopyRecords = BTreeMap<DatabaseId, CopyRecord>;
 pub struct EdgeObservation {
     /// The connected members.
     pub members: BTreeSet<PeerId>,
+    /// What the polls report of the node.
+    pub vitals: Vitals,
     /// The stored records.
     pub records: CopyRecords,
     /// The granted copies that are open and readable.
@@ -514,7 +517,12 @@ impl EdgeMachine {
             .filter(|it| it.phase != CopyPhase::Gone);
         let copies = Copies::of(kept.map(|it| &it.name));
         let poller = self.pollers.entry(member).or_default();
-        poller.next((poll, wakes), (report, copies), self.edge.interval(), now)
+        poller.next(
+            (poll, wakes),
+            (report, copies, &seen.vitals),
+            self.edge.interval(),
+            now,
+        )
     }
 
     /// Ends a poll; `None` if it failed.

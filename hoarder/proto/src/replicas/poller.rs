@@ -1,7 +1,7 @@
 //! Decides when a replica polls one member.
 //!
 //! **The rule.** A poll is always open at the member, which holds it until it has news. The replica replaces that poll if its own
-//! report changes, or if it needs the member to open a database.
+//! report or its health changes, or if it needs the member to open a database. Its free space and backlog wait for the next poll.
 
 use crdt::Backoff;
 
@@ -10,6 +10,7 @@ use super::terms::{Report, Request};
 use super::{POLL_INTERVAL, Poll};
 use crate::Moment;
 use crate::registry::replicas::Copies;
+use crate::registry::vitals::Vitals;
 
 /// The pause after a poll that failed, was out of date, or did not open a database.
 const RETRY: Backoff = Backoff::new(Moment::from_millis(100), Moment::from_secs(30));
@@ -33,6 +34,7 @@ pub(super) struct Poller {
     /// When the last poll was sent, and its report.
     last: Option<(Moment, Report)>,
     copies: Copies,
+    vitals: Vitals,
     /// Whether that poll is open, and if so whether the member may hold it.
     open: Option<bool>,
     failures: u32,
@@ -53,12 +55,14 @@ impl Poller {
     pub(super) fn next(
         &mut self,
         (poll, wakes): (Poll, bool),
-        (report, copies): (Report, Copies),
+        (report, copies, vitals): (Report, Copies, &Vitals),
         interval: Moment,
         now: Moment,
     ) -> Option<LongPoll> {
         self.wakes *= u32::from(wakes);
-        let is_news = self.last.is_none_or(|it| it.1 != report) || self.copies != copies;
+        let is_news = self.last.is_none_or(|it| it.1 != report)
+            || self.copies != copies
+            || !self.vitals.has_health_of(vitals);
         let pause = match self.outcome {
             _ if self.open == Some(false) => return None,
             Outcome::Failed | Outcome::Stale => RETRY.after(self.failures.saturating_sub(1)),
@@ -90,11 +94,13 @@ impl Poller {
         (self.last, self.open) = (Some((now, report)), Some(known.is_some()));
         self.wakes = self.wakes.saturating_add(wakes.into());
         self.copies.clone_from(&copies);
+        self.vitals.clone_from(vitals);
         let report = Some(report);
         Some(LongPoll {
             request: Request { poll, report },
             known,
             copies,
+            vitals: Some(vitals.clone()),
         })
     }
 

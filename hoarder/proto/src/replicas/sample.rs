@@ -101,6 +101,12 @@ impl CopySample {
         Ok(Self { sessions, ..sample })
     }
 
+    /// The number of the site's commits that the fleet has not confirmed.
+    pub fn backlog(&self) -> u64 {
+        let beyond = |(writer, seq): (_, u64)| seq.saturating_sub(self.confirmed.get(&writer));
+        self.unsent.iter().map(beyond).sum()
+    }
+
     /// Whether no holder with a session is known to be ahead. A holder closes the sessions of an idle database.
     pub(super) fn has_caught_up(&self) -> bool {
         self.holders.iter().all(|it| it.1)

@@ -182,6 +182,7 @@ fn member_holds_a_poll_until_more_than_the_registry_version_changes() {
     let mut poll = LongPoll {
         request: super::terms::Request::default(),
         known: None,
+        vitals: None,
         copies: crate::registry::replicas::Copies::of([&name()].into_iter()),
     };
     poll.known = poll
@@ -205,7 +206,54 @@ fn member_holds_a_poll_until_more_than_the_registry_version_changes() {
 }
 
 #[test]
-fn replica_that_syncs_is_not_isolated_while_its_poll_is_unanswered() {
+fn only_new_health_replaces_a_held_poll() {
+    use kvdb_proto::health::Reason;
+
+    use super::poller::{Outcome, Poller};
+    use crate::internal::{Copies, Report, Vitals};
+    let mut poller = Poller::default();
+    let next = |poller: &mut Poller, vitals: Vitals, seconds| {
+        let report = (Report::default(), Copies::default(), &vitals);
+        let (poll, now) = (super::Poll::default(), Moment::from_secs(seconds));
+        poller
+            .next((poll, false), report, super::POLL_INTERVAL, now)?
+            .vitals
+    };
+    next(&mut poller, Vitals::default(), 0).unwrap();
+    poller.ended(Outcome::Tagged([1; 16]));
+    next(&mut poller, Vitals::default(), 10).unwrap();
+    let busy = Vitals::of([Reason::Offline], Some(1 << 30), 7);
+    assert_eq!(next(&mut poller, busy, 20), None);
+    let full = Vitals::of([Reason::DiskFull], Some(0), 8);
+    assert_eq!(next(&mut poller, full.clone(), 30), Some(full));
+}
+
+#[test]
+fn poll_is_valid_with_missing_malformed_or_unknown_vitals() {
+    use kvdb_proto::health::{Reason, Severity};
+
+    let decode = |vitals: &[u8]| {
+        let released = b"\x40\x41\x80\x43\x82\x01\x80";
+        let poll = super::hold::LongPoll::decode(&[released, vitals].concat().into());
+        poll.unwrap().vitals
+    };
+    assert_eq!(
+        [decode(b""), decode(b"\x41\xff"), decode(b"\x5f")],
+        [None, None, None]
+    );
+    let extreme =
+        decode(b"\x51\x84\x02\x82\x18\x20\x18\xff\x1b\x7f\xff\xff\xff\xff\xff\xff\xff\x07")
+            .unwrap();
+    assert_eq!(
+        (extreme.severity, extreme.unsent),
+        (Some(Severity::Critical), 7)
+    );
+    assert_eq!(extreme.reasons(), [Reason::DiskFull].into());
+    assert_eq!(extreme.free_bytes(), Some((1 << 63) - (1 << 20)));
+}
+
+#[test]
+fn replica_that_syncs_is_not_offline_while_its_poll_is_unanswered() {
     use kvdb_proto::health::{Monitor, Reason, Sample};
 
     let edge = Edge::decode_file(&standing(0, 0, 1).encode_file()).unwrap();
@@ -220,6 +268,6 @@ fn replica_that_syncs_is_not_isolated_while_its_poll_is_unanswered() {
         let health = monitor.update(sample, Moment::from_secs(5));
         health.counts.into_keys().collect::<Vec<_>>()
     };
-    assert_eq!(reasons(&[]), [Reason::Isolated]);
+    assert_eq!(reasons(&[]), [Reason::Offline]);
     assert_eq!(reasons(&[member(1)]), []);
 }

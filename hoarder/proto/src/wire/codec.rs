@@ -21,7 +21,7 @@ pub(super) const MEMBERS: List<Standard> = List("members", MAX_MEMBERS, Standard
 /// The usual encoding of a type in this crate.
 pub(crate) struct Standard;
 /// A named number that saturates at the largest one that can be decoded.
-pub(super) struct Capped(pub &'static str);
+pub(crate) struct Capped(pub &'static str);
 /// A named text, and its limit. The empty text stands for none.
 pub(crate) struct Text(pub &'static str, pub usize);
 /// The limits on the number of addresses and on the bytes of each. Those beyond them are omitted.

@@ -65,7 +65,7 @@ impl PartialOrd for Reason {
     }
 }
 
-// Add new reasons last, because programs can cast them to numbers.
+// Add new reasons last, because programs can cast them to numbers, and edge replicas report those.
 reasons! {
     /// This node was removed from its fleet, or from the group of a shared database.
     Removed = "removed", Critical, after 0 s;
@@ -143,4 +143,6 @@ reasons! {
     DiskSlow = "disk_slow", Warning, after 10 s;
     /// A connected peer has another generation of a database, so the two do not replicate it.
     GenerationConflict = "generation_conflict", Critical, after 3 s;
+    /// No member responds to this edge replica, which keeps working.
+    Offline = "offline", Warning, after 3 s;
 }

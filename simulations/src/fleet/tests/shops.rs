@@ -1,8 +1,12 @@
 //! Many edge replicas with limited grants. They ignore their own restrictions.
 
 use crdt::{DatabaseId, Prefix};
-use hoarder_proto::internal::{Edge, Grant, Report, change_grant, replica_states, respond_to_poll};
+use hoarder_proto::internal::{
+    Edge, Grant, LastVitals, Report, Vitals, change_grant, replica_states, replica_vitals,
+    report_vitals, respond_to_poll,
+};
 use hoarder_proto::replicas::ReplicaGrant;
+use kvdb_proto::health::Reason;
 use kvdb_proto::replication::access::{Access, AccessRules};
 
 use super::harness::{Harness, SECOND, TIMEOUT, Write, name, put};
@@ -192,6 +196,46 @@ fn last_sync_reaches_every_member_and_survives_their_restart() {
     fleet.run(15 * SECOND);
     fleet.members().for_each(|member| fleet.restart(member));
     assert_eq!([0, 1, 2].map(|member| last(&fleet, member)), [expected; 3]);
+}
+
+#[test]
+fn new_health_is_recorded_at_once_and_new_numbers_wait() {
+    let mut fleet = Harness::chain(1);
+    let peer = fleet.peer(MEMBERS);
+    let seen = |fleet: &Harness| {
+        [0, 1, 2].map(|it| {
+            replica_vitals(fleet.controller(it), &peer)
+                .unwrap()
+                .vitals
+                .unsent
+        })
+    };
+    // A replica that is stuck, so no last sync is written.
+    let report = |fleet: &mut Harness, reason: Option<Reason>, unsent| {
+        let (seen_ms, vitals) = (fleet.world.now.0 / 1_000, Vitals::of(reason, None, unsent));
+        let member = fleet.controller_mut(0);
+        let poll = (peer, Some(Report::default()));
+        respond_to_poll(member, poll, member.standing_of(&peer), Some(seen_ms));
+        report_vitals(member, peer, LastVitals { seen_ms, vitals });
+        fleet.run(4 * SECOND);
+    };
+    for unsent in 1..=10 {
+        report(&mut fleet, None, unsent);
+        assert_eq!(seen(&fleet), [unsent, 1, 1]);
+    }
+    (0..10).for_each(|_| report(&mut fleet, None, 10));
+    assert_eq!(seen(&fleet), [10; 3]);
+    let recorded = replica_vitals(fleet.controller(1), &peer);
+    (0..30).for_each(|_| report(&mut fleet, None, 10));
+    assert_eq!(replica_vitals(fleet.controller(1), &peer), recorded);
+
+    report(&mut fleet, None, 11);
+    report(&mut fleet, Some(Reason::DiskFull), 12);
+    report(&mut fleet, Some(Reason::DiskFull), 13);
+    assert_eq!(seen(&fleet), [13, 12, 12]);
+    fleet.run(15 * SECOND);
+    fleet.members().for_each(|member| fleet.restart(member));
+    assert_eq!(seen(&fleet), [13; 3]);
 }
 
 #[test]

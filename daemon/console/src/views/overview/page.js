@@ -10,6 +10,7 @@ import { databasesCard } from "./databases.js";
 import { healthCard } from "./health.js";
 import { nodesCard } from "./nodes.js";
 import { quotasCard } from "./quotas.js";
+import { progressCard, reportsCard } from "./replicas.js";
 import { transfersCard } from "./transfers.js";
 
 const PAGE_DATABASES = 25;
@@ -23,7 +24,9 @@ export function overviewPage({ session, traffic, route, signal }) {
     return [
       healthCard(cluster, session),
       cluster.transfers.length > 0 && transfersCard(cluster.transfers, session),
+      cluster.progress !== null && progressCard(cluster.progress),
       nodesCard(cluster, session),
+      reportsCard(cluster.replicas, session),
       h("div", { class: "columns" }, throughput, latency),
       databasesCard(cluster, session, route),
       cluster.quotas.length > 0 && quotasCard(cluster.quotas),

@@ -17,7 +17,7 @@ use crate::limits::MAX_SITE_REPLICAS;
 use crate::membership::public_key;
 use crate::names::MemberName;
 use crate::registry::replicas::{
-    Grant, GrantError, add_only_key, copies_key, site_key, synced_key,
+    Grant, GrantError, add_only_key, copies_key, site_key, synced_key, vitals_key,
 };
 use crate::registry::{
     EXPIRY_LEVEL, Entries, Registry, VOTERS_LEVEL, encode_number, forgotten_key, name_key,
@@ -149,6 +149,7 @@ pub(crate) fn remove_replica(cx: &Context, peer: PeerId) -> Proposal {
         replica_key(&peer),
         name_key(&peer),
         synced_key(&peer),
+        vitals_key(&peer).filter(|_| cx.registry.replicas.vitals.contains_key(&peer)),
         copies_key(&peer).filter(|_| cx.registry.replicas.copies.contains_key(&peer)),
         add_only_key(&peer).filter(|_| cx.registry.replicas.former_add_only.contains_key(&peer)),
     ]

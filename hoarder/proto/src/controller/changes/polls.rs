@@ -1,6 +1,6 @@
-//! What a member makes of replicas' polls: their terms, their turns to rebase, and the registry's record of their last syncs.
+//! What a member makes of replicas' polls: their terms, their turns to rebase, and the registry's records of their last syncs and vitals.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crdt::DatabaseName;
@@ -10,7 +10,8 @@ use crate::Moment;
 use crate::controller::context::{BackgroundWrite, Context};
 use crate::join::Roster;
 use crate::limits::MAX_SITE_REPLICAS;
-use crate::registry::replicas::{Copies, Grant, LastSync, copies_key, synced_key};
+use crate::registry::replicas::{Copies, Grant, LastSync, copies_key, synced_key, vitals_key};
+use crate::registry::vitals::LastVitals;
 use crate::registry::{EXPIRY_LEVEL, Entries, VOTERS_LEVEL};
 use crate::replicas::POLL_INTERVAL;
 use crate::replicas::terms::{Quorum, Report, Terms};
@@ -29,6 +30,8 @@ const TURN_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) struct Polls {
     /// The latest reports and their arrivals, until the registry has the last one.
     heard: BTreeMap<PeerId, (LastSync, Moment)>,
+    /// The reported vitals that are newer than the registry's.
+    vitals: BTreeMap<PeerId, LastVitals>,
     /// The reported copies that the registry lacks. If their write fails, the next poll reports them again.
     copies: BTreeMap<PeerId, Copies>,
     /// The replicas that are rebasing, and when their turns end.
@@ -67,6 +70,20 @@ fn quorum(cx: &Context, name: &DatabaseName) -> Option<(DatabaseName, Quorum)> {
 impl Polls {
     pub(crate) fn last_sync(&self, cx: &Context, peer: &PeerId) -> LastSync {
         recorded(cx, peer).merge(self.heard.get(peer).map(|it| it.0).unwrap_or_default())
+    }
+
+    pub(crate) fn last_vitals(&self, cx: &Context, peer: &PeerId) -> Option<LastVitals> {
+        let known = [self.vitals.get(peer), cx.registry.replicas.vitals.get(peer)];
+        known
+            .into_iter()
+            .flatten()
+            .max_by_key(|it| it.seen_ms)
+            .cloned()
+    }
+
+    pub(crate) fn report_vitals(&mut self, cx: &Context, peer: PeerId, vitals: LastVitals) {
+        self.vitals
+            .extend(cx.is_replica(&peer).then_some((peer, vitals)));
     }
 
     pub(crate) fn report_copies(&mut self, cx: &Context, peer: PeerId, copies: &Copies) {
@@ -142,14 +159,40 @@ impl Polls {
         })
     }
 
+    /// The vitals to record. New health is due at once. New numbers are due once the record is old or the replica has left, and
+    /// otherwise wait for a write of the replica's last sync, as for those in `synced`.
+    fn due_vitals(&mut self, cx: &Context, synced: &BTreeSet<PeerId>) -> Entries {
+        let (tolerance, mut entries) = (interval(cx) * RECORD_INTERVALS, Entries::new());
+        self.vitals.retain(|peer, new| {
+            let old = cx.registry.replicas.vitals.get(peer);
+            if !cx.is_replica(peer) || old.is_some_and(|it| it.seen_ms >= new.seen_ms) {
+                return false;
+            }
+            let has_left = !self.heard.contains_key(peer);
+            let is_due = old.is_none_or(|old| {
+                let is_old = Duration::from_millis(new.seen_ms - old.seen_ms) > tolerance;
+                synced.contains(peer)
+                    || !new.vitals.has_health_of(&old.vitals)
+                    || (new.vitals != old.vitals && (is_old || has_left))
+            });
+            if is_due {
+                entries.extend(vitals_key(peer).map(|key| (key, Some(new.to_bytes(0)))));
+            }
+            is_due || !has_left
+        });
+        entries
+    }
+
     /// Writes the outdated records in one block, at most once in an interval.
     pub(crate) fn publish(&mut self, cx: &mut Context, now: Moment) {
         self.turns.retain(|_, until| now < *until);
-        if self.heard.is_empty() || now < self.next_write || !self.write.may_start(now) {
+        let is_idle = self.heard.is_empty() && self.vitals.is_empty();
+        if is_idle || now < self.next_write || !self.write.may_start(now) {
             return;
         }
         let (interval, mut entries) = (interval(cx), Entries::new());
         self.next_write = now + interval;
+        let mut synced = BTreeSet::new();
         self.heard.retain(|peer, (heard, at)| {
             let old = recorded(cx, peer);
             let new = old.merge(*heard);
@@ -163,11 +206,13 @@ impl Polls {
                 && (new.excluded != old.excluded
                     || Duration::from_millis(new.synced_ms - old.synced_ms) > tolerance);
             if is_due {
+                synced.insert(*peer);
                 entries.extend(synced_key(peer).map(|key| (key, Some(new.encode()))));
             }
             is_due || !is_silent
         });
         if cx.supports(VOTERS_LEVEL) && cx.is_healthy(now) {
+            entries.extend(self.due_vitals(cx, &synced));
             for (peer, copies) in std::mem::take(&mut self.copies) {
                 let key = copies_key(&peer).filter(|_| cx.is_replica(&peer));
                 entries.extend(key.map(|key| (key, Some(copies.to_bytes(0)))));
