@@ -49,6 +49,7 @@ pub mod internal {
     pub use crate::add_only::{AddOnly, needs_quorum_check, only_adding};
     pub use crate::ballots::outbid::{has_outbid_proposal, is_lost_proposal};
     pub use crate::buffers::{Buffers, drain, emptied, refill};
+    pub use crate::codec::block::predict_successor;
     pub use crate::inheritance::{keeps_expiry_of, updates_id};
     pub use crate::precedence::{Role, is_derived};
     pub use crate::records::{PINNED_REQUESTS, displaced_id, refusal_id};

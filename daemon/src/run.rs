@@ -319,6 +319,7 @@ fn want_files() {
 fn startup(config: &mut DaemonConfig) -> Startup {
     let mut node = config.base.node.clone().discovery(config.discovery.clone());
     node.dial = config.dial.clone();
+    node.send_interval = config.send_interval;
     let fleet = config.base.fleet.as_ref();
     let configured = fleet.filter(|_| config.database_defaults == DatabaseDefaults::Configured);
     Startup {

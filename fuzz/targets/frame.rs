@@ -1,4 +1,4 @@
-//! A sync frame has one encoding, and a catch-up frame survives its own.
+//! A sync frame has one encoding, and a catch-up or packed frame survives its own.
 #![no_main]
 
 use bytes::Bytes;
@@ -13,7 +13,9 @@ fuzz_target!(|data: &[u8]| {
         assert_eq!(u32::from_be_bytes(*head) as usize, len);
     }
     // A position may share less than it could with the one before.
-    if let Ok(frame @ AnyFrame::CatchUp(..)) = AnyFrame::decode(Bytes::copy_from_slice(data)) {
+    if let Ok(frame @ (AnyFrame::CatchUp(..) | AnyFrame::Packed(_))) =
+        AnyFrame::decode(Bytes::copy_from_slice(data))
+    {
         assert_eq!(AnyFrame::decode(frame.encode()), Ok(frame));
     }
     if let Ok(frame) = Frame::decode(Bytes::copy_from_slice(data)) {

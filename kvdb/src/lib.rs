@@ -61,7 +61,7 @@ pub mod internal {
     pub use crate::api::fleet::set_quorum_check;
     pub use crate::api::generations::{forget_drop, peer_generations};
     pub use crate::api::groups::Sharing;
-    pub use crate::api::holders::{all_known_peers, holders_within};
+    pub use crate::api::holders::{all_known_peers, holders_within, hurry};
     pub use crate::api::member::{Replication, commit_group, stored_ballots};
     pub use crate::api::node::PARTITION_STREAMS_FACTOR;
     pub use crate::api::partitions::Partitions;
@@ -85,7 +85,7 @@ pub mod internal {
     pub use kvdb_proto::internal::{
         Authors, CopyPhase, CopyRecord, HeldDeletes, RebaseError, excluded_page, unsent_blocks,
     };
-    pub use kvdb_proto::replication::internal::{Transfer, TransferPhase};
+    pub use kvdb_proto::replication::internal::{MAX_SEND_INTERVAL, Transfer, TransferPhase};
 }
 
 pub use api::claims::ClaimError;

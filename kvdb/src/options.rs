@@ -24,6 +24,9 @@ pub struct NodeConfig {
     pub await_access: bool,
     /// A proxy and private certificate authorities for outgoing connections.
     pub dial: DialOptions,
+    /// How long an edge replica collects writes before it sends them, unless a caller waits for the fleet. A longer time than an
+    /// hour counts as an hour. Other nodes ignore it. Default: zero.
+    pub send_interval: Duration,
 }
 
 impl From<NodeOptions> for NodeConfig {
@@ -91,6 +94,7 @@ impl NodeOptions {
             discovery,
             await_access: false,
             dial: DialOptions::default(),
+            send_interval: Duration::ZERO,
         }
     }
 

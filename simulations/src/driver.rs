@@ -3,6 +3,7 @@
 use crdt::internal::needs_quorum_check;
 use crdt::{Store as _, View as _};
 use kvdb_proto::replication::backend::{PlainView, SnapshotView as _, read_view};
+use kvdb_proto::replication::internal::outgoing;
 use kvdb_proto::replication::machine::{Input, Output, Ticket};
 use kvdb_proto::replication::ranges::read_range;
 
@@ -109,7 +110,12 @@ impl World {
             Output::OpenStream(peer) => self.open_stream(id, peer),
             Output::Link(peer, epoch) => self.link(id, peer, epoch),
             Output::Unlink(peer) => self.unlink(id, peer),
-            Output::Send(peer, frame) => self.send(id, peer, frame.into()),
+            Output::Send(peer, frame) => {
+                if let Some(process) = self.process(id) {
+                    let frame = outgoing(&process.machine, &peer, frame);
+                    self.send(id, peer, frame);
+                }
+            }
             Output::ReadLog {
                 session,
                 database,

@@ -15,7 +15,7 @@ macro_rules! built_in {
 built_in! {
     "chaos" "swarm" "swarm-fleet" "chaos-fleet" "fleet-calm" "fleet-fewer" "fleet-more" "fleet-half" "fleet-grows" "fleet-invitations" "fleet-split" "fleet-joiner" "fleet-late" "fleet-empty" "fleet-retry" "fleet-race" "situation_01" "situation_02" "situation_03" "situation_04" "situation_05" "situation_06" "situation_07" "situation_08" "situation_09" "situation_10" "situation_11" "situation_12" "situation_13" "situation_14" "situation_15" "calm" "wide" "announced" "scale" "compaction" "purge" "mutation-hunt" "crowd" "retries" "gossip" "conditions" "upkeep" "snapshots" "joins" "expiry" "hostile" "strangers" "reads" "broad" "c03" "c04" "c05" "c09" "r02" "r21"
     "failover-kill" "failover-freeze" "failover-cut" "failover-restart" "failover-wan" "failover-third" "failover-late-delete"
-    "updates" "updates-peers" "site" "counters" "counters-fleet"
+    "updates" "updates-peers" "site" "site-interval" "counters" "counters-fleet"
     "quorum-wan" "delegation" "agreement-cuts" "agreement-crashes" "late-retries" "late-copies" "touches" "quorum-suspend"
     "call-groups" "quorum-long-lease" "hot-keys" "long-absence" "late-refusals" "composition" "composition-expiry" "locks" "locks-outage" "partitioned"
     "failover-hang" "agreement" "late-copies" "wrong-clock" "wrong-clock-peer" "fleet-upgrade"

@@ -255,8 +255,12 @@ impl World {
             .and_then(|node| node.process()?.links.get(&other))
             .copied();
         let Some((stream, side)) = link else { return };
+        if matches!(frame, AnyFrame::Packed(_)) {
+            self.count("frames_packed");
+        }
         match &frame {
-            AnyFrame::Sync(Frame::Blocks { database, blocks }) => {
+            AnyFrame::Sync(Frame::Blocks { database, blocks })
+            | AnyFrame::Packed(Frame::Blocks { database, blocks }) => {
                 if self.is_edge(id) && !self.is_edge(other) {
                     self.count("blocks_from_edges");
                 }
@@ -324,7 +328,10 @@ impl World {
             };
             let hint = frame.size_hint();
             flow.queued_bytes = flow.queued_bytes.saturating_sub(hint);
-            let blocks = matches!(frame, AnyFrame::Sync(Frame::Blocks { .. }));
+            let blocks = matches!(
+                frame,
+                AnyFrame::Sync(Frame::Blocks { .. }) | AnyFrame::Packed(_)
+            );
             let mut written = now;
             for bytes in self.on_the_wire(from, to, frame) {
                 let Some(flow) = self
@@ -446,7 +453,7 @@ impl World {
         }
         let len = bytes.len() as u64;
         let item = match AnyFrame::decode(bytes) {
-            Ok(AnyFrame::Sync(frame)) => Item::Frame(frame, len),
+            Ok(AnyFrame::Sync(frame) | AnyFrame::Packed(frame)) => Item::Frame(frame, len),
             Ok(AnyFrame::CatchUp(database, frame)) => Item::CatchUp(database, frame, len),
             Err(error) => Item::Garbage(error.to_string(), len),
         };

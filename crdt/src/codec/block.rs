@@ -189,6 +189,17 @@ pub(crate) fn decode(bytes: &Bytes) -> Result<Decoded, BlockError> {
     })
 }
 
+/// The bytes that a writer's next block would have if it repeated this one, with a signature of zeros. `None` if this is no block.
+pub fn predict_successor(block: &Bytes) -> Option<Bytes> {
+    let Decoded {
+        mut draft, replica, ..
+    } = decode(block).ok()?;
+    let (seq, hash) = (draft.seq, BlockHash::of(block));
+    let dot = Dot { replica, seq };
+    (draft.seq, draft.parents) = (seq + 1, vec![Parent { dot, hash }]);
+    Some(finish(&encode_body(&draft, replica), &[0; 64]))
+}
+
 /// An upper bound of the bytes that an op adds to a block, its replica table entries included.
 pub(crate) fn op_bytes(op: &Op) -> usize {
     let value = match &op.change {

@@ -107,6 +107,7 @@ impl Settings {
         let replica = bootstrap::is_replica(bootstrap.as_ref(), &node.data_dir);
         let config = DaemonConfig {
             dial: dial::resolve(&self.p2p, replica, variable, &mut faults, &mut warnings),
+            send_interval: Duration::from_secs(faults.number(&self.p2p.send_interval_seconds)),
             tls: super::tls::resolve(&self.http, &mut faults, &mut warnings),
             allowed_origins: faults.parse_all(&self.http.allowed_origins, WANTED_ORIGIN),
             require_tokens: self.http.require_tokens.get(),

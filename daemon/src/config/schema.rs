@@ -126,6 +126,9 @@ settings! {
         allow: Vec<String>, value_name("PEER_ID,..."), example("[]");
         /// Seconds between announcements.
         rebroadcast_seconds: u64, default(10), range(REBROADCAST_SECONDS.0, REBROADCAST_SECONDS.1);
+        /// Seconds for which an edge replica collects writes before it sends them.
+        /// A call that waits for the fleet sends them at once. Other nodes ignore this.
+        send_interval_seconds: u64, default(0), range(0, kvdb::internal::MAX_SEND_INTERVAL.as_secs());
         /// Discover peers and advertise this node with mDNS.
         /// Any host on the local network can then make this node dial.
         mdns: bool, default(false);

@@ -19,6 +19,7 @@ pub struct DaemonConfig {
     /// Discovery, relaying and advertised addresses.
     pub discovery: kvdb::DiscoveryOptions,
     pub(crate) dial: kvdb::DialOptions,
+    pub(crate) send_interval: Duration,
     /// The default of a standalone peer or edge replica, if that is `require(k)` or `prefer(k)`.
     pub(crate) durability: Option<hoarder::Durability>,
     pub(crate) tls: Option<super::TlsConfig>,
@@ -49,6 +50,7 @@ impl From<Config> for DaemonConfig {
             base,
             discovery: kvdb::DiscoveryOptions::default(),
             dial: kvdb::DialOptions::default(),
+            send_interval: Duration::ZERO,
             durability: None,
             tls: None,
             require_tokens: false,

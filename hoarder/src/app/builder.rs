@@ -115,6 +115,13 @@ impl Builder {
         self
     }
 
+    /// Lets an edge replica collect its writes for this long, up to an hour, and send them together, which saves traffic. A call
+    /// that waits for the fleet sends them at once. Other nodes ignore it.
+    pub fn send_interval(mut self, interval: Duration) -> Self {
+        self.config.send_interval = interval;
+        self
+    }
+
     /// Names a member, a new replica or a subscriber, for `kvdb status` and the console.
     pub fn name(mut self, name: MemberName) -> Self {
         self.name = Some(Ok(name));

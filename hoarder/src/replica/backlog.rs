@@ -8,7 +8,8 @@ use crdt::internal::partition::base_name;
 use crdt::{VersionVector, View as _};
 use hoarder_proto::internal::CopyRecords;
 use kvdb::internal::{
-    Authors, CopyPhase, CopyRecord, EdgeCopy, EdgeStore, RebaseError, excluded_page, unsent_blocks,
+    Authors, CopyPhase, CopyRecord, EdgeCopy, EdgeStore, RebaseError, excluded_page, hurry,
+    unsent_blocks,
 };
 use kvdb::{Database, DatabaseName, Dot, ExcludedWrite};
 use thiserror::Error;
@@ -77,6 +78,7 @@ fn counts(records: &CopyRecords, authors: Authors) -> BTreeMap<DatabaseName, u64
 /// Waits until the fleet has confirmed one write, and returns whether it has.
 pub async fn confirms(replica: &Replica, database: &Database, dot: Dot, timeout: Duration) -> bool {
     let (_waiting, began) = (replica.signals.wait(), now());
+    hurry(database).await;
     loop {
         let is_confirmed = replica
             .confirmed(database, Evidence::Live)
@@ -211,7 +213,10 @@ impl Replica {
                 if !database.merged().dominates(mark) {
                     *mark = unsent;
                 }
-                is_sent &= confirmed.dominates(mark);
+                if !confirmed.dominates(mark) {
+                    is_sent = false;
+                    hurry(&database).await;
+                }
             }
             // A rebase may have ended since the last status.
             if is_sent

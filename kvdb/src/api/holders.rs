@@ -155,6 +155,7 @@ impl Database {
             return Ok(());
         }
         let net = self.node().net().ok_or(HoldersError::NoNetwork)?;
+        net.hurry(self.id(), &blocks).await;
         let mut enough = |copies: Vec<(PeerId, VersionVector)>| {
             holders.truncate(1);
             // A read-only subscriber discards the write if its author is removed.
@@ -187,6 +188,9 @@ impl Database {
             return Err(HoldersError::Closed);
         }
         let net = self.node().net().ok_or(HoldersError::NoNetwork)?;
+        if net.gate.policy().rules.role != crate::LocalRole::Full {
+            hurry(self).await;
+        }
         let covered = net.until_covered(self.id(), peer, self.shared().vv());
         match tokio::time::timeout(timeout, covered).await {
             Ok(true) => Ok(()),
@@ -215,6 +219,14 @@ pub async fn holders_within(
         .await
         .unwrap_or(Ok(()))?;
     Ok(holders)
+}
+
+/// Makes an edge replica send its blocks now, and ask all holders to acknowledge them.
+pub async fn hurry(database: &Database) {
+    if let Some(net) = database.node().net() {
+        net.hurry(database.id(), &database.merged()).await;
+        database.sync_soon();
+    }
 }
 
 /// The [known peers](Database::known_peers) of all databases, open or closed.

@@ -26,8 +26,8 @@ use kvdb_proto::replication::internal::catch_up::{
     AnyFrame, Event as CatchUpEvent, NEWCOMER_BYTES, enable, take_actions,
 };
 use kvdb_proto::replication::internal::{
-    abort_interrupted_snapshots, dial_added_peers, download, frames_arriving, moving_links,
-    postpone_challenges,
+    abort_interrupted_snapshots, dial_added_peers, download, frames_arriving, hurry, moving_links,
+    outgoing, postpone_challenges,
 };
 use kvdb_proto::replication::limits::{EVENT_QUEUE, MAX_DURABLE_CHANGES};
 use kvdb_proto::replication::machine::{Input, NetMachine, NetMachineOptions, Output, Ticket};
@@ -516,7 +516,8 @@ impl<B: Backend> Driver<B> {
             Output::Unlink(peer) => drop(self.links.remove(&peer)),
             Output::Send(peer, frame) => {
                 self.network.pinger.sending(peer, &frame);
-                self.send(peer, frame.into());
+                let frame = outgoing(&self.machine.lock(), &peer, frame);
+                self.send(peer, frame);
             }
             Output::OpenView { .. }
             | Output::ReadView { .. }
@@ -890,6 +891,10 @@ impl<B: Backend> Driver<B> {
             }
             Command::Download(database, holder) => {
                 let outputs = download(&mut self.machine.lock(), database, holder, self.now());
+                self.execute(outputs);
+            }
+            Command::Hurry(database, blocks) => {
+                let outputs = hurry(&mut self.machine.lock(), database, &blocks, self.now());
                 self.execute(outputs);
             }
             Command::Observe(probes, reply) => {

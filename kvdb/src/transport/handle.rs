@@ -160,6 +160,7 @@ pub(super) enum Command {
     DiscardStaged(DatabaseId),
     AbortInterruptedSnapshots,
     Download(DatabaseId, Option<PeerId>),
+    Hurry(DatabaseId, VersionVector),
     /// Schedules anti-entropy rounds and takes a health sample.
     Observe(Vec<(PeerId, DatabaseId)>, oneshot::Sender<NetworkSample>),
 
@@ -421,6 +422,14 @@ impl NetHandle {
     /// See [`kvdb_proto::replication::internal::abort_interrupted_snapshots`].
     pub(crate) async fn abort_interrupted_snapshots(&self) {
         drop(self.commands.send(Command::AbortInterruptedSnapshots).await);
+    }
+
+    /// See [`kvdb_proto::replication::internal::hurry`].
+    pub(crate) async fn hurry(&self, database: DatabaseId, blocks: &VersionVector) {
+        if self.gate.policy().rules.role != crate::LocalRole::Full {
+            let command = Command::Hurry(database, blocks.clone());
+            drop(self.commands.send(command).await);
+        }
     }
 
     /// See [`kvdb_proto::replication::internal::download`].

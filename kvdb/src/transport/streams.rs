@@ -294,7 +294,10 @@ impl Writer {
             if frames.is_empty() {
                 self.patiently(stream.flush()).await?;
             }
-            if matches!(frame, AnyFrame::Sync(Frame::Blocks { .. })) {
+            if matches!(
+                frame,
+                AnyFrame::Sync(Frame::Blocks { .. }) | AnyFrame::Packed(_)
+            ) {
                 unreported += size;
             }
             if unreported >= REPORT_BYTES {
@@ -340,7 +343,7 @@ async fn read<R: AsyncRead + Unpin>(
         stream.frame_ended();
         let permits = u32::try_from(body.len().max(CATCH_UP_BYTES)).unwrap_or(u32::MAX);
         let frame = match AnyFrame::decode(body)? {
-            AnyFrame::Sync(frame) => frame,
+            AnyFrame::Sync(frame) | AnyFrame::Packed(frame) => frame,
             AnyFrame::CatchUp(database, frame) => {
                 let Ok(permit) = Arc::clone(&room).acquire_many_owned(permits).await else {
                     return Ok(());

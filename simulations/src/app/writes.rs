@@ -244,6 +244,7 @@ impl Node {
             Some(dot) => VersionVector::from_iter([(dot.replica, dot.seq)]),
             None => (self.world(|it| it.stored(self.id, &database))).unwrap_or_default(),
         };
+        self.world(|it| it.hurry(self.id, database, &blocks));
         let held = executor.until(|world| {
             let copies = world.process(self.id)?.machine.durable(&database);
             let holders = copies.iter().filter(|it| it.1.dominates(&blocks)).count();

@@ -23,6 +23,7 @@
 //! default-durability      # no client asks for one disk
 //! edge 3 writable         # node 3 is an edge replica of all databases; or read-only
 //! site 3 4                # nodes 3 and 4 are tills of one site, whose grant keeps changing
+//! send-interval 5         # edge replicas hold their blocks for 5 s
 //! counters                # every node adds to a counter, with or without a fleet
 //! zones a b c a           # the zones of nodes 0 to 3; no change of voters may use fewer zones, so each must keep a member
 //! far 2 50                # the links of node 2 take 50 ms longer each way
@@ -107,6 +108,7 @@ pub(crate) struct Directives {
     /// The edge replica, and whether it is read-only.
     pub(crate) edge: Option<(NodeId, bool)>,
     pub(crate) site: Vec<NodeId>,
+    pub(crate) send_interval: Time,
     pub(crate) counters: bool,
     /// By node.
     pub(crate) zones: Vec<Zone>,
@@ -171,6 +173,7 @@ impl Directives {
                     .map(|it| it.parse().ok())
                     .collect::<Option<_>>()?;
             }
+            ["send-interval", seconds] => self.send_interval = time(seconds)?,
             ["counters"] => self.counters = true,
             ["zones", zones @ ..] => {
                 self.zones = zones

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use crdt::{DatabaseId, DatabaseName, Env, Source, Store as _};
+use crdt::{DatabaseId, DatabaseName, Env, Source, Store as _, VersionVector};
 use hoarder_proto::internal::{
     CopySample, Edge, EdgeAction, EdgeMachine, EdgeObservation, LastVitals, LongPoll, Vitals,
     report_vitals, respond_to_poll,
@@ -19,7 +19,7 @@ use kvdb_proto::internal::{
     prepare_image,
 };
 use kvdb_proto::replication::access::Access;
-use kvdb_proto::replication::internal::{download, sessions};
+use kvdb_proto::replication::internal::{download, hurry, sessions, set_send_interval};
 
 use crate::node::Sender;
 use crate::observe::{End, NodeId};
@@ -78,8 +78,25 @@ impl World {
         clock
             .time
             .doubt(None, Terms::default(), clock.reading(self.now));
+        let interval = self.fleet.directives.send_interval.duration();
+        set_send_interval(&mut self.process_mut(id)?.machine, interval);
         self.plan_edge(id);
         self.run_edge_application(id)
+    }
+
+    /// A caller begins to wait for other nodes to acknowledge these blocks.
+    pub(crate) fn hurry(
+        &mut self,
+        id: NodeId,
+        database: DatabaseId,
+        blocks: &VersionVector,
+    ) -> Option<()> {
+        let now = self.is_edge(id).then(|| self.since_start(id).duration())?;
+        for output in hurry(&mut self.process_mut(id)?.machine, database, blocks, now) {
+            self.output(id, output);
+        }
+        self.arm(id);
+        Some(())
     }
 
     fn observe_edge(&self, id: NodeId) -> Option<EdgeObservation> {

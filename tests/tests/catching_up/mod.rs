@@ -6,6 +6,7 @@
 
 mod disk;
 mod lan;
+mod readings;
 mod slow_links;
 mod traffic;
 

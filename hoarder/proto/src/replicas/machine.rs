@@ -324,13 +324,10 @@ impl EdgeMachine {
             };
             // A rebase gives the writes new dots.
             let awaited = copy.awaited.take().filter(|it| sample.merged.dominates(it));
-            let awaited = awaited.unwrap_or_else(|| sample.unsent.clone());
+            let due = sample.sessions.due(&sample.unsent);
+            let awaited = awaited.unwrap_or_else(|| due.clone());
             copy.is_sent = sample.confirmed.dominates(&awaited);
-            let awaited = if copy.is_sent {
-                sample.unsent.clone()
-            } else {
-                awaited
-            };
+            let awaited = if copy.is_sent { due } else { awaited };
             copy.awaited = (!awaited.is_empty()).then_some(awaited);
             let synced = sample.holders.iter().filter(|it| it.1).count();
             copy.synced_at = copy.quorum.is_met_by(synced).then_some(now);

@@ -9,6 +9,8 @@ use super::machine::{NetMachine, Output};
 pub use super::sync::catch_up::{Transfer, TransferPhase};
 pub use super::sync::contacts::Contact;
 pub use super::sync::offers::nearby_generations;
+use super::wire::Frame;
+use super::wire::catch_up::AnyFrame;
 use crate::PeerId;
 use crate::discovery::Discovery;
 pub use crate::discovery::idle::{IdlePings, MAX_INTERVAL as MAX_IDLE_PING_INTERVAL};
@@ -55,6 +57,36 @@ pub fn download<R>(
         Some(holder) => sync.rebase(database, holder),
         None => sync.abandon_rebase(database),
     })
+}
+
+/// The longest send interval.
+pub const MAX_SEND_INTERVAL: Moment = Moment::from_secs(3_600);
+
+/// Lets an edge replica hold its new blocks for this long.
+pub fn set_send_interval<R>(machine: &mut NetMachine<R>, interval: Moment) {
+    machine
+        .sync
+        .set_send_interval(interval.min(MAX_SEND_INTERVAL));
+}
+
+/// On an edge replica, a caller waits for the members to acknowledge these blocks. They do so at once if the blocks are durable here.
+pub fn hurry<R>(
+    machine: &mut NetMachine<R>,
+    database: DatabaseId,
+    blocks: &VersionVector,
+    now: Moment,
+) -> Vec<Output<R>> {
+    machine.call_sync(now, |sync| sync.hurry(database, blocks, now))
+}
+
+/// Chooses the encoding of [`Output::Send`].
+pub fn outgoing<R>(machine: &NetMachine<R>, peer: &PeerId, frame: Frame) -> AnyFrame {
+    match &frame {
+        Frame::Blocks { blocks, .. } if blocks.len() > 1 && machine.sync.packs_for(peer) => {
+            AnyFrame::Packed(frame)
+        }
+        _ => AnyFrame::Sync(frame),
+    }
 }
 
 /// Closes the views of all passes, and of the snapshots whose receivers have disconnected, so that they do not block a purge.
@@ -122,6 +154,19 @@ pub struct Sessions {
     pub acknowledged: BTreeMap<PeerId, VersionVector>,
     /// A [`download`] is wanted or staged.
     pub is_downloading: bool,
+    /// While the replica delays blocks or acknowledgements, the blocks that it has not delayed.
+    due: Option<VersionVector>,
+}
+
+impl Sessions {
+    /// The part of these blocks whose confirmation the replica does not delay on purpose.
+    pub fn due(&self, blocks: &VersionVector) -> VersionVector {
+        let limit = |writer| self.due.as_ref().map_or(u64::MAX, |it| it.get(&writer));
+        blocks
+            .iter()
+            .map(|(writer, seq)| (writer, seq.min(limit(writer))))
+            .collect()
+    }
 }
 
 /// The sessions of a database.
@@ -130,6 +175,7 @@ pub fn sessions<R>(machine: &NetMachine<R>, database: &DatabaseId) -> Sessions {
         open: machine.sync.progress(database),
         acknowledged: machine.holders(database),
         is_downloading: machine.sync.is_rebasing(database),
+        due: machine.sync.due_blocks(database),
     }
 }
 

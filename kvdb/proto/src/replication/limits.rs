@@ -247,6 +247,14 @@ pub(crate) const REPLICA_SYNC_GAP: Duration = Duration::from_secs(3_600);
 pub(crate) const PEERS_PER_SYNC_GAP: usize = 8;
 /// The limit of that time.
 pub(crate) const MAX_IDLE_SYNC_GAP: Duration = Duration::from_secs(3_600);
+/// The time between an edge replica's paced acknowledgements under steady writes. A stall is reported only after three times that.
+pub(crate) const REPLICA_ACK_GAP: Duration = Duration::from_secs(10);
+/// The same for a member. It is longer, so that its responses to the replica's acknowledgements are normally all that it sends.
+pub(crate) const STANDBY_ACK_GAP: Duration = Duration::from_secs(12);
+/// The acknowledgements that go without those gaps after an idle period.
+pub(crate) const ACK_BURST: u32 = 8;
+/// How long credit waits on an edge replica's link for the acknowledgement that follows the disk sync.
+pub(crate) const PACED_CREDIT_DELAY: Duration = Duration::from_millis(500);
 /// How long an edge replica's source may make no progress.
 pub(crate) const SOURCE_CHECK: Duration = Duration::from_secs(3);
 /// The rate at which a slow link still counts as working: 32 kbit/s.

@@ -193,6 +193,7 @@ impl Disk {
         };
         let merged = replica.vv();
         let caught_up = async {
+            net.hurry(database, &merged).await;
             for (peer, _) in net.durable(database).await {
                 if peer != net.peer_id() {
                     net.until_covered(database, peer, merged.clone()).await;

@@ -1,11 +1,17 @@
 //! Delayed acknowledgements. A peer learns at once that the blocks it sent are durable, since a
 //! write may wait for that. Credit and other progress share frames, for up to [`ACK_DELAY`], or
 //! [`WIDE_ACK_DELAY`] among many peers.
+//!
+//! On an edge replica's link, a token bucket *paces* the acknowledgements that control no transfer: those on standby, and the
+//! replica's of its own blocks. A member on standby responds to the replica's acknowledgement as soon as it has the blocks that are
+//! named there. The replica thus decides when it learns of a quorum.
 
 use crdt::{Dot, ReplicaId, VersionVector};
 
 use crate::replication::Moment;
-use crate::replication::limits::{ACK_DELAY, RELAY_MEMORY, WIDE_ACK_DELAY};
+use crate::replication::limits::{
+    ACK_BURST, ACK_DELAY, PACED_CREDIT_DELAY, RELAY_MEMORY, WIDE_ACK_DELAY,
+};
 
 /// What a session has yet to acknowledge.
 #[derive(Debug, Default)]
@@ -18,6 +24,10 @@ pub(super) struct PendingAck {
     sent_at: Option<Moment>,
     /// Until then the peer relays whatever is not acknowledged promptly.
     prompt_until: Moment,
+    /// The time for one token, if both ends pace.
+    pub(super) gap: Option<Moment>,
+    /// When the bucket is full again.
+    refilled_at: Moment,
 }
 
 impl PendingAck {
@@ -51,10 +61,34 @@ impl PendingAck {
         urgent
     }
 
+    /// As [`Self::add`], for entries that can wait for a token.
+    pub(super) fn add_paced(
+        &mut self,
+        entries: &[(ReplicaId, u64)],
+        all: &VersionVector,
+        now: Moment,
+    ) -> bool {
+        if self.awaited.is_some() || !self.is_throttled(now) {
+            return self.add(entries, all, false, now);
+        }
+        self.durable.extend(entries);
+        keep_highest(&mut self.durable);
+        self.send_by(self.next_token());
+        false
+    }
+
+    fn next_token(&self) -> Moment {
+        (self.refilled_at).saturating_sub(self.gap.unwrap_or_default() * (ACK_BURST - 1))
+    }
+
+    pub(super) fn is_throttled(&self, now: Moment) -> bool {
+        now < self.next_token()
+    }
+
     /// Leaves credit to the acknowledgement that follows the next disk sync, if one is expected.
     pub(super) fn defer_credit(&mut self, now: Moment) -> bool {
         if self.awaited.is_some() {
-            self.send_by(now + ACK_DELAY);
+            self.send_by(now + self.gap.map_or(ACK_DELAY, |_| PACED_CREDIT_DELAY));
         }
         self.awaited.is_some()
     }
@@ -73,9 +107,16 @@ impl PendingAck {
         let mut entries = std::mem::take(&mut self.durable);
         if !entries.is_empty() {
             self.sent_at = Some(now);
+            if let Some(gap) = self.gap {
+                self.refilled_at = (self.refilled_at.max(now) + gap).min(now + gap * ACK_BURST);
+            }
         }
-        entries.sort_unstable_by_key(|(replica, seq)| (*replica, std::cmp::Reverse(*seq)));
-        entries.dedup_by_key(|(replica, _)| *replica);
+        keep_highest(&mut entries);
         entries
     }
+}
+
+fn keep_highest(entries: &mut Vec<(ReplicaId, u64)>) {
+    entries.sort_unstable_by_key(|(replica, seq)| (*replica, std::cmp::Reverse(*seq)));
+    entries.dedup_by_key(|(replica, _)| *replica);
 }

@@ -29,6 +29,7 @@ fn with_local<'a>(
 impl SyncMachine {
     /// Sends a summary request, or schedules one to follow the outstanding request.
     pub(super) fn start_round(&mut self, id: SessionId) {
+        self.reveal_copy(id);
         let Some((session, local)) = with_local(self.sessions.get_mut(&id), &self.locals) else {
             return;
         };
@@ -54,6 +55,16 @@ impl SyncMachine {
         self.set_timer(id, self.now + MAX_SYNC_GAP);
     }
 
+    /// A round with an edge replica's source ends the hold.
+    fn reveal_copy(&mut self, id: SessionId) {
+        if let Some(session) = self.sessions.get(&id)
+            && session.pulls
+            && session.duty == Duty::Exchange
+        {
+            self.pause_hold(session.database);
+        }
+    }
+
     /// Schedules a request for `at`, or later if the backoff requires it.
     pub(super) fn schedule_round(&mut self, id: SessionId, at: Moment) {
         let Some(session) = self.sessions.get_mut(&id) else {
@@ -73,6 +84,7 @@ impl SyncMachine {
 
     pub(super) fn have(&mut self, id: SessionId, kind: HaveKind, theirs: &Summary) {
         self.activate(id);
+        self.reveal_copy(id);
         let Some(session) = self.sessions.get_mut(&id) else {
             return;
         };

@@ -1,5 +1,7 @@
 //! Streaming blocks both ways: reading the log, credit, round robin, acknowledgements.
 
+use std::borrow::Cow;
+
 use super::round::raise_bounded;
 use super::session::Lag;
 use super::{
@@ -67,7 +69,9 @@ impl SyncMachine {
         let Some(session) = self.sessions.get_mut(&id) else {
             return false;
         };
-        let blocks = session.sender.next_frame();
+        let is_held = |dot: &Dot| session.pulls && self.holds.is_held(&database, dot);
+        let blocks = session.sender.next_frame(is_held);
+        let paces = session.pulls && session.ack.is_throttled(self.now);
         if !blocks.is_empty() {
             let is_new = |bytes: &bytes::Bytes| {
                 Block::from_store(bytes.clone()).is_ok_and(|it| it.version() > 1)
@@ -80,7 +84,9 @@ impl SyncMachine {
                 peer.queued += frame.size_hint();
             }
             self.send(peer, frame);
-            self.flush_ack(id);
+            if !paces {
+                self.flush_ack(id);
+            }
             return true;
         }
         // Wait for any read of an earlier session; its completion resumes this one.
@@ -165,6 +171,7 @@ impl SyncMachine {
             }
         }
         let (database, pulls) = (session.database, session.pulls);
+        let must_respond = session.responds() && !durable.is_empty();
         let is_first = !std::mem::replace(&mut session.has_acknowledged, true);
         if pulls && session.duty == Duty::Standby && (is_first || !session.is_synced()) {
             session.lag = Lag::between(local, &session.durable);
@@ -172,8 +179,12 @@ impl SyncMachine {
         if !is_first && durable.is_empty() && session.sender.window.in_flight() == in_flight {
             self.link_moved(&peer);
         }
+        if must_respond {
+            self.flush_ack(id);
+        }
         self.make_ready(id);
         if pulls {
+            self.unhold(database, durable);
             self.review_source(database);
         }
     }
@@ -312,16 +323,30 @@ impl SyncMachine {
 
     /// Reports newly durable entries to the peer, now or with the next flush.
     pub(super) fn send_durable(&mut self, id: SessionId, durable: &[(ReplicaId, u64)]) {
-        if !durable.is_empty()
-            && let Some(session) = self.sessions.get_mut(&id)
-            && let Some(local) = self.locals.get(&session.database)
-            && session.ack.add(
-                durable,
-                local.durable(),
-                session.sender.relay.is_wide,
-                self.now,
-            )
-        {
+        let Some(session) = self.sessions.get_mut(&id).filter(|_| !durable.is_empty()) else {
+            return;
+        };
+        let (database, mut durable) = (&session.database, Cow::from(durable));
+        if session.pulls {
+            durable.to_mut().retain_mut(|entry| {
+                entry.1 = self.holds.shown(database, *entry);
+                session.announced.get(&entry.0) < entry.1
+            });
+        }
+        let Some(local) = self.locals.get(database).filter(|_| !durable.is_empty()) else {
+            return;
+        };
+        let is_paced = session.duty == Duty::Standby
+            || (session.pulls && durable.iter().all(|it| self.holds.is_own(database, it.0)));
+        let is_due = if is_paced {
+            session.ack.add_paced(&durable, local.durable(), self.now)
+        } else {
+            let is_wide = session.sender.relay.is_wide;
+            session
+                .ack
+                .add(&durable, local.durable(), is_wide, self.now)
+        };
+        if is_due {
             self.send_ack(id);
         }
     }
@@ -342,6 +367,10 @@ impl SyncMachine {
             return;
         };
         let durable = session.ack.take(self.now);
+        if session.pulls {
+            session.announced.merge(&durable.iter().copied().collect());
+        }
+        let announced = (session.pulls && !durable.is_empty()).then_some(session.database);
         let mut send = |durable| {
             let (database, consumed) = (session.database, session.receiver.acknowledge());
             self.out.push(Output::Send(
@@ -360,6 +389,9 @@ impl SyncMachine {
                 .chunks(MAX_FRAME_ENTRIES)
                 .map(<[_]>::to_vec)
                 .for_each(send);
+        }
+        if let Some(database) = announced.filter(|it| !self.is_rebasing(it)) {
+            self.sources.entry(database).or_default().start(self.now);
         }
     }
 

@@ -16,6 +16,7 @@ mod credit;
 mod edge;
 mod exchange;
 mod feed;
+mod hold;
 mod holders;
 mod observe;
 pub(super) mod offers;
@@ -52,6 +53,7 @@ use crate::edge::quota::ManifestQuota;
 use crate::engine::types::{Delivery, EngineEvent, LogChunk, Progress};
 use admission::Admission;
 use catch_up::CatchUp;
+use hold::Holds;
 pub use holders::Holders;
 use holders::OfflinePeers;
 use peer::Peer;
@@ -334,6 +336,7 @@ pub struct SyncMachine {
     sources: BTreeMap<DatabaseId, SourceWatch>,
     /// This node has asked a member for standby. That binds it for the stream, even if its role changes.
     wants_standby: bool,
+    holds: Holds,
     comparisons: Comparisons,
     admission: Admission,
     /// The virtual time of the rate limit on returning edge replicas.
@@ -366,6 +369,7 @@ impl SyncMachine {
             catch_up: CatchUp::default(),
             sources: BTreeMap::new(),
             wants_standby: false,
+            holds: Holds::default(),
             comparisons: Comparisons::default(),
             admission: Admission::default(),
             replicas_started: Moment::ZERO,
@@ -399,6 +403,7 @@ impl SyncMachine {
                 self.start_sync(database, peer, announced);
             }
             Input::Tick => {
+                self.hold_tick();
                 self.flush_tick();
                 self.tick();
                 self.offer_tick();
@@ -424,6 +429,7 @@ impl SyncMachine {
         let timers = timers
             .chain(self.flushes.first().map(|(at, _)| *at))
             .chain(self.admission.wake())
+            .chain(self.holds.due)
             .chain(self.sources.values().filter_map(|it| it.due))
             .chain(self.catch_up.wake())
             .chain(self.snapshots.wake(|it| self.is_staging(it)));
@@ -507,6 +513,7 @@ impl SyncMachine {
 
     fn opened(&mut self, database: DatabaseId, progress: &Progress) {
         self.locals.insert(database, Local::opened(progress));
+        self.holds.copies.remove(&database);
         // A dropped generation can be opened again after `Node::forget_drops`. Peers must then repeat the offers that were refused.
         let was_dropped = self.dropped.remove(&database);
         self.staged_at_opening(database, progress.staged.as_ref());
@@ -526,6 +533,7 @@ impl SyncMachine {
     }
 
     fn advanced(&mut self, database: DatabaseId, progress: &Progress) {
+        let is_urgent = self.hold(database, progress);
         let Some(local) = self.locals.get_mut(&database) else {
             return;
         };
@@ -538,6 +546,13 @@ impl SyncMachine {
         } else {
             durable
         };
+        let first_new = |(replica, _): &(ReplicaId, u64)| Dot {
+            replica: *replica,
+            seq: local.durable().get(replica) + 1,
+        };
+        let firsts: smallvec::SmallVec<[_; 4]> = durable.iter().map(first_new).collect();
+        let is_asked =
+            |it: &Session| it.responds() && firsts.iter().any(|dot| it.durable.entries.covers(dot));
         let next = local.revision() + 1;
         local.advance(progress);
         for id in self.ranked_sessions(&database) {
@@ -546,7 +561,13 @@ impl SyncMachine {
             }
             self.feed_advanced(id, progress, next);
             self.send_durable(id, &durable);
+            if self.sessions.get(&id).is_some_and(is_asked) {
+                self.flush_ack(id);
+            }
             self.schedule_flush(id);
+        }
+        if is_urgent {
+            self.release(database);
         }
         self.review_source(database);
     }
@@ -566,6 +587,7 @@ impl SyncMachine {
         for id in peers {
             self.withdraw_offer(id, database);
         }
+        self.holds.copies.remove(&database);
         self.snapshot_closed(database);
         self.comparisons_closed(&database);
     }

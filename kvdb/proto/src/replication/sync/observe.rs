@@ -36,6 +36,10 @@ impl SyncMachine {
                 };
                 match self.session_of(&id, database) {
                     Some(session) => {
+                        if session.pulls {
+                            let shown = |it: (_, _)| (it.0, self.holds.shown(database, it));
+                            pair.ours = local.vv().iter().map(shown).collect();
+                        }
                         theirs.merge(&session.reported);
                         if !super::edge::wants_all(
                             &self.access,

@@ -10,7 +10,8 @@ use super::*;
 use crate::replication::access::Access;
 use crate::replication::limits::{
     FIRST_QUESTION_WAIT, MAX_FEEDS_PER_DATABASE, MAX_FRAME_BYTES, MAX_SESSIONS_PER_SECOND,
-    MAX_STRANGE_DATABASES, MAX_SYNC_CREDIT_BYTES, REPLICA_SYNC_GAP, WIDE_PEERS,
+    MAX_STRANGE_DATABASES, MAX_SYNC_CREDIT_BYTES, REPLICA_ACK_GAP, REPLICA_SYNC_GAP,
+    STANDBY_ACK_GAP, WIDE_PEERS,
 };
 use crate::replication::wire::Hello;
 
@@ -27,6 +28,8 @@ const READS_FORMAT_2: u64 = 1;
 const OFFERS_STANDBY: u64 = 2;
 const WANTS_STANDBY: u64 = 4;
 const FETCHES_ROWS: u64 = 8;
+const PACES_ACKS: u64 = 16;
+const READS_PACKED: u64 = 32;
 
 /// The stream with one peer.
 #[derive(Debug, Default)]
@@ -62,7 +65,11 @@ pub(super) struct Peer {
 
 impl Peer {
     pub(super) fn fetches_rows(&self) -> bool {
-        (self.hello).is_some_and(|it| it.features & self.features & FETCHES_ROWS != 0)
+        self.shares(FETCHES_ROWS)
+    }
+
+    fn shares(&self, feature: u64) -> bool {
+        (self.hello).is_some_and(|it| it.features & self.features & feature != 0)
     }
 
     pub(super) fn request_counts(
@@ -109,7 +116,14 @@ impl SyncMachine {
         };
         self.wants_standby |= standby == WANTS_STANDBY;
         let rows = self.catch_up.newcomer_bytes.map_or(0, |_| FETCHES_ROWS);
-        let features = READS_FORMAT_2 | standby | rows;
+        // Only the drivers that fetch rows read more than `Frame`, and report the callers that wait.
+        let is_metered = standby != 0 && rows != 0;
+        let metered = if is_metered {
+            PACES_ACKS | READS_PACKED
+        } else {
+            0
+        };
+        let features = READS_FORMAT_2 | standby | rows | metered;
         let peer = Peer {
             features,
             ..Peer::default()
@@ -124,6 +138,10 @@ impl SyncMachine {
                 credit_bytes: SYNC_CREDIT_BYTES,
             }),
         );
+    }
+
+    pub(crate) fn packs_for(&self, id: &PeerId) -> bool {
+        self.peers.get(id).is_some_and(|it| it.shares(READS_PACKED))
     }
 
     pub(super) fn peer_down(&mut self, id: &PeerId) {
@@ -425,19 +443,29 @@ impl SyncMachine {
         session.fetches_rows = peer.fetches_rows();
         session.began_after = self.contacts.time;
         let is_standby = session.pulls || agrees(OFFERS_STANDBY, WANTS_STANDBY);
+        let pulls = session.pulls;
         if is_standby {
+            let gap = if pulls {
+                REPLICA_ACK_GAP
+            } else {
+                STANDBY_ACK_GAP
+            };
+            session.ack.gap = peer.shares(PACES_ACKS).then_some(gap);
             (session.duty, session.idle_gap) = (Duty::Standby, REPLICA_SYNC_GAP);
         }
         if is_standby && !session.pulls {
             // The replica's blocks come through its source.
             session.lag = Lag::Synced;
         }
+        let durable: Vec<(ReplicaId, u64)> = local.durable().iter().collect();
+        if pulls {
+            self.pause_hold(database);
+        }
         self.sessions.insert(id, session);
         self.ranks
             .entry(database)
             .or_default()
             .insert(distance(&self.me, &with), id);
-        let durable: Vec<(ReplicaId, u64)> = local.durable().iter().collect();
         if self.access.counts_as_copy(&with) {
             self.rank(database);
         } else if let Some(session) = self.sessions.get_mut(&id) {

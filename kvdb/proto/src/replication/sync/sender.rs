@@ -222,6 +222,15 @@ impl Sender {
         revision.is_some()
     }
 
+    /// Reads the queued blocks again with those that follow them, so that all share a frame.
+    pub(super) fn refill(&mut self) {
+        if !self.queue.is_empty() && !self.at_end() {
+            self.queue.clear();
+            self.relay.take(&self.assumed);
+            self.cursor = LogCursor::FirstMissing;
+        }
+    }
+
     /// The block that would be sent next, if it has this dot.
     pub(super) fn next_if(&mut self, wanted: Dot) -> Option<Bytes> {
         self.skip_unwanted();
@@ -238,15 +247,18 @@ impl Sender {
         }
     }
 
-    /// Takes as many queued blocks as one frame and the credit allow.
-    pub(super) fn next_frame(&mut self) -> Vec<Bytes> {
+    /// Takes as many queued blocks as one frame and the credit allow, up to the first that is held.
+    pub(super) fn next_frame(&mut self, is_held: impl Fn(&Dot) -> bool) -> Vec<Bytes> {
         let mut blocks = Vec::new();
         let mut frame_bytes = 0;
         self.skip_unwanted();
         while let Some((dot, bytes)) = self.queue.front().filter(|_| !self.is_withholding()) {
             frame_bytes += bytes.len();
             let full = blocks.len() >= MAX_FRAME_BLOCKS || frame_bytes > BLOCKS_FRAME_BYTES;
-            if (full && !blocks.is_empty()) || !self.window.try_send(*dot, bytes.len() as u64) {
+            if is_held(dot)
+                || (full && !blocks.is_empty())
+                || !self.window.try_send(*dot, bytes.len() as u64)
+            {
                 break;
             }
             self.assumed.raise(dot.replica, dot.seq);

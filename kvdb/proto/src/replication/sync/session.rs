@@ -39,6 +39,8 @@ pub(super) struct Session {
     pub(super) receiver: ReceiveWindow,
     pub(super) sender: Sender,
     pub(super) ack: PendingAck,
+    /// On an edge replica, the blocks that it has acknowledged to this member.
+    pub(super) announced: VersionVector,
     /// When delayed acknowledgements and relays are next checked.
     pub(super) flush_at: Option<Moment>,
     pub(super) round: Round,
@@ -70,6 +72,7 @@ impl Session {
             receiver: ReceiveWindow::default(),
             sender: Sender::new(credit),
             ack: PendingAck::default(),
+            announced: VersionVector::default(),
             flush_at: None,
             round: Round::default(),
             lag: Lag::Unknown,
@@ -85,6 +88,11 @@ impl Session {
     /// Whether `durable` is all that the peer has on disk.
     pub(super) fn knows_progress(&self) -> bool {
         self.sender.knows_peer() || (self.duty == Duty::Standby && self.has_acknowledged)
+    }
+
+    /// Whether this node is a member whose acknowledgements follow an edge replica's; see `acks`.
+    pub(super) fn responds(&self) -> bool {
+        self.duty == Duty::Standby && !self.pulls && self.ack.gap.is_some()
     }
 
     pub(super) fn is_synced(&self) -> bool {

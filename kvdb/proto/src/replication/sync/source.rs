@@ -30,7 +30,7 @@ struct Pending {
     owes_response: bool,
     /// The blocks of the other holders, which the source must deliver.
     offered: VersionVector,
-    /// The local blocks that the source has, and must spread.
+    /// The local blocks that the source has, and that the other holders would acknowledge at once.
     taken: VersionVector,
 }
 
@@ -53,9 +53,15 @@ impl Default for SourceWatch {
     }
 }
 
+impl SourceWatch {
+    pub(super) fn start(&mut self, now: Moment) {
+        self.due.get_or_insert(now + SOURCE_CHECK / 4);
+    }
+}
+
 impl SyncMachine {
     /// A database's sessions in which this node is the edge replica, nearest holder first.
-    fn pulls(&self, database: &DatabaseId) -> Vec<(SessionId, &Session)> {
+    pub(super) fn pulls(&self, database: &DatabaseId) -> Vec<(SessionId, &Session)> {
         let all = self.ranked_sessions(database).into_iter();
         all.filter_map(|id| Some((id, self.sessions.get(&id)?)))
             .filter(|(_, it)| it.pulls && it.has_acknowledged)
@@ -84,6 +90,7 @@ impl SyncMachine {
             && session.duty == Duty::Standby
         {
             (session.duty, session.lag) = (Duty::Exchange, Lag::Unknown);
+            self.flush_ack(id);
         }
     }
 
@@ -102,8 +109,7 @@ impl SyncMachine {
             self.activate(id);
             self.start_round(id);
         }
-        let watch = self.sources.entry(database).or_default();
-        watch.due.get_or_insert(self.now + SOURCE_CHECK / 4);
+        self.sources.entry(database).or_default().start(self.now);
     }
 
     /// Once all writers are known, new standby sessions recover the entries that were dropped.
@@ -124,19 +130,24 @@ impl SyncMachine {
         let mut others = self.pulls(database);
         others.retain(|(id, _)| *id != source);
         others.first()?;
-        for (_, other) in others {
+        for (_, other) in &others {
             offered.merge(&other.durable.entries);
         }
-        let theirs = session.durable.entries.iter();
+        others.retain(|(_, it)| it.ack.gap.is_some());
+        let taken = |(writer, seq): (_, u64)| {
+            let announced = others.iter().map(|(_, it)| it.announced.get(&writer));
+            (
+                writer,
+                announced.fold(seq.min(local.vv().get(&writer)), u64::min),
+            )
+        };
         let pending = Pending {
             source,
             arrivals: self.peers.get(&session.peer)?.arrivals,
             is_within_frame: self.is_within_frame(&session.peer),
             owes_response: session.sender.window.in_flight() > 0 || session.round.is_awaited(),
             offered,
-            taken: theirs
-                .map(|(writer, seq)| (writer, seq.min(local.vv().get(&writer))))
-                .collect(),
+            taken: session.durable.entries.iter().map(taken).collect(),
         };
         let all = self.sessions.values().filter(|it| it.pulls);
         let in_flight: u64 = all.map(|it| it.sender.window.in_flight()).sum();

@@ -2,6 +2,7 @@ mod access;
 mod admission;
 mod floors;
 mod hostile;
+mod metered;
 mod ranges;
 mod repairs;
 mod slow_links;

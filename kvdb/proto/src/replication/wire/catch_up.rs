@@ -26,7 +26,7 @@ use crdt::internal::mirror::{
 use crdt::limits::{MAX_BLOCK_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use crdt::{DatabaseId, Dot, Key, ReplicaId, SnapshotHead, SnapshotId, WallTime};
 
-use super::{Frame, WireError};
+use super::{Frame, WireError, packed};
 use crate::codec::{self, Decoded, Field, Messages as _, OneOf, Standard, invalid, number};
 use crate::replication::limits::{MAX_ASKED_BYTES, MAX_ASKED_ITEMS, MAX_SNAPSHOT_HEAD_BYTES};
 
@@ -87,6 +87,8 @@ pub enum CatchUpFrame {
 pub enum AnyFrame {
     /// One that every release reads.
     Sync(Frame),
+    /// The same, with its blocks compressed on the wire.
+    Packed(Frame),
     /// One of a database's catch-up.
     CatchUp(DatabaseId, CatchUpFrame),
 }
@@ -104,6 +106,9 @@ impl AnyFrame {
     /// When it is no frame of this version.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let (mut input, width, kind) = codec::open(body.clone())?;
+        if (kind, width) == (packed::KIND, 1) {
+            return packed::read(&mut input).map(Self::Packed);
+        }
         if !KINDS.contains(&kind) {
             return Frame::decode(body).map(Self::Sync);
         }
@@ -122,7 +127,10 @@ impl AnyFrame {
     /// Appends the body.
     pub fn write(&self, out: &mut Writer) {
         match self {
-            Self::Sync(frame) => frame.append(out),
+            Self::Packed(Frame::Blocks { database, blocks }) => {
+                packed::write(database, blocks, out)
+            }
+            Self::Sync(frame) | Self::Packed(frame) => frame.append(out),
             Self::CatchUp(database, frame) => {
                 let (kind, width) = frame.shape();
                 frame.write(out.array(2 + width).uint(kind).bytes(&database.0));
@@ -142,7 +150,7 @@ impl AnyFrame {
     #[must_use]
     pub fn size_hint(&self) -> usize {
         match self {
-            Self::Sync(frame) => frame.size_hint(),
+            Self::Sync(frame) | Self::Packed(frame) => frame.size_hint(),
             Self::CatchUp(_, CatchUpFrame::Data(_, response, _)) => 160 + response.size_hint(),
             Self::CatchUp(_, CatchUpFrame::Ask(.., request)) => 160 + 64 * items(request),
             Self::CatchUp(_, CatchUpFrame::Piece(.., piece)) => 160 + piece.len(),

@@ -3,6 +3,7 @@
 pub(crate) mod catch_up;
 mod frame;
 mod message;
+mod packed;
 mod ranges;
 mod snapshot;
 

@@ -57,7 +57,7 @@ impl SyncMachine {
         if range.end == block.len() {
             sender.resume = Resume::Done;
             // A large block fills a frame alone.
-            sender.next_frame();
+            sender.next_frame(|_| false);
         }
         let piece = CatchUpFrame::Piece(dot, block.len(), range.start, block.slice(range));
         (self.catch_up.actions).push(Action::Send(session.peer, session.database, piece));
