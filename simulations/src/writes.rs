@@ -7,7 +7,7 @@ use crdt::{DatabaseId, Durability, Key, LocalOp, RequestId, Row, Store as _, Vie
 use kvdb_proto::engine::internal::Task;
 use kvdb_proto::engine::machine::Reply;
 use kvdb_proto::engine::types::{WriteError, Written};
-use kvdb_proto::internal::{needs_time, prepare_at_edge, prepare_standalone};
+use kvdb_proto::internal::{needs_time, postpone_lifetimes, prepare_at_edge, prepare_standalone};
 
 use crate::maintenance::Callback;
 use crate::node::Sender;
@@ -88,7 +88,7 @@ impl World {
             return Err(WriteError::ReadOnly);
         }
         if needs_time(write) && node.clock.trusted(self.now).is_none() {
-            return Err(WriteError::TimeUnknown);
+            postpone_lifetimes(write)?;
         }
         let author = |request: &RequestId| {
             let view = node.disk().contents().view(database).ok()?;

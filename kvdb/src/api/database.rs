@@ -12,7 +12,7 @@ use crdt::{
 use kvdb_proto::DatabaseStats;
 use kvdb_proto::engine::types::{WriteError, Written};
 use kvdb_proto::error::{ReadError, read_error};
-use kvdb_proto::internal::{needs_time, prepare_standalone};
+use kvdb_proto::internal::{needs_time, postpone_lifetimes, prepare_standalone};
 use kvdb_proto::limits::{MAX_PAGE_BYTES, MAX_PAGE_ITEMS};
 use kvdb_proto::list::{Entry, ListItem, ListOptions, Page, visible, walk};
 use kvdb_proto::watch::Position;
@@ -81,6 +81,19 @@ impl Database {
         self.1.unwrap_or_else(|| self.0.node.clocks.own.for_reads())
     }
 
+    /// Waits for the fleet's time, if a member is connected or the writes would fail without it.
+    async fn learns_time(&self, batches: &[Batch]) -> bool {
+        let clock = &self.0.node.clocks.own;
+        let is_online = |net: &crate::transport::NetHandle| {
+            let policy = net.gate.policy();
+            net.peers().iter().any(|it| policy.counts_as_copy(&it.peer))
+        };
+        let fails = |batch: &Batch| postpone_lifetimes(&mut batch.write.clone()).is_err();
+        clock.trusted().is_some()
+            || ((self.0.node.net().is_some_and(is_online) || batches.iter().any(fails))
+                && clock.wait(TIME_TIMEOUT).await.is_some())
+    }
+
     /// Checks and marks a caller's writes.
     async fn prepare(&self, batches: &mut [Batch]) -> Result<(), WriteError> {
         let clock = &self.0.node.clocks.own;
@@ -90,11 +103,10 @@ impl Database {
             }
             return Ok(());
         }
-        if batches.iter().any(|it| needs_time(&it.write)) {
-            clock
-                .wait(TIME_TIMEOUT)
-                .await
-                .ok_or(WriteError::TimeUnknown)?;
+        if batches.iter().any(|it| needs_time(&it.write)) && !self.learns_time(batches).await {
+            for batch in &mut *batches {
+                postpone_lifetimes(&mut batch.write)?;
+            }
         }
         self.await_switch().await;
         batches

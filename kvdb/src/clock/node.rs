@@ -27,6 +27,8 @@ struct Inner {
     edge: OnceLock<()>,
     /// A value may expire soon.
     is_in_use: AtomicBool,
+    /// A value has an expiry, or was written since the last save.
+    is_needed: AtomicBool,
 }
 
 fn read() -> Reading {
@@ -155,6 +157,15 @@ impl Clock {
     /// Asks for frequent saves, so that a value which expires does not return after a power failure.
     pub(crate) fn mark_in_use(&self) {
         self.0.is_in_use.store(true, Relaxed);
+    }
+
+    /// Asks for a save within a minute. Without one, an idle node leaves its disk alone.
+    pub(crate) fn mark_needed(&self) {
+        self.0.is_needed.store(true, Relaxed);
+    }
+
+    pub(super) fn take_needed(&self) -> bool {
+        self.0.is_needed.swap(false, Relaxed)
     }
 
     pub(super) fn take_in_use(&self) -> bool {

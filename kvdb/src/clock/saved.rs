@@ -18,16 +18,27 @@ const OFFSET_FILE: &str = "time-offset";
 const FILE_BYTES: usize = 192;
 /// Time between saves on an edge replica while a value is about to expire.
 const EDGE_INTERVAL: Duration = EDGE_SAVED_AGE.saturating_sub(SAVED_AGE);
-/// Time between saves while no value is about to expire.
+/// Time between saves while the time is needed, but no value is about to expire.
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a member saves often after it has granted a lifetime, or found one that ends within this time.
 pub(crate) const BUSY_TIME: Duration = Duration::from_secs(15);
 /// Time between checks until the first save.
 const FIRST_POLL: Duration = Duration::from_millis(200);
 
+/// Identifies the boot clock. A time namespace shifts that clock, but shows the machine's boot id.
 fn boot_id() -> Option<String> {
-    let id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id");
-    Some(id.ok()?.trim().to_owned())
+    let id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+    let offsets = std::fs::read_to_string("/proc/self/timens_offsets").unwrap_or_default();
+    // Linux 5.6 gives the clock's number instead of its name.
+    let offset = offsets
+        .lines()
+        .find_map(|it| it.strip_prefix("boottime").or(it.strip_prefix('7')));
+    let mut parts: Vec<_> = offset.unwrap_or_default().split_whitespace().collect();
+    if parts == ["0", "0"] {
+        parts.clear();
+    }
+    parts.insert(0, id.trim());
+    Some(parts.join("+"))
 }
 
 /// Whether the system clock agrees with a hardware clock. One without a battery restarts at a fixed date.
@@ -138,20 +149,24 @@ pub(crate) async fn save_last(clock: &Clock) {
 /// Saves the time of a member or an edge replica, until it is aborted.
 pub(crate) async fn run(clock: Clock) {
     let (mut last, mut used, mut is_failing) = (None::<(std::time::Instant, Anchor)>, None, false);
-    let mut was_trusted = true;
+    let (mut was_trusted, mut is_needed) = (true, false);
     loop {
         let began = super::now();
         if clock.take_in_use() {
             used = Some(began);
         }
+        is_needed |= clock.take_needed();
         let interval = match used.is_some_and(|it| began < it + BUSY_TIME) {
             true if clock.is_edge() => EDGE_INTERVAL,
             true => Duration::ZERO,
-            false => IDLE_INTERVAL,
+            false if is_needed => IDLE_INTERVAL,
+            false => Duration::MAX,
         };
         let due = clock.to_save().filter(|(anchor, is_trusted, _)| {
             last.is_none_or(|(at, it)| {
-                began >= at + interval || *is_trusted != was_trusted || !it.predicts(anchor)
+                began.duration_since(at) >= interval
+                    || *is_trusted != was_trusted
+                    || !it.predicts(anchor)
             })
         });
         if let Some((anchor, is_trusted, home)) = due {
@@ -161,6 +176,7 @@ pub(crate) async fn run(clock: Clock) {
                 .await
                 .ok()
                 .and_then(Result::err);
+            is_needed = error.is_some();
             if !std::mem::replace(&mut is_failing, error.is_some())
                 && let Some(error) = error
             {

@@ -45,6 +45,8 @@ impl Cleanup {
         }
         let mut waiting = BTreeSet::new();
         let mut first_expiries = BTreeMap::new();
+        // The databases that have expiring values, even if they are closed now, and those of them that have changed.
+        let (mut expiring, mut changed) = (BTreeSet::new(), BTreeSet::new());
         let network = Network(self.net.as_ref());
         loop {
             match machine.next(|| self.revisions(), &network, self.clocks.own.now()) {
@@ -61,12 +63,27 @@ impl Cleanup {
                     if first.is_some_and(|it| Duration::from_millis(it) < soon) {
                         self.clocks.own.mark_in_use();
                     }
+                    if !expiring.is_empty() {
+                        self.clocks.own.mark_needed();
+                    }
+                    for database in std::mem::take(&mut changed) {
+                        let started = super::lifetimes::start(&self.shards, &self.clocks, database);
+                        changed.extend(started.await.is_none().then_some(database));
+                    }
                     tokio::time::sleep(pause).await;
                 }
                 CleanupAction::Scan(scan) => {
                     let scanned = self.scan(scan).await;
                     let first = scanned.as_ref().ok().and_then(internal::first_expiry);
                     first_expiries.insert(scan.database, first);
+                    if first.is_some() {
+                        expiring.insert(scan.database);
+                        changed.insert(scan.database);
+                    } else {
+                        expiring.remove(&scan.database);
+                    }
+                    // A scan follows every write, and stamps must not fall far back after a reboot.
+                    self.clocks.own.mark_needed();
                     machine.scanned(scanned);
                 }
                 CleanupAction::Consult(database) => {

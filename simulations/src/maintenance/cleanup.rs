@@ -1,10 +1,12 @@
 //! Drives [`CleanupMachine`].
 
 use crate::clock::NodeClock;
+use crdt::internal::Write;
 use crdt::mutation::{Mutation, active};
 use crdt::{LocalOp, RequestId, Store as _, View as _, WallTime};
 use kvdb_proto::engine::machine::{Reply, Work};
 use kvdb_proto::expiry::{CleanupAction, CleanupMachine, CleanupOptions, Scan, Scanned, internal};
+use kvdb_proto::internal::start_lifetimes;
 use kvdb_proto::limits::CLOCK_TOLERANCE_MS;
 use kvdb_proto::replication::internal::contacts;
 use kvdb_proto::{PeerId, WriteError};
@@ -40,6 +42,9 @@ impl World {
         let now = self.view().wall(id, self.now);
         match machine.next(open, &Network(process, self.now), now) {
             CleanupAction::Sleep(pause) => {
+                for database in self.databases.clone() {
+                    self.start_lifetimes(id, database);
+                }
                 let pause = Time::from_duration(pause);
                 self.spawn(id, pause, move |world| world.clean_up(id, machine));
             }
@@ -120,6 +125,27 @@ impl World {
                 });
             }
         }
+    }
+
+    /// A holder starts one batch of pending lifetimes.
+    fn start_lifetimes(&mut self, id: NodeId, database: crdt::DatabaseId) -> Option<()> {
+        let is_member = !self.is_edge(id) && (0..self.nodes.len()).any(|it| self.is_edge(it));
+        let engine = &self.process(id).filter(|_| is_member)?.engine;
+        engine.replica(&database)?;
+        let now = self.nodes.get(id)?.clock.trusted(self.now)?;
+        let ops = start_lifetimes(&engine.store().contents().view(&database).ok()?, now).ok()?;
+        ops.first()?;
+        self.may_expire(id, database, move |world, allowed| {
+            if allowed {
+                world.count("lifetimes_started");
+                let write = Write {
+                    ops,
+                    ..Write::default()
+                };
+                world.write_locally((id, database), write, crdt::Durability::Sync, |_, _| {});
+            }
+        });
+        Some(())
     }
 
     /// With `expect time`, fails unless the node's time is right.

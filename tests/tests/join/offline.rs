@@ -9,11 +9,15 @@ use super::Host;
 const HOUR_MS: i64 = 3_600_000;
 const MEMBER: [&str; 3] = ["up", "--expiry-grace-seconds", "1"];
 
-fn member_and_replica() -> (Host, Host, Clock) {
+fn now() -> i64 {
+    i64::try_from(SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis()).unwrap()
+}
+
+fn member_and_replica(grant: &[&str]) -> (Host, Host, Clock) {
     let (member, mut replica) = (Host::started(&MEMBER), Host::new());
     let clock = Clock::of(&mut replica.0);
     member.put("/start");
-    let invitation = member.run(&["invite", "--replica", "default"]);
+    let invitation = member.run(&[&["invite", "--replica", "default"], grant].concat());
     replica.start(&["up", "--join", &invitation]);
     wait_for("the first copy and the time", || {
         replica.has("/start") && replica.data().join("fleet-time").exists()
@@ -24,7 +28,7 @@ fn member_and_replica() -> (Host, Host, Clock) {
 #[test]
 #[ignore = "slow"]
 fn offline_touch_beats_expiry_but_not_a_delete_or_a_newer_value() {
-    let (mut member, mut replica, _) = member_and_replica();
+    let (mut member, mut replica, _) = member_and_replica(&[]);
     let keys = ["/kept", "/deleted", "/replaced", "/untouched"];
     for key in keys {
         replica.run(&["put", key, "old", "--ttl", "10s"]);
@@ -61,9 +65,8 @@ fn offline_touch_beats_expiry_but_not_a_delete_or_a_newer_value() {
 #[test]
 #[ignore = "slow"]
 fn offline_replica_gives_the_proper_lifetime_or_refuses() {
-    let (mut member, mut replica, clock) = member_and_replica();
+    let (mut member, mut replica, clock) = member_and_replica(&[]);
     let assert_proper = |replica: &Host| {
-        let now = || i64::try_from(SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis()).unwrap();
         let before = now();
         replica.run(&["put", "/pass", "v", "--ttl", "1h"]);
         let read = replica.0.get("/v1/databases/default/keys/pass").unwrap();
@@ -84,7 +87,7 @@ fn offline_replica_gives_the_proper_lifetime_or_refuses() {
     clock.set_ahead(8 * HOUR_MS);
     assert!(!replica.has("/pass"));
     replica.assert_fails(
-        &["put", "/new", "v", "--ttl", "2h"],
+        &["touch", "/start", "--ttl", "2h"],
         "does not know the fleet's time",
     );
     replica.run(&["put", "/new", "v"]);
@@ -95,18 +98,46 @@ fn offline_replica_gives_the_proper_lifetime_or_refuses() {
 
 #[test]
 #[ignore = "slow"]
-fn replica_without_a_battery_clock_refuses_lifetimes_after_a_reboot() {
-    let (mut member, mut replica, clock) = member_and_replica();
+fn lifetime_after_a_reboot_without_a_clock_starts_when_the_fleet_has_the_value() {
+    let (mut member, mut replica, clock) = member_and_replica(&["--add-only", "default:/log"]);
     member.0.stop();
     replica.0.kill();
-    // Its clock resumes where it stopped, and so differs from any hardware clock by more than the tolerance.
-    std::thread::sleep(Duration::from_secs(8));
+    // Eight hours pass, which only the member sees.
+    Clock::forget_time(&member.0);
+    Clock::of(&mut member.0).set_ahead(8 * HOUR_MS);
     Clock::reboot(&replica.data());
-    clock.set_ahead(-7_500);
+    clock.set_ahead(-HOUR_MS);
     replica.start(&["up"]);
-    let put = ["put", "/pass", "v", "--ttl", "1h"];
-    replica.assert_fails(&put, "does not know the fleet's time");
-    replica.run(&["put", "/sale", "v"]);
+    replica.run(&["put", "/log/1", "v", "--ttl", "1h"]);
+    replica.0.kill();
+    replica.start(&["up"]);
+    let before = now();
     member.start(&MEMBER);
-    wait_for("the fleet's time", || replica.output(&put).status.success());
+    replica.run(&["wait", "--wait", "1m"]);
+    for host in [&member, &replica] {
+        wait_for("the lifetime to start", || {
+            let read = host.0.get("/v1/databases/default/keys/log/1").unwrap();
+            assert_ne!(read.status, 404);
+            let expiry: i64 = read.header("kvdb-expires-ms")?.parse().unwrap();
+            (before..now() + 2_000)
+                .contains(&(expiry - 9 * HOUR_MS))
+                .then_some(())
+        });
+    }
+}
+
+#[test]
+#[ignore = "needs root for a time namespace"]
+fn restart_in_a_time_namespace_expires_nothing() {
+    let mut member = Host::started(&MEMBER);
+    member.put("/start");
+    member.run(&["put", "/pass", "v", "--ttl", "1h"]);
+    member.0.stop();
+    member.0.launcher = ["unshare", "--time", "--boottime", "7200"]
+        .map(Into::into)
+        .into();
+    member.start(&MEMBER);
+    // This waits for the fleet's time.
+    member.run(&["put", "/other", "v", "--ttl", "1h"]);
+    assert!(member.has("/pass"));
 }

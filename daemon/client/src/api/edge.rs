@@ -118,7 +118,7 @@ pub struct ReplicaProgress {
     pub excluded_writes: BTreeMap<String, u64>,
     /// Null until all members are upgraded.
     pub grant: Option<Granted>,
-    /// The replica knows the fleet's time, which writes with a TTL need.
+    /// The replica knows the fleet's time, which absolute expiries and renewals need.
     #[serde(default)]
     pub knows_time: bool,
     /// The number of other nodes' writes that the replica has and a restored fleet lacks, in each database that has any.

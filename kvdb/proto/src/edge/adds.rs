@@ -59,8 +59,10 @@ impl<'a, V: View> Adds<'a, V> {
     /// Whether the current copy has the same bytes at the key, for at least as long.
     fn is_present(&self, key: &Key, value: &Sibling) -> Result<bool, RebaseError> {
         let end = |it: &Sibling| it.expiry.map_or(u64::MAX, Expiry::unix_ms);
+        // A holder may have started the lifetime of the fleet's copy.
+        let is_pending = value.expiry.and_then(super::pending::pending_ms).is_some();
         for current in self.view.row(key)?.siblings() {
-            if end(current) >= end(value)
+            if (end(current) >= end(value) || (is_pending && current.stamp == value.stamp))
                 && value.value == Some(crate::list::value(self.view, key, current)?)
             {
                 return Ok(true);

@@ -14,7 +14,8 @@ pub fn prepare_standalone(write: &mut Write) {
     }
 }
 
-/// Whether an edge replica must know its fleet's time before it accepts the write.
+/// Whether the write depends on the fleet's time. Without that, an edge replica [postpones](super::pending::postpone_lifetimes)
+/// the lifetimes.
 pub fn needs_time(write: &Write) -> bool {
     write.ops.iter().any(|op| op.action.sets_expiry())
 }

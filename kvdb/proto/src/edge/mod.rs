@@ -6,6 +6,7 @@ pub(crate) mod eviction;
 pub(crate) mod excluded;
 pub(crate) mod held;
 pub(crate) mod image;
+pub(crate) mod pending;
 pub(crate) mod quota;
 pub(crate) mod rebase;
 pub(crate) mod records;

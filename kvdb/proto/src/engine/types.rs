@@ -78,10 +78,10 @@ pub enum WriteError {
         /// The failure.
         cause: String,
     },
-    /// The write has an expiry, but this edge replica does not know the fleet's time. Nothing was written.
+    /// The write has an absolute expiry or renews one, but this edge replica does not know the fleet's time. Nothing was written.
     #[error(
         "this node does not know the fleet's time, because its clock has jumped or it has not reached a member yet; nothing was \
-         written; reconnect it, or write without a TTL"
+         written; reconnect it, or put the value with a relative TTL or none"
     )]
     TimeUnknown,
     /// Nothing was written: the remaining disk space is reserved for deletes, drops and compaction. Puts resume by themselves.

@@ -148,6 +148,8 @@ pub(crate) struct FleetClock {
     reviewed: Moment,
     /// Since when a majority seems far from the time and its offset.
     far_since: Option<Moment>,
+    /// A majority of the system clocks agrees with this one.
+    is_synchronized: bool,
     terms: Terms,
     is_disputed: bool,
 }
@@ -298,6 +300,13 @@ impl FleetClock {
             self.terms.holdback = holdback;
         }
         self.reviewed = now;
+        let clocks = self
+            .samples
+            .values()
+            .map(|it| it.bounds(it.report.system, now));
+        let close = clocks.filter(|it| (it.low - SKEWED..=it.high + SKEWED).contains(&system));
+        let asked = census.members.min(SOURCES).max(self.samples.len() + 1);
+        self.is_synchronized = close.count() + 1 >= majority(asked);
         // A member that stays alone has no better clock than its own.
         self.is_disputed = match self.state {
             State::Agreed(_) => false,
@@ -464,12 +473,12 @@ impl FleetClock {
         }
     }
 
-    /// What is wrong with this node's clock, if anything.
+    /// What is wrong with this node's clock, if anything. If a majority agrees with it, the fleet's time follows by rule 2.
     pub(crate) fn problem(&self) -> Option<String> {
         let ahead = self.system?.0 - self.guess()? - self.shift();
         let seconds = (ahead.abs() + SECOND / 2) / SECOND;
         let side = if ahead > 0 { "ahead of" } else { "behind" };
-        (ahead.abs() > SKEWED).then(|| {
+        (ahead.abs() > SKEWED && !self.is_synchronized).then(|| {
             format!("this node's clock is {seconds} s {side} the fleet's, whose time it uses instead; synchronize it")
         })
     }

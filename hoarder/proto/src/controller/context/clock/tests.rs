@@ -433,3 +433,24 @@ fn paused_virtual_machine_takes_the_time_from_the_others() {
     assert_eq!(model.error(0), None);
     model.assert_stays_at(1, 0);
 }
+
+#[test]
+fn only_a_clock_that_differs_from_the_majority_is_reported() {
+    for (errors, down, reported) in [
+        (&[3_000][..], None, false),
+        (&[3_000; 3], None, false),
+        (&[-3_000, -3_000, 0], None, false),
+        (&[3_000, 0, 0], None, true),
+        (&[3_000, 0, 0], Some(2), true),
+        (&[3_000, -3_000, -3_000], None, true),
+    ] {
+        let mut model = Model::new(&vec![0; errors.len()]);
+        model.assert_stays_at(2, 0);
+        for (member, error) in model.members.iter_mut().zip(errors) {
+            member.error = *error;
+        }
+        model.down = down;
+        model.run(5);
+        assert_eq!(model.wake(0).0.problem().is_some(), reported, "{errors:?}");
+    }
+}

@@ -1,0 +1,42 @@
+//! Starts the pending lifetimes that edge replicas have sent to this holder.
+
+use std::sync::Arc;
+
+use crdt::DatabaseId;
+use kvdb_proto::internal::start_lifetimes;
+use kvdb_proto::limits::UPKEEP_PAUSE;
+
+use super::clocks::Clocks;
+use crate::batch::Batch;
+use crate::internal::op_of;
+use crate::shards::Shards;
+
+/// `None` if some may remain for the next pass. The store and the engine report their own failures.
+pub(super) async fn start(shards: &Shards, clocks: &Clocks, database: DatabaseId) -> Option<()> {
+    let Some(shard) = shards
+        .of(&database)
+        .filter(|_| clocks.own.has_fleet() && !clocks.own.is_edge())
+    else {
+        return Some(());
+    };
+    loop {
+        clocks.own.known()?;
+        let (reader, now) = (Arc::clone(shard), clocks.own.current());
+        let read = move || reader.read(|store| start_lifetimes(&store.snapshot(&database)?, now));
+        let ops = super::blocking(read).await.ok()?;
+        if ops.is_empty() {
+            return Some(());
+        }
+        // The quorum check brings the touches of clients and of the other holders.
+        let check = clocks.fleet.read().clone()?;
+        check(database).await?.then_some(())?;
+        let batch = ops.into_iter().map(op_of).fold(Batch::new(), Batch::op);
+        shard
+            .engine
+            .write_all(database, vec![batch])
+            .await
+            .pop()?
+            .ok()?;
+        tokio::time::sleep(UPKEEP_PAUSE).await;
+    }
+}
