@@ -102,6 +102,9 @@ impl RocksStore {
             store.0.flush().map_err(damaged(path))?;
             store.0.directory.set_stage(Stage::Ready)?;
         }
+        if let Err(error) = store.merge_small_tables() {
+            tracing::debug!(%error, "cannot merge the store's small tables");
+        }
         Ok(store)
     }
 

@@ -49,7 +49,45 @@ pub(super) enum Rewrite {
 /// Tables are rewritten for their tombstones if these are one in so many records.
 const TOMBSTONE_SHARE: u64 = 100;
 
+/// So many adjacent tables are merged if they are small together.
+const SMALL_TABLES: usize = 16;
+/// The most that such a merge rewrites, which bounds the delay of a start.
+const SMALL_TABLES_BYTES: u64 = 4 << 20;
+
 impl RocksStore {
+    /// Merges one run of small tables in each family. Every stop leaves a table, and if keys ascend, RocksDB only moves it down.
+    pub(super) fn merge_small_tables(&self) -> Result<(), StoreError> {
+        let space = self.space()?;
+        if space.free < space.reserve {
+            return Ok(());
+        }
+        let mut all = self.0.inner.rocks().live_files()?;
+        all.sort_by(|a, b| a.start_key.cmp(&b.start_key));
+        let _one = self.0.reclaiming.lock();
+        for family in FAMILIES {
+            let tables = all
+                .iter()
+                .filter(|it| it.column_family_name == family.name());
+            let tables: Vec<_> = tables.collect();
+            let range = tables.windows(SMALL_TABLES).find_map(|run| {
+                let (start, end) = (
+                    &run.first()?.start_key,
+                    run.iter().map(|it| &it.end_key).max()?,
+                );
+                let overlapping = tables
+                    .iter()
+                    .filter(|it| it.start_key <= *end && *start <= it.end_key);
+                let bytes: u64 = overlapping.map(|it| it.size as u64).sum();
+                (bytes <= SMALL_TABLES_BYTES.min(space.step()))
+                    .then_some(start.clone()?..end.clone()?)
+            });
+            if let Some(range) = range {
+                self.rewrite(family, range, Rewrite::Tables)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Rewrites a database's files to remove deleted and superseded data, in time proportional to the remaining data. Blocks
     /// the thread; reads and writes continue.
     ///

@@ -232,3 +232,19 @@ fn synced_writes_leave_the_manifest_alone_after_a_wal_switch() {
     });
     assert_eq!(manifest_bytes, [manifest_bytes[0]; 3]);
 }
+
+#[test]
+fn short_runs_leave_a_bounded_number_of_tables() {
+    let (directory, database) = Fixture::new().close();
+    for run in 0..24 {
+        let mut store = open(directory.path());
+        Writer::new(&store, "demo").put(&mut store, &format!("/{run:02}"), b"v");
+        // Lets RocksDB move the tables down, as it does in a real run.
+        blob_bytes(&store);
+    }
+    let store = open(directory.path());
+    let mut tables = store.0.inner.rocks().live_files().unwrap();
+    tables.retain(|it| it.column_family_name == Family::Rows.name());
+    assert!(tables.len() < 16, "{} tables", tables.len());
+    assert!(store.verify(&database).unwrap().is_sound());
+}
