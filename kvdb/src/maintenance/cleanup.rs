@@ -13,6 +13,7 @@ use kvdb_proto::{ReadError, WriteError};
 use libp2p::PeerId;
 
 use super::Network;
+use super::clocks::ReplicaTimes;
 use crate::clock::saved::BUSY_TIME;
 use crate::shards::{Shard, Shards};
 use crate::transport::NetHandle;
@@ -47,6 +48,7 @@ impl Cleanup {
         let mut first_expiries = BTreeMap::new();
         // The databases that have expiring values, even if they are closed now, and those of them that have changed.
         let (mut expiring, mut changed) = (BTreeSet::new(), BTreeSet::new());
+        let times = ReplicaTimes::new(self.grace);
         let network = Network(self.net.as_ref());
         loop {
             match machine.next(|| self.revisions(), &network, self.clocks.own.now()) {
@@ -87,8 +89,13 @@ impl Cleanup {
                     machine.scanned(scanned);
                 }
                 CleanupAction::Consult(database) => {
+                    // Old request outcomes do not depend on a replica's time.
+                    let first = first_expiries.get(&database).copied().flatten();
+                    let has_expired =
+                        first.is_some_and(|it| it.unix_ms() <= self.clocks.own.now().0);
+                    let times = has_expired.then_some(&times);
                     let contacts = self.contacts(database).await;
-                    let replicas = self.consult_replicas(database).await;
+                    let replicas = self.consult_replicas(database, times).await;
                     let (horizon, absent) = self.consult(database, surveys).await.unzip();
                     machine.consulted(horizon.filter(|_| replicas.is_some()));
                     let absent = absent.unwrap_or_default();
@@ -180,6 +187,7 @@ impl Cleanup {
     async fn consult_replicas(
         &self,
         database: DatabaseId,
+        times: Option<&ReplicaTimes>,
     ) -> Option<Vec<(PeerId, Option<crdt::WallTime>)>> {
         let Some(net) = &self.net else {
             return Some(Vec::new());
@@ -188,7 +196,7 @@ impl Cleanup {
         let consult = |(peer, vv): (PeerId, Option<crdt::VersionVector>)| async move {
             let time = async {
                 super::clocks::catch_up(shared, &vv?).await?;
-                super::clocks::ask(net, peer).await.ok()?
+                times?.get(net, peer).await
             };
             (peer, time.await)
         };

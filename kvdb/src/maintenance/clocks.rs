@@ -1,5 +1,6 @@
 //! Compares this node's clock with its peers'. An edge replica takes its time from them; a member has its own protocol.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 use std::time::Duration;
@@ -9,7 +10,7 @@ use futures::future::{BoxFuture, join_all};
 use futures::{AsyncReadExt as _, AsyncWriteExt as _, StreamExt as _};
 use kvdb_proto::clock::PROTOCOL;
 use kvdb_proto::clock::internal::{Offset, Terms};
-use kvdb_proto::limits::CLOCK_TOLERANCE_MS;
+use kvdb_proto::limits::{CLOCK_TOLERANCE_MS, EXPIRY_PATIENCE};
 use libp2p::PeerId;
 use tokio::time::timeout;
 
@@ -53,6 +54,38 @@ impl std::fmt::Debug for Clocks {
 /// A peer's time. `Ok(None)` if it is too old to tell.
 pub(super) async fn ask(net: &NetHandle, peer: PeerId) -> Result<Option<WallTime>, ()> {
     Ok(ask_with_offset(net, peer).await?.map(|it| it.0))
+}
+
+/// The times that edge replicas have reported, so that a member does not ask over a metered link in every pass of its cleanup. An
+/// old one only delays deletions, which then share a block.
+#[derive(Debug)]
+pub(super) struct ReplicaTimes {
+    max_age: Duration,
+    known: parking_lot::Mutex<BTreeMap<PeerId, (std::time::Instant, WallTime)>>,
+}
+
+impl ReplicaTimes {
+    /// The responsible holder still deletes before the others would.
+    pub(super) fn new(grace: Duration) -> Self {
+        Self {
+            max_age: grace.saturating_mul(EXPIRY_PATIENCE / 2),
+            known: parking_lot::Mutex::default(),
+        }
+    }
+
+    /// A time that the replica's clock has reached.
+    pub(super) async fn get(&self, net: &NetHandle, peer: PeerId) -> Option<WallTime> {
+        let now = clock::now();
+        let is_recent = |at| now.duration_since(at) < self.max_age;
+        if let Some((_, time)) = self.known.lock().get(&peer).filter(|it| is_recent(it.0)) {
+            return Some(*time);
+        }
+        let time = ask(net, peer).await.ok()??;
+        let mut known = self.known.lock();
+        known.retain(|_, it| is_recent(it.0));
+        known.insert(peer, (now, time));
+        Some(time)
+    }
 }
 
 async fn ask_with_offset(net: &NetHandle, peer: PeerId) -> Result<Option<(WallTime, Offset)>, ()> {
@@ -145,7 +178,11 @@ impl Clocks {
             });
             let is_due = has_jumped || last.is_none_or(|(at, _)| at.elapsed() >= interval);
             let is_doubted = self.own.known().is_none();
-            if (is_doubted || is_due) && self.sample(net).await {
+            // Members share one time, so one is enough to correct the drift of a replica, whose link may be metered.
+            let is_routine = self.own.is_edge() && !is_doubted && !has_jumped;
+            if (is_doubted || is_due)
+                && ((is_routine && self.sample(net, 1).await) || self.sample(net, SAMPLES).await)
+            {
                 last = Some((clock::now(), system_time()));
                 // The members' clocks may have been set too, and their offset follows a moment later.
                 interval = if has_jumped {
@@ -166,12 +203,10 @@ impl Clocks {
     }
 
     /// Returns whether any peer responded.
-    async fn sample(&self, net: &NetHandle) -> bool {
+    async fn sample(&self, net: &NetHandle, count: usize) -> bool {
         let policy = net.gate.policy();
         let peers = net.peers().into_iter().map(|it| it.peer);
-        let peers = peers
-            .filter(|peer| policy.counts_as_copy(peer))
-            .take(SAMPLES);
+        let peers = peers.filter(|peer| policy.counts_as_copy(peer)).take(count);
         let compare = |peer| async move {
             let response = ask_with_offset(net, peer).await?;
             Ok::<_, ()>(response.map(|(time, offset)| (ahead_of(time), offset)))

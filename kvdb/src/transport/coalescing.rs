@@ -13,6 +13,8 @@ use futures::{AsyncRead, AsyncWrite};
 use libp2p::core::upgrade::{InboundConnectionUpgrade, OutboundConnectionUpgrade, UpgradeInfo};
 use libp2p::yamux;
 
+use super::rtt_probes::{HEADER_BYTES, RttProbes};
+
 /// Yamux writes the body of a frame at once, and splits data into frames of 16 KiB.
 const LARGE_FRAME_BYTES: usize = 8 << 10;
 
@@ -23,6 +25,7 @@ pub(super) struct Yamux(pub(super) yamux::Config);
 pub(super) struct Coalescing<S> {
     socket: S,
     owes_flush: bool,
+    probes: RttProbes,
 }
 
 impl<S> From<S> for Coalescing<S> {
@@ -30,6 +33,7 @@ impl<S> From<S> for Coalescing<S> {
         Self {
             socket,
             owes_flush: false,
+            probes: RttProbes::default(),
         }
     }
 }
@@ -83,11 +87,16 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Coalescing<S> {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        if self.probes.is_surplus(bytes) {
+            return Poll::Ready(Ok(HEADER_BYTES));
+        }
         if self.owes_flush && bytes.len() >= LARGE_FRAME_BYTES {
             ready!(Pin::new(&mut self.socket).poll_flush(cx))?;
         }
         self.owes_flush = true;
-        Pin::new(&mut self.socket).poll_write(cx, bytes)
+        let count = ready!(Pin::new(&mut self.socket).poll_write(cx, bytes))?;
+        self.probes.written(bytes, count);
+        Poll::Ready(Ok(count))
     }
 
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -27,7 +27,7 @@ use kvdb_proto::replication::internal::catch_up::{
 };
 use kvdb_proto::replication::internal::{
     abort_interrupted_snapshots, dial_added_peers, download, frames_arriving, hurry, moving_links,
-    outgoing, postpone_challenges,
+    outgoing, postpone_challenges, send_interval_to,
 };
 use kvdb_proto::replication::limits::{EVENT_QUEUE, MAX_DURABLE_CHANGES};
 use kvdb_proto::replication::machine::{Input, NetMachine, NetMachineOptions, Output, Ticket};
@@ -422,6 +422,12 @@ impl<B: Backend> Driver<B> {
         } else {
             None
         };
+        if let Some(peer) = from
+            && durable.is_some()
+            && let Some(interval) = send_interval_to(&machine, &peer)
+        {
+            self.network.pinger.heard(peer, interval);
+        }
         let met = machine.sync_machine().met();
         let outputs = machine.handle(input, self.now());
         if machine.sync_machine().met() != met {

@@ -21,6 +21,7 @@ mod ping;
 mod proxy;
 pub(crate) mod purge;
 mod routing;
+mod rtt_probes;
 mod slow_frames;
 mod stack;
 mod streams;

@@ -36,6 +36,8 @@ const STREAMS_PER_PEER: usize = 4;
 const EDGE_INTERVAL: Duration = Duration::from_secs(25);
 /// The same in the other direction.
 const MEMBER_INTERVAL: Duration = Duration::from_secs(300);
+/// Over TCP, a send interval extends the pause after a frame up to this. HAProxy's usual idle timeout is 50 s.
+pub(super) const MAX_EDGE_SILENCE: Duration = Duration::from_secs(40);
 /// On such a link, a ping may wait behind data.
 const EDGE_TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -86,7 +88,10 @@ impl Pinger {
         let (interval, receiver) = watch::channel(Some(PING_INTERVAL));
         self.intervals.insert((peer, id), interval);
         self.update_intervals();
-        let connection = Connection::default();
+        let connection = Connection {
+            is_quic,
+            ..Connection::default()
+        };
         self.idle.connections.lock().insert((peer, id), connection);
         let policy = self.idle.gate.policy();
         let edge_interval = match (policy.rules.role, policy.of(&peer)) {
@@ -127,6 +132,19 @@ impl Pinger {
                     connection.changed.notify_one();
                 }
             }
+        }
+    }
+
+    /// On an edge replica, a member's acknowledgement does the work of a ping.
+    pub(super) fn heard(&self, peer: PeerId, send_interval: Duration) {
+        for (_, connection) in self.idle.connections.lock().range_mut(keys_of(peer)) {
+            let longest = if connection.is_quic {
+                EDGE_INTERVAL
+            } else {
+                MAX_EDGE_SILENCE
+            };
+            connection.silent_until =
+                Some(Instant::now() + send_interval.clamp(EDGE_INTERVAL, longest));
         }
     }
 
@@ -186,6 +204,9 @@ struct Connection {
     changed: Arc<Notify>,
     /// See [`Pinger::link_moved`].
     moved_at: Option<Instant>,
+    is_quic: bool,
+    /// See [`Pinger::heard`].
+    silent_until: Option<Instant>,
 }
 
 impl Idle {
@@ -220,6 +241,17 @@ impl Idle {
         (due > Instant::now()).then(|| (due, Arc::clone(&connection.changed)))
     }
 
+    /// Waits for as long as frames replace the pings, and returns whether any has.
+    async fn wait_for_silence(&self, key: Key) -> bool {
+        let next = || self.connections.lock().get_mut(&key)?.silent_until.take();
+        let mut has_waited = false;
+        while let Some(at) = next() {
+            tokio::time::sleep_until(at).await;
+            has_waited = true;
+        }
+        has_waited
+    }
+
     /// Waits for as long as the connection needs no ping.
     async fn wait(&self, key: Key) {
         while let Some((due, changed)) = self.due(key) {
@@ -244,7 +276,7 @@ async fn run(
     pongs: mpsc::Sender<Pong>,
 ) {
     let (mut stream, mut unanswered) = (None, None);
-    let mut changed_at = Instant::now();
+    let (mut changed_at, mut origin) = (Instant::now(), schedule.idle.started);
     loop {
         schedule.idle.sent((peer, id));
         let sent = *unanswered.get_or_insert_with(Instant::now);
@@ -268,7 +300,10 @@ async fn run(
         let interval = usual.map_or(PING_INTERVAL, |it| schedule.edge_interval.unwrap_or(it));
         let may_idle = time.is_some() && (usual.is_some() || changed_at.elapsed() >= COMPARISON);
         let pause = async {
-            sleep(until_next_round(schedule.idle.started.elapsed(), interval)).await;
+            sleep(until_next_round(origin.elapsed(), interval)).await;
+            if usual.is_some() && schedule.idle.wait_for_silence((peer, id)).await {
+                origin = Instant::now();
+            }
             if may_idle {
                 schedule.idle.wait((peer, id)).await;
             }

@@ -23,6 +23,7 @@ use super::fallback::Fallback;
 use super::handshakes::Handshakes;
 use super::muxer::SpawnedMuxer;
 use super::options::{DialOptions, NetworkKey};
+use super::ping::MAX_EDGE_SILENCE;
 use super::tunnels::{self, Route, Tunnels};
 
 /// QUIC's receive window per stream.
@@ -34,6 +35,8 @@ const STALLED_STREAMS: u32 = 640;
 pub(super) const KEEPALIVE: Duration = Duration::from_secs(30);
 /// The same for a standalone node. QUIC uses the shorter idle timeout of the two ends, and that end sends the keep-alives.
 const STANDALONE_KEEPALIVE: Duration = MAX_IDLE_PING_INTERVAL.saturating_add(KEEPALIVE);
+/// Over TCP, a replica with a send interval stays silent for longer.
+const TCP_KEEPALIVE: Duration = MAX_EDGE_SILENCE.saturating_add(Duration::from_secs(5));
 
 type Stack = Boxed<(PeerId, StreamMuxerBox)>;
 
@@ -52,7 +55,7 @@ pub(super) fn build(
     } else {
         KEEPALIVE
     };
-    let tcp = tcp.map(move |socket, _| with_timeouts(socket, keepalive));
+    let tcp = tcp.map(move |socket, _| with_timeouts(socket, keepalive.max(TCP_KEEPALIVE)));
     // Expires before the overall timeout, which therefore means that the host was reached.
     let tcp = TransportTimeout::with_outgoing_timeout(tcp, HANDSHAKE_TIMEOUT * 4 / 5)
         .map_err(|error| socket_failed(&error));

@@ -124,7 +124,7 @@ impl Chain {
 
 #[test]
 #[ignore = "needs root for network namespaces"]
-fn idle_till_uses_under_half_a_megabyte_an_hour_and_still_hears_of_changes() {
+fn idle_till_uses_under_300_kb_an_hour_and_still_hears_of_changes() {
     let mut chain = Chain::new();
     sh(
         &chain.members[0],
@@ -140,7 +140,7 @@ fn idle_till_uses_under_half_a_megabyte_an_hour_and_still_hears_of_changes() {
     );
     let hourly = bytes * 3_600 / began.elapsed().as_secs();
     println!("{hourly} bytes an hour");
-    assert!(hourly < 500_000, "{hourly} bytes an hour");
+    assert!(hourly < 300_000, "{hourly} bytes an hour");
     sh(&chain.members[1], "put /a/price 2 --db sales");
     wait_for("the price", || {
         succeeds(&chain.till, "get /a/price --db sales")

@@ -69,6 +69,11 @@ pub fn set_send_interval<R>(machine: &mut NetMachine<R>, interval: Moment) {
         .set_send_interval(interval.min(MAX_SEND_INTERVAL));
 }
 
+/// The send interval, if this node is an edge replica and the peer a member.
+pub fn send_interval_to<R>(machine: &NetMachine<R>, peer: &PeerId) -> Option<Moment> {
+    machine.sync.send_interval_to(peer)
+}
+
 /// On an edge replica, a caller waits for the members to acknowledge these blocks. They do so at once if the blocks are durable here.
 pub fn hurry<R>(
     machine: &mut NetMachine<R>,

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use crdt::{Block, DatabaseId, Dot, ReplicaId, VersionVector};
 
 use super::session::Duty;
-use super::{Moment, Output, Progress, SyncMachine};
+use super::{Moment, Output, PeerId, Progress, SyncMachine};
 use crate::replication::limits::MIN_SYNC_GAP;
 
 /// Rounds repeat until they find equal copies, so nothing is held for this long after one.
@@ -58,6 +58,11 @@ impl Holds {
 impl SyncMachine {
     pub(crate) fn set_send_interval(&mut self, interval: Moment) {
         self.holds.interval = interval;
+    }
+
+    pub(crate) fn send_interval_to(&self, peer: &PeerId) -> Option<Moment> {
+        (self.wants_standby && self.peers.get(peer)?.is_pulled_from())
+            .then_some(self.holds.interval)
     }
 
     /// A caller waits for the members to acknowledge these blocks, of which the engine may not have reported all yet.

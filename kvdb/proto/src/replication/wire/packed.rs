@@ -1,6 +1,6 @@
 //! Delta compression of the blocks in one frame, for an edge replica's link. Both hellos must have feature bit 32.
 //!
-//! A packed frame is `[33, database id]`, followed by its blocks as a CBOR sequence. Each block is its length, and then pairs of a
+//! A packed frame is `[40, database id]`, followed by its blocks as a CBOR sequence. Each block is its length, and then pairs of a
 //! count and a byte string until that length is reached. The count says how many bytes to copy from the same position of the
 //! block's *prediction*, and the string follows them.
 //!
@@ -16,7 +16,7 @@ use super::Frame;
 use crate::codec::{Decoded, Field as _, Standard, invalid, number};
 use crate::replication::limits::{BLOCKS_FRAME_BYTES, MAX_FRAME_BLOCKS};
 
-pub(super) const KIND: u64 = 33;
+pub(super) const KIND: u64 = 40;
 /// A shorter copy would not pay for the pair that it starts.
 const MIN_COPY_BYTES: usize = 4;
 
