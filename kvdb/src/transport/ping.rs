@@ -297,8 +297,9 @@ async fn run(
             let _ = pongs.send((peer, id, time)).await;
         }
         let usual = schedule.interval.borrow().filter(|_| time.is_some());
-        let interval = usual.map_or(PING_INTERVAL, |it| schedule.edge_interval.unwrap_or(it));
         let may_idle = time.is_some() && (usual.is_some() || changed_at.elapsed() >= COMPARISON);
+        let edge_interval = schedule.edge_interval.filter(|_| may_idle);
+        let interval = edge_interval.or(usual).unwrap_or(PING_INTERVAL);
         let pause = async {
             sleep(until_next_round(origin.elapsed(), interval)).await;
             if usual.is_some() && schedule.idle.wait_for_silence((peer, id)).await {
