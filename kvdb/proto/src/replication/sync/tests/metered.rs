@@ -111,7 +111,8 @@ impl Device {
 
 #[test]
 fn steady_writes_take_few_frames_and_keep_their_source() {
-    for (interval, each_minute) in [(Duration::ZERO, 2 * 60 + 5 * 6), (MINUTE, 7)] {
+    // A member on standby responds twice if the acknowledgement overtakes the last block.
+    for (interval, each_minute) in [(Duration::ZERO, 2 * 60 + 7 * 6), (MINUTE, 9)] {
         let mut device = Device::new(interval, &[]);
         device.log(30);
         let before = device.frames();
