@@ -57,7 +57,7 @@ fn reading_costs_at_most_1000_bytes_and_300_with_a_send_interval() {
             })
         };
         limits.measure(&format!("a reading, interval {interval} s"), bytes, limit);
-        replica.run(&format!("put {prefix}/last v --durability require(3)"));
+        replica.run(&format!("put {prefix}/last v --require 3"));
         let count = format!("count {prefix}");
         assert_eq!(members[1].retry(&count), replica.run(&count));
     }
