@@ -1,6 +1,6 @@
 //! What an edge replica's small writes cost.
 //!
-//! The full size puts one reading a second for ten minutes. The short one puts them at once, and adds the traffic that their time
+//! The full size puts one reading a second for ten minutes. The short one puts them quickly, and adds the traffic that their time
 //! would have brought, so that a busy machine does not change the count.
 
 use std::time::{Duration, Instant};
@@ -16,8 +16,9 @@ const PACED_BYTES: u64 = 110;
 
 fn bytes_per_reading(replica: &Machine, prefix: &str, (count, pause): (usize, Duration)) -> u64 {
     let (before, mut due) = (replica.bytes(), Instant::now());
-    for key in keys(prefix, 0..count) {
-        replica.put_each([key].into_iter(), 100);
+    let step = if pause.is_zero() { count } else { 1 };
+    for first in (0..count).step_by(step) {
+        replica.put_each(keys(prefix, first..first + step), 100);
         due += pause;
         std::thread::sleep(due.saturating_duration_since(Instant::now()));
     }
@@ -30,9 +31,15 @@ fn bytes_per_reading(replica: &Machine, prefix: &str, (count, pause): (usize, Du
 fn reading_costs_at_most_1000_bytes_and_300_with_a_send_interval() {
     let (lan, mut limits) = (Lan::new(), Limits::default());
     let members: [Machine; 3] = lan.fleet();
-    for (interval, limit, each_second) in [
-        ("0", 1_000, IDLE_BYTES + PACED_BYTES),
-        ("60", 300, IDLE_BYTES),
+    for (interval, limit, each_second, short) in [
+        (
+            "0",
+            1_000,
+            IDLE_BYTES + PACED_BYTES,
+            (60, Duration::from_millis(50)),
+        ),
+        // Enough readings that the polls of the final wait hardly count.
+        ("60", 300, IDLE_BYTES, (600, Duration::ZERO)),
     ] {
         let mut replica = lan.machine();
         replica.node.set("KVDB_P2P_SEND_INTERVAL_SECONDS", interval);
@@ -51,8 +58,7 @@ fn reading_costs_at_most_1000_bytes_and_300_with_a_send_interval() {
             poll("readings within the limit", TIMEOUT, || {
                 attempt += 1;
                 let prefix = format!("{prefix}/{attempt}");
-                let bytes =
-                    each_second + bytes_per_reading(&replica, &prefix, (60, Duration::ZERO));
+                let bytes = each_second + bytes_per_reading(&replica, &prefix, short);
                 (bytes <= limit).then_some(bytes).ok_or(bytes)
             })
         };
