@@ -139,7 +139,12 @@ impl Subscription {
             missing_blocks = missing_blocks.min(missing(&offered, &merged));
         }
         let is_alone = others.is_some_and(|it| it.is_empty());
-        let is_synced = (is_alone || !sessions.is_empty()) && sessions.values().all(|it| it.1);
+        // A reader always counts as synced, although it may have an absent writer's values and be unable to relay them.
+        let is_writer = |peer: &PeerId| *peer != me && rights.get(peer) == Some(&Right::Write);
+        let has_source = sessions.iter().any(|(peer, (theirs, _))| {
+            is_writer(peer) || merged.dominates(theirs) || !rights.keys().any(is_writer)
+        });
+        let is_synced = (is_alone || has_source) && sessions.values().all(|it| it.1);
         Ok(Self {
             database: name.clone(),
             has_tickets: group.is_some(),
