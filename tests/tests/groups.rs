@@ -589,6 +589,40 @@ fn new_reader_relays_a_long_history_to_a_writer_that_was_away() {
 }
 
 #[test]
+fn wait_fails_while_only_a_reader_has_values_that_it_cannot_relay() {
+    let [mut a, b, mut c] = peers(["a", "b", "c"]);
+    form(&[&a, &c]);
+    c.stop();
+    ok(&a, "put /new x");
+    wait_for("the end of the history", || {
+        ok(&a, "compact --min-age-seconds 0 --max-bytes 0 --alone");
+        a.json(NOTES).unwrap()["history_bytes"] == 0
+    });
+    subscribe(&b, &ok(&a, "share notes --read-only"));
+    a.kill();
+    start(&mut c);
+    wait_seen(&c, &b, |it| it["link"] == "connected");
+    assert_ne!(run_with(&c, "wait --timeout 3s", "").0, 0);
+    start(&mut a);
+    ok(&c, "wait --timeout 2m");
+    assert_eq!(keys(&c), "new");
+}
+
+#[test]
+fn new_reader_gets_rows_if_the_absent_subscriber_lacks_nothing() {
+    let [a, b, mut c] = peers(["a", "b", "c"]);
+    form(&[&a, &c]);
+    for _ in 0..3 {
+        ok(&a, &format!("put /k {}", "x".repeat(40_000)));
+    }
+    wait_synced(&[&a, &c]);
+    c.stop();
+    subscribe(&b, &ok(&a, "share notes --read-only"));
+    assert_eq!(keys(&b), "k");
+    assert_eq!(b.json(NOTES).unwrap()["history_bytes"], 0);
+}
+
+#[test]
 fn offline_update_gets_an_extension_that_a_long_history_follows() {
     let [mut a, mut b] = peers(["a", "b"]);
     form(&[&a, &b]);

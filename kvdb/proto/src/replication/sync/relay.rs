@@ -41,6 +41,10 @@ impl Relay {
         self.next_ack = now + WIDE_ACK_DELAY;
     }
 
+    pub(super) fn has_recent_ack(&self, now: Moment) -> bool {
+        now < self.next_ack
+    }
+
     /// Records that the peer has blocks from the log coming.
     pub(super) fn relayed(&mut self, now: Moment) {
         self.prompt_until = now + RELAY_MEMORY;

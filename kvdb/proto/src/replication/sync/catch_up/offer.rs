@@ -71,11 +71,24 @@ impl SyncMachine {
         }
     }
 
-    /// Whether the peer only reads a shared database, and another subscriber cannot get the blocks from this node now.
+    /// Whether the peer only reads a shared database, and another subscriber lacks blocks and is not acknowledging any.
     fn is_relaying_reader(&self, Session { peer, database, .. }: &Session) -> bool {
-        let is_away = |it: &PeerId| *it != self.me && self.session_id(it, database).is_none();
         let group = self.access.rules.groups.shared.get(database);
-        group.is_some_and(|it| !it.writers.contains(peer) && it.peers.iter().any(is_away))
+        let group = group.filter(|it| !it.writers.contains(peer));
+        let Some((group, local)) = group.zip(self.locals.get(database)) else {
+            return false;
+        };
+        let known = self.holders(database);
+        let mut others = group
+            .peers
+            .iter()
+            .filter(|it| ![peer, &self.me].contains(it));
+        others.any(|other| {
+            let session = self.session_id(other, database);
+            let session = session.and_then(|id| self.sessions.get(&id));
+            known.get(other).is_none_or(|it| !it.dominates(local.vv()))
+                && session.is_none_or(|it| !it.sender.relay.has_recent_ack(self.now))
+        })
     }
 
     pub(super) fn rows_offered(&mut self, id: SessionId, dot: Dot) {
@@ -88,9 +101,9 @@ impl SyncMachine {
             return self.schedule_round(id, self.now);
         };
         (session.offered, session.below_floor) = (Some(dot), true);
-        // The other replicas of a site take no rows from one that is limited to prefixes.
-        let is_relay = own_scope(&self.access, &database).is_some()
-            && self.access.replicas_of(database).any(|it| it != self.me);
+        // Another replica may have unsent writes, which a replica that is limited to prefixes can relay only as blocks.
+        let is_relay =
+            own_scope(&self.access, &database).is_some() && !self.access.counts_as_copy(&peer);
         if !is_relay
             && wants_all(
                 &self.access,
