@@ -354,7 +354,9 @@ impl World {
     fn survey_at_edge(&mut self, id: NodeId, survey: &Survey) -> Option<()> {
         let (database, now) = (survey.record.id(), self.since_start(id).duration());
         let view = self.process(id)?.engine.store().view(&database).ok()?;
-        let evictor = survey.run(&view, self.view().wall(id, self.now), 0).ok()?;
+        let evictor = survey
+            .run(&view, Some(self.view().wall(id, self.now)), 0)
+            .ok()?;
         self.edge_machine(id)?.surveyed(database, evictor, now);
         Some(())
     }

@@ -22,6 +22,10 @@ impl Node {
 
     /// Evicts on a full disk, after an expired put that makes this worthwhile.
     fn evict(&mut self, confirmed: VersionVector, grant: &str) {
+        self.evict_at(confirmed, grant, Some(HORIZON));
+    }
+
+    fn evict_at(&mut self, confirmed: VersionVector, grant: &str, now: Option<WallTime>) {
         self.write("/in/garbage", put(&"x".repeat(70_000)));
         let mut record = self
             .record()
@@ -36,7 +40,7 @@ impl Node {
             space,
             set_aside: 0,
         };
-        let mut evictor = survey.run(&self.view(), HORIZON, 0).unwrap().unwrap();
+        let mut evictor = survey.run(&self.view(), now, 0).unwrap().unwrap();
         loop {
             let work = evictor.next_work(&self.view(), &self.records, &[self.number; 32]);
             match work.unwrap() {
@@ -156,4 +160,15 @@ fn replica_with_an_unsent_renewal_releases_no_expired_values() {
         till.evict(holder.replica.vv(), "/in");
         assert_eq!(till.record().unwrap().eviction.unwrap().released, released);
     }
+}
+
+#[test]
+fn replica_that_doubts_the_time_evicts_no_later_expiries() {
+    let [holder, _, mut till, ..] = nodes(0);
+    till.write("/in/a", put("perhaps live"));
+    // The history is still worth evicting.
+    till.write("/in/b", lasting(&"x".repeat(200_000)));
+    till.write("/in/b", lasting("live"));
+    till.evict_at(holder.replica.vv(), "/in", None);
+    assert!(till.values().iter().any(|it| it == "perhaps live"));
 }

@@ -163,16 +163,19 @@ pub struct Survey {
 
 impl Survey {
     /// Plans the eviction of the values that have certainly expired by `now`. The copy takes `stored` bytes of the disk.
+    /// While the time is in doubt, `now` is `None`: a guess may be too late, and would evict live values.
     ///
     /// # Errors
     /// The view cannot be read.
     pub fn run(
         &self,
         view: &impl View,
-        now: WallTime,
+        now: Option<WallTime>,
         stored: u64,
     ) -> Result<Option<Evictor>, RebaseError> {
         let (space, earlier) = (self.space, self.record.eviction.as_ref());
+        let released = earlier.map(|it| it.released).unwrap_or_default();
+        let now = now.unwrap_or(released);
         let (mut selection, has_renewals) = self.select(view, now)?;
         let mut sizes = Sizes::of(view, &selection, &self.scope)?;
         let (history, removed) = match earlier {
@@ -200,7 +203,6 @@ impl Survey {
                     && free(&sizes) >= space.for_rebases(set_aside(&sizes))
             }
         };
-        let released = earlier.map(|it| it.released).unwrap_or_default();
         let revision = view.state()?.meta.revision;
         Ok(helps.then(|| Evictor {
             database: self.record.id(),
