@@ -14,7 +14,6 @@ use kvdb_proto::internal::group_rules;
 use kvdb_proto::limits::{
     MAX_LIST_STREAMS, MAX_OPEN_DATABASES, MAX_STORE_OPEN_FILES, MAX_WATCHERS,
 };
-use kvdb_proto::replication::internal::set_send_interval;
 use kvdb_proto::replication::status::PeerStatus;
 use libp2p::identity::Keypair;
 use libp2p::{Multiaddr, PeerId};
@@ -210,8 +209,7 @@ impl Node {
         let net = net.inspect_err(|_| shards.stop())?;
         if let Some(net) = &net {
             shards.use_policy_of(net);
-            let interval = config.send_interval;
-            net.call(move |it| set_send_interval(it, interval)).await;
+            net.set_send_interval(config.send_interval).await;
             net.listening(listeners).await;
             restore_peers(net, &home).await?;
         }

@@ -424,6 +424,11 @@ impl NetHandle {
         drop(self.commands.send(Command::AbortInterruptedSnapshots).await);
     }
 
+    pub(crate) async fn set_send_interval(&self, interval: Duration) {
+        self.call(move |it| kvdb_proto::replication::internal::set_send_interval(it, interval))
+            .await;
+    }
+
     /// See [`kvdb_proto::replication::internal::hurry`].
     pub(crate) async fn hurry(&self, database: DatabaseId, blocks: &VersionVector) {
         if self.gate.policy().rules.role != crate::LocalRole::Full {

@@ -45,7 +45,7 @@ impl Node {
             let work = evictor.next_work(&self.view(), &self.records, &[self.number; 32]);
             match work.unwrap() {
                 Some(Work::Write { ops, .. }) => {
-                    _ = self.batch(None, Write::from_local(ops, None).ops)
+                    _ = self.batch(None, Write::from_local(ops, None).ops);
                 }
                 Some(Work::Truncate { .. }) => self.compact(),
                 Some(_) => {}

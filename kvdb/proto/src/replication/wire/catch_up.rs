@@ -128,7 +128,7 @@ impl AnyFrame {
     pub fn write(&self, out: &mut Writer) {
         match self {
             Self::Packed(Frame::Blocks { database, blocks }) => {
-                packed::write(database, blocks, out)
+                packed::write(database, blocks, out);
             }
             Self::Sync(frame) | Self::Packed(frame) => frame.append(out),
             Self::CatchUp(database, frame) => {
