@@ -99,8 +99,8 @@ install_packages() {
   "${as_root[@]}" apt-get install -y -qq --no-install-recommends "${packages[@]}" </dev/null
   # Debian starts and enables the service of a new package, but the tests run their own servers.
   for name in "${services[@]}"; do
-    "${as_root[@]}" invoke-rc.d --quiet "$name" stop
-    "${as_root[@]}" update-rc.d "$name" disable
+    { "${as_root[@]}" invoke-rc.d --quiet "$name" stop && "${as_root[@]}" update-rc.d "$name" disable; } ||
+      echo "setup: cannot disable the service $name; the tests do not need it" >&2
   done
 }
 
