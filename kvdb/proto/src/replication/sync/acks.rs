@@ -2,7 +2,7 @@
 //! write may wait for that. Credit and other progress share frames, for up to [`ACK_DELAY`], or
 //! [`WIDE_ACK_DELAY`] among many peers.
 //!
-//! On an edge replica's link, a token bucket *paces* the acknowledgements that control no transfer: those on standby, and the
+//! On an edge replica's link, a token bucket *paces* the acknowledgements that control no transfer: a standby member's, and the
 //! replica's of its own blocks. A member on standby responds to the replica's acknowledgement as soon as it has the blocks that are
 //! named there. The replica thus decides when it learns of a quorum.
 

@@ -336,8 +336,12 @@ impl SyncMachine {
         let Some(local) = self.locals.get(database).filter(|_| !durable.is_empty()) else {
             return;
         };
-        let is_paced = session.duty == Duty::Standby
-            || (session.pulls && durable.iter().all(|it| self.holds.is_own(database, it.0)));
+        // A rebase starts only once its holder has acknowledged all that the replica has received, so that is never delayed.
+        let is_paced = if session.pulls {
+            durable.iter().all(|it| self.holds.is_own(database, it.0))
+        } else {
+            session.duty == Duty::Standby
+        };
         let is_due = if is_paced {
             session.ack.add_paced(&durable, local.durable(), self.now)
         } else {
