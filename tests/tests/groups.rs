@@ -602,9 +602,9 @@ fn wait_fails_while_only_a_reader_has_values_that_it_cannot_relay() {
     a.kill();
     start(&mut c);
     wait_seen(&c, &b, |it| it["link"] == "connected");
-    assert!(matches!(run_with(&c, "wait --wait 3s", "").0, 3 | 4));
+    fails(&c, "wait --wait 3s", 3, "has not caught up");
     start(&mut a);
-    ok(&c, "wait --wait 2m");
+    ok(&c, "wait --wait 1m");
     assert_eq!(keys(&c), "new");
 }
 
