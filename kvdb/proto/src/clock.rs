@@ -3,6 +3,7 @@
 //! On `/kvdb/clock/1`: the responder sends its time in Unix milliseconds as a u64, and closes the stream. From release 0.5.0, an
 //! i64 follows the time: how many milliseconds the members' system clocks are ahead of it.
 
+mod elapsed;
 #[doc(hidden)]
 pub mod internal;
 

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crdt::WallTime;
-use kvdb_proto::clock::internal::{Anchor, NodeTime, Offset, Reading, Resumed, Terms};
+use kvdb_proto::clock::internal::{Anchor, Elapsed, NodeTime, Offset, Reading, Resumed, Terms};
 use parking_lot::RwLock;
 use rustix::time::{ClockId, clock_gettime};
 
@@ -172,11 +172,14 @@ impl Clock {
         self.0.is_in_use.swap(false, Relaxed)
     }
 
-    /// The fleet's time, whether it is trusted, and the directory to save it in. A member saves no time that it doubts.
-    pub(crate) fn to_save(&self) -> Option<(Anchor, bool, PathBuf)> {
-        let (home, time) = (self.0.home.get()?, self.0.time.read());
-        let trusted = time.to_save(read());
-        let anchor = trusted.or_else(|| time.lower_bound(read()).filter(|_| self.is_edge()))?;
-        Some((anchor, trusted.is_some(), home.clone()))
+    /// See [`NodeTime::elapsed`].
+    pub(crate) fn elapsed(&self) -> Option<Elapsed> {
+        self.0.time.read().elapsed(read())
+    }
+
+    /// The time to save, and the directory to save it in.
+    pub(crate) fn to_save(&self) -> Option<(Anchor, PathBuf)> {
+        let home = self.0.home.get()?;
+        Some((self.0.time.read().to_save(read())?, home.clone()))
     }
 }

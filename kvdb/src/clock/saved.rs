@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crdt::WallTime;
 use kvdb_proto::clock::internal::{
-    Anchor, EDGE_SAVED_AGE, Holdback, Offset, Reading, SAVED_AGE, Terms,
+    Anchor, EDGE_SAVED_AGE, Guesses, Holdback, Jumps, Offset, Reading, SAVED_AGE, Terms,
 };
 use kvdb_proto::limits::CLOCK_TOLERANCE_MS;
 
@@ -15,7 +15,7 @@ use super::Clock;
 /// See `docs/reference/formats.md` for both files.
 const FILE: &str = "fleet-time";
 const OFFSET_FILE: &str = "time-offset";
-const FILE_BYTES: usize = 192;
+const FILE_BYTES: usize = 256;
 /// Time between saves on an edge replica while a value is about to expire.
 const EDGE_INTERVAL: Duration = EDGE_SAVED_AGE.saturating_sub(SAVED_AGE);
 /// Time between saves while the time is needed, but no value is about to expire.
@@ -50,11 +50,20 @@ pub(super) fn has_battery_clock() -> bool {
 }
 
 fn encode(anchor: &Anchor, boot: Option<&str>) -> String {
-    let Anchor { time, at, terms } = anchor;
+    let Anchor {
+        time,
+        at,
+        terms,
+        jumps,
+    } = anchor;
+    let guesses = jumps
+        .guesses
+        .map(|it| format!(" {} {}", it.resumed.0, it.total_ms));
+    let (learnt, guesses) = (jumps.learnt.0, guesses.unwrap_or_default());
     let (until, lag) = terms.holdback.map_or((0, 0), |it| (it.until.0, it.lag_ms));
     let (time, system, offset) = (time.0, at.system.0, terms.offset.0);
     format!(
-        "{time} {system} {} {} {offset} {until} {lag}\n",
+        "{time} {system} {} {} {offset} {until} {lag} {learnt}{guesses}\n",
         at.boot_us,
         boot.unwrap_or("-")
     )
@@ -79,17 +88,20 @@ fn decode(text: &str) -> Option<(Anchor, &str)> {
                 lag_ms,
             }),
         },
+        jumps: Jumps {
+            learnt: WallTime(number(7).or(number(0))?),
+            guesses: number(8).zip(number(9)).map(|(resumed, total_ms)| Guesses {
+                resumed: WallTime(resumed),
+                total_ms,
+            }),
+        },
     };
     Some((anchor, field(3).unwrap_or_default()))
 }
 
-/// Overwrites the file within one sector, which is atomic and needs no free space. A doubted time gets no boot id, so that
-/// the next start doubts it too.
-fn save(home: &Path, anchor: &Anchor, is_trusted: bool) -> std::io::Result<()> {
-    let text = format!(
-        "{:FILE_BYTES$}",
-        encode(anchor, boot_id().as_deref().filter(|_| is_trusted))
-    );
+/// Overwrites the file within one sector, which is atomic and needs no free space.
+fn save(home: &Path, anchor: &Anchor) -> std::io::Result<()> {
+    let text = format!("{:FILE_BYTES$}", encode(anchor, boot_id().as_deref()));
     let path = home.join(FILE);
     match std::fs::File::options().write(true).open(&path) {
         Ok(file) if file.metadata()?.len() == text.len() as u64 => {
@@ -138,9 +150,8 @@ pub(super) fn restored_offset(home: &Path) -> Offset {
 
 /// Saves the time when a node closes. A short first run might otherwise end before the first save.
 pub(crate) async fn save_last(clock: &Clock) {
-    if let Some((anchor, true, home)) = clock.to_save()
-        && let Ok(Err(error)) =
-            crate::task::spawn_blocking(move || save(&home, &anchor, true)).await
+    if let Some((anchor, home)) = clock.to_save()
+        && let Ok(Err(error)) = crate::task::spawn_blocking(move || save(&home, &anchor)).await
     {
         tracing::warn!(%error, "cannot save the fleet's time");
     }
@@ -149,7 +160,7 @@ pub(crate) async fn save_last(clock: &Clock) {
 /// Saves the time of a member or an edge replica, until it is aborted.
 pub(crate) async fn run(clock: Clock) {
     let (mut last, mut used, mut is_failing) = (None::<(std::time::Instant, Anchor)>, None, false);
-    let (mut was_trusted, mut is_needed) = (true, false);
+    let mut is_needed = false;
     loop {
         let began = super::now();
         if clock.take_in_use() {
@@ -162,16 +173,11 @@ pub(crate) async fn run(clock: Clock) {
             false if is_needed => IDLE_INTERVAL,
             false => Duration::MAX,
         };
-        let due = clock.to_save().filter(|(anchor, is_trusted, _)| {
-            last.is_none_or(|(at, it)| {
-                began.duration_since(at) >= interval
-                    || *is_trusted != was_trusted
-                    || !it.predicts(anchor)
-            })
+        let due = clock.to_save().filter(|(anchor, _)| {
+            last.is_none_or(|(at, it)| began.duration_since(at) >= interval || !it.predicts(anchor))
         });
-        if let Some((anchor, is_trusted, home)) = due {
-            was_trusted = is_trusted;
-            let write = move || save(&home, &anchor, is_trusted);
+        if let Some((anchor, home)) = due {
+            let write = move || save(&home, &anchor);
             let error = crate::task::spawn_blocking(write)
                 .await
                 .ok()
@@ -205,7 +211,7 @@ mod tests {
             (released.time.0, released.terms, boot),
             (7, Terms::default(), "abc")
         );
-        let text = "7 9 11 abc -2 60 5\n";
+        let text = "7 9 11 abc -2 60 5 3 6 1\n";
         let (anchor, boot) = decode(text).unwrap();
         assert_eq!(anchor.terms.passed(anchor.time), WallTime(2));
         assert_eq!(encode(&anchor, Some(boot)), text);

@@ -11,6 +11,7 @@ use hoarder_proto::internal::{
     report_vitals, respond_to_poll,
 };
 use kvdb_proto::PeerId;
+use kvdb_proto::clock::internal::Elapsed;
 use kvdb_proto::clock::internal::{Offset, Terms};
 use kvdb_proto::engine::internal::Space;
 use kvdb_proto::engine::machine::Work;
@@ -355,7 +356,11 @@ impl World {
         let (database, now) = (survey.record.id(), self.since_start(id).duration());
         let view = self.process(id)?.engine.store().view(&database).ok()?;
         let evictor = survey
-            .run(&view, Some(self.view().wall(id, self.now)), 0)
+            .run(
+                &view,
+                Some(Elapsed::until(self.view().wall(id, self.now))),
+                0,
+            )
             .ok()?;
         self.edge_machine(id)?.surveyed(database, evictor, now);
         Some(())

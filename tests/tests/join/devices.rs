@@ -1,5 +1,6 @@
 //! Edge replicas that log readings on a small disk.
 
+use harness::Clock;
 use harness::http::Response;
 use harness::wait_for;
 
@@ -152,6 +153,28 @@ fn offline_device_with_a_whole_grant_frees_its_expired_values() {
 #[ignore = "needs root for mounts"]
 fn offline_device_with_an_add_only_grant_frees_its_expired_values() {
     check_expired_values_are_freed(ADD_ONLY);
+}
+
+#[test]
+#[ignore = "needs root for mounts"]
+fn device_that_rebooted_without_a_clock_frees_only_the_values_that_had_their_lifetime() {
+    let mut field = Field::new(ADD_ONLY);
+    field.centre.0.stop();
+    field.put("/7/before?ttl_ms=3600000");
+    field.device.0.stop();
+    Clock::reboot(&field.device.data());
+    Clock::of(&mut field.device.0).set_ahead(8 * 3_600_000);
+    field.device.start(&["up"]);
+    assert_eq!(
+        field.device.0.json("/v1/replica").unwrap()["knows_time"],
+        false
+    );
+    field.put("/7/after?ttl_ms=3600000");
+    (0..OVERFLOW).for_each(|it| field.put(&format!("/7/brief/{it}?ttl_ms=1")));
+    field.device.0.stop();
+    field.device.start(&["up"]);
+    wait_for("the remaining evictions", || field.dropped() == OVERFLOW);
+    field.reconnect(3);
 }
 
 #[test]

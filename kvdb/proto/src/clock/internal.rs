@@ -8,6 +8,7 @@ use std::time::Duration;
 use crdt::limits::MAX_UINT;
 use crdt::{Expiry, WallTime};
 
+pub use super::elapsed::{Elapsed, Guesses, Jumps};
 use crate::limits::CLOCK_TOLERANCE_MS;
 
 /// While values are expiring, the saved time is never older than this.
@@ -100,12 +101,14 @@ pub struct Anchor {
     pub at: Reading,
     /// The terms at that time.
     pub terms: Terms,
+    /// How the node came by that time.
+    pub jumps: Jumps,
 }
 
 impl Anchor {
     /// Continues a member's saved time.
     pub fn resume(&self, is_same_boot: bool, now: Reading) -> Resumed {
-        if is_same_boot {
+        if is_same_boot && self.jumps.guesses.is_none() {
             return Resumed::Measured(WallTime(self.by_boot_clock(now)), self.terms);
         }
         let estimate = self.by_system_clock(now).max(self.time.0).min(MAX_UINT);
@@ -125,7 +128,8 @@ impl Anchor {
     /// Whether a restart would continue from both in the same way. Not if a clock was set between them.
     pub fn predicts(&self, later: &Self) -> bool {
         let times = [self.by_boot_clock(later.at), self.by_system_clock(later.at)];
-        self.terms == later.terms && times.iter().all(|it| it.abs_diff(later.time.0) <= DRIFT_MS)
+        (self.terms, self.jumps) == (later.terms, later.jumps)
+            && times.iter().all(|it| it.abs_diff(later.time.0) <= DRIFT_MS)
     }
 
     fn by_boot_clock(&self, now: Reading) -> u64 {
@@ -172,19 +176,26 @@ impl NodeTime {
         let uptime = Duration::from_micros(now.boot_us).min(EDGE_SAVED_AGE);
         let uptime_ms = uptime.as_secs() * 1_000 * u64::from(!is_believed);
         let time = WallTime(time.max(saved.time.0.saturating_add(uptime_ms)));
+        let jumps = if is_believed {
+            Jumps::learnt(time)
+        } else {
+            saved.jumps.with_guess(saved.time, time)
+        };
+        let anchor = if is_same_boot {
+            saved
+        } else {
+            Anchor {
+                time,
+                at: now,
+                jumps,
+                ..saved
+            }
+        };
         Self {
-            anchor: Some(if is_same_boot {
-                saved
-            } else {
-                Anchor {
-                    time,
-                    at: now,
-                    ..saved
-                }
-            }),
+            anchor: Some(anchor),
             floor: saved.time,
             terms: saved.terms,
-            is_doubted: !(is_same_boot || is_believed),
+            is_doubted: anchor.jumps.guesses.is_some(),
         }
     }
 
@@ -193,11 +204,13 @@ impl NodeTime {
         let is_small =
             |old: &WallTime| time.is_some_and(|new| old.0.abs_diff(new.0) <= CLOCK_TOLERANCE_MS);
         let floor = self.anchor.and(self.trusted(now)).filter(is_small);
+        let earlier = floor.and(self.anchor);
         *self = Self {
             anchor: time.map(|time| Anchor {
                 time,
                 at: now,
                 terms,
+                jumps: earlier.map_or(Jumps::learnt(time), |it| it.jumps),
             }),
             floor: floor.unwrap_or_default(),
             terms,
@@ -250,19 +263,17 @@ impl NodeTime {
         (!self.is_doubted && self.latest(now) == time).then_some(time)
     }
 
-    /// The time that has certainly passed on an edge replica that has rebooted offline.
-    pub fn lower_bound(&self, at: Reading) -> Option<Anchor> {
-        let (time, terms) = (
-            self.current(at),
-            self.anchor.filter(|_| self.is_doubted)?.terms,
-        );
-        Some(Anchor { time, at, terms })
+    /// What has certainly passed on an edge replica; `None` if it never had the fleet's time.
+    pub fn elapsed(&self, now: Reading) -> Option<Elapsed> {
+        let (time, jumps) = (self.now(now), self.anchor?.jumps);
+        Some(Elapsed { time, jumps })
     }
 
-    /// What to save; nothing if the time is in doubt, or the system clock's.
+    /// What to save; nothing if the time is the system clock's, or in a doubt that a restart would forget.
     pub fn to_save(&self, at: Reading) -> Option<Anchor> {
-        let (time, terms) = (self.trusted(at)?, self.anchor?.terms);
-        Some(Anchor { time, at, terms })
+        let (time, anchor) = (self.current(at), self.anchor?);
+        let is_wanted = anchor.jumps.guesses.is_some() || self.trusted(at).is_some();
+        is_wanted.then_some(Anchor { time, at, ..anchor })
     }
 }
 
@@ -340,6 +351,7 @@ mod tests {
                 time: time(0),
                 at: reading(error, 0),
                 terms: Terms::default(),
+                jumps: Jumps::default(),
             };
             let now = reading(system, HOUR);
             let node = NodeTime::resume(saved, is_same_boot, has_battery, now);

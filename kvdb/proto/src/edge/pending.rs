@@ -1,15 +1,17 @@
 //! Lifetimes that an edge replica grants without knowing the fleet's time.
 //!
 //! **The rule.** Such a lifetime is *pending*: the value does not expire until a holder has received it and started the lifetime
-//! with a touch. The replica needs no right to touch, and no record that a crash or a rebase could lose.
+//! with a touch. The replica needs no right to touch, and no record that a crash or a rebase could lose. A replica that is short of
+//! space may evict the value once it has certainly existed for its lifetime.
 //!
 //! Blocks have no field for this, so a pending lifetime is stored as an expiry that counts from [`EPOCH`]. Every release takes that
 //! for a live value, and the expiry index finds it. Only this module knows the encoding.
 
 use crdt::internal::{Action, IfExpiry, Lifetime, Write, WriteOp};
-use crdt::{Expiry, View, WallTime};
+use crdt::{Expiry, Sibling, View, WallTime};
 
 use crate::WriteError;
+use crate::clock::internal::Elapsed;
 use crate::limits::UPKEEP_KEYS;
 
 /// A moment in the year 8659, which clients can still show as a date.
@@ -20,6 +22,14 @@ const MAX_MS: u64 = 1 << 42;
 /// The milliseconds of a pending lifetime; `None` for an ordinary expiry.
 pub(super) fn pending_ms(expiry: Expiry) -> Option<u64> {
     (expiry.unix_ms().checked_sub(EPOCH.0)).filter(|it| *it <= MAX_MS)
+}
+
+/// Whether a value has certainly had its whole lifetime.
+pub(super) fn has_outlived(value: &Sibling, elapsed: Elapsed) -> bool {
+    match value.expiry.and_then(pending_ms) {
+        Some(lifetime) => elapsed.ms_since(value.stamp) >= lifetime,
+        None => value.is_expired(elapsed.reached()),
+    }
 }
 
 /// Makes the lifetimes of a write pending, and may be repeated.

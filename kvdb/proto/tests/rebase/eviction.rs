@@ -2,6 +2,7 @@
 //! has not expired exists once, no deleted value exists, and nothing is set aside.
 
 use crdt::VersionVector;
+use kvdb_proto::clock::internal::Elapsed;
 use kvdb_proto::engine::internal::Space;
 use kvdb_proto::engine::machine::Work;
 use kvdb_proto::internal::{CopyRecord, Survey};
@@ -40,7 +41,10 @@ impl Node {
             space,
             set_aside: 0,
         };
-        let mut evictor = survey.run(&self.view(), now, 0).unwrap().unwrap();
+        let mut evictor = survey
+            .run(&self.view(), now.map(Elapsed::until), 0)
+            .unwrap()
+            .unwrap();
         loop {
             let work = evictor.next_work(&self.view(), &self.records, &[self.number; 32]);
             match work.unwrap() {
@@ -163,7 +167,7 @@ fn replica_with_an_unsent_renewal_releases_no_expired_values() {
 }
 
 #[test]
-fn replica_that_doubts_the_time_evicts_no_later_expiries() {
+fn replica_without_a_time_evicts_no_later_expiries() {
     let [holder, _, mut till, ..] = nodes(0);
     till.write("/in/a", put("perhaps live"));
     // The history is still worth evicting.

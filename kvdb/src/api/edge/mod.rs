@@ -146,7 +146,7 @@ impl EdgeCopy {
     pub async fn survey(&self, survey: Survey) -> Result<Option<Evictor>, RebaseError> {
         // A view that is opened after this reading has every touch of a value that has expired by then.
         let (database, now) = (self.0.clone(), self.0.shard().engine.watch_time());
-        let now = self.0.node().clocks.own.known().map(|_| now);
+        let now = self.0.node().clocks.own.elapsed().map(|it| it.at_most(now));
         self.view(move |view| {
             let stored = database
                 .shard()

@@ -5,10 +5,11 @@ use std::collections::BTreeSet;
 use crdt::internal::Manifests;
 use crdt::{
     Change, Dot, Key, KeyRange, Order, Prefix, Projection, Row, Sibling, VersionVector, View,
-    WallTime,
 };
 
 use super::{Eviction, Evictor, KEPT_REQUESTS, Step};
+use crate::clock::internal::Elapsed;
+use crate::edge::pending::has_outlived;
 use crate::edge::rebase::RebaseError;
 use crate::edge::records::CopyRecord;
 use crate::edge::scope::Scope;
@@ -28,7 +29,7 @@ const MIN_GARBAGE_BYTES: u64 = 64 << 10;
 /// The values that an eviction removes.
 #[derive(Debug, Default)]
 pub(super) struct Selection {
-    expired_by: WallTime,
+    elapsed: Elapsed,
     pub(super) confirmed: VersionVector,
     includes_confirmed: bool,
     /// Originals with a live value that the site may have. Their reissues would declare an evicted value deleted, although another
@@ -38,7 +39,7 @@ pub(super) struct Selection {
 
 impl Selection {
     pub(super) fn includes(&self, key: &Key, value: &Sibling, all: &Manifests) -> bool {
-        value.is_expired(self.expired_by)
+        has_outlived(value, self.elapsed)
             && (self.includes_confirmed || !self.confirmed.covers(&value.dot))
             && !self.pinned.contains(&all.original(key, value.dot))
     }
@@ -163,19 +164,18 @@ pub struct Survey {
 
 impl Survey {
     /// Plans the eviction of the values that have certainly expired by `now`. The copy takes `stored` bytes of the disk.
-    /// While the time is in doubt, `now` is `None`: a guess may be too late, and would evict live values.
     ///
     /// # Errors
     /// The view cannot be read.
     pub fn run(
         &self,
         view: &impl View,
-        now: Option<WallTime>,
+        now: Option<Elapsed>,
         stored: u64,
     ) -> Result<Option<Evictor>, RebaseError> {
         let (space, earlier) = (self.space, self.record.eviction.as_ref());
         let released = earlier.map(|it| it.released).unwrap_or_default();
-        let now = now.unwrap_or(released);
+        let now = now.unwrap_or(Elapsed::until(released));
         let (mut selection, has_renewals) = self.select(view, now)?;
         let mut sizes = Sizes::of(view, &selection, &self.scope)?;
         let (history, removed) = match earlier {
@@ -211,7 +211,11 @@ impl Survey {
                 confirmed_bytes: sizes.confirmed,
                 removed_bytes: removed,
                 rebase_bytes: sizes.rebase(removed, space),
-                released: if has_renewals { released } else { now },
+                released: if has_renewals {
+                    released
+                } else {
+                    now.reached()
+                },
                 ..Eviction::default()
             },
             revision,
@@ -221,13 +225,13 @@ impl Survey {
     }
 
     /// Selects the unconfirmed values. Also returns whether the site may have renewed a live value that other nodes have.
-    fn select(&self, view: &impl View, now: WallTime) -> Result<(Selection, bool), RebaseError> {
+    fn select(&self, view: &impl View, now: Elapsed) -> Result<(Selection, bool), RebaseError> {
         let (mut pinned, mut has_renewals) = (BTreeSet::new(), false);
         let earlier = self.record.eviction.as_ref();
         each_value(view, |key, row, value, all| {
             let is_confirmed = self.confirmed.covers(&value.dot);
             let is_shared = is_confirmed || earlier.is_none_or(|it| it.exposed.covers(&value.dot));
-            if is_shared && !value.is_expired(now) && self.scope.covers(key) {
+            if is_shared && !has_outlived(value, now) && self.scope.covers(key) {
                 has_renewals |= row.generation(&value.dot) > 0;
                 if !is_confirmed && self.record.site.len() > 1 {
                     pinned.insert(all.original(key, value.dot));
@@ -235,7 +239,7 @@ impl Survey {
             }
         })?;
         let selection = Selection {
-            expired_by: now,
+            elapsed: now,
             confirmed: self.confirmed.clone(),
             includes_confirmed: false,
             pinned,
