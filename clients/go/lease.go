@@ -24,6 +24,15 @@ const (
 	fencingLimit = 1e18
 )
 
+// purpose says why a lease is acquired.
+type purpose int
+
+const (
+	registering purpose = iota
+	tryingLock
+	awaitingLock
+)
+
 // term is how long an owner relies on a renewal. After a power failure of all members, wrong clocks can end a longer lifetime early.
 func term(ttl time.Duration) time.Duration { return min(ttl, time.Minute) }
 
@@ -55,7 +64,11 @@ func (c *Client) TryLock(ctx context.Context, key string, ttl time.Duration) (*L
 
 // TryLockWithValue is like [Client.TryLock], with a value such as a leader's address. Others get or watch the key to read it.
 func (c *Client) TryLockWithValue(ctx context.Context, key string, value []byte, ttl time.Duration) (*Lease, error) {
-	lease, err := c.acquire(ctx, key, value, ttl, true)
+	return c.tryLock(ctx, key, value, ttl, tryingLock)
+}
+
+func (c *Client) tryLock(ctx context.Context, key string, value []byte, ttl time.Duration, why purpose) (*Lease, error) {
+	lease, err := c.acquire(ctx, key, value, ttl, why)
 	// Even if an unanswered attempt takes the key later, nothing renews it, so it expires.
 	if err != nil && asError(err).Code == "condition_failed" {
 		taken, cause := asError(err), fmt.Errorf("the lock %s is taken", key)
@@ -65,6 +78,9 @@ func (c *Client) TryLockWithValue(ctx context.Context, key string, value []byte,
 }
 
 // Lock is like [Client.TryLock], but waits while the lock is taken, in no order among waiters.
+//
+// The wait outlasts every error whose Retry is true, including an unreachable server. If the context ends during such a
+// failure, the call returns that error, which also matches the context's.
 func (c *Client) Lock(ctx context.Context, key string, ttl time.Duration) (*Lease, error) {
 	return c.LockWithValue(ctx, key, []byte(uniqueID()), ttl)
 }
@@ -72,15 +88,28 @@ func (c *Client) Lock(ctx context.Context, key string, ttl time.Duration) (*Leas
 // LockWithValue is like [Client.TryLockWithValue], but waits as [Client.Lock] does.
 func (c *Client) LockWithValue(ctx context.Context, key string, value []byte, ttl time.Duration) (*Lease, error) {
 	polling := backoff{20 * time.Millisecond, time.Second}
+	// last is why the latest complete attempt did not get the lock.
+	var last *Error
 	for pauses := polling; ; {
-		lease, err := c.TryLockWithValue(ctx, key, value, ttl)
-		if !errors.Is(err, ErrConditionFailed) {
-			return lease, err
+		lease, err := c.tryLock(ctx, key, value, ttl, awaitingLock)
+		switch {
+		case err == nil:
+			return lease, nil
+		case errors.Is(err, ErrConditionFailed):
+			if last = invalid("the lock %s is still taken", key); c.watchLock(ctx, key) {
+				pauses = polling
+				continue
+			}
+		case asError(err).Retry:
+			last = asError(err)
+		case ctx.Err() == nil || last == nil || errors.Is(err, ErrMaybeWritten):
+			return nil, err
 		}
-		if c.watchLock(ctx, key) {
-			pauses = polling
-		} else if !sleep(ctx, pauses.next()) {
-			return nil, invalid("the lock %s is still taken: %w", key, context.Cause(ctx))
+		if !sleep(ctx, pauses.next()) {
+			if !errors.Is(last, context.Cause(ctx)) {
+				last.cause = fmt.Errorf("%w: %w", last.cause, context.Cause(ctx))
+			}
+			return nil, last
 		}
 	}
 }
@@ -102,7 +131,8 @@ func (c *Client) watchLock(ctx context.Context, key string) bool {
 	return kind == EventPut || kind == EventDelete
 }
 
-func (c *Client) acquire(ctx context.Context, key string, value []byte, ttl time.Duration, exclusive bool) (*Lease, error) {
+func (c *Client) acquire(ctx context.Context, key string, value []byte, ttl time.Duration, why purpose) (*Lease, error) {
+	exclusive := why != registering
 	if ttl < minLeaseTTL {
 		return nil, invalid("the TTL of a lease must be at least %v, not %v", minLeaseTTL, ttl)
 	}
@@ -116,22 +146,30 @@ func (c *Client) acquire(ctx context.Context, key string, value []byte, ttl time
 		return lease, err
 	}
 	failure, state := *asError(err), "may stay taken until it expires"
-	if c.undo(ctx, key, put) {
+	undone, again := c.undo(ctx, key, put)
+	// A waiter keeps trying, since its next attempt would only wait for this value to expire.
+	for pauses := (backoff{20 * time.Millisecond, time.Second}); again && why == awaitingLock && ctx.Err() == nil; {
+		sleep(ctx, pauses.next())
+		undone, again = c.undo(ctx, key, put)
+	}
+	if undone {
 		failure.Outcome, failure.Request, state = NotWritten, "", "was not left taken"
 	}
 	failure.cause = fmt.Errorf("%w; %s %s", failure.cause, key, state)
 	return nil, &failure
 }
 
-// undo repeats a put to learn its dot, and deletes that value. It reports whether the put is certain to be without effect.
-func (c *Client) undo(ctx context.Context, key string, put func(context.Context) (Result, error)) bool {
+// undo repeats a put to learn its dot, and deletes that value. It reports whether the put is certain to be without effect,
+// or else whether another call may succeed.
+func (c *Client) undo(ctx context.Context, key string, put func(context.Context) (Result, error)) (undone, again bool) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanupTime)
 	defer cancel()
 	written, err := put(ctx)
 	if err == nil {
 		_, err = c.Delete(ctx, key, IfMatch(written.Dot))
 	}
-	return err == nil || asError(err).Code == "condition_failed"
+	undone = err == nil || asError(err).Code == "condition_failed"
+	return undone, !undone && (asError(err).Retry || ctx.Err() != nil)
 }
 
 func (c *Client) obtain(ctx context.Context, key string, write func(context.Context) (Result, error), ttl time.Duration, exclusive bool) (*Lease, error) {

@@ -21,7 +21,7 @@ type Registration struct {
 // Register puts a key, replacing any value, and keeps it alive. Give each instance of a service its own key.
 // The context limits only this call.
 func (c *Client) Register(ctx context.Context, key string, value []byte, ttl time.Duration) (*Registration, error) {
-	lease, err := c.acquire(ctx, key, value, ttl, false)
+	lease, err := c.acquire(ctx, key, value, ttl, registering)
 	if err != nil {
 		return nil, err
 	}
@@ -61,7 +61,7 @@ func (r *Registration) keep(ctx context.Context, value []byte) {
 			return
 		}
 		for pauses := (backoff{100 * time.Millisecond, min(old.ttl/3, 5*time.Second)}); ; {
-			lease, err := old.client.acquire(ctx, old.key, value, old.ttl, false)
+			lease, err := old.client.acquire(ctx, old.key, value, old.ttl, registering)
 			r.mutex.Lock()
 			if r.failure = err; err == nil {
 				r.lease = lease

@@ -5,6 +5,7 @@ Each case runs in all languages at once, on separate keys unless they compete, s
 
 import json
 import operator
+import os
 import secrets
 import socket
 import subprocess
@@ -22,15 +23,20 @@ import pytest
 
 from cluster import ADMIN_TOKEN, BINARY, ENVIRONMENT, ROOT, TIMEOUT, Cluster, program, run, wait_until
 from conformance.driver import LANGUAGES, CallError, Driver, Remote, commands
-from conformance.faults import Fault, Fleet, Member, Proxy, frozen
+from conformance.faults import Action, Fault, Fleet, Member, Proxy, frozen
 from conformance.packages import Packages
 
 HOUR_MS = 3_600_000
 RETRY_MS = TIMEOUT * 1000 * 3 // 4
 # Leaves a loaded machine some seconds for a renewal.
 SHORT_TTL_MS = 9000
+FULL = os.environ.get("KVDB_TEST_FULL") == "1"
+# The promised 3 s leave a renewal 1.4 s, and the one disk of all members can stall for longer.
+LEASE_TTL_MS = 3000 if FULL else SHORT_TTL_MS
 # A watch omits a value over 64 KiB.
 LARGE = bytes(range(256)) * 300
+# The second attempt takes a lock unnoticed. A redirect is retryable, but ends the retries of a single call.
+OUTAGE: list[Action] = ["not_ready", "lose_response", "redirect", "not_ready", "hang"]
 
 
 @dataclass
@@ -122,6 +128,21 @@ def in_steps(users: Sequence[User], case: Callable[[User], Iterator[None]]) -> C
             pass
 
     return step
+
+
+@contextmanager
+def unreachable() -> Iterator[str]:
+    """A URL that refuses connections."""
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        yield f"http://127.0.0.1:{reserved.getsockname()[1]}"
+
+
+def cli(servers: str, *arguments: str) -> subprocess.CompletedProcess[str]:
+    variables = ENVIRONMENT | {"KVDB_SERVER": servers, "KVDB_TOKEN": ADMIN_TOKEN}
+    return subprocess.run(
+        [BINARY, *arguments], env=variables, capture_output=True, text=True, timeout=TIMEOUT, check=False
+    )
 
 
 def now_ms() -> int:
@@ -473,9 +494,7 @@ def test_unanswered_add_is_not_repeated_at_a_standalone_node_that_lacks_it(users
 
 def test_unanswered_write_is_maybe_written_and_can_be_repeated(user: User) -> None:
     db, key = user.connect(), user.key()
-    with Proxy(user.fleet.admin, then="lose_response") as proxy, socket.socket() as unreachable:
-        unreachable.bind(("127.0.0.1", 0))
-        dead = f"http://127.0.0.1:{unreachable.getsockname()[1]}"
+    with Proxy(user.fleet.admin, then="lose_response") as proxy, unreachable() as dead:
         error = user.connect([dead], retry_ms=0).fails("put", key, b"never")
         assert (error.kind, error.outcome, error.retry) == ("other", "not_written", True)
         # The last attempt was certainly not written, but the first may have been.
@@ -558,11 +577,23 @@ def test_412_of_an_older_server_is_not_final(user: User) -> None:
 def test_cli_reports_a_failed_condition_after_a_lost_412(fleet: Fleet) -> None:
     fleet.admin.put("/cli", b"taken")
     with Proxy(fleet.nodes[0], "lose_response") as proxy:
-        flags = ["--if-absent", "--server", f"{proxy.url},{fleet.admin.url}", "--token", fleet.token]
-        command = [str(BINARY), "put", "/cli", "v", *flags]
-        done = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True, timeout=TIMEOUT, check=False)
+        done = cli(f"{proxy.url},{fleet.admin.url}", "put", "/cli", "v", "--if-absent")
     assert [status for _, status in proxy.writes] == [412]
     assert (done.returncode, "does not hold" in done.stderr) == (1, True), done.stderr
+
+
+def test_not_ready_is_retried_with_or_without_a_request_id(user: User) -> None:
+    with Proxy(user.fleet.admin, "not_ready", "forward", "not_ready") as proxy:
+        db = user.connect([proxy.url])
+        db("put", user.key(), b"")
+        assert (db("delete_prefix", user.prefix), proxy.script) == (1, [])
+
+
+def test_cli_retries_not_ready_unless_it_has_a_deadline(fleet: Fleet) -> None:
+    for command, code in {"put /cli v": 0, "invite": 0, "rm -r /cli": 0, "put /cli v --deadline=1s": 3}.items():
+        with Proxy(fleet.admin, "not_ready") as proxy:
+            done = cli(proxy.url, *command.split())
+        assert (done.returncode, proxy.script) == (code, []), done.stderr
 
 
 def test_change_held_for_longer_than_max_delay_has_no_effect(user: User) -> None:
@@ -922,9 +953,41 @@ def test_waiter_gets_an_expired_lock_even_if_it_cannot_watch(users: list[User], 
         pass
 
 
+def test_waiter_outlasts_retryable_errors_and_frees_its_unanswered_attempt(users: list[User], fleet: Fleet) -> None:
+    def case(user: User) -> None:
+        with Proxy(fleet.admin, *OUTAGE) as proxy:
+            lease = user.connect([proxy.url], retry_ms=0)("lock", user.key(), ttl_ms=HOUR_MS, wait_ms=RETRY_MS)
+            assert (proxy.script, user.connect()("get", user.key())["dot"]) == ([], lease.dot)
+
+    with meanwhile(users, case):
+        pass
+
+
+def test_wait_ends_with_the_last_error_or_a_permanent_one(users: list[User], fleet: Fleet) -> None:
+    def case(user: User) -> None:
+        error = user.connect([dead], retry_ms=0).fails("lock", user.key(), ttl_ms=HOUR_MS, wait_ms=2000)
+        assert (error.outcome, error.retry, dead in error.message) == ("not_written", True, True)
+        with Proxy(fleet.admin, "not_ready") as proxy:
+            db = user.connect([proxy.url], retry_ms=0, token="")
+            assert_refused(db.fails("lock", user.key(), ttl_ms=HOUR_MS), "unauthorized")
+
+    with unreachable() as dead, meanwhile(users, case):
+        pass
+
+
+def test_cli_lock_waits_through_an_outage(fleet: Fleet) -> None:
+    with Proxy(fleet.admin, "redirect", "lose_response", "redirect", "not_ready") as proxy:
+        done = cli(proxy.url, "lock", "/cli-outage", "--ttl=1h", f"--wait={RETRY_MS}ms", "echo", "ran")
+    assert (done.returncode, done.stdout, proxy.script) == (0, "ran\n", []), done.stderr
+    with unreachable() as dead:
+        for flags in [], ["--wait=2s"]:
+            done = cli(dead, "lock", "/cli-outage", *flags, "true")
+            assert (done.returncode, "waiting for the lock" in done.stderr) == (3, bool(flags)), done.stderr
+
+
 def test_failed_lock_call_frees_the_lock(user: User) -> None:
     with Proxy(user.fleet.admin, "lose_response") as proxy:
-        error = user.connect([proxy.url], retry_ms=0).fails("lock", user.key(), ttl_ms=HOUR_MS)
+        error = user.connect([proxy.url], retry_ms=0).fails("try_lock", user.key(), ttl_ms=HOUR_MS)
     assert (error.outcome, error.retry, user.stored()) == ("not_written", True, None)
 
 
@@ -1051,6 +1114,30 @@ def test_lease_outlasts_a_frozen_first_server_that_probes_would_notice_too_late(
         step()
 
 
+@pytest.mark.parametrize("fault", ["kill", "freeze"])
+def test_lease_survives_the_failure_and_return_of_any_member(users: list[User], fleet: Fleet, fault: Fault) -> None:
+    def case(user: User) -> Iterator[None]:
+        clients = {str(first): user.connect(fleet.urls[first:] + fleet.urls[:first]) for first in range(3)}
+        leases = [
+            db("lock", user.key(f"{node.directory.name}/{name}"), ttl_ms=LEASE_TTL_MS) for name, db in clients.items()
+        ]
+        for _ in range(2):
+            yield
+            until_ms = now_ms() + LEASE_TTL_MS * 4 // 5
+            assert [lease("wait_lost", until_ms=until_ms) for lease in leases] == [False] * 3
+        user.driver.call("reset")
+
+    # The member that decides conditional writes is the worst one to lose.
+    probe = fleet.admin.json("PUT", f"keys{users[0].key()}", headers={"if-none-match": "*"})
+    (decider,) = (node for node in fleet.nodes if node.json("GET", "/v1/status")["peer_id"] == probe["served_by"])
+    for node in fleet.nodes if FULL else [decider]:
+        step = in_steps(users, case)
+        step()
+        with fleet.fault(fault, node):
+            step()
+        step()
+
+
 def test_slow_renewal_counts_although_the_next_servers_hang_or_refuse(users: list[User], fleet: Fleet) -> None:
     def case(user: User) -> None:
         with Proxy(fleet.admin) as slow, Proxy(fleet.admin, then="hang") as hanging, Member("other") as refusing:
@@ -1134,9 +1221,8 @@ def test_writes_move_from_a_member_without_a_copy_to_a_holder(users: list[User],
             wait_until(bypasses_outsider)
 
     for user in users:
-        if not user.is_rust:
-            case(user, many=False)
-            case(user, many=True)
+        case(user, many=False)
+        case(user, many=True)
 
 
 def test_only_a_write_without_a_precondition_moves_the_client(users: list[User]) -> None:

@@ -37,6 +37,8 @@ pub struct Client {
     pub(crate) token: Option<Arc<str>>,
     pub(crate) max_delay: Option<Duration>,
     retry_for: Duration,
+    /// See [`crate::api::internal::retrying_not_ready`].
+    pub(crate) not_ready_for: Duration,
 }
 
 /// A request that can be sent to any server.
@@ -95,6 +97,7 @@ impl Client {
             token: None,
             max_delay: None,
             retry_for: Duration::ZERO,
+            not_ready_for: Duration::ZERO,
         })
     }
 
@@ -305,7 +308,8 @@ impl Client {
     }
 
     fn run(&self, call: &Call<'_>) -> Result<Response<Body>, ClientError> {
-        self.retry(call.reads || call.path.contains("request="), |at| {
+        let idempotent = call.reads || call.path.contains("request=");
+        self.retry(call.path, idempotent, |at| {
             let response = self.attempt(at, call)?;
             // The header is a precondition. A lock alone gains nothing from a move, and a member fails over sooner than the client.
             if !call.reads && call.header.is_none() {
@@ -318,10 +322,14 @@ impl Client {
     /// Repeats an attempt, which gets the index of its server and [`Attempts::in_doubt_since`], as the retry rules allow.
     pub(crate) fn retry<T>(
         &self,
+        path: &str,
         idempotent: bool,
         mut attempt: impl FnMut((usize, Option<Instant>)) -> Result<T, ClientError>,
     ) -> Result<T, ClientError> {
         let mut attempts = self.attempts(idempotent);
+        if !path.contains("deadline_ms=") {
+            attempts.not_ready_for = self.not_ready_for;
+        }
         loop {
             let at = self.current_server();
             let error = match attempt((at, attempts.in_doubt_since())) {

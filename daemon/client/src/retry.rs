@@ -1,4 +1,4 @@
-//! The retry and failover rules of the blocking and async clients.
+//! The retry and failover rules of the blocking and async clients. `clients/README.md` states them for all languages.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use crdt::Backoff;
 
 use crate::error::ClientError;
-use crate::problem::Outcome;
+use crate::problem::{Code, Outcome};
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 /// The shortest time between two searches for a database's holder.
@@ -60,6 +60,8 @@ pub(crate) struct Attempts {
     unknown: bool,
     started: Instant,
     retry_for: Duration,
+    /// The least `retry_for` once a server has responded `not_ready`.
+    pub(crate) not_ready_for: Duration,
     backoff: Backoff,
 }
 
@@ -73,6 +75,7 @@ impl Attempts {
             unknown: false,
             started: Instant::now(),
             retry_for,
+            not_ready_for: Duration::ZERO,
             backoff: BACKOFF,
         }
     }
@@ -88,6 +91,9 @@ impl Attempts {
         server: usize,
         error: ClientError,
     ) -> Result<Retry, ClientError> {
+        if error.code() == Some(Code::NotReady) {
+            self.retry_for = self.retry_for.max(self.not_ready_for);
+        }
         let safe = self.idempotent || error.outcome == Outcome::NotWritten;
         let has_time = self.started.elapsed() + self.backoff.delay() < self.retry_for;
         self.unknown |= error.outcome != Outcome::NotWritten;

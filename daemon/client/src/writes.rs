@@ -35,7 +35,7 @@ impl Database {
                 client.follow(at.0, writes.served_by());
                 Ok(())
             };
-            if client.retry(true, attempt).is_err() {
+            if client.retry(&url, true, attempt).is_err() {
                 break;
             }
         }

@@ -24,7 +24,7 @@ LAUNCHER = ["sh", "-c", f'ulimit -n {FILE_LIMIT} && exec "$0" "$@"', str(BINARY)
 Fault = Literal["kill", "freeze"]
 # A function runs before the write is forwarded. Bytes are the response, in place of the node's.
 Action = (
-    Literal["forward", "lose_response", "withhold_response", "bad_gateway", "redirect", "hang"]
+    Literal["forward", "lose_response", "withhold_response", "bad_gateway", "redirect", "hang", "not_ready"]
     | Callable[[], object]
     | bytes
 )
@@ -147,6 +147,9 @@ class ProxyHandler(BaseHTTPRequestHandler):
             return self.respond(200, {}, action)
         if action == "redirect":
             return self.respond(308, {"location": proxy.url}, b"")
+        if action == "not_ready":
+            problem = {"type": "", "title": "", "detail": "paused", "outcome": "not_written", "retry": True}
+            return self.respond(503, {}, json.dumps(problem | {"code": action, "status": 503}).encode())
         if action == "hang":
             proxy.closed.wait()
             return None

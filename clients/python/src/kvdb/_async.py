@@ -13,7 +13,7 @@ from ._databases import AsyncDatabasesWatch
 from ._errors import Error
 from ._groups import Groups
 from ._keys import Keys
-from ._lease import AsyncLease, AsyncRegistration
+from ._lease import AsyncLease, AsyncRegistration, log
 from ._model import MAX_TTL, Duration, Value, checked_key, seconds, to_bytes
 from ._transport import Transport, backoff
 from ._watch import AsyncLocalMap, AsyncWatch
@@ -93,10 +93,13 @@ class AsyncClient(Keys, Groups):
 
         In a fleet, the database's durability must be `require(k)`. Other nodes exclude only their own clients.
         """
+        return await self._try_lock(key, ttl, value, -math.inf)
+
+    async def _try_lock(self, key: str, ttl: Duration, value: Value | None, give_up: float) -> AsyncLease | None:
         ttl = seconds("ttl", ttl, MIN_LEASE_TTL, MAX_TTL)
         value = to_bytes(secrets.token_hex(16) if value is None else value)
         try:
-            return await AsyncLease._acquire(self, key, value, ttl, exclusive=True)
+            return await AsyncLease._acquire(self, key, value, ttl, exclusive=True, give_up=give_up)
         except Error as error:
             # Even if an unanswered attempt takes the key later, nothing renews it, so it expires.
             if error.code == "condition_failed":
@@ -106,12 +109,23 @@ class AsyncClient(Keys, Groups):
     async def lock(
         self, key: str, ttl: Duration, *, wait: Duration | None = None, value: Value | None = None
     ) -> AsyncLease:
-        """Waits for a lock, in no order among waiters. Raises `TimeoutError` if it is still taken after `wait`."""
+        """Waits for a lock, in no order among waiters. Raises `TimeoutError` if it is still taken after `wait`.
+
+        The wait outlasts every error whose `retry` is true, including an unreachable server, and reports it to the logger
+        `kvdb`. If the last attempt fails, the call raises that error. See also `try_lock`.
+        """
         give_up = math.inf if wait is None else monotonic() + seconds("wait", wait, 0, math.inf)
         pauses = backoff(0.02, 1)
         while True:
-            if lease := await self.try_lock(key, ttl, value=value):
-                return lease
+            try:
+                if lease := await self._try_lock(key, ttl, value, give_up):
+                    return lease
+            except Error as error:
+                if not error.retry or monotonic() >= give_up:
+                    raise
+                log.warning("the lock %s is unavailable, and its waiter keeps trying: %s", key, error)
+                await asyncio.sleep(min(next(pauses), give_up - monotonic()))
+                continue
             if monotonic() >= give_up:
                 raise TimeoutError(f"the lock {key} is still taken")
             if await self._watch_lock(key, min(MAX_LOCK_WATCH, give_up - monotonic())):

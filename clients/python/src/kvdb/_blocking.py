@@ -338,7 +338,7 @@ class Client(Blocking[AsyncClient]):
         return None if lease is None else Lease(self._runner, lease)
 
     def lock(self, key: str, ttl: Duration, *, wait: Duration | None = None, value: Value | None = None) -> Lease:
-        """Waits for a lock, in no order among waiters. Raises `TimeoutError` if it is still taken after `wait`."""
+        """Waits for a lock. Raises `TimeoutError` if it is still taken after `wait`; see `AsyncClient.lock`."""
         return Lease(self._runner, self._acquire(lambda: self._inner.lock(key, ttl, wait=wait, value=value)))
 
     def _acquire(self, call: Callable[[], Coroutine[Any, Any, Acquired]]) -> Acquired:

@@ -138,5 +138,5 @@ class Groups:
             raise ValueError("each peer has its own subscriptions; use a client with one server")
         effect = None if method == "GET" else "the change may have been made"
         headers, data = ({}, None) if body is None else (JSON, json.dumps(body).encode())
-        call = Call(method, route, params or {}, headers, data, urgent=True, effect=effect, repeat="never")
+        call = Call(method, route, params or {}, headers, data, urgent=True, effect=effect, repeat="if_not_ready")
         return await self._transport.fetch(call, lambda _, response: json.loads(response))

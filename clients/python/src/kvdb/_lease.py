@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import math
 import re
 import sys
 import time
@@ -52,16 +53,25 @@ class Instant(NamedTuple):
         return max(self.elapsed(), time.time() - self.wall)
 
 
-async def undo(keys: Keys, key: str, put: Callable[[], Awaitable[Written]]) -> bool:
-    """Repeats a put to learn its dot, and deletes that value. Returns whether the put is certain to be without effect."""
-    try:
-        async with asyncio.timeout(CLEANUP_TIME):
-            if (dot := (await put()).dot) is None:
-                return False
-            await keys.delete(key, if_match=dot)
-    except (Error, TimeoutError) as error:
-        return isinstance(error, Error) and error.code == "condition_failed"
-    return True
+async def undo(keys: Keys, key: str, put: Callable[[], Awaitable[Written]], give_up: float = -math.inf) -> bool:
+    """Repeats a put to learn its dot, and deletes that value. Returns whether the put is certain to be without effect.
+
+    A waiter keeps trying until `give_up`, since its next attempt would only wait for that value to expire.
+    """
+    pauses = backoff(0.02, 1)
+    while True:
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(CLEANUP_TIME):
+                    if (dot := (await put()).dot) is not None:
+                        await keys.delete(key, if_match=dot)
+                    return dot is not None
+        except Error as error:
+            if not error.retry:
+                return error.code == "condition_failed"
+        if (left := give_up - time.monotonic()) <= 0:
+            return False
+        await asyncio.sleep(min(next(pauses), left))
 
 
 class AsyncLease:
@@ -87,24 +97,27 @@ class AsyncLease:
         self._timer = asyncio.get_running_loop().call_later(0, self._check)
 
     @classmethod
-    async def _acquire(cls, keys: Keys, key: str, value: bytes, ttl: float, exclusive: bool) -> Self:
+    async def _acquire(
+        cls, keys: Keys, key: str, value: bytes, ttl: float, exclusive: bool, give_up: float = -math.inf
+    ) -> Self:
         request = new_request()
 
         def put() -> Awaitable[Written]:
             return keys.put(key, value, ttl=ttl, if_absent=exclusive, request=request)
 
         try:
-            return await cls._obtain(keys, key, put, ttl, exclusive)
+            try:
+                return await cls._obtain(keys, key, put, ttl, exclusive)
+            except MaybeWritten as error:
+                if not exclusive or error.code == "condition_failed":
+                    raise
+                if await undo(keys, key, put, give_up):
+                    raise Error(f"{error}; {key} was not left taken", error.code, retry=error.retry) from error
+                error.args = (f"{error}; {key} may stay taken until it expires",)
+                raise
         except asyncio.CancelledError:
             if exclusive:
                 await undo(keys, key, put)
-            raise
-        except MaybeWritten as error:
-            if not exclusive or error.code == "condition_failed":
-                raise
-            if await undo(keys, key, put):
-                raise Error(f"{error}; {key} was not left taken", error.code, retry=error.retry) from error
-            error.args = (f"{error}; {key} may stay taken until it expires",)
             raise
 
     @classmethod

@@ -59,7 +59,7 @@ class Call:
     """The call does not queue behind others."""
     effect: str | None = None
     """For a write without a request id: what an unanswered attempt may have done."""
-    repeat: Literal["always", "unless_written", "never"] = "always"
+    repeat: Literal["always", "unless_written", "if_not_ready", "never"] = "always"
 
     @property
     def is_change(self) -> bool:
@@ -264,7 +264,9 @@ class Transport:
                 unknown |= error.outcome != "not_written"
                 raise
 
-        def may_repeat() -> bool:
+        def may_repeat(error: Error) -> bool:
+            if call.repeat == "if_not_ready":
+                return error.code == "not_ready" and not unknown
             return call.repeat == "always" or (call.repeat == "unless_written" and not unknown)
 
         try:
@@ -280,7 +282,7 @@ class Transport:
         self,
         attempt: Callable[[Server], Awaitable[T]],
         urgent: bool = False,
-        may_repeat: Callable[[], bool] = lambda: True,
+        may_repeat: Callable[[Error], bool] = lambda _: True,
     ) -> T:
         """Tries each server once, and then again with backoff while the failure is temporary and there is time."""
         self.check_process()
@@ -302,7 +304,7 @@ class Transport:
                         self.fail_over(server)
                     if isinstance(error, Misconfigured):
                         usable.discard(server)
-                    if not usable or not may_repeat():
+                    if not usable or not may_repeat(error):
                         raise
                     if is_down and tried < len(self.servers):
                         continue

@@ -2,6 +2,8 @@
 //!
 //! No part of the API: any release may change it.
 
+use std::time::Duration;
+
 use crdt::internal::{Action, IfExpiry, Lifetime, WriteOp};
 use crdt::limits::MAX_BLOCK_OPS;
 use crdt::{Condition, Dot, Expiry, Key};
@@ -13,12 +15,20 @@ use super::batch::{SHAPE, bad, bounded, parse, parse_array, parse_lines};
 pub use super::edge::*;
 use super::many::{WRITES_SHAPE, check_count};
 use crate::encoding::Encoding;
+pub use crate::lease::attempt_lock;
 use crate::limits::MAX_MANY_ITEMS;
 use crate::problem::{Code, Problem};
 
 /// Whether the blocking client gave up on a server that may still be working on the request.
 pub fn is_silence(error: &crate::ClientError) -> bool {
     error.is_silence
+}
+
+/// Gives a call this long for retries once a server has responded `not_ready`, unless it has a deadline of its own. Unlike with
+/// [`crate::Client::with_retries`], a wrong address still fails at once.
+pub fn retrying_not_ready(mut client: crate::Client, limit: Duration) -> crate::Client {
+    client.not_ready_for = limit;
+    client
 }
 
 /// The range of absolute expiries: the years 1973 to 5138. It excludes times in seconds or microseconds.

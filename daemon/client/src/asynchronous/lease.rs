@@ -55,14 +55,18 @@ impl AsyncDatabase {
     ) -> Result<Option<AsyncLease>, ClientError> {
         let (spec, mut waiter) = (Spec::new(Kind::Lock, key, value, ttl)?, Waiter::new(wait));
         loop {
-            if let Some(tenure) = unless_taken(acquire(self, &spec).await)? {
-                return Ok(Some(AsyncLease::start(self, tenure)));
-            }
-            let Some(limit) = waiter.watch() else {
-                return Ok(None);
+            let pause = match unless_taken(acquire(self, &spec, waiter.left()).await) {
+                Ok(Some(tenure)) => return Ok(Some(AsyncLease::start(self, tenure))),
+                Ok(None) => {
+                    let Some(limit) = waiter.watch() else {
+                        return Ok(None);
+                    };
+                    let watched = timeout(limit, watch_lock(self, key, &mut waiter)).await;
+                    watched.unwrap_or_else(|_| waiter.pause())
+                }
+                Err(error) => waiter.failed(error)?,
             };
-            let watched = timeout(limit, watch_lock(self, key, &mut waiter)).await;
-            sleep(watched.unwrap_or_else(|_| waiter.pause())).await;
+            sleep(pause).await;
         }
     }
 
@@ -73,7 +77,8 @@ impl AsyncDatabase {
         value: &[u8],
         ttl: Duration,
     ) -> Result<AsyncRegistration, ClientError> {
-        let tenure = acquire(self, &Spec::new(Kind::Registration, key, value, ttl)?).await?;
+        let spec = Spec::new(Kind::Registration, key, value, ttl)?;
+        let tenure = acquire(self, &spec, Duration::ZERO).await?;
         Ok(AsyncRegistration(AsyncLease::start(self, tenure)))
     }
 }
@@ -204,7 +209,7 @@ impl Keeper {
                     self.change(|tenure| tenure.renewed(reply, now()));
                 }
                 Action::Acquire(spec) => {
-                    let acquired = acquire(&self.database, &spec).await;
+                    let acquired = acquire(&self.database, &spec, Duration::ZERO).await;
                     self.change(|tenure| tenure.reacquired(acquired));
                 }
                 Action::Stop(None) => return,
@@ -241,8 +246,8 @@ impl Drop for Cleanup<'_> {
     }
 }
 
-/// Repeats a delete, or repeats a put to learn its dot and deletes that value. Returns whether the value is certain to be gone.
-async fn free(database: AsyncDatabase, write: Write) -> bool {
+/// Repeats a delete, or repeats a put to learn its dot and deletes that value. Succeeds if the value is certain to be gone.
+async fn free(database: AsyncDatabase, write: Write) -> Result<(), ClientError> {
     let delete = async {
         let receipt = send(&database, write.clone()).await?;
         if write.method == Method::PUT {
@@ -251,16 +256,25 @@ async fn free(database: AsyncDatabase, write: Write) -> bool {
         Ok(())
     };
     let deleted = timeout(CLEANUP_TIME, delete).await;
-    deleted.is_ok_and(|deleted| unless_taken(deleted).is_ok())
+    unless_taken(deleted.map_err(ClientError::retry)?).map(drop)
 }
 
-async fn acquire(database: &AsyncDatabase, spec: &Spec) -> Result<Tenure, ClientError> {
-    let put = spec.put(new_request());
+/// A failed attempt tries to free its lock for all of `wait`, since the next would only wait for that to expire.
+async fn acquire(
+    database: &AsyncDatabase,
+    spec: &Spec,
+    wait: Duration,
+) -> Result<Tenure, ClientError> {
+    let (put, mut waiter) = (spec.put(new_request()), Waiter::new(wait));
     let mut on_cancel = Cleanup(database, spec.is_lock().then_some(&put));
     let result = match obtain(database, spec, put.clone()).await {
-        Err(error) if spec.needs_undo(&error) => {
-            Err(spec.after_undo(error, free(database.clone(), put.clone()).await))
-        }
+        Err(cause) if spec.needs_undo(&cause) => loop {
+            let freed = free(database.clone(), put.clone()).await;
+            match freed.map_err(|error| waiter.failed(error)) {
+                Err(Ok(pause)) => sleep(pause).await,
+                undone => break Err(spec.after_undo(cause, undone.is_ok())),
+            }
+        },
         result => result,
     };
     on_cancel.disarm();

@@ -35,6 +35,8 @@ pub(crate) fn now() -> Moment {
 impl Database {
     /// Takes a lock, and waits while it is taken, in no order among waiters. If the owner dies, the lock is free after the TTL.
     ///
+    /// The wait outlasts every [retryable](ClientError::retry) error, including an unreachable server.
+    ///
     /// ```
     /// use std::time::Duration;
     /// use kvdb_client::api::{BatchOp, BatchRequest};
@@ -61,7 +63,7 @@ impl Database {
     /// As [`Self::lock`], but returns `None` if the lock is still taken after `wait`, which may be zero.
     ///
     /// # Errors
-    /// As [`Self::lock`].
+    /// As [`Self::lock`], or the retryable error of the last attempt.
     pub fn try_lock(
         &self,
         key: &Key,
@@ -85,13 +87,15 @@ impl Database {
     ) -> Result<Option<Lease>, ClientError> {
         let (spec, mut waiter) = (Spec::new(Kind::Lock, key, value, ttl)?, Waiter::new(wait));
         loop {
-            if let Some(lease) = unless_taken(Lease::start(self, &spec))? {
-                return Ok(Some(lease));
-            }
-            let Some(limit) = waiter.watch() else {
-                return Ok(None);
+            let pause = match unless_taken(Lease::start(self, &spec, waiter.left())) {
+                Ok(Some(lease)) => return Ok(Some(lease)),
+                Ok(None) => match waiter.watch() {
+                    Some(limit) => watch_lock(self, key, limit, &mut waiter),
+                    None => return Ok(None),
+                },
+                Err(error) => waiter.failed(error)?,
             };
-            std::thread::sleep(watch_lock(self, key, limit, &mut waiter));
+            std::thread::sleep(pause);
         }
     }
 
@@ -105,8 +109,24 @@ impl Database {
         value: &[u8],
         ttl: Duration,
     ) -> Result<Registration, ClientError> {
-        Lease::start(self, &Spec::new(Kind::Registration, key, value, ttl)?).map(Registration)
+        let spec = Spec::new(Kind::Registration, key, value, ttl)?;
+        Lease::start(self, &spec, Duration::ZERO).map(Registration)
     }
+}
+
+/// One attempt of a waiter that has its own loop, and `wait` left.
+///
+/// # Errors
+/// As [`Database::try_lock`].
+pub fn attempt_lock(
+    database: &Database,
+    key: &Key,
+    value: &[u8],
+    ttl: Duration,
+    wait: Duration,
+) -> Result<Option<Lease>, ClientError> {
+    let spec = Spec::new(Kind::Lock, key, value, ttl)?;
+    unless_taken(Lease::start(database, &spec, wait))
 }
 
 /// The ownership of a lock. It relies on each renewal for a term: the TTL, but at most a minute. It renews after a third of the term, and
@@ -122,9 +142,9 @@ impl Database {
 pub struct Lease(Arc<Keeper>);
 
 impl Lease {
-    fn start(database: &Database, spec: &Spec) -> Result<Self, ClientError> {
+    fn start(database: &Database, spec: &Spec, wait: Duration) -> Result<Self, ClientError> {
         let keeper = Arc::new(Keeper {
-            tenure: Mutex::new(acquire(database, spec)?),
+            tenure: Mutex::new(acquire(database, spec, wait)?),
             database: database.clone(),
             changed: Condvar::new(),
             number: OnceLock::new(),
@@ -258,7 +278,7 @@ impl Keeper {
                 }
                 Action::Acquire(spec) => {
                     drop(tenure);
-                    let acquired = acquire(&self.database, &spec);
+                    let acquired = acquire(&self.database, &spec, Duration::ZERO);
                     self.change(|tenure| tenure.reacquired(acquired));
                 }
                 Action::Stop(None) => return,
@@ -289,20 +309,26 @@ fn watch_lock(database: &Database, key: &Key, limit: Duration, waiter: &mut Wait
     }
 }
 
-fn acquire(database: &Database, spec: &Spec) -> Result<Tenure, ClientError> {
-    let put = spec.put(new_request());
+/// A failed attempt tries to free its lock for all of `wait`, since the next would only wait for that to expire.
+fn acquire(database: &Database, spec: &Spec, wait: Duration) -> Result<Tenure, ClientError> {
+    let (put, mut waiter) = (spec.put(new_request()), Waiter::new(wait));
     match obtain(database, spec, &put) {
-        Err(error) if spec.needs_undo(&error) => Err(spec.after_undo(error, undo(database, &put))),
+        Err(cause) if spec.needs_undo(&cause) => loop {
+            match undo(database, &put).map_err(|error| waiter.failed(error)) {
+                Err(Ok(pause)) => std::thread::sleep(pause),
+                undone => break Err(spec.after_undo(cause, undone.is_ok())),
+            }
+        },
         result => result,
     }
 }
 
-/// Repeats a put to learn its dot, and deletes that value. Returns whether the put is certain to be without effect.
-fn undo(database: &Database, put: &Write) -> bool {
+/// Repeats a put to learn its dot, and deletes that value. Succeeds if the put is certain to be without effect.
+fn undo(database: &Database, put: &Write) -> Result<(), ClientError> {
     let database = database.clone().with_retries(CLEANUP_TIME);
     let database = database.with_timeouts(CLEANUP_TIME, CLEANUP_TIME);
     let deleted = send(&database, put).and_then(|receipt| send(&database, &put.inverse(&receipt)?));
-    unless_taken(deleted).is_ok()
+    unless_taken(deleted).map(drop)
 }
 
 fn obtain(database: &Database, spec: &Spec, put: &Write) -> Result<Tenure, ClientError> {

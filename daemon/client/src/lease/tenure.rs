@@ -279,7 +279,9 @@ impl Tenure {
     pub(crate) fn confirmed(&mut self, reply: Reply, now: Moment) -> Result<(), ClientError> {
         match reply.and_then(|_| self.check(now)) {
             Err(error) if error.code() != Some(Code::ConditionFailed) => {
-                Err(abandoned(error, true))
+                // A lease that has lapsed can be acquired again, whereas a server's refusal may be for good.
+                let retry = error.retry || error.code().is_none();
+                Err(abandoned(error, retry))
             }
             checked => checked.map(drop),
         }

@@ -1,4 +1,6 @@
-//! When a waiter tries a taken lock again, without I/O.
+//! When a waiter tries a lock again, without I/O.
+//!
+//! Only the end of the wait, or an error that is not retryable, stops a waiter.
 //!
 //! The waiter watches the lock's key from a listing, so it cannot miss a release. The watch only ends a wait: the conditional put
 //! alone decides who owns the lock. If the watch fails, as with a token that cannot read, the waiter polls.
@@ -31,7 +33,7 @@ impl Waiter {
         }
     }
 
-    fn left(&self) -> Duration {
+    pub(crate) fn left(&self) -> Duration {
         self.wait.saturating_sub(self.started.elapsed())
     }
 
@@ -54,6 +56,15 @@ impl Waiter {
                 Some(Duration::ZERO)
             }
             _ => Some(self.pause()),
+        }
+    }
+
+    /// Returns the pause after a failed attempt, or the error if it ends the wait.
+    pub(crate) fn failed(&mut self, error: ClientError) -> Result<Duration, ClientError> {
+        if error.retry && !self.left().is_zero() {
+            Ok(self.pause())
+        } else {
+            Err(error)
         }
     }
 

@@ -51,7 +51,7 @@ pub(super) struct LockArgs {
     /// How long the lock lasts without a renewal; at least 1s
     #[arg(long, value_name = "TIME", value_parser = duration, default_value = "30s")]
     ttl: Duration,
-    /// Give up if the lock is still taken after this time [default: no limit]
+    /// Give up if the lock is still taken, or unavailable, after this time [default: no limit]
     #[arg(long, value_name = "TIME", value_parser = duration)]
     wait: Option<Duration>,
     /// The key's value while the lock is held, such as a leader's address [default: a random id]

@@ -7,6 +7,7 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
+use kvdb_client::api::internal::attempt_lock;
 use kvdb_client::problem::Code;
 use kvdb_client::{ClientError, Database, Key, Lease, ReadOptions, WatchEvent, new_request};
 use nix::sys::signal::Signal;
@@ -19,11 +20,11 @@ use crate::cli::output::{is_terminal, note};
 
 /// A lease relies on a renewal for at most this long, whatever its TTL.
 const MAX_TERM: Duration = Duration::from_secs(60);
-/// How long an outage may last before a waiter gives up.
+/// How long each request of a waiter is retried, including the release of its lock.
 const RETRY_FOR: Duration = Duration::from_secs(30);
 /// Bounds the delay that a stalled watch can cause a waiter.
 const RECHECK: Duration = Duration::from_secs(10);
-/// The pause between attempts while the lock cannot be watched.
+/// The pause between attempts after a failure, or while the lock cannot be watched.
 const RECHECK_UNWATCHED: Duration = Duration::from_secs(1);
 /// How long an interrupted waiter lets its attempt finish, in order to release the lock.
 const CLEANUP_TIME: Duration = Duration::from_secs(3);
@@ -53,6 +54,8 @@ struct Grant {
 enum Attempt {
     Granted(Grant),
     Taken,
+    /// A later attempt may succeed.
+    Failed(ClientError),
     Interrupted(Signal),
 }
 
@@ -93,6 +96,7 @@ impl<'a> Supervisor<'a> {
             Attempt::Taken => {
                 return Err(Failure::absent(format!("the lock {} is taken", self.key)));
             }
+            Attempt::Failed(error) => return Err(not_started(error)),
             Attempt::Interrupted(signal) => return Ok(End::Signal(signal)),
         };
         let end = match self.spawn(&grant) {
@@ -106,37 +110,50 @@ impl<'a> Supervisor<'a> {
     /// Waits as [`Database::try_lock`] does, which a signal could not interrupt.
     fn acquire(&self) -> Result<Attempt, Failure> {
         let (started, wait) = (Instant::now(), self.args.wait.unwrap_or(Duration::MAX));
-        // Without retries at first, so that a wrong address fails at once.
-        let mut attempt = self.attempt(Duration::ZERO)?;
-        self.watch();
-        if matches!(attempt, Attempt::Taken) && !wait.is_zero() && is_terminal() {
-            note(format!("waiting for the lock {}", self.key));
+        let left = || wait.saturating_sub(started.elapsed());
+        let mut attempt = self.attempt(Duration::ZERO, self.args.wait.unwrap_or_default())?;
+        // Without `--wait`, a wrong address fails at once instead of never.
+        if self.args.wait.is_none()
+            && matches!(&attempt, Attempt::Failed(error) if error.code().is_none())
+        {
+            return Ok(attempt);
         }
-        let mut recheck = RECHECK;
-        while matches!(attempt, Attempt::Taken) && started.elapsed() < wait {
-            let left = wait.saturating_sub(started.elapsed());
-            attempt = match self.events.recv_timeout(left.min(recheck)) {
+        self.watch();
+        let (mut recheck, mut noted) = (RECHECK, None);
+        while !left().is_zero() {
+            let (pause, cause) = match &attempt {
+                Attempt::Taken => (recheck, String::new()),
+                Attempt::Failed(error) => (RECHECK_UNWATCHED, format!(": {error}")),
+                Attempt::Granted(_) | Attempt::Interrupted(_) => break,
+            };
+            let has_failed = !cause.is_empty();
+            if noted.replace(has_failed) != Some(has_failed) && (has_failed || is_terminal()) {
+                note(format!("waiting for the lock {}{cause}", self.key));
+            }
+            attempt = match self.events.recv_timeout(left().min(pause)) {
                 Ok(Event::Signal(received)) => Attempt::Interrupted(received.signal),
                 Ok(Event::Orphaned) => Attempt::Interrupted(Signal::SIGTERM),
-                Ok(Event::Watched(Some(_)) | Event::Witnessed(..)) if !left.is_zero() => continue,
+                Ok(Event::Watched(Some(_)) | Event::Witnessed(..)) => continue,
                 Ok(Event::Unwatched) => {
                     recheck = RECHECK_UNWATCHED;
                     continue;
                 }
-                _ => self.attempt(RETRY_FOR.min(wait))?,
+                _ => self.attempt(RETRY_FOR.min(left()), left())?,
             };
         }
         Ok(attempt)
     }
 
-    fn attempt(&self, retry_for: Duration) -> Result<Attempt, Failure> {
+    fn attempt(&self, retry_for: Duration, wait: Duration) -> Result<Attempt, Failure> {
         let (key, ttl, numbered) = (self.key.clone(), self.args.ttl, self.args.fencing_number);
         let value = self.args.value.clone();
         let value = value.unwrap_or_else(|| new_request().into());
         let database = self.database.clone().with_retries(retry_for);
         self.in_background(move || {
-            let lease = database.try_lock_with_value(&key, value.as_bytes(), ttl, Duration::ZERO);
-            let grant = lease.and_then(|lease| lease.map(|it| grant(it, numbered)).transpose());
+            let end = Instant::now().checked_add(wait);
+            let lease = attempt_lock(&database, &key, value.as_bytes(), ttl, wait);
+            let grant =
+                lease.and_then(|lease| lease.map(|it| grant(it, numbered, end)).transpose());
             Some(Event::Attempted(grant))
         });
         let mut deferred = Vec::new();
@@ -148,8 +165,11 @@ impl<'a> Supervisor<'a> {
                     for event in deferred {
                         drop(self.sender.send(event));
                     }
-                    let grant = result.map_err(not_started)?;
-                    return Ok(grant.map_or(Attempt::Taken, Attempt::Granted));
+                    return match result {
+                        Ok(grant) => Ok(grant.map_or(Attempt::Taken, Attempt::Granted)),
+                        Err(error) if is_temporary(&error) => Ok(Attempt::Failed(error)),
+                        Err(error) => Err(not_started(error)),
+                    };
                 }
                 event => {
                     // Only the latest state of the key matters.
@@ -288,16 +308,29 @@ impl<'a> Supervisor<'a> {
     }
 }
 
-fn grant(lease: Lease, numbered: bool) -> Result<Grant, ClientError> {
-    let number = numbered.then(|| lease.fencing_number()).transpose();
+/// Keeps the lease while it retries for the number, until the wait's `end`.
+fn grant(lease: Lease, numbered: bool, end: Option<Instant>) -> Result<Grant, ClientError> {
+    let number = loop {
+        let number = numbered.then(|| lease.fencing_number()).transpose();
+        let may_retry = number.as_ref().is_err_and(|error| error.retry)
+            && end.is_none_or(|end| Instant::now() < end);
+        if !may_retry || lease.wait_lost(RECHECK_UNWATCHED).is_some() {
+            break number;
+        }
+    };
     let number = number.inspect_err(|_| drop(lease.release()))?;
     Ok(Grant { lease, number })
+}
+
+/// A failed condition means that the lock was lost before it had its number.
+fn is_temporary(error: &ClientError) -> bool {
+    error.retry || error.code() == Some(Code::ConditionFailed)
 }
 
 /// Whatever became of the key, the command has not run.
 fn not_started(error: ClientError) -> Failure {
     Failure {
-        exit: if error.retry || error.code() == Some(Code::ConditionFailed) {
+        exit: if is_temporary(&error) {
             Exit::Retry
         } else {
             Exit::BadInput

@@ -381,7 +381,7 @@ func (r request) onClient(db *kvdb.Client) (any, error) {
 			}
 		}
 		lease, err := take(ctx, r.Key, ms(*r.TTL))
-		if errors.Is(err, taken) {
+		if errors.Is(err, taken) && describe(err)["retry"] == false {
 			return nil, nil
 		}
 		return keep(lease, err)
