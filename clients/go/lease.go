@@ -8,7 +8,6 @@ import (
 	"strconv"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"time"
 )
 
@@ -45,8 +44,8 @@ type Lease struct {
 	end      context.CancelCauseFunc
 	// hasOtherMembers is whether the client has several servers, and a fleet granted the lease.
 	hasOtherMembers bool
-	// number is the fencing number, or 0 before the first use.
-	number atomic.Int64
+	// numbers holds the fencing numbers, by the key of their counter.
+	numbers sync.Map
 
 	mutex sync.Mutex
 	// sent is the earliest time at which the current lifetime can have begun on the server.
@@ -229,11 +228,20 @@ func (l *Lease) Fence() Op { return DeleteOp(l.key, IfMatch(l.dot), Seen()) }
 // The first call increments the key fencing-number below the lock's key, which is never deleted. It returns
 // [ErrConditionFailed] if the lock's key no longer belongs to this lease. Later calls return the same number.
 func (l *Lease) FencingNumber(ctx context.Context) (int64, error) {
-	if number := l.number.Load(); number != 0 {
-		return number, nil
+	return l.FencingNumberAt(ctx, l.key+"/fencing-number")
+}
+
+// FencingNumberAt is like [Lease.FencingNumber], but counts in this key, for example to keep the counter out of a listing of
+// leaders. All owners of the lock must use the same key.
+func (l *Lease) FencingNumberAt(ctx context.Context, key string) (int64, error) {
+	counter := normalKey(key)
+	if counter == normalKey(l.key) {
+		return 0, invalid("the fencing number needs another key than its lock %s", counter)
+	}
+	if number, found := l.numbers.Load(counter); found {
+		return number.(int64), nil
 	}
 	var last uint64
-	counter := l.key + "/fencing-number"
 	_, err := l.client.Update(ctx, counter, func(old *Entry) (_ []byte, err error) {
 		if last = 0; old != nil {
 			last, err = strconv.ParseUint(strings.TrimSpace(string(old.Value)), 10, 64)
@@ -250,8 +258,8 @@ func (l *Lease) FencingNumber(ctx context.Context) (int64, error) {
 	if _, err := l.client.Batch(ctx, []Op{l.Fence()}); err != nil {
 		return 0, err
 	}
-	l.number.CompareAndSwap(0, int64(last)+1)
-	return l.number.Load(), nil
+	number, _ := l.numbers.LoadOrStore(counter, int64(last)+1)
+	return number.(int64), nil
 }
 
 // Release stops renewing, and deletes the key unless it has passed to another owner. If the context has ended, as it often

@@ -928,6 +928,17 @@ def test_fencing_number_continues_from_a_valid_counter_only(user: User) -> None:
     assert lease("fencing_number") == 1001
 
 
+def test_fencing_number_can_be_counted_outside_the_prefix_of_its_lock(user: User) -> None:
+    db, key, counter = user.connect(), user.key("leaders/api"), user.key("numbers/api")
+    flags = ["--fencing-number", "--fencing-key", counter]
+    assert cli(user.fleet.admin.url, "lock", key, *flags, "printenv", "KVDB_LOCK_NUMBER").stdout == "1\n"
+    lease = db("lock", key, b"7", ttl_ms=HOUR_MS)
+    assert "another key" in lease.fails("fencing_number", f"{key}/").message
+    assert [lease("fencing_number", name) for name in (counter, f"{counter}/")] == [2, 2]
+    assert values(db("list", user.prefix)) == {key: b"7", counter: b"2"}
+    assert lease("fencing_number") == 1
+
+
 def test_waiter_watches_instead_of_polling(user: User) -> None:
     assert user.fleet.admin.request("PUT", "keys", params={"key": user.key()}).ok
     with Proxy(user.fleet.admin) as proxy, ThreadPoolExecutor() as threads:

@@ -32,7 +32,7 @@ A request has an `op`, and `on` names the object to call. A result with a `handl
 | watch | next | {kind, key, value, dot, expires_ms, cursor}, or null at the end |
 | map | snapshot | [{key, value}] |
 | lease | held; wait_lost: until_ms; release | Whether it is held; whether the owner was told by that Unix time |
-| | fencing_number; cancelled_release: wait_ms | The number; cancels the call after that time |
+| | fencing_number: key; cancelled_release: wait_ms | The number; cancels the call after that time |
 | registration | held | Whether it is registered |
 | all but a lease | close | |
 

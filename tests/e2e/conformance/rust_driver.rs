@@ -466,6 +466,9 @@ impl Driver {
             (Object::Lease(Async(it)), "wait_lost") => {
                 json!(timeout(left, it.lost()).await.is_ok())
             }
+            (Object::Lease(it), "fencing_number") if request.0["key"].is_string() => {
+                json!(call!(it, fencing_number_at(&request.key()?))?)
+            }
             (Object::Lease(it), "fencing_number") => json!(call!(it, fencing_number())?),
             (Object::Lease(Async(it)), "cancelled_release") => {
                 let limit = request.time("wait_ms").unwrap();

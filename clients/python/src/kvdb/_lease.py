@@ -12,7 +12,7 @@ from typing import NamedTuple, Self
 
 from ._errors import ConditionFailed, Error, LeaseLost, MaybeWritten
 from ._keys import Keys, condition, new_request, parse_written
-from ._model import Delete, Written, ttl_ms
+from ._model import Delete, Written, normal_key, ttl_ms
 from ._transport import Call, backoff
 
 # The part of the TTL by which an owner gives up early, for clock error and for its own reaction.
@@ -90,7 +90,7 @@ class AsyncLease:
         # The lifetime on the server began no earlier than this.
         self._sent = sent
         self._reason: str | None = None
-        self._number: int | None = None
+        self._numbers: dict[str, int] = {}
         self._ended = asyncio.Event()
         self._task = keys._transport.spawn(self._renew())
         self._task.add_done_callback(lambda _: self._end("the client was closed"))
@@ -162,13 +162,18 @@ class AsyncLease:
         """An op that changes nothing, and makes its batch fail unless the key still belongs to this lease."""
         return Delete(self.key, if_match=self.dot, seen=())
 
-    async def fencing_number(self) -> int:
+    async def fencing_number(self, key: str | None = None) -> int:
         """A number that is higher than that of every earlier owner, with which another system can reject their requests.
 
         The first call increments the key `fencing-number` below the lock's key, which is never deleted. It raises
         `ConditionFailed` if the lock's key no longer belongs to this lease. Later calls return the same number.
+
+        With `key`, it counts there instead, for example to keep the counter out of a listing of leaders. All owners of the
+        lock must use the same key.
         """
-        counter = f"{self.key}/fencing-number"
+        counter = normal_key(f"{self.key}/fencing-number" if key is None else key)
+        if counter == normal_key(self.key):
+            raise ValueError(f"the fencing number needs another key than its lock {counter}")
 
         def increment(old: bytes | None) -> bytes:
             if old is not None and not re.fullmatch(rb"[0-9]{1,18}", old.strip()):
@@ -177,12 +182,12 @@ class AsyncLease:
                 )
             return b"%d" % (int(old or 0) + 1)
 
-        if self._number is None:
+        if counter not in self._numbers:
             number = int(await self._keys.update(counter, increment) or 0)
             # Still the owner, so this increment precedes the next owner's. One batch could not span partitions.
             await self._keys.batch([self.fence])
-            self._number = self._number or number
-        return self._number
+            self._numbers.setdefault(counter, number)
+        return self._numbers[counter]
 
     async def wait_lost(self) -> None:
         """Returns once the lease is released or may be lost: before it expires, even if a request hangs."""

@@ -2,7 +2,7 @@
 
 #![expect(clippy::missing_errors_doc, reason = "as in the blocking client")]
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crdt::{Dot, Key};
@@ -94,7 +94,6 @@ impl AsyncLease {
             database: database.clone(),
             tenure: Mutex::new(tenure),
             changed: Notify::new(),
-            number: OnceLock::new(),
         });
         tokio::spawn(Arc::clone(&keeper).run());
         Self(keeper)
@@ -128,11 +127,20 @@ impl AsyncLease {
 
     /// A number that is higher than that of every earlier owner: see [`crate::Lease::fencing_number`].
     pub async fn fencing_number(&self) -> Result<u64, ClientError> {
-        if let Some(number) = self.0.number.get() {
+        self.number(None).await
+    }
+
+    /// As [`Self::fencing_number`], but counts in `key`: see [`crate::Lease::fencing_number_at`].
+    pub async fn fencing_number_at(&self, key: &Key) -> Result<u64, ClientError> {
+        self.number(Some(key)).await
+    }
+
+    async fn number(&self, key: Option<&Key>) -> Result<u64, ClientError> {
+        let counter = self.0.tenure.lock().counter(key)?;
+        if let Some(number) = self.0.tenure.lock().numbers.get(&counter.key) {
             return Ok(*number);
         }
         let (database, options) = (&self.0.database, WriteOptions::default());
-        let counter = self.0.tenure.lock().counter()?;
         let updated = database.update(&counter.key, &options, Counter::increment);
         let number = counter.number(updated.await?.as_deref())?;
         let check = BatchRequest {
@@ -140,7 +148,8 @@ impl AsyncLease {
             durability: None,
         };
         database.apply(&check, &options).await?;
-        Ok(*self.0.number.get_or_init(|| number))
+        let mut tenure = self.0.tenure.lock();
+        Ok(*tenure.numbers.entry(counter.key).or_insert(number))
     }
 
     /// Stops renewing, and deletes the key unless it has passed to another owner. If the call is cancelled, a task finishes it.
@@ -181,7 +190,6 @@ struct Keeper {
     database: AsyncDatabase,
     tenure: Mutex<Tenure>,
     changed: Notify,
-    number: OnceLock<u64>,
 }
 
 impl Keeper {

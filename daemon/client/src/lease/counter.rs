@@ -16,7 +16,15 @@ pub(crate) struct Counter {
 }
 
 impl Counter {
-    pub(crate) fn of(lock: &Key) -> Result<Self, ClientError> {
+    pub(crate) fn of(lock: &Key, chosen: Option<&Key>) -> Result<Self, ClientError> {
+        if chosen == Some(lock) {
+            return Err(ClientError::bad_input(format!(
+                "the fencing number needs another key than its lock {lock}"
+            )));
+        }
+        if let Some(key) = chosen.cloned() {
+            return Ok(Self { key });
+        }
         let key = Key::parse(&format!("{lock}/fencing-number")).map_err(|error| {
             ClientError::bad_input(format!("cannot append /fencing-number to {lock}: {error}"))
         })?;

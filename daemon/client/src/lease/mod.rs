@@ -5,7 +5,7 @@ pub(crate) mod race;
 pub(crate) mod tenure;
 pub(crate) mod waiter;
 
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use crdt::{Dot, Key};
@@ -147,7 +147,6 @@ impl Lease {
             tenure: Mutex::new(acquire(database, spec, wait)?),
             database: database.clone(),
             changed: Condvar::new(),
-            number: OnceLock::new(),
         });
         let lease = Self(Arc::clone(&keeper));
         std::thread::spawn(move || keeper.run());
@@ -190,11 +189,24 @@ impl Lease {
     /// # Errors
     /// As [`Database::update`], or a failed condition if the key no longer belongs to this lease. The call can be repeated.
     pub fn fencing_number(&self) -> Result<u64, ClientError> {
-        if let Some(number) = self.0.number.get() {
+        self.number(None)
+    }
+
+    /// As [`Self::fencing_number`], but counts in `key`, for example to keep the counter out of a listing of leaders. All owners
+    /// of the lock must use the same key.
+    ///
+    /// # Errors
+    /// As [`Self::fencing_number`], or if `key` is the lock's.
+    pub fn fencing_number_at(&self, key: &Key) -> Result<u64, ClientError> {
+        self.number(Some(key))
+    }
+
+    fn number(&self, key: Option<&Key>) -> Result<u64, ClientError> {
+        let counter = self.0.tenure().counter(key)?;
+        if let Some(number) = self.0.tenure().numbers.get(&counter.key) {
             return Ok(*number);
         }
         let (database, options) = (&self.0.database, WriteOptions::default());
-        let counter = self.0.tenure().counter()?;
         let updated = database.update(&counter.key, &options, Counter::increment)?;
         let number = counter.number(updated.as_deref())?;
         let check = BatchRequest {
@@ -202,7 +214,8 @@ impl Lease {
             durability: None,
         };
         database.apply(&check, &options)?;
-        Ok(*self.0.number.get_or_init(|| number))
+        let mut tenure = self.0.tenure();
+        Ok(*tenure.numbers.entry(counter.key).or_insert(number))
     }
 
     /// Stops renewing, and deletes the key unless it has passed to another owner.
@@ -249,7 +262,6 @@ struct Keeper {
     database: Database,
     tenure: Mutex<Tenure>,
     changed: Condvar,
-    number: OnceLock<u64>,
 }
 
 impl Keeper {

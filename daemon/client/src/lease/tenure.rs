@@ -4,6 +4,7 @@
 //! relies on it for a *term* of at most a minute. It renews after a third of the term, and gives up a fifth before its end,
 //! to allow for clock error and its own reaction.
 
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::time::{Duration, Instant};
 
@@ -203,6 +204,7 @@ impl Spec {
         Ok(Tenure {
             spec: self.clone(),
             dot: receipt.dot()?,
+            numbers: BTreeMap::new(),
             in_fleet: receipt.durability.is_some(),
             phase: Phase::Held {
                 since: sent,
@@ -259,6 +261,8 @@ enum Phase {
 pub(crate) struct Tenure {
     spec: Spec,
     pub(crate) dot: Dot,
+    /// The fencing numbers, by the key of their counter.
+    pub(crate) numbers: BTreeMap<Key, u64>,
     in_fleet: bool,
     phase: Phase,
     backoff: Backoff,
@@ -369,8 +373,8 @@ impl Tenure {
         }
     }
 
-    pub(crate) fn counter(&self) -> Result<Counter, ClientError> {
-        Counter::of(&self.spec.key)
+    pub(crate) fn counter(&self, chosen: Option<&Key>) -> Result<Counter, ClientError> {
+        Counter::of(&self.spec.key, chosen)
     }
 
     /// A conditional delete of no sibling.

@@ -59,6 +59,9 @@ pub(super) struct LockArgs {
     value: Option<OsString>,
     #[arg(long, help = FENCING_NUMBER_HELP)]
     fencing_number: bool,
+    /// Count the fencing number in this key instead; all owners must use the same one
+    #[arg(long, value_name = "KEY", requires = "fencing_number")]
+    fencing_key: Option<String>,
     #[command(flatten)]
     client: ClientArgs,
 }

@@ -146,14 +146,19 @@ impl<'a> Supervisor<'a> {
 
     fn attempt(&self, retry_for: Duration, wait: Duration) -> Result<Attempt, Failure> {
         let (key, ttl, numbered) = (self.key.clone(), self.args.ttl, self.args.fencing_number);
+        let counter = self.args.fencing_key.as_deref();
+        let counter = counter.map(crate::cli::key::parse).transpose()?;
+        let number = move |lease: &Lease| match &counter {
+            Some(key) => lease.fencing_number_at(key).map(Some),
+            None => numbered.then(|| lease.fencing_number()).transpose(),
+        };
         let value = self.args.value.clone();
         let value = value.unwrap_or_else(|| new_request().into());
         let database = self.database.clone().with_retries(retry_for);
         self.in_background(move || {
             let end = Instant::now().checked_add(wait);
             let lease = attempt_lock(&database, &key, value.as_bytes(), ttl, wait);
-            let grant =
-                lease.and_then(|lease| lease.map(|it| grant(it, numbered, end)).transpose());
+            let grant = lease.and_then(|lease| lease.map(|it| grant(it, number, end)).transpose());
             Some(Event::Attempted(grant))
         });
         let mut deferred = Vec::new();
@@ -309,9 +314,13 @@ impl<'a> Supervisor<'a> {
 }
 
 /// Keeps the lease while it retries for the number, until the wait's `end`.
-fn grant(lease: Lease, numbered: bool, end: Option<Instant>) -> Result<Grant, ClientError> {
+fn grant(
+    lease: Lease,
+    number: impl Fn(&Lease) -> Result<Option<u64>, ClientError>,
+    end: Option<Instant>,
+) -> Result<Grant, ClientError> {
     let number = loop {
-        let number = numbered.then(|| lease.fencing_number()).transpose();
+        let number = number(&lease);
         let may_retry = number.as_ref().is_err_and(|error| error.retry)
             && end.is_none_or(|end| Instant::now() < end);
         if !may_retry || lease.wait_lost(RECHECK_UNWATCHED).is_some() {

@@ -219,6 +219,9 @@ func (r request) onLease(lease *kvdb.Lease) (any, error) {
 		defer cancel()
 		return nil, lease.Release(limited)
 	case "fencing_number":
+		if r.Key != "" {
+			return lease.FencingNumberAt(ctx, r.Key)
+		}
 		return lease.FencingNumber(ctx)
 	case "wait_lost":
 		select {
