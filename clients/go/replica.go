@@ -15,6 +15,9 @@ type Backlog struct {
 	OfflineSeconds *int64 `json:"offline_seconds"`
 	// ExcludedWrites counts, by database, the writes that the grant no longer allows.
 	ExcludedWrites map[string]int64 `json:"excluded_writes"`
+	// DroppedValues counts the expired and deleted values that the replica has ever dropped for lack of space, before the
+	// fleet confirmed them.
+	DroppedValues int64 `json:"dropped_values"`
 }
 
 // Backlog reports what the server, an edge replica, has yet to send in all its databases.

@@ -325,6 +325,13 @@ def test_replica_reports_its_backlog_and_waits_until_it_is_sent(users: list[User
     step()
 
 
+def test_backlog_counts_dropped_values_if_the_replica_reports_them(user: User) -> None:
+    older: dict[str, object] = {"unsent_writes": 1, "offline_seconds": 2, "excluded_writes": {}}
+    with Member("replica") as replica:
+        for replica.document, count in (older, 0), (older | {"dropped_values": 3}, 3):
+            assert user.connect([replica.url])("backlog") == older | {"dropped_values": count}
+
+
 def test_update_keeps_unordered_siblings_and_resolve_merges_them(user: User) -> None:
     db, key = user.connect(), user.key()
     assert (db("siblings", key), db("resolve", key)) == ([], None)

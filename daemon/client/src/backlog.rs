@@ -17,6 +17,9 @@ pub struct Backlog {
     pub offline_seconds: Option<u64>,
     /// The writes that the grant no longer allows, by database.
     pub excluded_writes: BTreeMap<String, u64>,
+    /// The expired and deleted values that the replica has ever dropped for lack of space, before the fleet confirmed them.
+    #[serde(default)]
+    pub dropped_values: u64,
 }
 
 impl Client {

@@ -16,7 +16,7 @@ A request has an `op`, and `on` names the object to call. A result with a `handl
 | | scan: as list, and start limit keys_only delimiter regex | [[key or prefix, size, value as text]] |
 | | head: key READ; get_many: keys READ | [dot, size, expires_ms] or null; [{value, dot} or null] |
 | | write_many: ops; delete_prefix: key | [{dot} or an error]; the number of keys |
-| | backlog: timeout_ms, with which it waits | {unsent_writes, offline_seconds, excluded_writes} |
+| | backlog: timeout_ms, with which it waits | {unsent_writes, offline_seconds, excluded_writes, dropped_values} |
 | | churn: key limit | That often, ends a watch at once, and cancels calls ever later |
 | | put: key value ttl_ms if_absent if_match seen WRITE | {dot, confirmed} |
 | | delete: key if_match seen WRITE; touch: key ttl_ms if_match WRITE | Whether the key had a value |

@@ -207,6 +207,8 @@ class Member(ThreadingHTTPServer):
         self.searches = self.writes = 0
         self.write_status = self.ready_status = 200
         self.hangs = False
+        self.document: object = {}
+        """The response to every read."""
         self.closed = threading.Event()
         threading.Thread(target=self.serve_forever, args=[0.02], daemon=True).start()
 
@@ -225,7 +227,7 @@ class MemberHandler(BaseHTTPRequestHandler):
         if self.server.hangs and is_search:
             self.server.closed.wait()
         else:
-            self.respond(self.server.ready_status, self.server.peer, {})
+            self.respond(self.server.ready_status, self.server.peer, self.server.document)
 
     def do_PUT(self) -> None:
         self.server.writes += 1

@@ -449,7 +449,7 @@ impl Driver {
                     Some(limit) => call!(&**client, wait_sent(limit))?,
                     None => call!(&**client, backlog())?,
                 };
-                json!({"unsent_writes": it.unsent_writes, "offline_seconds": it.offline_seconds, "excluded_writes": it.excluded_writes})
+                json!({"unsent_writes": it.unsent_writes, "offline_seconds": it.offline_seconds, "excluded_writes": it.excluded_writes, "dropped_values": it.dropped_values})
             }
             (Object::Database(db, _), _) => {
                 let db = db.clone();

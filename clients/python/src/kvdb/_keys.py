@@ -101,7 +101,9 @@ def parse_written(_: Headers, body: bytes) -> Written:
 
 def parse_backlog(_: Headers, body: bytes) -> Backlog:
     fields = json.loads(body)
-    return Backlog(fields["unsent_writes"], fields["offline_seconds"], fields["excluded_writes"])
+    return Backlog(
+        fields["unsent_writes"], fields["offline_seconds"], fields["excluded_writes"], fields.get("dropped_values", 0)
+    )
 
 
 class Keys:

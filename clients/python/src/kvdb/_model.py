@@ -43,11 +43,14 @@ class Backlog:
 
     `unsent_writes` counts the commits that the fleet has not confirmed, and is None while that is unknown.
     `offline_seconds` is None while online. `excluded_writes` counts, by database, those that the grant no longer allows.
+    `dropped_values` counts the expired and deleted values that the replica has ever dropped for lack of space, before the
+    fleet confirmed them.
     """
 
     unsent_writes: int | None
     offline_seconds: int | None
     excluded_writes: Mapping[str, int]
+    dropped_values: int = 0
 
 
 @dataclass(frozen=True, slots=True)
