@@ -1,4 +1,4 @@
-"""Runs the programs of docs/readings.md through the failures that it lists. Needs root, to give the device a small disk."""
+"""Runs the programs of docs/guide/readings.md through the failures that it lists. Needs root, to give the device a small disk."""
 
 import re
 import secrets
@@ -21,7 +21,9 @@ CLIENT = str(ROOT / "clients/python/src")
 
 @pytest.fixture
 def programs(tmp_path: Path) -> Path:
-    sources = re.findall(r"^```python\n(.*?)^```", (ROOT / "docs/readings.md").read_text(), re.DOTALL | re.MULTILINE)
+    sources = re.findall(
+        r"^```python\n(.*?)^```", (ROOT / "docs/guide/readings.md").read_text(), re.DOTALL | re.MULTILINE
+    )
     for name, source in zip(["device.py", "archive.py"], sources, strict=True):
         (tmp_path / name).write_text(source)
     (tmp_path / "kvdb").symlink_to(BINARY)

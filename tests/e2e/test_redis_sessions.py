@@ -18,7 +18,7 @@ FRAMEWORKS = ["django", "express"]
 
 
 def snippet(language: str) -> str:
-    manual = (ROOT / "docs/redis.md").read_text()
+    manual = (ROOT / "docs/clients/redis.md").read_text()
     (code,) = re.findall(rf"^```{language}\n(.*?)^```", manual, re.DOTALL | re.MULTILINE)
     return str(code)
 

@@ -17,7 +17,7 @@ from conformance.packages import Packages
 
 
 def snippets(language: str) -> list[str]:
-    manual = (ROOT / "docs/other-languages.md").read_text()
+    manual = (ROOT / "docs/clients/python-go.md").read_text()
     return re.findall(rf"^```{language}\n(.*?)^```", manual, re.DOTALL | re.MULTILINE)
 
 
@@ -76,7 +76,7 @@ def free_ports(length: int) -> int:
 
 def test_shop_guide_prints_the_documented_output(packages: Packages, tmp_path: Path) -> None:
     """Runs the `sh` blocks in one shell. A `text` block is the expected output of the block before it."""
-    guide = (ROOT / "docs/shops.md").read_text().replace("PORT=7100", f"PORT={free_ports(20)}")
+    guide = (ROOT / "docs/guide/shops.md").read_text().replace("PORT=7100", f"PORT={free_ports(20)}")
     blocks = list(enumerate(re.findall(r"^```(\w+)\n(.*?)^```", guide, re.DOTALL | re.MULTILINE)))
     (till,) = (code for _, (language, code) in blocks if language == "python")
     (tmp_path / "till.py").write_text(till)

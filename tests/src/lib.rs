@@ -31,5 +31,5 @@ pub fn database_client(node: &Node, name: &str) -> Database {
 struct Readme;
 
 #[cfg(doctest)]
-#[doc = include_str!("../../docs/libraries.md")]
+#[doc = include_str!("../../docs/clients/rust.md")]
 struct Libraries;

@@ -1,4 +1,4 @@
-"""Installs the clients outside the checkout from a git URL, as docs/other-languages.md says."""
+"""Installs the clients outside the checkout from a git URL, as docs/clients/python-go.md says."""
 
 import shutil
 import sys

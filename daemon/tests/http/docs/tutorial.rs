@@ -62,7 +62,7 @@ fn log_tails(dir: &Path) -> String {
 
 #[test]
 fn tutorial_commands_succeed_and_print_the_documented_output() {
-    check("docs/tutorial.md");
+    check("docs/guide/tutorial.md");
 }
 
 fn check(path: &str) {
