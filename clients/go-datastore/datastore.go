@@ -78,7 +78,7 @@ func (d *Datastore) Close() error {
 	return nil
 }
 
-// Query lists a prefix in pages, which share no snapshot. Filters run in the client, and an order other than by key reads
+// Query streams a prefix, as [kvdb.Client.List] does. Filters run in the client, and an order other than by key reads
 // all matches into memory.
 func (d *Datastore) Query(ctx context.Context, q query.Query) (query.Results, error) {
 	var options []kvdb.Option

@@ -123,6 +123,8 @@ type problem struct {
 	Retry, Final          bool
 }
 
+func (p *problem) Error() string { return p.Detail }
+
 // Servers name the key of a failed condition only in the text.
 var conditionPattern = regexp.MustCompile(`(?s)^the condition on (.*) does not hold: `)
 

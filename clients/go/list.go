@@ -15,8 +15,8 @@ import (
 
 const maxPageRecords = 1000
 
-// List yields the entries below a prefix in key order, and ends after an error.
-// Each page of up to 1,000 entries is read from its own snapshot.
+// List yields the entries below a prefix in key order, from one snapshot of the database or of each partition.
+// The entries are streamed. If the server fails after the first was yielded, the listing ends with an error, unless it is [Paged].
 // It also takes [After], [Start], [Reverse], [Limit], [KeysOnly], [Delimiter] and [Regex].
 func (c *Client) List(ctx context.Context, prefix string, options ...Option) iter.Seq2[Entry, error] {
 	return func(yield func(Entry, error) bool) {
@@ -27,11 +27,13 @@ func (c *Client) List(ctx context.Context, prefix string, options ...Option) ite
 }
 
 func (c *Client) list(ctx context.Context, prefix string, options []Option, yield func(Entry, error) bool) error {
-	params, err := collect(options, readOptions+"after start reverse limit keys_only delimiter regex")
+	params, err := collect(options, readOptions+"after start reverse limit keys_only delimiter regex paged")
 	if err != nil {
 		return err
 	}
 	start, direction, left := params.Get("start"), 1, math.MaxInt
+	paged := params.Has("paged")
+	params.Del("paged")
 	params.Del("start")
 	params.Set("prefix", prefix)
 	if params.Has("reverse") {
@@ -45,6 +47,18 @@ func (c *Client) list(ctx context.Context, prefix string, options []Option, yiel
 			return err
 		}
 	}
+	// A key may have been written just before the start, between the two requests.
+	isEarly := func(entry Entry) bool {
+		coversStart := entry.IsPrefix() && strings.HasPrefix(start, entry.Key)
+		return start != "" && !coversStart && direction*strings.Compare(entry.Key, start) < 0
+	}
+	if !paged {
+		// A server accepts no higher limit.
+		if int64(left) > math.MaxUint32 {
+			params.Del("limit")
+		}
+		return c.listSnapshot(ctx, params, isEarly, yield)
+	}
 	for {
 		params.Set("limit", strconv.Itoa(min(left, maxPageRecords)))
 		entries, next, err := c.page(ctx, params)
@@ -53,9 +67,7 @@ func (c *Client) list(ctx context.Context, prefix string, options []Option, yiel
 		}
 		slices.SortFunc(entries, func(a, b Entry) int { return direction * strings.Compare(a.Key, b.Key) })
 		for _, entry := range entries {
-			// A key may have been written just before the start, between the two requests.
-			coversStart := entry.IsPrefix() && strings.HasPrefix(start, entry.Key)
-			if start != "" && !coversStart && direction*strings.Compare(entry.Key, start) < 0 {
+			if isEarly(entry) {
 				continue
 			}
 			if left--; !yield(entry, nil) || left == 0 {

@@ -95,6 +95,10 @@ func Delimiter() Option { return Option{name: "delimiter", value: "/"} }
 // Regex lists only the keys that match a regular expression.
 func Regex(pattern string) Option { return Option{name: "regex", value: pattern} }
 
+// Paged reads each page of up to 1,000 entries from its own snapshot, so the listing can show a part of a batch. It then
+// survives the failure of its server, and holds none of the server's listing slots between pages.
+func Paged() Option { return Option{name: "paged", value: "true"} }
+
 // Reverse lists in descending order.
 func Reverse() Option { return Option{name: "reverse", value: "true"} }
 

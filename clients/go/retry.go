@@ -264,6 +264,9 @@ func (c *Client) attempt(parent context.Context, server *server, call call, read
 		}
 	}
 	abort(nil)
+	if reported, ok := err.(*problem); ok {
+		return reported.asError()
+	}
 	failure := temporary(NotWritten, "cannot reach %s: %w", server.url, err)
 	if failure.misconfigured = isTLSRefusal(err); sent.Load() && !failure.misconfigured {
 		failure = temporary(MaybeWritten, "no valid response from %s: %w", server.url, err)

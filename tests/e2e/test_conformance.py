@@ -239,12 +239,36 @@ def test_list_crosses_pages_in_both_directions(user: User) -> None:
     db("batch", ops=[put_op(key, key.encode()) for key in [*keys, user.prefix, user.prefix + "x/key"]])
     assert [entry["value"].decode() for entry in db("list", user.prefix)] == keys
     assert [entry["key"] for entry in db("list", user.prefix, reverse=True, after=keys[-1])] == keys[-2::-1]
-    assert [key for key, *_ in db("scan", user.prefix, start=keys[5], limit=1050)] == keys[5:1055]
+    for paged in False, True:
+        assert [key for key, *_ in db("scan", user.prefix, start=keys[5], limit=1050, paged=paged)] == keys[5:1055]
 
 
-def test_listing_takes_a_start_a_limit_and_filters(user: User) -> None:
+def test_listing_shows_one_moment_or_fails(user: User) -> None:
+    def lines(change: Callable[[list[bytes]], list[bytes]]) -> Callable[[bytes], bytes]:
+        return lambda body: b"".join(change(body.splitlines(keepends=True)))
+
+    admin, data = user.fleet.admin, {user.key(f"{index:04}"): b"v" * 500 for index in range(2500)}
+    user.connect()("batch", ops=list(map(put_op, data, data.values())))
+    problem = {"type": "", "title": "", "detail": "no slot", "outcome": "not_written", "retry": True}
+    failure = json.dumps({"error": problem | {"code": "queue_full", "status": 429}}).encode() + b"\n"
+    with Proxy(admin) as proxy:
+        db = user.connect([proxy.url], retry_ms=0)
+        proxy.after_read = lambda: admin.put(max(data), b"later")
+        assert values(db("list", user.prefix)) == data
+        for proxy.rewrite, cause in [
+            (lines(lambda sent: sent[:-1]), "incomplete"),
+            (lines(lambda sent: sent[1:]), "incomplete"),
+            (lines(lambda sent: [*sent[:-1], failure]), "no slot"),
+            (lines(lambda _: [failure]), "no slot"),
+        ]:
+            error = db.fails("list", user.prefix)
+            assert (error.outcome, error.retry, cause in error.message) == ("not_written", True, True), error
+
+
+@pytest.mark.parametrize("paged", [False, True])
+def test_listing_takes_a_start_a_limit_and_filters(user: User, paged: bool) -> None:
     def names(start: str | None = None, **options: Any) -> str:
-        found = db("scan", user.prefix, start=start and user.key(start), **options)
+        found = db("scan", user.prefix, start=start and user.key(start), paged=paged, **options)
         return " ".join(key.removeprefix(user.key("")) for key, *_ in found)
 
     db = user.connect()

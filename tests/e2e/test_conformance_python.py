@@ -6,6 +6,7 @@ import os
 import sys
 import threading
 import time
+import tracemalloc
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -108,6 +109,29 @@ def test_dropped_client_ends_its_thread_once_nothing_needs_it(node: Node) -> Non
     assert next(watch).key == "/k"
     del watch
     wait_until(lambda: set(threading.enumerate()) <= before)
+
+
+def test_unfinished_listing_is_streamed_and_ends_with_its_iterator_or_client(node: Node) -> None:
+    async def close_midway() -> None:
+        async with kvdb.AsyncClient(node.url) as db:
+            await anext(entries := db.list())
+        with pytest.raises(kvdb.Error, match="client is closed"):
+            _ = [entry async for entry in entries]
+
+    for number in range(24):
+        node.put(f"/{number}", b"v" * (1 << 19))
+    asyncio.run(close_midway())
+    with kvdb.Client(node.url) as db:
+        tracemalloc.start()
+        count, (_, peak) = sum(1 for _ in db.list()), tracemalloc.get_traced_memory()
+        tracemalloc.stop()
+        assert (count, peak < 8 << 20) == (24, True)
+        next(db.list())
+        wait_until(lambda: not db._inner._transport._tasks)
+        next(paged := db.list(paged=True))
+        node.kill()
+        node.start()
+        assert sum(1 for _ in paged) == 23
 
 
 def test_cancelled_close_still_ends_a_registration(node: Node) -> None:

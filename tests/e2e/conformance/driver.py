@@ -13,7 +13,7 @@ A request has an `op`, and `on` names the object to call. A result with a `handl
 | | reset | Closes all clients |
 | client | get, siblings: key READ | ENTRY or null; [ENTRY] |
 | | list: key after reverse READ | [ENTRY] |
-| | scan: as list, and start limit keys_only delimiter regex | [[key or prefix, size, value as text]] |
+| | scan: as list, and start limit keys_only delimiter regex paged | [[key or prefix, size, value as text]] |
 | | head: key READ; get_many: keys READ | [dot, size, expires_ms] or null; [{value, dot} or null] |
 | | write_many: ops; delete_prefix: key | [{dot} or an error]; the number of keys |
 | | backlog: timeout_ms, with which it waits | {unsent_writes, offline_seconds, excluded_writes, dropped_values} |

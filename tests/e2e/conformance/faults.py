@@ -118,6 +118,7 @@ class Proxy(ThreadingHTTPServer):
         self.probe_delay = 0.0
         self.download_time = 0.0
         self.after_read: Callable[[], object] = lambda: None
+        self.rewrite: Callable[[bytes], bytes] = lambda body: body
         self.closed = threading.Event()
         threading.Thread(target=self.serve_forever, args=[0.02], daemon=True).start()
 
@@ -165,7 +166,7 @@ class ProxyHandler(BaseHTTPRequestHandler):
             proxy.after_read()
         if action == "forward":
             own = {name: value for name, value in response.headers.items() if name.startswith("kvdb-")}
-            self.respond(response.status_code, own, response.content)
+            self.respond(response.status_code, own, proxy.rewrite(response.content))
         elif action == "withhold_response":
             proxy.closed.wait()
         elif action == "bad_gateway":

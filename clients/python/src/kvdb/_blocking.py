@@ -7,7 +7,7 @@ import os
 import ssl
 import threading
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Any, Concatenate, Generic, Literal, ParamSpec, Self, TypeVar, Unpack
 
 from ._async import AsyncClient
@@ -285,10 +285,10 @@ class Client(Blocking[AsyncClient]):
     def list(
         self, prefix: str = "/", *, after: str | None = None, reverse: bool = False, **options: Unpack[ListOptions]
     ) -> Iterator[Entry]:
-        """Yields the entries below a prefix in key order. Each page of up to 1,000 is read from its own snapshot."""
-        listing = self._inner._listing(prefix, after, reverse, options)
-        while not listing.done:
-            yield from self._runner.run(listing.next_page())
+        """Yields the entries below a prefix in key order, from one snapshot; see `AsyncClient.list`."""
+        with closing(self._inner._listing(prefix, after, reverse, options)) as listing:
+            while not listing.done:
+                yield from self._runner.run(listing.next_page())
 
     def update(
         self, key: str, change: Callable[[bytes | None], Value | None], *, ttl: Duration | None = None

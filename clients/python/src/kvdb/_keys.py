@@ -6,6 +6,7 @@ import re
 import secrets
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from contextlib import closing
 from typing import Any, TypedDict, Unpack
 
 from ._errors import ConditionFailed, Error, from_problem
@@ -58,6 +59,9 @@ class ListOptions(ReadOptions, total=False):
     """Collapse deeper keys into common prefixes; see `Entry.is_prefix`."""
     regex: str | None
     """Yield only the keys that match."""
+    paged: bool
+    """Read each page of up to 1,000 entries from its own snapshot, so the listing can show a part of a batch. It then
+    survives the failure of its server, and holds none of the server's listing slots between pages."""
 
 
 class WriteOptions(TypedDict, total=False):
@@ -179,18 +183,22 @@ class Keys:
     async def list(
         self, prefix: str = "/", *, after: str | None = None, reverse: bool = False, **options: Unpack[ListOptions]
     ) -> AsyncIterator[Entry]:
-        """Yields the entries below a prefix in key order. Each page of up to 1,000 is read from its own snapshot."""
-        listing = self._listing(prefix, after, reverse, options)
-        while not listing.done:
-            for entry in await listing.next_page():
-                yield entry
+        """Yields the entries below a prefix in key order, from one snapshot of the database or of each partition.
+
+        The entries are streamed. If the server fails after the first was yielded, the iteration raises `Error`, unless it
+        is `paged`. Close or drop an iterator that you do not finish.
+        """
+        with closing(self._listing(prefix, after, reverse, options)) as listing:
+            while not listing.done:
+                for entry in await listing.next_page():
+                    yield entry
 
     def _listing(self, prefix: str, after: str | None, reverse: bool, options: ListOptions) -> Listing:
         params = option_params(options, ListOptions)
-        start, limit = params.pop("start", None), params.pop("limit", None)
+        start, limit, paged = params.pop("start", None), params.pop("limit", None), params.pop("paged", False)
         delimiter = "/" if options.get("delimiter") else None
         params.update(prefix=checked_key(prefix), after=after, reverse=reverse, delimiter=delimiter)
-        return Listing(self._transport, params, start, limit)
+        return Listing(self._transport, params, start, limit, paged)
 
     async def put(
         self,

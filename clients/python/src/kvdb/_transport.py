@@ -131,6 +131,10 @@ class Transport:
         if self.forked:
             raise Error(FORKED)
 
+    def check_open(self) -> None:
+        if self._closed:
+            raise Error("the client is closed")
+
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Runs a task until it ends or the transport closes."""
         task = asyncio.create_task(work)
@@ -348,8 +352,7 @@ class Transport:
         return str(int(now) + round(max_delay * 1000))
 
     async def attempt(self, server: Server, call: Call, read: Callable[[Response], Awaitable[T]]) -> T:
-        if self._closed:
-            raise Error("the client is closed")
+        self.check_open()
         target, sent = self._target(call), False
         if self._max_delay is not None and call.is_change:
             not_after = await self._not_after(server, self._max_delay)

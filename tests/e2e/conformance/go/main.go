@@ -28,7 +28,7 @@ type request struct {
 	At, After, Start, Request, Durability *string
 	Stale, Confirmed, Reverse, Exact      bool
 	Regex                                 *string
-	Delimiter                             bool
+	Delimiter, Paged                      bool
 	Limit                                 int
 	Amount                                int64
 
@@ -115,6 +115,7 @@ func (r request) options() (options []kvdb.Option) {
 	flag(r.Seen != nil, kvdb.Seen(r.Seen...))
 	flag(r.KeysOnly, kvdb.KeysOnly())
 	flag(r.Delimiter, kvdb.Delimiter())
+	flag(r.Paged, kvdb.Paged())
 	flag(r.Limit > 0, kvdb.Limit(r.Limit))
 	text(r.At, kvdb.At)
 	text(r.After, kvdb.After)
