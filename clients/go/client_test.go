@@ -74,6 +74,41 @@ func TestCancelledWriteIsMaybeWrittenOnlyOnceSent(t *testing.T) {
 	}
 }
 
+func TestLocalMapSignalsChangesAndOutages(t *testing.T) {
+	events := make(chan string, 1)
+	db := mock(t, func(response http.ResponseWriter, request *http.Request) {
+		response.Header().Set("Content-Type", "text/event-stream")
+		for {
+			select {
+			case kind := <-events:
+				must(io.WriteString(response, "id: 1\nevent: "+kind+"\ndata: {\"key\": \"/a/b\", \"value\": \"v\"}\n\n"))
+				if response.(http.Flusher).Flush(); kind == "end" {
+					return
+				}
+			case <-request.Context().Done():
+				return
+			}
+		}
+	})
+	events <- "listed"
+	local := must(db.LocalMap(ctx, "/a"))
+	for _, step := range []struct {
+		kind, value string
+		stale       bool
+	}{{"put", "v", false}, {"end", "v", true}, {"position", "v", false}, {"delete", "", false}} {
+		changed := local.Changed()
+		events <- step.kind
+		<-changed
+		if value, _ := local.Get("a//b"); string(value) != step.value || local.Stale() != step.stale {
+			t.Errorf("got %q and %v, want %v", value, local.Stale(), step)
+		}
+	}
+	local.Close()
+	if <-local.Changed(); !local.Stale() {
+		t.Error("a closed map is not stale")
+	}
+}
+
 func TestUpdateWritesNothingIfTheChangeFails(t *testing.T) {
 	db := mock(t, func(response http.ResponseWriter, request *http.Request) {
 		if request.Method != http.MethodGet {

@@ -19,16 +19,21 @@ type LocalMap struct {
 	mutex sync.RWMutex
 	// values is nil until the first listing is complete.
 	values map[string][]byte
+	// complete is false during a listing.
+	connected, complete bool
+	// changed is replaced at each change, and stays closed once the map has ended.
+	changed chan struct{}
 }
 
 // LocalMap lists a prefix into memory, and keeps that copy current until the context ends or the map is closed.
 func (c *Client) LocalMap(ctx context.Context, prefix string) (*LocalMap, error) {
-	m := &LocalMap{client: c, listed: make(chan struct{})}
+	m := &LocalMap{client: c, listed: make(chan struct{}), changed: make(chan struct{})}
 	m.ctx, m.stop = c.bind(ctx)
 	go func() {
 		for {
 			if err := m.follow(prefix); m.values == nil || !asError(err).Retry || !sleep(m.ctx, time.Second) {
 				m.stop(err)
+				close(m.changed)
 				return
 			}
 		}
@@ -48,7 +53,7 @@ func (m *LocalMap) Get(key string) ([]byte, error) {
 	}
 	m.mutex.RLock()
 	defer m.mutex.RUnlock()
-	if value, found := m.values[key]; found {
+	if value, found := m.values[normalKey(key)]; found {
 		return value, nil
 	}
 	return nil, invalid("%w: %s", ErrNotFound, key)
@@ -62,6 +67,35 @@ func (m *LocalMap) Snapshot() (map[string][]byte, error) {
 	m.mutex.RLock()
 	defer m.mutex.RUnlock()
 	return maps.Clone(m.values), nil
+}
+
+// Stale reports whether the map has ended, has lost its server, or is listing again. Even a connected map lags behind the
+// latest writes.
+func (m *LocalMap) Stale() bool {
+	m.mutex.RLock()
+	defer m.mutex.RUnlock()
+	return !m.connected || !m.complete || m.err() != nil
+}
+
+// Changed returns a channel that is closed once the contents or [LocalMap.Stale] may have changed, or the map has ended.
+// Call it before reading the contents.
+func (m *LocalMap) Changed() <-chan struct{} {
+	m.mutex.RLock()
+	defer m.mutex.RUnlock()
+	return m.changed
+}
+
+// notify needs the mutex.
+func (m *LocalMap) notify() {
+	close(m.changed)
+	m.changed = make(chan struct{})
+}
+
+func (m *LocalMap) set(state *bool, value bool) {
+	m.mutex.Lock()
+	defer m.mutex.Unlock()
+	*state = value
+	m.notify()
 }
 
 // Close stops the map's watch.
@@ -78,11 +112,17 @@ func (m *LocalMap) err() error {
 }
 
 func (m *LocalMap) follow(prefix string) error {
-	watch, err := m.client.Watch(m.ctx, prefix)
+	watch, err := m.client.watch(m.ctx, prefix, nil, func(connected bool) { m.set(&m.connected, connected) })
 	if err != nil {
 		return err
 	}
-	defer watch.Close()
+	defer func() {
+		watch.Close()
+		// Once its channel is closed, the watch no longer reports its connection.
+		for range watch.Events() {
+		}
+		m.set(&m.complete, false)
+	}()
 	// Readers see a listing only once it is complete.
 	values := map[string][]byte{}
 	for event := range watch.Events() {
@@ -102,12 +142,15 @@ func (m *LocalMap) follow(prefix string) error {
 		case EventDelete:
 			delete(values, event.Key)
 		case EventReset:
-			values = map[string][]byte{}
+			values, m.complete = map[string][]byte{}, false
 		case EventListed:
 			if m.values == nil {
 				close(m.listed)
 			}
-			m.values = values
+			m.values, m.complete = values, true
+		}
+		if m.complete || event.Kind == EventReset {
+			m.notify()
 		}
 		m.mutex.Unlock()
 	}

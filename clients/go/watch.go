@@ -39,11 +39,19 @@ type Watch struct {
 	ctx    context.Context
 	stop   context.CancelCauseFunc
 	events chan Event
+	// onConnection is told when the watch gains or loses its server.
+	onConnection func(connected bool)
 }
 
 // Watch lists the keys below a prefix and then reports their changes, until the context ends or the watch is closed.
 // It takes [From] and [Exact]. A resumed watch may repeat events.
+//
+// A prefix excludes the key of its name: without [Exact], a watch of /leader reports /leader/a, but never /leader.
 func (c *Client) Watch(ctx context.Context, prefix string, options ...Option) (*Watch, error) {
+	return c.watch(ctx, prefix, options, func(bool) {})
+}
+
+func (c *Client) watch(ctx context.Context, prefix string, options []Option, onConnection func(bool)) (*Watch, error) {
 	params, err := collect(append([]Option{From("list")}, options...), "from exact")
 	if err != nil {
 		return nil, err
@@ -54,7 +62,7 @@ func (c *Client) Watch(ctx context.Context, prefix string, options ...Option) (*
 	} else {
 		params.Set("prefix", prefix)
 	}
-	w := &Watch{client: c, params: params, events: make(chan Event, 64)}
+	w := &Watch{client: c, params: params, events: make(chan Event, 64), onConnection: onConnection}
 	w.ctx, w.stop = c.bind(ctx)
 	stream, err := w.connect()
 	if err != nil {
@@ -147,6 +155,8 @@ func (w *Watch) run(stream *body) error {
 // follow emits the server-sent events of one connection, and leaves the position to resume from.
 func (w *Watch) follow(stream *body) error {
 	defer stream.Close()
+	w.onConnection(true)
+	defer w.onConnection(false)
 	lines, fields := bufio.NewScanner(stream), map[string]string{}
 	lines.Buffer(nil, maxBodyBytes)
 	for lines.Scan() {

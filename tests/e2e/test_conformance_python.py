@@ -9,7 +9,7 @@ import time
 import tracemalloc
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -132,6 +132,46 @@ def test_unfinished_listing_is_streamed_and_ends_with_its_iterator_or_client(nod
         node.kill()
         node.start()
         assert sum(1 for _ in paged) == 23
+
+
+def test_watch_stays_usable_after_its_timeout(node: Node) -> None:
+    def has_event() -> bool:
+        with suppress(TimeoutError):
+            return next(watch).key == "/leader/a"
+        return False
+
+    with kvdb.Client(node.url) as db:
+        watch = db.watch("/leader", start="now", timeout=0.01)
+        db.put("/leader", "")
+        with pytest.raises(TimeoutError, match="exact=True"):
+            next(watch)
+        db.put("/leader/a", "")
+        wait_until(has_event)
+        with pytest.raises(TimeoutError):
+            list(db.watch_databases("*", timeout=0.01))
+
+
+def test_local_map_signals_changes_and_outages(node: Node) -> None:
+    def wait_for(colour: bytes, stale: bool) -> None:
+        version = local.version
+        while (local.get("config/colour"), local.stale) != (colour, stale):
+            version = local.wait_changed(version, TIMEOUT)
+
+    with kvdb.Client(node.url) as db, ThreadPoolExecutor() as threads:
+        local = db.local_map("/config")
+        with pytest.raises(TimeoutError):
+            local.wait_changed(local.version, 0.01)
+        for change, stale in (
+            (lambda: node.put("/config/colour", b"red"), False),
+            (node.kill, True),
+            (node.start, False),
+        ):
+            waiting = threads.submit(wait_for, b"red", stale)
+            change()
+            waiting.result()
+        waiting = threads.submit(wait_for, b"never", False)
+        local.close()
+        assert ("closed" in str(waiting.exception()), local.stale) == (True, True)
 
 
 def test_cancelled_close_still_ends_a_registration(node: Node) -> None:

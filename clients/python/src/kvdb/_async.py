@@ -61,6 +61,8 @@ class AsyncClient(Keys, Groups):
     async def watch(self, prefix: str = "/", *, start: str = "list", exact: bool = False) -> AsyncWatch:
         """Watches the keys below a prefix, or with `exact` the one key of that name.
 
+        A prefix excludes the key of its name: `watch("/leader")` reports `/leader/a`, but never `/leader`.
+
         `start` is `list` to begin with a listing, `now`, or the cursor of an event. A resumed watch may repeat events.
         """
         return await AsyncWatch(self._transport, {"key" if exact else "prefix": checked_key(prefix)}, start)._open()

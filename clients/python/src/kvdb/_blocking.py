@@ -15,7 +15,7 @@ from ._databases import AsyncDatabasesWatch, DatabaseEvent
 from ._errors import Error, LeaseLost
 from ._keys import ListOptions, Swap
 from ._lease import AsyncLease, AsyncRegistration
-from ._model import MAX_TTL, Delete, Duration, Entry, Event, Value, seconds, to_bytes
+from ._model import MAX_TTL, Delete, Duration, Entry, Event, Value, normal_key, seconds, to_bytes
 from ._transport import FORKED, Transport, when_dropped
 from ._watch import AsyncLocalMap, AsyncWatch, View
 
@@ -132,28 +132,47 @@ def blocking(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> C
     return call
 
 
-def next_event(runner: Runner, work: Coroutine[Any, Any, T]) -> T:
+def time_limit(timeout: Duration | None) -> float | None:
+    return None if timeout is None else seconds("timeout", timeout, 0, MAX_TTL)
+
+
+async def within(limit: float | None, work: Callable[[], Coroutine[Any, Any, T]], hint: str = "") -> T:
     try:
-        return runner.run(work)
-    except StopAsyncIteration:
-        raise StopIteration from None
-    except Error:
-        if runner.closed:
+        async with asyncio.timeout(limit):
+            return await work()
+    except TimeoutError:
+        raise TimeoutError(f"no change within {limit} s{hint}") from None
+
+
+class Events(Blocking[Inner]):
+    """Wraps an asynchronous iterator, and limits the wait for each item."""
+
+    def __init__(self, runner: Runner, inner: Inner, limit: float | None = None, hint: str = "") -> None:
+        super().__init__(runner, inner)
+        self._limit, self._hint = limit, hint
+
+    def _next(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        try:
+            return self._runner.run(within(self._limit, work, self._hint))
+        except StopAsyncIteration:
             raise StopIteration from None
-        raise
+        except Error:
+            if self._runner.closed:
+                raise StopIteration from None
+            raise
 
 
-class Watch(Blocking[AsyncWatch]):
+class Watch(Events[AsyncWatch]):
     """An iterator of events; see `AsyncWatch`. Closing it from another thread ends the iteration."""
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> Event:
-        return next_event(self._runner, self._inner.__anext__())
+        return self._next(self._inner.__anext__)
 
 
-class DatabasesWatch(Blocking[AsyncDatabasesWatch]):
+class DatabasesWatch(Events[AsyncDatabasesWatch]):
     """An iterator of `(database, event)`; see `AsyncDatabasesWatch`. Closing it from another thread ends the iteration."""
 
     @property
@@ -165,7 +184,7 @@ class DatabasesWatch(Blocking[AsyncDatabasesWatch]):
         return self
 
     def __next__(self) -> tuple[str, DatabaseEvent]:
-        return next_event(self._runner, self._inner.__anext__())
+        return self._next(self._inner.__anext__)
 
 
 class LocalMap(Blocking[AsyncLocalMap], View):
@@ -173,6 +192,20 @@ class LocalMap(Blocking[AsyncLocalMap], View):
 
     def _current(self) -> dict[str, bytes]:
         return self._inner._current()
+
+    @property
+    def stale(self) -> bool:
+        """See `AsyncLocalMap.stale`."""
+        return self._inner.stale
+
+    @property
+    def version(self) -> int:
+        """See `AsyncLocalMap.version`."""
+        return self._inner.version
+
+    def wait_changed(self, version: int, timeout: Duration | None = None) -> int:
+        """Waits until `version` is no longer the map's, and returns the new one. Raises `TimeoutError` after `timeout`."""
+        return self._runner.run(within(time_limit(timeout), functools.partial(self._inner.wait_changed, version)))
 
 
 class Registration(Blocking[AsyncRegistration]):
@@ -204,15 +237,9 @@ class Lease:
 
     def wait_lost(self, timeout: Duration | None = None) -> bool:
         """Waits until the lease is released or may be lost. Returns False if it is still held after the timeout."""
-        limit = None if timeout is None else seconds("timeout", timeout, 0, MAX_TTL)
-
-        async def wait() -> None:
-            async with asyncio.timeout(limit):
-                await self._inner.wait_lost()
-
         # Closing the client ends the wait with an error, and the lease with it.
         with suppress(TimeoutError, Error):
-            self._runner.run(wait())
+            self._runner.run(within(time_limit(timeout), self._inner.wait_lost))
         return not self.held
 
     def __enter__(self) -> Self:
@@ -308,9 +335,16 @@ class Client(Blocking[AsyncClient]):
                 return to_bytes(value)
         return None
 
-    def watch(self, prefix: str = "/", *, start: str = "list", exact: bool = False) -> Watch:
-        """Watches the keys below a prefix; see `AsyncClient.watch`."""
-        return Watch(self._runner, self._runner.run(self._inner.watch(prefix, start=start, exact=exact)))
+    def watch(
+        self, prefix: str = "/", *, start: str = "list", exact: bool = False, timeout: Duration | None = None
+    ) -> Watch:
+        """Watches the keys below a prefix, or with `exact` the one key of that name; see `AsyncClient.watch`.
+
+        Waiting longer than `timeout` for an event raises `TimeoutError`. The watch stays open, and loses no event.
+        """
+        limit, name = time_limit(timeout), normal_key(prefix)
+        hint = "" if exact or name == "/" else f" below {name}; to watch that key itself, pass exact=True"
+        return Watch(self._runner, self._runner.run(self._inner.watch(prefix, start=start, exact=exact)), limit, hint)
 
     def watch_databases(
         self,
@@ -319,10 +353,12 @@ class Client(Blocking[AsyncClient]):
         *,
         start: Literal["list", "now"] = "list",
         cursors: Mapping[str, str] | None = None,
+        timeout: Duration | None = None,
     ) -> DatabasesWatch:
-        """Watches every database that matches a pattern; see `AsyncClient.watch_databases`."""
+        """Watches every database that matches a pattern; see `AsyncClient.watch_databases`, and `watch` for `timeout`."""
+        limit = time_limit(timeout)
         opening = self._inner.watch_databases(pattern, prefix, start=start, cursors=cursors)
-        return DatabasesWatch(self._runner, self._runner.run(opening))
+        return DatabasesWatch(self._runner, self._runner.run(opening), limit)
 
     def local_map(self, prefix: str = "/") -> LocalMap:
         """Lists a prefix into memory, and keeps that copy current."""

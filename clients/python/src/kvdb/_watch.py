@@ -3,13 +3,13 @@
 import asyncio
 import json
 import logging
-from collections.abc import AsyncGenerator, ItemsView, Iterator, Mapping, ValuesView
+from collections.abc import AsyncGenerator, Callable, ItemsView, Iterator, Mapping, ValuesView
 from contextlib import aclosing, closing
 from typing import Any, Self
 
 from ._errors import Error, from_problem
 from ._keys import Keys
-from ._model import Event, decode_value
+from ._model import Event, decode_value, normal_key
 from ._server import MAX_BODY_BYTES, Response
 from ._transport import PARSE_ERRORS, Call, Params, Transport, backoff, when_dropped
 
@@ -49,6 +49,7 @@ class Follower:
         self._from = start
         self.events: asyncio.Queue[Event] = asyncio.Queue(MAX_QUEUED_EVENTS)
         self.changed = asyncio.Event()
+        self.on_connection: Callable[[bool], None] = lambda _: None
 
     async def start(self) -> asyncio.Task[None]:
         response = await self._connect()
@@ -77,8 +78,10 @@ class Follower:
 
     async def _run(self, response: Response) -> None:
         while True:
+            self.on_connection(True)
             with closing(response):
                 await self._follow(response)
+            self.on_connection(False)
             for pause in backoff(0.1, 1):
                 await asyncio.sleep(pause)
                 try:
@@ -169,7 +172,7 @@ class View(Mapping[str, bytes]):
         return self._current().copy()
 
     def __getitem__(self, key: str) -> bytes:
-        return self._current()[key]
+        return self._current()[normal_key(key) if isinstance(key, str) else key]
 
     def __len__(self) -> int:
         return len(self._current())
@@ -192,16 +195,35 @@ class Mirror:
         self._prefix = prefix
         self.values: dict[str, bytes] = {}
         self.listed = asyncio.Event()
+        self.version = 0
+        self.changed = asyncio.Event()
+        self.stale = True
+        self._is_connected = self._is_complete = False
+
+    def notify(self) -> None:
+        self.version += 1
+        self.changed.set()
+        self.changed.clear()
+
+    def _set_state(self, is_connected: bool, is_complete: bool) -> None:
+        self._is_connected, self._is_complete = is_connected, is_complete
+        was_stale, self.stale = self.stale, not (is_connected and is_complete)
+        if self.stale != was_stale:
+            self.notify()
 
     async def run(self) -> None:
         while True:
+            watch = AsyncWatch(self._keys._transport, {"prefix": self._prefix}, "list")
+            watch._follower.on_connection = lambda is_connected: self._set_state(is_connected, self._is_complete)
             try:
-                async with await AsyncWatch(self._keys._transport, {"prefix": self._prefix}, "list")._open() as watch:
+                async with await watch._open():
                     await self._apply(watch)
             except Error as error:
                 if not error.retry or not self.listed.is_set():
                     raise
                 log.warning("the map of %s is out of date, and keeps trying: %s", self._prefix, error)
+            finally:
+                self._set_state(False, False)
             await asyncio.sleep(1)
 
     async def _apply(self, watch: AsyncWatch) -> None:
@@ -219,6 +241,9 @@ class Mirror:
                 values[event.key] = entry.value
             else:
                 values.pop(event.key, None)
+            self._set_state(self._is_connected, values is self.values)
+            if self._is_complete:
+                self.notify()
 
 
 class AsyncLocalMap(View):
@@ -233,9 +258,10 @@ class AsyncLocalMap(View):
 
     async def _open(self) -> Self:
         self._transport.check_process()
-        listed = self._mirror.listed
+        listed, notify = self._mirror.listed, self._mirror.notify
         self._task = self._transport.spawn(self._mirror.run())
         self._task.add_done_callback(lambda _: listed.set())
+        self._task.add_done_callback(lambda _: notify())
         when_dropped(self, self._task.get_loop(), self._task.cancel)
         try:
             await listed.wait()
@@ -252,6 +278,24 @@ class AsyncLocalMap(View):
         if self._task.done():
             self._task.result()
         return self._mirror.values
+
+    @property
+    def stale(self) -> bool:
+        """Whether the map has lost its server, or is listing again. Even a connected map lags behind the latest writes."""
+        return self._mirror.stale or self._transport.forked
+
+    @property
+    def version(self) -> int:
+        """A number that rises whenever the contents or `stale` may have changed. Read it before the contents."""
+        return self._mirror.version
+
+    async def wait_changed(self, version: int) -> int:
+        """Waits until `version` is no longer the map's, and returns the new one."""
+        while True:
+            self._current()
+            if self.version != version:
+                return self.version
+            await self._mirror.changed.wait()
 
     async def close(self) -> None:
         """Stops the map's watch."""
