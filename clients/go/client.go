@@ -20,7 +20,7 @@ import (
 
 // Config describes how to reach a database.
 type Config struct {
-	// Servers are the URLs of members of one fleet, such as http://127.0.0.1:7070.
+	// Servers are the URLs of members of one fleet, such as http://127.0.0.1:7070. HOST:PORT means HTTP, or HTTPS if TLS is set.
 	Servers []string
 	// Database is the name of the database; "default" if empty.
 	Database string
@@ -59,6 +59,7 @@ type Client struct {
 
 var (
 	databasePattern = regexp.MustCompile(`^[A-Za-z0-9_-][A-Za-z0-9._-]{0,127}$`)
+	addressPattern  = regexp.MustCompile(`^[^/]+:[0-9]+$`)
 	tokenPattern    = regexp.MustCompile(`^[!-~]*$`)
 )
 
@@ -109,8 +110,15 @@ func New(config Config) (*Client, error) {
 			IdleConnTimeout: 20 * time.Second,
 		},
 	}
+	scheme := "http://"
+	if config.TLS != nil {
+		scheme = "https://"
+	}
 	for _, text := range config.Servers {
 		text = strings.TrimRight(strings.TrimSpace(text), "/")
+		if addressPattern.MatchString(text) {
+			text = scheme + text
+		}
 		parsed, err := url.Parse(text)
 		if err == nil && parsed.User != nil {
 			return nil, invalid("a server's URL cannot contain credentials; pass a token")

@@ -109,6 +109,14 @@ func TestLocalMapSignalsChangesAndOutages(t *testing.T) {
 	}
 }
 
+func TestErrorNamesThePackageOnce(t *testing.T) {
+	lost, cancel := context.WithCancelCause(ctx)
+	cancel(&kvdb.Error{Code: "lost"})
+	if _, err := mock(t, http.NotFound).Get(lost, "/k"); err.Error() != "kvdb: lost" {
+		t.Errorf("got %v", err)
+	}
+}
+
 func TestUpdateWritesNothingIfTheChangeFails(t *testing.T) {
 	db := mock(t, func(response http.ResponseWriter, request *http.Request) {
 		if request.Method != http.MethodGet {

@@ -9,6 +9,7 @@ import (
 	"net"
 	"net/http"
 	"regexp"
+	"strings"
 )
 
 // Outcome says whether the write of a failed call exists.
@@ -75,7 +76,12 @@ func (e *Error) Error() string {
 	if e.cause == nil {
 		return "kvdb: " + e.Code
 	}
-	return "kvdb: " + e.cause.Error()
+	text := e.cause.Error()
+	// The cause of a lease's context is an Error too.
+	if inner := (*Error)(nil); errors.As(e.cause, &inner) {
+		text = strings.Replace(text, inner.Error(), strings.TrimPrefix(inner.Error(), "kvdb: "), 1)
+	}
+	return "kvdb: " + text
 }
 
 // Unwrap returns the cause, which can be the error of a context or of the network.
@@ -128,9 +134,12 @@ func (p *problem) Error() string { return p.Detail }
 // Servers name the key of a failed condition only in the text.
 var conditionPattern = regexp.MustCompile(`(?s)^the condition on (.*) does not hold: `)
 
+var creationPattern = regexp.MustCompile(`create it with PUT /v1/databases/[\w.-]+`)
+
 func (p *problem) asError() *Error {
 	retry := p.Retry || (p.Status >= 500 && p.Status != http.StatusNotImplemented)
-	err := &Error{Code: p.Code, Outcome: p.Outcome, Retry: retry, cause: errors.New(p.Detail)}
+	detail := creationPattern.ReplaceAllString(p.Detail, "create it with CreateDatabase")
+	err := &Error{Code: p.Code, Outcome: p.Outcome, Retry: retry, cause: errors.New(detail)}
 	err.Final = p.Final && p.Code == "condition_failed"
 	if named := conditionPattern.FindStringSubmatch(p.Detail); named != nil {
 		err.Key, err.Reason, err.Current = named[1], ReasonChanged, p.Current

@@ -407,6 +407,8 @@ def test_bad_input_is_named_and_not_retried(user: User) -> None:
         assert_refused(db.fails("lock", key, ttl_ms=30), None)
         return
     assert_refused(db.fails("put", key, b"", durability="often"), "bad_request")
+    missing = user.connect([user.fleet.admin.url.removeprefix("http://")], database="missing").fails("get", key)
+    assert missing.message.endswith(("create_database()", "CreateDatabase"))
     for message, error in {
         "ttl must be": db.fails("put", key, b"", ttl_ms=0),
         "not a dot": db.fails("delete", key, if_match="*"),
@@ -416,7 +418,13 @@ def test_bad_input_is_named_and_not_retried(user: User) -> None:
     }.items():
         assert_refused(error, None)
         assert message in error.message.lower()
-    for servers in [[], ["127.0.0.1:1"], ["http://127.0.0.1:99999"], ["http://user:secret@127.0.0.1:1"]]:
+    for servers in [
+        [],
+        ["127.0.0.1"],
+        ["user:secret@127.0.0.1:1"],
+        ["http://127.0.0.1:99999"],
+        ["http://user:secret@127.0.0.1:1"],
+    ]:
         with pytest.raises(CallError, match="server"):
             user.connect(servers)
     assert user.stored() is None
@@ -467,6 +475,9 @@ def test_tls_verifies_both_sides(users: list[User], cluster: Cluster, tmp_path: 
         user.connect([user.fleet.admin.url.replace("http:", "https:")], retry_ms=HOUR_MS).fails("get", user.key())
         assert user.connect([url, user.fleet.admin.url])("get", user.key()) is None
         assert db("get", user.key())["value"] == b"secret"
+        assert user.is_rust or user.connect([url.removeprefix("https://")], token=ADMIN_TOKEN, **trusted)(
+            "get", user.key()
+        )
 
     def is_created(db: Remote) -> bool:
         try:

@@ -31,7 +31,8 @@ class AsyncClient(Keys, Groups):
     A write that is cancelled may still take effect. Give it a `request` id to be able to repeat it.
 
     Args:
-        servers: URLs of members of one fleet, as a sequence or separated by commas.
+        servers: URLs of members of one fleet, as a sequence or separated by commas. `HOST:PORT` means HTTP, or
+            HTTPS with `tls`.
         database: The name of the database.
         token: A bearer token.
         tls: Certificate authorities and a client certificate for `https` servers; by default the system's authorities.

@@ -71,7 +71,10 @@ def from_problem(problem: Any) -> Error:
     status = problem["status"]
     retry = problem["retry"] or (status >= 500 and status != 501)
     if problem["code"] != "condition_failed":
-        return Error(problem["detail"], problem["code"], problem["outcome"], retry)
+        detail = re.sub(
+            r"create it with PUT /v1/databases/[\w.-]+", "create it with create_database()", problem["detail"]
+        )
+        return Error(detail, problem["code"], problem["outcome"], retry)
     error = ConditionFailed(problem["detail"], problem["code"], problem["outcome"], retry)
     error.final = problem.get("final") is True
     # Servers name the key only in the text.

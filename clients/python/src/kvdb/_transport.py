@@ -98,6 +98,8 @@ class Transport:
             )
         if token and not re.fullmatch("[!-~]+", token):
             raise ValueError("the token must be printable ASCII without spaces or line breaks")
+        scheme = "https://" if tls else "http://"
+        urls = [scheme + url if re.fullmatch("[^/]+:[0-9]+/?", url) else url for url in urls]
         if tls is None and any(url.lower().startswith("https:") for url in urls):
             tls = ssl.create_default_context()
         probe_timeout = probe_timeout or (PROBE_TIMEOUT if len(urls) > 1 else SOLE_SERVER_PROBE_TIMEOUT)
