@@ -1,7 +1,8 @@
 // Package kvdb is a client for the kvdb key-value store.
 //
 // A [Client] fails over between the members of a fleet and retries each write under one request id. Every error is an
-// [*Error], which says whether the write may exist.
+// [*Error], which says whether the write may exist. clients/README.md in the repository has the rules for failover,
+// leases, errors and slow networks.
 package kvdb
 
 import (

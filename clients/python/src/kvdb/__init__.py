@@ -4,7 +4,7 @@ with kvdb.Client("http://127.0.0.1:7070") as db:
     db.put("/rack/7", "up")
 
 `start`, `start_peer` and `start_replica` run a node for this program, and return its client. `Cluster` runs several
-for a test.
+for a test. `clients/README.md` in the repository has the rules for failover, leases, errors, slow networks and forks.
 """
 
 from ._async import AsyncClient

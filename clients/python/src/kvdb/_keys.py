@@ -240,7 +240,10 @@ class Keys:
         return await self._transport.fetch(call, lambda _, body: int(json.loads(body)["value"]))
 
     async def add(self, key: str, amount: int, **options: Unpack[WriteOptions]) -> Written:
-        """Adds to a counter, or subtracts a negative amount. Adds on disconnected nodes all count."""
+        """Adds to a counter, or subtracts a negative amount. Adds on disconnected nodes all count.
+
+        The result has no sum, since other nodes may be adding too. For unique numbers, use `update`.
+        """
         if isinstance(amount, bool) or not isinstance(amount, int):
             raise TypeError(f"the amount must be an int, not {type(amount).__name__}")
         body = json.dumps({"add": amount}).encode()

@@ -44,9 +44,27 @@ MEMBER_INVITATION = rb"\x84\x50.{16}\x58\x26.{38}\x00"
 class NodeClient(Client):
     """A client that owns a node; the `start` functions create it. The node runs until `close` or the program's end.
 
+    When the node stops:
+        After `close`, a `with` block or the program's exit, it shuts down cleanly, and the program waits for that. If the
+        program is killed or crashes, the node kills itself; acknowledged writes survive. It ignores SIGINT and SIGTERM,
+        so cleanup code can still use it, and it outlives the thread that started it and a garbage-collected client. If
+        it dies, the logger `kvdb.node` reports an error and the client is closed; the node is not restarted.
+
+    Forks:
+        A child can use the client, but neither stops the node nor keeps it alive, so a program that daemonizes must start
+        the node after it has forked. If C code forks without Python's fork handlers and without `exec`, and the program
+        is then killed, the node runs until that child exits too.
+
+    Other local users:
+        The HTTP API listens on a random loopback port. Without the token, it serves only the health probes and the
+        console's static files. On Linux, the port stays reserved while `url` is valid, even if the node dies; elsewhere,
+        it is free as soon as the node dies. Another user can then take it and receive requests, so close further clients
+        first. The token, the invitation and the settings are passed in the node's environment, which only the same user
+        and root can read. By default, only `start_peer` opens a peer port, and no node uses mDNS.
+
     Attributes:
-        url: The node's URL, for further clients. It is valid until `close`, or the end of the program and its forked
-            children.
+        url: The node's URL, for further clients. It changes at every start, and is valid until `close`, or the end of
+            the program and its forked children.
         token: The secret that they need. It has all scopes, and changes at every start.
     """
 
@@ -106,10 +124,19 @@ def start(
 ) -> NodeClient:
     """Starts a private node, which has no peers, and returns its client. The directory and database are created if missing.
 
-    The node ignores `KVDB_` variables and configuration files, and logs to the logger `kvdb.node`. Raises `Error` if it
-    fails to start or takes longer than `timeout`.
+    The node runs the wheel's binary, or `kvdb` from `PATH` if the client was installed from git. It ignores `KVDB_`
+    variables and configuration files, and logs to the logger `kvdb.node`. See `NodeClient` for when it stops.
 
-    `settings` is text in the format of kvdb.toml, which the other arguments override.
+    Raises `Error`, with the directory, the cause and the node's own message, if the node fails to start or takes longer
+    than `timeout`. The directory of a fleet member, an edge replica or a running node is refused.
+
+    Only the owner can read the node's files. A new directory gets the mode 0700, and an existing one keeps its mode. One
+    that other users can write to, such as /tmp itself, is refused; write access for your primary group is allowed. If
+    other users can write to a parent that is not sticky, they can move the directory away, so the start logs a warning.
+
+    `settings` is text in the format of kvdb.toml, which the other arguments override. Its paths are relative to the
+    working directory. It cannot set the node's directory, databases, role or log format, or the address, tokens and TLS
+    of its HTTP API.
 
     The node keeps blocks for `export_car` until they are older than `history_age`, or a database has more than
     `history_mib` of them.
@@ -174,8 +201,18 @@ def start_replica(
 
     The first start needs an invitation from `kvdb invite --replica`, and waits until the replica has all its databases.
     Only `database` is required: if another is still arriving at the timeout, the start logs a warning.
-    Later starts work offline, with the same invitation or none. If a new invitation cannot be redeemed within 20 s or half
-    of `timeout`, the replica starts with its saved grant and logs a warning. A refused invitation is an error.
+
+    Later starts with the same invitation or none work offline, with the data of the last sync. A new invitation gives the
+    replica a new grant; if the link fails before that arrives, starts take 10 s longer until it does. If its issuer does
+    not respond within 20 s or half of `timeout`, the replica starts with its saved grant and logs a warning, and the next
+    start tries again. An invalid or refused invitation, or one for a member, is an error; repeat the start without it.
+
+    Writes that are unsent when the node stops are sent after its next start. If the directory belonged to a private node,
+    a database with the name of a granted one is merged into the fleet's. A replica that knows of its removal does not
+    start; run `kvdb up` on its directory to export its data.
+
+    The replica uses `HTTPS_PROXY`, `NO_PROXY`, `SSL_CERT_FILE` and `SSL_CERT_DIR`. It only makes outbound connections, so
+    the other replicas of its site cannot connect to it unless `settings` has `p2p.listen`.
 
     `durability` is the default of all writes. With `require(2)`, a write waits until a member has it on disk too.
     `name` is what the fleet calls a replica that joins; by default the host name. `ca_file` has further certificate
