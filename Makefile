@@ -38,7 +38,8 @@ EDGE := package(tests) & test(/^join::/)
 FLOODS := test(::floods::)
 SIMULATED := package(simulations)
 PYTEST := KVDB_TEST_BINARY=$(TARGET)/debug/kvdb tests/e2e/.venv/bin/pytest -n 3 --dist loadfile --durations 5
-CLIENT_TESTS := $(wildcard tests/e2e/test_conformance*.py) tests/e2e/test_snippets.py $(wildcard tests/e2e/test_python_*.py)
+CLIENT_TESTS := $(wildcard tests/e2e/test_conformance*.py) $(wildcard tests/e2e/test_python_*.py)
+DOCS_TESTS := $(wildcard tests/e2e/test_snippets*.py)
 REDIS_TESTS := $(wildcard tests/e2e/test_redis*.py)
 SUITES = $(shell awk '/^[a-z]/ { print $$1 }' .ci/suites)
 
@@ -101,11 +102,14 @@ test-e2e: e2e-build ## test with Chromium, nginx, Schemathesis, Python, Go and R
 test-clients: e2e-build
 	$(PYTEST) $(CLIENT_TESTS)
 
+test-docs: e2e-build ## run the recipes, the production walk-through and the other programs of the manual (needs Linux and root)
+	$(PYTEST) $(DOCS_TESTS)
+
 test-redis: e2e-build
 	$(PYTEST) $(REDIS_TESTS)
 
 test-web: e2e-build
-	$(PYTEST) tests/e2e $(addprefix --ignore ,$(CLIENT_TESTS) $(REDIS_TESTS))
+	$(PYTEST) tests/e2e $(addprefix --ignore ,$(CLIENT_TESTS) $(DOCS_TESTS) $(REDIS_TESTS))
 
 dist: $(if $(BINARY),,setup) ## build a tarball, a Debian package and a wheel in dist/, or with ARCH=aarch64 in dist/aarch64/
 	$(if $(filter-out aarch64,$(ARCH)),$(error ARCH must be aarch64 or empty, not $(ARCH)))
@@ -203,7 +207,7 @@ lint-wasm:
 	else echo 'skipped: crdt for wasm32-unknown-unknown (rustup target add wasm32-unknown-unknown)'; fi
 
 lint-shell:
-	@if command -v shellcheck >/dev/null; then shellcheck scripts/* packaging/debian/p* clients/check .ci/run; \
+	@if command -v shellcheck >/dev/null; then shellcheck scripts/* packaging/debian/p* clients/check tests/e2e/*.sh .ci/run; \
 	else echo 'skipped: shellcheck is not installed'; fi
 
 lint-alerts:

@@ -55,8 +55,8 @@ tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
 END
 sed -n '/^\[profile.release\]/,/^librocksdb-sys/p' "$repo/Cargo.toml" >>Cargo.toml
 printf '%s.opt-level = 0\n' crdt kvdb-proto kvdb hoarder-proto hoarder kvdb-client kvdb-import daemon >>Cargo.toml
-# The README's example writes a key and reads it back.
-first_block rust README.md >src/main.rs
+# The manual's example writes a key and reads it back.
+first_block rust docs/clients/rust.md >src/main.rs
 grep -q 'fn main' src/main.rs
 
 # A new project has no lock file, so it cannot use yanked versions.

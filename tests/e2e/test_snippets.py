@@ -1,7 +1,6 @@
 """Lints and runs the Python and Go programs in the manual."""
 
 import os
-import re
 import signal
 import socket
 import subprocess
@@ -12,13 +11,13 @@ from pathlib import Path
 
 import pytest
 
-from cluster import ADMIN_TOKEN, BINARY, ROOT, Cluster, program, run
+import manual
+from cluster import ADMIN_TOKEN, BINARY, Cluster, program, run
 from conformance.packages import Packages
 
 
 def snippets(language: str) -> list[str]:
-    manual = (ROOT / "docs/clients/python-go.md").read_text()
-    return re.findall(rf"^```{language}\n(.*?)^```", manual, re.DOTALL | re.MULTILINE)
+    return manual.code("clients/python-go.md", language)
 
 
 def snippet(language: str) -> str:
@@ -36,9 +35,7 @@ def test_snippet_prints_the_documented_output(
     else:
         source = tmp_path / "main.py"
         source.write_text(snippet("python"))
-        run(sys.executable, "-m", "ruff", "check", source, cwd=tmp_path)
-        # The types come from the installed package.
-        run(sys.executable, "-m", "mypy", "--strict", f"--python-executable={packages.python}", source, cwd=tmp_path)
+        manual.lint(source, packages.python)
         command = [packages.python, source]
     for node in [cluster.standalone(), *cluster.fleet(1, ADMIN_TOKEN)]:
         assert run(*command, cwd=tmp_path, KVDB_SERVER=node.url, KVDB_TOKEN=node.token or "") == snippet("text")
@@ -76,13 +73,12 @@ def free_ports(length: int) -> int:
 
 def test_shop_guide_prints_the_documented_output(packages: Packages, tmp_path: Path) -> None:
     """Runs the `sh` blocks in one shell. A `text` block is the expected output of the block before it."""
-    guide = (ROOT / "docs/guide/shops.md").read_text().replace("PORT=7100", f"PORT={free_ports(20)}")
-    blocks = list(enumerate(re.findall(r"^```(\w+)\n(.*?)^```", guide, re.DOTALL | re.MULTILINE)))
+    blocks = list(enumerate(manual.blocks("guide/shops.md")))
     (till,) = (code for _, (language, code) in blocks if language == "python")
     (tmp_path / "till.py").write_text(till)
-    run(sys.executable, "-m", "ruff", "check", "till.py", cwd=tmp_path)
-    run(sys.executable, "-m", "mypy", "--strict", f"--python-executable={packages.python}", "till.py", cwd=tmp_path)
+    manual.lint(tmp_path / "till.py", packages.python)
     script = "".join(f"exec >{index}.out\n{code}" for index, (language, code) in blocks if language == "sh")
+    script = script.replace("PORT=7400", f"PORT={free_ports(20)}")
     path = os.pathsep.join([str(BINARY.parent), str(packages.python.parent), os.environ["PATH"]])
     command = [program("bash"), "-euxo", "pipefail", "-c", script]
     with (

@@ -27,9 +27,5 @@ pub fn database_client(node: &Node, name: &str) -> Database {
 }
 
 #[cfg(doctest)]
-#[doc = include_str!("../../README.md")]
-struct Readme;
-
-#[cfg(doctest)]
 #[doc = include_str!("../../docs/clients/rust.md")]
 struct Libraries;

@@ -34,7 +34,7 @@ fn help(name: &str) -> String {
 }
 
 /// Every command with its help text.
-fn commands() -> BTreeMap<String, String> {
+pub(super) fn commands() -> BTreeMap<String, String> {
     let mut commands = BTreeMap::new();
     let mut pending = vec!["kvdb".to_owned()];
     while let Some(name) = pending.pop() {
@@ -92,11 +92,16 @@ fn manual_names_only_real_commands_and_flags() {
             .rev()
             .find_map(|length| commands.get(&words[..length].join(" ")))
             .unwrap_or_else(|| panic!("no such command: {usage}"));
+        // These commands take every setting, but their help lists only the common ones.
+        let takes_settings = matches!(words[1..], ["up" | "peer", ..] | ["db", "move", ..]);
+        let settings = takes_settings.then(|| &commands["kvdb run"]);
+        let known: Vec<_> = settings
+            .into_iter()
+            .chain([help])
+            .flat_map(|it| flags(it))
+            .collect();
         for flag in flags(usage).filter(|flag| *flag != "--") {
-            assert!(
-                flags(help).any(|known| known == flag),
-                "no flag {flag} in {usage}"
-            );
+            assert!(known.contains(&flag), "no flag {flag} in {usage}");
         }
     }
 }
@@ -161,10 +166,12 @@ fn error_reference_has_every_code_with_its_status() {
 }
 
 #[test]
-fn monitoring_page_has_every_health_reason_with_its_severity() {
-    let page = Page::read("docs/operations/monitoring.md");
+fn every_health_condition_has_its_severity_and_a_remedy() {
+    let page = Page::read("docs/operations/troubleshooting.md");
     let documented = page
         .rows()
+        .skip_while(|row| !row.starts_with(&["Condition", "Severity", "Meaning", "Remedy"]))
+        .filter(|row| row.get(3).is_some_and(|remedy| !remedy.is_empty()))
         .filter_map(|row| Some((code_spans(row[0]).next()?, row[1])));
     let actual = kvdb::health::Reason::ALL
         .iter()

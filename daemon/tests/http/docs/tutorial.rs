@@ -12,7 +12,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use super::page::Page;
 
 /// The tutorial derives all its ports from this assignment.
-const BASE_PORT: &str = "PORT=7100";
+const BASE_PORT: &str = "PORT=7400";
 const PORT_COUNT: u16 = 20;
 const TIMEOUT: Duration = Duration::from_secs(300);
 
@@ -63,6 +63,20 @@ fn log_tails(dir: &Path) -> String {
 #[test]
 fn tutorial_commands_succeed_and_print_the_documented_output() {
     check("docs/guide/tutorial.md");
+}
+
+#[test]
+fn tutorial_reports_a_node_that_fails_to_start() {
+    let page = Page::read("docs/guide/tutorial.md");
+    let port = format!("PORT={}", harness::free_ports(PORT_COUNT));
+    let helpers = page.blocks[0].code.replace(BASE_PORT, &port);
+    let script = format!(
+        "{helpers}start 1 up --config absent.toml
+        if ready 1 2>report; then exit 1; fi
+        grep absent.toml report >&2"
+    );
+    let dir = tempfile::tempdir().unwrap();
+    assert!(run(&script, dir.path()), "{}", log_tails(dir.path()));
 }
 
 fn check(path: &str) {
