@@ -59,12 +59,12 @@ class Device:
 
 
 @pytest.fixture
-def device(programs: Path, centre: Node) -> Iterator[Device]:
+def device(programs: Path, centre: Node, quota_mib: int) -> Iterator[Device]:
     invitation = centre.cli("invite", f"--replica={DATABASE}", f"--add-only={DATABASE}:/readings")
     (programs / "disk").mkdir()
     mount = f'{program("mount")} -t tmpfs -o size=64m,mode=700 tmpfs disk && exec "$@"'
     command = [program("unshare"), "--mount", program("sh"), "-c", mount, "sh"]
-    command += [sys.executable, "device.py", "disk/data", DATABASE]
+    command += [sys.executable, "device.py", "disk/data", DATABASE, str(quota_mib)]
     variables = ENVIRONMENT | {"INVITATION": invitation, "PATH": str(programs), "PYTHONPATH": CLIENT}
     pipe = subprocess.PIPE
     with subprocess.Popen(command, cwd=programs, env=variables, stdin=pipe, stdout=pipe, text=True) as process:
@@ -95,6 +95,7 @@ def test_programs_pass_the_linters(programs: Path) -> None:
     run(sys.executable, "-m", "mypy", "--strict", ".", cwd=programs, MYPYPATH=CLIENT)
 
 
+@pytest.mark.parametrize("quota_mib", [1_000])
 def test_full_device_is_reported_and_the_archiver_frees_it(programs: Path, centre: Node, device: Device) -> None:
     assert device.log()
     wait_until(lambda: report(centre))
@@ -112,6 +113,7 @@ def test_full_device_is_reported_and_the_archiver_frees_it(programs: Path, centr
     wait_until(lambda: archive(programs, centre) == device.stored)
 
 
+@pytest.mark.parametrize("quota_mib", [6])
 def test_archive_is_complete_after_a_night_and_a_restore(programs: Path, centre: Node, device: Device) -> None:
     assert all(device.log() for _ in range(20))
     wait_for_readings(centre, 20)
@@ -126,6 +128,7 @@ def test_archive_is_complete_after_a_night_and_a_restore(programs: Path, centre:
     centre.kill()
     shutil.rmtree(centre.directory)
     assert all(device.log() for _ in range(20))
+    assert not all(device.log(150_000) for _ in range(1_000))
     run(BINARY, "restore", programs / "backup", centre.directory, "--keep-identity")
     centre.start(command="up")
     # The deletes are lost, and the device may not repeat them.
