@@ -244,11 +244,15 @@ fn check_link(health: &PeerHealth, peer: &PeerSample, sample: &Sample, findings:
     if let Some(fault) = specific {
         report(fault.reason, "does not sync with this node", "");
     } else if member.is_some_and(|member| !member.reachable) {
-        report(
-            Reason::MemberDown,
-            "does not respond",
-            "; start it, or run `kvdb members forget` if it is lost",
-        );
+        // Forgetting a member needs a majority of those that remain, which are as many as the others.
+        let others = || sample.members.iter().flat_map(BTreeMap::values);
+        let up = 1 + others().filter(|it| it.reachable).count();
+        let advice = if 2 * up > others().count() {
+            "; start it, or run `kvdb members forget` if it is lost"
+        } else {
+            "; start it, or check the network, since no majority of the members is reachable"
+        };
+        report(Reason::MemberDown, "does not respond", advice);
     } else if !peer.connected && is_expected(peer) {
         let kept = retention(health, peer, sample).unwrap_or_default();
         let advice = format!("; check that it runs and is reachable{kept}");

@@ -250,7 +250,7 @@ impl Context {
         } else if self.is_isolated(now) {
             Some((
                 Reason::Isolated,
-                "no other member of the fleet is reachable; start them or give one's address in p2p.bootstrap, and if this data directory is a copy of a running member's, run `kvdb init --new-identity` on it; only if they are lost for good, run `kvdb fleet recover`",
+                "no other member of the fleet is reachable; start them or check their addresses; only if they are lost for good, run `kvdb fleet recover`",
             ))
         } else if !self.local.store_checked {
             Some((

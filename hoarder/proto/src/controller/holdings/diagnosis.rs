@@ -81,7 +81,7 @@ impl Diagnosis<'_> {
         let impact = cx.impairments.of(&cx.me, database).map(|it| it.impact);
         let cause = if copies < quorum {
             format!(
-                "a read quorum ({copies} of {quorum} copies available); start its holders; only if they are lost for good, run `kvdb fleet recover`"
+                "a read quorum (copies needed: {quorum}, reachable: {copies}); start its holders; only if they are lost for good, run `kvdb fleet recover`"
             )
         } else if databases.is_paused(database)
             || (matches!(impact, Some(Impact::Behind | Impact::NoSpace))
@@ -98,7 +98,7 @@ impl Diagnosis<'_> {
         } else if ready > 0 && !self.0.is_readable(database) && cx.interruption.is_some() {
             "a majority of the members to confirm that this node is still a member".to_owned()
         } else if ready < usize::from(needed) {
-            format!("a write quorum ({ready} of {needed} holders ready)")
+            format!("a write quorum (holders needed: {needed}, ready: {ready})")
         } else if !self.0.is_readable(database) {
             "half of the members to be reachable".to_owned()
         } else if ready < usize::from(databases.holders_of(database)) {
