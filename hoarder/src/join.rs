@@ -14,7 +14,7 @@
 //! # }
 //! ```
 
-mod enrollment;
+pub(crate) mod enrollment;
 mod exchange;
 mod files;
 mod formation;

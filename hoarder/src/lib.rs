@@ -55,6 +55,7 @@ pub mod internal {
     pub use crate::handle::{
         CallError, Committed, Databases, Handle, Location, Split, Summary, Width,
     };
+    pub use crate::join::enrollment::PRIVATE as PRIVATE_FLAG;
     pub use crate::parts::Parts;
     pub use crate::read::partitions::add_stats;
     pub use crate::read::pattern::{DatabaseCursor, PatternUpdate, PatternWatch};

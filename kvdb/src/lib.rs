@@ -62,6 +62,8 @@ pub mod internal {
     pub use crate::api::generations::{forget_drop, peer_generations};
     pub use crate::api::groups::Sharing;
     pub use crate::api::holders::{all_known_peers, holders_within, hurry};
+    pub use crate::api::local_records::has_local_flag;
+    pub use crate::api::maintenance::{verify_database, verify_stored};
     pub use crate::api::member::{Replication, commit_group, stored_ballots};
     pub use crate::api::node::PARTITION_STREAMS_FACTOR;
     pub use crate::api::partitions::Partitions;
@@ -81,10 +83,11 @@ pub mod internal {
     pub use crate::transport::{Exchange, predates_0_5, runs_0_5_or_later};
     pub use kvdb_proto::clock::internal::Offset;
     pub use kvdb_proto::internal::car::CarError;
-    pub use kvdb_proto::internal::op_of;
     pub use kvdb_proto::internal::{
         Authors, CopyPhase, CopyRecord, HeldDeletes, RebaseError, excluded_page, unsent_blocks,
     };
+    pub use kvdb_proto::internal::{is_subtotal, op_of};
+    pub use kvdb_proto::list::walk;
     pub use kvdb_proto::replication::internal::{MAX_SEND_INTERVAL, Transfer, TransferPhase};
 }
 

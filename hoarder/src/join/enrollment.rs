@@ -17,7 +17,7 @@ use crate::driver::{Imports, ZoneSetting, list_all};
 use crate::{DatabaseSettings, Fleet, FleetError, MemberName, Options, Replica};
 
 /// A local record that marks a private fleet's data. Unlike the roster and a replica's state, it is part of a backup.
-const PRIVATE: &str = "fleet-private";
+pub const PRIVATE: &str = "fleet-private";
 
 /// A node's durable admission as a member, for programs that can run as either a member or an edge replica.
 #[derive(Debug)]

@@ -62,7 +62,7 @@ pub mod internal {
     pub use crate::edge::eviction::survey::{Survey, lacking_for_switch};
     pub use crate::edge::eviction::{Eviction, Evictor};
     pub use crate::edge::excluded::{
-        Authors, SUBTOTAL, decode_excluded, encode_excluded, excluded_page,
+        Authors, SUBTOTAL, decode_excluded, encode_excluded, excluded_page, is_subtotal,
     };
     pub use crate::edge::held::{Discarded, HeldDeletes};
     pub use crate::edge::image::{ImagePlan, prepare_image};
@@ -94,4 +94,5 @@ pub mod internal {
         GroupRules, Subscribers, group_rules, set_group_rules,
     };
     pub use crate::replication::access::withheld::{is_withheld, replace_rules, withhold};
+    pub use crate::verify::internal::verify_reporting;
 }

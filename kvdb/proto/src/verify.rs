@@ -10,6 +10,9 @@ use crdt::{
 
 use crate::limits::{MAX_DAMAGES, VERIFY_BATCH_BLOCKS, VERIFY_BATCH_BYTES};
 
+/// Keys or log entries between two reports of progress.
+const PROGRESS_STEP: u64 = 256;
+
 /// The result of verifying a replica.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Verified {
@@ -130,6 +133,29 @@ pub enum Damage {
 
 /// Verifies a whole database from one view, in bounded memory.
 pub fn verify<V: View>(view: &V, database: &DatabaseId, verifier: &mut dyn Verifier) -> Verified {
+    check(view, database, verifier, &mut |_, _| {})
+}
+
+pub(crate) mod internal {
+    use super::{DatabaseId, Verified, Verifier, View};
+
+    /// As [`super::verify`]. `progress` receives the number of keys and log entries that were checked, and their total.
+    pub fn verify_reporting<V: View>(
+        view: &V,
+        database: &DatabaseId,
+        verifier: &mut dyn Verifier,
+        progress: &mut dyn FnMut(u64, u64),
+    ) -> Verified {
+        super::check(view, database, verifier, progress)
+    }
+}
+
+fn check<V: View>(
+    view: &V,
+    database: &DatabaseId,
+    verifier: &mut dyn Verifier,
+    progress: &mut dyn FnMut(u64, u64),
+) -> Verified {
     let mut found = Verified::default();
     let state = match view.state() {
         Ok(state) => state,
@@ -143,7 +169,15 @@ pub fn verify<V: View>(view: &V, database: &DatabaseId, verifier: &mut dyn Verif
             found.damage(Damage::Author(*replica));
         }
     }
-    if let Err(error) = rows(view, &state, &mut found) {
+    let entries = state.meta.revision.saturating_sub(state.meta.log_floor);
+    let (mut done, total) = (0_u64, state.meta.keys.saturating_add(entries));
+    let mut advance = || {
+        if done.is_multiple_of(PROGRESS_STEP) {
+            progress(done.min(total), total);
+        }
+        done += 1;
+    };
+    if let Err(error) = rows(view, &state, &mut found, &mut advance) {
         found.unreadable("the rows", &error);
     }
     let mut history = History {
@@ -154,7 +188,7 @@ pub fn verify<V: View>(view: &V, database: &DatabaseId, verifier: &mut dyn Verif
         batch: Vec::new(),
         bytes: 0,
     };
-    match history.read(view, &mut found) {
+    match history.read(view, &mut found, &mut advance) {
         Ok(()) => history.end(&mut found),
         Err(error) => found.unreadable("the log", &error),
     }
@@ -166,10 +200,16 @@ fn is_merged(state: &ReplicaState, dot: &Dot) -> bool {
     entry.is_some_and(|entry| entry.seq >= dot.seq)
 }
 
-fn rows<V: View>(view: &V, state: &ReplicaState, verified: &mut Verified) -> Result<(), V::Error> {
+fn rows<V: View>(
+    view: &V,
+    state: &ReplicaState,
+    verified: &mut Verified,
+    advance: &mut dyn FnMut(),
+) -> Result<(), V::Error> {
     let mut digest = Digest::default();
     for found in view.scan(KeyRange::stored(), Order::Ascending, Projection::Rows) {
         let (key, row) = found?;
+        advance();
         verified.keys += u64::from(!key.is_reserved());
         self::row(view, state, &key, &row, &mut digest, verified)?;
     }
@@ -241,9 +281,15 @@ struct History<'a> {
 }
 
 impl History<'_> {
-    fn read<V: View>(&mut self, view: &V, verified: &mut Verified) -> Result<(), V::Error> {
+    fn read<V: View>(
+        &mut self,
+        view: &V,
+        verified: &mut Verified,
+        advance: &mut dyn FnMut(),
+    ) -> Result<(), V::Error> {
         for entry in view.log(self.state.meta.log_floor + 1) {
             let entry = entry?;
+            advance();
             if !entry.names_block() {
                 // What builds on the blocks before it may have come as rows.
                 self.judge(view, verified)?;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use kvdb_proto::error::ReadError;
 
 use super::node::Node;
-use crate::store::RocksStore;
+use crate::store::{RocksStore, StoreError};
 
 impl Node {
     /// This node's unreplicated records. If its first data directory is unavailable, only those from
@@ -58,4 +58,12 @@ impl Node {
             cause: format!("{} is unavailable", shards.home().display()),
         })
     }
+}
+
+/// Whether the store of a stopped node has a flag of [`Node::set_local_flag`].
+///
+/// # Errors
+/// The store is unreadable.
+pub fn has_local_flag(store: &RocksStore, name: &str) -> Result<bool, StoreError> {
+    Ok(store.local_records()?.contains_key(name))
 }

@@ -1,7 +1,8 @@
 //! Verifies a database on disk.
 
 use crdt::{DatabaseId, Zip215};
-use kvdb_proto::verify::{Damage, Verified, verify};
+use kvdb_proto::internal::verify_reporting;
+use kvdb_proto::verify::{Damage, Verified};
 
 use super::{RocksStore, StoreError};
 
@@ -11,8 +12,21 @@ impl RocksStore {
     /// # Errors
     /// When the database is not in this store.
     pub fn verify(&self, database: &DatabaseId) -> Result<Verified, StoreError> {
+        self.verify_reporting(database, &mut |_, _| {})
+    }
+
+    pub(crate) fn verify_reporting(
+        &self,
+        database: &DatabaseId,
+        progress: &mut dyn FnMut(u64, u64),
+    ) -> Result<Verified, StoreError> {
         match self.snapshot(database) {
-            Ok(view) => Ok(verify(&view, database, &mut Zip215(rand::rng()))),
+            Ok(view) => Ok(verify_reporting(
+                &view,
+                database,
+                &mut Zip215(rand::rng()),
+                progress,
+            )),
             Err(error @ StoreError::DamagedEntry(_)) => {
                 let mut found = Verified::default();
                 found.damages.push(Damage::Unreadable {

@@ -89,7 +89,7 @@ pub fn decode_excluded(bytes: Bytes) -> Result<ExcludedWrite, RebaseError> {
 pub const SUBTOTAL: &str = "count-";
 
 /// Only its writer lists a subtotal as its own. Another replica of the site may have an earlier value, whose import would undo adds.
-pub(super) fn is_subtotal(key: &Key) -> bool {
+pub fn is_subtotal(key: &Key) -> bool {
     let name = key.as_str().rsplit('/').next().unwrap_or_default();
     name.strip_prefix(SUBTOTAL)
         .is_some_and(|it| it.len() == 16 && it.bytes().all(|it| it.is_ascii_hexdigit()))
