@@ -19,7 +19,7 @@ use crate::problem::Problem;
 
 /// Runs a task and streams its progress, then its result. Dropping the stream cancels the task.
 /// Tasks report with `try_send`, since progress that has to queue is out of date anyway.
-fn with_progress<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
+pub(super) fn with_progress<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
     task: impl FnOnce(mpsc::Sender<T>) -> F,
 ) -> BoxStream<'static, T> {
     let (sender, mut receiver) = mpsc::channel(STREAM_CHUNKS);

@@ -1,16 +1,21 @@
 //! Verifies and compares replicas, and replaces a corrupt or divergent replica with a peer's.
 
+use futures::stream::BoxStream;
 use hoarder::internal::SalvageFile;
+use kvdb::internal::verify_database;
 use kvdb::{
     CompareState, Comparison, Damage, Database, DatabaseName, PeerId, RepairError, RepairLoss,
     Side, Verified,
 };
 use kvdb_client::api;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use super::auth::Caller;
 use super::backend::Service;
 use super::budget::Resource;
 use super::grant::Target;
+use super::maintenance::with_progress;
 use super::strings;
 use crate::config::Scope;
 use crate::problem::Problem;
@@ -49,12 +54,12 @@ pub(crate) async fn verify(
     caller: &Caller,
     name: &DatabaseName,
     peer: Option<PeerId>,
+    progress: impl FnMut(u64, u64) + Send + 'static,
 ) -> Result<api::Verified, Problem> {
     let service = caller.authorize_in(Scope::Admin, name, Target::Database)?;
     match replica(service, name).await? {
         Replica::Open(database) => {
-            let scanned = database.clone();
-            let verified = caller.scan(async move { scanned.verify().await });
+            let verified = caller.scan(verify_database(database.clone(), progress));
             let mut report = report(&verified.await??);
             if let Some(peer) = peer {
                 let _slot = caller.slot(Resource::Listings).await?;
@@ -70,6 +75,31 @@ pub(crate) async fn verify(
             }))
         }
     }
+}
+
+/// A line of a verification's progress. The last is `end` or `error`; skip lines of unknown kinds.
+#[derive(Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum VerifyLine {
+    Checking { records: u64, of: u64 },
+    End(api::Verified),
+    Error(kvdb_client::problem::Problem),
+}
+
+/// As [`verify`], as a stream.
+pub(crate) fn verify_with_progress(
+    caller: Caller,
+    name: DatabaseName,
+    peer: Option<PeerId>,
+) -> Result<BoxStream<'static, VerifyLine>, Problem> {
+    caller.authorize_in(Scope::Admin, &name, Target::Database)?;
+    Ok(with_progress(|lines| async move {
+        let report = move |records, of| drop(lines.try_send(VerifyLine::Checking { records, of }));
+        match verify(&caller, &name, peer, report).await {
+            Ok(report) => VerifyLine::End(report),
+            Err(problem) => VerifyLine::Error(problem.0),
+        }
+    }))
 }
 
 /// Replaces the replica with a peer's, after saving the local values to a file.

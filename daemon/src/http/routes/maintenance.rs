@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use axum::Json;
-use axum::response::Response;
+use axum::response::{IntoResponse as _, Response};
 use kvdb::{CompactOptions, RepairLoss};
 use kvdb_client::api;
 use utoipa_axum::routes;
@@ -29,6 +29,11 @@ const MIN_AGE: Param = param(
 const MAX_BYTES: Param = param("max_bytes", Number(0, u64::MAX), "History size limit");
 const ALONE: Param = param("alone", Flag, "Also drop under-replicated history");
 const COMPARE: Param = param("from", Text, "The id of a peer to compare with");
+const PROGRESS: Param = param(
+    "progress",
+    Flag,
+    "Stream the progress and the result as NDJSON",
+);
 const SOURCE: Param = param("from", RequiredText, "The id of the peer to copy from");
 const LOSE: Param = param("lose", Flag, "Accept losing writes that the peer lacks");
 const CID: Param = param("cid", Text, "The block to discard");
@@ -39,7 +44,7 @@ pub(super) fn all() -> Vec<Route> {
     vec![
         route("backup", Admin, routes!(backup)).with(&[TO, KEEP]),
         route("compact", Admin, routes!(compact)).with(&[MIN_AGE, MAX_BYTES, ALONE]),
-        route("verify", Admin, routes!(verify)).with(&[COMPARE]),
+        route("verify", Admin, routes!(verify)).with(&[COMPARE, PROGRESS]),
         route("disagreements", Read, routes!(disagreements)),
         route("repair", Admin, routes!(repair)).with(&[SOURCE, LOSE]),
         route("quarantine", Read, routes!(quarantine)),
@@ -73,14 +78,20 @@ async fn compact(call: Call) -> Result<Response, Problem> {
 
 /// Checks the replica for corruption.
 #[utoipa::path(get, path = "/v1/databases/{db}/verify",
-    responses((status = 200, body = api::Verified)))]
-async fn verify(call: Call) -> Reply<api::Verified> {
+    responses((status = 200, content(
+        (api::Verified = "application/json"), (repair::VerifyLine = "application/x-ndjson")))))]
+async fn verify(call: Call) -> Result<Response, Problem> {
     let name = call.database()?;
     let peer = match call.params.text(COMPARE) {
         Some(text) => Some(resolve_peer(&call.caller, text).await?),
         None => None,
     };
-    repair::verify(&call.caller, &name, peer).await.map(Json)
+    if call.params.flag(PROGRESS) {
+        let lines = repair::verify_with_progress(call.caller.clone(), name, peer)?;
+        return Ok(ndjson(lines, Duration::ZERO));
+    }
+    let report = repair::verify(&call.caller, &name, peer, |_, _| {}).await?;
+    Ok(Json(report).into_response())
 }
 
 /// Reports comparisons with divergent peers.
