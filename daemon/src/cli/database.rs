@@ -2,12 +2,14 @@
 
 use kvdb::DatabaseName;
 use kvdb_client::Partitioning;
-use kvdb_client::api::{DatabaseSettings, DatabaseSummary};
+use kvdb_client::api::{DatabaseSettings, DatabaseSummary, Placement};
 
 use super::args::{DbArgs, DbCommand, DropArgs, ServerArgs, ShowArgs};
 use super::failure::Failure;
-use super::output::{is_terminal, or, print, print_json_list, print_lines};
+use super::output::{is_terminal, note, or, print, print_json_list, print_lines};
 use super::table::{Count, Table};
+use crate::service::tolerance;
+use crate::service::write::{fleet_durability, parse_durability};
 
 /// `kvdb db`
 pub(super) fn db(args: DbArgs) -> Result<(), Failure> {
@@ -60,11 +62,17 @@ fn create(
     settings: &DatabaseSettings,
     server: &ServerArgs,
 ) -> Result<(), Failure> {
-    let database = server.client()?.database(name);
+    let client = server.client()?;
+    let database = client.database(name);
     let (database, created) = match partitioning {
         Some(partitioning) => database.create_partitioned(partitioning, settings)?,
         None => database.create(settings)?,
     };
+    if database.holders.is_some()
+        && let Ok(placement) = client.placement(name)
+    {
+        warn_if_intolerant(name, &placement);
+    }
     if is_terminal() {
         let state = if created { "created" } else { "already exists" };
         return print(format!("database {name} {state}"));
@@ -85,13 +93,14 @@ fn configure(
     let client = server.client()?;
     let changed = client.database(name).configure(settings)?;
     // The write quorum follows the holders, and decides how many failures the database survives.
-    if settings.durability.is_none()
-        && let Ok(placement) = client.placement(name)
-    {
-        super::output::note(format!(
-            "database {name} is to have durability {}",
-            placement.durability
-        ));
+    if let Ok(placement) = client.placement(name) {
+        if settings.durability.is_none() {
+            note(format!(
+                "database {name} is to have durability {}",
+                placement.durability
+            ));
+        }
+        warn_if_intolerant(name, &placement);
     }
     print(match changed.holders {
         Some(holders) => format!("database {name} is to have {holders} holders"),
@@ -100,6 +109,17 @@ fn configure(
             or(changed.durability, "")
         ),
     })
+}
+
+/// Automatic settings need no warning, because they improve as the fleet grows.
+fn warn_if_intolerant(name: &DatabaseName, placement: &Placement) {
+    if !placement.automatic
+        && let Ok(durability) = parse_durability(&placement.durability)
+        && let Some(text) =
+            tolerance::warning(name, placement.holders, fleet_durability(durability))
+    {
+        note(format!("warning: {text}"));
+    }
 }
 
 /// `kvdb drop`

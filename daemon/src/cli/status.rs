@@ -54,6 +54,7 @@ fn for_pipe(response: &StatusResponse, server: &ServerArgs) -> Result<(), Failur
     transfers::lines(&response.transfers).iter().for_each(note);
     conflicts(response).for_each(note);
     unused_quotas(response).for_each(note);
+    warnings(response).for_each(note);
     Ok(())
 }
 
@@ -74,6 +75,7 @@ fn for_terminal(response: &StatusResponse, server: &ServerArgs) -> Result<(), Fa
     problems.extend(transfers::lines(&response.transfers));
     problems.extend(conflicts(response));
     problems.extend(unused_quotas(response));
+    problems.extend(warnings(response));
     print_lines(
         problems
             .iter()
@@ -176,6 +178,10 @@ fn unused_quotas(response: &StatusResponse) -> impl Iterator<Item = String> {
     unused.map(|Quota { database, .. }| {
         format!("store.quotas_mib names {database}, but there is no such database")
     })
+}
+
+fn warnings(response: &StatusResponse) -> impl Iterator<Item = String> {
+    response.warnings.iter().map(|it| format!("warning: {it}"))
 }
 
 fn quota_table(quotas: &[Quota]) -> Result<(), Failure> {

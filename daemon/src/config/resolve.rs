@@ -162,6 +162,9 @@ impl Settings {
         }
         let bootstrap = bootstrap::resolve(self, mode, faults, warnings);
         let fleet = fleet::resolve(self, bootstrap.is_some(), faults);
+        if self.fleet.holders.given.is_some() && !self.fleet.single.get() {
+            warnings.push("with fleet.holders, a new database needs all its holders and tolerates no failure; remove the setting to get 3 holders and require(2)".to_owned());
+        }
         (bootstrap, fleet)
     }
 

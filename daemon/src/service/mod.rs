@@ -44,6 +44,7 @@ pub(crate) mod snapshot;
 mod timeliness;
 mod token_store;
 pub(crate) mod tokens;
+pub(crate) mod tolerance;
 pub(crate) mod transaction;
 pub(crate) mod transfers;
 pub(crate) mod watch;

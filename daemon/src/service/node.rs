@@ -106,13 +106,16 @@ async fn status(caller: &Caller) -> Result<api::StatusResponse, Problem> {
     Ok(response)
 }
 
-/// As [`status`], with the conflict counts and quotas.
+/// As [`status`], with the conflict counts, quotas and warnings.
 pub(crate) async fn full_status(caller: &Caller) -> Result<api::StatusResponse, Problem> {
     let service = caller.authorize(Scope::Read)?;
     let collect = async {
         let mut response = status(caller).await?;
         response.conflicts = conflicts(service).await?;
         response.quotas = service.quotas.report();
+        if let Ok(fleet) = service.fleet() {
+            response.warnings = super::tolerance::warnings(fleet).await?;
+        }
         Ok(response)
     };
     unless_stalled(service, collect).await?

@@ -52,6 +52,9 @@ pub struct StatusResponse {
     /// The copies that are catching up by rows, with those that wait last.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub transfers: Vec<Transfer>,
+    /// Advice on settings that work as configured but are probably unintended. It does not affect the node's health.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// The progress of a copy that is catching up by rows.
@@ -97,6 +100,7 @@ impl From<Status> for StatusResponse {
             quotas: Vec::new(),
             status,
             transfers: Vec::new(),
+            warnings: Vec::new(),
         }
     }
 }
