@@ -6,12 +6,16 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
 use kvdb::{DatabaseName, Dot};
+use kvdb_client::api::internal::retrying_not_ready;
 use kvdb_client::{Client, Condition, Database, Durability, ReadOptions, WriteOptions};
 
 use super::failure::Failure;
 use super::{groups, help};
 use crate::config::{Mode, Settings};
-use crate::limits::WORK_TIMEOUT;
+use crate::limits::{MAX_WAIT_MS, WORK_TIMEOUT};
+
+/// How long a request is repeated while a node refuses it as `not_ready`, as a member does just after a pause.
+const NOT_READY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// kvdb: a replicated key-value store for path-shaped keys
 #[derive(Parser)]
@@ -260,6 +264,7 @@ impl ServerArgs {
             .max_delay
             .into_iter()
             .fold(client, Client::with_max_delay);
+        let client = retrying_not_ready(client, NOT_READY_TIMEOUT);
         client.choose_fleet()?;
         Ok(self
             .token
@@ -298,6 +303,16 @@ impl ClientArgs {
             .with_timeouts(WORK_TIMEOUT, WORK_TIMEOUT)
             .database(&self.db))
     }
+}
+
+/// Where to list keys.
+#[derive(Args)]
+pub(super) struct SourceArgs {
+    /// Read the directory of a stopped standalone node instead of calling a server
+    #[arg(long, value_name = "DIR")]
+    pub(super) data_dir: Option<PathBuf>,
+    #[command(flatten)]
+    pub(super) client: ClientArgs,
 }
 
 /// How to write.
@@ -347,7 +362,7 @@ pub(super) struct FleetWriteArgs {
     #[arg(long)]
     pub(super) attempt: bool,
     /// Timeout for confirmation, at most 1m [default: the node's setting]
-    #[arg(long, value_name = "TIME", value_parser = duration)]
+    #[arg(long, value_name = "TIME", value_parser = request_timeout)]
     pub(super) deadline: Option<Duration>,
 }
 
@@ -421,6 +436,15 @@ pub(super) fn duration(text: &str) -> Result<Duration, String> {
         .map_err(|_| "the duration is too long".to_owned())
 }
 
+/// Parses a duration that a server must wait within one request.
+fn request_timeout(text: &str) -> Result<Duration, String> {
+    let (time, limit) = (duration(text)?, Duration::from_millis(MAX_WAIT_MS));
+    if time > limit {
+        return Err(format!("expected at most {limit:?}"));
+    }
+    Ok(time)
+}
+
 #[derive(Args)]
 pub(super) struct PutArgs {
     /// The key, a path such as /rack/7
@@ -462,14 +486,14 @@ pub(super) struct GetArgs {
 /// How to read in a fleet.
 #[derive(Args)]
 pub(super) struct ReadArgs {
-    /// In a fleet: check the set of holders with the other members instead of relying on a lease
+    /// In a fleet: a linearizable read, which checks with a quorum instead of relying on a lease
     #[arg(long, conflicts_with = "stale")]
     confirmed: bool,
     /// In a fleet: read the nearest copy without a quorum check; it may lack confirmed writes
     #[arg(long)]
     stale: bool,
     /// In a fleet: timeout for a holder's response, at most 1m [default: the node's setting]
-    #[arg(long, value_name = "TIME", value_parser = duration)]
+    #[arg(long, value_name = "TIME", value_parser = request_timeout)]
     deadline: Option<Duration>,
 }
 
@@ -490,8 +514,8 @@ pub(super) struct AtArgs {
     /// Wait until the node has the write with this dot
     #[arg(long, value_name = "DOT")]
     pub(super) at: Option<Dot>,
-    /// Timeout for --at [default: 5s]
-    #[arg(long, value_name = "TIME", value_parser = duration, requires = "at")]
+    /// Timeout for --at, at most 1m [default: 5s]
+    #[arg(long, value_name = "TIME", value_parser = request_timeout, requires = "at")]
     pub(super) wait: Option<Duration>,
 }
 
@@ -584,6 +608,9 @@ pub(super) struct RmArgs {
     /// Delete all keys below KEY, in batches; /a covers /a/b, but not /a
     #[arg(short, long, conflicts_with_all = ["if_absent", "if_match", "seen", "request", "durability", "FleetWriteArgs"])]
     pub(super) recursive: bool,
+    /// Do not ask on a terminal before deleting all keys
+    #[arg(long, requires = "recursive")]
+    pub(super) yes: bool,
     /// Print the response as JSON, including the dot
     #[arg(long)]
     pub(super) json: bool,
@@ -616,6 +643,9 @@ pub(super) struct LsArgs {
     /// Also show each value's size, sibling count, write time and expiry
     #[arg(short, long, conflicts_with_all = ["json", "null"])]
     pub(super) long: bool,
+    /// Print each value after its key and a tab; both are escaped to fit one line
+    #[arg(long, conflicts_with_all = ["json", "null", "long", "keys_only"])]
+    pub(super) values: bool,
     /// In descending order
     #[arg(long)]
     pub(super) reverse: bool,
@@ -631,7 +661,7 @@ pub(super) struct LsArgs {
     #[command(flatten)]
     pub(super) read: ReadArgs,
     #[command(flatten)]
-    pub(super) client: ClientArgs,
+    pub(super) source: SourceArgs,
 }
 
 #[derive(Args)]
@@ -645,7 +675,7 @@ pub(super) struct CountArgs {
     #[command(flatten)]
     pub(super) read: ReadArgs,
     #[command(flatten)]
-    pub(super) client: ClientArgs,
+    pub(super) source: SourceArgs,
 }
 
 #[derive(Args)]
@@ -707,7 +737,7 @@ pub(super) struct WaitArgs {
     /// Number of nodes that must have the write on disk
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) holders: Option<u32>,
-    /// How long to wait, at most 1m
+    /// How long to wait
     #[arg(long, value_name = "TIME", value_parser = duration, default_value = "5s")]
     pub(super) wait: Duration,
     #[command(flatten)]
@@ -930,6 +960,7 @@ pub(super) enum DbCommand {
     /// List the databases
     List(ShowArgs),
     /// Move a database between the data directories of a stopped node
+    #[command(after_help = help::MOVE)]
     Move(Box<MoveArgs>),
 }
 
@@ -989,12 +1020,12 @@ pub(super) struct ExportArgs {
     #[arg(default_value = "/")]
     pub(super) prefix: String,
     /// Export all siblings with their dots, stamps and expiry; importing recreates them as siblings
-    #[arg(long)]
+    #[arg(long, conflicts_with = "data_dir")]
     pub(super) siblings: bool,
     #[command(flatten)]
     pub(super) read: ReadArgs,
     #[command(flatten)]
-    pub(super) client: ClientArgs,
+    pub(super) source: SourceArgs,
 }
 
 #[cfg(test)]

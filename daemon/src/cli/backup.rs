@@ -13,6 +13,7 @@ use super::output::{fields, is_terminal, note, print};
 use super::progress::Progress;
 use super::recover::UNDONE;
 use super::signals::{Interruption, die_of};
+use super::stored::{self, Origin};
 use super::table::{Size, Table, date};
 
 /// `kvdb backup`
@@ -120,12 +121,36 @@ pub(super) fn restore(args: &RestoreArgs) -> Result<ExitCode, Failure> {
     note(format!(
         "unless a peer has them, this undoes the changes since {taken}, including {UNDONE}"
     ));
+    next_step(args).into_iter().for_each(note);
     let size = amount(restored.files, restored.bytes);
     print(format!(
         "backup {} restored {size} identity: {identity}",
         restored.number
     ))?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// How to start the restored node.
+fn next_step(args: &RestoreArgs) -> Option<String> {
+    let stores: Result<Vec<_>, _> = args.directories.iter().map(|it| stored::open(it)).collect();
+    let join = "KVDB_FLEET_JOIN=TOKEN kvdb up";
+    let (command, more) = match (Origin::of(&stores.ok()?).ok()?, args.keep_identity) {
+        (Origin::Standalone, _) => ("kvdb peer", ", or `kvdb run` if the node used that"),
+        (Origin::Member | Origin::ListedMember, true) => ("kvdb up", ""),
+        (Origin::Member, false) => (
+            join,
+            " with a token from `kvdb invite`; if the fleet no longer runs, restore into an empty directory with --keep-identity instead",
+        ),
+        (Origin::ListedMember, false) => (
+            "kvdb init",
+            ", which prints the new peer id for fleet.members",
+        ),
+        (Origin::EdgeReplica, _) => (join, " with a token from `kvdb invite --replica`"),
+    };
+    let dir = args.directories.first()?.display();
+    Some(format!(
+        "next, run `{command} --data-dir {dir}`{more}; the backup does not include the node's configuration"
+    ))
 }
 
 fn failure(error: BackupError) -> Failure {

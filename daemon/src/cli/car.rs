@@ -10,6 +10,7 @@ use super::args::ClientArgs;
 use super::failure::Failure;
 use super::input::{open_file, read_bounded};
 use super::output::{fields, is_file, is_terminal, note, print, print_bytes};
+use super::progress::{OutputProgress, Progress};
 use crate::limits::{MAX_BATCH_BODY_BYTES, STREAM_CHUNK_BYTES};
 
 pub(super) const EXAMPLES: &str = "\
@@ -60,12 +61,12 @@ pub(super) fn dag(command: DagCommand) -> Result<(), Failure> {
         DagCommand::Import { file, client } => {
             let database = database(client)?;
             let imported = if file.as_os_str() == "-" {
-                database.import_car(&mut io::stdin().lock())
+                database.import_car(&mut Progress::bytes("importing").reader(io::stdin().lock()))
             } else if file.is_dir() {
                 let file = file.display();
                 return Err(Failure::bad_input(format!("{file} is a directory")));
             } else {
-                database.import_car(&mut open_file(&file)?)
+                database.import_car(&mut Progress::bytes("importing").reader(open_file(&file)?))
             }?;
             print(fields!(imported => blocks, merged))
         }
@@ -83,10 +84,12 @@ fn export(database: &Database, since: Option<&Path>) -> Result<(), Failure> {
         response.into_body().into_reader(),
         vec![0; STREAM_CHUNK_BYTES],
     );
+    let mut progress = OutputProgress::new(|| Progress::bytes("exporting"));
     loop {
         let length = body.read(&mut chunk).map_err(|error| {
             Failure::retry(format!("the export broke off ({error}); repeat it"))
         })?;
+        progress.advance(length as u64);
         match chunk.get(..length) {
             None | Some([]) => break,
             Some(bytes) => print_bytes(bytes)?,

@@ -2,11 +2,13 @@
 
 use clap::{Args, Subcommand};
 use kvdb_client::api::internal::Counter;
+use kvdb_client::{Database, Key, ReadOptions};
 
 use super::args::{AtArgs, ClientArgs, ReadArgs, RequestArgs, WriteArgs};
 use super::failure::Failure;
+use super::hints::is_key;
 use super::key::{parse, show};
-use super::output::{print, print_json};
+use super::output::{note, print, print_json};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
@@ -60,7 +62,9 @@ pub(super) fn counter(command: CounterCommand) -> Result<(), Failure> {
     match command {
         CounterCommand::Get(args) => {
             let (key, options) = (parse(&args.key)?, args.at.apply(&args.read));
-            let value = args.client.database()?.counter(&key, &options)?;
+            let database = args.client.database()?;
+            let value = database.counter(&key, &options)?;
+            note_plain_value(&database, &key, &options);
             if args.json {
                 return print_json(&Counter { value });
             }
@@ -69,9 +73,19 @@ pub(super) fn counter(command: CounterCommand) -> Result<(), Failure> {
         CounterCommand::Add(args) => {
             let (key, id) = (parse(&args.key)?, args.request.id());
             let options = args.write.options(Some(id.clone()));
-            let written = args.client.database()?.add(&key, args.amount, &options);
+            let database = args.client.database()?;
+            let written = database.add(&key, args.amount, &options);
             let written = written.map_err(|error| Failure::from(error).of_request(&id))?;
+            note_plain_value(&database, &key, &ReadOptions::default());
             show(&written, args.json)
         }
+    }
+}
+
+fn note_plain_value(database: &Database, key: &Key, read: &ReadOptions) {
+    if is_key(database, key.as_str(), read) {
+        note(format!(
+            "{key} also has a plain value, which is no part of the counter; to count it, add it with `kvdb counter add` and delete it with `kvdb rm`"
+        ));
     }
 }

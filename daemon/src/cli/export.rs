@@ -1,6 +1,7 @@
 //! The `export` command. Fields are declared in the order in which they are printed.
 
 use std::io::{BufWriter, Write};
+use std::path::Path;
 
 use kvdb_client::api::KeyRecord;
 use kvdb_client::{Database, Key, ReadOptions};
@@ -8,9 +9,10 @@ use serde::Serialize;
 
 use super::args::ExportArgs;
 use super::failure::Failure;
+use super::hints::empty_prefix;
 use super::list;
-use super::output::{is_file, printable_json};
-use super::progress::Progress;
+use super::output::{note, printable_json};
+use super::progress::{OutputProgress, Progress};
 use crate::encoding::Encoding;
 
 #[derive(Serialize)]
@@ -48,14 +50,13 @@ enum Trailer {
 /// `kvdb export`
 pub(super) fn export(args: &ExportArgs) -> Result<(), Failure> {
     let options = list::options(&args.prefix, None, &args.read)?;
-    let database = args.client.database()?;
+    let source = list::Source::open(&args.source)?;
     let mut output = BufWriter::new(std::io::stdout().lock());
-    // On a terminal, or with a reader such as `jq`, a bar would garble the records.
-    let progress = is_file().then(|| Progress::items("exporting", "keys"));
-    let end = list::for_each(&database, &options, |record, line| {
-        progress.iter().for_each(Progress::advance);
-        if args.siblings {
-            return write_siblings(&mut output, &database, &options.read, list::details(line)?);
+    let mut progress = OutputProgress::new(|| Progress::items("exporting", "keys"));
+    let end = source.for_each(&options, |record, line| {
+        progress.advance(1);
+        if let Some(database) = source.database().filter(|_| args.siblings) {
+            return write_siblings(&mut output, database, &options.read, list::details(line)?);
         }
         let (Some(key), Some(encoding), Some(value)) = (record.key, record.encoding, record.value)
         else {
@@ -71,6 +72,17 @@ pub(super) fn export(args: &ExportArgs) -> Result<(), Failure> {
         };
         write_line(&mut output, &line)
     })?;
+    if end.count == 0 {
+        let prefix = &options.prefix;
+        let cause = if Path::new(prefix).extension().is_some() {
+            format!(
+                "no keys below {prefix}: the argument is a key prefix; to write a file, use `kvdb export > FILE`"
+            )
+        } else {
+            empty_prefix(source.database(), prefix, &options.read, "kvdb get")
+        };
+        note(format!("nothing was exported; {cause}"));
+    }
     write_line(&mut output, &Trailer::End { count: end.count })?;
     output.flush().map_err(|error| Failure::output(&error))
 }

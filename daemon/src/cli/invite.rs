@@ -16,7 +16,7 @@ pub(super) const EXAMPLES: &str = "\
 The member that creates a token must be reachable when it is used.
 
 Examples:
-  kvdb invite                      # then, on the new machine: kvdb up --join TOKEN
+  kvdb invite                      # then, on the new machine: KVDB_FLEET_JOIN=TOKEN kvdb up
   kvdb invite --uses 5 --ttl 1d
   kvdb invite --replica inventory --read-only
   kvdb invite --replica prices,sales --writable sales:/shops/7 --site shop-7 --uses 3
@@ -119,7 +119,7 @@ fn create(args: InviteArgs) -> Result<(), Failure> {
     print(&invited.token)?;
     if is_terminal() {
         note(format!(
-            "invitation {} is valid for {}; on the new machine, run: kvdb up --join TOKEN",
+            "invitation {} is valid for {}; on the new machine, run: KVDB_FLEET_JOIN=TOKEN kvdb up",
             invited.id,
             humantime::format_duration(ttl)
         ));

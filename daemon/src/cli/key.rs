@@ -4,11 +4,12 @@ use std::io::IsTerminal as _;
 use std::path::Path;
 
 use kvdb::Key;
-use kvdb_client::{Condition, Database, ReadOptions, Written};
+use kvdb_client::{Condition, ReadOptions, Written};
 use serde::Serialize;
 
 use super::args::{GetArgs, PutArgs, RmArgs, TouchArgs};
 use super::failure::Failure;
+use super::hints::not_found;
 use super::input::read_bounded;
 use super::output::{is_terminal, note, or, print, print_json, print_value};
 use crate::encoding::Encoding;
@@ -77,7 +78,7 @@ pub(super) fn get(args: &GetArgs) -> Result<(), Failure> {
     let database = args.client.database()?;
     let (found, expires_ms) = database
         .get_with_expiry(&key, &options)?
-        .ok_or_else(|| not_found(&key))?;
+        .ok_or_else(|| not_found(&database, &key, &options))?;
     if !args.json {
         print_value(&found.bytes)?;
         if is_terminal()
@@ -108,10 +109,11 @@ pub(super) fn touch(args: &TouchArgs) -> Result<(), Failure> {
     let (key, id) = (parse(&args.key)?, args.request.id());
     let mut options = args.write.options(Some(id.clone()));
     options.condition = args.if_match.map(Condition::IfMatch);
-    let written = args.client.database()?.touch(&key, args.ttl, &options);
+    let database = args.client.database()?;
+    let written = database.touch(&key, args.ttl, &options);
     let written = written.map_err(|error| Failure::from(error).of_request(&id))?;
     if written.dot.is_none() {
-        return Err(not_found(&key));
+        return Err(not_found(&database, &key, &ReadOptions::default()));
     }
     show(&written, args.json)
 }
@@ -121,31 +123,13 @@ pub(super) fn rm(args: &RmArgs) -> Result<(), Failure> {
     let key = parse(&args.key)?;
     let id = args.conditions.request.id();
     let options = args.conditions.apply(args.write.options(Some(id.clone())));
-    let written = args.client.database()?.delete(&key, &options);
+    let database = args.client.database()?;
+    let written = database.delete(&key, &options);
     let written = written.map_err(|error| Failure::from(error).of_request(&id))?;
     if written.dot.is_none() {
-        return Err(not_found(&key));
+        return Err(not_found(&database, &key, &ReadOptions::default()));
     }
     show(&written, args.json)
-}
-
-/// Says so if a prefix is itself a key, which it does not cover.
-pub(super) fn note_if_key(database: &Database, prefix: &str, advice: &str) {
-    let options = ReadOptions {
-        stale: true,
-        ..ReadOptions::default()
-    };
-    if let Ok(key) = Key::parse(prefix)
-        && matches!(database.get(&key, &options), Ok(Some(_)))
-    {
-        note(format!(
-            "{key} is a key, but a prefix covers only the keys below it; {advice}"
-        ));
-    }
-}
-
-pub(super) fn not_found(key: &Key) -> Failure {
-    Failure::absent(format!("key {key} not found"))
 }
 
 pub(super) fn parse(text: &str) -> Result<Key, Failure> {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use clap::{Args, ValueEnum};
-use kvdb_client::{Entry, KeyBuilder};
+use kvdb_client::{Entry, KeyBuilder, Method};
 use serde::Serialize;
 use serde_json::Value;
 
@@ -47,7 +47,7 @@ enum Rule {
     Conflict,
     /// JSON arrays with several items, maps of records with the same fields, and objects that only wrap either
     Collection,
-    /// Keys named `lock`, `.lock`, `mutex`, `leader` or `lease`, or directly below `locks`, `mutexes` or `leases`
+    /// Outside a fleet: keys named `lock`, `.lock`, `mutex`, `leader` or `lease`, or directly below `locks`, `mutexes` or `leases`
     Lock,
     /// Neighbours out of numeric order, such as `v10` before `v9`
     Number,
@@ -127,7 +127,10 @@ pub(super) fn lint(args: &LintArgs) -> Result<(), Failure> {
         })?;
     }
     drop(progress);
-    let report = linter.report;
+    let mut report = linter.report;
+    if report.findings.contains_key(&Rule::Lock) && is_member(&args.client)? {
+        report.findings.remove(&Rule::Lock);
+    }
     if args.json {
         print_json(&report)?;
     } else {
@@ -153,6 +156,15 @@ pub(super) fn lint(args: &LintArgs) -> Result<(), Failure> {
     Err(Failure::absent(
         "found risky keys; fix them, or use --skip RULE if the layout is intended",
     ))
+}
+
+/// Whether the server is a fleet member, whose conditions do exclude other writers. Any token may ask this way.
+fn is_member(args: &ClientArgs) -> Result<bool, Failure> {
+    let response = args
+        .server
+        .client()?
+        .send(Method::GET, "/healthz", "", &[])?;
+    Ok(response.headers().contains_key("kvdb-served-by"))
 }
 
 struct Linter<'a> {

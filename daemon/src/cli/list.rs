@@ -6,10 +6,46 @@ use kvdb::{After, Prefix};
 use kvdb_client::api::KeyRecord;
 use kvdb_client::{Database, End, ListOptions, Next, Record};
 
-use super::args::{ConflictsArgs, CountArgs, LsArgs, ReadArgs};
+use super::args::{ConflictsArgs, CountArgs, LsArgs, ReadArgs, SourceArgs};
 use super::failure::Failure;
-use super::output::{is_terminal, note, or, print, printable, printable_json};
+use super::hints::empty_prefix;
+use super::output::{escape_field, is_terminal, note, or, print, printable, printable_json};
+use super::progress::Progress;
+use super::stored::StoredDatabase;
 use super::table::{Size, Table, date, stamp_date};
+
+/// Where a listing comes from.
+pub(super) enum Source {
+    Server(Box<Database>),
+    Directory(StoredDatabase),
+}
+
+impl Source {
+    pub(super) fn open(args: &SourceArgs) -> Result<Self, Failure> {
+        Ok(match &args.data_dir {
+            Some(dir) => Self::Directory(StoredDatabase::open(dir, &args.client.db)?),
+            None => Self::Server(args.client.database()?.into()),
+        })
+    }
+
+    pub(super) fn database(&self) -> Option<&Database> {
+        match self {
+            Self::Server(database) => Some(database),
+            Self::Directory(_) => None,
+        }
+    }
+
+    pub(super) fn for_each(
+        &self,
+        options: &ListOptions,
+        mut visit: impl FnMut(Record, &[u8]) -> Result<(), Failure>,
+    ) -> Result<End, Failure> {
+        match self {
+            Self::Server(database) => for_each(database, options, visit),
+            Self::Directory(stored) => stored.for_each(options, &mut visit),
+        }
+    }
+}
 
 /// `kvdb ls`
 pub(super) fn ls(args: &LsArgs) -> Result<(), Failure> {
@@ -18,15 +54,15 @@ pub(super) fn ls(args: &LsArgs) -> Result<(), Failure> {
     options.regex.clone_from(&args.regex);
     options.delimiter = args.delimiter;
     options.reverse = args.reverse;
-    options.keys_only = args.keys_only || !args.json;
-    let database = args.client.database()?;
+    options.keys_only = args.keys_only || !(args.json || args.values);
+    let source = Source::open(&args.source)?;
     let end = if args.long {
-        show_long(&database, &options)?
+        show_long(&source, &options)?
     } else {
-        show(&database, &options, args.json, args.null)?
+        show(&source, &options, args.json, args.null)?
     };
-    if end.count == 0 && is_terminal() {
-        super::key::note_if_key(&database, &args.prefix, "read it with `kvdb get`");
+    if end.count == 0 {
+        note_empty(source.database(), &options);
     }
     suggest_next_page(end);
     Ok(())
@@ -37,7 +73,29 @@ pub(super) fn count(args: &CountArgs) -> Result<(), Failure> {
     let mut options = options(&args.prefix, None, &args.read)?;
     options.regex.clone_from(&args.regex);
     options.keys_only = true;
-    print(for_each(&args.client.database()?, &options, |_, _| Ok(()))?.count)
+    let source = Source::open(&args.source)?;
+    let progress = Progress::items("counting", "keys");
+    let end = source.for_each(&options, |_, _| {
+        progress.advance();
+        Ok(())
+    })?;
+    drop(progress);
+    if end.count == 0 {
+        note_empty(source.database(), &options);
+    }
+    print(end.count)
+}
+
+/// Explains an empty listing on a terminal, unless a filter may be the cause.
+pub(super) fn note_empty(database: Option<&Database>, options: &ListOptions) {
+    if is_terminal() && options.regex.is_empty() && options.after.is_none() {
+        note(empty_prefix(
+            database,
+            &options.prefix,
+            &options.read,
+            "kvdb get",
+        ));
+    }
 }
 
 /// `kvdb conflicts`
@@ -46,7 +104,13 @@ pub(super) fn conflicts(args: &ConflictsArgs) -> Result<(), Failure> {
     options.limit = args.limit;
     options.conflicts = true;
     options.keys_only = !args.json;
-    show(&args.client.database()?, &options, args.json, false).map(suggest_next_page)
+    show(
+        &Source::Server(args.client.database()?.into()),
+        &options,
+        args.json,
+        false,
+    )
+    .map(suggest_next_page)
 }
 
 /// Visits each record, parsed and as it was sent.
@@ -64,22 +128,21 @@ pub(super) fn for_each(
     }
 }
 
-fn show(
-    database: &Database,
-    options: &ListOptions,
-    json: bool,
-    null: bool,
-) -> Result<End, Failure> {
+fn show(source: &Source, options: &ListOptions, json: bool, null: bool) -> Result<End, Failure> {
     let mut output = BufWriter::new(std::io::stdout().lock());
-    let end = for_each(database, options, |record, line| {
+    let end = source.for_each(options, |record, line| {
         let written = if json {
             output
                 .write_all(&printable_json(line))
                 .and_then(|()| writeln!(output))
         } else if null {
             write!(output, "{}\0", name(record))
-        } else {
+        } else if options.keys_only {
             writeln!(output, "{}", printable(name(record)))
+        } else {
+            let name = escape_field(name(record.clone()).as_bytes());
+            let value = record.entry().map(|it| escape_field(&it.value));
+            writeln!(output, "{name}\t{}", or(value, ""))
         };
         written.map_err(|error| Failure::output(&error))
     })?;
@@ -87,10 +150,10 @@ fn show(
     Ok(end)
 }
 
-fn show_long(database: &Database, options: &ListOptions) -> Result<End, Failure> {
+fn show_long(source: &Source, options: &ListOptions) -> Result<End, Failure> {
     let mut table =
         is_terminal().then(|| Table::new([">SIZE", ">VALUES", "WRITTEN", "EXPIRES", "KEY"]));
-    let end = for_each(database, options, |record, line| {
+    let end = source.for_each(options, |record, line| {
         let details = record.key.as_ref().map(|_| details(line)).transpose()?;
         let size = details.as_ref().map(|key| u64::from(key.length));
         let values = or(record.siblings, "-");

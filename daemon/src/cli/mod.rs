@@ -18,6 +18,7 @@ mod fleet;
 mod groups;
 mod health;
 mod help;
+mod hints;
 mod import;
 mod input;
 mod invite;
@@ -44,13 +45,16 @@ mod serve;
 mod siblings;
 mod signals;
 mod status;
+mod stored;
 mod table;
 mod test_cluster;
 mod tls;
 mod token;
 mod transfers;
 mod tree;
+mod usage;
 mod verify;
+mod wait;
 mod watch;
 mod welcome;
 
@@ -58,23 +62,16 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::error::ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand;
-use clap::error::{ContextKind, ErrorKind};
 use clap::{CommandFactory as _, FromArgMatches as _};
 
-use crate::service::groups::has_ticket;
 use args::{Cli, Command};
 use failure::{Exit, Failure};
 
 /// Runs a command line.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let args: Vec<_> = args.into_iter().collect();
-    if let Some(advice) = args
-        .get(1)
-        .and_then(|word| help::foreign_command(word.to_str()?))
-    {
-        return report(&Failure::bad_input(advice));
-    }
-    let matches = help::grouped(Cli::command()).try_get_matches_from(&args);
+    let root = help::pages(Cli::command());
+    let (root, args) = usage::move_leading_flags(root, args.into_iter().collect());
+    let matches = root.try_get_matches_from(&args);
     let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         Err(error) if !error.use_stderr() => {
@@ -88,7 +85,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
             drop(error.print());
             return Exit::BadInput.into();
         }
-        Err(error) => return report(&Failure::bad_input(usage_error(&error, &args))),
+        Err(error) => return report(&Failure::bad_input(usage::explain(&error, &args))),
     };
     execute(cli.command).unwrap_or_else(|failure| report(&failure))
 }
@@ -146,7 +143,7 @@ fn execute(command: Command) -> Result<ExitCode, Failure> {
         Command::Claims(args) => fleet::claims(&args),
         Command::Drain(args) => fleet::drain(&args),
         Command::Fleet(recover::FleetCommand::Recover(args)) => recover::recover(&args),
-        Command::Wait(args) => node::wait(&args),
+        Command::Wait(args) => wait::wait(&args),
         Command::Import(args) => import::import(&args),
         Command::Export(args) => export::export(&args),
         Command::TestCluster(args) => test_cluster::run(&args),
@@ -166,40 +163,6 @@ fn report(failure: &Failure) -> ExitCode {
         output::note_as(tracing::Level::ERROR, &failure.message);
     }
     failure.exit.into()
-}
-
-/// Clap quotes the argument that it rejects, which may be a ticket or a piece of one.
-fn usage_error(error: &clap::Error, args: &[OsString]) -> String {
-    let is_secret = args.get(1).is_some_and(|it| it == "subscribe")
-        || args.iter().any(|it| has_ticket(&it.to_string_lossy()));
-    let problem = match (error.kind(), error.get(ContextKind::InvalidArg)) {
-        _ if !is_secret => return one_line(&error.to_string()),
-        (ErrorKind::MissingRequiredArgument | ErrorKind::ArgumentConflict, _) => {
-            return one_line(&error.to_string());
-        }
-        (ErrorKind::ValueValidation | ErrorKind::InvalidValue, Some(argument)) => {
-            format!("invalid value for '{argument}'")
-        }
-        _ => "unexpected argument".to_owned(),
-    };
-    format!(
-        "{problem}, not shown because it may be a ticket; a ticket is one word, see `kvdb subscribe --help`"
-    )
-}
-
-/// Joins clap's error and its suggestions, without the usage.
-fn one_line(text: &str) -> String {
-    let lines = text
-        .lines()
-        .map(str::trim)
-        .take_while(|line| !line.is_empty());
-    let error = lines.collect::<Vec<_>>().join(" ");
-    let mut parts = vec![error.trim_start_matches("error: ")];
-    parts.extend(
-        text.lines()
-            .filter_map(|line| line.trim().strip_prefix("tip: ")),
-    );
-    parts.join("; ")
 }
 
 #[cfg(test)]

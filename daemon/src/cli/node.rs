@@ -1,8 +1,8 @@
-//! The `peers` and `wait` commands.
+//! The `peers` command.
 
 use kvdb_client::api::{Peer, PeerDatabase};
 
-use super::args::{PeersArgs, ServerArgs, WaitArgs};
+use super::args::{PeersArgs, ServerArgs};
 use super::failure::Failure;
 use super::names::Names;
 use super::output::{fields, is_terminal, or, print_json, print_lines};
@@ -80,19 +80,4 @@ pub(super) fn sync_state(peer: &Peer) -> String {
     };
     let synced = count(|db| db.synced);
     format!("{synced}/{}{disagreeing}{below}", peer.databases.len())
-}
-
-/// `kvdb wait`
-pub(super) fn wait(args: &WaitArgs) -> Result<(), Failure> {
-    let database = args.client.database()?;
-    let waited = match (&args.peer, args.dot) {
-        (Some(peer), _) => {
-            args.client.server.one()?;
-            database.wait_for_peer(peer, args.wait)?
-        }
-        (None, Some(dot)) => database.wait_for(dot, args.holders, args.wait)?,
-        (None, None) if args.holders.is_none() => return super::replicas::wait(args),
-        (None, None) => return Err(Failure::bad_input("give a dot or --peer")),
-    };
-    print_lines(waited.holders.unwrap_or_default())
 }

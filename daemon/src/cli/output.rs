@@ -42,6 +42,16 @@ pub(super) fn escape(text: &str) -> String {
     escape_except(text, "")
 }
 
+/// Escapes any bytes reversibly, so that they contain no tab or line break.
+pub(super) fn escape_field(bytes: &[u8]) -> String {
+    let chunks = bytes.utf8_chunks();
+    chunks
+        .map(|it| {
+            escape(&it.valid().replace('\\', r"\\")) + &it.invalid().escape_ascii().to_string()
+        })
+        .collect()
+}
+
 fn is_unsafe(c: char) -> bool {
     c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }

@@ -1,13 +1,15 @@
 //! Progress bars, shown while standard error is a terminal and erased when dropped.
 
 use std::io::Read;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
 
-use super::output::{escape, note};
+use super::output::{escape, is_terminal, note};
 
 const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const OUTPUT_DELAY: Duration = Duration::from_secs(1);
 
 /// A spinner that becomes a bar once the total is known.
 pub(super) struct Progress {
@@ -37,6 +39,19 @@ impl Progress {
 
     pub(super) fn set_status(&self, text: &str) {
         self.bar.set_message(escape(text));
+    }
+
+    /// Updates the text from another thread, until the bar is dropped or `status` returns `None`.
+    pub(super) fn poll_status(&self, status: impl Fn() -> Option<String> + Send + 'static) {
+        let bar = self.bar.clone();
+        std::thread::spawn(move || {
+            while let Some(text) = status()
+                && !bar.is_finished()
+            {
+                bar.set_message(escape(&text));
+                std::thread::sleep(POLL_INTERVAL);
+            }
+        });
     }
 
     pub(super) fn is_visible(&self) -> bool {
@@ -92,5 +107,34 @@ impl Progress {
 impl Drop for Progress {
     fn drop(&mut self) {
         self.bar.finish_and_clear();
+    }
+}
+
+/// The progress of writing to standard output. A pipe's reader, such as `jq` or `less`, may use the terminal too, so the bar
+/// appears only for long work, and is drawn only while data flows.
+pub(super) struct OutputProgress {
+    create: fn() -> Progress,
+    began: Instant,
+    done: u64,
+    shown: Option<Progress>,
+}
+
+impl OutputProgress {
+    pub(super) fn new(create: fn() -> Progress) -> Self {
+        Self {
+            create,
+            began: Instant::now(),
+            done: 0,
+            shown: None,
+        }
+    }
+
+    pub(super) fn advance(&mut self, amount: u64) {
+        self.done += amount;
+        if let Some(progress) = &self.shown {
+            progress.bar.set_position(self.done);
+        } else if !is_terminal() && self.began.elapsed() >= OUTPUT_DELAY {
+            self.shown.insert((self.create)()).bar.disable_steady_tick();
+        }
     }
 }

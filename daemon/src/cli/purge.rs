@@ -1,16 +1,20 @@
 //! The `purge` and `rm -r` commands.
 
+use std::io::{IsTerminal as _, stderr, stdin};
 use std::time::{Duration, Instant};
 
 use clap::Args;
 use kvdb::Prefix;
-use kvdb_client::api::PurgeReport;
+use kvdb_client::ReadOptions;
+use kvdb_client::api::{DatabaseStats, PurgeReport};
 
 use super::args::{ClientArgs, RmArgs, duration};
 use super::failure::Failure;
-use super::key;
-use super::output::{is_terminal, print, print_json};
+use super::output::{is_terminal, note, print, print_json};
+use super::progress::Progress;
 use super::repeat::repeat;
+use super::table::Count;
+use super::{hints, key};
 
 /// The longest wait in one request, within the server's limit.
 const WAIT_PER_REQUEST: Duration = Duration::from_secs(20);
@@ -25,6 +29,7 @@ Discards the database's history and rewrites its files. Backups are not changed.
 Exits with 3 while a node is pending; that node finishes in the background.";
 
 #[derive(Args)]
+#[expect(clippy::struct_excessive_bools, reason = "flags of a command line")]
 pub(super) struct PurgeArgs {
     /// The key, or with -r the prefix
     #[arg(required_unless_present = "status")]
@@ -32,6 +37,9 @@ pub(super) struct PurgeArgs {
     /// Purge all keys below the prefix; /a covers /a/b, but not /a
     #[arg(short, long)]
     recursive: bool,
+    /// Do not ask on a terminal before purging all keys
+    #[arg(long, requires = "recursive")]
+    yes: bool,
     /// Only show the progress of earlier purges
     #[arg(long, conflicts_with_all = ["key", "recursive"])]
     status: bool,
@@ -48,24 +56,23 @@ pub(super) struct PurgeArgs {
 /// `kvdb purge`
 pub(super) fn purge(args: &PurgeArgs) -> Result<(), Failure> {
     let database = args.client.work_database()?;
+    let (below, key) = match &args.key {
+        Some(text) if args.recursive => (Some(prefix(text, &args.client, args.yes)?), None),
+        text => (None, text.as_deref().map(key::parse).transpose()?),
+    };
+    let progress = show_keys_left("purging", &args.client);
     let began = Instant::now();
     let wait = || {
         args.wait
             .saturating_sub(began.elapsed())
             .min(WAIT_PER_REQUEST)
     };
-    let mut report = match &args.key {
-        Some(text) if args.recursive => {
-            let prefix = prefix(text)?;
-            repeat(&args.client.server, |_| {
-                database.purge_prefix(&prefix, wait())
-            })?
-        }
-        Some(text) => {
-            let key = key::parse(text)?;
-            repeat(&args.client.server, |_| database.purge(&key, wait()))?
-        }
-        None => database.purge_status(wait())?,
+    let mut report = match (&below, &key) {
+        (Some(prefix), _) => repeat(&args.client.server, |_| {
+            database.purge_prefix(prefix, wait())
+        })?,
+        (_, Some(key)) => repeat(&args.client.server, |_| database.purge(key, wait()))?,
+        (None, None) => database.purge_status(wait())?,
     };
     while is_in_progress(&report) && !wait().is_zero() {
         let latest = database.purge_status(wait())?;
@@ -77,6 +84,30 @@ pub(super) fn purge(args: &PurgeArgs) -> Result<(), Failure> {
             deleted: report.deleted,
             ..latest
         };
+    }
+    drop(progress);
+    let read = &ReadOptions::default();
+    match (below.as_ref().map(Prefix::as_str), &key) {
+        (Some(prefix), _) if report.deleted == 0 => note(hints::empty_prefix(
+            Some(&database),
+            prefix,
+            read,
+            "kvdb purge KEY",
+        )),
+        (Some(prefix), _) if hints::is_key(&database, prefix, read) => {
+            note(hints::uncovered_key(prefix, "kvdb purge KEY"))
+        }
+        (_, Some(key))
+            if matches!(
+                hints::first_below(&database, key.as_str(), read),
+                Ok(Some(_))
+            ) =>
+        {
+            note(format!(
+                "the keys below {key} remain; for those, use `kvdb purge -r`"
+            ))
+        }
+        _ => {}
     }
     if args.json {
         print_json(&report)?;
@@ -113,13 +144,26 @@ fn is_in_progress(report: &PurgeReport) -> bool {
 
 /// `kvdb rm -r`
 pub(super) fn rm_recursive(args: &RmArgs) -> Result<(), Failure> {
-    let prefix = prefix(&args.key)?;
+    let prefix = prefix(&args.key, &args.client, args.yes)?;
     let database = args.client.work_database()?;
+    let progress = show_keys_left("deleting", &args.client);
     let (done, is_repeated) = repeat(&args.client.server, |is_repeated| {
         Ok((database.delete_prefix(&prefix)?, is_repeated))
     })?;
+    drop(progress);
+    let (prefix, read) = (prefix.as_str(), &ReadOptions::default());
+    if done.deleted == 0 && !is_repeated {
+        return Err(Failure::absent(hints::empty_prefix(
+            Some(&database),
+            prefix,
+            read,
+            "kvdb rm KEY",
+        )));
+    }
+    if hints::is_key(&database, prefix, read) {
+        note(hints::uncovered_key(prefix, "kvdb rm KEY"));
+    }
     match done.deleted {
-        0 if !is_repeated => Err(Failure::absent(format!("no keys below {prefix}"))),
         _ if args.json => print_json(&done),
         1 if is_terminal() => print("deleted 1 key"),
         deleted if is_terminal() => print(format!("deleted {deleted} keys")),
@@ -127,12 +171,42 @@ pub(super) fn rm_recursive(args: &RmArgs) -> Result<(), Failure> {
     }
 }
 
-/// An unset variable in a script must not select the whole database.
-fn prefix(text: &str) -> Result<Prefix, Failure> {
+/// Shows the database's key count until the result is dropped. The server reports nothing during a deletion.
+fn show_keys_left(action: &'static str, args: &ClientArgs) -> Progress {
+    let progress = Progress::status(action);
+    if progress.is_visible()
+        && let Ok(client) = args.server.client()
+    {
+        let name = args.db.clone();
+        progress.poll_status(move || {
+            let stats: DatabaseStats = client.get_json(&format!("/v1/databases/{name}")).ok()?;
+            Some(format!(
+                "{action}; database {name} has {} keys left",
+                Count(stats.keys)
+            ))
+        });
+    }
+    progress
+}
+
+/// Neither an unset variable in a script nor a slip at a terminal may select the whole database.
+fn prefix(text: &str, client: &ClientArgs, is_confirmed: bool) -> Result<Prefix, Failure> {
     if text.is_empty() {
         return Err(Failure::bad_input(
             "the prefix is empty; use / for all keys",
         ));
     }
-    Prefix::parse(text).map_err(Failure::bad_input)
+    let prefix = Prefix::parse(text).map_err(Failure::bad_input)?;
+    let is_interactive = is_terminal() && stdin().is_terminal() && stderr().is_terminal();
+    if prefix == Prefix::root() && is_interactive && !is_confirmed {
+        note(format!("delete every key in database {}? [y/N]", client.db));
+        let mut reply = String::new();
+        stdin().read_line(&mut reply).map_err(Failure::bad_input)?;
+        if !matches!(reply.trim().to_lowercase().as_str(), "y" | "yes") {
+            return Err(Failure::bad_input(
+                "nothing was deleted; confirm with y or --yes",
+            ));
+        }
+    }
+    Ok(prefix)
 }

@@ -9,11 +9,10 @@ use kvdb_client::{Document, encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::args::{ClientArgs, ServerArgs, ShowArgs, WaitArgs};
+use super::args::{ClientArgs, ServerArgs, ShowArgs};
 use super::failure::Failure;
 use super::output::{escape, is_terminal, note, or, print, print_json, print_lines};
 use super::table::{Size, Table, age};
-use crate::problem::Code;
 
 #[derive(Args)]
 #[command(args_conflicts_with_subcommands = true)]
@@ -173,24 +172,6 @@ fn excluded(args: &ClientArgs, others: bool, discard: Option<u64>) -> Result<(),
         ),
     });
     Ok(())
-}
-
-/// `kvdb wait` without a dot.
-pub(super) fn wait(args: &WaitArgs) -> Result<(), Failure> {
-    // Another replica's response would say nothing about this one.
-    args.client.server.one()?;
-    let path = format!("/v1/replica/wait?timeout_ms={}", args.wait.as_millis());
-    match args
-        .client
-        .server
-        .client()?
-        .get_json::<ReplicaProgress>(&path)
-    {
-        Ok(_) if is_terminal() => print("OK (the fleet has confirmed all writes)"),
-        Ok(_) => Ok(()),
-        Err(error) if error.code() == Some(Code::NoFleet) => super::groups::wait(args),
-        Err(error) => Err(error.into()),
-    }
 }
 
 /// `None` unless the node is an edge replica that reports it.

@@ -17,7 +17,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::args::{Cli, InitArgs, RunArgs, UpArgs};
 use super::failure::{Exit, Failure};
-use super::output::{escape, note, print_bytes};
+use super::output::{escape, is_terminal, note, print, print_bytes};
 use super::owner::StopRequests;
 use super::reload::Reloader;
 use super::{transfers, welcome};
@@ -52,8 +52,14 @@ pub(super) fn init(args: &InitArgs) -> Result<(), Failure> {
     let made = runtime()?.block_on(run::init(&args.data_dir, args.config.as_deref()));
     let (peer, file) = made.map_err(Failure::bad_input)?;
     let file = file.display();
-    let text = format!("peer {peer}\nconfiguration {file}\nnext: kvdb run --config {file}\n");
-    print_bytes(text.as_bytes())
+    print_bytes(format!("peer {peer}\nconfiguration {file}\n").as_bytes())?;
+    if is_terminal() {
+        print(format!("next: kvdb up --config {file}     # in a fleet"))?;
+        return print(format!(
+            "  or: kvdb peer --config {file}   # as a standalone peer"
+        ));
+    }
+    print(format!("next: kvdb run --config {file}"))
 }
 
 /// `kvdb init --new-identity`

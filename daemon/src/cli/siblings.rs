@@ -9,7 +9,8 @@ use kvdb_client::api::internal::{BatchOp, BatchRequest};
 
 use super::args::{ClientArgs, RequestArgs, SiblingsArgs, WriteArgs};
 use super::failure::Failure;
-use super::key::{not_found, parse, show};
+use super::hints::not_found;
+use super::key::{parse, show};
 use super::names::Names;
 use super::output::{is_terminal, or, print_bytes, print_json, print_lines};
 use super::table::{Size, Table, date, preview, stamp_date};
@@ -42,9 +43,10 @@ pub(super) struct ResolveArgs {
 pub(super) fn siblings(args: &SiblingsArgs) -> Result<(), Failure> {
     let key = parse(&args.key)?;
     let options = args.at.apply(&args.read);
-    let found = args.client.database()?.siblings(&key, &options)?;
+    let database = args.client.database()?;
+    let found = database.siblings(&key, &options)?;
     if found.siblings.is_empty() {
-        return Err(not_found(&key));
+        return Err(not_found(&database, &key, &options));
     }
     if args.json {
         return print_json(&found);
@@ -101,7 +103,7 @@ pub(super) fn resolve(args: &ResolveArgs) -> Result<(), Failure> {
     };
     let siblings = &database.siblings(&key, &read)?.siblings;
     if siblings.is_empty() {
-        return Err(not_found(&key));
+        return Err(not_found(&database, &key, &read));
     }
     if !is_conflict(siblings) {
         return Err(Failure::absent(format!(

@@ -41,7 +41,8 @@ struct Line {
 pub(super) fn tree(args: &TreeArgs) -> Result<(), Failure> {
     let mut options = list::options(&args.prefix, None, &args.read)?;
     options.keys_only = true;
-    let mut records = args.client.database()?.scan(&options)?;
+    let database = args.client.database()?;
+    let mut records = database.scan(&options)?;
     let limit = args.limit as usize;
     let mut tree = Tree::default();
     while tree.lines.len() <= limit
@@ -70,7 +71,9 @@ pub(super) fn tree(args: &TreeArgs) -> Result<(), Failure> {
         print(format!("{}{branch}{name}{count}", indent.concat()))?;
         indent.push(below);
     }
-    if tree.lines.len() > limit {
+    if tree.lines.is_empty() {
+        list::note_empty(Some(&database), &options);
+    } else if tree.lines.len() > limit {
         note("more results; use --depth, a longer prefix or a higher --limit");
     }
     Ok(())

@@ -3,19 +3,20 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use crdt::internal::partition::{Layout, base_name, partitioning_of};
-use kvdb::internal::{IndexedDirectory, indexed_directories};
+use crdt::internal::partition::base_name;
+use kvdb::internal::{IndexedDirectory, indexed_directories, verify_stored};
 use kvdb::store::RocksStore;
-use kvdb::{DatabaseName, StoreOptions};
 use kvdb_client::api::{Comparison, Verified};
+use kvdb_client::{ClientError, Database, Lines, Method, encode};
 
 use super::args::VerifyArgs;
 use super::failure::Failure;
-use super::output::{fields, note, print, print_lines};
+use super::output::{fields, note, or, print, print_lines};
 use super::progress::Progress;
+use super::stored::{missing_partitions, open};
 use crate::config::{Settings, default_file};
-use crate::problem::Code;
-use crate::service::repair::report;
+use crate::problem::{Code, Problem};
+use crate::service::repair::{VerifyLine, report};
 
 /// `kvdb verify`
 pub(super) fn verify(args: &VerifyArgs) -> Result<(), Failure> {
@@ -114,17 +115,6 @@ fn repair(args: &VerifyArgs) -> Result<(), Failure> {
     ))
 }
 
-fn open(dir: &Path) -> Result<RocksStore, Failure> {
-    let path = dir.join("store");
-    if !path.join("kvdb.format").exists() {
-        return Err(Failure::bad_input(format!(
-            "no store at {}; check --data-dir",
-            path.display()
-        )));
-    }
-    RocksStore::open_read_only(&path, &StoreOptions::default()).map_err(Failure::bad_input)
-}
-
 /// The directories besides `home`. A copy has none, because its index names those of the original.
 fn further_directories(home: &Path, first: &RocksStore) -> Result<Vec<IndexedDirectory>, Failure> {
     let mut all = indexed_directories(home).map_err(Failure::bad_input)?;
@@ -206,10 +196,10 @@ fn offline(home: &Path, args: &VerifyArgs) -> Result<Reports, Failure> {
                 .as_ref()
                 .is_none_or(|name| *name == record.name || *name == base_name(&record.name))
         });
-        let progress = Progress::items("verifying", "databases");
-        for (done, record) in (0..).zip(&records) {
-            progress.set(done, records.len() as u64);
-            let verified = store.verify(&record.id).map_err(Failure::bad_input);
+        for (at, record) in records.iter().enumerate() {
+            let bar = progress(record.name.as_str(), at, records.len());
+            let verified =
+                verify_stored(&store, &record.id, &mut bar.callback()).map_err(Failure::bad_input);
             reports.push((
                 record.name.to_string(),
                 verified.map(|found| report(&found)),
@@ -250,21 +240,49 @@ fn offline(home: &Path, args: &VerifyArgs) -> Result<Reports, Failure> {
     Ok(reports)
 }
 
-fn missing_partitions(found: &BTreeSet<DatabaseName>) -> BTreeSet<DatabaseName> {
-    let layouts = found
-        .iter()
-        .filter_map(|it| Layout::new(&base_name(it), partitioning_of(it)?).ok());
-    layouts
-        .flat_map(|it| it.names().to_vec())
-        .filter(|it| !found.contains(it))
-        .collect()
-}
-
 /// Without `--db`, a member verifies its own copies.
 fn note_not_held(partition: &str) {
     note(format!(
         "{partition} was not verified: this member does not hold it"
     ));
+}
+
+fn progress(name: &str, index: usize, count: usize) -> Progress {
+    Progress::items(
+        &format!("verifying {name} ({} of {count})", index + 1),
+        "records",
+    )
+}
+
+fn verify_at_server(
+    database: &Database,
+    peer: Option<&str>,
+    progress: &Progress,
+) -> Result<Verified, ClientError> {
+    if !progress.is_visible() {
+        return database.verify(peer);
+    }
+    let from = or(peer.map(|it| format!("&from={}", encode(it))), "");
+    let response = match database.send(Method::GET, &format!("verify?progress=true{from}"), "", &[])
+    {
+        // Older servers do not know the parameter.
+        Err(error) if error.code() == Some(Code::BadRequest) => return database.verify(peer),
+        response => response?,
+    };
+    let mut lines = Lines::new(response.into_body().into_reader());
+    while let Ok(Some(line)) = lines.next() {
+        match serde_json::from_slice(line) {
+            Ok(VerifyLine::Checking { records, of }) => progress.set(records, of),
+            Ok(VerifyLine::End(report)) => return Ok(report),
+            Ok(VerifyLine::Error(problem)) => return Err(problem.into()),
+            Err(_) => {}
+        }
+    }
+    Err(
+        Problem::new(Code::Closed, "the response was interrupted; try again")
+            .0
+            .into(),
+    )
 }
 
 fn online(args: &VerifyArgs) -> Result<Reports, Failure> {
@@ -277,12 +295,17 @@ fn online(args: &VerifyArgs) -> Result<Reports, Failure> {
             .map(|db| db.name.clone())
             .collect(),
     };
-    let progress = Progress::items("verifying", "databases");
     let mut reports = Reports::new();
-    for (done, name) in (0..).zip(&names) {
-        progress.set(done, names.len() as u64);
+    for (at, name) in names.iter().enumerate() {
+        let verify = |database: &Database, name: &str| {
+            verify_at_server(
+                database,
+                args.from.as_deref(),
+                &progress(name, at, names.len()),
+            )
+        };
         let database = client.database(&name.parse().map_err(Failure::bad_input)?);
-        let mut results = vec![(name.clone(), database.verify(args.from.as_deref()))];
+        let mut results = vec![(name.clone(), verify(&database, name))];
         // A partitioned name is refused, because each partition has its own report.
         if results.iter().any(|(_, it)| {
             it.as_ref()
@@ -293,7 +316,7 @@ fn online(args: &VerifyArgs) -> Result<Reports, Failure> {
             results.clear();
             for part in all.partitions {
                 let database = client.database(&part.name.parse().map_err(Failure::bad_input)?);
-                results.push((part.name, database.verify(args.from.as_deref())));
+                results.push((part.name.clone(), verify(&database, &part.name)));
             }
         }
         let is_partitioned = results.len() > 1;

@@ -1,13 +1,16 @@
 //! The `watch` command: prints one line per event and reconnects as needed.
 
+use std::io::IsTerminal as _;
+
 use kvdb::Prefix;
-use kvdb_client::WatchEvent;
 use kvdb_client::encoding::Encoding;
+use kvdb_client::{Database, ReadOptions, WatchEvent};
 use serde::Serialize;
 
 use super::args::WatchArgs;
 use super::failure::Failure;
-use super::key::{note_if_key, parse};
+use super::hints;
+use super::key::parse;
 use super::output::{is_terminal, note, print, print_json};
 use super::table::preview;
 
@@ -31,8 +34,9 @@ pub(super) fn watch(args: &WatchArgs) -> Result<(), Failure> {
         Some(key) => database.watch_key(&parse(key)?, from, keys_only, &options),
         None => {
             // On its own thread, so that the watch starts no later.
-            let (other, path) = (args.server.client()?.database(&name), args.prefix.clone());
-            std::thread::spawn(move || note_if_key(&other, &path, "watch it with --key"));
+            let (other, path) = (args.server.client()?.database(&name), prefix.to_string());
+            let read = args.read.options();
+            std::thread::spawn(move || note_exact_key(&other, &path, &read));
             database.watch_with(prefix.as_str(), from, keys_only, &options)
         }
     };
@@ -62,6 +66,20 @@ pub(super) fn watch(args: &WatchArgs) -> Result<(), Failure> {
         left -= 1;
     }
     Ok(())
+}
+
+/// Other stores watch the exact key by default, which need not exist yet.
+fn note_exact_key(database: &Database, prefix: &str, read: &ReadOptions) {
+    if hints::is_key(database, prefix, read) {
+        note(hints::uncovered_key(prefix, "kvdb watch --key"));
+    } else if prefix != "/"
+        && std::io::stderr().is_terminal()
+        && matches!(hints::first_below(database, prefix, read), Ok(None))
+    {
+        note(format!(
+            "no keys below {prefix} yet; to watch the key {prefix} itself, use `kvdb watch --key`"
+        ));
+    }
 }
 
 /// The last word of a line: the value on a terminal, and otherwise the dot.

@@ -296,7 +296,7 @@ fn list_lines(
     lines.boxed()
 }
 
-fn list_line(item: ListItem, values: Values, offset: Offset) -> ListLine {
+pub(crate) fn list_line(item: ListItem, values: Values, offset: Offset) -> ListLine {
     match item {
         ListItem::CommonPrefix(prefix) => ListLine::Prefix {
             prefix: prefix.as_str().to_owned(),

@@ -388,7 +388,7 @@ fn cli_pages_databases_and_waits_name_the_holders() {
 }
 
 /// Serves these responses and returns the URL.
-fn serve(router: Router) -> String {
+pub(crate) fn serve(router: Router) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     listener.set_nonblocking(true).unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
@@ -538,7 +538,7 @@ fn import_fits_a_proxy_limit_of_one_mebibyte_unless_a_value_does_not() {
     assert!(code == 2 && line.contains("size limit"), "{line}");
 }
 
-fn stdout(node: &TestNode, line: &str) -> String {
+pub(crate) fn stdout(node: &TestNode, line: &str) -> String {
     let output = node.kvdb(&line.split(' ').collect::<Vec<_>>(), b"");
     assert!(output.status.success(), "{line}: {output:?}");
     String::from_utf8(output.stdout).unwrap()
@@ -652,6 +652,13 @@ fn shorthands_work_and_typos_get_suggestions() {
     for (args, suggestion) in [
         (&["stauts"][..], "'status'"),
         (&["ls", "--jsno"], "'--json'"),
+        (&["gte", "/a"], "did you mean 'get'?"),
+        (&["db", "crate"], "did you mean 'create'?"),
+        (&["del", "--prefix", "/a"], "`--recursive`"),
+        (&["get", "/a", "--values"], "found; see `kvdb get --help`"),
+        (&["lease"], "`kvdb put --ttl`"),
+        (&["version"], "`kvdb --version`"),
+        (&["get", "/a", "--deadline", "2m"], "at most 60s"),
         (&["set", "/a", "b"], "`kvdb put`"),
         (&["get", "/a", "--db", "nope"], "`kvdb db create nope`"),
         (&["import"], "the input is empty"),
@@ -704,7 +711,7 @@ fn terminal_gets_tables_escapes_and_a_prompt() {
         "{printed}"
     );
     assert!(terminal("get /t/1 --json", b"").contains("4000000000000"));
-    assert_eq!(terminal("rm -r /t", b""), "deleted 1 key\r\n");
+    assert_eq!(terminal("rm -r /t 2>/dev/null", b""), "deleted 1 key\r\n");
 }
 
 #[test]

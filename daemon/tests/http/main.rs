@@ -12,6 +12,7 @@ mod admin;
 mod apps;
 mod async_client;
 mod cli;
+mod cli_advice;
 mod client;
 mod conditions;
 mod console;

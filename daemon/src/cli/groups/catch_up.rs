@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const SETTLING: Duration = Duration::from_secs(3);
 
 /// `kvdb wait` without a dot, on a node that is not an edge replica.
-pub(in crate::cli) fn wait(args: &WaitArgs) -> Result<(), Failure> {
+pub(in crate::cli) fn wait(args: &WaitArgs, timeout: Duration) -> Result<(), Failure> {
     let (client, name) = (super::client(&args.client.server)?, &args.client.db);
     let status = match client.database(name).subscription() {
         Err(error) if matches!(error.code(), Some(Code::NoNetwork | Code::RouteNotFound)) => {
@@ -30,7 +30,7 @@ pub(in crate::cli) fn wait(args: &WaitArgs) -> Result<(), Failure> {
         }
         status => status?,
     };
-    follow(&client, name, status, Some(args.wait))?;
+    follow(&client, name, status, Some(timeout))?;
     if is_terminal() {
         print(format!("OK (this node has caught up with {name})"))?;
     }

@@ -1,0 +1,87 @@
+//! Explains a path that selects less than its user probably meant. A path can name a key, a prefix and a counter, and a command
+//! acts on only one of them.
+//!
+//! A hint is optional: if its request fails, as with a token that cannot read, there is none.
+
+use std::time::Duration;
+
+use kvdb::Key;
+use kvdb::internal::is_subtotal;
+use kvdb_client::{ClientError, Database, ListOptions, Next, ReadOptions};
+
+use super::failure::Failure;
+use super::output::{is_terminal, or};
+
+const DEADLINE: Duration = Duration::from_secs(1);
+
+/// A hint needs no more of a quorum than its command, and does not wait long for one.
+fn options_like(read: &ReadOptions) -> ReadOptions {
+    ReadOptions {
+        stale: read.stale,
+        deadline: Some(DEADLINE),
+        ..ReadOptions::default()
+    }
+}
+
+pub(super) fn is_key(database: &Database, path: &str, read: &ReadOptions) -> bool {
+    Key::parse(path)
+        .is_ok_and(|key| matches!(database.head(&key, &options_like(read)), Ok(Some(_))))
+}
+
+pub(super) fn first_below(
+    database: &Database,
+    prefix: &str,
+    read: &ReadOptions,
+) -> Result<Option<String>, ClientError> {
+    let mut options = ListOptions::default();
+    (options.prefix, options.limit, options.keys_only) = (prefix.to_owned(), Some(1), true);
+    options.read = options_like(read);
+    Ok(match database.scan(&options)?.next()? {
+        Next::Record(record, _) => record.key,
+        Next::End(_) => None,
+    })
+}
+
+/// Says that a prefix is itself a key, on which `command` would act.
+pub(super) fn uncovered_key(prefix: &str, command: &str) -> String {
+    format!(
+        "{prefix} is a key, but a prefix covers only the keys below it; for that key, use `{command}`"
+    )
+}
+
+/// Says that a prefix covers no keys, and the likely cause. `command` acts on a single key.
+pub(super) fn empty_prefix(
+    database: Option<&Database>,
+    prefix: &str,
+    read: &ReadOptions,
+    command: &str,
+) -> String {
+    let cause = if prefix == "/" {
+        "the database is empty".to_owned()
+    } else if database.is_some_and(|it| is_key(it, prefix, read)) {
+        uncovered_key(prefix, command)
+    } else if prefix.contains(['*', '?']) {
+        "a prefix has no wildcards; leave them out, or use `kvdb ls --regex`".to_owned()
+    } else {
+        "a prefix matches whole path segments; search for part of one with `kvdb ls --regex`"
+            .to_owned()
+    };
+    format!("no keys below {prefix}: {cause}")
+}
+
+/// The failure for an absent key. Scripts test for keys often, so only a terminal gets the request for a hint.
+pub(super) fn not_found(database: &Database, key: &Key, read: &ReadOptions) -> Failure {
+    let below = is_terminal().then(|| first_below(database, key.as_str(), read).ok().flatten());
+    let hint = below.flatten().map(|first| {
+        if Key::parse(&first).is_ok_and(|it| is_subtotal(&it))
+            && first
+                .rsplit_once('/')
+                .is_some_and(|it| it.0 == key.as_str())
+        {
+            "; it is a counter, see `kvdb counter get`"
+        } else {
+            "; it is a prefix of other keys, see `kvdb ls`"
+        }
+    });
+    Failure::absent(format!("key {key} not found{}", or(hint, "")))
+}

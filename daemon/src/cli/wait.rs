@@ -1,0 +1,66 @@
+//! The `wait` command.
+
+use std::time::{Duration, Instant};
+
+use kvdb_client::ClientError;
+use kvdb_client::api::internal::ReplicaProgress;
+
+use super::args::WaitArgs;
+use super::failure::Failure;
+use super::output::{is_terminal, print, print_lines};
+use crate::limits::MAX_WAIT_MS;
+use crate::problem::Code;
+
+const MAX_WAIT: Duration = Duration::from_millis(MAX_WAIT_MS);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// `kvdb wait`
+pub(super) fn wait(args: &WaitArgs) -> Result<(), Failure> {
+    let database = args.client.database()?;
+    let waited = match (&args.peer, args.dot) {
+        (Some(peer), _) => {
+            args.client.server.one()?;
+            in_steps(args.wait, |time| database.wait_for_peer(peer, time))?
+        }
+        (None, Some(dot)) => {
+            in_steps(args.wait, |time| database.wait_for(dot, args.holders, time))?
+        }
+        (None, None) if args.holders.is_none() => return wait_for_all(args),
+        (None, None) => return Err(Failure::bad_input("give a dot or --peer")),
+    };
+    print_lines(waited.holders.unwrap_or_default())
+}
+
+fn wait_for_all(args: &WaitArgs) -> Result<(), Failure> {
+    // Another replica's response would say nothing about this one.
+    let client = args.client.server.one()?.client()?;
+    let began = Instant::now();
+    let path = |time: Duration| format!("/v1/replica/wait?timeout_ms={}", time.as_millis());
+    match in_steps(args.wait, |time| {
+        client.get_json::<ReplicaProgress>(&path(time))
+    }) {
+        Ok(_) if is_terminal() => print("OK (the fleet has confirmed all writes)"),
+        Ok(_) => Ok(()),
+        Err(error) if error.code() == Some(Code::NoFleet) => {
+            super::groups::wait(args, args.wait.saturating_sub(began.elapsed()))
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Splits a wait into requests that keep to the server's limit, and outlasts every retryable error.
+fn in_steps<T>(
+    timeout: Duration,
+    request: impl Fn(Duration) -> Result<T, ClientError>,
+) -> Result<T, ClientError> {
+    let (began, mut left) = (Instant::now(), timeout);
+    loop {
+        match request(left.min(MAX_WAIT)) {
+            Err(error) if error.retry && began.elapsed() + RETRY_DELAY < timeout => {
+                std::thread::sleep(RETRY_DELAY)
+            }
+            result => return result,
+        }
+        left = timeout.saturating_sub(began.elapsed());
+    }
+}
