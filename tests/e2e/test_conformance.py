@@ -632,7 +632,7 @@ def test_not_ready_is_retried_with_or_without_a_request_id(user: User) -> None:
 
 
 def test_cli_retries_not_ready_unless_it_has_a_deadline(fleet: Fleet) -> None:
-    for command, code in {"put /cli v": 0, "invite": 0, "rm -r /cli": 0, "put /cli v --deadline=1s": 3}.items():
+    for command, code in {"put /cli/a v": 0, "invite": 0, "rm -r /cli": 0, "put /cli v --deadline=1s": 3}.items():
         with Proxy(fleet.admin, "not_ready") as proxy:
             done = cli(proxy.url, *command.split())
         assert (done.returncode, proxy.script) == (code, []), done.stderr

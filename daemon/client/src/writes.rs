@@ -143,7 +143,7 @@ impl Writes {
     }
 
     /// The holder that executed one of the page's writes.
-    fn served_by(&self) -> Option<&str> {
+    pub(crate) fn served_by(&self) -> Option<&str> {
         let mut page = self.all.get(self.page.clone())?.iter();
         page.find_map(|write| write.result.as_ref().ok()?.served_by.as_deref())
     }

@@ -190,6 +190,9 @@ impl AsyncDatabase {
                     Err(error) => (self.router.server().index, Err(error)),
                 };
             let result = pending.lock().record(response.map(|(_, body)| body));
+            if let Some(server) = self.router.servers.all.get(server) {
+                self.router.observe(server, pending.lock().served_by());
+            }
             (
                 server,
                 result.inspect_err(|error| self.router.failed(server, error)),

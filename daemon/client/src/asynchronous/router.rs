@@ -115,7 +115,9 @@ impl Router {
         let router = Arc::clone(self);
         let fetch = |server: Arc<Server>, call: Call| async move {
             let (headers, body) = server.fetch(&call).await?;
-            if !call.has_precondition() {
+            // The response to `write-many` names holders only in its body.
+            let route = call.path.split('?').next().unwrap_or_default();
+            if !call.has_precondition() && !route.ends_with("/write-many") {
                 router.observe(&server, header(&headers, SERVED_BY).as_deref());
             }
             Ok((headers, body))
